@@ -1,9 +1,8 @@
 """Checks that full load causes no election and no failed probe: `python -m tests.faults.chaos.full_load [--help]`.
 
-Three nodes with the default timers get puts and linearizable gets with 100 calls in flight (h2load), and batches of
-flows (`rocinante bench flows`), all at once and as fast as they respond. `/readyz` and `/livez` of each node are polled
-under this load. The exit status is 1 if the term has changed or a probe has failed.
-"""
+Three nodes with the default timers concurrently receive puts and linearizable gets with 100 calls in flight (h2load)
+and flow batches (`rocinante bench flows`), as fast as they can respond. The script polls `/readyz` and `/livez` on each
+node during the load. It exits with status 1 if the term changed or a probe failed."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ POLL_S: Final = 0.5
 
 
 def load_keys(cluster: Cluster, method: str, request: Message, until_s: float) -> int:
-    """Returns the number of calls."""
+    """Sends `request` repeatedly until `until_s` and returns the number of calls."""
     calls = 0
     while time.monotonic() < until_s:
         spread(cluster.endpoints(), method, request, CALLS_PER_RUN, IN_FLIGHT)
@@ -43,14 +42,15 @@ def load_keys(cluster: Cluster, method: str, request: Message, until_s: float) -
 
 
 def load_flows(cluster: Cluster, seconds: float) -> str:
-    """Returns the benchmark's report. It updates a table of fixed size, which therefore never becomes full."""
+    """Runs the flow benchmark and returns its report. It only updates a fixed set of flows, so the table never fills
+    up."""
     command = [sys.executable, "-m", "rocinante.cli.main", "bench", "flows", "--cluster", ",".join(cluster.endpoints())]
     command += ["--table", str(FLOWS), "--updates", "--keep", "--seconds", f"{seconds:g}s"]
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
 def run(directory: Path, seconds: float) -> list[str]:
-    """Returns the violations."""
+    """Runs the load and returns a description of each election or failed probe."""
     with Cluster(directory, nodes=3) as cluster, ThreadPoolExecutor(3) as pool:
         cluster.start()
         leader = cluster.wait_leader()
@@ -70,17 +70,17 @@ def run(directory: Path, seconds: float) -> list[str]:
         print(f"{flows.result()}{puts.result():,} puts, {gets.result():,} gets, {polls:,} probes")
         terms = {number: cluster.status(number)["term"] for number in cluster.nodes}
         problems = [f"node{number} went from term {term} to {now}" for number, now in terms.items() if now != term]
-        return problems + [f"{count} times {what}" for what, count in failed.items()]
+        return problems + [f"{count} × {what}" for what, count in failed.items()]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=300.0, help="how long the load runs (300)")
+    parser.add_argument("--seconds", type=float, default=300.0, help="duration of the load in seconds (default: 300)")
     options = parser.parse_args()
     if options.seconds <= 0:
         parser.error("--seconds must be positive")
     if shutil.which("h2load") is None:
-        parser.error("h2load is missing; packaging/apt-test.txt names its package")
+        parser.error("h2load is not installed; see packaging/apt-test.txt for its package")
     with tempfile.TemporaryDirectory(prefix="rocinante-load-") as directory:
         problems = run(Path(directory), options.seconds)
     print("\n".join(problems) or "no election and no failed probe")

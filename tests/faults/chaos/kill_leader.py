@@ -1,9 +1,8 @@
-"""Kill the leader, again and again, under writers: `python -m tests.faults.chaos.kill_leader [--help]`.
+"""Repeatedly kills the leader under write load: `python -m tests.faults.chaos.kill_leader [--help]`.
 
-Three real nodes have writers of the Python client, each with keys of its own. Every few seconds the leader gets SIGKILL
-and is started again. At the end every acknowledged write is there on each node, once, and the states are equal. The gap
-of a kill is the longest time without an acknowledged write until the killed node is back.
-"""
+Python clients write distinct keys to three real nodes. Every few seconds, the leader is killed with SIGKILL and
+restarted. At the end, every node must have applied each acknowledged write exactly once, and the state digests must
+match. The gap of a kill is the longest time without an acknowledged write until the killed node is back."""
 
 from __future__ import annotations
 
@@ -20,8 +19,9 @@ from tests.support.cluster import Cluster
 
 
 def run(directory: Path, *, seconds: float, writers: int, every_s: float, kills_min: int = 1) -> list[float]:
-    """Kills leaders for so many seconds, and longer where there were fewer kills by then. Returns the gaps. Raises
-    AssertionError when a write was lost or repeated, or has failed."""
+    """Kills leaders for `seconds`, and at least `kills_min` times, and returns the gap of each kill in seconds.
+
+    Raises AssertionError if a write failed, was lost or was applied twice."""
     kills: list[tuple[float, float]] = []
     with Cluster(directory, nodes=3) as cluster:
         cluster.start()
@@ -43,14 +43,14 @@ def run(directory: Path, *, seconds: float, writers: int, every_s: float, kills_
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=120.0, help="how long the writers write (120)")
-    parser.add_argument("--writers", type=int, default=8, help="concurrent writers (8)")
-    parser.add_argument("--every", type=float, default=4.0, help="seconds between a recovery and the next kill (4)")
+    parser.add_argument("--seconds", type=float, default=120.0, help="duration of the test in seconds (default: 120)")
+    parser.add_argument("--writers", type=int, default=8, help="number of concurrent writers (default: 8)")
+    parser.add_argument("--every", type=float, default=4.0, help="seconds between a recovery and the next kill (default: 4)")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="rocinante-chaos-") as directory:
         gaps_s = run(Path(directory), seconds=options.seconds, writers=options.writers, every_s=options.every)
     print(f"gap after a kill: median {statistics.median(gaps_s):.3f} s, longest {max(gaps_s):.3f} s")
-    print("every acknowledged write is there, once, on all nodes")
+    print("every acknowledged write was applied exactly once on all nodes")
     return 0
 
 

@@ -1,10 +1,9 @@
-"""Restart nodes under clients that spread over all of them, beside etcd: `python -m tests.faults.chaos.restarts [--help]`.
+"""Compares node restarts under round-robin clients with etcd: `python -m tests.faults.chaos.restarts [--help]`.
 
-A cluster of Rocinante and one of etcd, three nodes each, have the same writers (`round_robin_writers.py`) at the same time. First
-the leaders are killed and started again, some times, then all nodes are stopped gracefully and started again, one after
-the other. For each of the two parts it prints the writes that were acknowledged and are lost, those that failed, and
-the longest time without an acknowledgement. It fails if more writes are lost or have failed than with etcd.
-"""
+A Rocinante cluster and an etcd cluster, with three nodes each, run the same writers (`round_robin_writers.py`)
+concurrently. The first phase repeatedly kills and restarts the leader. The second gracefully restarts all nodes, one at
+a time. For each phase, the script prints the number of lost and failed writes and the longest gap between
+acknowledgments. It fails if Rocinante has more lost or failed writes than etcd."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ from tests.faults.chaos.round_robin_writers import LibraryWriters, Outcomes
 from tests.support.rpc import Rpc
 
 PAUSE_S: Final = 2.0
-"""Writers write for this time between two restarts."""
+"""Time for which the writers run undisturbed between two restarts."""
 
 
 @dataclass(slots=True)
@@ -35,7 +34,7 @@ class Result:
     acknowledged: int
     lost: int
     failed: Counter[str]
-    """How often each error came."""
+    """Number of occurrences of each error."""
     longest_gap_s: float
 
     def __str__(self) -> str:
@@ -57,7 +56,7 @@ def kill_leaders(system: System, times: int) -> None:
 
 
 def restart_all(system: System, times: int) -> None:
-    """Restarts each node so many times, the leader first."""
+    """Restarts every node `times` times, starting each round with the leader."""
     for _ in range(times):
         leader = system.wait_leader()
         for node in range(leader, leader + len(system.endpoints())):
@@ -69,14 +68,15 @@ def restart_all(system: System, times: int) -> None:
 
 
 def lost(endpoint: str, outcomes: Outcomes) -> int:
-    """How many of the acknowledged keys are not there."""
+    """Returns the number of acknowledged keys that are missing from the cluster."""
     everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)
     there = Rpc().call(endpoint, "/etcdserverpb.KV/Range", everything, rpc_pb2.RangeResponse, timeout_s=60).kvs
     return len(outcomes.acknowledged.keys() - {each.key.decode() for each in there})
 
 
 def measured(begin: Callable[[list[str]], LibraryWriters], disturb: Callable[[System], None], system: System) -> Result:
-    """Disturbs a system while it has the writers that `begin` starts for its endpoints."""
+    """Runs `disturb` on a system under the writers that `start_writers` creates for its endpoints, and returns the
+    results."""
     system.wait_leader()
     writing = begin(system.endpoints())
     try:
@@ -96,11 +96,12 @@ def measured(begin: Callable[[list[str]], LibraryWriters], disturb: Callable[[Sy
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kills", type=int, default=5, help="how often the leaders are killed (5)")
-    parser.add_argument("--restarts", type=int, default=2, help="how often each node is restarted gracefully (2)")
-    parser.add_argument("--writers", type=int, default=4, help="concurrent writers of each cluster (4)")
+    parser.add_argument("--kills", type=int, default=5, help="number of leader kills (default: 5)")
+    parser.add_argument("--restarts", type=int, default=2, help="number of graceful restarts per node (default: 2)")
+    parser.add_argument("--writers", type=int, default=4, help="number of concurrent writers per cluster (default: 4)")
     arguments = parser.parse_args()
-    # The kernel ends an etcd with the thread that started it, so the threads last as long as all etcds.
+    # The kernel kills an etcd process when the thread that started it exits, so the pool must outlive all etcd
+    # processes.
     with tempfile.TemporaryDirectory(prefix="rocinante-restarts-") as place, ThreadPoolExecutor(2) as pool:
         directory = Path(place)
         is_worse = False
@@ -116,7 +117,7 @@ def main() -> int:
                     for error, count in result.failed.most_common(5):
                         print(f"    {result.system}: {count} × {error}")
                 is_worse |= ours.lost > theirs.lost or ours.failed.total() > theirs.failed.total()
-    print("WORSE than etcd" if is_worse else "no more lost or failed than with etcd")
+    print("WORSE than etcd" if is_worse else "no more lost or failed writes than etcd")
     return int(is_worse)
 
 

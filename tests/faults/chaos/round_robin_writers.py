@@ -1,6 +1,6 @@
-"""Writers that use all nodes of a cluster in turn, and repeat no write that a node has refused: the clients of
-Kubernetes, for example. A node that takes their connections while it cannot serve them makes their users see errors.
-"""
+"""Writers that use all nodes round-robin and never retry a rejected write, like the etcd clients of Kubernetes.
+
+Such clients see errors if a node accepts their connections while it cannot serve requests."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ _OPTIONS: Final = (
 @dataclass(slots=True)
 class Outcomes:
     acknowledged: dict[str, float] = field(default_factory=dict)
-    """Key → `time.time()` of the answer."""
+    """Maps each acknowledged key to the `time.time()` of its response."""
     failed: dict[str, str] = field(default_factory=dict)
-    """Key → the error."""
+    """Maps each failed key to its error."""
 
     def longest_gap_s(self) -> float:
         times = sorted(self.acknowledged.values())
@@ -36,8 +36,8 @@ class Outcomes:
 
 
 class LibraryWriters:
-    """Threads with gRPC's library, which sends a request to another node only if the first one has certainly not looked
-    at it. The value of each key is the key."""
+    """Writer threads that use grpcio directly. It retries on another node only if the first node certainly did not
+    process the request. Each key is its own value."""
 
     def __init__(self, endpoints: list[str], prefix: str, count: int) -> None:
         self._channel = grpc.insecure_channel("ipv4:" + ",".join(endpoints), options=_OPTIONS)
@@ -64,7 +64,7 @@ class LibraryWriters:
                 self.outcomes.acknowledged[key] = time.time()
 
     def stop(self) -> Outcomes:
-        """Ends the writers after their present write. Returns what became of all writes."""
+        """Stops the writers after their current write and returns the outcomes of all writes."""
         self._ended.set()
         for thread in self._threads:
             thread.join()

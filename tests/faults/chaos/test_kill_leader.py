@@ -1,4 +1,4 @@
-"""The short form of `make chaos`."""
+"""A short run of the leader kill test from `make chaos`."""
 
 from __future__ import annotations
 

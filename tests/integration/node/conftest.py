@@ -1,4 +1,4 @@
-"""One cluster of three nodes that many scenarios share, for processes take seconds to start. Each gets it whole."""
+"""A three-node cluster that many tests share, because nodes take seconds to start. It is repaired before each test."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(trio: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """The shared cluster, all of it running, ready and connected. What the nodes logged is shown with a failure."""
+    """Yields the shared cluster with all nodes running, ready and connected. Attaches the node logs to the report if
+    the test fails."""
     settle(trio)
     offsets = {number: log_size(trio, number) for number in trio.nodes}
     yield trio

@@ -1,4 +1,4 @@
-"""Tools for the scenarios of real nodes: quick timers, writers, plain HTTP, logs and metrics."""
+"""Helpers for tests with real node processes: fast timers, background writers, HTTP requests, logs and metrics."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ from rocinante.pb.v1 import flow_pb2
 from tests.support.cluster import ADDRESS, AGREE_S, Cluster, ClusterFailure, Status
 
 FAST: Final = {"tickMs": 10, "heartbeatMs": 50, "electionMs": 1000}
-"""Quick to notice what happens, and not so quick that a node which gets no processor for a while is taken for a dead
-one. (A leader whose process has ended is replaced at once in any case.)"""
+"""Raft timers that detect failures quickly, but tolerate a node that is briefly starved of CPU. A leader whose process
+has exited is replaced immediately regardless of the timers."""
 COMMAND_S: Final = 120.0
 RAN: Final = ": candidate in term"
-"""The log line of a node that stood for election, and did not only ask for pre-votes. (On a busy
-machine there may be an election by chance: another leader is no sign that somebody disturbed the old one.)"""
+"""Log fragment of a node that campaigned, as opposed to only requesting pre-votes. Tests check for it because a leader
+change alone does not prove disruption: a busy host can cause a spurious election."""
 
 
 class Writers:
-    """Threads that each write one unique key after the other, with the Python client and its retries.
+    """Threads that each write a sequence of unique keys through the Python client, with its normal retries.
 
-    with Writers(cluster, 4) as writers:
-        …
-    writers.check()
+        with ConcurrentWriters(cluster, 4) as writers:
+            …
+        writers.check()
     """
 
     def __init__(self, cluster: Cluster, count: int, *, prefix: str, timeout_s: float = AGREE_S) -> None:
@@ -49,9 +49,9 @@ class Writers:
         self._stop = threading.Event()
         self._lock = threading.Lock()
         self.value = ""
-        """The value of every write; empty: the key itself."""
+        """Value to write. If empty, each key is its own value."""
         self.acknowledged: dict[str, float] = {}
-        """Key → time.monotonic() of the answer."""
+        """Maps each acknowledged key to the `time.monotonic()` of its response."""
         self.failed: dict[str, RocinanteError] = {}
         self._threads = [threading.Thread(target=self._run, args=(number,)) for number in range(count)]
 
@@ -73,7 +73,7 @@ class Writers:
     def wait_more(self, count: int, timeout_s: float = AGREE_S) -> None:
         """Waits until `count` more writes are acknowledged."""
         target = len(self.acknowledged) + count
-        self._cluster.wait_until(lambda: len(self.acknowledged) >= target, f"{count} more writes", timeout_s)
+        self._cluster.wait_until(lambda: len(self.acknowledged) >= target, f"{count} more writes are acknowledged", timeout_s)
 
     def __enter__(self) -> Self:
         for thread in self._threads:
@@ -88,7 +88,8 @@ class Writers:
             thread.join()
 
     def check(self) -> None:
-        """Every acknowledged write is there, once, on each running node, and the states are equal."""
+        """Asserts that no write failed, that every running node applied each acknowledged write exactly once, and that
+        the state digests match."""
         assert self.acknowledged
         assert not self.failed, f"{len(self.failed)} writes failed, such as {next(iter(self.failed.items()))}"
         self._cluster.wait_equal_digests()
@@ -96,11 +97,11 @@ class Writers:
             versions = held(self._cluster, number, self._prefix)
             lost = self.acknowledged.keys() - versions.keys()
             assert not lost, f"node{number} lost {len(lost)} acknowledged writes, such as {min(lost)}"
-            assert set(versions.values()) == {1}, f"node{number} holds keys that were written more than once"
+            assert set(versions.values()) == {1}, f"node{number} has keys that were written more than once"
 
 
 def held(cluster: Cluster, number: int, prefix: str) -> dict[str, int]:
-    """The keys below `prefix` that this node itself holds, with their versions."""
+    """Returns the version of each key under `prefix` in the node's local state."""
     request = rpc_pb2.RangeRequest(
         key=f"{prefix}/".encode(), range_end=f"{prefix}0".encode(), serializable=True, keys_only=True
     )
@@ -118,7 +119,7 @@ def rest(
     *,
     timeout_ms: int = 10_000,
 ) -> Answer:
-    """One HTTP request; `body` is sent as JSON, bytes as they are."""
+    """Sends one HTTP request to a node. `body` is encoded as JSON unless it is bytes."""
     connection = http.client.HTTPConnection(ADDRESS, cluster.nodes[number].rest, timeout=timeout_ms / 1000 + 10)
     headers = {"Rocinante-Timeout-Ms": str(timeout_ms), **(more_headers or {})}
     if body is not None and not isinstance(body, bytes):
@@ -133,7 +134,7 @@ def rest(
 
 
 def rocinante(*words: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Runs the command."""
+    """Runs the `rocinante` command and captures its output."""
     command = [sys.executable, "-m", "rocinante.cli.main", *words]
     return subprocess.run(
         command, env={**os.environ, **environment}, capture_output=True, text=True, timeout=COMMAND_S, check=False
@@ -152,13 +153,13 @@ class Answer:
 
     @property
     def error(self) -> tuple[str, str]:
-        """(code, message)"""
+        """The code and message of an error response."""
         error = self.json["error"]
         return error["code"], error["message"]
 
 
 def metrics(cluster: Cluster, number: int) -> dict[str, float]:
-    """The values of /metrics, by name without `rocinante_`, labels in braces."""
+    """Returns the samples of `/metrics`, keyed by metric name and labels, without the `rocinante_` prefix."""
     found: dict[str, float] = {}
     for line in rest(cluster, number, "GET", "/metrics").body.decode().splitlines():
         if line and not line.startswith("#"):
@@ -168,7 +169,7 @@ def metrics(cluster: Cluster, number: int) -> dict[str, float]:
 
 
 def log_since(cluster: Cluster, number: int, offset: int = 0) -> str:
-    """The node's log from this byte on."""
+    """Returns the node's log starting at byte `offset`."""
     return cluster.nodes[number].log.read_bytes()[offset:].decode(errors="replace")
 
 
@@ -181,29 +182,32 @@ def wait_log(cluster: Cluster, number: int, text: str, offset: int = 0, timeout_
 
 
 def wait_drained(cluster: Cluster, number: int, *more: str) -> None:
-    """Waits until the node's buffers are empty. (The node itself proposes the time now and then.)"""
+    """Waits until the node's request queues are empty. Polling is needed because the node periodically proposes the
+    cluster time."""
     names = ("ingress_proposals", "ingress_bytes", "proposals_waiting", *more)
 
     def drained() -> bool:
         counted = metrics(cluster, number)
         return all(counted[name] == 0 for name in names)
 
-    cluster.wait_until(drained, f"node{number} keeps nothing of what was asked")
+    cluster.wait_until(drained, f"the request queues of node{number} are empty")
 
 
 def lead(cluster: Cluster, number: int) -> None:
-    """Hands leadership to this node, and asks again if another one got it meanwhile."""
+    """Transfers leadership to a node, and retries if another node is elected instead."""
 
     def leads() -> bool:
         rest(cluster, number, "POST", "/v1/admin/transfer", {"to": f"node{number}"})
         return cluster.leader() == number
 
-    cluster.wait_until(leads, f"node{number} leads")
+    cluster.wait_until(leads, f"node{number} is the leader")
 
 
 def refused(cluster: Cluster, number: int, records: Sequence[FlowRecord]) -> str:
-    """The refusal of a node that has no room for these flows. It is asked only once: a client would try again until its
-    timeout, and might then not know the outcome of the last try."""
+    """Writes flows that exceed the node's quota and returns the error message.
+
+    Sends a single request, because a client would retry until its timeout and might not learn the outcome of the last
+    attempt."""
     (batch,) = encode_batch(records)
     request = flow_pb2.PutFlowsRequest(batch=batch)
     with pytest.raises(grpc.RpcError) as caught:
@@ -218,7 +222,7 @@ def others(cluster: Cluster, *numbers: int) -> list[int]:
 
 
 def put_many(cluster: Cluster, count: int, *, prefix: str, value: bytes = b"v", node: int | None = None) -> None:
-    """Write `count` keys, many in a transaction, through one node (by default the leader)."""
+    """Writes `count` keys in large transactions through one node, by default the leader."""
     through = node if node is not None else cluster.wait_leader()
     step = min(100, 1_000_000 // (len(value) + 50))
     for first in range(0, count, step):
@@ -230,7 +234,7 @@ def put_many(cluster: Cluster, count: int, *, prefix: str, value: bytes = b"v", 
 
 
 def put_entries(cluster: Cluster, count: int, *, prefix: str, value: bytes = b"v") -> None:
-    """Write one key after the other until the log has grown by `count` entries."""
+    """Writes keys one at a time until the log has grown by `count` entries."""
     leader = cluster.wait_leader()
     with Client(cluster.endpoint(leader), discover=False, timeout_s=AGREE_S) as client:
         first = int(str(cluster.status(leader)["commit"]))
@@ -243,9 +247,9 @@ def put_entries(cluster: Cluster, count: int, *, prefix: str, value: bytes = b"v
 
 
 def put_beyond(cluster: Cluster, *, prefix: str) -> None:
-    """Write until no running node's log reaches back to what a stopped node has. (The leader keeps the log for that
-    node a moment longer, in case it comes back.)"""
-    last = max(int(str(status["last_index"])) for status in cluster.statuses().values())  # it has no more than that
+    """Writes until every running node has compacted the entries that a stopped node needs. The leader briefly retains
+    them in case that node returns."""
+    last = max(int(str(status["last_index"])) for status in cluster.statuses().values())  # upper bound of the stopped node's last index
     turn = 0
     while any(int(str(status["first_index"])) <= last + 1 for status in cluster.statuses().values()):
         put_entries(cluster, 100, prefix=f"{prefix}/{turn}")
@@ -253,7 +257,7 @@ def put_beyond(cluster: Cluster, *, prefix: str) -> None:
 
 
 def settle(cluster: Cluster) -> None:
-    """Repairs a cluster after a test: all nodes run, take part, know one leader and are connected with one another."""
+    """Repairs the cluster after a test, so that all nodes are running, ready and connected, and agree on a leader."""
     for number, node in cluster.nodes.items():
         if node.paused:
             cluster.resume(number)
@@ -276,19 +280,20 @@ def settle(cluster: Cluster) -> None:
             for status in found.values()
         )
 
-    cluster.wait_until(connected, "every node is connected with every other, without an alarm")
+    cluster.wait_until(connected, "all nodes are connected and have no alarms")
 
 
 def number_of(cluster: Cluster, identifier: object) -> int:
-    """The node with this id (as /v1/status writes it)."""
+    """Returns the number of the node with the given ID, in the format of `/v1/status`."""
     for number, status in cluster.statuses().items():
         if status["id"] == identifier:
             return number
-    raise ClusterFailure(f"no node has the id {identifier}")
+    raise ClusterFailure(f"no node has the ID {identifier}")
 
 
 def write_as(cluster: Cluster, number: int, key: str, value: str, session: int, seq: int) -> rpc_pb2.PutResponse:
-    """A put under a client session, without any retry; returns the answer without the fields about the node."""
+    """Sends one put with a client session and no retries. Returns the response without its node-specific header
+    fields."""
     request = rpc_pb2.PutRequest(key=key.encode(), value=value.encode(), prev_kv=True)
     with grpc.insecure_channel(cluster.endpoint(number)) as channel:
         put = channel.unary_unary(
@@ -322,7 +327,7 @@ def number(cluster: Cluster, node: int, key: str) -> int:
 
 
 def reload(cluster: Cluster, number: int, expected: str) -> None:
-    """SIGHUP, and wait until the node has said that it did it."""
+    """Sends SIGHUP to a node and waits until it logs `expected` once more."""
     log = cluster.nodes[number].log
     before = log.read_text().count(expected)
     os.kill(cluster.pid(number), signal.SIGHUP)
@@ -330,7 +335,7 @@ def reload(cluster: Cluster, number: int, expected: str) -> None:
 
 
 def are_connected(cluster: Cluster) -> bool:
-    """Whether all nodes are connected with one another; each of them must let this test in."""
+    """Returns whether all nodes are connected to each other. Every node must accept the test's status requests."""
     statuses = [node.status() for node in cluster.nodes.values()]
     return all(status is not None and are_peers_connected(status) for status in statuses)
 

@@ -1,4 +1,4 @@
-"""Changes the membership of a cluster and waits until its nodes agree."""
+"""Helpers that change a cluster's membership and wait until the nodes agree on it."""
 
 from __future__ import annotations
 
@@ -15,19 +15,20 @@ def identity(cluster: Cluster, number: int) -> int:
 
 
 def members(cluster: Cluster, number: int) -> dict[str, str]:
-    """The members by this node's own view: name → voter or learner."""
+    """Returns the node's local view of the membership, as a map from name to "voter" or "learner"."""
     rows = rest(cluster, number, "GET", "/v1/members").json["members"]
     return {row["name"]: "learner" if row["learner"] else "voter" for row in rows}
 
 
 def wait_members(cluster: Cluster, expected: dict[str, str], numbers: list[int]) -> None:
     cluster.wait_until(
-        lambda: all(members(cluster, number) == expected for number in numbers), f"{numbers} know {expected}"
+        lambda: all(members(cluster, number) == expected for number in numbers), f"nodes {numbers} report the members {expected}"
     )
 
 
 def change(cluster: Cluster, act: Callable[[Client], object], expected: dict[str, str], numbers: list[int]) -> None:
-    """Ask for a change until these nodes know it: on a busy machine a leader may be lost in the middle of it."""
+    """Retries a membership change until the given nodes report `expected`. On a busy host, leadership may be lost
+    during the change."""
 
     def asked() -> bool:
         with Client([cluster.endpoint(number) for number in numbers]) as client:
@@ -37,5 +38,5 @@ def change(cluster: Cluster, act: Callable[[Client], object], expected: dict[str
                 pass
         return members(cluster, numbers[0]) == expected
 
-    cluster.wait_until(asked, f"the change to {expected}")
+    cluster.wait_until(asked, f"the membership changes to {expected}")
     wait_members(cluster, expected, numbers)

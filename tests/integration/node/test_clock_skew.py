@@ -1,4 +1,4 @@
-"""Real nodes whose wall clock is wrong: the cluster's time resists it, and can be corrected."""
+"""Tests that the cluster time tolerates incorrect wall clocks on real nodes and can be corrected."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ time.time_ns = lambda: real() + int(offset.read_text()) * 1_000_000
 
 
 class WallClock:
-    """The wall clock of all nodes of a cluster. It can be set while they run."""
+    """A fake wall clock shared by all nodes of a cluster. It can be set while they run."""
 
     def __init__(self, cluster: Cluster, offset_ms: int) -> None:
         self._site = cluster.directory / "site"
@@ -50,7 +50,7 @@ def flow(port: int) -> FlowTuple:
 
 
 def left_ms(client: Client, port: int) -> int | None:
-    """Returns the lifetime of a flow by the true time; None if the cluster does not have it."""
+    """Returns the flow's remaining lifetime by the real clock, or None if the cluster does not have the flow."""
     found = client.flows.get(flow(port))
     return None if found is None else found.record.deadline_ms - now_ms()
 
@@ -60,25 +60,25 @@ def put_with_ttl(client: Client, port: int) -> None:
 
 
 def wait_alarm(cluster: Cluster, text: str) -> None:
-    cluster.wait_until(lambda: text in str(cluster.status(1)["alarms"]), f"the alarm {text!r}")
+    cluster.wait_until(lambda: text in str(cluster.status(1)["alarms"]), f"the alarm {text!r} is raised")
 
 
 def wait_correct(cluster: Cluster) -> None:
     with Client(cluster.endpoints()) as client:
         cluster.wait_until(
             lambda: all(abs(client.cluster.status(at).now_ms - now_ms()) < 60_000 for at in cluster.endpoints()),
-            "the time",
+            "the cluster time is correct",
         )
-    cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "no alarm")
+    cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all alarms are cleared")
 
 
 def test_start_a_year_ahead_keeps_time_and_flows(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1, timers=FAST) as cluster, Client(cluster.endpoints()) as client:
         cluster.start()
         put_with_ttl(client, 1)
-        cluster.wait_until(lambda: any("clock" in str(line) for line in client.admin.log()), "the time is in the log")
+        cluster.wait_until(lambda: any("clock" in str(line) for line in client.admin.log()), "the log has a clock entry")
         put_with_ttl(client, 1)
-        client.admin.snapshot()  # the stored commit index may lag, and a cluster without a time adopts its host's
+        client.admin.snapshot()  # The stored commit index may lag, and a cluster without a stored time adopts the host's clock.
         cluster.stop(1)
         clock = WallClock(cluster, YEAR_MS)
         cluster.start()
@@ -99,7 +99,7 @@ def test_first_start_in_1970_is_corrected_with_the_clock(tmp_path: Path) -> None
         client.flows.put([FlowRecord(flow(1)), FlowRecord(flow(2), deadline_ms=now_ms())])
         clock.set(0)
         wait_correct(cluster)
-        assert (left_ms(client, 1) or 0) > 0, "the node set its deadline, which moves with the time"
+        assert (left_ms(client, 1) or 0) > 0, "a deadline set by the node should move with the cluster time"
         assert left_ms(client, 2) is None
 
 
@@ -146,7 +146,7 @@ def test_linked_datacenter_follows_a_backward_correction(tmp_path: Path) -> None
         here, there = datacenters.clients("dc1"), datacenters.clients("dc2")
         here.flows.put(FlowRecord(flow(1)))
         there.flows.put(FlowRecord(flow(2)))
-        wrong.wait_until(lambda: bool(left_ms(there, 1) and left_ms(here, 2)), "the flows are copied")
+        wrong.wait_until(lambda: bool(left_ms(there, 1) and left_ms(here, 2)), "the flows are replicated")
         clock.set(0)
         with here.flows.mirror() as mirror:
             assert rest(wrong, 1, "POST", "/v1/admin/time", {}).status == 200

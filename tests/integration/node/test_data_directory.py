@@ -1,4 +1,5 @@
-"""A node finds its data directory by its id, even if the controller was renamed, and takes none that was put aside."""
+"""Tests that a node finds its data directory by node ID, even after a rename, and ignores directories that were set
+aside."""
 
 from __future__ import annotations
 
@@ -17,12 +18,13 @@ from tests.support.cluster import Cluster
 from tests.support.node_startup import NAMES, cluster, start
 
 
-@pytest.fixture(params=["noted", "of the released version"])
+@pytest.fixture(params=["with name file", "without name file"])
 def base(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """Three nodes have their data in it."""
+    """Returns a base directory with the data of three nodes. The released version does not write the directory name
+    file."""
     for name in NAMES:
         assert start(cluster(tmp_path), name) == (tmp_path / f"test-{name}", True)
-        if request.param != "noted":
+        if request.param != "with name file":
             (tmp_path / f"test-{name}" / data_directory.PLACE).unlink()
     return tmp_path
 
@@ -32,12 +34,12 @@ def test_a_renamed_node_takes_its_data_along(base: Path) -> None:
     assert start(renamed, "alpha") == (base / "test-alpha", False)
     assert not (base / "test-node1").exists()
     assert start(renamed, "alpha") == (base / "test-alpha", False)
-    assert start(cluster(base), "node1") == (base / "test-node1", False), "and back"
+    assert start(cluster(base), "node1") == (base / "test-node1", False), "reverting the name should move the data back"
 
 
 def test_those_behind_a_removed_one_without_a_name_are_numbered_anew(base: Path) -> None:
     left = cluster(base, {"node1": 2, "node2": 3})
-    assert start(left, "node1") == (base / "test-node2", False), "its place is taken by the data of who was removed"
+    assert start(left, "node1") == (base / "test-node2", False), "the expected path still holds the removed node's data"
     assert start(left, "node2") == (base / "test-node3", False)
     shutil.rmtree(base / "test-node1")
     assert start(left, "node1") == (base / "test-node1", False)
@@ -62,7 +64,7 @@ def test_two_swap_their_names(base: Path) -> None:
 def test_another_address_is_refused_with_what_to_do(base: Path) -> None:
     moved = cluster(base, {"node1": 7, "node2": 2, "node3": 3})
     with pytest.raises(
-        DataDirectoryError, match=r"test-node1 belongs to node .* \(node1, 127.0.0.1:35001\), .*Set them"
+        DataDirectoryError, match=r"test-node1 belongs to node .* \(node1, 127.0.0.1:35001\), .*Revert them"
     ):
         start(moved, "node1")
 
@@ -71,20 +73,21 @@ def test_another_address_is_refused_with_what_to_do(base: Path) -> None:
 def test_what_was_put_aside_is_not_taken(base: Path, aside: str, caplog: pytest.LogCaptureFixture) -> None:
     (base / "test-node1").rename(base / aside)
     assert start(cluster(base), "node1") == (base / "test-node1", True)
-    assert f"{base / aside} has data of 127.0.0.1:35001, which is not used" in caplog.text
+    assert f"ignoring {base / aside}, which contains data of 127.0.0.1:35001" in caplog.text
 
 
 def test_another_name_of_the_cluster_is_another_cluster_and_says_so(
     base: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert start(cluster(base, name="prod"), "node1") == (base / "prod-node1", True)
-    assert f"{base / 'test-node1'} has data of 127.0.0.1:35001, which is not used: it is of cluster test" in caplog.text
+    assert f"ignoring {base / 'test-node1'}, which contains data of 127.0.0.1:35001: it belongs to cluster test" in caplog.text
 
 
 def test_an_option_names_the_place_as_the_unit_does(base: Path) -> None:
-    """`--data-dir BASE/NAME`: the same rule; any other directory is just what was asked for."""
+    """`--data-dir BASE/NAME` follows the same renaming rule as the default path. Any other directory is used as
+    given."""
     assert start(cluster(base), "node1", base / "node1") == (base / "node1", False)
-    assert start(cluster(base), "node1") == (base / "node1", False), "without the option it is found there"
+    assert start(cluster(base), "node1") == (base / "node1", False), "the directory should be found without the option"
     renamed = cluster(base, {"alpha": 1, "node2": 2, "node3": 3})
     assert start(renamed, "alpha", base / "alpha") == (base / "alpha", False)
     assert start(renamed, "alpha", base / "a-trial") == (base / "a-trial", True)
@@ -96,7 +99,7 @@ def test_two_that_could_be_it_are_refused(base: Path) -> None:
     (base / "node1" / data_directory.PLACE).write_text("node1\n")
     renamed = cluster(base, {"alpha": 1, "node2": 2, "node3": 3})
     with pytest.raises(
-        DataDirectoryError, match=r"both have data of alpha .*: move away the one that is not to be used"
+        DataDirectoryError, match=r"both contain data of alpha .*: move away the one that should not be used"
     ):
         start(renamed, "alpha")
 
@@ -106,7 +109,7 @@ def test_another_data_dir_is_refused_where_the_data_is_in_the_usual_one(
 ) -> None:
     other = tmp_path_factory.mktemp("disk")
     monkeypatch.setattr(data_directory, "StorageOptions", lambda: StorageOptions(data_dir=base))
-    with pytest.raises(DataDirectoryError, match=f"storage.dataDir is {other}, and the data of node1 .*: move it"):
+    with pytest.raises(DataDirectoryError, match=f"storage.dataDir is {other}, but the data of node1 .*: move it"):
         start(cluster(other), "node1")
     assert start(cluster(other), "node1", other / "test-node1") == (other / "test-node1", True)
 
@@ -124,7 +127,7 @@ def test_a_first_start_that_fails_removes_nothing_that_was_found(base: Path) -> 
 
 
 def test_a_renamed_node_still_has_its_keys(tmp_path: Path) -> None:
-    """This node is a real process, and alone in its cluster: no other node could bring the keys back."""
+    """Uses a real single-node cluster, so that no peer can restore the keys."""
     with Cluster(tmp_path, nodes=1) as running:
         running.start()
         running.wait_leader()
@@ -136,5 +139,5 @@ def test_a_renamed_node_still_has_its_keys(tmp_path: Path) -> None:
         running.start()
         running.wait_leader()
         assert running.get(1, "greeting") == "hello"
-        assert "was in" in node.log.read_text()
+        assert "moved the data directory of" in node.log.read_text()
         assert running.status(1)["leader_name"] == "alpha"

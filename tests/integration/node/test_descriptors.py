@@ -1,4 +1,4 @@
-"""More clients than the process may have descriptors: the node keeps what its files and the other nodes need."""
+"""Tests that a node reserves file descriptors for its files and peers when clients exceed the process limit."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from tests.support.cluster import ADDRESS, Cluster
 
 LIMIT = 200
 BEGIN = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
-"""An HTTP/2 connection without a call."""
+"""The bytes that open an HTTP/2 connection without starting a call."""
 REFUSED = "no room for more connections"
 
 
 @contextmanager
 def few_descriptors(cluster: Cluster, number: int) -> Iterator[None]:
-    """Lets the node open LIMIT files for a while."""
+    """Temporarily limits the node to `DESCRIPTOR_LIMIT` open files."""
     process = cluster.pid(number)
     before = resource.prlimit(process, resource.RLIMIT_NOFILE)
-    assert before[0] == before[1], "it raises its soft limit at its start"
+    assert before[0] == before[1], "the node should raise its soft limit at startup"
     resource.prlimit(process, resource.RLIMIT_NOFILE, (LIMIT, before[1]))
     try:
         yield
@@ -34,7 +34,7 @@ def few_descriptors(cluster: Cluster, number: int) -> Iterator[None]:
 
 
 def is_served(client: socket.socket) -> bool:
-    """Whether the node answers this client, and does not close its connection."""
+    """Returns whether the node responds to the client instead of closing its connection."""
     try:
         return bool(client.recv(1))
     except ConnectionResetError:
@@ -49,7 +49,8 @@ def is_ready(client: HTTPConnection) -> bool:
 
 
 def answers_health(cluster: Cluster, number: int) -> bool:
-    """False where the node has not yet dealt with all connections that came before."""
+    """Returns whether `/readyz` succeeds on a new connection. It fails until the node has handled all earlier
+    connections."""
     try:
         return rest(cluster, number, "GET", "/readyz").status == 200
     except ConnectionError:
@@ -76,10 +77,10 @@ def test_clients_leave_descriptors_for_files_and_other_nodes(cluster: Cluster, p
             with Client(node.endpoint, discover=False) as operator:
                 assert operator.cluster.status(node.endpoint).name == node.name
             assert REFUSED in str(cluster.status(leader)["alarms"])
-        cluster.wait_until(lambda: answers_health(cluster, leader), "a new connection is answered about health")
-        assert is_ready(early), "who was served before is still served"
+        cluster.wait_until(lambda: answers_health(cluster, leader), "a health probe succeeds on a new connection")
+        assert is_ready(early), "existing connections should still be served"
         cluster.restart(other)
-        cluster.wait_until(lambda: "'connected': False" not in str(cluster.status(leader)["peers"]), "all meet again")
+        cluster.wait_until(lambda: "'connected': False" not in str(cluster.status(leader)["peers"]), "all peers reconnect")
         for turn in range(3):
             cluster.put(others(cluster, leader)[turn % 2], f"descriptors/{port}", str(turn))
             assert rest(cluster, leader, "POST", "/v1/admin/snapshot", {}).status in (200, 429)

@@ -1,4 +1,5 @@
-"""Why a node does not start, or ends: a line that says so, and the exit status that systemd acts on."""
+"""Tests the error messages and exit statuses of a node that fails to start or has to exit. systemd acts on the
+status."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ FILE_BYTES = 512 * 1024
 
 @pytest.fixture(scope="module")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Two of three nodes have run and written something; node3 never started. None runs."""
+    """Yields a stopped three-node cluster in which two nodes have data and node3 has never started."""
     with Cluster(tmp_path_factory.mktemp("exits"), timers=FAST) as cluster:
         cluster.start(1, 2)
         put_entries(cluster, 20, prefix="exits")
@@ -41,8 +42,9 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def ended(cluster: Cluster, number: int, data: Path | None = None) -> tuple[int, list[str]]:
-    """Starts a node that cannot run: (its exit status, its output without log lines, which begin with the time).
-    `data`: its directory this time."""
+    """Starts a node that is expected to fail, and returns its exit status and its output without timestamped log lines.
+
+    `data` overrides the data directory for this run."""
     node = cluster.nodes[number]
     offset, before = log_size(cluster, number) if node.log.exists() else 0, node.data
     node.data = data or before
@@ -67,7 +69,7 @@ def test_a_port_that_is_taken_is_one_line_and_status_1(stopped: Cluster, which: 
     assert status == EXIT_FAILED
     assert len(said) == 1
     assert "is in use" in said[0]
-    assert not node.data.exists(), "nothing was made"
+    assert not node.data.exists(), "no data directory should be created"
 
 
 def test_a_directory_that_cannot_be_made_is_one_line_and_status_75(stopped: Cluster) -> None:
@@ -111,14 +113,14 @@ def test_a_newer_format_is_status_65_and_names_both(stopped: Cluster) -> None:
 def test_a_damaged_log_is_status_65_says_what_to_do_and_is_not_touched(stopped: Cluster) -> None:
     (file,) = (stopped.nodes[2].data / "log").glob("*.seg")
     content = file.read_bytes()
-    at = HEADER_BYTES + 500  # one of the first writes
+    at = HEADER_BYTES + 500  # within one of the first writes
     file.write_bytes(content[:at] + bytes(byte ^ 0xFF for byte in content[at : at + 64]) + content[at + 64 :])
     status, said = ended(stopped, 2)
     assert (status, len(said)) == (EXIT_DATA, 1)
     assert "damaged" in said[0]
     assert "must not vote" in said[0]
     assert "join again" in said[0]
-    assert ended(stopped, 2)[0] == EXIT_DATA, "nothing repairs it behind one's back"
+    assert ended(stopped, 2)[0] == EXIT_DATA, "a restart should not silently repair the log"
 
 
 def test_a_wrong_yaml_is_status_2_with_a_line_for_each_mistake(stopped: Cluster) -> None:
@@ -142,7 +144,7 @@ def test_a_name_that_is_not_in_the_file_is_status_1(stopped: Cluster) -> None:
     finally:
         stopped.nodes[3].name = before
     assert (status, len(said)) == (EXIT_FAILED, 1)
-    assert "no controller is named 'node9'" in said[0]
+    assert "no node is named 'node9'" in said[0]
 
 
 def test_a_failed_disk_ends_the_node_with_74_and_the_others_go_on(cluster: Cluster) -> None:
@@ -151,16 +153,16 @@ def test_a_failed_disk_ends_the_node_with_74_and_the_others_go_on(cluster: Clust
     cluster.nodes[leader].expected_to_run = False
     with Writers(cluster, 2, prefix="exits/disk") as writers:
         writers.wait_more(20)
-        # From here on no file of the process may grow beyond this: the log's write fails as on a full disk.
+        # With this file size limit, WAL writes fail as they would on a full disk.
         resource.prlimit(cluster.pid(leader), resource.RLIMIT_FSIZE, (FILE_BYTES, FILE_BYTES))
         with Writers(cluster, 2, prefix="exits/filling") as filling:
             filling.value = "x" * 50_000
             assert cluster.wait_exit(leader, 120.0) == EXIT_STORAGE
         other = cluster.wait_leader(other_than=leader)
         writers.wait_more(20)
-    said = f"node{leader} has ended: its disk has failed"
-    cluster.wait_until(lambda: said in str(texts(cluster, other)), "the other nodes have its last event")
-    assert said in str(ask(cluster, other, "/v1/status")["headline"]["concerns"]), "so they can say why it is gone"
+    said = f"node{leader} has exited because its disk failed"
+    cluster.wait_until(lambda: said in str(texts(cluster, other)), "the peers receive the node's last event")
+    assert said in str(ask(cluster, other, "/v1/status")["headline"]["concerns"]), "the peers should report why the node exited"
     text = log_since(cluster, leader, offset)
     assert "FATAL: the data directory can no longer be written or trusted" in text
     writers.check()
@@ -174,16 +176,16 @@ def test_a_nearly_full_disk_raises_an_alarm_refuses_writes_and_answers_reads(tmp
         leader = cluster.wait_leader()
         follower = others(cluster, leader)[0]
         cluster.put(leader, "exits/room", "v")
-        # The leader alone gets a configuration by which its disk is nearly full.
+        # Only the leader gets a disk reserve so large that its disk counts as nearly full.
         cluster.options["storage"] = {"diskReserveBytes": 1024**4}
         cluster.nodes[leader].config = tmp_path / "full.yaml"
         cluster.write_config(tmp_path / "full.yaml")
         cluster.restart(leader)
         lead(cluster, leader)
-        cluster.wait_until(lambda: "nearly full" in str(cluster.status(leader)["alarms"]), "the alarm")
+        cluster.wait_until(lambda: "nearly full" in str(cluster.status(leader)["alarms"]), "the disk alarm is raised")
         assert "ALARM: the disk is nearly full" in log_since(cluster, leader)
         for node in (leader, follower):
-            cluster.wait_until(lambda n=node: _put(cluster, n)[0] != 503, "there is a leader")  # type: ignore[misc]
+            cluster.wait_until(lambda n=node: _put(cluster, n)[0] != 503, "a leader is elected")  # type: ignore[misc]
             answer = _put(cluster, node)
             assert answer[0] == 429, f"through node{node}: {answer}"
             assert "nearly full" in answer[1]

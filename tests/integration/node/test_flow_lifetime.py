@@ -1,4 +1,4 @@
-"""The life of flows on real nodes: time-outs, the cluster's time when wall clocks jump, a mass expiry, a full table."""
+"""Tests flow expiry on real nodes: timeouts, wall clock jumps, mass expiry and a full flow table."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from tests.integration.node.helpers import FAST, refused, rest
 from tests.support.cluster import Cluster
 
 HOUR_S = 3600
+TIME_ALARM_TEXTS = ("cluster time", "cluster's time")
 FAKE_WALL = """\
 import os, time
 
@@ -30,7 +31,8 @@ def _now_ns():
 time.time_ns = _now_ns
 time.time = lambda: _now_ns() / 1e9
 """
-"""A node's wall clock is off by what a file says. Its monotonic clock is not."""
+"""A `sitecustomize` module that shifts a node's wall clock by the seconds in a file. The monotonic clock is
+unaffected."""
 
 
 def flow(number: int, protocol: str = "udp", *, zone: int = 0, **fields: object) -> FlowRecord:
@@ -73,7 +75,7 @@ def test_time_outs_by_protocol_state_and_zone(tmp_path: Path) -> None:
                 assert seconds - 2 < left_s < seconds + 90, record
             forever = flow(6, deadline_ms=NO_DEADLINE)
             client.flows.put([forever, flow(7, "tcp", tcp_state=TcpState.CLOSE)])
-            cluster.wait_until(lambda: flows_on(cluster, 1) == 6, "what is closed ends after a second")
+            cluster.wait_until(lambda: flows_on(cluster, 1) == 6, "the closed TCP flow expires after one second")
             found = one(client, forever)
             assert found is not None
             assert found.record.deadline_ms == NO_DEADLINE
@@ -87,7 +89,7 @@ def test_an_update_moves_the_deadline(tmp_path: Path) -> None:
             client.flows.put([flow(1), flow(2)])
             first = one(client, flow(1))
             assert first is not None
-            # Until the flow that was written with it has ended.
+            # Keep updating flow 1 until flow 2, which was written with it, has expired.
             while True:
                 ended = one(client, flow(2)) is None
                 client.flows.put([flow(1)])
@@ -96,7 +98,7 @@ def test_an_update_moves_the_deadline(tmp_path: Path) -> None:
                 if ended:
                     break
             assert found.record.deadline_ms > first.record.deadline_ms
-            cluster.wait_until(lambda: flows_on(cluster, 1) == 0, "both are gone")
+            cluster.wait_until(lambda: flows_on(cluster, 1) == 0, "both flows expire")
 
 
 def test_time_outs_can_be_off(tmp_path: Path) -> None:
@@ -111,7 +113,7 @@ def test_time_outs_can_be_off(tmp_path: Path) -> None:
 
 
 class Clocks:
-    """The wall clocks of a cluster's nodes."""
+    """Fake wall clocks for the nodes of a cluster, each with its own offset."""
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:
         code = directory / "code"
@@ -135,13 +137,13 @@ def clocked(tmp_path: Path) -> Iterator[tuple[Cluster, Clocks]]:
 
 
 def wait_until_the_time_is_said(cluster: Cluster, leader: int) -> None:
-    """Waits for the leader's first CLOCK: before, the cluster has no time of its own."""
+    """Waits for the leader's first CLOCK command. Until then, there is no cluster time."""
 
     def said() -> bool:
         lines = rest(cluster, leader, "GET", "/v1/committed?last=100").json["entries"]
         return any("clock: " in command for line in lines for command in line["commands"])
 
-    cluster.wait_until(said, "the leader has said the time")
+    cluster.wait_until(said, "the leader commits a clock command")
 
 
 def test_a_leaders_clock_that_jumps_ends_no_flow_and_is_told(clocked: tuple[Cluster, Clocks]) -> None:
@@ -153,16 +155,16 @@ def test_a_leaders_clock_that_jumps_ends_no_flow_and_is_told(clocked: tuple[Clus
         client.flows.put([flow(number, deadline_ms=int((time.time() + 200) * 1000)) for number in range(100)])
         for jump_s, direction in ((288, "ahead of"), (-288, "behind"), (5 * HOUR_S, "ahead of")):
             clocks.put(jump_s, leader)
-            cluster.wait_until(lambda: f"{direction} the cluster's time" in alarms(cluster, leader), "the alarm")  # noqa: B023
+            cluster.wait_until(lambda: f"{direction} the cluster time" in alarms(cluster, leader), "the clock alarm is raised")  # noqa: B023
             assert len(list(client.flows.list())) == 100
-            assert not any("cluster's time" in alarms(cluster, number) for number in others)
+            assert not any(text in alarms(cluster, number) for number in others for text in TIME_ALARM_TEXTS)
             client.flows.put([flow(1000)])
             found = one(client, flow(1000))
             assert found is not None
-            assert abs(found.record.deadline_ms / 1000 - time.time() - 30) < 15, "stamped by the cluster's time"
+            assert abs(found.record.deadline_ms / 1000 - time.time() - 30) < 15, "the deadline should be based on the cluster time"
             client.flows.delete([flow(1000)])
         clocks.put(0, leader)
-        cluster.wait_until(lambda: not alarms(cluster, leader), "the alarm is over")
+        cluster.wait_until(lambda: not alarms(cluster, leader), "the alarm is cleared")
 
 
 def test_a_cluster_that_was_down_catches_up_at_once(clocked: tuple[Cluster, Clocks]) -> None:
@@ -175,9 +177,9 @@ def test_a_cluster_that_was_down_catches_up_at_once(clocked: tuple[Cluster, Cloc
         clocks.put(HOUR_S)
         cluster.start()
         cluster.wait_leader()
-        cluster.wait_until(lambda: all(flows_on(cluster, number) == 1 for number in cluster.nodes), "they have ended")
+        cluster.wait_until(lambda: all(flows_on(cluster, number) == 1 for number in cluster.nodes), "the flows expire")
         assert [entry.record.original for entry in client.flows.list()] == [flow(99).original]
-    assert not any("cluster's time" in alarms(cluster, number) for number in cluster.nodes)
+    assert not any(text in alarms(cluster, number) for number in cluster.nodes for text in TIME_ALARM_TEXTS)
 
 
 def test_many_flows_that_end_together_end_soon_and_on_all_nodes(tmp_path: Path) -> None:
@@ -190,23 +192,23 @@ def test_many_flows_that_end_together_end_soon_and_on_all_nodes(tmp_path: Path) 
             for batch in encode_batch(flow(number, deadline_ms=deadline_ms) for number in range(count)):
                 client.flows.put(batch)
             client.flows.put([flow(count + 1, deadline_ms=NO_DEADLINE)])
-            cluster.wait_until(lambda: time.time() * 1000 > deadline_ms, "they are due")
-            cluster.wait_until(lambda: client.flows.get([flow(1)]) == (None,), "hidden, by the cluster's time")
-            cluster.wait_until(lambda: all(flows_on(cluster, number) == 1 for number in cluster.nodes), "gone")
+            cluster.wait_until(lambda: time.time() * 1000 > deadline_ms, "the deadline passes")
+            cluster.wait_until(lambda: client.flows.get([flow(1)]) == (None,), "reads hide the expired flows")
+            cluster.wait_until(lambda: all(flows_on(cluster, number) == 1 for number in cluster.nodes), "all nodes delete the expired flows")
             cluster.wait_equal_digests()
             client.flows.put([flow(1, deadline_ms=NO_DEADLINE)])
             assert client.flows.delete_where(FlowSelection(protocol=["udp"])).deleted == 2
 
 
 def test_a_full_table_takes_updates_but_no_new_flows(tmp_path: Path) -> None:
-    flows = {"max": 1000, "maxBytes": 1 << 20, "timeouts": "off"}  # UDP's 30 s may be over before the table is full
+    flows = {"max": 1000, "maxBytes": 1 << 20, "timeouts": "off"}  # the 30 s UDP timeout could expire flows before the table is full
     with Cluster(tmp_path, nodes=1, flows=flows, timers=FAST) as cluster:
         cluster.start()
         cluster.wait_leader()
         with Client(cluster.endpoints(), timeout_s=60) as client:
             client.flows.put([flow(number) for number in range(950)])
             cluster.wait_until(
-                lambda: "little room for more flows: 950 of 1000" in alarms(cluster, 1), "the alarm before"
+                lambda: "little room for more flows: 950 of 1000" in alarms(cluster, 1), "the nearly-full alarm is raised"
             )
             client.flows.put([flow(number) for number in range(1000)])
             client.flows.put([flow(number, mark=7) for number in range(500, 1000)])
@@ -218,4 +220,4 @@ def test_a_full_table_takes_updates_but_no_new_flows(tmp_path: Path) -> None:
             client.flows.put([flow(number, application_data=data) for number in range(2000, 2750)])
             more = [flow(number, application_data=data) for number in range(3000, 3100)]
             assert "bytes (flows.maxBytes)" in refused(cluster, 1, more)
-            cluster.wait_until(lambda: "little room for more flows" in alarms(cluster, 1), "the alarm of bytes")
+            cluster.wait_until(lambda: "little room for more flows" in alarms(cluster, 1), "the byte quota alarm is raised")

@@ -1,4 +1,4 @@
-"""Readiness and liveness follow the progress of a node, and all probes agree."""
+"""Tests that readiness and liveness reflect a node's progress, and that all health probes agree."""
 
 from __future__ import annotations
 
@@ -49,7 +49,8 @@ PUT: Final = rpc_pb2.PutRequest(key=b"key").SerializeToString()
     ],
 )
 def test_detector_reports_pending_work_without_progress(samples: str, expected: str) -> None:
-    """One letter a second: `.` nothing is pending, `w` work waits, `c` some was completed and more is pending."""
+    """Each letter is one second: `.` idle, `w` work is pending, `c` some work completed and more is pending. In
+    `expected`, `S` means stalled."""
     past: list[str] = []
     detector = StallDetector(Activity("", Scope.PROCESS, lambda: past.count("c"), lambda: past[-1] != "."))
     found = ""
@@ -61,7 +62,7 @@ def test_detector_reports_pending_work_without_progress(samples: str, expected: 
 
 
 class Leader:
-    """A hand-driven leader with a virtual clock, whose peer responds as far as the test lets it."""
+    """A manually driven leader with a virtual clock. The test controls which responses its peer sends."""
 
     def __init__(self, driven: HandDriven) -> None:
         self.driven, self.node = driven, driven.node
@@ -75,7 +76,8 @@ class Leader:
         self.run(1)
 
     def run(self, seconds: int, step: Callable[[], object] | None = None) -> NodeStatus:
-        """Lets time pass. `step` replaces the work of the node's threads."""
+        """Advances the clock by `seconds` and returns the node's status. `step` replaces the work of the node's
+        threads."""
         for _ in range(seconds):
             for _ in range(4):
                 self.driven.now += 0.25
@@ -126,7 +128,8 @@ def test_failing_reads_make_the_node_unready_but_leave_it_live(leader: Leader) -
 
 
 def test_failing_writes_keep_the_node_unready_after_clients_gave_up(leader: Leader) -> None:
-    """The peer confirms reads and stores nothing, as with a hung disk. No client is needed for the recovery."""
+    """The peer confirms reads but stores no entries, as with a hung disk. The node must recover without client
+    traffic."""
     leader.stores, revision = False, leader.node.status().revision
     write = leader.node.propose(Kind.KV_PUT, PUT, timeout_s=0.5)
     assert "no write has completed" in leader.run(8).unavailable_reason
@@ -145,19 +148,19 @@ def test_lost_quorum_leaves_the_node_live(leader: Leader) -> None:
 
 
 def test_node_is_not_ready_with_a_new_leader_before_reads_succeed(leader: Leader) -> None:
-    """Under packet loss a node hears from a leader now and then, and serves nothing."""
+    """Under packet loss, a node may occasionally receive a heartbeat and still be unable to serve requests."""
     leader.run(8, leader.driven.settle)
     leader.driven.feed(raft_message(MessageType.HEARTBEAT, term=3))
-    leader.node.health.check()  # the election timeout is random, and may end before the next check
+    leader.node.health.check()  # the randomized election timeout may expire before the next check
     status = leader.node.status()
     assert status.leader
     assert "no linearizable read has completed" in status.unavailable_reason
     status = leader.run(8, leader.driven.settle)
-    assert (status.leader, status.stall in status.alarms) == (0, True), "the alarm outlasts the leader"
+    assert (status.leader, status.stall in status.alarms) == (0, True), "the alarm should remain after the leader is lost"
 
 
 def test_node_is_not_ready_before_its_first_read(leader: Leader) -> None:
-    """A node that knows the leader may still need a snapshot."""
+    """A node that knows the leader may still be waiting for a snapshot."""
     admission, leader.confirms = leader.node.replica.admission, False
     admission.enabled = False
     leader.run(1)
@@ -235,7 +238,7 @@ def test_blocked_rest_workers_are_detected_and_probes_still_respond(monkeypatch:
 
 
 def probes(cluster: Cluster, number: int) -> tuple[int, int, int]:
-    """The responses of /readyz, /health and gRPC's health check."""
+    """Returns the statuses of `/readyz`, `/health` and the gRPC health check."""
     check = cluster.call(number, HEALTH + "Check", health_pb2.HealthCheckRequest(), health_pb2.HealthCheckResponse)
     return rest(cluster, number, "GET", "/readyz").status, rest(cluster, number, "GET", "/health").status, check.status
 
@@ -252,7 +255,7 @@ def test_leader_with_hung_disk_steps_down_and_all_probes_report_it(tmp_path: Pat
             disks[number] = stack.enter_context(closing(FaultyDisk(node.data, node.log.with_suffix(".control"))))
             node.environment.update(disks[number].environment())
         cluster.start()
-        cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes vote")
+        cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes can vote")
         hung = cluster.wait_leader()
         other = hung % 3 + 1
         channel = stack.enter_context(grpc.insecure_channel(cluster.endpoint(hung)))
@@ -268,18 +271,18 @@ def test_leader_with_hung_disk_steps_down_and_all_probes_report_it(tmp_path: Pat
         cluster.wait_until(lambda: metrics(cluster, other)["state_leases"] == 0, "the lease expires")
 
         alarm = f"node{hung}: the disk has stalled: a sync of the log in {cluster.nodes[hung].data}"
-        cluster.wait_until(lambda: all(alarm in headline(cluster, each) for each in cluster.nodes), "all name the disk")
+        cluster.wait_until(lambda: all(alarm in headline(cluster, each) for each in cluster.nodes), "all nodes report the stalled disk")
         assert probes(cluster, hung) == (503, 503, NOT_SERVING)
         assert NOT_SERVING in changes
         assert metrics(cluster, hung)["storage_sync_pending_seconds"] > LIMIT_S - 1
-        assert "stepped down as leader: a sync of the log" in log_since(cluster, hung)
+        assert "stepped down as leader: a WAL sync" in log_since(cluster, hung)
         checked = rocinante("status", "--check", "-c", cluster.endpoint(other))
         assert (checked.returncode, "the disk has stalled" in checked.stdout) == (1, True), checked
-        cluster.wait_until(lambda: rest(cluster, hung, "GET", "/livez").status == 503, "it is not live")
+        cluster.wait_until(lambda: rest(cluster, hung, "GET", "/livez").status == 503, "the liveness probe fails")
         assert rest(cluster, other, "GET", "/livez").status == 200
 
         disks[hung].clear()
-        cluster.wait_until(lambda: probes(cluster, hung) == (200, 200, SERVING), "it is ready again")
+        cluster.wait_until(lambda: probes(cluster, hung) == (200, 200, SERVING), "the node is ready again")
         assert SERVING in changes
         assert rest(cluster, hung, "GET", "/livez").status == 200
-        cluster.wait_until(lambda: alarm not in headline(cluster, other), "the alarm is over")
+        cluster.wait_until(lambda: alarm not in headline(cluster, other), "the alarm is cleared")

@@ -1,4 +1,5 @@
-"""Keys on the disk of real nodes: a kill, a follower without data, a backup, and the step from the last release."""
+"""Tests the on-disk key store on real nodes: crash recovery, wiped followers, backups and upgrades from earlier
+releases."""
 
 from __future__ import annotations
 
@@ -55,7 +56,7 @@ def count(cluster: Cluster, number: int) -> int:
 
 
 def test_a_table_larger_than_its_cache(tmp_path: Path) -> None:
-    """It is there after a kill, on a follower without data and in a backup."""
+    """The keys survive a kill, reach a wiped follower and are included in a backup."""
     storage = {"compactEntries": 100, "keepEntries": 0, "cacheBytes": MIB}
     with Cluster(tmp_path, nodes=3, timers=FAST, storage=storage) as cluster:
         cluster.start()
@@ -99,10 +100,11 @@ def test_the_keys_of_a_release_without_a_store_move_at_the_first_start_that_may_
 
 
 def test_version_0_3_0_and_this_one_go_on_with_each_others_keys(tmp_path: Path) -> None:
-    """0.3.0 does not mark how far the values go, and leaves the marks of this version as they are. This version
-    keeps the old rules here, as it does while another member runs 0.3.0."""
+    """Release 0.3.0 does not record the extent of the stored values and leaves this version's markers unchanged.
+
+    The test pins this version to the old cluster version, as happens while another member runs 0.3.0."""
     (tmp_path / "sitecustomize.py").write_text(
-        "from rocinante.server.node.consensus.cluster_version import RulesUpgrade\nRulesUpgrade._known_by_all = lambda *_: 0\n"
+        "from rocinante.server.node.consensus.cluster_version import ClusterVersionUpgrader\nClusterVersionUpgrader._find_common_version = lambda *_: 0\n"
     )
     with Cluster(tmp_path / "cluster", nodes=1, timers=FAST, storage={"keepEntries": 0}) as cluster:
         for turn, version in enumerate((released("0.3.0"), None, released("0.3.0"), None)):
@@ -122,7 +124,7 @@ def test_version_0_3_0_and_this_one_go_on_with_each_others_keys(tmp_path: Path) 
 def test_a_stopped_node_is_saved_if_its_keys_outgrow_the_memory_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They fit at its last snapshot, but no longer behind its log."""
+    """The keys fit in the cache at the last snapshot, but not after the log is replayed."""
     with Cluster(tmp_path, nodes=1, timers=FAST) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -140,7 +142,7 @@ def test_a_stopped_node_is_saved_if_its_keys_outgrow_the_memory_meanwhile(
 
 
 def test_the_state_is_loaded_once_when_the_keys_move(tmp_path: Path) -> None:
-    """Loaded twice, a large table of flows would take its memory twice."""
+    """Loading the state twice would double the memory needed for a large flow table."""
     node = Controller("node1", "127.0.0.1", 35001, 8001)
     config = ClusterConfig("test", (node,), storage=StorageOptions(data_dir=tmp_path))
     driver = Driver()
@@ -166,8 +168,8 @@ def test_the_state_is_loaded_once_when_the_keys_move(tmp_path: Path) -> None:
 
 
 def test_a_snapshot_is_sent_although_later_ones_have_replaced_it(tmp_path: Path) -> None:
-    """A follower without data would otherwise never get a large table while the leader is written to. To read it may
-    take minutes, for which a node that stops does not wait."""
+    """Otherwise a wiped follower could never receive a large table while the leader accepts writes. Reading the
+    snapshot can take minutes, so a stopping node does not wait for it."""
     engine = open_disk(tmp_path, Identity(1, 1, "here"))
     engine.log.load()
     assert engine.keys is not None
@@ -186,7 +188,7 @@ def test_a_snapshot_is_sent_although_later_ones_have_replaced_it(tmp_path: Path)
             sink.write(part)
         file = sink.finish()
     stopped = FullSnapshots(engine.snapshots, machine, lambda: True)
-    with pytest.raises(Unavailable, match="the node stops"):
+    with pytest.raises(Unavailable, match="the node is stopping"):
         stopped.digested(file)
     stopped.close()
     whole = FullSnapshots(engine.snapshots, machine)
@@ -206,20 +208,20 @@ WORK_S = 0.004
 @pytest.mark.parametrize(
     ("sweeps", "is_behind", "times"),
     [(True, False, 4), (True, True, 1), (False, False, 1)],
-    ids=["old versions, with time", "another compaction waits", "changes"],
+    ids=["compaction", "backlogged compaction", "flush"],
 )
 def test_the_removal_of_old_versions_leaves_most_of_the_time_to_others(
     monkeypatch: pytest.MonkeyPatch, sweeps: bool, is_behind: bool, times: int
 ) -> None:
     keys = SimpleNamespace(
-        backlog=SimpleNamespace(waiting_bytes=0, write_some=lambda: True),
-        is_write_due=not sweeps,
-        sweep_some=lambda: True,
-        sweeper=SimpleNamespace(is_behind=is_behind),
-        refill_some=lambda: False,
-        is_refilled=False,
+        flush_queue=SimpleNamespace(queued_bytes=0, flush_step=lambda: True),
+        is_flush_due=not sweeps,
+        compact_step=lambda: True,
+        compactor=SimpleNamespace(is_behind=is_behind),
+        reload_step=lambda: False,
+        is_reload_ready=False,
     )
-    state: Any = SimpleNamespace(stored_keys=keys, delete_some=lambda: False, deletions=0)
+    state: Any = SimpleNamespace(disk_keys=keys, run_deletion_step=lambda: False, pending_deletions=0)
     writer, rests = KeyWriter(state, None), list[float]()
     monkeypatch.setattr(key_writer, "REAL", Surroundings(monotonic=lambda: WORK_S))
     monkeypatch.setattr(writer._stopped, "wait", rests.append)

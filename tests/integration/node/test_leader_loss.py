@@ -1,4 +1,4 @@
-"""Leaders die, freeze, come back or give others their turn, and nothing acknowledged is lost."""
+"""Tests that no acknowledged write is lost when a leader crashes, is paused, rejoins or transfers leadership."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ from tests.integration.node.membership import change, identity
 from tests.support.cluster import ADDRESS, Cluster
 
 GIVEN_UP_S = 45.0
-"""Less than gRPC's own timeout, and much more than the expected time: 10 s between nodes, 15 s for a client."""
+"""Time allowed to detect a dead connection. It is below gRPC's own timeout and well above the expected time: 10 s
+between nodes, 15 s for a client."""
 
 
 def test_kill_9_of_the_leader_under_writers_loses_nothing_and_applies_nothing_twice(cluster: Cluster) -> None:
@@ -57,7 +58,7 @@ def test_both_followers_die_and_the_leader_confirms_nothing_until_one_is_back(cl
     assert (read.status, read.error[0]) == (503, "UNAVAILABLE")
     stale = rest(cluster, leader, "GET", "/v1/kv/loss%2Fminority?serializable&raw")
     assert (stale.status, stale.body) == (200, b"before")
-    cluster.wait_until(lambda: cluster.status(leader)["role"] != "leader", "a leader without a quorum steps down")
+    cluster.wait_until(lambda: cluster.status(leader)["role"] != "leader", "the leader steps down without a quorum")
     cluster.start(first)
     cluster.wait_leader()
     cluster.put(first, "loss/minority", "after")
@@ -65,7 +66,7 @@ def test_both_followers_die_and_the_leader_confirms_nothing_until_one_is_back(cl
 
 
 class Reader:
-    """Linearizable reads on one node, one after the other, with the time at which each was asked."""
+    """A thread that sends linearizable reads to one node and records the start time and result of each."""
 
     def __init__(self, cluster: Cluster, number: int, key: str) -> None:
         self._arguments = (cluster, number, key)
@@ -94,7 +95,8 @@ class Reader:
 
 
 def test_a_leader_that_was_frozen_serves_no_stale_read_when_it_wakes(cluster: Cluster) -> None:
-    """Reads wait at its socket when it wakes: it still believes that it leads, and must not answer from that."""
+    """Reads are queued on the old leader's socket when it resumes. It still considers itself the leader, but must not
+    serve them from its stale state."""
     leader = cluster.wait_leader()
     cluster.put(leader, "loss/frozen", "1")
     readers = [Reader(cluster, leader, "loss/frozen") for _ in range(8)]
@@ -110,17 +112,17 @@ def test_a_leader_that_was_frozen_serves_no_stale_read_when_it_wakes(cluster: Cl
         acknowledged.append((time.monotonic(), value))
     for reader in readers:
         reader.__enter__()
-    time.sleep(0.2)  # their requests reach the socket of a process that stands still: nothing tells when
+    time.sleep(0.2)  # let the requests reach the paused process's socket; there is no event to wait for
     cluster.resume(leader)
     cluster.wait_until(
-        lambda: all(reader.seen and reader.seen[-1][1] >= value for reader in readers), "it reads what is new"
+        lambda: all(reader.seen and reader.seen[-1][1] >= value for reader in readers), "all readers see the latest value"
     )
     for reader in readers:
         reader.__exit__()
     for reader in readers:
         for asked, seen in reader.seen:
             known = max((value for at, value in acknowledged if at < asked), default=1)
-            assert seen >= known, f"a read that began after {known} was acknowledged returned {seen}"
+            assert seen >= known, f"a read that started after {known} was acknowledged returned {seen}"
     wait_log(cluster, leader, "(was leader in term", offset)
 
 
@@ -136,7 +138,7 @@ def test_a_request_that_is_sent_again_to_another_node_over_a_change_of_leader_ap
     cluster.put(new, "loss/between", "v")
     for node in (new, follower):
         again = write_as(cluster, node, "loss/once", "once", session, 1)
-        assert again == first, "the same request has the same answer, whoever is asked"
+        assert again == first, "a retry should get the same response from any node"
     assert write_as(cluster, follower, "loss/once", "once", session, 2).prev_kv.version == 1
     cluster.start(leader)
     assert write_as(cluster, leader, "loss/once", "once", session, 1) == first
@@ -175,7 +177,7 @@ def test_a_paused_follower_catches_up_and_the_others_do_not_wait_for_it(cluster:
 
 
 def test_connections_to_a_node_that_stands_still_are_given_up_in_seconds(cluster: Cluster) -> None:
-    """A host that lost its power says nothing either."""
+    """A paused process is as unresponsive as a host that has lost power."""
     leader = cluster.wait_leader()
     still, other = others(cluster, leader)
     offsets = {number: log_size(cluster, number) for number in (leader, other)}
@@ -186,7 +188,7 @@ def test_connections_to_a_node_that_stands_still_are_given_up_in_seconds(cluster
             wait_log(cluster, number, given_up, offset, GIVEN_UP_S)
     finally:
         cluster.resume(still)
-    settle(cluster)  # … and the connections are there again
+    settle(cluster)  # waits until the nodes have reconnected
 
 
 def test_rest_moves_leadership_to_the_node_it_names(cluster: Cluster) -> None:
@@ -194,8 +196,8 @@ def test_rest_moves_leadership_to_the_node_it_names(cluster: Cluster) -> None:
     target, asked = others(cluster, leader)
     answer = rest(cluster, asked, "POST", "/v1/admin/transfer", {"to": f"node{target}"})
     assert (answer.status, answer.json["leader_name"]) == (200, f"node{target}")
-    lead(cluster, target)  # until all agree on it
-    wait_log(cluster, leader, f"handing leadership over to node{target}")
+    lead(cluster, target)  # wait until all nodes agree on the leader
+    wait_log(cluster, leader, f"transferring leadership to node{target}")
 
 
 @pytest.mark.parametrize("mode", ["delay_heartbeats", "transfer"])
@@ -206,16 +208,16 @@ def test_leadership_moves_again_and_again_and_nothing_is_lost(tmp_path: Path, mo
         cluster.wait_leader()
         with Writers(cluster, 3, prefix=f"rotation/{mode}") as writers:
             cluster.wait_until(
-                lambda: metrics(cluster, 1)["raft_leader_changes_total"] >= 5, "leadership has moved several times"
+                lambda: metrics(cluster, 1)["raft_leader_changes_total"] >= 5, "the leader changes several times"
             )
             writers.wait_more(10)
         writers.check()
         led = [number for number in cluster.nodes if ": leader in term" in log_since(cluster, number)]
-        assert len(led) >= 2, "it is not always the same two hands"
+        assert len(led) >= 2, "at least two nodes should have been the leader"
 
 
 def test_who_missed_the_addition_of_the_leader_is_led_by_it(tmp_path: Path) -> None:
-    # No election by chance, on a busy machine: it would be another way to be led again.
+    # The long timeout prevents a spurious election on a busy host, which would also give the node a leader.
     with Cluster(tmp_path, timers={"electionMs": 3000}) as cluster:
         cluster.start()
         away = others(cluster, cluster.wait_leader())[0]
@@ -240,8 +242,8 @@ def test_who_missed_the_addition_of_the_leader_is_led_by_it(tmp_path: Path) -> N
         cluster.put(4, "while/away", "v")
         cluster.start(away)
         cluster.wait_until(
-            lambda: cluster.status(away)["leader"] == cluster.status(4)["id"], "it follows one that it did not know"
+            lambda: cluster.status(away)["leader"] == cluster.status(4)["id"], "the node follows the previously unknown leader"
         )
         cluster.wait_equal_digests()
-        assert cluster.leader() == 4, "and needed no other leader for it"
+        assert cluster.leader() == 4, "no leader change should be needed"
         assert cluster.get(away, "while/away") == "v"

@@ -1,4 +1,4 @@
-"""A log that is not read blocks neither a node nor an agent, and the last lines survive."""
+"""Tests that a stalled log reader blocks neither a node nor an agent, and that the newest lines are kept."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.log_pipe import LogPipe
 from tests.support.polling import wait_until
 
 LINES = 20_000
-"""More than the queue holds."""
+"""More lines than the log queue can hold."""
 
 
 @contextmanager
@@ -84,18 +84,18 @@ import logging, sys
 from pathlib import Path
 from rocinante import log_queue
 from rocinante.errors import StorageError
-from rocinante.server.node.fatal import die
-log_queue.DRAIN_S = float(sys.argv[2])
+from rocinante.server.node.fatal import abort_process
+log_queue.DRAIN_TIMEOUT_S = float(sys.argv[2])
 with log_queue.queued_output("stderr"):
     logging.basicConfig(stream=sys.stderr)
     for number in range(20_000):
         logging.error("line %d", number)
     Path(sys.argv[1]).touch()
-    die(StorageError("the disk has failed"))
+    abort_process(StorageError("the disk has failed"))
 """
 
 
-@pytest.mark.parametrize("resumes", [True, False], ids=["the reader resumes", "it does not"])
+@pytest.mark.parametrize("resumes", [True, False], ids=["reader resumes", "reader stays stalled"])
 def test_fatal_exit_waits_for_the_reader_for_a_limited_time(tmp_path: Path, resumes: bool) -> None:
     log, dying = tmp_path / "log", tmp_path / "dying"
     with LogPipe(log) as pipe, pipe.path.open("wb") as output:
@@ -135,7 +135,7 @@ def test_node_serves_while_its_log_is_not_read(tmp_path: Path) -> None:
         cluster.start()
         cluster.put(1, "before", "1")
         pipe.stall()
-        with socket.create_connection((ADDRESS, node.grpc), AGREE_S) as wrong:  # the event loop logs this client
+        with socket.create_connection((ADDRESS, node.grpc), AGREE_S) as wrong:  # the event loop logs this invalid client
             wrong.sendall(b"\x16\x03\x01\x00\x05hello")
             wrong.recv(1)
         cluster.put(1, "during", "2")

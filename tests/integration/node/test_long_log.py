@@ -1,4 +1,4 @@
-"""The log of a node is longer than the part of it that the node keeps in memory."""
+"""Tests a Raft log that is larger than the node's in-memory entry cache."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.integration.node.helpers import FAST, number, put_entries
 from tests.support.cluster import Cluster
 
 HELD_BYTES: Final = limits.MIB
-"""The nodes of this test keep so much in memory; others keep 64 MiB, which take minutes to write."""
+"""Entry cache size in this test. The default of 64 MiB would take minutes to fill."""
 LESS_MEMORY: Final = f"from rocinante.storage.wal import SegmentLog\nSegmentLog.held_bytes = {HELD_BYTES}\n"
 VALUE: Final = b"x" * 16 * limits.KIB
 PUTS: Final = 3 * HELD_BYTES // len(VALUE)
@@ -28,11 +28,11 @@ def test_a_follower_that_was_away_for_long_and_a_start_get_all_entries(tmp_path:
         put_entries(cluster, PUTS, prefix="long", value=VALUE)
         cluster.start(3)
         cluster.wait_equal_digests()
-        assert all(number(cluster, each, "first_index") == first for each in (1, 2, 3)), "nobody needed a snapshot"
+        assert all(number(cluster, each, "first_index") == first for each in (1, 2, 3)), "no node should have needed a snapshot"
         revision = number(cluster, 3, "revision")
         cluster.kill(3)
         with left_behind(cluster.nodes[3].data, lambda _done, _total: None) as found:
-            assert found.state.revision == revision, "a backup of a node that does not run has them, too"
+            assert found.state.revision == revision, "an offline backup should include all entries"
         cluster.start(3)
         cluster.wait_equal_digests()
         assert cluster.get(3, "long/000000") == VALUE.decode()

@@ -1,4 +1,4 @@
-"""A cluster that changes its members while it serves: add, promote, remove, the leader itself too."""
+"""Tests membership changes in a running cluster: adding, promoting and removing nodes, including the leader."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.cluster import ADDRESS, Cluster
 
 @pytest.fixture(scope="module")
 def growing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """The tests of this module are one story, told in order."""
+    """Yields a cluster that the tests of this module modify in sequence, so they must run in order."""
     storage = {"compactEntries": 200, "keepEntries": 20}
     with Cluster(tmp_path_factory.mktemp("growing"), storage=storage) as cluster:
         cluster.start()
@@ -34,7 +34,7 @@ def test_a_node_joins_as_a_learner_and_catches_up(growing: Cluster) -> None:
     growing.write_config(node.config)
     node.arguments = ["--join"]
     growing.start(4)
-    assert growing.status(4)["leader"] is None, "nobody knows it yet"
+    assert growing.status(4)["leader"] is None, "the node is not a member yet"
     expected = {"node1": "voter", "node2": "voter", "node3": "voter", "node4": "learner"}
     change(
         growing,
@@ -48,7 +48,7 @@ def test_a_node_joins_as_a_learner_and_catches_up(growing: Cluster) -> None:
     growing.wait_equal_digests()
     leader = growing.wait_leader()
     assert growing.status(4)["leader"] == growing.status(leader)["id"]
-    assert growing.get(4, "members/before/000007") == "v", "a learner serves reads, linearizable ones too"
+    assert growing.get(4, "members/before/000007") == "v", "a learner should serve linearizable reads"
     growing.put(4, "members/through the learner", "v")
 
 
@@ -57,7 +57,7 @@ def test_a_learner_has_no_vote(growing: Cluster) -> None:
     first, second = (number for number in others(growing, leader, 4))
     growing.kill(first)
     growing.kill(second)
-    growing.wait_until(lambda: growing.status(leader)["role"] != "leader", "the leader and a learner are no quorum")
+    growing.wait_until(lambda: growing.status(leader)["role"] != "leader", "the leader steps down, because a learner does not count toward the quorum")
     growing.start(first, second)
     growing.wait_leader()
 
@@ -77,7 +77,7 @@ def test_it_is_promoted_and_then_counts(growing: Cluster) -> None:
         expected,
         [1, 2, 3, 4],
     )
-    # Of four, three are a quorum: without one of the old ones it is needed.
+    # The quorum is three of four, so node4 is needed while one original node is down.
     missing = others(growing, leader, 4)[0]
     growing.kill(missing)
     growing.wait_leader()
@@ -95,16 +95,16 @@ def test_a_follower_is_removed_under_writes_and_is_not_ready_from_then_on(growin
         expected = {f"node{number}": "voter" for number in left}
         change(growing, lambda client: client.cluster.remove(gone), expected, left)
         writers.wait_more(20)
-    growing.wait_until(lambda: growing.status(removed)["role"] == "not_ready", "the removed one takes no more part")
+    growing.wait_until(lambda: growing.status(removed)["role"] == "not_ready", "the removed node becomes not ready")
     assert "removed from the cluster" in str(growing.status(removed)["not_ready_reason"])
     assert rest(growing, removed, "PUT", "/v1/kv/x", b"v").status == 503
-    # It is told so again when it is started again.
+    # After a restart, the node detects its removal again.
     offset = log_size(growing, removed)
     assert growing.stop(removed) == 0
     growing.start(removed, wait=False)
     wait_log(growing, removed, "was removed from the cluster", offset)
-    growing.wait_until(lambda: growing.status(removed)["role"] == "not_ready", "it is not ready again")
-    assert RAN not in log_since(growing, removed, offset), "and disturbs nobody"
+    growing.wait_until(lambda: growing.status(removed)["role"] == "not_ready", "the removed node becomes not ready again")
+    assert RAN not in log_since(growing, removed, offset), "the removed node should not campaign"
     growing.kill(removed)
     del growing.nodes[removed]
     writers.check()
@@ -118,7 +118,7 @@ def test_the_leader_removes_itself_and_another_takes_over(growing: Cluster) -> N
         gone = identity(growing, leader)
         expected = {f"node{number}": "voter" for number in left}
         change(growing, lambda client: client.cluster.remove(gone), expected, left)
-        growing.wait_until(lambda: growing.status(leader)["role"] == "not_ready", "it is not ready")
+        growing.wait_until(lambda: growing.status(leader)["role"] == "not_ready", "the removed leader becomes not ready")
         assert "removed from the cluster" in str(growing.status(leader)["not_ready_reason"])
         writers.wait_more(20)
     assert growing.stop(leader) == 0
@@ -130,7 +130,7 @@ def test_all_start_again_with_the_original_yaml_and_know_who_belongs_to_them(gro
     left = list(growing.nodes)
     for number in left:
         growing.kill(number)
-    if 4 in growing.nodes:  # not where it led, and removed itself
+    if 4 in growing.nodes:  # node4 is absent if it was the leader that removed itself
         growing.nodes[4].arguments = []
     growing.start()
     growing.wait_leader()
@@ -146,7 +146,7 @@ def test_the_last_voter_cannot_be_removed(growing: Cluster) -> None:
     first, last = growing.nodes
     gone = identity(growing, first)
     change(growing, lambda client: client.cluster.remove(gone), {f"node{last}": "voter"}, [last])
-    growing.wait_until(lambda: growing.status(last)["role"] == "leader", "the one that is left leads")
+    growing.wait_until(lambda: growing.status(last)["role"] == "leader", "the remaining node is the leader")
     with Client(growing.endpoint(last), discover=False) as client, pytest.raises(FailedPrecondition):
         client.cluster.remove(identity(growing, last))
     assert growing.get(last, "members/after") == "v"
@@ -160,7 +160,7 @@ def test_a_learner_that_never_ran_is_not_made_a_voter(tmp_path: Path) -> None:
         change(cluster, lambda c: c.cluster.add(ADDRESS, node.grpc, name="node2", rest=node.rest), expected, [1])
         with Client(cluster.endpoint(1)) as client:
             (learner,) = (member for member in client.cluster.members().members if member.learner)
-            with pytest.raises(FailedPrecondition, match="node2 has not been heard from"):
+            with pytest.raises(FailedPrecondition, match="node2 has not reported its status yet"):
                 client.cluster.promote(learner.id)
         assert members(cluster, 1) == expected
         cluster.put(1, "promotion/goes on", "v")
@@ -175,7 +175,7 @@ def test_a_learner_that_never_ran_is_not_made_a_voter(tmp_path: Path) -> None:
 
 
 class Core:
-    """A part of Raft's core that takes no change."""
+    """A stub of the Raft core that drops every membership change."""
 
     leader = 1
 
@@ -183,7 +183,7 @@ class Core:
         self.role = role
 
     def propose_change(self, _change: ConfigChange) -> tuple[int, int]:
-        raise ProposalDropped("it does not lead", self.leader)
+        raise ProposalDropped("not the leader", self.leader)
 
 
 @pytest.mark.parametrize(("role", "refusal"), [(Role.LEADER, AlreadyExists), (Role.FOLLOWER, Unavailable)])
@@ -191,7 +191,8 @@ class Core:
 def test_only_the_leader_says_that_a_member_is_there(
     role: Role, refusal: type[RocinanteError], identifier: int
 ) -> None:
-    """Another node may not have heard yet that this member was removed. Its client then asks the leader."""
+    """A follower may not know yet that the member was removed, so it returns Unavailable and the client retries on the
+    leader."""
     known = {number: Member(number, f"node{number}", "127.0.0.1", 35000 + number, 8000 + number) for number in (1, 2)}
     nothing: Any = None
     membership = Membership(1, Config(voters=frozenset(known)), known, transport=nothing, snapshots=nothing)

@@ -1,4 +1,5 @@
-"""`storage: memory` works like the storage on a disk and names itself in the status, but a restarted node is new."""
+"""Tests `storage: memory`, which behaves like disk storage and appears in the status, but loses a node's data on
+restart."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ def test_a_cluster_in_memory_says_so_and_a_node_that_restarts_catches_up_before_
         cluster.start()
         leader = cluster.wait_leader()
         for number in cluster.nodes:
-            assert "storage is memory: nothing is kept on disk" in log_since(cluster, number)
+            assert "using in-memory storage: nothing is written to disk" in log_since(cluster, number)
             assert cluster.status(number)["storage"] == "memory"
             assert not cluster.nodes[number].data.exists()
         for killed in (others(cluster, leader)[0], leader):
@@ -24,6 +25,6 @@ def test_a_cluster_in_memory_says_so_and_a_node_that_restarts_catches_up_before_
                 writers.wait_more(30)
                 offset = log_size(cluster, killed)
                 cluster.start(killed)
-                wait_log(cluster, killed, "it votes from now on: caught up", offset)
+                wait_log(cluster, killed, "can now vote: caught up", offset)
                 writers.wait_more(30)
             writers.check()

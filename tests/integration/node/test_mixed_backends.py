@@ -1,4 +1,4 @@
-"""A cluster whose nodes do the same work in different ways."""
+"""Tests a cluster in which some nodes use the C extension and one uses the Python fallback."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def test_nodes_of_both_kinds_have_one_state(tmp_path: Path) -> None:
                 (FlowKind.IPV4, 700, False),
             ):
                 pattern = Pattern(kind, records, zone=3, deadline_ms=now_ms + 10**7, updated_ms=now_ms)
-                for first in (0, records // 2, 0, 4 * records):  # new ones, known ones, and some of each
+                for first in (0, records // 2, 0, 4 * records):  # new flows, existing flows, and a mix of both
                     batch = pattern.batch(first, 1)
                     client.flows.put(packed(batch) if packs else batch)
                     gone = some.sample(range(first, first + records), 300)
                     keys = pattern.keys(gone)
                     client.flows.delete([tuple_of(keys, at, pattern.key_bytes) for at in range(300)])
         cluster.wait_equal_digests()
-        kinds = [b"without the compiled module" in node.log.read_bytes() for node in cluster.nodes.values()]
+        kinds = [b"C extension not in use" in node.log.read_bytes() for node in cluster.nodes.values()]
         assert kinds == [False, True, False]
 
 

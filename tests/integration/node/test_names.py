@@ -1,4 +1,4 @@
-"""Host names as addresses, with real nodes."""
+"""Tests real nodes that use host names as their addresses."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from tests.support.dynamic_dns import MovingCluster
 
 
 def is_promoted(cluster: Cluster, node: NodeProcess) -> bool:
-    """Asks for it, which is refused until the node has caught up."""
+    """Requests the node's promotion and returns whether it is a voter. The request is rejected until the node has
+    caught up."""
     with Client(cluster.endpoints()) as client:
-        member = find_member(client, node.name)  # also if the new node is asked, which knows no members yet
+        member = find_member(client, node.name)  # also works if the request goes to the new node, which has no member list yet
         if member.learner:
             with suppress(FailedPrecondition, Unavailable, OutcomeUnknown):
                 client.cluster.promote(member.id)
@@ -29,7 +30,7 @@ def is_promoted(cluster: Cluster, node: NodeProcess) -> bool:
 
 
 def whole(cluster: Cluster) -> None:
-    """Waits until each node is connected with all others."""
+    """Waits until every node is connected to all of its peers."""
 
     def connected() -> bool:
         found = cluster.statuses()
@@ -46,11 +47,11 @@ def test_no_write_is_lost_while_every_start_has_another_address(tmp_path: Path) 
         whole(cluster)
         with cluster.writer() as writer:
             writer.wait_more(20)
-            for number in cluster.nodes:  # as an upgrade does it
+            for number in cluster.nodes:  # as in a rolling upgrade
                 cluster.restart(number)
                 whole(cluster)
                 writer.wait_more(20)
-            for number in cluster.nodes:  # as a power cut does it
+            for number in cluster.nodes:  # as in a power outage
                 cluster.kill(number)
             cluster.start()
             writer.wait_more(20)
@@ -61,7 +62,7 @@ def test_no_write_is_lost_while_every_start_has_another_address(tmp_path: Path) 
 
 
 def test_a_cluster_moves_from_ip_addresses_to_names(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """One node at a time, by `rocinante members move`, while clients write."""
+    """Moves one node at a time with `rocinante members move` while clients are writing."""
     with Cluster(tmp_path, timers=FAST) as cluster:
         cluster.start()
         whole(cluster)
@@ -79,7 +80,7 @@ def test_a_cluster_moves_from_ip_addresses_to_names(tmp_path: Path, capfd: pytes
                 cluster.write_config(node.config)
                 node.arguments = ["--join"]
                 cluster.start(node.number)
-                cluster.wait_until(partial(is_promoted, cluster, node), f"{node.name} votes again")
+                cluster.wait_until(partial(is_promoted, cluster, node), f"{node.name} is a voter again")
                 whole(cluster)
             writers.wait_more(20)
         writers.check()

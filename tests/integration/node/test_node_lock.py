@@ -1,5 +1,5 @@
-"""A process finds out which controller it is: real processes, real ports; and the interface by which a host reaches
-others."""
+"""Tests how a process claims one of the configured nodes, with real processes and ports, and the lookup of the default
+route's interface."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.unit.config.helpers import local
 
 CLAIMER = """
 import json, sys
-from rocinante.config import ClaimError, ClusterConfig, Controller, claim
-config = ClusterConfig("test", tuple(Controller(*row) for row in json.loads(sys.argv[1])))
+from rocinante.config import ClaimError, ClusterConfig, NodeConfig, claim_node
+config = ClusterConfig("test", tuple(NodeConfig(*row) for row in json.loads(sys.argv[1])))
 sys.stdin.readline()
 try:
-    held = claim(config)
-    print(held.controller.name, flush=True)
+    claim = claim_node(config)
+    print(claim.node.name, flush=True)
     sys.stdin.read()
 except ClaimError as error:
     print(error, flush=True)
@@ -35,7 +35,7 @@ except ClaimError as error:
 
 
 class Claimers:
-    """Processes that claim when told to, and hold until their end."""
+    """Subprocesses that each claim a node on request and hold the claim until they exit."""
 
     def __init__(self, config: ClusterConfig, count: int) -> None:
         rows = json.dumps([(node.name, node.address, node.port, node.rest) for node in config.controllers])
@@ -75,7 +75,7 @@ def test_three_started_at_once_are_three_and_a_fourth_is_none(config: ClusterCon
     try:
         said = sorted(claimers.go(), key=len)
         assert sorted(said[:3]) == ["node1", "node2", "node3"]
-        assert said[3].startswith("no controller of cluster test is free on this host (node1: ")
+        assert said[3].startswith("no node of cluster test is available on this host (node1: ")
         for node in config.controllers:
             assert f"{node.name}: {node.endpoint} is claimed by process" in said[3]
     finally:
@@ -100,7 +100,7 @@ def test_a_controller_whose_port_is_taken_is_passed_over(config: ClusterConfig, 
     blocker.enter_context(socket.create_server(("127.0.0.1", port)))
     with claim(config) as mine:
         assert mine.controller.name == "node2"
-    with pytest.raises(ClaimError, match=rf"^cannot be node1: 127.0.0.1:{port} is in use by this process$"):
+    with pytest.raises(ClaimError, match=rf"^cannot run as node1: 127.0.0.1:{port} is in use by this process$"):
         claim(config, "node1")
 
 
@@ -111,7 +111,7 @@ def test_the_process_on_a_port_is_named(config: ClusterConfig) -> None:
     try:
         assert other.stdout is not None
         other.stdout.readline()
-        expected = rf"cannot be node1: {re.escape(node.rest_endpoint)} is in use by process {other.pid} \(python.*\)$"
+        expected = rf"cannot run as node1: {re.escape(node.rest_endpoint)} is in use by process {other.pid} \(python.*\)$"
         with pytest.raises(ClaimError, match=expected):
             claim(config, "node1")
     finally:
@@ -126,13 +126,13 @@ def test_a_failed_claim_holds_nothing(config: ClusterConfig) -> None:
 
 
 def test_an_unknown_name(config: ClusterConfig) -> None:
-    expected = r"^no controller is named 'nod2' \(did you mean node2\?\): there are node1, node2, node3$"
+    expected = r"^no node is named 'nod2' \(did you mean node2\?\): the configured nodes are node1, node2, node3$"
     with pytest.raises(ClaimError, match=expected):
         claim(config, "nod2")
 
 
 def test_controllers_of_other_hosts_are_passed_over(config: ClusterConfig) -> None:
-    # TEST-NET-1 and the documentation prefix (RFC 5737, RFC 3849): on nobody's interface.
+    # TEST-NET-1 and the IPv6 documentation prefix (RFC 5737, RFC 3849) are not assigned to any interface.
     others = (Controller("far", "192.0.2.1", 7000, 7001), Controller("far6", "2001:db8::1", 7000, 7001))
     with claim(ClusterConfig("test", (*others, *config.controllers))) as mine:
         assert mine.controller.name == "node1"
@@ -142,13 +142,13 @@ def test_controllers_of_other_hosts_are_passed_over(config: ClusterConfig) -> No
 
 def test_a_port_that_needs_privilege(config: ClusterConfig) -> None:
     if int(Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").read_text()) <= 1:
-        pytest.skip("every port is open to everybody here")
+        pytest.skip("this host has no privileged ports")
     node = Controller("low", "127.0.0.1", 1, config.controllers[0].rest)
     root = os.geteuid() == 0
     if root:
         os.seteuid(65534)
     try:
-        with pytest.raises(ClaimError, match=r"cannot be low: 127.0.0.1:1 needs a privilege"):
+        with pytest.raises(ClaimError, match=r"cannot run as low: 127.0.0.1:1 is a privileged port"):
             claim(ClusterConfig("test", (node,)), "low")
     finally:
         if root:

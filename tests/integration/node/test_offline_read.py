@@ -1,4 +1,5 @@
-"""A stopped node's directory is read, and stays as it was: whoever reads it, and on a disk that cannot be written."""
+"""Tests that reading a stopped node's data directory does not modify it, for any user and on a read-only file
+system."""
 
 from __future__ import annotations
 
@@ -26,7 +27,8 @@ KEYS = 300
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
-    """The directory of a stopped node: half of its keys are behind a snapshot, and half in the log."""
+    """Returns the data directory of a stopped node. Half of its keys are covered by a snapshot, and half are only in
+    the log."""
     path = tmp_path / "node1"
     engine = open_disk(path, IDENTITY)
     engine.log.load()
@@ -57,7 +59,7 @@ def data(tmp_path: Path) -> Path:
 
 
 def tree(directory: Path) -> dict[str, tuple[int | bytes, ...]]:
-    """Everything that a user can see of each file, but for the times of reads."""
+    """Returns the metadata and content of each file in `directory`, except for access times."""
     found: dict[str, tuple[int | bytes, ...]] = {}
     for path in (directory, *directory.rglob("*")):
         seen = path.lstat()
@@ -115,7 +117,7 @@ def test_the_message_says_where_there_is_no_room(data: Path, tmp_path: Path) -> 
     full = tmp_path / "full"
     full.mkdir()
     with mounted("-t", "tmpfs", "-o", "size=512k", "tmpfs", full):
-        with pytest.raises(DirectoryUnavailableError, match=f"there is no room in {full} to open {data}, which takes"):
+        with pytest.raises(DirectoryUnavailableError, match=f"not enough space in {full} to open {data} .about 32 MiB needed"):
             keys_in(data, full / "x.snap")
         assert not list(full.iterdir())
 

@@ -1,4 +1,5 @@
-"""Strangers, mistakes and garbage at the peers' interface: they are refused clearly and counted, and harm no node."""
+"""Tests that the peer service rejects and counts unknown senders and malformed messages, and that they do not harm the
+node."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ from tests.support.cluster import Cluster
 
 @dataclass(slots=True)
 class Peer:
-    """A client that pretends to be the member `sender` at the node `to`."""
+    """A client that connects to node `to` and poses as the member `sender`."""
 
     endpoint: str
     to: int
@@ -40,7 +41,7 @@ class Peer:
         return pb.Hello(**{**fields, **changed}, channel="append")
 
     def send(self, method: str, batches: Iterable[bytes]) -> tuple[str, str]:
-        """Sends the batches; returns the code and text with which the stream ends."""
+        """Sends the batches and returns the stream's final status code and message."""
         options = [("grpc.max_send_message_length", -1)]
         with grpc.insecure_channel(self.endpoint, options=options) as channel:
             call = channel.stream_unary(f"/rocinante.v1.Peer/{method}")
@@ -83,26 +84,26 @@ SNAPSHOT_TYPE = int(MessageType.SNAPSHOT)
 NO_HELLO = pb.SnapshotChunk(index=1).SerializeToString()
 FIVE = b"12345"
 CONTENT = b"\0\0\0\2[]" + b"".join(frame(VERSION, [(1, b"payload")]))
-"""A snapshot's content in which everything is right that a receiver checks before it loads it."""
+"""Snapshot content that passes all checks that a receiver makes before loading it."""
 REFUSED, INVALID = "FAILED_PRECONDITION", "INVALID_ARGUMENT"
 Case = tuple[str, str, str, Callable[[Peer], list[bytes]]]
 
 EXCHANGE: list[Case] = [
-    ("of another cluster", REFUSED, "cluster_id: ", lambda p: greeting(p, cluster_id=1)),
-    ("for another node", REFUSED, "to: ", lambda p: greeting(p, to=1)),
-    ("no member", REFUSED, "is not a member", lambda p: greeting(p, sender=STRANGER)),
-    ("the node itself", REFUSED, "own id", lambda p: greeting(p, sender=p.to)),
-    ("of a protocol too new", REFUSED, "protocol_version: 7", lambda p: greeting(p, protocol_version=7)),
-    ("of no protocol", REFUSED, "protocol_version: 0", lambda p: greeting(p, protocol_version=0)),
-    ("without a hello", INVALID, "hello: missing", lambda p: exchange(pb.PeerBatch(messages=[raft(p)]))),
-    ("garbage at once", INVALID, "PeerBatch: ", lambda p: exchange(GARBAGE)),
-    ("garbage later", INVALID, "PeerBatch: ", lambda p: exchange(pb.PeerBatch(hello=p.hello()), GARBAGE)),
-    ("in another's name", INVALID, "on the stream of", lambda p: with_message(p, raft(p, sender=STRANGER))),
-    ("from nobody", INVALID, "must not be 0", lambda p: with_message(p, raft(p, sender=0))),
-    ("of no known type", INVALID, "type: 77", lambda p: with_message(p, raft(p, type=77))),
-    ("a snapshot as a message", INVALID, "InstallSnapshot", lambda p: with_message(p, raft(p, type=SNAPSHOT_TYPE))),
-    ("entries with a gap", INVALID, "entries: index 7", lambda p: with_message(p, entries(p, 7, 1))),
-    ("entries of a future term", INVALID, "entries: term 9", lambda p: with_message(p, entries(p, 2, 9))),
+    ("wrong cluster", REFUSED, "cluster_id: ", lambda p: greeting(p, cluster_id=1)),
+    ("wrong recipient", REFUSED, "to: ", lambda p: greeting(p, to=1)),
+    ("non-member sender", REFUSED, "is not a member", lambda p: greeting(p, sender=STRANGER)),
+    ("sender is recipient", REFUSED, "must differ from the receiving node's ID", lambda p: greeting(p, sender=p.to)),
+    ("protocol too new", REFUSED, "protocol_version: 7", lambda p: greeting(p, protocol_version=7)),
+    ("protocol version zero", REFUSED, "protocol_version: 0", lambda p: greeting(p, protocol_version=0)),
+    ("missing hello", INVALID, "hello: missing", lambda p: exchange(pb.PeerBatch(messages=[raft(p)]))),
+    ("garbage in first batch", INVALID, "PeerBatch: ", lambda p: exchange(GARBAGE)),
+    ("garbage in later batch", INVALID, "PeerBatch: ", lambda p: exchange(pb.PeerBatch(hello=p.hello()), GARBAGE)),
+    ("sender mismatch", INVALID, "does not match the stream's sender", lambda p: with_message(p, raft(p, sender=STRANGER))),
+    ("sender zero", INVALID, "must not be 0", lambda p: with_message(p, raft(p, sender=0))),
+    ("unknown message type", INVALID, "type: unknown message type 77", lambda p: with_message(p, raft(p, type=77))),
+    ("snapshot on exchange stream", INVALID, "InstallSnapshot", lambda p: with_message(p, raft(p, type=SNAPSHOT_TYPE))),
+    ("gap in entries", INVALID, "entries: expected index 2, got 7", lambda p: with_message(p, entries(p, 7, 1))),
+    ("entries from future term", INVALID, "entries: term 9", lambda p: with_message(p, entries(p, 2, 9))),
     ("too large", "RESOURCE_EXHAUSTED", "larger than max", lambda p: [*greeting(p), TOO_LARGE]),
 ]  # fmt: skip
 
@@ -114,33 +115,33 @@ def chunk(peer: Peer, **fields: object) -> bytes:
 
 
 def whole(peer: Peer, content: bytes, **fields: object) -> bytes:
-    """All of it in one chunk, with a length and a digest that are right."""
+    """Returns a single chunk with all of `content` and its correct length and digest."""
     digest = blake2b(content, digest_size=32).digest()
     return chunk(peer, **{"total_bytes": len(content), "data": content, "digest": digest, **fields})
 
 
 SNAPSHOT: list[Case] = [
-    ("of another cluster", REFUSED, "cluster_id: ", lambda p: [chunk(p, hello=p.hello(cluster_id=1))]),
-    ("no member", REFUSED, "is not a member", lambda p: [chunk(p, hello=p.hello(sender=STRANGER))]),
+    ("wrong cluster", REFUSED, "cluster_id: ", lambda p: [chunk(p, hello=p.hello(cluster_id=1))]),
+    ("non-member sender", REFUSED, "is not a member", lambda p: [chunk(p, hello=p.hello(sender=STRANGER))]),
     ("garbage", INVALID, "SnapshotChunk: ", lambda p: [GARBAGE]),
-    ("nothing at all", INVALID, "empty", lambda p: []),
-    ("without a hello", INVALID, "hello: missing", lambda p: [NO_HELLO]),
-    ("without an index", INVALID, "must not be empty", lambda p: [chunk(p, index=0)]),
-    ("more than announced", INVALID, "more than the 3 bytes", lambda p: [chunk(p, total_bytes=3, data=FIVE)]),
-    ("less than announced", INVALID, "9 announced, 3 came", lambda p: [chunk(p, total_bytes=9, data=bytes(3))]),
-    ("out of order", INVALID, "offset: 4", lambda p: [chunk(p, total_bytes=9), chunk(p, offset=4, data=b"x")]),
-    ("of another digest", INVALID, "digest", lambda p: [whole(p, CONTENT, digest=bytes(32))]),
-    ("without a list of members", INVALID, "list of members has", lambda p: [whole(p, FIVE)]),
-    ("with members that are none", INVALID, "list of members cannot", lambda p: [whole(p, b"\0\0\0\2{}")]),
-    ("of another version", INVALID, "version 9", lambda p: [whole(p, b"\0\0\0\2[]RSTATE\0\x09")]),
-    ("with a damaged section", INVALID, "checksum is wrong", lambda p: [whole(p, CONTENT[:-1] + b"\0")]),
-    ("cut short", INVALID, "ends within", lambda p: [whole(p, CONTENT[:-1])]),
+    ("empty stream", INVALID, "contains no chunks", lambda p: []),
+    ("missing hello", INVALID, "hello: missing", lambda p: [NO_HELLO]),
+    ("missing index", INVALID, "must not be empty", lambda p: [chunk(p, index=0)]),
+    ("longer than announced", INVALID, "exceeds the announced size of 3 bytes", lambda p: [chunk(p, total_bytes=3, data=FIVE)]),
+    ("shorter than announced", INVALID, "expected 9 bytes, received 3", lambda p: [chunk(p, total_bytes=9, data=bytes(3))]),
+    ("out of order", INVALID, "offset: expected 0, got 4", lambda p: [chunk(p, total_bytes=9), chunk(p, offset=4, data=b"x")]),
+    ("wrong digest", INVALID, "digest", lambda p: [whole(p, CONTENT, digest=bytes(32))]),
+    ("missing member list", INVALID, "member list is too large", lambda p: [whole(p, FIVE)]),
+    ("invalid member list", INVALID, "cannot parse the snapshot member list", lambda p: [whole(p, b"\0\0\0\2{}")]),
+    ("unsupported version", INVALID, "version 9", lambda p: [whole(p, b"\0\0\0\2[]RSTATE\0\x09")]),
+    ("corrupt section", INVALID, "checksum is wrong", lambda p: [whole(p, CONTENT[:-1] + b"\0")]),
+    ("truncated", INVALID, "ends within", lambda p: [whole(p, CONTENT[:-1])]),
 ]  # fmt: skip
 
 
 @pytest.fixture
 def peer(cluster: Cluster) -> Peer:
-    """A client that pretends to be a follower at the leader, which has the most to lose."""
+    """Returns a client that poses as a follower of the leader, the node where a disruption does the most harm."""
     leader = cluster.wait_leader()
     identities = {number: int(str(cluster.status(number)["id"]), 16) for number in cluster.nodes}
     return Peer(cluster.endpoint(leader), identities[leader], identities[others(cluster, leader)[0]])
@@ -167,14 +168,14 @@ def _refused_without_harm(cluster: Cluster, peer: Peer, method: str, case: Case)
     seen = peer.send(method, make(peer))
     assert seen[0] == code, seen
     assert text in seen[1], seen
-    if code != "RESOURCE_EXHAUSTED":  # that one is gRPC's own
+    if code != "RESOURCE_EXHAUSTED":  # gRPC itself rejects oversized messages
         after = metrics(cluster, leader)
         counted = [name for name in ("peer_refused_total", "peer_malformed_total") if after[name] > before[name]]
         assert counted == ["peer_refused_total" if code == REFUSED else "peer_malformed_total"]
     assert (cluster.leader(), cluster.status(leader)["term"]) == (leader, term)
     snapshots = cluster.nodes[leader].data / "snapshots"
     cluster.wait_until(
-        lambda: not [path for path in snapshots.iterdir() if path.name.startswith(".")], "nothing half-written stays"
+        lambda: not [path for path in snapshots.iterdir() if path.name.startswith(".")], "no partial snapshot file remains"
     )
 
 
@@ -187,13 +188,14 @@ def test_messages_of_the_wrong_role_or_for_another_are_ignored(cluster: Cluster,
     messages += [pb.PeerMessage(dropped=pb.ForwardDropped(number=1, reason="no"))]
     assert peer.send("Exchange", exchange(pb.PeerBatch(hello=peer.hello(), messages=messages)))[0] == "OK"
     cluster.wait_until(
-        lambda: metrics(cluster, leader)["raft_messages_ignored_total"] >= before + 2, "they are counted"
+        lambda: metrics(cluster, leader)["raft_messages_ignored_total"] >= before + 2, "the ignored messages are counted"
     )
     assert cluster.leader() == leader
 
 
 def test_a_forward_that_is_no_command_changes_nothing_anywhere(cluster: Cluster, peer: Peer) -> None:
-    """Bytes that cannot be a command are refused. Others that only look like one get into the log, and do nothing."""
+    """Data that cannot be a command is rejected. Data that only resembles one is appended to the log and has no
+    effect."""
     leader = cluster.wait_leader()
     revision = cluster.put(leader, "peers/before", "v")
     for commands, code in (([b"", GARBAGE], INVALID), ([bytes(40)], "OK")):

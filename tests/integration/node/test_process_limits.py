@@ -1,4 +1,4 @@
-"""A node under low limits of open files and threads."""
+"""Tests a node under low limits on open files and threads."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from tests.support.cluster import ADDRESS, Cluster
 
 UNPRIVILEGED = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
 UNPRIVILEGED += ["--inh-caps=+dac_override", "--ambient-caps=+dac_override", "--securebits=+no_setuid_fixup"]
-"""Root is exempt from RLIMIT_NPROC. The capability keeps the access to its files."""
+"""Command prefix that drops root privileges, because root is exempt from RLIMIT_NPROC. The capability preserves access
+to root's files."""
 
 
 def stream_status(cluster: Cluster) -> int:
@@ -56,6 +57,6 @@ def test_node_serves_and_snapshots_when_no_thread_can_start(tmp_path: Path) -> N
                 client.kv.put(f"k{number}", bytes(10_000))
             assert len(list(client.kv.prefix("k"))) == 120
         cluster.wait_until(lambda: bool(set(node.data.rglob("*.snap")) - initial), "a snapshot is written")
-        assert rest(cluster, 1, "POST", "/v1/admin/snapshot", {}).status == 503, "its digest needs a thread"
+        assert rest(cluster, 1, "POST", "/v1/admin/snapshot", {}).status == 503, "computing the digest requires a thread"
         assert rest(cluster, 1, "PUT", "/v1/kv/k", {}).status == 200
         assert "Traceback" not in node.log.read_text()

@@ -1,4 +1,5 @@
-"""The state is bounded: an alarm before it is full, then a refusal that leaves a way out; history goes by itself."""
+"""Tests the state quotas: an alarm is raised near the limit, deletes still work at the limit, and old revisions are
+compacted automatically."""
 
 from __future__ import annotations
 
@@ -32,9 +33,9 @@ def test_a_full_key_store_refuses_puts_and_takes_deletes(tmp_path: Path) -> None
         with Client(cluster.endpoints(), timeout_s=60) as client:
             for turn in range(2):
                 client.kv.put(f"big/{turn}", b"x" * 500_000)
-            cluster.wait_until(lambda: "little room for more keys" in alarms(cluster, 1), "the alarm before it is full")
+            cluster.wait_until(lambda: "little room for more keys" in alarms(cluster, 1), "the nearly-full alarm is raised")
             client.kv.put("big/2", b"x" * 100_000)
-            cluster.wait_until(lambda: "no room for more keys" in alarms(cluster, 1), "the alarm that it is full")
+            cluster.wait_until(lambda: "no room for more keys" in alarms(cluster, 1), "the key quota alarm is raised")
             with pytest.raises(grpc.RpcError) as refusal:
                 cluster.put(1, "small", "x")
             assert refusal.value.details() == "etcdserver: mvcc: database space exceeded"
@@ -43,7 +44,7 @@ def test_a_full_key_store_refuses_puts_and_takes_deletes(tmp_path: Path) -> None
             operation = rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=b"big/1"))
             cluster.call(1, "/etcdserverpb.KV/Txn", rpc_pb2.TxnRequest(success=[operation]), rpc_pb2.TxnResponse)
             client.kv.compact(cluster.status(1)["revision"])  # type: ignore[arg-type]
-            cluster.wait_until(lambda: not alarms(cluster, 1), "the alarm is over")
+            cluster.wait_until(lambda: not alarms(cluster, 1), "the alarm is cleared")
             client.kv.put("small", b"x")
 
 
@@ -53,10 +54,10 @@ def test_a_full_flow_table_refuses_batches_and_takes_deletes(tmp_path: Path) -> 
         cluster.wait_leader()
         with Client(cluster.endpoints(), timeout_s=60) as client:
             client.flows.put([flow(number) for number in range(1_000)])
-            cluster.wait_until(lambda: "no room for more flows" in alarms(cluster, 1), "the alarm")
+            cluster.wait_until(lambda: "no room for more flows" in alarms(cluster, 1), "the flow quota alarm is raised")
             assert "flow table is full" in refused(cluster, 1, [flow(5_000)])
             client.flows.delete([flow(number).original for number in range(500)])
-            cluster.wait_until(lambda: not alarms(cluster, 1), "the alarm is over")
+            cluster.wait_until(lambda: not alarms(cluster, 1), "the alarm is cleared")
             client.flows.put([flow(5_000)])
 
 

@@ -1,4 +1,4 @@
-"""SIGHUP changes some options at run time, and the log names those that need a restart."""
+"""Tests configuration reloads: SIGHUP applies some options at run time and logs those that require a restart."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.cluster import Cluster
 BASE = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
 
 CASES = [
-    # what is wanted                                                     changed                       needs a restart
+    # Each case: new configuration, applied keys, keys that require a restart.
     (replace(BASE, log=LogOptions(LogLevel.DEBUG)), ["log.level"], []),
     (replace(BASE, timers=Timers(election_ms=3_000)), ["timers.electionMs"], []),
     (replace(BASE, timers=Timers(request_timeout_ms=900)), ["timers.requestTimeoutMs"], []),
@@ -48,7 +48,8 @@ CASES = [
     (replace(BASE, datacenters=(Datacenter("dc2", ("127.0.0.1:35009",)),), links=LinkOptions(60, 1_000, via="dc2")),
                                     ["datacenters", "links.holdSeconds", "links.bytesPerSecond", "links.via"], []),
     (replace(BASE, links=LinkOptions(verify_seconds=5)), ["links.verifySeconds"], []),
-    # 25 ms is one tick of the 20 ms that stay, as is the heartbeat: the core would refuse it
+    # The tick stays at 20 ms, so the 25 ms election timeout and the heartbeat would both be one tick, which Raft
+    # rejects.
     (replace(BASE, timers=Timers(tick_ms=5, heartbeat_ms=5, election_ms=25)),
                                         [], ["timers.tickMs", "timers.heartbeatMs", "timers.electionMs"]),
     (BASE, [], []),
@@ -63,7 +64,7 @@ def test_each_option_is_named_by_its_key(wanted: ClusterConfig, changed: list[st
     assert planned.core == core_options(planned.running)
     again = plan(planned.running, wanted)
     assert again.changed == ()
-    assert again.needs_restart == planned.needs_restart, "told until the restart comes"
+    assert again.needs_restart == planned.needs_restart, "should be reported until the node restarts"
 
 
 def test_what_needs_a_restart_are_options() -> None:
@@ -91,7 +92,7 @@ def test_a_running_cluster_takes_other_times_and_rotates(tmp_path: Path) -> None
             offset = log_size(cluster, number)
             os.kill(cluster.pid(number), signal.SIGHUP)
             wait_log(cluster, number, "configuration reloaded: ", offset)
-            wait_log(cluster, number, "these changes need a restart: timers.tickMs (10 -> 20)", offset)
+            wait_log(cluster, number, "these changes require a restart: timers.tickMs (10 -> 20)", offset)
             text = cluster.nodes[number].log.read_bytes()[offset:].decode()
             assert all(
                 key in text
@@ -105,14 +106,14 @@ EARLY = """
 import os, signal
 import rocinante.cli
 os.kill(os.getpid(), signal.SIGHUP)
-print("goes on", flush=True)
+print("survived SIGHUP", flush=True)
 from rocinante.cli.main import main
 main()
 """
 
 
 def test_a_reload_while_the_node_starts(tmp_path: Path) -> None:
-    """SIGHUP is safe from the beginning of our process on: during Python's imports, and while it reads its file and
+    """SIGHUP must be safe throughout startup: during Python's imports, and while the node reads its configuration and
     log."""
     with Cluster(tmp_path, nodes=1, timers=FAST) as cluster:
         node = cluster.nodes[1]
@@ -121,12 +122,12 @@ def test_a_reload_while_the_node_starts(tmp_path: Path) -> None:
             node.process = subprocess.Popen([sys.executable, "-c", EARLY, *arguments], stdout=log, stderr=log)
         node.expected_to_run = True
         pid, status = node.process.pid, node.status
-        wait_log(cluster, 1, "goes on")
+        wait_log(cluster, 1, "survived SIGHUP")
 
         def leads_under_reloads() -> bool:
             os.kill(pid, signal.SIGHUP)
             return (status() or {}).get("role") == "leader"
 
-        cluster.wait_until(leads_under_reloads, "it leads")
+        cluster.wait_until(leads_under_reloads, "the node becomes the leader")
         wait_log(cluster, 1, "configuration reloaded: nothing changed")
         assert cluster.stop(1) == 0

@@ -1,4 +1,4 @@
-"""Three nodes act as one: a write through any of them can be read at once from every other."""
+"""Tests replication in a three-node cluster: a write through any node is immediately readable on all others."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_status_and_peers_show_who_leads_and_that_all_are_connected(cluster: Clu
         told = {peer["name"]: peer["role"] for peer in rest(cluster, leader, "GET", "/v1/peers").json["peers"]}
         return told == {f"node{other}": "follower" for other in others(cluster, leader)}
 
-    cluster.wait_until(roles_known, "the leader knows what the others say of themselves")
+    cluster.wait_until(roles_known, "the leader reports the roles of its peers")
 
 
 def test_many_writers_at_once_through_all_nodes(cluster: Cluster) -> None:
@@ -68,22 +68,22 @@ def test_flows_past_their_deadline_vanish_from_reads_at_once_and_from_all_tables
         client.flows.put([flow(number, deadline_ms) for number in range(500)])
         client.flows.put([flow(1_000)])
         while time.time_ns() // 1_000_000 < deadline_ms:
-            time.sleep(0.01)  # the deadline is one of the wall clock: there is no event to wait for
+            time.sleep(0.01)  # waiting for a wall clock deadline, so there is no event to wait for
         for number in cluster.nodes:
             request = flow_pb2.GetFlowsRequest(keys=[flow(7).key, flow(1_000).key], consistency=flow_pb2.STALE)
 
             def hidden(number: int = number, request: flow_pb2.GetFlowsRequest = request) -> bool:
-                """A follower hides expired flows by the cluster's time, which the leader's messages bring a little
-                later."""
+                """Returns whether the node hides the expired flow. A follower uses the cluster time, which arrives from
+                the leader with a short delay."""
                 answer = cluster.call(number, "/rocinante.v1.Flow/Get", request, flow_pb2.GetFlowsResponse)
                 return [result.found for result in answer.results] == [False, True]
 
-            cluster.wait_until(hidden, "reads hide the flows")
+            cluster.wait_until(hidden, "reads hide the expired flows")
 
         def dropped() -> bool:
             return all(int(str(cluster.status(n)["flows"])) == before[n] + 1 for n in cluster.nodes)
 
-        cluster.wait_until(dropped, "every replica has dropped the flows")
+        cluster.wait_until(dropped, "all nodes delete the expired flows")
         cluster.wait_equal_digests()
         client.flows.delete([flow(1_000)])
 

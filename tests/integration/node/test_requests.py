@@ -1,4 +1,5 @@
-"""Requests that wait: the bounded buffer in front of the driver, an applied index, and the outcome."""
+"""Tests pending requests: promises, waits for an applied index, and the bounded ingress queue in front of the
+driver."""
 
 from __future__ import annotations
 
@@ -93,7 +94,7 @@ def test_so_many_may_wait_and_no_more() -> None:
     applied = AppliedIndex()
     for _ in range(bounds.APPLIED_WAITS_MAX):
         applied.wait(1, NEVER)
-    with pytest.raises(ResourceExhausted, match="wait for an index already"):
+    with pytest.raises(ResourceExhausted, match="too many requests are waiting for a log index"):
         applied.wait(1, NEVER)
     applied.advance(1)
     applied.wait(2, NEVER)
@@ -101,7 +102,7 @@ def test_so_many_may_wait_and_no_more() -> None:
 
 ROOM = 16
 FILLED_S = 8.0
-"""The time for which the buffer is full: enough to look at it on a busy machine."""
+"""Timeout of the requests that fill the queue. It is long enough to observe the full queue on a busy host."""
 
 
 def put(cluster: Cluster, number: int, key: str, timeout_s: float) -> str:
@@ -112,13 +113,13 @@ def put(cluster: Cluster, number: int, key: str, timeout_s: float) -> str:
     return "OK"
 
 
-@pytest.mark.parametrize("asked", ["the leader", "a follower"])
+@pytest.mark.parametrize("asked", ["leader", "follower"])
 def test_a_full_buffer_refuses_and_forgets_those_whose_time_is_up(tmp_path: Path, asked: str) -> None:
     with Cluster(tmp_path, timers=FAST, limits={"ingressProposals": ROOM}) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
-        node = leader if asked == "the leader" else others(cluster, leader)[0]
-        cluster.put(node, "before", "v")  # and so the node has its session
+        node = leader if asked == "leader" else others(cluster, leader)[0]
+        cluster.put(node, "before", "v")  # makes the node open its session
         for other in others(cluster, node):
             cluster.pause(other)
         outcomes: list[str] = []
@@ -128,47 +129,48 @@ def test_a_full_buffer_refuses_and_forgets_those_whose_time_is_up(tmp_path: Path
         ]
         for thread in threads:
             thread.start()
-        cluster.wait_until(lambda: metrics(cluster, node)["ingress_proposals"] == ROOM, "the buffer is full")
+        cluster.wait_until(lambda: metrics(cluster, node)["ingress_proposals"] == ROOM, "the ingress queue is full")
         assert put(cluster, node, "out", FILLED_S / 2) == "RESOURCE_EXHAUSTED"
         refused = rest(cluster, node, "PUT", "/v1/kv/out", b"v", timeout_ms=int(FILLED_S * 500))
         assert (refused.status, refused.error[0]) == (429, "RESOURCE_EXHAUSTED")
-        assert "too many requests wait" in refused.error[1]
+        assert "too many pending requests" in refused.error[1]
         assert metrics(cluster, node)["ingress_refused_total"] >= 2
         for thread in threads:
             thread.join()
         counted = Counter(outcomes)
-        assert counted.pop("RESOURCE_EXHAUSTED", 0) <= 2, "the leader itself proposes the time and its uptime"
+        assert counted.pop("RESOURCE_EXHAUSTED", 0) <= 2, "only the leader's own clock and uptime proposals should take slots"
         assert set(counted) <= {"DEADLINE_EXCEEDED", "UNAVAILABLE"}, counted
-        cluster.wait_until(lambda: metrics(cluster, node)["ingress_proposals"] == 0, "all were given up")
+        cluster.wait_until(lambda: metrics(cluster, node)["ingress_proposals"] == 0, "all pending requests time out")
         assert metrics(cluster, node)["ingress_bytes"] == 0
         for other in others(cluster, node):
             cluster.resume(other)
         cluster.wait_leader()
         for number in cluster.nodes:
-            cluster.wait_until(lambda n=number: put(cluster, n, f"after/{n}", 30.0) == "OK", "writes go on")  # type: ignore[misc]
+            cluster.wait_until(lambda n=number: put(cluster, n, f"after/{n}", 30.0) == "OK", "writes succeed again")  # type: ignore[misc]
         cluster.wait_equal_digests()
         wait_drained(cluster, node)
 
 
 def test_what_was_given_up_without_a_leader_leaves_no_trace(cluster: Cluster) -> None:
-    """Clients that try again and again must not fill the node's memory, and writes that got into no log must not
-    happen."""
+    """Retrying clients must not fill the node's memory, and a write that never reached a log must not be applied
+    later."""
     leader = cluster.wait_leader()
     node, other = others(cluster, leader)
     cluster.kill(leader)
     cluster.kill(other)
     cluster.wait_until(
-        lambda: metrics(cluster, node)["cluster_voters_connected"] == 1, "no late message makes one lead"
+        lambda: metrics(cluster, node)["cluster_voters_connected"] == 1, "both peers are disconnected, so no late message can set a leader"
     )
-    cluster.wait_until(lambda: cluster.status(node)["leader"] is None, "it knows no leader")
+    cluster.wait_until(lambda: cluster.status(node)["leader"] is None, "the node has no leader")
     for number in range(5):
         answer = rest(cluster, node, "PUT", f"/v1/kv/ingress%2F{number}", b"v", timeout_ms=100)
-        assert (answer.status, answer.error[0]) == (503, "UNAVAILABLE"), "never placed: certainly not done"
+        assert (answer.status, answer.error[0]) == (503, "UNAVAILABLE"), "a write that was never proposed should fail definitively"
         assert "no leader" in answer.error[1]
-    cluster.wait_until(lambda: metrics(cluster, node)["proposals_waiting"] == 0, "nothing is kept")
-    # The node may have begun to open its own session with the leader that was killed. That has a time limit, too.
-    cluster.wait_until(lambda: metrics(cluster, node)["ingress_proposals"] == 0, "all were given up")
+    cluster.wait_until(lambda: metrics(cluster, node)["proposals_waiting"] == 0, "no proposals are waiting")
+    # The node may have started to open its own session with the killed leader. That request also times out.
+    cluster.wait_until(lambda: metrics(cluster, node)["ingress_proposals"] == 0, "all pending requests time out")
     cluster.start(leader)
     cluster.wait_leader()
-    # Another election may follow on a busy machine: 503 until then, 200 if a write was done.
-    cluster.wait_until(lambda: rest(cluster, node, "GET", "/v1/kv/ingress%2F0").status == 404, "nothing was done")
+    # A busy host may cause another election, during which the status is 503. A status of 200 means that a write was
+    # applied.
+    cluster.wait_until(lambda: rest(cluster, node, "GET", "/v1/kv/ingress%2F0").status == 404, "the key is reported as missing")

@@ -1,4 +1,4 @@
-"""Steady writes do not let memory and disk grow beyond their limits."""
+"""Tests that memory and disk usage stay bounded under steady writes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from tests.support.cluster import Cluster
 from tests.support.resource_usage import MIB, sizes
 
 PUTS = 6_000
-"""The writes in each of three rounds …"""
+"""Number of puts in each of the three rounds."""
 PUTS_AT_ONCE = 10
-"""… so many in a transaction, which is one entry at most."""
+"""Number of puts per transaction. Each transaction adds at most one log entry."""
 KEYS = 500
 WRITERS = 8
 COMPACT_ENTRIES = 100

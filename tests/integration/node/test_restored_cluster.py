@@ -1,5 +1,5 @@
-"""A lost cluster that begins again from a saved file: its data, its clients, and old nodes, which cannot join it. Real
-processes, and the `rocinante` command."""
+"""Tests restoring a lost cluster from a backup, with real processes and the `rocinante` command. Covers the data, the
+clients, and the rejection of nodes that predate the restore."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ def restore(cluster: Cluster, file: Path, number: int, lineage: str) -> None:
 
 @dataclass
 class Story:
-    """The tests of this module are one, told in order."""
+    """State shared by the tests of this module, which must run in order."""
 
     cluster: Cluster
     file: Path
     revision: int = 0
-    """The last one that the lost cluster acknowledged, …"""
+    """Last revision that the lost cluster acknowledged."""
     index: int = 0
-    """… and the last entry."""
+    """Last log index of the lost cluster."""
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +86,7 @@ def test_it_is_saved_while_it_serves_from_any_node_by_grpc_and_by_rest(story: St
 
 
 def test_nodes_from_before_and_from_after_refuse_one_another(story: Story) -> None:
-    """Node 3 is forgotten: it runs on, as a part of the lost cluster."""
+    """Node 3 is not restored and keeps running as a member of the lost cluster."""
     cluster = story.cluster
     for number in (1, 2):
         cluster.kill(number)
@@ -98,13 +98,13 @@ def test_nodes_from_before_and_from_after_refuse_one_another(story: Story) -> No
     new, old = cluster.status(1), cluster.status(3)
     assert (new["lineage"], old["lineage"], new["cluster"] == old["cluster"]) == ("second", "", True)
     assert new["cluster_id"] != old["cluster_id"]
-    refused = f"cluster_id: {old['cluster_id']} is another cluster, this is {new['cluster_id']}, restored as 'second'"
+    refused = f"cluster_id: {old['cluster_id']} does not match the local cluster ID {new['cluster_id']}, restored as 'second'"
     cluster.wait_until(
-        lambda: refused in cluster.nodes[leader].log.read_text(), "the new leader's log says that node3 is refused"
+        lambda: refused in cluster.nodes[leader].log.read_text(), "the new leader logs that it rejected node3"
     )
-    other_way = f"cluster_id: {new['cluster_id']} is another cluster, this is {old['cluster_id']}; compare name"
-    cluster.wait_until(lambda: other_way in cluster.nodes[3].log.read_text(), "node3 refuses the new ones")
-    assert cluster.nodes[1].data.with_name("node1.before-second").is_dir(), "what was there is kept"
+    other_way = f"cluster_id: {new['cluster_id']} does not match the local cluster ID {old['cluster_id']}; compare name"
+    cluster.wait_until(lambda: other_way in cluster.nodes[3].log.read_text(), "node3 rejects the restored nodes")
+    assert cluster.nodes[1].data.with_name("node1.before-second").is_dir(), "the previous data should be kept"
 
 
 def test_what_was_saved_is_there_and_what_came_later_is_not(story: Story) -> None:
@@ -112,7 +112,7 @@ def test_what_was_saved_is_there_and_what_came_later_is_not(story: Story) -> Non
     assert cluster.get(1, "key-7") == "before"
     assert cluster.get(2, "late-0") is None
     revision = cluster.put(2, "key-7", "again")
-    assert story.revision < revision < RESTORE_SKIP + story.revision, "no revision is used twice"
+    assert story.revision < revision < RESTORE_SKIP + story.revision, "revisions must not be reused"
     assert int(str(cluster.status(1)["commit"])) > RESTORE_SKIP
 
 
@@ -143,10 +143,10 @@ def test_a_node_without_data_joins_the_cluster_that_runs(story: Story) -> None:
     cluster.kill(3)
     cluster.wipe(3)
     cluster.start(3)
-    cluster.wait_until(lambda: cluster.status(3)["lineage"] == "second", "node3 has learnt who it is")
+    cluster.wait_until(lambda: cluster.status(3)["lineage"] == "second", "node3 adopts the new lineage")
     cluster.wait_equal_digests()
     assert cluster.get(3, "key-7") == "again"
-    assert "runs, restored as 'second': this node, which has no data, joins it" in cluster.nodes[3].log.read_text()
+    assert "was restored with lineage 'second'; this node has no data and will join it" in cluster.nodes[3].log.read_text()
 
 
 def test_a_lost_majority_is_left_behind_by_an_explicit_act(story: Story) -> None:
@@ -175,7 +175,8 @@ def test_a_lost_majority_is_left_behind_by_an_explicit_act(story: Story) -> None
 
 
 def test_after_days_flows_have_ended_sessions_live_and_the_clock_is_right(tmp_path: Path) -> None:
-    """A file from three days ago: with flows that ended meanwhile, one that has not, and one without a deadline."""
+    """Restores a three-day-old backup with one flow that has since expired, one that has not, and one without a
+    deadline."""
     now_ms = time.time_ns() // 1_000_000
     then_ms = now_ms - 3 * 86_400_000
     driver = Driver()
@@ -201,15 +202,15 @@ def test_after_days_flows_have_ended_sessions_live_and_the_clock_is_right(tmp_pa
         cluster.wait_leader()
         with Client(cluster.endpoint(1)) as client:
             cluster.wait_until(
-                lambda: cluster.status(1)["flows"] == 2, "the flow that ended is expired, not only hidden"
+                lambda: cluster.status(1)["flows"] == 2, "the expired flow is deleted, not just hidden"
             )
             left = sorted(flow.record.original.source_port for flow in client.flows.list())
             assert left == [2, 3]
         assert cluster.status(1)["alarms"] == []
-        assert "the cluster's time is 3 days behind the clock of this host" in cluster.nodes[1].log.read_text()
+        assert "cluster time is 3 days behind this host's clock" in cluster.nodes[1].log.read_text()
         headers = {"Rocinante-Session": "51", "Rocinante-Seq": "1"}
         written, again = (rest(cluster, 1, "PUT", "/v1/kv/k", b"v", headers) for _ in range(2))
-        assert (written.status, again.json["revision"]) == (200, written.json["revision"]), "a retry applies once"
+        assert (written.status, again.json["revision"]) == (200, written.json["revision"]), "a retry should be applied only once"
 
 
 @requires("etcdctl")

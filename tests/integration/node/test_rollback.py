@@ -1,4 +1,4 @@
-"""A member is put back from an old copy of its data directory, as by the rollback of a virtual machine."""
+"""Tests a member whose data directory is replaced by an outdated copy, as in a virtual machine rollback."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from rocinante.server.node.restore import left_behind
 from tests.integration.node.helpers import FAST, rest
 from tests.support.cluster import Cluster
 
-ALARM = "the committed log conflicts with the leader's"
+ALARM = "the committed log conflicts with the leader's log"
 
 
 def copy_of(cluster: Cluster, number: int) -> Path:
-    """Copies the directory of a member that has joined, while it is stopped."""
-    cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes vote")
+    """Waits until all nodes have joined, then stops a member, copies its data directory and restarts it."""
+    cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes can vote")
     cluster.stop(number)
     copy = shutil.copytree(cluster.nodes[number].data, cluster.directory / "copy")
     cluster.start(number)
@@ -102,7 +102,7 @@ def test_rolled_back_follower_exits_with_one_remedy(tmp_path: Path) -> None:
         cluster.start(follower, wait=False)
         assert cluster.wait_exit(follower) == EXIT_STORAGE
         log = node.log.read_text()
-        assert "Move the directory away and start the node again." in log
+        assert "Move the directory away and restart the node." in log
         assert not [word for word in ("Traceback", "wipe", "repaired") if word in log]
 
         node.data.rename(tmp_path / "kept")

@@ -1,4 +1,4 @@
-"""Compaction, and nodes that come back to a log that no longer reaches as far back as they are."""
+"""Tests log compaction, and snapshot transfer to nodes that need entries that have been compacted."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ KEPT = 10
 @pytest.fixture(scope="module")
 def compacting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     storage = {"compactEntries": ENTRIES, "keepEntries": KEPT}
-    timers = {**FAST, "electionMs": 1500}  # a change of leader by chance, on a busy machine, is told from a defect
+    timers = {**FAST, "electionMs": 1500}  # avoids spurious elections on a busy host, which would look like a bug
     with Cluster(tmp_path_factory.mktemp("compacting"), timers=timers, storage=storage) as cluster:
         cluster.start()
         yield cluster
@@ -62,7 +62,7 @@ def test_the_log_is_compacted_on_every_node_and_only_so_much_of_it_is_kept(small
             for node in small_log.nodes
         )
 
-    small_log.wait_until(compacted, "every log is short")
+    small_log.wait_until(compacted, "all logs are compacted")
     for node in small_log.nodes:
         files = sorted(path.name for path in (small_log.nodes[node].data / "snapshots").iterdir())
         assert 1 <= len(files) <= 3, files
@@ -80,18 +80,18 @@ def test_a_follower_that_missed_more_than_the_log_has_gets_a_snapshot_and_goes_o
     small_log.start(follower)
     small_log.wait_equal_digests()
     assert "receiving snapshot" in log_since(small_log, follower, offset)
-    assert "replacing the state by the snapshot" in log_since(small_log, follower, offset)
+    assert "restoring state from the snapshot" in log_since(small_log, follower, offset)
     assert len(held(small_log, follower, "snapshots/missed")) >= 5 * ENTRIES
     put_entries(small_log, ENTRIES // 2, prefix="snapshots/after")
     small_log.wait_equal_digests()
-    # The follower does not have the entries that the snapshot stands for, so it cannot replay their changes.
+    # The follower does not have the entries that the snapshot covers, so it cannot replay their changes.
     with (
         Client(small_log.endpoint(follower), discover=False, timeout_s=60.0) as client,
         client.flows.watch(from_index=2) as watch,
         pytest.raises(OutOfRange, match="snapshot"),
     ):
         next(watch)
-    # It can start from the snapshot that it got.
+    # The follower can restart from the received snapshot.
     small_log.kill(follower)
     small_log.start(follower)
     small_log.wait_equal_digests()
@@ -135,10 +135,10 @@ def test_a_large_snapshot_goes_out_while_writes_go_on(small_log: Cluster) -> Non
         writers.wait_more(20)
         offset = log_size(small_log, follower)
         small_log.start(follower)
-        wait_log(small_log, follower, "replacing the state by the snapshot", offset)
+        wait_log(small_log, follower, "restoring state from the snapshot", offset)
         writers.wait_more(20)
     writers.check()
-    assert small_log.wait_leader() == leader, "nobody's heartbeats waited for it"
+    assert small_log.wait_leader() == leader, "the transfer should not delay heartbeats"
     assert metrics(small_log, leader)["state_kv_bytes"] > 20_000_000
 
 
@@ -149,7 +149,7 @@ def test_a_snapshot_by_hand_is_taken_at_once_and_two_who_ask_both_get_one(small_
     assert [answer.status for answer in answers] == [200, 200]
     assert answers[0].json["index"] <= answers[1].json["index"]
     small_log.wait_until(
-        lambda: number(small_log, node, "snapshot_index") >= answers[0].json["index"], "the log begins there"
+        lambda: number(small_log, node, "snapshot_index") >= answers[0].json["index"], "the log is compacted up to the snapshot"
     )
 
 
@@ -160,13 +160,13 @@ def test_deleted_keys_leave_the_disk(tmp_path: Path) -> None:
         cluster.wait_leader()
         put_many(cluster, 1_400, prefix="big", value=os.urandom(51_200))
         put_entries(cluster, ENTRIES, prefix="small")
-        cluster.wait_until(lambda: number(cluster, 1, "snapshot_index") >= ENTRIES, "the snapshot with the values")
+        cluster.wait_until(lambda: number(cluster, 1, "snapshot_index") >= ENTRIES, "a snapshot contains the values")
         large = data_bytes(cluster, 1)
         with Client(cluster.endpoint(1)) as client:
             revision = client.kv.delete("big/", prefix=True).revision
             client.kv.compact(revision)
         put_entries(cluster, 3 * ENTRIES, prefix="small2")
-        cluster.wait_until(lambda: data_bytes(cluster, 1) < large - 60_000_000, "the room is given back")
+        cluster.wait_until(lambda: data_bytes(cluster, 1) < large - 60_000_000, "the disk space is reclaimed")
         digest = cluster.wait_equal_digests()
         cluster.kill(1)
         cluster.start()
@@ -184,5 +184,5 @@ def test_large_entries_are_not_kept_by_number(tmp_path: Path) -> None:
         first = number(cluster, 1, "first_index")
         put_many(cluster, 200, prefix="state", value=value)
         taken = rest(cluster, 1, "POST", "/v1/admin/snapshot", {}).json["index"]
-        cluster.wait_until(lambda: number(cluster, 1, "snapshot_index") >= taken, "the log begins there")
-        assert number(cluster, 1, "first_index") > first, "by their number, all would be kept"
+        cluster.wait_until(lambda: number(cluster, 1, "snapshot_index") >= taken, "the log is compacted up to the snapshot")
+        assert number(cluster, 1, "first_index") > first, "the byte limit should override keepEntries"

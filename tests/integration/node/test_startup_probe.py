@@ -1,4 +1,5 @@
-"""The node's REST port before REST answers there, and at the moment in which REST takes it."""
+"""Tests the probe server that holds the REST port during startup, and the handover of its sockets to the REST
+server."""
 
 from __future__ import annotations
 
@@ -24,8 +25,8 @@ def port() -> int:
 
 
 def test_who_sends_much_hears_that_the_node_is_not_ready(port: int) -> None:
-    """Otherwise a client would not know whether its write has happened."""
-    with EarlyRest(port, None, "the node starts", (HOST,)) as early:
+    """Without a response, the client would not know whether its write was applied."""
+    with EarlyRest(port, None, "the node is starting", (HOST,)) as early:
         early.open()
         asking = http.client.HTTPConnection(HOST, port, timeout=60)
         asking.request("PUT", "/v1/kv/k", body=bytes(8 << 20))
@@ -36,7 +37,7 @@ def test_who_sends_much_hears_that_the_node_is_not_ready(port: int) -> None:
 
 def test_rest_answers_who_came_when_it_took_the_port(port: int) -> None:
     hosts = (HOST, "127.0.0.2")
-    with LocalNode() as node, EarlyRest(port, None, "the node starts", hosts) as early:
+    with LocalNode() as node, EarlyRest(port, None, "the node is starting", hosts) as early:
         early.open()
         before = http.client.HTTPConnection(HOST, port, timeout=60)
         before.connect()

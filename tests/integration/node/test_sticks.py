@@ -1,4 +1,5 @@
-"""Stick tables of a real cluster: acknowledged entries survive the death of any node, and end everywhere at once."""
+"""Tests stick tables on a real cluster: acknowledged entries survive the crash of any node and expire on all nodes
+together."""
 
 from __future__ import annotations
 
@@ -23,14 +24,14 @@ def numbered(first: int, count: int, data: bytes = b"\x01\x02s1") -> list[StickE
 
 
 def held(cluster: Cluster, number: int, name: str) -> dict[bytes, bytes]:
-    """The entries that this node itself has."""
+    """Returns the table's entries in the node's local state."""
     with Client(cluster.endpoint(number), discover=False) as client:
         return {found.key: found.data for found in client.sticks.list(name, stale=True)}
 
 
 @pytest.fixture
 def compacting(tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster whose log is so short that a wiped node needs a snapshot."""
+    """Yields a cluster that retains so few log entries that a wiped node needs a snapshot."""
     with Cluster(tmp_path, timers=FAST, storage={"compactEntries": 100, "keepEntries": 1}) as cluster:
         cluster.start()
         yield cluster
@@ -54,14 +55,14 @@ def test_a_killed_leader_costs_no_entry_and_a_wiped_node_gets_them_all(compactin
         cluster.wait_until(lambda: written[0] >= 2_500, "entries are written")
         cluster.kill(leader)
         before = written[0]
-        cluster.wait_until(lambda: written[0] >= before + 500, "they are written again")
+        cluster.wait_until(lambda: written[0] >= before + 500, "writes resume after the failover")
     finally:
         stop.set()
         writer.join()
     cluster.wipe(leader)
     cluster.start(leader)
     cluster.wait_equal_digests()
-    wait_log(cluster, leader, "replacing the state by the snapshot")
+    wait_log(cluster, leader, "restoring state from the snapshot")
     wanted = {entry.key for entry in numbered(0, written[0])}
     assert all(held(cluster, number, "web").keys() == wanted for number in cluster.nodes)
 
@@ -70,7 +71,7 @@ def test_entries_end_and_the_log_says_what_was_done(cluster: Cluster) -> None:
     cluster.wait_rules(2)
     with Client(cluster.endpoints(), timeout_s=AGREE_S) as client:
         client.sticks.put(SHORT, numbered(0, 20_000))
-        cluster.wait_until(lambda: not client.sticks.tables("short")[0].entries, "all of them are dropped")
+        cluster.wait_until(lambda: not client.sticks.tables("short")[0].entries, "all entries expire")
         lines = [line for entry in client.admin.log(100) for line in entry.commands]
     assert "stick put: 20000 entries of short" in lines
     assert "stick expire: rows 0 to 16383 of short" in lines

@@ -1,4 +1,5 @@
-"""sd_notify(3), and log lines with fields, over real datagram sockets. The real journal is asked in tests/e2e/systemd."""
+"""Tests sd_notify(3) and structured journal logging over real datagram sockets. tests/e2e/systemd uses the real
+journal."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ from tests.support.cluster import Cluster
 
 
 class Manager:
-    """The other end of NOTIFY_SOCKET: what came, in order, with the time at which it was read."""
+    """A fake service manager that listens on NOTIFY_SOCKET and records the notifications in order."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -30,7 +31,7 @@ class Manager:
         self.states: list[str] = []
 
     def read(self, timeout_s: float) -> str | None:
-        """The next datagram."""
+        """Returns the next notification, or None on timeout."""
         self._socket.settimeout(timeout_s)
         try:
             state = self._socket.recv(4096).decode()
@@ -40,7 +41,7 @@ class Manager:
         return state
 
     def drain(self) -> None:
-        """All that waits already."""
+        """Reads all queued notifications without blocking."""
         self._socket.setblocking(False)
         while True:
             try:
@@ -54,7 +55,7 @@ class Manager:
             state = self.read(left)
             if state is not None and state.startswith(beginning):
                 return state
-        raise AssertionError(f"{beginning} did not come; there was {self.states}")
+        raise AssertionError(f"did not receive {beginning}; received {self.states}")
 
     def close(self) -> None:
         self._socket.close()
@@ -62,7 +63,7 @@ class Manager:
 
 @contextmanager
 def managed(tmp_path: Path, **environment: str) -> Iterator[tuple[Cluster, Manager]]:
-    """One node under a manager; the node is a cluster of its own."""
+    """Yields a single-node cluster and the fake service manager that its node notifies."""
     manager = Manager(tmp_path / "notify")
     try:
         with Cluster(tmp_path / "cluster", nodes=1, timers=FAST) as cluster:
@@ -76,7 +77,7 @@ def test_a_life_under_systemd_from_start_to_stop(tmp_path: Path) -> None:
     with managed(tmp_path, WATCHDOG_USEC="600000") as (cluster, manager):
         cluster.start()
         manager.wait("READY=1")
-        assert cluster.status(1)["role"] != "not_ready", "ready is said when it is true"
+        assert cluster.status(1)["role"] != "not_ready", "READY=1 should be sent only when the node is ready"
         manager.wait("STATUS=leader, term ")
         manager.wait("WATCHDOG=1")
         manager.wait("WATCHDOG=1")
@@ -98,7 +99,7 @@ def test_a_life_under_systemd_from_start_to_stop(tmp_path: Path) -> None:
         manager.wait("RELOADING=1")
         manager.wait("READY=1")
         wait_log(cluster, 1, "the configuration was not reloaded", offset)
-        assert cluster.status(1)["role"] == "leader", "a wrong file does no harm"
+        assert cluster.status(1)["role"] == "leader", "an invalid configuration should not affect the node"
 
         assert cluster.stop(1) == 0
         manager.wait("STOPPING=1")
@@ -140,7 +141,7 @@ def test_without_a_manager_there_is_silence_and_no_harm(tmp_path: Path, path: st
 
 
 class Driver:
-    """Counts turns, as long as it is let."""
+    """A fake driver whose iteration counter advances unless `is_stuck` is set."""
 
     def __init__(self) -> None:
         self.turns = 0
@@ -153,7 +154,7 @@ class Driver:
 
 
 def test_the_watchdog_is_fed_only_while_the_driver_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread that feeds it lives on when the driver hangs, and must not hide that."""
+    """The watchdog thread keeps running when the driver hangs, and must not hide the hang."""
     manager, driver = Manager(tmp_path / "notify"), Driver()
     monkeypatch.setenv("NOTIFY_SOCKET", str(manager.path))
     monkeypatch.setenv("WATCHDOG_USEC", "60000")
@@ -166,7 +167,7 @@ def test_the_watchdog_is_fed_only_while_the_driver_turns(tmp_path: Path, monkeyp
         manager.wait(f"STATUS=turn {driver.turns}")
         manager.drain()
         before = manager.states.count("WATCHDOG=1")
-        end = time.monotonic() + 1.0  # many of its intervals; one may have been under way
+        end = time.monotonic() + 1.0  # many watchdog intervals; one notification may already be in flight
         while (left := end - time.monotonic()) > 0:
             manager.read(left)
         assert manager.states.count("WATCHDOG=1") <= before + 1
@@ -196,7 +197,7 @@ def test_watchdog_is_not_fed_while_the_node_is_not_live(tmp_path: Path, monkeypa
 
 @pytest.fixture
 def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
-    """A socket in the place of the journal's."""
+    """Yields a socket that replaces the journal's socket."""
     path = tmp_path / "socket"
     monkeypatch.setattr(JournaldTransport, "SOCKET_PATH", path)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
@@ -212,7 +213,8 @@ def log_to(handler: logging.Handler) -> logging.Logger:
 
 
 def fields(datagram: bytes) -> dict[str, str]:
-    """The fields of a datagram. The protocol has two forms: NAME=value, and NAME, length, value for several lines."""
+    """Parses a journal datagram into fields. A field is either NAME=value or, for multiline values, NAME, length and
+    value."""
     found = {}
     while datagram:
         line, _, datagram = datagram.partition(b"\n")
@@ -232,7 +234,7 @@ def test_a_line_has_its_fields(journal: socket.socket) -> None:
     assert found["MESSAGE"] == "disk 93% full"
     assert (found["PRIORITY"], found["NODE"], found["ROLE"], found["TERM"]) == ("4", "node1", "leader", "7")
     assert found["LOGGER"] == "rocinante.test"
-    assert found["CODE_FUNC"] == "test_a_line_has_its_fields"
+    assert found["CODE_FUNC"] == "test_journal_entry_has_structured_fields"
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""TLS on real nodes: a cluster changes over while it is written to, and what each end is told when it does not fit."""
+"""Tests migrating a real cluster to TLS under writes, and the errors that clients get on a TLS mismatch."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from tests.support.cluster import Cluster
 
 @contextmanager
 def written(client: Client, name: str) -> Iterator[list[int]]:
-    """Writes without a pause meanwhile; every write must succeed. At the end the list has the written numbers."""
+    """Writes continuously in the background and asserts that every write succeeds. Yields the list of written
+    numbers."""
     done: list[int] = []
     failed: list[RocinanteError] = []
     over = threading.Event()
@@ -47,7 +48,7 @@ def written(client: Client, name: str) -> Iterator[list[int]]:
 
 
 def configure(cluster: Cluster, number: int, authority: Authority, *, plain: bool) -> None:
-    """A node's own file: each has a certificate of its own."""
+    """Writes a configuration file for one node, with its own certificate."""
     node = cluster.nodes[number]
     files = authority.files(node.name)
     tls = {"authority": str(files.authority), "certificate": str(files.certificate), "key": str(files.key)}
@@ -88,7 +89,7 @@ def check_both_ends(cluster: Cluster, authority: Authority) -> None:
     other = Authority(authority.directory / "other", "other")
     with (
         Client(cluster.endpoints(), cacert=other.path, timeout_s=3) as stranger,
-        pytest.raises(Unavailable, match="its certificate is not of the authority"),
+        pytest.raises(Unavailable, match="certificate is not signed by the configured CA"),
     ):
         stranger.kv.get("plain/0")
     url = cluster.url(1).replace("http:", "https:")

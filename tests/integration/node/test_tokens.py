@@ -1,4 +1,4 @@
-"""Access tokens on real nodes, for gRPC, REST and peers, and their replacement without an interruption."""
+"""Tests access tokens for gRPC, REST and peer connections on real nodes, and token rotation without downtime."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def write_tokens(path: Path, *lines: str) -> None:
 
 
 def change(cluster: Cluster, path: Path, *lines: str) -> None:
-    """The file of all nodes, which read it one after the other; the cluster must be whole in between."""
+    """Rewrites the shared token file and reloads the nodes one at a time. All peers must be connected after each
+    reload."""
     write_tokens(path, *lines)
     tokens = [line for line in lines if line != "anonymous"]
     for number in cluster.nodes:
@@ -45,7 +46,7 @@ def no_token_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def closed(tmp_path: Path) -> Iterator[tuple[Cluster, Path]]:
-    """Three nodes that ask for OLD."""
+    """Yields a three-node cluster that requires the token `OLD`, and the path of its token file."""
     path = tmp_path / "tokens"
     write_tokens(path, "# the only one", "", OLD)
     with Cluster(tmp_path / "cluster", nodes=3, timers=FAST, auth={"tokenFile": str(path)}) as cluster:
@@ -97,7 +98,7 @@ def test_as_etcds_clients_present_it_and_health_without(closed: tuple[Cluster, P
     with grpc.insecure_channel(cluster.endpoint(1)) as channel:
         status = channel.unary_unary("/rocinante.v1.Cluster/Status", response_deserializer=bytes)
         assert status(b"", metadata=(("token", OLD),), timeout=30)
-        assert status(b"", metadata=(("authorization", OLD),), timeout=30), "as clients of the gateway have it"
+        assert status(b"", metadata=(("authorization", OLD),), timeout=30), "clients of etcd's JSON gateway send the token this way"
         for metadata in ((), (("token", NEW),), (("authorization", NEW),), (("authorization", "Basic !"),)):
             with pytest.raises(grpc.RpcError) as refused:
                 status(b"", metadata=metadata, timeout=30)
@@ -115,14 +116,14 @@ def test_a_node_that_is_far_behind_gets_a_snapshot(tmp_path: Path) -> None:
         cluster.start()
         behind = next(number for number in cluster.nodes if number != cluster.wait_leader())
         cluster.stop(behind)
-        last = max(int(str(status["last_index"])) for status in cluster.statuses().values())  # it has no more than that
+        last = max(int(str(status["last_index"])) for status in cluster.statuses().values())  # upper bound of the stopped node's last index
         with Client(cluster.endpoints(), token=OLD) as client:
             while any(int(str(status["first_index"])) <= last + 1 for status in cluster.statuses().values()):
                 for number in range(100):
                     client.kv.put(f"k{number}", b"")
         cluster.start(behind)
         log = cluster.nodes[behind].log
-        cluster.wait_until(lambda: "replacing the state by the snapshot" in log.read_text(), "it has the snapshot")
+        cluster.wait_until(lambda: "restoring state from the snapshot" in log.read_text(), "the node restores the snapshot")
         cluster.wait_until(lambda: are_connected(cluster), "all peers are connected")
 
 
@@ -161,10 +162,10 @@ def test_a_saved_cluster_begins_again_and_a_node_without_data_finds_it(
     [
         ((), "has 0 tokens, expected 1 to 8"),
         ([f"{OLD}{number}" for number in range(9)], "has 9 tokens, expected 1 to 8"),
-        ((OLD, "", OLD), ":3: stands there twice"),
-        ((f"{OLD} {NEW}",), ":1: no token"),
-        (("x" * 129,), ":1: no token"),
-        (("#" * 20_000,), "has more than 16384 bytes"),
+        ((OLD, "", OLD), ":3: duplicate token"),
+        ((f"{OLD} {NEW}",), ":1: invalid token"),
+        (("x" * 129,), ":1: invalid token"),
+        (("#" * 20_000,), "is larger than 16384 bytes"),
     ],
 )
 def test_a_wrong_file(lines: Sequence[str], problem: str, tmp_path: Path) -> None:
@@ -185,9 +186,9 @@ def test_a_node_with_another_token_is_no_peer(closed: tuple[Cluster, Path], tmp_
     node.config.write_text(cluster.config.read_text().replace(str(tmp_path / "tokens"), str(tmp_path / "others")))
     node.headers = bearer(NEW)
     cluster.start(follower, wait=False)
-    cluster.wait_until(lambda: "UNAUTHENTICATED" in node.log.read_text(), "it is refused")
+    cluster.wait_until(lambda: "UNAUTHENTICATED" in node.log.read_text(), "the node's token is rejected")
     assert not are_connected(cluster)
-    for _ in range(10):  # whichever node each asks first
+    for _ in range(10):  # repeat, because each client may try a different node first
         with Client(cluster.endpoints(), token=OLD) as client:
             client.kv.put("k", b"the others go on")
             with client.flows.writer() as writer:
@@ -202,13 +203,13 @@ def test_a_node_with_another_token_is_no_peer(closed: tuple[Cluster, Path], tmp_
     node.headers = bearer(OLD)
     cluster.stop(follower)
     cluster.start(follower)
-    cluster.wait_until(lambda: are_connected(cluster), "it is a peer again")
+    cluster.wait_until(lambda: are_connected(cluster), "the node reconnects to its peers")
 
 
 def test_a_node_with_another_token_and_without_data_does_not_begin(
     closed: tuple[Cluster, Path], tmp_path: Path
 ) -> None:
-    """It could not ask which cluster it is."""
+    """The node cannot query its peers for the cluster identity."""
     cluster, _ = closed
     node = cluster.nodes[2]
     cluster.stop(2)
@@ -218,10 +219,10 @@ def test_a_node_with_another_token_and_without_data_does_not_begin(
     node.config.write_text(cluster.config.read_text().replace(str(tmp_path / "tokens"), str(tmp_path / "others")))
     cluster.start(2, wait=False)
     assert cluster.wait_exit(2) == EXIT_TEMPORARY
-    assert "does not accept its access token" in node.log.read_text()
+    assert "rejected its access token" in node.log.read_text()
     node.config = None
     cluster.start(2)
-    cluster.wait_until(lambda: are_connected(cluster), "it is a peer")
+    cluster.wait_until(lambda: are_connected(cluster), "the node connects to its peers")
 
 
 def test_tokens_change_while_all_goes_on(closed: tuple[Cluster, Path]) -> None:
@@ -256,7 +257,7 @@ def test_tokens_change_while_all_goes_on(closed: tuple[Cluster, Path]) -> None:
             except RocinanteError as error:
                 ended.append(error)
 
-        # Many: some begin in the moment in which the token is taken away.
+        # Use many watchers, so that some start just as the token is revoked.
         watchers = [threading.Thread(target=follow) for _ in range(20)]
         for watcher in watchers:
             watcher.start()
@@ -266,14 +267,14 @@ def test_tokens_change_while_all_goes_on(closed: tuple[Cluster, Path]) -> None:
             watcher.join(30)
     old.join(30)
     assert not old.is_alive()
-    assert [type(error) for error in failures] == [Unauthenticated], "who still has the old one"
-    assert [type(error) for error in ended] == [Unauthenticated] * len(watchers), "streams that were open too"
+    assert [type(error) for error in failures] == [Unauthenticated], "the client with the old token should be rejected"
+    assert [type(error) for error in ended] == [Unauthenticated] * len(watchers), "open streams should be rejected too"
     count = len(written)
-    cluster.wait_until(lambda: len(written) > count, "who has the new one goes on")
+    cluster.wait_until(lambda: len(written) > count, "the client with the new token keeps writing")
     stopping.set()
     new.join(30)
     assert len(failures) == 1
-    assert (cluster.wait_leader(), cluster.status(1)["term"]) == (leader, term), "nobody lost its leader"
+    assert (cluster.wait_leader(), cluster.status(1)["term"]) == (leader, term), "the leader should not have changed"
 
 
 def test_a_cluster_begins_and_ends_to_ask_for_tokens_while_all_goes_on(tmp_path: Path) -> None:
@@ -308,18 +309,18 @@ def test_the_command_presents_the_token_that_it_is_given(closed: tuple[Cluster, 
     assert status("--config", str(cluster.config)) == (0, "")
     for wrong in (status(*nodes), status(*nodes, "--token-file", str(tmp_path / "wrong"))):
         assert wrong[0] == 1
-        assert "no access token" in wrong[1]
-        assert "give --token-file" in wrong[1]
+        assert "the access token is missing" in wrong[1]
+        assert "use --token-file" in wrong[1]
     assert "cannot be read" in status(*nodes, "--token-file", str(tmp_path / "none"))[1]
 
 
 def test_a_file_that_is_wrong_changes_nothing(closed: tuple[Cluster, Path]) -> None:
     cluster, path = closed
     path.write_text(f"{OLD}\nshort\n")
-    reload(cluster, 1, f"{path}:2: no token: expected 16 to 128 letters")
+    reload(cluster, 1, f"{path}:2: invalid token: expected 16 to 128 letters")
     write_tokens(path, NEW)
     path.chmod(0o644)
-    reload(cluster, 1, "everybody on this host may use it")
+    reload(cluster, 1, "is accessible to all users on this host")
     with Client(cluster.endpoints(), token=OLD) as client:
         client.kv.put("k", b"")
     log = cluster.nodes[1].log.read_text()
@@ -331,10 +332,10 @@ def test_a_file_that_is_wrong_changes_nothing(closed: tuple[Cluster, Path]) -> N
     alarms = cluster.status(1)["alarms"]
     assert isinstance(alarms, list)
     assert [alarm.partition(" on the disk")[0] for alarm in alarms] == ["the access files", "the configuration"]
-    # One wrong file does not keep the others from being taken.
+    # One invalid file does not prevent the others from being reloaded.
     path.chmod(0o600)
     write_tokens(path, OLD, NEW)
-    reload(cluster, 1, "alarm over: the access files can be used again")
+    reload(cluster, 1, "alarm cleared: the access files can be used again")
     cluster.config.write_text(before)
-    reload(cluster, 1, "alarm over: the configuration can be used again")
+    reload(cluster, 1, "alarm cleared: the configuration can be used again")
     assert not cluster.status(1)["alarms"]

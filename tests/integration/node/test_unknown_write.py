@@ -1,4 +1,5 @@
-"""A write of a stock etcd client while the followers stand still: told as unknown, and never carried out twice."""
+"""Tests that a write from an unmodified etcd client is reported as unknown and never applied twice while the followers
+are paused."""
 
 from __future__ import annotations
 
@@ -17,12 +18,13 @@ pytestmark = requires("etcdctl")
 
 NODE_TIMEOUT_S = 3.0
 PATIENCE_S = 1.5 * NODE_TIMEOUT_S
-"""An etcdctl that repeats the write is at it, for the second time, when the followers go on."""
+"""How long the followers stay paused. If etcdctl retried the write, its second attempt would be pending when they
+resume."""
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Nodes that wait for an outcome no longer than NODE_TIMEOUT_S instead of a minute."""
+    """Yields a cluster whose nodes time out requests after `NODE_TIMEOUT_S` instead of one minute."""
     (tmp_path / "sitecustomize.py").write_text(
         f"from rocinante import limits\nlimits.REQUEST_TIMEOUT_S_MAX = {NODE_TIMEOUT_S}\n"
     )
@@ -54,4 +56,4 @@ def test_etcdctl_put_while_both_followers_are_stopped_is_carried_out_once_at_mos
         leader, "/etcdserverpb.KV/Range", rpc_pb2.RangeRequest(key=b"k"), rpc_pb2.RangeResponse, timeout_s=60
     )
     assert [kv.version for kv in found.kvs] in ([], [1])
-    assert b'"attempt":1' not in error, "etcdctl says so when it tries again"
+    assert b'"attempt":1' not in error, "etcdctl should not have logged a retry"

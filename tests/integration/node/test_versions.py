@@ -1,4 +1,5 @@
-"""Nodes of two versions in one cluster, and data of a newer format. The other version is this one, renumbered."""
+"""Tests mixed-version clusters and data in a newer format. The next release is simulated by renumbering the current
+one."""
 
 from __future__ import annotations
 
@@ -20,9 +21,9 @@ NEXT = "99.0.0"
 
 @pytest.fixture(scope="module")
 def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of the software as its next version: a higher version number, the next protocol and data format."""
+    """Returns a copy of the package with a higher release number, protocol version and data format."""
     place = tmp_path_factory.mktemp("next")
-    shutil.copytree(ROOT / "rocinante", place / "rocinante")  # with what Python has compiled
+    shutil.copytree(ROOT / "rocinante", place / "rocinante")  # includes the compiled bytecode
     path = place / "rocinante" / "version.py"
     text = path.read_text()
     for old, new in (
@@ -39,7 +40,7 @@ def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_cluster_rolls_to_the_next_version_and_back_under_writes(tmp_path: Path, next_version: Path) -> None:
     with Cluster(tmp_path, nodes=3, timers=FAST) as cluster:
         cluster.start()
-        cluster.wait_rules(NEWEST.number)  # from then on its data is of this version's format
+        cluster.wait_rules(NEWEST.number)  # from here on, the data is in this release's format
         with Writers(cluster, 3, prefix="roll") as writers:
             for place, version, protocol in (
                 (next_version, NEXT, PROTOCOL_VERSION + 1),
@@ -58,11 +59,12 @@ def test_a_cluster_rolls_to_the_next_version_and_back_under_writes(tmp_path: Pat
 
 
 def with_new_rules(place: Path) -> None:
-    """Adds new rules to the software at `place`: its data has another format from the entry on that brings them."""
+    """Adds a cluster version to the package at `package_root`. The data format changes when a node applies the upgrade
+    entry."""
     path = place / "rocinante" / "state" / "versions.py"
-    text, last = path.read_text(), "\n)\nNEWEST: Final"
+    text, last = path.read_text(), "\n)\nLATEST_CLUSTER_VERSION: Final"
     assert text.count(last) == 1
-    path.write_text(text.replace(last, f"\n    Rules({NEWEST.number + 1}, *{tuple(NEWEST[1:])}),{last}"))
+    path.write_text(text.replace(last, f"\n    ClusterVersion({NEWEST.number + 1}, *{tuple(NEWEST[1:])}),{last}"))
 
 
 def test_data_of_the_next_version_is_refused_and_kept(tmp_path: Path, next_version: Path) -> None:
@@ -81,7 +83,7 @@ def test_data_of_the_next_version_is_refused_and_kept(tmp_path: Path, next_versi
         cluster.nodes[1].expected_to_run = False
         cluster.start(1, wait=False)
         assert cluster.wait_exit(1) == EXIT_DATA
-        wait_log(cluster, 1, f"is of data format {DATA_FORMAT + 1}, this software knows {DATA_FORMAT}")
+        wait_log(cluster, 1, f"is of data format {DATA_FORMAT + 1}, but this version supports only formats up to {DATA_FORMAT}")
 
         use(cluster, 1, next_version)
         cluster.start()

@@ -1,5 +1,5 @@
-"""Watches whose node dies while they are read, comes back without the events that they still need, or is behind the one
-that they were read from before."""
+"""Tests watches whose node crashes, restarts without the events that they need, or lags behind the node that served
+them before."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def record(number: int) -> FlowRecord:
 
 
 def watched(cluster: Cluster) -> int:
-    """The node that has a watcher."""
+    """Waits until a node has a watcher and returns that node's number."""
     found: list[int] = []
 
     def is_there() -> bool:
         found.extend(node for node in cluster.running() if metrics(cluster, node)["watch_watchers"])
         return bool(found)
 
-    cluster.wait_until(is_there, "a watcher")
+    cluster.wait_until(is_there, "a node has a watcher")
     return found[0]
 
 
@@ -106,7 +106,7 @@ def test_a_node_that_has_no_past_any_more_is_not_the_last_that_is_asked(cluster:
 
 
 def test_it_waits_for_the_node_and_misses_nothing(cluster: Cluster) -> None:
-    """It is not told that what follows is gone, nor that its index is of the future."""
+    """A lagging node must report neither that the events were compacted nor that the index is in the future."""
     leader = cluster.wait_leader()
     behind = others(cluster, leader)[0]
     asked = threading.Semaphore(0)
@@ -143,7 +143,7 @@ def test_it_waits_for_the_node_and_misses_nothing(cluster: Cluster) -> None:
 
 
 def test_an_index_that_the_cluster_never_had_is_told_so(cluster: Cluster) -> None:
-    """The index may be from the log of an earlier cluster. A watch that waited for it would miss new writes."""
+    """The index may come from an earlier cluster's log. A watch that waited for it would miss new writes."""
     follower = others(cluster, cluster.wait_leader())[0]
     with (
         httpx.Client(base_url=cluster.url(follower), timeout=WAIT_S, verify=NO_TLS) as http,
