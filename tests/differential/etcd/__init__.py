@@ -1,9 +1,10 @@
-"""The same calls to a real etcd and to a cluster: are the answers alike?
+"""Differential tests that send the same requests to a real etcd and to a Rocinante cluster and compare the responses.
 
-A seed draws a short life: keys, transactions, leases, watches, locks, elections, users (`generator.py`). Both places
-play it (`runner.py`), and every answer is compared: values, codes, messages, revisions. A life that differs is made as
-short as it can be (`shrinking.py`). What may differ stands in `differences.py`, by name.
+Each seed generates a short scenario of operations on keys, transactions, leases, watches, locks, elections and users
+(`generator.py`). The scenario runs against both servers (`runner.py`), and the values, status codes, messages and
+revisions of all responses are compared. A failing scenario is minimized (`shrinking.py`). The accepted differences are
+listed by name in `differences.py`.
 
     make etcd-alike SEEDS=10000                       # against Debian's etcd
-    make etcd-alike ARGS="--seed 77"                  # one life, step by step
+    make etcd-alike ARGS="--seed 77"                  # one scenario, step by step
 """

@@ -1,8 +1,8 @@
-"""Locks and campaigns of a life at one place: calls whose answers wait for others.
+"""Tracks the lock and campaign calls of a scenario on one target. These calls block until other clients release the
+lock or resign.
 
-Whether one is answered by now is a matter of chance unless its turn has come, or never will. So that is looked up in
-the keys of its queue, at the place itself.
-"""
+Whether such a call has returned at a given moment depends on timing, unless it is first in its queue or has left the
+queue. That is determined by reading the queue's keys from the target itself."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class _Waiting(NamedTuple):
     name: bytes
     key: bytes
     call: Any
-    """The answer to come."""
+    """The future of the call."""
 
 
 class Queues:
@@ -34,7 +34,7 @@ class Queues:
         self._waiting: list[_Waiting] = []
 
     def join(self, method: str, request: Any) -> None:
-        """Returns once the caller has a place in the queue, or its answer."""
+        """Starts a blocking call, and returns once it has joined the queue or completed."""
         found = METHODS[method]
         call = self._place.wire.future(found.path, request, found.response, 10 * WAIT_S)
         key = b"%s/%x" % (request.name, request.lease)
@@ -42,7 +42,8 @@ class Queues:
         self._until(lambda: call.done() or key in self._queue(request.name))
 
     def answers(self) -> list[tuple[str, Answer]]:
-        """Of those whose turn has come since the last time, in the order in which they asked."""
+        """Returns the results of the calls that have been unblocked since the last invocation, in the order in which
+        they were started."""
         found = []
         for waiting in list(self._waiting):
             queue = self._queue(waiting.name)
@@ -52,7 +53,7 @@ class Queues:
         return found
 
     def end(self) -> None:
-        """Calls that still wait hang up, and leave the queue."""
+        """Cancels the calls that are still blocked and waits until they have left their queues."""
         for waiting in self._waiting:
             waiting.call.cancel()
         for waiting in self._waiting:
@@ -63,12 +64,12 @@ class Queues:
             return Answer("OK", plain(waiting.call.result(timeout=WAIT_S), self._place.base))
         except grpc.FutureTimeoutError:
             waiting.call.cancel()
-            return Answer("", f"no answer within {WAIT_S:g} s")
+            return Answer("", f"no response within {WAIT_S:g} s")
         except grpc.RpcError as error:
             return failure(error)
 
     def _queue(self, name: bytes) -> list[bytes]:
-        """The keys of a queue, the oldest first."""
+        """Returns the keys in a queue, oldest first."""
         request = pb.RangeRequest(
             key=name + b"/", range_end=name + b"0", sort_order="ASCEND", sort_target="CREATE", keys_only=True
         )
@@ -78,5 +79,5 @@ class Queues:
         until_s = time.monotonic() + WAIT_S
         while not holds():
             if time.monotonic() > until_s:
-                raise AssertionError(f"{self._place.name}: a queue does not change")
+                raise AssertionError(f"{self._place.name}: timed out waiting for a lock or election queue to change")
             time.sleep(_LOOK_S)

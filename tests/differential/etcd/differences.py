@@ -1,5 +1,6 @@
-"""Where our answers differ from an etcd's, each with a name and a reason. docs/etcd.md says what is in here, unless it
-is a fault of the etcd compared with that a later version has mended."""
+"""The known differences between Rocinante's responses and etcd's, each with a name and a reason.
+
+They are documented in docs/etcd.md, except for etcd bugs that a later etcd version has fixed."""
 
 from __future__ import annotations
 
@@ -11,19 +12,19 @@ from tests.differential.etcd.steps import Ask, Post, Queue, Step, Watch
 from tests.differential.etcd.target import Answer
 
 EVERY: Final = (99,)
-"""No version of etcd answers as we do."""
+"""A version above all etcd releases, for differences that apply to every version."""
 Told = Any
-"""The answer to a step, and those to calls that waited."""
+"""The result of a step, and the results of the blocked calls that it unblocked."""
 
 
 class Difference(NamedTuple):
     name: str
     before: tuple[int, ...]
-    """The first version of etcd that answers as we do."""
+    """The first etcd version that behaves like Rocinante."""
     explains: Callable[[Step, Told, Told], bool]
-    """Whether it is what two answers differ by: of a step, ours, theirs."""
+    """A predicate on (step, our result, etcd's result) that is true if this difference explains the mismatch."""
     changes: bool = False
-    """The keys may differ behind it: the life ends here."""
+    """Whether the stored keys may diverge after this difference, so that the scenario has to stop."""
 
 
 def _answer(told: Told) -> Answer:
@@ -36,7 +37,8 @@ def _answers(told: Told) -> list[Answer]:
 
 
 def _codes_of_queues(step: Step, ours: Told, theirs: Told) -> bool:
-    """etcd's locks and elections are clients of its own, and the code of an error is lost on the way."""
+    """Matches lock and election errors that differ only in their code. etcd implements these services as internal
+    clients, which lose the status code."""
 
     def text(answer: Answer) -> Any:
         return answer.value["message"] if isinstance(answer.value, dict) and "code" in answer.value else answer.value
@@ -55,7 +57,8 @@ def _precondition_in_http(_step: Step, ours: Told, theirs: Told) -> bool:
 
 
 def _error_member(_step: Step, ours: Told, theirs: Told) -> bool:
-    """Debian 13 builds etcd 3.5 with grpc-gateway 2, whose errors have their text only in `message`."""
+    """Matches JSON errors that differ only in the `error` field. Debian 13 builds etcd 3.5 with grpc-gateway 2, which
+    puts the error text only in `message`."""
 
     def without_error(response: Answer) -> Answer:
         if not isinstance(response.value, dict) or "message" not in response.value:
@@ -68,12 +71,12 @@ def _error_member(_step: Step, ours: Told, theirs: Told) -> bool:
 
 def _text_about_json(step: Step, ours: Told, theirs: Told) -> bool:
     here, there = _answer(ours), _answer(theirs)
-    return isinstance(step, Post) and here.code == there.code == "400" and "in JSON" in str(here.value)
+    return isinstance(step, Post) and here.code == there.code == "400" and "is not a valid JSON" in str(here.value)
 
 
 def _revision_of_created(step: Step, ours: Told, theirs: Told) -> bool:
-    """Some clients continue after this revision, and with etcd's they would miss the history that they have asked
-    for."""
+    """Matches `created` responses that differ only in their header. Some clients resume after the header's revision,
+    and with etcd's value they would miss the history that they requested."""
     if not isinstance(step, Watch) or not isinstance(ours[0], tuple) or not isinstance(theirs[0], tuple):
         return False
     (here, *more), (there, *their_more) = ours[0], theirs[0]
@@ -96,7 +99,7 @@ def _failed(told: Told) -> bool:
 
 
 def _text(told: Told) -> str:
-    """The message of a failure."""
+    """Returns the error message of a failed step."""
     value = _answer(told).value
     if isinstance(value, dict):
         error = value.get("error")
@@ -105,7 +108,8 @@ def _text(told: Told) -> str:
 
 
 def _refused_first(_step: Step, ours: Told, theirs: Told) -> bool:
-    """Both refuse it. We check the rights of the caller before the request."""
+    """Matches requests that both servers reject for different reasons. Rocinante checks the caller's permissions before
+    it validates the request."""
     return _failed(theirs) and _text(ours) in _NO_RIGHT
 
 
@@ -113,12 +117,12 @@ _OPEN_TO_ALL: Final = ("lease/", "kv/compaction", "maintenance/", "cluster/")
 
 
 def _open_to_all(step: Step, ours: Told, theirs: Told) -> bool:
-    """CVE-2026-33413."""
+    """Matches methods that older etcd versions serve without a permission check (CVE-2026-33413)."""
     return isinstance(step, Ask) and step.method.startswith(_OPEN_TO_ALL) and _text(ours) in _NO_RIGHT
 
 
 def _refused_watch(step: Step, ours: Told, theirs: Told) -> bool:
-    """The number of a watch that there is not, and why."""
+    """Matches watches that both servers reject, but with a different watch ID or reason."""
     return isinstance(step, Watch) and all(
         isinstance(told[0], dict) and told[0].get("created") and told[0].get("canceled") for told in (ours, theirs)
     )
@@ -135,12 +139,12 @@ def _missing_role_first(_step: Step, ours: Told, theirs: Told) -> bool:
 
 
 def _unknown_enum_name(step: Step, ours: Told, theirs: Told) -> bool:
-    """grpc-gateway 2 takes the default value instead."""
+    """Matches unknown enum names in JSON, for which grpc-gateway 2 uses the default value."""
     return isinstance(step, Post) and "Invalid enum value" in _text(ours) and not _failed(theirs)
 
 
 def _has_empty_range(request: Any) -> bool:
-    """An end that is not behind its key."""
+    """Returns whether a request, or a message nested in it, has a `range_end` that is not greater than its key."""
     if b"\0" < getattr(request, "range_end", b"") <= getattr(request, "key", b""):
         return True
     within = [value for field, value in request.ListFields() if field.message_type is not None]
@@ -148,7 +152,7 @@ def _has_empty_range(request: Any) -> bool:
 
 
 def _order_of_leases(step: Step, ours: Told, theirs: Told) -> bool:
-    """We list leases by their numbers, etcd by when they end."""
+    """Matches lease lists that differ only in order. Rocinante sorts leases by ID, and etcd by expiry time."""
     found = [_answer(told).value for told in (ours, theirs)]
     if not isinstance(step, Ask) or step.method != "lease/leases" or not all("leases" in each for each in found):
         return False
@@ -157,7 +161,8 @@ def _order_of_leases(step: Step, ours: Told, theirs: Told) -> bool:
 
 
 def _left_of_a_lease(step: Step, ours: Told, theirs: Told) -> bool:
-    """Time passes, and we count by the seconds that the leader says. etcd gives the keys in any order."""
+    """Matches TimeToLive responses that differ only in the remaining TTL or the order of keys. The TTL depends on
+    timing, and Rocinante counts the seconds that the leader reports. etcd returns the keys in arbitrary order."""
     here, there = _answer(ours).value, _answer(theirs).value
     if not isinstance(step, Ask) or step.method != "lease/timetolive" or "TTL" not in here or "TTL" not in there:
         return False
@@ -171,7 +176,7 @@ def _near_the_limit(step: Step, ours: Told, theirs: Told) -> bool:
 
 
 def _within_transactions(step: Step, ours: Told, _theirs: Told) -> bool:
-    """CVE-2026-33343."""
+    """Matches nested transactions, for which older etcd versions skip the permission check (CVE-2026-33343)."""
     request = getattr(step, "request", None)
     return isinstance(request, pb.TxnRequest) and _is_nested(request) and _text(ours) in _NO_RIGHT
 
@@ -190,24 +195,24 @@ def _alarms(step: Step, ours: Told, theirs: Told) -> bool:
 
 
 DIFFERENCES: Final[tuple[Difference, ...]] = (
-    Difference("a lock's or an election's error has its own code", EVERY, _codes_of_queues),
-    Difference("an error in JSON repeats its message as `error`", EVERY, _error_member),
-    Difference("the words about a body that is no JSON", EVERY, _text_about_json),
-    Difference("the revision in the first answer of a watch that begins in the past", EVERY, _revision_of_created),
-    Difference("a missing right is the first error", EVERY, _refused_first),
-    Difference("a range without keys needs no right", EVERY, _no_keys),
+    Difference("lock and election errors keep their status code", EVERY, _codes_of_queues),
+    Difference("JSON errors repeat the message in `error`", EVERY, _error_member),
+    Difference("the error message for an invalid JSON body differs", EVERY, _text_about_json),
+    Difference("the `created` response of a watch from a past revision has a different revision", EVERY, _revision_of_created),
+    Difference("permission errors take precedence over validation errors", EVERY, _refused_first),
+    Difference("an empty range requires no permission", EVERY, _no_keys),
     Difference("a missing role is reported before an invalid range", EVERY, _missing_role_first),
-    Difference("an unknown name of an enum value in JSON is refused", EVERY, _unknown_enum_name, changes=True),
-    Difference("leases come in the order of their numbers", EVERY, _order_of_leases),
-    Difference("what is left of a lease, to the second, and the order of its keys", EVERY, _left_of_a_lease),
-    Difference("a value has 2 KiB less room", EVERY, _near_the_limit, changes=True),
-    Difference("rights hold within nested transactions", (3, 5, 28), _within_transactions, changes=True),
-    Difference("a transaction that does nothing needs a name", EVERY, _asks_for_nothing),
-    Difference("leases and the like are not open to everybody", (3, 5, 28), _open_to_all, changes=True),
-    Difference("a refused watch has no number, and its reason", (3, 5, 8), _refused_watch),
-    Difference("a watch from a revision below 0 is refused", (3, 5, 24), _start_before_all, changes=True),
-    Difference("the answer about alarms has a header", (3, 5), _alarms),
-    Difference("FAILED_PRECONDITION is 400 in HTTP", (3, 5), _precondition_in_http),
+    Difference("an unknown enum name in JSON is rejected", EVERY, _unknown_enum_name, changes=True),
+    Difference("leases are listed in order of ID", EVERY, _order_of_leases),
+    Difference("a lease's remaining TTL and the order of its keys may differ", EVERY, _left_of_a_lease),
+    Difference("the maximum value size is 2 KiB smaller", EVERY, _near_the_limit, changes=True),
+    Difference("permissions are checked in nested transactions", (3, 5, 28), _within_transactions, changes=True),
+    Difference("an empty transaction requires authentication", EVERY, _asks_for_nothing),
+    Difference("lease, compaction, maintenance and cluster methods require permission", (3, 5, 28), _open_to_all, changes=True),
+    Difference("a rejected watch has a different watch ID and reason", (3, 5, 8), _refused_watch),
+    Difference("a watch from a negative revision is rejected", (3, 5, 24), _start_before_all, changes=True),
+    Difference("the alarm response has a header", (3, 5), _alarms),
+    Difference("FAILED_PRECONDITION maps to HTTP 400", (3, 5), _precondition_in_http),
 )
 
 

@@ -1,8 +1,7 @@
-"""Compares the errors of calls while there is no leader, and when their server ends.
+"""Compares the errors that calls return while there is no leader and when the server shuts down.
 
-Texts are a matter of chance here: an etcd names one of several reasons. What counts is what a client does with an
-answer, and that goes by the code.
-"""
+Only status codes are compared, because they determine what a client does next. The messages are not deterministic: etcd
+reports one of several reasons."""
 
 from __future__ import annotations
 
@@ -43,18 +42,19 @@ _CALLS: Final[dict[str, Any]] = {
     "cluster/member/list": pb.MemberListRequest(),
 }
 _DROPPED: Final = {"UNKNOWN": "UNAVAILABLE", 2: 14}
-"""etcd says UNKNOWN of a write without a leader ("raft proposal dropped"), which no client takes for a reason to try
-again. We say what it says of reads."""
+"""Maps etcd's code for a write without a leader to ours. etcd returns UNKNOWN ("raft proposal dropped"), which no
+client retries. Rocinante returns the code that etcd uses for reads."""
 
 
 def without_a_leader(place: Place, *, at_once: bool) -> dict[str, Any]:
-    """The codes by which each method ends, all asked at the same time. `at_once`: only what is answered at once."""
-    asked: dict[str, Callable[[], Any]] = {"a stale read": _call(place, "kv/range", pb.RangeRequest(serializable=True))}
+    """Calls all methods concurrently and returns their status codes. With `immediate_only`, skips the calls that would
+    wait for a leader."""
+    asked: dict[str, Callable[[], Any]] = {"serializable read": _call(place, "kv/range", pb.RangeRequest(serializable=True))}
     for method, request in _CALLS.items():
-        asked[f"{method}, which wants a leader"] = _call(place, method, request, HAS_LEADER)
+        asked[f"{method} with hasleader"] = _call(place, method, request, HAS_LEADER)
         if not at_once or request in (pb.StatusRequest(), pb.MemberListRequest()):
             asked[method] = _call(place, method, request)
-            asked[f"{method} by JSON"] = _post(place, method, request)
+            asked[f"{method} via JSON"] = _post(place, method, request)
     with ThreadPoolExecutor(len(asked)) as pool:
         found = dict(zip(asked, pool.map(lambda ask: ask(), asked.values()), strict=True))
     return {name: _DROPPED.get(code, code) for name, code in found.items()}
@@ -77,7 +77,8 @@ def _call(place: Place, method: str, request: Any, metadata: Any = ()) -> Callab
 
 
 def _post(place: Place, method: str, request: Any) -> Callable[[], Any]:
-    """By the gateway: gRPC's code, which stands in the body, if it says the same as that of HTTP."""
+    """Returns a function that calls a method through the JSON gateway. That function returns the gRPC code from the
+    body if the HTTP status agrees with it, and otherwise the HTTP status and the body."""
 
     def ask() -> Any:
         body = json.dumps(json_format.MessageToDict(request))
@@ -91,7 +92,7 @@ def _post(place: Place, method: str, request: Any) -> Callable[[], Any]:
 
 
 class Waiting:
-    """Calls that wait for something to happen. They begin while there is a leader."""
+    """Blocking watch, lock and observe calls that are started while there is still a leader."""
 
     def __init__(self, place: Place) -> None:
         for lease in (LEASE, LEASE + 1):
@@ -113,7 +114,7 @@ class Waiting:
             time.sleep(0.01)
 
     def codes(self) -> dict[str, str]:
-        """The codes by which the calls end, once their server does."""
+        """Waits for the calls to end, which happens when the server stops, and returns their status codes."""
         found = {name: call.result() for name, call in self._calls.items()}
         self._watching.done()
         self._pool.shutdown()

@@ -1,4 +1,4 @@
-"""Draws a life from a seed. There are few keys, leases and users, so that the steps meet."""
+"""Generates a scenario from a seed. The sets of keys, leases and users are small, so that steps interact."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NAMES: Final = (b"q", b"p")
 ROLES: Final = ("reader", "writer")
 STEPS_MIN, STEPS_MAX = 4, 16
 WITH_USERS: Final = 0.2
-"""The share of all lives."""
+"""The fraction of scenarios that enable authentication."""
 
 
 def draw(seed: int) -> Life:
@@ -47,7 +47,7 @@ def _maybe(chance: Random, likely: float = 0.15) -> bool:
 
 
 def _some(chance: Random, likely: float, **choices: Any) -> dict[str, Any]:
-    """Some of these fields."""
+    """Returns a random subset of the fields in `choices`, each with a randomly chosen value."""
     return {name: chance.choice(values) for name, values in choices.items() if _maybe(chance, likely)}
 
 
@@ -129,7 +129,7 @@ def _compact(chance: Random) -> pb.CompactionRequest:
 
 
 def _many(chance: Random) -> Step:
-    """At the limits of a transaction and of a request."""
+    """Generates a request at or near the operation limit of a transaction or the size limit of a request."""
     count = chance.choice((127, 128, 129))
     if _maybe(chance, 0.5):
         operations = [pb.RequestOp(request_put=pb.PutRequest(key=b"m%d" % number)) for number in range(count)]
@@ -195,7 +195,7 @@ def _resign(chance: Random) -> election_pb2.ResignRequest:
     return election_pb2.ResignRequest(leader=_leader_key(chance))
 
 
-# --- bodies that no client library writes
+# --- JSON bodies that no client library would send
 
 _BODIES: Final = (
     Post.of("kv/range", key="YQ==", new_field={"a": 1}),
@@ -252,8 +252,8 @@ _STEPS: Final[dict[Callable[[Random], Step], float]] = {
 
 
 def _with_users(chance: Random, steps: int) -> Life:
-    """Users with and without rights do the same as else, while an administrator changes these rights. The users are
-    there in all lives."""
+    """Generates a scenario with authentication enabled. Users with and without permissions run ordinary steps while the
+    permissions change. The users themselves exist in every scenario."""
     life: Life = [Ask("auth/role/add", pb.AuthRoleAddRequest(name=name)) for name in ROLES]
     life += [_change(chance, "") for _ in range(3)]
     life += [Ask("auth/user/grant", pb.AuthUserGrantRoleRequest(user="root", role="root"))]

@@ -1,5 +1,5 @@
-"""Messages as values that can be compared and printed: without what differs between any two clusters, and with
-revisions counted from the beginning of a life."""
+"""Converts messages to values that can be compared and printed. Cluster-specific fields are removed, and revisions are
+made relative to the start of the scenario."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _is_list(value: Any) -> bool:
 
 
 def plain_json(value: Any, base: int) -> Any:
-    """The same of an answer in JSON."""
+    """Normalizes a decoded JSON response like `normalize_message`."""
     if isinstance(value, list):
         return [plain_json(each, base) for each in value]
     if not isinstance(value, dict):
@@ -58,7 +58,7 @@ def plain_json(value: Any, base: int) -> Any:
 
 
 def moved(message: Any, base: int) -> Any:
-    """A request with the revisions that a place knows."""
+    """Returns a copy of a request with its relative revisions converted to the target's absolute ones."""
     made = type(message)()
     made.CopyFrom(message)
     _move(made, lambda revision: revision + base)

@@ -1,4 +1,4 @@
-"""Plays a life at both places, step by step, and compares what each is told."""
+"""Runs a scenario against both targets, step by step, and compares the results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.differential.etcd.watches import Watches
 
 
 class Player:
-    """A life at one place."""
+    """Executes the steps of one scenario against one target."""
 
     def __init__(self, place: Place) -> None:
         self._place = place
@@ -52,7 +52,7 @@ class Player:
 
 @dataclass(frozen=True)
 class Differs:
-    """Where two places first said something else, and nobody has named it."""
+    """The first step whose results differ in a way that no known difference explains."""
 
     step: int
     ours: Any
@@ -60,7 +60,7 @@ class Differs:
 
 
 class Pair:
-    """Ours and an etcd."""
+    """A Rocinante target and an etcd target that run the same scenarios."""
 
     def __init__(self, ours: Place, theirs: Place, version: tuple[int, ...]) -> None:
         self._places = (ours, theirs)
@@ -68,7 +68,7 @@ class Pair:
         self._pool = ThreadPoolExecutor(2, thread_name_prefix="alike")
         self._had_users = False
         self.seen: dict[str, int] = {}
-        """The named differences, and how many answers had each."""
+        """The number of occurrences of each known difference, by name."""
         self._term = ours.term()
         self._both(lambda at: self._places[at].make_users())
 
@@ -82,13 +82,14 @@ class Pair:
         return act(1), first.result()
 
     def clear(self) -> tuple[int, int]:
-        """Nothing is left of the life before. The revisions of both."""
+        """Removes the state of the previous scenario, and returns the revisions of both targets."""
         users, self._had_users = self._had_users, False
         theirs, ours = self._both(lambda at: self._places[at].clear(users=users))
         return ours, theirs
 
     def play(self, life: Life, *, verbose: bool = False) -> Differs | None:
-        """A life in which our leader changed is played again: that is a busy machine's doing."""
+        """Runs a scenario and returns the first unexplained mismatch, if any. A scenario that fails while our leader
+        changes is rerun, because such elections are caused by an overloaded host."""
         while True:
             try:
                 found = self._play(life, verbose=verbose)
@@ -100,7 +101,7 @@ class Pair:
                 return found
 
     def _had_election(self) -> bool:
-        """Since this was asked last."""
+        """Returns whether our Raft term has changed since the last call."""
         term, self._term = self._term, self._places[0].term()
         return self._term != term
 
@@ -119,7 +120,7 @@ class Pair:
         for number, step in enumerate(life):
             theirs, ours = self._both(lambda at, step=step: players[at].play(step))
             if verbose:
-                print(f"{number:3} {step}\n    ours   {_shown(ours)}\n    theirs {_shown(theirs)}")
+                print(f"{number:3} {step}\n    ours   {_shown(ours)}\n    etcd   {_shown(theirs)}")
             if ours == theirs:
                 continue
             difference: Difference | None = named(self._version, step, ours, theirs)
@@ -133,4 +134,4 @@ class Pair:
 
 def _shown(told: Any) -> str:
     answer, waited = told
-    return f"{answer}" + (f", and {waited}" if waited else "")
+    return f"{answer}" + (f", unblocked: {waited}" if waited else "")

@@ -1,4 +1,4 @@
-"""The two places of a run: an etcd, and a cluster of ours."""
+"""Starts and stops the two servers of a differential run: an etcd and a Rocinante cluster."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from tests.support.cluster import Cluster
 from tests.support.etcd import EtcdProcess
 
 IN_MEMORY: Final = Path("/dev/shm")
-"""A directory where an etcd's writes take no time."""
-ENDED: Final = "etcd ends itself by a transaction that fails half-way"
+"""A tmpfs directory, which keeps etcd's writes fast."""
+ENDED: Final = "etcd crashes on a transaction that fails partway through"
 ENDS_S: Final = 1.0
-"""A process that has begun to end takes no longer."""
+"""Maximum time for a crashing etcd process to exit."""
 START_S: Final = 600.0
-"""Until a node is ready, on a busy machine with little time for it."""
+"""Maximum time for a node to become ready, allowing for an overloaded host."""
 UNHURRIED: Final = {"heartbeatMs": 500, "electionMs": 5_000, "requestTimeoutMs": 10_000}
-"""Timers of a cluster that keeps its leader on a busy machine."""
+"""Timers that let a cluster keep its leader on an overloaded host."""
 
 
 def version_of(program: str) -> tuple[int, ...]:
@@ -40,11 +40,11 @@ def version_of(program: str) -> tuple[int, ...]:
 
 
 class Servers:
-    """Leave it to end both."""
+    """A context manager that runs an etcd process and a two-node Rocinante cluster."""
 
     def __init__(self, directory: Path, program: str = "etcd", **options: Any) -> None:
-        """Of our two nodes the one that follows is asked. `options`: of the cluster, as `tests.support.cluster` has
-        them."""
+        """Prepares the servers. Requests to Rocinante go to the follower. `options` are passed to the cluster of
+        `tests.support.cluster`."""
         self._open = ExitStack()
         self._directory, self._program, self._options = directory, program, options
 
@@ -60,7 +60,8 @@ class Servers:
         self._open.close()
 
     def play(self, life: Life, *, verbose: bool = False) -> Differs | None:
-        """Play a life, and start another etcd where the life was the end of this one."""
+        """Runs a scenario and returns the first unexplained mismatch, if any. Restarts the servers if the scenario
+        crashed etcd."""
         try:
             found = self.pair.play(life, verbose=verbose)
             if found is None or not self._etcd.ended(ENDS_S):
@@ -94,7 +95,8 @@ class Servers:
         self._open.callback(self.pair.close)
 
     def lose_the_leaders(self) -> None:
-        """For good. The etcd is told of a second member, which never comes."""
+        """Makes both servers lose their leader permanently. Kills our leader, and adds a second etcd member that never
+        starts."""
         self._cluster.kill(3 - self._asked)
         self.theirs.do("cluster/member/add", pb.MemberAddRequest(peerURLs=["http://127.0.0.1:1"]))
         for place in (self.ours, self.theirs):
@@ -102,12 +104,13 @@ class Servers:
                 time.sleep(0.05)
 
     def end(self) -> None:
-        """Both are told to stop."""
+        """Terminates our follower and etcd."""
         self._cluster.terminate(self._asked)
         self._etcd.terminate()
 
     def without_a_leader(self, *, at_once: bool) -> dict[str, tuple[Any, Any]]:
-        """The answers that differ while there is no leader, and while the servers end."""
+        """Returns the status codes that differ while there is no leader and during shutdown. Leaves both servers
+        stopped."""
         places = (self.ours, self.theirs)
         self.pair.clear()
         waiting = [Waiting(place) for place in places]

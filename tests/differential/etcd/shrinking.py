@@ -1,4 +1,4 @@
-"""Makes a life that differs as short as it can be."""
+"""Minimizes a failing scenario."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.differential.etcd.steps import Life
 
 
 def shrink(life: Life, differs: Callable[[Life], bool]) -> Life:
-    """Leaves out ever smaller pieces, for as long as what is left still differs."""
+    """Returns a minimal scenario that still fails, by removing progressively smaller chunks of steps."""
     size = max(1, len(life) // 2)
     while True:
         at, shorter = 0, False

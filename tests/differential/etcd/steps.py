@@ -1,4 +1,4 @@
-"""The steps of a life. Revisions in requests are counted from the one at which the life began."""
+"""The step types of a scenario. Revisions in requests are relative to the revision at which the scenario starts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.differential.etcd.normalize import plain
 @dataclass(frozen=True)
 class Step:
     def __str__(self) -> str:
-        """One line, for people."""
+        """Formats the step as one human-readable line."""
         shown = []
         for field in fields(self):
             value: Any = getattr(self, field.name)
@@ -26,10 +26,10 @@ class Step:
 
 @dataclass(frozen=True)
 class Ask(Step):
-    """One method with one answer."""
+    """A call with one request and one response."""
 
     method: str
-    """As the JSON gateway names it."""
+    """The method's path in the JSON gateway, such as "kv/put"."""
     request: Message
     user: str = ""
     by_json: bool = False
@@ -37,7 +37,7 @@ class Ask(Step):
 
 @dataclass(frozen=True)
 class Post(Step):
-    """A body for the JSON gateway that no client library would write."""
+    """A raw POST to the JSON gateway, with a body that no client library would send."""
 
     path: str
     body: str
@@ -49,7 +49,7 @@ class Post(Step):
 
 @dataclass(frozen=True)
 class Queue(Step):
-    """A lock or a campaign: its answer comes once nobody is before it."""
+    """A lock or campaign call, which returns once the caller is first in the queue."""
 
     method: str
     request: Any
@@ -75,7 +75,7 @@ class Progress(Step):
 
 @dataclass(frozen=True)
 class Read(Step):
-    """All that the watches have been told since the last time."""
+    """A step that collects the events that all watches have received since the last read."""
 
 
 Life = list[Step]

@@ -1,4 +1,4 @@
-"""A place where a life is played: an etcd or a node, by gRPC and by its JSON gateway."""
+"""A client for one server under comparison, an etcd or a Rocinante node, over gRPC and the JSON gateway."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from tests.differential.etcd.normalize import moved, plain, plain_json
 from tests.integration.grpc.raw_client import Wire
 
 ANSWER_S: Final = 30.0
-"""A call that takes longer has no answer."""
+"""Timeout of a single call."""
 PASSWORD: Final = "secret"
 ROOT: Final = "root"
 USERS: Final = ("ann", "bob")
-"""They are there in all lives, and root: to make a password takes long."""
+"""Users that exist in every scenario, along with root. They are created only once, because password hashing is slow."""
 ALL: Final = pb.DeleteRangeRequest(key=b"\0", range_end=b"\0")
 
 
@@ -32,7 +32,7 @@ class Answer:
 
     code: str
     value: Any
-    """The answer, or the message of a failure."""
+    """The response, or the error message."""
 
     def __str__(self) -> str:
         return f"{self.code} {self.value}"
@@ -40,15 +40,16 @@ class Answer:
 
 class Place:
     def __init__(self, name: str, endpoint: str, *, keeps_tokens: bool = False) -> None:
-        """`keeps_tokens`: a user's token holds until he has another password, and not until users are switched off."""
+        """Connects to a server. `keeps_tokens` means that its tokens stay valid until the password changes, even if
+        authentication is disabled in between."""
         self.name = name
         self.wire = Wire(endpoint)
         self.url = f"http://{endpoint}"
         self.http = httpx.Client(base_url=self.url, timeout=ANSWER_S, trust_env=False)
         self.base = 0
-        """The revision at which the life began."""
+        """The revision at which the current scenario started."""
         self.admin = ""
-        """The user that may do everything; "": no user is needed."""
+        """The user with full permissions, or "" if authentication is disabled."""
         self._tokens: dict[str, str] = {}
         self._keeps_tokens = keeps_tokens
 
@@ -62,7 +63,8 @@ class Place:
         self.http.close()
 
     def do(self, method: str, request: Message, user: str = "") -> Any:
-        """For the test itself; the answer as it comes, of a stream the first one. Raises grpc.RpcError."""
+        """Makes a call on behalf of the test harness and returns the raw response (the first one of a stream). Raises
+        grpc.RpcError."""
         found, metadata = METHODS[method], self.metadata(user)
         if found.is_stream:
             return next(self.wire.duplex(found.path, iter([request]), found.response, ANSWER_S, metadata=metadata))
@@ -73,13 +75,13 @@ class Place:
         return int(self.do("kv/range", pb.RangeRequest(key=b"\0")).header.revision)
 
     def term(self) -> int:
-        """Raft's, once there is a leader."""
+        """Waits for a leader and returns the Raft term."""
         while not (status := self.do("maintenance/status", pb.StatusRequest(), self.admin)).leader:
             time.sleep(0.1)
         return int(status.raftTerm)
 
     def ask(self, method: str, request: Message, user: str, *, by_json: bool) -> Answer:
-        """A step of a life."""
+        """Executes a call of a scenario and returns its normalized result."""
         answer = self._ask(method, moved(request, self.base), user, by_json)
         if method == "auth/enable" and answer.code in ("OK", "200"):
             self.admin = ROOT
@@ -105,7 +107,7 @@ class Place:
         return Answer(str(answer.status_code), value)
 
     def metadata(self, user: str) -> tuple[tuple[str, str], ...]:
-        """The credentials of a user: the name is exchanged for a token first."""
+        """Returns the gRPC metadata with a user's token, authenticating first if necessary."""
         if not user:
             return ()
         if user not in self._tokens:
@@ -114,7 +116,7 @@ class Place:
                 answer = self.wire.call(METHODS["auth/authenticate"].path, request, pb.AuthenticateResponse)
                 self._tokens[user] = answer.token
             except grpc.RpcError:
-                return ()  # nobody is asked for his name, or there is no such user
+                return ()  # authentication is disabled, or the user does not exist
         return (("token", self._tokens[user]),)
 
     def _forget_tokens(self) -> None:
@@ -122,7 +124,7 @@ class Place:
             self._tokens.clear()
 
     def clear(self, *, users: bool) -> int:
-        """Nothing is left of the life before. The revision now."""
+        """Removes the state of the previous scenario and returns the current revision."""
         if users:
             self._clear_users()
         for lease in self.do("lease/leases", pb.LeaseLeasesRequest()).leases:
@@ -142,7 +144,8 @@ class Place:
             self.do("auth/role/delete", pb.AuthRoleDeleteRequest(role=name))
 
     def begin(self, revision: int, now: int) -> None:
-        """A life begins at this revision, of a deletion, and knows none before. `now`: that of `clear`."""
+        """Advances the store to `revision`, ending with a delete, and compacts all earlier history, so that a scenario
+        can start there. `current_revision` is the result of `clear`."""
         if now != revision:
             while now < revision - 1:
                 now = int(self.do("kv/put", pb.PutRequest(key=b"\0")).header.revision)

@@ -1,4 +1,4 @@
-"""A hundred lives at a real etcd and at a cluster. `make etcd-alike` plays more."""
+"""Runs 100 generated scenarios against a real etcd and a Rocinante cluster. `make etcd-alike` runs more."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def test_the_answers_are_alike(servers: Servers) -> None:
 
 
 def test_a_difference_is_found_and_made_short(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A seed that differs only in the words about leases that there are."""
+    """Empties the list of known differences, so that a seed with a harmless difference fails and can be minimized."""
     monkeypatch.setattr("tests.differential.etcd.differences.DIFFERENCES", ())
     life = draw(next(seed for seed in range(LIVES) if servers.play(draw(seed)) is not None))
     assert 1 <= len(shrink(life, lambda shorter: servers.play(shorter) is not None)) <= 4
 
 
 def test_they_are_alike_without_a_leader_and_at_the_end(servers: Servers) -> None:
-    """The last one: both have ended behind it."""
+    """Must run last, because it stops both servers."""
     assert servers.without_a_leader(at_once=True) == {}

@@ -1,8 +1,7 @@
-"""The same seeded requests to a real etcd and to the state machine: every answer, field by field, and every error must
-be the same.
+"""Sends the same seeded requests to a real etcd and to the state machine. All responses must match field by field, and
+so must all errors.
 
-Skipped where there is no etcd (Debian's package `etcd-server`). A failure names the seed and the number of the request.
-"""
+Skipped if etcd (Debian package `etcd-server`) is not installed. A failure reports the seed and the request number."""
 
 from __future__ import annotations
 
@@ -38,7 +37,7 @@ METHODS: dict[type[Message], tuple[str, type[Message]]] = {
 
 
 class Etcd:
-    """One etcd process with an empty store, and raw gRPC to it with our messages."""
+    """An etcd process with a raw gRPC client that uses our protobuf messages."""
 
     def __init__(self, directory: Path) -> None:
         self._process = EtcdProcess(directory)
@@ -53,7 +52,7 @@ class Etcd:
         }
 
     def call(self, request: Request) -> object:
-        """The response without the header's ids, or (code, text)."""
+        """Sends a request and returns the response without the IDs in its header, or (code, message) on failure."""
         try:
             response = self._calls[type(request)](request, timeout=60)
         except grpc.RpcError as error:
@@ -62,7 +61,7 @@ class Etcd:
         return response
 
     def hash(self, revision: int = 0) -> object:
-        """Of all versions of all keys; or (code, text)."""
+        """Returns etcd's hash of all key versions with the compacted revision, or (code, message) on failure."""
         ask = self._channel.unary_unary(
             "/etcdserverpb.Maintenance/HashKV",
             request_serializer=rpc_pb2.HashKVRequest.SerializeToString,
@@ -91,7 +90,7 @@ def ours(driver: Driver, request: Request) -> object:
         if isinstance(request, rpc_pb2.TxnRequest) and txn_is_readonly(request):
             answer = driver.machine.kv_txn_read(request)
             proposed = driver.txn(request)
-            assert proposed == answer, "a read-only transaction answers the same when it is proposed"
+            assert proposed == answer, "a read-only transaction must return the same response when it is proposed"
             return answer
         return driver.do(KINDS[type(request)], request.SerializeToString())
     except RocinanteError as error:
@@ -133,10 +132,10 @@ def _nested(*success: rpc_pb2.RequestOp, failure: tuple[rpc_pb2.RequestOp, ...] 
 
 
 CORNERS: dict[str, Request] = {
-    "an operation that is none": rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp()]),
+    "empty operation": rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp()]),
     "128 operations are allowed": rpc_pb2.TxnRequest(success=[_put(b"k%d" % n) for n in range(128)]),
-    "129 are not": rpc_pb2.TxnRequest(success=[_put(b"k%d" % n) for n in range(129)]),
-    "nor 127 and one nested with 2": rpc_pb2.TxnRequest(
+    "129 operations are rejected": rpc_pb2.TxnRequest(success=[_put(b"k%d" % n) for n in range(129)]),
+    "127 operations plus 2 nested ones are rejected": rpc_pb2.TxnRequest(
         success=[*(_put(b"k%d" % n) for n in range(127)), _nested(_put(b"x"), _put(b"y"))]
     ),
     "the same key twice": rpc_pb2.TxnRequest(success=[_put(b"a"), _put(b"a")]),
@@ -147,8 +146,8 @@ CORNERS: dict[str, Request] = {
     "put and delete": rpc_pb2.TxnRequest(success=[_put(b"a"), _delete(b"a")]),
     "put within a deleted range": rpc_pb2.TxnRequest(success=[_delete(b"a", b"c"), _put(b"b")]),
     "put at a deleted range's end": rpc_pb2.TxnRequest(success=[_delete(b"a", b"c"), _put(b"c")]),
-    "put after a delete from key on": rpc_pb2.TxnRequest(success=[_put(b"z"), _delete(b"a", b"\0"), _put(b"zz")]),
-    "put of the key from which is deleted": rpc_pb2.TxnRequest(success=[_put(b"a"), _delete(b"a", b"\0")]),
+    "put inside an open-ended delete": rpc_pb2.TxnRequest(success=[_put(b"z"), _delete(b"a", b"\0"), _put(b"zz")]),
+    "put of the first key of an open-ended delete": rpc_pb2.TxnRequest(success=[_put(b"a"), _delete(b"a", b"\0")]),
     "nested put, then nested delete of it": rpc_pb2.TxnRequest(success=[_nested(_put(b"q")), _nested(_delete(b"q"))]),
     "nested delete, then nested put": rpc_pb2.TxnRequest(success=[_nested(_delete(b"q")), _nested(_put(b"q"))]),
     "two deletes of one key": rpc_pb2.TxnRequest(success=[_delete(b"a"), _delete(b"a")]),
@@ -156,15 +155,15 @@ CORNERS: dict[str, Request] = {
     "an empty transaction": rpc_pb2.TxnRequest(),
     "value and ignore_value": rpc_pb2.PutRequest(key=b"a", value=b"1", ignore_value=True),
     "lease and ignore_lease": rpc_pb2.PutRequest(key=b"a", lease=1, ignore_lease=True),
-    "a lease that is not there": rpc_pb2.PutRequest(key=b"a", lease=1),
-    "ignore_value of no key": rpc_pb2.PutRequest(key=b"none", ignore_value=True),
-    "a lease and ignore_value of no key": rpc_pb2.PutRequest(key=b"none", ignore_value=True, lease=1),
+    "unknown lease": rpc_pb2.PutRequest(key=b"a", lease=1),
+    "ignore_value with a missing key": rpc_pb2.PutRequest(key=b"none", ignore_value=True),
+    "lease and ignore_value with a missing key": rpc_pb2.PutRequest(key=b"none", ignore_value=True, lease=1),
     "compact at 0": rpc_pb2.CompactionRequest(revision=0),
     "compact at -1": rpc_pb2.CompactionRequest(revision=-1),
     "compact in the future": rpc_pb2.CompactionRequest(revision=1_000_000),
-    "compact now": rpc_pb2.CompactionRequest(revision=1),
+    "compact at revision 1": rpc_pb2.CompactionRequest(revision=1),
     "compact again": rpc_pb2.CompactionRequest(revision=1),
-    "a compacted revision": rpc_pb2.RangeRequest(key=b"a", revision=-1),
+    "range at a negative revision": rpc_pb2.RangeRequest(key=b"a", revision=-1),
 }
 
 
@@ -210,7 +209,8 @@ def _watched(etcd: Etcd, last: int) -> list[kv_pb2.Event]:
 
 
 def _restore(driver: Driver, directory: Path) -> str:
-    """Have etcd's own tool make a data directory of a snapshot; what it says of the snapshot."""
+    """Saves a snapshot and restores it into a data directory with etcdctl. Returns the output of `etcdctl snapshot
+    status`."""
     file, answers = directory / "etcd.db", SnapshotAnswers()
     answers.begin(driver.machine)
     with file.open("wb") as out:
@@ -242,7 +242,7 @@ def test_hashes_are_those_of_etcd(etcd: Etcd) -> None:
     for number in range(1, 301):
         request = requests.next()
         if isinstance(request, rpc_pb2.CompactionRequest):
-            request.physical = True  # else etcd's hash may have what it is about to forget
+            request.physical = True  # otherwise etcd's hash may include versions that it has not removed yet
         assert ours(driver, request) == etcd.call(request)
         now, compacted = driver.machine.revision, driver.machine.compacted_revision
         requests.revision = now
@@ -255,13 +255,13 @@ def test_hashes_are_those_of_etcd(etcd: Etcd) -> None:
 
 
 def test_an_etcd_goes_on_with_our_snapshot(etcd: Etcd, tmp_path: Path) -> None:
-    """With all versions of all keys, byte by byte those of an etcd with the same past."""
+    """The restored etcd has all versions of all keys, byte-identical to those of an etcd with the same history."""
     driver, requests = Driver(), Requests(Random(7))
     for _ in range(300):
         request = requests.next()
         assert ours(driver, request) == etcd.call(request)
         requests.revision = driver.machine.revision
-    # Trees of three levels, and a value of many pages.
+    # Enough data for a three-level B+ tree, and a value that spans many pages.
     values = [b"x" * 500_000, *(b"%d" % number * 100 for number in range(1200))]
     for first in range(0, len(values), 100):
         puts = [_put(b"many/%d" % at, value=values[at]) for at in range(first, min(first + 100, len(values)))]

@@ -1,9 +1,8 @@
-"""The watches of a life at one place.
+"""Tracks the watches of a scenario on one target.
 
-How events are spread over answers is a server's affair, and a matter of chance at etcd. So a watch is asked for all
-that it has been told up to a *fence*: a write of a key that it sees. Its events come in order, so nothing is on its way
-then.
-"""
+How events are grouped into responses is up to the server, and is not deterministic in etcd. Therefore a watch is read
+up to a *fence*: a write to a key that it watches. Events arrive in order, so none is still in flight once the fence has
+arrived."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ class Stream:
         self._answers: queue.Queue[pb.WatchResponse | Answer] = queue.Queue()
         self.watches: dict[int, pb.WatchCreateRequest] = {}
         self._told: dict[int, list[Any]] = {}
-        """Events, and the compacted revision where a watch ended by that; of each watch since it was last read."""
+        """The unread events of each watch, followed by the compacted revision if compaction canceled the watch."""
         threading.Thread(target=self._read, name="alike-watch", daemon=True).start()
 
     def _read(self) -> None:
@@ -39,21 +38,22 @@ class Stream:
         except grpc.RpcError as error:
             self._answers.put(failure(error))
         except StopIteration:
-            self._answers.put(Answer("OK", "the stream has ended"))
+            self._answers.put(Answer("OK", "the stream was closed"))
 
     def _next(self) -> pb.WatchResponse:
-        """Raises LookupError with what came instead of an answer."""
+        """Returns the next response. Raises LookupError on a timeout, an error or the end of the stream."""
         try:
             answer = self._answers.get(timeout=WAIT_S)
         except queue.Empty:
-            raise LookupError(f"no answer within {WAIT_S:g} s") from None
+            raise LookupError(f"no response within {WAIT_S:g} s") from None
         if not isinstance(answer, Answer):
             return answer
         self._answers.put(answer)
         raise LookupError(str(answer))
 
     def _pump(self) -> pb.WatchResponse | None:
-        """Take one answer. What is told to a watch is kept for `told`; all else is given back."""
+        """Receives one response. Buffers events and compaction notices for `read_events` and returns None for them.
+        Returns any other response."""
         answer = self._next()
         if answer.created or (answer.canceled and not answer.compact_revision) or answer.watch_id < 0:
             return answer
@@ -79,9 +79,9 @@ class Stream:
     def cancel(self, watch_id: int) -> Any:
         self._client.cancel(watch_id)
         if self.watches.pop(watch_id, None) is None:
-            return "nothing to be told"
+            return "no response expected"
         answer = plain(self._answer(), self._place.base)
-        self._told.pop(watch_id, None)  # what had come by then is a matter of chance
+        self._told.pop(watch_id, None)  # which events had arrived by then depends on timing
         return answer
 
     def progress(self) -> Any:
@@ -89,7 +89,7 @@ class Stream:
         return plain(self._answer(), self._place.base)
 
     def told(self, watch_id: int, fence: int, of_fences: set[int]) -> Any:
-        """The events of a watch up to its fence, without those of these revisions."""
+        """Returns the events of a watch up to its fence, omitting those at `fence_revisions`."""
         told = self._told.setdefault(watch_id, [])
         while fence and not (told and (isinstance(told[-1], int) or told[-1].kv.mod_revision >= fence)):
             self._pump()
@@ -121,7 +121,7 @@ class Watches:
         return self._streams[number]
 
     def create(self, number: int, request: pb.WatchCreateRequest, user: str) -> Any:
-        """One that begins in the past reads its history before anything else happens."""
+        """Creates a watch. If it has a start revision, its history is read before the next step runs."""
         stream = self._stream(number, user)
         created = self._safely(lambda: stream.create(request))
         if request.start_revision and isinstance(created, dict) and not created.get("canceled"):
@@ -132,18 +132,19 @@ class Watches:
         return self._safely(lambda: self._stream(number).cancel(watch_id))
 
     def progress(self, number: int) -> Any:
-        """Versions of etcd differ where a stream has no watch, or one that has not begun."""
+        """Requests a progress notification. Skipped if the stream has no watch or one that has not started yet, because
+        etcd versions differ there."""
         stream = self._stream(number)
         now = self._place.revision - self._place.base
         if not stream.watches or any(each.start_revision > now for each in stream.watches.values()):
-            return "not asked"
+            return "skipped"
         return self._safely(stream.progress)
 
     def read(self) -> Any:
         return self._read([(number, each) for number, stream in self._streams.items() for each in stream.watches])
 
     def _read(self, watches: list[tuple[int, int]]) -> Any:
-        """The events of these watches: each is the number of its stream, and its own."""
+        """Returns the events of the given watches, each identified by (stream number, watch ID)."""
         fences = self._fence(watches)
         return {
             (number, each): self._safely(
@@ -159,8 +160,8 @@ class Watches:
             stream.end()
 
     def _fence(self, watches: list[tuple[int, int]]) -> dict[tuple[int, int], int]:
-        """Writes something for each of these watches to see: a put, or a deletion where it sees no puts. Those that see
-        neither, or nothing yet, have no fence."""
+        """Writes a fence for each watch and returns the fence revisions. The fence is a put, or a delete if the watch
+        filters out puts. A watch that filters out both, or has not started yet, gets no fence."""
         asked = {(number, each): self._streams[number].watches[each] for number, each in watches}
         if not asked:
             return {}

@@ -21,7 +21,7 @@ def server(node: LocalNode, serve: Callable[[LocalNode], GrpcServer]) -> GrpcSer
 
 @pytest.fixture
 def both(server: GrpcServer, tmp_path: Path) -> Iterator[list[Wire]]:
-    """This server, and a real etcd."""
+    """Raw gRPC clients of the server under test and of a real etcd, in that order."""
     etcd = EtcdProcess(tmp_path)
     wires = [Wire(f"127.0.0.1:{server.port}"), Wire(etcd.endpoint)]
     yield wires

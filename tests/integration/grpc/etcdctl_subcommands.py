@@ -1,4 +1,4 @@
-"""Every subcommand of `etcdctl` in one run: the input, and the expected output."""
+"""A scripted run of every `etcdctl` subcommand, with arguments and expected output."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.local_node import LocalNode
 WAIT_S: Final = 60.0
 ROOT: Final = "--user=root:secret"
 STEPS: Final = (
-    # subcommand, the rest, what comes out; a group's name stands for what it found from then on
+    # (subcommand, arguments, output regex). Later steps can use the value of a named group as {name}.
     ("put", "k1 one", "OK"),
     ("get", "k --prefix", "k1\none"),
     ("watch", "k1 --rev=2", "PUT\nk1\none"),
@@ -41,7 +41,7 @@ STEPS: Final = (
     ("alarm list", "", "^$"),
     ("alarm disarm", "", "^$"),
     ("defrag", "", "Finished defragmenting"),
-    ("member add", "x --peer-urls=http://10.1:1", "'10.1' is not an IP address"),
+    ("member add", "x --peer-urls=http://10.1:1", "'10.1' is not a valid IP address"),
     ("member remove", "1234", "member not found"),
     ("member add", "n9 --peer-urls=http://127.0.0.1:9 --learner", r"Member +(?P<member>\w+) added"),
     ("member list", "", "{member}, started, 127.0.0.1:9, http://127.0.0.1:9, http://127.0.0.1:9, true"),
@@ -77,22 +77,22 @@ STEPS: Final = (
     ("auth disable", ROOT, "Authentication Disabled"),
 )
 ENDLESS: Final = {"watch", "elect", "make-mirror"}
-"""Commands that run until they are ended."""
+"""Subcommands that run until they are killed."""
 OF_FILES: Final = {
     "completion bash", "completion fish", "completion powershell", "completion zsh", "help", "version", "migrate",
     "snapshot restore",
 }  # fmt: skip
-"""They ask no server."""
+"""Subcommands that do not contact a server."""
 VERSION_SPECIFIC: Final = {"migrate", "auth status"}
-"""Only etcdctl 3.4 has the first, and only 3.5 the second."""
+"""`migrate` exists only in etcdctl 3.4, and `auth status` only in 3.5."""
 ELSEWHERE: Final = {
-    "check perf": "takes a minute: `make etcd-clients`",
-    "check datascale": "seconds, and asks for metrics: the same",
+    "check perf": "takes a minute; run by `make etcd-clients`",
+    "check datascale": "takes several seconds and needs metrics; run by `make etcd-clients`",
 }
 
 
 def subcommands(program: str) -> set[str]:
-    """All that it says it has."""
+    """Returns the subcommands that `program --help` lists."""
     said = subprocess.run([program, "--help"], capture_output=True, text=True, env=_environment(), check=True).stdout
     listed = said.partition("COMMANDS:")[2].partition("OPTIONS:")[0]
     return {re.split(r"\t+", line.strip())[0] for line in listed.splitlines() if line.strip()}
@@ -100,7 +100,8 @@ def subcommands(program: str) -> set[str]:
 
 def run_all(program: str, node: LocalNode, server: GrpcServer, mirror: LocalNode, other: GrpcServer) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        # With the scheme, etcdctl 3.4 names the server so in its requests, too (`net/http2_ngh2.py`).
+        # If the endpoint has a scheme, etcdctl 3.4 also includes it in the server name of its requests (see
+        # `net/http2_ngh2.py`).
         known = {"endpoint": f"http://127.0.0.1:{server.port}", "other": f"127.0.0.1:{other.port}"}
         _run_steps(program, known | {"own": f"{node.member.id:x}", "file": f"{directory}/etcd.db"}, mirror)
 
@@ -134,8 +135,8 @@ def run(command: list[str], typed: str = "") -> subprocess.CompletedProcess[str]
 
 
 def _until(command: list[str], pattern: str, mirror: LocalNode) -> str:
-    """Runs a command until its output matches the pattern, or, without a pattern, until the mirror has a key; returns
-    its output."""
+    """Runs a long-running command and returns its output. Stops it when the output matches `pattern` or, if the pattern
+    is empty, when the mirror has a key."""
     said = ""
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=_environment()) as process:
         timer = threading.Timer(WAIT_S, process.kill)

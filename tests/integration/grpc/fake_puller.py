@@ -1,4 +1,4 @@
-"""Another datacenter that asks a node for changes, without a network."""
+"""A fake remote datacenter that pulls changes from a node's link service in process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ ANSWER_S = 30
 async def first_answer(
     node: LocalNode, place: pb.LinkPlace | None = None, *, origin: str = "dc1", incarnation: int = 0
 ) -> pb.PullResponse:
-    """To dc2, which has everything up to a place. Raises what refuses it."""
+    """Pulls as dc2 from the position `position` and returns the first response. Raises the service's error if the pull
+    is rejected."""
     return (await answers(node, place, lambda _: True, origin=origin, incarnation=incarnation))[0]
 
 
@@ -36,8 +37,10 @@ async def answers(
     asker: str = "dc2",
     catch_up: Callable[[], Awaitable[object]] | None = None,
 ) -> list[pb.PullResponse]:
-    """All answers up to the last one. Raises what refuses the asker. `catch_up`: a node that is behind does this before
-    it has a read point."""
+    """Pulls from the node and returns the responses up to the first one that satisfies `is_last`. Raises the service's
+    error if the pull is rejected.
+
+    `catch_up` runs before the node returns a read index, to simulate a node that lags behind its cluster."""
     status, sent = node.status(), asyncio.Queue[pb.PullResponse]()
 
     async def asks() -> AsyncIterator[pb.PullRequest]:
@@ -57,7 +60,7 @@ async def answers(
 
     leader, bridge = SimpleNamespace(status=lambda: status), FutureBridge(asyncio.get_running_loop())
     calls: Any = SimpleNamespace(node=node, leader=leader, bridge=bridge, offload=offload, read_keys=offload)
-    call: Any = SimpleNamespace(by=ANYBODY, read=read, write=sent.put)
+    call: Any = SimpleNamespace(principal=ANYBODY, read=read, write=sent.put)
     pull, found = asyncio.create_task(LinkService(calls).pull(call, asks())), list[pb.PullResponse]()
     try:
         while not (found and is_last(found[-1])):
@@ -67,7 +70,7 @@ async def answers(
                 answer.cancel()
                 if pull.done():
                     pull.result()
-                raise AssertionError("there was no answer")
+                raise AssertionError("the link service sent no response")
             found.append(answer.result())
         return found
     finally:

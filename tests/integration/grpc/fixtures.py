@@ -19,18 +19,18 @@ def node() -> Iterator[LocalNode]:
 
 @pytest.fixture
 def lean(request: pytest.FixtureRequest) -> bool:
-    """Which transport: see `tests/integration/grpc/transports.py`."""
+    """Whether to use the built-in (lean) transport instead of grpcio. See `tests/integration/grpc/transports.py`."""
     chosen: bool = getattr(request, "param", not FALLBACK)
     return chosen
 
 
 @pytest.fixture
 def serve(lean: bool) -> Iterator[Callable[[LocalNode], GrpcServer]]:
-    """Start a server for a node, ready; it ends with the test."""
+    """A function that starts a ready gRPC server for a node. The servers are stopped after the test."""
     servers: list[GrpcServer] = []
 
     def start(node: LocalNode, **options: object) -> GrpcServer:
-        server = GrpcServer(node, host="127.0.0.1", port=0, **{"lean": lean, **options})  # type: ignore[arg-type]
+        server = GrpcServer(node, host="127.0.0.1", port=0, **{"use_builtin_transport": lean, **options})  # type: ignore[arg-type]
         server.start()
         servers.append(server)
         server.set_serving(True)

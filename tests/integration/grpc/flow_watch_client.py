@@ -28,7 +28,7 @@ class FlowWatch:
         return answer
 
     def flows(self, count: int) -> list[FlowRecord]:
-        """The next flows that were put, from as many answers as it takes."""
+        """Reads responses until it has at least `count` flows from PUT events, and returns the flows."""
         found: list[FlowRecord] = []
         while len(found) < count:
             for event in self.next().events:

@@ -1,5 +1,5 @@
-"""Clients that only look: open pages and watches at each node of a cluster, by HTTP, as browsers and other clients of
-etcd's JSON API have them."""
+"""Passive HTTP clients that hold streams open on every node of a cluster: web UI event streams, as browsers do, and
+watches through etcd's JSON gateway."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def _watch() -> bytes:
 
 
 class Visitors:
-    """They read all that they are told, until the end of the `with` block."""
+    """Opens the streams and drains them until the `with` block exits."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._selector = selectors.DefaultSelector()
         self._answered: dict[int, list[str]] = {number: [] for number in cluster.nodes}
-        """The first line of each answer, by node."""
+        """The status line of each response, by node number."""
         self._gone: dict[int, int] = dict.fromkeys(cluster.nodes, 0)
         self._ending = False
         self._thread = threading.Thread(target=self._read, name="visitors", daemon=True)
@@ -44,7 +44,7 @@ class Visitors:
         self._thread.start()
         every = PAGES + WATCHES
         self._cluster.wait_until(
-            lambda: all(len(lines) == every for lines in self._answered.values()), "all visitors are answered"
+            lambda: all(len(lines) == every for lines in self._answered.values()), "every idle client has received a response"
         )
         return self
 
@@ -79,7 +79,8 @@ class Visitors:
                     connection.close()
 
     def watching(self, number: int) -> int:
-        """How many watches and pages are open at a node. A page that finds no free stream asks now and then instead."""
+        """Returns the number of watches and web UI sessions that are open on a node. A web UI session that was denied a
+        stream still counts, because it falls back to polling."""
         return self._answered[number].count("HTTP/1.1 200 OK") - self._gone[number] + self._refused(number)
 
     def _refused(self, number: int) -> int:

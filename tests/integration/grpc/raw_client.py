@@ -1,4 +1,4 @@
-"""A client that is nothing but gRPC: paths, messages, statuses, metadata; so that the tests see what is on the wire."""
+"""A minimal gRPC client that exposes method paths, messages, status codes and metadata exactly as they are sent."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WAIT_S = 30.0
 
 
 class Failure(NamedTuple):
-    """The end of a failed call."""
+    """The status code, message and trailing metadata of a failed call."""
 
     code: str
     text: str
@@ -44,7 +44,7 @@ class Wire:
         metadata: Metadata = (),
         timeout_s: float = WAIT_S,
     ) -> M:
-        """The answer; raises grpc.RpcError."""
+        """Makes a unary call and returns the response. Raises grpc.RpcError."""
         method = self.channel.unary_unary(path, _bytes, response.FromString)
         return method(request, timeout=timeout_s, metadata=metadata)  # type: ignore[no-any-return]
 
@@ -58,7 +58,7 @@ class Wire:
     def fail(
         self, path: str, request: Message | bytes, *, metadata: Metadata = (), timeout_s: float = WAIT_S
     ) -> Failure:
-        """The failure of a call that must fail."""
+        """Makes a unary call that is expected to fail, and returns its status."""
         method = self.channel.unary_unary(path, _bytes, bytes)
         try:
             answer = method(request, timeout=timeout_s, metadata=metadata)
@@ -78,7 +78,7 @@ class Wire:
         *,
         metadata: Metadata = (),
     ) -> Any:
-        """An iterator of answers that can be cancelled."""
+        """Starts a server-streaming call and returns a cancelable iterator of responses."""
         return self.duplex(path, iter([request]), response, timeout_s, metadata=metadata)
 
     def duplex(

@@ -1,9 +1,8 @@
-"""Another etcd client in the same process (aetcd, from PyPI): its `etcdserverpb` messages and ours do not
-clash, and it works.
+"""Tests that the third-party aetcd client works in the same process as the server, without its `etcdserverpb` messages
+clashing with ours.
 
-aetcd generates the same message names into protobuf's default pool; ours live in a pool of their own
-(rocinante/pb/pool.py).
-"""
+aetcd registers the same message names in protobuf's default descriptor pool, while ours are in a separate pool
+(rocinante/pb/pool.py)."""
 
 from __future__ import annotations
 

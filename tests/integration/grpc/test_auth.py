@@ -1,8 +1,8 @@
-"""Users, roles and their ranges of keys: the same calls to a real etcd and to us, the same answers; and what they are
-beside the access file.
+"""Tests of etcd users, roles and key range permissions: they behave as in a real etcd, and they work together with the
+access file.
 
-To renew, list or end a lease, or to give it a key, a user needs the right to the keys that it has (etcd's
-`checkLeaseRenew`, `checkLeaseLeases` and `checkPutAuth`). Debian's etcd does not check this yet."""
+To renew, list or revoke a lease, or to attach a key to it, a user needs permission for the keys attached to the lease
+(etcd's `checkLeaseRenew`, `checkLeaseLeases` and `checkPutAuth`). Debian's etcd does not check this yet."""
 
 from __future__ import annotations
 
@@ -51,7 +51,8 @@ READ, WRITE, BOTH = auth_pb2.Permission.READ, auth_pb2.Permission.WRITE, auth_pb
 
 
 class Client:
-    """A client whose `ask` returns the answer without its header, or (code, text)."""
+    """An etcd client with an optional token. Calls return the response without its header, or (code, message) on
+    failure."""
 
     def __init__(self, wire: Wire, token: str = "") -> None:
         self._wire = wire
@@ -89,7 +90,8 @@ class Client:
         return self.ask(f"{KV}Txn", pb.TxnRequest(**fields), pb.TxnResponse)
 
     def watch(self, key: bytes, end: bytes = b"") -> Any:
-        """The first answer."""
+        """Creates a watch and returns (created, canceled, cancel_reason) of the first response, or (code, message) on
+        failure."""
         create = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=key, range_end=end))
         answers = self._wire.duplex(
             "/etcdserverpb.Watch/Watch", iter([create]), pb.WatchResponse, metadata=self._metadata
@@ -168,7 +170,8 @@ def users_and_roles(client: Client) -> Iterator[object]:
 
 
 def keys_of_a_user(client: Client) -> Iterator[object]:
-    """Behind the one before: there are root, and the role q."""
+    """Yields the results of requests with authentication enabled. Must run after `manage_users_and_roles`, which
+    creates the user root and the role q."""
     for key in (b"a", b"b", b"c", b"d", b"m"):
         client.put(key, value=b"1")
     for kind, key, end in (
@@ -221,7 +224,7 @@ def test_the_same_as_at_a_real_etcd(both: list[Wire]) -> None:
     for play in plays:
         ours, theirs = (play(Client(wire)) for wire in both)
         differ = [
-            f"{play.__name__}, {number}: {found!r}\n  etcd: {expected!r}"
+            f"{play.__name__}, step {number}: {found!r}\n  etcd: {expected!r}"
             for number, (found, expected) in enumerate(zip(ours, theirs, strict=True), 1)
             if found != expected
         ]
@@ -259,22 +262,23 @@ def test_callers_of_the_files_go_on(node: LocalNode, serve: Serve) -> None:
         Listed("reader", (hash_of(READER),), rights=(parse_right("keys: read /b/"),)),
         Listed("anonymous", rights=(parse_right("keys: read /public/"),)),
     ]
-    server = serve(node, keyring=AccessKeyring(Tokens(OPERATOR, (OPERATOR,), anonymous=False), listed))
+    server = serve(node, policy_store=AccessKeyring(Tokens(OPERATOR, (OPERATOR,), anonymous=False), listed))
     wire = Wire(f"127.0.0.1:{server.port}")
     nobody, operator, reader = Client(wire), Client(wire, OPERATOR), Client(wire, READER)
     _with_root(operator, "a")
     assert operator.put(b"/b/k") == pb.PutResponse()
     assert reader.get(b"/b/k").count == 1
-    assert reader.get(b"/a/k")[1] == "reader has no right to this: it needs `keys: read /a/k`"
+    assert reader.get(b"/a/k")[1] == "reader lacks the required permission `keys: read /a/k`"
     assert nobody.get(b"/public/k") == pb.RangeResponse()
     user = nobody.login("a", "a's")
     assert user.put(b"/a/k") == pb.PutResponse()
-    assert user.get(b"/public/k")[0] == "PERMISSION_DENIED", "he has his roles' ranges and no others"
-    assert nobody.login("whoever", READER).get(b"/b/k").count == 1, "a token is still the password of any name"
+    assert user.get(b"/public/k")[0] == "PERMISSION_DENIED", "a user must have only the key ranges of its roles"
+    assert nobody.login("whoever", READER).get(b"/b/k").count == 1, "an access token must still work as the password of any user name"
 
 
 def test_who_shows_nothing_keeps_all_but_keys_and_administration(node: LocalNode, serve: Serve) -> None:
-    """Nodes without tokens, and load balancers that write flows, must go on when etcd's users are switched on."""
+    """Nodes without tokens, and load balancers that write flows, must keep working when etcd authentication is
+    enabled."""
     server = serve(node)
     keyring = server._keyring
     _with_root(Client(Wire(f"127.0.0.1:{server.port}")), "n1")
@@ -282,7 +286,7 @@ def test_who_shows_nothing_keeps_all_but_keys_and_administration(node: LocalNode
         assert {PEER, LINK, WRITE_FLOWS, WRITE_STICKS, METRICS, KNOWN} <= holder.met
         assert not {ADMIN, INSPECT, READ_ALL_KEYS} & holder.met
         holder.check_link("dc2")
-    assert keyring.policy.holder("", ["root"]).is_admin, "a certificate shows a user's name as well as a password"
+    assert keyring.policy.holder("", ["root"]).is_admin, "a certificate name must authenticate a user, like a password"
 
 
 def test_what_was_let_in_before_a_right_was_taken_is_not_written_after_it(node: LocalNode, serve: Serve) -> None:
@@ -302,7 +306,7 @@ def test_what_was_let_in_before_a_right_was_taken_is_not_written_after_it(node: 
 def test_a_write_is_looked_at_again_where_users_changed_meanwhile(
     node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its client hears nothing of it."""
+    """The server reauthorizes and retries the write without reporting an error to the client."""
     client = Client(Wire(f"127.0.0.1:{serve(node).port}"))
     _with_root(client, "a")
     user, propose = client.login("a", "a's"), node.propose
@@ -341,10 +345,10 @@ def test_a_watch_ends_with_the_right_to_its_keys(node: LocalNode, serve: Serve) 
 
 
 def test_passwords_stand_nowhere(node: LocalNode, serve: Serve, tmp_path: Path) -> None:
-    """Not in the log or a snapshot, nor in what the audit log and the log's lines tell."""
+    """Passwords must not appear in the Raft log, a snapshot, the audit log or the descriptions of log entries."""
     keyring = AccessKeyring()
     keyring.audit.adopt(to_log=False, file=tmp_path / "audit.log")
-    client = Client(Wire(f"127.0.0.1:{serve(node, keyring=keyring).port}"))
+    client = Client(Wire(f"127.0.0.1:{serve(node, policy_store=keyring).port}"))
     entries: list[bytes] = []
     apply = node.state_machine.apply
     node.state_machine.apply = lambda index, term, data: (entries.append(data), apply(index, term, data))[1]  # type: ignore[method-assign]
@@ -374,12 +378,13 @@ def test_a_half_upgraded_cluster_has_none_yet(node: LocalNode, serve: Serve, mon
     node.state._state.rules = FIRST
     client = Client(Wire(f"127.0.0.1:{serve(node).port}"))
     code, text = client.auth("UserAdd", name="a", password="x")
-    assert (code, "takes users and roles once all of its nodes run" in text) == ("FAILED_PRECONDITION", True)
+    assert (code, "supports users and roles only when all of its nodes run" in text) == ("FAILED_PRECONDITION", True)
     assert client.auth("UserList") == pb.AuthUserListResponse()
 
 
 def test_a_refused_watch_has_all_that_gos_client_reads(node: LocalNode, serve: Serve) -> None:
-    """It reads the header of every answer, and panics where there is none. The stream stays his, for another try."""
+    """The Go client reads the header of every response and panics if it is missing. The stream stays open for another
+    attempt."""
     wire = Wire(f"127.0.0.1:{serve(node).port}")
     _with_root(Client(wire))
     watching = WatchClient(wire)
@@ -396,8 +401,8 @@ DENIED = ("PERMISSION_DENIED", "etcdserver: permission denied")
 
 @pytest.fixture
 def callers(server: GrpcServer) -> dict[str, Client]:
-    """Root; a user for the keys below `/a/`, one who may only read them, and one without a role. Lease 7 has `/a/k`,
-    lease 8 has no key."""
+    """Logged-in clients for root, a user who can write under `/a/`, a user who can only read there, and a user without
+    a role. Lease 7 has the key `/a/k` attached, and lease 8 has no keys."""
     client = Client(Wire(f"127.0.0.1:{server.port}"))
     for name in ("root", "writer", "reader", "nobody"):
         client.auth("UserAdd", name=name, password=name)
@@ -465,5 +470,5 @@ def put_within(client: Client, lease: int) -> Any:
 def test_a_lease_is_for_who_may_have_its_keys(
     callers: dict[str, Client], act: Callable[[Client, int], Any], lease: int, answers: dict[str, Any]
 ) -> None:
-    for name, expected in reversed(answers.items()):  # root last: it gives the lease another key
+    for name, expected in reversed(answers.items()):  # root goes last, because it attaches another key to the lease
         assert act(callers[name], lease) == expected, name

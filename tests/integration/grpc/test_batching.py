@@ -1,4 +1,5 @@
-"""Writes and gets of one key that come together are carried out together. Each has the outcome that it has alone."""
+"""Tests of request batching. Single-key writes and gets that arrive together are executed as a batch, and each gets the
+same result as it would alone."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ from tests.integration.grpc.raw_client import WAIT_S, Wire
 from tests.integration.grpc.transports import FALLBACK
 from tests.support.local_node import LocalNode
 
-pytestmark = pytest.mark.skipif(FALLBACK, reason="gRPC's own library carries out each call by itself")
+pytestmark = pytest.mark.skipif(FALLBACK, reason="the grpcio transport does not batch calls")
 PUT = "/etcdserverpb.KV/Put"
 LONG_WAY = (("hasleader", "true"),)
 METHODS: dict[type[Message], tuple[str, type[Message]]] = {
@@ -41,7 +42,8 @@ METHODS: dict[type[Message], tuple[str, type[Message]]] = {
 
 
 def requests_for(key: bytes) -> Iterator[Message]:
-    """A key is created, updated and deleted. The conditions hold for the first update and the first deletion."""
+    """Yields requests that create, update and delete a key. Only the conditions of the first update and the first
+    conditional delete hold."""
     read, delete = pb.RequestOp(request_range=pb.RangeRequest(key=key)), pb.DeleteRangeRequest(key=key)
     yield pb.PutRequest(key=key, value=b"v")
     for version in (0, 1):
@@ -60,7 +62,8 @@ def requests_for(key: bytes) -> Iterator[Message]:
 
 
 def without_place(answer: Any, key: bytes, first: int) -> str:
-    """The answer, as if the key were another one, and the first revision 0."""
+    """Formats a response for comparison: replaces the key with a placeholder and makes revisions relative to
+    `base_revision`."""
     text = str(answer).replace(key.decode(), "KEY")
     return re.sub(r"revision: (\d+)", lambda found: f"revision: {int(found[1]) - first}", text)
 
@@ -98,12 +101,12 @@ def test_a_client_that_leaves_is_counted(wire: Wire, node: LocalNode, server: Gr
 
 
 class Caller(SimpleNamespace):
-    """A write whose answer is noted."""
+    """A fake incoming put call that records its result."""
 
     def __init__(self, key: bytes) -> None:
         if not native.in_use:
-            pytest.skip("without the compiled module each write is carried out by itself")
-        super().__init__(metadata=(), names=(), deadline_s=None, path=PUT, on_gone=None)
+            pytest.skip("writes are not batched without the C extension")
+        super().__init__(metadata=(), names=(), deadline_s=None, path=PUT, on_peer_exit=None)
         self.request = pb.PutRequest(key=key, value=b"v").SerializeToString()
         self.heard: SimpleQueue[int | str] = SimpleQueue()
 
@@ -126,7 +129,8 @@ def test_headers_are_encoded_as_protobuf_does(revision: int, number: int) -> Non
 
 
 def put_together(server: GrpcServer, callers: Sequence[Caller], *, leaves: Caller | None = None) -> None:
-    """They come in one turn of the loop. One may leave before it has its answer."""
+    """Submits the puts in one event loop iteration. The call `disconnected`, if set, disconnects before it gets its
+    response."""
 
     async def ask() -> None:
         puts: Any = SingleKeyWrites(server.running.calls, Kind.KV_PUT)
@@ -146,7 +150,7 @@ def test_each_of_those_that_came_together_gets_its_own_answer(
     def with_a_refusal(kind: Kind, requests: Sequence[bytes], **how: Any) -> Future[Outcome]:
         sizes.append(len(requests))
         done = propose(kind, requests, **how).result(WAIT_S)
-        done.result[1] = InvalidArgument("key", "is refused")  # type: ignore[index]  # a list, for several
+        done.result[1] = InvalidArgument("key", "is refused")  # type: ignore[index]  # a batch has a list of results
         answered: Future[Outcome] = Future()
         answered.set_result(done)
         return answered
@@ -157,7 +161,7 @@ def test_each_of_those_that_came_together_gets_its_own_answer(
     assert (first.heard.get(timeout=WAIT_S), last.heard.get(timeout=WAIT_S)) == (2, 5)
     assert gone.heard.empty()
     assert sizes == [4]
-    assert get(wire, b"c").count == 1, "it was on its way already"
+    assert get(wire, b"c").count == 1, "the write of the disconnected client was already proposed"
 
 
 def test_where_there_is_no_room_for_all_some_are_carried_out(node: LocalNode, server: GrpcServer) -> None:
@@ -174,25 +178,25 @@ def test_where_there_is_no_room_for_all_some_are_carried_out(node: LocalNode, se
 def test_where_the_leader_has_no_room_for_all_each_is_judged_alone(
     node: LocalNode, server: GrpcServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A follower learns only later that the leader's disk is full."""
+    """A follower learns only after proposing that the leader's disk is full."""
     propose = node.propose_together
 
     def full(kind: Kind, requests: Sequence[bytes], **how: Any) -> Future[Outcome]:
         if len(requests) == 1 and b"needs room" not in requests[0]:
             return propose(kind, requests, **how)
         refused: Future[Outcome] = Future()
-        refused.set_exception(ResourceExhausted("the leader has no space"))
+        refused.set_exception(ResourceExhausted("the leader is out of space"))
         return refused
 
     monkeypatch.setattr(node, "propose_together", full)
     callers = [Caller(key) for key in (b"a", b"needs room", b"b")]
     put_together(server, callers)
     found = [caller.heard.get(timeout=WAIT_S) for caller in callers]
-    assert found == [2, "RESOURCE_EXHAUSTED the leader has no space", 3]
+    assert found == [2, "RESOURCE_EXHAUSTED the leader is out of space", 3]
 
 
 class Slow:
-    """A node whose answers come when the test gives them."""
+    """A fake proposer whose batches the test completes manually."""
 
     def __init__(self) -> None:
         self.asked: SimpleQueue[tuple[Sequence[bytes], Future[Outcome]]] = SimpleQueue()
@@ -204,11 +208,11 @@ class Slow:
         return done
 
     def answer(self) -> list[bytes]:
-        """Carries out what came next. Returns the keys."""
+        """Completes the oldest pending batch and returns its keys."""
         requests, done = self.asked.get(timeout=WAIT_S)
         results = native.compiled.encode_headers(self.revision + 1, len(requests))
         self.revision += len(requests)
-        done.set_result(Outcome(1, 1, results))  # type: ignore[arg-type]  # a list, for several
+        done.set_result(Outcome(1, 1, results))  # type: ignore[arg-type]  # a batch has a list of results
         return [pb.PutRequest.FromString(request).key for request in requests]
 
 
@@ -226,7 +230,7 @@ def test_many_that_come_after_a_pause_are_carried_out_in_halves(
     monkeypatch.setattr(kv, "_HELD_S", 0.0 if is_held_long else 1e6)
     callers = [Caller(b"%03d" % number) for number in range(100)]
     put_together(server, callers)
-    if is_held_long:  # the second half does not wait for an answer that may never come
+    if is_held_long:  # the second half must not wait indefinitely for the result of the first
         (first, _), (second, _) = (slow.asked.get(timeout=WAIT_S) for _ in range(2))
         keys = [pb.PutRequest.FromString(request).key for request in (*first, *second)]
         assert keys == [b"%03d" % number for number in range(100)]
@@ -247,7 +251,7 @@ def test_no_later_put_overtakes_a_half_that_waits(
         puts: Any = SingleKeyWrites(server.running.calls, Kind.KV_PUT)
         for caller in callers:
             assert puts.take(caller, caller.request)
-        await asyncio.sleep(0)  # the turn in which they are asked for
+        await asyncio.sleep(0)  # the loop iteration in which the batch is proposed
         await asyncio.sleep(0)
         assert puts.take(later, later.request)
 
@@ -284,7 +288,7 @@ def test_all_that_come_in_one_turn_share_a_read_point(
     monkeypatch.setattr(node, "read", counted)
     answered: SimpleQueue[bytes] = SimpleQueue()
     call = partial(
-        SimpleNamespace, metadata=(), names=(), deadline_s=None, answer=lambda raw, _metadata: answered.put(raw)
+        SimpleNamespace, metadata=(), names=(), deadline_s=None, respond=lambda raw, _metadata: answered.put(raw)
     )
     request = pb.RangeRequest(key=b"k").SerializeToString()
 
@@ -294,7 +298,7 @@ def test_all_that_come_in_one_turn_share_a_read_point(
 
     asyncio.run_coroutine_threadsafe(ask(), server.loop).result(WAIT_S)
     assert {answered.get(timeout=WAIT_S) for _ in range(CALLS)} == {get(wire, b"k").SerializeToString()}
-    assert len(points) == 2, "theirs and that of the last get"
+    assert len(points) == 2, "expected one read index for the batch and one for the final get"
     assert all(how["linearizable"] for how in points)
 
 
@@ -303,7 +307,7 @@ def test_who_leaves_is_counted_and_the_others_get_their_answer(wire: Wire, node:
     node.be_slow()
     leaves, stays = (wire.future(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse) for _ in range(2))
     refused = wire.fail(RANGE, pb.RangeRequest(key=b"k"), timeout_s=0.2)
-    assert refused.code in ("DEADLINE_EXCEEDED", "UNAVAILABLE"), "the client's own word, or the node's"
+    assert refused.code in ("DEADLINE_EXCEEDED", "UNAVAILABLE"), "either the client or the node must report the timeout"
     leaves.cancel()
     node.be_normal()
     assert stays.result().count == 1

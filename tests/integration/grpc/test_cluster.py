@@ -1,4 +1,4 @@
-"""rocinante.v1.Cluster and .Admin over a real socket."""
+"""Tests of the rocinante.v1.Cluster and rocinante.v1.Admin services over a real socket."""
 
 from __future__ import annotations
 
@@ -48,21 +48,21 @@ def test_a_member_is_added_as_a_learner_promoted_and_removed(wire: Wire) -> None
 
 
 REFUSED = [
-    (C + "AddMember", cluster_pb2.AddMemberRequest(address="::1"), "INVALID_ARGUMENT", "port: 0 is not a port"),
+    (C + "AddMember", cluster_pb2.AddMemberRequest(address="::1"), "INVALID_ARGUMENT", "port: must be a port from 1 to 65535, not 0"),
     (
         C + "AddMember",
         cluster_pb2.AddMemberRequest(address="127.0.0.1", port=35001),
         "ALREADY_EXISTS",
         "a member with the address 127.0.0.1:35001",
     ),
-    (C + "PromoteMember", cluster_pb2.PromoteMemberRequest(), "INVALID_ARGUMENT", "id: missing"),
+    (C + "PromoteMember", cluster_pb2.PromoteMemberRequest(), "INVALID_ARGUMENT", "id: is required and must not be 0"),
     (C + "PromoteMember", cluster_pb2.PromoteMemberRequest(id=7), "NOT_FOUND", "id: 0000000000000007 is not a member"),
-    (C + "RemoveMember", cluster_pb2.RemoveMemberRequest(), "INVALID_ARGUMENT", "id: missing"),
+    (C + "RemoveMember", cluster_pb2.RemoveMemberRequest(), "INVALID_ARGUMENT", "id: is required and must not be 0"),
     (C + "TransferLeader", cluster_pb2.TransferLeaderRequest(), "FAILED_PRECONDITION", "to: there is no other voter"),
     (C + "TransferLeader", cluster_pb2.TransferLeaderRequest(to=7), "NOT_FOUND", "id: 0000000000000007"),
-    (C + "CloseSession", cluster_pb2.CloseSessionRequest(), "INVALID_ARGUMENT", "session: missing"),
-    (C + "AddMember", b"\xff", "INVALID_ARGUMENT", "rocinante.v1.AddMemberRequest: the bytes are not such a message"),
-    (A + "Log", admin_pb2.LogRequest(last=1001), "INVALID_ARGUMENT", "last: 1001 is more than 1000"),
+    (C + "CloseSession", cluster_pb2.CloseSessionRequest(), "INVALID_ARGUMENT", "session: is required and must not be 0"),
+    (C + "AddMember", b"\xff", "INVALID_ARGUMENT", "rocinante.v1.AddMemberRequest: cannot be parsed as a protobuf message of this type"),
+    (A + "Log", admin_pb2.LogRequest(last=1001), "INVALID_ARGUMENT", "last: must be at most 1000, not 1001"),
     (A + "Digest", admin_pb2.DigestRequest(at_index=99), "OUT_OF_RANGE", "at_index: 99 is not applied yet"),
 ]
 

@@ -1,4 +1,5 @@
-"""The errors for etcd's own clients when the cluster cannot answer: they act on the code and the whole text."""
+"""Tests of the errors that etcd clients receive when the cluster is unavailable. These clients act on both the status
+code and the exact message."""
 
 from __future__ import annotations
 
@@ -44,7 +45,7 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_write_whose_outcome_is_not_known_is_unavailable(
     wire: Wire, node: LocalNode, monkeypatch: pytest.MonkeyPatch, method: str, request_: Message
 ) -> None:
-    """They repeat one that ends with DEADLINE_EXCEEDED, and it would be carried out twice."""
+    """etcd clients retry a write that fails with DEADLINE_EXCEEDED, which could apply it twice."""
     monkeypatch.setattr(limits, "REQUEST_TIMEOUT_S_MAX", 0.2)
     node.be_slow()
     with pytest.raises(grpc.RpcError) as caught:
@@ -52,7 +53,7 @@ def test_a_write_whose_outcome_is_not_known_is_unavailable(
     status, text, metadata = failure(caught.value)
     assert (status, text) == ("UNAVAILABLE", TIMED_OUT)
     assert classify(status, text, tuple(metadata.items()), method).unknown, (
-        "our own client takes it for what it is, too"
+        "the Rocinante client must also classify the outcome as unknown"
     )
 
 
@@ -99,7 +100,7 @@ def test_who_wants_a_leader_is_refused_at_once_where_there_is_none(
 def test_who_wants_a_leader_does_not_wait_long_without_one(
     wire: Wire, node: LocalNode, method: str, request_: Message, text: str
 ) -> None:
-    """A write may have been carried out by then, and the text says so."""
+    """A write may have been applied by then, so it fails with a different message than a read."""
     node.be_slow()
     away = threading.Timer(0.2, setattr, (node, "leader", 0))
     away.start()
@@ -132,7 +133,7 @@ def test_a_watch_that_wants_a_leader_ends_without_one(wire: Wire, node: LocalNod
     assert failure(caught.value)[:2] == ("UNAVAILABLE", NO_LEADER)
     node.leader = leader
     put(wire, b"k")
-    assert len(patient.events(1)) == 1, "who did not ask for one waits"
+    assert len(patient.events(1)) == 1, "a watch without `hasleader` must wait for the leader"
     patient.end()
     again = WatchClient(wire, metadata=HAS_LEADER)
     assert again.create(key=b"k").created
@@ -152,7 +153,7 @@ def test_a_watch_that_wants_a_leader_outlives_an_election(
     assert len(demanding.events(1)) == 1
 
 
-# --- what they expect of the version that a node reports
+# --- behavior that clients expect of the reported etcd version
 
 MAINTENANCE = "/etcdserverpb.Maintenance/"
 
@@ -163,7 +164,7 @@ def hash_at(wire: Wire, revision: int) -> tuple[int, int]:
 
 
 def test_kubernetes_takes_it(wire: Wire) -> None:
-    """kubeadm wants 3.5.24; from 3.5.13 on the API server reads from its cache."""
+    """kubeadm requires 3.5.24. From 3.5.13, the API server serves reads from its watch cache."""
     version = wire.call(f"{MAINTENANCE}Status", pb.StatusRequest(), pb.StatusResponse).version
     assert (3, 5, 24) <= tuple(map(int, version.split("."))) < (3, 6)
 

@@ -1,4 +1,5 @@
-"""etcd's database file and its hash of all keys: the same from keys in memory and on the disk, and in little memory."""
+"""Tests of the etcd snapshot file and the HashKV hash. Both are identical for in-memory and on-disk keys, and are
+computed in bounded memory."""
 
 from __future__ import annotations
 
@@ -45,7 +46,7 @@ def answers(machine: StateMachine) -> Iterator[bytes]:
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize("near", [0, 1 << 20])
 def test_it_is_the_same_whether_keys_are_in_memory_or_on_the_disk(near: int, is_written: bool, tmp_path: Path) -> None:
-    """The compiled module reads them once all of them are there."""
+    """The C extension scans the keys only once all of them have been flushed to disk."""
     random, plain, disk = Random(1), Driver(), on_disk(tmp_path / "keys", near)
     for number in range(600):
         key, value = b"key-%d" % random.randrange(80), random.randbytes(random.choice((0, 10, 300, 9000)))
@@ -70,7 +71,7 @@ def test_it_is_the_same_whether_keys_are_in_memory_or_on_the_disk(near: int, is_
 
 
 def test_a_table_larger_than_the_memory_for_it(tmp_path: Path) -> None:
-    """Of 30 MB in 300 versions there are never more than a few in memory."""
+    """Only a few of the 300 versions (30 MB in total) are in memory at any time."""
     disk = on_disk(tmp_path / "keys", 0)
     for number in range(300):
         disk.put(b"key-%d" % (number % 250), bytes((number % 256,)) * 100_000)

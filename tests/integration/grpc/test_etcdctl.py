@@ -1,4 +1,4 @@
-"""The stock etcdctl (Debian's etcd-client) against our server."""
+"""Tests of the unmodified etcdctl (Debian's etcd-client package) against the gRPC server."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_every_subcommand(node: LocalNode, serve: Serve) -> None:
 
 @requires("etcd")
 def test_a_snapshot_is_the_way_to_an_etcd(run: Run, tmp_path: Path) -> None:
-    """The snapshot has leases, users and roles, but no passwords, so that etcd begins without authentication."""
+    """The snapshot contains leases, users and roles but no passwords, so etcd starts with authentication disabled."""
     lease = run("lease", "grant", "1000").stdout.split()[1]
     for words in (
         f"put held value --lease={lease}",
@@ -98,7 +98,7 @@ def test_the_size_of_the_database_is_that_of_the_keys(run: Run) -> None:
         (False, ("--user", f"anybody:{NEW}"), 1, "authentication failed, invalid user ID or password"),
         (False, (), 1, REFUSAL),
         (True, ("--user", f"anybody:{OLD}"), 0, "OK"),
-        (True, ("--user", f"anybody:{NEW}"), 0, "OK"),  # "authentication is not enabled": it goes on without
+        (True, ("--user", f"anybody:{NEW}"), 0, "OK"),  # etcdctl ignores "authentication is not enabled" and continues anonymously
         (True, (), 0, "OK"),
     ],
 )

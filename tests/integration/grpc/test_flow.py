@@ -1,4 +1,4 @@
-"""rocinante.v1.Flow without Watch, over a real socket."""
+"""Tests of the rocinante.v1.Flow service, except for Watch, over a real socket."""
 
 from __future__ import annotations
 
@@ -58,13 +58,14 @@ def test_objects_of_all_kinds_come_back_as_they_were(wire: Wire, node: LocalNode
     records = [record(1), record_v6(1), record(2, backend_name="web-1", application_data=b"\0\xff"), record(3, mark=7)]
     proposals = node.proposals
     assert put_objects(wire, *records).records == 4
-    assert node.proposals == proposals + 1  # one command, however many kinds
+    assert node.proposals == proposals + 1  # a single command, even for mixed record kinds
     found = get(wire, *(one.original for one in records))
     assert [flow_messages.record_from_message(one.flow) for one in found.results] == records
 
 
 def test_a_request_whose_fields_stand_in_another_order(wire: Wire) -> None:
-    """A node reads a batch at the beginning without parsing the request, but clients may put it elsewhere."""
+    """A node extracts a leading `batch` field without parsing the request, but clients may serialize the fields in any
+    order."""
     (first,), (second,) = encode_batch([record(1)]), encode_batch([record(2), record(3)])
     batch, other = (pb.PutFlowsRequest(batch=one).SerializeToString() for one in (first, second))
     origin = pb.PutFlowsRequest(origin="dc2").SerializeToString()
@@ -96,7 +97,7 @@ def _many(count: int, **more: object) -> list[FlowRecord]:
         (INLINE_RECORDS_MAX, {"application_data": b"variable"}, False, False),
         (100, {"application_data": b"variable"}, False, True),
     ],
-    ids=["fixed", "packed", "one more", "many variable", "few variable"],
+    ids=["fixed", "packed", "over the limit", "many variable", "few variable"],
 )
 def test_what_is_checked_quickly_is_checked_on_the_loop(
     wire: Wire, monkeypatch: pytest.MonkeyPatch, count: int, more: dict[str, object], pack: bool, on_the_loop: bool
@@ -140,13 +141,13 @@ def changed(**fields: object) -> pb.FlowRecord:
 
 
 REFUSED = [
-    (PUT, pb.PutFlowsRequest(), "flows: 0 flows; expected 1 to 65536"),
-    (PUT, pb.PutFlowsRequest(batch=GOOD, flows=[MESSAGE]), "flows: give either a batch or flows, not both"),
+    (PUT, pb.PutFlowsRequest(), "flows: must contain 1 to 65536 flows, got 0"),
+    (PUT, pb.PutFlowsRequest(batch=GOOD, flows=[MESSAGE]), "flows: specify either batch or flows, not both"),
     (PUT, pb.PutFlowsRequest(batch=b"XXXX" + GOOD[4:]), "batch.magic: b'XXXX' is not b'RFB1'"),
     (PUT, pb.PutFlowsRequest(batch=GOOD[:-1]), "batch: 89 bytes of records; 1 × 90 are expected"),
     (PUT, pb.PutFlowsRequest(batch=GOOD[:50] + b"\xff" + GOOD[51:]), "batch[0].tcp_state"),
     (PUT, pb.PutFlowsRequest(flows=[MESSAGE, pb.FlowRecord()]), "flows[1].original: missing"),
-    (PUT, pb.PutFlowsRequest(flows=[changed(tcp_state=77)]), "flows[0].tcp_state: 77 is not in 0 to 9"),
+    (PUT, pb.PutFlowsRequest(flows=[changed(tcp_state=77)]), "flows[0].tcp_state: must be between 0 and 9, got 77"),
     (
         PUT,
         pb.PutFlowsRequest(flows=[changed(original=pb.Tuple(zone=65536))]),
@@ -155,28 +156,28 @@ REFUSED = [
     (
         PUT,
         pb.PutFlowsRequest(flows=[changed(original=pb.Tuple(source=pb.Endpoint(address=b"abc")))]),
-        "flows[0].original.source.address: 3 bytes; an address has 4 or 16",
+        "flows[0].original.source.address: has 3 bytes; an address must have 4 or 16",
     ),
     (
         PUT,
         pb.PutFlowsRequest(flows=[changed(application_data=bytes(limits.FLOW_APPLICATION_DATA_BYTES_MAX + 1))]),
-        "flows[0].application_data: 1025 bytes; at most 1024",
+        "flows[0].application_data: must be at most 1024 bytes, got 1025",
     ),
     (PUT, pb.PutFlowsRequest(flows=[changed(backend_name="x" * 256)]), "flows[0].backend_name: 256 bytes; at most 255"),
     (PUT, pb.PutFlowsRequest(batch=GOOD, origin="x" * 64), "origin: 64 bytes; at most 63"),
-    (GET, pb.GetFlowsRequest(), "tuples: 0 tuples and keys; expected 1 to 10000"),
+    (GET, pb.GetFlowsRequest(), "tuples: must list 1 to 10000 tuples and keys in total, not 0"),
     (GET, pb.GetFlowsRequest(keys=[b"short"]), "keys[0]: 5 bytes; a key has 16 (IPv4) or 40 (IPv6)"),
-    (GET, pb.GetFlowsRequest(tuples=[pb.Tuple()]), "tuples[0].source.address: 0 bytes; an address has 4 or 16"),
-    (GET, pb.GetFlowsRequest(keys=[record(1).key], consistency=7), "consistency: 7 is neither"),  # type: ignore[arg-type]
-    (LIST, pb.ListFlowsRequest(limit=10_001), "limit: 10001 is more than 10000"),
+    (GET, pb.GetFlowsRequest(tuples=[pb.Tuple()]), "tuples[0].source.address: has 0 bytes; an address must have 4 or 16"),
+    (GET, pb.GetFlowsRequest(keys=[record(1).key], consistency=7), "consistency: must be LINEARIZABLE (0) or STALE (1), not 7"),  # type: ignore[arg-type]
+    (LIST, pb.ListFlowsRequest(limit=10_001), "limit: must be at most 10000, not 10001"),
     (LIST, pb.ListFlowsRequest(cursor=b"x"), "cursor"),
     (LIST, pb.ListFlowsRequest(filter=pb.FlowFilter(address=["nonsense"])), "filter.address[0]: 'nonsense' is not"),
     (LIST, pb.ListFlowsRequest(filter=pb.FlowFilter(port=[70000])), "filter.port[0]: 70000 is not in 0 to 65535"),
-    (DELETE, pb.DeleteFlowsRequest(), "tuples: 0 tuples and keys"),
+    (DELETE, pb.DeleteFlowsRequest(), "tuples: must list 1 to 10000 tuples and keys in total, not 0"),
     (DELETE, pb.DeleteFlowsRequest(keys=[b""]), "keys[0]: 0 bytes"),
-    (DELETE, pb.DeleteFlowsRequest(filter=pb.FlowFilter(port=[1]), keys=[b"x"]), "filter: give either"),
-    (DELETE, pb.DeleteFlowsRequest(filter=pb.FlowFilter(origin="dc1")), "filter.origin: name it in"),
-    (GET, pb.GetFlowsRequest(packed_keys=record(1).key, keys=[record(1).key]), "packed_keys: give either"),
+    (DELETE, pb.DeleteFlowsRequest(filter=pb.FlowFilter(port=[1]), keys=[b"x"]), "filter: specify either"),
+    (DELETE, pb.DeleteFlowsRequest(filter=pb.FlowFilter(origin="dc1")), "filter.origin: must be empty"),
+    (GET, pb.GetFlowsRequest(packed_keys=record(1).key, keys=[record(1).key]), "packed_keys: specify either"),
 ]
 
 
@@ -217,7 +218,7 @@ def test_only_a_datacenter_can_own_what_is_written_but_others_can_be_deleted(wir
     ):
         request.origin = odd
         assert wire.fail(PUT, request).text.startswith("origin: 'dc 2")
-    node.propose(Kind.FLOW_PUT, encode_put(odd, batch)).result(10)  # as it was taken before
+    node.propose(Kind.FLOW_PUT, encode_put(odd, batch)).result(10)  # bypasses validation, which older releases did not have
     assert [flow.origin for flow in list_all(wire, origin=odd)] == [odd]
     gone = wire.call(DELETE, pb.DeleteFlowsRequest(keys=[record(1).key], origin=odd), pb.DeleteFlowsResponse)
     assert gone.deleted == 1
@@ -249,7 +250,7 @@ def test_a_client_session_names_one_command_and_is_not_used_up(wire: Wire, monke
     assert wire.call(DELETE, request, pb.DeleteFlowsResponse, metadata=session).deleted == 35
 
 
-# --- waiting until a write is applied
+# --- WaitApplied
 
 WAIT = "/rocinante.v1.Flow/WaitApplied"
 
@@ -278,7 +279,7 @@ def test_a_wait_that_is_not_met_ends_at_the_earlier_of_its_bounds(wire: Wire, as
     failure = wire.fail(WAIT, request, timeout_s=call_s)
     assert failure.code in ("UNAVAILABLE", "DEADLINE_EXCEEDED")
     if asked_ms:
-        assert "did not come as far" in failure.text
+        assert "timed out waiting for this node to apply" in failure.text
 
 
 def test_a_node_that_is_not_ready_says_so(wire: Wire, node: LocalNode) -> None:

@@ -1,4 +1,4 @@
-"""rocinante.v1.Flow/Watch over a real socket."""
+"""Tests of rocinante.v1.Flow/Watch over a real socket."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ FILTERS = [
 
 
 @pytest.mark.parametrize(("conditions", "numbers"), FILTERS, ids=str)
-@pytest.mark.parametrize("batches", [True, False], ids=["batches asked for", "objects"])
+@pytest.mark.parametrize("batches", [True, False], ids=["batches", "objects"])
 def test_a_filter_lets_through_what_it_says(
     wire: Wire, node: LocalNode, conditions: dict[str, object], numbers: list[int], batches: bool
 ) -> None:
@@ -125,7 +125,7 @@ def test_a_filter_lets_through_what_it_says(
         wanted += [record(number, mark=1) for number in numbers]
     assert watch.flows(len(wanted)) == wanted
     if "backend" not in conditions and numbers:
-        # The value of a deleted flow is not known any more, so only its key can be filtered.
+        # A delete event does not carry the flow's value, so the filter can match only its key.
         (event,) = watch.next().events
         packed = [event.packed_keys[at : at + 16] for at in range(0, len(event.packed_keys), 16)]
         assert (event.index, event.key_bytes) == (last.index, 16 if batches else 0)
@@ -156,7 +156,7 @@ def test_a_large_batch_comes_in_pieces_and_can_be_resumed_from_any(
 
 
 def test_who_does_not_ask_for_pieces_gets_a_batch_whole(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients that go on behind the last event they had would miss the rest."""
+    """Clients that resume after the index of their last event would miss the rest of a split batch."""
     monkeypatch.setattr(bounds, "FLOW_WATCH_RECORDS_MAX", 10)
     monkeypatch.setattr(bounds, "FLOW_WATCH_RESPONSE_BYTES_MAX", 1000)
     watch = FlowWatch(wire)
@@ -182,7 +182,7 @@ def test_a_watch_from_now_on_is_told_where_that_is(wire: Wire) -> None:
     assert FlowWatch(wire).began_at == before
 
 
-@pytest.mark.parametrize("flows", [True, False], ids=["flows that it does not select", "entries without an event"])
+@pytest.mark.parametrize("flows", [True, False], ids=["filtered-out flows", "entries without events"])
 def test_a_silent_watch_is_told_how_far_the_node_is(wire: Wire, node: LocalNode, flows: bool) -> None:
     first = put_batch(wire, record(1)).index
     watch = FlowWatch(wire, from_index=first, filter=pb.FlowFilter(zone=9))

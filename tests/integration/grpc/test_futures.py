@@ -1,4 +1,5 @@
-"""Futures of threads on the event loop: one wake-up for many, none lost; calls without a task; and `Wake`."""
+"""Tests of `FutureBridge` (awaiting thread futures on the event loop, and running coroutines without a task) and of
+`WakeupEvent`."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from tests.integration.grpc.raw_client import WAIT_S
 
 
 class CountingLoop:
-    """The running loop, and how often another thread woke it."""
+    """A wrapper of the running event loop that counts wakeups from other threads."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -41,7 +42,7 @@ def test_what_completes_together_wakes_the_loop_once() -> None:
 
         thread = threading.Thread(target=complete)
         thread.start()
-        thread.join()  # the loop stands still meanwhile
+        thread.join()  # blocks the event loop until all futures are complete
         assert await asyncio.gather(*waiters) == list(range(1000))
         assert loop.wake_ups == 1
 
@@ -71,7 +72,7 @@ def test_nothing_is_lost_while_threads_and_loop_run_against_each_other() -> None
 
 
 class Caller:
-    """The caller that waits for a run."""
+    """A fake incoming call on whose behalf a coroutine runs."""
 
     on_gone: Callable[[], object] | None = None
 
@@ -119,7 +120,7 @@ def test_a_run_that_waits_for_something_else_goes_on_in_a_task() -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("waits_for", ["the node", "something else", "the node, in a task"])
+@pytest.mark.parametrize("waits_for", ["node future", "asyncio future", "node future in a task"])
 def test_a_run_is_cancelled_when_its_caller_leaves(waits_for: str) -> None:
     async def scenario() -> None:
         loop, caller, ended = asyncio.get_running_loop(), Caller(), asyncio.Event()
@@ -127,9 +128,9 @@ def test_a_run_is_cancelled_when_its_caller_leaves(waits_for: str) -> None:
 
         async def work() -> None:
             try:
-                if waits_for == "something else":
+                if waits_for == "asyncio future":
                     await loop.create_future()
-                if waits_for == "the node, in a task":
+                if waits_for == "node future in a task":
                     await asyncio.sleep(0)
                 await bridge.wait(Future())
             except asyncio.CancelledError:
@@ -147,12 +148,12 @@ def test_a_run_is_cancelled_when_its_caller_leaves(waits_for: str) -> None:
 
 
 def test_who_is_cancelled_as_he_is_woken_is_cancelled() -> None:
-    """Streams are ended by cancelling them, also those that every commit wakes."""
+    """Streams are closed by cancellation, which must also work for a stream that every commit wakes."""
 
     async def scenario() -> bool:
         wake = Wake()
         waiting = asyncio.create_task(wake.wait(60.0))
-        await asyncio.sleep(0)  # it waits now
+        await asyncio.sleep(0)  # let the task start waiting
         wake()
         waiting.cancel()
         await asyncio.gather(waiting, return_exceptions=True)
@@ -165,7 +166,7 @@ def test_the_wait_ends_with_the_wake_up_or_the_time() -> None:
     async def scenario() -> None:
         wake = Wake()
         wake()
-        async with asyncio.timeout(30.0):  # a forgotten wake-up fails here
+        async with asyncio.timeout(30.0):  # a lost wakeup times out here
             await wake.wait(None)
         await wake.wait(0.01)
 

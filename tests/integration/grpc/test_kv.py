@@ -1,4 +1,4 @@
-"""etcdserverpb.KV over a real socket, with the real state machine behind it."""
+"""Tests of the etcdserverpb.KV service over a real socket, backed by the real state machine."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_put_then_range_gives_the_value_and_a_full_header(wire: Wire, node: Loca
 
 
 def test_a_new_cluster_takes_a_large_value(wire: Wire, node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its nodes have yet to say that all of them do."""
+    """The put waits until all nodes have reported a version that supports large values."""
     state, until = node.state._state, Call.until
 
     async def moved_on(*asked: Any) -> bool:
@@ -115,7 +115,7 @@ def test_a_bad_request_gets_etcds_error_and_changes_nothing(
 @pytest.mark.parametrize(("path", "name"), [(PUT, "PutRequest"), (RANGE, "RangeRequest"), (TXN, "TxnRequest")])
 def test_bytes_that_are_no_message_are_refused_by_name(wire: Wire, node: LocalNode, path: str, name: str) -> None:
     refused = wire.fail(path, b"\xff\xff\xff")
-    assert refused[:2] == ("INVALID_ARGUMENT", f"etcdserverpb.{name}: the bytes are not such a message")
+    assert refused[:2] == ("INVALID_ARGUMENT", f"etcdserverpb.{name}: cannot be parsed as a protobuf message of this type")
     assert node.state.revision == 1
 
 
@@ -128,7 +128,7 @@ def test_every_answer_names_the_leader(wire: Wire, node: LocalNode) -> None:
     assert "rocinante-leader" not in wire.fail(PUT, pb.PutRequest(key=b"k")).trailing
 
 
-# --- sessions, deadlines, bounds
+# --- sessions, deadlines and limits
 
 
 def session_of(node: LocalNode, wire: Wire) -> str:
@@ -155,13 +155,13 @@ def test_a_retry_under_a_session_is_applied_once(wire: Wire, node: LocalNode) ->
 
 SESSION = "00000000000000ab"
 BAD_SESSIONS = [
-    ({"rocinante-session": SESSION}, "rocinante-seq: is missing; a session needs rocinante-session and rocinante-seq"),
+    ({"rocinante-session": SESSION}, "rocinante-seq: is missing; a session requires both rocinante-session and rocinante-seq"),
     ({"rocinante-seq": "1"}, "rocinante-session: is missing"),
     ({"rocinante-session": "xyz", "rocinante-seq": "1"}, "rocinante-session: must be 1 to 16 hex digits and not 0"),
     ({"rocinante-session": "0", "rocinante-seq": "1"}, "rocinante-session: must be"),
     ({"rocinante-session": "1" * 17, "rocinante-seq": "1"}, "rocinante-session: must be"),
     ({"rocinante-session": SESSION, "rocinante-seq": "0"}, "rocinante-seq: must be between 1 and"),
-    ({"rocinante-session": SESSION, "rocinante-seq": "+1"}, "rocinante-seq: must be a whole number"),
+    ({"rocinante-session": SESSION, "rocinante-seq": "+1"}, "rocinante-seq: must be a non-negative integer"),
     ({"rocinante-session": SESSION, "rocinante-seq": "9" * 20}, "rocinante-seq: must be between 1 and"),
     (
         {"rocinante-session": SESSION, "rocinante-seq": "1", "rocinante-ack": "2"},
@@ -188,7 +188,7 @@ def test_the_clients_deadline_ends_the_wait(wire: Wire, node: LocalNode) -> None
     node.be_slow()
     for method, request in ((PUT, pb.PutRequest(key=b"k")), (RANGE, pb.RangeRequest(key=b"k"))):
         refused = wire.fail(method, request, timeout_s=0.2)
-        assert refused.code in ("DEADLINE_EXCEEDED", "UNAVAILABLE"), "the client's own word, or the node's"
+        assert refused.code in ("DEADLINE_EXCEEDED", "UNAVAILABLE"), "either the client or the node must report the timeout"
 
 
 def test_a_deadline_beyond_the_bound_is_cut(wire: Wire, node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -204,7 +204,7 @@ def test_a_full_ingress_buffer_is_an_answer(wire: Wire, node: LocalNode) -> None
     finished = threading.Semaphore(0)
     for future in waiting:
         future.add_done_callback(lambda _: finished.release())
-    # Two of the six do not fit; the four are carried out when the node goes on.
+    # Two of the six puts do not fit. The other four are applied when the node resumes.
     assert finished.acquire(timeout=30)
     assert finished.acquire(timeout=30)
     full = [future for future in waiting if future.done()]

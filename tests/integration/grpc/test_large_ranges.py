@@ -1,4 +1,4 @@
-"""Ranges whose answer takes more memory than one request may have: it comes whole, in pieces."""
+"""Tests of range responses that exceed the per-request memory limit. They are sent complete, in chunks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ CUT = 10
 
 @pytest.fixture(autouse=True)
 def stored(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> dict[bytes, bytes]:
-    """An answer is large from five keys on. Clients that take little get ten."""
+    """Stores the test keys and lowers the limits: a response with five or more keys counts as large, and a truncated
+    response has ten keys."""
     monkeypatch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", 5 * VALUE_BYTES)
     monkeypatch.setattr(bounds, "RANGE_CUT_BYTES", (CUT + 1) * VALUE_BYTES)
     monkeypatch.setattr(bounds, "RANGE_PIECE_BYTES", 3 * VALUE_BYTES)
@@ -66,7 +67,7 @@ def test_who_leaves_in_the_middle_holds_back_no_compaction(wire: Wire, node: Loc
         put(wire, b"k%02d" % number, bytes(1_000_000))
     asked = pb.RangeRequest(key=b"k", range_end=b"l").SerializeToString()
     with (
-        grpc.insecure_channel(f"127.0.0.1:{server.port}") as channel,  # takes 4 MiB
+        grpc.insecure_channel(f"127.0.0.1:{server.port}") as channel,  # accepts at most 4 MiB
         pytest.raises(grpc.RpcError) as caught,
     ):
         channel.unary_unary(RANGE)(asked, timeout=30)
@@ -77,7 +78,7 @@ def test_who_leaves_in_the_middle_holds_back_no_compaction(wire: Wire, node: Loc
 
 
 def test_a_client_that_takes_little_reads_on(server: GrpcServer, wire: Wire, stored: dict[bytes, bytes]) -> None:
-    """Python's gRPC library takes 4 MiB, and Rocinante's client 20."""
+    """Python's gRPC library accepts messages of up to 4 MiB, and the Rocinante client up to 20 MiB."""
     first = get(wire, b"k", range_end=b"l", limit=KEYS)
     assert (len(first.kvs), first.count, first.more) == (CUT, KEYS, True)
     with Client(f"127.0.0.1:{server.port}", discover=False) as client:

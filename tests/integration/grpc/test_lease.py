@@ -1,4 +1,4 @@
-"""Leases, but for what tests/differential/etcd compares with a real etcd."""
+"""Lease tests that the differential tests in tests/differential/etcd do not cover."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_short_time_becomes_the_same_as_at_a_real_etcd(both: list[Wire]) -> No
 
 
 def test_a_grant_that_cannot_be_read_is_refused(node: LocalNode) -> None:
-    """It must not end the node."""
+    """A malformed command must not crash the node."""
     negative = pb.LeaseGrantRequest(ID=1, TTL=-1).SerializeToString()
     for body in (b"", bytes(8) + b"\xff", bytes(8) + negative):
         with pytest.raises(InvalidArgument):
@@ -41,7 +41,7 @@ def test_a_grant_that_cannot_be_read_is_refused(node: LocalNode) -> None:
 
 
 def test_a_renewal_that_takes_too_long_may_be_tried_again(wire: Wire, node: LocalNode) -> None:
-    """Go's `KeepAliveOnce` does so where it is told UNAVAILABLE, and ends with every other error."""
+    """The Go client's `KeepAliveOnce` retries on UNAVAILABLE and fails on any other error."""
     grant(wire, 7, 100)
     node.request_timeout_s = 0.1
     node.be_slow()

@@ -1,6 +1,5 @@
-"""Another datacenter reads from a node: the transfer of a table that breaks continues where it was, and stick entries,
-large deletions and flows of a third datacenter arrive as they should.
-"""
+"""Tests of the link service as seen by a subscribing datacenter. An interrupted full sync resumes where it stopped, and
+stick entries, large deletes and the flows of a third datacenter are replicated correctly."""
 
 from __future__ import annotations
 
@@ -61,7 +60,7 @@ def put(node: LocalNode, numbers: Iterable[int], version: int) -> None:
 
 
 def taken(messages: Iterable[pb.PullResponse]) -> list[tuple[bytes, int]]:
-    """(flow, version) of each record that was sent."""
+    """Returns (flow, version) for every record in the responses."""
     return [
         (record.original.source, record.packets_original)
         for message in messages
@@ -80,12 +79,12 @@ def test_what_was_sent_is_not_sent_again(monkeypatch: pytest.MonkeyPatch, histor
         first = asyncio.run(answers(node, None, lambda answer: len(taken([answer])) == PIECE))
         begun = taken(first)
         node.watch_events_max = history
-        put(node, [0, FLOWS - 1], 2)  # one that was sent already, and one that was not
+        put(node, [0, FLOWS - 1], 2)  # one flow that has been sent and one that has not
         put(node, [FLOWS], 1)
         rest = asyncio.run(
             answers(node, None, lambda answer: answer.mode == pb.PullResponse.WHOLE, step=first[-1].step)
         )
-        assert rest[0].changes, "an empty message would begin the table anew"
+        assert rest[0].changes, "an empty message would restart the full sync"
         sent = taken(rest)
         assert {flow for flow, _ in sent}.isdisjoint({flow for flow, _ in begun[1:]})
         table = dict(begun) | dict(sent)
@@ -106,7 +105,7 @@ def test_a_step_of_another_history_begins_the_table_anew() -> None:
 
 
 def test_a_datacenter_that_recovers_its_flows_sends_what_is_written_meanwhile() -> None:
-    """No message has a place or begins a table, so the other side keeps its copy."""
+    """No message carries a position or starts a full sync, so the subscriber keeps its replica."""
     with LocalNode() as node:
         put(node, range(3), 1)
         found = asyncio.run(answers(node, pb.LinkPlace(incarnation=6, index=100), lambda answer: answer.records > 0))
@@ -122,7 +121,7 @@ def is_live(answer: pb.PullResponse) -> bool:
 
 
 def test_it_comes_in_parts_beside_the_flows_and_only_the_end_has_a_place(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the link breaks in between, the other side still asks from its old place."""
+    """If the link fails partway through, the subscriber still resumes from its old position."""
     monkeypatch.setattr(bounds, "KV_DELETE_AT_ONCE_KEYS", 0)
     monkeypatch.setattr(bounds, "LINK_BULK_KEYS", 1)
     monkeypatch.setattr(bounds, "LINK_TOLD_KEYS", 4)
@@ -140,7 +139,7 @@ def test_it_comes_in_parts_beside_the_flows_and_only_the_end_has_a_place(monkeyp
         last = node.state.position.index
         found = asyncio.run(answers(node, place, is_live, prefixes=(b"k",)))
     assert [answer.place.index for answer in found] == [0] * (len(found) - 1) + [last]
-    assert [answer.records for answer in found] == [1] + [0] * (len(found) - 1), "the flow does not wait"
+    assert [answer.records for answer in found] == [1] + [0] * (len(found) - 1), "the flow must not wait for the delete"
     frames = [
         [
             read_frame(content)
@@ -178,7 +177,7 @@ def test_what_was_written_ten_minutes_ago_has_ten_minutes_less_or_is_not_sent() 
 
 
 def test_who_was_restored_gets_back_what_it_wrote_before() -> None:
-    """It wrote that as another cluster. The others of its changes it has."""
+    """The subscriber wrote those entries in an earlier incarnation. It already has the changes of its current one."""
     with LocalNode() as node:
         node.propose(Kind.LINK_INCARNATION, encode_incarnation(7)).result(30)
         place = pb.LinkPlace(incarnation=7, index=node.state.position.index)
@@ -195,7 +194,7 @@ def test_who_was_restored_gets_back_what_it_wrote_before() -> None:
             assert node.propose(Kind.LINK_IMPORT, body).result(30).result == 1
             before = following
         answer = asyncio.run(first_answer(node, place, incarnation=21))
-        assert answer.mode == pb.PullResponse.CHANGED, "the asker tells the others: it is nobody's in particular"
+        assert answer.mode == pb.PullResponse.CHANGED, "expected a change that the subscriber must relay to other datacenters"
         ((kind, content),) = read_changes(memoryview(answer.changes))
         assert kind == STICKS_KIND
         assert content is not None
@@ -204,18 +203,19 @@ def test_who_was_restored_gets_back_what_it_wrote_before() -> None:
 
 
 def test_who_never_heard_of_a_datacenter_does_not_say_what_time_it_is_there() -> None:
-    """The hub's own clock may be an hour ahead: by that time the asker's flows of that datacenter would end."""
+    """The hub's own clock may be an hour ahead, and reporting it as the origin's time would expire the subscriber's
+    flows of that origin."""
     with LocalNode() as node:
         node.propose(Kind.LINK_INCARNATION, encode_incarnation(7)).result(30)
         for action in (LinkSet.PAUSE, LinkSet.RESUME):
             node.propose(Kind.LINK_SET, encode_link_set("dc3", action)).result(30)
         assert "dc3" in node.state.imports
-        with pytest.raises(Unavailable, match="not whole here yet"):
+        with pytest.raises(Unavailable, match="replica of the flows of dc3 is still incomplete"):
             asyncio.run(first_answer(node, origin="dc3"))
 
 
 def test_it_is_where_they_came_whatever_was_written_since() -> None:
-    """Those behind the hub say with each change that they have it, and else only every few seconds."""
+    """Subscribers of the hub acknowledge immediately after a change, but otherwise only every few seconds."""
     (batch,) = encode_batch([FlowRecord(FlowTuple.from_text("tcp", "10.0.0.1:1", "10.0.0.2:443"))])
     changes, _ = encode_changes([FlowChanges(FlowChange.PUT, "dc2", batch)])
     places = LinkPlace(), LinkPlace(7, 9)
@@ -226,21 +226,21 @@ def test_it_is_where_they_came_whatever_was_written_since() -> None:
             node.propose(Kind.KV_PUT, rpc_pb2.PutRequest(key=name, value=b"1").SerializeToString()).result(30)
         status = node.status()
         calls: Any = SimpleNamespace(node=node, leader=SimpleNamespace(status=lambda: status))
-        call: Any = SimpleNamespace(by=ANYBODY, timeout_s=lambda: 30.0)
+        call: Any = SimpleNamespace(principal=ANYBODY, timeout_s=lambda: 30.0)
         place = pb.LinkPlace(incarnation=7, index=9)
         request = pb.ReachedRequest(cluster=status.cluster, datacenter="dc2", place=place)
         answer = asyncio.run(LinkService(calls).reached(call, request))
         assert answer.index == came < node.state.position.index
 
 
-# --- a node that is behind its cluster
+# --- a node that lags behind its cluster
 
 NOWHERE = LinkPlace()
 
 
 def records(node: LocalNode, asker: str, place: LinkPlace = NOWHERE) -> int:
-    """The number of dc2's flows that the asker gets before the changes begin. The node has dc2's flow only when it has
-    caught up."""
+    """Returns the number of dc2's flows that the subscriber receives up to the end of the full sync. The node has dc2's
+    flow only after it has caught up."""
 
     async def catch_up() -> None:
         if not node.state.imports:
@@ -270,21 +270,23 @@ def test_a_datacenter_that_lost_its_flows_is_not_told_that_there_are_none(node: 
 
 
 def test_a_hub_to_which_nothing_ever_came_does_not_say_that_there_is_nothing(node: LocalNode) -> None:
-    """The hub's link was paused at once. An empty answer would make datacenters behind it delete living flows."""
+    """The hub's link was paused before it received anything. An empty response would make its subscribers delete live
+    flows."""
     node.propose(Kind.LINK_INCARNATION, encode_incarnation(5)).result(30)
     node.propose(Kind.LINK_SET, encode_link_set("dc2", LinkSet.PAUSE)).result(30)
-    with pytest.raises(Unavailable, match="not whole here yet"):
+    with pytest.raises(Unavailable, match="replica of the flows of dc2 is still incomplete"):
         records(node, "dc3")
 
 
 def test_a_hub_that_has_just_begun_is_read_by_nobody_else(node: LocalNode) -> None:
-    """It has no incarnation yet, so its places could be mistaken for those of the next cluster that begins there."""
-    with pytest.raises(Unavailable, match="has just begun"):
+    """The hub has no incarnation yet, so its positions could be confused with those of the next cluster that is started
+    there."""
+    with pytest.raises(Unavailable, match="has just started"):
         records(node, "dc3")
 
 
 def test_who_comes_with_a_place_of_another_history_gets_the_whole_table(node: LocalNode) -> None:
-    """The datacenter was wiped or restored since, and its log has come to that index again."""
+    """The datacenter has been wiped or restored since, and its log has reached the same index again."""
     node.propose(Kind.LINK_INCARNATION, encode_incarnation(5)).result(30)
     after_its_flow = node.state.position.index + 1
     assert records(node, "dc3", LinkPlace(4, after_its_flow)) == 1

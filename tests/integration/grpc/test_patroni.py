@@ -1,5 +1,7 @@
-"""`make patroni`: stock Patroni keeps the leader of a real PostgreSQL in a Rocinante cluster, however many pages and
-watches are open at its nodes. The leader is killed, and the other one takes over."""
+"""Failover test with unmodified Patroni and a real PostgreSQL (`make patroni`).
+
+Patroni keeps its leader lock in a Rocinante cluster while many web UI streams and watches are open on every node. The
+primary is killed, and the standby takes over."""
 
 from __future__ import annotations
 
@@ -25,11 +27,11 @@ from tests.support.ports import free_ports
 pytestmark = [pytest.mark.extended, pytest.mark.root]
 _USER: Final = "postgres"
 _TTL_S: Final = 20
-"""Patroni takes no less."""
+"""The minimum TTL that Patroni accepts."""
 
 
 class Database:
-    """A PostgreSQL, and the Patroni that looks after it."""
+    """A PostgreSQL instance and the Patroni process that manages it."""
 
     def __init__(self, name: str, place: Path, hosts: str) -> None:
         self.name, self._data, self._log = name, place / name, place / f"{name}.log"
@@ -56,7 +58,7 @@ class Database:
                 },
                 "parameters": {
                     "unix_socket_directories": str(place),
-                    "dynamic_shared_memory_type": "mmap",  # below its data: a killed process removes nothing
+                    "dynamic_shared_memory_type": "mmap",  # keep it in the data directory, because a killed process does not clean up
                 },
             },
         }
@@ -84,7 +86,7 @@ class Database:
 
     @property
     def complaints(self) -> list[str]:
-        """The lines of its Patroni about a lock that it could not keep."""
+        """The lines of Patroni's log that indicate trouble with keeping the leader lock."""
         words = ("demot", "Failed to keepalive", "lost leader lock", "ResourceExhausted")
         return [line for line in self._log.read_text().splitlines() if any(word in line for word in words)]
 
@@ -93,7 +95,7 @@ class Database:
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
     def kill(self) -> None:
-        """Kills Patroni and PostgreSQL at once, as when the machine dies."""
+        """Kills both Patroni and PostgreSQL to simulate a host failure."""
         if self._patroni.poll() is None:
             os.killpg(self._patroni.pid, signal.SIGKILL)
             self._patroni.wait()
@@ -104,13 +106,14 @@ class Database:
                 os.kill(int(lines[0]), signal.SIGKILL)
             except ProcessLookupError:
                 return
-            if len(lines) > 6:  # the key and the number of its shared memory, which outlives it
+            if len(lines) > 6:  # line 7 has the key and ID of the shared memory segment, which outlives the process
                 subprocess.run(["ipcrm", "-m", lines[6].split()[1]], check=False)
 
 
 @contextmanager
 def databases(cluster: Cluster) -> Iterator[list[Database]]:
-    """Not in pytest's directory: each run of pytest closes that to PostgreSQL's user again."""
+    """Runs two databases in a temporary directory. They cannot use pytest's directory, because every pytest run makes
+    it inaccessible to the PostgreSQL user again."""
     with TemporaryDirectory(prefix="rocinante-patroni-") as place:
         shutil.chown(place, _USER, _USER)
         yield from _databases(cluster, Path(place))
@@ -123,7 +126,7 @@ def _databases(cluster: Cluster, place: Path) -> Iterator[list[Database]]:
         for name in ("one", "two"):
             database = Database(name, place, hosts)
             made.append(database)
-            cluster.wait_until(lambda: made[-1].runs, f"{name} runs", 60)
+            cluster.wait_until(lambda: made[-1].runs, f"{name} is running", 60)
         yield made
     finally:
         for database in made:
@@ -137,16 +140,16 @@ def test_the_other_database_takes_over(tmp_path: Path) -> None:
         with Visitors(cluster) as visitors, databases(cluster) as (first, second):
             assert first.leads
             first.ask("create table t (a int); insert into t values (1)")
-            cluster.wait_until(lambda: second.ask("select to_regclass('t')") == "t\n", "the table is there")
+            cluster.wait_until(lambda: second.ask("select to_regclass('t')") == "t\n", "the table has reached the standby")
             assert all(visitors.watching(number) >= WATCHES for number in cluster.nodes)
-            renewed_s = time.monotonic() + 1.5 * _TTL_S  # a lease that is not renewed has ended by then
+            renewed_s = time.monotonic() + 1.5 * _TTL_S  # a lease that is not renewed has expired by then
             while time.monotonic() < renewed_s:
                 assert first.leads
                 time.sleep(0.5)
             assert first.complaints == []
             cluster.kill(cluster.wait_leader())
             cluster.wait_leader()
-            assert first.leads, "it leads on while the keys' own leader is replaced"
+            assert first.leads, "the primary must stay primary during a Rocinante leader election"
             first.kill()
-            cluster.wait_until(lambda: second.leads, "the other one leads", 3 * _TTL_S)
+            cluster.wait_until(lambda: second.leads, "the standby is promoted", 3 * _TTL_S)
             assert second.ask("insert into t values (2); select a from t order by a") == "1\n2\n"

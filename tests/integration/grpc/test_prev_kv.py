@@ -1,5 +1,5 @@
-"""Writes that ask for the values of many keys that they delete. The node reads these beside the service, and a session
-gets them again."""
+"""Tests of deletes that request the previous values of many keys. The node reads the values outside the state machine's
+apply path, and a retry in the same session returns them again."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def transact(wire: Wire, metadata: Metadata = ()) -> pb.DeleteRangeResponse:
     return wire.call(TXN, IN_TXN, pb.TxnResponse, metadata=metadata).responses[0].response_delete_range
 
 
-def refusal(wire: Wire, ask: Ask, metadata: Metadata = ()) -> Failure:
-    return wire.fail(DELETE, PREFIX, metadata=metadata) if ask is delete else wire.fail(TXN, IN_TXN, metadata=metadata)
+def refusal(wire: Wire, send_delete: Ask, metadata: Metadata = ()) -> Failure:
+    return wire.fail(DELETE, PREFIX, metadata=metadata) if send_delete is delete else wire.fail(TXN, IN_TXN, metadata=metadata)
 
 
-WAYS = pytest.mark.parametrize("ask", [delete, transact])
+WAYS = pytest.mark.parametrize("send_delete", [delete, transact])
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +51,7 @@ def few_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(params=["memory", "disk"])
 def full(request: pytest.FixtureRequest, wire: Wire, node: LocalNode) -> StateMachine:
-    """The state of a node with some keys."""
+    """The state machine of a node that has the test keys, in memory or on disk."""
     for key in KEYS:
         put(wire, key, b"value of " + key)
     if request.param == "disk":
@@ -67,7 +67,7 @@ def restart(machine: StateMachine) -> None:
 
 @pytest.fixture
 def session(wire: Wire) -> Metadata:
-    """The name of one write in a client session."""
+    """The metadata that identifies one write in a client session."""
     path = "/rocinante.v1.Cluster/OpenSession"
     opened = wire.call(path, cluster_pb2.OpenSessionRequest(), cluster_pb2.OpenSessionResponse)
     return [("rocinante-session", f"{opened.session:016x}"), ("rocinante-seq", "1")]
@@ -83,9 +83,9 @@ ALL = [b"value of " + key for key in KEYS]
 
 @WAYS
 def test_the_state_machine_does_not_read_them(
-    wire: Wire, full: StateMachine, session: Metadata, ask: Ask, monkeypatch: pytest.MonkeyPatch
+    wire: Wire, full: StateMachine, session: Metadata, send_delete: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise all writers would wait."""
+    """Reading them during apply would block all other writers."""
     apply, results = full.apply, list[Any]()
 
     def noted(index: int, term: int, data: bytes) -> Applied:
@@ -94,39 +94,39 @@ def test_the_state_machine_does_not_read_them(
         return applied
 
     monkeypatch.setattr(full, "apply", noted)
-    assert values(ask(wire, session)) == ALL
+    assert values(send_delete(wire, session)) == ALL
     (result,) = results
-    made = result if ask is delete else result.responses[0].response_delete_range
+    made = result if send_delete is delete else result.responses[0].response_delete_range
     assert made.deleted == len(KEYS)
     assert not made.prev_kvs
 
 
 @WAYS
-def test_a_session_gets_them_again(wire: Wire, full: StateMachine, session: Metadata, ask: Ask) -> None:
-    """While the deletion is under way, after a snapshot, which completes it, and after a restart."""
-    first = ask(wire, session)
+def test_a_session_gets_them_again(wire: Wire, full: StateMachine, session: Metadata, send_delete: Ask) -> None:
+    """Retries while the delete is in progress, after a snapshot (which completes it), and after a restart."""
+    first = send_delete(wire, session)
     assert values(first) == ALL
     assert full.is_deleting
     put(wire, KEYS[0], b"new")
-    assert ask(wire, session) == first
+    assert send_delete(wire, session) == first
     full.delete_some()
-    assert ask(wire, session) == first
+    assert send_delete(wire, session) == first
     full.freeze().close()
     assert not full.is_deleting
-    assert ask(wire, session) == first
+    assert send_delete(wire, session) == first
     restart(full)
-    assert ask(wire, session) == first
+    assert send_delete(wire, session) == first
     assert [kv.value for kv in get(wire, b"k", range_end=b"l").kvs] == [b"new"]
     assert not full._state.store.pins
 
 
 @WAYS
 def test_a_retry_after_a_compaction_does_not_get_half_an_answer(
-    wire: Wire, full: StateMachine, session: Metadata, ask: Ask
+    wire: Wire, full: StateMachine, session: Metadata, send_delete: Ask
 ) -> None:
-    ask(wire, session)
+    send_delete(wire, session)
     wire.call(COMPACT, pb.CompactionRequest(revision=full.revision), pb.CompactionResponse)
-    failure = refusal(wire, ask, session)
+    failure = refusal(wire, send_delete, session)
     assert failure.code == "DEADLINE_EXCEEDED"
     assert "were deleted" in failure.text
     assert not full._state.store.pins
@@ -135,7 +135,7 @@ def test_a_retry_after_a_compaction_does_not_get_half_an_answer(
 def test_they_are_those_of_the_revision_before_it(
     wire: Wire, full: StateMachine, session: Metadata, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Others write and compact between the look at the values and the deletion."""
+    """Other clients write and compact between the initial read of the values and the delete."""
     look = DeletedValues.look
 
     def overtaken(self: DeletedValues) -> bool:
@@ -170,38 +170,38 @@ def test_a_transaction_with_several_deletions_and_later_puts(wire: Wire, full: S
 
 @WAYS
 def test_values_that_do_not_fit_into_an_answer_are_refused(
-    wire: Wire, full: StateMachine, session: Metadata, ask: Ask, monkeypatch: pytest.MonkeyPatch
+    wire: Wire, full: StateMachine, session: Metadata, send_delete: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A retry gets the same refusal, so that nothing is carried out behind the client's back."""
+    """A retry gets the same error, so the delete is never applied after the client saw it rejected."""
     with monkeypatch.context() as patch:
         patch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", 100)
-        assert refusal(wire, ask, session).code == "RESOURCE_EXHAUSTED"
-        assert refusal(wire, ask).code == "RESOURCE_EXHAUSTED"
-    assert refusal(wire, ask, session).code == "RESOURCE_EXHAUSTED"
+        assert refusal(wire, send_delete, session).code == "RESOURCE_EXHAUSTED"
+        assert refusal(wire, send_delete).code == "RESOURCE_EXHAUSTED"
+    assert refusal(wire, send_delete, session).code == "RESOURCE_EXHAUSTED"
     assert get(wire, b"k", range_end=b"l", count_only=True).count == len(KEYS)
     assert not full._state.store.pins
 
 
 @WAYS
 def test_a_retry_gets_nothing_of_later_keys(
-    wire: Wire, full: StateMachine, session: Metadata, ask: Ask, monkeypatch: pytest.MonkeyPatch
+    wire: Wire, full: StateMachine, session: Metadata, send_delete: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first = ask(wire, session)
+    first = send_delete(wire, session)
     for key in KEYS:
         put(wire, key, bytes(1000))
-    assert ask(wire, session) == first
+    assert send_delete(wire, session) == first
     monkeypatch.setattr(bounds, "RANGE_RESPONSE_BYTES_MAX", 1000)
-    assert ask(wire, session) == first
+    assert send_delete(wire, session) == first
     assert get(wire, b"k", range_end=b"l", count_only=True).count == len(KEYS)
 
 
 @WAYS
 def test_half_way_through_an_upgrade_the_outcome_has_them(
-    wire: Wire, full: StateMachine, session: Metadata, ask: Ask
+    wire: Wire, full: StateMachine, session: Metadata, send_delete: Ask
 ) -> None:
-    """A node of version 0.2.0 may be asked next, and only repeats the outcome."""
+    """The retry may go to a node of version 0.2.0, which only returns the stored result."""
     rules = rules_of(2)
     full._state.rules = full._applier._writer.rules = rules
-    assert values(ask(wire, session)) == ALL
+    assert values(send_delete(wire, session)) == ALL
     wire.call(COMPACT, pb.CompactionRequest(revision=full.revision), pb.CompactionResponse)
-    assert values(ask(wire, session)) == ALL
+    assert values(send_delete(wire, session)) == ALL

@@ -1,4 +1,4 @@
-"""etcd's services for locks and elections: what a client sees, here and at a real etcd."""
+"""Tests of the etcd Lock and Election services, including comparisons with a real etcd."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Client:
             wire.call("/etcdserverpb.Lease/LeaseGrant", request, pb.LeaseGrantResponse)
 
     def close(self) -> None:
-        """Everything that it did is undone."""
+        """Revokes the client's leases, which deletes all keys that it created."""
         for lease in (1, 2, 3):
             self.revoke(lease)
         self._threads.shutdown()
@@ -47,7 +47,7 @@ class Client:
         self._wire.call("/etcdserverpb.Lease/LeaseRevoke", request, pb.LeaseRevokeResponse)
 
     def later(self, act: Callable[..., Any], *arguments: Any, **more: Any) -> Future[Any]:
-        """Starts a call that waits for others, and returns when it is in the queue."""
+        """Starts a blocking call in a thread, and returns its future once the call has joined the queue."""
         before = len(self.keys())
         future = self._threads.submit(act, *arguments, **more)
         until_s = time.monotonic() + WAIT_S
@@ -126,7 +126,7 @@ def an_election(client: Client) -> object:
 
 @requires("etcd")
 def test_the_same_as_at_a_real_etcd(both: list[Wire]) -> None:
-    """tests/differential/etcd has the rest."""
+    """The differential tests in tests/differential/etcd cover the other cases."""
     for play in (a_lock_waits_for_those_under_its_name, an_election):
         told = []
         for wire in both:
@@ -148,7 +148,8 @@ def test_who_brings_no_lease_gets_one_of_a_minute(server: GrpcServer) -> None:
 def test_who_is_behind_does_not_take_a_lock_that_is_over(
     server: GrpcServer, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The holder's lease has ended, and the waiter's, of which this node hears a moment later."""
+    """The leases of both the holder and the waiter are revoked, but this node applies the waiter's revocation slightly
+    later."""
     waits, wait_for_change, read = threading.Event(), KeyChanges.next, node.read
 
     def next_change(changes: KeyChanges, *places: bytes) -> asyncio.Future[None]:
@@ -160,7 +161,7 @@ def test_who_is_behind_does_not_take_a_lock_that_is_over(
     client = Client(Wire(f"127.0.0.1:{server.port}"))
     client.lock(1)
     second = client.later(client.lock, 2)
-    assert waits.wait(WAIT_S), "the second one has found the first one's key"
+    assert waits.wait(WAIT_S), "the second call must be waiting for the first call's key"
 
     def read_all(**how: Any) -> Future[ReadPoint]:
         monkeypatch.undo()

@@ -1,4 +1,4 @@
-"""The default timeout of requests (`timers.requestTimeoutMs`), by every interface."""
+"""Tests of the default request timeout (`timers.requestTimeoutMs`) over gRPC and REST."""
 
 from __future__ import annotations
 
@@ -36,17 +36,17 @@ def by_rest(cluster: Cluster) -> str:
     ("ask", "answer"),
     [
         pytest.param(
-            by_grpc("Put", rpc_pb2.PutRequest(key=b"k").SerializeToString()), "UNAVAILABLE", id="a quick method"
+            by_grpc("Put", rpc_pb2.PutRequest(key=b"k").SerializeToString()), "UNAVAILABLE", id="method without a task"
         ),
         pytest.param(
             by_grpc("Range", rpc_pb2.RangeRequest(key=b"a", range_end=b"b").SerializeToString()),
             "UNAVAILABLE",
-            id="in a task",
+            id="method in a task",
         ),
         pytest.param(
             by_grpc("Range", rpc_pb2.RangeRequest(key=b"a").SerializeToString()),
             "UNAVAILABLE",
-            id="gets together",
+            id="batched get",
         ),
         pytest.param(by_rest, "503", id="REST"),
     ],
@@ -76,7 +76,8 @@ def test_who_sets_no_time_limit_has_that_of_the_configuration(
 
 @pytest.mark.parametrize("request_", [rpc_pb2.RangeRequest(key=b"a"), rpc_pb2.RangeRequest(key=b"a", range_end=b"b")])
 def test_a_patient_client_of_etcd_is_sent_to_another_node(request_: rpc_pb2.RangeRequest) -> None:
-    """It goes on by itself when this one gives up, and would else wait here for the whole of its own time."""
+    """An etcd client fails over when this node returns UNAVAILABLE. Otherwise it would wait here until its own
+    deadline."""
     with serving() as cluster:
         cluster.node.request_timeout_s = 0.2
         cluster.node.be_slow()

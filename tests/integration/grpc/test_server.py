@@ -1,6 +1,8 @@
-"""The server itself: binding, the gate, sizes, health, reflection, counting, many calls at once, the end. A request
-that is too large is refused before it is parsed, so the malformed end of those here is never seen.
-"""
+"""Tests of the gRPC server: binding, readiness, size limits, health checks, reflection, metrics, concurrency and
+shutdown.
+
+An oversized request is rejected before it is parsed, so the server never sees the malformed suffix that these tests
+append."""
 
 from __future__ import annotations
 
@@ -86,7 +88,7 @@ def test_stop_leaves_neither_thread_nor_port_and_ends_what_waits(node: LocalNode
 
     def requests() -> Iterator[pb.WatchRequest]:
         yield watch_request()
-        stopped.wait(WAIT_S)  # a client that closes its side ends the watch itself
+        stopped.wait(WAIT_S)  # keep the request stream open, because half-closing it could end the watch
 
     watching = wire.duplex("/etcdserverpb.Watch/Watch", requests(), pb.WatchResponse)
     assert next(watching).created
@@ -107,7 +109,7 @@ def watch_request() -> pb.WatchRequest:
     return pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
 
 
-# --- the gate
+# --- readiness
 
 
 def test_a_server_starts_closed_and_says_so(node: LocalNode) -> None:
@@ -154,7 +156,7 @@ def test_closing_the_gate_refuses_calls_and_ends_streams(wire: Wire, server: Grp
 @either_transport
 def test_a_stream_whose_token_is_taken_away_while_it_begins_is_ended(node: LocalNode, serve: Serve) -> None:
     keyring = ChangesInBetween()
-    wire = Wire(f"127.0.0.1:{serve(node, keyring=keyring).port}")
+    wire = Wire(f"127.0.0.1:{serve(node, policy_store=keyring).port}")
     metadata = tuple(bearer(OLD).items())
     watching = wire.duplex("/etcdserverpb.Watch/Watch", iter([watch_request()]), pb.WatchResponse, metadata=metadata)
     with pytest.raises(grpc.RpcError) as caught:
@@ -184,7 +186,7 @@ def test_health_of_an_unknown_service_and_of_all(wire: Wire) -> None:
     assert {name: answer.status for name, answer in listed.statuses.items()} == dict.fromkeys(("", *SERVICES), SERVING)
 
 
-# --- methods for other nodes
+# --- peer methods
 
 
 async def _echo_all(requests: Any) -> bytes:
@@ -193,7 +195,7 @@ async def _echo_all(requests: Any) -> bytes:
 
 @either_transport
 def test_methods_for_other_nodes_run_on_the_same_loop_and_behind_the_same_gate(node: LocalNode, serve: Serve) -> None:
-    server = serve(node, of_nodes={"/test.Peer/Exchange": _echo_all})
+    server = serve(node, peer_handlers={"/test.Peer/Exchange": _echo_all})
     wire = Wire(f"127.0.0.1:{server.port}")
     exchange = wire.channel.stream_unary("/test.Peer/Exchange", bytes, bytes)
     assert exchange(iter([b"a", b"b"]), timeout=WAIT_S) == b"ab"
@@ -207,7 +209,7 @@ def test_methods_for_other_nodes_run_on_the_same_loop_and_behind_the_same_gate(n
 
     running = exchange.future(requests(), timeout=WAIT_S)
     assert begun.wait(WAIT_S)
-    assert health_of(wire) == SERVING  # the server has seen what came before this
+    assert health_of(wire) == SERVING  # ensures that the server has processed the earlier messages
     server.set_serving(False, "switched off")
     assert failure(running.exception(timeout=WAIT_S))[:2] == ("UNAVAILABLE", "not ready: switched off")
     go_on.set()
@@ -217,7 +219,7 @@ def test_methods_for_other_nodes_run_on_the_same_loop_and_behind_the_same_gate(n
     wire.close()
 
 
-# --- sizes and bounds
+# --- size and concurrency limits
 
 
 @either_transport
@@ -259,35 +261,35 @@ def test_a_thousand_calls_at_once_are_all_carried_out_once(wire: Wire, node: Loc
     revisions = sorted(call.result().header.revision for call in calls)
     assert revisions == list(range(2, 1002))
     assert node.state.keys_count() == 100
-    assert threading.active_count() <= threads_before + 2  # gRPC's own, of the client
+    assert threading.active_count() <= threads_before + 2  # allow for the client's grpcio threads
     metrics = server.metrics()
     assert metrics['grpc_requests_started_total{method="etcdserverpb.KV/Put"}'] == 1000
     assert metrics['grpc_requests_handled_total{method="etcdserverpb.KV/Put",code="OK"}'] == 1000
     assert metrics['grpc_requests_in_flight{method="etcdserverpb.KV/Put"}'] == 0
 
 
-# --- errors and counting
+# --- errors and metrics
 
 
 def test_an_unforeseen_error_is_logged_and_not_told(
     wire: Wire, node: LocalNode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(*_: object, **__: object) -> None:
-        raise ZeroDivisionError("a secret of the node")
+        raise ZeroDivisionError("confidential detail")
 
     monkeypatch.setattr(node, "propose", broken)
     refused = wire.fail(PUT, pb.PutRequest(key=b"k"))
-    assert refused[:2] == ("INTERNAL", "internal error; the node's log says more")
-    assert "a call of /etcdserverpb.KV/Put failed unexpectedly" in caplog.text
-    assert "a secret of the node" in caplog.text
+    assert refused[:2] == ("INTERNAL", "internal error; see the node's log for details")
+    assert "unexpected error in gRPC method /etcdserverpb.KV/Put" in caplog.text
+    assert "confidential detail" in caplog.text
 
 
 def test_a_call_that_is_cancelled_before_it_began_is_no_error(
     node: LocalNode, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Told by gRPC's own logger, as gRPC tells it: the moment cannot be brought about from outside."""
-    serve(node, lean=False)
-    seen: list[BaseException] = [asyncio.CancelledError(), ValueError("an unforeseen one")]
+    """Logs the error through grpcio's logger, as grpcio would, because a client cannot trigger the race on demand."""
+    serve(node, use_builtin_transport=False)
+    seen: list[BaseException] = [asyncio.CancelledError(), ValueError("unexpected error")]
     for error in seen:
         try:
             raise error
@@ -328,7 +330,7 @@ def test_reflection_lists_every_service_and_describes_it(wire: Wire) -> None:
 
 
 def test_reflection_gives_a_file_with_all_that_it_needs(wire: Wire) -> None:
-    """grpcurl asks one question, and the answer must be enough to build the messages."""
+    """grpcurl sends a single request, and the response must be enough to build the message types."""
     path = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
     request = reflection_pb2.ServerReflectionRequest(file_containing_symbol="etcdserverpb.KV")
     answer = next(wire.duplex(path, iter([request]), reflection_pb2.ServerReflectionResponse))
@@ -348,9 +350,9 @@ CASES = [
     ("/etcdserverpb.KV/Txn", b"\x0a\x00", "etcdserver: request is too large"),
     ("/etcdserverpb.KV/Range", b"\x0a\x00", "etcdserver: request is too large"),
     ("/rocinante.v1.Flow/List", b"\x0a\x00", "etcdserver: request is too large"),
-    ("/rocinante.v1.Flow/Put", b"\x12\x00", "flows: more than 65536"),
-    ("/rocinante.v1.Flow/Get", b"\x0a\x00", "tuples: more than 10000"),
-    ("/rocinante.v1.Flow/Delete", b"\x12\x00", "tuples: more than 10000"),
+    ("/rocinante.v1.Flow/Put", b"\x12\x00", "flows: must have at most 65536 entries"),
+    ("/rocinante.v1.Flow/Get", b"\x0a\x00", "tuples: must have at most 10000 entries"),
+    ("/rocinante.v1.Flow/Delete", b"\x12\x00", "tuples: must have at most 10000 entries"),
 ]
 
 
@@ -368,12 +370,12 @@ def test_what_has_too_much_is_not_parsed(wire: Wire, node: LocalNode, path: str,
 def test_fields_of_all_kinds_are_counted(entry: bytes) -> None:
     check = entries_checked(4, "flows")
     check(entry * 20)
-    with pytest.raises(Exception, match="flows: more than 4"):
+    with pytest.raises(Exception, match="flows: must have at most 4 entries"):
         check(entry * 21)
 
 
 def asked(node: LocalNode) -> Any:
-    return SimpleNamespace(node=node, until=lambda holds, most_s: Call.until(None, holds, most_s))  # type: ignore[arg-type]
+    return SimpleNamespace(node=node, poll_until=lambda holds, most_s: Call.until(None, holds, most_s))  # type: ignore[arg-type]
 
 
 def test_a_new_clusters_first_moments_are_waited_out(node: LocalNode) -> None:

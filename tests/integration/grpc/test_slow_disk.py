@@ -1,4 +1,4 @@
-"""While the disk is slow, no read of keys runs on the event loop, which also carries the peers' heartbeats."""
+"""Tests that no key is read on the event loop while the disk is slow, because the loop also handles peer heartbeats."""
 
 from __future__ import annotations
 
@@ -57,21 +57,21 @@ def _live(wire: Wire) -> object:
 
 
 READS: Final[dict[str, tuple[Callable[[Wire], object], object]]] = {
-    "a get": (lambda wire: get(wire, KEYS[1]).kvs[0].value, b"old"),
-    "a get at an older revision": (lambda wire: get(wire, KEYS[1], revision=4).kvs[0].value, b"old"),
-    "a short range": (lambda wire: len(get(wire, b"q/", range_end=b"q0", limit=2).kvs), 2),
-    "a long range": (lambda wire: len(get(wire, b"q/", range_end=b"q0").kvs), len(KEYS)),
-    "a transaction": (_txn, (True, b"old")),
-    "a lease": (_lease, KEYS[:1]),
-    "an election": (_leader, KEYS[0]),
-    "a watch from the history": (_history, KEYS),
-    "the previous value of an event": (_live, b"old"),
+    "get": (lambda wire: get(wire, KEYS[1]).kvs[0].value, b"old"),
+    "get at an older revision": (lambda wire: get(wire, KEYS[1], revision=4).kvs[0].value, b"old"),
+    "short range": (lambda wire: len(get(wire, b"q/", range_end=b"q0", limit=2).kvs), 2),
+    "long range": (lambda wire: len(get(wire, b"q/", range_end=b"q0").kvs), len(KEYS)),
+    "transaction": (_txn, (True, b"old")),
+    "lease keys": (_lease, KEYS[:1]),
+    "election leader": (_leader, KEYS[0]),
+    "watch from history": (_history, KEYS),
+    "watch with prev_kv": (_live, b"old"),
 }
 
 
 @pytest.fixture
 def disk(wire: Wire, node: LocalNode) -> MemoryOrdered:
-    """The disk of the node, which has keys only there."""
+    """The node's fake on-disk key store. The test keys exist only there, not in memory."""
     grant = pb.LeaseGrantRequest(ID=LEASE, TTL=60)
     wire.call("/etcdserverpb.Lease/LeaseGrant", grant, pb.LeaseGrantResponse)
     for key in KEYS:

@@ -1,7 +1,7 @@
-"""`make etcd-clients`: packages that were made for etcd do their work at a Rocinante cluster, with nothing changed.
+"""Tests of unmodified third-party etcd clients against a Rocinante cluster (`make etcd-clients`).
 
-Each has its own environment: two of them are one module, `etcd3`, and none goes with our protobuf.
-"""
+Each client gets its own environment, because two of them install the same module, `etcd3`, and none is compatible with
+our protobuf version."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_a_newer_etcdctl_than_debians(cluster: Cluster, tmp_path: Path) -> None:
     assert run(program, endpoint, "auth", "status").startswith("Authentication Status: false")
     for each in ("etcdctl", str(program)):
         assert "PASS: Approximate system memory used" in run(each, endpoint, "check", "datascale", ETCDCTL_API="3")
-        # Whether it is fast enough is this machine's affair.
+        # Whether the performance check passes depends on the host, so only its output is checked.
         command = [each, endpoint, "check", "perf"]
         environment = {**os.environ, "ETCDCTL_API": "3"}
         said = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, env=environment)
@@ -98,7 +98,7 @@ def test_a_newer_etcdctl_than_debians(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def test_etcds_proxy(cluster: Cluster) -> None:
-    """Many clients share the proxy's watches and leases at the cluster."""
+    """etcd's gRPC proxy lets many clients share its watches and leases on the cluster."""
     (port,) = free_ports(1)
     proxy, place = f"127.0.0.1:{port}", ",".join(cluster.endpoints())
     command = ["etcd", "grpc-proxy", "start", f"--endpoints={place}", f"--listen-addr={proxy}"]

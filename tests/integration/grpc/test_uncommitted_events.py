@@ -1,4 +1,4 @@
-"""Changes of tables that come to watches before they are committed."""
+"""Tests of uncommitted stick table and flow changes, which are sent to watches before they are committed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.local_node import LocalNode
 
 
 class Reader:
-    """The call of a watch."""
+    """A fake watch call that records the batches written to it."""
 
     def __init__(self) -> None:
         self.read: list[bytes] = []
@@ -58,7 +58,7 @@ def committed(batch: bytes, index: int) -> AppliedEvents:
 
 
 def test_a_change_that_comes_while_others_are_committed_keeps_its_place() -> None:
-    """Writers begin their next write when the last one is committed. So this is the rule, not the exception."""
+    """This is the common case, because writers start their next write as soon as the previous one is committed."""
 
     async def main() -> None:
         reader, entries = Reader(), EarlyChanges[stick_pb2.StickBatch]()
@@ -70,7 +70,7 @@ def test_a_change_that_comes_while_others_are_committed_keeps_its_place() -> Non
         ):
             assert await stream.send([committed(b"4", 4), committed(b"5", 5), committed(b"6", 6)], told=3) == 6
             assert reader.read == [b"4", b"5 or later", b"5", b"6 or later", b"6"]
-            assert not await stream.send_early(told=6), "each comes once"
+            assert not await stream.send_early(told=6), "each change must be sent only once"
 
     asyncio.run(main())
 
@@ -91,7 +91,7 @@ def test_a_change_does_not_come_after_its_outcome() -> None:
 def test_a_watch_that_rests_sends_a_change_at_once_unless_its_client_has_no_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The writer gives way to the client only after something was sent."""
+    """The writer yields the CPU to the client only if something was sent."""
     gave_way: list[bool] = []
     monkeypatch.setattr(grpc.log_watch, "give_way", lambda: gave_way.append(True))
 
@@ -133,7 +133,7 @@ def test_a_writer_is_not_told_its_own_entries() -> None:
 
 
 def put_early(wire: Wire, node: LocalNode, *numbers: int, objects: bool = False, **more: Any) -> Any:
-    """Begins a write that the node does not carry out yet."""
+    """Pauses the node and starts a put with `early` set. Returns the future of the call."""
     node.be_slow()
     flows = [record(number) for number in numbers]
     if objects:
@@ -148,8 +148,8 @@ def event_of(answer: flow_pb2.WatchFlowsResponse) -> flow_pb2.FlowEvent:
     return event
 
 
-@pytest.mark.parametrize("batches", [True, False], ids=["to batches", "to objects"])
-@pytest.mark.parametrize("objects", [True, False], ids=["from objects", "from a batch"])
+@pytest.mark.parametrize("batches", [True, False], ids=["watch batches", "watch objects"])
+@pytest.mark.parametrize("objects", [True, False], ids=["put objects", "put batch"])
 def test_flows_come_early_and_once_more_when_they_are_committed(
     wire: Wire, node: LocalNode, batches: bool, objects: bool
 ) -> None:
@@ -186,7 +186,7 @@ def test_early_flows_pass_only_to_watches_that_they_concern(wire: Wire, node: Lo
     node.be_normal()
     write.result(WAIT_S)
     original = FlowTuple.from_text("tcp", "192.0.2.3:1", "192.0.2.3:2", zone=7)
-    last = put_batch(wire, FlowRecord(original, updated_ms=5), origin="dc2").index  # concerns all of them
+    last = put_batch(wire, FlowRecord(original, updated_ms=5), origin="dc2").index  # matches every filter
     events = []
     while not events or events[-1].index < last:
         events += others.next().events

@@ -1,4 +1,5 @@
-"""etcdserverpb.Watch over a real socket. Which events a watch gets is compared with a real etcd (tests/differential/etcd)."""
+"""Tests of etcdserverpb.Watch over a real socket. tests/differential/etcd compares the delivered events with those of a
+real etcd."""
 
 from __future__ import annotations
 
@@ -25,13 +26,15 @@ from tests.support.local_node import LocalNode
 PUT_TYPE, DELETE_TYPE = kv_pb2.Event.PUT, kv_pb2.Event.DELETE
 
 
-@pytest.fixture(params=["woken by each change", "changes are passed over", "streams are parked"])
+@pytest.fixture(params=["wake on every change", "skip unmatched changes", "park idle streams"])
 def watching(wire: Wire, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[WatchClient]:
-    """The node of these tests applies entries on a thread of its own. A real one mostly does so on the event loop's
-    thread, where a resting stream passes over the changes that it does not want."""
-    if request.param == "changes are passed over":
+    """A watch client, parametrized by how the server wakes the stream.
+
+    The test node applies entries on its own thread. A real node usually applies them on the event loop thread, where an
+    idle stream skips the changes that it does not match."""
+    if request.param == "skip unmatched changes":
         monkeypatch.setattr("rocinante.server.api.grpc.etcd.watch.get_ident", lambda: 0)
-    if request.param == "streams are parked":
+    if request.param == "park idle streams":
         monkeypatch.setattr(bounds, "WATCH_PARKING_STREAMS_MIN", 1)
     client = WatchClient(wire)
     yield client
@@ -67,7 +70,7 @@ def test_parked_streams_get_their_own_events_and_read_no_others(
     of_key, of_prefix = WatchClient(wire), WatchClient(wire)
     of_key.create(key=b"k")
     of_prefix.create(key=b"p/", range_end=b"p0")
-    for key in (b"k", b"p/1"):  # each stream works once while both are open, and is then parked
+    for key in (b"k", b"p/1"):  # each stream handles one event while both are open, and is then parked
         put(wire, key)
     assert (of_key.events(1)[0][1], of_prefix.events(1)[0][1]) == (2, 3)
     sort, read = Interest.sort, []
@@ -86,8 +89,8 @@ def test_parked_streams_get_their_own_events_and_read_no_others(
 def test_a_change_that_cannot_be_read_at_first_still_comes(
     wire: Wire, watching: WatchClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The disk with its previous value fails for a moment. That must not end the thread that applies entries."""
-    wants_any, failures = Interest.wants_any, [StorageError("the disk fails")]
+    """Reading the previous value from disk fails once. That must not kill the thread that applies entries."""
+    wants_any, failures = Interest.wants_any, [StorageError("disk read failed")]
 
     def fails_once(interest: Interest, changes: tuple[KvChanges, ...]) -> bool:
         if failures:
@@ -127,12 +130,12 @@ def test_a_large_revision_is_split_only_for_who_asks_for_fragments(
 def test_a_watch_of_a_long_key_is_refused_and_the_stream_lives(watching: WatchClient) -> None:
     refused = watching.create(key=bytes(limits.KEY_BYTES_MAX + 1))
     assert (refused.created, refused.canceled, refused.watch_id) == (True, True, -1)
-    assert refused.cancel_reason == "key: at most 1024 bytes"
+    assert refused.cancel_reason == "key: must be at most 1024 bytes long"
     assert watching.create(key=b"k").created
 
 
 def test_a_stream_has_any_number_of_watches(wire: Wire, watching: WatchClient) -> None:
-    """Go's client puts all on one. Each is told of its own keys."""
+    """The Go client puts all watches on one stream. Each watch gets only the events of its own keys."""
     names = [b"%04d" % number for number in range(1_100)]
     creates = [Create(key=name) for name in names]
     creates += [Create(key=b"00", range_end=b"01"), Create(key=b"0002", range_end=b"0004"), Create(range_end=b"\0")]
@@ -222,12 +225,12 @@ def test_progress_notify_comes_when_nothing_else_does(
         assert (progress.watch_id, progress.header.revision, len(progress.events)) == (0, 2, 0)
 
 
-@pytest.mark.parametrize("inline", [0, limits.MIB], ids=["made on a worker", "made on the loop"])
+@pytest.mark.parametrize("inline", [0, limits.MIB], ids=["encoded on a worker", "encoded on the event loop"])
 @pytest.mark.parametrize("live", [True, False], ids=["live", "history"])
 def test_no_answer_says_that_more_is_told_than_was(
     wire: Wire, watching: WatchClient, monkeypatch: pytest.MonkeyPatch, live: bool, inline: int
 ) -> None:
-    """Some clients continue after the header's revision, so it must not be ahead of the events."""
+    """Some clients resume after the header's revision, so it must not be ahead of the events."""
     monkeypatch.setattr(bounds, "WATCH_RESPONSE_BYTES_MAX", 1000)
     monkeypatch.setattr("rocinante.server.api.grpc.etcd.watch._INLINE_BYTES_MAX", inline)
     monkeypatch.setattr("rocinante.server.api.grpc.etcd.watch._PAGE_BYTES_MAX", 2000)
@@ -240,7 +243,7 @@ def test_no_answer_says_that_more_is_told_than_was(
     while told < last:
         answer = watching.next()
         revisions = [event.kv.mod_revision for event in answer.events]
-        assert revisions == list(range(revisions[0], revisions[-1] + 1, 2)), "every second one is of another key"
+        assert revisions == list(range(revisions[0], revisions[-1] + 1, 2)), "expected every second revision, because the others belong to another key"
         assert told < revisions[0] <= told + 2
         assert revisions[-1] <= answer.header.revision <= revisions[-1] + 1
         told = answer.header.revision
@@ -248,7 +251,8 @@ def test_no_answer_says_that_more_is_told_than_was(
 
 @pytest.fixture
 def slow(node: LocalNode, serve: Callable[..., GrpcServer]) -> Iterator[tuple[Wire, WatchClient]]:
-    """A client that does not read: flow control fills, then the node's bounded queue, and the node goes on."""
+    """A client and a watch stream that is not being read. The flow control window fills up, then the node's bounded
+    queue, and the node keeps running."""
     node.watch_events_max = 20
     wire = Wire(f"127.0.0.1:{serve(node).port}")
     watching = WatchClient(wire)
@@ -291,7 +295,7 @@ def test_bytes_that_are_no_request_end_the_stream(wire: Wire, node: LocalNode) -
     answers = wire.duplex("/etcdserverpb.Watch/Watch", iter([b"\xff\xff"]), pb.WatchResponse)  # type: ignore[list-item]
     with pytest.raises(grpc.RpcError) as caught:
         next(answers)
-    text = "etcdserverpb.WatchRequest: the bytes are not such a message"
+    text = "etcdserverpb.WatchRequest: cannot be parsed as a protobuf message of this type"
     assert failure(caught.value)[:2] == ("INVALID_ARGUMENT", text)
 
 
@@ -303,7 +307,7 @@ def test_a_client_that_has_nothing_more_to_ask_is_told_all_the_same(
     for _ in range(2):
         revision = put(wire, b"k")
         assert watching.events(1) == [(PUT_TYPE, revision, b"k")]
-    assert node.watchers == 1 + (bounds.WATCH_PARKING_STREAMS_MIN == 1)  # the parking has a watch of its own
+    assert node.watchers == 1 + (bounds.WATCH_PARKING_STREAMS_MIN == 1)  # parking uses a node watch of its own
 
 
 def test_the_stream_ends_when_there_is_no_watch_and_none_can_come(
@@ -333,4 +337,4 @@ def test_a_client_that_goes_away_leaves_nothing_behind(node: LocalNode, server: 
 def test_no_room_for_another_watch(wire: Wire, watching: WatchClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_bounds, "WATCHERS_MAX", 0)
     refused = watching.create(key=b"k")
-    assert (refused.canceled, refused.cancel_reason) == (True, "0 watchers are open, no more are taken")
+    assert (refused.canceled, refused.cancel_reason) == (True, "too many watchers: the limit is 0")

@@ -1,4 +1,5 @@
-"""The same watch of the same writes, here and at a real etcd: a client gets the same events, and can go on alike."""
+"""Runs the same writes and watches against the server and a real etcd. A client must get the same events and be able to
+resume in the same way."""
 
 from __future__ import annotations
 
@@ -42,7 +43,8 @@ def delete_many(wire: Wire, keys: int) -> None:
 
 
 def one_large_transaction(wire: Wire) -> object:
-    """One answer, and a client that goes on behind it has missed nothing."""
+    """Returns the first response, which must hold the entire transaction so that a client that resumes after it misses
+    nothing."""
     watching = WatchClient(wire)
     watching.create(**ALL)
     transact(wire, 8)
@@ -70,7 +72,7 @@ def a_range_deleted_at_once(wire: Wire) -> object:
 
 
 def going_on_behind_the_header(wire: Wire) -> object:
-    """Continues as npm's etcd3 does when its connection ends after each answer."""
+    """Reconnects after every response and resumes after the header's revision, as npm's etcd3 client does."""
     for number in range(20):
         put(wire, b"k%02d" % number, LARGE)
     told: Told = []

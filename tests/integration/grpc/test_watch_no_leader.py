@@ -1,4 +1,5 @@
-"""Watches on a node that has lost its leader: those that can continue elsewhere are ended, the others wait."""
+"""Tests of watches on a node that has lost its leader. Watches whose client can fail over are closed, and the others
+keep waiting."""
 
 from __future__ import annotations
 
@@ -51,12 +52,12 @@ def test_a_watch_of_keys_gets_the_history_without_a_leader_and_then_ends(wire: W
         moving.next()
     node.be_normal()
     put(wire, b"k")
-    assert len(patient.events(1)) == 1, "a client that did not ask for it waits for the leader"
+    assert len(patient.events(1)) == 1, "a client that cannot fail over must wait for the leader"
     patient.end()
 
 
 def test_a_watch_outlives_an_election_and_has_time_on_each_node() -> None:
-    """Also a watch that begins long after the leader was lost rests for a while, before its reader is sent on."""
+    """Even a watch that starts long after the leader was lost waits for the full timeout before it is closed."""
     now_s, has_leader = [0.0], [True]
 
     async def watch() -> None:

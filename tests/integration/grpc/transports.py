@@ -1,5 +1,7 @@
-"""Both ways to carry gRPC: the tests of this folder run on the one that is the default, those marked `either_transport`
-on gRPC's own library too. `ROCINANTE_TEST_TRANSPORT=grpcio` runs all of them on that."""
+"""Selects the gRPC transport for the tests in this directory.
+
+Tests use the default transport, and those marked `either_transport` also run on grpcio.
+`ROCINANTE_TEST_TRANSPORT=grpcio` runs all of them on grpcio."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client of etcdserverpb.Watch that the tests lead by the hand, and the writes that it is to be told of."""
+"""A step-by-step test client for etcdserverpb.Watch, and helpers for the writes that it observes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Create = pb.WatchCreateRequest
 
 
 class WatchClient:
-    """A Watch stream whose requests the test writes one by one."""
+    """A Watch stream on which the test sends requests one at a time."""
 
     def __init__(self, wire: Wire, metadata: Metadata = ()) -> None:
         self._requests: queue.Queue[pb.WatchRequest | None] = queue.Queue()
@@ -42,7 +42,7 @@ class WatchClient:
         return answer
 
     def events(self, count: int) -> list[tuple[int, int, bytes]]:
-        """The next events as (type, revision, key), from as many answers as it takes."""
+        """Reads responses until it has at least `count` events, and returns them as (type, revision, key)."""
         found: list[tuple[int, int, bytes]] = []
         while len(found) < count:
             found.extend((event.type, event.kv.mod_revision, event.kv.key) for event in self.next().events)

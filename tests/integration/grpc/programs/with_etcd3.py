@@ -1,4 +1,4 @@
-"""Python's `etcd3`: keys, a transaction, a watch, a lease, a lock."""
+"""Exercises keys, a transaction, a watch, a lease and a lock with the `etcd3` Python package."""
 
 import sys
 import threading

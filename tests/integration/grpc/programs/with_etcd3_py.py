@@ -1,4 +1,5 @@
-"""Python's `etcd3-py`: the same over the JSON interface."""
+"""Exercises keys, a transaction, a lease, a watch and a lock with the `etcd3-py` package, which uses the JSON
+gateway."""
 
 import sys
 import time

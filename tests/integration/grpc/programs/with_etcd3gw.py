@@ -1,4 +1,4 @@
-"""Python's `etcd3gw`, which speaks JSON: keys, a lease, a lock, a watch."""
+"""Exercises keys, a lease, a lock and a watch with the `etcd3gw` package, which uses the JSON gateway."""
 
 import sys
 import threading
