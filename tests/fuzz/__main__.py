@@ -1,9 +1,9 @@
-"""Fuzzing that follows coverage: `python -m tests.fuzz --seconds 60` runs every target so long, two at a time.
+"""Coverage-guided fuzzing. `python -m tests.fuzz --seconds 60` runs each target for 60 seconds, two at a time.
 
-`python -m tests.fuzz TARGET… ` only these; `python -m tests.fuzz --repeat TARGET FILE` one input again, without
-atheris. What the runs learned stays in .fuzz/corpus and is where the next run begins; what failed is in .fuzz/crashes,
-and the command that repeats it is printed. Exit status 1: something failed; 3: atheris cannot be used here.
-"""
+`python -m tests.fuzz TARGET…` runs only the named targets. `python -m tests.fuzz --repeat TARGET FILE` replays one
+input without atheris. The corpus is saved in .fuzz/corpus and is the starting point of the next run. Failing inputs are
+saved in .fuzz/crashes, and the command that replays each is printed. The exit status is 1 if a target failed, and 3 if
+atheris is unavailable."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tests.support.tools import ROOT
 WORK: Final = ROOT / ".fuzz"
 JOBS: Final = 2
 ONE_SECONDS_MAX: Final = 60
-"""An input that takes longer is a finding: something hangs, or is allocated without end."""
+"""An input that takes longer counts as a failure, because it indicates a hang or unbounded allocation."""
 RSS_MIB_MAX: Final = 2048
 
 
 def run(seconds: int, seed: int, name: str) -> bool:
-    """Fuzzes a target, and says what came of it. False: something failed."""
+    """Fuzzes one target and prints the result. Returns False if it failed."""
     target = TARGETS[name]
     corpus, seeds, crashes = (WORK / kind / name for kind in ("corpus", "seeds", "crashes"))
     for directory in (corpus, seeds, crashes):
@@ -46,28 +46,28 @@ def run(seconds: int, seed: int, name: str) -> bool:
         command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False
     )
     lines = [line for line in done.stdout.splitlines() if not line.startswith("INFO: ")]
-    print(f"{name}:", next((line for line in reversed(lines) if " cov: " in line), "nothing was run"), flush=True)
+    print(f"{name}:", next((line for line in reversed(lines) if " cov: " in line), "no inputs were run"), flush=True)
     if done.returncode:
         print(*lines[-40:], sep="\n    ")
     for path in set(crashes.iterdir()) - before:
-        print(f"    repeat: {sys.executable} -m tests.fuzz --repeat {name} {path.relative_to(ROOT)}")
+        print(f"    replay with: {sys.executable} -m tests.fuzz --repeat {name} {path.relative_to(ROOT)}")
     return not done.returncode
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument("targets", nargs="*", help=f"default: all of {', '.join(TARGETS)}")
-    parser.add_argument("--seconds", type=int, default=60, help="of each target (60)")
-    parser.add_argument("--repeat", nargs=2, metavar=("TARGET", "FILE"), help="one input, once")
+    parser.add_argument("--seconds", type=int, default=60, help="fuzzing time per target (default: 60)")
+    parser.add_argument("--repeat", nargs=2, metavar=("TARGET", "FILE"), help="replay one input file")
     options = parser.parse_args()
     if options.repeat:
         name, file = options.repeat
         TARGETS[name].one(Path(file).read_bytes())
-        print(f"{name}: as it should be")
+        print(f"{name}: passed")
         return 0
     if importlib.util.find_spec("atheris") is None:
         print(
-            "atheris is not installed (there are packages for CPython 3.11 to 3.13 on Linux, x86_64)", file=sys.stderr
+            "atheris is not installed (wheels exist for CPython 3.11 to 3.13 on Linux x86_64)", file=sys.stderr
         )
         return 3
     names = options.targets or list(TARGETS)

@@ -1,10 +1,10 @@
-"""One target under atheris, in a process of its own:
-`python -m tests.fuzz.coverage_run MODULE TARGET -libFuzzer-options DIRECTORY…`.
+"""Runs one fuzz target under atheris in its own process.
 
-atheris rewrites modules while they are imported, so that it sees which branches an input takes. That takes its time, so
-only the module of `targets/` that has the target is imported, and what that needs. libFuzzer ends the process itself:
-77 after an exception, whose input it saves.
-"""
+Usage: `python -m tests.fuzz.coverage_run MODULE TARGET -libFuzzer-options DIRECTORY…`.
+
+atheris instruments modules at import time to record branch coverage. This is slow, so only the module in `targets/`
+that defines the target is imported, with its dependencies. libFuzzer terminates the process itself. After an exception,
+it saves the input and exits with status 77."""
 
 from __future__ import annotations
 

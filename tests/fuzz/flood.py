@@ -1,7 +1,7 @@
-"""`python -m tests.fuzz.flood ENDPOINT COUNT`: opens so many watches of all keys, says so, and reads none of them.
+"""Opens COUNT watches on all keys, prints the count, and never reads their events.
 
-A process of its own, so that its end is certain: it is killed.
-"""
+Usage: `python -m tests.fuzz.flood ENDPOINT COUNT`. This is a separate process so that a test can stop it reliably by
+killing it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def main(endpoint: str, count: int) -> None:
     channels = [grpc.insecure_channel(endpoint, options=options) for _ in range(CHANNELS)]
     calls = [channels[at % CHANNELS].stream_stream("/etcdserverpb.Watch/Watch")(requests()) for at in range(count)]
     for call in calls:
-        next(call)  # it is open
+        next(call)  # Wait until the watch is open.
     print(len(calls), flush=True)
     never.wait()
 

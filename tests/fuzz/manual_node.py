@@ -1,10 +1,9 @@
-"""A real node whose threads are not started: the test is its event loop, its disk thread and its clock.
+"""A real node whose threads are not started: the test acts as its event loop, WAL writer thread and clock.
 
-Everything that a peer's bytes meet is the product's own (the gRPC handlers' bodies, `Receiver`, `Ingress`, `Driver`,
-the core, `Disk`, `Apply`, the state), but nothing runs by itself, so that thousands of lives fit into a second and
-an exception comes out where it is raised instead of ending the process. Storage is the memory engine; what the
-LevelDB engine would write is encoded, and read again, by `check_durable`.
-"""
+A peer's bytes pass through production code only (the bodies of the gRPC handlers, `Receiver`, `Ingress`, `Driver`, the
+Raft core, `WalWriter`, `Apply` and the state machine). Nothing runs in the background, so thousands of scenarios fit
+into a second, and an exception reaches the test instead of terminating the process. Storage uses the memory engine;
+`check_durable` encodes and decodes what the LevelDB engine would write."""
 
 from __future__ import annotations
 
@@ -35,33 +34,35 @@ CONTROLLERS: Final = tuple(Controller(f"node{n}", "127.0.0.1", 35000 + n, 8000 +
 CONFIG: Final = ClusterConfig("test", CONTROLLERS, storage=StorageOptions(engine=StorageEngine.MEMORY))
 ELECTION_TICKS: Final = core_options(CONFIG).election_ticks
 TURNS_MAX: Final = 10_000
-"""The most turns until a node without new input comes to rest."""
+"""Maximum number of loop iterations until a node without new input becomes idle."""
 
 
 class Refused(Exception):
-    """A stream ended with a status, as it should for what cannot be taken."""
+    """A peer stream ended with an error status, which is the expected result of invalid input."""
 
 
 class HandDriven:
-    """`with HandDriven.leader() as node: node.receive(batch)`; `node.settle()` after what was done to it."""
+    """A node that the test drives step by step.
+
+    Use it as `with ManualNode.leader() as node: node.receive(batch)`, and call `settle` after changing it directly."""
 
     def __init__(self) -> None:
         opened = open_node(CONFIG, CONTROLLERS[0], Path(), join=False, progress=lambda *_: None)
         self.node = Node(CONFIG, CONTROLLERS[0], opened)
-        self.node.replica.proposer.gateway.is_open = True  # no entry opens the node's own session
+        self.node.replica.proposer.gateway.is_open = True  # Avoids the log entry that opens the node's own session.
         self.now = 1000.0
         driver = self.node.replica.driver
         driver._clock = driver.ticker.clock = lambda: self.now
         driver.ticker.next_tick = self.now
         driver._running = True
-        driver._turn = driver._one_turn  # its failure would end this process
+        driver._turn = driver._one_turn  # Otherwise a failure would terminate the test process.
         driver._after = lambda act: act()
         self.node.replica.disk.on_written = driver.written
-        # Channels need a running loop; without them every message is "not sent". Nor is any network dialled.
+        # Channels need a running event loop. Without them, every send fails and no network connection is made.
         self.node.replica.transport.pause()
         self.node.replica.transport.send_snapshot = lambda *_: False  # type: ignore[method-assign]
         self.tick()
-        for peer in (PEER, THIRD):  # all three are new: a new cluster, so this node votes
+        for peer in (PEER, THIRD):  # All three nodes are new, so the cluster is new and this node may vote.
             self.receive(pb.PeerBatch(hello=hello(sender=peer), messages=[_fresh()]).SerializeToString())
         assert not self.node.replica.recovery.active
         assert self.core.role is Role.FOLLOWER
@@ -72,7 +73,7 @@ class HandDriven:
 
     @classmethod
     def follower(cls) -> Self:
-        """A follower of PEER in term 2, with two entries, the first committed."""
+        """Returns a follower of `PEER` in term 2 with two entries, the first of which is committed."""
         made = cls()
         entries = [pb.LogEntryFrame(index=2, term=2), pb.LogEntryFrame(index=3, term=2)]
         made.feed(raft_message(MessageType.APPEND, log_index=1, log_term=1, entries=entries, commit=2))
@@ -81,7 +82,7 @@ class HandDriven:
 
     @classmethod
     def leader(cls) -> Self:
-        """A leader of term 2, with its first entry committed."""
+        """Returns a leader in term 2 whose first entry is committed."""
         made = cls()
         made.core.campaign()
         made.settle()
@@ -100,12 +101,14 @@ class HandDriven:
         self.node.engine.close()
 
     def feed(self, *messages: pb.PeerMessage) -> None:
-        """Well-formed messages of PEER."""
+        """Delivers well-formed messages from `PEER`."""
         self.receive(pb.PeerBatch(hello=hello(), messages=messages).SerializeToString())
 
     def receive(self, *batches: bytes) -> None:
-        """One stream of Exchange. Raises Refused where its handler answers with a status; what else comes out would
-        end a driver."""
+        """Delivers the batches as one Exchange stream.
+
+        Raises `StreamRejected` if the handler responds with an error status. Any other exception would be fatal to a
+        real driver."""
         refusal: Refused | None = None
         try:
             _run(self.node.replica.receiver._read_batches(_stream(batches)))
@@ -116,9 +119,9 @@ class HandDriven:
             raise refusal
 
     def receive_snapshot(self, *chunks: bytes) -> pb.SnapshotInstalled:
-        """One stream of InstallSnapshot. Raises as `receive` does."""
+        """Delivers the chunks as one InstallSnapshot stream. Raises the same exceptions as `receive`."""
         answer, refusal = pb.SnapshotInstalled(), None
-        with asyncio.Runner() as runner:  # its writes go to a worker thread
+        with asyncio.Runner() as runner:  # The handler writes on a worker thread.
             try:
                 answer = runner.run(self.node.replica.receiver._read_snapshot(_stream(chunks)))
             except (CallFailed, DecodeError, ValueError) as error:
@@ -134,7 +137,7 @@ class HandDriven:
             self.settle()
 
     def settle(self) -> None:
-        """Does the work of all threads until none has anything left to do."""
+        """Runs the work of all node threads until they are idle."""
         node = self.node
         for _ in range(TURNS_MAX):
             node.replica.driver._one_turn()
@@ -150,10 +153,10 @@ class HandDriven:
                 node.replica.driver.core.has_ready() or node.replica.driver._told_applied < node.replica.apply.applied
             ):
                 return
-        raise AssertionError(f"the node has not come to rest within {TURNS_MAX} turns")
+        raise AssertionError(f"the node did not become idle within {TURNS_MAX} iterations")
 
     def check_durable(self) -> None:
-        """Checks that the persisted state can be encoded for a disk, and that a node can start from it."""
+        """Checks that the persisted state survives encoding for disk, and that a node can start from it."""
         loaded = self.node.engine.log.load()
         assert leveldb_log_format.decode_hard(encode_numbers(loaded.hard_state)) == loaded.hard_state
         for entry in loaded.entries:
@@ -163,8 +166,8 @@ class HandDriven:
         make_core(_reopened(self.node, loaded), NODE, core_options(CONFIG), Random(0))
 
     def check_serves(self) -> None:
-        """Its interfaces answer, and it follows the next leader that comes along."""
-        if self.node.replica.driver.core.conflict:  # a peer has contradicted a committed entry
+        """Checks that the node reports its status, metrics and log, and follows a new leader."""
+        if self.node.replica.driver.core.conflict:  # A peer has contradicted a committed entry.
             assert "the committed log conflicts" in self.node.admission.refusal
             return
         node = self.node
@@ -172,7 +175,7 @@ class HandDriven:
         assert status.applied <= status.commit <= status.last_index
         node.metrics()
         node.log(100)
-        self.tick(3 * ELECTION_TICKS)  # elections, time-outs: it goes through all roles that it can
+        self.tick(3 * ELECTION_TICKS)  # Let elections and timeouts take it through every reachable role.
         core = self.core
         sender = PEER if PEER in core.config.members else min(core.config.members - {NODE}, default=0)
         if not sender or not node.replica.membership.is_known(sender):
@@ -199,10 +202,10 @@ async def _stream(batches: Iterable[bytes]) -> AsyncIterator[bytes]:
 
 
 def _run(coroutine: object) -> None:
-    """To its end, without an event loop: nothing in it waits."""
+    """Runs a coroutine that never suspends to completion, without an event loop."""
     send: Callable[[None], object] = coroutine.send  # type: ignore[attr-defined]
     try:
         send(None)
     except StopIteration:
         return
-    raise AssertionError("the handler waits for something")
+    raise AssertionError("the handler suspended unexpectedly")

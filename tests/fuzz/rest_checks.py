@@ -1,8 +1,8 @@
-"""Checks of our own for schemathesis (`test_openapi.py`): a 503 is honest, and another node passes all checks, too.
+"""Custom schemathesis checks for `test_openapi.py`: each 503 response is well-formed, and a second node passes all
+checks too.
 
-The document says that 503 means "not now": then the answer has a code that means this, says why in words, and names
-no cause that its other parts contradict. Everything above 500 that is no 503 is schemathesis' own finding.
-"""
+The OpenAPI document defines 503 as a temporary failure. Such a response must have a retryable code and an explanation,
+and must not contradict itself. schemathesis itself reports every other 5xx status."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.fuzz.runs import ALSO
 
 CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
 HEALTH = ("/readyz", "/livez")
-"""OPTIONS of any path is a question for health, too."""
+"""OPTIONS requests are health checks too, on any path."""
 WAIT_MS = 20
 
 
@@ -24,23 +24,23 @@ WAIT_MS = 20
 def honest_503(ctx: CheckContext, response: Response, case: Case[Any]) -> None:
     if response.status_code != 503:
         return
-    if case.path in HEALTH or case.method.upper() == "OPTIONS":  # lines of text: at least one says what failed
-        assert "[-]" in response.text, f"says nothing of why: {response.text!r}"
+    if case.path in HEALTH or case.method.upper() == "OPTIONS":  # Plain text: at least one line must name a failed check.
+        assert "[-]" in response.text, f"the response names no failed check: {response.text!r}"
         return
     if case.path == "/health":
         assert response.json()["health"] == "false"
         return
-    if case.path.startswith("/v3/"):  # as etcd's gateway has it, by gRPC's numbers
+    if case.path.startswith("/v3/"):  # The format of etcd's gateway, with numeric gRPC codes.
         failure = response.json()
-        assert failure["code"] in (4, 14), f"{failure} is not a reason to come again"
-        assert len(failure["message"]) > 10, f"says nothing of why: {failure}"
-        assert response.headers.get("retry-after"), "does not say when to come again"
+        assert failure["code"] in (4, 14), f"the error is not retryable: {failure}"
+        assert len(failure["message"]) > 10, f"the error has no explanation: {failure}"
+        assert response.headers.get("retry-after"), "the Retry-After header is missing"
         return
     error = response.json()["error"]
-    assert error["code"] in CODES, f"{error['code']} is not a reason to come again"
-    assert len(error["message"]) > 10, f"says nothing of why: {error}"
-    assert not (error.get("leader") and "no leader" in error["message"]), f"contradicts itself: {error}"
-    assert response.headers.get("retry-after"), "does not say when to come again"
+    assert error["code"] in CODES, f"the error code {error['code']} is not retryable"
+    assert len(error["message"]) > 10, f"the error has no explanation: {error}"
+    assert not (error.get("leader") and "no leader" in error["message"]), f"the error names a leader but reports that there is none: {error}"
+    assert response.headers.get("retry-after"), "the Retry-After header is missing"
 
 
 @schemathesis.check
@@ -52,7 +52,7 @@ def also_elsewhere(ctx: CheckContext, response: Response, case: Case[Any]) -> No
 
 @schemathesis.hook
 def before_call(context: HookContext, case: Case[Any], kwargs: dict[str, Any]) -> None:
-    """Does not wait for a log index that never comes: a valid time limit becomes a short one."""
+    """Shortens a valid timeout for `/v1/applied`, to avoid waiting for a log index that is never reached."""
     if case.path == "/v1/applied":
         given = str(case.query.get("timeout_ms", "5000"))
         if given.isdecimal() and WAIT_MS < int(given) <= 60_000:

@@ -1,9 +1,8 @@
-"""How much is tried: the same few examples in every `make test`, more and new ones in `make fuzz`.
+"""Hypothesis settings: a few fixed examples in `make test`, and many new ones in `make fuzz`.
 
-`@examples(200)` on a test is its number in the long form with a factor of 1; the short form has half of it.
-ROCINANTE_FUZZ_FACTOR=50 asks for fifty times as many, not derandomized. `make fuzz` prints its seed, and
-`make fuzz SEED=N` repeats that run's examples.
-"""
+`fuzz_settings(200)` gives 200 examples in a long run with factor 1, and half as many in a short run.
+ROCINANTE_FUZZ_FACTOR=50 requests fifty times as many, without derandomization. `make fuzz` prints its seed, and `make
+fuzz SEED=N` repeats the examples of that run."""
 
 from __future__ import annotations
 
@@ -13,11 +12,13 @@ from typing import Final
 from hypothesis import HealthCheck, settings
 
 FACTOR: Final = int(os.environ.get("ROCINANTE_FUZZ_FACTOR", "0"))
-"""0: the short form."""
+"""Multiplier for the number of examples; 0 selects the short run."""
 ALSO: Final = "ROCINANTE_FUZZ_ALSO"
-"""The variable that names another node to `rest_checks.py`; empty: there is none."""
+"""Environment variable that passes the URL of a second node to `rest_checks.py`. An empty value means that there is
+none."""
 SHORT: Final = 2
-"""The short form tries the same examples each time, so many of them would find what a few find."""
+"""Reduces the number of examples in the short run, which repeats the same ones every time and gains little from
+more."""
 _QUIET: Final = [
     HealthCheck.too_slow,
     HealthCheck.data_too_large,
@@ -39,7 +40,7 @@ _LONG: Final = settings(
 
 
 def examples(count: int, *, steps: int = 50) -> settings:
-    """The settings of one test; `steps` is the length of a stateful run."""
+    """Returns the Hypothesis settings for one test. `steps` is the length of a stateful run."""
     if FACTOR:
         return settings(_LONG, max_examples=count * FACTOR, stateful_step_count=2 * steps)
     return settings(_SHORT, max_examples=-(-count // SHORT), stateful_step_count=steps)

@@ -1,4 +1,4 @@
-"""Valid things that mutation starts from."""
+"""Valid sample inputs that the fuzzers use as seeds for mutation."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def flow(number: int, **more: object) -> FlowRecord:
 
 @cache
 def records() -> list[FlowRecord]:
-    """One of every shape: narrow, wide, with a tail, translated, ICMP, turned round."""
+    """Returns one record of each shape: IPv4, IPv6, variable-length, NAT, ICMP and reversed direction."""
     wide = FlowTuple.from_text("udp", "[2001:db8::1]:443", "[2001:db8::2]:50000", zone=7)
     full = FlowRecord(
         FlowTuple.from_text("tcp", "203.0.113.9:41234", "198.51.100.7:443"),
@@ -51,13 +51,13 @@ def records() -> list[FlowRecord]:
 
 @cache
 def batches() -> list[bytes]:
-    """Of the three kinds, and one record alone."""
+    """Returns a batch of each of the three kinds, and a batch with a single record."""
     return [*encode_batch(records()), *encode_batch([flow(3)])]
 
 
 @cache
 def packed_batches() -> list[bytes]:
-    """Of both kinds."""
+    """Returns a packed IPv4 batch and a packed IPv6 batch."""
     wide = [
         FlowRecord(FlowTuple.from_text("udp", f"[2001:db8::{at:x}]:53", "[::1]:99"), updated_ms=at) for at in range(8)
     ]
@@ -67,7 +67,7 @@ def packed_batches() -> list[bytes]:
 
 @cache
 def commands() -> list[bytes]:
-    """One of every kind, some under a session."""
+    """Returns one encoded command of each kind, some of them in a client session."""
     bodies: list[tuple[Kind, bytes]] = [
         (Kind.KV_PUT, rpc_pb2.PutRequest(key=b"a", value=b"new", prev_kv=True).SerializeToString()),
         (Kind.KV_DELETE, rpc_pb2.DeleteRangeRequest(key=b"a", range_end=b"z", prev_kv=True).SerializeToString()),
@@ -99,7 +99,8 @@ def transaction() -> rpc_pb2.TxnRequest:
 
 
 def sample_machine() -> StateMachine:
-    """Keys with versions and a deletion, a session with an outcome, flows of two origins, one deleted (a ghost)."""
+    """Returns a state machine with key versions, a deleted key, a session with a stored result, flows of two origins,
+    and one deleted flow."""
     machine = StateMachine()
     put = [command.encode(Kind.KV_PUT, 0, 0, 0, rpc_pb2.PutRequest(key=key, value=b"1").SerializeToString())
            for key in (b"a", b"b", b"a", b"c")]  # fmt: skip
@@ -129,7 +130,7 @@ def raft_message(kind: MessageType, **fields: object) -> peer_pb2.PeerMessage:
 
 
 def peer_messages() -> list[peer_pb2.PeerMessage]:
-    """One of every kind that goes between nodes."""
+    """Returns one peer message of each kind."""
     entries = [
         peer_pb2.LogEntryFrame(index=2, term=2, data=b""),
         peer_pb2.LogEntryFrame(index=3, term=2, data=command.pack(commands()[:2])),

@@ -1,4 +1,5 @@
-"""Hypothesis strategies of hostile input: mutated bytes, and any protobuf message from its descriptor."""
+"""Hypothesis strategies for hostile input: mutated bytes, and arbitrary protobuf messages built from their
+descriptors."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ M = TypeVar("M", bound=Message)
 
 EDGES: Final = [0, 1, 2, 3, 127, 128, 255, 256, 2**15, 2**16 - 1, 2**31 - 1, 2**31, 2**32 - 1, 2**32, 2**62,
                 2**63 - 1, 2**63, 2**64 - 1]  # fmt: skip
-"""Where lengths, counts and signs change their meaning."""
+"""Integers at which lengths, counts and signs change their meaning."""
 CHUNKS: Final = [edge.to_bytes(size, order) for edge in EDGES for size in (1, 2, 4, 8) for order in ("big", "little")
                  if edge < 1 << 8 * size]  # fmt: skip
 TEXTS: Final = ["", "a", "\0", "é", "\U0001f600", "x" * 300, "../..", "%00", "1e999", "-1", "2" * 30]
@@ -21,7 +22,8 @@ TEXTS: Final = ["", "a", "\0", "é", "\U0001f600", "x" * 300, "../..", "%00", "1
 
 @st.composite
 def mutated(draw: st.DrawFn, seeds: Sequence[bytes], *, bytes_max: int = 4096) -> bytes:
-    """A seed with a few changes: bytes set, bits turned, pieces cut, doubled, inserted, or taken from another seed."""
+    """Generates a seed with a few mutations: overwritten bytes, flipped bits, and ranges that are deleted, duplicated,
+    inserted or spliced from another seed."""
     data = bytearray(draw(st.sampled_from(seeds)))
     for _ in range(draw(st.integers(0, 4))):
         at = draw(st.integers(0, len(data)))
@@ -45,7 +47,7 @@ def mutated(draw: st.DrawFn, seeds: Sequence[bytes], *, bytes_max: int = 4096) -
 
 
 def hostile(seeds: Sequence[bytes], *, bytes_max: int = 4096) -> st.SearchStrategy[bytes]:
-    """Mostly mutated seeds, now and then noise."""
+    """Generates mostly mutated seeds, and occasionally random bytes."""
     return mutated(seeds, bytes_max=bytes_max) | mutated(seeds, bytes_max=bytes_max) | st.binary(max_size=64)
 
 
@@ -62,18 +64,19 @@ _SCALARS: Final[dict[int, st.SearchStrategy[Any]]] = {
     FieldDescriptor.CPPTYPE_DOUBLE: st.floats(),
     FieldDescriptor.CPPTYPE_FLOAT: st.floats(width=32),
     FieldDescriptor.CPPTYPE_BOOL: st.booleans(),
-    FieldDescriptor.CPPTYPE_ENUM: st.sampled_from([0, 1, 2, 3, 99]),  # an enum of proto3 is open: any number is one
+    FieldDescriptor.CPPTYPE_ENUM: st.sampled_from([0, 1, 2, 3, 99]),  # proto3 enums are open, so any number is valid.
 }
 _TEXT: Final = st.sampled_from(TEXTS) | st.text(max_size=8)
 _BYTES: Final = st.sampled_from([b"", b"\0", b"a", b"b", b"\xff" * 40, bytes(1025)]) | st.binary(max_size=12)
 
 Known = dict[str, st.SearchStrategy[Any]]
-"""By the field's full name (`rocinante.v1.Hello.sender`): what it is drawn from, so that some get past the gate."""
+"""Maps a field's full name (`rocinante.v1.Hello.sender`) to a strategy for its values, so that some messages pass
+validation."""
 
 
 def messages(kind: type[M], known: Known | None = None, *, depth: int = 3) -> st.SearchStrategy[M]:
-    """Any message of this kind: fields absent or present, numbers at their edges, lists of a few. Fields that are
-    named in `known` come from there, two times of three."""
+    """Generates arbitrary messages of a type, with optional fields, boundary integers and short lists. A field in
+    `overrides` uses that strategy two times out of three."""
     return st.builds(kind.FromString, _encoded(kind.DESCRIPTOR, known or {}, depth))
 
 

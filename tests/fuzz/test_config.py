@@ -1,5 +1,7 @@
-"""Wrong cluster files by way of the command: exit status 2, every line names the file, never a stack; and bounded time
-for files that were made to take long."""
+"""Tests the CLI with invalid configuration files.
+
+It must exit with status 2, name the file in every error and print no traceback. Pathological files must be handled in
+bounded time."""
 
 from __future__ import annotations
 
@@ -18,24 +20,24 @@ from tests.fuzz.targets.config import BOMB, SECONDS_MAX, SHORT, one_config, seed
 
 ROOM = CONFIG_FILE_BYTES_MAX - 100
 BOMBS: dict[str, bytes] = {
-    "lists in lists": b"[" * ROOM,
-    "lists in lists, a line each": b"[\n" * (ROOM // 2),
-    "mappings in mappings": b"{a: " * (ROOM // 4),
-    "mappings in mappings by indentation": b"".join(b" " * n + b"a:\n" for n in range(700)),
-    "aliases of aliases": BOMB,
-    "an alias of itself": b"artifact: &a\n  cluster: *a\n",
+    "nested lists": b"[" * ROOM,
+    "nested lists on separate lines": b"[\n" * (ROOM // 2),
+    "nested mappings": b"{a: " * (ROOM // 4),
+    "nested block mappings": b"".join(b" " * n + b"a:\n" for n in range(700)),
+    "nested aliases": BOMB,
+    "recursive alias": b"artifact: &a\n  cluster: *a\n",
     "many anchors": b"".join(b"k%d: &a%d x\n" % (n, n) for n in range(12_000)),
-    "one key, many times": b"artifact: 1\n" * (ROOM // 12),
+    "repeated key": b"artifact: 1\n" * (ROOM // 12),
     "many keys": b"".join(b"k%d: 1\n" % n for n in range(20_000)),
     "one long word": b"artifact: " + b"x" * ROOM,
     "one long number": b"artifact: {cluster: {timers: {tickMs: " + b"9" * ROOM + b"}}}",
-    "a long quotation that does not end": b'artifact: "' + b"\\x41" * (ROOM // 4),
+    "unterminated string": b'artifact: "' + b"\\x41" * (ROOM // 4),
     "explicit keys": b"? " * (ROOM // 2),
     "dashes": b"- " * (ROOM // 2),
     "tags": b"artifact: " + b"!!python/name:os.system " * (ROOM // 24),
     "comments": b"#\n" * (ROOM // 2),
     "NUL": bytes(ROOM),
-    "no UTF-8": b"\xff\xfe" * (ROOM // 2),
+    "invalid UTF-8": b"\xff\xfe" * (ROOM // 2),
     "controllers": SHORT + b"      - {address: 1.2.3.4, port: 1, rest: 2}\n" * 5000,
     "too large": b"#" * (CONFIG_FILE_BYTES_MAX + 1),
 }

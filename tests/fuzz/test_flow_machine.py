@@ -1,5 +1,6 @@
-"""The flow tables against dictionaries, one an origin: put, delete, expire, freeze, snapshot, restore, lists with
-filters and pages, while it goes on."""
+"""Stateful test that compares the flow tables with a model of one dictionary per origin.
+
+It interleaves put, delete, expire, freeze, snapshot, restore, and filtered and paginated listing."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ NOW_MS: Final = st.integers(0, 60)
 
 @st.composite
 def flows(draw: st.DrawFn) -> FlowRecord:
-    """Few keys, so that they meet; both directions of one; every shape of value."""
+    """Generates flows from few keys, so that they collide, in both directions and with every shape of value."""
     source = draw(st.sampled_from(ADDRESSES))
     others = [each for each in ADDRESSES if (":" in each) == (":" in source)]
     ends = [ipaddress.ip_address(address).packed for address in (source, draw(st.sampled_from(others)))]
@@ -58,7 +59,7 @@ Table = dict[bytes, FlowRecord]
 
 
 def means(wanted: dict[str, Any], record: FlowRecord, origin: str) -> bool:
-    """Whether a record meets a filter, by the fields of the object and not by bytes."""
+    """Returns whether a record matches a filter, based on its fields instead of its encoded bytes."""
     original = record.original
     ends = [(original.source, original.source_port), (original.destination, original.destination_port)]
     addresses = [ipaddress.ip_address(address) for address, _ in ends]
@@ -83,7 +84,7 @@ def means(wanted: dict[str, Any], record: FlowRecord, origin: str) -> bool:
 
 @dataclass
 class Held:
-    """A frozen state, and what it was when it was frozen."""
+    """A frozen state and the snapshot chunks that the state had when it was frozen."""
 
     frozen: FrozenState
     content: list[bytes]
@@ -105,7 +106,7 @@ class FlowMachine(RuleBasedStateMachine):
         for batch in encode_batch(records):
             self.driver.do(Kind.FLOW_PUT, encode_put(origin, batch))
         table = self.tables.setdefault(origin, {})
-        # Records of different kinds come in different batches, kind by kind (IPv4, IPv6, variable).
+        # Records are batched by kind, in the order IPv4, IPv6, variable.
         for kind in (0, 1, 2):
             table.update({record.key: record for record in records if _kind(record) == kind})
 
@@ -121,7 +122,8 @@ class FlowMachine(RuleBasedStateMachine):
 
     @rule(now_ms=NOW_MS, rows_max=st.integers(1, 5))
     def expire(self, now_ms: int, rows_max: int) -> None:
-        """Expires flows as the leader does: it looks for those that are due, page by page, and has them dropped."""
+        """Expires flows as the leader does: scans for expired rows page by page and applies a command that deletes
+        them."""
         cursor, dropped = b"", 0
         for _ in range(1000):
             page = self.machine.flows_due(now_ms, cursor, rows_max=rows_max)
@@ -160,7 +162,7 @@ class FlowMachine(RuleBasedStateMachine):
 
     @rule(record=flows(), now_ms=NOW_MS)
     def get(self, record: FlowRecord, now_ms: int) -> None:
-        """The newest of all origins, whichever direction is asked for."""
+        """Checks that a lookup returns the newest record of all origins, in either direction."""
         (entry,) = self.machine.flows_get([record.original.turned().key()], now_ms)
         alive = [
             table[record.key]
@@ -185,7 +187,7 @@ class FlowMachine(RuleBasedStateMachine):
 
     @rule()
     def restore(self) -> None:
-        """Go on with a copy; what was frozen before stays what it was."""
+        """Continues with a restored copy, and checks that earlier frozen states are unchanged."""
         made = copy(self.machine)
         assert content(made) == content(self.machine)
         for held in self.held:
@@ -213,7 +215,7 @@ def _kind(record: FlowRecord) -> int:
 
 
 def _as_stored(record: FlowRecord) -> FlowRecord:
-    """The flags that describe the bytes are the encoder's."""
+    """Returns the record after an encoding round trip, because the encoder sets the flags that describe the layout."""
     (batch,) = encode_batch([record])
     from rocinante.flows import decode_batch
 

@@ -1,6 +1,6 @@
-"""Hostile clients of a real node over real gRPC: any message to any method, bytes that are none, floods, streams that
-are left. It answers with documented statuses only, and lives, and its log holds no failure.
-"""
+"""Fuzzes a real node over gRPC with arbitrary messages, invalid bytes, floods and abandoned streams.
+
+The node must return only documented status codes, stay alive and log no errors."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ UNARY: Final[dict[str, type[Message]]] = {
     "/rocinante.v1.Admin/Digest": admin_pb2.DigestRequest,
     "/rocinante.v1.Admin/Snapshot": admin_pb2.SnapshotRequest,
 }
-"""All but Admin/Stop and Admin/SetGrpc, which do what they are asked to."""
+"""Excludes Admin/Stop and Admin/SetGrpc, which would take the node out of service."""
 STREAMS: Final[dict[str, type[Message]]] = {
     "/etcdserverpb.Watch/Watch": rpc_pb2.WatchRequest,
     "/rocinante.v1.Flow/Watch": flow_pb2.WatchFlowsRequest,
@@ -106,15 +106,15 @@ METADATA: Final = st.sampled_from(
 ROOT: Final = Path(__file__).parents[2]
 WATCHES: Final = 400
 WATCH_BYTES_MAX: Final = 2 << 20
-"""The memory of a watch that nobody reads: an answer on its way and a waiting one, of 200 kB each, and gRPC's copies of
-them. All events of the watch together would be 30 MB."""
+"""Memory limit per unread watch: one response in flight and one queued, of 200 kB each, plus gRPC's copies. Buffering
+all of its events would take 30 MB."""
 TIMEOUT_S: Final = 2.0
 WAITS_S: Final = 0.3
-"""The timeout of calls that wait for something that may never come: an event, an index."""
+"""Timeout for calls that wait for an event or a log index that may never arrive."""
 
 
 class Target:
-    """A node that runs, and one channel to it."""
+    """A running node and a gRPC channel to it."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -123,7 +123,7 @@ class Target:
         )
 
     def unary(self, method: str, raw: bytes, metadata: Any = (), timeout_s: float = TIMEOUT_S) -> str:
-        """How the call ends."""
+        """Makes a unary call and returns the name of its status code."""
         try:
             self.channel.unary_unary(method)(raw, timeout=timeout_s, metadata=metadata, wait_for_ready=True)
         except grpc.RpcError as error:
@@ -133,7 +133,8 @@ class Target:
     def stream(
         self, method: str, raws: list[bytes], answers_max: int = 3, metadata: Any = (), timeout_s: float = WAITS_S
     ) -> str:
-        """How the call ends when `raws` are sent and a few answers are read; "OK" where it is left then."""
+        """Sends `payloads`, reads a few responses and returns the name of the status code, or "OK" if the stream is
+        still open."""
         call = self.channel.stream_stream(method)(iter(raws), timeout=timeout_s, metadata=metadata)
         try:
             for _, _answer in zip(range(answers_max), call, strict=False):
@@ -145,11 +146,11 @@ class Target:
         return "OK"
 
     def check_unharmed(self) -> None:
-        """Checks that the node lives, serves, and has logged no unexpected error."""
+        """Checks that the node is running, serves requests, and has logged no unexpected error."""
         value = self.cluster.put(1, "fuzz/alive", "yes") and self.cluster.get(1, "fuzz/alive")
         assert value == "yes"
         log = self.cluster.nodes[1].log.read_text(errors="replace")
-        assert not re.findall(r"^.*(?:Traceback|failed unexpectedly| ERROR ).*$", log, re.M)
+        assert not re.findall(r"^.*(?:Traceback|unexpected error| ERROR ).*$", log, re.M)
 
 
 @pytest.fixture(scope="module")
@@ -172,8 +173,8 @@ def test_any_message(target: Target, method: str) -> None:
     @given(message=messages(UNARY[method], KNOWN), metadata=METADATA)
     def run(message: Message, metadata: Any) -> None:
         if isinstance(message, cluster_pb2.AddMemberRequest):
-            message.voter = False  # one that does not exist would be half of the votes
-            if 0 < message.port < 65536:  # the node connects to it
+            message.voter = False  # A voter that does not exist would hold half of the votes.
+            if 0 < message.port < 65536:  # The node connects to this address.
                 message.address, message.port = "127.0.0.1", nobody
         timeout_s = WAITS_S if isinstance(message, admin_pb2.DigestRequest) else TIMEOUT_S
         assert target.unary(method, message.SerializeToString(), metadata, timeout_s) in DOCUMENTED, message
@@ -216,9 +217,9 @@ def test_bytes_to_methods_of_others_or_of_nobody(target: Target, method: str) ->
 
 @pytest.mark.parametrize("method", LARGE)
 def test_messages_over_the_limit(target: Target, method: str) -> None:
-    sizes = [limits.GRPC_MESSAGE_BYTES_MAX - 64] if method in UNARY else []  # a watch takes it, and waits
+    sizes = [limits.GRPC_MESSAGE_BYTES_MAX - 64] if method in UNARY else []  # A watch would accept it and then block.
     for size in (*sizes, limits.GRPC_MESSAGE_BYTES_MAX + 1):
-        unknown = b"\xfa\x7f" + _varint(size) + bytes(size)  # a field that no message has: it is skipped
+        unknown = b"\xfa\x7f" + _varint(size) + bytes(size)  # An unknown field, which the parser skips.
         if method in UNARY:
             ended = target.unary(method, unknown, timeout_s=60.0)
         else:
@@ -237,11 +238,11 @@ def _varint(number: int) -> bytes:
 
 
 def test_a_flood_and_streams_that_are_left(target: Target) -> None:
-    """Four hundred watches that nobody reads, large writes below them, sixteen callers at once: bounded, and over when
-    the client is gone."""
+    """Opens 400 watches that are never read, while 16 concurrent callers write large values. The watches must close
+    when their client exits."""
     process = psutil.Process(target.cluster.pid(1))
     before = process.memory_info().rss
-    # A stream whose client has no more to ask goes on as long as it has a watch: those of other tests may be there.
+    # A half-closed stream stays open while it has a watch, so watches from other tests may still exist.
     others = metrics(target.cluster, 1)["watch_watchers"]
     flood = [sys.executable, "-m", "tests.fuzz.flood", target.cluster.endpoint(1), str(WATCHES)]
     with subprocess.Popen(flood, cwd=ROOT, stdout=subprocess.PIPE, text=True) as client:
@@ -259,4 +260,4 @@ def test_a_flood_and_streams_that_are_left(target: Target) -> None:
             client.kill()
     assert grown < WATCHES * WATCH_BYTES_MAX
     target.check_unharmed()
-    target.cluster.wait_until(lambda: metrics(target.cluster, 1)["watch_watchers"] <= others, "every watch is over")
+    target.cluster.wait_until(lambda: metrics(target.cluster, 1)["watch_watchers"] <= others, "all watches are closed")

@@ -1,11 +1,9 @@
-"""schemathesis against the OpenAPI document that the node itself serves: a node that leads, one that knows no leader,
-one whose gRPC is switched off.
+"""Runs schemathesis against the OpenAPI document of a leader, a node without a leader, and a node with gRPC disabled.
 
-All of its checks are on (schemathesis.toml says what counts as a finding), with valid and invalid data, examples,
-coverage of every boundary, and sequences of operations; no answer of 5xx but an honest 503 (rest_checks.py). Left out
-are the event stream, which does not end, and what stops the node or switches gRPC, which have tests of their own. A
-node that leads connects to each member that is added, so members are added only where none leads.
-"""
+All checks are enabled (schemathesis.toml defines what counts as a failure), with valid and invalid data, examples,
+boundary coverage and operation sequences. The only allowed 5xx response is a well-formed 503 (rest_checks.py). The
+event stream is excluded because it never ends, and the routes that stop the node or toggle gRPC have their own tests. A
+leader connects to every added member, so members are added only on nodes without a leader."""
 
 from __future__ import annotations
 
@@ -31,12 +29,12 @@ LEFT_OUT: Final = ["/v1/events", "/v1/admin/stop", "/v1/admin/grpc"]
 SECONDS_MAX: Final = 900.0 if not FACTOR else 7200.0
 pytestmark = pytest.mark.timeout(SECONDS_MAX + 60)
 EXAMPLES: Final = 1
-"""Of each operation beside the boundaries, which are the most."""
+"""Number of random examples per operation, in addition to the boundary cases, which are the majority."""
 
 
 def check_document(url: str, directory: Path, *options: str, also: str = "") -> None:
-    """Run it. The test fails with what it printed when there is a finding, or it tried next to nothing. `also`: another
-    node that gets the same requests."""
+    """Runs schemathesis and fails with its output if it finds a problem or generates too few cases. `second_url` is
+    another node that receives the same requests."""
     long = ["--seed", str(SEED), "--generation-database", "none"]
     seeding = long if FACTOR else ["--generation-deterministic"]
     command = [
@@ -56,18 +54,18 @@ def check_document(url: str, directory: Path, *options: str, also: str = "") -> 
     assert done.returncode == 0, done.stdout[-8000:] + done.stderr[-2000:]
     generated = re.search(r"(\d+) generated", done.stdout)
     assert generated, done.stdout[-3000:]
-    assert int(generated[1]) > 50, "it tried next to nothing"
+    assert int(generated[1]) > 50, "schemathesis generated too few test cases"
 
 
 def check_log(cluster: Cluster) -> None:
     log = cluster.nodes[1].log.read_text(errors="replace")
-    assert not re.findall(r"^.*(?:Traceback|failed| ERROR ).*$", log, re.M)
+    assert not re.findall(r"^.*(?:Traceback|failed|unexpected error| ERROR ).*$", log, re.M)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _installed() -> None:
     if not COMMAND.exists() and shutil.which("schemathesis") is None:
-        pytest.fail("schemathesis is not installed: make setup-dev")
+        pytest.fail("schemathesis is not installed; run make setup-dev")
 
 
 @pytest.fixture(scope="module")
@@ -86,8 +84,8 @@ def test_a_node_that_leads(node: Cluster, tmp_path: Path) -> None:
 
 
 def test_nodes_that_cannot_serve(node: Cluster, tmp_path: Path) -> None:
-    """One of three that is alone, and one whose gRPC is switched off. The first waits no longer for consensus than each
-    request says."""
+    """Covers one node of three that runs alone, and a node with gRPC disabled. The first waits for consensus only as
+    long as each request specifies."""
     rest(node, 1, "POST", "/v1/admin/grpc", {"enabled": False})
     node.wait_until(lambda: node.status(1)["role"] == "not_ready", "the node is not ready")
     with Cluster(tmp_path / "trio", nodes=3, timers=FAST, storage={"engine": "memory"}) as alone:

@@ -1,7 +1,6 @@
-"""Hostile peers of a real node, whose threads the test turns by hand: any well-formed message with any content.
+"""Fuzzes a manually driven node with well-formed peer messages that have arbitrary content.
 
-`targets/peers.py` says who may end a node, and who may not.
-"""
+`targets/peers.py` describes which messages may stop a node."""
 
 from __future__ import annotations
 
@@ -71,7 +70,8 @@ def lie(error: FatalInconsistency) -> bool:
 
 
 def survives(node: HandDriven, batches: list[bytes]) -> None:
-    """One stream after the other; a node that was lied to may end, all others serve in the end."""
+    """Delivers each batch on its own stream. The node may stop on a Raft protocol violation; otherwise it must keep
+    serving."""
     for batch in batches:
         try:
             node.receive(batch)
@@ -102,7 +102,8 @@ def test_streams_of_anybody(life: type[HandDriven], batch: pb.PeerBatch) -> None
 
 @st.composite
 def appends(draw: st.DrawFn) -> pb.PeerMessage:
-    """An append of a leader with any numbers and contents: its entries follow on one another, with rising terms."""
+    """Generates an APPEND message with arbitrary numbers and data, whose entries have consecutive indexes and
+    non-decreasing terms."""
     start, term, log_term = draw(SMALL), draw(st.integers(2, 4)), draw(st.integers(0, 3))
     entries, last = [], log_term
     for at in range(draw(st.integers(0, 4))):
@@ -122,12 +123,13 @@ def test_a_leader_that_appends_anything(life: type[HandDriven], sent: list[pb.Pe
         survives(node, [pb.PeerBatch(hello=hello(), messages=[message]).SerializeToString() for message in sent])
 
 
-@pytest.mark.parametrize("life", LIVES, ids=["follower", "leader", "without a leader"])
+@pytest.mark.parametrize("life", LIVES, ids=["follower", "leader", "leaderless"])
 @pytest.mark.parametrize("kind", [kind for kind in MessageType if kind is not MessageType.SNAPSHOT])
 @pytest.mark.parametrize("field", ["term", "log_index", "log_term", "commit", "hint_index", "hint_term", "context"])
 @pytest.mark.parametrize("number", [2**63 - 1, 2**64 - 1])
 def test_one_absurd_number(life: type[HandDriven], kind: MessageType, field: str, number: int) -> None:
-    """The rest of the message is valid. It is sent with `force`, too, which makes a vote break leases."""
+    """The rest of the message is valid. It is also sent with `force`, which lets a vote request override the leader
+    lease."""
     fields = {"term": 3, "log_index": 9, "log_term": 2, field: number}
     for force in (False, True):
         message = raft_message(kind, **fields, force=force)
@@ -138,19 +140,19 @@ def test_one_absurd_number(life: type[HandDriven], kind: MessageType, field: str
 BAD_CONFIGS: dict[str, bytes] = {
     "noise": b"no change at all",
     "nothing": b"",
-    "a context that is no list of members": encode_change(
+    "context is not a member list": encode_change(
         ConfigChange((Change(ChangeKind.ADD_LEARNER, 7),), context=b"{}"), Config(frozenset({NODE, PEER, THIRD}))
     ),
-    "a member without a port": encode_change(
+    "member without port": encode_change(
         ConfigChange((Change(ChangeKind.ADD_LEARNER, 7),), context=b'[{"address": "127.0.0.1"}]')
     ),
-    "a member whose name is a number": encode_change(
+    "numeric member name": encode_change(
         ConfigChange(
             (Change(ChangeKind.ADD_LEARNER, 7),),
             context=encode_members([Member(0, "x", "127.0.0.1", 1, 1)]).replace(b'"x"', b"5"),
         )
     ),
-    "a member at an absurd port": encode_change(
+    "member port out of range": encode_change(
         ConfigChange(
             (Change(ChangeKind.ADD_LEARNER, 7),), context=encode_members([Member(0, "x", "127.0.0.1", 10**9, 1)])
         )
@@ -160,7 +162,7 @@ BAD_CONFIGS: dict[str, bytes] = {
 
 @pytest.mark.parametrize("data", BAD_CONFIGS.values(), ids=BAD_CONFIGS)
 def test_a_membership_change_that_cannot_be_read_is_refused_at_the_door(data: bytes) -> None:
-    """In the log it would end every node that has it, again at each start."""
+    """Once in the log, such an entry would stop every node that has it, again on every restart."""
     entry = pb.LogEntryFrame(index=4, term=2, kind=1, data=data)
     message = raft_message(MessageType.APPEND, log_index=3, log_term=2, entries=[entry], commit=4)
     with HandDriven.follower() as node:
@@ -171,17 +173,18 @@ def test_a_membership_change_that_cannot_be_read_is_refused_at_the_door(data: by
 
 
 FORWARDS: dict[str, list[bytes]] = {
-    "a command that is none": [b"short"],
-    "an empty command": [b""],
-    "more commands than an entry takes": [commands()[0]] * (bounds.ENTRY_COMMANDS_MAX + 1),
-    "more bytes than any request has": [bytes(bounds.COMMAND_BYTES_MAX + 1)],
-    "two that together are larger than an entry": [bytes(bounds.ENTRY_BYTES_MAX // 2 + 1)] * 2,
+    "truncated command": [b"short"],
+    "empty command": [b""],
+    "too many commands": [commands()[0]] * (bounds.ENTRY_COMMANDS_MAX + 1),
+    "command too large": [bytes(bounds.COMMAND_BYTES_MAX + 1)],
+    "total size too large": [bytes(bounds.ENTRY_BYTES_MAX // 2 + 1)] * 2,
 }
 
 
 @pytest.mark.parametrize("forwarded", FORWARDS.values(), ids=FORWARDS)
 def test_a_forward_that_no_node_makes_is_refused(forwarded: list[bytes]) -> None:
-    """An entry larger than a message to a peer could never be replicated: the cluster would stand still for good."""
+    """An entry that exceeds the peer message size could never be replicated, and would stall the cluster
+    permanently."""
     with HandDriven.leader() as node:
         before = node.core.log.last_index
         with pytest.raises(Refused, match="commands"):
@@ -190,8 +193,8 @@ def test_a_forward_that_no_node_makes_is_refused(forwarded: list[bytes]) -> None
 
 
 INFOS: dict[str, dict[str, object]] = {
-    "a role that is none": {"role": "emperor"},
-    "a version that is a book": {"role": "leader", "version": "x" * 100_000},
+    "unknown role": {"role": "emperor"},
+    "version too long": {"role": "leader", "version": "x" * 100_000},
 }
 
 

@@ -1,4 +1,4 @@
-"""Every decoder with valid bytes, with the inputs that once failed, and with mutations of both."""
+"""Runs every fuzz target with its seeds, its regression corpus, and mutations of both."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.fuzz.targets.all import TARGETS
 
 @pytest.fixture(autouse=True)
 def _quiet() -> Iterator[None]:
-    """A node that is fed garbage says so in its log, a thousand times."""
+    """Suppresses the thousands of log messages that invalid input causes."""
     logging.disable(logging.CRITICAL)
     yield
     logging.disable(logging.NOTSET)
@@ -26,7 +26,7 @@ def _quiet() -> Iterator[None]:
 def test_valid_data_and_what_once_failed(target: Target) -> None:
     seeds = target.seeds()
     assert seeds
-    assert max(map(len, seeds)) <= target.bytes_max, "atheris would cut it off"
+    assert max(map(len, seeds)) <= target.bytes_max, "atheris would truncate this seed"
     for data in (*seeds, *(path.read_bytes() for path in kept(target))):
         target.one(data)
 
@@ -48,7 +48,7 @@ def test_the_corpus_belongs_to_targets() -> None:
 
 
 def test_a_target_that_fails_is_seen() -> None:
-    """The check of the check: a decoder with a bug of its own, three bytes deep, is found by what tests the others."""
+    """Verifies the harness: the mutation test must find a bug that is hidden behind a three-byte prefix."""
 
     def one(data: bytes) -> None:
         if data[:3] == b"RFB" and b"\xff" in data:

@@ -1,9 +1,8 @@
-"""Decoders that are fuzzed byte by byte: one `Target` each, for Hypothesis (`make test`) and atheris (`make fuzz`).
+"""Byte-level fuzz targets: one `FuzzTarget` per decoder, used by Hypothesis (`make test`) and atheris (`make fuzz`).
 
-`one(data)` takes any bytes. It returns when they were decoded, or refused with the documented error; whatever else it
-raises is a finding. A target also checks the decoder's promises for accepted bytes (a round trip, most of all).
-`seeds()` are valid inputs, made from valid data, that mutation starts from.
-"""
+`run_input(data)` accepts any bytes. It returns if they are decoded or rejected with the documented error; any other
+exception is a bug. A target also checks the decoder's invariants for accepted input, mainly round trips. `seeds()`
+returns valid inputs from which mutation starts."""
 
 from __future__ import annotations
 
@@ -13,7 +12,8 @@ from pathlib import Path
 from typing import Final
 
 CORPUS: Final = Path(__file__).resolve().parents[1] / "corpus"
-"""Below it a directory a target: inputs that once failed, and a few that reach far. Replayed by every `make test`."""
+"""Has one directory per target, with inputs that once failed and a few with high coverage. `make test` replays them
+all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,9 +23,9 @@ class Target:
     seeds: Callable[[], list[bytes]]
     bytes_max: int = 4096
     examples: int = 200
-    """The number of examples of Hypothesis in `make test`."""
+    """Number of Hypothesis examples in `make test`."""
 
 
 def kept(target: Target) -> list[Path]:
-    """The target's files below `CORPUS`, in a fixed order."""
+    """Returns the target's files in `CORPUS`, in sorted order."""
     return sorted(path for path in (CORPUS / target.name).glob("*") if path.is_file())

@@ -1,4 +1,4 @@
-"""The sniffer: packets of any link type, capture files, and what the tracker makes of them."""
+"""Fuzz targets for the sniffer: packets of any link type, capture files, and flow tracking."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ LINK_TYPES: Final = sorted(LINKS)
 
 
 def one_packet(data: bytes) -> None:
-    """The first byte chooses the link type, the second how much longer the packet was on the wire."""
+    """Decodes and tracks one packet. The first byte selects the link type, and the second how many bytes the capture
+    truncated."""
     if len(data) < 2:
         return
     try:
@@ -30,7 +31,7 @@ def one_packet(data: bytes) -> None:
 
 
 def one_capture(data: bytes) -> None:
-    """A capture file, in pieces; its packets go the whole way to encoded batches."""
+    """Parses a capture file in chunks and processes its packets all the way to encoded batches."""
     reader, tracker = CaptureReader(), FlowTracker(flows_max=4, refresh_ms=1)
     try:
         for at in range(0, len(data), 40):
@@ -45,7 +46,7 @@ def one_capture(data: bytes) -> None:
 def _track(frame: Frame, tracker: FlowTracker) -> None:
     try:
         packet = decoder(frame.link_type)(frame.data, frame.wire_bytes)
-    except (ValueError, Malformed, Other):  # ValueError: a link type that the sniffer says it does not know
+    except (ValueError, Malformed, Other):  # ValueError: an unsupported link type.
         return
     tracker.add(packet, frame.time_ms or 0)
 

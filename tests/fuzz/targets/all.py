@@ -1,4 +1,4 @@
-"""Every target, by name."""
+"""Registry of all fuzz targets by name."""
 
 from __future__ import annotations
 

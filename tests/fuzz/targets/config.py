@@ -1,4 +1,7 @@
-"""The cluster YAML: a configuration, or ConfigError with one line a mistake, that has the file and mostly the line."""
+"""Fuzz target for the cluster YAML file.
+
+Loading must return a configuration or raise ConfigError with one line per problem, which names the file and usually the
+line."""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from tests.support.tools import ROOT
 
 EXAMPLE: Final = ROOT / "packaging" / "rocinante.example.yaml"
 SECONDS_MAX: Final = 5.0
-"""Of processor time; the worst of what fits the limit takes about one."""
+"""CPU time limit per file. The slowest file within the size limit takes about one second."""
 SHORT: Final = b"""\
 artifact:
   cleanupOnFailure: true

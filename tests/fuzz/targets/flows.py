@@ -1,4 +1,4 @@
-"""Decoders of flows: batches, keys, JSON objects, cursors, and what the state machine makes of an entry."""
+"""Fuzz targets for flow batches, keys, JSON objects and cursors, and for applying log entries to the state machine."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ def one_batch(data: bytes) -> None:
     try:
         found = decode_batch(data, records_max=1000, bytes_max=BYTES_MAX)
     except FlowError as error:
-        assert strict is not None, f"decode refuses what the strict check takes: {error}"
+        assert strict is not None, f"decode_batch rejects a batch that passes the strict check: {error}"
         return
     if strict is not None:
         return
-    # Records that pass the strict check are encoded again to the same bytes.
+    # Records that pass the strict check must re-encode to the same bytes.
     again = encode_batch(found)
     flat = [pair for batch in again for pair in iter_pairs(batch, validate_batch(batch, records_max=1000,
                                                                                   bytes_max=BYTES_MAX))]  # fmt: skip
@@ -75,7 +75,7 @@ def one_batch(data: bytes) -> None:
 
 
 def one_packed(data: bytes) -> None:
-    """A packed batch that can be unpacked is packed again to the same bytes. Unpacked, it is a batch like any other."""
+    """Checks that a valid packed batch repacks to the same bytes, then fuzzes the unpacked batch."""
     try:
         fixed = bytes(unpacked(data, records_max=1000, bytes_max=BYTES_MAX))
     except FlowError:
@@ -99,13 +99,13 @@ def one_key(data: bytes) -> None:
 
 @cache
 def _pairs() -> list[tuple[bytes, bytes]]:
-    """Key and value of one record of every shape."""
+    """Returns the key and value of one record of each shape."""
     infos = [(batch, validate_batch(batch, records_max=1000, bytes_max=BYTES_MAX)) for batch in batches()]
     return [(bytes(key), bytes(value)) for batch, info in infos for key, value in iter_pairs(batch, info)]
 
 
 def one_message(data: bytes) -> None:
-    """Flows and filters as messages; the first byte says which."""
+    """Decodes protobuf flows or a protobuf filter, as selected by the first byte."""
     try:
         if data[:1] == b"\x01":
             flow_filter = filter_from_message(flow_pb2.FlowFilter.FromString(data[1:]))
@@ -119,7 +119,7 @@ def one_message(data: bytes) -> None:
 
 
 def one_json(data: bytes) -> None:
-    """A flow as JSON text, as REST and the command line take it."""
+    """Decodes a flow from JSON text, as REST and the CLI do."""
     try:
         value = json.loads(data)
     except (ValueError, RecursionError):
@@ -145,7 +145,7 @@ def _shared() -> StateMachine:
 
 
 def one_cursor(data: bytes) -> None:
-    """A cursor as an answer gave it, or not; in REST's text form and as bytes."""
+    """Uses the input as a pagination cursor, both in the REST text form and as raw bytes."""
     try:
         content = decode_cursor(data.decode("utf-8", "surrogateescape"))
         assert decode_cursor(encode_cursor(content)) == content
@@ -165,7 +165,8 @@ _START: list[list[bytes]] = []
 
 
 def one_entry(data: bytes) -> None:
-    """An entry's data: every command has an outcome, and the state can be written and read afterwards."""
+    """Applies the input as a log entry. Every command must have a result, and the state must survive a snapshot and
+    restore."""
     if not _START:
         with sample_machine().freeze() as frozen:
             _START.append(list(frozen.chunks(1 << 20)))
@@ -182,7 +183,7 @@ def one_entry(data: bytes) -> None:
     try:
         machine.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0"))
         machine.flows_list(FlowFilter.parse(backend="x", address=["::/0"]), 100, b"", 0)
-    except RocinanteError as error:  # as documented: more than an answer may hold
+    except RocinanteError as error:  # A documented error: the response would be too large.
         assert error.code == "RESOURCE_EXHAUSTED"
 
 

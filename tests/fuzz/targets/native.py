@@ -1,5 +1,6 @@
-"""The compiled module (`rocinante.native`): any bytes as a batch, as what is done to an index, and as an entry with one
-write of a key. Where there is none, nothing is tried."""
+"""Fuzz targets for the C extension (`rocinante.native`): batches, index operations, and entries with one key write.
+
+The targets do nothing if the extension is unavailable."""
 
 from __future__ import annotations
 
@@ -26,11 +27,11 @@ _COMPARED: Final = {
     pb.Compare.MOD: ("mod_revision", 0),
     pb.Compare.LEASE: ("lease", 5),
 }
-"""The field of the operand, and the place of the compared number, by the target of a comparison."""
+"""Maps each comparison target to the name of its operand field and the position of the compared number."""
 
 
 def one_batch(data: bytes) -> None:
-    """Both ways take it or refuse it for the same reason, and read the same."""
+    """Checks that the C extension and the Python fallback return the same result or the same error for a batch."""
 
     def read() -> object:
         columns = columns_of(data, **_BOUNDS)
@@ -45,7 +46,8 @@ def one_batch(data: bytes) -> None:
 
 
 def one_index(data: bytes) -> None:
-    """The first byte: how the keys are hashed. Then, again and again: what to do, to how many keys, and these."""
+    """Runs index operations. The first byte seeds the hash; each following group is an operation, a key count and the
+    keys."""
     if native.why_not or not data:
         return
     indexed = Indexed(bytes((data[0],)) * 32)
@@ -62,7 +64,7 @@ def one_index(data: bytes) -> None:
 
 
 def one_write(data: bytes) -> None:
-    """The first byte: the kind of the command. What the compiled module reads, protobuf reads in the same way."""
+    """Checks that the C extension parses a write as protobuf does. The first byte selects the command kind."""
     if native.why_not or not data:
         return
     entry = framed(Kind(data[0] % 3 + 1), 7, 1, 0, data[1:])
@@ -73,7 +75,7 @@ def one_write(data: bytes) -> None:
 
 
 def _as_protobuf_reads(kind: int, data: bytes) -> tuple[object, ...]:
-    """The key, its value or None, the lease, the kind, and the comparison of a request with a single write."""
+    """Returns the key, value (or None), lease, kind and comparison of a request with a single write."""
     request, compared = _REQUESTS[kind].FromString(data), None
     if isinstance(request, pb.TxnRequest):
         for each in request.compare:

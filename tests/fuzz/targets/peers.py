@@ -1,10 +1,9 @@
-"""Input from peers: batches for a node that follows, leads or waits, and incoming snapshots.
+"""Fuzz targets for input from peers: message batches to a follower, leader or leaderless node, and snapshots.
 
-A member that *lies* (claims to lead in a term that has another leader, or that something is committed which this node
-never acknowledged, or that what is committed is different) ends a node, and must: Raft takes no liars, and going on
-would be to choose one of two truths. `LIES` are these claims, as the core words them. Everything else that a peer may
-send is refused or ignored, and the node goes on.
-"""
+A member that violates the Raft protocol must stop the node, because Raft does not tolerate Byzantine faults and the
+node cannot tell which history is correct. Violations are claiming leadership in a term that has another leader,
+committing an entry that this node never acknowledged, and contradicting a committed entry. `PROTOCOL_VIOLATIONS` lists
+the Raft core's messages for them. All other input must be rejected or ignored, and the node must keep running."""
 
 from __future__ import annotations
 
@@ -29,7 +28,8 @@ LIVES: Final[list[Callable[[], HandDriven]]] = [HandDriven.follower, HandDriven.
 
 
 def one_exchange(data: bytes) -> None:
-    """The first byte chooses the node, and whether the other bytes are the first batch or follow a valid greeting."""
+    """Delivers a batch to a node. The first byte selects the node's role, and whether a valid Hello precedes the
+    batch."""
     if not data:
         return
     with LIVES[data[0] % len(LIVES)]() as node:
@@ -59,8 +59,8 @@ def exchange_seeds() -> list[bytes]:
 
 
 def one_message(data: bytes) -> None:
-    """The codec alone: a message that it takes can be sent again, and is the same. C reads no message otherwise than
-    protobuf does."""
+    """Checks that a message that the codec accepts survives a round trip, and that the C decoder agrees with
+    protobuf."""
     in_c = decode_batch(b"\x12" + varint(1 + len(varint(len(data))) + len(data)) + b"\x0a" + varint(len(data)) + data)
     try:
         frame = pb.RaftMessage.FromString(data)
@@ -87,7 +87,7 @@ def _snapshot_content() -> bytes:
 
 
 def snapshot_chunk(content: bytes, **changed: object) -> pb.SnapshotChunk:
-    """The whole of a snapshot in one chunk, from PEER in term 2."""
+    """Returns a complete snapshot as one chunk, sent by `PEER` in term 2."""
     from hashlib import blake2b
 
     fields: dict[str, object] = {
@@ -104,7 +104,8 @@ def snapshot_chunk(content: bytes, **changed: object) -> pb.SnapshotChunk:
 
 
 def one_install(data: bytes) -> None:
-    """A chunk; with an odd first byte its length and digest are made right, so that a wrong content gets through."""
+    """Delivers a snapshot chunk. If the first byte is odd, its length and digest are corrected so that invalid content
+    gets through."""
     if not data:
         return
     try:
@@ -122,7 +123,7 @@ def one_install(data: bytes) -> None:
         except Refused:
             pass
         except SnapshotError:
-            return  # right checksums around what is no state: a lie, too
+            return  # Valid checksums around an invalid state are also a protocol violation.
         except FatalInconsistency as error:
             assert any(lie in str(error) for lie in LIES), error
             return

@@ -1,4 +1,4 @@
-"""Parts of REST requests and gRPC metadata that are parsed before a handler: paths, queries, JSON bodies, sessions."""
+"""Fuzz targets for parsing REST requests and gRPC metadata: paths, queries, JSON bodies and sessions."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.support.local_node import LocalNode
 
 STATUS: Final = {200, 201, 204, 304, 400, 404, 405, 409, 413, 429, 503}
 OWN_STATUS: Final = {405, 413}
-"""Status codes that come from HTTP itself, not from a `Code`."""
+"""Status codes that originate in HTTP itself instead of a `Code`."""
 _started: list[tuple[LocalNode, RestApp]] = []
 
 
 def _app() -> RestApp:
-    """One node, with a thread of its own, for all executions of this process."""
+    """Returns the application of one node, which has its own thread and is shared by all runs in this process."""
     if not _started:
         node = LocalNode()
         _started.append((node, RestApp(RestContext(node, consensus_slots=4))))
@@ -42,12 +42,14 @@ HEADERS: Final = {
 
 
 def one_request(data: bytes) -> None:
-    """`METHOD SP path[?query] LF (header: value LF)… LF body`, as WSGI gets it, through routes, handlers and errors."""
+    """Sends a request through the WSGI application's routing, handlers and error mapping.
+
+    The input format is `METHOD SP path[?query] LF (header: value LF)… LF body`."""
     head, _, body = data.partition(b"\n\n")
     first, *lines = head.split(b"\n")
     method, _, target = first.partition(b" ")
     if method not in METHODS or b"/v1/events" in target or b"/v1/admin" in target:
-        return  # a stream does not end; what switches the node off is for the tests over HTTP
+        return  # Event streams never end, and the admin routes are tested over HTTP.
     path, _, query = target.partition(b"?")
     environ: dict[str, Any] = {
         "REQUEST_METHOD": method.decode(),
@@ -93,7 +95,7 @@ def _unquote(path: bytes) -> bytes:
 
 
 def one_session(data: bytes) -> None:
-    """A call's metadata: lines `key value`."""
+    """Parses session fields from gRPC metadata, which is given as `key value` lines."""
     metadata = [line.partition(b" ")[::2] for line in data.split(b"\n")]
     try:
         found = session_of([(key.decode("latin-1"), value.decode("latin-1")) for key, value in metadata])

@@ -1,4 +1,4 @@
-"""Decoders of what is on the disk: log records, membership changes, snapshot files, the state in a snapshot."""
+"""Fuzz targets for on-disk formats: log records, membership changes, snapshot files and snapshot state."""
 
 from __future__ import annotations
 
@@ -55,7 +55,8 @@ CODECS: Final[list[Codec]] = [
 
 
 def one_record(data: bytes) -> None:
-    """The first byte chooses the decoder and whether the checksum is made right (else nothing behind it is reached)."""
+    """Decodes a record. The first byte selects the decoder and whether to add a valid checksum, without which the
+    decoder stops early."""
     if not data:
         return
     decode, encode = CODECS[data[0] % len(CODECS)]
@@ -66,7 +67,7 @@ def one_record(data: bytes) -> None:
         return
     again = encode(found)
     assert decode(again) == found
-    if decode is not CODECS[5][0]:  # ids may stand in any order, and twice, in what is read
+    if decode is not CODECS[5][0]:  # The input may have IDs in any order, and duplicates.
         assert again == value, (value, found, again)
 
 
@@ -87,7 +88,7 @@ def record_seeds() -> list[bytes]:
 
 
 def one_change(data: bytes) -> None:
-    """The data of a CONFIG entry."""
+    """Decodes the input as the data of a CONFIG entry and checks the round trip."""
     try:
         change, result = decode_change(data), decode_config(data)
     except InvalidChange:
@@ -101,7 +102,7 @@ USE: Final = 7
 
 
 def one_frame(data: bytes) -> None:
-    """The body of a write in the log, whose checksums are right."""
+    """Decodes the input as the body of a WAL frame with valid checksums."""
     head = FRAME.pack(b"FRAM", USE, 1, len(data), zlib.crc32(data))
     try:
         frame = wal_format.frame_at(leveldb_log_format.seal(head) + data, 0, USE, 1)
@@ -142,11 +143,11 @@ def change_seeds() -> list[bytes]:
 META: Final = SnapshotMeta(9, 3, CONFIG)
 _PREFIX: Final = struct.Struct(">8sII")
 _folder: list[TemporaryDirectory[str]] = []
-"""It goes with the process."""
+"""The scratch directory, which is removed when the process exits."""
 
 
 def folder() -> Path:
-    """One directory for all executions of this process; a file in memory where the machine has such a place."""
+    """Returns a temporary directory shared by all runs in this process, in /dev/shm if that exists."""
     if not _folder:
         shared = Path("/dev/shm")
         _folder.append(TemporaryDirectory(prefix="rocinante-fuzz-", dir=shared if shared.is_dir() else None))
@@ -154,7 +155,7 @@ def folder() -> Path:
 
 
 def one_snapshot_file(data: bytes) -> None:
-    """A file as it may be found. With an odd first byte its checksum and digest are made right."""
+    """Reads the input as a snapshot file. If the first byte is odd, its checksum and digest are corrected first."""
     if not data:
         return
     content = _repair(data[1:]) if data[0] & 1 else data[1:]
@@ -182,7 +183,7 @@ def _read_all(store: FileSnapshots, snapshot: Any, problem: str | None) -> None:
 
 
 def _repair(content: bytes) -> bytes:
-    """Puts valid lengths, a checksum and a digest around any metadata and content."""
+    """Wraps arbitrary metadata and content in valid lengths, checksums and a digest."""
     if len(content) < _PREFIX.size + 12 + DIGEST_BYTES + 4:
         return content
     magic, version, meta_bytes = _PREFIX.unpack_from(content)
@@ -206,8 +207,10 @@ def snapshot_file_seeds() -> list[bytes]:
 
 
 def one_state(data: bytes) -> None:
-    """A snapshot's content. The first byte: 0 as it is; else as sections (u8 tag, u16 length, payload) that are framed
-    with right checksums, so that what is behind them is reached."""
+    """Restores a state machine from the input.
+
+    If the first byte is 0, the rest is used unchanged. Otherwise it is parsed as sections (u8 tag, u16 length, payload)
+    and framed with valid checksums, so that the section decoders are reached."""
     if not data:
         return
     content = data[1:] if data[0] == 0 else b"".join(frame(STATE_VERSION, _sections(data[1:])))
@@ -219,7 +222,7 @@ def one_state(data: bytes) -> None:
         assert machine.revision == 1
         return
     assert machine.position == position
-    # An accepted snapshot is a whole state: it can be written and read again, and takes the next entry.
+    # An accepted snapshot is a complete state, so it must survive another snapshot and restore.
     with machine.freeze() as frozen:
         written = b"".join(frozen.chunks(1024))
     other = StateMachine()
@@ -250,7 +253,7 @@ def state_seeds() -> list[bytes]:
 
 
 def one_snapshot_head(data: bytes) -> None:
-    """The members at the head of a snapshot."""
+    """Parses the member list at the start of a snapshot."""
     try:
         members, rest = split_snapshot([data[at : at + 7] for at in range(0, len(data), 7)])
     except StorageError:

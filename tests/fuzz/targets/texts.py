@@ -1,4 +1,4 @@
-"""Text that people and scripts write: endpoints of a client, ids, addresses, filters."""
+"""Fuzz target for parsers of user-supplied text: client endpoints, IDs, addresses and filters."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ PARSERS: Final[list[Callable[[str], Any]]] = [
 
 
 def one_text(data: bytes) -> None:
-    """The first byte chooses the parser."""
+    """Parses the input as text. The first byte selects the parser."""
     if not data:
         return
     parser = PARSERS[data[0] % len(PARSERS)]
@@ -71,7 +71,7 @@ def one_text(data: bytes) -> None:
     except (InvalidArgument, FlowError):
         return
     except ValueError:
-        if parser is not PARSERS[2]:  # parse_id is documented to raise just that
+        if parser is not PARSERS[2]:  # Only `parse_id` is documented to raise ValueError.
             raise
 
 

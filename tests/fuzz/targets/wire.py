@@ -1,4 +1,4 @@
-"""gRPC's connection, before anybody has shown a token: what a client sends, and what a server answers."""
+"""Fuzz targets for a gRPC connection before authentication: bytes from a client and bytes from a server."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ _PIECE_BYTES: Final = 40
 
 
 def talk(parts: list[bytes]) -> None:
-    """Give them to a server that refuses every second call at once, and to one that also answers some calls by itself.
-    Nothing but `Broken` may come of them, and what the application is told of a call is in its order."""
+    """Feeds the chunks to two servers that reject every second call immediately. One of them also responds to some
+    calls by itself.
+
+    They may raise only `FatalConnectionError`, and must report the events of each call in order."""
     for server in (ServerConnection(0), QuickConnection(0, {"/a.B/C": bytes.upper})):
         _talk(server, parts)
 
@@ -55,7 +57,7 @@ def _refuse(server: ServerConnection, stream: int) -> None:
 
 
 def listen(parts: list[bytes]) -> None:
-    """Gives the bytes to a client with one call, which must end exactly once."""
+    """Feeds the chunks to a client with one open call, which must end exactly once."""
     client = ClientConnection(0, "x")
     client.send(client.call("/a.B/C"), b"x", last=True)
     client.take()
@@ -78,7 +80,7 @@ def one_server(data: bytes) -> None:
 
 
 def said() -> tuple[bytes, bytes]:
-    """The bytes that a client and a server send for two calls; the client's without the preface."""
+    """Returns the bytes that a client (without the preface) and a server send for two calls."""
     client, server = ClientConnection(0, "x"), ServerConnection(0)
     first, second = client.call("/a.B/C", (("a-bin", b"1"),), timeout_s=1), client.call("/a.B/D")
     client.send(first, b"question", last=True)

@@ -1,4 +1,4 @@
-"""One caller of every kind, and a node that knows them all."""
+"""Defines one caller per permission type and a policy store that contains them all."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rocinante.server.auth.policy_store import AccessKeyring
 from tests.support.policy_stores import OLD
 
 ADMIN: Final = OLD
-"""The token in the token file."""
+"""The admin token in the token file."""
 RIGHTS: Final = {
     "operator": ["admin"],
     "node": ["peer"],
@@ -26,7 +26,7 @@ RIGHTS: Final = {
     "reads sticks": ["sticks: read"],
     "writes sticks": ["sticks: write"],
 }
-"""Name of the caller → its rights."""
+"""Maps each caller name to its permissions."""
 TOKENS: Final = {name: f"{number:02}-{name}".replace(" ", ".").ljust(20, "x") for number, name in enumerate(RIGHTS)}
 STRANGERS: Final = {"nobody": "", "unknown": "nobody-has-this-token"}
 

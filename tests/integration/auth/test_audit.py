@@ -1,4 +1,4 @@
-"""The audit log: a line for each change, by whichever way it came, with neither values nor tokens."""
+"""Tests that the audit log has one record per change on every API, and never contains values or tokens."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def keys(tmp_path: Path) -> AccessKeyring:
 
 
 def lines(keys: AccessKeyring, path: Path) -> list[dict[str, Any]]:
-    """All of them, once the last is written."""
+    """Closes the audit log, checks that it contains no secrets, and returns all of its records."""
     keys.audit.close()
     assert SECRET.decode() not in path.read_text()
     assert not any(token in path.read_text() for token in (ADMIN, *TOKENS.values()))
@@ -50,7 +50,7 @@ def lines(keys: AccessKeyring, path: Path) -> list[dict[str, Any]]:
 PUT = etcd.RequestOp(request_put=etcd.PutRequest(key=b"/a/t", value=SECRET))
 GET = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"/a/t"))
 CALLS = [
-    # caller, method, request, what is said of it
+    # caller, method, request, expected `what` field (None: not audited)
     ("writes /a/", "etcdserverpb.KV/Put", etcd.PutRequest(key=b"/a/k", value=SECRET), "/a/k"),
     ("writes /a/", "etcdserverpb.KV/Put", etcd.PutRequest(key=b"/b/k", value=SECRET), None),
     ("writes /a/", "etcdserverpb.KV/Range", etcd.RangeRequest(key=b"/a/k"), None),
@@ -79,7 +79,7 @@ CALLS = [
 
 @either_transport
 def test_calls_of_grpc(keys: AccessKeyring, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]) -> None:
-    wire = Wire(f"127.0.0.1:{serve(node, keyring=keys).port}")
+    wire = Wire(f"127.0.0.1:{serve(node, policy_store=keys).port}")
     for caller, method, request, _ in CALLS:
         call = wire.channel.unary_unary(f"/{method}", type(request).SerializeToString, bytes)
         call.future(request, metadata=bearer_metadata(TOKENS[caller]), timeout=30).exception()
@@ -126,7 +126,7 @@ def test_etcds_api_over_http(
     keys: AccessKeyring, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]
 ) -> None:
     server = RestServer(node, host="127.0.0.1", port=0, threads=8, keyring=keys)
-    server.serve_methods(serve(node, keyring=keys).methods)
+    server.serve_methods(serve(node, policy_store=keys).methods)
     server.start()
     body = {"key": base64.b64encode(b"/a/k").decode(), "value": base64.b64encode(SECRET).decode()}
     url, headers = f"http://127.0.0.1:{server.port}/v3/kv/put", bearer(TOKENS["writes /a/"])
@@ -142,9 +142,9 @@ def test_etcds_api_over_http(
 
 
 def test_the_file_may_be_moved_away_and_must_be_one(keys: AccessKeyring, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="the audit log cannot be written: Is a directory"):
+    with pytest.raises(ConfigError, match="cannot write the audit log: Is a directory"):
         keys.audit.adopt(to_log=False, file=tmp_path)
-    assert keys.audit.is_on, "it goes on as before"
+    assert keys.audit.is_on, "the previous configuration must stay in effect"
     assert (tmp_path / "audit").stat().st_mode & 0o777 == 0o640
     (tmp_path / "audit").rename(tmp_path / "audit.1")
     keys.audit.adopt(to_log=False, file=tmp_path / "audit")
@@ -154,7 +154,7 @@ def test_the_file_may_be_moved_away_and_must_be_one(keys: AccessKeyring, tmp_pat
 def test_a_client_that_hangs_up(
     keys: AccessKeyring, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]
 ) -> None:
-    wire = Wire(f"127.0.0.1:{serve(node, keyring=keys).port}")
+    wire = Wire(f"127.0.0.1:{serve(node, policy_store=keys).port}")
     node.be_slow()
     before = node.proposals
     request = etcd.PutRequest(key=b"/a/k", value=SECRET)

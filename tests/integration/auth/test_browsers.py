@@ -1,4 +1,4 @@
-"""Browsers get a login page and a cookie, and pages of other sites cannot use that cookie."""
+"""Tests browser login: the login page, session cookies and protection against cross-site requests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SCRIPT = {"X-Requested-With": "XMLHttpRequest"}
 
 @pytest.fixture
 def closed() -> Iterator[Rest]:
-    """A node that requires a login."""
+    """Serves a node that requires a login."""
     with LocalNode() as node:
         server = RestServer(node, host="127.0.0.1", port=0, threads=8, keyring=keyring())
         server.start()
@@ -54,18 +54,18 @@ def test_a_session_is_its_owners_and_ends_with_his_right(closed: Rest) -> None:
     assert answer.json() == {"name": "writes keys"}
     cookie = answer.headers["set-cookie"]
     assert all(part in cookie for part in ("; HttpOnly", "; SameSite=Strict", "; Path=/", "; Max-Age=3600"))
-    assert "Secure" not in cookie, "it would never come back over plain HTTP"
+    assert "Secure" not in cookie, "a Secure cookie is never sent over plaintext HTTP"
     assert TOKENS["writes keys"] not in cookie
     assert closed.json("GET", "/v1/login")["rights"] == ["keys: write"]
     assert closed.http.get("/", headers=BROWSER).status_code == 200
     closed.json("PUT", "/v1/kv/k", content=b"v")
-    assert "it needs `flows: read`" in closed.error("GET", "/v1/flows", 403)
-    assert closed.http.get("/v1/flows", headers=bearer(ADMIN)).status_code == 200, "a token counts more"
+    assert "lacks the required permission `flows: read`" in closed.error("GET", "/v1/flows", 403)
+    assert closed.http.get("/v1/flows", headers=bearer(ADMIN)).status_code == 200, "a token must override the cookie"
     with closed.http.stream("GET", "/v1/events?types=kv") as stream:
         chunks = stream.iter_bytes()
         assert next(chunks)
         closed.server._context.keyring.adopt(Tokens(NEW, (NEW,), anonymous=False), ())
-        assert b"event: kv" not in b"".join(chunks), "it ends"
+        assert b"event: kv" not in b"".join(chunks), "the stream must close without an event"
     assert closed.http.get("/v1/login").status_code == 401
 
 
@@ -78,7 +78,7 @@ def test_logging_out_ends_it_for_copies_of_the_cookie_too(closed: Rest) -> None:
 
 
 def test_a_token_that_is_none(closed: Rest) -> None:
-    assert "the one that was presented is unknown" in closed.error("POST", "/v1/login", 401, json={"token": NEW})
+    assert "the presented token is unknown" in closed.error("POST", "/v1/login", 401, json={"token": NEW})
     assert "token: is missing" in closed.error("POST", "/v1/login", 400, json={})
     assert closed.server._context.keyring.refused == 1
 
@@ -99,11 +99,11 @@ def test_a_page_of_another_site_changes_nothing(closed: Rest) -> None:
 
 
 def test_a_form_of_another_site_changes_nothing_where_nobody_is_asked_who_he_is(rest: Rest) -> None:
-    """A browser sends it without asking first, and over plain HTTP it says only where it is from."""
+    """Browsers submit forms without a preflight request, and over plaintext HTTP only `Origin` identifies the site."""
     body = '{"key": "aw==", "value": "dg=="}'
     for kind in ("text/plain", "application/x-www-form-urlencoded", "multipart/form-data; boundary=x", ""):
         headers = {"Origin": "http://example.com", "Content-Type": kind}
-        assert "another site" in rest.error("POST", "/v3/kv/put", 403, content=body, headers=headers)
+        assert "cross-site write requests" in rest.error("POST", "/v3/kv/put", 403, content=body, headers=headers)
     own = {"Origin": f"http://127.0.0.1:{rest.server.port}", "Content-Type": "text/plain"}
     assert rest.http.post("/v3/kv/put", content=body, headers=own).status_code != 403
     behind_proxy = {"Origin": "http://proxy.example", "Content-Type": "application/json"}
@@ -129,4 +129,4 @@ def test_a_cookie_holds_at_all_nodes_for_an_hour_and_cannot_be_made_up(monkeypat
     assert here.find(policy, cookie) is None
     assert here.find(policy, renewed) is not None
     here.end(policy, renewed)
-    assert here.find(policy, renewed) is None, "it is the same session"
+    assert here.find(policy, renewed) is None, "a renewed cookie belongs to the same session"

@@ -1,5 +1,5 @@
-"""Real nodes with an access file: what each failure says, rights that change while all goes on, and secrets that stand
-nowhere."""
+"""Tests real nodes with an access file: error messages, permission changes at run time, and the absence of secret
+leaks."""
 
 from __future__ import annotations
 
@@ -66,9 +66,9 @@ def test_rights_hold_change_and_end_streams(closed: Cluster, tmp_path: Path) -> 
         writer.kv.put("/w/k", b"1")
         found = reader.kv.get("/w/k")
         assert found is not None
-        with pytest.raises(PermissionDenied, match="reader has no right to this: it needs `"):
+        with pytest.raises(PermissionDenied, match="reader lacks the required permission `"):
             reader.kv.put("/w/k", b"2")
-        with pytest.raises(PermissionDenied, match=r"it needs `keys: write /x`"):
+        with pytest.raises(PermissionDenied, match=r"lacks the required permission `keys: write /x`"):
             writer.kv.put("/x", b"2")
         ended: list[RocinanteError] = []
 
@@ -82,22 +82,22 @@ def test_rights_hold_change_and_end_streams(closed: Cluster, tmp_path: Path) -> 
         watcher.start()
         write_access(tmp_path / "access.yaml", "flows: write")
         reload(
-            closed, "configuration reloaded: the access tokens (1 accepted; presents the first; 3 callers with rights)"
+            closed, "configuration reloaded: the access tokens (1 accepted; sends the first token to peers; 3 callers in the access file)"
         )
         watcher.join(30)
         assert not watcher.is_alive()
-        assert "it needs `keys: read" in str(ended[0])
+        assert "lacks the required permission `keys: read" in str(ended[0])
         with pytest.raises(PermissionDenied):
             writer.kv.get("/w/k")
-        assert reader.kv.get("/w/k") is not None, "he has what he had"
+        assert reader.kv.get("/w/k") is not None, "the reader's permissions must be unchanged"
 
 
 def test_each_failure_says_what_it_is_and_no_secret_stands_anywhere(closed: Cluster, tmp_path: Path) -> None:
     url, said = closed.nodes[1].url, []
     for token, problem in (
-        ("", "none was presented"),
-        (UNKNOWN, "the one that was presented is unknown"),
-        (EXPIRED, "the access of left has expired: it was until 2020-01-01"),
+        ("", "no token was presented"),
+        (UNKNOWN, "the presented token is unknown"),
+        (EXPIRED, "access for left expired: it was valid until 2020-01-01"),
     ):
         for client in (Client([closed.endpoint(1)], token=token), RestClient(url, token=token)):
             with client, pytest.raises(Unauthenticated, match=problem) as refused:
@@ -113,7 +113,7 @@ def test_each_failure_says_what_it_is_and_no_secret_stands_anywhere(closed: Clus
         said += [logged_in.text, str(logged_in.headers), httpx.get(f"{url}/v1/login", cookies=logged_in.cookies).text]
         said.append(httpx.get(f"{url}/v1/status", params={"token": token}, headers=bearer(OLD)).text.replace(token, ""))
     (tmp_path / "access.yaml").write_text(f"callers: [{{name: x, token: {UNKNOWN}, may: admin}}]")
-    reload(closed, "callers[0].token: expected the hash of a token")
+    reload(closed, "callers[0].token: expected a token hash")
     said.append(httpx.get(f"{url}/metrics", headers=bearer(OLD)).text)
     said += [Path(f"/proc/{closed.pid(number)}/cmdline").read_text() for number in closed.nodes]
     said += [node.log.read_text() for node in closed.nodes.values()]
@@ -124,7 +124,7 @@ def test_each_failure_says_what_it_is_and_no_secret_stands_anywhere(closed: Clus
 
 
 def test_datacenters_that_are_no_more_to_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each has a token of its own, by which the other gives it flows, and nothing else."""
+    """Each datacenter has its own token, which lets it replicate flows from the other one and do nothing else."""
     monkeypatch.delenv(VARIABLE, raising=False)
     own = {}
     for name, token, other, its in (("dc1", OLD, "dc2", NEW), ("dc2", NEW, "dc1", OLD)):

@@ -1,7 +1,6 @@
-"""Every method of gRPC and every route of REST states the right that it needs, and admits only callers that have it.
+"""Tests that every gRPC method and REST route declares a required permission and accepts only callers that have it.
 
-`WHO` is written by hand: add each new method, with the callers that may use it.
-"""
+`ALLOWED_CALLERS` is maintained manually: add each new method with the callers that may use it."""
 
 from __future__ import annotations
 
@@ -118,7 +117,8 @@ ROUTES: Final = (
 WHO: Final = {f"/{service}/{method}": who for who, service, methods in METHODS for method in methods.split()} | {
     route: who for who, routes in ROUTES for route in routes.split(", ")
 }
-"""Method or route → the callers that may use it, with an empty request, or one for `/a/k` or a flow of zone 7."""
+"""Maps each method or route to the callers that may use it with an empty request, the key `/a/k` or a flow in zone
+7."""
 FLOW_OF_ZONE_7: Final = "00070406" + "0" * 24
 REFUSED: Final = {"UNAUTHENTICATED", "PERMISSION_DENIED"}
 
@@ -165,11 +165,12 @@ AT_ONCE = {
     "/v3electionpb.Election/Leader": election_pb2.LeaderRequest(name=b"/a/led").SerializeToString(),
     "/v3electionpb.Election/Observe": election_pb2.LeaderRequest(name=b"/a/led").SerializeToString(),
 }
-"""Requests for methods that would wait with an empty request, or that need keys."""
+"""Requests for methods that block on an empty request or that need keys."""
 
 
 def verdict(channel: Any, path: str, token: str) -> str:
-    """The code with which a call with an empty request ends, or OK once it has an answer."""
+    """Calls the method at `path` with a minimal request and returns the status code name, or OK after the first
+    response."""
     request = AT_ONCE.get(path, b"")
     call = channel.stream_stream(path, bytes, bytes)(iter([request]), metadata=bearer_metadata(token), timeout=30)
     try:
@@ -183,7 +184,7 @@ def verdict(channel: Any, path: str, token: str) -> str:
 
 @cache
 def declared() -> set[str]:
-    """All methods of the services that are served."""
+    """Returns the paths of all methods that the proto files declare for the served services."""
     files = (rpc_pb2, lock_pb2, election_pb2, admin_pb2, cluster_pb2, flow_pb2, link_pb2, stick_pb2)
     services: list[ServiceDescriptor] = [
         service for file in files for service in file.DESCRIPTOR.services_by_name.values()

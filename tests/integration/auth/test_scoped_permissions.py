@@ -1,5 +1,4 @@
-"""Rights for a part of the data: keys with a prefix, flows of a zone, a datacenter. They suffice inside of it and not
-outside, by every interface."""
+"""Tests that permissions scoped to a key prefix, flow zone or datacenter apply only within that scope, on every API."""
 
 from __future__ import annotations
 
@@ -34,12 +33,12 @@ from tests.support.ca import Authority
 from tests.support.local_node import LocalNode
 
 BY_PREFIX, BY_ZONE = "writes /a/", "writes zone 7"
-"""The first reads /b/ too."""
+"""Caller names. `PREFIX_CALLER` can also read /b/."""
 END = b"\0"
 
 
 class ByName(Wire):
-    """Calls that all present one caller's token."""
+    """A gRPC test connection that sends one caller's token with its calls."""
 
     def __init__(self, target: str, token: str) -> None:
         super().__init__(target)
@@ -59,7 +58,7 @@ class ByName(Wire):
 
 @pytest.fixture
 def callers(node: LocalNode, serve: Callable[..., GrpcServer]) -> Iterator[Callable[[str], ByName]]:
-    server = serve(node, keyring=keyring())
+    server = serve(node, policy_store=keyring())
     made: list[ByName] = []
 
     def caller(name: str) -> ByName:
@@ -84,7 +83,7 @@ def delete_op(key: bytes, end: bytes = b"") -> etcd.RequestOp:
 
 
 KEYS = [
-    # method, request, may it
+    # method, request, is allowed
     ("Put", etcd.PutRequest(key=b"/a/k"), True),
     ("Put", etcd.PutRequest(key=b"/a"), False),
     ("Put", etcd.PutRequest(key=b"/b/k"), False),
@@ -117,7 +116,7 @@ def test_keys_by_their_prefix(callers: Callable[[str], ByName]) -> None:
         code = wire.code(f"/etcdserverpb.KV/{method}", request)
         assert code == ("OK" if may else "PERMISSION_DENIED"), f"{method} {request}"
     refused = wire.fail("/etcdserverpb.KV/Put", etcd.PutRequest(key=b"/b/k", value=b"v"), metadata=wire.metadata)
-    assert refused.text == "writes /a/ has no right to this: it needs `keys: write /b/k`"
+    assert refused.text == "writes /a/ lacks the required permission `keys: write /b/k`"
 
 
 def test_watches_of_keys(callers: Callable[[str], ByName]) -> None:
@@ -127,7 +126,7 @@ def test_watches_of_keys(callers: Callable[[str], ByName]) -> None:
     for key, end in ((b"/c/k", b""), (b"", END), (b"/b/", END)):
         refused = client.create(key=key, range_end=end)
         assert refused.canceled
-        assert "it needs `keys: read" in refused.cancel_reason
+        assert "lacks the required permission `keys: read" in refused.cancel_reason
     client.end()
 
 
@@ -142,7 +141,7 @@ def only(zone: int | None) -> flow_pb2.FlowFilter:
 
 NAMED = FlowRecord(flow(8).original, backend_name="b")
 FLOWS = [
-    # method, request, may it
+    # method, request, is allowed
     ("Put", flow_pb2.PutFlowsRequest(batch=batch(flow(7))), True),
     ("Put", flow_pb2.PutFlowsRequest(batch=batch(flow(7), flow(8))), False),
     ("Put", flow_pb2.PutFlowsRequest(batch=batch(flow(8, "[2001:db8::2]:1"))), False),
@@ -199,7 +198,7 @@ def http(node: LocalNode) -> Iterator[Callable[..., httpx.Response]]:
 
 
 PLACES = [
-    # caller, method, path, more, may he
+    # caller, method, path, request arguments, is allowed
     (BY_PREFIX, "PUT", "/v1/kv//a/k", {"content": b"v"}, True),
     (BY_PREFIX, "PUT", "/v1/kv//b/k", {"content": b"v"}, False),
     (BY_PREFIX, "DELETE", "/v1/kv//b/k", {}, False),
@@ -228,20 +227,20 @@ def test_the_same_by_rest(http: Callable[..., httpx.Response]) -> None:
         answer = http(name, method, path, **more)
         assert answer.status_code == (200 if may else 403), f"{name}: {method} {path}: {answer.text}"
         if not may:
-            assert "it needs `" in answer.json()["error"]["message"]
+            assert "lacks the required permission `" in answer.json()["error"]["message"]
 
 
 def test_a_stream_ends_with_a_right_that_has_a_date(node: LocalNode, serve: Callable[..., GrpcServer]) -> None:
     token, may = TOKENS["reads keys"], (parse_right("keys: read"),)
     keys = AccessKeyring(Tokens(anonymous=False), [Listed("a", (hash_of(token),), (), may, time.time() + 1.5, "now")])
-    wire = Wire(f"127.0.0.1:{serve(node, keyring=keys).port}")
+    wire = Wire(f"127.0.0.1:{serve(node, policy_store=keys).port}")
     client = WatchClient(wire, bearer_metadata(token))
     assert client.create(key=b"k").created
     with pytest.raises(grpc.RpcError) as ended:
         client.next()
-    assert failure(ended.value)[:2] == ("UNAVAILABLE", "the right to it has expired")
+    assert failure(ended.value)[:2] == ("UNAVAILABLE", "the permission for this stream has expired")
     refused = wire.fail("/etcdserverpb.KV/Range", etcd.RangeRequest(key=b"k"), metadata=bearer_metadata(token))
-    assert refused[:2] == ("UNAUTHENTICATED", "the access of a has expired: it was until now")
+    assert refused[:2] == ("UNAUTHENTICATED", "access for a expired: it was valid until now")
     wire.close()
 
 
@@ -249,7 +248,7 @@ def test_a_name_in_a_certificate_is_as_good_as_a_token(
     node: LocalNode, serve: Callable[..., GrpcServer], tmp_path: Path
 ) -> None:
     authority = Authority(tmp_path)
-    server = serve(node, keyring=keyring(), tls=authority.tls())
+    server = serve(node, policy_store=keyring(), tls=authority.tls())
     root = authority.path.read_bytes()
     for name, code in (
         ("reads-keys.example", "INVALID_ARGUMENT"),

@@ -11,6 +11,6 @@ __all__ = ["rest"]
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Rest]:
-    """For tests with many small cases that leave the node as it is."""
+    """Serves one node per module, for tests with many small cases that do not modify it."""
     with serving(allowed_hosts=["rocinante.example"]) as made:
         yield made

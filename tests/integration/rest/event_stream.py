@@ -14,7 +14,8 @@ class Event(NamedTuple):
 
 
 class Events:
-    """The events of a stream, read as the standard says; `last_id` is what a browser would go on from."""
+    """Iterates over a stream of server-sent events, parsed per the standard. `last_id` is the ID from which a browser
+    would resume."""
 
     def __init__(self, lines: Iterator[str]) -> None:
         self._lines = lines
@@ -28,7 +29,7 @@ class Events:
         for line in self._lines:
             if line and not line.startswith(":"):
                 name, _, value = line.partition(": ")
-                assert name not in fields, "a field stands twice in one event"
+                assert name not in fields, "duplicate field in one event"
                 fields[name] = value
             elif not line:
                 self.last_id = fields.get("id", self.last_id)

@@ -17,12 +17,12 @@ from rocinante.state.command import Kind
 from tests.support.local_node import LocalNode
 
 NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-"""Making httpx's own context takes longer than most tests here."""
+"""A shared TLS context, because creating httpx's default context takes longer than most of these tests."""
 
 
 @dataclass
 class Rest:
-    """A node, its REST server on a free port, and a client of it."""
+    """A node, its REST server on a free port, and an HTTP client for that server."""
 
     node: LocalNode
     server: RestServer
@@ -34,7 +34,7 @@ class Rest:
         return answer.json()
 
     def error(self, method: str, path: str, status: int, **more: Any) -> str:
-        """The message of an error with this status, whose form is checked."""
+        """Sends a request, checks the status and the format of the error, and returns its code and message."""
         answer = self.http.request(method, path, **more)
         assert answer.status_code == status, answer.text
         error = answer.json()["error"]
@@ -42,7 +42,7 @@ class Rest:
         return f"{error['code']} {error['message']}"
 
     def pages(self, method: str, path: str, **query: Any) -> Iterator[Any]:
-        """The answers to a request that is repeated with the last answer's cursor, to the last one."""
+        """Yields every page of a response, repeating the request with the previous page's cursor."""
         cursor = ""
         while True:
             page = self.json(method, path, params=query | {"cursor": cursor})
@@ -54,7 +54,7 @@ class Rest:
 
 @contextmanager
 def serving(node: LocalNode | None = None, **options: Any) -> Iterator[Rest]:
-    """`options`: of the server."""
+    """Serves `node`, or a new `LocalNode`, over REST. `options` are passed to `RestServer`."""
     with ExitStack() as running:
         made = running.enter_context(LocalNode()) if node is None else node
         server = RestServer(made, host="127.0.0.1", port=0, **{"threads": 8, **options})
@@ -71,7 +71,7 @@ def rest() -> Iterator[Rest]:
 
 
 def interrupt(rest: Rest, monkeypatch: pytest.MonkeyPatch, kind: Kind, after: int = 1) -> None:
-    """The node takes `after` commands of this kind, refuses one, and takes all others."""
+    """Makes the node accept `after` commands of this kind, reject the next one, and accept all others."""
     propose, seen = rest.node.propose, []
 
     def refusing(asked: Kind, *arguments: Any, **more: Any) -> Any:

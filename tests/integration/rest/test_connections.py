@@ -1,6 +1,7 @@
-"""Health answers whatever else waits: silent and slow connections, all threads at work. Clients that hold a connection
-without using it are cut off; the tests make the time limits short.
-"""
+"""Tests REST connection limits and timeouts, with shortened time limits.
+
+Health endpoints must respond despite idle or slow connections and busy worker threads. Clients that hold a connection
+without using it are disconnected."""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ def opened(rest: Rest) -> Iterator[ExitStack]:
 
 
 def open_many(rest: Rest, stack: ExitStack, count: int, sent: bytes = b"") -> list[socket.socket]:
-    """Connections that the server has taken, and what they sent."""
+    """Opens `count` connections to the server and writes `sent` to each."""
     made = []
     for _ in range(count):
         made.append(stack.enter_context(socket.create_connection(("127.0.0.1", rest.server.port), timeout=30)))
@@ -50,18 +51,18 @@ def open_many(rest: Rest, stack: ExitStack, count: int, sent: bytes = b"") -> li
 
 
 def has_ended(connection: socket.socket) -> bool:
-    """Whether the server has closed the connection, or its sending side."""
+    """Returns whether the server has closed the connection or shut down its sending side."""
     poll = select.poll()
     poll.register(connection, select.POLLRDHUP)
     return bool(poll.poll(0))
 
 
 def get(rest: Rest, path: str) -> httpx.Response:
-    """By a connection of its own."""
+    """Sends a GET request on a new connection."""
     return httpx.get(f"http://127.0.0.1:{rest.server.port}{path}", timeout=30, verify=NO_TLS)
 
 
-@pytest.mark.parametrize("sent", [b"", SLOW_BODY, SLOW_HEADER], ids=["silent", "slow bodies", "slow headers"])
+@pytest.mark.parametrize("sent", [b"", SLOW_BODY, SLOW_HEADER], ids=["idle", "slow bodies", "slow headers"])
 def test_health_answers_beside_too_many_connections(rest: Rest, opened: ExitStack, sent: bytes) -> None:
     many = open_many(rest, opened, 3 * MOST, sent)
     for path in ("/readyz", "/livez", "/metrics", "/v1/status"):
@@ -92,7 +93,7 @@ def test_health_answers_while_every_thread_is_at_work(rest: Rest, monkeypatch: p
     rest.node.be_slow()
     threads = 8
     headers = {"Rocinante-Timeout-Ms": "60000"}
-    monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 60)  # those that find no place wait too
+    monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 60)  # Requests without a consensus slot wait too.
 
     def put(_: int) -> int:
         url = f"http://127.0.0.1:{rest.server.port}/v1/kv/k"
@@ -109,9 +110,9 @@ def test_health_answers_while_every_thread_is_at_work(rest: Rest, monkeypatch: p
 
 PARTIAL = {
     "nothing": b"",
-    "half a header": b"GET /livez HTTP/1.1\r\nHost: local",
-    "half a body": b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\n12345",
-    "half a chunk": b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n12",
+    "partial header": b"GET /livez HTTP/1.1\r\nHost: local",
+    "partial body": b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\n12345",
+    "partial chunk": b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n12",
 }
 
 VALUE_BYTES = 512 * limits.KIB
@@ -136,7 +137,7 @@ def test_more_bytes_give_a_request_no_more_time(rest: Rest, opened: ExitStack, m
 
 
 def slow_reader(rest: Rest, stack: ExitStack, sent: bytes) -> socket.socket:
-    """A connection that has got the first byte of its answer."""
+    """Sends a request and returns the connection after reading only the first byte of the response."""
     connection = stack.enter_context(socket.socket())
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     connection.settimeout(30)
@@ -214,7 +215,7 @@ def test_without_descriptors_requests_share_the_open_lines(
     assert {each.recv(12) for each in many} == {b"HTTP/1.1 200"}
     assert get(rest, "/livez").status_code == 200
     monkeypatch.setattr(bounds, "REST_SLOT_WAIT_S", 0)
-    assert rest.http.post("/v3/watch").json()["code"] == 14, "it is to ask another node"
+    assert rest.http.post("/v3/watch").json()["code"] == 14, "the response must be UNAVAILABLE, so that the client tries another node"
 
 
 def test_stop_ends_a_worker_whose_reader_takes_nothing() -> None:
@@ -245,7 +246,7 @@ def test_stop_leaves_no_descriptor() -> None:
             server.stop()
 
     with LocalNode() as node:
-        run(node)  # libuv keeps some from its first loop
+        run(node)  # libuv keeps some descriptors from its first loop.
         before = psutil.Process().num_fds()
         run(node)
         assert psutil.Process().num_fds() <= before

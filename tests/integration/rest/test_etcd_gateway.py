@@ -1,4 +1,4 @@
-"""etcd's API as JSON. tests/differential/etcd compares the answers with those of a real etcd's gateway."""
+"""Tests the JSON gateway for the etcd API. tests/differential/etcd compares its responses with those of a real etcd."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ class Api:
         self._http = httpx.Client(base_url=url, timeout=30, verify=NO_TLS, trust_env=False)
 
     def __call__(self, path: str, **body: Any) -> Any:
-        """The answer without what differs between two clusters."""
-        answer = self._http.post(f"/v3/{path}", content=json.dumps(body))  # as `curl -d`: of no special type
+        """Calls a method and returns (success, response without its cluster-specific header, revision)."""
+        answer = self._http.post(f"/v3/{path}", content=json.dumps(body))  # Like `curl -d`, without a JSON content type.
         value = answer.json()
         header = value.pop("header", None) or value.get("result", {}).pop("header", None)
         return answer.status_code == 200, value, header and header.get("revision")
@@ -75,7 +75,7 @@ def test_who_hangs_up_leaves_the_queue(ours: str) -> None:
     first = api("lock/lock", name=b64("l"))[1]["key"]
     with pytest.raises(httpx.ReadTimeout):
         httpx.post(f"{ours}/v3/lock/lock", content=json.dumps({"name": b64("l")}), timeout=0.3)
-    until_s = time.monotonic() + 4  # less than the request's own time
+    until_s = time.monotonic() + 4  # Shorter than the request timeout.
     found: list[Any] = []
     while found != [first] and time.monotonic() < until_s:
         time.sleep(0.05)
@@ -92,7 +92,7 @@ LOCKS = {"key": b64("l/"), "range_end": b64("l0")}
 
 
 def test_who_waits_for_a_lock_leaves_room_for_the_others(ours: str) -> None:
-    """The node has 4 threads for requests."""
+    """The node has only 4 request threads."""
     api = Api(ours)
     with ThreadPoolExecutor(12) as pool:
         locks = [pool.submit(post, ours, "lock/lock", name=b64("l")) for _ in range(12)]
@@ -111,7 +111,7 @@ def test_who_hangs_up_before_the_first_answer_gives_the_place_of_his_stream_back
         text = httpx.get(f"{ours}/metrics", verify=NO_TLS).text
         return next(line for line in text.splitlines() if line.startswith("rocinante_rest_event_streams "))
 
-    with pytest.raises(httpx.ReadTimeout):  # nobody leads there, so there is nothing to tell
+    with pytest.raises(httpx.ReadTimeout):  # The election has no leader, so no response is sent.
         httpx.post(f"{ours}/v3/election/observe", content=json.dumps({"name": b64("e")}), timeout=0.3)
     until_s = time.monotonic() + 30
     while open_streams() != "rocinante_rest_event_streams 0.0":
@@ -122,7 +122,7 @@ def test_who_hangs_up_before_the_first_answer_gives_the_place_of_his_stream_back
 def test_who_watches_takes_no_connection_from_the_others(ours: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 5)
     monkeypatch.setattr(bounds, "REST_WAITING_CONNECTIONS_MAX", 10)
-    monkeypatch.setattr(bounds, "REST_SILENCE_S", 0)  # that of an answered request makes room at once
+    monkeypatch.setattr(bounds, "REST_SILENCE_S", 0)  # A connection can be evicted as soon as its request completes.
     assert post(ours, "lease/grant", ID=7, TTL=60).status_code == 200
     with ExitStack() as open_streams:
         http = open_streams.enter_context(httpx.Client(timeout=30, verify=NO_TLS, limits=httpx.Limits()))
@@ -135,7 +135,7 @@ def test_who_watches_takes_no_connection_from_the_others(ours: str, monkeypatch:
         assert post(ours, "kv/put", key=b64("k")).status_code == 200
         monkeypatch.setattr(bounds, "REST_CONNECTIONS_MAX", 0)
         monkeypatch.setattr(bounds, "REST_SILENCE_S", 60)
-        assert post(ours, "kv/put", key=b64("k")).json()["code"] == 14, "it is to ask another node"
+        assert post(ours, "kv/put", key=b64("k")).json()["code"] == 14, "the response must be UNAVAILABLE, so that the client tries another node"
         assert post(ours, "lease/keepalive", ID=7).json()["result"]["TTL"] == "60"
 
 
@@ -171,7 +171,7 @@ def test_a_lease_is_renewed_while_every_thread_waits(ours: str, local: LocalNode
         wait_until(lambda: local.proposals > accepted)
         local.be_normal()
         assert renewal.result().json()["result"]["TTL"] == "60"
-        assert {put.result().status_code for put in puts} <= {200, 503}, "whom a node has no room for asks another"
+        assert {put.result().status_code for put in puts} <= {200, 503}, "an overloaded node must return 503"
 
 
 def test_a_stream_that_fails_before_its_first_answer_has_the_errors_status(ours: str, local: LocalNode) -> None:
@@ -208,7 +208,7 @@ def test_what_is_wrong_is_said_in_etcds_form(ours: str) -> None:
         "code": 5,
         "message": "etcdserver: requested lease not found",
     }
-    assert "none of etcd's methods" in api("kv/none")[1]["error"]
+    assert "is not a supported etcd method" in api("kv/none")[1]["error"]
     api.close()
     with httpx.Client(base_url=ours, verify=NO_TLS, trust_env=False) as http:
         version = post(ours, "maintenance/status").json()["version"]

@@ -1,4 +1,4 @@
-"""Server-sent events."""
+"""Tests the server-sent event stream at `GET /v1/events`."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ def test_a_stream_is_resumed_behind_the_last_id(rest: Rest) -> None:
 
 
 def test_a_stream_that_told_nothing_is_resumed_too(rest: Rest) -> None:
-    """From where it began, and later from where the node was: nothing that it missed is there to be told."""
+    """The stream's ID is first its start index and later the node's applied index, which skips only filtered
+    changes."""
     with events(rest, "types=kv,role&prefix=b") as stream:
         assert next(stream).name == "role"
         begun = stream.last_id
@@ -109,8 +110,8 @@ def test_prefix_summary_and_status(rest: Rest) -> None:
 @pytest.mark.parametrize(
     ("query", "says"),
     [
-        ("types=kv,foo", "types: has 'foo'"),
-        ("flows=some", "flows: is one of full, summary"),
+        ("types=kv,foo", "types: contains 'foo'"),
+        ("flows=some", "flows: must be one of full, summary"),
         ("from_index=x", "from_index: must be"),
         ("from=1", "from: is not a parameter"),
     ],
@@ -129,7 +130,7 @@ def test_what_is_no_longer_kept_is_said_with_the_index_to_go_on_from(rest: Rest)
 def test_a_reader_that_is_too_slow_is_told_so() -> None:
     with LocalNode(watch_events_max=4) as node, serving(node) as rest:
         environ = {"REQUEST_METHOD": "GET", "bottle.raw_path": "/v1/events"}
-        caller = SimpleNamespace(now=lambda: ANYBODY)
+        caller = SimpleNamespace(current_principal=lambda: ANYBODY)
         ask = Ask(RestContext(node, consensus_slots=1), environ, {}, ANYBODY, caller)
         stream = EventStream(ask, Wanted(frozenset({"kv"})))
         chunks = stream.chunks()
@@ -139,12 +140,12 @@ def test_a_reader_that_is_too_slow_is_told_so() -> None:
         *_, answer = chunks
         stream.close()
     assert b"event: fell-behind" in answer
-    assert b"the watch fell behind" in answer
+    assert b"the watch fell too far behind" in answer
 
 
 def test_a_stream_whose_token_is_taken_away_while_it_begins_is_refused() -> None:
     keyring = ChangesInBetween()
-    with serving(keyring=keyring) as rest:
+    with serving(policy_store=keyring) as rest:
         assert rest.http.get("/v1/events", headers=bearer(OLD)).status_code == 401
         assert keyring.asked == 2
         assert rest.node.watchers == 0
@@ -166,7 +167,7 @@ def test_a_node_that_is_not_ready_streams_its_role_and_status_and_counts_once_it
         assert next(stream).data["status"]["not_ready_reason"] == "replaying the log"
         rest.node.be_normal()
         assert next(event for event in stream if event.name == "role").data["role"] == "leader"
-        for _ in range(2):  # the first status may be sent with the role, before changes are watched again
+        for _ in range(2):  # The first status may be sent with the role, before the watch on changes is restarted.
             next(stream)
         rest.http.put("/v1/kv/a", content=b"1")
         assert next(event for event in stream if event.name == "status" and event.data["counts"]["kv_events"])
@@ -184,5 +185,5 @@ def test_flows_are_filtered_as_in_a_list(rest: Rest) -> None:
         assert [(item["source"]["address"], item["origin"]) for item in event.data["flows"]] == [("192.0.2.1", "dc1")]
         rest.json("DELETE", "/v1/flows?all")
         gone = next(stream)
-        assert (gone.data["type"], gone.data["records"]) == ("delete", 2), "the state of what went is not known"
+        assert (gone.data["type"], gone.data["records"]) == ("delete", 2), "the TCP state of a deleted flow is unknown"
     assert "address" in rest.error("GET", "/v1/events?address=x", 400)

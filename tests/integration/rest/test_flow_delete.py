@@ -1,4 +1,4 @@
-"""DELETE /v1/flows?… and POST /v1/flows/cut?…"""
+"""Tests deleting flows by filter (`DELETE /v1/flows`) and cutting their connections (`POST /v1/flows/cut`)."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def test_it_goes_on_by_cursor(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize(
     ("query", "text"),
     [
-        ("", "all: without any filter"),
+        ("", "all: must be true to delete all flows without a filter"),
         ("?address=x", "address"),
         ("?all=perhaps", "all"),
         ("?all&cursor=zz", "cursor"),
         ("?all&colour=red", "colour"),
-        ("?backend=&origin=*", "backend: is given and empty"),
-        ("?state=NONE&address=", "address: is given and empty"),
+        ("?backend=&origin=*", "backend: must not be empty"),
+        ("?state=NONE&address=", "address: must not be empty"),
         (f"?all&origin={'x' * 64}", "origin"),
     ],
 )
@@ -44,7 +44,7 @@ def test_what_cannot_be_names_the_parameter_and_deletes_nothing(shared: Rest, qu
 
 
 def test_a_deletion_that_is_interrupted_says_how_far_it_came(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client that sends its request again would count only the rest."""
+    """Without the partial count, a client that retries would count only the remaining flows."""
     write(rest, flow(), flow("2001:db8::9"))
     interrupt(rest, monkeypatch, Kind.FLOW_DELETE_WHERE)
     with RestClient(str(rest.http.base_url), discover=False) as client:
@@ -69,12 +69,12 @@ def test_a_cut_goes_on_by_cursor(rest: Rest, monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize(
     ("query", "text"),
     [
-        ("", "all: without any filter"),
+        ("", "all: must be true to cut all connections without a filter"),
         ("?address=x", "address"),
-        ("?id=zz", "id: must be hex digits"),
-        ("?id=00", "id: is not a flow"),
-        ("?id=00000406c0000201c6336407a11201bb&port=1", "id: names flows"),
-        ("?backend=&port=443", "backend: is given and empty"),
+        ("?id=zz", "id: must be hexadecimal"),
+        ("?id=00", "id: is not a valid flow key"),
+        ("?id=00000406c0000201c6336407a11201bb&port=1", "id: cannot be combined with a filter"),
+        ("?backend=&port=443", "backend: must not be empty"),
         ("?all&colour=red", "colour"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Flows over HTTP."""
+"""Tests the REST endpoints for flows."""
 
 from __future__ import annotations
 
@@ -57,11 +57,11 @@ def test_a_list_has_an_order_and_a_count(rest: Rest) -> None:
     for page in rest.pages("GET", "/v1/flows", order="bytes", limit=2):
         assert page["matching"] == page["total"] == 6
         ports += [item["source"]["port"] for item in page["flows"]]
-    assert ports == [2000, 5000, 3000, 1000, 4000], "a record of which there is a newer one is left out"
+    assert ports == [2000, 5000, 3000, 1000, 4000], "a superseded record must be omitted"
     assert rest.json("GET", "/v1/flows?count&port=3000")["matching"] == 1
     assert "matching" not in rest.json("GET", "/v1/flows")
     rest.json("POST", "/v1/flows", json=page)
-    assert "another order" in rest.error("GET", "/v1/flows?order=bytes&cursor=AAAA", 400)
+    assert "different sort order" in rest.error("GET", "/v1/flows?order=bytes&cursor=AAAA", 400)
     assert "order" in rest.error("GET", "/v1/flows?order=size", 400)
 
 
@@ -75,25 +75,25 @@ def test_a_batch_in_a_session_is_counted_once(rest: Rest) -> None:
 JSON_HEADERS = {"Content-Type": "application/json"}
 BAD = [
     ({"json": {}}, "body: must be a list of flows"),
-    ({"json": []}, "body: is an empty list"),
+    ({"json": []}, "body: must not be an empty list"),
     ({"json": [1]}, "flows[0]: must be an object"),
-    ({"content": b"[", "headers": JSON_HEADERS}, "body: is not JSON"),
-    ({"content": b"[" * 100_000, "headers": JSON_HEADERS}, "body: is not JSON"),
-    ({"content": b"[NaN]", "headers": JSON_HEADERS}, "body: is not JSON: NaN"),
+    ({"content": b"[", "headers": JSON_HEADERS}, "body: is not valid JSON"),
+    ({"content": b"[" * 100_000, "headers": JSON_HEADERS}, "body: is not valid JSON"),
+    ({"content": b"[NaN]", "headers": JSON_HEADERS}, "body: is not valid JSON: NaN"),
     ({"content": b"[]", "headers": {"Content-Type": "text/plain"}}, "content-type: must be application/json"),
     ({"content": b"[]"}, "content-type: must be application/json, not 'absent'"),
     ({"json": [flow(), flow(port=70_000)]}, "flows[1].source.port: 70000 is not in 0 to 65535"),
-    ({"json": [flow(port=True)]}, "flows[0].source.port: must be a whole number"),
+    ({"json": [flow(port=True)]}, "flows[0].source.port: must be an integer"),
     ({"json": [flow("192.0.2.300")]}, "flows[0].source.address"),
     ({"json": [flow(protocol="tpc")]}, "flows[0].protocol"),
     ({"json": [flow(protocol=None)]}, "flows[0].protocol: is missing"),
     ({"json": [flow(tcp_state="OPEN")]}, "flows[0].tcp_state: must be one of NONE"),
-    ({"json": [flow(flags=["HAS_REPLY"])]}, "flows[0].flags: has 'HAS_REPLY'"),
+    ({"json": [flow(flags=["HAS_REPLY"])]}, "flows[0].flags: contains 'HAS_REPLY'"),
     ({"json": [flow(mark=2**32)]}, "flows[0].mark"),
     ({"json": [flow(bytes_reply=-1)]}, "flows[0].bytes_reply"),
     ({"json": [flow(colour="red")]}, "flows[0].colour: is not a field of a flow"),
     ({"json": [flow(destination={"address": "::1", "port": 1})]}, "flows[0].destination.address"),
-    ({"json": [flow(application_data="!")]}, "flows[0].application_data: is not base64"),
+    ({"json": [flow(application_data="!")]}, "flows[0].application_data: is not valid base64"),
     ({"json": [flow(application_data="A" * 1400)]}, "flows[0].application_data: is longer than 1024 bytes"),
     ({"json": [flow(backend_name="x" * 256)]}, "flows[0].backend_name"),
     ({"json": [flow(reply=5)]}, "flows[0].reply: must be an object"),
@@ -115,9 +115,9 @@ BAD_QUERIES = [
     ("/v1/flows?state=open", "state"),
     ("/v1/flows?zone=x", "zone"),
     ("/v1/flows?colour=red", "colour: is not a parameter"),
-    ("/v1/flows?consistency=maybe", "consistency: is one of linearizable, stale"),
-    ("/v1/flows/xyz", "id: must be hex digits"),
-    ("/v1/flows/00", "id: is not a flow's key"),
+    ("/v1/flows?consistency=maybe", "consistency: must be one of linearizable, stale"),
+    ("/v1/flows/xyz", "id: must be hexadecimal"),
+    ("/v1/flows/00", "id: is not a valid flow key"),
 ]
 
 
@@ -145,7 +145,7 @@ def test_an_answer_can_be_posted_again_and_null_says_nothing(rest: Rest) -> None
     assert rest.json("POST", "/v1/flows", json=answer)["records"] == 2
     assert rest.json("GET", "/v1/flows") == answer
     assert rest.json("POST", "/v1/flows", json=[flow(" 192.0.2.8 ", mark=5.0, zone="7")])["records"] == 1
-    assert 'mark: must be a whole number, not "x"' in rest.error("POST", "/v1/flows", 400, json=[flow(mark="x")])
+    assert 'mark: must be an integer, not "x"' in rest.error("POST", "/v1/flows", 400, json=[flow(mark="x")])
     nothing = dict.fromkeys(set(FULL) - {"protocol", "source", "destination"})
     assert rest.json("POST", "/v1/flows", json=[flow("192.0.2.9") | nothing])["records"] == 1
     assert "protocol: is missing" in rest.error("POST", "/v1/flows", 400, json=[flow() | {"protocol": None}])
@@ -153,7 +153,7 @@ def test_an_answer_can_be_posted_again_and_null_says_nothing(rest: Rest) -> None
 
 @pytest.mark.parametrize("begin", [b"{", b'{"total":', b'{"flows":'])
 def test_a_long_body_that_is_no_such_answer_is_taken_as_it_is(begin: bytes) -> None:
-    """A search that tried each of its places would not end."""
+    """The body is so long that a search from every offset would not finish."""
     body = begin + b" " * (bounds.REST_BODY_BYTES_MAX - len(begin))
     assert _list_in(body) is body
 

@@ -1,4 +1,4 @@
-"""A request about flows means the same by gRPC and by REST: both answer a table of requests, good and bad, alike."""
+"""Tests that gRPC and REST respond identically to the same valid and invalid flow requests."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def wire(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wire]:
 
 
 def by_rest(rest: Rest, method: str, path: str, query: dict[str, Any], **more: Any) -> Any:
-    """The answer without the place in the log; the code of one that is refused."""
+    """Sends a REST request and returns the response without its log index, or the error code."""
     answer = rest.http.request(method, f"{path}?{urlencode(query, doseq=True)}", **more).json()
     if "error" in answer:
         return answer["error"]["code"]
@@ -52,7 +52,7 @@ def by_rest(rest: Rest, method: str, path: str, query: dict[str, Any], **more: A
 
 
 def by_grpc(wire: Wire, path: str, request: Message, response: type[A]) -> A | str:
-    """The same by gRPC."""
+    """Sends a gRPC request and returns the response, or the error code."""
     try:
         answer = wire.call(path, request, response)
     except grpc.RpcError as error:
@@ -66,7 +66,7 @@ def as_json(message: pb.FlowRecord) -> dict[str, Any]:
 
 
 def emptied(rest: Rest) -> list[dict[str, Any]]:
-    """Empties the table, and returns the flows that it had."""
+    """Deletes all flows and returns them."""
     found = rest.json("GET", "/v1/flows?limit=1000")["flows"]
     rest.json("DELETE", "/v1/flows?all&origin=*")
     return sorted(found, key=lambda item: (item["origin"], item["id"]))
@@ -80,7 +80,7 @@ ENDS = {"source": "192.0.2.1:1000", "destination": "198.51.100.7:443"}
 
 
 def message(source: str = "192.0.2.1", destination: str = "", **more: Any) -> pb.FlowRecord:
-    """The message for the same flow as `flow` describes."""
+    """Returns the protobuf message for the flow that `make_flow_json` describes."""
     ends = (source, 1000), (destination or ("2001:db8::1" if ":" in source else "198.51.100.7"), 443)
     begin, end = (pb.Endpoint(address=ipaddress.ip_address(address).packed, port=port) for address, port in ends)
     return pb.FlowRecord(original=pb.Tuple(protocol=6, source=begin, destination=end), **more)
@@ -88,7 +88,7 @@ def message(source: str = "192.0.2.1", destination: str = "", **more: Any) -> pb
 
 WRITES: dict[str, tuple[list[dict[str, Any]], list[pb.FlowRecord]]] = {
     "one": ([flow()], [message()]),
-    "IPv4, IPv6 and a name": (
+    "IPv4, IPv6 and backend name": (
         [flow(), flow("2001:db8::5"), flow("192.0.2.2", backend_name="web")],
         [message(), message("2001:db8::5"), message("192.0.2.2", backend_name="web")],
     ),
@@ -96,8 +96,8 @@ WRITES: dict[str, tuple[list[dict[str, Any]], list[pb.FlowRecord]]] = {
         [flow("::ffff:192.0.2.1") | {"destination": "[::ffff:192.0.2.9]:443"}, flow("2001:db8::5")],
         [message("::ffff:192.0.2.1", "::ffff:192.0.2.9"), message("2001:db8::5")],
     ),
-    "no time": ([flow(updated_ms=0)], [message(updated_ms=0)]),
-    "deadlines that are past": (
+    "no update time": ([flow(updated_ms=0)], [message(updated_ms=0)]),
+    "past deadlines": (
         [flow(deadline_ms=NOW_MS), flow("192.0.2.2", deadline_ms=5), flow("192.0.2.3", deadline_ms=NOW_MS + 1)],
         [
             message(deadline_ms=NOW_MS),
@@ -108,23 +108,24 @@ WRITES: dict[str, tuple[list[dict[str, Any]], list[pb.FlowRecord]]] = {
 }
 REFUSED_WRITES: dict[str, tuple[list[dict[str, Any]], list[pb.FlowRecord]]] = {
     "nothing": ([], []),
-    "both families": ([flow() | {"destination": "[2001:db8::1]:443"}], [message(destination="2001:db8::1")]),
-    "a long name": ([flow(backend_name="x" * 256)], [message(backend_name="x" * 256)]),
-    "much data": ([flow(application_data="A" * 1400)], [message(application_data=bytes(1050))]),
-    "one of two is bad": ([flow(), flow(backend_name="x" * 256)], [message(), message(backend_name="x" * 256)]),
+    "mixed address families": ([flow() | {"destination": "[2001:db8::1]:443"}], [message(destination="2001:db8::1")]),
+    "backend name too long": ([flow(backend_name="x" * 256)], [message(backend_name="x" * 256)]),
+    "application data too long": ([flow(application_data="A" * 1400)], [message(application_data=bytes(1050))]),
+    "one of two invalid": ([flow(), flow(backend_name="x" * 256)], [message(), message(backend_name="x" * 256)]),
 }
 BATCHES = {
-    "a batch": BATCH,
-    "a packed batch": bytes(packed(BATCH)),
-    "cut off": BATCH[:-1],
-    "cut off within the header": BATCH[:5],
-    "no key": BATCH[:14] + b"\x09" + BATCH[15:],
+    "plain batch": BATCH,
+    "packed batch": bytes(packed(BATCH)),
+    "truncated": BATCH[:-1],
+    "truncated header": BATCH[:5],
+    "invalid key": BATCH[:14] + b"\x09" + BATCH[15:],
 }
 OWNERS = ("", "dc2", "*", "a name", "dc\n2", "-", "dé", "x" * 64)
 
 
 def put_alike(rest: Rest, wire: Wire, origin: str, request: pb.PutFlowsRequest, **more: Any) -> Any:
-    """Write by REST, then the same by gRPC: the answer, and what the table then has."""
+    """Writes over REST and then over gRPC, checks that the responses and the stored flows match, and returns the
+    response."""
     answer = by_rest(rest, "POST", "/v1/flows", {"origin": origin} if origin else {}, **more)
     after = emptied(rest)
     request.origin = origin
@@ -161,30 +162,30 @@ def test_whose_flows_may_be_written(rest: Rest, wire: Wire) -> None:
 # --- reading
 
 READS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
-    # the query, and the filter
+    # REST query, gRPC filter fields
     "all": ({}, {}),
-    "an address": ({"address": "192.0.2.1"}, {"address": ["192.0.2.1"]}),
+    "by address": ({"address": "192.0.2.1"}, {"address": ["192.0.2.1"]}),
     "networks": ({"address": ["192.0.2.2/31", "2001:db8::/32"]}, {"address": ["192.0.2.2/31", "2001:db8::/32"]}),
-    "both in one": ({"address": "192.0.2.1,2001:db8::/32"}, {"address": ["192.0.2.1", "2001:db8::/32"]}),
-    "a port": ({"port": 1001}, {"port": [1001]}),
-    "a protocol": ({"protocol": "udp"}, {"protocol": [17]}),
-    "a state": ({"state": "ESTABLISHED"}, {"tcp_state": [int(TcpState.ESTABLISHED)]}),
-    "in lower case": ({"state": "established"}, {"tcp_state": [int(TcpState.ESTABLISHED)]}),
-    "a backend": ({"backend": "10.0.0.5:8443"}, {"backend": "10.0.0.5:8443"}),
-    "a backend's name": ({"backend": "web"}, {"backend": "web"}),
-    "a zone": ({"zone": 7}, {"zone": 7}),
-    "an origin": ({"origin": "dc2"}, {"origin": "dc2"}),
-    "nobody": ({"origin": "dc3"}, {"origin": "dc3"}),
-    "no address": ({"address": "10.0.0.300"}, {"address": ["10.0.0.300"]}),
-    "no port": ({"port": 66000}, {"port": [66000]}),
-    "no protocol": ({"protocol": 256}, {"protocol": [256]}),
-    "no state": ({"state": 99}, {"tcp_state": [99]}),
-    "no zone": ({"zone": 70000}, {"zone": 70000}),
+    "comma-separated addresses": ({"address": "192.0.2.1,2001:db8::/32"}, {"address": ["192.0.2.1", "2001:db8::/32"]}),
+    "by port": ({"port": 1001}, {"port": [1001]}),
+    "by protocol": ({"protocol": "udp"}, {"protocol": [17]}),
+    "by state": ({"state": "ESTABLISHED"}, {"tcp_state": [int(TcpState.ESTABLISHED)]}),
+    "lowercase state": ({"state": "established"}, {"tcp_state": [int(TcpState.ESTABLISHED)]}),
+    "by backend": ({"backend": "10.0.0.5:8443"}, {"backend": "10.0.0.5:8443"}),
+    "by backend name": ({"backend": "web"}, {"backend": "web"}),
+    "by zone": ({"zone": 7}, {"zone": 7}),
+    "by origin": ({"origin": "dc2"}, {"origin": "dc2"}),
+    "unknown origin": ({"origin": "dc3"}, {"origin": "dc3"}),
+    "invalid address": ({"address": "10.0.0.300"}, {"address": ["10.0.0.300"]}),
+    "invalid port": ({"port": 66000}, {"port": [66000]}),
+    "invalid protocol": ({"protocol": 256}, {"protocol": [256]}),
+    "invalid state": ({"state": 99}, {"tcp_state": [99]}),
+    "invalid zone": ({"zone": 70000}, {"zone": 70000}),
 }
 PAGES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
-    "a page": ({"limit": 3}, {"limit": 3}),
-    "a stale page": ({"consistency": "stale"}, {"consistency": pb.STALE}),
-    "no consistency": ({"consistency": "odd"}, {"consistency": 7}),
+    "limited page": ({"limit": 3}, {"limit": 3}),
+    "stale page": ({"consistency": "stale"}, {"consistency": pb.STALE}),
+    "invalid consistency": ({"consistency": "odd"}, {"consistency": 7}),
     "too many": ({"limit": limits.FLOW_LIST_RECORDS_MAX + 1}, {"limit": limits.FLOW_LIST_RECORDS_MAX + 1}),
 }
 ORDERS = ("bytes", "packets", "updated", "expires", "odd")
@@ -192,7 +193,7 @@ ORDERS = ("bytes", "packets", "updated", "expires", "odd")
 
 @pytest.fixture
 def filled(rest: Rest, wire: Wire) -> None:
-    """Twenty flows of two datacenters."""
+    """Writes twenty flows, ten for each of two datacenters."""
     states = ("ESTABLISHED", "TIME_WAIT")
     for number, origin in enumerate(("dc1", "dc2")):
         items = [
@@ -208,7 +209,8 @@ def filled(rest: Rest, wire: Wire) -> None:
 
 
 def listed(wire: Wire, request: pb.ListFlowsRequest) -> list[dict[str, Any]] | str:
-    """To the end, where the request has no limit: a page by gRPC may be short."""
+    """Lists flows over gRPC, or returns the error code. Without a limit it reads all pages, since gRPC pages may be
+    short."""
     found: list[dict[str, Any]] = []
     while True:
         told = by_grpc(wire, LIST, request, pb.ListFlowsResponse)
@@ -227,8 +229,8 @@ def test_flows_that_are_listed(rest: Rest, wire: Wire) -> None:
         answer = by_rest(rest, "GET", "/v1/flows", query)
         found = listed(wire, pb.ListFlowsRequest(**fields))
         assert (name, found) == (name, answer if isinstance(answer, str) else answer["flows"])
-        assert (found == "INVALID_ARGUMENT") == name.startswith(("no ", "too ")), name
-        assert bool(found) == (name != "nobody"), name
+        assert (found == "INVALID_ARGUMENT") == name.startswith(("invalid ", "too ")), name
+        assert bool(found) == (name != "unknown origin"), name
 
 
 @pytest.mark.usefixtures("filled")
@@ -273,16 +275,16 @@ def test_one_flow_by_its_key(rest: Rest, wire: Wire) -> None:
 ORIGINS = ("", "dc1", "dc2", "dc3", "*", "x" * 64)
 FILTERS: dict[str, tuple[dict[str, Any], dict[str, str]]] = {
     "all": ({"all": True}, {"all": "true"}),
-    "a filter": ({"filter": pb.FlowFilter(port=[1001])}, {"port": "1001"}),
-    "nothing that is there": ({"filter": pb.FlowFilter(port=[9])}, {"port": "9"}),
-    "no condition": ({"filter": pb.FlowFilter()}, {}),
-    "no port": ({"filter": pb.FlowFilter(port=[66000])}, {"port": "66000"}),
-    "no cursor": ({"all": True, "cursor": b"abc"}, {"all": "true", "cursor": "YWJj"}),
+    "with filter": ({"filter": pb.FlowFilter(port=[1001])}, {"port": "1001"}),
+    "no matches": ({"filter": pb.FlowFilter(port=[9])}, {"port": "9"}),
+    "empty filter": ({"filter": pb.FlowFilter()}, {}),
+    "invalid port": ({"filter": pb.FlowFilter(port=[66000])}, {"port": "66000"}),
+    "invalid cursor": ({"all": True, "cursor": b"abc"}, {"all": "true", "cursor": "YWJj"}),
 }
 
 
 def fill(rest: Rest) -> str:
-    """Two flows of each of two datacenters; the id of the first one."""
+    """Writes two flows for each of two datacenters and returns the ID of the first."""
     for origin in ("dc1", "dc2"):
         rest.json("POST", "/v1/flows", json=[flow(port=1001), flow(port=1002)], params={"origin": origin})
     return next(item["id"] for item in rest.json("GET", "/v1/flows?port=1001")["flows"])

@@ -1,6 +1,6 @@
-"""gRPC's port serves HTTP/1 as REST's does: etcd has one port for both, and its tools go by that. And a node that
-listens on several addresses.
-"""
+"""Tests HTTP/1 on the gRPC port and listening on several addresses.
+
+The gRPC port also serves REST, because etcd uses one port for both and its tools rely on that."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_what_etcds_tools_ask_there(port: Port) -> None:
         assert http.put("/v1/kv/large", content=value).status_code == 200
         assert http.get("/v1/kv/large?raw").content == value
         with Client(f"127.0.0.1:{port.number}") as client:
-            assert client.kv.get("k").value == b"v", "and gRPC beside it"  # type: ignore[union-attr]
+            assert client.kv.get("k").value == b"v", "gRPC must work on the same port"  # type: ignore[union-attr]
 
 
 def test_a_slow_beginning(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,13 +100,13 @@ def test_a_slow_beginning(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
         slow.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for byte in b"POST /livez HTTP/1.0\r\n\r\n":
             slow.send(bytes((byte,)))
-        assert slow.recv(100).startswith(b"HTTP/1.0 405 "), "a `P` may be HTTP/2's, too"
+        assert slow.recv(100).startswith(b"HTTP/1.0 405 "), "a leading `P` could also start the HTTP/2 preface"
     monkeypatch.setattr(bounds, "KEEPALIVE_AFTER_S", 0.1)
     with ExitStack() as silent:
         for begun in (b"", b"PO"):
             made = silent.enter_context(socket.create_connection(("127.0.0.1", port.number), timeout=60))
             made.send(begun)
-        assert made.recv(1) == b"", "it is let go"
+        assert made.recv(1) == b"", "the idle connection must be closed"
     with port.client() as http:
         assert http.get("/livez").status_code == 200
 
@@ -146,7 +146,7 @@ def test_who_could_speak_either_by_tls_is_told_to_take_http1(authority: Authorit
 
 
 def test_what_is_neither_is_let_go(port: Port) -> None:
-    """The server must close the connection: otherwise this read never ends."""
+    """The server must close the connection, or this read never returns."""
     with socket.create_connection(("127.0.0.1", port.number), timeout=60) as odd, suppress(ConnectionResetError):
         odd.send(b"\x16\x03\x01 nonsense" * 10)
         while odd.recv(1000):
@@ -216,7 +216,7 @@ def test_a_node_answers_to_the_name_that_is_its_address() -> None:
     assert "node2.example.net" not in names
 
 
-@pytest.mark.parametrize("which", ["number", "rest_number"], ids=["gRPC port", "REST port"])
+@pytest.mark.parametrize("which", ["grpc_port", "rest_port"], ids=["gRPC port", "REST port"])
 def test_half_close_keeps_pipelined_requests(port: Port, which: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rocinante.server.api.rest.bounds.REST_SILENCE_S", 60)
     requests = [(b"PUT /v1/kv/%d" % number, b"v") for number in range(3)]
@@ -231,7 +231,7 @@ def test_half_close_keeps_pipelined_requests(port: Port, which: str, monkeypatch
     assert b'"TTL": "60"' in responses[-1]
 
 
-@pytest.mark.parametrize("which", ["number", "rest_number"], ids=["gRPC port", "REST port"])
+@pytest.mark.parametrize("which", ["grpc_port", "rest_port"], ids=["gRPC port", "REST port"])
 def test_accepted_connection_has_tcp_keepalive(port: Port, which: str) -> None:
     def timer() -> str:
         """Returns the kind of the kernel's pending timer for the server's end of the connection."""

@@ -1,4 +1,4 @@
-"""HAProxy in front of real nodes, with the configuration that docs/operations.md shows."""
+"""Tests HAProxy in front of real nodes, with the configuration from docs/operations.md."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def configuration(cluster: Cluster, grpc: int, rest: int) -> str:
-    """The document's, with the ports of this cluster and checks that come more often."""
+    """Returns the documented configuration with this cluster's ports and a shorter check interval."""
     section = re.search(r"^## Load balancers\n(.*?)^## ", DOCUMENT.read_text(), re.M | re.S)
     assert section
     text = "\n".join(line[4:] for line in section[1].splitlines() if line.startswith("    ") or not line)
@@ -54,7 +54,7 @@ class Balancer:
         self._control = control
 
     def up(self) -> set[tuple[str, str]]:
-        """The servers that passed HAProxy's checks."""
+        """Returns the (proxy, server) pairs that pass HAProxy's health checks."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(str(self._control))
             connection.sendall(b"show stat\n")
@@ -86,12 +86,12 @@ def test_who_is_ready_is_up(cluster: Cluster, tmp_path: Path, check: str) -> Non
             def reached() -> bool:
                 try:
                     return proxy.up() == expected
-                except OSError:  # it starts
+                except OSError:  # HAProxy is still starting.
                     return False
 
             return reached
 
-        cluster.wait_until(up(ALL), "all are up")
+        cluster.wait_until(up(ALL), "all servers are up")
         with Client(proxy.grpc, timeout_s=60) as client:
             client.kv.put("by", b"haproxy")
         assert httpx.get(f"{proxy.rest}/v1/kv/by?raw", timeout=30, verify=NO_TLS).content == b"haproxy"
@@ -100,4 +100,4 @@ def test_who_is_ready_is_up(cluster: Cluster, tmp_path: Path, check: str) -> Non
         httpx.post(switch, json={"enabled": False}, timeout=30, verify=NO_TLS).raise_for_status()
         cluster.wait_until(up({place for place in ALL if place[1] != f"node{follower}"}), "the follower is down")
         httpx.post(switch, json={"enabled": True}, timeout=30, verify=NO_TLS).raise_for_status()
-        cluster.wait_until(up(ALL), "all are up again")
+        cluster.wait_until(up(ALL), "all servers are up again")

@@ -1,4 +1,4 @@
-"""`read_list` gives what `json.loads` gives, and refuses what is too much before all of it is parsed."""
+"""Tests that `iter_json_array` agrees with `json.loads` and rejects oversized input before parsing all of it."""
 
 from __future__ import annotations
 
@@ -55,15 +55,15 @@ def test_encodings_that_json_may_come_in(encoding: str) -> None:
 @pytest.mark.parametrize(
     ("body", "says"),
     [
-        (b"", "body: is not JSON: Expecting value"),
+        (b"", "body: is not valid JSON: Expecting value"),
         (b"{}", "body: must be a list of items"),
-        (b" [ ] ", "body: is an empty list"),
-        (b"[1,2", "body: is not JSON: Expecting ',' delimiter"),
-        (b'[1,\n "\xc3\xa9",\n {"a" 1}]', "body: is not JSON: Expecting ':' delimiter: line 3 column 7 (char 16)"),
-        (b"[1,]", "body: is not JSON: "),
-        (b"[NaN]", "body: is not JSON: NaN"),
-        (b'["\xff"]', "body: is not JSON: 'utf-8' codec"),
-        (b"[" * 30_000 + b"]" * 30_000, "body: is not JSON: nested too deeply"),
+        (b" [ ] ", "body: must not be an empty list"),
+        (b"[1,2", "body: is not valid JSON: Expecting ',' delimiter"),
+        (b'[1,\n "\xc3\xa9",\n {"a" 1}]', "body: is not valid JSON: Expecting ':' delimiter: line 3 column 7 (char 16)"),
+        (b"[1,]", "body: is not valid JSON: "),
+        (b"[NaN]", "body: is not valid JSON: NaN"),
+        (b'["\xff"]', "body: is not valid JSON: 'utf-8' codec"),
+        (b"[" * 30_000 + b"]" * 30_000, "body: is not valid JSON: nested too deeply"),
     ],
 )
 def test_the_refusal_says_what_is_wrong_and_where(body: bytes, says: str) -> None:
@@ -79,10 +79,10 @@ def test_a_list_of_many_parts_is_read_as_a_whole() -> None:
 
 TOO_MUCH = {
     "empty objects": (b"[" + b"{}," * 2_796_000 + b"{}]", "body: has more than 1000 items"),
-    "commas": (b"[" + b"," * 8_000_000 + b"]", "body: is not JSON"),
+    "commas": (b"[" + b"," * 8_000_000 + b"]", "body: is not valid JSON"),
     "one element": (b'[{"mark":[' + b"0," * 4_000_000 + b"0]}]", "items[0]: is larger than 65536 characters"),
-    "a string": (b'[{},"' + b"\\\\" * 4_000_000 + b'"]', "items[1]: is larger than 65536 characters"),
-    "brackets": (b"[" * 4_000_000 + b"]" * 4_000_000, "body: is not JSON: nested too deeply"),
+    "long string": (b'[{},"' + b"\\\\" * 4_000_000 + b'"]', "items[1]: is larger than 65536 characters"),
+    "brackets": (b"[" * 4_000_000 + b"]" * 4_000_000, "body: is not valid JSON: nested too deeply"),
 }
 
 

@@ -1,4 +1,5 @@
-"""Keys and values over HTTP, and `GET /v1/snapshot`, the file that `rocinante snapshot` verifies and restores."""
+"""Tests the REST endpoints for keys, and the download at `GET /v1/snapshot` that `rocinante snapshot` verifies and
+restores."""
 
 from __future__ import annotations
 
@@ -49,7 +50,9 @@ def test_any_key_can_be_put_read_and_deleted(rest: Rest, key: bytes) -> None:
     assert (found["value"], found["mod_revision"], found["version"]) == ("one", put["revision"], 1)
     assert rest.json("DELETE", path)["deleted"] == 1
     assert rest.json("DELETE", path)["deleted"] == 0
-    assert "NOT_FOUND there is no key" in rest.error("GET", path, 404)
+    message = rest.error("GET", path, 404)
+    assert message.startswith("NOT_FOUND key ")
+    assert message.endswith(" not found")
 
 
 @pytest.mark.parametrize("value", [b"", b"text", "ñ".encode(), bytes(range(256)), b"v" * limits.VALUE_BYTES_MAX])
@@ -62,9 +65,9 @@ def test_a_value_comes_back_as_it_was(rest: Rest, value: bytes) -> None:
 
 
 def test_a_new_cluster_takes_a_large_value(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its nodes have yet to say that all of them do."""
+    """The nodes of a new cluster have not yet reported that they all support large values."""
     state = rest.node.state._state
-    monkeypatch.setattr("rocinante.server.api.rest.context.sleep", lambda _: setattr(state, "rules", NEWEST))
+    monkeypatch.setattr("rocinante.server.api.rest.context.sleep", lambda _: setattr(state, "cluster_version", NEWEST))
     for headers in ({}, {"If-None-Match": "*"}):
         state.rules = FIRST
         rest.json("PUT", f"/v1/kv/k{len(headers)}", content=bytes(limits.VALUE_BYTES_MAX), headers=headers)
@@ -103,7 +106,7 @@ def test_a_reader_that_has_this_version_gets_no_body(rest: Rest) -> None:
         answer = rest.http.get("/v1/kv/k", headers={"If-None-Match": known})
         assert (answer.status_code, answer.content, answer.headers["etag"]) == (304, b"", tag)
     assert rest.http.get("/v1/kv/k", headers={"If-None-Match": '"0"'}).status_code == 200
-    assert "a weak tag" in rest.error("PUT", "/v1/kv/k", 409, content=b"2", headers={"If-Match": f"W/{tag}"})
+    assert "a weak ETag" in rest.error("PUT", "/v1/kv/k", 409, content=b"2", headers={"If-Match": f"W/{tag}"})
 
 
 def test_a_list_is_paged_in_order_and_keeps_to_its_prefix(rest: Rest) -> None:
@@ -134,30 +137,30 @@ def test_a_write_in_a_session_applies_once(rest: Rest) -> None:
 
 
 BAD = [
-    # method, path, more, status, what the message names
+    # method, path, request arguments, status, expected part of the message
     ("GET", "/v1/kv/", {}, 400, "key: is missing"),
     ("PUT", "/v1/kv/" + "x" * 1025, {"content": b""}, 400, "key"),
     ("GET", "/v1/kv?limit=0", {}, 400, "limit: must be between 1 and 10000, not 0"),
-    ("GET", "/v1/kv?limit=ten", {}, 400, "limit: must be a whole number"),
-    ("GET", "/v1/kv?limit=1&limit=2", {}, 400, "limit: is given more than once"),
+    ("GET", "/v1/kv?limit=ten", {}, 400, "limit: must be a non-negative integer"),
+    ("GET", "/v1/kv?limit=1&limit=2", {}, 400, "limit: must not be specified more than once"),
     ("GET", "/v1/kv?limt=1", {}, 400, "limt: is not a parameter"),
-    ("GET", "/v1/kv?cursor=%21", {}, 400, "cursor: is not one"),
-    ("GET", "/v1/kv?prefix=b&cursor=YQ", {}, 400, "cursor: is of a list with another prefix"),
-    ("GET", "/v1/kv?prefix=%ff", {}, 400, "query: is not UTF-8"),
-    ("GET", "/v1/kv/k?raw=perhaps", {}, 400, "raw: is true or false"),
-    ("GET", "/v1/kv/k?revision=-1", {}, 400, "revision: must be a whole number"),
+    ("GET", "/v1/kv?cursor=%21", {}, 400, "cursor: is invalid"),
+    ("GET", "/v1/kv?prefix=b&cursor=YQ", {}, 400, "cursor: belongs to a listing with a different prefix"),
+    ("GET", "/v1/kv?prefix=%ff", {}, 400, "query: is not valid UTF-8"),
+    ("GET", "/v1/kv/k?raw=perhaps", {}, 400, "raw: must be true or false"),
+    ("GET", "/v1/kv/k?revision=-1", {}, 400, "revision: must be a non-negative integer"),
     ("PUT", "/v1/kv/k", {"content": b"v" * (limits.VALUE_BYTES_MAX + 1)}, 413, "body: is larger than 1570816 bytes"),
     ("PUT", "/v1/kv/k", {"content": iter([b"v" * limits.VALUE_BYTES_MAX, b"v" * 99])}, 413, "body: is larger than"),
-    ("PUT", "/v1/kv/k", {"headers": {"If-Match": "x"}}, 400, "if-match: must be a whole number"),
+    ("PUT", "/v1/kv/k", {"headers": {"If-Match": "x"}}, 400, "if-match: must be a non-negative integer"),
     ("PUT", "/v1/kv/k", {"headers": {"If-None-Match": "5"}}, 400, "if-none-match: must be *"),
-    ("PUT", "/v1/kv/k", {"headers": {"If-Match": ""}}, 400, "if-match: is given and empty"),
-    ("DELETE", "/v1/kv/k", {"headers": {"If-None-Match": ""}}, 400, "if-none-match: is given and empty"),
-    ("PUT", "/v1/kv/k", {"headers": {"Rocinante-Session": ""}}, 400, "rocinante-session: is given and empty"),
-    ("GET", "/v1/kv/k", {"headers": {"Rocinante-Timeout-Ms": ""}}, 400, "rocinante-timeout-ms: is given and empty"),
+    ("PUT", "/v1/kv/k", {"headers": {"If-Match": ""}}, 400, "if-match: must not be empty"),
+    ("DELETE", "/v1/kv/k", {"headers": {"If-None-Match": ""}}, 400, "if-none-match: must not be empty"),
+    ("PUT", "/v1/kv/k", {"headers": {"Rocinante-Session": ""}}, 400, "rocinante-session: must not be empty"),
+    ("GET", "/v1/kv/k", {"headers": {"Rocinante-Timeout-Ms": ""}}, 400, "rocinante-timeout-ms: must not be empty"),
     ("PUT", "/v1/kv/k", {"headers": {"Rocinante-Session": "5"}}, 400, "rocinante-seq: is missing"),
     ("GET", "/v1/kv/k", {"headers": {"Rocinante-Timeout-Ms": "0"}}, 400, "Rocinante-Timeout-Ms: must be between"),
-    ("POST", "/v1/kv/k", {}, 405, "POST is not a method of /v1/kv/k"),
-    ("DELETE", "/v1/kv", {}, 405, "DELETE is not a method"),
+    ("POST", "/v1/kv/k", {}, 405, "method POST is not allowed for /v1/kv/k"),
+    ("DELETE", "/v1/kv", {}, 405, "method DELETE is not allowed"),
 ]
 
 
@@ -198,7 +201,7 @@ def test_a_download_that_breaks_off_is_seen(rest: Rest, monkeypatch: pytest.Monk
 
         def some() -> Iterator[bytes]:
             yield next(chunks)[:10]
-            raise StorageError("the disk fails")
+            raise StorageError("simulated disk failure")
 
         return info, some()
 
@@ -210,7 +213,7 @@ def test_a_download_that_breaks_off_is_seen(rest: Rest, monkeypatch: pytest.Monk
 
 
 def test_head_takes_no_snapshot(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rest.node, "save", lambda: pytest.fail("a snapshot was taken"))
+    monkeypatch.setattr(rest.node, "save", lambda: pytest.fail("a snapshot was created"))
     assert rest.http.head("/v1/snapshot").status_code == 200
 
 

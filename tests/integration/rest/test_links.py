@@ -1,5 +1,5 @@
-"""The links to other datacenters, and waits for a datacenter: `GET /v1/applied?datacenter=dc2`, and `until` of a
-write."""
+"""Tests the REST endpoints for datacenter links, and waiting for a datacenter with `GET /v1/applied?datacenter=dc2` or
+a write's `until` parameter."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DC2 = LinkView(
     "dc2",
     "hub",
     LinkState.SYNCING,
-    "its table is coming",
+    "full sync in progress",
     "192.0.2.20:35001",
     lag_ms=1500,
     lag_records=3,
@@ -65,9 +65,9 @@ def test_an_action_reaches_the_node_and_says_what_it_did(rest: Rest, action: Lin
 
 def test_what_is_refused_does_nothing(rest: Rest) -> None:
     rest.node.links.shown = (DC2,)
-    assert "'dc9' is none of those in the configuration" in rest.error("POST", "/v1/links/dc9/pause", 404, json={})
+    assert "NOT_FOUND datacenter: 'dc9' is" in rest.error("POST", "/v1/links/dc9/pause", 404, json={})
     says = rest.error("POST", "/v1/links/dc2/halt", 400, json={})
-    assert says == "INVALID_ARGUMENT action: is one of pause, resume, resync, takeover, forget, not 'halt'"
+    assert says == "INVALID_ARGUMENT action: must be one of pause, resume, resync, takeover, forget, not 'halt'"
     assert "content-type" in rest.error("POST", "/v1/links/dc2/forget", 400, content=b"{}")
     assert "is not a field" in rest.error("POST", "/v1/links/dc2/forget", 400, json={"flows": 1})
     rest.node.links.refusal = FailedPrecondition("dc2: is live; pause it first")
@@ -83,10 +83,10 @@ def test_readiness_with_links_waits_until_the_flows_of_each_have_come(rest: Rest
     links = rest.node.links
     assert ready() == (200, [])
     links.shown = (DC2, LinkView("dc3", "dc3", LinkState.LIVE, lag_ms=31_000))
-    reason = "failed: its flows have not all come since this datacenter came up"
+    reason = "failed: not all of its flows have been received since this datacenter started"
     assert ready() == (
         503,
-        [f"[-]link from dc2 {reason}: its table is coming", f"[-]link from dc3 {reason}: live, 31.0 s behind"],
+        [f"[-]link from dc2 {reason}: full sync in progress", f"[-]link from dc3 {reason}: live, 31.0 s behind"],
     )
     assert ready("/readyz") == (200, [])
     came = LinkView("dc3", "dc3", LinkState.LIVE, lag_ms=2500, arrived=True)
@@ -94,8 +94,8 @@ def test_readiness_with_links_waits_until_the_flows_of_each_have_come(rest: Rest
     assert ready()[0] == 503
     links.shown = (came,)
     assert ready("/readyz?links&verbose") == (200, ["[+]link from dc3 ok: live, 2.5 s behind"])
-    links.shown = (LinkView("dc2", "dc2", LinkState.DOWN, "it cannot be reached", since_ms=125_000, arrived=True),)
-    assert ready() == (200, ["[!]link from dc2 alarm: down for 125 s: it cannot be reached. It is not waited for"])
+    links.shown = (LinkView("dc2", "dc2", LinkState.DOWN, "connection refused", since_ms=125_000, arrived=True),)
+    assert ready() == (200, ["[!]link from dc2 alarm: down for 125 s: connection refused. Readiness does not wait for it"])
 
 
 def test_another_datacenter_is_waited_for_by_its_link(rest: Rest) -> None:
@@ -103,8 +103,8 @@ def test_another_datacenter_is_waited_for_by_its_link(rest: Rest) -> None:
     links.shown = (LinkView("dc2", "dc2"),)
     assert rest.json("GET", "/v1/applied?index=7&datacenter=dc2")["index"] == 1007
     assert links.waited == [("dc2", 7)]
-    assert rest.json("GET", "/v1/applied?index=0&datacenter=dc1")["index"] < 1000, "this one answers for itself"
-    assert "'dc3' is none of those" in rest.error("GET", "/v1/applied?index=7&datacenter=dc3", 404)
+    assert rest.json("GET", "/v1/applied?index=0&datacenter=dc1")["index"] < 1000, "the local datacenter must not wait on a link"
+    assert "NOT_FOUND datacenter: 'dc3' is" in rest.error("GET", "/v1/applied?index=7&datacenter=dc3", 404)
     links.refusal = Unavailable("the link to dc2 is down")
     assert "the link to dc2 is down" in rest.error("GET", "/v1/applied?index=7&datacenter=dc2", 503)
 
@@ -121,14 +121,14 @@ def test_a_write_is_answered_when_another_datacenter_has_it(rest: Rest) -> None:
     error = rest.error("POST", "/v1/flows?until=applied:dc2", 503, json=[flow(port=7)])
     assert error.startswith("DEADLINE_EXCEEDED committed at log index")
     assert "not known to be applied by dc2 (the link to dc2 is down)" in error
-    assert rest.json("GET", "/v1/flows")["total"] == 2, "it is written here"
+    assert rest.json("GET", "/v1/flows")["total"] == 2, "the write must be applied locally"
 
 
 @pytest.mark.parametrize("until", ["applied:dc3", "applied:", "applied:node1", "dc2", "all"])
 def test_what_cannot_be_waited_for_writes_nothing(shared: Rest, until: str) -> None:
     shared.node.links.shown = (LinkView("dc2", "dc2"),)
     error = shared.error("POST", f"/v1/flows?until={until}", 400, json=[flow()])
-    assert "until: is one of committed, applied:dc1, applied:dc2; not" in error
+    assert "until: must be one of committed, applied:dc1, applied:dc2, not" in error
     assert shared.json("GET", "/v1/flows")["total"] == 0
 
 
@@ -136,7 +136,7 @@ def test_a_request_without_a_place_to_wait_makes_the_node_wait_for_nothing(
     rest: Rest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(_context: RestContext) -> NoReturn:
-        raise ResourceExhausted("too many requests wait")
+        raise ResourceExhausted("too many requests are waiting")
 
     rest.node.links.shown = (LinkView("dc2", "dc2"),)
     monkeypatch.setattr(RestContext, "consensus_slot", full)

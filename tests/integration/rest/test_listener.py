@@ -1,4 +1,4 @@
-"""HTTP/1 between a client and the application: where requests and answers end, and who the client is."""
+"""Tests the HTTP/1 listener: request and response framing, and client identity."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def connect(rest: Rest) -> socket.socket:
 
 
 def exchange(rest: Rest, sent: bytes) -> bytes:
-    """All that the server sends until it closes the connection."""
+    """Sends the bytes and returns everything that the server sends until it closes the connection."""
     with connect(rest) as connection, connection.makefile("rb") as answers:
         connection.sendall(sent)
         return answers.read()
@@ -44,25 +44,25 @@ def statuses(answers: bytes) -> list[int]:
 
 
 ANSWERED = {
-    "a body that looks like a request": (PUT + b"Content-Length: %d\r\n\r\n%s" % (len(INNER), INNER), [200, 200]),
-    "the same in chunks": (CHUNKED + b"\r\n%x;a=b\r\n%s\r\n0\r\nT: 1\r\n\r\n" % (len(INNER), INNER), [200, 200]),
+    "body resembling request": (PUT + b"Content-Length: %d\r\n\r\n%s" % (len(INNER), INNER), [200, 200]),
+    "chunked body resembling request": (CHUNKED + b"\r\n%x;a=b\r\n%s\r\n0\r\nT: 1\r\n\r\n" % (len(INNER), INNER), [200, 200]),
     "empty lines between requests": (INNER + b"\r\n\r\n\r\n", [404, 200]),
     "HEAD": (b"HEAD /livez HTTP/1.1\r\n\r\n", [200, 200]),
     "HTTP/1.0": (b"GET /livez HTTP/1.0\r\n\r\n", [200]),
-    "HTTP/1.0, kept open": (b"GET /livez HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\n", [200, 200]),
+    "HTTP/1.0 keep-alive": (b"GET /livez HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\n", [200, 200]),
     "no version": (b"GET /livez\r\n\r\n", [200]),
-    "a whole URL": (b"GET https://localhost/livez#a HTTP/1.1\r\n\r\n", [200, 200]),
-    "a folded header": (b"GET /livez HTTP/1.1\r\nA: b\r\n Content-Length: 5\r\n\r\n", [200, 200]),
-    "a length with an underscore": (PUT + b"Content_Length: 5\r\n\r\n", [200, 200]),
-    "a length and chunks": (CHUNKED + b"Content-Length: 3\r\n\r\n0\r\n\r\n", [200]),
-    "two lengths": (PUT + b"Content-Length: 0\r\nContent-Length: 5\r\n\r\n", [400]),
-    "a length with a sign": (PUT + b"Content-Length: +0\r\n\r\n", [400]),
-    "a space before the colon": (PUT + b"Content-Length : 0\r\n\r\n", [400]),
-    "a bare LF in a header": (PUT + b"A: b\nContent-Length: 5\r\n\r\n", [400]),
-    "a bare LF in a chunk's line": (CHUNKED + b"\r\n1;\na\r\nb\r\n0\r\n\r\n", [400]),
-    "a target that is not ASCII": (b"GET /\xff HTTP/1.1\r\n\r\n", [400]),
-    "too many chunks": (b"POST /v1/sessions HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n10000\r\n", [413]),
-    "too large, by an encoded path": (b"PUT /%761/kv/k HTTP/1.1\r\nContent-Length: 9999999\r\n\r\n", [413]),
+    "absolute URL": (b"GET https://localhost/livez#a HTTP/1.1\r\n\r\n", [200, 200]),
+    "folded header": (b"GET /livez HTTP/1.1\r\nA: b\r\n Content-Length: 5\r\n\r\n", [200, 200]),
+    "underscore in Content-Length": (PUT + b"Content_Length: 5\r\n\r\n", [200, 200]),
+    "Content-Length and chunked": (CHUNKED + b"Content-Length: 3\r\n\r\n0\r\n\r\n", [200]),
+    "duplicate Content-Length": (PUT + b"Content-Length: 0\r\nContent-Length: 5\r\n\r\n", [400]),
+    "signed Content-Length": (PUT + b"Content-Length: +0\r\n\r\n", [400]),
+    "space before colon": (PUT + b"Content-Length : 0\r\n\r\n", [400]),
+    "bare LF in header": (PUT + b"A: b\nContent-Length: 5\r\n\r\n", [400]),
+    "bare LF in chunk size line": (CHUNKED + b"\r\n1;\na\r\nb\r\n0\r\n\r\n", [400]),
+    "non-ASCII target": (b"GET /\xff HTTP/1.1\r\n\r\n", [400]),
+    "chunked body too large": (b"POST /v1/sessions HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n10000\r\n", [413]),
+    "body too large with encoded path": (b"PUT /%761/kv/k HTTP/1.1\r\nContent-Length: 9999999\r\n\r\n", [413]),
 }
 
 
@@ -107,7 +107,7 @@ def test_half_close_keeps_slow_write(rest: Rest, monkeypatch: pytest.MonkeyPatch
         connection.shutdown(socket.SHUT_WR)
         monkeypatch.setattr(bounds, "REST_SILENCE_S", 0)
         monkeypatch.setattr(bounds, "REST_IDLE_TIMEOUT_S", 0)
-        assert exchange(rest, b"") == b"", "the front has checked its timeouts"
+        assert exchange(rest, b"") == b"", "the listener must have checked its timeouts"
         rest.node.be_normal()
         response = responses.read()
     assert statuses(response) == [200]
@@ -185,7 +185,8 @@ Seen = list[tuple[str, str, tuple[str, ...]]]
 
 @pytest.fixture
 def watched(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Rest, Seen]]:
-    """A server, and the address, scheme and names of each request that its application gets."""
+    """Yields a server and a list of the (address, scheme, certificate names) of each request that reaches its
+    application."""
     seen: Seen = []
     wsgi = RestApp.wsgi
 
@@ -213,11 +214,11 @@ def test_headers_do_not_change_who_the_client_is(watched: tuple[Rest, Seen]) -> 
 
 ASK = """
 import socket, sys
-with socket.socket(socket.AF_UNIX) as made:
-    made.connect("\\0" + sys.argv[1])
+with socket.socket(socket.AF_UNIX) as connection:
+    connection.connect("\\0" + sys.argv[1])
     try:
-        made.sendall(b"GET /livez HTTP/1.0\\r\\n\\r\\n")
-        print(made.recv(12).decode(), end="")
+        connection.sendall(b"GET /livez HTTP/1.0\\r\\n\\r\\n")
+        print(connection.recv(12).decode(), end="")
     except ConnectionError:
         pass
 """

@@ -1,4 +1,4 @@
-"""Requests of load balancers and monitoring: with names of their own, OPTIONS, HEAD, without a Host."""
+"""Tests requests from load balancers and monitoring systems: arbitrary or missing Host headers, OPTIONS and HEAD."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_the_hosts_own_names_are_allowed_everywhere(rest: Rest, monkeypatch: pyt
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     for host, status in (
         ("lb7:8001", 200),
-        ("node1", 200),  # as the YAML calls it
+        ("node1", 200),  # The node name in the configuration.
         ("rocinante.example", 200),
         ("evil.example", 400),
         ("lb7.dc1.example:8001", 200),
@@ -61,7 +61,7 @@ def test_options_tells_whether_the_node_is_ready(rest: Rest, request_line: bytes
 
 
 def test_health_needs_no_token() -> None:
-    with serving(keyring=AccessKeyring(Tokens(TOKEN, (TOKEN,), anonymous=False))) as rest:
+    with serving(policy_store=AccessKeyring(Tokens(TOKEN, (TOKEN,), anonymous=False))) as rest:
         assert [rest.http.options(path).status_code for path in ("/", "/livez", "/readyz")] == [200] * 3
         assert [rest.http.get(path).status_code for path in ("/", "/metrics")] == [401] * 2
 
@@ -82,5 +82,5 @@ def test_head_answers_as_get_does_without_the_body(shared: Rest, path: str) -> N
         assert (head.status_code, head.content) == (get.status_code, b"")
         for name in ("content-type", "etag", "allow"):
             assert head.headers.get(name) == get.headers.get(name), name
-        if "content-length" in head.headers and path not in {"/metrics", "/v1/status"}:  # where the numbers move
+        if "content-length" in head.headers and path not in {"/metrics", "/v1/status"}:  # The size of these two varies between requests.
             assert head.headers["content-length"] == get.headers.get("content-length")

@@ -1,4 +1,4 @@
-"""Members by REST: what `rocinante members` does, for those who have curl."""
+"""Tests the REST endpoints for membership changes, which correspond to `rocinante members`."""
 
 from __future__ import annotations
 
@@ -39,19 +39,19 @@ def test_a_voter_at_once_and_a_name_from_the_address(rest: Rest) -> None:
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        ({"address": "10.1"}, "address: '10.1' is not an IP address, and no host name ends with a number"),
-        ({"address": "node4.example:1"}, "address: 'node4.example:1' is no IPv6 address, and a port has no place here"),
+        ({"address": "10.1"}, "address: '10.1' is not a valid IP address, and a host name must not end with a numeric label"),
+        ({"address": "node4.example:1"}, "address: 'node4.example:1' is not a valid IPv6 address, and must not include a port"),
         ({"address": None}, "address: is missing"),
         ({"port": None}, "port: is missing"),
-        ({"port": 0}, "port: 0 is not a port (1 to 65535)"),
+        ({"port": 0}, "port: must be a port from 1 to 65535, not 0"),
         ({"port": True}, "port: must be an integer"),
         ({"port": "35002"}, "port: must be an integer"),
-        ({"rest": 65536}, "rest: 65536 is not a port"),
-        ({"rest": -1}, "rest: -1 is not a port"),
-        ({"name": "a" * 64}, "name: expected at most 63 printable bytes"),
-        ({"name": "a\nb"}, "name: expected at most 63 printable bytes"),
+        ({"rest": 65536}, "rest: must be a port from 0 to 65535, not 65536"),
+        ({"rest": -1}, "rest: must be a port from 0 to 65535, not -1"),
+        ({"name": "a" * 64}, "name: must be printable and at most 63 bytes long"),
+        ({"name": "a\nb"}, "name: must be printable and at most 63 bytes long"),
         ({"voter": 1}, "voter: must be true or false"),
-        ({"learner": True}, "learner: is not a field of this request; there is address, port, name, rest, voter"),
+        ({"learner": True}, "learner: is not a field of this request; valid fields: address, port, name, rest, voter"),
     ],
 )
 def test_a_wrong_description_adds_nobody(shared: Rest, change: dict[str, object], says: str) -> None:
@@ -70,8 +70,8 @@ def test_a_wrong_time_limit_adds_nobody(shared: Rest) -> None:
 
 @pytest.mark.parametrize("member", ["node9", "0", "00000000000000ff", "x", "%20"])
 def test_who_is_no_member_is_neither_promoted_nor_removed(shared: Rest, member: str) -> None:
-    assert "is not a member; there is node1" in shared.error("DELETE", f"/v1/members/{member}", 404)
-    assert "is not a member; there is node1" in shared.error("POST", f"/v1/members/{member}/promote", 404, json={})
+    assert "is not a member; the members are node1" in shared.error("DELETE", f"/v1/members/{member}", 404)
+    assert "is not a member; the members are node1" in shared.error("POST", f"/v1/members/{member}/promote", 404, json={})
 
 
 def test_another_page_cannot_have_a_member_promoted(rest: Rest) -> None:

@@ -1,4 +1,4 @@
-"""`/metrics`, as Prometheus reads it."""
+"""Tests the Prometheus metrics at `/metrics`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ SOURCE = {
     'grpc_requests_handled_total{method="etcdserverpb.KV/Put",code="DEADLINE_EXCEEDED"}': 2.0,
     'peer_sent_bytes_total{peer="node2",channel="append"}': 10.0,
     'peer_sent_bytes_total{peer="node2",channel="heartbeat"}': 20.0,
-    "raft_term": 99.0,  # the status knows better
+    "raft_term": 99.0,  # Overridden by the node status.
 }
 
 GRPC_LABELS = (
@@ -142,7 +142,7 @@ def test_promtool_finds_nothing_to_criticise(text: str) -> None:
 
 @pytest.mark.parametrize("key", ["", "1a", "a b", "a{", "é"])
 def test_a_name_that_prometheus_would_not_take_is_an_error(key: str) -> None:
-    with pytest.raises(ValueError, match="is not a metric's name"):
+    with pytest.raises(ValueError, match="is not a valid metric name"):
         parse_sample(key, 1.0)
 
 

@@ -1,4 +1,4 @@
-"""The OpenAPI document is valid and complete, and real answers match it."""
+"""Tests that the OpenAPI document is valid and complete, and that real responses match it."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_it_has_the_routes_of_the_application_and_no_other() -> None:
 
 def test_it_says_who_needs_no_token() -> None:
     free = {place for place, operation in operations().items() if operation.get("security") == []}
-    asks_itself = ("POST", "/v3/{method}")  # each of etcd's methods for its own right
+    asks_itself = ("POST", "/v3/{method}")  # Each etcd method checks its own permission.
     assert free | {asks_itself} == {(route.method, route.path) for route in all_routes() if route.need is EVERYBODY}
     for place, operation in operations().items():
         assert ({"401", "403"} <= set(operation["responses"])) == (place not in free), place
@@ -81,7 +81,7 @@ def check(value: Any, schema: dict[str, Any]) -> None:
 
 
 SCRIPT = [
-    # route, concrete path, request, status
+    # method, route, concrete path, request arguments, status
     ("GET", "/livez", "/livez?verbose", {}, 200),
     ("GET", "/readyz", "/readyz", {}, 200),
     ("OPTIONS", "/livez", "/livez", {}, 200),
@@ -192,7 +192,7 @@ def test_real_answers_are_as_the_document_says(rest: Rest) -> None:
         assert answer.status_code == status, f"{method} {path}: {answer.text}"
         described = _resolved(operations()[method, route]["responses"][str(status)])["content"]
         kind = answer.headers["content-type"].partition(";")[0]
-        assert kind in described or "*/*" in described, f"{method} {path} answered {kind}"
+        assert kind in described or "*/*" in described, f"{method} {path} returned undocumented media type {kind}"
         if kind == "application/json" and "application/json" in described:
             check(answer.json(), described["application/json"]["schema"])
         if route == "/v1/flows" and method == "GET":
@@ -204,7 +204,7 @@ def test_every_operation_is_in_the_script_above() -> None:
 
 
 def test_documented_parameters_are_those_that_are_read(rest: Rest) -> None:
-    """A query parameter of the document is taken (whatever comes of it); one that is not in it is refused by name."""
+    """A documented parameter is recognized, even if its value is invalid. An unknown one is rejected by name."""
     for (method, route), operation in operations().items():
         if method != "GET" or route in {"/{file}", "/", "/login", "/login/{file}", "/v1/events"}:
             continue

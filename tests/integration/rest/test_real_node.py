@@ -1,4 +1,4 @@
-"""REST of real nodes: what a LocalNode cannot show."""
+"""Tests REST behavior that needs real node processes instead of a `LocalNode`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.ports import free_ports
 from tests.support.tools import requires
 
 OTHERS = {"storage_free_bytes", "tls_certificate_ends_timestamp_seconds", "tls_authority_ends_timestamp_seconds"}
-"""Which these nodes do not have."""
+"""Metrics that these nodes do not export."""
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +51,7 @@ def test_every_metric_of_a_node_says_what_it_means(cluster: Cluster) -> None:
     ]
     assert mute == []
     present = {family.name.removeprefix("rocinante_") for family in families}
-    assert present >= set(HELP) - OTHERS, f"gone: {sorted(set(HELP) - present)}"
+    assert present >= set(HELP) - OTHERS, f"missing metrics: {sorted(set(HELP) - present)}"
 
 
 def test_a_strict_reader_of_openmetrics_takes_all_metrics_of_a_node_at_work(cluster: Cluster) -> None:
@@ -81,7 +81,7 @@ def test_a_strict_reader_of_openmetrics_takes_all_metrics_of_a_node_at_work(clus
 
 @requires("etcd")
 def test_metrics_under_etcds_names_are_those_that_etcd_has(cluster: Cluster, tmp_path: Path) -> None:
-    """Those of peers are left out: an etcd alone has none."""
+    """Peer metrics are not compared, because a single-node etcd has none."""
     etcd = EtcdProcess(tmp_path, "etcd", "--metrics=extensive")
     try:
         theirs = _labels_of(httpx.get(f"http://{etcd.endpoint}/metrics").text)
@@ -102,7 +102,7 @@ def test_metrics_under_etcds_names_are_those_that_etcd_has(cluster: Cluster, tmp
 
 
 def _labels_of(text: str) -> dict[str, frozenset[str]]:
-    """The names of the labels of each sample's name."""
+    """Returns the label names of each sample name."""
     return {
         sample.name: frozenset(sample.labels)
         for family in text_string_to_metric_families(text)
@@ -118,7 +118,7 @@ def test_any_node_takes_writes_names_the_leader_and_streams_what_happens(cluster
             stream = parse_events(answer.iter_lines())
             put = http.put("/v1/kv/via/follower", content=b"1")
             assert put.headers["rocinante-leader"] == cluster.endpoint(leader)
-            before = str(int(put.headers["rocinante-index"]) - 1)  # the cluster may write in between (its time)
+            before = str(int(put.headers["rocinante-index"]) - 1)  # The cluster may write its own entries (clock updates) in between.
             assert other.get("/v1/kv/via/follower?raw").content == b"1"
             event = next(stream)
             assert (event.name, event.data["key"], event.id) == ("kv", "via/follower", put.headers["rocinante-index"])

@@ -1,6 +1,4 @@
-"""Requests that any state of a node answers, health and `/readyz?caught_up`, administration, and the rules for all
-requests.
-"""
+"""Tests the status, health and admin endpoints, and the behavior that all REST requests have in common."""
 
 from __future__ import annotations
 
@@ -59,7 +57,7 @@ def test_what_needs_no_consensus_answers_in_every_state(rest: Rest, state: str) 
         ("normal", 200, "[+]leader ok: node1 at 127.0.0.1:35001"),
         ("not_ready", 503, "[-]node failed: replaying the log"),
         ("without_leader", 503, "[-]leader failed: no leader is known"),
-        ("grpc_off", 503, "[-]grpc failed: switched off"),
+        ("grpc_off", 503, "[-]grpc failed: disabled"),
     ],
 )
 def test_readiness_in_lines(rest: Rest, state: str, status: int, line: str) -> None:
@@ -114,7 +112,7 @@ def test_health_answers_while_all_others_wait_and_those_beyond_the_slots_get_429
         writers = [pool.submit(put, number) for number in range(slots + beyond)]
         statuses = [rest.http.get("/livez", timeout=20).status_code for _ in range(10)]
         assert statuses == [200] * 10
-        while sum(writer.done() for writer in writers) < beyond:  # those that found no slot
+        while sum(writer.done() for writer in writers) < beyond:  # The requests that got no slot.
             assert rest.http.get("/v1/status", timeout=20).status_code == 200
         rest.node.be_normal()
         assert sorted(writer.result() for writer in writers) == [200] * slots + [429] * beyond
@@ -144,7 +142,7 @@ def test_transfer_to_a_member_by_name_endpoint_or_id(rest: Rest) -> None:
     for target in ("node2", "127.0.0.1:35001", format_id(second.id)):
         done = rest.json("POST", "/v1/admin/transfer", json={"to": target})
         assert target in {done["leader"], done["leader_name"], done["leader_endpoint"]}
-    assert "to: 'node9' is not a member; there is node1, node2" in rest.error(
+    assert "to: 'node9' is not a member; the members are node1, node2" in rest.error(
         "POST", "/v1/admin/transfer", 400, json={"to": "node9"}
     )
 
@@ -184,7 +182,7 @@ def test_an_administrative_request_that_is_wrong_does_nothing(shared: Rest, path
         ("LOCALHOST:8001", True),
         ("127.0.0.1:8001", True),
         ("[::1]:8001", True),
-        ("10.1.2.3", True),  # an address cannot be rebound
+        ("10.1.2.3", True),  # An IP address is not subject to DNS rebinding.
         ("rocinante.example", True),
         ("rocinante.example.:80", True),
         ("evil.example", False),
@@ -282,7 +280,7 @@ def test_threads_have_their_names_and_stop_leaves_none() -> None:
         assert httpx.get(f"http://127.0.0.1:{server.port}/livez", verify=NO_TLS).status_code == 200
         server.stop()
         server.stop()
-        wait_until(lambda: running() == before)  # waitress does not wait for the last steps of its threads
+        wait_until(lambda: running() == before)  # waitress does not wait for its threads to exit.
         with pytest.raises(httpx.ConnectError):
             httpx.get(f"http://127.0.0.1:{server.port}/livez", verify=NO_TLS)
 
@@ -310,7 +308,7 @@ def test_a_wwwroot_that_does_not_exist_costs_a_warning(tmp_path: Path, caplog: p
         for wwwroot in (own, tmp_path / "none"):
             with serving(node, wwwroot=wwwroot) as rest:
                 assert rest.http.get("/").content.startswith(b"<!doctype")
-        assert len([record for record in caplog.records if "has no index.html" in record.message]) == 2
+        assert len([record for record in caplog.records if "does not contain index.html" in record.message]) == 2
         (own / "index.html").write_text("mine")
         with serving(node, wwwroot=own) as rest:
             found = rest.http.get("/")
@@ -333,7 +331,7 @@ def test_a_wwwroot_that_does_not_exist_costs_a_warning(tmp_path: Path, caplog: p
     ],
 )
 def test_the_page_takes_any_query(shared: Rest, path: str) -> None:
-    """Links to it may have one that others have added, or that keeps an old file out of a cache."""
+    """Links to the web UI may have tracking or cache-busting parameters."""
     assert shared.http.get(f"{path}?v=2&utm_source=chat").status_code == 200
     assert "v: is not a parameter" in shared.error("GET", "/v1/status?v=2", 400)
 
@@ -347,7 +345,7 @@ def test_a_page_of_ones_own_may_have_a_directory_docs(tmp_path: Path) -> None:
 
 
 def followed(status: NodeStatus, **leader: object) -> NodeStatus:
-    """The node follows another one, of which it knows this."""
+    """Returns `status` changed to that of a follower. `leader` overrides fields of its view of the leader."""
     known = PeerView(Member(2, "node2", "127.0.0.2", 35001, 8001), connected=True, heard_ms=3, commit=status.applied)
     peer = replace(known, **{"version": "1", **leader})  # type: ignore[arg-type]
     return replace(status, role="follower", leader=2, peers=(peer,))
@@ -360,11 +358,11 @@ def followed(status: NodeStatus, **leader: object) -> NodeStatus:
         (followed, ""),
         (lambda status: followed(status, commit=status.applied + bounds.CAUGHT_UP_LAG_ENTRIES_MAX), ""),
         (lambda status: followed(status, commit=status.applied + 2_000), "2000 entries behind the leader"),
-        (lambda status: followed(status, version=""), "the leader has not reported yet how far it is"),
-        (lambda status: replace(status, recovering=True), "it started without data and gives no vote yet"),
-        (lambda status: replace(status, id=1), "it is no voter"),
+        (lambda status: followed(status, version=""), "the leader has not reported its commit index yet"),
+        (lambda status: replace(status, recovering=True), "the node started without data and does not vote yet"),
+        (lambda status: replace(status, id=1), "the node is not a voter"),
     ],
-    ids=["leader", "follower", "hardly behind", "behind", "hears no leader", "without data", "no member"],
+    ids=["leader", "follower", "lag at limit", "behind", "no report from leader", "without data", "not a member"],
 )
 def test_a_node_that_does_not_count_yet_is_not_ready_for_who_asks(
     rest: Rest, monkeypatch: pytest.MonkeyPatch, seen: Callable[[NodeStatus], NodeStatus], reason: str

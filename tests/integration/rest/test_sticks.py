@@ -1,4 +1,4 @@
-"""Stick tables over HTTP."""
+"""Tests the REST endpoints for stick tables."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_tables_and_their_entries(rest: Rest) -> None:
 
 
 def test_a_name_may_begin_with_a_slash(rest: Rest) -> None:
-    """Such is the name of a table that HAProxy's `peers` section declares."""
+    """Tables declared in HAProxy's `peers` section have such names."""
     put(rest, TEXTS._replace(name="/web"), StickEntry(b"a", b"\x01"))
     assert [each["key"] for each in rest.json("GET", "/v1/stick/%2Fweb")["entries"]] == ["a"]
 
@@ -105,7 +105,7 @@ def test_a_client_that_has_moved_meanwhile_keeps_its_new_server(rest: Rest) -> N
 @pytest.mark.parametrize(
     ("path", "status", "problem"),
     [
-        ("/v1/stick/none", 404, "no stick table 'none'"),
+        ("/v1/stick/none", 404, "stick table 'none' does not exist"),
         ("/v1/stick/%FF", 400, "UTF-8"),
         (f"{PATH}?key=nobody", 400, "expected an IPv4 address"),
         (f"{PATH}?above=many", 400, "above"),

@@ -1,4 +1,4 @@
-"""Watches and event streams: their shared limit, the process's thread limit, and delivery through nginx."""
+"""Tests watches and event streams: their shared limit, the process's thread limit, and delivery through nginx."""
 
 from __future__ import annotations
 
