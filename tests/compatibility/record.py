@@ -1,10 +1,9 @@
-"""Writes down what a release promises, to which `tests/compatibility` holds all versions after it:
+"""Records the compatibility baseline of a release, against which `tests/compatibility` checks all later versions:
 
     python -m tests.compatibility.record
 
-It makes `releases/VERSION` with the public surface (`surface.json`), and what a node of this software leaves behind
-(`files.tar.xz`): its data directory as SIGKILL leaves it, a configuration, a saved snapshot, a file of access tokens.
-"""
+Creates `releases/VERSION` with the public API surface (`surface.json`) and the files of a node of this version
+(`files.tar.xz`): its data directory after SIGKILL, a configuration, a saved snapshot and an access token file."""
 
 from __future__ import annotations
 
@@ -30,11 +29,11 @@ from tests.support.tools import ROOT
 RELEASES: Final = Path(__file__).with_name("releases")
 TOKENS: Final = ("the-first-token-of-a-release", "the/second+token.of-a_release==")
 FACTS: Final = ("index", "keys", "flows", "revision", "digest")
-"""The facts about a state that `snapshot save` prints and `state.json` keeps."""
+"""The state summary fields that `snapshot save` prints and `state.json` stores."""
 
 
 def flows_of(many: int) -> list[FlowRecord]:
-    """Of every kind: IPv4, IPv6, with names and data."""
+    """Builds `count` varied flow records: IPv4 and IPv6, some with backend names and application data."""
     found = []
     for number in range(many):
         ends = [("192.0.2.1:{}", "198.51.100.7:443"), ("[2001:db8::1]:{}", "[2001:db8::7]:443")][number % 2]
@@ -65,7 +64,7 @@ def fill(client: Client) -> None:
 
 
 def fill_more(cluster: Cluster, client: Client) -> None:
-    """Stick tables, a lease with a key, users and roles."""
+    """Writes a stick table, a lease with an attached key, a user and a role."""
     table = StickTable("web", KeyType.IPV4, 4, 0, (Column(TYPES[0]), Column(TYPES[19])))
     data = encode_data(table, {"server_id": 1, "server_key": "s1"})
     client.sticks.put(table, [StickEntry(bytes((192, 0, 2, number)), data) for number in range(50)])
@@ -79,7 +78,7 @@ def fill_more(cluster: Cluster, client: Client) -> None:
 
 
 def leave_behind(place: Path) -> dict[str, Any]:
-    """The files, and what is in them."""
+    """Runs a node, copies its files to `target_dir`, and returns the summary of the state that they contain."""
     with TemporaryDirectory() as directory:
         options: dict[str, Any] = {"name": "release", "flows": {"timeouts": "off"}}
         with Cluster(Path(directory), nodes=1, **options) as cluster:
@@ -88,7 +87,7 @@ def leave_behind(place: Path) -> dict[str, Any]:
             with Client(cluster.endpoint(1)) as client:
                 fill(client)
                 fill_more(cluster, client)
-                cluster.wait_until((cluster.nodes[1].data / "log" / "mark").exists, "the log has this version's form")
+                cluster.wait_until((cluster.nodes[1].data / "log" / "mark").exists, "the log is in this version's format")
                 client.admin.snapshot()
                 fill(client)
             cluster.kill(1)
@@ -112,7 +111,7 @@ def record_files(release: Path) -> None:
 
 def _nobodys(member: tarfile.TarInfo) -> tarfile.TarInfo:
     member.uid = member.gid = member.mtime = 0
-    member.mode = 0o700 if member.isdir() else 0o600  # a file of tokens that all may read is refused
+    member.mode = 0o700 if member.isdir() else 0o600  # a world-readable token file would be rejected
     member.uname = member.gname = ""
     return member
 
@@ -120,7 +119,7 @@ def _nobodys(member: tarfile.TarInfo) -> tarfile.TarInfo:
 if __name__ == "__main__":
     release = RELEASES / __version__
     if release.exists():
-        sys.exit(f"{release} is there: a release is written down once; the next one has another version (version.py)")
+        sys.exit(f"{release} already exists: each release is recorded only once; change the version in version.py first")
     release.mkdir()
     (release / "surface.json").write_text(written(surface(ROOT)))
     record_files(release)

@@ -1,8 +1,7 @@
-"""The released versions, as they were: their software comes out of the repository's history.
+"""Provides the source code of released versions, extracted from the Git history.
 
-It is extracted and compiled once, and kept where pytest keeps its cache (`make clean` removes it), since a node that
-compiles its software anew needs several times the processor time of its start.
-"""
+Each release is extracted and byte-compiled once and kept in pytest's cache directory (`make clean` removes it), because
+a node that has to compile its source needs several times more CPU to start."""
 
 from __future__ import annotations
 
@@ -24,19 +23,20 @@ COMMITS: Final = {
     "0.3.0": "f761361b4d72007353ea2d5dc29b2e1daea18338",
     "0.4.0": "e69f55db7f79980084dd273019ee216af633fe86",
 }
-"""Release → the commit that it was built from, the newest last."""
+"""Maps each release to the commit that it was built from, oldest first."""
 _KEPT: Final = ROOT / ".pytest_cache" / "d" / "releases"
 
 
 def released(version: str) -> Path:
-    """The directory with the package `rocinante` of a release. Skips the test where the history is not there."""
+    """Returns the directory that contains a release's `rocinante` package. Skips the test if the Git history is
+    unavailable."""
     place = _KEPT / COMMITS[version]
     if place.exists():
         return place
     archive = ["git", "-C", str(ROOT), "archive", COMMITS[version], "rocinante", "www"]
     done = subprocess.run(archive, capture_output=True, check=False)
     if done.returncode:
-        pytest.skip(f"the release {version} is not in this copy's history (a shallow clone, or no git)")
+        pytest.skip(f"release {version} is not in the Git history (shallow clone, or not a Git repository)")
     _KEPT.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=_KEPT) as directory:
         made = Path(directory, "software")
@@ -45,12 +45,13 @@ def released(version: str) -> Path:
         compileall.compile_dir(made, quiet=1)
         try:
             made.rename(place)
-        except OSError:  # another process was quicker
+        except OSError:  # another process extracted it first
             assert place.exists()
     return place
 
 
 def unpack(files: tarfile.TarFile, place: Path) -> None:
-    """Debian 12's Python does not know filters yet, and later ones warn of their absence."""
+    """Extracts a tar archive with the data filter if available. Debian 12's Python has no extraction filters, and later
+    versions warn if none is set."""
     files.extraction_filter = getattr(tarfile, "data_filter", None)
     files.extractall(place)

@@ -1,10 +1,9 @@
-"""The surface that programs, scripts and people may rely on: functions with arguments, flags, routes, messages,
-settings.
+"""Describes the public API surface that programs and operators may rely on: function signatures, CLI flags, REST
+routes, protobuf messages and settings.
 
-    python tests/compatibility/surface.py        the surface of the `rocinante` that is found first, as JSON
+    python tests/compatibility/surface.py        prints the surface of the first `rocinante` on the path as JSON
 
-It imports nothing of the tests, so that it can list an older version, too.
-"""
+This module imports nothing from the tests, so that it can also describe older versions."""
 
 from __future__ import annotations
 
@@ -32,15 +31,15 @@ MESSAGES: Final = (
     "etcd.rpc", "etcd.auth", "etcd.kv", "etcd.lease", "etcd.lock", "etcd.election",
 )  # fmt: skip
 EXAMPLE: Final = "packaging/rocinante.example.yaml"
-"""It has every setting."""
+"""The example configuration, which contains every setting."""
 STANDARD_LIBRARY: Final = "standard library"
-"""Stands for a signature that Python defines, and that differs between its versions."""
+"""Placeholder for a signature that the standard library defines, since those differ between Python versions."""
 _ANY: Final = ("VAR_POSITIONAL", "VAR_KEYWORD")
 Surface = dict[str, Any]
 
 
 def surface(root: Path) -> Surface:
-    """`root`: where the repository is that has the example of all settings."""
+    """Returns the public API surface. `root` is the repository that contains the example configuration."""
     return {
         "python": dict(_python()),
         "client": dict(_client()),
@@ -52,7 +51,7 @@ def surface(root: Path) -> Surface:
 
 
 def _parameters(function: Any) -> list[list[Any]] | str | None:
-    """[name, kind, whether it may be left out] of each; None for what is no function."""
+    """Returns [name, kind, is optional] for each parameter, or None if the object has no signature."""
     package = str(getattr(function, "__module__", "")).partition(".")[0]
     if isinstance(function, enum.EnumType) or package in sys.stdlib_module_names:
         return STANDARD_LIBRARY
@@ -79,14 +78,14 @@ def _members(of: type) -> Iterator[tuple[str, Any]]:
     names = {name for name in dir(of) if not name.startswith("_")}
     for name in sorted(names | set(getattr(of, "__dataclass_fields__", ()))):
         member = inspect.getattr_static(of, name, None)
-        member = getattr(member, "__func__", member)  # of a class method, a static one
+        member = getattr(member, "__func__", member)  # unwrap class methods and static methods
         yield name, _parameters(member) if inspect.isfunction(member) else None
 
 
 def _client() -> Iterator[tuple[str, Any]]:
     from rocinante.client import Client
 
-    with Client("127.0.0.1:1") as client:  # it connects when it is first used
+    with Client("127.0.0.1:1") as client:  # the client connects lazily
         for part in PARTS_OF_CLIENT:
             for name, found in _members(type(getattr(client, part))):
                 if found is not None:
@@ -154,7 +153,8 @@ def _settings(root: Path) -> Iterator[str]:
 
 
 def gone(before: Any, now: Any, path: str = "") -> Iterator[str]:
-    """The parts of a surface that a later one lacks or has changed. New parts are fine, unless they are required."""
+    """Yields the parts of the surface `before` that are missing or changed in `current`. Additions are allowed unless
+    they are required parameters."""
     if STANDARD_LIBRARY in (before, now):
         return
     if isinstance(before, dict):
@@ -165,9 +165,9 @@ def gone(before: Any, now: Any, path: str = "") -> Iterator[str]:
                 yield f"{path}/{name}"
     elif before and isinstance(before[0], list):
         yield from _gone_parameters(before, now or [], path)
-    elif before and isinstance(before[0], int):  # a field of a message
+    elif before and isinstance(before[0], int):  # a protobuf field
         if before != now:
-            yield f"{path}: {before} is {now}"
+            yield f"{path}: changed from {before} to {now}"
     elif before:
         yield from (f"{path}: {item}" for item in before if item not in (now or ()))
 
@@ -182,19 +182,19 @@ def _gone_parameters(before: list[list[Any]], now: list[list[Any]], path: str) -
             if not takes_any:
                 yield f"{path}({name})"
         elif optional and not there[name][2]:
-            yield f"{path}({name}) is required now"
+            yield f"{path}({name}) is now required"
         elif kind == "POSITIONAL_OR_KEYWORD" and there[name][:2] != (at, kind):
-            yield f"{path}({name}) has another place"
+            yield f"{path}({name}) changed its position or kind"
     known = {name for name, _, _ in before}
     yield from (
-        f"{path}({name}) is new and required"
+        f"{path}({name}) is a new required parameter"
         for name, (_, kind, optional) in there.items()
         if not (optional or kind in _ANY or name in known)
     )
 
 
 def written(found: Surface) -> str:
-    """As JSON with a line for each thing, so that a difference is read as such."""
+    """Formats a surface as JSON with one item per line, so that diffs are readable."""
     parts = []
     for section, content in found.items():
         if isinstance(content, dict):

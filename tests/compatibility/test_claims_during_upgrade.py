@@ -1,4 +1,4 @@
-"""Conditional flow writes while a cluster is upgraded from 0.4.0."""
+"""Tests conditional flow writes while a cluster is being upgraded from 0.4.0."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_claim_fails_and_writes_nothing_until_all_nodes_are_upgraded(tmp_path):
         cluster.wait_rules(4)
         with Client(cluster.endpoint(NEW), discover=False) as client:
             client.flows.put(FIRST)
-            with pytest.raises(FailedPrecondition, match="conditional and partial writes of flows once all"):
+            with pytest.raises(FailedPrecondition, match="conditional and partial flow writes only when all"):
                 client.flows.put(SECOND, if_absent=True)
             with (
                 RestClient(cluster.url(OLD), discover=False) as rest,

@@ -1,4 +1,4 @@
-"""Commands of this version in a cluster in which two of three nodes still run release 0.2.0."""
+"""Tests this version's commands in a cluster in which two of three nodes still run release 0.2.0."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.cluster import Cluster
 from tests.support.node_versions import use
 
 OLD, NEW = 1, 3
-"""A node of 0.2.0, and that of this version."""
+"""Numbers of a node that runs 0.2.0 and of the node that runs this version."""
 WEB = StickTable("web", KeyType.INT, 4, 3_600_000, (Column(TYPES[4]), Column(TYPES[19])))
 
 
@@ -46,13 +46,13 @@ def test_a_server_is_drained(cluster: Cluster) -> None:
 
 
 def test_a_member_with_a_host_name_waits_until_all_nodes_are_upgraded(cluster: Cluster) -> None:
-    """0.2.0 takes no log entry with one: it would be cut off from its leader."""
+    """0.2.0 rejects log entries that contain a hostname, so such a node would be disconnected from its leader."""
     identities = {number: int(str(status["id"]), 16) for number, status in cluster.statuses().items()}
     for number, error, said in (
         (
             NEW,
             FailedPrecondition,
-            r"node4\.example is a host name, and node\d runs [\d.]+, which takes only IP addresses",
+            r"cannot use the hostname node4\.example, because node\d runs version [\d.]+, which supports only IP addresses",
         ),
         (OLD, InvalidArgument, r"'node4\.example' is not an IP address"),
     ):
@@ -64,13 +64,13 @@ def test_a_member_with_a_host_name_waits_until_all_nodes_are_upgraded(cluster: C
 
 
 def connection(port: int) -> FlowRecord:
-    """An open connection from this port, as a gateway writes it."""
+    """Builds the flow record that a gateway writes for an established connection from this port."""
     flow = FlowTuple(0, 6, bytes((192, 0, 2, 7)), port, bytes((198, 51, 100, 7)), 443)
     return FlowRecord(flow, reply=flow.turned(), tcp_state=TcpState.ESTABLISHED)
 
 
 def told(client: Client) -> set[int]:
-    """The ports of the connections that a gateway has to cut off, if it uses this client's node."""
+    """Returns the source ports of the connections that a gateway must cut if it watches this client's node."""
     others = Others()
     with client.flows.watch(snapshot=True, batches=True) as changes:
         for change in changes:
@@ -96,8 +96,8 @@ def test_connections_are_cut_off_whichever_node_is_asked_and_each_tells_its_gate
         assert new_rest.flows.cut([connection(1_004)]).cut == 1
         with pytest.raises(FailedPrecondition, match="POST is not a method of /v1/flows/cut"):
             old_rest.flows.cut([connection(1_005)])
-        assert both_rest.flows.cut([connection(1_005)]).cut == 1, "the other node is asked"
-        cluster.wait_equal_digests()  # a watch begins with what its node has applied
+        assert both_rest.flows.cut([connection(1_005)]).cut == 1, "the client falls back to the new node"
+        cluster.wait_equal_digests()  # a watch starts from the state that its node has applied
         assert told(old) == told(new) == {1_001, 1_002, 1_003, 1_004, 1_005}
 
 
@@ -105,7 +105,7 @@ def test_connections_are_cut_off_whichever_node_is_asked_and_each_tells_its_gate
 def test_flows_that_are_passed_on_early_reach_each_watch_once_they_are_committed(
     cluster: Cluster, writes: int, watches: int
 ) -> None:
-    """The last release does not know of early flows, and ignores the fields."""
+    """The old release does not support uncommitted flows and ignores the related fields."""
     port = 2_000 + 10 * writes + watches
     with (
         Client(cluster.endpoint(writes), discover=False) as here,

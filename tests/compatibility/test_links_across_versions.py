@@ -1,4 +1,4 @@
-"""Links between a datacenter that runs 0.4.0 and one that runs this version, in both directions."""
+"""Tests replication in both directions between a datacenter that runs 0.4.0 and one that runs this version."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ DIRECTIONS: Final = tuple(itertools.permutations((OLD, NEW)))
 
 @pytest.fixture
 def sites(tmp_path: Path) -> Iterator[Datacenters]:
-    """Only the new site verifies its copy: 0.4.0 does not know the option."""
+    """Starts one old and one new site. Only the new site verifies its replica, because 0.4.0 lacks that option."""
     shared = {"keys": ["shared/"]}
     own = {NEW: {"links": {**shared, "verifySeconds": 1}}}
     with Datacenters(tmp_path, nodes=1, timers=TIMERS, links=shared, own=own) as sites:
@@ -48,7 +48,7 @@ def sites(tmp_path: Path) -> Iterator[Datacenters]:
 
 
 def populate(sites: Datacenters) -> dict[int, int]:
-    """Writes flows and a key in each site, deletes some flows, and returns the remaining ones."""
+    """Writes flows and a key at each site, deletes some of the flows, and returns the remaining flows."""
     for first, (source, reader) in zip((0, 1_000), DIRECTIONS, strict=True):
         client = sites.clients(source)
         client.kv.put(f"shared/{source}", source)
@@ -59,7 +59,7 @@ def populate(sites: Datacenters) -> dict[int, int]:
 
 
 def assert_replicating(sites: Datacenters, flows: dict[int, int]) -> None:
-    """Asserts that both sites have the data of `populate`, and that new writes reach the other site."""
+    """Asserts that both sites have the data from `populate`, and that new writes replicate in both directions."""
     wait_converged(sites, flows)
     values = {f"shared/{name}".encode(): name.encode() for name in sites}
     wait_equal(lambda: [keys(sites.clients(name)) for name in sites], [values] * 2, "keys")
@@ -82,7 +82,7 @@ def test_mixed_link_replicates_flows_keys_and_stick_entries(sites: Datacenters, 
     here.flows.put(records(versions(range(10, 20), 2)), until=f"applied:{reader}")
     assert visible(there) == versions(range(10, 20), 2) | versions(range(20, 100))
 
-    # Flows move to the reader; some end there, and some move back.
+    # The subscriber takes over some flows, deletes some of them, and the source takes others back.
     there.flows.put(records(versions(range(20, 50), 3)), until=f"applied:{source}")
     there.flows.delete(tuples(range(20, 30)))
     here.flows.put(records(versions(range(40, 50), 4)), until=f"applied:{reader}")
@@ -105,7 +105,7 @@ def test_mixed_link_replicates_flows_keys_and_stick_entries(sites: Datacenters, 
     wait_equal(lambda: [keys(here), keys(there)], [{b"shared/kept": b"2"}] * 2, "keys")
     wait_equal(lambda: list(table(there).values()), [entry(1, "s1").data], "stick entries")
 
-    # The new version deletes a flow whichever site wrote it.
+    # The new version can delete a flow regardless of which site wrote it.
     assert sites.clients(NEW).flows.delete(tuples(range(150, 200))).deleted == 50
     wait_converged(sites, {number: version for number, version in flows.items() if number < 150})
     assert sites.links(NEW)[OLD]["mismatchesTotal"] == 0

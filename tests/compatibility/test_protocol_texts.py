@@ -1,7 +1,7 @@
-"""Pins the message texts that released clients, agents, the web page and the Ansible roles match on.
+"""Pins the message texts that released clients, agents, the web UI and the Ansible roles match on.
 
-The literals are repeated on purpose. If a test fails, restore the text in the product instead of updating the test.
-"""
+The literals are duplicated on purpose. If a test fails, restore the text in the product instead of updating the
+test."""
 
 from __future__ import annotations
 
@@ -151,8 +151,8 @@ def test_etcd_errors_are_unchanged() -> None:
     [
         ("ansible/roles/backup/templates/report.j2", "this software reads"),
         ("ansible/roles/gate/vars/main.yml", "the certificate ends"),
-        ("ansible/roles/gate/tasks/main.yml", "is not well after"),
-        ("ansible/roles/roll/vars/main.yml", "is not well after"),
+        ("ansible/roles/gate/tasks/main.yml", "is not healthy after"),
+        ("ansible/roles/roll/vars/main.yml", "is not healthy after"),
         ("ansible/roles/gateway/templates/keepalived.conf.j2", "# Of the role gateway.\n"),
         ("ansible/roles/uninstall/tasks/main.yml", "# Of the role gateway."),
         ("ansible/roles/membership/tasks/main.yml", "is a voter already"),

@@ -1,7 +1,7 @@
-"""The promises of each release hold: its public surface is there, and its nodes' data opens, with equal digests.
+"""Checks this version against the baseline of each release: the public API surface still exists, and the release's data
+opens with the same digests.
 
-`record.py` writes it down, once for each release.
-"""
+`record.py` records the baseline once per release."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def now() -> Surface:
 @each_release
 def test_nothing_of_its_surface_is_gone(release: Path, now: Surface) -> None:
     lost = list(gone(json.loads((release / "surface.json").read_text()), now))
-    assert not lost, "programs and people rely on it:\n" + "\n".join(lost)
+    assert not lost, "breaking changes to the public API:\n" + "\n".join(lost)
 
 
 @each_release
@@ -73,8 +73,8 @@ def check_files(release: Path, place: Path) -> None:
 
 
 def facts_of(left: LeftBehind) -> dict[str, object]:
-    """The facts that `snapshot save` prints. The digest is that of a saved snapshot in the format of the release: a
-    state keeps to the rules that its cluster had."""
+    """Returns the state summary that `snapshot save` prints. The digest is that of a saved snapshot in the release's
+    format, because a state keeps the cluster version that it was written with."""
     state, digest = left.state, blake2b(left.head, digest_size=32)
     with state.freeze() as frozen:
         for chunk in frozen.chunks():

@@ -1,4 +1,5 @@
-"""Data that a release wrote is opened by this version, which goes on in it so that the release can have it back."""
+"""Tests that this version can open and extend data written by a release, and that the release can then open it
+again."""
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ print(last)
 
 @pytest.mark.parametrize("version", COMMITS)
 def test_a_release_and_this_version_write_in_turns(tmp_path: Path, version: str) -> None:
-    """0.1.0 does not know the form of the log, and refuses it after this version has been there."""
+    """0.1.0 does not support the current log format, so it rejects the directory once this version has opened it."""
     place = released(version)
     data = tmp_path / "data"
 

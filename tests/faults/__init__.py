@@ -1,1 +1,2 @@
-"""Real processes, real faults: clusters in network namespaces, a recorded load, and what must hold after each fault."""
+"""Fault injection tests: real clusters in network namespaces, a recorded client load, and invariants that are checked
+after each fault."""

@@ -1,10 +1,10 @@
-"""Faults between real processes: `python -m tests.faults [--help]`, as root. What a round is: tests/faults/README.md.
+"""Runs fault injection rounds against real clusters: `python -m tests.faults [--help]`. Requires root. See
+tests/faults/README.md for the steps of a round.
 
-Unless faults are chosen, all short lives of one node follow (test_syscall_faults.py), and a hundred cuts between two linked
-datacenters.
+Unless specific faults are selected, all system call fault scenarios (test_syscall_faults.py) and 100 partitions between
+two linked datacenters run afterwards.
 
-Exit status: 0, 1 (a violation), 2 (wrong use), 3 (cannot be run here).
-"""
+Exit status: 0 (success), 1 (violation found), 2 (usage error), 3 (cannot run on this host)."""
 
 from __future__ import annotations
 
@@ -35,49 +35,49 @@ from tests.support import forkserver, seeds
 from tests.support.tools import ROOT
 
 OTHERS: Final = ("tests/faults/test_syscall_faults.py", "tests/integration/links/test_partitions.py")
-COLUMNS: Final = ("fault", "rounds", "writes", "reads", "unknown", "gap, median", "longest", "violations")
+COLUMNS: Final = ("fault", "rounds", "writes", "reads", "unknown", "median gap", "max gap", "violations")
 
 
 class BugSeen(Exception):
-    """The nodes' bug was found: that was the question."""
+    """Stops the run early because a round has detected the injected mutant."""
 
 
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=100, help="how many (100)")
-    parser.add_argument("--seed", default="1", help="what they are drawn from (1)")
-    parser.add_argument("--only", action="append", metavar="FAULT", help="this fault; may be repeated")
-    parser.add_argument("--nodes", type=int, action="append", help="clusters of this size (3 and 5)")
-    parser.add_argument("--draw", help="the choices of one round, as a failure prints it; implies one round")
-    parser.add_argument("--each", action="store_true", help="one long round of each fault, and nothing else")
-    parser.add_argument("--long", action="store_true", help="with --only: the first round of each fault is a long one")
-    parser.add_argument("--quick", action="store_true", help="each quick fault once, with short timers")
+    parser.add_argument("--rounds", type=int, default=100, help="number of rounds (default: 100)")
+    parser.add_argument("--seed", default="1", help="seed for the random plan (default: 1)")
+    parser.add_argument("--only", action="append", metavar="FAULT", help="run only this fault; may be repeated")
+    parser.add_argument("--nodes", type=int, action="append", help="cluster size; may be repeated (default: 3 and 5)")
+    parser.add_argument("--draw", help="seed of a single round to reproduce, as printed on failure")
+    parser.add_argument("--each", action="store_true", help="run only one long round of each fault")
+    parser.add_argument("--long", action="store_true", help="with --only: make the first round of each fault a long one")
+    parser.add_argument("--quick", action="store_true", help="run each quick fault once, with short timers")
     parser.add_argument(
-        "--bug", default="", help="all nodes have this bug of tests/mutation: would the rounds find it?"
+        "--bug", default="", help="inject this mutant from tests/mutation into all nodes, to check that the rounds detect it"
     )
-    parser.add_argument("--json", type=Path, help="the results as JSON into this file")
-    parser.add_argument("--directory", type=Path, help="where nodes keep their data and logs (a temporary one)")
-    parser.add_argument("--keep", action="store_true", help="keep logs and histories of rounds that pass, too")
-    parser.add_argument("--list", action="store_true", help="the faults that there are")
+    parser.add_argument("--json", type=Path, help="write the results to this file as JSON")
+    parser.add_argument("--directory", type=Path, help="directory for node data and logs (default: a temporary directory)")
+    parser.add_argument("--keep", action="store_true", help="also keep the logs and histories of rounds that pass")
+    parser.add_argument("--list", action="store_true", help="list the available faults")
     return parser.parse_args(arguments)
 
 
 def chosen(options: argparse.Namespace, faults: dict[str, Fault]) -> list[Stint]:
-    """The plan. Raises ValueError."""
+    """Builds the plan of rounds from the command-line options. Raises ValueError if they are invalid."""
     names = options.only or [name for name, fault in faults.items() if fault.quick or not options.quick]
     unknown = [name for name in names if name not in faults]
     if unknown:
-        raise ValueError(f"--only: there is no fault named {', '.join(unknown)} (see --list)")
+        raise ValueError(f"--only: unknown fault {', '.join(unknown)} (see --list)")
     if options.rounds < 1:
-        raise ValueError(f"--rounds: {options.rounds}, must be at least 1")
+        raise ValueError(f"--rounds: must be at least 1, got {options.rounds}")
     wanted = [faults[name] for name in names]
     if options.draw is not None:
         if len(wanted) != 1 or len(options.nodes or []) != 1:
-            raise ValueError("--draw: say --only and --nodes too, one of each")
+            raise ValueError("--draw: requires exactly one --only and one --nodes")
         return [Stint(options.nodes[0], (Round(1, wanted[0], options.nodes[0], options.draw, options.long),))]
     sizes = options.nodes or sorted({size for fault in wanted for size in fault.sizes})
     if options.quick:
-        # The smallest cluster that a fault makes sense for, so that most share one.
+        # Use the smallest cluster size of each fault, so that most faults share a cluster.
         rounds = [Round(at, one, min(one.sizes), f"{options.seed}/{at}") for at, one in enumerate(wanted, 1)]
         return plan_of(rounds)
     count = sum(bool(set(fault.sizes) & set(sizes)) for fault in wanted) if options.each else options.rounds
@@ -85,28 +85,28 @@ def chosen(options: argparse.Namespace, faults: dict[str, Fault]) -> list[Stint]
 
 
 def left_behind() -> list[str]:
-    """Processes and namespaces that should be gone."""
+    """Returns descriptions of the child processes and network namespaces that this run has leaked."""
     processes = [f"process {child.pid}: {child.name()}" for child in psutil.Process().children(recursive=True)]
     return processes + [f"network namespace {name}" for name in left_by(os.getpid())]
 
 
 def say(result: Result) -> None:
-    """A round in a line; more if something is wrong."""
+    """Prints a one-line summary of a round, followed by its violations and the command that reproduces it."""
     print(
         f"{result.number:4} {result.fault:24} {result.nodes} nodes  {result.writes:5} writes  "
         f"gap {result.gap_s:5.2f} s at {result.gap_at_s:4.1f} s  healed at {result.faulty_s:4.1f} s, "
-        f"whole {result.whole_s:4.1f} s later  {result.rss_mib:3.0f} MiB  "
+        f"recovered {result.whole_s:4.1f} s later  {result.rss_mib:3.0f} MiB  "
         f"{'VIOLATION' if result.violations else ', '.join(('ok', *result.notes))}",
         flush=True,
     )
     if result.violations:
         again = f"python -m tests.faults --only {result.fault} --nodes {result.nodes} --draw {result.draw}"
         again += " --long" * result.is_long
-        print("", *result.violations, f"kept: {result.kept}", f"again: {again}", sep="\n       ", flush=True)
+        print("", *result.violations, f"artifacts: {result.kept}", f"reproduce: {again}", sep="\n       ", flush=True)
 
 
 def run(options: argparse.Namespace, stints: list[Stint], directory: Path) -> list[Result]:
-    """All rounds; tells on the way what happens."""
+    """Runs all rounds, prints each result as it arrives, and returns the results."""
     results: list[Result] = []
 
     def done(result: Result) -> None:
@@ -116,7 +116,7 @@ def run(options: argparse.Namespace, stints: list[Stint], directory: Path) -> li
             raise BugSeen
 
     sweep()
-    forkserver.enabled = bool(options.quick or options.bug)  # the times of such rounds are not judged
+    forkserver.enabled = bool(options.quick or options.bug)  # timing is not checked in these modes
     pace = replace(QUICK if options.quick else Pace(), keep=options.keep, bug=options.bug)
     with Lab() as lab:
         try:
@@ -130,7 +130,7 @@ def run(options: argparse.Namespace, stints: list[Stint], directory: Path) -> li
 
 
 def table(results: Sequence[Result], order: Sequence[str]) -> Table:
-    """A row for each fault, and one for all."""
+    """Builds the summary table, with one row per fault and a row of totals."""
     made = Table(*COLUMNS, box=None, header_style="bold", pad_edge=False)
     for column in made.columns[1:]:
         column.justify = "right"
@@ -165,7 +165,7 @@ def main(arguments: list[str] | None = None) -> int:
     if options.json:
         options.json.write_text(json.dumps([asdict(result) for result in results], indent=1))
     if left := left_behind():
-        print("left behind:", *left, sep="\n  ")
+        print("leaked resources:", *left, sep="\n  ")
         return 1
     if failed := any(result.violations for result in results):
         print("VIOLATIONS")

@@ -1,9 +1,8 @@
-"""The clients of the load: each carries out one call at a time and records its outcome.
+"""Clients that generate the load. Each executes one call at a time and records its outcome.
 
-Three kinds, for what users do. `Plain` knows one node and speaks etcd's gRPC without a session, so that a node that
-was cut off is really asked, and a write is made once. `Following` is the Python client: all nodes, a session, retries.
-`OverRest` is the same over HTTP.
-"""
+They model three kinds of users. `SingleNodeClient` uses etcd's gRPC API on one node without a session, so that a
+partitioned node really receives requests and each write is sent only once. `RetryingClient` is the Python client, with
+all nodes, a session and retries. `RestKeyClient` is its REST counterpart."""
 
 from __future__ import annotations
 
@@ -32,22 +31,23 @@ FLOWS_OF_A_CLIENT: Final = 20
 _EXPECTED_CODES: Final = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
 
 _NOT_SENT: Final = ("failed to connect to all addresses", "connections to all backends failing")
-"""gRPC's messages when there was no connection to send the request on."""
+"""Prefixes of the gRPC errors for a request that was never sent because there was no connection."""
 _R = TypeVar("_R", bound=Message)
 
 
 class Asking(ABC):
-    """A client of keys, with a method for each verb, which returns the output of a call and the revision."""
+    """Base class of key-value load clients. Subclasses define one method per operation, which returns the call's output
+    and revision."""
 
     verbs: tuple[str, ...] = ("get", "put", "delete", "cas")
     key_prefix = ""
-    """Clients with the same prefix share their registers."""
+    """Clients with the same prefix operate on the same registers."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
     def do(self, one: Asked) -> None:
-        """Fills in the outcome of a call."""
+        """Executes a call and stores its outcome in it."""
         _finish(one, lambda: getattr(self, f"_{one.verb}")(one))
 
     @abstractmethod
@@ -55,7 +55,7 @@ class Asking(ABC):
 
 
 class _Unanswered(Exception):
-    """A plain call failed; whether it may have been carried out."""
+    """A raw gRPC call failed. The `unknown` flag is set if it may have been applied anyway."""
 
     def __init__(self, unknown: bool, error: RocinanteError) -> None:
         super().__init__(error.message)
@@ -64,7 +64,7 @@ class _Unanswered(Exception):
 
 
 def _finish(one: Asked, carry_out: Callable[[], tuple[object, int]]) -> None:
-    """Times, outcome and reason of a call."""
+    """Runs `execute` and stores the timing, result, outcome and failure reason in `call`."""
     one.called = time.monotonic()
     try:
         one.output, one.revision = carry_out()
@@ -88,7 +88,7 @@ def _cas(txn: Txn, one: Asked) -> Txn:
 
 
 class Plain(Asking):
-    """One node, no session, no retry."""
+    """A load client that sends etcd gRPC requests to one node, without a session or retries."""
 
     def __init__(self, name: str, endpoint: str) -> None:
         super().__init__(name)
@@ -124,7 +124,7 @@ class Plain(Asking):
 
 
 class Following(Asking):
-    """The Python client."""
+    """A load client that uses the Python gRPC client, which follows the leader and retries."""
 
     def __init__(self, name: str, endpoints: list[str]) -> None:
         super().__init__(name)
@@ -149,7 +149,7 @@ class Following(Asking):
 
 
 class OverRest(Asking):
-    """The Python client over HTTP, which has no transactions."""
+    """A load client that uses the Python REST client, which does not support transactions."""
 
     verbs = ("get", "put", "delete")
 
@@ -172,7 +172,8 @@ class OverRest(Asking):
 
 
 class Claiming(Asking):
-    """Uses flows as registers whose value is the backend's name: `cas` is a claim, or a move from a backend."""
+    """A load client that uses flows as registers whose value is the backend name. `cas` claims a flow or moves it to
+    another backend."""
 
     key_prefix = "flow of "
 
@@ -206,7 +207,7 @@ class Claiming(Asking):
 
 
 class FlowWriter:
-    """The Python client with a batch of flows of its own, written again and again with a counter that grows."""
+    """A load client that repeatedly writes its own batch of flows with an increasing counter."""
 
     def __init__(self, number: int, endpoints: list[str]) -> None:
         self.name = f"flows-{number}"
@@ -214,7 +215,8 @@ class FlowWriter:
         self._client = Client(endpoints, timeout_s=TIMEOUT_S, try_timeout_s=TRY_TIMEOUT_S)
 
     def do(self, one: Asked, zone: int) -> None:
-        """`flow-put` writes the counter `one.value`, `flow-get` reads the counters of all records."""
+        """Executes a call: `flow-put` writes the counter `call.value`, and `flow-get` reads the counters of all
+        records."""
         records = self._records(zone, int(one.value or 0))
         if one.verb == FLOW_WRITE:
             _finish(one, lambda: (self._client.flows.put(records).records, 0))
@@ -243,7 +245,7 @@ class FlowWriter:
 
 
 def _counter(record: FlowRecord) -> int:
-    """The counter that all four of a record's counters tell; -1 when they do not agree."""
+    """Returns the counter encoded in a record's four traffic counters, or -1 if they disagree."""
     counter = record.packets_original
     same = (record.bytes_original, record.packets_reply, record.bytes_reply) == (counter * 100, counter, counter * 1000)
     return counter if same else -1

@@ -1,13 +1,12 @@
-"""A cluster of real node processes, each on a host (network namespace) of its own.
+"""A cluster of real node processes, each in its own network namespace.
 
-    with Lab() as lab, NetworkCluster(lab, directory, nodes=3) as cluster:
+    with NetworkLab() as lab, NetworkCluster(lab, directory, nodes=3) as cluster:
         cluster.start()
-        cluster.network.cut(between([cluster.wait_leader()], [2]))
+        cluster.network.cut(links_between([cluster.wait_leader()], [2]))
 
-Contract: all of tests/support/cluster.py, and besides: the network between the nodes (`network`), what each node wrote
-to its log since a moment (`mark_logs`, `logged`), how much memory it uses, and which nodes were expected to die.
-Leaving the `with` block ends all processes and heals the network.
-"""
+Extends tests/support/cluster.py with control over the network between the nodes (`network`), access to recent log
+output (`mark_logs`, `log_since_mark`), memory usage, and tracking of expected exits. Leaving the `with` block stops all
+processes and heals the network."""
 
 from __future__ import annotations
 
@@ -29,11 +28,12 @@ CLIENT_TIMEOUT_S: Final = 15.0
 
 
 class NetworkCluster(Cluster):
-    """See the module. `options` are keys of the YAML's `cluster` section."""
+    """A test cluster whose nodes run in separate network namespaces. `options` are keys of the YAML `cluster`
+    section."""
 
     def __init__(self, lab: Lab, directory: Path, nodes: int = 3, **options: object) -> None:
         if not 1 <= nodes <= NODES_MAX:
-            raise ValueError(f"nodes: {nodes}, must be from 1 to {NODES_MAX}")
+            raise ValueError(f"nodes: must be between 1 and {NODES_MAX}, got {nodes}")
         self.lab: Final = lab
         self.network: Final = Network(lab)
         self._marks: dict[int, int] = {}
@@ -41,14 +41,14 @@ class NetworkCluster(Cluster):
         super().__init__(directory, nodes, environment=None, **options)
 
     def place(self, number: int) -> NodeProcess:
-        """Gives each node a host of its own, with the same ports on all."""
+        """Creates a node in its own network namespace. All nodes use the same ports."""
         self.lab.add_node(number)
         node = NodeProcess(number, self.directory, GRPC_PORT, REST_PORT, node_address(number))
         node.network = self.lab.network(number)
         return node
 
     def kill_at_once(self, numbers: Iterable[int]) -> None:
-        """SIGKILL for all of them, within a millisecond: none sees another one die first."""
+        """Sends SIGKILL to the nodes within a millisecond, so that none of them notices the others exiting."""
         chosen = [self.nodes[number] for number in numbers]
         for node in chosen:
             node.expected_to_run = False
@@ -59,34 +59,34 @@ class NetworkCluster(Cluster):
             self.kill(node.number)
 
     def status_of(self, number: int) -> Status:
-        """Waits until the node answers, and returns its `status`."""
-        self.wait_until(lambda: self.nodes[number].status() is not None, f"node{number} answers")
+        """Waits until the node responds, and returns its status."""
+        self.wait_until(lambda: self.nodes[number].status() is not None, f"node{number} responds")
         return self.status(number)
 
     def term(self) -> int:
-        """The highest term that any node is in."""
+        """Returns the highest Raft term among the nodes."""
         return max(int(str(status["term"])) for status in self.statuses().values())
 
     def identity(self, number: int) -> int:
-        """A node's server id."""
+        """Returns the Raft server ID of a node."""
         node = self.nodes[number]
         return server_id(node.address, node.grpc)
 
     @property
     def client(self) -> Client:
-        """A client for what a fault does through the API: transfers, membership."""
+        """The client that faults use for API calls, such as leadership transfers and membership changes."""
         if self._client is None:
             self._client = Client(self.endpoints(), timeout_s=CLIENT_TIMEOUT_S)
         return self._client
 
-    # --- what an operator reads
+    # --- logs and process state
 
     def mark_logs(self) -> None:
-        """Marks the end of each log: `logged` gives the lines behind it."""
+        """Records the current end of each node's log as the starting point for `log_since_mark`."""
         self._marks = {n: node.log.stat().st_size if node.log.exists() else 0 for n, node in self.nodes.items()}
 
     def logged(self, number: int) -> str:
-        """The lines that the node wrote to its log since `mark_logs`."""
+        """Returns the node's log output since the last call to `mark_logs`."""
         node = self.nodes[number]
         if not node.log.exists():
             return ""
@@ -95,15 +95,15 @@ class NetworkCluster(Cluster):
             return log.read().decode(errors="replace")
 
     def may_die(self, number: int) -> None:
-        """This node ends by itself because of the fault: from now on that is no violation."""
+        """Marks the node as expected to exit because of the fault, so that its exit is not a violation."""
         self.nodes[number].expected_to_run = False
 
     def died(self) -> list[int]:
-        """The nodes that should run and do not."""
+        """Returns the nodes that should be running but have exited."""
         return [number for number, node in self.nodes.items() if node.expected_to_run and not node.running]
 
     def rss_mib(self, number: int) -> float:
-        """Memory of a node's process."""
+        """Returns the resident memory of a node's process in MiB."""
         return float(psutil.Process(self.pid(number)).memory_info().rss) / 2**20
 
     def close(self) -> None:
@@ -115,4 +115,4 @@ class NetworkCluster(Cluster):
         self.network.heal()
 
     def __exit__(self, *_: object) -> None:
-        self.close()  # without the logs' ends on the terminal: a failed round keeps its directory
+        self.close()  # do not print the log tails: a failed round keeps its directory

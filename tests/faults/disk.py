@@ -1,12 +1,11 @@
-"""Disks of a node's own: a small file system that can be full, lose its power, and lose a sector. Root only.
+"""Small per-node file systems that can be filled up or lose power. Requires root.
 
-`Disk.tmpfs` is quick and can be full. `Disk.ext4` is a real ext4 on a loop device: `cut_power` is the kernel's own
-shutdown of it (what xfstests calls godown) — from that moment nothing reaches the disk, neither what the page cache
-holds nor the open journal transaction — and `restore_power` mounts it again, which replays the journal. Whatever the
-process had synced is there then, and what it had not synced mostly is not.
+`ScratchVolume.tmpfs` is fast and can be filled up. `ScratchVolume.ext4` is a real ext4 file system on a loop device.
+`cut_power` shuts it down in the kernel (like godown in xfstests): from then on, neither the page cache nor the open
+journal transaction reaches the disk. `restore_power` mounts it again, which replays the journal. All synced data
+survives, and most unsynced data is lost.
 
-All of it is removed by `close`; what a run that is gone left behind is removed by `sweep`.
-"""
+`close` removes a volume, and `remove_stale_volumes` removes those left over from earlier runs."""
 
 from __future__ import annotations
 
@@ -23,15 +22,15 @@ MIB: Final = 1024 * 1024
 _PREFIX: Final = "rocf-"
 _OWNER: Final = re.compile(rf"{_PREFIX}(\d+)-\d+")
 _EXT4_SHUTDOWN: Final = 0x8004587D
-"""EXT4_IOC_SHUTDOWN, _IOR('X', 125, __u32): fs/ext4/ext4.h."""
+"""EXT4_IOC_SHUTDOWN, defined as _IOR('X', 125, __u32) in fs/ext4/ext4.h."""
 _NO_LOG_FLUSH: Final = 2
-"""The file system's journal is not flushed, as in a power cut."""
+"""Shutdown flag that skips flushing the journal, as in a power failure."""
 BALLAST: Final = "ballast"
 COMMAND_S: Final = 60.0
 
 
 class DiskFailure(Exception):
-    """A command of the operating system failed; the message holds its words."""
+    """A system command for managing a volume failed. The message contains its output."""
 
 
 def _run(*command: str | Path) -> str:
@@ -44,7 +43,7 @@ def _run(*command: str | Path) -> str:
 
 
 class Disk:
-    """See the module. `path` is where it is mounted."""
+    """A temporary tmpfs or ext4 file system, mounted at `path`, that a test can fill up or cut off from power."""
 
     _number = 0
 
@@ -53,7 +52,7 @@ class Disk:
         self.kind = kind
         self._device = device
         self._image = image
-        """A descriptor of the disk's image, whose file has no name any more (ext4)."""
+        """File descriptor of the unlinked disk image (ext4 only)."""
         self._mounted = False
         self._closed = False
 
@@ -72,7 +71,8 @@ class Disk:
 
     @classmethod
     def ext4(cls, path: Path, size_bytes: int) -> Disk:
-        """A sparse image beside `path`, unlinked as soon as the loop device holds it."""
+        """Creates and mounts an ext4 volume. Its sparse image is created next to `path` and unlinked as soon as it is
+        open."""
         path.mkdir(parents=True, exist_ok=True)
         image = path.parent / f"{cls._name()}.img"
         try:
@@ -89,10 +89,10 @@ class Disk:
             raise
         return disk
 
-    # --- room
+    # --- free space
 
     def fill(self) -> None:
-        """Grows the ballast until there is not a block left."""
+        """Grows the ballast file until the file system has no free blocks."""
         with (self.path / BALLAST).open("ab") as file:
             for piece in (16 * MIB, MIB, 64 * 1024, 4096):
                 with suppress(OSError):
@@ -100,13 +100,13 @@ class Disk:
                         os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, piece)
 
     def free(self) -> None:
-        """Remove the ballast."""
+        """Removes the ballast file to free the space again."""
         (self.path / BALLAST).unlink(missing_ok=True)
 
     # --- power
 
     def cut_power(self) -> None:
-        """From now on nothing reaches the disk, and every write and sync fails. ext4 only."""
+        """Simulates a power failure: no more data reaches the disk, and all writes and syncs fail. Only for ext4."""
         directory = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             fcntl.ioctl(directory, _EXT4_SHUTDOWN, struct.pack("=I", _NO_LOG_FLUSH))
@@ -114,11 +114,10 @@ class Disk:
             os.close(directory)
 
     def restore_power(self) -> None:
-        """Mount it (again): the journal is replayed. The process that used it must be gone.
+        """Mounts or remounts the volume, which replays the journal. The process that used it must have exited.
 
-        As a new loop device: mount namespaces that were made meanwhile have copies of the old mount, and as long as one
-        of them is there, the old device is the file system that was shut down.
-        """
+        A new loop device is used, because mount namespaces created since the last mount hold copies of it. As long as
+        one of them exists, the old device still refers to the file system that was shut down."""
         if self._mounted:
             self._unmount()
         self._detach()
@@ -126,14 +125,14 @@ class Disk:
         _run("mount", "-t", "ext4", self._device, self.path)
         self._mounted = True
 
-    # --- the end
+    # --- cleanup
 
     def _unmount(self) -> None:
         _run("umount", self.path)
         self._mounted = False
 
     def close(self) -> None:
-        """Unmount it, whatever still uses it, and give its memory back."""
+        """Unmounts the volume, even if it is still in use, and releases its storage."""
         if self._closed:
             return
         self._closed = True
@@ -147,7 +146,7 @@ class Disk:
             os.close(self._image)
 
     def _detach(self) -> None:
-        """The device goes with its last mount, wherever that is."""
+        """Detaches the loop device. The kernel removes it once it is no longer mounted in any namespace."""
         if self._device:
             _run("losetup", "--detach", self._device)
             self._device = ""
@@ -160,13 +159,13 @@ class Disk:
 
 
 def _gone(text: str) -> bool:
-    """Whether it carries the name of a run whose process is no more."""
+    """Returns whether `text` contains the name of a volume whose owning process has exited."""
     match = _OWNER.search(text)
     return match is not None and not Path(f"/proc/{match[1]}").exists()
 
 
 def sweep() -> list[str]:
-    """Remove the disks of runs that are gone; one line for each."""
+    """Unmounts and detaches volumes left over from earlier runs. Returns one line for each action."""
     said = []
     loops = {}
     for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
@@ -187,11 +186,11 @@ def sweep() -> list[str]:
 
 
 def unusable() -> str:
-    """Why there can be no such disks here; empty when there can."""
+    """Returns the reason why ext4 volumes are unavailable on this host, or "" if they are available."""
     if os.geteuid() != 0:
-        return "needs root: mounts file systems"
+        return "mounting file systems requires root"
     if not Path("/dev/loop-control").exists():
-        return "there are no loop devices"
+        return "loop devices are not available"
     if "\text4\n" not in Path("/proc/filesystems").read_text():
-        return "the kernel has no ext4"
+        return "the kernel does not support ext4"
     return ""

@@ -1,10 +1,11 @@
-"""The disks of a cluster whose disks can go wrong: the rig of the faults in kinds/disks, damage, power and snapshots.
+"""Test rig that gives each node a disk with injectable faults, and helpers for the faults that use it.
 
-Each node has its data on a small file system of its own (disk.py) and runs with the library that makes calls fail
-(preload.py), which does nothing until a fault tells it to. So all these faults share clusters.
+Each node keeps its data on its own small file system (disk.py) and runs with the fault injection library (preload.py),
+which is inactive until a fault adds a rule. The disk, corruption, power and snapshot faults can therefore share
+clusters.
 
-    disks = disks_of(scene)
-    disks[leader].calls.fail(Operation.SYNC, errno.EIO)
+    disks = node_disks(ctx)
+    disks[leader].injector.fail(Operation.SYNC, errno.EIO)
     disks[leader].volume.fill()
 """
 
@@ -33,7 +34,8 @@ RESERVE_BYTES: Final = 8 * MIB
 OPTIONS: Final[Mapping[str, object]] = {
     "storage": {"compactEntries": 300, "keepEntries": 50, "diskReserveBytes": RESERVE_BYTES}
 }
-"""A snapshot every second or two, so that each fault meets some; a reserve that a disk of this size can have."""
+"""Cluster options that trigger a snapshot every second or two, so that each fault overlaps with some, and set a disk
+reserve that suits the small volumes."""
 REST_TIMEOUT_S: Final = 30.0
 EXIT_S: Final = 90.0
 
@@ -48,13 +50,13 @@ _DISKS: Final[WeakKeyDictionary[NetworkCluster, dict[int, NodeDisk]]] = WeakKeyD
 
 
 def disks_of(scene: Scene) -> dict[int, NodeDisk]:
-    """Number of a node → its disk."""
+    """Returns the disk of each node, keyed by node number."""
     return _DISKS[scene.cluster]
 
 
 @contextlib.contextmanager
 def own_disks(cluster: NetworkCluster) -> Iterator[None]:
-    """The rig: a disk for each node, for as long as its process may run."""
+    """Test rig that gives each node its own disk for as long as its process may run."""
     sweep()
     with contextlib.ExitStack() as stack:
         _DISKS[cluster] = {number: _equip(node, stack) for number, node in cluster.nodes.items()}
@@ -63,7 +65,7 @@ def own_disks(cluster: NetworkCluster) -> Iterator[None]:
 
 def _equip(node: NodeProcess, stack: contextlib.ExitStack) -> NodeDisk:
     place = node.data.with_name(f"{node.name}-disk")
-    # Where there are no loop devices: what needs a real file system is then played by the library.
+    # Without loop devices, the fault injection library simulates the faults that need a real file system.
     make = Disk.tmpfs if unusable() else Disk.ext4
     volume = stack.enter_context(make(place, DISK_BYTES))
     node.data = place / "data"
@@ -73,12 +75,14 @@ def _equip(node: NodeProcess, stack: contextlib.ExitStack) -> NodeDisk:
     return NodeDisk(volume, calls)
 
 
-# --- what several faults do
+# --- helpers shared by several faults
 
 
 def cut_power(scene: Scene, *numbers: int) -> bool:
-    """The power of these nodes goes, all at once. True: the file system's; False: the processes are killed, and what
-    they had not synced is taken from them when it comes back."""
+    """Cuts the power of these nodes simultaneously.
+
+    Returns True if their file systems were shut down. Returns False if the processes were only killed, in which case
+    `restore_power` discards their unsynced data."""
     disks = disks_of(scene)
     real = all(disks[number].volume.kind == "ext4" for number in numbers) and scene.random.random() < 0.5
     for number in numbers:
@@ -91,49 +95,49 @@ def cut_power(scene: Scene, *numbers: int) -> bool:
 
 
 def restore_power(scene: Scene, *numbers: int, real: bool) -> None:
-    """Leaves the disks of these nodes as after a power cut; it does not start the nodes."""
+    """Puts the disks of these nodes into the state after a power failure, without starting the nodes."""
     for number in numbers:
         disk = disks_of(scene)[number]
         if real:
             disk.volume.restore_power()
             disk.calls.all_is_synced()
-            scene.note(f"node{number} lost its power")
+            scene.note(f"node{number} lost power")
         else:
             lost = disk.calls.power_cut(Random(scene.random.random()))
-            scene.note(f"node{number} lost its power: {'; '.join(lost) or 'nothing was unsynced'}")
+            scene.note(f"node{number} lost power: {'; '.join(lost) or 'no unsynced data'}")
 
 
 def ends_with(scene: Scene, number: int, status: int, because: str) -> None:
-    """The node ends by itself, with this exit status."""
+    """Waits for the node to exit on its own, and asserts that its exit status is `status`."""
     got = scene.cluster.wait_exit(number, EXIT_S)
     if got != status:
         raise AssertionError(
-            f"node{number} ended with {got}, not {status}: {because}\n{scene.cluster.nodes[number].tail(5)}"
+            f"node{number} exited with status {got}, expected {status}: {because}\n{scene.cluster.nodes[number].tail(5)}"
         )
 
 
 def lead(scene: Scene, number: int) -> None:
-    """Leadership is handed to this node."""
+    """Transfers leadership to the node, retrying until it is the leader."""
     identity = scene.cluster.identity(number)
 
     def leads() -> bool:
-        with contextlib.suppress(RocinanteError):  # there may be no leader now
+        with contextlib.suppress(RocinanteError):  # there may be no leader at the moment
             scene.cluster.client.cluster.transfer(identity)
         return scene.cluster.leader() == number
 
-    scene.cluster.wait_until(leads, f"node{number} leads")
+    scene.cluster.wait_until(leads, f"node{number} is the leader")
 
 
 def forget(scene: Scene, number: int) -> None:
-    """A node that was removed and has ended is no part of the cluster any more; a later one may have its number."""
+    """Drops a removed and stopped node from the test cluster, so that a later node can reuse its number."""
     if scene.cluster.nodes[number].running:
-        raise AssertionError(f"node{number} still runs")
+        raise AssertionError(f"node{number} is still running")
     scene.cluster.wipe(number)
     del scene.cluster.nodes[number]
 
 
 def refuses_to_start(scene: Scene, number: int) -> tuple[int, str]:
-    """Start a node that cannot: its exit status and the line that it says beside its log."""
+    """Starts a node that is expected to fail, and returns its exit status and its output other than log lines."""
     log = scene.cluster.nodes[number].log
     offset = log.stat().st_size
     scene.cluster.start(number, wait=False)
@@ -142,12 +146,13 @@ def refuses_to_start(scene: Scene, number: int) -> tuple[int, str]:
 
 
 def spoken(text: str) -> str:
-    """The lines of a node's output that are no log lines (those begin with the time)."""
+    """Returns a node's output without the log lines, which start with a timestamp."""
     return "\n".join(line for line in text.splitlines() if not line.startswith("20"))
 
 
 def ask(node: NodeProcess, method: str, path: str, body: object = None) -> tuple[int, Any]:
-    """One HTTP request to one node: status and JSON (text where it is none); 0 where nothing was answered."""
+    """Sends one HTTP request to a node. Returns the status (0 if there was no response) and the body, parsed as JSON if
+    possible."""
     data = None if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
     headers = {"Rocinante-Timeout-Ms": "2000"}
     if data is not None and data is not body:
@@ -167,7 +172,7 @@ def ask(node: NodeProcess, method: str, path: str, body: object = None) -> tuple
 
 
 def alarms(status: Status | None) -> str:
-    """All of a node's alarms; empty where it has none or does not answer."""
+    """Returns a node's alarms as one string, which is empty if it has none or did not respond."""
     if status is None:
         return ""
     rows = status["alarms"]

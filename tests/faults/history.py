@@ -1,16 +1,15 @@
-"""The history of all clients' calls, one line of JSON a call, and the checks of it.
+"""The history of all client calls, stored as one JSON line per call, and the consistency checks on it.
 
-Contract: times are seconds of the machine's monotonic clock, the same in all processes. `how` is what the caller knows:
+Times are seconds on the host's monotonic clock, which all processes share. `outcome` is what the caller knows:
 
-    ok       it was answered
-    refused  certainly not carried out, now or later
-    unknown  it may have been carried out, or may yet be
-    error    an answer that no fault explains (INTERNAL, INVALID_ARGUMENT): a violation by itself
+    ok       the call succeeded
+    refused  it was not applied and never will be
+    unknown  it may have been applied, or may still be
+    error    an error that no fault explains (INTERNAL, INVALID_ARGUMENT), which is a violation in itself
 
-Keys: get, put, delete, cas (`expected` → `value`; `output`: whether it was done). Flows: each flow client has its own
-records and writes them in batches with a counter that grows; `output` of a read is the counter of every record, 0
-where there is none, and -1 where a record does not agree with itself.
-"""
+Key operations are get, put, delete and cas (`expected` → `value`; `output` is whether it succeeded). Each flow client
+has its own records and writes them in batches with an increasing counter. The `output` of a flow read is the counter of
+each record: 0 if the record is missing, and -1 if its counters disagree."""
 
 from __future__ import annotations
 
@@ -30,12 +29,12 @@ WRITES: Final = ("put", "delete", "cas")
 FLOW_WRITE: Final = "flow-put"
 FLOW_READ: Final = "flow-get"
 SHOWN_MAX: Final = 3
-"""The most violations of one kind that are reported; the history has the rest."""
+"""Maximum number of reported violations of each kind. The rest can be found in the history."""
 
 
 @dataclass(slots=True)
 class Asked:
-    """One call. `revision` is that of the answer's header, 0 where there is none."""
+    """One client call and its outcome. `revision` is taken from the response header, and is 0 if there is none."""
 
     client: str
     key: str
@@ -64,8 +63,8 @@ def is_write(one: Asked) -> bool:
 
 
 def operations(history: Iterable[Asked]) -> dict[str, list[Operation]]:
-    """The calls of each key for the checker, without refused ones, which did not happen, and reads without an
-    answer."""
+    """Groups the calls by key for the linearizability checker. Omits rejected calls, which had no effect, and failed
+    reads."""
     numbers: dict[str, int] = {}
     found: dict[str, list[Operation]] = defaultdict(list)
     for one in history:
@@ -79,7 +78,7 @@ def operations(history: Iterable[Asked]) -> dict[str, list[Operation]]:
 
 
 def not_linearizable(history: Sequence[Asked]) -> list[str]:
-    """The keys whose history is not linearizable, or for which the checker found no verdict."""
+    """Returns a violation for each key whose history is not linearizable or could not be decided by the checker."""
     verdicts = {key: check(calls) for key, calls in operations(history).items()}
     return [
         f"key {key}: {verdict.value}"
@@ -89,8 +88,10 @@ def not_linearizable(history: Sequence[Asked]) -> list[str]:
 
 
 def revisions_that_go_back(history: Iterable[Asked]) -> list[str]:
-    """The store's revision is one sequence: a call that begins after another one was answered sees at least its
-    revision, and a write that changed something a higher one, which no other write has."""
+    """Returns the violations of revision ordering.
+
+    A call that starts after another has returned must see at least that call's revision. A write that changes something
+    must get a higher revision, which no other write has."""
     answered = [one for one in history if one.how == "ok" and one.revision]
     moments = sorted(
         [(one.called, 1, one) for one in answered] + [(one.returned, 0, one) for one in answered],
@@ -112,19 +113,21 @@ def revisions_that_go_back(history: Iterable[Asked]) -> list[str]:
         if floor is not None and one.revision < floor.revision + changed:
             problems.append(f"revision {one.revision} for {_short(one)} after {floor.revision} for {_short(floor)}")
         if changed and (other := writers.setdefault(one.revision, one)) is not one:
-            problems.append(f"revision {one.revision} twice: {_short(one)} and {_short(other)}")
+            problems.append(f"duplicate revision {one.revision}: {_short(one)} and {_short(other)}")
     return problems[:SHOWN_MAX]
 
 
 def flows_that_are_wrong(history: Iterable[Asked]) -> list[str]:
-    """A batch is applied as a whole, acknowledged batches stay, and a write that its client gave up on (it went on to
-    the next) never comes later. So a read sees one counter in all records: at least that of the last write that was
-    acknowledged before it, at most that of the last one that was tried."""
+    """Returns the flow reads that violate batch atomicity, durability or ordering.
+
+    Batches are applied atomically, acknowledged batches persist, and a write that its client abandoned is never applied
+    after the next one. A read must therefore see the same counter in all records, between that of the last acknowledged
+    write and that of the last attempted write."""
     acknowledged: dict[str, int] = {}
     tried: dict[str, int] = {}
     seen: dict[str, int] = {}
     problems = []
-    # Each key has one client, which asks one thing after the other.
+    # Each key has a single client, whose calls are sequential.
     for one in sorted((one for one in history if one.verb in (FLOW_WRITE, FLOW_READ)), key=lambda one: one.called):
         if one.verb == FLOW_WRITE:
             tried[one.key] = int(str(one.value))
@@ -137,19 +140,20 @@ def flows_that_are_wrong(history: Iterable[Asked]) -> list[str]:
         counters = set(one.output)
         if len(counters) != 1 or not low <= min(counters) <= tried.get(one.key, 0):
             problems.append(
-                f"flows {one.key}: {sorted(counters)} was read, from {low} to {tried.get(one.key, 0)} can be"
+                f"flows {one.key}: read {sorted(counters)}, expected between {low} and {tried.get(one.key, 0)}"
             )
         seen[one.key] = max(counters)
     return problems[:SHOWN_MAX]
 
 
 def unexplained(history: Iterable[Asked]) -> list[str]:
-    """Answers that no fault explains."""
+    """Returns the calls that failed with an error that no fault explains."""
     return [f"{_short(one)}: {one.why}" for one in history if one.how == "error"][:SHOWN_MAX]
 
 
 def longest_gap(history: Iterable[Asked], begin: float, end: float) -> tuple[float, float]:
-    """(seconds, when it began) of the longest time without any acknowledged write that overlaps [begin, end]."""
+    """Returns the duration and start time of the longest period without an acknowledged write that overlaps [begin,
+    end]."""
     moments = sorted(one.returned for one in history if one.how == "ok" and is_write(one))
     before = [moment for moment in moments if moment <= begin]
     inside = [moment for moment in moments if begin < moment <= end]

@@ -1,8 +1,8 @@
-"""Copies of a running node's directory, and files that have lost their end: a start has all, or it is refused.
+"""Scenarios with hot copies of a data directory and truncated files. The node must either start with all its data or
+refuse to start.
 
-A copy is made as a backup makes it: file by file, in any order, while the node works. What it has to hold is the state
-at some moment since it began.
-"""
+A hot copy is taken like a file-level backup: file by file, in arbitrary order, while the node is running. It must
+contain the state at some point in time after the copy started."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ _BEGUN: Final = b'["copied", {}]\n'
 
 Cut = Callable[[bytes], int]
 CUTS: Final[dict[str, Cut]] = {
-    "without its last byte": lambda content: max(0, len(content.rstrip(b"\0")) - 1),
-    "without its last block": lambda content: (max(0, len(content.rstrip(b"\0")) - 1)) // BLOCK_BYTES * BLOCK_BYTES,
+    "last byte removed": lambda content: max(0, len(content.rstrip(b"\0")) - 1),
+    "last block removed": lambda content: (max(0, len(content.rstrip(b"\0")) - 1)) // BLOCK_BYTES * BLOCK_BYTES,
     "empty": lambda _content: 0,
 }
-"""How many bytes are left of a file. The room behind a file's end is no content."""
+"""Ways to truncate a file, each returning the new length. Preallocated zeros at the end do not count as content."""
 
 
 def copy_slowly(source: Path, target: Path, chance: Random, pause: Callable[[], None]) -> None:
@@ -41,11 +41,11 @@ def copy_slowly(source: Path, target: Path, chance: Random, pause: Callable[[], 
             else:
                 shutil.copy2(each, target)
         except FileNotFoundError:
-            continue  # the node has removed it
+            continue  # the node has deleted the file
 
 
 def copied(place: Place, chance: Random) -> Iterator[str]:
-    """What is wrong with the copy of a node that ran."""
+    """Copies the data directory of a running node, starts a node from the copy, and yields any violations."""
     place.begin()
     place.run(1, "stop")
     copy = place.data.with_name("copy")
@@ -53,12 +53,12 @@ def copied(place: Place, chance: Random) -> Iterator[str]:
     process = place.start(2, "kill")
 
     def pause() -> None:
-        """Lets the node finish some requests, or none."""
+        """Waits until the node has completed a random number of requests, possibly zero."""
         wanted = place.notes_count() + chance.choice((0, 0, 0, 0, 1, 3))
         while place.notes_count() < wanted and process.poll() is None:
             time.sleep(0.001)
 
-    first = place.notes_count() + 2 * chance.randrange(16)  # a request has two notes
+    first = place.notes_count() + 2 * chance.randrange(16)  # each request adds two journal entries
     while place.notes_count() < first and process.poll() is None:
         time.sleep(0.001)
     place.note(_BEGUN)
@@ -82,11 +82,11 @@ def look(place: Place) -> tuple[int, str]:
 
 def badly_refused(status: int, said: str) -> Iterator[str]:
     if status not in (EXIT_DATA, EXIT_STORAGE) or ADVICE not in said:
-        yield f"ends with {status}: {said}"
+        yield f"exited with status {status}: {said}"
 
 
 def at_some_moment(place: Place) -> Iterator[str]:
-    """Nothing, if what was found is the state at one moment since the copy began."""
+    """Yields a violation unless the recovered state is one that existed at some point after the copy started."""
     state: dict[str, str | None] = {}
     later = [state]
     has_begun = False
@@ -103,13 +103,14 @@ def at_some_moment(place: Place) -> Iterator[str]:
         elif what == "found":
             there = [{name: value for name, value in each.items() if value is not None} for each in later]
             if changes not in there:
-                yield f"it has {changes}, which was never so since the copy began: {there[0]} at first"
+                yield f"recovered state {changes} never existed after the copy started; the first valid state was {there[0]}"
             return
-    yield "nothing was found"
+    yield "the node did not report its recovered state"
 
 
 def cut_files(place: Place, chance: Random, count: int | None = None) -> Iterator[str]:
-    """What is wrong after one file of a node that was killed has lost its end. `count`: only so many, drawn."""
+    """Truncates each file of a killed node in turn, restarts the node, and yields any violations. `count` limits this
+    to a random sample of cases."""
     place.begin()
     place.run(1, "stop")
     place.run(2, "kill")

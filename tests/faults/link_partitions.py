@@ -1,8 +1,8 @@
-"""Two linked datacenters that are cut off from each other again and again.
+"""A scenario in which two linked datacenters are partitioned from each other repeatedly.
 
-Both write flows and entries of a stick table all the time. After some cuts the line is slow or long, or one datacenter
-gets little processor time. After each cut both must be in step again, by themselves. In the end both have the same.
-"""
+Both write flows and stick table entries continuously. After some partitions the link has low bandwidth or high latency,
+or one datacenter is short of CPU. The datacenters must catch up without intervention after each partition, and must
+have identical data at the end."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from tests.support.datacenters import Datacenters, table_of
 NAMES: Final = ("dc1", "dc2")
 TABLE: Final = StickTable("web", KeyType.IPV4, 4, 3_600_000, (Column(TYPES[4]),))
 CUTS_S: Final = (0.3, 1.0, 4.0, 12.0)
-"""The longest time of a cut is one of these."""
+"""Choices for the maximum duration of a partition."""
 RATES: Final = (math.inf, math.inf, 100_000.0)
-"""Bytes a second that the line carries."""
+"""Choices for the link bandwidth, in bytes per second."""
 DELAYS_MS: Final = (0.0, 0.0, 80.0)
-"""Of the line, each way."""
+"""Choices for the one-way delay of the link."""
 SHARES: Final = (1.0, 1.0, 0.2)
-"""The part of a processor that the nodes of the datacenter dc1 get, each."""
+"""Choices for the fraction of a CPU that each node of dc1 gets."""
 PAUSE_S: Final = 0.05
 RECORDS: Final = 10
 SLICE_S: Final = 0.002
@@ -40,7 +40,7 @@ SLICE_S: Final = 0.002
 
 class Cut(NamedTuple):
     is_silent: bool
-    """Everything is held back. Otherwise connections break and are refused."""
+    """If true, all traffic is silently held back. Otherwise, connections are closed and new ones are refused."""
     lasts_s: float
     bytes_per_s: float
     share: float
@@ -55,7 +55,7 @@ class Cut(NamedTuple):
 
 
 class Writer:
-    """Writes the same flows and entries in one datacenter again and again, as a thread."""
+    """A background thread that repeatedly writes the same flows and stick table entries in one datacenter."""
 
     def __init__(self, datacenters: Datacenters, number: int) -> None:
         self.name = NAMES[number]
@@ -80,10 +80,10 @@ class Writer:
                 self.client.flows.put([self.flow(number, version) for number in numbers])
                 self.client.sticks.put(TABLE, [self.entry(number, version) for number in numbers])
             except RocinanteError:
-                continue  # nothing here depends on a single write
+                continue  # the scenario does not depend on any single write
 
     def mark(self, number: int) -> None:
-        """Writes a flow and an entry that are new."""
+        """Writes a new flow and a new stick table entry as a replication marker."""
         self.client.flows.put(self.flow(RECORDS + number, 1))
         self.client.sticks.put(TABLE, [self.entry(RECORDS + number, 1)])
 
@@ -106,7 +106,7 @@ class Writer:
 
 @contextmanager
 def slowed(pids: list[int], share: float) -> Iterator[None]:
-    """Lets each process have this part of a processor: it is paused for as long as it has had more."""
+    """Limits each process to the fraction `cpu_share` of a CPU, by pausing it whenever it has used more."""
     over = threading.Event()
     threads = [threading.Thread(target=_hold, args=(pid, share, over)) for pid in pids if share < 1]
     for thread in threads:
@@ -120,7 +120,7 @@ def slowed(pids: list[int], share: float) -> Iterator[None]:
 
 
 def _hold(pid: int, share: float, over: threading.Event) -> None:
-    clock = ~pid << 3 | 2  # its processor time (clock_getcpuclockid)
+    clock = ~pid << 3 | 2  # CPU-time clock of the process (clock_getcpuclockid)
     at_s, used_s = time.monotonic(), time.clock_gettime(clock)
     while not over.wait(SLICE_S):
         pause_s = (time.clock_gettime(clock) - used_s) / share - (time.monotonic() - at_s)
@@ -132,11 +132,11 @@ def _hold(pid: int, share: float, over: threading.Event) -> None:
 
 
 def back_in_step_s(datacenters: Datacenters, writers: tuple[Writer, Writer], cut: Cut, number: int) -> float:
-    """Cuts the line, mends it, and returns how long it takes until each has what the other wrote last. Raises
-    ClusterFailure if that never happens."""
+    """Partitions the datacenters, heals the link, and returns the seconds until each has the other's latest writes.
+    Raises ClusterFailure if they do not catch up."""
     one, other = writers
     (datacenters.silence if cut.is_silent else datacenters.cut)(*NAMES)
-    time.sleep(cut.lasts_s)  # the length of the cut
+    time.sleep(cut.lasts_s)  # duration of the partition
     for writer in writers:
         writer.mark(number)
     datacenters.throttle(cut.bytes_per_s)
@@ -146,13 +146,14 @@ def back_in_step_s(datacenters: Datacenters, writers: tuple[Writer, Writer], cut
         datacenters.mend()
         began_s = time.monotonic()
         datacenters[NAMES[0]].wait_until(
-            lambda: one.has_mark_of(other, number) and other.has_mark_of(one, number), f"both are in step after {cut}"
+            lambda: one.has_mark_of(other, number) and other.has_mark_of(one, number), f"both datacenters have caught up after {cut}"
         )
         return time.monotonic() - began_s
 
 
 def run(datacenters: Datacenters, cuts: int, seed: str) -> list[tuple[Cut, float]]:
-    """Each cut, and the time that both needed afterwards. Raises ClusterFailure if they differ in the end."""
+    """Runs random partitions and returns each with its catch-up time. Raises ClusterFailure if the datacenters differ
+    at the end."""
     random = Random(seed)
     one, other = Writer(datacenters, 0), Writer(datacenters, 1)
     found = []
@@ -163,7 +164,7 @@ def run(datacenters: Datacenters, cuts: int, seed: str) -> list[tuple[Cut, float
     datacenters.throttle(math.inf)
     datacenters.wait_links()
     here, there = one.client, other.client
-    datacenters[NAMES[0]].wait_until(lambda: tables_of(here) == tables_of(there), "both have the same")
+    datacenters[NAMES[0]].wait_until(lambda: tables_of(here) == tables_of(there), "both datacenters have the same data")
     return found
 
 

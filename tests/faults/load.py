@@ -1,13 +1,12 @@
-"""The load, a process of its own: `python -m tests.faults.load`, told what to do on standard input.
+"""The load generator, which runs as a separate process (`python -m tests.faults.load`) and reads commands from stdin.
 
     {"do": "begin", "round": 3, "nodes": [["10.77.0.1:35001", "http://10.77.0.1:8001"], …], "seed": "…"}
-    {"do": "end", "file": "/…/history.jsonl"}      stops asking, reads every key once more, writes the history
+    {"do": "end", "file": "/…/history.jsonl"}      stops the load, reads every key once more, writes the history
 
-Each order is answered by a line `{"did": …}`; the end of standard input ends the process. So what the harness computes
-does not slow the clients down, and the checker runs while there is no load.
+Each command is acknowledged with a line `{"did": …}`, and the process exits at the end of its input. As a separate
+process, it is not slowed down by the harness, and the checker runs while there is no load.
 
-Every key has the round's number in its name, so each round's history begins with nothing.
-"""
+Key names contain the round number, so each round's history starts from an empty state."""
 
 from __future__ import annotations
 
@@ -29,15 +28,15 @@ FLOW_CLIENTS: Final = 2
 CLAIMING_CLIENTS: Final = 2
 KEYS: Final = 10
 CALLS_PER_S: Final = 40.0
-"""The most calls of each client; one that waits for an answer does not ask meanwhile."""
+"""Maximum call rate of each client. A client sends no calls while it waits for a response."""
 FLOW_CALLS_PER_S: Final = 15.0
 SHARES: Final = {"get": 40, "put": 30, "cas": 20, "delete": 10}
 LAST_READ_S: Final = 20.0
-"""The time for the reads at the end, with retries: by then the cluster is whole."""
+"""Timeout for the final reads, including retries. The cluster has recovered by then."""
 
 
 class KeyCaller:
-    """One client of keys over one round."""
+    """Generates and records the random key operations of one client during one round."""
 
     def __init__(self, client: Asking, round_: int, rng: random.Random) -> None:
         self.client = client
@@ -63,7 +62,7 @@ class KeyCaller:
             self._notice(one)
 
     def _notice(self, one: Asked) -> None:
-        """Remembers the value that this client believes to be there, so that a compare-and-swap has a chance."""
+        """Remembers the last value that this client observed, so that a compare-and-swap can succeed."""
         if one.verb == "get":
             self._seen[one.key] = one.output
         elif one.verb == "delete":
@@ -73,7 +72,7 @@ class KeyCaller:
 
 
 class FlowCaller:
-    """One client of flows over one round."""
+    """Generates and records the flow writes and reads of one client during one round."""
 
     def __init__(self, client: FlowWriter, round_: int) -> None:
         self.client = client
@@ -94,7 +93,7 @@ def key_name(round_: int, number: int) -> str:
 
 
 class Load:
-    """All clients; they live as long as the cluster, a round has threads of its own."""
+    """All load clients of a cluster. The clients are reused across rounds, and each round starts new threads."""
 
     def __init__(self, nodes: list[list[str]]) -> None:
         endpoints = [endpoint for endpoint, _ in nodes]
@@ -139,7 +138,7 @@ class Load:
             self._stop.wait(max(0.0, due - time.monotonic()))
 
     def end(self, file: Path) -> int:
-        """Ends the round and writes its history; returns the number of calls."""
+        """Stops the load, writes the history of the round, and returns the number of calls."""
         self._stop.set()
         for thread in self._threads:
             thread.join()
@@ -150,7 +149,7 @@ class Load:
         return len(history)
 
     def _read_all(self) -> list[Asked]:
-        """Reads every key once more: these reads end each key's history."""
+        """Reads every key once more, to conclude each key's history."""
         deadline = time.monotonic() + LAST_READ_S
         found = []
         for number in range(KEYS):
@@ -181,7 +180,7 @@ class Load:
 
 
 def main() -> int:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # of the terminal; the harness ends this process
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # ignore Ctrl-C from the terminal; the harness stops this process
     load: Load | None = None
     nodes: Any = None
     for line in sys.stdin:

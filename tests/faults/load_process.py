@@ -1,4 +1,4 @@
-"""The load as the harness sees it: a process that is told when a round begins and when it ends (load.py)."""
+"""Starts the load generator (load.py) as a subprocess and notifies it when a round starts and ends."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from typing import Any, Final, Self
 from tests.faults.cluster import NetworkCluster
 
 END_S: Final = 180.0
-"""The timeout for each answer of the load: at the end of a round it reads all keys, with retries."""
+"""Timeout for each response of the load generator, which reads all keys with retries at the end of a round."""
 
 
 class LoadProcess:
-    """Runs in the clients' namespace, as this process does. Its standard error goes to `log`."""
+    """A handle to the load generator process. It inherits the clients' network namespace, and its stderr goes to
+    `log`."""
 
     def __init__(self, cluster: NetworkCluster, log: Path) -> None:
         self._cluster = cluster
@@ -36,12 +37,12 @@ class LoadProcess:
         return self
 
     def begin(self, round_: int, seed: str) -> None:
-        """All clients ask from here on. They know the nodes that the cluster has now."""
+        """Starts the load against the current nodes of the cluster."""
         nodes = [[node.endpoint, node.url] for node in self._cluster.nodes.values()]
         self._order({"do": "begin", "round": round_, "nodes": nodes, "seed": seed})
 
     def end(self, file: Path) -> int:
-        """Stop asking; the history is in `file`. The number of calls."""
+        """Stops the load, has the history written to `file`, and returns the number of calls."""
         return int(self._order({"do": "end", "file": str(file)})["calls"])
 
     def _order(self, order: dict[str, Any]) -> dict[str, Any]:
@@ -56,7 +57,7 @@ class LoadProcess:
         if not answered:
             process.kill()
         if not line:
-            raise RuntimeError(f"the load ended with {process.wait(END_S)}: {self._log.read_text()[-2000:]}")
+            raise RuntimeError(f"the load generator exited with status {process.wait(END_S)}: {self._log.read_text()[-2000:]}")
         answer: dict[str, Any] = json.loads(line)
         return answer
 

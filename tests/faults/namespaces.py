@@ -1,16 +1,15 @@
-"""The network that the clusters of one run live in: a bridge, a namespace for the clients, and one for each node.
+"""The virtual network of a test run: a bridge, a network namespace for the clients, and one for each node.
 
-    with Lab() as lab:             # this process is in the clients' namespace from here on
-        lab.add_node(1)            # the address is node_address(1), the command's prefix lab.prefix(1)
+    with NetworkLab() as lab:      # moves this process into the clients' namespace
+        lab.add_node(1)            # its address is node_address(1), its command prefix lab.command_prefix(1)
 
-Contract: everything is named `rocf-<pid>-...`, so that what a run leaves behind because it was killed is found by the
-next one (`remove_leftovers`) and nobody else's is touched. The namespaces of a run end with `close`, also after a
-failure, SIGINT or SIGTERM (`__main__` turns those into exceptions). The process itself moves into the clients'
-namespace (setns of the main thread, before there is another one): gRPC opens sockets on threads of its own, so there is
-no other way to be sure where they are.
+All namespaces are named `rocf-<pid>-...`, so that the next run can remove those of a killed run (`remove_leftovers`)
+without touching any others. `close` removes a run's namespaces, also after a failure, SIGINT or SIGTERM (`__main__`
+converts the signals to exceptions). The process itself enters the clients' namespace, by calling setns on the main
+thread before any other thread exists. gRPC opens sockets on its own threads, so there is no other way to control their
+namespace.
 
-Addresses and ports are the same in every run: each run has its own bridge.
-"""
+Each run has its own bridge, so all runs use the same addresses and ports."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ PREFIX: Final = "rocf-"
 NETNS: Final = Path("/run/netns")
 SUBNET: Final = "10.77.0"
 CLIENTS_HOST: Final = 200
-"""The clients' address in the subnet; the nodes have theirs from 1 on."""
+"""Host part of the clients' IP address. Node addresses start at 1."""
 NODES_MAX: Final = 64
 BRIDGE: Final = "bridge0"
 COMMAND_TIMEOUT_S: Final = 20.0
@@ -35,25 +34,25 @@ _CLONE_NEWNET: Final = 0x40000000
 
 
 def cannot_run() -> str:
-    """Why this machine cannot run a lab, or ""."""
+    """Returns the reason why this host cannot create the test network, or "" if it can."""
     if os.geteuid() != 0:
-        return "needs root, for network namespaces"
+        return "creating network namespaces requires root"
     missing = [name for name in NEEDS if shutil.which(name) is None]
-    return f"missing: {', '.join(missing)} (packaging/apt-test.txt)" if missing else ""
+    return f"missing tools: {', '.join(missing)} (see packaging/apt-test.txt)" if missing else ""
 
 
 def node_address(number: int) -> str:
-    """The IPv4 address of a node."""
+    """Returns the IPv4 address of a node."""
     return f"{SUBNET}.{number}"
 
 
 def node_mac(number: int) -> str:
-    """The MAC address of a node's only interface; its last byte is the node's number."""
+    """Returns the MAC address of a node's only interface. Its last byte is the node number."""
     return f"02:00:0a:4d:00:{number:02x}"
 
 
 def run(*command: str, stdin: str | None = None) -> str:
-    """Run a command; its output. Raises RuntimeError with what it said."""
+    """Runs a command and returns its stdout. Raises RuntimeError with its stderr if it fails."""
     done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
     if done.returncode:
         raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip() or done.returncode}\n{stdin or ''}")
@@ -61,9 +60,9 @@ def run(*command: str, stdin: str | None = None) -> str:
 
 
 def enter(name: str) -> None:
-    """Move this process into a network namespace. Only before it has a second thread."""
+    """Moves this process into a network namespace. Must be called while the process has only one thread."""
     if threading.active_count() != 1:
-        raise RuntimeError("a process with several threads cannot move into a network namespace")
+        raise RuntimeError("a multithreaded process cannot enter a network namespace")
     libc = ctypes.CDLL(None, use_errno=True)
     descriptor = os.open(NETNS / name, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -74,13 +73,13 @@ def enter(name: str) -> None:
 
 
 def left_by(pid: int) -> list[str]:
-    """The namespaces that a run with this pid made and that are still there."""
+    """Returns the remaining network namespaces of the run with this PID."""
     names = [path.name for path in NETNS.iterdir()] if NETNS.is_dir() else []
     return sorted(name for name in names if name.startswith(f"{PREFIX}{pid}-"))
 
 
 def remove_leftovers() -> list[str]:
-    """Remove the namespaces of runs that have ended, and return their names."""
+    """Removes the network namespaces of runs that have exited, and returns their names."""
     removed = []
     for path in sorted(NETNS.iterdir()) if NETNS.is_dir() else []:
         if not path.name.startswith(PREFIX):
@@ -100,7 +99,7 @@ def _is_a_run(pid: int) -> bool:
 
 
 class Lab:
-    """See the module. One a process."""
+    """The bridge and network namespaces of one test run. A process may have only one instance."""
 
     def __init__(self) -> None:
         self._name = f"{PREFIX}{os.getpid()}"
@@ -110,7 +109,7 @@ class Lab:
         self._made: list[str] = []
 
     def open(self) -> None:
-        """Make the bridge and the clients' namespace, and move there. Raises RuntimeError or OSError."""
+        """Creates the bridge and the clients' namespace, and enters the latter. Raises RuntimeError or OSError."""
         remove_leftovers()
         self._make(self.bridge_namespace)
         self._bridge("link", "add", BRIDGE, "type", "bridge", "stp_state", "0", "mcast_snooping", "0")
@@ -120,9 +119,9 @@ class Lab:
         enter(self.clients_namespace)
 
     def add_node(self, number: int) -> None:
-        """A namespace for a node, connected to the bridge. One that is there already stays."""
+        """Creates a node's namespace and connects it to the bridge. Does nothing if it already exists."""
         if not 1 <= number <= NODES_MAX:
-            raise ValueError(f"node {number}: from 1 to {NODES_MAX}")
+            raise ValueError(f"node number must be between 1 and {NODES_MAX}, got {number}")
         if number in self._nodes:
             return
         name = f"{self._name}-{number}"
@@ -131,20 +130,21 @@ class Lab:
         self._connect(name, f"n{number}", number)
 
     def network(self, number: int) -> Path:
-        """The namespace of a node's host, as a file."""
+        """Returns the path of a node's network namespace."""
         return NETNS / self._nodes[number]
 
     def prefix(self, number: int) -> list[str]:
-        """The words before a command that run it on a node's host. The process keeps its pid, and sees all files."""
+        """Returns the prefix that runs a command in a node's network namespace. The process keeps its PID and its view
+        of the file system."""
         return ["nsenter", f"--net={self.network(number)}", "--"]
 
     @property
     def bridge_prefix(self) -> list[str]:
-        """As `prefix`, for a command that runs on the bridge."""
+        """The prefix that runs a command in the network namespace of the bridge."""
         return ["nsenter", f"--net={NETNS / self.bridge_namespace}", "--"]
 
     def close(self) -> None:
-        """Remove all namespaces of this run. Processes in them must have ended."""
+        """Removes all namespaces of this run. The processes in them must have exited."""
         for name in reversed(self._made):
             if (NETNS / name).exists():
                 run("ip", "netns", "delete", name)
@@ -160,16 +160,16 @@ class Lab:
         run("ip", "-netns", self.bridge_namespace, *arguments)
 
     def _connect(self, name: str, port: str, host: int) -> None:
-        """A cable from a namespace's `eth0` to the bridge's `port`."""
+        """Connects a namespace's `eth0` to the bridge port `port` with a veth pair."""
         mac = node_mac(host)
         self._bridge(
             "link", "add", port, "type", "veth", "peer", "name", "eth0", "address", mac, "netns", name
         )  # fmt: skip
-        # One packet is one packet: a rule that drops one in ten must not see 64 KB as one.
+        # Disable segmentation offload, so that a rule that drops one packet in ten does not count 64 KB as one packet.
         self._bridge("link", "set", port, "gso_max_segs", "1", "master", BRIDGE, "up")
         run("ip", "-netns", name, "link", "set", "eth0", "gso_max_segs", "1", "up")
         run("ip", "-netns", name, "address", "add", f"{node_address(host)}/24", "dev", "eth0")
-        # A static entry, because the bridge sees packets that a relay delays come out of another port.
+        # Use a static FDB entry, because packets delayed by the relay reach the bridge through a different port.
         run("bridge", "-netns", self.bridge_namespace, "fdb", "replace", mac, "dev", port, "master", "static")
 
     def __enter__(self) -> Self:

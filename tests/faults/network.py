@@ -1,15 +1,14 @@
-"""Faults of the network between the nodes: packets that are dropped, lost at random, or late.
+"""Network faults between nodes: partitions, random packet loss and delay.
 
-Everything happens on the bridge, so that one place knows it and no node can tell it from a real network. Clients always
-reach every node: the interesting client is the one that talks to the leader that was cut off. Only IP is touched: ARP
-goes on, as on a switch whose ports are up.
+All faults are applied on the bridge, so that they are managed in one place and look like a real network to the nodes.
+Clients can always reach every node, because the most interesting client is the one that talks to a partitioned leader.
+Only IP traffic is affected. ARP keeps working, as on a switch whose ports are up.
 
-Contract: a `Link` is a direction, (from, to). Cuts and losses add up until `heal`. `heal` says how many packets were
-hit: a fault that hit none was none.
+A `Link` is one direction, (source, target). Partitions and losses accumulate until `heal`, which returns the number of
+affected packets. A fault that affected no packets had no effect.
 
-TCP between the nodes makes duplicates of packets invisible to them, so there is no such fault here: duplicated and
-reordered *messages* are the simulator's.
-"""
+TCP hides duplicate packets from the nodes, so there is no duplication fault. The simulator covers duplicated and
+reordered *messages*."""
 
 from __future__ import annotations
 
@@ -33,24 +32,24 @@ _COUNTER: Final = re.compile(r"counter packets (\d+)")
 
 
 def between(one: Iterable[int], other: Iterable[int]) -> set[Link]:
-    """All links between two groups of nodes, both ways."""
+    """Returns all links between two groups of nodes, in both directions."""
     first, second = list(one), list(other)
     return {(a, b) for a in first for b in second if a != b} | {(b, a) for a in first for b in second if a != b}
 
 
 def among(nodes: Iterable[int]) -> set[Link]:
-    """All links among these nodes."""
+    """Returns all links among these nodes, in both directions."""
     return set(permutations(nodes, 2))
 
 
 def from_to(sources: Iterable[int], targets: Iterable[int]) -> set[Link]:
-    """One way only."""
+    """Returns the links from `sources` to `targets`, in that direction only."""
     goals = list(targets)
     return {(a, b) for a in sources for b in goals if a != b}
 
 
 class Network:
-    """See the module."""
+    """Injects partitions, packet loss and delay on the bridge between the nodes."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
@@ -60,31 +59,31 @@ class Network:
         self._longest_delay_s = 0.0
 
     def cut(self, links: Set[Link]) -> None:
-        """Nothing gets through on these links."""
+        """Drops all packets on these links."""
         self._cut |= links
         self._apply()
 
     def lose(self, links: Set[Link], percent: int) -> None:
-        """Drops this share of the packets on these links, at random."""
+        """Drops the given percentage of the packets on these links at random."""
         if not 0 < percent < 100:
-            raise ValueError(f"percent: {percent}, must be from 1 to 99")
+            raise ValueError(f"percent: must be between 1 and 99, got {percent}")
         self._loss |= dict.fromkeys(links, percent)
         self._apply()
 
     def delay(self, links: Set[Link], low_ms: int, high_ms: int, seed: str) -> None:
-        """Every packet on these links is late, by a time between the two bounds (relay.py)."""
+        """Delays every packet on these links by a time between `low_ms` and `high_ms` (see relay.py)."""
         if self._relay is not None:
-            raise RuntimeError("packets are delayed already")
+            raise RuntimeError("a packet delay is already active")
         command = [*self._lab.bridge_prefix, "setpriv", "--pdeathsig", "KILL", "--", sys.executable]
         command += ["-m", "tests.faults.relay", str(low_ms), str(high_ms), seed]
         self._relay = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
         self._longest_delay_s = high_ms * (1 + JITTER) / 1000
         assert self._relay.stdout is not None
         if self._relay.stdout.readline() != "ready\n":
-            raise RuntimeError(f"the relay did not start: {self._relay.wait(START_S)}")
+            raise RuntimeError(f"the relay failed to start and exited with status {self._relay.wait(START_S)}")
         self._ip("link", "set", DELAY_OUT, "master", BRIDGE, "up")
         self._ip("link", "set", DELAY_OUT, "type", "bridge_slave", "learning", "off", "flood", "off")
-        self._ip("link", "set", DELAY_IN, "txqueuelen", "10000", "up")  # last: the relay needs somewhere to write to
+        self._ip("link", "set", DELAY_IN, "txqueuelen", "10000", "up")  # last, because the relay's output device must be up first
         targets = {source: [target for one, target in sorted(links) if one == source] for source, _ in sorted(links)}
         chains = "\n".join(
             f"chain n{source} {{\ntype filter hook ingress device n{source} priority 0\n"
@@ -94,12 +93,12 @@ class Network:
         self._nft(f"table netdev delay {{\n{chains}\n}}\n")
 
     def mend(self) -> None:
-        """Mends the cut links; random loss and delays stay."""
+        """Restores the partitioned links. Random loss and delays stay in effect."""
         self._cut.clear()
         self._apply()
 
     def heal(self) -> int:
-        """Ends all faults of the network; returns how many packets they dropped, lost or delayed."""
+        """Removes all network faults, and returns the number of packets that were dropped or delayed."""
         hit = sum(map(int, _COUNTER.findall(self._nft_list()))) if self._cut or self._loss else 0
         self._cut.clear()
         self._loss.clear()
@@ -107,7 +106,7 @@ class Network:
         return hit + self._stop_relay()
 
     def close(self) -> None:
-        """End the relay, whatever the state of the network."""
+        """Kills the relay process, regardless of the state of the network."""
         if self._relay is not None:
             self._relay.kill()
             self._relay.wait(START_S)
@@ -135,7 +134,7 @@ class Network:
         if self._relay is None:
             return 0
         self._nft("delete table netdev delay\n")
-        time.sleep(self._longest_delay_s)  # what it holds is still on its way: an event that nothing announces
+        time.sleep(self._longest_delay_s)  # let the relay deliver its queued packets; there is no event to wait for
         relay, self._relay = self._relay, None
         relay.send_signal(signal.SIGTERM)
         out, _ = relay.communicate(timeout=START_S)

@@ -1,8 +1,8 @@
-"""Which rounds a run has: drawn from a seed, each fault as often as the others.
+"""Generates the rounds of a run from a seed, so that all faults occur equally often.
 
-Contract: pure. The same arguments give the same plan. Faults are dealt as cards: each deck has every fault once, with a
-number of nodes that it makes sense for. Rounds of one deck that need the same cluster share one (a `Stint`).
-"""
+Performs no I/O, and the same arguments produce the same plan. Faults are scheduled in shuffled batches, each of which
+contains every fault once, with a cluster size that the fault supports. Rounds of a batch that need the same kind of
+cluster share one (a `RoundGroup`)."""
 
 from __future__ import annotations
 
@@ -21,32 +21,31 @@ class Round:
     fault: Fault
     nodes: int
     draw: str
-    """The seed of all that the round chooses."""
+    """Seed for all random choices of the round."""
     is_long: bool = False
-    """Whether the fault lasts long enough to test that the probes report it (probes.py)."""
+    """Whether the fault lasts long enough to check that the health probes report it (see probes.py)."""
 
 
 class Stint(NamedTuple):
-    """Rounds on one cluster, one after the other."""
+    """Rounds that run consecutively on the same cluster."""
 
     nodes: int
     rounds: tuple[Round, ...]
 
     @property
     def fault(self) -> Fault:
-        """Any of them: they agree on what the cluster must be like."""
+        """A representative fault of the group. All of its faults have the same cluster requirements."""
         return self.rounds[0].fault
 
 
 def plan(seed: str, rounds: int, faults: Sequence[Fault], sizes: Sequence[int], *, long: bool = False) -> list[Stint]:
-    """`sizes`: the numbers of nodes that are wanted; a fault that makes sense for none of them is left out.
-    `long`: the first round of each fault is a long one.
+    """Generates a plan of `rounds` rounds, grouped by cluster.
 
-    Raises ValueError when none is left.
-    """
+    `sizes` are the requested cluster sizes, and faults that support none of them are skipped. If `long` is true, the
+    first round of each fault is a long one. Raises ValueError if no fault remains."""
     usable = [fault for fault in faults if set(fault.sizes) & set(sizes)]
     if not usable:
-        raise ValueError(f"no fault makes sense for {', '.join(map(str, sizes))} nodes")
+        raise ValueError(f"no selected fault supports clusters of {', '.join(map(str, sizes))} nodes")
     rng = random.Random(f"plan/{seed}")
     stints: list[Stint] = []
     number = 0
@@ -62,7 +61,7 @@ def plan(seed: str, rounds: int, faults: Sequence[Fault], sizes: Sequence[int], 
 
 
 def plan_of(cards: Sequence[Round]) -> list[Stint]:
-    """The rounds of a deck by the cluster that they need, otherwise in their order."""
+    """Groups rounds by the cluster that they need, and otherwise preserves their order."""
     groups: dict[str, list[Round]] = {}
     for card in cards:
         rig = f"{card.fault.rig.__module__}.{card.fault.rig.__qualname__}" if card.fault.rig is not None else ""

@@ -1,15 +1,15 @@
-"""A disk that fails on demand, for one node: faulty_disk.c, compiled once, and the control file that commands it.
+"""Injects disk faults into one process. Compiles the LD_PRELOAD library faulty_disk.c once, and controls it through a
+shared file.
 
     disk = FaultyDisk(node.data, directory / "node1.control")
     node.environment.update(disk.environment())
     …
-    rule = disk.fail(Operation.SYNC, errno.EIO, match="log/")     # from now on, until `clear`
+    rule = disk.fail(Operation.SYNC, errno.EIO, match="log/")     # until `clear` is called
     disk.slow(Operation.SYNC, 0.2)
-    disk.die(Act.KILL_PARTIAL, Operation.WRITE, match="log/", skip=7)
-    disk.power_cut(random)                                        # of a process that was killed
+    disk.kill_at(FaultAction.KILL_PARTIAL, Operation.WRITE, match="log/", skip=7)
+    disk.power_cut(random)                                        # after the process was killed
 
-The library is inert until it is told something. Its layout of the control file is this module's.
-"""
+The library has no effect until a rule is added. Its layout of the control file must match the one in this module."""
 
 from __future__ import annotations
 
@@ -50,26 +50,26 @@ class Operation(IntFlag):
     SYNC = 2
     RENAME = 4
     OPEN = 8
-    """Opening for writing; opening for reading counts as READ."""
+    """Opening a file for writing. Opening it for reading counts as READ."""
     READ = 16
     UNLINK = 32
-    """The removal of a directory, too."""
+    """Removing a file or a directory."""
     DESCRIPTOR = 64
-    """Whatever needs a new descriptor: opening a file in any way, or a directory."""
+    """Any call that allocates a file descriptor: opening a directory, or a file in any mode."""
     MAKE = 128
-    """A new directory or hard link."""
+    """Creating a directory or a hard link."""
     ROOM = 256
-    """Room that is reserved for a file, or given back."""
+    """Allocating or releasing space for a file."""
     MAP = 512
-    """A file's mapping into memory."""
+    """Mapping a file into memory."""
 
 
 class Act(IntEnum):
     NOTHING = 0
-    """Only the delay."""
+    """Applies only the delay; the call succeeds."""
     FAIL = 1
     PARTIAL = 2
-    """Half of a write, the next one fails."""
+    """Writes half of the data, and fails the next write."""
     KILL_BEFORE = 3
     KILL_AFTER = 4
     KILL_PARTIAL = 5
@@ -77,10 +77,11 @@ class Act(IntEnum):
 
 @cache
 def library() -> Path:
-    """The compiled library; raises LookupError without a compiler, CalledProcessError with the compiler's words."""
+    """Compiles the library if necessary and returns its path. Raises LookupError if gcc is missing, and
+    CalledProcessError with the compiler output if the build fails."""
     compiler = shutil.which("gcc")
     if compiler is None:
-        raise LookupError("gcc is missing: apt-get install gcc libc6-dev")
+        raise LookupError("gcc is not installed; run apt-get install gcc libc6-dev")
     name = f"rocinante-faulty-disk-{os.geteuid()}-{sha256(SOURCE.read_bytes()).hexdigest()[:16]}.so"
     built = Path("/tmp") / name
     if not built.exists() or built.stat().st_uid != os.geteuid():
@@ -92,7 +93,7 @@ def library() -> Path:
 
 
 class Rule:
-    """One of the library's rules, as long as it is in force."""
+    """A handle to one rule slot in the control file, valid while the rule is active."""
 
     def __init__(self, memory: mmap.mmap, number: int) -> None:
         self._memory = memory
@@ -104,12 +105,12 @@ class Rule:
 
     @property
     def hits(self) -> int:
-        """Calls that it has delayed, failed or killed in so far."""
+        """Number of calls that this rule has delayed, failed or killed the process in."""
         return int(_COUNT.unpack_from(self._memory, self._at + _HITS_OFFSET)[0])
 
     @property
     def seen(self) -> int:
-        """Calls that it would have hit, but for `skip` and `times`."""
+        """Number of calls that matched this rule, regardless of `skip` and `times`."""
         return int(_COUNT.unpack_from(self._memory, self._at + _SEEN_OFFSET)[0])
 
     def clear(self) -> None:
@@ -119,12 +120,12 @@ class Rule:
         self, operations: Operation, act: Act, error: int, delay_us: int, skip: int, times: int, m: bytes
     ) -> None:
         _RULE.pack_into(self._memory, self._at, 0, operations, act, error, delay_us, 0, skip, times, 0, 0, m)
-        # Last, and alone: the process may look at any moment.
+        # Activate the rule last and in a separate write, because the process may read it at any time.
         _ACTIVE.pack_into(self._memory, self._at, 1)
 
 
 class FaultyDisk:
-    """See the module. One for each data directory; the control file lies outside of it."""
+    """Controls the disk faults of one data directory. The control file must be outside that directory."""
 
     def __init__(self, root: Path, control: Path) -> None:
         self.root = root
@@ -136,7 +137,7 @@ class FaultyDisk:
         self._rules = [Rule(self._memory, number) for number in range(RULES)]
 
     def environment(self) -> dict[str, str]:
-        """The environment variables of the process that gets this disk."""
+        """Returns the environment variables that enable fault injection in a process."""
         return {
             "LD_PRELOAD": str(library()),
             "FAULTY_DISK_ROOT": str(self.root),
@@ -158,10 +159,10 @@ class FaultyDisk:
     ) -> Rule:
         encoded = match.encode()
         if len(encoded) >= MATCH_BYTES:
-            raise ValueError(f"match: {match!r} has more than {MATCH_BYTES - 1} bytes")
+            raise ValueError(f"match: {match!r} is longer than {MATCH_BYTES - 1} bytes")
         free = next((rule for rule in self._rules if not rule.active), None)
         if free is None:
-            raise ValueError(f"more than {RULES} rules")
+            raise ValueError(f"too many active rules: the limit is {RULES}")
         free.write(operations, act, error, int(delay_s * 1_000_000), skip, times, encoded)
         return free
 
@@ -176,47 +177,50 @@ class FaultyDisk:
         partial: bool = False,
         delay_s: float = 0.0,
     ) -> Rule:
-        """These calls fail with that errno on files whose path below the root contains `match`."""
+        """Makes these operations fail with errno `error` on files whose path below the root contains `match`."""
         act = Act.PARTIAL if partial else Act.FAIL
         return self._add(operations, act, match, error=error, delay_s=delay_s, skip=skip, times=times)
 
     def count(self, operations: Operation) -> Rule:
-        """Only counts these calls (`Rule.seen`)."""
+        """Adds a rule that only counts these operations (see `FaultRule.matches`)."""
         return self._add(operations, Act.NOTHING, "", skip=0, times=0)
 
     def slow(self, operations: Operation, delay_s: float, *, match: str = "", skip: int = 0, times: int = -1) -> Rule:
         return self._add(operations, Act.NOTHING, match, delay_s=delay_s, skip=skip, times=times)
 
     def die(self, act: Act, operations: Operation, *, match: str = "", skip: int = 0) -> Rule:
-        """The process is killed at that call (the one after `skip` others)."""
+        """Kills the process at the first matching call after `skip` others."""
         return self._add(operations, act, match, skip=skip, times=1)
 
     def clear(self) -> None:
-        """The disk is sound again."""
+        """Deactivates all rules, so that the disk works normally again."""
         for rule in self._rules:
             rule.clear()
 
-    # --- a power cut
+    # --- power failure simulation
 
     def _synced(self) -> dict[int, int]:
         found = _FILE.iter_unpack(self._memory[_FILES_OFFSET:_BYTES])
         return {inode: length for inode, length in found if inode}
 
     def unsynced(self) -> Iterator[tuple[Path, int, int]]:
-        """(file, synced bytes, bytes) of all that have bytes which no sync has covered. The process must not run."""
+        """Yields (path, synced bytes, total bytes) for each file with unsynced data. The process must not be
+        running."""
         known = self._synced()
         for path in sorted(self.root.rglob("*")):
             if path.is_file() and not path.is_symlink():
                 state = path.stat()
-                # A file that the library never saw opened was stdio's (LevelDB's notes), or is older than the control.
+                # A file that the library has not seen was opened through stdio (LevelDB's info log) or predates the
+                # control file.
                 synced = known.get(state.st_ino, state.st_size)
                 if synced < state.st_size:
                     yield path, synced, state.st_size
 
     def power_cut(self, random: Random, *, keep: float | None = None) -> list[str]:
-        """Take away bytes that were never synced, as a power cut may: all, none, or a part of each file (a torn write).
-        The process must have been killed. `keep` is the share that stays; None: drawn for each file. One line for each
-        file that lost something."""
+        """Simulates a power failure by discarding all, none or part (a torn write) of each file's unsynced data.
+
+        The process must have been killed. `keep` is the fraction to keep; if None, it is chosen at random for each
+        file. Returns one line for each file that lost data."""
         said = []
         for path, synced, size in list(self.unsynced()):
             share = keep if keep is not None else random.choice((0.0, 0.0, random.random(), 1.0))
@@ -224,10 +228,10 @@ class FaultyDisk:
             if left == size:
                 continue
             if left == 0 and random.random() < 0.5:
-                path.unlink()  # not even its name came to the disk
+                path.unlink()  # the directory entry did not reach the disk either
             else:
                 os.truncate(path, left)
-            said.append(f"{path.relative_to(self.root)}: {left} of {size} bytes are left, {synced} were synced")
+            said.append(f"{path.relative_to(self.root)}: kept {left} of {size} bytes, {synced} were synced")
         said += self._written_over(random, keep)
         said += self._old_mark(random, keep)
         self.all_is_synced()
@@ -237,7 +241,7 @@ class FaultyDisk:
         return self.control.parent.glob(f"{self.control.name}.*.undo")
 
     def _written_over(self, random: Random, keep: float | None) -> Iterator[str]:
-        """Put back what was there before writes that were never synced, sector by sector."""
+        """Reverts unsynced overwrites sector by sector, and yields one line for each affected file."""
         inodes = {path.stat().st_ino: path for path in self.root.rglob("*") if path.is_file()}
         for undo in sorted(self._undos()):
             path = inodes.get(int(undo.name.split(".")[-2]))
@@ -250,10 +254,11 @@ class FaultyDisk:
                 kept = kept[_UNDO.size + size :]
             share = keep if keep is not None else random.choice((0.0, 0.5, 1.0))
             lose_writes(unsynced, _writer(path), random, share)
-            yield f"{path.relative_to(self.root)}: of {len(unsynced)} writes {share:.0%} are left"
+            yield f"{path.relative_to(self.root)}: kept {share:.0%} of {len(unsynced)} writes"
 
     def _old_mark(self, random: Random, keep: float | None) -> list[str]:
-        """The mark is overwritten in its place and never synced after it was made: any older content may be there."""
+        """Randomly resets the high-water mark file to its initial content. It is overwritten in place and never synced
+        after its creation, so any earlier content may survive a power failure."""
         marks = [mark for mark in (self.root / "mark", self.root / "log" / "mark") if mark.exists()]
         if not marks or (keep if keep is not None else random.random()) >= 0.5:
             return []
@@ -261,10 +266,10 @@ class FaultyDisk:
 
         marks[0].unlink()
         Mark(marks[0], create=True).close()
-        return ["mark: as it was when it was made"]
+        return ["mark: reset to its initial content"]
 
     def all_is_synced(self) -> None:
-        """Counts everything written so far as synced: after a power cut, all that is left is on the disk."""
+        """Treats all data written so far as synced. After a power failure, whatever remains is on the disk."""
         self._memory[_FILES_OFFSET:_BYTES] = bytes(_BYTES - _FILES_OFFSET)
         for undo in self._undos():
             undo.unlink()

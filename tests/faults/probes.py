@@ -1,13 +1,13 @@
-"""Compares what clients experience at each node with what the health probes and the status report.
+"""Checks that health probes and node status agree with what clients experience at each node.
 
-While a round runs, one thread per node sends puts and linearizable gets to that node, and another one polls its probes
-and its status. Then `check_probes` requires:
+During a round, one thread per node sends it puts and linearizable gets, and another polls its probes and status.
+`check_probes` then enforces these invariants:
 
-- if a node has failed all requests for more than `GRACE_S`, `/readyz` and `/health` fail, and the headline of every
-  node that lists it reports a problem with it;
-- if its requests have succeeded for more than `GRACE_S`, both probes succeed, and no serving node reports it as
-  failing;
-- `/livez` fails only where the fault is a local stall.
+- If a node has failed all requests for more than `GRACE_S`, its `/readyz` and `/health` fail, and the health summary of
+  every node that lists it reports a problem with it.
+- If its requests have succeeded for more than `GRACE_S`, both probes succeed, and no serving node reports it as
+  failing.
+- `/livez` fails only if the fault is a local stall.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ GRACE_S: Final = 10.0
 PAUSE_S: Final = 0.25
 PROBE_TIMEOUT_S: Final = 2.0
 REQUEST_TIMEOUT_S: Final = 6.0
-"""A little more than the node's own request timeout."""
+"""Slightly longer than the node's own request timeout."""
 OWN_FAILURES: Final = frozenset(
     {"not-ready", "starting", "no-leader", "disk-stalled", "stalled", "not-serving", "log-conflict"}
 )
-"""The kinds of concerns by which a node reports that it does not serve."""
+"""Alert kinds with which a node reports that it is not serving requests."""
 FAILURES: Final = OWN_FAILURES | {"member-silent", "untold"}
-"""These also include what others report about a node that they cannot reach."""
+"""All alert kinds that indicate a failing node, including those that peers raise when they cannot reach it."""
 NO_SPACE: Final = b"the disk is nearly full"
-"""A refusal that is not a failure of the node: it stays ready, so that clients can read and delete."""
+"""Error text for a full disk. This is not a node failure: the node stays ready so that clients can read and delete."""
 
 
 class Request(NamedTuple):
-    """A put and a get."""
+    """The timing and outcome of one put followed by a get."""
 
     began_s: float
     ended_s: float
@@ -47,7 +47,7 @@ class Request(NamedTuple):
 
 
 class Poll(NamedTuple):
-    """The probes and the status of one node. An HTTP status of 0 means that there was no response."""
+    """One sample of a node's health probes and status. An HTTP status of 0 means that there was no response."""
 
     began_s: float
     ended_s: float
@@ -55,12 +55,13 @@ class Poll(NamedTuple):
     health: int
     livez: int
     members: frozenset[str] = frozenset()
-    """The nodes that its status lists; empty without a status."""
+    """Names of the nodes listed in the status; empty if the status request failed."""
     concerns: frozenset[tuple[str, str]] = frozenset()
-    """(kind, subject) from its headline."""
+    """The (kind, subject) of each alert in the health summary."""
 
     def reports(self, name: str, kinds: Collection[str]) -> bool:
-        """Whether the headline has such a concern about this node, or about the whole cluster."""
+        """Returns whether the health summary has an alert of one of these kinds for the node `name` or for the entire
+        cluster."""
         return any(kind in kinds and (about == name or about not in self.members) for kind, about in self.concerns)
 
 
@@ -70,8 +71,10 @@ class Observations:
     polls: list[Poll] = field(default_factory=list)
 
     def periods(self, *, is_ok: bool) -> Iterator[tuple[float, float]]:
-        """Yields the periods in which all requests had this outcome, without their first `GRACE_S`. A period ends when
-        its last request begins: a request that was lost fails at its deadline, even if the node has recovered since."""
+        """Yields the periods in which all requests had this outcome, excluding the first `GRACE_S` of each.
+
+        A period ends when its last request starts, because a lost request fails at its deadline even if the node has
+        recovered by then."""
         for outcome, group in groupby(self.requests, key=lambda request: request.is_ok):
             run = list(group)
             began_s = run[0].ended_s if is_ok else run[0].began_s
@@ -83,8 +86,9 @@ class Observations:
         return [poll for poll in self.polls if period[0] <= poll.began_s and poll.ended_s <= period[1]]
 
     def lasting(self, period: tuple[float, float], failed: Sequence[bool]) -> list[Poll]:
-        """Returns the failed polls in a period, except those of short failures: a request outlasts an election, during
-        which the probes rightly fail. `failed` has a flag for each poll."""
+        """Returns the failed polls in a period, ignoring short failures. `failed` has one flag per poll.
+
+        A request can outlast an election, during which the probes correctly fail."""
         found: list[Poll] = []
         for is_failed, group in groupby(zip(self.polls, failed, strict=True), key=lambda pair: pair[1]):
             run = [poll for poll, _ in group]
@@ -97,7 +101,8 @@ class Observations:
 
 
 def check_probes(seen: Mapping[str, Observations], stalled: Collection[str] = ()) -> list[str]:
-    """Returns the violations of the module's rules. `stalled` are the nodes that have a local stall."""
+    """Returns the disagreements between request outcomes, health probes and status. `stalled` lists the nodes with a
+    local stall."""
     problems: list[str] = []
     for name, own in seen.items():
         for period in own.periods(is_ok=False):
@@ -105,7 +110,7 @@ def check_probes(seen: Mapping[str, Observations], stalled: Collection[str] = ()
             if any(200 in (poll.readyz, poll.health) for poll in own.polls_in(period)):
                 problems.append(f"{about} /readyz or /health responded with 200")
             for witness, other in seen.items():
-                # A node that is not ready has no connections, so it knows nothing about the others.
+                # A node that is not ready has no peer connections, so it knows nothing about the other nodes.
                 polls = [poll for poll in other.polls_in(period) if ("not-ready", witness) not in poll.concerns]
                 if any(name in poll.members and not poll.reports(name, FAILURES) for poll in polls):
                     problems.append(f"{about} the status of {witness} did not report it")
@@ -123,12 +128,12 @@ def check_probes(seen: Mapping[str, Observations], stalled: Collection[str] = ()
 
 
 def polls_while_failing(seen: Mapping[str, Observations]) -> int:
-    """Returns the number of polls to which the first rule applied."""
+    """Returns the number of polls taken while a node had been failing requests for more than `GRACE_S`."""
     return sum(len(own.polls_in(period)) for own in seen.values() for period in own.periods(is_ok=False))
 
 
 def timeline(seen: Mapping[str, Observations], zero_s: float) -> str:
-    """Returns all requests and polls, one per line, with their times in seconds after `zero_s`."""
+    """Formats all requests and polls, one per line, with times in seconds since `zero_s`."""
     rows: list[tuple[Request | Poll, str]] = [(each, name) for name, own in seen.items() for each in own.requests]
     rows += [(each, name) for name, own in seen.items() for each in own.polls]
     return "".join(
@@ -138,7 +143,8 @@ def timeline(seen: Mapping[str, Observations], zero_s: float) -> str:
 
 
 class Prober:
-    """Observes all nodes of a cluster, also those that are added later, until the `with` block ends."""
+    """Sends requests to all nodes of a cluster and polls their probes until the `with` block exits. Includes nodes that
+    are added later."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -152,12 +158,12 @@ class Prober:
 
     def __exit__(self, *_: object) -> None:
         self._stopped.set()
-        for thread in self._threads:  # only the first one adds others
+        for thread in self._threads:  # only the first thread appends to the list, and it is joined first
             thread.join()
 
     def wait_recovered(self) -> list[str]:
-        """Waits until all nodes of the healed cluster serve and report it. Returns the nodes that still report a
-        failure `GRACE_S` after the last one has begun to serve."""
+        """Waits until all nodes of the healed cluster serve requests and report themselves healthy. Returns a violation
+        for each node that still reports a failure `GRACE_S` after the last node started serving."""
         began_s = time.monotonic()
 
         def serves(own: Observations) -> bool:

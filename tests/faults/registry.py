@@ -1,19 +1,18 @@
-"""The definition of a fault, and the registry of all faults.
+"""Defines faults and keeps the registry of all of them.
 
-    @fault("leader-cut-off", lasts_s=(2.0, 5.0), expects=[Expect("faulted", r"leads no more")])
-    def leader_cut_off(scene: Scene) -> Iterator[None]:
-        "The leader is cut off from all others."
-        leader = scene.fault(scene.leader())
-        scene.cluster.network.cut(between([leader], scene.others(leader)))
-        yield                                  # the fault lasts, under load
-        scene.hit(scene.cluster.network.heal())
+    @fault("leader-cut-off", lasts_s=(2.0, 5.0), expects=[LogPattern("faulted", r"stepped down as leader")])
+    def leader_cut_off(ctx: FaultContext) -> Iterator[None]:
+        "Partitions the leader from all other nodes."
+        leader = ctx.mark_faulted(ctx.leader())
+        ctx.cluster.network.cut(links_between([leader], ctx.others(leader)))
+        yield                                  # the fault is active, under load
+        ctx.record_hits(ctx.cluster.network.heal())
 
-Contract: a fault is a generator with one `yield`. What stands before it injects the fault, what stands after it heals
-it: starts what was killed, continues what was stopped, makes the network whole. Whatever it does to a process it does
-through the cluster (`kill`, `stop`, `pause`, `wait_exit`, `may_die`), which so knows who may be dead. It waits for
-events by the cluster's `wait_...`; all its choices come from `scene.random`. It does not wait for the recovery of the
-cluster: the round does, and checks it (verify.py).
-"""
+A fault is a generator with a single `yield`. The code before it injects the fault, and the code after it heals the
+fault: it restarts killed nodes, resumes paused ones and restores the network. A fault must control processes through
+the cluster (`kill`, `stop`, `pause`, `wait_exit`, `expect_exit`), so that the cluster knows which nodes may be down. It
+waits for events with the cluster's `wait_...` methods and takes all random choices from `ctx.random`. It does not wait
+for the cluster to recover; the round does that and checks the result (verify.py)."""
 
 from __future__ import annotations
 
@@ -29,25 +28,25 @@ from tests.faults.cluster import NetworkCluster
 from tests.support.cluster import ClusterFailure
 
 Where = Literal["faulted", "others", "any"]
-Inject = Callable[["Scene"], Iterator[None]]
+Inject = Callable[["FaultContext"], Iterator[None]]
 Rig = Callable[[NetworkCluster], AbstractContextManager[None]]
 
 POLL_S: Final = 0.1
 GAP_S_MAX: Final = 15.0
-"""The longest time between two acknowledged writes, beside the time that the fault lasts: an election takes one to two
-seconds by the default timers, the rest is for a busy machine."""
+"""Maximum time between two acknowledged writes, in addition to the duration of the fault. An election takes one to two
+seconds with the default timers, and the rest is a margin for busy hosts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Expect:
-    """A line that an operator must find in the logs of a round: on each faulted node, on at least one of the others, or
-    on at least one of all."""
+    """A regular expression that is searched for in the logs of a round. Depending on `scope`, an expected pattern must
+    appear on every faulted node, on at least one other node, or on any node."""
 
     where: Where
     pattern: str
 
     def missing(self, logs: Mapping[int, str], faulted: Iterable[int]) -> list[str]:
-        """The missing lines, in words."""
+        """Returns a violation for each place where the pattern is expected but was not logged."""
         found = self._found(logs)
         chosen = set(faulted)
         if self.where == "faulted":
@@ -58,7 +57,7 @@ class Expect:
         return [f"none of {', '.join(f'node{n}' for n in sorted(candidates))} logged /{self.pattern}/"]
 
     def present(self, logs: Mapping[int, str], faulted: Iterable[int]) -> list[str]:
-        """The lines that are there on a node that is meant, in words."""
+        """Returns a violation for each node in scope that logged the forbidden pattern."""
         chosen = set(faulted)
         meant = {"faulted": chosen, "others": set(logs) - chosen, "any": set(logs)}[self.where]
         return [f"node{n} logged /{self.pattern}/" for n in sorted(self._found(logs) & meant)]
@@ -70,7 +69,7 @@ class Expect:
 
 @dataclass(slots=True)
 class Scene:
-    """The tools of a fault (cluster, random choices), and its notes for the report."""
+    """The context passed to a fault: the cluster, the random generator, and what the fault records for the report."""
 
     cluster: NetworkCluster
     random: random.Random
@@ -80,22 +79,22 @@ class Scene:
 
     @property
     def numbers(self) -> list[int]:
-        """All nodes of the cluster."""
+        """The numbers of all nodes in the cluster, sorted."""
         return sorted(self.cluster.nodes)
 
     def leader(self) -> int:
-        """The leader that a majority agrees on, once there is one."""
+        """Waits until a majority agrees on a leader, and returns its number."""
         return self.cluster.wait_leader()
 
     def follower(self) -> int:
-        """A random node that does not lead."""
+        """Returns a random node other than the leader."""
         return self.random.choice(self.others(self.leader()))
 
     def others(self, *numbers: int) -> list[int]:
         return [number for number in self.numbers if number not in numbers]
 
     def minority(self, *, with_leader: bool) -> list[int]:
-        """As many nodes as may fail, with the leader or without it."""
+        """Returns a random minority of the largest tolerable size, with or without the leader."""
         leader = self.leader()
         count = (len(self.numbers) - 1) // 2
         if with_leader:
@@ -103,21 +102,22 @@ class Scene:
         return self.random.sample(self.others(leader), count)
 
     def fault(self, *numbers: int) -> int:
-        """These nodes are the ones that the fault is about (`Expect("faulted", …)`); the first of them."""
+        """Marks these nodes as the targets of the fault (the "faulted" scope of `LogPattern`), and returns the first
+        one."""
         self.faulted.update(numbers)
         return numbers[0]
 
     def wait(self, seconds: float) -> None:
-        """Let the fault last, under load. Raises ClusterFailure as soon as a node has died that should run."""
+        """Sleeps while the load continues. Raises ClusterFailure as soon as a node exits unexpectedly."""
         deadline = time.monotonic() + seconds
         while (left_s := deadline - time.monotonic()) > 0:
             if died := self.cluster.died():
-                raise ClusterFailure(f"ended by themselves: {', '.join(f'node{number}' for number in died)}")
+                raise ClusterFailure(f"nodes exited unexpectedly: {', '.join(f'node{number}' for number in died)}")
             time.sleep(min(POLL_S, left_s))
 
     def wait_logged(self, pattern: str, *numbers: int) -> None:
-        """Wait until one of these nodes has logged this since the round began: on a busy machine the effect of a fault
-        may come late, and it must come before the healing."""
+        """Waits until one of these nodes has logged `pattern` in this round. On a busy host a fault may take effect
+        late, and it must not be healed before that."""
         wanted = re.compile(pattern, re.MULTILINE)
         self.cluster.wait_until(
             lambda: any(wanted.search(self.cluster.logged(number)) for number in numbers),
@@ -125,11 +125,12 @@ class Scene:
         )
 
     def hit(self, count: int) -> None:
-        """Adds the number of times that the fault struck (packets dropped, writes failed). With 0 the round fails."""
+        """Adds to the number of times the fault took effect, such as dropped packets or failed writes. The round fails
+        if the total is 0."""
         self.hits = (self.hits or 0) + count
 
     def note(self, text: str) -> None:
-        """Adds a note that is shown when the round fails, and kept with its result."""
+        """Adds a note that is stored with the round's result and printed if the round fails."""
         self.notes.append(text)
 
 
@@ -139,35 +140,37 @@ class Fault:
     about: str
     inject: Inject
     sizes: Sequence[int] = (3, 5)
-    """Numbers of nodes that it makes sense for."""
+    """Cluster sizes that the fault supports."""
     lasts_s: tuple[float, float] = (1.5, 4.0)
-    """The bounds of the random time between injection and healing."""
+    """Minimum and maximum of the random time between injection and healing."""
     expects: Sequence[Expect] = ()
     forbids: Sequence[Expect] = ()
-    """Lines that must not be in the logs, as in `expects`."""
+    """Patterns that must not appear in the logs."""
     tolerates: Sequence[str] = ()
-    """Regular expressions of lines with FATAL, ERROR or a traceback that this fault brings about; any other fails."""
+    """Regular expressions for the FATAL, ERROR and traceback lines that this fault causes. Any other such line fails
+    the round."""
     options: Mapping[str, object] = field(default_factory=dict)
-    """Keys of the YAML's `cluster` section that the cluster must have."""
+    """Required settings in the `cluster` section of the YAML configuration."""
     rig: Rig | None = None
-    """Sets up what the nodes need before the first one starts (a mount, a library), and removes it after the last one
-    has ended."""
+    """Context manager that sets up resources, such as a mount or a library, before the first node starts and removes
+    them after the last node exits."""
     gap_s_max: float | None = None
-    """The longest time without an acknowledged write, for a fault during which writes go on. None: `GAP_S_MAX` and the
-    time from the fault's first act until every process serves again."""
+    """Maximum time without an acknowledged write, for faults during which writes continue. If None, the limit is
+    `GAP_S_MAX` plus the time from injection until every process serves again."""
     stalls: bool = False
-    """Whether it stalls the faulted nodes locally, so that their `/livez` may fail."""
+    """Whether the fault causes a local stall on the faulted nodes, so that their `/livez` may fail."""
     loses_writes: bool = False
-    """Whether it destroys acknowledged writes by design, so that the clients' history is not checked."""
+    """Whether the fault intentionally destroys acknowledged writes. If so, the client history is not checked."""
     quick: bool = False
-    """Part of the short form (`make test`)."""
+    """Whether the fault is part of the quick run in `make test`."""
 
 
 _FAULTS: Final[dict[str, Fault]] = {}
 
 
 def fault(name: str, **more: Any) -> Callable[[Inject], Inject]:
-    """Registers a fault, with more fields of `Fault`. The first line of its docstring describes it to users."""
+    """Returns a decorator that registers a fault. Keyword arguments set fields of `Fault`, and the first docstring line
+    is the description shown by `--list`."""
 
     def register(inject: Inject) -> Inject:
         assert inject.__doc__
@@ -179,8 +182,8 @@ def fault(name: str, **more: Any) -> Callable[[Inject], Inject]:
 
 
 def all_faults() -> dict[str, Fault]:
-    """Name → fault, in the order of the modules (tests/faults/nemeses)."""
-    from tests.faults import nemeses  # its modules use `fault`
+    """Returns all faults by name, in the order of the modules in tests/faults/nemeses."""
+    from tests.faults import nemeses  # imported here because its modules import `fault`
 
     nemeses.load()
     return dict(_FAULTS)

@@ -1,13 +1,13 @@
-"""A relay in user space that holds packets back: `python -m tests.faults.relay LOW_MS HIGH_MS SEED`, on the bridge.
+"""A user-space relay that delays packets. Run it in the bridge's namespace: `python -m tests.faults.relay LOW_MS
+HIGH_MS SEED`.
 
-This kernel has no netem. Two TAP devices are made: the kernel forwards what is to be delayed to `delay-in` (by a rule
-of nft, see network.py), the relay keeps each frame for its time and hands it to `delay-out`, which is a port of the
-bridge. So delays are those of packets, under the kernel's own TCP. Each direction of each pair of hosts has a delay of
-its own, drawn from SEED between LOW_MS and HIGH_MS, and each packet varies around it by `JITTER`: packets overtake each
-other now and then, as they do on a real path.
+It replaces netem, which the test kernel lacks, with two TAP devices. An nftables rule (see network.py) forwards the
+selected packets to `delay-in`. The relay holds each frame for its delay and writes it to `delay-out`, which is a bridge
+port. The delay therefore applies to packets, below the kernel's TCP. Each direction between two hosts has its own delay
+between LOW_MS and HIGH_MS, derived from SEED. Each packet deviates from it by up to `JITTER`, so packets are
+occasionally reordered, as on a real network path.
 
-Says `ready` on standard output when both devices are there, and on SIGTERM how many packets it held back, as JSON.
-"""
+Prints `ready` on stdout once both devices exist, and on SIGTERM prints the number of delayed packets as JSON."""
 
 from __future__ import annotations
 
@@ -28,21 +28,23 @@ DELAY_OUT: Final = "delay-out"
 JITTER: Final = 0.1
 FRAME_BYTES_MAX: Final = 65_536
 HELD_MAX: Final = 100_000
-"""Frames; beyond them the relay drops, as a router with a full queue does."""
+"""Maximum number of queued frames. Further frames are dropped, as by a router with a full queue."""
 _IPV4: Final = b"\x08\x00"
 _TUNSETIFF: Final = 0x400454CA
 _IFF_TAP_NO_PI: Final = 0x1002
 
 
 def open_tap(name: str) -> int:
-    """A new TAP device in the present network namespace; it is gone when the descriptor is closed."""
+    """Creates a TAP device in the current network namespace and returns its descriptor. Closing the descriptor removes
+    the device."""
     descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     fcntl.ioctl(descriptor, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _IFF_TAP_NO_PI))
     return descriptor
 
 
 class Relay:
-    """The frames that wait. `low_s` and `high_s` bound the delay of a direction."""
+    """Forwards frames from one TAP device to another after a delay. `low_s` and `high_s` bound the base delay of each
+    direction."""
 
     def __init__(self, source: int, target: int, low_s: float, high_s: float, rng: random.Random) -> None:
         self._source = source
@@ -50,7 +52,7 @@ class Relay:
         self._bounds_s = (low_s, high_s)
         self._rng = rng
         self._delays_s: dict[bytes, float] = {}
-        """The two MAC addresses of a frame, that is its direction → the delay."""
+        """Base delay of each direction, keyed by the frame's two MAC addresses."""
         self._held: list[tuple[float, int, bytes]] = []
         self.packets = 0
         self.dropped = 0
@@ -66,14 +68,14 @@ class Relay:
                 self._release(time.monotonic())
 
     def _take(self) -> None:
-        """All that has come."""
+        """Reads all available frames and queues them with their due times."""
         while True:
             try:
                 frame = os.read(self._source, FRAME_BYTES_MAX)
             except BlockingIOError:
                 return
             if frame[12:14] != _IPV4:
-                continue  # what this host itself says on a new interface
+                continue  # traffic that this host itself sends on a new interface
             if len(self._held) >= HELD_MAX:
                 self.dropped += 1
                 continue

@@ -1,8 +1,7 @@
-"""Runs rounds (load, fault, healing, checks) and gives the result of each.
+"""Runs fault injection rounds (load, fault, healing, checks) and reports the result of each.
 
-A round that fails keeps its directory (configuration, logs, history), and the rest of its stint goes on with a new
-cluster: what comes after a violation proves nothing.
-"""
+A failed round keeps its directory with the configuration, logs and history. The remaining rounds of its group run on a
+new cluster, because results after a violation would be meaningless."""
 
 from __future__ import annotations
 
@@ -30,41 +29,41 @@ from tests.support import forkserver
 from tests.support.cluster import ClusterFailure
 
 OPTIONS: Final = {"storage": {"compactEntries": 1000, "keepEntries": 200}, "log": {"level": "info"}}
-"""Snapshots and compactions happen in every round, not only after hours."""
+"""Base cluster options, chosen so that snapshots and compactions occur in every round."""
 
 
 LONG_S: Final = 2 * GRACE_S
-"""The duration of the fault in a long round: the probes' grace period, and time for requests that time out after it."""
+"""Duration of the fault in a long round: the probes' grace period, plus time for requests to time out after it."""
 FAILURES: Final = (AssertionError, RocinanteError, DiskFailure, OSError, RuntimeError, ValueError, SubprocessError)
-"""Errors that end a round as failed, while the run goes on: something is wrong in the cluster or on its host."""
+"""Exceptions that indicate a problem in the cluster or on its host. They fail the round, but the run continues."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """The durations of a round. The nodes have the default timers, unless `timers` has others."""
+    """Timing and other settings for the rounds of a run. Nodes use the default timers unless `timers` is set."""
 
     around_s: float = 1.0
-    """Load before the fault and after its healing."""
+    """Duration of the load before the fault is injected and after it is healed."""
     lasts: float = 1.0
-    """Factor for the faults' own times."""
+    """Scale factor for the duration of each fault."""
     timers: dict[str, int] | None = None
     keep: bool = False
-    """Whether the directories of rounds that pass are kept."""
+    """Whether to keep the directories of rounds that pass."""
     bug: str = ""
-    """All nodes have this one (tests/mutation)."""
+    """Name of the mutant (tests/mutation) to inject into all nodes, or "" for none."""
     judge_gaps: bool = True
-    """Whether too long a time without a write is a violation; it is measured in any case. The probes are only
-    judged, and observed, together with it."""
+    """Whether an excessive gap between writes is a violation. The gap is always measured, but the health probes are
+    polled and checked only if this is set."""
 
 
 QUICK: Final = Pace(around_s=0.3, lasts=0.4, timers={"electionMs": 1000, "heartbeatMs": 100}, judge_gaps=False)
-"""The short form: shorter faults, on a machine that may be busy with other things. The timers are not so short that a
-node that gets no processor for a while is taken for a dead one."""
+"""Settings for the quick run: shorter faults, on a host that may be busy. The timers are long enough that a node
+briefly starved of CPU is not considered dead."""
 
 
 @dataclass(slots=True)
 class Result:
-    """The result of one round; times in seconds."""
+    """The result of one fault injection round. Times are in seconds."""
 
     number: int
     fault: str
@@ -72,20 +71,20 @@ class Result:
     draw: str
     is_long: bool = False
     writes: int = 0
-    """Acknowledged."""
+    """Number of acknowledged writes."""
     reads: int = 0
     refused: int = 0
     unknown: int = 0
     gap_s: float = 0.0
-    """The longest time without an acknowledged write, from just before the fault on."""
+    """Longest period without an acknowledged write, measured from just before the fault."""
     gap_at_s: float = 0.0
-    """The beginning of this time, in seconds after the fault's first act."""
+    """Start of the longest gap, relative to the start of the injection."""
     faulty_s: float = 0.0
-    """The time from the first act of the fault to the end of its healing."""
+    """Time from the start of the injection until the fault was healed."""
     ready_s: float = 0.0
-    """The time from the healing until every process served, with Python's imports if it was started."""
+    """Time from healing until every process served requests, including Python's import time for restarted nodes."""
     whole_s: float = 0.0
-    """The time from the healing until all members were back."""
+    """Time from healing until all members had recovered."""
     rss_mib: float = 0.0
     hits: int | None = None
     notes: list[str] = field(default_factory=list)
@@ -94,7 +93,7 @@ class Result:
 
 
 def run_stint(lab: Lab, stint: Stint, directory: Path, pace: Pace, done: Callable[[Result], None]) -> None:
-    """Runs all rounds of a stint, and calls `done` after each."""
+    """Runs all rounds of a group, and calls `on_result` after each."""
     left = list(stint.rounds)
     while left:
         place = directory / f"round-{left[0].number:04}"
@@ -104,7 +103,7 @@ def run_stint(lab: Lab, stint: Stint, directory: Path, pace: Pace, done: Callabl
 def _run_cluster(
     lab: Lab, stint: Stint, rounds: list[Round], place: Path, pace: Pace, done: Callable[[Result], None]
 ) -> int:
-    """Runs the rounds on one cluster until one fails; returns the number of rounds that were run."""
+    """Runs rounds on one cluster until one fails, and returns the number of rounds that were run."""
     options: dict[str, object] = {**OPTIONS, **stint.fault.options}
     if pace.timers is not None:
         options["timers"] = pace.timers
@@ -121,7 +120,7 @@ def _run_cluster(
             wait_whole(cluster)
         except ClusterFailure as failure:
             lost = Result(rounds[0].number, rounds[0].fault.name, rounds[0].nodes, rounds[0].draw, kept=str(place))
-            lost.violations.append(f"a cluster without a fault did not start: {failure}")
+            lost.violations.append(f"the cluster failed to start before any fault was injected: {failure}")
             done(lost)
             return 1
         for round_ in rounds:
@@ -138,7 +137,7 @@ def _run_cluster(
 
 
 def _run_round(cluster: NetworkCluster, load: LoadProcess, round_: Round, place: Path, pace: Pace) -> Result:
-    """One round, and all that is wrong with it."""
+    """Runs one round and returns its result, including any violations."""
     fault = round_.fault
     scene = Scene(cluster, random.Random(f"{round_.draw}/{fault.name}"))
     result = Result(round_.number, fault.name, round_.nodes, round_.draw, round_.is_long, notes=scene.notes)
@@ -206,7 +205,7 @@ def _too_long(result: Result, fault: Fault) -> list[str]:
         bound_s = GAP_S_MAX + result.faulty_s + result.ready_s
     if result.gap_s <= bound_s:
         return []
-    return [f"no write was acknowledged for {result.gap_s:.1f} s, {bound_s:.1f} s at most may be"]
+    return [f"no write was acknowledged for {result.gap_s:.1f} s; the limit is {bound_s:.1f} s"]
 
 
 def _count(result: Result, history: list[Asked], begin: float, end: float) -> None:

@@ -1,9 +1,8 @@
-"""Short lives of one node (workload.py) in which one call to the disk fails, or ends the process.
+"""Short single-node scenarios (workload.py) in which one disk system call fails or kills the process.
 
-A life is a first start, work, and a restart with more work. The calls are counted over both. Then the disk is sound
-again, and the node has to start with everything that it has acknowledged, and with nothing that was never asked for.
-What it says on the way has to be right, too: see `_complaints`.
-"""
+A scenario consists of a first start with some writes, and a restart with more writes. System calls are counted across
+both runs. The fault is then cleared, and the node must start with every acknowledged write and without any data that
+was never written. Its exit statuses and error messages must be correct too; see `_check_exit`."""
 
 from __future__ import annotations
 
@@ -41,9 +40,9 @@ ERRORS: Final = {
     Operation.MAP: (errno.ENFILE, errno.ENOMEM),
     Operation.READ: (errno.EIO,),
 }
-"""The errors that each kind of call can have."""
+"""The errno values that each kind of system call can fail with."""
 KILLS: Final = (Act.KILL_BEFORE, Act.KILL_PARTIAL, Act.KILL_AFTER)
-_WIPE: Final = re.compile(r"wipe|move its directory away|join again")
+_WIPE: Final = re.compile(r"wipe|move its directory away|join again|rejoin")
 _REPLACE: Final = re.compile(r"replace it|is repaired")
 _FLAWS: Final = re.compile(r"Traceback|AssertionError|terminate called")
 
@@ -51,13 +50,13 @@ _FLAWS: Final = re.compile(r"Traceback|AssertionError|terminate called")
 class Life(NamedTuple):
     calls: Operation
     number: int
-    """The fault hits the call of this number, from 0 on."""
+    """Zero-based index of the system call at which the fault is injected."""
     error: int
     act: Act = Act.FAIL
     lasts: bool = False
-    """All later calls fail, too, until the disk is sound again."""
+    """Whether all later calls fail too, until the fault is cleared."""
     power: bool = False
-    """Afterwards the power goes, and takes what was never synced."""
+    """Whether a power failure follows and discards unsynced data."""
 
     def __str__(self) -> str:
         what = errno.errorcode[self.error] if self.error else self.act.name
@@ -66,7 +65,7 @@ class Life(NamedTuple):
 
 
 def named(name: str) -> Life:
-    """The life with this name (`Life.__str__`)."""
+    """Parses a scenario from its name, as produced by `SyscallScenario.__str__`."""
     calls, number, what, *more = name.split()
     if calls == "ANY":
         return Life(CHANGES, int(number), 0, Act[what], power="power" in more)
@@ -74,7 +73,7 @@ def named(name: str) -> Life:
 
 
 class Place:
-    """A directory in which one life follows the other."""
+    """A working directory with a faulty disk, in which single-node scenarios run one after another."""
 
     _forking = threading.Lock()
 
@@ -89,7 +88,7 @@ class Place:
         self.disk.close()
 
     def begin(self) -> None:
-        """Forgets the last life."""
+        """Removes the data, journal and log of the previous scenario."""
         shutil.rmtree(self.data, ignore_errors=True)
         self.disk.all_is_synced()
         self._notes.write_bytes(b"")
@@ -100,7 +99,7 @@ class Place:
         return self._log.read_text(errors="replace")
 
     def keep(self, name: str) -> None:
-        """Copies the log, the notes and the data of the last life into a directory beside them."""
+        """Copies the log, journal and data of the last scenario to `failed/NAME` for debugging."""
         where = self.data.parent / "failed" / name.replace(" ", "-")
         where.mkdir(parents=True)
         for file in (self._log, self._notes):
@@ -109,13 +108,13 @@ class Place:
             shutil.copytree(self.data, where / self.data.name)
 
     def start(self, number: int, end: str) -> Forked:
-        """Begins one run."""
+        """Starts one run of the workload and returns its process."""
         with self._log.open("ab") as log, self._forking:
             arguments = [str(self.data), str(self._notes), str(number), end]
             return self._nursery.fork(arguments, os.environ, log, module="tests.faults.workload")
 
     def run(self, number: int, end: str) -> int:
-        """The exit status of one run."""
+        """Runs the workload once and returns its exit status."""
         process = self.start(number, end)
         try:
             return process.wait(RUN_S)
@@ -124,7 +123,7 @@ class Place:
             process.wait()
 
     def note(self, lines: bytes) -> None:
-        """Adds lines to the notes, which the node may be writing, too."""
+        """Appends lines to the journal, which the node may be writing concurrently."""
         with self._notes.open("ab", buffering=0) as file:
             file.write(lines)
 
@@ -140,14 +139,14 @@ class Place:
             yield what, changes
 
     def failures(self, lives: Iterable[Life]) -> Iterator[str]:
-        """The faults found in these lives. The data of a failed life is kept."""
+        """Runs the scenarios and yields their violations. The files of failed scenarios are kept."""
         for life in lives:
             if complaints := list(self.live(life)):
                 self.keep(str(life))
             yield from (f"{life}: {complaint}" for complaint in complaints)
 
     def live(self, life: Life) -> Iterator[str]:
-        """One complaint for each thing that was not right in this life."""
+        """Runs one scenario and yields its violations."""
         self.begin()
         if life.error:
             times = -1 if life.lasts else 1
@@ -156,7 +155,7 @@ class Place:
             rule = self.disk.die(life.act, life.calls, skip=life.number)
         for number, end in ((1, "stop"), (2, "kill")):
             if rule.hits and not life.lasts:
-                break  # the rest of the life would only be another one's beginning
+                break  # the remaining run would only repeat the start of another scenario
             at = len(self.log)
             yield from _complaints(life, rule, end, self.run(number, end), self.log[at:])
         self.disk.clear()
@@ -165,7 +164,7 @@ class Place:
         at = len(self.log)
         status = self.run(3, "look")
         if status != EXIT_OK or _FLAWS.search(self.log[at:]):
-            yield f"on a sound disk it ends with {status}: {last_words(self.log[at:])}"
+            yield f"exited with status {status} on a healthy disk: {last_words(self.log[at:])}"
         yield from lost(self.notes())
 
 
@@ -175,31 +174,33 @@ def last_words(log: str) -> str:
 
 
 def _complaints(life: Life, rule: Rule, end: str, status: int, log: str) -> Iterator[str]:
-    """What was not right in a run whose disk may have failed. It may end, with a status by which it is started again if
-    that can help, and with the cause. It never says that the data is to be removed, unless the disk is broken."""
+    """Yields violations in how a run ended after a possible disk fault.
+
+    The node may exit, but it must report the cause, and its exit status must request a restart if that can help. It
+    must not advise wiping the data unless the disk is broken."""
     if flaw := _FLAWS.search(log):
         yield f"{flaw[0]}: {last_words(log)}"
     if status == -signal.SIGKILL and (end == "kill" or life.act in KILLS):
         return
     if status == -signal.SIGBUS and life.calls is Operation.READ:
-        return  # LevelDB reads its tables as memory
+        return  # LevelDB memory-maps its SSTables
     if status == EXIT_OK:
         return
     said = last_words(log)
     if not rule.hits or status not in (EXIT_STORAGE, EXIT_TEMPORARY):
-        yield f"ends with {status}: {said}"
+        yield f"exited with status {status}: {said}"
     elif os.strerror(life.error) not in said:
-        yield f"ends with {status}, and does not say why: {said}"
+        yield f"exited with status {status} without reporting the cause: {said}"
     elif life.error != errno.EIO and _WIPE.search(said):
-        yield f"says that the data is to be removed, which is whole: {said}"
+        yield f"advised wiping the data although it is intact: {said}"
     elif life.calls is Operation.READ and not _REPLACE.search(said):
-        yield f"does not say that the disk is broken: {said}"
+        yield f"did not report that the disk is broken: {said}"
     elif life.error in NO_DESCRIPTOR and status != EXIT_TEMPORARY:
-        yield f"ends with {status}, by which nobody starts it again: {said}"
+        yield f"exited with status {status}, which does not trigger a restart: {said}"
 
 
 def lost(notes: Iterator[tuple[str, dict[str, str | None]]]) -> Iterator[str]:
-    """What was found after a life and cannot be, after all that was asked and acknowledged."""
+    """Yields a violation for each recovered value that is inconsistent with the requested and acknowledged writes."""
     possible: dict[str, set[str | None]] = {}
     before: dict[str, set[str | None]] = {}
     for what, changes in notes:
@@ -207,7 +208,7 @@ def lost(notes: Iterator[tuple[str, dict[str, str | None]]]) -> Iterator[str]:
             for name in sorted(possible.keys() | changes.keys()):
                 found, right = changes.get(name), possible.get(name, {None})
                 if found not in right:
-                    yield f"{name} is {found!r}, not {' or '.join(map(repr, right))}"
+                    yield f"{name} is {found!r}, expected {' or '.join(map(repr, right))}"
             return
         for name, value in changes.items():
             if what == "asked":
@@ -217,18 +218,19 @@ def lost(notes: Iterator[tuple[str, dict[str, str | None]]]) -> Iterator[str]:
                 possible[name] = before[name]
             elif what == "done":
                 possible[name] = {value}
-    yield "nothing was found"
+    yield "the node did not report its recovered state"
 
 
 def all_lives(place: Place) -> list[Life]:
-    """Every call of a life on a sound disk, with every error; and the process's death at every call that writes."""
+    """Generates all scenarios: each system call of a fault-free run combined with each of its errors, and a kill at
+    each call that modifies the disk."""
     place.begin()
     counts = {calls: place.disk.count(calls) for calls in (*ERRORS, CHANGES)}
     for number, end, expected in ((1, "stop", EXIT_OK), (2, "kill", -signal.SIGKILL)):
         status = place.run(number, end)
         if status != expected:
-            raise RuntimeError(f"on a sound disk the life ends with {status}: {place.log}")
-    chance = Random(1)  # a life that failed can be repeated by its name
+            raise RuntimeError(f"the fault-free workload exited with status {status}: {place.log}")
+    chance = Random(1)  # fixed seed, so that a failed scenario can be reproduced by name
     found = [
         Life(calls, number, error, lasts=chance.random() < 0.5)
         for calls, errors in ERRORS.items()
@@ -241,7 +243,7 @@ def all_lives(place: Place) -> list[Life]:
 
 
 def one_of_each(lives: Sequence[Life], random: Random) -> list[Life]:
-    """A choice in which each kind of call has each of its errors."""
+    """Picks one random scenario for each combination of system call, error and action."""
     kinds: dict[object, list[Life]] = {}
     for life in lives:
         kinds.setdefault((life.calls, life.error, life.act), []).append(life)

@@ -1,4 +1,4 @@
-"""The parts that the faults of the disk are made of."""
+"""Tests for the disk fault injection tools: the LD_PRELOAD library and the scratch volumes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def ext4(tmp_path: Path) -> Iterator[Disk]:
 
 
 def run_on(disk: FaultyDisk, script: str) -> tuple[int, list[str]]:
-    """Runs a Python script on this disk: its exit status and its output. `sys.argv[1]` is the disk's directory."""
+    """Runs a Python script with fault injection, and returns its exit status and output lines. The script's `root` is
+    the disk's directory."""
     done = subprocess.run(
         [sys.executable, "-c", f"import os, sys\nroot = sys.argv[1]\n{script}", str(disk.root)],
         env={**os.environ, **disk.environment()},
@@ -96,7 +97,7 @@ def test_death_at_a_write(disk: FaultyDisk, act: Act, left: int) -> None:
 def test_a_power_cut_takes_what_was_not_synced(disk: FaultyDisk) -> None:
     script = WRITES + "os.write(fd, b'unsynced')\nopen(root + '/new', 'w').write('never synced')\nos._exit(0)"
     assert run_on(disk, script)[0] == 0
-    assert disk.power_cut(random.Random(1), keep=0.0)[0].startswith("a: 32 of 40 bytes are left, 32 were synced")
+    assert disk.power_cut(random.Random(1), keep=0.0)[0].startswith("a: kept 32 of 40 bytes, 32 were synced")
     assert (disk.root / "a").stat().st_size == 32
     assert not (disk.root / "new").exists() or (disk.root / "new").stat().st_size == 0
 
@@ -131,7 +132,7 @@ def test_power_goes_on_a_real_file_system(ext4: Disk) -> None:
 
 @pytest.mark.root
 def test_power_comes_back_while_another_mount_namespace_has_the_dead_disk(ext4: Disk) -> None:
-    """Containers that are started meanwhile have such a mount namespace."""
+    """Any container that is started while the volume is mounted has such a mount namespace."""
     command = ["unshare", "--mount", "sh", "-c", "echo there; read done"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdin is not None
@@ -159,8 +160,8 @@ def test_a_disk_is_filled_to_the_last_block(ext4: Disk) -> None:
 def test_disks_of_a_run_that_is_gone_are_removed(tmp_path: Path) -> None:
     if reason := unusable():
         pytest.skip(reason)
-    script = "from pathlib import Path; from tests.faults.disk import Disk; import os, sys; path = Path(sys.argv[1])\n"
-    script += "Disk.ext4(path / 'one', 16 << 20); Disk.tmpfs(path / 'two', 1 << 20); os._exit(0)"
+    script = "from pathlib import Path; from tests.faults.disk import ScratchVolume; import os, sys; path = Path(sys.argv[1])\n"
+    script += "ScratchVolume.ext4(path / 'one', 16 << 20); ScratchVolume.tmpfs(path / 'two', 1 << 20); os._exit(0)"
     subprocess.run([sys.executable, "-c", script, str(tmp_path)], check=True)
     assert (tmp_path / "one").is_mount()
     said = sweep()

@@ -1,5 +1,5 @@
-"""The short form of `make faults`: each quick kind once, on as few clusters as possible. And the harness itself: it
-finds a bug, and leaves nothing behind."""
+"""The quick variant of `make faults`, which runs each quick fault once on as few clusters as possible. Also checks that
+the harness detects a mutant and cleans up after itself."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from tests.support.tools import ROOT, requires
 pytestmark = [pytest.mark.root, requires("ip", "nft", "gcc", "/usr/include/dlfcn.h"), pytest.mark.timeout(960)]
 
 WAIT_S: Final = 120.0
-OLD_ANSWER: Final = r"not linearizable|revision \d+ for .* after \d+ for|was read, from \d+ to \d+ can be"
-"""A lost write, or an answer from an old state, shows in a key, in a flow, or in the store's revision."""
+OLD_ANSWER: Final = r"not linearizable|revision \d+ for .* after \d+ for|read .*, expected between \d+ and \d+"
+"""Matches the violations caused by a lost write or a stale read, in a key, the store revision or a flow."""
 QUICK: Final = [name for name, fault in all_faults().items() if fault.quick]
 
 
 @contextmanager
 def started(directory: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-    """`python -m tests.faults` as a process of its own: it moves into another network namespace."""
+    """Runs `python -m tests.faults` as a subprocess, because it enters another network namespace."""
     command = [sys.executable, "-m", "tests.faults", "--directory", str(directory / "nodes"), *arguments]
     with subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, cwd=ROOT, text=True
@@ -38,14 +38,14 @@ def started(directory: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]
         try:
             yield run
         finally:
-            run.terminate()  # it removes its namespaces and mounts
+            run.terminate()  # SIGTERM lets it remove its namespaces and mounts
             run.wait(WAIT_S)
             remove_leftovers()
 
 
 @pytest.fixture(scope="module")
 def rounds(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, Any]]:
-    """The round of each fault, all of them run by one process."""
+    """Runs all quick faults in one process and returns their results by fault name."""
     directory = tmp_path_factory.mktemp("faults")
     report = directory / "report.json"
     with started(directory, "--quick", "--json", str(report)) as run:
@@ -81,13 +81,13 @@ def test_a_run_that_is_ended_leaves_nothing_behind(number: signal.Signals, tmp_p
         assert run.wait(WAIT_S) != 0
         left = left_by(run.pid)
         assert len(left) == (5 if number == signal.SIGKILL else 0)
-        assert set(left) <= set(remove_leftovers())  # as the next run does
+        assert set(left) <= set(remove_leftovers())  # as the next run would
         assert left_by(run.pid) == []
 
 
 def test_a_wrong_use_and_a_lack_of_rights_are_told() -> None:
     script = "import os, sys; os.geteuid = lambda: 1000; from tests.faults.__main__ import main; sys.exit(main())"
-    for arguments, status, said in ((["--only", "no-such"], 2, "no-such"), ([], 3, "needs root")):
+    for arguments, status, said in ((["--only", "no-such"], 2, "no-such"), ([], 3, "requires root")):
         done = subprocess.run(
             [sys.executable, "-c", script, *arguments], cwd=ROOT, capture_output=True, text=True, check=False
         )

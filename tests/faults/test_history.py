@@ -1,4 +1,4 @@
-"""The checks of a history, on histories that are right and on ones that are wrong in one place."""
+"""Tests for the history checks, using valid histories and histories with a single violation."""
 
 from __future__ import annotations
 
@@ -35,29 +35,29 @@ def asked(
 
 
 RIGHT = {
-    "a read sees the last write": [asked("put", (1, 2), "x"), asked("get", (3, 4), output="x")],
-    "an unknown write may come late": [
+    "read sees last write": [asked("put", (1, 2), "x"), asked("get", (3, 4), output="x")],
+    "unknown write applied late": [
         asked("put", (1, 2), "x"),
         asked("put", (3, 4), "y", how="unknown", client="b"),
         asked("get", (5, 6), output="x"),
         asked("get", (7, 8), output="y"),
     ],
-    "an unknown write may never come": [asked("put", (1, 2), "y", how="unknown"), asked("get", (3, 4))],
-    "a refused write never happened": [asked("put", (1, 2), "y", how="refused"), asked("get", (3, 4))],
-    "a read without an answer says nothing": [asked("put", (1, 2), "x"), asked("get", (3, 4), how="unknown")],
-    "a swap of what is there": [asked("put", (1, 2), "x"), asked("cas", (3, 4), "y", expected="x", output=True)],
-    "a swap of what is not there": [asked("cas", (1, 2), "y", expected="x", output=False), asked("get", (3, 4))],
+    "unknown write never applied": [asked("put", (1, 2), "y", how="unknown"), asked("get", (3, 4))],
+    "rejected write not applied": [asked("put", (1, 2), "y", how="refused"), asked("get", (3, 4))],
+    "failed read is ignored": [asked("put", (1, 2), "x"), asked("get", (3, 4), how="unknown")],
+    "cas with matching value": [asked("put", (1, 2), "x"), asked("cas", (3, 4), "y", expected="x", output=True)],
+    "cas on missing key": [asked("cas", (1, 2), "y", expected="x", output=False), asked("get", (3, 4))],
 }
 WRONG = {
-    "a stale read": [asked("put", (1, 2), "x"), asked("put", (3, 4), "y"), asked("get", (5, 6), output="x")],
-    "a lost write": [asked("put", (1, 2), "x"), asked("get", (3, 4))],
-    "a refused write that happened": [asked("put", (1, 2), "y", how="refused"), asked("get", (3, 4), output="y")],
-    "a write that was done twice": [
+    "stale read": [asked("put", (1, 2), "x"), asked("put", (3, 4), "y"), asked("get", (5, 6), output="x")],
+    "lost write": [asked("put", (1, 2), "x"), asked("get", (3, 4))],
+    "rejected write applied": [asked("put", (1, 2), "y", how="refused"), asked("get", (3, 4), output="y")],
+    "write applied twice": [
         asked("put", (1, 2), "x"),
         asked("put", (3, 4), "y", client="b"),
         asked("get", (5, 6), output="x"),
     ],
-    "two swaps of one value": [
+    "two cas from same value": [
         asked("put", (1, 2), "x"),
         asked("cas", (3, 4), "y", expected="x", output=True),
         asked("cas", (5, 6), "z", expected="x", output=True),
@@ -130,9 +130,9 @@ def test_a_history_is_read_as_it_was_written(tmp_path: Path) -> None:
 
 
 def test_what_must_be_in_a_log_and_is_not_is_told() -> None:
-    logs = {1: "leads no more", 2: "x\nleader in term 3", 3: ""}
-    assert Expect("faulted", "leads no more").missing(logs, {1}) == []
-    assert Expect("faulted", "leads no more").missing(logs, {1, 3}) == ["node3 did not log /leads no more/"]
+    logs = {1: "stepped down", 2: "x\nleader in term 3", 3: ""}
+    assert Expect("faulted", "stepped down").missing(logs, {1}) == []
+    assert Expect("faulted", "stepped down").missing(logs, {1, 3}) == ["node3 did not log /stepped down/"]
     assert Expect("others", r"^leader in term").missing(logs, {1}) == []
-    assert Expect("others", "leads no more").missing(logs, {1}) == ["none of node2, node3 logged /leads no more/"]
+    assert Expect("others", "stepped down").missing(logs, {1}) == ["none of node2, node3 logged /stepped down/"]
     assert Expect("faulted", "leader in").present(logs, {2, 3}) == ["node2 logged /leader in/"]

@@ -1,4 +1,5 @@
-"""The comparison of requests and probes finds each kind of disagreement, and accepts timely probes."""
+"""Tests that `check_probes` detects each kind of disagreement between requests and probes, and accepts timely
+probes."""
 
 from __future__ import annotations
 
@@ -14,7 +15,8 @@ TIMELY = range(13, 33)
 
 
 def observed(ready: range = TIMELY, reported: range = TIMELY, dead: range = range(0)) -> dict[str, Observations]:
-    """node1 fails requests during OUTAGE. The arguments are the seconds in which probes and status report it."""
+    """Builds observations in which node1 fails requests during OUTAGE. The arguments are the seconds in which its
+    readiness probes fail, the status reports it, and `/livez` fails."""
 
     def node(fails: range, unready: range, not_live: range) -> Observations:
         code: Callable[[bool], int] = lambda is_failing: 503 if is_failing else 200  # noqa: E731

@@ -1,8 +1,9 @@
-"""Short lives of one node (syscall_faults.py), and of the copies and cut files of hot_copy.py: one of each kind.
+"""Runs the system call fault scenarios (syscall_faults.py) and the hot copy and truncation scenarios (hot_copy.py). By
+default, one of each kind is run.
 
-ROCINANTE_LIVES=all            all: some thousands, a part of `make faults`
-ROCINANTE_LIVES="SYNC 12 EIO"  this one, as a failure names it
-ROCINANTE_TEST_SEED=7          another selection of cases
+    ROCINANTE_LIVES=all            runs all scenarios (several thousand), as `make faults` does
+    ROCINANTE_LIVES="SYNC 12 EIO"  runs one scenario, by the name printed on failure
+    ROCINANTE_TEST_SEED=7          selects a different sample
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ PARTS = 4 if CHOSEN == "all" else 1
 COPIES, CUTS = (100, None) if CHOSEN == "all" else (2, 4)
 pytestmark = [
     requires("gcc", "/usr/include/dlfcn.h"),
-    pytest.mark.timeout(0 if CHOSEN else 1200),  # on a busy machine most of it is waiting for the disk
+    pytest.mark.timeout(0 if CHOSEN else 1200),  # on a busy host, most of the time is spent waiting for the disk
 ]
 
 

@@ -1,4 +1,4 @@
-"""The checks after a round. Each returns the problems that it found, in words."""
+"""The checks that run after each round. Each returns a list of violation messages."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from tests.faults.registry import Fault, Scene
 from tests.support.cluster import ClusterFailure
 
 WHOLE_S: Final = 60.0
-"""The time in which a healed cluster must be whole again. Only a failure waits so long."""
+"""Time allowed for a healed cluster to recover. Only a failing round waits this long."""
 EQUAL_S: Final = 60.0
 RSS_MIB_MAX: Final = 400.0
-"""A node of these rounds has some thousands of keys and flows; Python and gRPC take 75 MiB."""
+"""Memory limit per node. A node holds a few thousand keys and flows in these rounds, and Python and gRPC use 75 MiB."""
 _BAD_LINE: Final = re.compile(r"^\S+ \S+ (?:ERROR|CRITICAL)\b|^Traceback|^\w*Error: |FATAL", re.MULTILINE)
 SHOWN_MAX: Final = 3
 
 
 def wait_whole(cluster: NetworkCluster, timeout_s: float = WHOLE_S) -> None:
-    """Waits until every node runs, is ready, knows the one leader, and is connected with all others. Raises
-    ClusterFailure."""
+    """Waits until every node is running, ready and connected to all peers, and all agree on one leader. Raises
+    ClusterFailure on timeout."""
 
     def whole() -> bool:
         found = cluster.statuses()
@@ -34,7 +34,7 @@ def wait_whole(cluster: NetworkCluster, timeout_s: float = WHOLE_S) -> None:
             len(leaders) == 1 and roles.count("leader") == 1 and "not_ready" not in roles and _connected(cluster, found)
         )
 
-    cluster.wait_until(whole, "all members are back, ready, connected, and agree on one leader", timeout_s)
+    cluster.wait_until(whole, "all members are running, ready and connected, and agree on one leader", timeout_s)
 
 
 def _connected(cluster: NetworkCluster, found: dict[int, dict[str, object]]) -> bool:
@@ -47,7 +47,7 @@ def _connected(cluster: NetworkCluster, found: dict[int, dict[str, object]]) -> 
 
 
 def check_history(history: list[Asked]) -> list[str]:
-    """The problems in the answers that the clients got."""
+    """Returns the consistency violations in the client history."""
     checks: tuple[Callable[[list[Asked]], list[str]], ...] = (
         not_linearizable,
         revisions_that_go_back,
@@ -56,13 +56,14 @@ def check_history(history: list[Asked]) -> list[str]:
     )
     problems = [problem for check in checks for problem in check(history)]
     if not any(one.how == "ok" for one in history):
-        problems.append("nothing was acknowledged at all")
+        problems.append("no call was acknowledged")
     return problems
 
 
 def check_cluster(cluster: NetworkCluster) -> list[str]:
-    """The problems of the processes once the load has ended: deaths, differing states, too much memory."""
-    problems = [f"node{number} died and was not killed" for number in cluster.died()]
+    """Returns the violations in the node processes after the load has stopped: crashes, diverged state and excessive
+    memory use."""
+    problems = [f"node{number} exited unexpectedly" for number in cluster.died()]
     try:
         cluster.wait_equal_digests(EQUAL_S)
     except ClusterFailure as failure:
@@ -70,12 +71,13 @@ def check_cluster(cluster: NetworkCluster) -> list[str]:
     for number in cluster.running():
         rss_mib = cluster.rss_mib(number)
         if rss_mib > RSS_MIB_MAX:
-            problems.append(f"node{number} uses {rss_mib:.0f} MiB of memory, {RSS_MIB_MAX:.0f} at most are expected")
+            problems.append(f"node{number} uses {rss_mib:.0f} MiB of memory; the limit is {RSS_MIB_MAX:.0f} MiB")
     return problems
 
 
 def check_logs(fault: Fault, scene: Scene) -> list[str]:
-    """The problems in the nodes' logs: expected lines that are missing, and errors that the fault does not explain."""
+    """Returns the violations in the node logs: missing expected lines, forbidden lines, and errors that the fault does
+    not explain."""
     logs = {number: scene.cluster.logged(number) for number in scene.cluster.nodes}
     problems = [line for expect in fault.expects for line in expect.missing(logs, scene.faulted)]
     problems += [line for expect in fault.forbids for line in expect.present(logs, scene.faulted)]
@@ -86,8 +88,8 @@ def check_logs(fault: Fault, scene: Scene) -> list[str]:
 
 
 def check_scene(scene: Scene) -> list[str]:
-    """A fault that never struck is a problem: the round proved nothing."""
-    return ["the fault never struck"] if scene.hits == 0 else []
+    """Returns a violation if the fault never took effect, because the round then proves nothing."""
+    return ["the fault never took effect"] if scene.hits == 0 else []
 
 
 def _tolerated(line: str, patterns: Iterable[str]) -> bool:

@@ -1,12 +1,12 @@
-"""One run of a node in the shortest life that uses all of its storage: puts, flows, snapshots, a compaction, deletions.
+"""A minimal single-node workload that exercises all of the storage: puts, flows, snapshots, a compaction and deletions.
 
-    main: DIRECTORY NOTES RUN [kill]      works, and stops as it was told to, or is killed at the end
-    main: DIRECTORY NOTES RUN look        says what there is, works, and stops
+    main: DIRECTORY JOURNAL RUN stop      runs the workload and shuts down cleanly
+    main: DIRECTORY JOURNAL RUN kill      runs the workload and kills itself
+    main: DIRECTORY JOURNAL RUN look      records the recovered state, runs the workload and shuts down
 
-It is the daemon without its servers: a cluster of one, whose client is a thread of its own. Each request is noted in
-the file NOTES before it is made (`asked`), and when it was acknowledged (`done`), so that nothing is lost with the
-process. `syscall_faults.py` starts these runs, and judges them.
-"""
+It runs the daemon without its servers, as a single-node cluster with the client on a separate thread. Each request is
+recorded in the JOURNAL file before it is sent (`asked`) and after it is acknowledged (`done`), so the record survives a
+crash. `syscall_faults.py` starts these runs and checks the results."""
 
 from __future__ import annotations
 
@@ -42,18 +42,18 @@ WAIT_S: Final = 60.0
 KEYS: Final = 6
 FLOWS: Final = 4
 _VALUE_BYTES: Final = 3000
-"""Some puts fill a file of the log, and some runs a table of the keys."""
+"""Large enough that a few puts fill a WAL segment, and a few runs fill an SSTable of the key store."""
 _SMALL: Final = {
-    "LOG_AHEAD_BYTES": 8 * KIB,
+    "LOG_PREALLOCATE_BYTES": 8 * KIB,
     "LOG_FREE_SEGMENTS_MIN": 1,
-    "SNAPSHOT_SPARE_BYTES_MIN": 1,
-    "KEYS_BUFFER_BYTES": 64 * KIB,
+    "SNAPSHOT_RECYCLE_BYTES_MIN": 1,
+    "KEYS_WRITE_BUFFER_BYTES": 64 * KIB,
 }
 CONTROLLER: Final = Controller("node1", "127.0.0.1", 35001, 8001)
 
 
 class Run(Daemon):
-    """See the module."""
+    """A node daemon that runs the storage workload instead of serving clients."""
 
     def __init__(self, directory: Path, notes: int, number: int, end: str) -> None:
         storage = StorageOptions(data_dir=directory.parent, keep_entries=4, disk_reserve_bytes=0)
@@ -101,7 +101,8 @@ class Run(Daemon):
         self._note("found", found | {str(flow.key): flow.backend_name for flow in flows})
 
     def _ask(self, changes: dict[str, str | None], begin: Callable[[], Future[Any]]) -> None:
-        """Makes one request that gives these names these values."""
+        """Submits one request and records it and its outcome in the journal. `changes` are the values that the request
+        writes."""
         self._note("asked", changes)
         try:
             begin().result(WAIT_S)

@@ -1,9 +1,11 @@
-"""`make mutations`: puts each bug into the product, and shows who sees it: the golden file or the test that claims
-its point, and lives in the simulator, from seed 1 on, until one fails.
+"""Runs the mutation tests (`make mutations`).
 
-Lives of several datacenters, and of what agents serve, are long: they are tried only for bugs that no test sees. Exit
-status 1 when a bug is not seen by who must see it, or a life also fails without it.
-"""
+Injects each mutant and reports what detects it: the golden file or test that covers the behavior, and the first failing
+simulator seed, counting from 1. Multi-datacenter and agent simulations are slow, so they run only for mutants that no
+test detects.
+
+Exits with status 1 if a mutant is not detected by its designated check, or if a recorded seed also fails without a
+mutant."""
 
 from __future__ import annotations
 
@@ -25,23 +27,23 @@ def job_for(bug: Bug, seeds_max: int) -> Job:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=100, metavar="N", help="at most, for each bug (default 100)")
-    parser.add_argument("--only", default="", metavar="TEXT", help="bugs whose name has it")
+    parser.add_argument("--seeds", type=int, default=100, metavar="N", help="maximum number of seeds to try for each mutant (default: 100)")
+    parser.add_argument("--only", default="", metavar="TEXT", help="run only the mutants whose name contains TEXT")
     chosen = parser.parse_args()
     bugs = [each for each in BUGS.values() if chosen.only in each.name]
     wrong, green = 0, {Job("", "", (each.seed,), each.lives) for each in bugs if each.seed}
     for bug, sight in zip(bugs, run_jobs([job_for(each, chosen.seeds) for each in bugs]), strict=True):
         is_seen = bool(sight.by_script) if bug.script else sight.seed == bug.seed
         wrong += not is_seen
-        life = f"seed {sight.seed}: {sight.by_seed}" if sight.seed else "no life"
+        life = f"seed {sight.seed}: {sight.by_seed}" if sight.seed else "no failing seed"
         print(
-            f"{'ok' if is_seen else 'WRONG':6}{bug.name}: {sight.error or sight.by_script or '-'}; {life}", flush=True
+            f"{'ok' if is_seen else 'FAIL':6}{bug.name}: {sight.error or sight.by_script or '-'}; {life}", flush=True
         )
     for job, sight in zip(green, run_jobs(list(green)), strict=True):
         if sight.seed or sight.error:
             wrong += 1
-            print(f"WRONG without a bug, seed {job.seeds} of {job.lives}: {sight.by_seed or sight.error}")
-    print(f"{len(bugs)} bugs, {wrong} are not seen as they must be")
+            print(f"FAIL without a mutant, seed {job.seeds} of {job.lives}: {sight.by_seed or sight.error}")
+    print(f"{len(bugs)} mutants, {wrong} failed checks")
     return 1 if wrong else 0
 
 

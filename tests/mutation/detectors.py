@@ -1,9 +1,7 @@
-"""Checks that may see a bug: the golden files of tests/unit/raft, a test, lives in the simulator.
+"""Checks that can detect a mutant: golden files in tests/unit/raft, pytest tests, and simulator runs.
 
-A bug is *seen* by a script whose outcome is another one, by a test that fails, and by a seed whose life fails. A
-failure that only says that the patch itself is broken (a name that is not there) is no sight of the bug: it is raised
-as `BrokenPatch`.
-"""
+A mutant is detected if a golden file's output changes, a test fails, or a seeded simulation fails. A failure that only
+shows that the patch itself is broken, such as an undefined name, does not count and is raised as `BrokenPatch`."""
 
 from __future__ import annotations
 
@@ -25,17 +23,18 @@ from tests.unit.raft.datadriven import FILES, play
 SCRIPT_S_MAX: Final = 2
 TEST_S_MAX: Final = 60
 SEED_S_MAX: Final = 60
-"""Seconds of a core, however busy the machine is. What takes longer does not end: a bug of its own kind."""
+"""Time limits in CPU seconds, so they do not depend on host load. Exceeding one is treated as a hang, which counts as a
+detection."""
 _PYTEST: Final = (
     *("-q", "-x", "--assert=plain", "-p", "no:cacheprovider", "-p", "no:anyio"),
     *("-p", "no:unraisableexception", "-p", "no:threadexception"),
 )
-"""Options that switch off everything that a single test does not need: it would take half of the time."""
+"""pytest options that disable the plugins a single test does not need. They would take half of the run time."""
 _BROKEN: Final = (NameError, AttributeError, ImportError, SyntaxError)
 
 
 class BrokenPatch(Exception):
-    """The patch makes nonsense, not the bug."""
+    """The patch produces invalid code instead of the intended bug."""
 
 
 class _Endless(Exception):
@@ -45,7 +44,7 @@ class _Endless(Exception):
 @contextmanager
 def _at_most(seconds: int) -> Iterator[None]:
     def alarm(_number: int, _frame: object) -> None:
-        raise _Endless(f"no end after {seconds} s")
+        raise _Endless(f"timed out after {seconds} s")
 
     before = signal.signal(signal.SIGPROF, alarm)
     signal.setitimer(signal.ITIMER_PROF, seconds)
@@ -65,14 +64,14 @@ def _check(error: BaseException) -> None:
 
 
 class _Failures:
-    """A plugin of pytest: the exceptions that failed. Hypothesis stops at the first example that fails: to look for the
-    smallest one takes longer than all else."""
+    """A pytest plugin that collects the exceptions of failed tests. It also stops Hypothesis at the first failing
+    example, because shrinking would dominate the run time."""
 
     def __init__(self) -> None:
         self.errors: list[BaseException] = []
 
     def pytest_collection_finish(self) -> None:
-        """The tests' own settings are loaded by now."""
+        """Disables shrinking. This runs after collection, so that it overrides the tests' own Hypothesis settings."""
         settings.register_profile("first failure", settings(), phases=[Phase.explicit, Phase.generate])
         settings.load_profile("first failure")
 
@@ -90,19 +89,20 @@ def _seen_by_test(name: str) -> str:
     if status == pytest.ExitCode.OK:
         return ""
     if not failures.errors:
-        raise BrokenPatch(f"pytest ends with {status}: {output.getvalue()[-500:]}")
+        raise BrokenPatch(f"pytest exited with status {status}: {output.getvalue()[-500:]}")
     return _first_line(failures.errors[0])
 
 
 def seen_by_script(name: str) -> str:
-    """The first difference in a script's outcome, or "". `name`: a golden file, or a test of pytest (`FILE::NAME`)."""
+    """Runs a golden file or a pytest test (`FILE::NAME`), and returns its first difference or failure, or "" if it
+    passes."""
     if "::" in name:
         return _seen_by_test(name)
     expected = FILES[name].read_text()
     try:
         with _at_most(SCRIPT_S_MAX):
             now = play(FILES[name])
-    except Exception as error:  # noqa: BLE001  # the top of a job: the bug may break anything, and then it was seen
+    except Exception as error:  # noqa: BLE001  # top level of a job: a mutant may raise anything, which counts as a detection
         _check(error)
         return _first_line(error)
     if now == expected:
@@ -112,7 +112,7 @@ def seen_by_script(name: str) -> str:
 
 
 def seen_by_seed(seed: int, lives: str) -> str:
-    """The simulator's message about the bug, or "" if it finds nothing. `lives`: as `Bug.lives`."""
+    """Runs one seed of a simulator (see `Mutant.simulator`), and returns its failure message, or "" if it passes."""
     module = "simulation" if lives == "cluster" else "scenario"
     run = import_module(f"tests.sim.{lives}.{module}").run
     try:

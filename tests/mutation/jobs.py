@@ -1,4 +1,4 @@
-"""Runs jobs, each in a process of its own, two at a time."""
+"""Runs mutation jobs, each in its own process, two at a time."""
 
 from __future__ import annotations
 
@@ -21,26 +21,27 @@ _SHOWN: Final = 2_000
 @dataclass(frozen=True, slots=True)
 class Job:
     bug: str
-    """Its name, or "" for the product as it is."""
+    """Name of the mutant, or "" to run the unmodified code."""
     script: str = ""
     seeds: Sequence[int] = ()
     lives: str = "cluster"
-    """As `Bug.lives`."""
+    """The simulator that runs the seeds; see `Mutant.simulator`."""
 
 
 @dataclass(slots=True)
 class Sight:
-    """The script's message if it failed, and the first seed whose life failed."""
+    """The result of a mutation job: the script's failure message, if any, and the first failing seed with its
+    message."""
 
     by_script: str = ""
     by_seed: str = ""
     seed: int = 0
     error: str = ""
-    """The bug could not be put in, or the process ended before its time."""
+    """Set if the mutant could not be injected or the process exited prematurely."""
 
 
 def run_jobs(jobs: Sequence[Job]) -> Iterator[Sight]:
-    """The sights, in the order of the jobs."""
+    """Runs the jobs and yields their results in the same order."""
     forks = Lock()
 
     def run(job: Job) -> Sight:
@@ -51,7 +52,7 @@ def run_jobs(jobs: Sequence[Job]) -> Iterator[Sight]:
             output.seek(0)
             said = output.read().decode(errors="replace")
         if status:
-            return Sight(error=f"the job's process ended with {status}: {said[-_SHOWN:]}")
+            return Sight(error=f"the job process exited with status {status}: {said[-_SHOWN:]}")
         return Sight(**json.loads(said.splitlines()[-1]))
 
     with closing(Nursery(load="tests.mutation.worker")) as nursery, ThreadPoolExecutor(PROCESSES) as pool:

@@ -1,5 +1,4 @@
-"""The definition of a bug: its name, the software that shipped it, the patches that put it into the product, and who
-must see it."""
+"""Defines a mutant: its name, the origin of the bug, the patches that inject it, and the check that must detect it."""
 
 from __future__ import annotations
 
@@ -10,18 +9,19 @@ from tests.mutation.patching import Patch
 
 class Bug(NamedTuple):
     name: str
-    """The wrong behaviour, in words."""
+    """Description of the incorrect behavior."""
     source: str
-    """The software that shipped it, or the text that rules it out; "found here" for one of our own."""
+    """The project that shipped this bug or the document that forbids it; "found here" for Rocinante's own bugs."""
     patches: tuple[Patch, ...]
     script: str
-    """The golden file of tests/unit/raft whose point it breaks, or the test (`FILE::NAME`). "": only a life sees it."""
+    """The golden file in tests/unit/raft or the test (`FILE::NAME`) that must detect the mutant; "" if only a
+    simulation does."""
     seed: int
-    """The first life that sees the bug, if no script does."""
+    """The first simulator seed that detects the mutant, if no script does."""
     lives: str = "cluster"
-    """The NAME of `tests.sim.NAME`, whose lives may reach it."""
+    """Name of the simulator package (`tests.sim.NAME`) that can reach the mutated code."""
     is_linked: bool = False
-    """Only a life with several datacenters can reach it."""
+    """Whether only a simulation with several datacenters can reach the mutated code."""
 
 
 def bug(name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0) -> Bug:
@@ -35,5 +35,5 @@ def linked_bug(name: str, source: str, *patches: tuple[str, str, str], script: s
 def agents_bug(
     lives: str, name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0
 ) -> Bug:
-    """A bug in an agent: `lives` are those of what it serves (`gateways`)."""
+    """Defines a mutant in an agent. `simulator` names the simulator package that covers the agent."""
     return bug(name, source, *patches, script=script, seed=seed)._replace(lives=lives)

@@ -1,4 +1,4 @@
-"""All bugs, by name: those in the core first."""
+"""The registry of all mutants by name, starting with those in the Raft core."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""A bug, put into the product as this process has imported it: the text of its modules is changed, their files are not.
+"""Injects a mutant into the modules that this process has imported, without modifying any files.
 
-A patch whose text is not in the file exactly once does not apply, which is an error and never a result: the bug must be
-written anew.
-"""
+The text that a patch replaces must occur exactly once in its file. Otherwise the patch is an error, never a test
+result, and the mutant must be updated."""
 
 from __future__ import annotations
 
@@ -23,38 +22,38 @@ _ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+")
 
 class Patch(NamedTuple):
     file: str
-    """Under rocinante/."""
+    """Path relative to rocinante/."""
     old: str
     new: str
 
 
 class DoesNotApply(Exception):
-    """The product has changed: the patch no longer says which bug it makes."""
+    """A mutant's patch no longer applies, because the source code has changed."""
 
 
 def patched(patches: Sequence[Patch]) -> dict[Path, str]:
-    """The text of each file that is changed. Raises DoesNotApply."""
+    """Returns the patched source of each affected file. Raises PatchError if a patch does not apply."""
     texts: dict[Path, str] = {}
     for patch in patches:
         path = ROOT / patch.file
         if not path.exists():
-            raise DoesNotApply(f"{patch.file}: there is no such file")
+            raise DoesNotApply(f"{patch.file}: no such file")
         text = texts.get(path) or path.read_text()
         if (times := text.count(patch.old)) != 1:
             raise DoesNotApply(f"{patch.file}: expected this text once, found it {times} times:\n{patch.old}")
         if patch.new == patch.old:
-            raise DoesNotApply(f"{patch.file}: changes nothing:\n{patch.old}")
+            raise DoesNotApply(f"{patch.file}: the patch changes nothing:\n{patch.old}")
         texts[path] = text.replace(patch.old, patch.new)
     for path, text in texts.items():
         try:
             compile(text, str(path), "exec")
         except SyntaxError as error:
-            raise DoesNotApply(f"{path.name}: is no Python any more: {error}") from error
+            raise DoesNotApply(f"{path.name}: the patched source is not valid Python: {error}") from error
     return texts
 
 
 def put_in(patches: Sequence[Patch]) -> None:
-    """Has each function, and each constant, become what the changed text says. Raises DoesNotApply."""
+    """Replaces the functions and constants of the imported modules with their patched versions. Raises PatchError."""
     for path, text in patched(patches).items():
         module = import_module(".".join(("rocinante", *path.relative_to(ROOT).with_suffix("").parts)))
         changed = ModuleType(module.__name__)
@@ -72,7 +71,7 @@ def _become(here: Mapping[str, Any], changed: Mapping[str, Any]) -> None:
             _become(vars(before), vars(value))
         elif (new := _function(value)) is not None and (old := _function(before)) is not None:
             old.__code__ = new.__code__
-            # equal ones stay: a member of an enumeration is not the same object in the changed module
+            # Keep equal defaults, because enum members of the patched module are different objects.
             if _shown(old.__defaults__, old.__kwdefaults__) != _shown(new.__defaults__, new.__kwdefaults__):
                 old.__defaults__, old.__kwdefaults__ = new.__defaults__, new.__kwdefaults__
         elif _shown(value) != _shown(before):
@@ -86,7 +85,7 @@ def _shown(*values: object) -> str:
 
 
 def _function(value: Any) -> FunctionType | None:
-    """The function in a method, a property, or something that a decorator has made."""
+    """Returns the function underlying a method, property or decorated callable, or None if there is none."""
     for attribute in ("fget", "func", "__func__"):
         value = getattr(value, attribute, None) or value
     value = inspect.unwrap(value) if callable(value) else value

@@ -1,4 +1,4 @@
-"""Each bug of `mutants.py` is put in, and seen by the script, the test or the life that it names."""
+"""Injects each mutant in `mutants.py` and checks that its designated golden file, test or simulator seed detects it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BUGS_MIN = 100
 
 @pytest.mark.timeout(600)
 def test_every_bug_is_seen() -> None:
-    """Without a bug, the same scripts, tests and lives are green: they run by themselves."""
+    """The scripts, tests and seeds are not run without a mutant here, because other tests cover that."""
     bugs = BUGS.values()
     jobs = [Job(each.name, each.script, () if each.script else (each.seed,), each.lives) for each in bugs]
     sights = dict(zip(BUGS, run_jobs(jobs), strict=True))
@@ -25,7 +25,7 @@ def test_every_bug_is_seen() -> None:
     assert len(sights) >= BUGS_MIN
 
 
-# --- the tool itself
+# --- the mutation harness itself
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_every_bug_is_seen() -> None:
         (Patch("raft/quorum.py", "return", ""), "expected this text once"),
         (Patch("raft/nothing.py", "a", "b"), "no such file"),
         (Patch("raft/quorum.py", "needed = size // 2 + 1", "needed = size // 2 + 1"), "changes nothing"),
-        (Patch("raft/quorum.py", "needed = size // 2 + 1", "needed = ("), "no Python any more"),
+        (Patch("raft/quorum.py", "needed = size // 2 + 1", "needed = ("), "not valid Python"),
     ],
 )
 def test_a_patch_that_does_not_apply_is_an_error(patch: Patch, why: str) -> None:
@@ -44,7 +44,7 @@ def test_a_patch_that_does_not_apply_is_an_error(patch: Patch, why: str) -> None
 
 
 def test_a_worker_that_does_not_end_well_is_no_sight() -> None:
-    [sight] = run_jobs([Job("a bug that there is not")])
+    [sight] = run_jobs([Job("unknown mutant")])
     assert not sight.by_script
     assert "KeyError" in sight.error
 
@@ -54,7 +54,7 @@ def test_a_name_that_is_not_there_is_a_broken_patch(monkeypatch: pytest.MonkeyPa
         try:
             return nonsense  # type: ignore[name-defined,no-any-return]
         except NameError as error:
-            raise AssertionError("what the harness makes of it") from error
+            raise AssertionError("error wrapped by the harness") from error
 
     monkeypatch.setattr(detectors, "play", play)
     with pytest.raises(detectors.BrokenPatch, match="nonsense"):
@@ -72,4 +72,4 @@ def test_what_does_not_end_is_a_sight(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(detectors, "play", play)
     monkeypatch.setattr(detectors, "SCRIPT_S_MAX", 1)
-    assert detectors.seen_by_script("tables/vote") == "no end after 1 s"
+    assert detectors.seen_by_script("tables/vote") == "timed out after 1 s"

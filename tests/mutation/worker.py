@@ -1,7 +1,6 @@
-"""A job, in a process that has imported the product, the tests and all libraries: puts its bug in, and looks for it.
+"""Runs one mutation job in a process that has already imported the product, the tests and all libraries.
 
-The last line that it prints is its `Sight`, as JSON.
-"""
+The last line of its output is the job's `Detection` as JSON."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ for _name in sorted({each.script.partition("::")[0] for each in BUGS.values() if
 
 
 def look(job: Job) -> Sight:
-    """Puts the bug in, and runs the script and the lives until one fails."""
+    """Injects the job's mutant, runs its script, and then runs its seeds until one fails."""
     sight = Sight()
     if job.bug:
         put_in(BUGS[job.bug].patches)

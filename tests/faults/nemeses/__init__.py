@@ -1,4 +1,4 @@
-"""The faults, one module a noun. A new module is named here."""
+"""The fault definitions, with one module per topic. Add new modules to `MODULES`."""
 
 from __future__ import annotations
 
@@ -22,6 +22,6 @@ __all__ = ["load"]
 
 
 def load() -> None:
-    """Import all modules, so that their faults are registered."""
+    """Imports all fault modules, which registers their faults."""
     for name in MODULES:
         import_module(f"{__name__}.{name}")

@@ -1,4 +1,4 @@
-"""Disks that are full, that fail, that are slow. A failure ends the node; slowness must not."""
+"""Faults with full, failing and slow disks. A disk failure must stop the node, and a slow disk must not."""
 
 from __future__ import annotations
 
@@ -26,26 +26,26 @@ def _leader_or_follower(scene: Scene) -> int:
 @disk_fault(
     "disk-full",
     expects=[
-        Expect("faulted", FATAL + r".*No space left on device.* before there is room; nothing that it .* is lost"),
-        Expect("faulted", r"^rocinante: cannot use .*: .*No space left on device.*; make room and start again"),
+        Expect("faulted", FATAL + r".*No space left on device.* until space is freed; no acknowledged writes were lost"),
+        Expect("faulted", r"^rocinante: cannot use .*: .*No space left on device.*; free up disk space and restart the node"),
         Expect("faulted", STARTED),
     ],
     tolerates=[FATAL + ".*No space left on device", f"ALARM: {NEARLY_FULL}"],
 )
 def disk_full(scene: Scene) -> Iterator[None]:
-    "a disk is full all at once, in the middle of writes: the node ends with status 74, the others go on"
+    """Suddenly fills a node's disk during writes. The node exits with status 74, and the others continue."""
     number = _leader_or_follower(scene)
     volume, calls = disks_of(scene)[number].volume, disks_of(scene)[number].calls
     scene.cluster.may_die(number)
     volume.fill()
-    calls.fail(Operation.WRITE, errno.ENOSPC, match="log/0")  # the room that the log had before is used up, too
+    calls.fail(Operation.WRITE, errno.ENOSPC, match="log/0")  # simulate that the WAL's preallocated space is used up too
     ends_with(scene, number, EXIT_STORAGE, "its disk was full")
     scene.hit(1)
     yield
     volume.fill()
     status, said = refuses_to_start(scene, number)
     if status != EXIT_TEMPORARY:
-        raise AssertionError(f"node{number} was started on a full disk and ended with {status}: {said}")
+        raise AssertionError(f"node{number} was started on a full disk and exited with status {status}: {said}")
     calls.clear()
     volume.free()
     scene.cluster.start(number, wait=False)
@@ -59,12 +59,12 @@ FAILURES: Final = (
     (Operation.SYNC, errno.EDQUOT, "log/0", False),
     (Operation.WRITE, errno.EIO, "mark", False),
 )
-"""The failures to choose from: (call, errno, files, whether half of the call succeeds first)."""
+"""The WAL failures to choose from, as (operation, errno, path substring, whether a partial write comes first)."""
 
 
 @disk_fault("disk-write-fails", expects=[Expect("faulted", FATAL), Expect("faulted", STARTED)], tolerates=[FATAL])
 def disk_write_fails(scene: Scene) -> Iterator[None]:
-    "a write or a sync of the log fails: the node ends with status 74 and acknowledges nothing of it"
+    """Fails a WAL write or sync. The node exits with status 74 and does not acknowledge the write."""
     number = _leader_or_follower(scene)
     calls = disks_of(scene)[number].calls
     operation, error, files, partly = scene.random.choice(FAILURES)
@@ -75,7 +75,7 @@ def disk_write_fails(scene: Scene) -> Iterator[None]:
     scene.hit(rule.hits)
     yield
     calls.clear()
-    # After a failed sync the kernel marks the pages as clean, so they never reach the disk.
+    # After a failed sync, the kernel marks the pages as clean, so they never reach the disk.
     calls.power_cut(scene.random)
     scene.cluster.start(number, wait=False)
 
@@ -84,39 +84,39 @@ SLOW_S: Final = (0.05, 0.25)
 SLOW_LASTS_S: Final = (3.0, 6.0)
 HANG_S: Final = 6.0
 HANGS_LASTS_S: Final = (8.0, 12.0)
-"""Longer than any election timeout, in the short form too."""
+"""Longer than any election timeout, even in the quick run."""
 NOT_LIVE: Final = "liveness check failed"
-STEPPED_DOWN: Final = r"stepped down as leader: a sync of the log has been pending"
+STEPPED_DOWN: Final = r"stepped down as leader: a WAL sync has been pending"
 
 
 def _slow(scene: Scene, number: int, delay_s: float) -> Iterator[None]:
-    """Delays every sync of one node. Heartbeats do not wait for the disk, so there must be no election."""
+    """Delays every sync of one node, and asserts that no election occurs, since heartbeats do not wait for the disk."""
     calls = disks_of(scene)[number].calls
     before = scene.cluster.term()
     rule = calls.slow(Operation.SYNC, delay_s)
-    scene.note(f"each sync of node{number} takes {delay_s:.2f} s more")
+    scene.note(f"each sync of node{number} is delayed by {delay_s:.2f} s")
     yield
     calls.clear()
     scene.hit(rule.hits)
     if (terms := scene.cluster.term() - before) > 0:
-        raise AssertionError(f"{terms} elections because the disk of node{number} was slow")
+        raise AssertionError(f"the slow disk of node{number} caused {terms} elections")
 
 
 @disk_fault("disk-slow-leader", lasts_s=SLOW_LASTS_S, gap_s_max=5.0)
 def disk_slow_leader(scene: Scene) -> Iterator[None]:
-    "the leader's disk is slow: writes go on, and there is no election"
+    """Slows down the leader's disk. Writes continue without an election."""
     yield from _slow(scene, scene.fault(scene.leader()), scene.random.uniform(*SLOW_S))
 
 
 @disk_fault("disk-slow-follower", lasts_s=SLOW_LASTS_S, gap_s_max=5.0)
 def disk_slow_follower(scene: Scene) -> Iterator[None]:
-    "a follower's disk is slow: writes go on, and there is no election"
+    """Slows down a follower's disk. Writes continue without an election."""
     yield from _slow(scene, scene.fault(scene.follower()), scene.random.uniform(*SLOW_S))
 
 
 @disk_fault("disk-hangs", quick=True, stalls=True, tolerates=[NOT_LIVE], lasts_s=HANGS_LASTS_S, gap_s_max=5.0)
 def disk_hangs(scene: Scene) -> Iterator[None]:
-    "each sync of one node takes seconds: writes continue, and there is an election only if that node leads"
+    """Delays each sync of one node by seconds. Writes continue, with an election only if it is the leader."""
     number = _leader_or_follower(scene)
     if number != scene.leader():
         yield from _slow(scene, number, HANG_S)

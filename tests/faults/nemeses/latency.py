@@ -1,4 +1,4 @@
-"""Networks that lose or delay packets."""
+"""Faults that drop or delay packets between the nodes."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ LASTS_S = (3.0, 6.0)
 
 
 def _delay(scene: Scene, low_ms: int, high_ms: int) -> None:
-    """Delays each packet between the nodes. A write needs at least one way there and back."""
+    """Delays all packets between the nodes, and asserts that a write takes at least one round trip."""
     scene.cluster.network.delay(among(scene.numbers), low_ms, high_ms, str(scene.random.random()))
     began = time.monotonic()
     scene.cluster.client.kv.put("late", "x")
     if (took_ms := 1000 * (time.monotonic() - began)) < 2 * low_ms * (1 - JITTER):
-        raise AssertionError(f"a write took {took_ms:.0f} ms: nothing is delayed")
+        raise AssertionError(f"the packet delay had no effect: a write took only {took_ms:.0f} ms")
 
 
 @fault("delay", lasts_s=LASTS_S)
 def delay(scene: Scene) -> Iterator[None]:
-    "every packet between the nodes is late, by 30 to 150 ms one way, each link by another time"
+    """Delays all packets between the nodes by 30 to 150 ms one way, with a different delay for each link."""
     scene.fault(*scene.numbers)
     _delay(scene, 30, 150)
     yield
@@ -32,9 +32,9 @@ def delay(scene: Scene) -> Iterator[None]:
 
 @fault("loss", quick=True, lasts_s=LASTS_S)
 def loss(scene: Scene) -> Iterator[None]:
-    "packets between the nodes are lost at random: 5 to 30 in a hundred"
+    """Drops 5 to 30 % of the packets between the nodes at random."""
     percent = scene.random.randint(5, 30)
-    scene.note(f"{percent} % lost")
+    scene.note(f"{percent} % packet loss")
     scene.fault(*scene.numbers)
     scene.cluster.network.lose(among(scene.numbers), percent)
     yield
@@ -43,7 +43,7 @@ def loss(scene: Scene) -> Iterator[None]:
 
 @fault("loss-leader", lasts_s=LASTS_S)
 def loss_leader(scene: Scene) -> Iterator[None]:
-    "half of all packets from and to the leader are lost"
+    """Drops half of the packets to and from the leader."""
     leader = scene.fault(scene.leader())
     scene.cluster.network.lose(between([leader], scene.others(leader)), 50)
     yield
@@ -52,9 +52,9 @@ def loss_leader(scene: Scene) -> Iterator[None]:
 
 @fault("delay-and-loss", lasts_s=LASTS_S)
 def delay_and_loss(scene: Scene) -> Iterator[None]:
-    "a bad long-distance line: 30 to 80 ms one way, and 1 to 5 packets in a hundred are lost"
+    """Simulates a poor WAN link: 30 to 80 ms of one-way delay and 1 to 5 % packet loss."""
     percent = scene.random.randint(1, 5)
-    scene.note(f"{percent} % lost")
+    scene.note(f"{percent} % packet loss")
     scene.fault(*scene.numbers)
     scene.cluster.network.lose(among(scene.numbers), percent)
     _delay(scene, 30, 80)

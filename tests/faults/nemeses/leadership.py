@@ -1,4 +1,4 @@
-"""Leadership that moves under load: by request, and by rotation."""
+"""Faults that move leadership under load, through explicit transfers or leader rotation."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ TRANSFERS = 6
 ROTATES_S = (8.0, 12.0)
 
 
-@fault("transfer", lasts_s=(0.0, 0.0), expects=[Expect("faulted", "handing leadership over")])
+@fault("transfer", lasts_s=(0.0, 0.0), expects=[Expect("faulted", "transferring leadership to")])
 def transfer(scene: Scene) -> Iterator[None]:
-    "leadership is handed over under load, several times"
+    """Transfers leadership several times under load."""
     moved = 0
     for _ in range(TRANSFERS):
         leader = scene.fault(scene.leader())
         target = scene.random.choice(scene.others(leader))
         try:
             scene.cluster.client.cluster.transfer(scene.cluster.identity(target))
-        except (OutcomeUnknown, Unavailable) as error:  # the target was too far behind for too long: nothing changed
+        except (OutcomeUnknown, Unavailable) as error:  # the target lagged for too long, so the leader is unchanged
             scene.note(error.message)
             continue
-        scene.cluster.wait_leader()  # not "another one": on a busy machine that may be the old one again
+        scene.cluster.wait_leader()  # accept any leader: on a busy host the old one may have been elected again
         moved += 1
     scene.hit(moved)
     yield
@@ -32,7 +32,7 @@ def transfer(scene: Scene) -> Iterator[None]:
 def _rotation(scene: Scene) -> Iterator[None]:
     before = scene.cluster.term()
     yield
-    scene.cluster.wait_until(lambda: scene.cluster.term() > before, "leadership has moved")
+    scene.cluster.wait_until(lambda: scene.cluster.term() > before, "leadership has changed")
     terms = scene.cluster.term() - before
     scene.note(f"{terms} terms")
     scene.hit(terms)
@@ -45,7 +45,7 @@ def _rotation(scene: Scene) -> Iterator[None]:
     expects=[Expect("any", r"leader in term \d+")],
 )
 def rotation_by_silence(scene: Scene) -> Iterator[None]:
-    "rotation on: the leader delays its heartbeats at random until another one is elected"
+    """Enables leader rotation in which the leader delays heartbeats at random until another node is elected."""
     yield from _rotation(scene)
 
 
@@ -56,5 +56,5 @@ def rotation_by_silence(scene: Scene) -> Iterator[None]:
     expects=[Expect("any", r"leader in term \d+")],
 )
 def rotation_by_transfer(scene: Scene) -> Iterator[None]:
-    "rotation on: the leader hands over at random"
+    """Enables leader rotation in which the leader transfers leadership at random times."""
     yield from _rotation(scene)

@@ -1,4 +1,4 @@
-"""Members that come and go under load."""
+"""Faults that add and remove cluster members under load."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ REMOVED: Final = "was removed from the cluster"
 
 
 def members(scene: Scene, number: int) -> dict[str, str]:
-    """The members by this node's own view: name → voter or learner."""
+    """Returns the members as seen by one node, as a mapping from name to "voter" or "learner"."""
     status, answer = ask(scene.cluster.nodes[number], "GET", "/v1/members")
     if status != 200:
         return {}
@@ -26,21 +26,21 @@ def members(scene: Scene, number: int) -> dict[str, str]:
 
 
 def change(scene: Scene, act: Callable[[Client], object], name: str, becomes: str, asked: list[int]) -> None:
-    """Asks for a change until all of these nodes show the member `name` as `becomes` ("": it is no member)."""
+    """Retries a membership change until all `observers` report the member `name` with `role` ("" for not a member)."""
 
     def done() -> bool:
         try:
             act(client)
         except (Unavailable, OutcomeUnknown, AlreadyExists, NotFound, FailedPrecondition):
-            pass  # done already, or not yet: the members tell
+            pass  # already applied, or not possible yet; the member list decides
         return all(members(scene, number).get(name, "") == becomes for number in asked)
 
     with Client([scene.cluster.endpoint(number) for number in asked], timeout_s=15.0) as client:
-        scene.cluster.wait_until(done, f"{name} is {becomes or 'no member'}", CHANGE_S)
+        scene.cluster.wait_until(done, f"{name} is {becomes or 'not a member'}", CHANGE_S)
 
 
 def add(scene: Scene, number: int, asked: list[int]) -> None:
-    """A node without data joins as a learner, and is promoted when it has caught up."""
+    """Adds an empty node as a learner, and promotes it once it has caught up."""
     node = scene.cluster.nodes[number]
     node.config = scene.cluster.directory / f"{node.name}.yaml"
     scene.cluster.write_config(node.config)
@@ -54,7 +54,7 @@ def add(scene: Scene, number: int, asked: list[int]) -> None:
 
 
 def remove(scene: Scene, number: int, left: list[int]) -> None:
-    """It is no member any more, knows it, and ends as an operator ends it."""
+    """Removes a node from the cluster, waits until it reports its removal, and stops it gracefully."""
     node = scene.cluster.nodes[number]
     identity = scene.cluster.identity(number)
     change(scene, lambda c: c.cluster.remove(identity), node.name, "", left)
@@ -63,9 +63,9 @@ def remove(scene: Scene, number: int, left: list[int]) -> None:
         status = node.status()
         return status is not None and REMOVED in str(status["not_ready_reason"])
 
-    scene.cluster.wait_until(knows, f"{node.name} knows that it was removed", CHANGE_S)
+    scene.cluster.wait_until(knows, f"{node.name} reports that it was removed", CHANGE_S)
     if (status := scene.cluster.stop(number)) != 0:
-        raise AssertionError(f"{node.name} ended with {status} after its removal")
+        raise AssertionError(f"{node.name} exited with status {status} after its removal")
 
 
 def replace(scene: Scene, number: int) -> Iterator[None]:
@@ -79,19 +79,19 @@ def replace(scene: Scene, number: int) -> Iterator[None]:
 
 @member_fault("member-replaced", expects=[Expect("faulted", f"membership|{REMOVED}"), Expect("others", "membership: ")])
 def member_replaced(scene: Scene) -> Iterator[None]:
-    "a follower is removed, and comes back empty: learner, then voter"
+    """Removes a follower and adds it back without data, first as a learner and then as a voter."""
     yield from replace(scene, scene.fault(scene.follower()))
 
 
 @member_fault("leader-replaced", expects=[Expect("others", r"leader in term \d+"), Expect("others", "membership: ")])
 def leader_replaced(scene: Scene) -> Iterator[None]:
-    "the leader is removed, and comes back empty: learner, then voter"
+    """Removes the leader and adds it back without data, first as a learner and then as a voter."""
     yield from replace(scene, scene.fault(scene.leader()))
 
 
 @member_fault("grow-and-shrink", sizes=[3], expects=[Expect("others", r"membership: (\w+, ){4}\w+$")])
 def grow_and_shrink(scene: Scene) -> Iterator[None]:
-    "from three nodes to five and back: the ones that are removed again may lead by then"
+    """Grows the cluster from three to five nodes and shrinks it again. A removed node may be the leader."""
     before = scene.numbers
     for _ in range(2):
         added = scene.cluster.add()
@@ -108,7 +108,7 @@ def grow_and_shrink(scene: Scene) -> Iterator[None]:
 
 @member_fault("shrink-and-grow", sizes=[5], expects=[Expect("others", r"membership: (\w+, ){2}\w+$")])
 def shrink_and_grow(scene: Scene) -> Iterator[None]:
-    "from five nodes to three and back; the leader may be one of those that go"
+    """Shrinks the cluster from five to three nodes and grows it again. A removed node may be the leader."""
     gone = scene.random.sample(scene.numbers, 2)
     scene.fault(*gone)
     for number in gone:
@@ -121,7 +121,7 @@ def shrink_and_grow(scene: Scene) -> Iterator[None]:
 
 @member_fault("member-added-leader-killed", sizes=[3], expects=[Expect("others", r"leader in term \d+")])
 def member_added_leader_killed(scene: Scene) -> Iterator[None]:
-    "the leader is killed while a node is being added, promoted and removed: the change happens, once, or not at all"
+    """Kills the leader while a node is added, promoted and removed. Each change is applied at most once."""
     added = scene.cluster.add()
     asked = scene.others(added.number)
     add(scene, added.number, asked)
@@ -130,7 +130,7 @@ def member_added_leader_killed(scene: Scene) -> Iterator[None]:
     left = scene.others(leader, added.number)
     identity = scene.cluster.identity(added.number)
     if leader == added.number:
-        raise ClusterFailure("a node that was just added leads already")
+        raise ClusterFailure("the newly added node unexpectedly became the leader")
     change(scene, lambda c: c.cluster.remove(identity), added.name, "", left)
     yield
     scene.cluster.start(leader, wait=False)

@@ -1,4 +1,4 @@
-"""Networks that are cut: the packets of some links vanish (Jepsen's and others' shapes)."""
+"""Network partition faults that drop all packets on some links, in patterns known from Jepsen and similar tools."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from tests.faults.network import Link, among, between, from_to
 from tests.faults.registry import Expect, Scene, fault
 
 ELECTED = r"leader in term \d+"
-STEPPED_DOWN = r"leads no more: heard from no majority"
+STEPPED_DOWN = r"stepped down as leader: no response from a majority"
 REPLACED = rf"{STEPPED_DOWN}|follower in term \d+, leader .* \(was leader in term"
-"""One that hears the others may hear of the next leader first."""
+"""A leader that still receives messages may learn of its successor before it steps down."""
 cut_fault = partial(fault, lasts_s=(2.5, 6.0))
 DEPOSED = Expect("faulted", r": candidate in term")
-"""The node passed the pre-vote: a node that still hears the leader must have promised it a vote."""
+"""Logged by a node that has won a pre-vote, which means that a node still in contact with the leader granted it."""
 
 
 ASKS = r": pre_candidate in term"
 
 
 def _cut(scene: Scene, links: set[Link], until: Callable[[], None] = lambda: None) -> Iterator[None]:
-    """Cuts these links until the fault has lasted, and `until` returns."""
+    """Partitions these links until the fault's duration has elapsed and `until` has returned."""
     scene.cluster.network.cut(links)
     yield
     until()
@@ -29,28 +29,28 @@ def _cut(scene: Scene, links: set[Link], until: Callable[[], None] = lambda: Non
 
 
 def _wait_deposed(scene: Scene, leader: int, said: str = STEPPED_DOWN) -> None:
-    """The leader knows that it leads no more, and the others have another."""
+    """Waits until the leader has stepped down and the other nodes have elected a new one."""
     scene.wait_logged(said, leader)
     scene.wait_logged(ELECTED, *scene.others(leader))
 
 
 @cut_fault("leader-alone", quick=True, expects=[Expect("faulted", STEPPED_DOWN), Expect("others", ELECTED)])
 def leader_alone(scene: Scene) -> Iterator[None]:
-    "the leader is cut off from all others, clients still reach it: it must neither acknowledge nor answer reads"
+    """Isolates the leader, which clients can still reach. It must neither acknowledge writes nor serve reads."""
     leader = scene.fault(scene.leader())
     yield from _cut(scene, between([leader], scene.others(leader)), lambda: _wait_deposed(scene, leader))
 
 
 @cut_fault("follower-alone", forbids=[DEPOSED], gap_s_max=5.0)
 def follower_alone(scene: Scene) -> Iterator[None]:
-    "a follower is cut off; its return must not depose the leader (pre-vote)"
+    """Isolates a follower. Pre-vote must prevent it from deposing the leader when it returns."""
     follower = scene.fault(scene.follower())
     yield from _cut(scene, between([follower], scene.others(follower)), lambda: scene.wait_logged(ASKS, follower))
 
 
 @cut_fault("minority-cut", sizes=[5], expects=[Expect("others", ELECTED)])
 def minority_cut(scene: Scene) -> Iterator[None]:
-    "the leader and a follower on one side, the majority on the other"
+    """Partitions the leader and one follower from the majority."""
     chosen = scene.minority(with_leader=True)
     scene.fault(*chosen)
     yield from _cut(
@@ -60,7 +60,7 @@ def minority_cut(scene: Scene) -> Iterator[None]:
 
 @cut_fault("majority-ring", sizes=[5])
 def majority_ring(scene: Scene) -> Iterator[None]:
-    "each node sees a majority, its two neighbours on a ring, but no two nodes see the same one"
+    """Connects the nodes in a ring, so that each reaches a majority but no two reach the same one."""
     ring = scene.numbers
     scene.random.shuffle(ring)
     scene.fault(*ring)
@@ -70,7 +70,7 @@ def majority_ring(scene: Scene) -> Iterator[None]:
 
 @cut_fault("bridge")
 def bridge(scene: Scene) -> Iterator[None]:
-    "two halves that see each other through one node only"
+    """Splits the cluster into two halves that are connected only through one node."""
     order = scene.numbers
     scene.random.shuffle(order)
     middle, rest = order[0], order[1:]
@@ -81,35 +81,35 @@ def bridge(scene: Scene) -> Iterator[None]:
 
 @cut_fault("leader-sends-nothing", expects=[Expect("faulted", REPLACED), Expect("others", ELECTED)])
 def leader_sends_nothing(scene: Scene) -> Iterator[None]:
-    "one way: what the leader sends is lost, what the others send arrives"
+    """One-way partition: drops the packets that the leader sends, but not those that it receives."""
     leader = scene.fault(scene.leader())
     yield from _cut(scene, from_to([leader], scene.others(leader)), lambda: _wait_deposed(scene, leader, REPLACED))
 
 
 @cut_fault("leader-hears-nothing", expects=[Expect("faulted", STEPPED_DOWN), Expect("others", ELECTED)])
 def leader_hears_nothing(scene: Scene) -> Iterator[None]:
-    "one way: what the others send to the leader is lost, what it sends arrives"
+    """One-way partition: drops the packets sent to the leader, but not those that it sends."""
     leader = scene.fault(scene.leader())
     yield from _cut(scene, from_to(scene.others(leader), [leader]), lambda: _wait_deposed(scene, leader))
 
 
 @cut_fault("follower-hears-nothing", forbids=[DEPOSED], gap_s_max=5.0)
 def follower_hears_nothing(scene: Scene) -> Iterator[None]:
-    "one way: a follower hears nobody, but all hear it: its votes requests must not depose the leader"
+    """One-way partition: drops the packets sent to a follower. Its vote requests must not depose the leader."""
     follower = scene.fault(scene.follower())
     yield from _cut(scene, from_to(scene.others(follower), [follower]), lambda: scene.wait_logged(ASKS, follower))
 
 
 @cut_fault("no-majority", lasts_s=(2.0, 4.0), expects=[Expect("any", ELECTED)])
 def no_majority(scene: Scene) -> Iterator[None]:
-    "everybody is alone: nothing is acknowledged, and all goes on once the network is back"
+    """Isolates every node. Nothing is acknowledged until the network is restored."""
     scene.fault(*scene.numbers)
     yield from _cut(scene, among(scene.numbers))
 
 
 @cut_fault("flapping", lasts_s=(0.0, 0.0))
 def flapping(scene: Scene) -> Iterator[None]:
-    "random links are cut and come back, several times a second, for a while"
+    """Repeatedly partitions and restores random links, several times per second."""
     links = sorted(among(scene.numbers))
     scene.fault(*scene.numbers)
     for _ in range(scene.random.randint(6, 12)):

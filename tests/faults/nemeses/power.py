@@ -1,4 +1,4 @@
-"""Power cuts and deaths at the worst moment: nothing that was acknowledged may be missing."""
+"""Power failures and crashes during disk writes. No acknowledged write may be lost."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KILLED: Final = -9
 
 @power_fault("power-cut", expects=[Expect("faulted", STARTED)])
 def power_cut(scene: Scene) -> Iterator[None]:
-    "the power of one node goes: what it had not synced is gone from its disk"
+    """Cuts the power of one node, which loses its unsynced data."""
     number = scene.fault(scene.leader() if scene.random.random() < 0.5 else scene.follower())
     real = cut_power(scene, number)
     yield
@@ -30,7 +30,7 @@ def power_cut(scene: Scene) -> Iterator[None]:
     "power-cut-all", quick=True, lasts_s=(0.0, 1.0), expects=[Expect("faulted", STARTED), Expect("any", ELECTED)]
 )
 def power_cut_all(scene: Scene) -> Iterator[None]:
-    "the power of all nodes goes at once"
+    """Cuts the power of all nodes simultaneously."""
     scene.fault(*scene.numbers)
     real = cut_power(scene, *scene.numbers)
     yield
@@ -40,7 +40,7 @@ def power_cut_all(scene: Scene) -> Iterator[None]:
 
 @power_fault("power-cut-twice", lasts_s=(0.2, 1.0), expects=[Expect("any", ELECTED)])
 def power_cut_twice(scene: Scene) -> Iterator[None]:
-    "the power of all nodes goes, and again while they start: what was found after the first is still there"
+    """Cuts the power of all nodes, and again during startup. Data recovered after the first cut must survive."""
     scene.fault(*scene.numbers)
     real = cut_power(scene, *scene.numbers)
     restore_power(scene, *scene.numbers, real=real)
@@ -53,8 +53,8 @@ def power_cut_twice(scene: Scene) -> Iterator[None]:
 
 
 MOMENTS: Final = (
-    ("the log", Operation.WRITE | Operation.SYNC, "log/", 40),
-    ("the mark", Operation.WRITE, "mark", 20),
+    ("the WAL", Operation.WRITE | Operation.SYNC, "log/", 40),
+    ("the high-water mark", Operation.WRITE, "mark", 20),
     (
         "a snapshot",
         Operation.WRITE | Operation.SYNC | Operation.RENAME | Operation.OPEN | Operation.UNLINK,
@@ -62,7 +62,7 @@ MOMENTS: Final = (
         6,
     ),
 )
-"""Where a process is killed: the calls, the files, and the most calls that pass before."""
+"""Points at which to kill a process, as (description, operations, path substring, limit on the calls to skip)."""
 ACTS: Final = (Act.KILL_BEFORE, Act.KILL_PARTIAL, Act.KILL_AFTER)
 
 
@@ -76,11 +76,11 @@ def _arm(scene: Scene, number: int) -> None:
 
 @power_fault("death-of-all-in-writes", lasts_s=(0.0, 1.0), expects=[Expect("faulted", STARTED), Expect("any", ELECTED)])
 def death_of_all_in_writes(scene: Scene) -> Iterator[None]:
-    "as many nodes as may fail die in writes of their own, then the rest; all of them lose what was not synced"
+    """Kills a minority of the nodes during disk writes, then the rest. All nodes lose their unsynced data."""
     scene.fault(*scene.numbers)
     for number in scene.minority(with_leader=scene.random.random() < 0.5):
         _arm(scene, number)
-        ends_with(scene, number, KILLED, "it was to be killed in a write")
+        ends_with(scene, number, KILLED, "it should have been killed during a write")
         scene.hit(1)
     scene.cluster.kill_at_once([number for number in scene.numbers if scene.cluster.nodes[number].running])
     yield

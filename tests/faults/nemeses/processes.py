@@ -1,4 +1,4 @@
-"""Processes that die, are paused, or are restarted."""
+"""Faults that kill, pause or restart node processes."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from collections.abc import Iterator
 
 from tests.faults.registry import Expect, Scene, fault
 
-STARTED = r"leveldb: .* loaded in [\d.]+ s"
-"""The log line of a restarted node about the data that it found."""
+STARTED = r"loaded leveldb storage .* took [\d.]+ s"
+"""Pattern of the line that a node logs at startup after loading its data."""
 ELECTED = r"leader in term \d+"
 DEPOSED = Expect("faulted", r": candidate in term")
-"""The node passed the pre-vote: a node that still hears the leader must have promised it a vote."""
+"""Logged by a node that has won a pre-vote, which means that a node still in contact with the leader granted it."""
 
 
 @fault("leader-kill", expects=[Expect("faulted", STARTED), Expect("others", ELECTED)])
 def leader_kill(scene: Scene) -> Iterator[None]:
-    "kill -9 on the leader; it is started again"
+    """Kills the leader with SIGKILL and restarts it."""
     leader = scene.fault(scene.leader())
     scene.cluster.kill(leader)
     yield
@@ -25,7 +25,7 @@ def leader_kill(scene: Scene) -> Iterator[None]:
 
 @fault("follower-kill", expects=[Expect("faulted", STARTED)], gap_s_max=5.0)
 def follower_kill(scene: Scene) -> Iterator[None]:
-    "kill -9 on a follower; writes go on"
+    """Kills a follower with SIGKILL. Writes continue."""
     follower = scene.fault(scene.follower())
     scene.cluster.kill(follower)
     yield
@@ -34,7 +34,7 @@ def follower_kill(scene: Scene) -> Iterator[None]:
 
 @fault("minority-kill", sizes=[5], expects=[Expect("faulted", STARTED), Expect("others", ELECTED)])
 def minority_kill(scene: Scene) -> Iterator[None]:
-    "kill -9 on the leader and as many others as may fail, at once"
+    """Kills the largest tolerable minority, including the leader, with SIGKILL."""
     chosen = scene.minority(with_leader=True)
     scene.fault(*chosen)
     for number in chosen:
@@ -46,9 +46,9 @@ def minority_kill(scene: Scene) -> Iterator[None]:
 
 @fault("all-kill", lasts_s=(0.0, 1.0), expects=[Expect("faulted", STARTED), Expect("any", ELECTED)])
 def all_kill(scene: Scene) -> Iterator[None]:
-    "kill -9 on all nodes at once"
+    """Kills all nodes simultaneously with SIGKILL."""
     scene.fault(*scene.numbers)
-    # First the signals, then the waits: a node must not have the time to notice what happens to the others.
+    # Send all signals before waiting, so that no node has time to notice the others exiting.
     scene.cluster.kill_at_once(scene.numbers)
     yield
     scene.cluster.start(*scene.numbers, wait=False)
@@ -58,10 +58,10 @@ def all_kill(scene: Scene) -> Iterator[None]:
     "leader-pause",
     quick=True,
     lasts_s=(2.5, 5.0),
-    expects=[Expect("faulted", "leads no more|was leader"), Expect("others", ELECTED)],
+    expects=[Expect("faulted", "stepped down as leader|was leader"), Expect("others", ELECTED)],
 )
 def leader_pause(scene: Scene) -> Iterator[None]:
-    "SIGSTOP on the leader for longer than an election takes, then SIGCONT: it must not answer as the leader it was"
+    """Pauses the leader with SIGSTOP until another is elected. After SIGCONT it must not act as the leader."""
     leader = scene.fault(scene.leader())
     scene.cluster.pause(leader)
     yield
@@ -71,7 +71,7 @@ def leader_pause(scene: Scene) -> Iterator[None]:
 
 @fault("follower-pause", lasts_s=(2.5, 5.0), forbids=[DEPOSED], gap_s_max=5.0)
 def follower_pause(scene: Scene) -> Iterator[None]:
-    "SIGSTOP on a follower for longer than the election time-out, then SIGCONT: no election beyond what is needed"
+    """Pauses a follower with SIGSTOP beyond the election timeout. Resuming it must not cause an election."""
     follower = scene.fault(scene.follower())
     scene.cluster.pause(follower)
     yield
@@ -84,7 +84,7 @@ def follower_pause(scene: Scene) -> Iterator[None]:
     expects=[Expect("faulted", "stopping"), Expect("faulted", "stopped"), Expect("faulted", STARTED)],
 )
 def rolling_restart(scene: Scene) -> Iterator[None]:
-    "SIGTERM and a new start, one node after the other, the leader last"
+    """Restarts the nodes one at a time with SIGTERM, the leader last."""
     leader = scene.leader()
     order = scene.others(leader)
     scene.random.shuffle(order)
@@ -92,7 +92,7 @@ def rolling_restart(scene: Scene) -> Iterator[None]:
     for number in [*order, leader]:
         status = scene.cluster.stop(number)
         if status != 0:
-            raise AssertionError(f"node{number} ended with {status} on SIGTERM")
+            raise AssertionError(f"node{number} exited with status {status} on SIGTERM")
         scene.cluster.start(number)
         scene.cluster.wait_applied()
     yield

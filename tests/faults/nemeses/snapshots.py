@@ -1,4 +1,4 @@
-"""Followers that need a snapshot, because the leader's log no longer has the entries that they miss."""
+"""Faults in which a follower needs a snapshot because the leader has compacted the log entries that it is missing."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ RECEIVING: Final = r"receiving snapshot \d+ \(\d+ bytes\) from node\d"
 SENT: Final = r"sending snapshot \d+ \(\d+ bytes\) to node\d"
 BALLAST_KEYS: Final = 6
 BALLAST_BYTES: Final = 500_000
-"""Large enough that a snapshot has several chunks (of 1 MiB)."""
+"""Large enough for a snapshot to span several 1 MiB chunks."""
 MARGIN_ENTRIES: Final = 40
 KEPT_ENTRIES: Final = 60
-"""A little more than keepEntries in the OPTIONS."""
+"""Slightly more than `keepEntries` in `DISK_OPTIONS`."""
 IN_FLIGHT_ENTRIES: Final = 400
-"""More than may be in the buffers of the connections to a node that is paused or cut off."""
+"""Upper bound on the entries buffered in the connections to a paused or partitioned node."""
 BEHIND_S: Final = 60.0
 
 
 def _ballast(scene: Scene) -> None:
-    """Once a cluster."""
+    """Writes large values to increase the snapshot size, unless the cluster already has them."""
     client = scene.cluster.client
     if client.kv.get(f"ballast/{BALLAST_KEYS - 1}") is not None:
         return
@@ -44,24 +44,24 @@ def _index(scene: Scene, number: int, what: str) -> int:
 
 
 def _wait_behind(scene: Scene, follower: int, last: int) -> None:
-    """Waits until no log of the other nodes reaches back to the follower's last entry."""
+    """Waits until all other nodes have compacted their logs past the follower's last entry."""
 
     def behind() -> bool:
         return all(_index(scene, other, "first_index") > last + 1 for other in scene.others(follower))
 
-    scene.cluster.wait_until(behind, f"the logs of all others begin after entry {last}", BEHIND_S)
+    scene.cluster.wait_until(behind, f"the logs of all other nodes start after entry {last}", BEHIND_S)
 
 
 def _left_behind(scene: Scene) -> int:
-    """A follower that is dead, and needs a snapshot when it is started."""
+    """Kills a follower and compacts the other logs, so that it needs a snapshot on restart. Returns its number."""
     _ballast(scene)
     follower = scene.fault(scene.follower())
     last = _index(scene, follower, "last_index")
     scene.cluster.kill(follower)
-    # It may have got a little more before it died, and the others keep a little of their logs.
+    # The follower may have received a few more entries before it was killed, and the others retain some entries.
     missed = last + MARGIN_ENTRIES
     scene.cluster.wait_until(
-        lambda: _index(scene, scene.leader(), "commit") > missed + KEPT_ENTRIES, f"entries to {missed} and what is kept"
+        lambda: _index(scene, scene.leader(), "commit") > missed + KEPT_ENTRIES, f"the commit index exceeds {missed} plus the retained entries"
     )
     for other in scene.others(follower):
         ask(scene.cluster.nodes[other], "POST", "/v1/admin/snapshot", {})
@@ -70,27 +70,27 @@ def _left_behind(scene: Scene) -> int:
 
 
 def _forgotten(scene: Scene, follower: int, last: int) -> None:
-    """Waits until a follower that is only away needs a snapshot, and entries in the connections' buffers are lost,
-    too."""
+    """Waits until a paused or partitioned follower needs a snapshot and the entries buffered in its connections are
+    lost too."""
     _wait_behind(scene, follower, last + IN_FLIGHT_ENTRIES)
     given_up = re.compile(rf"append channel to node{follower} \(.*\): (?!connected)")
 
     def disconnected() -> bool:
         return all(given_up.search(scene.cluster.logged(other)) for other in scene.others(follower))
 
-    scene.cluster.wait_until(disconnected, f"the others have given up their connections to node{follower}", BEHIND_S)
+    scene.cluster.wait_until(disconnected, f"the other nodes have closed their connections to node{follower}", BEHIND_S)
 
 
 def _wait_receiving(scene: Scene, follower: int) -> None:
     logged = scene.cluster.logged
-    scene.cluster.wait_until(lambda: "receiving snapshot" in logged(follower), "the snapshot is on its way")
+    scene.cluster.wait_until(lambda: "receiving snapshot" in logged(follower), "the snapshot transfer has started")
 
 
 def _wait_received(scene: Scene, follower: int) -> None:
-    """Waits until the follower has applied the entries of the leader's snapshot."""
+    """Waits until the follower's applied index reaches the index of the leader's snapshot."""
     target = _index(scene, scene.leader(), "snapshot_index")
     scene.cluster.wait_until(
-        lambda: _index(scene, follower, "applied") >= target, f"node{follower} has applied {target}"
+        lambda: _index(scene, follower, "applied") >= target, f"node{follower} has applied entry {target}"
     )
 
 
@@ -98,7 +98,8 @@ away_fault = partial(snapshot_fault, expects=[Expect("faulted", RECEIVING), Expe
 
 
 def _away(scene: Scene, leave: Callable[[int], None], come_back: Callable[[int], int]) -> Iterator[None]:
-    """A follower is away until the log that it misses is compacted."""
+    """Makes a follower unreachable until the entries that it is missing are compacted, then waits for it to catch
+    up."""
     _ballast(scene)
     follower = scene.fault(scene.follower())
     last = _index(scene, follower, "last_index")
@@ -111,7 +112,7 @@ def _away(scene: Scene, leave: Callable[[int], None], come_back: Callable[[int],
 
 @away_fault("snapshot-after-partition")
 def snapshot_after_partition(scene: Scene) -> Iterator[None]:
-    "a follower is cut off until the log it misses is compacted: a snapshot brings it back"
+    """Partitions a follower until the entries it lacks are compacted. It catches up from a snapshot."""
     network = scene.cluster.network
     yield from _away(
         scene, lambda follower: network.cut(between([follower], scene.others(follower))), lambda _: network.heal()
@@ -120,7 +121,7 @@ def snapshot_after_partition(scene: Scene) -> Iterator[None]:
 
 @away_fault("snapshot-after-pause")
 def snapshot_after_pause(scene: Scene) -> Iterator[None]:
-    "a follower is stopped (SIGSTOP) until the log it misses is compacted: a snapshot brings it back"
+    """Pauses a follower with SIGSTOP until the entries it lacks are compacted. It catches up from a snapshot."""
 
     def resume(follower: int) -> int:
         scene.cluster.resume(follower)
@@ -131,7 +132,7 @@ def snapshot_after_pause(scene: Scene) -> Iterator[None]:
 
 @snapshot_fault("snapshot-receiver-dies", expects=[Expect("faulted", RECEIVING), Expect("others", SENT)])
 def snapshot_receiver_dies(scene: Scene) -> Iterator[None]:
-    "a follower is killed, or loses its power, in the middle of receiving a snapshot"
+    """Kills a follower, or cuts its power, while it is receiving a snapshot."""
     follower = _left_behind(scene)
     calls = disks_of(scene)[follower].calls
     skip = scene.random.randrange(6)
@@ -141,7 +142,7 @@ def snapshot_receiver_dies(scene: Scene) -> Iterator[None]:
     calls.die(act, operations, match="snapshots", skip=skip)
     yield
     scene.cluster.start(follower, wait=False)
-    ends_with(scene, follower, KILLED, "it was to be killed while it receives a snapshot")
+    ends_with(scene, follower, KILLED, "it should have been killed while receiving a snapshot")
     scene.hit(1)
     calls.clear()
     if scene.random.random() < 0.5:
@@ -153,10 +154,10 @@ def snapshot_receiver_dies(scene: Scene) -> Iterator[None]:
 @snapshot_fault(
     "snapshot-sender-dies",
     expects=[Expect("any", RECEIVING), Expect("any", SENT)],
-    tolerates=[FATAL + ".*Input/output error", r"snapshot \d+ cannot be read for node\d: .*Input/output error"],
+    tolerates=[FATAL + ".*Input/output error", r"cannot read snapshot \d+ to send it to node\d: .*Input/output error"],
 )
 def snapshot_sender_dies(scene: Scene) -> Iterator[None]:
-    "the leader loses its power in the middle of sending a snapshot to a follower with a slow disk: the next does it"
+    """Cuts the leader's power while it sends a snapshot to a slow follower. The next leader sends it again."""
     follower = _left_behind(scene)
     calls = disks_of(scene)[follower].calls
     calls.slow(Operation.WRITE | Operation.SYNC, 0.3, match="snapshots")
@@ -175,17 +176,17 @@ def snapshot_sender_dies(scene: Scene) -> Iterator[None]:
 
 @snapshot_fault("snapshot-to-a-slow-disk", expects=[Expect("faulted", RECEIVING)], gap_s_max=5.0)
 def snapshot_to_a_slow_disk(scene: Scene) -> Iterator[None]:
-    "a snapshot is received by a follower whose disk is so slow that the log is compacted again meanwhile"
+    """Slows a follower's disk so much that the log is compacted again while it receives a snapshot."""
     follower = _left_behind(scene)
     calls = disks_of(scene)[follower].calls
     rule = calls.slow(Operation.WRITE | Operation.SYNC, 0.5, match="snapshots")
     yield
     scene.cluster.start(follower, wait=False)
     _wait_receiving(scene, follower)
-    scene.cluster.wait_until(lambda: rule.hits > 0, f"node{follower} writes what it receives")
+    scene.cluster.wait_until(lambda: rule.hits > 0, f"node{follower} is writing the received snapshot")
     before = _index(scene, scene.leader(), "snapshot_index")
     scene.cluster.wait_until(
-        lambda: _index(scene, scene.leader(), "snapshot_index") > before, "another snapshot is taken meanwhile"
+        lambda: _index(scene, scene.leader(), "snapshot_index") > before, "the leader takes another snapshot during the transfer"
     )
     calls.clear()
     scene.hit(rule.hits)
@@ -194,19 +195,19 @@ def snapshot_to_a_slow_disk(scene: Scene) -> Iterator[None]:
 
 @snapshot_fault(
     "snapshot-without-room",
-    expects=[Expect("faulted", r"snapshot \d+ cannot be stored now: .*No space left on device")],
-    tolerates=["cannot be stored now", "no snapshot can be written"],
+    expects=[Expect("faulted", r"cannot store snapshot \d+ from the leader right now: .*No space left on device")],
+    tolerates=["cannot store snapshot", "no snapshot can be written"],
 )
 def snapshot_without_room(scene: Scene) -> Iterator[None]:
-    "a follower has no room for the snapshot that it receives: it goes on, and gets it when there is room"
+    """Leaves a follower without space for an incoming snapshot. It keeps running and gets it once space is free."""
     follower = _left_behind(scene)
     calls = disks_of(scene)[follower].calls
     rule = calls.fail(Operation.WRITE, errno.ENOSPC, match="snapshots")
     yield
     scene.cluster.start(follower, wait=False)
-    # A snapshot of the follower's own state, if one is due at its start, can hit the rule first.
+    # If the follower is due for a snapshot of its own at startup, that snapshot can trigger the rule first.
     scene.cluster.wait_until(
-        lambda: "cannot be stored now" in scene.cluster.logged(follower), f"node{follower} has no room for a snapshot"
+        lambda: "cannot store snapshot" in scene.cluster.logged(follower), f"node{follower} fails to store the snapshot"
     )
     scene.hit(rule.hits)
     calls.clear()
@@ -214,7 +215,8 @@ def snapshot_without_room(scene: Scene) -> Iterator[None]:
 
 
 def _fails_in_the_middle(scene: Scene, operation: Operation, match: str, skip: int = 0) -> Iterator[None]:
-    """The disk of a follower fails in the middle of receiving a snapshot, which then comes again on a sound disk."""
+    """Fails a follower's disk while it receives a snapshot, then restarts it on a healthy disk to receive the snapshot
+    again."""
     follower = _left_behind(scene)
     calls = disks_of(scene)[follower].calls
     calls.slow(Operation.WRITE | Operation.SYNC | Operation.RENAME, 0.4, match="snapshots")
@@ -237,7 +239,7 @@ def _fails_in_the_middle(scene: Scene, operation: Operation, match: str, skip: i
     tolerates=[FATAL],
 )
 def snapshot_cannot_be_stored(scene: Scene) -> Iterator[None]:
-    "the disk of a follower fails in the middle of receiving a snapshot: status 74; it gets it again on a sound disk"
+    """Fails a follower's disk while it receives a snapshot. It exits with status 74 and recovers after a restart."""
     operation = scene.random.choice((Operation.WRITE, Operation.SYNC, Operation.RENAME))
     yield from _fails_in_the_middle(scene, operation, "snapshots")
 
@@ -248,5 +250,5 @@ def snapshot_cannot_be_stored(scene: Scene) -> Iterator[None]:
     tolerates=[FATAL],
 )
 def snapshot_cannot_be_read_back(scene: Scene) -> Iterator[None]:
-    "a follower cannot read the snapshot that it just received: it ends with status 74"
+    """Fails a follower's read of the snapshot that it has just received. It exits with status 74."""
     yield from _fails_in_the_middle(scene, Operation.READ, ".snap", scene.random.randrange(3))

@@ -1,4 +1,4 @@
-"""Faults that leave a node's process running while its work may stop."""
+"""Faults that can stall a node while its process keeps running."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests.support.log_pipe import LogPipe
 
 FOREVER_S: Final = 3600.0
 LASTS_S: Final = (7.0, 12.0)
-"""Longer than a node needs to report a stall."""
+"""Longer than a node takes to report a stall."""
 DISK_ALARM: Final = r"ALARM: the disk has stalled: a sync of the log in \S+/data "
 CONFLICT: Final = "ALARM: the committed log conflicts"
 CONNECT_S: Final = 15.0
 WATCHES_MAX: Final = 900
-"""More than a node accepts, and fewer than this process may open."""
+"""More than a node accepts, but below this process's file descriptor limit."""
 WATCHES_AT_ONCE: Final = 50
 _WATCH_BODY: Final = b'{"create_request": {"key": "cXVpZXQ="}}'
 _WATCH: Final = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(_WATCH_BODY)
@@ -53,7 +53,7 @@ def _hang(scene: Scene, *numbers: int) -> Iterator[None]:
     tolerates=[NOT_LIVE],
 )
 def disk_stalls_leader(scene: Scene) -> Iterator[None]:
-    "the leader's syncs never return: another node takes over, and leases expire"
+    """Blocks the leader's syncs indefinitely. Another node takes over, and leases still expire."""
     leader = scene.leader()
     cluster, other = scene.cluster, scene.others(leader)[0]
     hang = _hang(scene, leader)
@@ -64,7 +64,7 @@ def disk_stalls_leader(scene: Scene) -> Iterator[None]:
     request = rpc_pb2.LeaseLeasesRequest()
     left = cluster.call(other, "/etcdserverpb.Lease/LeaseLeases", request, rpc_pb2.LeaseLeasesResponse).leases
     if lease in [each.ID for each in left]:
-        raise AssertionError(f"a lease of 2 s did not expire while the disk of node{leader} hung")
+        raise AssertionError(f"a 2 s lease did not expire while the disk of node{leader} was stalled")
     next(hang, None)
 
 
@@ -76,13 +76,13 @@ def disk_stalls_leader(scene: Scene) -> Iterator[None]:
     tolerates=[NOT_LIVE],
 )
 def disk_stalls_followers(scene: Scene) -> Iterator[None]:
-    "the syncs of all followers never return: the leader gets heartbeat responses, and commits nothing"
+    """Blocks the syncs of all followers indefinitely. The leader gets heartbeat responses but cannot commit."""
     yield from _hang(scene, *scene.others(scene.leader()))
 
 
 @contextlib.contextmanager
 def log_pipes(cluster: NetworkCluster) -> Iterator[None]:
-    """The rig: each node logs into a pipe."""
+    """Test rig that redirects each node's log output to a pipe."""
     with contextlib.ExitStack() as stack:
         pipes = _PIPES[cluster] = {}
         for number, node in cluster.nodes.items():
@@ -93,7 +93,7 @@ def log_pipes(cluster: NetworkCluster) -> Iterator[None]:
 
 @fault("log-unread", rig=log_pipes, gap_s_max=5.0)
 def log_unread(scene: Scene) -> Iterator[None]:
-    "the readers of all log pipes stop while leadership moves: requests continue, and the lines arrive later"
+    """Stops reading all log pipes during a leadership transfer. Requests continue, and the lines arrive later."""
     cluster, leader = scene.cluster, scene.leader()
     scene.fault(*scene.numbers)
     for pipe in _PIPES[cluster].values():
@@ -102,12 +102,12 @@ def log_unread(scene: Scene) -> Iterator[None]:
     yield
     for pipe in _PIPES[cluster].values():
         pipe.resume()
-    scene.wait_logged("handing leadership over", leader)
+    scene.wait_logged("transferring leadership to", leader)
 
 
 @fault("many-watches", gap_s_max=5.0)
 def many_watches(scene: Scene) -> Iterator[None]:
-    "a node gets JSON watches until it refuses one: it continues to serve other requests"
+    """Opens JSON watches on a node until it rejects one. The node must keep serving other requests."""
     node = scene.cluster.nodes[scene.fault(scene.random.choice(scene.numbers))]
     with contextlib.ExitStack() as stack:
         for _ in range(WATCHES_MAX // WATCHES_AT_ONCE):
@@ -129,10 +129,10 @@ def many_watches(scene: Scene) -> Iterator[None]:
 
 @fault("member-rolled-back", sizes=[3], loses_writes=True, tolerates=[CONFLICT])
 def member_rolled_back(scene: Scene) -> Iterator[None]:
-    "a member returns from an old copy and helps to elect a leader: the node with the lost writes reports the conflict"
+    """Restores a member from an old copy, which helps elect a leader. The node with lost writes reports a conflict."""
     cluster, holder = scene.cluster, scene.fault(scene.leader())
     rolled_back, behind = scene.others(holder)
-    cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes vote")
+    cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes can vote")
     cluster.stop(rolled_back)
     copy = shutil.copytree(cluster.nodes[rolled_back].data, cluster.directory / "old-copy")
     cluster.start(rolled_back)
