@@ -1,10 +1,9 @@
-"""Lives: one integer decides all that happens in one. Many of them are a campaign.
+"""Runs deterministic simulations, in which one integer seed decides everything that happens.
 
-    python -m tests.sim.cluster --seeds 1-500      # exit status 1 when a life failed
-    python -m tests.sim.cluster --seed 7           # this one alone, with every event worth a line
+    python -m tests.sim.cluster --seeds 1-500      # exit status 1 if a seed fails
+    python -m tests.sim.cluster --seed 7           # one seed, with its full trace
 
-So do `tests.sim.conntrack`, `tests.sim.haproxy` and others.
-"""
+`tests.sim.conntrack`, `tests.sim.haproxy` and the other simulators have the same options."""
 
 from __future__ import annotations
 
@@ -33,18 +32,18 @@ LINES_SHOWN: Final = 60
 
 @dataclass(slots=True)
 class Lived:
-    """One life, or the sum of several."""
+    """The result of one simulation run, or the sum of several results."""
 
     seeds: int = 0
     seconds: float = 0.0
-    """Virtual."""
+    """Simulated time."""
     events: int = 0
     hash: int = 0
-    """The hash of all events: equal for two runs of one seed."""
+    """Hash of all events. Two runs of the same seed have the same hash."""
     counts: Counter[str] = field(default_factory=Counter)
-    """What happened, and how often. 0: it could have happened."""
+    """Number of occurrences of each kind of event. A count of 0 marks an event that was possible but did not occur."""
     failures: dict[int, str] = field(default_factory=dict)
-    """Seed → what went wrong, with the last events."""
+    """Seed → failure report, including the end of the trace."""
 
     def add(self, other: Lived) -> None:
         self.seeds += other.seeds
@@ -56,26 +55,27 @@ class Lived:
 
 
 class Run(Protocol):
-    """Runs the life of a seed. Raises SimulationFailure."""
+    """A function that runs the simulation of one seed and raises `SimulationFailure` if it fails."""
 
     def __call__(self, seed: int, *, verbose: bool = False) -> Lived: ...
 
 
 class Life(ABC):
-    """One life in virtual time."""
+    """Base class for one simulation run in virtual time."""
 
     about: ClassVar[re.Pattern[str]] = re.compile("(?!)")
-    """Names of connections, clients and the like. A failure that has one is shown without the events of others."""
+    """Matches the names of connections, clients and similar subjects. If a failure mentions a subject, its report omits
+    the trace lines about other subjects."""
 
     def __init__(self, seed: int, *, verbose: bool = False) -> None:
         self.seed, self.world = seed, World(seed, verbose=verbose)
 
     @abstractmethod
     def live(self) -> None:
-        """From the beginning to the end. Raises SimulationFailure."""
+        """Runs the scenario from start to finish. Raises `SimulationFailure` if an invariant is violated."""
 
     def describe(self) -> list[str]:
-        """Lines for the report of a failure."""
+        """Returns additional lines for a failure report."""
         return []
 
     def run(self) -> Lived:
@@ -99,7 +99,7 @@ def _is_about(chosen: set[str], named: set[str]) -> bool:
     return not chosen or not named or bool(chosen & named)
 
 
-# --- many of them
+# --- running many seeds
 
 
 def campaign(
@@ -112,14 +112,14 @@ def campaign(
     until_s: float = inf,
     told: Callable[[Lived], None] = lambda _: None,
 ) -> Lived:
-    """The sum of these lives. It ends early when `failures_max` have failed, or at that time of `time.monotonic()`.
+    """Runs the seeds and returns the sum of their results. Stops early after `failures_max` failures, or when
+    `time.monotonic()` passes `until_s`.
 
-    `twice`: seeds that are run again, and must be the same life. `told`: called with each life that has ended.
-    """
+    Seeds in `repeat_seeds` are run twice and must produce the same hash. `on_result` is called after each run."""
     total, one = Lived(), partial(_one, run, twice)
     with ExitStack() as stack:
         if processes > 1:
-            # Ctrl-C is for this process, which ends the others.
+            # Workers ignore Ctrl-C. The parent process handles it and terminates them.
             pool = get_context("fork").Pool(processes, signal.signal, (signal.SIGINT, signal.SIG_IGN))
             lives: Iterable[Lived] = stack.enter_context(pool).imap_unordered(one, seeds)
         else:
@@ -136,41 +136,42 @@ def _one(run: Run, twice: Container[int], seed: int) -> Lived:
     try:
         life = run(seed)
         if seed in twice and (again := run(seed)).hash != life.hash:
-            raise SimulationFailure(f"seed {seed} is two different lives: {life} and {again}")
+            raise SimulationFailure(f"seed {seed} is not deterministic: got {life}, then {again}")
     except SimulationFailure as failure:
         return Lived(1, failures={seed: str(failure)})
     return life
 
 
-# --- the command line
+# --- command line
 
 
 def parse_seeds(text: str) -> range:
-    """`500` (1 to 500) or `7-9`. Raises ArgumentTypeError."""
+    """Parses a seed range: `500` (1 to 500) or `7-9`. Raises `ArgumentTypeError` if it is invalid or empty."""
     first, dash, last = text.partition("-") if "-" in text else ("1", "-", text)
     if not first.isdigit() or (dash and not last.isdigit()):
-        raise argparse.ArgumentTypeError(f"{text!r}: expected FIRST-LAST, or one number for 1 to that")
+        raise argparse.ArgumentTypeError(f"{text!r}: expected FIRST-LAST, or a single number N for seeds 1 to N")
     seeds = range(int(first), int(last) + 1)
     if not seeds:
-        raise argparse.ArgumentTypeError(f"{text!r}: there is no seed in it")
+        raise argparse.ArgumentTypeError(f"{text!r}: the seed range is empty")
     return seeds
 
 
 def parser_for(name: str, description: str | None = None, *, processes: int = 0) -> argparse.ArgumentParser:
-    """The arguments that `live` needs. `processes`: so many, if the user has no choice."""
-    parser = argparse.ArgumentParser(prog=f"python -m tests.sim.{name}", description=description or f"Lives of {name}.")
-    parser.add_argument("--seeds", type=parse_seeds, default=range(1, 501), metavar="FIRST-LAST", help="or one number")
-    parser.add_argument("--seed", type=int, metavar="N", help="this one alone, with every event worth a line")
+    """Returns a parser for the options that `run_from_args` needs. A nonzero `processes` fixes the number of processes
+    and omits `--processes`."""
+    parser = argparse.ArgumentParser(prog=f"python -m tests.sim.{name}", description=description or f"Run the {name} simulation.")
+    parser.add_argument("--seeds", type=parse_seeds, default=range(1, 501), metavar="FIRST-LAST", help="range of seeds, or N for seeds 1 to N")
+    parser.add_argument("--seed", type=int, metavar="N", help="run only this seed and print its full trace")
     parser.set_defaults(processes=processes)
     if not processes:
         parser.add_argument("--processes", type=int, default=os.cpu_count() or 1, metavar="N")
-    parser.add_argument("--failures", type=int, default=5, metavar="N", help="stop after so many (default 5)")
-    parser.add_argument("--minutes", type=float, default=inf, metavar="N", help="stop after so many")
+    parser.add_argument("--failures", type=int, default=5, metavar="N", help="stop after this many failures (default 5)")
+    parser.add_argument("--minutes", type=float, default=inf, metavar="N", help="stop after this many minutes")
     return parser
 
 
 def live(name: str, run: Run, chosen: argparse.Namespace) -> int:
-    """Runs the chosen lives, and shows what they had. The exit status."""
+    """Runs the seeds selected on the command line, prints the results and returns the exit status."""
     if chosen.seed is not None:
         try:
             print(run(chosen.seed, verbose=True))
@@ -196,13 +197,13 @@ def main(name: str, run: Run) -> int:
 
 
 def _say_failures(life: Lived) -> None:
-    """Prints a failed seed as soon as it is known, because a campaign may run for hours."""
+    """Prints each failed seed immediately, because a range of seeds can take hours."""
     for seed, failure in life.failures.items():
         print(f"seed {seed}: {failure.splitlines()[-1]}", flush=True)
 
 
 def show(name: str, total: Lived) -> None:
-    console, table = Console(), Table("what", "figure", title=f"lives of {name}")
+    console, table = Console(), Table("metric", "value", title=f"{name} simulation")
     table.add_row("seeds", f"{total.seeds:,}")
     table.add_row("simulated hours", f"{total.seconds / 3600:,.1f}")
     for what, times in sorted(total.counts.items()):
@@ -214,4 +215,4 @@ def show(name: str, total: Lived) -> None:
         console.print(failure, markup=False, highlight=False, soft_wrap=True)
     if total.failures:
         seeds = ", ".join(map(str, sorted(total.failures)))
-        console.print(f"FAILED: {seeds}. Again, with all its events: python -m tests.sim.{name} --seed N")
+        console.print(f"FAILED: {seeds}. To reproduce with a full trace: python -m tests.sim.{name} --seed N")

@@ -1,10 +1,9 @@
-"""Virtual time: one queue of events, and one source of chance.
+"""A discrete-event scheduler with virtual time, one event queue and one seeded random generator.
 
-Contract: the run is a function of the seed. Everything that happens is an event of this queue; events of one moment
-happen in the order in which they were put. An event belongs to a host (or to nobody): while it runs, `World.current` is
-that host, and `monotonic()` is that host's clock. What belongs to a host that crashed meanwhile does not happen;
-what belongs to one that is paused happens when it goes on.
-"""
+A run is a function of its seed. Everything that happens is an event in the queue, and events with the same time run in
+the order in which they were scheduled. An event may belong to a host. While it runs, `Scheduler.current_host` is that
+host and `monotonic()` reads that host's clock. The events of a host that has crashed are dropped, and those of a paused
+host are deferred until it resumes."""
 
 from __future__ import annotations
 
@@ -19,41 +18,43 @@ from typing import Any, Final, Protocol, TypeVar
 from zlib import crc32
 
 TRACE_LINES_MAX: Final = 400
-"""The last lines of the trace are kept, to explain a failure."""
+"""Number of recent trace lines that are kept for failure reports."""
 EVENTS_MAX: Final = 500_000
-"""The limit of one run, which has some thousands: more is a storm, such as two nodes that answer each other forever."""
+"""Maximum number of events in one run, which normally has a few thousand. Exceeding it indicates a livelock, such as
+two nodes that respond to each other indefinitely."""
 LOOK_S: Final = 0.05
-"""The time between two calls of `stop` in `run_until` (virtual seconds)."""
+"""Interval between calls of `stop` in `run_until`, in virtual seconds."""
 EPOCH_NS: Final = 1_700_000_000_000_000_000
-"""The virtual wall clock's beginning."""
+"""Initial value of the virtual wall clock."""
 GARBAGE_THRESHOLD: Final = 200_000
-"""Objects between two looks for cycles: a life leaves few, and looking costs a tenth of its time."""
+"""Number of allocations between garbage collections. A run creates few cycles, and collection would cost a tenth of its
+time."""
 
 
 T = TypeVar("T")
 
 
 class Place(Protocol):
-    """A machine, as the queue sees it."""
+    """The state of a simulated host that the scheduler needs."""
 
     name: str
     life: int
-    """Grows with each start: events for a former life do not happen."""
+    """Incremented for each restart. Events scheduled for an earlier generation are dropped."""
     paused: bool
     rate: float
-    """The speed of its monotonic clock, against true time."""
+    """Speed of the host's monotonic clock relative to true time."""
     offset: float
     wall_ns: int
-    """How far its wall clock is off."""
+    """Offset of the host's wall clock from true time."""
     stash: list[tuple[str, Callable[[], object]]]
 
 
 class SimulationFailure(AssertionError):
-    """Something that must never happen did."""
+    """An invariant was violated during a simulation."""
 
 
 class Handle:
-    """Cancels one event; the asyncio.TimerHandle of the simulated loop."""
+    """A handle for canceling one event, like `asyncio.TimerHandle`."""
 
     __slots__ = ("_cancelled", "_number")
 
@@ -66,46 +67,47 @@ class Handle:
 
 
 class World:
-    """See the module."""
+    """Runs the events of one simulation in virtual time, and owns its random generator, trace and counters."""
 
     def __init__(self, seed: int, *, verbose: bool = False) -> None:
         self.seed = seed
         self.random = real_random.Random(seed)
         self.chance = self.random.random
         self.now = 0.0
-        """Seconds."""
+        """True virtual time, in seconds."""
         self.current: Place | None = None
         self.events = 0
         self.hash = 0
-        """The hash of all events, in order: equal for two runs of one seed."""
+        """Hash of all events in order. Two runs of the same seed have the same hash."""
         self.verbose = verbose
         self.trace: deque[str] = deque(maxlen=TRACE_LINES_MAX)
         self.after_event: Callable[[Any], None] = lambda _place: None
         self.counts: dict[str, int] = {}
-        """Kind of event → how often it happened, so that a report can tell which faults a run had."""
+        """Kind of event → number of occurrences, so that a report can show which faults a run injected."""
         self.raft: dict[str, Any] = {}
-        """Raft options of all nodes here; they override the nodes' configuration."""
+        """Raft options that override the configuration of every simulated node."""
         self.loops: list[Any] = []
-        """The `loop.VirtualLoop` of each life of each host."""
+        """The `loop.VirtualLoop` of every generation of every host."""
         self._queue: list[tuple[float, int, Place | None, int, str, Callable[[], object]]] = []
         self._cancelled: set[int] = set()
         self._number = 0
 
     def at(self, delay: float, place: Place | None, what: str, act: Callable[[], object]) -> None:
-        """`act` happens after `delay` seconds of true time, unless `place` crashes before."""
+        """Schedules `callback` after `delay` seconds of true time. The event is dropped if `host` crashes before
+        then."""
         self._number = number = self._number + 1
         when = self.now + delay if delay > 0.0 else self.now
         heappush(self._queue, (when, number, place, place.life if place is not None else 0, what, act))
 
     def handle(self) -> Handle:
-        """The handle of the event that was put last."""
+        """Returns a handle for the most recently scheduled event."""
         return Handle(self._cancelled, self._number)
 
     def count(self, what: str, times: int = 1) -> None:
         self.counts[what] = self.counts.get(what, 0) + times
 
     def note(self, text: str) -> None:
-        """A line of the trace; part of the hash."""
+        """Appends a line to the trace and includes it in the hash of the run."""
         self.hash = crc32(text.encode(), self.hash)
         line = f"{self.now:10.4f} {self.current.name if self.current else '-':8} {text}"
         self.trace.append(line)
@@ -113,8 +115,8 @@ class World:
             print(line)
 
     def run_until(self, time: float, stop: Callable[[], bool] | None = None) -> None:
-        """Runs the events that are due until `time` (seconds), or until `stop()` is true, which is checked every
-        `LOOK_S`."""
+        """Runs the events that are due by `time` (in seconds). Returns early if `stop()`, which is polled every
+        `STOP_POLL_INTERVAL_S`, is true."""
         if stop is None:
             self._run_to(time)
             return
@@ -140,8 +142,9 @@ class World:
     def _happen(self, place: Place | None, number: int, act: Callable[[], object]) -> None:
         self.events += 1
         if self.events > EVENTS_MAX:
-            raise SimulationFailure(f"a storm: more than {EVENTS_MAX} events")
-        # Numbers only, so that every process comes to the same; an event's number stands for what put it there.
+            raise SimulationFailure(f"probable livelock: more than {EVENTS_MAX} events")
+        # Hash only numbers, whose hashes are the same in every process. The sequence number identifies the event's
+        # cause.
         self.hash = hash((self.hash, self.now, number))
         before, self.current = self.current, place
         try:
@@ -152,7 +155,7 @@ class World:
             self.current = before
 
     def fail(self, error: BaseException) -> None:
-        """Fails the run with the error of a task: nobody awaits the task itself."""
+        """Fails the run with the error of a task, which would otherwise be lost because nothing awaits the task."""
 
         def end() -> None:
             raise SimulationFailure(f"{error!r}") from error
@@ -160,12 +163,12 @@ class World:
         self.at(0.0, None, "failure", end)
 
     def run_now(self, place: Place | None, what: str, act: Callable[[], object]) -> None:
-        """Runs `act` at this moment, as an event of `place`."""
+        """Runs `callback` immediately as an event of `host`."""
         self._number += 1
         self._happen(place, self._number, act)
 
     def seen_by(self, place: Place, look: Callable[[], T]) -> T:
-        """Calls `look` with that host's clocks."""
+        """Calls `function` with the clocks of `host` and returns its result."""
         before, self.current = self.current, place
         try:
             return look()
@@ -173,13 +176,13 @@ class World:
             self.current = before
 
     def resume(self, place: Place) -> None:
-        """The paused host goes on: what waited for it happens now, in order."""
+        """Resumes a paused host and reschedules its deferred events in their original order."""
         place.paused = False
         stash, place.stash = place.stash, []
         for what, act in stash:
             self.at(0.0, place, what, act)
 
-    # --- what the nodes see
+    # --- clocks of the nodes
 
     def monotonic(self) -> float:
         place = self.current
@@ -195,14 +198,15 @@ class World:
 
 
 class _Active:
-    """The world that the nodes of this process live in: one at a time."""
+    """Holds the scheduler that the nodes in this process use. Only one can be active at a time."""
 
     world: World | None = None
 
 
 @contextmanager
 def entered(world: World) -> Iterator[None]:
-    """Within it, nodes and agents of this process live in `world`. They log nothing, unless it is verbose."""
+    """Makes the nodes and agents in this process use `scheduler` within the context. Suppresses their logging unless
+    the scheduler is verbose."""
     chance, disabled, threshold = real_random.getstate(), logging.root.manager.disable, gc.get_threshold()
     real_random.seed(world.seed)
     gc.set_threshold(GARBAGE_THRESHOLD)
@@ -214,14 +218,14 @@ def entered(world: World) -> Iterator[None]:
     finally:
         _Active.world = None
         for loop in world.loops:
-            loop.bury()
+            loop.close_pending_tasks()
         logging.disable(disabled)
         gc.set_threshold(*threshold)
         real_random.setstate(chance)
 
 
 def current_host() -> Any:
-    """The `Host` whose event is happening."""
+    """Returns the `Host` whose event is running."""
     world = _Active.world
     assert world is not None
     assert world.current is not None

@@ -1,4 +1,4 @@
-"""The file in which an agent leaves notes for the next one on its host."""
+"""An in-memory fake of the state file that an agent leaves for its successor on the same host."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 class Kept:
-    """Implements `agents.notes.Notes`. It lasts until the host is switched off."""
+    """An in-memory agent state file, whose content lasts until the simulated host is powered off."""
 
     text = "{}"
 

@@ -1,1 +1,1 @@
-"""A deterministic simulator: real nodes under a virtual clock, a simulated network and simulated disks."""
+"""A deterministic simulator that runs real nodes with a virtual clock, a simulated network and simulated disks."""

@@ -1,4 +1,4 @@
-"""`python -m tests.sim.cluster`: lives of clusters; see `tests/sim/runner.py`."""
+"""`python -m tests.sim.cluster`: runs cluster simulations. The options are those of `tests/sim/runner.py`."""
 
 from __future__ import annotations
 

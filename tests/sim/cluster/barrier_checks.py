@@ -1,4 +1,5 @@
-"""Checks writes with `until="applied:dc2"`: when the wait ends, the other datacenter has the written flows."""
+"""Checks writes with `until="applied:dc2"`: when the wait completes, the remote datacenter must have the written
+flows."""
 
 from __future__ import annotations
 
@@ -15,12 +16,13 @@ if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
 
 OFTEN: Final = 0.3
-"""The share of writes that are waited for."""
+"""Fraction of writes that are followed by a barrier."""
 WAIT_S: Final = 5.0
 
 
 class Until:
-    """The check for the writes of one cluster."""
+    """Waits for a sample of one cluster's writes to reach another datacenter, and checks that they are present
+    there."""
 
     def __init__(self, rules: LinkRules, hosts: list[Host]) -> None:
         self._here, self._hosts = rules, hosts
@@ -39,11 +41,11 @@ class Until:
         def done(future: Future[ReadPoint]) -> None:
             if future.cancelled() or future.exception() is not None or clusters.get(name) is not there:
                 return
-            world.count("another datacenter is known to have a write")
+            world.count("write barriers completed")
             kept = self._here.kept(index, puts)
             if not there.has(self._here.datacenter, future.result().index, kept):
-                what = f"{name} says that it has what {self._here.datacenter} wrote at {index}, and has not"
+                what = f"{name} confirmed the write of {self._here.datacenter} at index {index}, but does not have its flows"
                 world.fail(SimulationFailure(what))
 
-        # It is refused where the link is down.
+        # The request is rejected if the link is down.
         host.ask("until", lambda: host.node.links.wait_reached(name, index, timeout_s=WAIT_S).add_done_callback(done))

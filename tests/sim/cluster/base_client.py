@@ -1,8 +1,8 @@
-"""The base of all clients: one call after the other, each through any node, tried again where that is safe.
+"""Base class for simulated clients, which make one call at a time through random nodes and retry where that is safe.
 
-A client with a session tries again elsewhere, under the same name, when it does not know the outcome; one without does
-not. A call that every try refused (`Unavailable`, a full buffer) counts as never having happened.
-"""
+If the outcome of a write is unknown, a client with a session retries it with the same request ID, and a client without
+one does not retry. A call whose attempts were all rejected (`Unavailable`, a full buffer) is treated as never
+executed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 TRIES_MAX: Final = 12
 TRY_TIMEOUT_S: Final = 1.5
-"""The timeout of a try, for the client and for its node."""
+"""Timeout of one attempt, on both the client and the node."""
 
 
 class Tally:
@@ -35,7 +35,7 @@ Request = Callable[["Host", SessionRef | None], Future[Any]]
 
 
 class Caller(ABC):
-    """See the module."""
+    """A simulated client that makes one call at a time, with a random delay between calls."""
 
     def __init__(self, world: World, number: int, hosts: Callable[[], list[Host]], tally: Tally) -> None:
         self.world = world
@@ -50,28 +50,30 @@ class Caller(ABC):
         self.stopped = False
         self.idle = True
         self.only: Host | None = None
-        """Ask this node alone."""
+        """If set, all requests are sent to this host."""
         self._try = 0
         self._rest = 0
         self.rest()
 
     @abstractmethod
     def call(self) -> None:
-        """Begin a call of its own choice."""
+        """Starts a random call."""
 
     def stop(self) -> None:
-        """No more calls of its own; those that it is told to do, it does without a pause."""
+        """Stops making random calls. Calls that are requested explicitly still run, with almost no delay between
+        them."""
         self.stopped = True
         self._pause = 0.001
 
     def rest(self) -> None:
-        """The call has ended; another follows after a while."""
+        """Schedules the next call after a random delay."""
         self._rest += 1
         this = self._rest
         self.world.at(self.world.random.expovariate(1 / self._pause), None, "client", lambda: self._next(this))
 
     def busy(self) -> None:
-        """Gives the client a call from outside, in place of the one that it would have begun after its rest."""
+        """Cancels the next scheduled call and marks the client as busy, so that an explicitly requested call can run
+        instead."""
         self._rest += 1
         self.idle = False
 
@@ -97,7 +99,7 @@ class Caller(ABC):
         self.idle = False
         self.ask(lambda host: host.node.propose(Kind.SESSION_OPEN, b"", session=SessionRef(session, 0)), opened)
 
-    def name(self) -> SessionRef | None:
+    def next_request_id(self) -> SessionRef | None:
         if not self._session:
             return None
         self._seq += 1
@@ -115,17 +117,19 @@ class Caller(ABC):
         rules: int = 0,
         fine: tuple[type[RocinanteError], ...] = (),
     ) -> None:
-        """Begins a write whose command is made from the node that takes it, once the cluster has these `rules`."""
+        """Starts a write whose command is built on the receiving node. The write is rejected until that node has
+        reached `min_cluster_version`."""
 
         def request(host: Host, name: SessionRef | None) -> Future[Any]:
             if host.node.state.rules.number < rules:
-                raise Unavailable("the cluster has not moved on yet")
+                raise Unavailable("the required cluster version is not active yet")
             return host.node.propose(kind, body(host), session=name, timeout_s=TRY_TIMEOUT_S)
 
         Attempt(self, request, ended, fine=fine).begin()
 
     def ask(self, request: Callable[[Host], Future[Any]], then: Callable[[object], None]) -> None:
-        """Put a request to some node; `then` is called once: with the result, an error, or None for silence."""
+        """Sends a request to a node. Calls `on_response` exactly once, with the result, an error, or None on
+        timeout."""
         world = self.world
         self._try += 1
         this = self._try
@@ -156,8 +160,10 @@ class Caller(ABC):
 
 
 class Attempt:
-    """A call with all its tries, each of them a `request`. `ended` takes the node's answer; so it does with errors that
-    are `fine`. `given_up`: the call has ended without an answer, and whether it may have happened."""
+    """One client call, including its retries. Each attempt invokes `request`.
+
+    `on_result` receives the node's response, or an error of a type in `expected_errors`. `on_abandoned` is called if
+    the call ends without a response, with a flag that is true if it may have been executed."""
 
     def __init__(
         self,
@@ -174,7 +180,7 @@ class Attempt:
         self._reads = reads
         self._tries = 0
         self._unknown = False
-        self._name = None if reads else caller.name()
+        self._name = None if reads else caller.next_request_id()
 
     def begin(self) -> None:
         self._tries += 1
@@ -196,7 +202,7 @@ class Attempt:
             self._unknown = True
             self._again()
         else:
-            raise SimulationFailure(f"an answer that nobody expected: {result!r}")
+            raise SimulationFailure(f"unexpected response: {result!r}")
 
     def _again(self) -> None:
         repeatable = self._name is not None or self._reads
@@ -216,7 +222,8 @@ class Attempt:
 
 
 def read_then(host: Host, look: Callable[[], object]) -> Future[Any]:
-    """Gets a read point and then reads the state, as `services/` does: the state may be newer than the point."""
+    """Obtains a read point and then reads the state, as the API handlers do. The state may be newer than the read
+    point."""
     result: Future[Any] = Future()
 
     def reached(point: Future[ReadPoint]) -> None:

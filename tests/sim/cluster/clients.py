@@ -1,4 +1,4 @@
-"""Clients of the keys, which record their calls and the answers, and watchers of all keys."""
+"""Key-value clients that record their calls for the linearizability check, and watchers of all keys."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
 
 
 class History(Tally):
-    """All calls of the key clients, by key, and the highest revision and index that a client was told."""
+    """The calls of all key clients by key, and the highest revision and index returned to any client."""
 
     def __init__(self) -> None:
         super().__init__()
         self.operations: dict[bytes, list[Operation]] = {}
         self.revision = 0
-        """The highest revision in any answer so far: a call that begins later must not see a lower one."""
+        """Highest revision in any response so far. A call that starts later must not observe a lower one."""
         self.index = 0
-        """The highest index that an answer has shown to be applied (flow clients)."""
+        """Highest applied index that a response to a flow client has shown."""
 
     def add(self, key: bytes, operation: Operation) -> None:
         self.operations.setdefault(key, []).append(operation)
@@ -45,8 +45,10 @@ class History(Tally):
 
 
 class KeyClient(Caller):
-    """Gets, puts, compares and swaps, and deletes. A write that every try refused counts as never having happened: if
-    it is seen later, the history is not linearizable."""
+    """A client that gets, puts, compares-and-swaps and deletes keys.
+
+    A write whose attempts were all rejected is treated as never executed, so the history is not linearizable if its
+    value appears later."""
 
     def __init__(
         self, world: World, number: int, hosts: Callable[[], list[Host]], history: History, keys: list[bytes]
@@ -54,7 +56,7 @@ class KeyClient(Caller):
         super().__init__(world, number, hosts, history)
         self.history = history
         self.known: dict[bytes, bytes | None] = {}
-        """The last value that it saw of each key."""
+        """The last value that this client observed for each key."""
         self._keys = keys
         self._written = 0
 
@@ -63,7 +65,7 @@ class KeyClient(Caller):
         self.do(random.choice(self._keys), random.choices(("get", "put", "cas", "delete"), (4, 3, 2, 0.3))[0])
 
     def do(self, key: bytes, verb: str) -> None:
-        """Begin a call; `idle` says when it has ended."""
+        """Starts the given operation on a key. `idle` becomes true when it has finished."""
         self.busy()
         self._written += 1
         value = b"%d-%d" % (self.number, self._written) if verb in ("put", "cas") else None
@@ -104,8 +106,7 @@ class _KeyCall:
             wrote = bool(response.deleted)
         if revision < self._revision or (wrote and revision == self._revision):
             raise SimulationFailure(
-                f"client {self._client.number}: {self._call} on {self._key!r} has revision {revision}, but "
-                f"{self._revision} was told to somebody before it began"
+                f"client {self._client.number}: {self._call} on {self._key!r} returned revision {revision}, but revision {self._revision} was returned before the call started"
             )
         self._history.revision = max(self._history.revision, revision)
         self._learn(output)
@@ -113,13 +114,13 @@ class _KeyCall:
 
     def _learn(self, output: Hashable) -> None:
         if self._call.verb == "get":
-            self._client.known[self._key] = output  # type: ignore[assignment]  # of a get: bytes or None
+            self._client.known[self._key] = output  # type: ignore[assignment]  # a get returns bytes or None
         elif self._call.verb != "cas" or output:
             self._client.known[self._key] = self._call.value  # type: ignore[assignment]  # bytes or None
 
 
 def request_of(key: bytes, call: Call) -> tuple[Kind, bytes]:
-    """The command that carries a call out."""
+    """Returns the kind and body of the command that executes a write call."""
     value = call.value if isinstance(call.value, bytes) else b""
     put = rpc_pb2.PutRequest(key=key, value=value)
     if call.verb == "put":
@@ -131,7 +132,8 @@ def request_of(key: bytes, call: Call) -> tuple[Kind, bytes]:
         compare.target, compare.value = rpc_pb2.Compare.VALUE, call.expected
     else:
         compare.target, compare.version = rpc_pb2.Compare.VERSION, 0
-    # It also moves a mark between two keys. So most of these transactions delete a range and write something else.
+    # Also move a marker between two keys, so that most of these transactions combine a range deletion with other
+    # writes.
     marks = [key + b"/%d" % ((value[-1] + number) % 2) for number in range(2)]
     gone = rpc_pb2.DeleteRangeRequest(key=marks[0], range_end=marks[0] + b"\0")
     operations = [
@@ -144,17 +146,18 @@ def request_of(key: bytes, call: Call) -> tuple[Kind, bytes]:
 
 
 LOOK_S: Final = 0.5
-"""How often a watcher looks whether its node is still there."""
+"""Interval at which a watcher checks that its node is still running."""
 SLOW_S: Final = 1.0
 
 
 async def _at_once(function: Callable[..., Any], *arguments: Any, **_: bool) -> Any:
-    """In place of `Calls.offload` and `Calls.read_keys`: there are no threads here."""
+    """Calls `function` directly. Replaces `Calls.offload` and `Calls.read_keys`, because the simulator has no
+    threads."""
     return function(*arguments)
 
 
 class _Stream:
-    """One stream, on the side of the node."""
+    """The server side of one watch stream."""
 
     def __init__(self, watcher: KeyWatcher, host: Host, start_revision: int) -> None:
         self._watcher, self._host = watcher, host
@@ -171,10 +174,10 @@ class _Stream:
             leader=leader,
             offload=_at_once,
             read_keys=_at_once,
-            keyring=AccessKeyring(),
-            loss=self.loss,
+            policy_store=AccessKeyring(),
+            leader_loss=self.loss,
         )
-        call: Any = SimpleNamespace(write_bytes=self._write, by_now=lambda: ANYBODY, metadata=(MOVES,))
+        call: Any = SimpleNamespace(write_bytes=self._write, current_principal=lambda: ANYBODY, metadata=(MOVES,))
         stream = service._Stream(calls, call, Parking(host.node))
         create = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=self._start_revision)
         stream._requests.put_nowait(rpc_pb2.WatchRequest(create_request=create))
@@ -182,7 +185,7 @@ class _Stream:
             while await stream.turn():
                 pass
         except RocinanteError:
-            self._watcher.ended(self)  # not ready, or the node stops: the client sees that the stream has ended
+            self._watcher.ended(self)  # the node is not ready or is stopping, so the client sees the stream close
         except Exception as error:
             host.world.fail(error)
             raise
@@ -192,7 +195,7 @@ class _Stream:
     async def _write(self, message: bytes) -> None:
         world, watcher = self._host.world, self._watcher
         response = rpc_pb2.WatchResponse.FromString(message)
-        self._told = max(self._told, world.now + 0.0001 + world.chance() * 0.002)  # in order, as TCP does
+        self._told = max(self._told, world.now + 0.0001 + world.chance() * 0.002)  # preserve order, as TCP does
         world.at(self._told - world.now, None, "event", lambda: watcher.heard(self, response))
         if world.chance() < watcher.slow:
             await asyncio.sleep(SLOW_S)
@@ -202,16 +205,16 @@ class _Stream:
 
 
 class KeyWatcher:
-    """Watches all keys by the real `server/api/grpc/etcd/watch.py`, on its host's loop: every event once, in order.
+    """Watches all keys through the real etcd watch service, and checks that every event arrives once and in order.
 
-    A watcher goes on at another node, from the revision behind its last event, when its node is gone; where the history
-    is compacted it must be told so, and goes on behind it. Some watchers are slow to read.
-    """
+    The stream runs on its host's event loop. If the node stops, the watcher resumes on another node from the revision
+    after its last event. If that revision is compacted, the watcher must be notified, and resumes after the compacted
+    revision. Some watchers read slowly."""
 
     def __init__(self, world: World, hosts: Callable[[], list[Host]], oracle: Oracle) -> None:
         self._world, self._hosts, self._oracle = world, hosts, oracle
         self.next_revision = world.random.choice((0, 2))
-        """The first that it was not told of; 0: from now on."""
+        """The first revision that has not been received, or 0 to start at the current revision."""
         self.slow = world.random.choice((0.0, 0.0, 0.3))
         self._stream: _Stream | None = None
         self._host: Host | None = None
@@ -261,11 +264,11 @@ class KeyWatcher:
         compacted = response.compact_revision
         if compacted:
             if compacted < self.next_revision:
-                raise SimulationFailure(f"a watch from {self.next_revision} is told that {compacted} is compacted")
-            self._world.count("watch told that its revision is compacted")
+                raise SimulationFailure(f"a watch from revision {self.next_revision} was canceled by a compaction at the earlier revision {compacted}")
+            self._world.count("watches canceled by compaction")
             self.next_revision = compacted + 1
         else:
-            raise SimulationFailure(f"a watch from {self.next_revision} is canceled, though nothing is compacted")
+            raise SimulationFailure(f"a watch from revision {self.next_revision} was canceled without a compaction")
         self._end()
 
     def _take(self, response: rpc_pb2.WatchResponse) -> None:
@@ -276,7 +279,7 @@ class KeyWatcher:
             told = tuple((event.type, bytes(event.kv.key), bytes(event.kv.value)) for event in events[: len(known)])
             if revision != self.next_revision or told != known:
                 raise SimulationFailure(
-                    f"a watch that has {self.next_revision - 1} is told of {revision}: {told}; there is {known}"
+                    f"a watch at revision {self.next_revision - 1} received revision {revision} with events {told}, expected {known}"
                 )
             self.next_revision += 1
             del events[: len(known)]

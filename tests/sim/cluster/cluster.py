@@ -1,4 +1,4 @@
-"""One datacenter's cluster: its machines, its clients, its faults, and its end."""
+"""The simulated cluster of one datacenter, with its hosts, clients, fault schedule and final checks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.sim.scheduler import World
 
 
 class Cluster:
-    """See the module."""
+    """A simulated cluster: owns the hosts, network, oracle, clients and fault schedule of one datacenter."""
 
     def __init__(self, world: World, drawn: Drawn) -> None:
         self.world = world
@@ -38,7 +38,7 @@ class Cluster:
             self.oracle.states.leases = LeaseModel()
         self.hosts: list[Host] = []
         self.base = 1
-        """The index that all begin with."""
+        """The log index at which all nodes are bootstrapped."""
         self.history = History()
         self.members = Members(self)
         self.storm = Storm(self, drawn.storm_s)
@@ -57,10 +57,10 @@ class Cluster:
             f"faults for {drawn.storm_s:g} s: {', '.join(self.storm.kinds)}"
         )
 
-    # --- machines
+    # --- hosts
 
     def controller(self, number: int) -> Controller:
-        """The address of a machine that joins later."""
+        """Returns the configuration of a node that joins later."""
         controller = Controller(f"node{number}", "127.0.0.1", 35000 + number, 8000 + number)
         return named(controller) if self.drawn.names else controller
 
@@ -74,7 +74,7 @@ class Cluster:
         return host
 
     def retire(self, host: Host) -> None:
-        """It was removed from the cluster: the operator switches it off."""
+        """Powers off a host that was removed from the cluster, as an operator would."""
         if not host.gone:
             host.gone = True
             self.world.note(f"{host.name} is out, and switched off")
@@ -82,11 +82,11 @@ class Cluster:
                 host.crash()
 
     def may_lose(self, host: Host) -> bool:
-        """Whether a host may lose its data: the nodes that still have all they ever acknowledged must stay a majority.
+        """Returns whether a host may lose its data. The nodes that still have everything they acknowledged must remain
+        a majority.
 
-        It may not before the cluster has begun on all nodes: members without data, and one that lost its data, would
-        take each other for a new cluster (ARCHITECTURE, caveats).
-        """
+        No data may be lost until all nodes are bootstrapped: members without data and one that lost its data would
+        together form a new cluster (ARCHITECTURE, caveats)."""
         here = [other for other in self.hosts if not other.gone]
         lacking = [other for other in here if other is not host and other.storage.catching_up]
         voters = self.oracle.rules.config.voters
@@ -100,7 +100,7 @@ class Cluster:
         )
 
     def pending_changes(self) -> list[Entry]:
-        """Membership changes that are not committed: those in any log, and those that a leader has not written yet."""
+        """Returns the uncommitted membership changes in any log, including those that a leader has not written yet."""
         index = self.oracle.rules.index
         found = self.oracle.matching.pending(index)
         for host in self.hosts:
@@ -110,14 +110,15 @@ class Cluster:
         return found
 
     def reachable(self) -> list[Host]:
-        """All, where all are gone: a client goes on asking for a while."""
+        """Returns the hosts that are not retired, or all hosts if none remains, since clients keep sending requests for
+        a while."""
         return [host for host in self.hosts if not host.gone] or self.hosts
 
     def state(self) -> str:
         rows = []
         for host in self.hosts:
             if not host.up:
-                rows.append(f"{host.name}: {'gone' if host.gone else 'down'}")
+                rows.append(f"{host.name}: {'retired' if host.gone else 'down'}")
                 continue
             core = host.core
             rows.append(
@@ -129,10 +130,10 @@ class Cluster:
             )
         return "\n".join(rows)
 
-    # --- its life
+    # --- phases of a run
 
     def begin(self) -> None:
-        """The machines start, and the clients."""
+        """Starts the hosts and the clients."""
         for controller in self.config.controllers:
             self.add_host(controller)
         for host in self.hosts:
@@ -140,7 +141,7 @@ class Cluster:
         self._begin_clients()
 
     def begin_storm(self) -> None:
-        """Begins the faults."""
+        """Starts injecting faults."""
         self.storm.begin(self._acts())
         if self.drawn.hung_disks:
             self.storm.add("hung disk", self.storm.on_one(DiskFaults(self.storm).hang))
@@ -148,8 +149,8 @@ class Cluster:
 
     def _acts(self) -> Acts:
         return {
-            **ProcessFaults(self.storm).acts(),
-            **NetworkFaults(self.storm).acts(),
+            **ProcessFaults(self.storm).fault_actions(),
+            **NetworkFaults(self.storm).fault_actions(),
             **DiskFaults(self.storm).acts(),
             **self.members.acts(),
             "transfer": self.storm.on_one(self._transfer),
@@ -157,21 +158,21 @@ class Cluster:
         }
 
     def calm_down(self) -> None:
-        """Nothing more goes wrong, and the clients do nothing more of their own."""
+        """Stops injecting faults, and stops the random calls of the clients."""
         self.storm.stop()
         for client in self.clients:
             client.stop()
 
     def end(self) -> None:
-        """Heals the cluster, and checks that it kept its promises. Raises SimulationFailure."""
+        """Heals the cluster and runs the final checks. Raises `SimulationFailure` if one fails."""
         Ending(self).run()
 
     def count(self) -> None:
-        """Adds up what the clients have done."""
+        """Adds the statistics of the clients and models to the scheduler's counters."""
         tally, states = self.history, self.oracle.states
-        counts = {"calls done": tally.done, "calls of unknown outcome": tally.unknown, "calls refused": tally.refused}
-        counts |= {"calls tried again": tally.retries, "entries committed": len(self.oracle.committed)}
-        counts |= {"flows expired": states.flows.expired, "leases ended": states.leases.ended if states.leases else 0}
+        counts = {"calls completed": tally.done, "calls with unknown outcome": tally.unknown, "calls rejected": tally.refused}
+        counts |= {"calls retried": tally.retries, "entries committed": len(self.oracle.committed)}
+        counts |= {"flows expired": states.flows.expired, "leases expired": states.leases.ended if states.leases else 0}
         for what, times in counts.items():
             self.world.count(what, times)
 
@@ -198,7 +199,7 @@ class Cluster:
         numbers = range(1, self.drawn.lease_clients + 1)
         return [LeaseClient(self.world, number, self.reachable, self.history, leases) for number in numbers]
 
-    # --- what operators do, besides the membership
+    # --- operator actions other than membership changes
 
     def _transfer(self, host: Host) -> None:
         to = self.world.random.choice([0, *self.storm.ids()])

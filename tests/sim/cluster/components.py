@@ -1,4 +1,4 @@
-"""The parts of a simulated node: the product's own, with every thread turned into events of its host."""
+"""The components of a simulated node: the product's own classes, with every thread replaced by events of its host."""
 
 from __future__ import annotations
 
@@ -35,19 +35,20 @@ if TYPE_CHECKING:
 
 
 class CheckedStateMachine(StateMachine):
-    """Tells the oracle of every entry, and which of its commands were carried out (and not answered from memory)."""
+    """A state machine that reports every applied entry to the oracle, with the commands that were executed rather than
+    served from the session cache."""
 
     def __init__(self, keys: KeySource | None = None) -> None:
         super().__init__(keys)
         self._carried: Carried = []
         self._name = (0, 0)
         self._bodies: dict[tuple[int, int], tuple[int, bytes]] = {}
-        """The commands of the present entry."""
+        """The commands of the current entry, by session and sequence number."""
         self._listen()
 
     def _listen(self) -> None:
         applier: Any = self._applier
-        carry_out, result_of, keep_all = applier._command, applier._result, applier._state.sessions.keep_all
+        carry_out, result_of, keep_all = applier._execute_in_session, applier._execute_command, applier._state.sessions.cache_outcomes
 
         def command(command: Command) -> object:
             self._name = (command.session, command.seq)
@@ -60,14 +61,14 @@ class CheckedStateMachine(StateMachine):
             return made
 
         def keep(session: int, seq: int, ack: int, now_ms: int, outcomes: Sequence[bytes]) -> None:
-            """Writes of single keys at the beginning of an entry are carried out together."""
+            """Records the single-key writes at the start of an entry, which are executed as one batch."""
             for number, outcome in enumerate(outcomes, seq):
                 kind, body = self._bodies[session, number]
                 if not isinstance(found := decoded(outcome), RocinanteError):
                     self._carried.append((session, number, kind, body, found))
             keep_all(session, seq, ack, now_ms, outcomes)
 
-        applier._command, applier._result, applier._state.sessions.keep_all = command, result, keep
+        applier._execute_in_session, applier._execute_command, applier._state.sessions.cache_outcomes = command, result, keep
 
     def apply(self, index: int, term: int, data: bytes) -> Applied:
         try:
@@ -94,7 +95,7 @@ class CheckedStateMachine(StateMachine):
 
 
 class SimApply(Apply):
-    """The thread `apply`: one item an event, some time after it was put."""
+    """Simulates the `apply` thread. Each queued item is processed by one event after a random delay."""
 
     def start(self) -> None:
         return
@@ -121,8 +122,8 @@ class SimApply(Apply):
 
 
 class SimKeyWriter(KeyWriter):
-    """The thread `keys`: a turn is an event, some time after there is work. It may come late, or never before a
-    crash."""
+    """Simulates the `keys` thread. Each iteration is an event that runs after a random delay, so a crash may come
+    first."""
 
     def __init__(self, state: StateMachine, source: DiskSource | None) -> None:
         super().__init__(state, source)
@@ -153,7 +154,7 @@ class SimKeyWriter(KeyWriter):
 
 
 class SimSnapshotter(Snapshotter):
-    """The thread `snapshot`: a frozen state is written some time later."""
+    """Simulates the `snapshot` thread. A frozen state is written after a random delay."""
 
     def start(self) -> None:
         return
@@ -170,7 +171,7 @@ class SimSnapshotter(Snapshotter):
         try:
             job = self._jobs.get_nowait()
         except Empty:
-            return  # nothing could be frozen
+            return  # the state could not be frozen
         assert job is not None
         with job.frozen:
             self._write(job)
@@ -179,7 +180,7 @@ class SimSnapshotter(Snapshotter):
 
 
 class SimHousekeeping(Housekeeping):
-    """The thread `housekeeping`: each of its turns is an event, and takes no time."""
+    """Simulates the `housekeeping` thread. Each iteration is one event and takes no virtual time."""
 
     def _pause(self, wait_s: float) -> bool:
         return False
@@ -192,12 +193,12 @@ class SimHousekeeping(Housekeeping):
         try:
             self.turn()
         except RocinanteError:
-            pass  # as the thread does
+            pass  # the real thread ignores it too
         self.start()
 
 
 def parts_of(world: World) -> Parts:
-    """The parts of every node of this world."""
+    """Returns the dependencies that make a node run on this scheduler."""
 
     def options(config: ClusterConfig) -> RaftOptions:
         return replace(core_options(config), **world.raft)
@@ -214,7 +215,7 @@ def parts_of(world: World) -> Parts:
         snapshotter=SimSnapshotter,
         key_writer=SimKeyWriter,
         housekeeping=SimHousekeeping,
-        dial=dial,  # type: ignore[arg-type]  # all that links need of a channel
+        dial=dial,  # type: ignore[arg-type]  # implements the part of a channel that links use
         die=_die,
     )
 
@@ -225,7 +226,7 @@ def _open_storage(directory: Path, identity: Identity, *, cleanup_on_failure: bo
 
 
 def _die(error: BaseException) -> NoReturn:
-    """Fails the run where the product would end its process."""
+    """Fails the run where the product would exit the process."""
     if isinstance(error, SimulationFailure):
         raise error
-    raise SimulationFailure(f"{current_host().name} ends itself: {error!r}") from error
+    raise SimulationFailure(f"{current_host().name} exited with a fatal error: {error!r}") from error

@@ -1,7 +1,6 @@
-"""A life of two or three datacenters: a cluster each, with links between them, and how it ends.
+"""Simulation of two or three linked datacenters with one cluster each.
 
-When everything is healed each must have the flows of all, and all must find the same.
-"""
+After all faults are healed, each datacenter must have the flows of all others, and all must return the same results."""
 
 from __future__ import annotations
 
@@ -29,21 +28,22 @@ from tests.sim.cluster.wan import Wan
 from tests.sim.scheduler import SimulationFailure, World
 
 EDGE_MS: Final = 5_000
-"""Flows that end in so short a time are not compared at the end."""
+"""Flows that expire within this time are excluded from the final comparison."""
 RESUME_S: Final = 0.5
 LAG_MS: Final = 1_500
 RELOAD_S: Final = 2.0
-"""The time in which all nodes read their changed YAML."""
+"""Maximum time until all nodes have reloaded a changed configuration."""
 
 
 def flows_of(datacenter: str) -> tuple[FlowTuple, ...]:
-    """The flows that only this datacenter writes."""
+    """Returns the flows that only this datacenter writes."""
     place = datacenter.removeprefix("dc")
     return tuple(FlowTuple.from_text("tcp", f"192.0.{place}.{n}:1000", "198.51.100.1:443") for n in range(1, 6))
 
 
 class LinkedCluster(Cluster):
-    """One of several datacenters. The others know it by the addresses of its machines: `on_move` when it has others."""
+    """The cluster of one of several linked datacenters. Calls `on_hosts_changed` when its hosts change, because the
+    other datacenters know it by their addresses."""
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class LinkedCluster(Cluster):
             client.origins, client.flows, client.clock_ms = (self.name,), self._flows, self.clock_ms
             if not self._moves:
                 client.wrote = Until(self.rules, self.hosts).wrote
-        for sticks in self.stick_clients:  # what ends, ends somewhere later where a link was slow
+        for sticks in self.stick_clients:  # no expiry, because an entry expires later behind a slow link
             sticks.tables, sticks.lives_ms = TABLES[:1], (None,)
         if self.config.links.keys:
             self.clients.append(LinkedKeyClient(self.world, 1, self.reachable, self.history, self.name))
@@ -110,7 +110,7 @@ class LinkedCluster(Cluster):
         return "\n".join((super().state(), *views))
 
     def abandon(self) -> None:
-        """All of its machines are lost."""
+        """Simulates the permanent loss of all hosts of this datacenter."""
         self.calm_down()
         self.members.ended = True
         for host in self.hosts:
@@ -120,7 +120,7 @@ class LinkedCluster(Cluster):
 
 
 def host_reload(host: Host, cluster: LinkedCluster) -> Callable[[], None]:
-    """It reads its YAML again."""
+    """Returns a callback that makes the host reload its configuration."""
 
     def act() -> None:
         host.config = replace(cluster.config, controllers=host.config.controllers)
@@ -132,7 +132,8 @@ def host_reload(host: Host, cluster: LinkedCluster) -> Callable[[], None]:
 
 
 class LinkedLife:
-    """See the module."""
+    """A simulation run with several linked datacenters, faults on the links between them, and a final convergence
+    check."""
 
     def __init__(self, world: World, common: LinkedDraw, drawn: dict[str, Drawn]) -> None:
         self.world, self.common, self._drawn = world, common, drawn
@@ -147,7 +148,7 @@ class LinkedLife:
         return LinkedCluster(self.world, self._drawn[name], self.common, self.wan, self.rules, self._tell_machines)
 
     def live(self) -> None:
-        """Runs the whole life, from the first start to the end."""
+        """Runs the scenario from the first start to the final convergence check."""
         world = self.world
         world.after_event = lambda host: host.oracle.check(host)
         for cluster in self.clusters.values():
@@ -155,7 +156,7 @@ class LinkedLife:
         world.run_until(world.random.uniform(0.0, 4.0))
         for cluster in self.clusters.values():
             cluster.begin_storm()
-        self.faults.begin()
+        self.faults.start_injecting()
         world.run_until(world.now + self.common.storm_s)
         self.faults.stop()
         for cluster in self.clusters.values():
@@ -166,7 +167,8 @@ class LinkedLife:
         self._converge()
 
     def rename(self, name: str) -> None:
-        """A datacenter begins without data under another name, and the others are told so, node by node."""
+        """Replaces a datacenter with an empty one under a new name, and reconfigures the other datacenters node by
+        node."""
         new = f"dc{len(self.common.names) + len(self.lost) + 1}"
         self.world.note(f"{name} is {new} now")
         self._lose(name)
@@ -181,14 +183,14 @@ class LinkedLife:
         self._begin(new)
 
     def _reload(self, name: str) -> None:
-        """Has each node of the cluster read its changed YAML, at a random moment."""
+        """Makes each node of a cluster reload its configuration at a random time."""
         cluster = self.clusters[name]
         cluster.config = self._drawn[name].config
         for host in cluster.hosts:
             self.world.at(self.world.random.uniform(0.0, RELOAD_S), None, "reload", host_reload(host, cluster))
 
     def _tell_machines(self, name: str) -> None:
-        """A datacenter has other machines than before: the others' YAML says so."""
+        """Updates the configuration of the other datacenters after the hosts of this one have changed."""
         endpoints = self.clusters[name].endpoints
         for other in self.clusters:
             config = self._drawn[other].config
@@ -200,7 +202,7 @@ class LinkedLife:
                 self._reload(other)
 
     def replace(self, name: str, *, backup: bytes = b"") -> None:
-        """Replaces a datacenter that has lost all its data by an empty one, or by one from a backup."""
+        """Replaces a datacenter that has lost all its data with an empty one, or with one restored from a backup."""
         self._lose(name)
         self._begin(name, backup)
 
@@ -219,17 +221,17 @@ class LinkedLife:
         self._tell_machines(name)
         cluster.begin_storm()
 
-    # --- the end
+    # --- final checks
 
     def _converge(self) -> None:
         world = self.world
         self._resume()
         world.run_until(world.now + HEAL_S, lambda: not self._difference())
         if difference := self._difference():
-            raise SimulationFailure(f"{HEAL_S:g} s after everything was healed {difference}")
+            raise SimulationFailure(f"the datacenters did not converge within {HEAL_S:g} s after healing: {difference}")
 
     def _resume(self) -> None:
-        """An operator resumes every link that is paused, until none is."""
+        """Periodically resumes every paused link, as an operator would."""
         for name, cluster in self.clusters.items():
             for host in cluster.hosts:
                 for origin, imported in host.node.state.imports.items() if host.leads else ():
@@ -243,7 +245,7 @@ class LinkedLife:
         host.ask(f"{action} {origin}", lambda: host.node.links.control(origin, action))
 
     def _difference(self) -> str:
-        """The first difference between the datacenters that is left, or ""."""
+        """Returns the first remaining difference between the datacenters, or an empty string."""
         leaders = {name: next((h for h in one.hosts if h.leads), None) for name, one in self.clusters.items()}
         tables: dict[str, dict[str, Table]] = {}
         keys: dict[str, Table] = {}
@@ -251,7 +253,7 @@ class LinkedLife:
             if leader is None:
                 return f"{name} has no leader"
             if not leader.node.state.incarnation:
-                return f"{name} has not begun: it waits for its flows"
+                return f"{name} is still waiting to recover its flows"
             tables[name], _ = dump(leader.node.state)
             keys[name] = key_table(leader.node.state)
         sticks = {name: lasting(leader.node.state) for name, leader in leaders.items() if leader is not None}
@@ -263,17 +265,17 @@ class LinkedLife:
                 if wrong := self._missing(leader.node.state, origin, tables[name], tables[origin]):
                     return f"{name} {wrong}"
         if self.common.keys and any(table != keys[self.common.names[0]] for table in keys.values()):
-            return f"the keys that travel differ: {keys}"
+            return f"the replicated keys differ: {keys}"
         return self._unhealthy()
 
     def _unhealthy(self) -> str:
-        """The first link that a node does not show as healthy, or ""."""
+        """Returns a description of the first link that a node reports as unhealthy, or an empty string."""
         for cluster in self.clusters.values():
             members = cluster.oracle.rules.config.members
             for host in [host for host in cluster.hosts if host.id in members]:
                 for view in self.world.seen_by(host, host.node.links.views):
                     if view.state is not LinkState.LIVE or not view.arrived or view.lag_ms > LAG_MS:
-                        return f"{host.name} shows {view}"
+                        return f"{host.name} reports an unhealthy link: {view}"
         return ""
 
     def _missing(self, state: StateMachine, origin: str, here: dict[str, Table], there: dict[str, Table]) -> str:
@@ -283,11 +285,11 @@ class LinkedLife:
         ends_ms = self.rules.time_ms(origin, origin) + EDGE_MS
         have_one_clock = len(set(self.common.clock_ms.values())) == 1
         via = self.common.via
-        has_hub_of_hub = any(via.get(hub) for hub in via.values())  # which does not say what ended before it came there
+        has_hub_of_hub = any(via.get(hub) for hub in via.values())  # a chain of hubs does not relay expirations that preceded its sync
         moved = set() if have_one_clock and not has_hub_of_hub else self.rules.moved()
         mine, its = here.get(origin, {}), there.get(origin, {})
         for key in sorted(mine.keys() | its.keys()):
             value = mine.get(key, its.get(key, b""))
             if mine.get(key) != its.get(key) and key not in moved and not 0 < times_ms(value)[0] < ends_ms:
-                return f"has {shown(mine.get(key))} for {key.hex()} of {origin}, which has {shown(its.get(key))}"
+                return f"has {shown(mine.get(key))} for flow {key.hex()} of {origin}, but the origin has {shown(its.get(key))}"
         return ""

@@ -1,16 +1,16 @@
-"""A simulated disk under the real log: files in memory that know their unsynced bytes (tests/unit/storage/crash_fs.py).
+"""A simulated disk for the real WAL, made of in-memory files that track their unsynced bytes
+(tests/unit/storage/crash_fs.py).
 
-The real `SegmentLog` runs on it. A crash leaves everything that was synced, a prefix of the writes that waited for the
-disk thread (they were not acknowledged), and any part of the write behind these. Faults: a write or a sync that fails
-(EIO, ENOSPC), reads that fail at a start, a full disk, a slow one, a flipped bit in a write or in a snapshot.
-"""
+A crash preserves everything that was synced, a prefix of the unacknowledged writes that were queued for the WAL writer,
+and any part of the next write. The injectable faults are failed writes and syncs (EIO, ENOSPC), failed reads at
+startup, a full disk, a slow disk, and a flipped bit in a WAL write or a snapshot."""
 
 from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from rocinante.errors import StorageError
 from rocinante.raft.types import Entry, HardState, Ready, SnapshotMeta
@@ -29,30 +29,33 @@ from tests.sim.scheduler import Place, World, current_host
 from tests.support.memory_store import MemoryStores
 from tests.unit.storage.crash_fs import MemoryFolder, MemoryMark, PowerCut
 
+if TYPE_CHECKING:
+    from tests.sim.cluster.host import Host
+
 GIB = 1 << 30
 KEYS_ON_DISK: Final = 0.7
-"""The share of nodes with stores of their own for keys; the others have the keys in their snapshots."""
+"""Fraction of nodes that have a separate key store. The others keep their keys in snapshots."""
 SEGMENT_BYTES: Final = 32 * 1024
-"""So small that a log fills several files, and reuses them."""
+"""Small enough that a WAL fills several segments and recycles them."""
 
 
 class Files(MemoryFolder):
-    """The files of one log, their faults, and the durable part of the log."""
+    """The in-memory files of one WAL, with fault injection and a record of which entries are durable."""
 
     def __init__(self, world: World) -> None:
         super().__init__(self._called)
         self._world = world
         self.fail_next = ""
-        """`sync`: the next sync fails; `write`: the next write does. Either may leave any part of the data behind."""
+        """The next operation to fail: `sync` or `write`. Either failure may leave any part of the data on disk."""
         self.no_space = False
-        """Every write fails."""
+        """If set, every write fails with ENOSPC."""
         self.unreadable = False
-        """Every read fails (EIO)."""
+        """If set, every read fails with EIO."""
         self.cut = False
-        """The power goes before the next sync."""
+        """If set, the power fails before the next sync."""
         self._state = State(0)
         self._terms: dict[int, int] = {}
-        """Index → the term of the durable entry."""
+        """Index → term of the durable entry."""
 
     def _called(self, kind: str) -> None:
         if self.cut and kind == "sync":
@@ -72,9 +75,10 @@ class Files(MemoryFolder):
         return replay(self, lambda *_: None, lambda *_: None)
 
     def crash(self) -> None:
-        """Keeps the synced bytes and any part of the others; all that is left is durable."""
+        """Simulates a power loss, which keeps the synced bytes and a random part of the rest. Whatever remains is
+        durable."""
         if any(inode.unsynced for inode in self.files.values()):
-            self._world.count("a crash with writes that are not synced")
+            self._world.count("crashes with unsynced writes")
         self.power_cut(self._world.random, self._world.random.choice((0.0, 0.5, 1.0)))
         self.fail_next = ""
         self.cut = False
@@ -82,13 +86,13 @@ class Files(MemoryFolder):
         try:
             found = self.found()
         except DamagedError:
-            return  # a first start was cut off; else the next one says so
+            return  # either the first start was interrupted, or the next start reports the corruption
         finally:
             self.unreadable = unreadable
         self._state, self._terms = found.state, {entry.index: entry.term for entry in found.entries}
 
     def synced(self, state: State, entries: Sequence[Entry]) -> None:
-        """The log wrote this, and it is durable."""
+        """Records that the WAL has durably written this state and these entries."""
         start = state.last - len(entries) + 1
         for index in range(start, self._state.last + 1):
             self._terms.pop(index, None)
@@ -99,7 +103,7 @@ class Files(MemoryFolder):
         self._state = state
 
     def holds(self, index: int, term: int = 0) -> bool:
-        """Whether an entry (of this term, if one is given) is durable, or a snapshot that stands for it."""
+        """Returns whether an entry (with this term, if given) is durable or covered by a snapshot."""
         held = self._terms.get(index)
         return (held is not None and term in (0, held)) or self.snapshot_index() >= index
 
@@ -107,14 +111,14 @@ class Files(MemoryFolder):
         return self._state.snapshot.index
 
     def knows(self, index: int) -> bool:
-        """Whether a restart knows that this index is committed."""
+        """Returns whether the node would still know after a restart that this index is committed."""
         return max(self._state.hard.commit, self.snapshot_index()) >= index
 
     def hard_state(self) -> HardState:
         return self._state.hard
 
     def flip_a_bit(self, acknowledged: int) -> str:
-        """Flips a bit of an acknowledged write that a start needs, and says where."""
+        """Flips a bit in an acknowledged write that startup must read, and returns its location."""
         places = []
         for segment in self.found().segments:
             content = self.read(segment.name)
@@ -132,7 +136,7 @@ class Files(MemoryFolder):
 
 
 class SimLog(SegmentLog):
-    """The real log, which tells `Files` about each synced write."""
+    """The real WAL, extended to report each synced write to `WalFiles`."""
 
     held_bytes = SEGMENT_BYTES // 2
     _placed_entries: Sequence[Entry] = ()
@@ -146,7 +150,7 @@ class SimLog(SegmentLog):
         return super().place(write)
 
     def carried_out(self) -> None:
-        """The last write of `place` is durable."""
+        """Reports that the most recently prepared write is durable."""
         self._tell(self._placed_entries)
 
     def _tell(self, entries: Sequence[Entry]) -> None:
@@ -157,7 +161,8 @@ class SimLog(SegmentLog):
 
 
 class SimSnapshots(MemorySnapshots):
-    """Files that survive; finished ones are synced (`storage/snapshots.py` promises it), others are gone."""
+    """An in-memory snapshot store. Completed snapshots survive a crash, as `storage/snapshots.py` guarantees, and
+    incomplete ones are lost."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -172,7 +177,7 @@ class SimSnapshots(MemorySnapshots):
         return None if whole else f"snapshot {meta.index}: the content's digest is wrong"
 
     def flip_a_bit(self, world: World) -> str:
-        """Flips a bit of the newest snapshot, and says where."""
+        """Flips a bit in the newest snapshot and returns its location."""
         key = max(self._held)
         snapshot, content = self._held[key]
         at = world.random.randrange(len(content) * 8)
@@ -191,7 +196,7 @@ class SimSnapshots(MemorySnapshots):
 
 
 class SimMarker:
-    """`recovery.Marker`, on the simulated disk."""
+    """Implements the recovery marker file on the simulated disk."""
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
@@ -210,7 +215,7 @@ class SimMarker:
 
 
 class Storage(Engine):
-    """All that is on one machine's disk; and the engine of the node that runs on it."""
+    """The contents of one host's disk, which also serve as the storage engine of its node."""
 
     name = "leveldb"
 
@@ -220,7 +225,7 @@ class Storage(Engine):
         self.mark = MemoryMark()
         self.catching_up = False
         self.base = (1, 1)
-        """Index and term that its cluster began with."""
+        """Index and term at which the cluster was bootstrapped."""
         self.made = False
         self.full = False
         self.keys: OrderedStores | None = MemoryStores() if world.random.random() < KEYS_ON_DISK else None
@@ -229,7 +234,8 @@ class Storage(Engine):
         self.log: LogStore
 
     def flip_a_bit(self, *, of_snapshot: bool) -> tuple[str, int]:
-        """Flips a bit of something that a start reads: (where, the index of the snapshot; 0: it is in the log)."""
+        """Flips a bit in data that startup reads. Returns its location and the index of the corrupted snapshot, or 0 if
+        the bit is in the WAL."""
         newest = self._snapshots.list()[-1:]
         if of_snapshot and newest and newest[0].meta.index == self.files.snapshot_index():
             return self._snapshots.flip_a_bit(self._world), newest[0].meta.index
@@ -240,10 +246,10 @@ class Storage(Engine):
         self.files.fail_next = ""
 
     def open(self, identity: Identity) -> Storage:
-        """Opens the log for another start on the same files."""
+        """Opens the WAL on the existing files for a start of the node."""
         log = SimLog(self.files, self.mark, self._snapshots, identity, segment_bytes=SEGMENT_BYTES)
         if not self.made:
-            self.files.files.clear()  # of a first start that failed: it is made again
+            self.files.files.clear()  # discard the files of a failed first start
             try:
                 log.initialize()
             except OSError as error:
@@ -253,7 +259,7 @@ class Storage(Engine):
         return self
 
     def move_keys(self) -> None:
-        """Does nothing: the draw has decided whether this node keeps its keys in stores of their own."""
+        """Does nothing, because the seed has already decided whether this node has a separate key store."""
 
     def disk_free_bytes(self) -> int | None:
         return 0 if self.full else 100 * GIB
@@ -269,8 +275,8 @@ class Storage(Engine):
 
 
 class SimHandover(Handover):
-    """The driver prepares a write whenever nothing else waits. One event later, the
-    disk carries it out."""
+    """A simulated write handoff. The driver prepares a write whenever nothing else is queued, and the disk executes it
+    one event later."""
 
     def __init__(self, log: LogStore) -> None:
         self._log = log
@@ -302,12 +308,13 @@ HUNG_POLL_S: Final = 0.1
 
 
 class SimDisk(Disk):
-    """The real disk thread's code, with one turn as one event: at its end the writes are durable and acknowledged."""
+    """The real WAL writer, with each iteration run as one event. When the event ends, its writes are durable and
+    acknowledged."""
 
     def __init__(self, log: LogStore, around: Surroundings) -> None:
         self._sim_handover = SimHandover(log)
         super().__init__(log, around, self._sim_handover)
-        self.host: Any = current_host()
+        self.host: Host = current_host()
         self._turn_due = False
 
     def start(self) -> None:
@@ -317,7 +324,7 @@ class SimDisk(Disk):
     def full(self) -> bool:
         full = super().full
         if full:
-            self.host.world.count("full disk queue holds work back")
+            self.host.world.count("backpressure from a full WAL queue")
         return full
 
     def put(self, ready: Ready) -> None:
@@ -325,7 +332,7 @@ class SimDisk(Disk):
             self.host.oracle.matching.stored(self.host, ready.entries)
         super().put(ready)
         if self._handed is not None:
-            self.host.world.count("the driver prepares a write")
+            self.host.world.count("writes prepared by the driver")
         self._schedule()
         if self.host.crash_in_write:
             self.host.crash_in_write = False
@@ -362,13 +369,13 @@ class SimDisk(Disk):
             self._schedule()
 
     def crash(self) -> None:
-        """Loses the power: a random prefix of the queued writes becomes durable, without an acknowledgement, and the
-        next write is torn."""
+        """Simulates a power loss: a random prefix of the queued writes becomes durable without being acknowledged, and
+        the next write is torn."""
         self.on_written = lambda _readys: None
         waiting = len(self._queue) + (self._handed is not None)
         done = self.host.world.random.randint(0, waiting)
         if waiting > done:
-            self.host.world.count("a write is torn by a crash, and dropped")
+            self.host.world.count("writes torn by a crash")
         try:
             for _ in range(done):
                 self._take_one()
@@ -376,7 +383,7 @@ class SimDisk(Disk):
                 self.host.storage.files.cut = True
                 self._take_one()
         except (OSError, StorageError, PowerCut):
-            return  # the log failed before; or it is the end
+            return  # the WAL had already failed, or the power is now off
 
     def _take_one(self) -> None:
         if self._handed is not None:

@@ -1,8 +1,7 @@
-"""The storm: faults begin at random moments, last a random time, and are undone.
+"""Fault injection: faults start at random times, last for a random duration, and are then healed.
 
-A run has a choice of the kinds, drawn from its seed. What a Raft cluster cannot survive by design (the data of a
-majority lost) is not done.
-"""
+The seed selects the kinds of faults in a run. Faults that Raft cannot survive by design, such as data loss on a
+majority, are never injected."""
 
 from __future__ import annotations
 
@@ -33,23 +32,23 @@ THEMES: Final[tuple[tuple[str, ...], ...]] = (
     ("snapshot", "isolate", "clog", "crash"),
     ("split", "pause", "bridge"),
 )
-"""Kinds of faults that meet more often in some lives than chance alone would let them."""
+"""Groups of faults that some runs combine more often than independent sampling would."""
 Acts = dict[str, Callable[[], None]]
 
 
 class Chance:
-    """Acts at random moments, each of which is drawn by its weight."""
+    """Injects faults at random intervals, choosing each one by weight."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self._pause_s = 0.0
-        """The mean time between two of them."""
+        """Mean interval between two faults."""
         self._acts: list[tuple[str, Callable[[], None]]] = []
         self._weights: list[int] = []
         self._stopped = False
 
     def stop(self) -> None:
-        """No more acts begin."""
+        """Stops injecting new faults."""
         self._stopped = True
 
     def _schedule(self) -> None:
@@ -66,7 +65,8 @@ class Chance:
 
 
 class Storm(Chance):
-    """See the module. `stop` ends it; faults that still last then end by `undo`, or by themselves."""
+    """The random faults of one cluster. After `stop`, faults that are still active end on their own or through
+    `heal_hosts`."""
 
     def __init__(self, cluster: Cluster, storm_s: float) -> None:
         super().__init__(cluster.world)
@@ -75,11 +75,11 @@ class Storm(Chance):
         short = storm_s < LONG_STORM_S
         self._pause_s = random.choice((0.1, 0.3, 1.0) if short else (1.0, 2.0, 4.0))
         self._lasts = random.choice((0.1, 0.3, 1.0) if short else (0.3, 1.0))
-        """The factor on the duration of each fault."""
+        """Factor applied to the duration of each fault."""
         self._leaders = random.choice((0.2, 0.4, 0.8))
-        """The share of faults that hit the leader."""
+        """Fraction of faults that target the leader."""
         self.under_way = 0
-        """Faults whose end is still to come."""
+        """Number of faults that have not ended yet."""
         self.kinds: list[str] = []
 
     def begin(self, acts: Acts) -> None:
@@ -88,7 +88,7 @@ class Storm(Chance):
             self.world.count(f"fault: {kind}", 0)
         chosen = set(random.sample(sorted(acts), random.randint(1, len(acts))))
         theme = tuple(kind for kind in random.choice(THEMES) if kind in acts)
-        if theme:  # mostly these, and a few others
+        if theme:  # use the theme's faults and a few others
             chosen = {*theme, *random.sample(sorted(chosen), min(len(chosen), 3))}
         self.kinds = sorted(chosen)
         self._acts = [(kind, acts[kind]) for kind in self.kinds]
@@ -96,13 +96,13 @@ class Storm(Chance):
         self._schedule()
 
     def add(self, kind: str, act: Callable[[], None]) -> None:
-        """Adds a frequent kind of fault to those that `begin` has drawn."""
+        """Adds a frequently injected kind of fault to those that `start_injecting` has selected."""
         self.kinds.append(kind)
         self._acts.append((kind, act))
         self._weights.append(max(1, sum(self._weights) // 2))
 
     def undo(self, hosts: list[Host]) -> None:
-        """Heals these hosts: disks work at their usual speed, paused processes go on, crashed ones start."""
+        """Heals these hosts: restores normal disk behavior, resumes paused processes and restarts crashed ones."""
         for host in hosts:
             host.slow, host.crash_in_write, host.hung_until = 1.0, False, 0.0
             host.storage.heal()
@@ -110,10 +110,10 @@ class Storm(Chance):
                 self.world.resume(host)
             self.world.at(self.world.random.uniform(0.0, 0.5), None, "start", host.restart)
 
-    # --- for the faults
+    # --- helpers for the faults
 
     def host(self) -> Host | None:
-        """One that is up; preferably the leader."""
+        """Returns a random running host, with a bias toward the leader, or None if all are down."""
         hosts = [host for host in self.cluster.hosts if host.up and not host.gone]
         if not hosts:
             return None
@@ -123,7 +123,7 @@ class Storm(Chance):
         return self.world.random.choice(hosts)
 
     def on_one(self, act: Callable[[Host], None]) -> Callable[[], None]:
-        """A fault of one host; none where all are down."""
+        """Returns a fault that applies `action` to a random running host, and does nothing if all are down."""
 
         def strike() -> None:
             if host := self.host():
@@ -135,11 +135,11 @@ class Storm(Chance):
         return [host.id for host in self.cluster.hosts if not host.gone]
 
     def lasting(self, low: float, high: float) -> float:
-        """A random duration, in seconds."""
+        """Returns a random fault duration in seconds."""
         return self.world.random.uniform(low, high) * self._lasts
 
     def after(self, low: float, high: float, act: Callable[[], None]) -> None:
-        """Schedules `act` as the end of a fault."""
+        """Schedules `action`, which ends a fault, after a random duration."""
         self.under_way += 1
 
         def end() -> None:
@@ -156,9 +156,10 @@ class Faults:
 
 
 class NetworkFaults(Faults):
-    """Links that go wrong: cut, in one direction or around one node; clogged; a network that gets worse for a while."""
+    """Network faults: partitions (including one-way and single-node partitions), clogged links, and temporary
+    degradation."""
 
-    def acts(self) -> Acts:
+    def fault_actions(self) -> Acts:
         return {
             "isolate": self._storm.on_one(self._isolate),
             "split": self._split,
@@ -183,7 +184,7 @@ class NetworkFaults(Faults):
         self._cut({(a, b) for a in ids for b in ids if (a in group) != (b in group)})
 
     def _one_way(self) -> None:
-        """A few links, or all that lead to one node, or from it."""
+        """Partitions a few random links in one direction, or all links to or from one node."""
         ids = self._storm.ids()
         kind = self._random.randrange(3)
         if kind == 0:
@@ -192,7 +193,7 @@ class NetworkFaults(Faults):
             self._cut({(host.id, other) if kind == 1 else (other, host.id) for other in ids})
 
     def _bridge(self) -> None:
-        """Two halves that only one node sees both of (openraft #2080)."""
+        """Splits the cluster into two halves that only one node can both reach (openraft #2080)."""
         ids = self._storm.ids()
         self._random.shuffle(ids)
         bridge, rest = ids[0], ids[1:]
@@ -206,7 +207,7 @@ class NetworkFaults(Faults):
             network.clogged[self._random.choice(ids), self._random.choice(ids)] = until
 
     def _bad_network(self) -> None:
-        """Loss, duplicates, reordering and delay, more than this run has anyway."""
+        """Temporarily raises loss, duplication, reordering and delay above the baseline of this run."""
         network, before = self._network, self._network.rates
         network.rates = before._replace(
             loss=self._random.choice((before.loss, 0.3)),
@@ -216,17 +217,17 @@ class NetworkFaults(Faults):
         )
 
         def better() -> None:
-            if network.rates.loss:  # else it was healed meanwhile
+            if network.rates.loss:  # otherwise the network has been healed since
                 network.rates = before
 
         self._storm.after(0.2, 4.0, better)
 
 
 class DiskFaults(Faults):
-    """Disks that go wrong: slow, full, failing in a write, a sync or a read, bits that flip; data that is lost.
+    """Disk faults: slow and full disks, failed writes, syncs and reads, flipped bits, and data loss.
 
-    A failed write ends the process at once. Damage is found by a start, always, and the operator wipes the disk.
-    """
+    A failed write terminates the process immediately. Startup must always detect corruption, after which the operator
+    wipes the disk."""
 
     def acts(self) -> Acts:
         acts: dict[str, Callable[[Host], None]] = {
@@ -234,7 +235,7 @@ class DiskFaults(Faults):
             "full disk": self._full_disk,
             "failed sync": partial(self._failed_write, "sync"),
             "failed write": partial(self._failed_write, "write"),
-            # Full without a warning; a start fails too, until there is room.
+            # The disk fills up without a prior alarm. Startup also fails until space is freed.
             "no space in a write": partial(self._until_repaired, "no_space"),
             "unreadable disk": partial(self._until_repaired, "unreadable"),
             "bit rot": partial(self._bit_rot, of_snapshot=False),
@@ -248,14 +249,14 @@ class DiskFaults(Faults):
         self._storm.after(0.1, 5.0, lambda: setattr(host, "slow", 1.0))
 
     def hang(self, host: Host) -> None:
-        """Keeps the disk from completing anything, for longer than a leader may wait for it. It prefers the leader,
-        and mostly leaves the other disks working, so that they can commit."""
+        """Stalls a disk for longer than a leader may wait for it. Prefers the leader's disk, and usually leaves the
+        other disks working so that their nodes can commit."""
         now, hosts = self._world.now, self._cluster.hosts
         if self._random.random() < 0.1 or all(each.hung_until <= now for each in hosts):
             next((each for each in hosts if each.leads), host).hung_until = now + self._random.uniform(1.0, 4.0)
 
     def _full_disk(self, host: Host) -> None:
-        """The alarm before it is full: writes are refused, reads go on."""
+        """Triggers the low-space alarm, during which writes are rejected and reads still succeed."""
         storage = host.storage
         storage.full = True
         self._storm.after(0.5, 5.0, lambda: setattr(storage, "full", False))
@@ -290,7 +291,7 @@ class DiskFaults(Faults):
 
     def _empty(self, host: Host) -> None:
         host.wipe()
-        host.storage.catching_up = True  # for `may_lose`, until it starts and marks it itself
+        host.storage.catching_up = True  # for `may_lose_data`, until the node starts and sets the marker itself
         self._storm.after(0.05, 3.0, host.restart)
 
     def _bit_rot(self, host: Host, *, of_snapshot: bool) -> None:
@@ -303,31 +304,31 @@ class DiskFaults(Faults):
             host.start()
         except DataDirectoryError as error:
             self._world.note(f"{where} was found: {error}")
-            self._world.count("damage found at a start")
+            self._world.count("corruptions detected at startup")
             self._empty(host)
         else:
             if host.core.log.snapshot.index >= snapshot_index:
-                self._cluster.oracle.fail(f"{host.name} starts with {where} flipped")
+                self._cluster.oracle.fail(f"{host.name} started without detecting that {where} is flipped")
 
 
 JUMPS_S: Final = (-288.0, 288.0, -5.0, 5.0)
-"""Jepsen's jumps of the wall clock, and small ones."""
+"""Wall clock jumps: those that Jepsen uses, and small ones."""
 
 
 SLEWS: Final = (-0.5, -0.05, 0.05, 0.5, 2.0)
-"""The time that a wall clock gains, as a share of the time that passes."""
+"""Wall clock drift rates, as a fraction of the elapsed time."""
 SLEW_STEP_S: Final = 0.1
 
 
 class ProcessFaults(Faults):
-    """Processes and clocks that go wrong: killed, paused, restarted, switched off; power that fails; clocks that jump
-    or run fast."""
+    """Process and clock faults: kills, pauses, restarts, not-ready periods, power failures, and clock jumps and
+    drift."""
 
-    def acts(self) -> Acts:
-        acts: dict[str, Callable[[Host], None]] = {
+    def fault_actions(self) -> Acts:
+        actions: dict[str, Callable[[Host], None]] = {
             "crash": partial(self._crash, refuses=False),
             "kill": partial(self._crash, refuses=True),
-            # It has promised something, or is about to, that is not on the disk yet.
+            # The node has made, or is about to make, a promise that is not durable yet.
             "crash in a write": lambda host: setattr(host, "crash_in_write", True),
             "pause": self._pause,
             "not ready": self._not_ready,
@@ -335,7 +336,7 @@ class ProcessFaults(Faults):
             "clock jump": self._clock_jump,
             "clock slew": self._clock_slew,
         }
-        return {"crash all": self._crash_all, **{kind: self._storm.on_one(act) for kind, act in acts.items()}}
+        return {"crash all": self._crash_all, **{kind: self._storm.on_one(action) for kind, action in actions.items()}}
 
     def _crash(self, host: Host, *, refuses: bool) -> None:
         self._world.run_now(None, "crash", lambda: host.crash(refuses=refuses))
@@ -370,7 +371,7 @@ class ProcessFaults(Faults):
             self._storm.after(0.5, 5.0, back)
 
     def _clock_slew(self, host: Host) -> None:
-        """The wall clock runs faster or slower for a while, as under NTP, and stays where it came to."""
+        """Makes the wall clock run fast or slow for a while, as NTP does. The accumulated offset remains."""
         step_ns = int(self._random.choice(SLEWS) * SLEW_STEP_S * 1e9)
 
         def step(left: int) -> None:
@@ -381,7 +382,8 @@ class ProcessFaults(Faults):
         step(int(self._storm.lasting(1.0, 20.0) / SLEW_STEP_S))
 
     def _graceful_restart(self, host: Host) -> None:
-        """Restarts a node as the daemon does on SIGTERM: hand over, fall silent, finish the queued writes."""
+        """Restarts a node as the daemon does on SIGTERM: transfers leadership, stops sending, and finishes the queued
+        writes."""
         if host.paused or host.node.replica.admission.stopping.is_set():
             return
         life = host.life
@@ -404,7 +406,7 @@ class ProcessFaults(Faults):
         self._world.at(self._world.random.uniform(1.0, 1.5), None, "end", end)
 
     def _not_ready(self, host: Host) -> None:
-        """The gRPC switch, off and on again."""
+        """Marks a node as not ready and later as ready again, as the gRPC switch does."""
         if not host.node.replica.admission.enabled:
             return
         node = host.node
@@ -427,8 +429,10 @@ class ProcessFaults(Faults):
 
 
 class LinkFaults(Chance):
-    """Faults between datacenters, and operators' commands for links: lines cut and mended, a datacenter lost and begun
-    anew, from a backup or under another name, links paused, resumed, sent again, taken over, dropped."""
+    """Faults between datacenters, and operator commands for links.
+
+    WAN links are partitioned and healed. A datacenter is lost and restarts empty, from a backup or under a new name.
+    Links are paused, resumed, resynchronized, taken over and dropped."""
 
     def __init__(self, life: LinkedLife) -> None:
         super().__init__(life.world)
@@ -447,7 +451,7 @@ class LinkFaults(Chance):
         self._acts = list(acts.items())
         self._pause_s = random.choice((0.5, 1.5, 4.0))
 
-    def begin(self) -> None:
+    def start_injecting(self) -> None:
         self._schedule()
 
     def _names(self) -> tuple[str, str]:

@@ -1,9 +1,9 @@
-"""The end of a run: some of the cluster is healed, or all, and must then be live, equal, and have told the truth.
+"""The final checks of a run: liveness, convergence and linearizability after the cluster is healed.
 
-*Liveness*: a random majority (of both halves, where the configuration is joint), with what learners there happen to be,
-is healed; the rest stays as it is, cut off or not. It must have a leader, read and write within a bound. Then all is
-healed: all members become equal, every one reads and writes every key, every watcher has every revision.
-"""
+Some runs first heal only a random majority (of both halves in a joint configuration), with any learners that happen to
+be selected. The other hosts are either partitioned or left as they are. The majority must elect a leader and serve
+reads and writes within a time limit. Then everything is healed: all members must converge, each must read and write
+every key, and every watcher must receive every revision."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
 
 FAULT_S: Final = 7.0
-"""A fault lasts no longer."""
+"""Maximum duration of a fault."""
 HEAL_S: Final = 60.0
-"""The time in which a healed cluster must become live, and its nodes equal."""
+"""Time within which a healed cluster must become live and its nodes must converge."""
 FINAL_TRIES_MIN: Final = 3
 AGAIN_S: Final = 0.5
-"""The pause between further tries."""
+"""Delay between attempts beyond the minimum number."""
 CHECKER_STEPS_MAX: Final = 500_000
 
 
 class Ending:
-    """See the module."""
+    """Heals a cluster at the end of a run, and checks liveness, convergence and linearizability."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -44,11 +44,11 @@ class Ending:
         self._final_calls()
         self._check_history()
 
-    # --- a majority
+    # --- healing a majority
 
     def _live_majority(self) -> None:
-        """Heals a majority, once all faults of the storm have ended: otherwise a fault's end could change which hosts
-        run."""
+        """Heals a majority and checks that it is live. Waits for all active faults to end first, because the end of a
+        fault could change which hosts are running."""
         cluster, world, random = self._cluster, self._world, self._world.random
         cluster.members.resting = True
         world.run_until(world.now + FAULT_S, lambda: not cluster.storm.under_way)
@@ -58,13 +58,13 @@ class Ending:
         apart = random.random() < 0.5
         names = ", ".join(host.name for host in hosts)
         world.note(f"a majority is healed: {names}; the others are {'cut off' if apart else 'left as they are'}")
-        world.count(f"majority healed, the rest {'cut off' if apart else 'left as it is'}")
+        world.count(f"majority healed, other hosts {'partitioned' if apart else 'unchanged'}")
         if self._oracle.rules.config.joint:
             world.count("majority healed in a joint configuration")
         self._network.heal_among({host.id for host in hosts}, apart=apart)
         cluster.storm.undo(hosts)
         for host in cluster.hosts:
-            host.storage.full = False  # a leader whose disk is full refuses writes, wherever it is
+            host.storage.full = False  # a leader with a full disk rejects writes, even if it is not one of the healed hosts
         world.run_until(world.now + HEAL_S, lambda: self._led(hosts))
         if not self._led(hosts):
             self._oracle.fail(f"a healed majority is not live after {HEAL_S:g} s: {names}")
@@ -74,11 +74,11 @@ class Ending:
             self._final_call(client, host, b"key0", "get")
 
     def _some_majority(self) -> list[Host]:
-        """Hosts that are a majority; none when a member has lost its data, or when only all hosts together would do.
+        """Returns a random majority of the hosts. Returns an empty list if a member has lost its data or if all hosts
+        would be needed.
 
-        A restarted node may begin with an older configuration, from its snapshot, and a change that is in some log may
-        still be committed. So the hosts are a majority in each of these configurations.
-        """
+        A restarted node may start with an older configuration from its snapshot, and a change in any log may still be
+        committed, so the hosts form a majority in each of these configurations."""
         cluster, rules = self._cluster, self._oracle.rules
         members = [host for host in cluster.hosts if host.id in rules.config.members]
         if any(host.gone or host.storage.catching_up for host in members):
@@ -94,14 +94,14 @@ class Ending:
             if all(2 * len(ids & half) > len(half) for half in halves):
                 return chosen
             chosen.append(host)
-        return []  # that would be everybody
+        return []  # all members would be needed
 
     def _still_members(self, hosts: list[Host]) -> list[Host]:
-        """A change that was under way may have removed some."""
+        """Returns the hosts that are still members, since a pending change may have removed some."""
         return [host for host in hosts if host.id in self._oracle.rules.config.members]
 
     def _led(self, hosts: list[Host]) -> bool:
-        """Whether one running node leads, and all of these hosts follow it."""
+        """Returns whether all of these hosts follow the same running leader."""
         hosts = self._still_members(hosts)
         leaders = {host.core.leader if host.up else 0 for host in hosts}
         if len(leaders) > 1 or not all(leaders):
@@ -109,7 +109,7 @@ class Ending:
         leader = self._network.hosts[leaders.pop()]
         return leader.leads and not any(host.node.replica.admission.refusal for host in hosts)
 
-    # --- everything
+    # --- healing all hosts
 
     def _heal(self) -> None:
         self._world.note("everything is healed")
@@ -118,7 +118,7 @@ class Ending:
         self._cluster.storm.undo(self._cluster.hosts)
 
     def _converged(self) -> bool:
-        """Whether one leader has all members as followers with the same applied index, and no client waits."""
+        """Returns whether all members follow one leader and have the same applied index, and all clients are idle."""
         cluster = self._cluster
         leaders = [host for host in cluster.hosts if host.leads]
         if not leaders or not all(client.idle for client in cluster.clients) or not cluster.members.done():
@@ -141,21 +141,21 @@ class Ending:
         heal_s = HEAL_S + self._replay_s()
         world.run_until(world.now + heal_s, self._converged)
         if not self._converged():
-            self._oracle.fail(f"not live, or not equal, {heal_s:g} s after everything was healed")
+            self._oracle.fail(f"the cluster is not live or has not converged {heal_s:g} s after all faults were healed")
         self._oracle.states.compare_all([host for host in self._members() if host.up])
         if self._oracle.states.leases is not None:
             self._end_leases()
 
     def _replay_s(self) -> float:
-        """The time until the slowest node has applied everything. With the smallest limits, it gets and applies one
-        entry in a tick, or in a round trip if that takes longer."""
+        """Returns the time that the slowest node needs to apply all entries. With the smallest limits, it receives and
+        applies one entry per tick, or per round trip if that takes longer."""
         entry_s = max(self._cluster.config.timers.tick_ms / 1000, 2 * self._network.rates.delay_max)
         nodes = [host for host in self._cluster.hosts if host.up]
         last = max([host.core.log.last_index for host in nodes], default=0)
         return max([last - host.node.replica.apply.applied for host in nodes], default=0) * entry_s
 
     def _end_leases(self) -> None:
-        """Checks that all leases end now that no client renews them, even if leaders take turns."""
+        """Checks that all leases expire once no client renews them, even if leadership rotates."""
         hosts = [host for host in self._members() if host.up]
         self._world.run_until(
             self._world.now + HEAL_S, lambda: not any(host.node.state.leases_count() for host in hosts)
@@ -169,7 +169,7 @@ class Ending:
         return [self._network.hosts[identifier] for identifier in sorted(leader.core.config.members)]
 
     def _final_calls(self) -> None:
-        """Each member reads, and writes, every key: in time."""
+        """Checks that each member can read and write every key within the time limit."""
         cluster = self._cluster
         client = cluster.key_clients[0]
         for host in self._members():
@@ -183,11 +183,11 @@ class Ending:
         for watcher in cluster.watchers:
             if not watcher.has_all():
                 there = self._oracle.states.revision
-                self._oracle.fail(f"a watcher is told of nothing from {watcher.next_revision} on; there is {there}")
+                self._oracle.fail(f"a watcher is stuck at revision {watcher.next_revision}; the current revision is {there}")
 
     def _final_call(self, client: KeyClient, host: Host, key: bytes, verb: str) -> None:
-        """A few times: a session may be pushed out by others, where few are kept, and a write that a slow disk had
-        begun may take longer than a client waits."""
+        """Checks that an operation succeeds on a host. Retries it, because a session may be evicted when the session
+        limit is low, and a write that started on a slow disk may outlast the client's timeout."""
         before = client.tally.done
         client.only = host
         until, tries = self._world.now + HEAL_S, 0
@@ -203,8 +203,8 @@ class Ending:
                 self._world.run_until(self._world.now + AGAIN_S)
         if host.id not in self._oracle.rules.config.members:
             client.only = None
-            return  # a change that was under way has removed it meanwhile: it need not answer
-        self._oracle.fail(f"after it was healed, {host.name} does not {verb} in time")
+            return  # a pending change has removed the host, so it need not respond
+        self._oracle.fail(f"{host.name} did not complete a {verb} in time after it was healed")
 
     def _check_history(self) -> None:
         for key, operations in self._cluster.history.operations.items():

@@ -1,8 +1,8 @@
-"""Clients of the flows: batches, deletes, look-ups; some flows have a deadline, by a clock that may be wrong.
+"""Simulated flow clients that write batches, delete and look up flows. Some flows have a deadline from a clock that may
+be skewed.
 
-Each answer is held against `flow_model.py` at the index that the node had applied, and against what somebody knew
-before the call began.
-"""
+Each response is checked against `flow_model.py` at the node's applied index. That index must not be older than one that
+any client had observed before the call started."""
 
 from __future__ import annotations
 
@@ -32,17 +32,18 @@ T = TypeVar("T")
 ORIGINS: Final = ("dc1", "dc2")
 FLOWS: Final = tuple(FlowTuple.from_text("tcp", f"192.0.2.{number}:1000", "198.51.100.1:443") for number in range(1, 6))
 LIVES_MS: Final = (0, 0, 500, 3_000, 300_000)
-"""The time until a flow's deadline; 0: it has none."""
+"""Times until a flow's deadline; 0 means no deadline."""
 BACKENDS: Final = ("10.0.0.1:8001", "10.0.0.1:8002", "10.0.0.1:8003")
 
 
 def has_claims(seed: int) -> bool:
-    """Whether the flow clients of this seed also write conditionally. The regression seeds are not among them."""
+    """Returns whether the flow clients of this seed also make conditional writes. This is false for all regression
+    seeds."""
     return seed > 1_000 and seed % 11 in (0, 8, 10)
 
 
 class TableClient(Caller):
-    """A client of a table whose reference knows each answer by its index."""
+    """Base class for clients of a table whose reference model gives the expected response at each log index."""
 
     what: str
 
@@ -60,8 +61,8 @@ class TableClient(Caller):
         *,
         rules: int = 0,
     ) -> None:
-        """Begins a write, and passes its index to `then`. A retry may be answered from memory, at the index of the
-        retry: later than where it was carried out."""
+        """Starts a write and passes its index to `on_done`. A retry that is served from the session cache reports its
+        own index, which is later than the index at which the write was executed."""
         least = self.history.index + 1
 
         def ended(outcome: Outcome) -> None:
@@ -71,8 +72,8 @@ class TableClient(Caller):
         self.write(kind, body, ended, rules=rules)
 
     def look(self, find: Callable[[StateMachine, int], T], then: Callable[[int, int, T], None]) -> None:
-        """Begins a look-up in the state, at the time of the node's clock; `then` gets the index that the node had
-        applied, that time (ms), and what was found."""
+        """Starts a lookup at the time of the node's clock. `on_done` receives the node's applied index, that time in
+        milliseconds, and the result."""
         least = self.history.index
 
         def request(host: Host, _name: object) -> Future[Any]:
@@ -83,7 +84,7 @@ class TableClient(Caller):
             return read_then(host, seen)
 
         def ended(found: tuple[int, int, T]) -> None:
-            self._answered(found[0], least, "a look-up")
+            self._answered(found[0], least, "a lookup")
             then(*found)
 
         Attempt(self, request, ended, reads=True).begin()
@@ -91,23 +92,23 @@ class TableClient(Caller):
     def _answered(self, index: int, least: int, what: str) -> None:
         if index < least:
             who = f"{self.what} client {self.number}"
-            raise SimulationFailure(f"{who}: {what} at {index}, but {least} is the least, by what was known before")
+            raise SimulationFailure(f"{who}: {what} completed at index {index}, but earlier responses require at least index {least}")
         self.history.index = max(self.history.index, index)
         self.history.done += 1
 
 
 class FlowClient(TableClient):
-    """See the module."""
+    """A client that puts, updates, deletes and looks up flows, and checks the lookups against the reference model."""
 
     what = "flow"
     origins: tuple[str, ...] = ORIGINS
-    """The origins under which it writes."""
+    """The origins under which the client writes."""
     flows: tuple[FlowTuple, ...] = FLOWS
-    """The flows that it writes and looks up."""
+    """The flows that the client writes and looks up."""
     clock_ms = 0
-    """How far its clock is off."""
+    """Offset of the client's clock."""
     wrote: Callable[[bytes, int], None] = staticmethod(lambda _body, _index: None)
-    """Is told of each batch that was written, and the index that has it."""
+    """Called with each written batch and its log index."""
 
     def __init__(
         self, world: World, number: int, hosts: Callable[[], list[Host]], history: History, oracle: Oracle
@@ -134,7 +135,7 @@ class FlowClient(TableClient):
             self.change(Kind.FLOW_DELETE, lambda _host: delete)
 
     def _update(self, flows: list[FlowTuple]) -> None:
-        """Claims these flows, moves them from one backend to another, or renews them."""
+        """Starts a conditional write that claims these flows, moves them to another backend, or renews them."""
         random = self.world.random
         old, new = random.sample(BACKENDS, 2)
         update = random.choice(
@@ -148,13 +149,13 @@ class FlowClient(TableClient):
 
         def body(host: Host) -> bytes:
             links = host.node.state.links
-            times = {"now_ms": host.node.now_ms(), "hold_ms": links.hold_ms, "began_ms": links.began_ms}
+            times = {"now_ms": host.node.now_ms(), "hold_ms": links.hold_ms, "node_start_ms": links.began_ms}
             return encode_update(update._replace(**times), put)  # type: ignore[arg-type]
 
         def ended(outcome: Outcome) -> None:
             self._answered(outcome.index, least, "a conditional write")
             for applied in cast(Any, outcome.result).applied:
-                self.world.count("conditional writes applied" if applied else "conditional writes lost")
+                self.world.count("conditional writes applied" if applied else "conditional writes not applied")
 
         self.write(Kind.FLOW_UPDATE, body, ended, rules=5)
 
@@ -177,7 +178,7 @@ class FlowClient(TableClient):
         expected = model.at(index, key, now_ms)
         if expected != found:
             raise SimulationFailure(
-                f"flow client {self.number}: {key.hex()} at {index} is {found}, expected {expected}"
+                f"flow client {self.number}: flow {key.hex()} at index {index} is {found}, expected {expected}"
             )
         if expected is None and model.at(index, key, 0) is not None:
-            self.world.count("a flow is hidden before it is expired")
+            self.world.count("flows hidden between deadline and expiry")

@@ -1,9 +1,8 @@
-"""The value of each flow at each index of the log: a reference, independent of the product's tables.
+"""A reference model of each flow's value at each log index, independent of the product's tables.
 
-A look-up on a node that has applied up to an index must give what stands here at that index. With the order of indexes
-kept by the clients (nothing is read that is older than what somebody knew before), each flow is linearizable: the log's
-order is the witness, so no search is needed.
-"""
+A lookup on a node must return the model's value at that node's applied index. The clients also check that no read is
+older than an index observed earlier. Together these make each flow linearizable, with the log order as the witness, so
+no search is needed."""
 
 from __future__ import annotations
 
@@ -23,13 +22,14 @@ _HEADER_BYTES: Final = 12
 _NEVER: Final = -1
 
 Change = tuple[int, bytes | None]
-"""(index, value from there on)."""
+"""(index, value from that index on)."""
 ExpiredKeys = tuple[str, tuple[bytes, ...]]
-"""(origin, keys) that one command dropped."""
+"""(origin, keys) that one command expired."""
 
 
 class FlowModel:
-    """See the module. It knows batches of the IPv4 kind, which are all that the clients write."""
+    """Tracks the expected value of every flow at every log index. Supports only IPv4 batches, the only kind that the
+    clients write."""
 
     def __init__(self) -> None:
         self._history: dict[tuple[str, bytes], list[Change]] = {}
@@ -37,10 +37,11 @@ class FlowModel:
         self.expired = 0
 
     def apply(self, index: int, commands: Iterable[tuple[int, bytes, Any]], expired: Iterator[ExpiredKeys]) -> str:
-        """The commands of the entry at `index` that were carried out, in order. What is wrong, or "".
+        """Applies the executed commands of the entry at `index` in order. Returns a description of a violation, or an
+        empty string.
 
-        An expiry names rows of the product's tables; `expired` has what it dropped, which must have been due.
-        """
+        An expire command refers to rows of the product's tables, so `expired` supplies the keys that it removed. Their
+        deadlines must have passed."""
         for kind, body, result in commands:
             if kind == Kind.CLOCK:
                 self._now_ms = max(self._now_ms, int.from_bytes(body))
@@ -58,7 +59,8 @@ class FlowModel:
         return ""
 
     def _update(self, index: int, body: bytes, response: Any) -> str:
-        """Follows a claim, a compare-and-set or a renewal. Returns what is wrong with its response, or ""."""
+        """Applies a claim, compare-and-set or renewal. Returns a description of an error in its response, or an empty
+        string."""
         update, put = read_update(body)
         (origin, batch), now_ms = _origin(bytes(put)), max(self._now_ms, update.now_ms)
         records, applied = list(_V4.iter_unpack(batch[_HEADER_BYTES:])), list[bool]()
@@ -78,7 +80,7 @@ class FlowModel:
         expected = [self.at(index, key, now_ms) for key, _ in records]
         outcome = bytes(applied), [live and (live[0], widened(live[1])) for live in expected]
         found = response.applied, [live and (live.origin, widened(live.value)) for live in live_entries(response)]
-        return "" if found == outcome else f"the conditional write in entry {index} returns {found}, expected {outcome}"
+        return "" if found == outcome else f"the conditional write in entry {index} returned {found}, expected {outcome}"
 
     def _delete(self, index: int, origin: str, keys: Iterable[bytes]) -> None:
         for key in keys:
@@ -92,13 +94,14 @@ class FlowModel:
             history = self._history.get((origin, key), [(0, None)])
             value = history[-1][1]
             if value is None or not 0 < _TIMES.unpack_from(value)[0] <= now_ms:
-                return f"entry {index} expires {key.hex()} of {origin!r} at {now_ms}, which is {value!r}"
+                return f"entry {index} expired flow {key.hex()} of {origin!r} at {now_ms}, but it is missing or not due: {value!r}"
             history.append((index, None))
             self.expired += 1
         return ""
 
     def at(self, index: int, key: bytes, now_ms: int) -> tuple[str, bytes] | None:
-        """(origin, value) of the newest that is not past its deadline at `now_ms`, when `index` is applied."""
+        """Returns (origin, value) of the newest record at `index` whose deadline has not passed at `now_ms`, or
+        None."""
         found, newest = None, _NEVER
         for (origin, known), history in sorted(self._history.items()):
             if known != key:
@@ -114,7 +117,7 @@ class FlowModel:
 
 
 def backend_port(value: bytes) -> int:
-    """Returns the port of an IPv4 record's backend, which tells the simulated backends apart."""
+    """Returns the backend port of an IPv4 record, which identifies the simulated backend."""
     return int.from_bytes(value[60:62])
 
 

@@ -1,4 +1,4 @@
-"""A machine: its disk, its clock, and the real `Node` that runs on it, made of the parts of `components.py`."""
+"""A simulated host with a disk, a clock, and a real `Node` built from the components in `components.py`."""
 
 from __future__ import annotations
 
@@ -31,24 +31,24 @@ GONE_DELAY_S: Final = 0.05
 
 @dataclass(slots=True)
 class Seen:
-    """The values that the oracle last saw in this life of the node: none may go back."""
+    """The values that the oracle last observed since the node started. None of them may decrease."""
 
     term: int = 0
     commit: int = 0
     applied: int = 0
     position: int = 0
-    """The index of the state machine."""
+    """Applied index of the state machine."""
     config: Config = field(default_factory=Config)
     at_s: float = 0.0
     disk_work: int = 0
-    """The writes and tasks that the disk has completed."""
+    """Number of writes and tasks that the WAL writer has completed."""
     disk_wait_s: float = 0.0
-    """For how long this node has led while committed entries waited for a disk that completed nothing."""
+    """How long this node has been the leader while committed entries waited for a disk that made no progress."""
     disk_stalled: bool = False
 
 
 class Host:
-    """See the module. Implements `world.Place`."""
+    """A simulated host that can start, crash and restart its node. Implements `ScheduledHost`."""
 
     def __init__(
         self,
@@ -76,20 +76,20 @@ class Host:
         self.parts = parts_of(world)
         self.up = False
         self.slow = 1.0
-        """How many times slower the disk is than usual."""
+        """Factor by which the disk is slower than normal."""
         self.hung_until = 0.0
-        """The disk completes nothing before this time."""
+        """The disk completes no writes before this time."""
         self.crash_in_write = False
-        """Power goes while the next write is on its way."""
+        """If set, the power fails during the next write."""
         self.node: Node
         self.seen = Seen()
         self.last_life: LastLife | None = None
         self.gone = False
-        """Removed from the cluster for good."""
+        """Whether the host was permanently removed from the cluster."""
         self.lineage: str | None = None
-        """The lineage of a cluster that was restored from a backup."""
+        """The cluster's lineage, if it was restored from a backup."""
         self.wan: Wan
-        """The network to other datacenters, if there are any."""
+        """The network to the other datacenters, if there are any."""
         self.loop: VirtualLoop
         network.hosts[self.id] = oracle.hosts[self.id] = self
 
@@ -109,16 +109,16 @@ class Host:
         return self.up and self.core.role is Role.LEADER
 
     def wall_ms(self) -> int:
-        """Its wall clock (unix ms)."""
+        """Returns the host's wall clock time in Unix milliseconds."""
         return (EPOCH_NS + int(self.world.now * self.rate * 1e9) + self.wall_ns) // 1_000_000
 
     def accepts(self, sender: int, life: int) -> bool:
-        """Whether a peer's stream is welcome: what `greet` says when it begins."""
+        """Returns whether this node accepts a peer's stream. Validates the hello message when the stream is new."""
         peer = self.network.hosts[sender]
         if self.greeted.get(sender) == life:
             return self._is_welcome(peer)
         if self.refused.get(sender, 0.0) > self.world.now:
-            return False  # it dials again in a while
+            return False  # the peer redials after a delay
         transport = peer.node.replica.transport if peer.up else None
         if transport is None or peer.life != life:
             return False
@@ -128,8 +128,8 @@ class Host:
         return self._is_welcome(peer)
 
     def _is_welcome(self, peer: Host) -> bool:
-        """Checks the sender of each batch, as the server does: a node that is no member is told so, and its stream
-        ends."""
+        """Checks that the sender of a batch is a member, as the server does. A non-member is notified and its stream is
+        closed."""
         known = self.node.replica.receiver.stranger_at(peer.id)
         if not known:
             return True
@@ -145,7 +145,8 @@ class Host:
         return False
 
     def ask(self, what: str, request: Callable[[], object]) -> None:
-        """An operator, or another program, asks the node for something. It may refuse."""
+        """Schedules a request from an operator or another process to the node. A rejection is only recorded in the
+        trace."""
 
         def act() -> None:
             try:
@@ -155,7 +156,7 @@ class Host:
 
         self.world.at(0.0, self, what, act)
 
-    # --- life
+    # --- start and crash
 
     def start(self) -> None:
         self.world.run_now(self, "start", self._start)
@@ -165,7 +166,7 @@ class Host:
         self.seen = Seen()
         self.greeted: dict[int, int] = {}
         self.refused: dict[int, float] = {}
-        """Peer → when it dials again."""
+        """Peer ID → time at which it redials."""
         try:
             opened = open_node(
                 self.config,
@@ -180,7 +181,7 @@ class Host:
             if not (self.storage.files.unreadable or self.storage.files.no_space):
                 raise
             self.world.note(f"does not start: {error}")
-            self.world.count("a disk that does not work at a start")
+            self.world.count("starts that failed on a disk error")
             return
         self.node = node = Node(self.config, self.controller, opened, parts=self.parts)
         self.seen.position = node.replica.apply.applied
@@ -200,9 +201,9 @@ class Host:
         self.loop = VirtualLoop(self.world, self)
         if self.config.datacenters:
             self.serve = LinkServer(self).serve
-        node.start(self.loop)  # type: ignore[arg-type]  # what the node needs of one
+        node.start(self.loop)  # type: ignore[arg-type]  # implements the part of a loop that the node uses
         for host in self.network.hosts.values():
-            if host.up:  # connections come up, and both ends tell each other how far they are
+            if host.up:  # connections are established, and both ends report their progress
                 self.world.at(self.world.random.uniform(0.0, 0.2), host, "connected", self._connected(host))
 
     @staticmethod
@@ -215,12 +216,12 @@ class Host:
         return act
 
     def crash(self, *, refuses: bool = False) -> None:
-        """The power fails, or (`refuses`) the process is killed: then its machine refuses connections, and peers
-        notice."""
+        """Simulates a power failure or, with `refuse_connections`, a killed process. In the latter case the host
+        refuses connections, so peers notice the exit."""
         assert self.up
         self.world.note("crashes")
         self.oracle.promises.ended(self)
-        self.node.replica.disk.crash()  # type: ignore[attr-defined]  # SimDisk
+        self.node.replica.disk.crash()  # type: ignore[attr-defined]  # always a SimWalWriter
         self._end()
         if refuses:
             for peer in self.network.hosts.values():
@@ -228,12 +229,12 @@ class Host:
                     self.world.at(self.world.random.uniform(0, GONE_DELAY_S), peer, "gone", self._tell_gone(peer))
 
     def power_fails(self) -> None:
-        """The power fails in the middle of a write, and comes back later."""
+        """Simulates a power failure during a write, and schedules a restart."""
         self.crash()
         self.world.at(self.world.random.uniform(0.05, 3.0), None, "start", self.restart)
 
     def restart(self) -> None:
-        """Starts the node, unless it runs already or was removed for good."""
+        """Starts the node unless it is already running or was permanently removed."""
         if not self.up and not self.gone:
             self.start()
 
@@ -256,13 +257,13 @@ class Host:
         self.stash.clear()
 
     def disk_failed(self, error: Exception) -> None:
-        """A write failed: the process ends at once, without another word."""
+        """Terminates the node after a failed write, immediately and without sending any further messages."""
         self.world.note(f"ends: {error}")
         self.oracle.promises.ended(self, failed=True)
         self._end()
 
     def wipe(self) -> None:
-        """Everything on its disk is lost."""
+        """Erases everything on the host's disk."""
         assert not self.up
         self.world.note("is wiped")
         self.world.count("disks wiped")
@@ -270,6 +271,6 @@ class Host:
         self.last_life = None
         self.oracle.wiped = True
         if len(self.config.controllers) == 1:
-            # Its YAML is of the time when it was alone: with that it would begin a cluster of its own (ARCHITECTURE,
-            # caveats). The operator starts it as one that joins.
+            # Its configuration dates from when it was the only node, so it would bootstrap a separate cluster
+            # (ARCHITECTURE, caveats). The operator starts it in join mode instead.
             self.join = True

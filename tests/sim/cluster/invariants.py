@@ -1,5 +1,5 @@
-"""What must hold in every cluster: the rules of membership, equal logs, and promises that are on the disk. Their
-arithmetic is not the core's."""
+"""Raft invariants for membership changes, log matching and durability. The checks do not reuse the logic of the Raft
+core."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ if TYPE_CHECKING:
 
 
 class MembershipRules:
-    """The rules of membership (dissertation, chapter 4).
+    """Checks the invariants of membership changes (Raft dissertation, chapter 4).
 
-    A committed change alters at most one voter, or begins a joint configuration whose outgoing half is what was before,
-    or ends one; never zero voters; nobody is voter and learner; at most one change is not committed at any time.
-    """
+    A committed change alters at most one voter, enters a joint configuration whose outgoing half is the previous voter
+    set, or leaves a joint configuration. There is always at least one voter, no node is both a voter and a learner, and
+    at most one change is uncommitted at a time."""
 
     def __init__(self, oracle: Oracle, config: Config) -> None:
         self._oracle = oracle
         self._indexes = [1]
         self._configs = [config]
-        """Each committed one, with the index where it begins."""
+        """The committed configurations. `_indexes` holds the index at which each takes effect."""
         self.ever = set(config.members)
-        """All that were members once."""
+        """IDs of all nodes that have ever been members."""
 
     @property
     def config(self) -> Config:
@@ -38,27 +38,27 @@ class MembershipRules:
 
     @property
     def index(self) -> int:
-        """The index of the last change."""
+        """Index of the last committed membership change."""
         return self._indexes[-1]
 
     def since(self, index: int) -> list[Config]:
-        """All that were in force at `index` or after it."""
+        """Returns the configurations that were in effect at or after `index`."""
         return self._configs[bisect_right(self._indexes, index) - 1 :]
 
     def appended(self, host: Host) -> None:
-        """A change came into this log."""
+        """Checks that the host's log has at most one uncommitted membership change after an append."""
         log = host.core.log
         pending = [index for index in log.config_indexes if index > self._oracle.commit_max]
         if len(pending) > 1:
-            self._oracle.fail(f"{host.name} has changes of the membership at {pending}, none of them committed")
+            self._oracle.fail(f"{host.name} has several uncommitted membership changes, at indexes {pending}")
 
     def committed(self, entry: Entry) -> None:
         config, before = decode_config(entry.data), self.config
         if config is None:
-            self._oracle.fail(f"the change at {entry.index} does not say its result")
+            self._oracle.fail(f"the membership change at index {entry.index} does not contain the resulting configuration")
             return
         if wrong := _wrong(before, config):
-            self._oracle.fail(f"the change at {entry.index} {wrong}: {before} to {config}")
+            self._oracle.fail(f"the membership change at index {entry.index} {wrong}: {before} to {config}")
         self.ever |= config.members
         self._indexes.append(entry.index)
         self._configs.append(config)
@@ -66,45 +66,45 @@ class MembershipRules:
 
 def _wrong(before: Config, config: Config) -> str:
     if not config.voters:
-        return "leaves no voter"
+        return "leaves no voters"
     if config.learners & (config.voters | config.voters_outgoing):
-        return "makes somebody voter and learner"
+        return "makes a node both a voter and a learner"
     if before.joint:
         ends = not config.joint and config.voters == before.voters
         return (
-            "" if ends and config.learners == before.learners | before.learners_next else "does not end what is joint"
+            "" if ends and config.learners == before.learners | before.learners_next else "does not correctly leave the joint configuration"
         )
     if config.joint:
-        return "" if config.voters_outgoing == before.voters else "forgets who voted before"
-    return "changes several voters at once" if len(config.voters ^ before.voters) > 1 else ""
+        return "" if config.voters_outgoing == before.voters else "has outgoing voters that differ from the previous voters"
+    return "changes several voters without a joint configuration" if len(config.voters ^ before.voters) > 1 else ""
 
 
 class _Place(NamedTuple):
     previous_term: int
-    """0: not known, where the entry before is compacted."""
+    """0 if unknown because the previous entry is compacted."""
     kind: EntryKind
     data: bytes
 
 
 class LogMatching:
-    """Log matching (paper, figure 3): two entries of one index and term are the same, and so is all before them.
+    """Checks the Log Matching property (Raft paper, figure 3): entries with the same index and term are identical, and
+    so are all preceding entries.
 
-    Looked at where entries come into a log: if an index and term always stand for the same bytes, behind an entry of
-    the same term, then, by induction, equal places have equal pasts.
-    """
+    Entries are checked as they are appended. If an index and term always identify the same bytes and the same previous
+    term, the property follows by induction."""
 
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle
         self._places: dict[tuple[int, int], _Place] = {}
         self.changes: list[Entry] = []
-        """Membership changes in any log that ever was."""
+        """Every membership change that has ever appeared in any log."""
 
     def pending(self, index: int) -> list[Entry]:
-        """Changes behind `index` in some log, which may yet be committed."""
+        """Returns the membership changes after `index` in any log, which may still be committed."""
         return [entry for entry in self.changes if entry.index > index]
 
     def stored(self, host: Host, entries: Sequence[Entry]) -> None:
-        """These, one behind the other, are in the host's log now."""
+        """Checks consecutive entries that were just appended to the host's log."""
         previous = host.core.log.term(entries[0].index - 1)
         places = self._places
         for entry in entries:
@@ -116,12 +116,11 @@ class LogMatching:
                     self.changes.append(entry)
             else:
                 if known.data != entry.data or known.kind != entry.kind:
-                    self._oracle.fail(f"{host.name} has other bytes than others at {entry.index} of term {entry.term}")
+                    self._oracle.fail(f"{host.name} has different content than other nodes in entry {entry.index} of term {entry.term}")
                 if known.previous_term != previous and previous:
                     if known.previous_term:
                         self._oracle.fail(
-                            f"{host.name} has term {previous} before {entry.index} of term {entry.term}; others have "
-                            f"{known.previous_term}"
+                            f"{host.name} has term {previous} before entry {entry.index} of term {entry.term}, but other nodes have term {known.previous_term}"
                         )
                     places[key] = known._replace(previous_term=previous)
             previous = entry.term
@@ -131,21 +130,20 @@ class LogMatching:
 
 @dataclass(slots=True)
 class LastLife:
-    """The state that a node knew to be durable when its process ended: its next start must find all of it."""
+    """The state that a node knew to be durable when its process exited. Its next start must recover all of it."""
 
     hard: HardState
     persisted: int
     persisted_term: int
     settled: bool
-    """Nothing else was on its way to the disk: the log must be exactly this."""
+    """Whether no other write was pending, in which case the recovered log must match exactly."""
 
 
 class Promises:
-    """A node's promises must be on its disk, and a restart must not go back behind them.
+    """Checks that a node persists its votes and acknowledged entries, and recovers them after a restart.
 
-    One vote a term, across crashes and wipes; a vote, and an acknowledgement, leave only once they are durable; term,
-    vote, commit and log of a restarted node are at least what it had been told to be durable.
-    """
+    A node votes at most once per term, even across crashes and wipes. A vote or acknowledgment is sent only after it is
+    durable. After a restart, the term, vote, commit index and log are at least what had been reported as durable."""
 
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle
@@ -162,29 +160,32 @@ class Promises:
             self._voted(host, message, message.to)
 
     def _acknowledged(self, host: Host, message: Message) -> None:
-        """An acknowledged entry must be on the disk, unless a later leader has replaced it there: one write may hold
-        both the entry and its replacement, and the answer to the former leader goes out behind it. That leader cannot
-        use it. A follower that had voted for the later leader would not have taken the entry. A follower that had the
-        entry when it voted chose a leader that has it too (section 5.4.1 of the paper), and has not lost it. So nobody
-        of the later leader's quorum sends such an answer, and without them there is no majority for the entry."""
+        """Checks that an acknowledged entry is durable, unless a later leader has overwritten it.
+
+        One write can contain both the entry and its replacement, and the response to the former leader is sent after
+        that write. The former leader cannot use it. A follower that had voted for the later leader would not have
+        accepted the entry. A follower that had the entry when it voted elected a leader that also has it (Raft paper,
+        section 5.4.1), and so has not lost it. No member of the later leader's quorum therefore sends such a response,
+        and without them the entry has no majority."""
         files = host.storage.files
         if not files.holds(message.log_index) and files.hard_state().term <= message.term:
             self._oracle.fail(
-                f"{host.name} acknowledges entry {message.log_index} in term {message.term}, which is not durable"
+                f"{host.name} acknowledged entry {message.log_index} in term {message.term} before it was durable"
             )
 
     def _voted(self, host: Host, message: Message, candidate: int) -> None:
         before = self._votes.setdefault((host.id, message.term), candidate)
         if before != candidate:
-            self._oracle.fail(f"{host.name} votes twice in term {message.term}: for {before:x} and {candidate:x}")
+            self._oracle.fail(f"{host.name} voted twice in term {message.term}: for {before:x} and {candidate:x}")
         durable = host.storage.files.hard_state()
         if durable.term < message.term or (durable.term == message.term and durable.vote != candidate):
-            self._oracle.fail(f"{host.name} votes for {candidate:x} in term {message.term}; durable is only {durable}")
+            self._oracle.fail(f"{host.name} voted for {candidate:x} in term {message.term}, but its durable state is {durable}")
 
     # --- restarts
 
     def ended(self, host: Host, *, failed: bool = False) -> None:
-        """The process ends. `failed`: in the middle of a write, of which anything may be there."""
+        """Records the durable state of a node whose process exits. `failed` means that a write failed, so any part of
+        it may be on disk."""
         core = host.core
         log, disk = core.log, host.node.replica.disk
         assert isinstance(disk, SimDisk)
@@ -192,16 +193,16 @@ class Promises:
         host.last_life = LastLife(core.durable, log.persisted, log.term(log.persisted), settled)
 
     def opened(self, host: Host) -> None:
-        """It has read its disk."""
+        """Checks that a restarted node has recovered everything that was durable when it exited."""
         last, core = host.last_life, host.core
         if last is None:
             return
         log, hard = core.log, HardState(core.term, core.vote, core.log.commit)
         if hard.term < last.hard.term or hard.commit < last.hard.commit:
-            self._oracle.fail(f"{host.name} goes back by a restart: {last.hard} to {hard}")
+            self._oracle.fail(f"the hard state of {host.name} regressed after a restart: {last.hard} to {hard}")
         if hard.term == last.hard.term and last.hard.vote not in (NONE, hard.vote):
-            self._oracle.fail(f"{host.name} forgets a vote by a restart: {last.hard} to {hard}")
+            self._oracle.fail(f"{host.name} lost its vote after a restart: {last.hard} to {hard}")
         if last.settled and log.last_index < last.persisted:
-            self._oracle.fail(f"{host.name} lost entries by a restart: {last.persisted} to {log.last_index}")
+            self._oracle.fail(f"{host.name} lost entries after a restart: last index {last.persisted} to {log.last_index}")
         if last.settled and last.persisted >= log.low and log.term(last.persisted) != last.persisted_term:
-            self._oracle.fail(f"{host.name} has another entry {last.persisted} after a restart")
+            self._oracle.fail(f"{host.name} has a different term for entry {last.persisted} after a restart")

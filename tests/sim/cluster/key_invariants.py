@@ -1,9 +1,9 @@
-"""The rules for keys that travel between datacenters, checked against the logs: no overwritten or deleted value comes
-back, and no key goes that nobody deleted.
+"""Invariants for replicated keys, checked against the logs: an overwritten or deleted value never reappears, and a key
+disappears only if a client deleted it.
 
-A *version* is a value, which is written only once, or a deletion. What its writer overwrote with it, and all that came
-before that, is its past. A cluster that has had a version never goes back to something of its past.
-"""
+A *version* is either a value, which is written only once, or a deletion. Its *ancestors* are the versions that its
+writer overwrote and, transitively, their ancestors. A cluster that has had a version never reverts to one of its
+ancestors."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _DELETED = b"deleted "
 
 
 class Pasts:
-    """The past of each version of a run."""
+    """Records the ancestors of every version written in a run."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.of: dict[Version, frozenset[Version]] = {}
         self.deletions: dict[bytes, list[Version]] = {}
-        """Key → its deletions."""
+        """Key → its deletion versions."""
 
     def write(self, key: bytes, version: Version, before: Iterable[Version]) -> None:
         past = frozenset(before)
@@ -38,22 +38,23 @@ class Pasts:
 
 
 class KeyRules:
-    """The rules for the keys of one cluster."""
+    """Checks the invariants for the replicated keys of one cluster."""
 
     def __init__(self, datacenter: str, pasts: Pasts) -> None:
         self.datacenter, self._pasts = datacenter, pasts
         self._had: dict[bytes, set[Version]] = {}
-        """Key → the versions that it had here, without those in the past of another one of them."""
+        """Key → the versions that this cluster has had, excluding those that are ancestors of another one in the
+        set."""
         self._here: dict[bytes, Version] = {}
 
     def restored(self, state: StateMachine) -> None:
-        """It begins with this."""
+        """Initializes the known versions from a restored state."""
         for key, value in table(state).items():
             self._here[key] = value
             self._had[key] = {value}
 
     def applied(self, carried: Iterable[tuple[int, int, int, bytes, Any]], events: AppliedEvents | None) -> None:
-        """An entry, with all that it changed."""
+        """Records the local writes of an applied entry and checks its replicated changes."""
         own = {revision for _, _, kind, _, result in carried if (revision := _revision(kind, result))}
         for change in events.kv if events is not None else ():
             for event in change.events:
@@ -68,27 +69,27 @@ class KeyRules:
         self._here[key], self._had[key] = version, {version}
 
     def _came(self, key: bytes, value: bytes) -> None:
-        """Checks a change that came from another datacenter."""
+        """Checks a change that was replicated from another datacenter."""
         of, had, here = self._pasts.of, self._had.setdefault(key, set()), self._here.get(key)
         world = self._pasts.world
-        world.count("keys over links")
+        world.count("key changes replicated")
         if value and value not in of:
-            self._fail(f"{key!r} becomes {value!r}, which nobody has written")
+            self._fail(f"{key!r} was set to {value!r}, which no client wrote")
         if any(value in of[each] for each in had):
-            self._fail(f"{key!r} was {here!r}, and goes back to {value!r}")
+            self._fail(f"{key!r} reverted from {here!r} to {value!r}")
         version = value or self._deletion(key, had)
         if here is not None and here != version and here not in of[version]:
-            world.count("two datacenters write a key at once")
+            world.count("concurrent key writes in two datacenters")
         self._here[key] = version
         self._had[key] = {each for each in had if each not in of[version]} | {version}
 
     def _deletion(self, key: bytes, had: set[Version]) -> Version:
-        """A stand-in for the deletion that has come. The link does not tell which one it was, so the stand-in has the
-        past that all possible ones share."""
+        """Returns a placeholder version for a replicated deletion. The link does not identify the deletion, so the
+        placeholder gets the ancestors that all candidates share."""
         of = self._pasts.of
         may = [each for each in self._pasts.deletions.get(key, []) if not any(each in of[had_] for had_ in had)]
         if not may:
-            self._fail(f"{key!r} was {self._here.get(key)!r}, and is deleted; nobody has done that")
+            self._fail(f"{key!r} with value {self._here.get(key)!r} was deleted, but no client deletion explains it")
         version = b"%s-%d" % (_DELETED, len(of))
         of[version] = frozenset.intersection(*(of[each] for each in may))
         return version
@@ -98,12 +99,12 @@ class KeyRules:
 
 
 def _revision(kind: int, result: Any) -> int:
-    """The revision that a client's write has made; 0: none."""
+    """Returns the revision that a client's write created, or 0 if it created none."""
     made = kind == Kind.KV_PUT or (kind == Kind.KV_DELETE and result.deleted)
     return int(result.header.revision) if made else 0
 
 
 def table(state: StateMachine) -> dict[bytes, bytes]:
-    """The keys that travel."""
+    """Returns all replicated keys and their values."""
     asked = rpc_pb2.RangeRequest(key=PREFIX.encode(), range_end=PREFIX[:-1].encode() + b"0")
     return {bytes(kv.key): bytes(kv.value) for kv in state.kv_range(asked).kvs}

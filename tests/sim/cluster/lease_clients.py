@@ -1,4 +1,5 @@
-"""Clients of leases: they make, renew and revoke them, and write keys with them. `lease_model.py` looks at the log."""
+"""Simulated clients that grant, renew and revoke leases and attach keys to them. `lease_model.py` checks the resulting
+log."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ _RULES: Final = 2
 
 
 class LeaseClient(Caller):
-    """See the module."""
+    """A client that makes random lease requests and reports their start times to the lease model."""
 
     def __init__(
         self, world: World, number: int, hosts: Callable[[], list[Host]], tally: Tally, model: LeaseModel
@@ -42,15 +43,15 @@ class LeaseClient(Caller):
             self.model.asks(made, self.world.now)
             return made
 
-        # The lease may be there already, or not any more.
+        # The lease may already exist, or may have expired or been revoked.
         self.write(kind, asked, self._ended, rules=_RULES, fine=(FailedPrecondition, NotFound))
 
     def _ended(self, _result: object) -> None:
         self.tally.done += 1
-        self.world.count("leases used")
+        self.world.count("lease calls completed")
 
     def _body(self, kind: Kind, lease: int) -> Callable[[int], bytes]:
-        """Makes the command from the cluster's time at the node that is asked."""
+        """Returns a function that builds the command body from the cluster time on the receiving node."""
         if kind is Kind.LEASE_GRANT:
             request = pb.LeaseGrantRequest(ID=lease, TTL=self.world.random.choice(TTLS_S)).SerializeToString()
             return lambda now_ms: encode_lease(now_ms, request)

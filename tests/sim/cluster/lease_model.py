@@ -1,9 +1,9 @@
-"""The leases and their keys at each index of the log: a reference, independent of the product's.
+"""A reference model of the leases and their keys at each log index, independent of the product's implementation.
 
-It also checks two rules by true time, whatever the clocks of the hosts do (from rules 3 on):
+From cluster version 3 on, it also checks two invariants in true time, regardless of the hosts' clocks:
 
-- a lease has all of its time while there is a leader who could renew it: none ends early;
-- it lives no longer than that, but for the time without a leader and a second at each change of leader.
+- A lease never expires early: it gets its full TTL while there is a leader that could renew it.
+- A lease does not outlive its TTL, except for time without a leader and one second per leader change.
 """
 
 from __future__ import annotations
@@ -18,50 +18,52 @@ from rocinante.state.leases import read_grant, read_leases, read_uptime
 from rocinante.state.machine import StateMachine
 
 PREFIX: Final = b"lease/"
-"""The prefix of the keys that are written with a lease."""
+"""Prefix of the keys that are attached to leases."""
 RATE_MAX: Final = 1.031
-"""How much faster, or slower, than true time a monotonic clock runs here (`host.py`)."""
+"""Maximum factor by which a simulated monotonic clock is faster or slower than true time (`host.py`)."""
 STEP_S: Final = 1.5
-"""Between two uptimes of one leader, the time beyond this is excused."""
+"""Time beyond this gap between two uptime commands of one leader does not count toward a TTL."""
 LATE_S: Final = 2.0
-"""A leader says the uptime every second: once to begin a lease's time, and once to end it."""
+"""Allowed expiry delay. The leader proposes its uptime once per second, and needs one uptime to start a lease's TTL and
+one to end it."""
 
 
 @dataclass(slots=True)
 class _Lease:
     ttl_s: int
     asked_s: float
-    """True time at which the client of the last renewal asked for it …"""
+    """True time at which the client sent the last renewal."""
     renewed_s: float
-    """… and at which the renewal was applied."""
+    """True time at which the last renewal was applied."""
     excused_s: float
-    """`LeaseModel._excused_s` at that moment."""
+    """Value of `LeaseModel._excluded_s` at the last renewal."""
     keys: set[bytes] = field(default_factory=set)
 
 
 class LeaseModel:
-    """See the module."""
+    """Tracks the expected leases and their keys, and checks that each lease expires neither early nor late."""
 
     def __init__(self) -> None:
         self._leases: dict[int, _Lease] = {}
         self._asked: dict[bytes, float] = {}
         self._term = 0
-        """The term of the last entry."""
+        """Term of the last applied entry."""
         self._led: list[tuple[float, float]] = []
-        """(begin, end) of each term: from its first entry to its leader's last uptime."""
+        """(start, end) of each term, from its first entry to its leader's last uptime command."""
         self._said_s, self._said_term = 0.0, 0
         self._excused_s = 0.0
-        """All the time that did not have to count."""
+        """Total time that need not count toward TTLs."""
         self.by_uptime = False
         self.ended = 0
-        """The number of leases that expired."""
+        """Number of leases that have expired."""
 
     def asks(self, body: bytes, now_s: float) -> None:
-        """Notes when a client asked to make or renew a lease."""
+        """Records when a client requested a lease grant or renewal."""
         self._asked.setdefault(body, now_s)
 
     def apply(self, state: StateMachine, now_s: float, carried: Iterable[tuple[int, int, int, bytes, Any]]) -> str:
-        """The commands of an entry that were carried out, in order, and the state behind it. What is wrong, or ""."""
+        """Applies the executed commands of an entry in order and compares the model with the resulting state. Returns a
+        description of a violation, or an empty string."""
         if state.rules.by_uptime and not self.by_uptime:
             self.by_uptime = True
             for lease in self._leases.values():
@@ -82,7 +84,7 @@ class LeaseModel:
             elif kind == Kind.LEASE_REVOKE:
                 del self._leases[pb.LeaseRevokeRequest.FromString(body).ID]
             elif kind in (Kind.LEASE_EXPIRE, Kind.UPTIME):
-                # The uptime of an earlier leader does not count; it may come before the first one of this leader.
+                # Ignore the uptime of an earlier leader, which can arrive before the current leader's first one.
                 counts = kind == Kind.UPTIME and read_uptime(memoryview(body))[0].term == self._term
                 if counts:
                     self._said(now_s)
@@ -114,7 +116,7 @@ class LeaseModel:
             led_s = sum(max(0.0, until_s - max(from_s, lease.asked_s)) for from_s, until_s in self._led)
             if self.by_uptime and led_s * RATE_MAX < lease.ttl_s:
                 lived_s = now_s - lease.asked_s
-                return f"lease {identifier} of {lease.ttl_s} s lived for {lived_s:.3f} s, {led_s:.3f} with a leader"
+                return f"lease {identifier} with a TTL of {lease.ttl_s} s expired early: after {lived_s:.3f} s, of which {led_s:.3f} s with a leader"
         return ""
 
     def _outlived(self, now_s: float) -> str:
@@ -122,7 +124,7 @@ class LeaseModel:
             lived_s, excused_s = now_s - lease.renewed_s, self._excused_s - lease.excused_s
             if lived_s > lease.ttl_s * RATE_MAX + excused_s + LATE_S:
                 return (
-                    f"lease {identifier} of {lease.ttl_s} s lives for {lived_s:.3f} s, {excused_s:.3f} without a leader"
+                    f"lease {identifier} with a TTL of {lease.ttl_s} s still exists after {lived_s:.3f} s, of which {excused_s:.3f} s without a leader"
                 )
         return ""
 
@@ -130,7 +132,7 @@ class LeaseModel:
         found = {kv.key: kv.lease for kv in state.kv_range(pb.RangeRequest(key=PREFIX, range_end=b"lease0")).kvs}
         expected = {key: identifier for identifier, lease in self._leases.items() for key in lease.keys}
         if found != expected:
-            return f"the keys of leases are {found}, expected {expected}"
+            return f"the keys attached to leases are {found}, expected {expected}"
         if state.leases() != sorted(self._leases):
-            return f"there are the leases {state.leases()}, expected {sorted(self._leases)}"
+            return f"the leases are {state.leases()}, expected {sorted(self._leases)}"
         return ""

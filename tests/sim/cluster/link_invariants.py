@@ -1,9 +1,8 @@
-"""The rules for links between datacenters, checked after each entry that changes flows or links.
+"""Invariants for links between datacenters, checked after each entry that changes flows or links.
 
-A place in another datacenter's log stands for all that the other had there, and nothing else: so the flows that a
-cluster has of an origin must be those that its source had at that index, but for what has ended. Everything that is
-written comes once, in the source's order. While a whole table comes, nothing that lives is lost.
-"""
+A link position represents exactly what the source had at that index of its log, so a cluster's replica of an origin
+must equal the source's flows at that index, except for expired flows. Every write arrives once and in the source's
+order. No live flow is lost during a full sync."""
 
 from __future__ import annotations
 
@@ -28,42 +27,44 @@ if TYPE_CHECKING:
 
 Table = dict[bytes, bytes]
 CLOCKS_MS: Final = 2_000
-"""How far apart the clocks of one cluster's nodes may be."""
+"""Maximum clock skew between the nodes of one cluster."""
 FASTEST: Final = 1.1
-"""The speed of the fastest clock, against true time."""
+"""Speed of the fastest clock relative to true time."""
 BATCH_MAX: Final = 1 << 20
 _LOOKED_AT: Final = frozenset(int(kind) for kind in Kind if kind.name.startswith(("FLOW_", "LINK_")))
 
 
 class Version(NamedTuple):
-    """The flow tables of a cluster from an index on."""
+    """The flow tables of a cluster from a given index on."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     at: float
     tables: dict[str, Table]
 
 
 class Datacenters:
-    """All clusters of a life, those that were lost too, by incarnation."""
+    """All clusters of a run by incarnation, including those that were lost."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.histories: dict[int, LinkRules] = {}
         self.pasts = Pasts(world)
         self.now: dict[str, LinkRules] = {}
-        """The cluster that each datacenter has now."""
+        """The current cluster of each datacenter."""
         self.times_ms: dict[tuple[str, str], int] = {}
-        """(datacenter, origin) → the latest time by which a node of it let flows of that origin end."""
+        """(datacenter, origin) → the latest time that a node of the datacenter has used to expire that origin's
+        flows."""
 
     def time_ms(self, datacenter: str, origin: str) -> int:
-        """The latest time by which a node of the datacenter lets the flows of an origin end."""
+        """Returns the latest time that a node of the datacenter uses to expire an origin's flows."""
         for host in self.now[datacenter].hosts:
             if host.up:
                 self.world.seen_by(host, lambda host=host: self.speaks(datacenter, host))  # type: ignore[misc]
         return self.times_ms.get((datacenter, origin), 0)
 
     def speaks(self, datacenter: str, host: Host) -> None:
-        """Others may know a later time from it than its cluster has when all its nodes have restarted."""
+        """Records a node's current expiry time for each origin. Other datacenters may learn a later time from it than
+        its own cluster has after all nodes restart."""
         now_ms = host.node.now_ms()
         for origin in self.now:
             self.ends(datacenter, origin, host.node.state.origin_now_ms(origin, now_ms))
@@ -72,8 +73,10 @@ class Datacenters:
         self.times_ms[datacenter, origin] = max(now_ms, self.times_ms.get((datacenter, origin), 0))
 
     def moved(self) -> set[bytes]:
-        """Flows that several datacenters have written. Where one of them ends it, a record that another had stamped
-        before is over or not, as it comes before or behind that: by clocks that are not one (ARCHITECTURE)."""
+        """Returns the flows that several datacenters have written.
+
+        If one of them ends such a flow, whether another datacenter's record is superseded depends on the order of
+        timestamps from different clocks (ARCHITECTURE)."""
         found: dict[bytes, str] = {}
         moved = set()
         for history in [*self.histories.values(), *self.now.values()]:
@@ -84,39 +87,40 @@ class Datacenters:
 
 
 class LinkRules:
-    """The flows of one cluster at each index, and how far it is with those of the others."""
+    """Tracks one cluster's flows at each index and its link positions, and checks them against the source
+    datacenters."""
 
     def __init__(self, datacenters: Datacenters, datacenter: str, hosts: list[Host]) -> None:
         self.datacenter, self.hosts = datacenter, hosts
         self.keys = KeyRules(datacenter, datacenters.pasts)
         self.index = 0
-        """The highest that anybody has applied."""
+        """Highest index that any node has applied."""
         self.datacenters, self._world = datacenters, datacenters.world
         self._versions = [Version(0, 0.0, {})]
         self.written: dict[tuple[str, bytes, bytes], int] = {}
-        """(origin, key, value) → the index that had it first."""
+        """(origin, key, value) → the first index at which the record was present."""
         self._places: dict[str, LinkPlace] = {}
         self._whole: dict[str, list[tuple[int, bool]]] = {}
-        """(index, whether all of an origin's flows were here from then on), whenever its place moved."""
+        """Origin → (index, whether the replica was complete from that index on), for each change of its position."""
         self._highest: dict[tuple[str, int], int] = {}
-        """(origin, incarnation) → the highest index that it was taken over to."""
+        """(origin, incarnation) → the highest source index that was imported."""
         self._syncs: dict[str, Version] = {}
-        """Origin → our tables at the time when its transfer began."""
+        """Origin → the local tables at the start of its current sync."""
         self._heard: dict[str, float] = {}
-        """Origin → the time when we last took over something of it."""
+        """Origin → time of the last import from it."""
         self._ended_ms: dict[str, int] = {}
-        """Origin → the latest time by which its flows were ended here."""
+        """Origin → the latest time used to expire its flows locally."""
         self._incarnation = 0
         datacenters.now[datacenter] = self
 
     def restored(self, state: StateMachine) -> None:
-        """It begins with this."""
+        """Initializes the tracked tables and positions from a restored state."""
         self.index = state.position.index
         self.keys.restored(state)
         self._versions = [Version(self.index, self._world.now, dump(state)[0])]
         self._places = {origin: imported.place for origin, imported in state.imports.items()}
         self._syncs = dict.fromkeys(self._places, self._versions[-1])
-        ended_ms = self.datacenters.times_ms  # what the backup is without may have ended before it was made
+        ended_ms = self.datacenters.times_ms  # flows missing from the backup may have expired before it was taken
         self._ended_ms = {origin: ended_ms.get((self.datacenter, origin), 0) for origin in self._places}
         self._note_written(self.index, None)
 
@@ -128,7 +132,8 @@ class LinkRules:
         return self._versions[place - 1].tables.get(origin, {})
 
     def has(self, origin: str, index: int, puts: Table) -> bool:
-        """Whether each of these records of an origin is here at an index, or a newer one is, or it has ended."""
+        """Returns whether each of these records of an origin is present at `index`, is superseded by a newer one, or
+        has expired."""
         table, now_ms = self.at(index, origin), self._ended_ms.get(origin, 0)
         return all(
             (key in table and times_ms(table[key])[1] >= times_ms(value)[1]) or _is_past(value, now_ms)
@@ -136,21 +141,21 @@ class LinkRules:
         )
 
     def kept(self, index: int, puts: Table) -> Table:
-        """Those of `puts` that our own table has at that index, unchanged ever since."""
+        """Returns the records in `puts` that the local table has at `index` and that have not changed since."""
         since = [version.tables.get(self.datacenter, {}) for version in self._versions if version.index > index]
         tables = [self.at(index, self.datacenter), *since]
         return {key: value for key, value in puts.items() if all(table.get(key) == value for table in tables)}
 
     def was_whole(self, index: int, origin: str) -> bool:
-        """Whether all flows of an origin were here at an index."""
+        """Returns whether this cluster had all flows of an origin at `index`."""
         known = self._whole.get(origin, [])
         place = bisect_right(known, index, key=lambda each: each[0])
         return origin == self.datacenter or (place > 0 and known[place - 1][1])
 
-    # --- each entry
+    # --- checks for each entry
 
     def applied(self, host: Host, index: int, carried: Carried, events: AppliedEvents | None) -> None:
-        """Checks an entry when the first node has applied it."""
+        """Checks an entry when the first node applies it."""
         self.index = index
         self.keys.applied(carried, events)
         self.datacenters.speaks(self.datacenter, host)
@@ -162,13 +167,13 @@ class LinkRules:
             if kind == Kind.LINK_IMPORT and result == 1:
                 self._moves(host, read_import(memoryview(body)))
             elif kind == Kind.LINK_IMPORT:
-                self._world.count("a late command of a link changes nothing")
+                self._world.count("stale link commands ignored")
             elif kind == Kind.LINK_SWEEP and result:
-                self._world.count("what a whole table did not bring is deleted")
+                self._world.count("sweeps of flows missing from a full sync")
             elif kind == Kind.LINK_SET and result == 1:
                 self._set(*read_link_set(memoryview(body)))
             elif kind == Kind.LINK_KEYS and result == 1:
-                self._places.clear()  # a cluster that has the flows may lack the keys that travel only now
+                self._places.clear()  # a cluster that has the flows may still lack the newly replicated keys
             elif kind == Kind.FLOW_EXPIRE:
                 now_ms, rows = read_expire(body)
                 self._ends(host, rows.origin, now_ms)
@@ -185,14 +190,14 @@ class LinkRules:
                 self._compare(host, origin, imported, tables.get(origin, {}), over.get(origin, set()))
 
     def speaks(self, host: Host) -> None:
-        """A node is about to send something to another datacenter."""
+        """Records the expiry times of a node that is about to send a message to another datacenter."""
         self.datacenters.speaks(self.datacenter, host)
 
     def _note_written(self, index: int, events: AppliedEvents | None) -> None:
         for origin, table in self._versions[-1].tables.items():
             for key, value in table.items():
                 self.written.setdefault((origin, key, value), index)
-        for change in () if events is None else events.flows:  # what went again in the same entry is told, too
+        for change in () if events is None else events.flows:  # flows that were removed again in the same entry are replicated too
             if change.kind is FlowChange.PUT:
                 for key, value in _records(change.written):
                     self.written.setdefault((change.origin, key, value), index)
@@ -208,81 +213,80 @@ class LinkRules:
         if imported is None or imported.source not in self.datacenters.now:
             return
         silent_s = self._world.now - self._heard.get(origin, 0.0)
-        there_ms = self.datacenters.time_ms(imported.source, origin.partition("@")[0])  # one's own come back as a@b
+        there_ms = self.datacenters.time_ms(imported.source, origin.partition("@")[0])  # local flows are recovered under the origin a@b
         if now_ms > there_ms + CLOCKS_MS and silent_s < host.config.links.hold_seconds / FASTEST:
-            self._fail(f"flows of {origin} end by {now_ms}, and by {there_ms} there; {silent_s:g} s ago it was heard")
+            self._fail(f"flows of {origin} were expired at time {now_ms}, but the source's time is {there_ms} and the last import was only {silent_s:g} s ago")
 
-    # --- places
+    # --- link positions
 
     def _moves(self, host: Host, asked: ImportCommand) -> None:
         origin, expected, following = asked.origin, asked.expected, asked.following
         place = self._places.get(origin, LinkPlace())
         if place != expected:
-            self._fail(f"the flows of {origin} are at {place}, and a command that expects {expected} is taken")
+            self._fail(f"the replica of {origin} is at {place}, but a command that expects {expected} was accepted")
         self._places[origin] = following
-        late_ms = max(0, host.node.now_ms() - asked.here_ms)  # the command of a deposed leader may wait for long
+        late_ms = max(0, host.node.now_ms() - asked.here_ms)  # the command of a deposed leader can be delayed for a long time
         self._heard[origin] = self._world.now - late_ms / 1000
         self._world.note(f"{origin} goes from {tuple(expected)} to {tuple(following)}, {len(asked.changes)} bytes")
         if origin not in self.datacenters.now:
-            return  # its own flows come back, under a name that nobody else sees
+            return  # the datacenter is recovering its own flows under an origin that no other datacenter sees
         if asked.flags & ImportFlags.BEGIN:
-            self._world.count("whole table begun")
+            self._world.count("full syncs started")
             if expected.part:
-                self._world.count("whole table begun again")
+                self._world.count("full syncs restarted")
             self._syncs[origin] = self._versions[-1]._replace(at=self._world.now)
         elif following.part:
             if expected.is_in_table != following.is_in_table or following[:2] != expected[:2]:
-                self._fail(f"a part of a transfer of {origin} goes from {expected} to {following}")
+                self._fail(f"a chunk of a sync of {origin} moved the position from {expected} to {following}")
             if not expected.part:
-                self._world.count("what changed since a place begun")
+                self._world.count("incremental syncs started")
                 self._syncs[origin] = self._versions[-1]._replace(at=self._world.now)
         if not following.part:
             self._arrives(asked)
 
     def _arrives(self, asked: ImportCommand) -> None:
-        """Checks that a transfer ends at a place of the source's log."""
+        """Checks that a sync ends at a valid position in the source's log."""
         origin, expected, (incarnation, index, _) = asked.origin, asked.expected, asked.following
         source = self.datacenters.histories.get(incarnation)
         if source is None or index > source.index:
-            self._fail(f"the flows of {origin} come to {asked.following}, which {asked.source} never had")
+            self._fail(f"the replica of {origin} reached {asked.following}, which never existed in {asked.source}")
         if not asked.flags & ImportFlags.WHOLE:
             if expected.incarnation != incarnation or expected.is_in_table:
-                self._fail(f"the flows of {origin} go on from {expected} in another history: {asked.following}")
+                self._fail(f"the replica of {origin} continued from {expected} in a different history: {asked.following}")
             if not expected.part:
                 self._check_order(asked, source)
             else:
-                self._world.count("what changed since a place taken over")
+                self._world.count("incremental syncs completed")
         else:
-            self._world.count("whole table taken over")
+            self._world.count("full syncs completed")
         if (asked.flags & ImportFlags.WHOLE or expected.part) and not source.was_whole(index, origin):
-            self._fail(f"a table of {origin} is taken for whole, of which {asked.source} had not all at {index}")
+            self._fail(f"the replica of {origin} is considered complete, but {asked.source} did not have all its flows at index {index}")
         highest = self._highest.get((origin, incarnation), 0)
         if index < highest:
-            self._fail(f"the flows of {origin} go back from {highest} to {index} of {incarnation:x}")
+            self._fail(f"the replica of {origin} regressed from index {highest} to {index} in incarnation {incarnation:x}")
         self._highest[origin, incarnation] = index
 
     def _check_order(self, asked: ImportCommand, source: LinkRules) -> None:
-        """Each record that comes is of behind the place that was there, and up to the next. (Through a hub one may come
-        again, when the hub has got the whole table again.)"""
+        """Checks that each imported record was written after the previous position and no later than the new one. A
+        record relayed by a hub may arrive again after the hub has repeated a full sync."""
         for key, value in _puts(asked.changes):
             index = source.written.get((asked.origin, key, value), 0)
             is_late = index <= asked.expected.index and asked.source == asked.origin
             if not index or is_late or index > asked.following.index:
                 self._fail(
-                    f"{key.hex()} of {asked.origin} comes with {asked.expected.index} to {asked.following.index}; it "
-                    f"was written at {index}"
+                    f"flow {key.hex()} of {asked.origin} arrived with indexes {asked.expected.index} to {asked.following.index}, but was written at index {index}"
                 )
-            self._world.count("records over links")
+            self._world.count("flow records replicated")
 
-    # --- tables
+    # --- table contents
 
     def _compare(self, host: Host, origin: str, imported: Imported, here: Table, over: set[bytes]) -> None:
-        """Compares the flows of an origin with those that the source had at this place. A flow that is OVER here ended
-        in another datacenter, and the source may not know it yet."""
+        """Compares the replica of an origin with the source's flows at the replica's position. Skips flows that are
+        superseded locally: they ended in another datacenter, and the source may not know that yet."""
         now_ms = self._ended_ms.get(origin, 0)
         source_ms = self.datacenters.time_ms(imported.source, origin)
         if imported.source_ms > source_ms + CLOCKS_MS:
-            self._fail(f"the time of {origin} is {imported.source_ms} here, and {source_ms} in {imported.source}")
+            self._fail(f"the time of {origin} is {imported.source_ms} locally, but only {source_ms} in {imported.source}")
         place = imported.place
         if place == LinkPlace():
             return
@@ -294,23 +298,22 @@ class LinkRules:
         for key, value in there.items():
             if key not in over and here.get(key) != value and not (key not in here and _is_past(value, now_ms)):
                 self._fail(
-                    f"{key.hex()} of {origin} is {shown(here.get(key))} at {place}; the source had {shown(value)}"
+                    f"flow {key.hex()} of {origin} is {shown(here.get(key))} at {place}, but the source had {shown(value)}"
                 )
         if imported.sweeping:
             return
         for key, value in here.items():
             if key not in there and not _is_past(value, source_ms):
-                self._fail(f"{key.hex()} of {origin} is still {shown(value)} at {place}, where the source had none")
+                self._fail(f"flow {key.hex()} of {origin} is still {shown(value)} at {place}, but the source did not have it")
 
     def _compare_meanwhile(self, origin: str, here: Table, over: set[bytes], now_ms: int) -> None:
-        """Checks the flows while a whole table comes: one may go only if it has ended, or if the source was without
-        it."""
+        """Checks a replica during a sync: a flow may disappear only if it has ended or the source did not have it."""
         began = self._syncs[origin]
         for key, value in began.tables.get(origin, {}).items():
             if key in here or key in over or _is_past(value, now_ms):
                 continue
             if not any(history._was_without(origin, key, began.at) for history in self.datacenters.histories.values()):
-                self._fail(f"{key.hex()} of {origin} is gone, while its table comes; it was {shown(value)}")
+                self._fail(f"flow {key.hex()} of {origin} disappeared during a sync; it was {shown(value)}")
 
     def _was_without(self, origin: str, key: bytes, since: float) -> bool:
         for version in reversed(self._versions):
@@ -321,16 +324,17 @@ class LinkRules:
         return False
 
     def _is_whole(self) -> None:
-        """A cluster that says to others who it is has what one of them had of its flows."""
+        """Checks that a cluster that announces a new incarnation has recovered its own flows from at least one other
+        datacenter."""
         newest_ms: dict[bytes, int] = {}
-        """Flow → the time of its newest record here, even if it was deleted since, or in another datacenter to which it
-        moved and where it may have ended."""
+        """Flow → time of its newest record, either local (even if deleted since) or in another datacenter to which the
+        flow moved and where it may have ended."""
         for history in self.datacenters.now.values():
             for origin, key, value in history.written:
                 if (origin == self.datacenter) == (history is self):
                     newest_ms[key] = max(times_ms(value)[1], newest_ms.get(key, 0))
         now_ms = self.datacenters.time_ms(self.datacenter, self.datacenter)
-        hub = self.hosts[0].config.links.via  # the only one that it asks
+        hub = self.hosts[0].config.links.via  # the only datacenter that it recovers from
         missing = [
             [
                 key
@@ -343,17 +347,17 @@ class LinkRules:
             and (others := other._versions[-1].tables.get(self.datacenter, {}))
         ]
         if missing and all(missing):
-            self._fail(f"begins without flows that others have of it: {missing[0][0].hex()}")
+            self._fail(f"started without its own flows that other datacenters have: {missing[0][0].hex()}")
         if missing:
-            self._world.count("a datacenter has its flows back")
+            self._world.count("datacenters that recovered their flows")
 
 
 def shown(value: bytes | None) -> str:
     if value is None:
         return "nothing"
     deadline_ms, updated_ms = times_ms(value)
-    client, number = value[17], int.from_bytes(value[18:20])  # the mark that `flow_clients.py` writes
-    return f"{client}-{number} of {updated_ms}, until {deadline_ms}"
+    client, number = value[17], int.from_bytes(value[18:20])  # the mark written by `flow_clients.py`
+    return f"{client}-{number} (updated {updated_ms}, deadline {deadline_ms})"
 
 
 def _is_past(value: bytes, now_ms: int) -> bool:
@@ -372,7 +376,7 @@ def _records(given: bytes | memoryview) -> Iterator[tuple[bytes, bytes]]:
 
 
 def dump(state: StateMachine) -> tuple[dict[str, Table], dict[str, set[bytes]]]:
-    """(origin → its flows, also those past their deadline; origin → the keys that are OVER)."""
+    """Returns all flows by origin, including those past their deadline, and the superseded keys by origin."""
     found: dict[str, Table] = {}
     over: dict[str, set[bytes]] = {}
     for origin, table in state._state.tables.tables.items():

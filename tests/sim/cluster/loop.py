@@ -1,8 +1,8 @@
-"""The event loop of one life of a host: its callbacks are events of the world, and its tasks are real asyncio.
+"""A simulated event loop for one generation of a host. Its callbacks are scheduler events, and its tasks are real
+asyncio tasks.
 
-When the process ends, its tasks stand still for ever: nothing of them happens any more, not even what they would do
-at their end. `bury` ends them when the world has.
-"""
+When the process exits, its tasks stay suspended, and not even their cleanup code runs. `close_pending_tasks` closes
+them after the simulation has finished."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from typing import Any, Final
 from tests.sim.scheduler import Handle, Place, World
 
 TASKS_LOOKED_AT: Final = 64
-"""Finished tasks are dropped when there are this many tasks."""
+"""Number of tracked tasks at which finished ones are discarded."""
 CLOSES_MAX: Final = 5
-"""A coroutine that waits for something at its end is closed again."""
+"""Maximum number of attempts to close a coroutine that awaits during its cleanup."""
 
 
 class VirtualLoop:
-    """The part of an asyncio loop that drivers, links and services use. A host's clock may run faster or slower than
-    the others'."""
+    """The subset of an asyncio event loop that drivers, links and services use. Timers follow the host's clock, which
+    may run fast or slow."""
 
     def __init__(self, world: World, place: Place) -> None:
         self._world = world
@@ -46,11 +46,11 @@ class VirtualLoop:
 
     def _at(self, delay: float, what: str, callback: Callable[..., object], arguments: tuple[Any, ...]) -> Handle:
         if self._place.life != self._life:
-            return Handle(set(), 0)  # an object of another process still refers to this one, which has ended
+            return Handle(set(), 0)  # an object in another process still refers to the loop of this exited process
         self._world.at(delay, self._place, what, partial(_call, self, callback, arguments))
         return self._world.handle()
 
-    # --- what asyncio asks of it
+    # --- interface used by asyncio
 
     def time(self) -> float:
         return self._world.monotonic()
@@ -62,7 +62,7 @@ class VirtualLoop:
         return False
 
     def create_future(self) -> asyncio.Future[Any]:
-        return asyncio.Future(loop=self)  # type: ignore[arg-type]  # all that a future needs of one
+        return asyncio.Future(loop=self)  # type: ignore[arg-type]  # implements the part of a loop that a future uses
 
     def create_task(
         self, coroutine: Coroutine[Any, Any, Any], *, name: str | None = None, context: object = None
@@ -74,12 +74,12 @@ class VirtualLoop:
         return task
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Ignores the error: asyncio reports here those of futures that nobody awaits any more."""
+        """Ignores the error. asyncio calls this for futures that are no longer awaited."""
 
-    # --- the end
+    # --- cleanup
 
     def bury(self) -> None:
-        """Closes the tasks that are left, once the world has ended."""
+        """Closes the remaining tasks after the simulation has finished."""
         for task in self._tasks:
             coroutine: Any = task.get_coro()
             for _ in range(CLOSES_MAX if not task.done() else 0):

@@ -1,10 +1,9 @@
-"""Membership changes, as operators make them: machines join, are promoted, demoted, removed for good, replaced.
+"""A simulated operator that adds, promotes, demotes, removes and replaces members.
 
-The node's own commands change one member at a time; joint configurations, which they do not ask for, are asked of the
-core. An operator makes one change after the other, does not touch the membership while somebody is without data, and
-sees to it that what was begun is ended: a machine that is lost is removed and another one takes its place, a joint
-configuration that must be left by hand is left, a removed host is switched off.
-"""
+The node's own commands change one member at a time, so joint configurations are proposed directly to the Raft core. The
+operator makes one change at a time and makes none while a node is without data. It also completes what was started: it
+removes and replaces a lost host, leaves a joint configuration that must be left explicitly, and powers off removed
+hosts."""
 
 from __future__ import annotations
 
@@ -24,14 +23,14 @@ if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
 
 HOSTS_MAX: Final = 11
-"""Machines of a run, with those that were removed."""
+"""Maximum number of hosts in a run, including removed ones."""
 LEARNERS_MAX: Final = 2
 ROUND_S: Final = 0.3
-"""The time between two looks of the operator."""
+"""Interval at which the operator checks the cluster."""
 
 
 class Members:
-    """See the module."""
+    """A simulated operator that makes random membership changes and completes unfinished ones."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -39,20 +38,20 @@ class Members:
         self._changed = False
         self._made = len(cluster.config.controllers)
         self._lost: list[Host] = []
-        """Hosts that have lost their disk and are still members."""
+        """Hosts that have lost their disk but are still members."""
         self._missing = 0
-        """Machines that are to be added for those that were lost."""
+        """Number of hosts that must still be added to replace lost ones."""
         self._retiring: set[int] = set()
         self._linger_s = self._world.random.choice((0.7, 0.7, 5.0))
         self._attention = self._world.random.choice((0.05, 0.3, 0.6))
-        """The chance that the operator acts in a round."""
+        """Probability that the operator acts in a round."""
         self._to_promote: set[int] = set()
         self.resting = False
-        """Nothing is changed: it must be known whose votes are needed."""
+        """If set, no changes are made, so that the set of required voters is known."""
         self.hurried = False
-        """The storm is over: all changes under way are ended now."""
+        """Set after the fault phase, to complete all pending changes without delay."""
         self.ended = False
-        """The cluster is lost, and nobody looks after it."""
+        """Set when the cluster is lost and needs no more maintenance."""
         self._round()
 
     def acts(self) -> Acts:
@@ -63,12 +62,12 @@ class Members:
         }
 
     def _leader(self) -> Host | None:
-        """The leader of the highest term: only it can make a change."""
+        """Returns the leader with the highest term, the only one that can commit a change."""
         leaders = [host for host in self._cluster.hosts if host.leads and not host.paused]
         return max(leaders, key=lambda host: host.core.term, default=None)
 
     def settled(self) -> bool:
-        """All machines that are not switched off know of the same members: then one of them may lose its data."""
+        """Returns whether all active hosts agree on the membership, which is required before one may lose its data."""
         hosts = [host for host in self._cluster.hosts if not host.gone]
         if not self._changed:
             return True
@@ -80,17 +79,17 @@ class Members:
         )
 
     def done(self) -> bool:
-        """Nothing is left to be ended."""
+        """Returns whether no membership change remains to be completed."""
         config = self._cluster.oracle.rules.config
         return not self._lost and not (config.joint and not config.auto_leave)
 
-    # --- changes
+    # --- starting changes
 
     def _change(self, *, joint: bool = False) -> None:
-        """Begins a random change that is possible now."""
+        """Starts a random membership change that is currently possible."""
         leader = self._leader()
         if leader is None or self._lost or any(host.storage.catching_up for host in self._here()):
-            return  # one that does not vote yet is enough: two could cost the cluster its quorum
+            return  # one node already cannot vote, and a second could cost the cluster its quorum
         config = leader.core.config
         if joint:
             self._several(leader)
@@ -109,13 +108,14 @@ class Members:
         return [host for host in self._cluster.hosts if not host.gone]
 
     def _ready(self, config: Config) -> list[int]:
-        """Learners that could vote."""
+        """Returns the IDs of the running learners, which could become voters."""
         hosts = self._cluster.network.hosts
         return [identifier for identifier in sorted(config.learners) if hosts[identifier].up]
 
     def _add(self, leader: Host) -> None:
         host, member = self._new()
-        # The second of two voters must be able to vote before the first may stop: it is promoted when it is.
+        # A second voter must be able to vote before the first may stop, so it joins as a learner and is promoted when
+        # ready.
         voter = len(leader.core.config.voters) > 1 and self._world.random.random() < 0.3
         host.start()
         if not voter and self._world.random.random() < 0.7:
@@ -146,7 +146,7 @@ class Members:
         self._propose(leader, ConfigChange((Change(ChangeKind.ADD_LEARNER, target),)))
 
     def _several(self, leader: Host) -> None:
-        """Changes several voters in one step, through a joint configuration."""
+        """Changes several voters in one step through a joint configuration."""
         config, random = leader.core.config, self._world.random
         if len(config.voters) + len(config.learners) < 2:
             return
@@ -160,7 +160,7 @@ class Members:
             self._propose(leader, ConfigChange(tuple(changes), transition))
 
     def _replace(self) -> None:
-        """A machine and its disk are lost. It is removed, and a new one, with a new id, is added."""
+        """Destroys a host and its disk. The operator later removes it and adds a new host with a new ID."""
         host = self._cluster.storm.host()
         config = self._cluster.oracle.rules.config
         if host is None or host.id not in config.voters or len(config.voters) < 3 or self._made >= HOSTS_MAX:
@@ -174,7 +174,7 @@ class Members:
             self._lost.append(host)
             self._missing += 1
 
-    # --- their end
+    # --- completing changes
 
     def _round(self) -> None:
         if self.ended:
@@ -199,19 +199,19 @@ class Members:
             self._to_promote.discard(identifier)
             self._ask(leader, lambda to=identifier: leader.node.promote_member(to))  # type: ignore[misc]
             if self._world.random.random() < 0.8:
-                self._to_promote.add(identifier)  # it may not be ready yet: once more
+                self._to_promote.add(identifier)  # retry, since the learner may not be ready yet
         committed = self._cluster.oracle.rules.config.members
         removed = [host for host in self._lost if host.id not in committed]
         self._lost = [host for host in self._lost if host not in removed]
         if removed:
-            self._world.count("lost machine removed")
+            self._world.count("lost hosts removed")
         if self._missing and not self._lost and not self.hurried:
             self._missing -= 1
-            self._world.count("lost machine replaced under a new id")
+            self._world.count("lost hosts replaced under a new ID")
             self._add(leader)
 
     def _retire(self) -> None:
-        """Switches each removed host off, some time after its removal."""
+        """Schedules each removed host to be powered off after a delay."""
         oracle = self._cluster.oracle
         for host in self._here():
             if host.id in oracle.rules.ever and host.id not in self._retiring and self._is_out(host):
@@ -220,18 +220,19 @@ class Members:
                 self._world.at(linger_s, None, "retire", partial(self._cluster.retire, host))
 
     def _is_out(self, host: Host) -> bool:
-        """Whether the host is removed, and a majority of the voters will know it after a restart too: otherwise they
-        could wait for its vote."""
+        """Returns whether the host is removed and a majority of the voters will still know that after a restart.
+        Otherwise they could wait for its vote."""
         rules, hosts = self._cluster.oracle.rules, self._cluster.network.hosts
         if host.id in rules.config.members:
             return False
         knowing = [voter for voter in rules.config.voters if hosts[voter].storage.files.knows(rules.index)]
         return 2 * len(knowing) > len(rules.config.voters)
 
-    # --- how
+    # --- submitting changes
 
     def _may(self) -> Callable[[], bool]:
-        """A check for the moment at which a change reaches the leader: it is not made if data was lost since now."""
+        """Returns a guard to evaluate when a change reaches the leader. It fails if changes are suspended or a disk was
+        wiped since this call."""
         lost = self._world.counts.get("disks wiped", 0)
         return lambda: not self.resting and self._world.counts.get("disks wiped", 0) == lost
 

@@ -1,9 +1,8 @@
-"""A simulated network under the real `Transport`: two channels a peer, snapshots in chunks.
+"""A simulated network for the real `PeerTransport`, with two channels per peer and chunked snapshot transfers.
 
-A link can be cut in one direction (messages are lost), clogged (they wait until it is free again), slow, lossy, and can
-deliver twice or out of order. Frames that are not the core's keep TCP's promise, as their protocol relies on it: they
-are never doubled.
-"""
+A link can be partitioned in one direction (messages are lost), clogged (messages are delayed until it clears), slow or
+lossy, and it can duplicate or reorder messages. Frames other than Raft messages are never duplicated, because their
+protocol relies on that guarantee of TCP."""
 
 from __future__ import annotations
 
@@ -29,25 +28,25 @@ if TYPE_CHECKING:
 
 
 class Rates(NamedTuple):
-    """Probabilities of faults, and delays in seconds, the same for all links."""
+    """Fault probabilities and delays in seconds, shared by all links."""
 
     delay_min: float
     delay_max: float
     loss: float
     double: float
     in_order: bool
-    """Messages of one channel stay in order, as with TCP."""
+    """Whether the messages of one channel stay in order, as with TCP."""
 
 
 class Network:
-    """All links."""
+    """The simulated links between all nodes of a cluster."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.hosts: dict[int, Host] = {}
-        """Node id → host."""
+        """Node ID → host."""
         self.names: NameService | None = None
-        """The name service, in lives in which addresses change."""
+        """The name service, in runs in which addresses change."""
         random = world.random
         delay_min = random.choice((0.0001, 0.001, 0.005))
         self.rates = Rates(
@@ -58,20 +57,21 @@ class Network:
             random.random() < 0.5,
         )
         self.calm: set[int] | None = None
-        """Between these nodes nothing is lost or doubled any more."""
+        """IDs of the nodes between which messages are no longer lost or duplicated."""
         self.cut: set[tuple[int, int]] = set()
         self.clogged: dict[tuple[int, int], float] = {}
-        """(from, to) → the time until which nothing arrives."""
+        """(source, target) → time until which the link delivers nothing."""
         self._last: dict[tuple[int, int, str], float] = {}
 
     def heal(self) -> None:
-        """All links."""
+        """Heals all links."""
         self.cut.clear()
         self.clogged.clear()
         self.rates = self.rates._replace(loss=0.0, double=0.0)
 
     def heal_among(self, ids: set[int], *, apart: bool) -> None:
-        """The links between these nodes. The others stay as they are, or (`apart`) are cut, and stay so."""
+        """Heals the links between these nodes. The other links are left unchanged or, with `isolate_others`, stay
+        partitioned."""
         inside = {(a, b) for a in ids for b in ids}
         self.cut -= inside
         if apart:
@@ -88,12 +88,12 @@ class Network:
         return wait
 
     def send(self, source: Host, to: int, kind: str, raw: bytes) -> bool:
-        """A PeerBatch with one message. False: the sender knows that it does not go."""
+        """Sends a `PeerBatch` with one message. Returns False if the sender knows that it cannot be delivered."""
         (frame,) = pb.PeerBatch.FromString(raw).messages
         world, chance, rates = self.world, self.world.chance, self.rates
         target = self.hosts.get(to)
         if target is None or not target.up:
-            return chance() < 0.2  # the connection's end is not always known yet
+            return chance() < 0.2  # the sender may not have noticed yet that the connection is closed
         link = (source.id, to)
         calm = self.calm is not None and source.id in self.calm and to in self.calm
         if link in self.cut or (rates.loss and not calm and chance() < rates.loss):
@@ -102,7 +102,7 @@ class Network:
         copies = 1
         if rates.double and not calm and frame.WhichOneof("message") == "raft" and chance() < rates.double:
             copies = 2
-            world.count("messages doubled")
+            world.count("messages duplicated")
         for _ in range(copies):
             when = world.now + self.delay(link)
             if rates.in_order:
@@ -119,7 +119,7 @@ class Network:
             if link in self.cut:
                 return
             if not target.accepts(sender, life):
-                self.world.count("peers refused")
+                self.world.count("messages from rejected peers")
                 return
             receiver = target.node.replica.receiver
             try:
@@ -127,7 +127,7 @@ class Network:
                 if decoded is None or not receiver.receive_decoded(sender, decoded):
                     receiver.receive(sender, pb.PeerBatch.FromString(raw).messages)
             except MalformedMessage as error:
-                raise AssertionError(f"a node sent what no node understands: {error}") from error
+                raise AssertionError(f"a node sent a malformed message: {error}") from error
 
         self.world.at(delay, target, "message", arrive)
 
@@ -153,7 +153,7 @@ class SimOutbox:
 
 
 class SimChannel:
-    """In place of `peers.channel.Channel`."""
+    """A fake of `peers.channel.Channel` that sends over the simulated network."""
 
     def __init__(self, source: Host, member: Member, kind: str, hello: pb.Hello) -> None:
         self.source, self.to, self.kind = source, member.id, kind
@@ -164,11 +164,12 @@ class SimChannel:
         self.hello = hello
         self._name = member.address
         self._line: tuple[Host, int] | None = None
-        """The host to which the name led at the last dial, and its life."""
+        """The host to which the name resolved at the last dial, and its generation."""
         self._dial_s = 0.0
 
     def reaches(self) -> bool:
-        """Whether there is a connection. Where nodes have names, it dials now and then, as the real channel does."""
+        """Returns whether the channel is connected. If nodes have host names, redials periodically as the real channel
+        does."""
         names, world = self.network.names, self.network.world
         if names is None or (self._line is not None and self._line[0].up and self._line[0].life == self._line[1]):
             return True
@@ -181,9 +182,9 @@ class SimChannel:
             return False
         if found.id != self.to:
             assert found.node.replica.receiver.greet(self.hello).startswith("to: "), (
-                "a node takes another one's messages"
+                "a node accepted a stream addressed to another node"
             )
-            world.count("a name leads to another node")
+            world.count("names resolved to the wrong node")
             return False
         self._line = (found, found.life)
         return True
@@ -195,14 +196,14 @@ class SimChannel:
         self.started = False
 
     def look_again(self) -> None:
-        """`reaches` does so before each message."""
+        """Does nothing, because `ensure_connected` checks the address before each message."""
 
     def send(self, message: Encoded) -> bool:
         return self.outbox.put(message)
 
 
 class SimTransport(Transport):
-    """The real transport on simulated channels."""
+    """The real peer transport with simulated channels."""
 
     def __init__(self, **wiring: Any) -> None:
         super().__init__(**wiring)
@@ -221,7 +222,7 @@ class SimTransport(Transport):
         return super().send(message)
 
     def prepare(self, message: Message) -> Callable[[], bool] | None:
-        """On every second node the disk's thread answers the leader."""
+        """Lets the WAL writer send the response to the leader, on nodes with an odd ID."""
         return partial(self.send, message) if self.host.id % 2 else None
 
     def send_snapshot(
@@ -242,7 +243,8 @@ class SimTransport(Transport):
 
 
 class Transfer:
-    """A snapshot on its way, chunk by chunk: what `server/peers/transport.py` and `server/node/consensus/peer_service.py` do with streams."""
+    """A chunked snapshot transfer. Simulates the streams of `server/peers/transport.py` and
+    `server/node/consensus/peer_service.py`."""
 
     def __init__(
         self,
@@ -280,7 +282,7 @@ class Transfer:
         )
 
     def _next(self) -> None:
-        """One chunk, or the end."""
+        """Sends the next chunk, or finishes the transfer."""
         if self._broken():
             self._end(ok=False)
             return
@@ -298,7 +300,7 @@ class Transfer:
         else:
             try:
                 chunk = next(self._content, None)
-            except StorageError:  # a newer one took its place meanwhile
+            except StorageError:  # a newer snapshot has replaced this one
                 self._end(ok=False)
                 return
             ended = chunk is None
@@ -333,9 +335,9 @@ class Transfer:
 
 
 SPARE: Final = 2
-"""Addresses beyond one for each machine."""
+"""Number of addresses in addition to one per host."""
 LATE_S: Final = 1.5
-"""The longest time until a record follows."""
+"""Maximum delay until a DNS record is updated."""
 
 
 def named(controller: Controller) -> Controller:
@@ -347,21 +349,20 @@ def all_named(config: ClusterConfig) -> ClusterConfig:
 
 
 class NameService:
-    """The name service of a cluster whose nodes have another address after each start.
+    """A simulated DNS service for a cluster whose nodes get a new address at each start.
 
-    There are few addresses, so a node often gets one that another node had before. The records follow late: for a
-    moment a name leads to its old address, or nowhere.
-    """
+    The address pool is small, so a node often gets an address that another node had. Records are updated with a delay,
+    during which a name resolves to its old address or does not resolve."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._records: dict[str, int] = {}
         """Name → address."""
         self._hosts: dict[int, Host] = {}
-        """Address → the last host that had it."""
+        """Address → the host that most recently had it."""
 
     def move(self, host: Host) -> None:
-        """The host starts: it gets an address that no other running host has."""
+        """Assigns a starting host an address that no other running host has."""
         free = [address for address in range(len(self._hosts) + SPARE) if self._is_free(address, host)]
         address = self._world.random.choice(free)
         self._hosts[address] = host
@@ -380,9 +381,9 @@ class NameService:
         return there is None or (there is not host and not there.up)
 
     def host_at(self, name: str) -> Host | None:
-        """The running host to which the name leads now."""
+        """Returns the running host to which the name currently resolves, or None."""
         address = self._records.get(name)
         host = self._hosts.get(address) if address is not None else None
         if host is None:
-            self._world.count("a name has no address yet")
+            self._world.count("names that did not resolve")
         return host if host is not None and host.up else None

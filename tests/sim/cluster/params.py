@@ -1,4 +1,4 @@
-"""Draws the parameters of a run from its seed: sizes, limits (tiny ones too), options, delays."""
+"""Generates the parameters of a run from its seed: cluster size, limits (including tiny ones), options and delays."""
 
 from __future__ import annotations
 
@@ -20,37 +20,38 @@ from tests.sim.cluster.replicated_key_clients import KEYS, PREFIX
 
 SIZES: Final = (1, 2, 3, 3, 3, 3, 4, 5, 5, 6, 7)
 STORMS_S: Final = (0.5, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 12.0, 25.0)
-"""How long faults go on (virtual seconds): mostly short and dense, since a seed finds more at its beginning."""
+"""Durations of the fault phase in virtual seconds. Most are short and dense, because a run finds more bugs near its
+start."""
 CALM_S_MAX: Final = 2.0
-"""The longest time before the first fault."""
+"""Maximum time before the first fault."""
 LINKED_STORMS_S: Final = (3.0, 6.0, 12.0, 20.0)
 INGRESS_MIN: Final = 16
-"""The smallest limit for waiting proposals that a configuration may have."""
+"""Smallest limit on queued proposals that a configuration allows."""
 CLOCKS_MS: Final = (0, 0, 3_600_000, -3_600_000)
-"""How far the clocks of a datacenter may be off."""
+"""Possible clock offsets of a datacenter."""
 ROTATION_LINKED: Final = {"rotation_min_ticks": 100, "rotation_max_ticks": 600}
-"""A whole table, in tiny pieces, needs the same leaders for some seconds."""
+"""Slower leader rotation, because a full sync in tiny chunks needs stable leaders for several seconds."""
 
 
 @dataclass(slots=True)
 class Weather:
-    """How slow things are (seconds) and how likely (probabilities), the same for all hosts of a run."""
+    """Disk and apply latencies in seconds, and related probabilities, shared by all hosts of a run."""
 
     disk_max: float
     apply_max: float
     apply_aside: float
-    """The share of entries that wait for the thread `apply`, even if they are small."""
+    """Fraction of entries that are queued for the `apply` thread even if they are small."""
     disk_min: float = 0.0005
 
 
 @dataclass(slots=True)
 class Drawn:
-    """See the module."""
+    """The randomly generated parameters of one simulated cluster."""
 
     tiny: dict[str, int]
-    """Bounds, by their names."""
+    """Overrides of the product's bounds, by constant name."""
     raft: dict[str, Any]
-    """Options of the Raft core, by their names."""
+    """Options of the Raft core, by field name."""
     weather: Weather
     config: ClusterConfig
     calm_s: float
@@ -62,9 +63,9 @@ class Drawn:
     stick_clients: int = 0
     lease_clients: int = 0
     names: bool = False
-    """The nodes have host names, and another address after each start."""
+    """Whether the nodes have host names and get a new address at each start."""
     hung_disks: bool = False
-    """Disks also stop completing writes for several election timeouts."""
+    """Whether disks can also stall for several election timeouts."""
 
 
 def draw(random: Random) -> Drawn:
@@ -90,22 +91,22 @@ def _limits(random: Random) -> dict[str, int]:
     return {
         "SNAPSHOT_CHUNK_BYTES": choice((256, 4096, 1 << 20)),
         "ENTRY_COMMANDS_MAX": choice((1, 2, 4096)),
-        "DISK_QUEUE_READYS_MAX": choice((1, 3, 1024)),
-        "GROUP_ENTRIES": choice((1, 2, 100)),
+        "WAL_QUEUE_LENGTH_MAX": choice((1, 3, 1024)),
+        "GROUP_COMMIT_ENTRIES": choice((1, 2, 100)),
         "APPLY_INLINE_BYTES": choice((0, 100, 16 * 1024)),
         "APPLY_INLINE_VALUES_BYTES": 1000,
         "SESSIONS_MAX": choice((5, 20, 10_000)),
         "SESSION_WINDOW_MAX": choice((2, 4096)),
         "SESSION_IDLE_MS_MAX": choice((4_000, 20_000, 3_600_000)),
-        "SNAPSHOTS_KEPT": choice((1, 2)),
-        "FORWARDS_REMEMBERED_MAX": choice((1, 1024)),
+        "SNAPSHOTS_RETAINED": choice((1, 2)),
+        "FORWARDS_TRACKED_MAX": choice((1, 1024)),
         "READ_ROUNDS_MAX": choice((1, 4096)),
-        "LOG_RUN_BYTES": 2048,
+        "LOG_EXTENT_BYTES": 2048,
         "CLOCK_INTERVAL_MS": choice((2_000, 60_000)),
         "WATCH_HISTORY_ENTRIES_MAX": choice((1, 4096)),
         "WATCH_PAGE_EVENTS_MAX": choice((1, 1000)),
         "WATCH_DRAIN_ENTRIES_MAX": choice((1, 256)),
-        "KV_DELETE_AT_ONCE_KEYS": 0,  # every deletion of a range is carried out after its answer
+        "KV_SYNC_DELETE_KEYS_MAX": 0,  # every range deletion is executed after its response
     }
 
 
@@ -125,7 +126,7 @@ def _options(random: Random) -> dict[str, Any]:
         "rotation_min_ticks": 30,
         "rotation_max_ticks": 150,
     }
-    # without a draw of its own, which would change the lives of all seeds
+    # Reuse a generated value, because consuming another random number would change the run of every seed.
     return options | {"spare_heartbeats": options["frugal_reads"]}
 
 
@@ -153,18 +154,19 @@ class LinkedDraw(NamedTuple):
 
     names: tuple[str, ...]
     via: dict[str, str]
-    """Datacenter → the hub from which it gets the flows of all others; "": it gets them from each one."""
+    """Datacenter → the hub from which it replicates all other datacenters, or "" if it replicates each one directly."""
     clock_ms: dict[str, int]
-    """How far the clocks of each are off."""
+    """Clock offset of each datacenter."""
     moves: bool
-    """Several datacenters write the same flows, and take them over from each other."""
+    """Whether several datacenters write the same flows and take them over from each other."""
     storm_s: float
     keys: tuple[str, ...]
-    """Prefixes of the keys that travel between datacenters."""
+    """Prefixes of the replicated keys."""
 
 
 def draw_linked(random: Random) -> tuple[LinkedDraw, dict[str, Drawn]]:
-    """(what all have in common, each cluster's own). The limits and the core's options are the first one's."""
+    """Returns the shared parameters and those of each cluster. The first cluster's bounds and Raft options apply to
+    all."""
     choice = random.choice
     names = ("dc1", "dc2", "dc3")[: choice((2, 2, 3))]
     via = dict.fromkeys(names, "")
@@ -188,10 +190,10 @@ def draw_linked(random: Random) -> tuple[LinkedDraw, dict[str, Drawn]]:
         **_limits(random),
         "FLOW_BATCH_ROWS": choice((1, 3, 16_384)),
         "EXPIRE_ROWS": choice((2, 16_384)),
-        "KV_PIECE_KEYS": choice((1, 2, 4096)),
-        "KV_TOGETHER_BYTES": 64,
-        "LINK_DELETES_MAX": choice((3, 100_000)),
-        "WATCH_HISTORY_ENTRIES_MAX": choice((20, 4096)),  # fewer, and no table ever comes whole under writes
+        "KV_CHUNK_KEYS": choice((1, 2, 4096)),
+        "KV_WRITE_BATCH_BYTES": 64,
+        "LINK_TOMBSTONES_MAX": choice((3, 100_000)),
+        "WATCH_HISTORY_ENTRIES_MAX": choice((20, 4096)),  # with fewer, a full sync never completes under writes
     }
     for name in names:
         drawn = draw(random)
@@ -216,7 +218,7 @@ def draw_linked(random: Random) -> tuple[LinkedDraw, dict[str, Drawn]]:
 
 
 def renamed(common: LinkedDraw, old: str, new: str) -> LinkedDraw:
-    """One datacenter has another name."""
+    """Returns the shared parameters with one datacenter renamed."""
 
     def name(known: str) -> str:
         return new if known == old else known
@@ -229,7 +231,7 @@ def renamed(common: LinkedDraw, old: str, new: str) -> LinkedDraw:
 
 
 def told_of(config: ClusterConfig, old: str, new: str) -> ClusterConfig:
-    """A cluster's configuration, where one datacenter has another name."""
+    """Returns a cluster's configuration with one datacenter renamed."""
     return replace(
         config,
         datacenter=new if config.datacenter == old else config.datacenter,

@@ -1,4 +1,4 @@
-"""Clients of the keys that travel between datacenters: each value is written once, so its way can be followed."""
+"""Simulated clients of replicated keys. Each value is written only once, so its replication can be traced."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 PREFIX: Final = "shared/"
 KEYS: Final = tuple(f"{PREFIX}{name}".encode() for name in "abc")
 _BEHIND: Final = b"shared0"
-"""The end of the range of all keys that travel."""
+"""End of the range that contains all replicated keys."""
 
 
 class LinkedKeyClient(Caller):
-    """Puts and deletes. What became of them is in the log, which `key_invariants.py` looks at."""
+    """A client that puts and deletes replicated keys. `key_invariants.py` checks the outcomes in the log."""
 
     def __init__(
         self, world: World, number: int, hosts: Callable[[], list[Host]], tally: Tally, datacenter: str

@@ -1,4 +1,4 @@
-"""A datacenter that begins with a backup, as `rocinante snapshot restore` makes its machines."""
+"""Starts a simulated datacenter from a backup, preparing its hosts as `rocinante snapshot restore` does."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
 
 SKIP: Final = 1_000_000_000
-"""The distance by which the new cluster's log begins ahead of the backup, as with the command."""
+"""Distance by which the restored cluster's log starts ahead of the backup, as with the real command."""
 
 
 def save(state: StateMachine) -> bytes:
@@ -23,7 +23,7 @@ def save(state: StateMachine) -> bytes:
 
 
 def restore(cluster: LinkedCluster, backup: bytes, lineage: str) -> None:
-    """Fill its machines' disks, and start them."""
+    """Initializes the disks of the cluster's hosts from a backup and starts the hosts."""
     state = StateMachine()
     state.restore([backup])
     state.skip(SKIP, SKIP)

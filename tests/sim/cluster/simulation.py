@@ -1,5 +1,7 @@
-"""One life: a cluster, or several datacenters, with clients and faults, from one integer; and the end, when everything
-is healed. `run(seed)` raises `SimulationFailure` with the seed, the options and the last events."""
+"""The cluster simulation of one seed: one or several datacenters run with clients and faults, and are then healed and
+checked.
+
+On failure, `run(seed)` raises `SimulationFailure` with the seed, the parameters and the end of the trace."""
 
 from __future__ import annotations
 
@@ -20,50 +22,51 @@ from tests.support.bounds import module_of
 STICK_CLIENTS: Final = 2
 LEASE_CLIENTS: Final = 3
 LEASES_STORM_S: Final = 20.0
-"""The shortest storm for lives with leases, which need some time to expire."""
+"""Minimum fault phase for runs with leases, which need time to expire."""
 LINKED_EVERY: Final = 10
-"""Every tenth seed has a life with several datacenters."""
+"""Every tenth seed simulates several datacenters."""
 FORGETFUL_EVERY: Final = 3 * LINKED_EVERY
-"""In every third one of these the nodes remember no deletions, so that whole tables have to be sent."""
+"""In every third run with several datacenters, the nodes keep no tombstones, which forces full syncs."""
 STICKS_FROM: Final = 1_000
 STICKS_REMAINDERS: Final = (0, 7)
-"""Seeds after STICKS_FROM with these last digits also have clients of the stick tables; earlier lives stay the same.
-…"""
+"""Seeds above `EXTENDED_SEEDS_AFTER` with these last digits also have stick table clients. Lower seeds are
+unaffected."""
 LEASES_REMAINDERS: Final = (3,)
-"""… These have clients of leases. …"""
+"""Seeds above `EXTENDED_SEEDS_AFTER` with these last digits also have lease clients."""
 NAMES_REMAINDERS: Final = (6,)
-"""… And in these the nodes have host names, and another address after each start."""
+"""For seeds above `EXTENDED_SEEDS_AFTER` with these last digits, nodes have host names and get a new address at each
+start."""
 HUNG_DISKS_REMAINDERS: Final = (8,)
-"""Seeds after STICKS_FROM with these last digits also have disks that hang."""
-IN_STEPS: Final = {"KV_DELETE_AT_ONCE_KEYS": 0, "KV_DELETE_STEP_KEYS": 1, "LINK_BULK_KEYS": 0, "LINK_TOLD_KEYS": 1}
-"""In every second life with links, each deletion of a range of keys is a large one."""
+"""Seeds above `EXTENDED_SEEDS_AFTER` with these last digits also have disks that hang."""
+IN_STEPS: Final = {"KV_SYNC_DELETE_KEYS_MAX": 0, "KV_DELETE_STEP_KEYS": 1, "LINK_BULK_KEYS": 0, "LINK_DELETE_BATCH_KEYS": 1}
+"""Bounds that make every range deletion take the path for large deletions. Used in every second run with links."""
 _LINKS: Final = logging.getLogger("rocinante.server.links")
 _NOBODY: Final = logging.NullHandler()
-"""Without a handler, Python would print the lines."""
+"""Without a handler, Python would print the log records to stderr."""
 
 
 def is_linked(seed: int) -> bool:
-    """Whether its life has several datacenters."""
+    """Returns whether this seed simulates several datacenters."""
     return seed % LINKED_EVERY == 0
 
 
 def has_sticks(seed: int) -> bool:
-    """Whether its life has clients of the stick tables."""
+    """Returns whether this seed has stick table clients."""
     return seed > STICKS_FROM and seed % LINKED_EVERY in STICKS_REMAINDERS
 
 
 def has_leases(seed: int) -> bool:
-    """Whether its life has clients with leases."""
+    """Returns whether this seed has lease clients."""
     return seed > STICKS_FROM and seed % LINKED_EVERY in LEASES_REMAINDERS
 
 
 def has_names(seed: int) -> bool:
-    """Whether the addresses of the nodes change in its life."""
+    """Returns whether the nodes of this seed have host names with changing addresses."""
     return seed > STICKS_FROM and seed % LINKED_EVERY in NAMES_REMAINDERS
 
 
 class Life(runner.Life):
-    """One seed: a cluster alone, or several datacenters."""
+    """The simulation of one seed, with either a single cluster or several linked datacenters."""
 
     def __init__(self, seed: int, *, verbose: bool = False) -> None:
         super().__init__(seed, verbose=verbose)
@@ -72,7 +75,7 @@ class Life(runner.Life):
             common, drawn = draw_linked(self.world.random)
             self.drawn = drawn[common.names[0]]
             if seed % FORGETFUL_EVERY == 0:
-                self.drawn.tiny |= {"TRACES_MIN": 0, "TRACES_SHARE": 1 << 30}
+                self.drawn.tiny |= {"TOMBSTONES_MIN": 0, "FLOWS_PER_TOMBSTONE": 1 << 30}
             if seed // LINKED_EVERY % 2:
                 self.drawn.tiny |= IN_STEPS
             for each in drawn.values():
@@ -120,7 +123,7 @@ class Life(runner.Life):
 
 @contextmanager
 def _bounded(tiny: Mapping[str, int]) -> Iterator[None]:
-    """Within it, the product has these bounds."""
+    """Overrides the product's bounds within the context."""
     before = [(module_of(name), name) for name in tiny]
     values = [getattr(module, name) for module, name in before]
     try:
@@ -133,7 +136,8 @@ def _bounded(tiny: Mapping[str, int]) -> Iterator[None]:
 
 
 class _Loud(logging.Handler):
-    """Fails a run when something logs an error: the product survives it, but it should not happen."""
+    """A log handler that fails the run when an error is logged. The product survives such errors, but they should not
+    occur."""
 
     def __init__(self, world: World) -> None:
         super().__init__(logging.ERROR)
@@ -146,13 +150,13 @@ class _Loud(logging.Handler):
 
 @contextmanager
 def _logs(world: World) -> Iterator[None]:
-    """Within it, links are loud, and the others' errors are printed only if the run is verbose."""
+    """Within the context, fails the run on errors logged by links, and prints other errors only in verbose runs."""
     ours, loud = logging.getLogger("rocinante"), _Loud(world)
     propagated, ours.propagate = ours.propagate, world.verbose
     _LINKS.addHandler(loud)
     ours.addHandler(_NOBODY)
     try:
-        with warnings.catch_warnings():  # what a process that crashed had yet to begin
+        with warnings.catch_warnings():  # a crashed process leaves coroutines that never started
             warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
             yield
     finally:
@@ -162,5 +166,5 @@ def _logs(world: World) -> Iterator[None]:
 
 
 def run(seed: int, *, verbose: bool = False) -> runner.Lived:
-    """See the module."""
+    """Runs the cluster simulation of one seed. Raises `SimulationFailure` if an invariant is violated."""
     return Life(seed, verbose=verbose).run()

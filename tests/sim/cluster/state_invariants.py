@@ -1,8 +1,8 @@
-"""The state machines: entries in order, once each, equal states at equal indexes; every command carried out once.
+"""State machine invariants: entries are applied once and in order, states are equal at equal indexes, and each command
+is executed once.
 
-It also keeps the history that clients are measured by: what each revision of the keys changed, and what each flow was
-at each index (`flow_model.py`).
-"""
+This module also keeps the history against which clients are checked: the key changes of each revision, and the value of
+each flow at each index (`flow_model.py`)."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ if TYPE_CHECKING:
     from tests.sim.cluster.oracle import Oracle
 
 Carried = list[tuple[int, int, int, bytes, Any]]
-"""(session, seq, kind, body, result) of the commands of an entry that were carried out, in order."""
+"""(session, seq, kind, body, result) of each executed command of an entry, in order."""
 KeyEvent = tuple[int, bytes, bytes]
 """(type, key, value)."""
 
 
 class StateRules:
-    """See the module."""
+    """Checks every entry that a node applies, and feeds its first application to the reference models."""
 
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle
         self.flows = FlowModel()
         self.sticks = StickModel()
         self.leases: LeaseModel | None = None
-        """The model of leases, in lives that have some."""
+        """The lease model, in runs that have leases."""
         self.links: LinkRules | None = None
-        """The rules for flows in a cluster with links, in place of the model."""
+        """The link invariants, which replace the flow model in a cluster with links."""
         self.events: dict[int, tuple[KeyEvent, ...]] = {}
-        """Revision → the events of the keys."""
+        """Revision → its key events."""
         self.revision = 1
         self.index = 0
-        """The highest index that a node has applied."""
+        """Highest index that any node has applied."""
         self._data: dict[int, bytes] = {}
         self._digests: dict[int, bytes] = {}
         self._carried: dict[tuple[int, int], int] = {}
@@ -51,22 +51,21 @@ class StateRules:
 
     def applied(self, host: Host, index: int, term: int, data: bytes, applied: Applied, carried: Carried) -> None:
         if not host.up:
-            return  # it still makes its first snapshot
+            return  # the node is still creating its initial snapshot
         oracle = self._oracle
         if index != host.seen.position + 1:
-            oracle.fail(f"{host.name} applies entry {index} after {host.seen.position}")
+            oracle.fail(f"{host.name} applied entry {index} out of order, after entry {host.seen.position}")
         host.seen.position = index
         oracle.commits(host)
         known = oracle.committed.get(index)
         if known is None or known.term != term:
-            oracle.fail(f"{host.name} applies entry {index} of term {term}; committed is {known}")
+            oracle.fail(f"{host.name} applied entry {index} of term {term}, but the committed entry is {known}")
         if self._data.setdefault(index, data) != data:
-            oracle.fail(f"{host.name} applies other bytes than the others at {index}")
+            oracle.fail(f"{host.name} applied different data than other nodes at index {index}")
         for session, seq, *_ in carried:
             if session and self._carried.setdefault((session, seq), index) != index:
                 oracle.fail(
-                    f"{host.name} carries {seq} of session {session:x} out twice: at "
-                    f"{self._carried[session, seq]} and at {index}"
+                    f"{host.name} executed request {seq} of session {session:x} twice: at indexes {self._carried[session, seq]} and {index}"
                 )
         if index > self.index:
             self._first(host, index, applied, carried)
@@ -108,17 +107,17 @@ class StateRules:
         except ResourceExhausted:
             return
         if self._digests.setdefault(index, digest) != digest:
-            self._oracle.fail(f"{host.name} has another state than the others after entry {index}")
+            self._oracle.fail(f"the state of {host.name} differs from that of other nodes after entry {index}")
 
     def restored(self, host: Host, position: Position) -> None:
         host.seen.position = position.index
         known = self._oracle.committed.get(position.index)
         if known is not None and known.term != position.term:
-            self._oracle.fail(f"{host.name} restores a snapshot of {position}; committed is {known}")
+            self._oracle.fail(f"{host.name} restored a snapshot at {position}, but the committed entry is {known}")
         if host.up and position.index in self._digests:
             self._compare(host, position.index)
 
     def compare_all(self, hosts: list[Host]) -> None:
-        """Compares the states at the end, when all nodes have applied the same entries."""
+        """Compares the state digests of the hosts at the end of a run, when all have applied the same entries."""
         for host in hosts:
             self._compare(host, host.node.replica.apply.applied)

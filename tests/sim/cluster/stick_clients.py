@@ -1,5 +1,7 @@
-"""Clients of the stick tables: batches, clears, look-ups. Each answer is held against `stick_model.py` at the index
-that the node had applied, and against what somebody knew before the call began."""
+"""Simulated stick table clients that write batches, clear and look up entries.
+
+Each response is checked against `stick_model.py` at the node's applied index. That index must not be older than one
+that any client had observed before the call started."""
 
 from __future__ import annotations
 
@@ -26,7 +28,8 @@ _RULES: Final = 2
 
 
 class StickClient(TableClient):
-    """See the module."""
+    """A client that puts, clears and looks up stick table entries, and checks the lookups against the reference
+    model."""
 
     what = "stick"
     tables: tuple[StickTable, ...] = TABLES
@@ -48,7 +51,7 @@ class StickClient(TableClient):
     def _batch(self, table: StickTable) -> Callable[[int], bytes]:
         random = self.world.random
         entries = [
-            # Some are so long that they stand outside their rows.
+            # Some values are too long to be stored inline in their rows.
             StickEntry(random.choice(KEYS), random.randbytes(random.choice((1, 8, 60))), random.choice(self.lives_ms))
             for _ in range(random.randint(1, 4))
         ]
@@ -62,25 +65,25 @@ class StickClient(TableClient):
         return lambda now_ms: encode_clear(StickClear(now_ms, table.name, source, keys))
 
     def _wrote(self, _index: int) -> None:
-        self.world.count("stick tables written")
+        self.world.count("stick table writes")
 
     def _compare(self, table: StickTable, key: bytes, index: int, now_ms: int, found: dict[str, bytes]) -> None:
-        self.world.count("stick tables read", bool(found))
+        self.world.count("stick table lookup hits", bool(found))
         if self.oracle.states.links is not None:
-            return  # others write, too
+            return  # other datacenters also write, so the model does not apply
         if wrong := self.oracle.states.sticks.differs(index, table.name, key, now_ms, found):
             who = f"stick client {self.number}"
-            raise SimulationFailure(f"{who}: {key.hex()} of {table.name} at {index}: {wrong}")
+            raise SimulationFailure(f"{who}: key {key.hex()} of table {table.name} at index {index}: {wrong}")
 
 
 def _found(state: StateMachine, table: StickTable, key: bytes, now_ms: int) -> dict[str, bytes]:
-    """Source → data."""
+    """Returns the data that each source has for a key."""
     pieces = state.sticks_get(table.name, [(int(KeyType.INT), key)], now_ms)
     return {piece.source: next(read_columns(piece.batch).entries()).data for piece in pieces}
 
 
 def lasting(state: StateMachine) -> dict[tuple[str, bytes], bytes]:
-    """The table whose entries do not end: (source, key) → data."""
+    """Returns the entries of the table without expiry, as (source, key) → data."""
     page = state.sticks_list(TABLES[0].name, None, 10_000, b"", 1)
     return {
         (piece.source, entry.key): entry.data for piece in page.pieces for entry in read_columns(piece.batch).entries()

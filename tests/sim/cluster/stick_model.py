@@ -1,4 +1,4 @@
-"""The stick tables at each index of the log: a reference, independent of the product's tables."""
+"""A reference model of the stick tables at each log index, independent of the product's tables."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from rocinante.sticks.batch import read_columns
 
 _NEVER: Final = 1 << 62
 Place = tuple[str, str, bytes]
-"""Table, source, key."""
+"""(table, source, key)."""
 
 
 class _Change(NamedTuple):
-    index: int  # type: ignore[assignment]  # hides tuple.index, on purpose
+    index: int  # type: ignore[assignment]  # intentionally shadows tuple.index
     data: bytes | None
-    """None: cleared."""
+    """None if the entry was cleared."""
     end_ms: int
 
 
 class StickModel:
-    """See the module."""
+    """Tracks the expected data and expiry time of every stick table entry at every log index."""
 
     def __init__(self) -> None:
         self._history: dict[Place, list[_Change]] = {}
         self._expiries: list[tuple[int, int]] = []
-        """(index of an expiry, the time up to which it may have dropped entries)."""
+        """(index of an expire command, time up to which it may have removed entries)."""
 
     def apply(self, index: int, commands: Iterable[tuple[int, bytes]]) -> None:
-        """The commands of the entry at `index` that were carried out, in order."""
+        """Applies the executed commands of the entry at `index` in order."""
         for kind, body in commands:
             if kind == Kind.STICK_PUT:
                 asked = read_put(memoryview(body))
@@ -55,8 +55,8 @@ class StickModel:
                 history.append(_Change(index, None, 0))
 
     def differs(self, index: int, name: str, key: bytes, now_ms: int, found: dict[str, bytes]) -> str:
-        """Compares the data that a node at `index` found for a key (source → data) with the model: the difference, or
-        ""."""
+        """Compares the data by source that a node at `index` returned for a key with the model. Returns the difference,
+        or an empty string."""
         place = bisect_right(self._expiries, index, key=lambda expiry: expiry[0])
         dropped_ms = self._expiries[place - 1][1] if place else 0
         sources = {source for known, source, other in self._history if (known, other) == (name, key)}
@@ -68,6 +68,6 @@ class StickModel:
             if found.get(source) == expected:
                 continue
             if source not in found and change.end_ms <= dropped_ms:
-                continue  # by the leader's clock it had ended, and by this node's not yet
+                continue  # expired by the leader's clock, but not yet by this node's clock
             return f"{source!r} has {found.get(source)!r}, expected {change} at {now_ms}"
         return ""

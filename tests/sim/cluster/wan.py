@@ -1,9 +1,7 @@
-"""The lines between datacenters, and gRPC's streams over them: slow, lossy, cut.
+"""A simulated WAN between datacenters, with gRPC streams over links that can be slow, lossy or partitioned.
 
-A stream is in order and loses nothing: what a line loses comes later. It breaks when the process at one of its ends has
-gone, or when the line was cut for long. What one asks is answered by the real `server/api/grpc/link.py`, without gRPC around
-it.
-"""
+A stream is ordered and reliable, so packet loss only causes delay. It breaks when the process at either end exits or
+after a long partition. Requests are served by the real `server/api/grpc/link.py`, without the gRPC layer."""
 
 from __future__ import annotations
 
@@ -32,15 +30,15 @@ if TYPE_CHECKING:
 
 
 AGAIN_S: Final = 0.2
-"""The time until lost data is sent again."""
+"""Delay until lost data is retransmitted."""
 LOOK_S: Final = 0.5
-"""The time between two checks of an end whether the other one is there."""
+"""Interval at which a stream checks that both ends are still running and connected."""
 KEEPALIVE_S: Final = 7.0
-"""A line that is cut for longer breaks its streams."""
+"""A partition that lasts this long breaks the streams on the link."""
 
 
 class Status(NamedTuple):
-    """The end of a stream."""
+    """The final status of a stream."""
 
     code: Any
     text: str = ""
@@ -50,22 +48,22 @@ class Status(NamedTuple):
 
 
 class Wan:
-    """All lines. `hosts` has who listens where."""
+    """The simulated links between all datacenters. `hosts` maps each endpoint to the host that listens on it."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         random = world.random
         self.delay_s = random.choice((0.0005, 0.01, 0.04, 0.15))
-        """One way, at least."""
+        """Minimum one-way delay."""
         self.loss = random.choice((0.0, 0.0, 0.01, 0.1))
         self.window = random.choice((1, 3, 64))
-        """The most unread messages of a stream."""
+        """Maximum number of unread messages in a stream."""
         self.hosts: dict[str, Host] = {}
         """Endpoint → host."""
         self.cut: set[tuple[str, str]] = set()
-        """(from, to), of datacenters."""
+        """Partitioned (source, target) pairs of datacenters."""
         self.later: set[str] = set()
-        """Endpoints of machines that joined a cluster that was there."""
+        """Endpoints of hosts that joined an existing cluster."""
 
     def delay(self) -> float:
         late = AGAIN_S if self.world.chance() < self.loss else 0.0
@@ -80,7 +78,7 @@ class Wan:
 
 
 class Pipe:
-    """One direction of a stream. `write` on the one host, `read` on the other."""
+    """One direction of a stream. The source host calls `write`, and the target host calls `read`."""
 
     def __init__(self, wan: Wan, source: Host, target: Host) -> None:
         self._wan, self._world = wan, wan.world
@@ -93,10 +91,11 @@ class Pipe:
         self._writer: asyncio.Future[None] | None = None
         self._broken: Status | None = None
         self.other: Pipe | None = None
-        """The direction that ends with this one."""
+        """The opposite direction, which closes when this one does."""
 
     async def write(self, message: bytes) -> None:
-        """Waits while the other side does not read. Raises AioRpcError when it has gone."""
+        """Sends a message, waiting while the window is full. Raises `CallFailed` if the other end has closed the
+        stream."""
         while self._broken is None and len(self._way) + len(self._there) >= self._wan.window:
             self._writer = self._source.loop.create_future()
             await self._writer
@@ -105,13 +104,13 @@ class Pipe:
         self.put(message)
 
     def break_off(self, status: Status) -> None:
-        """Tells the sender that the other end does not read any more."""
+        """Notifies the sender that the other end has stopped reading."""
         self._broken = status
         self._make_room()
 
     def put(self, item: bytes | Status) -> None:
         self._way.append(item)
-        self._last = max(self._last, self._world.now + self._wan.delay())  # in order, as TCP does
+        self._last = max(self._last, self._world.now + self._wan.delay())  # preserve order, as TCP does
         self._world.at(self._last - self._world.now, None, "stream", self._arrive)
 
     def _arrive(self) -> None:
@@ -122,7 +121,7 @@ class Pipe:
             self._world.at(0.0, self._target, "stream", lambda: self.take(item))
 
     def take(self, item: bytes | Status) -> None:
-        """Takes an item that has arrived at the receiver."""
+        """Queues an item that has arrived at the receiver."""
         if isinstance(item, Status) and self.other is not None:
             self.other.break_off(item)
         self._there.append(item)
@@ -134,7 +133,7 @@ class Pipe:
             self._reader = self._target.loop.create_future()
             await self._reader
         if isinstance(self._there[0], Status):
-            return self._there[0]  # it stays the end
+            return self._there[0]  # keep the status, so that later reads return it too
         self._world.at(self._wan.delay(), self._source, "stream", self._make_room)
         return self._there.popleft()
 
@@ -144,7 +143,7 @@ class Pipe:
 
 
 class Stream:
-    """A call that is under way, with both directions; on the client's side the call object."""
+    """A bidirectional call in progress, which also serves as the client's call object."""
 
     unfinished_bytes = 0
 
@@ -173,7 +172,7 @@ class Stream:
         self._task = self.server.loop.create_task(self.server.serve(self))
 
     def _look(self) -> None:
-        """Whether both processes are there, and the line between them."""
+        """Breaks the stream if the process at either end has exited or the link has been partitioned for too long."""
         if self._ended:
             return
         cut = self._wan.is_cut(self.client, self.server) or self._wan.is_cut(self.server, self.client)
@@ -192,13 +191,13 @@ class Stream:
             self._world.at(0.0, self.client, "stream", self._tell_client)
 
     def _tell_client(self) -> None:
-        self.responses.take(Status(grpc.StatusCode.UNAVAILABLE, "the connection broke"))
+        self.responses.take(Status(grpc.StatusCode.UNAVAILABLE, "connection lost"))
 
     def _cancel(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
-    # --- the client's side, as `wire.dialing.Call` has it
+    # --- client side, with the interface of the product's call object
 
     async def write(self, message: bytes) -> None:
         await self.requests.write(message)
@@ -220,7 +219,7 @@ class Stream:
 
 
 class Channel:
-    """In place of `rocinante.net.dial.Channel`: a connection to the process that answered."""
+    """A fake of `rocinante.net.dial.Channel`, connected to the server process that accepted the dial."""
 
     def __init__(self, client: Host, server: Host) -> None:
         self._client, self._server = client, server
@@ -242,17 +241,18 @@ class Channel:
                 assert answer is not None
                 return answer
         except TimeoutError:
-            raise CallFailed(codes.Status.DEADLINE_EXCEEDED, "no answer in time") from None
+            raise CallFailed(codes.Status.DEADLINE_EXCEEDED, "timed out waiting for the response") from None
         finally:
             call.cancel()
 
     def close(self) -> None:
-        """Its streams end by themselves."""
+        """Does nothing, because the streams close on their own."""
 
 
 async def dial(endpoint: str, **_options: object) -> Channel:
-    """In place of `rocinante.net.dial.dial`, on the host that dials. While the line is cut nothing is heard."""
-    client = current_host()
+    """Connects from the current host to an endpoint, replacing `rocinante.net.dial.dial`. Blocks while the link is
+    partitioned."""
+    client: Host = current_host()
     wan = client.wan
     await asyncio.sleep(wan.delay() + wan.delay())
     while True:
@@ -263,7 +263,7 @@ async def dial(endpoint: str, **_options: object) -> Channel:
     if server is None or not server.up or not server.node.replica.admission.enabled:
         raise ConnectionRefusedError
     if endpoint in wan.later:
-        wan.world.count("a machine that joined later is read from")
+        wan.world.count("connections to hosts that joined later")
     return Channel(client, server)
 
 
@@ -271,7 +271,7 @@ PULL: Final = "/rocinante.v1.Link/Pull"
 
 
 class _Call:
-    """In place of `services.call.Call`."""
+    """A fake of the server-side gRPC call context."""
 
     by = ANYBODY
 
@@ -291,14 +291,14 @@ class _Call:
 
 
 class LinkServer:
-    """The link service during one life of a host."""
+    """Runs the real link service for one generation of a host."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
         names = {"cluster": host.config.name, "datacenter": host.config.datacenter}
         calls: Any = SimpleNamespace(
             node=host.node,
-            bridge=FutureBridge(host.loop),  # type: ignore[arg-type]  # all that it needs of one
+            bridge=FutureBridge(host.loop),  # type: ignore[arg-type]  # implements the part of a loop that the bridge uses
             leader=SimpleNamespace(status=lambda: SimpleNamespace(**names, role=host.core.role.public)),
             offload=self._offload,
             read_keys=self._offload,
@@ -306,7 +306,8 @@ class LinkServer:
         self._service = LinkService(calls)
 
     async def _offload(self, work: Callable[..., Any], *arguments: Any, **_: bool) -> Any:
-        """Runs `work` as a worker thread would: other events happen before it begins, and before its result is seen."""
+        """Runs `work` as a worker thread would, so that other events can occur before it starts and before its result
+        is seen."""
         await asyncio.sleep(self._host.apply_delay())
         result = work(*arguments)
         await asyncio.sleep(self._host.apply_delay())
@@ -328,7 +329,7 @@ class LinkServer:
         if stream.path == PULL:
             await self._service.pull(call, self._requests(stream))
             return
-        request = pb.ReachedRequest.FromString(await stream.requests.read())  # type: ignore[arg-type]  # never its end
+        request = pb.ReachedRequest.FromString(await stream.requests.read())  # type: ignore[arg-type]  # the first item is never a status
         answer = await self._service.reached(call, request)
         await stream.responses.write(answer.SerializeToString())
 

@@ -1,9 +1,9 @@
-"""The ground truth: all writes of one flow, key or stick entry, and which of them each site is known to have.
+"""The ground truth of the failover simulation: all writes of each flow, key or stick entry, and which of them each site
+is known to have.
 
 Writes are partially ordered. A write supersedes those that its site had when it was made. A write of a flow also
 supersedes those made at least `CONCURRENT_S` earlier, if its site had the opportunity to learn the other clocks. Of two
-writes that are not ordered, either may win. A site must never show a state that a write it has supersedes.
-"""
+unordered writes, either may win. A site must never return a state that is superseded by a write that it has."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ class Evidence(StrEnum):
 
 @dataclass(eq=False, slots=True)
 class Write:
-    """One write of an item."""
+    """One write of a flow, key or stick entry."""
 
     version: int
-    """Its number within the item, from 1. The written value contains it."""
+    """Sequence number within the item, starting at 1. It is embedded in the written value."""
     site: str
     at_s: float
     is_end: bool
-    """It deletes the item or closes the connection."""
+    """Whether the write deletes the item or closes the connection."""
     past: frozenset[int]
-    """The versions that its site had."""
+    """The versions that the writing site had at the time."""
     is_timed: bool
-    """It is also ordered by real time."""
+    """Whether the write is also ordered by real time."""
 
     def supersedes(self, other: Write) -> bool:
         return other.version in self.past or (self.is_timed and self.at_s - other.at_s >= CONCURRENT_S)
@@ -58,7 +58,7 @@ class Violation(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Item:
-    """A flow, a linked key or a stick entry."""
+    """A flow, replicated key or stick entry, with its write history."""
 
     kind: ItemKind
     name: str
@@ -69,7 +69,7 @@ class Item:
     last_version: int = 0
 
     def begin_write(self, site: str, at_s: float, shown: int, *, is_end: bool, is_timed: bool) -> Write:
-        """Records a write at a site that currently shows version `shown` (0: nothing)."""
+        """Records a write at a site whose lookups currently return `visible_version` (0 if the item is absent)."""
         had = [*self.known.get(site, ()), *([self.writes[shown]] if shown else [])]
         past = frozenset(version for write in had for version in (write.version, *write.past))
         self.last_version += 1
@@ -81,7 +81,7 @@ class Item:
         self.known.setdefault(site, {}).setdefault(write, evidence)
 
     def observe(self, site: str, shown: int) -> None:
-        """Records what a lookup that passed `check` proves about a site."""
+        """Records which write a site must have, given a lookup result that passed `check`."""
         if shown:
             self.learn(site, self.writes[shown], Evidence.SAW)
         elif self.known.get(site) and len(ends := self._possible_ends(site)) == 1:
@@ -105,7 +105,7 @@ class Item:
         return self._violation(invariant if shown in write.past else f"{invariant} (by time)", site, str(found), write)
 
     def _possible_ends(self, site: str) -> list[Write]:
-        """Returns the ends that could explain why the site does not have the item."""
+        """Returns the deletions and closes that could explain why the site does not have the item."""
         known = self.known[site]
         return [end for end in self.writes.values() if end.is_end and not any(w.supersedes(end) for w in known)]
 

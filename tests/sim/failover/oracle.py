@@ -1,4 +1,4 @@
-"""Compares what the sites show with the ground truth. It uses only lookups and the reported health of the links."""
+"""Compares the contents of the sites with the ground truth, using only lookups and the reported health of the links."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.sim.failover.site import Site
 from tests.sim.scheduler import World
 
 LAG_TOLERANCE_S: Final = 2.0
-"""How much older than its reported lag the copy at a healthy site may be, for each hop."""
+"""Time per hop by which the replica at a healthy site may be older than its reported lag."""
 LINK_FLOWS_MAX: Final = FLOWS_MAX * 90 // 100
-"""The number of flows from which links skip new ones."""
+"""Number of flows at which links start to skip new flows."""
 REFRESH_S: Final = 2.0
-"""The longest time for which the lookups at an idle site are reused."""
+"""Maximum time for which the lookup results of an idle site are reused."""
 
 View = dict[Item, int]
-"""The version of each item that a site shows."""
+"""The version of each item that is visible at a site."""
 
 
 @lru_cache(maxsize=4096)
@@ -30,26 +30,26 @@ def _flow_version(key: bytes, value: bytes) -> int:
 
 
 class Oracle:
-    """Collects the first violation of each invariant."""
+    """Checks the sites against the ground truth and collects the first violation of each invariant."""
 
     def __init__(self, world: World, sites: dict[str, Site]) -> None:
         self._world, self._sites = world, sites
         self.items: dict[ItemKind, dict[bytes, Item]] = {kind: {} for kind in ItemKind}
         self.violations: dict[str, str] = {}
         self.rewound: set[str] = set()
-        """Sites that lost data. What they show may be stale, so it does not oblige them to keep it."""
+        """Sites that lost data. Their lookups may be stale, so a result does not oblige them to keep it."""
         self._short_of_room = False
         """Whether a link may have skipped flows."""
         self._unsweepable: set[Write] = set()
-        """Writes on a rewound disk that a recovery from an incomplete copy cannot remove."""
+        """Writes on a rewound disk that recovery from an incomplete replica cannot remove."""
         self._views: dict[str, View] = {name: {} for name in sites}
         self._looked_at: dict[str, object] = {}
         self._unchecked: dict[str, dict[Item, None]] = {name: {} for name in sites}
-        """Site → the items that it must have a new write of, as an ordered set."""
+        """Site → ordered set of the items with a newly required write."""
         self._acknowledged: dict[str, list[tuple[float, Item, Write]]] = defaultdict(list)
-        """Site → the writes that it acknowledged, unless it lost its disk since."""
+        """Site → the writes that it has acknowledged since it last lost its disk."""
         self._in_transit: dict[tuple[str, str], deque[tuple[float, Item, Write]]] = defaultdict(deque)
-        """(Source, reader) → the writes that no health report of the reader has covered yet."""
+        """(source, subscriber) → the writes that no health report of the subscriber has covered yet."""
 
     def add(self, kind: ItemKind, name: str, key: bytes) -> Item:
         item = self.items[kind][key] = Item(kind, name, key)
@@ -77,9 +77,9 @@ class Oracle:
         self._unchecked[site][item] = None
 
     def disk_rewound(self, site: str, saved_s: float) -> None:
-        """Accepts that the flows on a disk saved at `saved_s` may return, if a copy may be incomplete."""
+        """Allows the flows on a disk saved at `saved_s` to reappear, if a replica may be incomplete."""
         if self._short_of_room:
-            self._world.count("recoveries that may revive flows for lack of room")
+            self._world.count("recoveries that may revive flows because of a full table")
             writes = (write for item in self.items[ItemKind.FLOW].values() for write in item.writes.values())
             self._unsweepable = {write for write in writes if write.site == site and write.at_s <= saved_s}
 
@@ -116,7 +116,8 @@ class Oracle:
         return view
 
     def _look_up(self, site: Site) -> View:
-        """Returns what a site shows. Lookups are repeated only if it has applied an entry or flows may have expired."""
+        """Returns the items that are visible at a site. Repeats the lookups only if the site has applied an entry or
+        flows may have expired."""
         moment = (site.applied, self._world.now // REFRESH_S)
         if self._looked_at.get(site.name) == moment:
             return self._views[site.name]
@@ -128,14 +129,14 @@ class Oracle:
         return view
 
     def check_all(self) -> None:
-        """Checks every running site, including what its health report promises."""
+        """Checks every running site, including the guarantees implied by its health report."""
         for site in self._sites.values():
             if site.is_ready:
                 concerns = site.concerns()
                 if not concerns:
                     self._require_reported_lag(site)
                 flows = sum(item.kind is ItemKind.FLOW for item in self.look(site))
-                self._short_of_room |= flows >= LINK_FLOWS_MAX or any("no room" in text for text in concerns)
+                self._short_of_room |= flows >= LINK_FLOWS_MAX or any("out of capacity" in text for text in concerns)
 
     def _require_reported_lag(self, site: Site) -> None:
         self._world.count("health reports checked")
@@ -148,7 +149,7 @@ class Oracle:
                 self.require(site.name, item, write, Evidence.HEALTHY)
 
     def stored_flows(self) -> dict[Item, str]:
-        """Returns each flow that some site showed at its last check, with one such site."""
+        """Returns each flow that was visible at some site at the last check, with the name of one such site."""
         return {item: name for name, view in self._views.items() for item in view if item.kind is ItemKind.FLOW}
 
     def divergence(self) -> Violation | None:

@@ -1,4 +1,5 @@
-"""The parameters of a scenario. They depend only on the seed, so a seed means the same on every product version."""
+"""The parameters of a failover scenario. They depend only on the seed, so a seed describes the same scenario in every
+product version."""
 
 from __future__ import annotations
 
@@ -8,7 +9,7 @@ from random import Random
 from typing import Final
 
 FLOWS_MAX: Final = 60
-"""`flows.max` of every site. It is below the minimum of the YAML, so that a full table is cheap to check."""
+"""`flows.max` of every site. It is below the minimum that the YAML allows, so that a full table is cheap to check."""
 SKEW_S_MAX: Final = 600
 """The largest difference between the clocks of two sites."""
 
@@ -35,7 +36,7 @@ class Plan:
     fill_percent: int
     """The number of connections that the load balancers keep open, as a percentage of `FLOWS_MAX`."""
     cut_before_loss: tuple[str, ...]
-    """Sites that lose their line to the lost site early, in this order, so that their copies differ."""
+    """Sites that are partitioned from the lost site before it fails, in this order, so that their replicas differ."""
     outage_s: int
     takeover: str
     """The site that runs `link takeover`; "" for none."""
@@ -46,7 +47,7 @@ class Plan:
 
 
 def draw_plan(random: Random) -> Plan:
-    """Draws the parameters of a scenario."""
+    """Generates random parameters for a failover scenario."""
     sites = tuple(f"dc{number + 1}" for number in range(random.choice((2, 2, 3, 3, 3, 4))))
     lost = random.choice(sites)
     survivors = [name for name in sites if name != lost]

@@ -1,4 +1,4 @@
-"""One scenario: normal traffic, the loss of a site, its return, and the convergence of all sites."""
+"""One failover scenario: normal traffic, the loss of a site, its return, and the convergence of all sites."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.sim.scheduler import SimulationFailure
 STEP_S: Final = 0.5
 """The interval between two checks of all sites."""
 WARM_UP_S: Final = 2.0
-"""The time in which the sites learn each other's clocks, once the links are up."""
+"""Time for the sites to learn each other's clocks after the links are up."""
 CONVERGENCE_S_MAX: Final = 60.0
 STABLE_S: Final = 3.0
 """How long the sites must agree before a scenario ends."""
@@ -27,7 +27,7 @@ DRAINED_FLOWS: Final = FLOWS_MAX * 75 // 100
 
 
 class Scenario(Life):
-    """The scenario of one seed."""
+    """The failover simulation of one seed."""
 
     about = re.compile(r"\b(?:flow|key|stick)\d+\b")
 
@@ -46,7 +46,7 @@ class Scenario(Life):
     def live(self) -> None:
         plan = self.plan
         if not self.world.verbose:
-            logging.disable(logging.ERROR)  # Full tables raise alarms. `Life.run` restores the level.
+            logging.disable(logging.ERROR)  # Full tables raise alarms. `Simulation.run` restores the level.
         self.world.note(str(plan))
         for what in (f"disk: {plan.disk}", f"sites: {len(plan.sites)}", f"topology: {'hub' if plan.hub else 'mesh'}"):
             self.world.count(what)
@@ -121,7 +121,7 @@ class Scenario(Life):
                     return
 
     def _traffic(self, seconds: float, busy: str = "") -> None:
-        """Makes one request in each step, and a second one at the site `busy`, if one is named."""
+        """Generates traffic: one request per step, plus one at the site `busy` if it is given."""
         for _ in range(round(seconds / STEP_S)):
             self.workload.request()
             if busy:
@@ -133,12 +133,12 @@ class Scenario(Life):
         self.oracle.check_all()
 
     def _set_line(self, name: str, *, is_up: bool) -> None:
-        """Cuts or repairs the line between the lost site and another one."""
+        """Partitions or heals the WAN link between the lost site and another site."""
         self.world.note(f"line {self.plan.lost}-{name} is {'up' if is_up else 'cut'}")
         line = {(self.plan.lost, name), (name, self.plan.lost)}
         self.wan.cut = self.wan.cut - line if is_up else self.wan.cut | line
 
 
 def run(seed: int, *, verbose: bool = False) -> Lived:
-    """Runs the scenario of a seed. Raises SimulationFailure."""
+    """Runs the failover scenario of one seed. Raises `SimulationFailure` if an invariant is violated."""
     return Scenario(seed, verbose=verbose).run()

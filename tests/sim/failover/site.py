@@ -1,4 +1,4 @@
-"""A datacenter with one real node, used only through the operations that clients and operators have."""
+"""A datacenter with one real node, accessed only through the operations that are available to clients and operators."""
 
 from __future__ import annotations
 
@@ -45,16 +45,16 @@ POLL_S: Final = 0.004
 
 
 def _ignore(*_arguments: object, **_options: object) -> None:
-    """Replaces a check of the cluster simulator."""
+    """Does nothing. Replaces a check of the cluster simulator's oracle."""
 
 
 def _no_oracle() -> Any:
     """Returns a stub for the white-box oracle that `Host` reports to."""
     return SimpleNamespace(
         hosts={},
-        sent=_ignore,
-        promises=SimpleNamespace(opened=_ignore, ended=_ignore),
-        matching=SimpleNamespace(stored=_ignore),
+        on_message_sent=_ignore,
+        durability=SimpleNamespace(check_recovered_state=_ignore, record_shutdown=_ignore),
+        log_matching=SimpleNamespace(check_appended_entries=_ignore),
         states=SimpleNamespace(links=None),
     )
 
@@ -76,7 +76,7 @@ def _config(name: str, plan: Plan) -> ClusterConfig:
 
 
 class Request:
-    """The part of `rocinante.server.api.handlers.context.Asking` that small writes need."""
+    """A fake `RequestContext` with the subset that small writes need."""
 
     by = ANYBODY
 
@@ -91,7 +91,8 @@ class Request:
 
 
 class Site:
-    """One datacenter. A write runs the simulation until it is answered, and raises the error of a refusal."""
+    """One simulated datacenter. A write runs the simulation until the node responds, and raises an error if it is
+    rejected."""
 
     def __init__(self, world: World, wan: Wan, name: str, plan: Plan) -> None:
         self.name, self._world = name, world
@@ -105,7 +106,7 @@ class Site:
         self._disk_copy: Storage
         self._backup = b""
 
-    # --- operators
+    # --- operator actions
 
     @property
     def applied(self) -> tuple[int, int]:
@@ -162,7 +163,8 @@ class Site:
         return self._world.seen_by(self._host, self._host.node.links.views)
 
     def concerns(self) -> list[str]:
-        """Returns the link problems that `rocinante status` would show. Clock skew is no excuse for a stale copy."""
+        """Returns the link alerts that `rocinante status` would show. Omits clock skew, which does not excuse a stale
+        replica."""
         concerns = link_concerns(self.links(), self._now_ms())
         return [concern.text for concern in concerns if concern.kind != "link-clock-skew"]
 
@@ -213,7 +215,7 @@ class Site:
         deadline = world.now + REQUEST_TIMEOUT_S
         while not task.done():
             if world.now > deadline:
-                raise SimulationFailure(f"{self.name} did not answer a request within {REQUEST_TIMEOUT_S:g} s")
+                raise SimulationFailure(f"{self.name} did not respond to a request within {REQUEST_TIMEOUT_S:g} s")
             world.run_until(world.now + POLL_S)
         return task.result()
 
@@ -225,7 +227,7 @@ class Site:
         return {entry.key: entry.value for entry in entries if entry is not None}
 
     def get_keys(self) -> dict[bytes, int]:
-        """Returns the version of each linked key."""
+        """Returns the version of each replicated key."""
         request = rpc_pb2.RangeRequest(key=KEY_PREFIX.encode(), range_end=KEY_PREFIX.encode() + b"\xff")
         return {pair.key: int(pair.value) for pair in self._host.node.state.kv_range(request).kvs}
 

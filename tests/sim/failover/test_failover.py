@@ -40,7 +40,7 @@ def test_failover_scenarios_keep_invariants() -> None:
     assert not total.failures, "\n\n".join(total.failures.values())
     expected = [f"disk: {disk}" for disk in Disk]
     expected += ["topology: hub", "takeovers", "writes confirmed", "health reports checked"]
-    expected += ["requests refused by a full table", "flow: move", "key: delete", "stick: delete"]
+    expected += ["requests rejected by a full table", "flow: move", "key: delete", "stick: delete"]
     assert [what for what in expected if not total.counts[what]] == []
 
 
@@ -53,7 +53,7 @@ def test_reader_logs_that_its_source_is_recovering(caplog: pytest.LogCaptureFixt
     caplog.set_level(logging.INFO, "rocinante.server.links.puller")
     run(1931, verbose=True)  # dc1 returns with an older disk
     assert "dc1 is recovering its flows" in caplog.text
-    assert "receiving the changes of dc1" not in caplog.text
+    assert "starting incremental sync of dc1" not in caplog.text
 
 
 @pytest.mark.parametrize(

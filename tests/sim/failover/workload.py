@@ -1,4 +1,5 @@
-"""Load balancers that open, move, renew and close connections, and clients that write linked keys and stick entries."""
+"""The failover workload: load balancers that open, move, renew and close connections, and clients that write replicated
+keys and stick entries."""
 
 from __future__ import annotations
 
@@ -16,10 +17,10 @@ from tests.sim.failover.site import KEY_PREFIX, Site
 from tests.sim.scheduler import World
 
 KEYS: Final = 4
-"""The number of linked keys, and of stick entries."""
+"""Number of replicated keys, and also of stick entries."""
 BATCH_FLOWS_MAX: Final = 3
 CONFIRMED_SHARE: Final = 0.3
-"""The share of writes for which the writer asks another site for a confirmation. Writes of keys have none."""
+"""Fraction of flow and stick writes for which the writer requests a confirmation from another site."""
 
 
 class Workload:
@@ -113,7 +114,7 @@ class Workload:
                 self._connections[item] = site.name
 
     def _delete(self, site: Site, items: list[Item]) -> None:
-        """Deletes those of the flows that the site has. Deleting an unknown flow promises nothing."""
+        """Deletes the given flows that exist at the site. Deleting an unknown flow guarantees nothing."""
         view = self._oracle.look(site) if items else {}
         items = [item for item in items if item in view]
         if self._write(site, "delete", items, lambda _: site.delete_flows([item.key for item in items]), is_end=True):
@@ -175,9 +176,9 @@ class Workload:
             self._oracle.require(other, item, write, Evidence.CONFIRMED)
 
     def _check_refusal(self, site: Site, items: list[Item], before: View, error: ResourceExhausted) -> None:
-        """Checks that a refused request would have raised the number of distinct flows above `flows.max`."""
+        """Checks that a rejected request would have raised the number of distinct flows above `flows.max`."""
         self._world.note(f"{site.name}: refused: {error}")
-        self._world.count("requests refused by a full table")
+        self._world.count("requests rejected by a full table")
         after = self._oracle.look(site)
         flows = {item for item in (*before, *after, *self._expiring, *items) if item.kind is ItemKind.FLOW}
         if all(item in before and item in after for item in items):
