@@ -1,7 +1,6 @@
 """A TCP and UDP round-robin load balancer. All instances of a service send a client to the same backend.
 
-Example: python balancer.py 8080 10.0.0.5:80 10.0.0.6:80. ROCINANTE_CLUSTER names the cluster.
-"""
+Example: python balancer.py 8080 10.0.0.5:80 10.0.0.6:80. Set ROCINANTE_CLUSTER to select the cluster."""
 
 import argparse
 import asyncio
@@ -24,7 +23,8 @@ class Balancer:
         self.rotation, self.udp_queues = itertools.cycle(backends), {}
 
     async def backend_for(self, flow, failed=frozenset()):
-        """Returns the flow's backend, or None if all have failed. Moves the flow off a failed or removed one."""
+        """Returns the flow's backend, or None if all have failed. Reassigns the flow if its backend failed or was
+        removed."""
         if not (usable := self.backends - failed):
             return None
         choose = (backend for backend in self.rotation if backend in usable).__next__
@@ -36,13 +36,13 @@ class Balancer:
     async def proxy_tcp(self, client_in, client_out):
         with closing(client_out), suppress(OSError):  # a reset on either side closes both
             address = client_out.get_extra_info("socket").getpeername()[0]
-            flow, failed = FlowTuple.from_text("tcp", (address, 0), self.service), set()  # port 0: all its connections
+            flow, failed = FlowTuple.from_text("tcp", (address, 0), self.service), set()  # port 0: any client port
             while backend := await self.backend_for(flow, failed):
                 try:
                     async with asyncio.timeout(CONNECT_TIMEOUT_S):
                         backend_in, backend_out = await asyncio.open_connection(backend.host, backend.port)
                 except OSError as error:
-                    if error.errno == errno.EMFILE:  # our limit, not the backend's failure
+                    if error.errno == errno.EMFILE:  # out of file descriptors: not a backend failure
                         raise
                     failed.add(backend)
                     continue
@@ -54,7 +54,7 @@ class Balancer:
 
     async def copy(self, flow, reader, writer):
         while data := await reader.read(65536):
-            self.affinity.get(flow)  # a flow that is looked up is renewed
+            self.affinity.get(flow)  # a lookup renews the flow
             writer.write(data)
             await writer.drain()
         writer.write_eof()  # half-close: the other direction continues
@@ -66,7 +66,7 @@ class Balancer:
                 if client not in self.udp_queues and len(self.udp_queues) < UDP_SESSIONS_MAX:
                     self.udp_queues[client] = asyncio.Queue(UDP_QUEUE_MAX)
                     sessions.create_task(self.proxy_udp(listener, client))
-                with suppress(KeyError, asyncio.QueueFull):  # overload drops datagrams
+                with suppress(KeyError, asyncio.QueueFull):  # drop datagrams under overload
                     self.udp_queues[client].put_nowait(data)
                 await asyncio.sleep(0)  # lets the sessions run during a burst
 
@@ -84,10 +84,10 @@ class Balancer:
                     while True:
                         async with asyncio.timeout(UDP_IDLE_S):
                             data = await self.udp_queues[client].get()
-                        backend = await self.backend_for(flow)  # local; follows a move by another instance
+                        backend = await self.backend_for(flow)  # local lookup; sees reassignments by other instances
                         upstream.connect((backend.host, backend.port))
                         upstream.send(data)
-        except* ConnectionRefusedError:  # ICMP port unreachable: the client's next datagram goes elsewhere
+        except* ConnectionRefusedError:  # ICMP port unreachable: send the next datagram to another backend
             await self.backend_for(flow, {backend})
         except* OSError:  # idle, or overloaded: the next datagram starts a new session
             pass

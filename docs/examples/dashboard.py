@@ -1,7 +1,6 @@
-"""Shows each second how many flows each server has, and the flows with the most traffic.
+"""Prints the number of flows per backend and the busiest flows, once per second.
 
-python dashboard.py
-"""
+Example: python dashboard.py"""
 
 import time
 
@@ -12,7 +11,7 @@ with Client() as client, client.flows.mirror() as flows:
         counts = flows.count(by_backend=True)
         print(f"\n{counts.flows} flows, {flows.age_s:.1f} s ago")
         for count in counts.counts[:5]:
-            print(f"{count.flows:8} to {count.backend or count.backend_name or 'no server'}")
+            print(f"{count.flows:8} to {count.backend or count.backend_name or 'no backend'}")
         for flow in flows.first("bytes", limit=5):
             carried = flow.record.bytes_original + flow.record.bytes_reply
             print(f"{carried:12} bytes  {flow.record.original}")

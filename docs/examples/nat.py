@@ -1,6 +1,7 @@
-"""The table of a NAT box: a connection keeps its translation when the other box of the pair takes over.
+"""A replicated NAT table: connections keep their translations when the other gateway of a pair takes over.
 
-Its first packet leaves when a majority of the nodes has the translation; all others are translated from the copy.
+The first packet of a connection is forwarded once a majority of the nodes has stored its translation. Later packets are
+translated from the local mirror.
 
     echo '10.0.0.9:5353 192.0.2.1:443' | python nat.py
 """
@@ -17,7 +18,7 @@ table = client.flows.mirror()
 
 
 def translate(source: str, destination: str) -> str:
-    """The endpoint that the server sees."""
+    """Returns the translated source endpoint of a connection, allocating a public port if it has none."""
     flow = f"tcp {source} > {destination}"
     known = table.get(flow)
     if known is not None and known.record.reply is not None:
@@ -27,10 +28,10 @@ def translate(source: str, destination: str) -> str:
         answers = f"tcp {destination} > {seen}"
         if answers not in table:
             break
-    # The second record is found by the server's answers, and keeps the port from being given away twice.
+    # The second record matches the server's replies and prevents the port from being allocated twice.
     ways = ((flow, answers), (answers, flow))
     written = client.flows.put([FlowRecord(way, tcp_state="ESTABLISHED", reply=back) for way, back in ways])
-    table.wait(written)  # the next packet finds it
+    table.wait(written)  # so that the next packet finds the translation in the mirror
     return seen
 
 

@@ -1,7 +1,9 @@
-"""A web application that says which servers a client has: ask for /192.0.2.1.
+"""A WSGI application that returns the backends of a client address, for example for `GET /192.0.2.1`.
 
-python servers_of.py 8000
-gunicorn servers_of:application    # its workers share one copy of the table
+Run it directly, or with gunicorn, whose workers then share one mirror:
+
+    python servers_of.py 8000
+    gunicorn servers_of:application
 """
 
 import json

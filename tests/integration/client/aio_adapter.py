@@ -1,5 +1,5 @@
-"""The asyncio client in the clothes of the other one: its coroutines are awaited in an event loop of its own, so that
-tests of the one are tests of the other."""
+"""Adapts the asyncio client to the blocking client's interface, so that the same tests can run against both. Coroutines
+run on a dedicated event loop."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.integration.client.servers import PATIENCE_S
 
 
 class Blocking:
-    """Any object of rocinante.client.aio."""
+    """Blocking proxy for any object of `rocinante.client.aio`."""
 
     def __init__(self, meant: Any, loop: asyncio.AbstractEventLoop) -> None:
         self._meant, self._loop = meant, loop
 
     def _given(self, found: Any) -> Any:
-        """Turns the result of an asyncio method into that of the blocking client."""
+        """Converts the result of an asyncio method to what the blocking client would return."""
         if inspect.iscoroutine(found):
             return self._given(asyncio.run_coroutine_threadsafe(found, self._loop).result(2 * PATIENCE_S))
         if isinstance(found, Opening):
@@ -72,7 +72,7 @@ async def _wait(future: Awaitable[Any]) -> Any:
 
 @contextmanager
 def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """On a thread of its own."""
+    """Runs a new event loop on a background thread for the duration of the context."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="test-loop")
     thread.start()

@@ -1,9 +1,7 @@
-"""A TCP proxy that breaks connections at the worst moments: before a request reached the node, or after it was carried
-out and before its answer.
+"""A TCP proxy that drops connections at the worst moments: before a request reaches the node, or after the node has
+applied it but before the response is delivered.
 
-It needs no knowledge of HTTP: a key stands in the request's bytes as it is, so the proxy sees when the request for it
-passes.
-"""
+The proxy does not parse HTTP. A key appears verbatim in the request bytes, which is enough to recognize the request."""
 
 from __future__ import annotations
 
@@ -20,19 +18,19 @@ CHUNK_BYTES = 65_536
 
 
 class Cut(Enum):
-    BEFORE = "the request is not passed on"
-    AFTER = "the request is passed on and carried out; the answer is not passed back"
+    BEFORE = "the request is dropped"
+    AFTER = "the request is forwarded and applied, but the response is dropped"
 
 
 class ChaosProxy:
-    """Passes everything to the port `target`, but for what `cut` and `be_random` say."""
+    """TCP proxy to the port `target` that injects the faults configured with `drop_on` and `drop_randomly`."""
 
     def __init__(self, target: int) -> None:
         self._target = target
         self._cuts: dict[bytes, tuple[Cut, Callable[[], bool]]] = {}
         self._random, self._share = random.Random(0), 0.0
         self.made: list[Cut] = []
-        """The cuts that were made."""
+        """The faults injected so far."""
         self._stack = ExitStack()
         self._loop = self._stack.enter_context(event_loop())
         listening = asyncio.start_server(self._accept, "127.0.0.1", 0)
@@ -40,12 +38,12 @@ class ChaosProxy:
         self.endpoint = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 
     def cut(self, marker: bytes, how: Cut, done: Callable[[], bool] = lambda: True) -> None:
-        """Break the connection when bytes with `marker` pass to the node, once; AFTER: when `done` says that it was
-        carried out."""
+        """Drops the connection, once, when the client sends bytes that contain `marker`. With `DropPoint.AFTER`, it
+        first waits until `is_applied` returns true."""
         self._cuts[marker] = (how, done)
 
     def be_random(self, seed: int, share: float) -> None:
-        """Break that share of all transfers, in either direction."""
+        """Drops the connection with the given probability on each transfer, in either direction."""
         self._random, self._share = random.Random(seed), share
 
     def close(self) -> None:
@@ -65,7 +63,7 @@ class ChaosProxy:
             with suppress(OSError):
                 far, to_far = await asyncio.open_connection("127.0.0.1", self._target)
                 ends.append(to_far)
-                passes = asyncio.Event()  # whether answers may pass
+                passes = asyncio.Event()  # cleared to hold back responses
                 passes.set()
                 ways = [self._to_node(near, to_far, passes), self._to_client(far, to_near, passes)]
                 tasks = list(map(asyncio.ensure_future, ways))

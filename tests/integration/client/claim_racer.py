@@ -1,10 +1,10 @@
-"""One process of test_claim_race.py: claims every flow for its own backend, and saves the outcomes.
+"""Worker process for test_claim_race.py that claims every flow for its own backend and saves the outcomes.
 
     python -m tests.integration.client.claim_racer ENDPOINTS BACKEND_PORT FLOWS ROUNDS FILE
 
-In each round it prints a line when it is ready and after a quarter of its claims. It reads a line before the first
-batch, so that all processes start together, and before the last, so that no round ends before its leader is killed.
-"""
+In each round it prints one line when it is ready and another after a quarter of its claims. It waits for a line on
+stdin before the first batch, so that all processes start together, and before the last batch, so that no round ends
+before the leader has been killed."""
 
 from __future__ import annotations
 

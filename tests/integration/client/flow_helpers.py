@@ -37,18 +37,18 @@ def tcp(number: int, **fields: object) -> FlowRecord:
 
 
 def same(found: FlowRecord, wanted: FlowRecord) -> bool:
-    """Apart from the flags that describe the layout only."""
+    """Returns whether two records are equal, ignoring flags that only describe the encoding."""
     return record_to_json(found, "") == record_to_json(wanted, "")
 
 
 def rows(client: Client | FlowMirror, selection: FlowSelection | None = None) -> list[tuple[str, str, object]]:
-    """All that there is, in an order of its own."""
+    """Returns all selected flows as sorted, comparable rows."""
     flows = client.flows if hasattr(client, "flows") else client
     return sorted((entry.origin, entry.id, repr(entry.record)) for entry in flows.list(selection))
 
 
 def write(cluster: Cluster, *records: FlowRecord) -> int:
-    """Writes directly to the node's state, because its servers may be closed."""
+    """Writes records directly to the node, which works even while its servers are stopped. Returns the log index."""
     (batch,) = encode_batch(records)
     return cluster.node.propose(Kind.FLOW_PUT, encode_put("dc1", batch)).result(PATIENCE_S).index
 

@@ -1,10 +1,9 @@
-"""Programs that use a client, fork, and go on using it on both sides.
+"""Test programs that use a client, fork, and keep using it in both the parent and the children.
 
     python -m tests.integration.client.fork_programs NAME ENDPOINT URL
 
-They are processes of their own since a fork of the tests' process would take servers and threads of other tests along.
-Each ends with status 0 when all its children did.
-"""
+They run as separate processes because forking the test process would also copy the servers and threads of other tests.
+Each program exits with status 0 if all its children did."""
 
 from __future__ import annotations
 
@@ -35,7 +34,8 @@ def record(number: int, client_port: int = 40_000) -> FlowRecord:
 
 
 def fork(work: Callable[[], None]) -> int:
-    """The child ends as a program does, over all `with` and `finally`."""
+    """Runs `work` in a forked child and returns its PID. The child exits normally, running all `with` and `finally`
+    blocks."""
     pid = os.fork()
     if pid:
         return pid
@@ -45,11 +45,11 @@ def fork(work: Callable[[], None]) -> int:
 
 def wait(*children: int) -> None:
     ended = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
-    assert ended == [0] * len(children), f"the children ended with {ended}"
+    assert ended == [0] * len(children), f"the children exited with {ended}"
 
 
 def write_keys(client: Client | RestClient, name: str) -> None:
-    """Every key once, one twice as often as the others, one deleted."""
+    """Writes a fixed pattern of puts, overwrites, a delete and transactions under the prefix `name`."""
     for number in range(WRITES):
         client.kv.put(f"{name}/{number}", "v")
         client.kv.put(f"{name}/all", "v")
@@ -69,11 +69,11 @@ def keys(client: Client | RestClient) -> None:
         wait(*[fork(lambda name=name: write_keys(client, name)) for name in names])  # type: ignore[misc]
         write_keys(client, "after")
         still = sessions.begin(client._connection.caller.deadline())
-        assert still.session is session.session, "a child ended the parent's session"
+        assert still.session is session.session, "a child closed the parent's session"
 
 
 def processes(client: Client | RestClient) -> None:
-    """Forks as a pool of workers does, or a web server that loads the application first."""
+    """Forks like a worker pool, or like a web server that preloads the application."""
     client.flows.put([record(200)])
     context = multiprocessing.get_context("fork")
     workers = [context.Process(target=client.flows.put, args=([record(number)],)) for number in range(1, CHILDREN + 1)]
@@ -86,7 +86,7 @@ def processes(client: Client | RestClient) -> None:
 
 
 def busy(client: Client, rest: RestClient) -> None:
-    """Forks in the midst of the writes of other threads."""
+    """Forks while other threads are writing."""
     over = threading.Event()
     failed: list[RocinanteError] = []
     written = dict.fromkeys(("grpc-0", "grpc-1", "rest", "flows"), 0)
@@ -130,7 +130,7 @@ def busy(client: Client, rest: RestClient) -> None:
 
 
 def importing() -> None:
-    """Forks while another thread imports a module, which the child needs, too."""
+    """Forks while another thread is importing a module that the child also needs."""
     begun, forks = threading.Event(), threading.Event()
     os.register_at_fork(before=forks.set)
 
@@ -152,7 +152,7 @@ def importing() -> None:
 
 
 def waiting(client: Client) -> None:
-    """The records that wait at the moment of a fork are the parent's. (Nobody listens where this client writes.)"""
+    """Checks that records buffered at the time of a fork stay with the parent. The writer targets a closed port."""
     nobody = Client("127.0.0.1:1", discover=False, timeout_s=PATIENCE_S)
     writer = nobody.flows.writer()
     writer.put([record(number) for number in range(1, 9)])
@@ -164,12 +164,12 @@ def waiting(client: Client) -> None:
 
     wait(fork(child))
     assert writer.waiting + writer.under_way == 8
-    os._exit(0)  # closing would wait until a node takes them
+    os._exit(0)  # a normal close would block until a node accepts the records
 
 
 def watching(client: Client) -> None:
-    """A watch stays the parent's; a child is told. (That a child may call at all while a watch is open in its parent is
-    not promised: docs/client.md.)"""
+    """Checks that a watch stays with the parent and raises an error in a child. (docs/client.md does not guarantee that
+    a child can make calls while its parent has an open watch.)"""
     with client.kv.watch("watched", from_revision=1) as events, client.flows.watch(snapshot=True) as changes:
         client.kv.put("watched", "1")
         assert next(events).item.value == b"1"
@@ -177,7 +177,7 @@ def watching(client: Client) -> None:
 
         def told() -> None:
             for watch in (events, changes):
-                with pytest.raises(FailedPrecondition, match="begin one in the child"):
+                with pytest.raises(FailedPrecondition, match="start a new watch after the fork"):
                     next(watch)  # type: ignore[call-overload]
             os._exit(0)
 
@@ -193,8 +193,8 @@ def watching(client: Client) -> None:
 
 
 def mirroring(client: Client) -> None:
-    """A copy that was made before the fork goes on in the children, from where it was, and in the parent; one that is
-    shared stays so."""
+    """Checks that a mirror created before a fork resumes from its position in the parent and in each child, and that a
+    shared mirror stays shared."""
     with (
         tempfile.TemporaryDirectory() as directory,
         client.flows.mirror(shared=directory) as shared,
@@ -209,7 +209,7 @@ def mirroring(client: Client) -> None:
                 other.flows.put(record(253))
                 other.kv.put("mirrored/1", "changed since the fork")
             found = flows.get(record(1)), flows.get(record(253)), shared.get(record(1))
-            assert None not in found, "the first read has what was written before it"
+            assert None not in found, "the first read must reflect all earlier writes"
             changed = keys.get("mirrored/1")
             assert changed is not None
             assert changed.value == b"changed since the fork"
@@ -218,7 +218,7 @@ def mirroring(client: Client) -> None:
             assert record(os.getpid() % 250 + 2) in flows
             shared.wait(flows.index)
             assert record(os.getpid() % 250 + 2) in shared
-            assert shared._keeper is None, "the parent follows for all"  # type: ignore[attr-defined]
+            assert shared._updater is None, "the parent updates the mirror for all processes"  # type: ignore[attr-defined]
             assert f"mirrored/{os.getpid()}" in keys
             os._exit(0)
 
@@ -232,7 +232,8 @@ def mirroring(client: Client) -> None:
 
 
 def assigning(client: Client) -> None:
-    """An affinity from before the fork works in the parent and in each child, and all agree."""
+    """Checks that an affinity created before a fork works in the parent and in each child, and that all of them
+    agree."""
     flows = [record(number).original for number in range(1, 21)]
     with client.flows.affinity(timeout_s=PATIENCE_S) as affinity:
         affinity.get_or_assign(flows[0], lambda: "10.0.0.1:1")

@@ -1,4 +1,4 @@
-"""Keys that are difficult to encode, for the tests of both transports."""
+"""Keys that are difficult to encode, shared by the gRPC and REST tests."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""Several doors to one agreed state: gRPC and REST servers over one `LocalNode`, as the nodes of a cluster that has
-replicated everything.
+"""An in-process cluster for client tests: several gRPC and REST servers in front of one `LocalNode`, which behave like
+fully replicated nodes.
 
-What the client must get right (whom to ask, when to ask again, under which name) does not depend on how the nodes
-agreed; a door that is shut is a node that died. Scenarios with real elections are in the tests of the node.
-"""
+The client's logic (node selection, retries, request IDs) does not depend on consensus, so stopping a server is enough
+to simulate a node failure. The node tests cover scenarios with real elections."""
 
 from __future__ import annotations
 
@@ -19,14 +18,14 @@ from tests.support.ports import free_ports
 
 HOST = "127.0.0.1"
 PATIENCE_S = 30.0
-"""The timeout for things that must happen: only a failure waits so long."""
+"""Timeout for operations that are expected to succeed. Only a failing test waits this long."""
 WHILE_S = 2.0
-"""The timeout for things that must not happen: the time until a client gives up. A busy machine must get a request
-there and an answer back in it, or the client is right to say something else."""
+"""Timeout for operations that are expected to time out. It must allow for one round trip on a loaded host, or the
+client correctly reports a different error."""
 
 
 class Cluster:
-    """`doors` gRPC servers (and REST servers where asked for) over one node."""
+    """A simulated cluster of `node_count` gRPC servers, and optionally REST servers, that share one `LocalNode`."""
 
     def __init__(self, doors: int = 1, *, rest: bool = False) -> None:
         ports = free_ports(doors * 2)
@@ -53,22 +52,22 @@ class Cluster:
         return [f"http://{HOST}:{port}" for port in self.rest_ports]
 
     def open(self, door: int) -> None:
-        """(Re)start the gRPC server of a door, as a node that comes back."""
+        """Starts or restarts a node's gRPC server."""
         server = GrpcServer(self.node, host=HOST, port=self.grpc_ports[door])
         server.start()
         server.set_serving(True)
         self.grpc[door] = server
 
     def shut(self, door: int) -> None:
-        """The gRPC server goes, with all its connections."""
+        """Stops a node's gRPC server and closes all its connections."""
         self.grpc.pop(door).stop(0)
 
     def lead(self, door: int) -> None:
-        """Leadership moves to this door's node."""
+        """Transfers leadership to the node at `node_index`."""
         self.node.transfer_leader(server_id(HOST, self.grpc_ports[door])).result()
 
     def version(self, key: bytes) -> int:
-        """The number of writes of the key, which shows a write that was applied twice."""
+        """Returns how often the key was written, which reveals a write that was applied twice."""
         from rocinante.pb.etcd import rpc_pb2
 
         found = self.node.state_machine.kv_range(rpc_pb2.RangeRequest(key=key))

@@ -1,8 +1,9 @@
-"""A process that changes a shared table all the time, without a cluster: `python -m tests.integration.client.shared_mirror_writer DIRECTORY`.
+"""A process that continuously updates a shared mirror's table, without a cluster.
 
-All flows of a change have the same figures, in all their fields. Every fifth change half of them go and come again, so
-that their rows and their places in the index are others.
-"""
+    python -m tests.integration.client.shared_mirror_writer DIRECTORY
+
+Each update writes the same value to the mark and the counters of all flows. Every fifth update deletes and reinserts
+half of the flows, so that they move to other rows and index slots."""
 
 from __future__ import annotations
 

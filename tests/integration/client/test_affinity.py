@@ -1,4 +1,4 @@
-"""`client.flows.affinity()` as a load balancer uses it, in threads and in asyncio."""
+"""Tests of `client.flows.affinity()` as a load balancer uses it, with threads and with asyncio."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ SHORT_S = 0.2
 
 
 def never() -> str:
-    raise AssertionError("a known flow needs no choice")
+    raise AssertionError("`choose` must not be called for a known flow")
 
 
 def patient(client: Client, **options: Any) -> FlowAffinity:
-    """Returns an affinity that does not fall back on a busy machine."""
+    """Returns an affinity with a timeout long enough not to fall back on a loaded host."""
     return client.flows.affinity(timeout_s=PATIENCE_S, **options)
 
 
@@ -49,7 +49,7 @@ _markers = itertools.count(1)
 
 @contextmanager
 def stale_mirrors() -> Iterator[None]:
-    """Holds back the changes of all mirrors."""
+    """Delays updates to all mirrors for the duration of the context."""
     resumed, take = threading.Event(), FlowFollower._take
 
     def held(mirror: FlowFollower, response: Any) -> None:
@@ -57,7 +57,7 @@ def stale_mirrors() -> Iterator[None]:
         take(mirror, response)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(FlowFollower, "_take", held)
+        patch.setattr(FlowFollower, "_apply_response", held)
         try:
             yield
         finally:
@@ -66,7 +66,7 @@ def stale_mirrors() -> Iterator[None]:
 
 @contextmanager
 def rejecting_updates(cluster: Cluster, error: Exception) -> Iterator[None]:
-    """Rejects conditional writes, while plain writes and reads work."""
+    """Makes the node reject conditional writes, while unconditional writes and reads still work."""
     propose = cluster.node.propose
 
     def reject(kind: Kind, body: bytes, **options: Any) -> Future[Outcome]:
@@ -154,7 +154,7 @@ def test_affinity_falls_back_and_reconciles(client: Client, one: Cluster, outage
     client.flows.put(FlowRecord(flow(1), backend=B))
     if outage == "at startup":
         one.shut(0)
-    # The selection keeps the rival's record out of the mirror, as if it had been written during the outage.
+    # The selection keeps the competing record out of the mirror, as if it had been written during the outage.
     with client.flows.affinity(protocol="udp", timeout_s=SHORT_S, on_conflict=conflicts.append) as affinity:
         if outage != "at startup":
             wait_mirror(client, affinity)
@@ -254,7 +254,7 @@ def test_affinity_reports_reassignment_by_another_balancer(client: Client) -> No
 
     def note_and_fail(conflict: AffinityConflict) -> None:
         conflicts.append(conflict)
-        raise RuntimeError("the application's mistake")
+        raise RuntimeError("bug in the application's callback")
 
     with patient(client) as first, patient(client, on_conflict=note_and_fail) as second:
         second.get_or_assign(flow(), choose=lambda: A)
@@ -290,7 +290,7 @@ def test_affinity_late_renewal_undoes_nothing(client: Client) -> None:
         with stale_mirrors():
             first.release(flow(0))
             first.reassign(flow(1), failed=A, choose=lambda: B)
-            # a renewal has found both changes
+            # wait until a renewal has detected both changes
             wait_until(lambda: second.get(flow(0)) == A and second.get(flow(1)) == B)
         wait_until(lambda: second.get(flow(0)) is None)
         assert (stored(client, 0), stored(client, 1)) == (None, B)

@@ -1,4 +1,4 @@
-"""The asyncio client where tasks differ from threads: the event loop goes on, calls are cancelled, thousands wait."""
+"""Tests of behavior specific to the asyncio client: a responsive event loop, cancellation and many concurrent tasks."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ from tests.integration.client.flow_helpers import tcp
 from tests.integration.client.servers import PATIENCE_S, Cluster
 
 PARTS = ("kv", "flows", "cluster", "admin", "sticks", "limits")
-ONLY_THREADS = {("Limits", name) for name in ("after_fork", "finish", "now_ms", "decide", "credit", "refused")}
-"""For callers in the same process that decide for many others."""
+ONLY_THREADS = {("RateLimitClient", name) for name in ("after_fork", "finish", "now_ms", "decide", "credit", "refused")}
+"""Methods that only the blocking client has, for in-process callers that make rate limit decisions on behalf of many
+clients."""
 
 
 def with_client(cluster: Cluster, work: Callable[[Client], Awaitable[None]], **options: Any) -> None:
-    """Run it in an event loop that must never stand still."""
+    """Runs `work` with an asyncio client in a new event loop."""
 
     async def main() -> None:
         async with Client(cluster.endpoints, **{"timeout_s": PATIENCE_S, **options}) as client:
@@ -35,8 +36,8 @@ def with_client(cluster: Cluster, work: Callable[[Client], Awaitable[None]], **o
 
 
 def test_the_parts_have_the_methods_of_the_other_client() -> None:
-    """With the same arguments and the same help."""
-    with threads.Client("127.0.0.1:1") as other:  # it connects when it is first used
+    """The methods of both clients must have the same parameters and be documented alike."""
+    with threads.Client("127.0.0.1:1") as other:  # connects lazily, on first use
         client = Client("127.0.0.1:1")
         pairs = [(other, client), *((getattr(other, name), getattr(client, name)) for name in PARTS)]
         for theirs, ours in pairs:
@@ -82,7 +83,7 @@ def test_the_event_loop_goes_on_while_calls_wait(one: Cluster) -> None:
                 turns += 1
 
         turning = asyncio.create_task(turn())
-        one.node.be_slow()  # it does not answer
+        one.node.be_slow()  # the node does not respond
         with pytest.raises(RocinanteError):
             await client.kv.get("a", timeout_s=1)
         assert turns > 3
@@ -101,7 +102,7 @@ def test_many_tasks_write_at_a_time_and_each_write_is_done_once(one: Cluster) ->
 
 
 def test_a_cancelled_write_ends_at_once_and_hinders_no_other(one: Cluster) -> None:
-    """More than a session has room for are given up, while nobody answers."""
+    """Cancels more writes than fit in a session's window while the node is unresponsive."""
 
     async def work(client: Client) -> None:
         await client.kv.put("a", "0")
@@ -120,7 +121,7 @@ def test_a_cancelled_write_ends_at_once_and_hinders_no_other(one: Cluster) -> No
         assert one.version(b"b") == before + 5
         connection = client._part._connection
         assert connection._sessions._current is not None
-        assert not connection._sessions._current.open_seqs, "the cluster may forget all of them"
+        assert not connection._sessions._current.open_seqs, "canceled writes must not stay in flight"
         assert connection._sessions._current.next_seq < SESSION_WINDOW_MAX
 
     with_client(one, work)
@@ -163,7 +164,7 @@ def test_a_closed_watch_leaves_no_thread_behind(one: Cluster) -> None:
 def test_a_mirror_that_is_not_awaited_says_so() -> None:
     async def read() -> None:
         async with Client("127.0.0.1:1") as client:
-            with pytest.raises(AttributeError, match="'get': this is not open yet: `await` it, or use `async with`"):
+            with pytest.raises(AttributeError, match="cannot access 'get' before the object is open: `await` it or use `async with`"):
                 client.kv.mirror("pools/").get("pools/a")  # type: ignore[attr-defined]
 
     asyncio.run(read())
@@ -181,6 +182,6 @@ def test_a_cancelled_mirror_leaves_no_thread_behind(one: Cluster) -> None:
 
     async def _open(client: Client) -> None:
         async with client.flows.mirror():
-            raise AssertionError("there is nobody to read it from")
+            raise AssertionError("the mirror must not open without a running node")
 
     with_client(one, work)

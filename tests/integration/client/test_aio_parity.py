@@ -1,5 +1,4 @@
-"""The asyncio client passes the tests of the other one that wait in different ways: for calls, watches, writers and
-mirrors."""
+"""Reruns the blocking client's tests of calls, watches, writers and mirrors against the asyncio client."""
 
 from __future__ import annotations
 
@@ -18,12 +17,12 @@ from tests.integration.client.aio_adapter import blocking_client
 from tests.integration.client.servers import Cluster
 
 LEFT_OUT: Final = {
-    "test_a_busy_cluster_slows_it_down_and_fails_nothing": "looks into the writer, whose thread is the same",
-    "test_a_session_that_the_cluster_forgot_is_opened_again": "the same",
-    "test_many_threads_and_many_writers_on_one_client": "about threads",
-    "test_a_watch_that_is_cut_within_a_change_goes_on_from_there": "takes long, and the code is the same",
-    "test_it_is_equal_to_the_table_at_each_index": "the same",
-    "test_an_entry_that_comes_in_parts_is_taken_as_a_whole": "the same",
+    "test_writer_backs_off_from_busy_cluster": "inspects the writer thread, which both clients share",
+    "test_writer_reopens_evicted_session": "inspects the writer thread, which both clients share",
+    "test_concurrent_threads_share_writers": "specific to threads",
+    "test_flow_watch_resumes_within_large_change": "slow, and both clients share the code",
+    "test_flow_mirror_equals_table_at_each_index": "slow, and both clients share the code",
+    "test_flow_mirror_applies_split_entry_atomically": "slow, and both clients share the code",
 }
 
 
@@ -34,7 +33,7 @@ def client(one: Cluster) -> Iterator[Client]:
 
 
 def borrow(*modules: ModuleType) -> None:
-    """Their tests that use the fixture `client`."""
+    """Adds to this module all tests of `modules` that use the `client` or `mirror` fixture."""
     for module in modules:
         for name, found in vars(module).items():
             is_test = name.startswith("test_") and inspect.isfunction(found) and found.__module__ == module.__name__

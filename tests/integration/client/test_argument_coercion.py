@@ -1,4 +1,5 @@
-"""First guesses of people who have not read the manual: one item for a list, text for an address, wrong types."""
+"""Tests of the arguments that new users are likely to try: a single item for a list, a string for an address, wrong
+types."""
 
 from __future__ import annotations
 
@@ -77,7 +78,7 @@ def test_a_backend_may_be_text(backend: Any) -> None:
 
 
 def test_a_record_may_have_an_empty_backend() -> None:
-    """As a row of a file has it."""
+    """An empty backend is what an empty cell in an input file yields."""
     assert FlowRecord(FLOW, backend="").backend is None
 
 
@@ -110,9 +111,9 @@ def test_records_are_shown_shortly() -> None:
 
 
 def test_to_delete_all_the_message_names_the_argument(either: Client | RestClient) -> None:
-    with pytest.raises(InvalidArgument, match=r"^selection: is empty: everything=True deletes all flows"):
+    with pytest.raises(InvalidArgument, match=r"^selection: is empty: pass everything=True to delete all flows"):
         either.flows.delete_where()
-    with pytest.raises(TypeError, match=r"no argument 'all': .*; everything=True deletes all flows"):
+    with pytest.raises(TypeError, match=r"unexpected keyword argument 'all': .*; everything=True deletes all flows"):
         either.flows.delete_where(all=True)  # type: ignore[call-arg]
 
 
@@ -136,9 +137,9 @@ def test_large_values_come_by_smaller_pages(either: Client | RestClient) -> None
 @pytest.mark.parametrize(
     ("selection", "message"),
     [
-        ("port=443", r"^selection: must be like FlowSelection\(port=443\), not str"),
-        (FlowSelection(port=None), "^port: is None: expected a number"),  # type: ignore[arg-type]
-        (FlowSelection(tcp_state=1.5), "^tcp_state: is 1.5: expected a number"),  # type: ignore[arg-type]
+        ("port=443", r"^selection: must be a FlowSelection such as FlowSelection\(port=443\), not str"),
+        (FlowSelection(port=None), "^port: is None, must be a number"),  # type: ignore[arg-type]
+        (FlowSelection(tcp_state=1.5), "^tcp_state: is 1.5, must be a number"),  # type: ignore[arg-type]
         (FlowSelection(address=None), r"^address\[0\]: 'None' is not"),  # type: ignore[arg-type]
     ],
 )
@@ -164,26 +165,26 @@ def test_a_mirror_waits_for_an_answer_or_says_which(either: Client | RestClient)
 
 
 WRONG_RECORDS: list[tuple[Any, str]] = [
-    (None, r"^flows: must be a FlowRecord, several, .* not None"),
-    (FLOW, r"^flows: must be a FlowRecord, several, .* not FlowTuple"),
+    (None, r"^flows: must be a FlowRecord, an iterable of them, .* not None"),
+    (FLOW, r"^flows: must be a FlowRecord, an iterable of them, .* not FlowTuple"),
     ("192.0.2.1", r"^flows: must be a FlowRecord, .* not str"),
     ([FLOW], r"^flows\[0\]: is FlowTuple.*must be a FlowRecord"),
     ([FlowRecord(FLOW), 7], r"^flows\[1\]: is 7 \(int\), must be a FlowRecord"),
-    (FlowRecord("tcp"), r"^flows\[0\].original: 'tcp' is not like 'tcp 192.0.2.1:41234 > 198.51.100.7:443'"),
+    (FlowRecord("tcp"), r"^flows\[0\].original: 'tcp' is not a flow tuple, such as 'tcp 192.0.2.1:41234 > 198.51.100.7:443'"),
     (FlowRecord(7), r"^flows\[0\].original: is 7 \(int\), must be a FlowTuple"),  # type: ignore[arg-type]
     (FlowRecord(FLOW, backend="10.0.0.5:x"), r"^flows\[0\].backend: port 'x'"),
     (
         FlowRecord(FLOW, backend="web-1"),
-        r"^flows\[0\].backend: 'web-1' is not an IP address \(a name .* backend_name\)",
+        r"^flows\[0\].backend: 'web-1' is not an IP address \(for a name, use backend_name\)",
     ),
-    (FlowRecord(FLOW, backend=8443), r'^flows\[0\].backend: is 8443 \(int\), must be like "10.0.0.5:8443"'),  # type: ignore[arg-type]
+    (FlowRecord(FLOW, backend=8443), r'^flows\[0\].backend: is 8443 \(int\), must be a Backend or a string such as "10.0.0.5:8443"'),  # type: ignore[arg-type]
     (FlowRecord(FLOW, backend=Backend(b"\n\0\0\5", "x")), r"^flows\[0\].backend.port: is 'x'"),  # type: ignore[arg-type]
-    (FlowRecord(FLOW, backend=Backend(b"\n", 1)), r"^flows\[0\].backend.address: 1 bytes"),
+    (FlowRecord(FLOW, backend=Backend(b"\n", 1)), r"^flows\[0\].backend.address: has 1 bytes"),
     (FlowRecord(FLOW, tcp_state="UP"), r"^flows\[0\].tcp_state: 'UP' is not one of NONE, SYN_SENT"),
     (FlowRecord(FLOW, mark=1.5), r"^flows\[0\].mark: is 1.5 \(float\), must be a whole number"),  # type: ignore[arg-type]
     (FlowRecord(FLOW, backend_name=None), r"^flows\[0\].backend_name: is None"),  # type: ignore[arg-type]
     (FlowRecord(FLOW, application_data="x"), r"^flows\[0\].application_data: is 'x' \(str\), must be bytes"),  # type: ignore[arg-type]
-    (FlowRecord(FLOW, reply="x"), r"^flows\[0\].reply: 'x' is not like"),
+    (FlowRecord(FLOW, reply="x"), r"^flows\[0\].reply: 'x' is not a flow tuple"),
     (FlowRecord(FLOW._replace(source="192.0.2.1")), r"^flows\[0\].original.source: is '192.0.2.1'.*from_text"),  # type: ignore[arg-type]
 ]
 
@@ -200,11 +201,11 @@ def test_what_is_no_record_is_refused_by_name(either: Client | RestClient, given
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        (None, r"^flows: must be a FlowTuple, .* or several of them, not None"),
+        (None, r"^flows: must be a FlowTuple, .* or an iterable of them, not None"),
         (7, r"^flows: .* not int"),
         ([None], r"^flows\[0\]: must be a FlowTuple, .* not None"),
         ((0, 6, b"", 1), r"^flows\[0\]: must be a FlowTuple, .* not int"),
-        ("192.0.2.1:443", r"^flows: '192.0.2.1:443' is not a flow id"),
+        ("192.0.2.1:443", r"^flows: '192.0.2.1:443' is neither a flow ID"),
         (FLOW._replace(source="192.0.2.1"), r"^flows.source: is '192.0.2.1'.*from_text"),  # type: ignore[arg-type]
     ],
 )
@@ -222,7 +223,7 @@ def test_conditions_may_be_given_by_their_names(either: Client | RestClient) -> 
     either.flows.put([FlowRecord(FLOW, backend=BACKEND), FlowRecord(OTHER)])
     assert [entry.record.original for entry in either.flows.list(backend="10.0.0.5:8443")] == [FLOW]
     assert len(either.flows.page(port=443, limit=1).flows) == 1
-    with pytest.raises(InvalidArgument, match="put all into one of them"):
+    with pytest.raises(InvalidArgument, match="use either a selection or keyword arguments"):
         list(either.flows.list(FlowSelection(port=443), backend="10.0.0.5:8443"))
     assert either.flows.delete_where(backend="10.0.0.5:8443").deleted == 1
     assert either.flows.delete_where(port=443, origin="*").deleted == 1
@@ -242,7 +243,7 @@ def test_a_key_may_have_a_time_to_live(either: Client | RestClient, ttl: Any) ->
     assert found.lease != 0
     either.kv.put("session", "2")
     found = either.kv.get("session")
-    assert (found and found.lease) == 0, "a write without one takes it away, as in etcd"
+    assert (found and found.lease) == 0, "a put without a TTL removes the lease, as in etcd"
 
 
 @pytest.mark.parametrize("ttl", [0, -1, "soon", float("nan"), float("inf")])
@@ -279,12 +280,12 @@ def test_what_prints_as_text_equals_that_text() -> None:
     ):
         assert value == text == value
         assert value == number == value
-        assert {number: "found"}[value] == "found", "as in earlier releases"
-        assert not value != text  # noqa: SIM202 - it has a method of its own
+        assert {number: "found"}[value] == "found", "must stay compatible with earlier releases"
+        assert not value != text  # noqa: SIM202  # `__ne__` is a separate method
         assert value != "DELETE"
     assert Backend(ip_address("2001:db8::1").packed, 80) == "[2001:DB8:0::1]:80"
     assert (BACKEND.host, FLOW.source_host, FLOW.destination_host) == ("10.0.0.5", "192.0.2.1", "198.51.100.7")
-    assert EventKind.PUT, "every event has a kind"
+    assert EventKind.PUT, "every event kind must be truthy"
 
 
 _MADE_OF: dict[type[Exception], tuple[Any, ...]] = {
@@ -294,7 +295,7 @@ _MADE_OF: dict[type[Exception], tuple[Any, ...]] = {
     StickError: ("key", "is too long"),
     ConfigError: (["line 1", "line 2"],),
 }
-"""The arguments of errors that are made of more than a text."""
+"""Constructor arguments for the error types that take more than a message."""
 
 
 @pytest.mark.parametrize(
@@ -316,7 +317,7 @@ def test_errors_survive_the_way_from_a_worker_process(kind: type[Exception]) -> 
 def test_text_that_is_no_flow_is_an_invalid_argument() -> None:
     with pytest.raises(InvalidArgument, match=r"source: '10\.0\.0' is not an IP address") as raised:
         FlowTuple.from_text("tcp", "10.0.0:1", "10.0.0.1:2")
-    assert isinstance(raised.value, ValueError), "as in earlier releases"
+    assert isinstance(raised.value, ValueError), "must stay compatible with earlier releases"
 
 
 def test_seconds_where_milliseconds_belong_are_named(caplog: pytest.LogCaptureFixture) -> None:
@@ -325,12 +326,12 @@ def test_seconds_where_milliseconds_belong_are_named(caplog: pytest.LogCaptureFi
         assert not caplog.records
         client.flows.put([FlowRecord(flow, updated_ms=1_790_000_000) for flow in (FLOW, OTHER)])
     assert [record.getMessage() for record in caplog.records] == [
-        "updated_ms=1790000000 is a moment in 1970: it takes milliseconds, not seconds"
+        "updated_ms=1790000000 is a time in the year 1970: the unit must be milliseconds, not seconds"
     ]
 
 
 def test_numbers_pass_through_javascript_unchanged() -> None:
-    """A lease's id and a deadline that never comes are greater than 2^53."""
+    """Lease IDs and the maximum deadline exceed 2^53, so JSON must encode them as strings."""
     with serving(rest=True) as cluster, RestClient(cluster.urls, timeout_s=PATIENCE_S) as client:
         client.kv.put("session", "1", ttl=3600)
         client.flows.put(FlowRecord(FLOW, deadline_ms=2**64 - 1))

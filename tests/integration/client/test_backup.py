@@ -1,4 +1,4 @@
-"""A backup is compared with its announced size and digest, here by a server that lies."""
+"""Tests that the client verifies a backup against its announced size and digest, using a faulty fake server."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ DIGEST = blake2b(b"".join(CHUNKS), digest_size=32).digest()
 
 @contextmanager
 def sending(*answers: admin_pb2.SaveResponse, then: grpc.StatusCode | None = None) -> Iterator[str]:
-    """A server whose Admin.Save sends these answers, and then fails where asked to."""
+    """Runs a server whose Admin.Save streams `responses` and then, if `abort_status` is set, fails with that status."""
 
     def save(_request: Any, context: grpc.ServicerContext) -> Iterator[admin_pb2.SaveResponse]:
         yield from answers
         if then is not None:
-            context.abort(then, "the test says so")
+            context.abort(then, "aborted by the test")
 
     handler = grpc.unary_stream_rpc_method_handler(
         save, admin_pb2.SaveRequest.FromString, admin_pb2.SaveResponse.SerializeToString
@@ -54,11 +54,11 @@ def test_what_was_announced_came() -> None:
 @pytest.mark.parametrize(
     ("answers", "then", "message"),
     [
-        ([HEAD, *PARTS[:-1]], None, "damaged on its way: 11 bytes"),
-        ([HEAD, PARTS[0], PARTS[2], PARTS[1]], None, "damaged on its way: 16 bytes"),
-        ([HEAD, PARTS[0]], grpc.StatusCode.UNAVAILABLE, "the test says so"),
+        ([HEAD, *PARTS[:-1]], None, "corrupted in transit: received 11 bytes"),
+        ([HEAD, PARTS[0], PARTS[2], PARTS[1]], None, "corrupted in transit: received 16 bytes"),
+        ([HEAD, PARTS[0]], grpc.StatusCode.UNAVAILABLE, "aborted by the test"),
     ],
-    ids=["too short", "another order", "broken off"],
+    ids=["truncated", "reordered", "aborted"],
 )
 def test_what_was_announced_did_not_come(
     answers: list[admin_pb2.SaveResponse], then: grpc.StatusCode | None, message: str

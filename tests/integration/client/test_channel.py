@@ -1,4 +1,4 @@
-"""One connection carries all calls to a node, whoever waits for them; a watch has its own."""
+"""Tests of the client's connections: all calls to a node share one connection, and each watch has its own."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def ask(channel: Channel, path: str, request: bytes) -> tuple[bytes, CallEnded]:
 
 def test_calls_follow_each_other(channel: Channel) -> None:
     for number in range(3):
-        value = bytes([number]) * 500_000 * (number + 1)  # larger than the buffers of both ends
+        value = bytes([number]) * 500_000 * (number + 1)  # larger than the buffers on both sides
         _, end = ask(channel, PUT, rpc_pb2.PutRequest(key=b"a", value=value).SerializeToString())
         assert end.status is Status.OK
         answer, end = ask(channel, RANGE, rpc_pb2.RangeRequest(key=b"a").SerializeToString())
@@ -71,7 +71,7 @@ def test_a_call_ends_with_its_time(one: Cluster, channel: Channel) -> None:
     one.node.be_slow()
     request = rpc_pb2.PutRequest(key=b"a").SerializeToString()
     for is_read_aside in (False, True):
-        end = begin(channel, PUT, request, timeout_s=0.05, is_read_aside=is_read_aside).next()
+        end = begin(channel, PUT, request, timeout_s=0.05, is_background_read=is_read_aside).next()
         assert isinstance(end, CallEnded)
         assert end.status is Status.DEADLINE_EXCEEDED
 
@@ -127,7 +127,7 @@ def test_all_addresses_of_a_name_are_tried(one: Cluster) -> None:
         Channel.open(f"nodes.example:{one.grpc_ports[0]}", PATIENCE_S, resolver).cut()
 
 
-# --- a client's connections
+# --- client connections
 
 
 def channels(client: Client) -> list[Channel]:

@@ -18,7 +18,7 @@ from tests.integration.client.claim_racer import TIMEOUT_S, columns
 from tests.support.cluster import Cluster
 
 PORTS = range(1, 9)
-"""Each process claims for the backend with its own port."""
+"""Backend ports, one per racing process."""
 FLOWS, KILLS = (100_000, 5) if os.environ.get("ROCINANTE_LIVES") == "all" else (4_000, 2)
 
 

@@ -1,4 +1,4 @@
-"""A client that one thread closes while others use it: each of them gets an error of ours."""
+"""Tests that threads using a client get a Rocinante error when another thread closes it."""
 
 from __future__ import annotations
 
@@ -48,5 +48,5 @@ def test_calls_of_other_threads_end_with_an_error_of_ours(rest_cluster: Cluster,
             assert isinstance(error, Closed | Unavailable | OutcomeUnknown), error
             assert "closed" in error.message
     for call in [*calls[:5], *(partial(len, mirror) for mirror in mirrors)]:
-        with pytest.raises(Closed, match="closed: make another one"):
+        with pytest.raises(Closed, match=r"closed: create a new (client|one)"):
             call()

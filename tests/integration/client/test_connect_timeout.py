@@ -1,4 +1,4 @@
-"""The timeout for connecting adapts to a slow node, but not to a dead one while another node answers."""
+"""Tests that the connect timeout grows for a slow node, but not for a dead one while another node responds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from tests.integration.client.servers import PATIENCE_S, serving
 
 
 def slow_down(monkeypatch: pytest.MonkeyPatch, needed_s: float) -> list[float]:
-    """Makes attempts to connect with a shorter timeout fail at once. Returns the timeouts of all attempts."""
+    """Makes connection attempts with a timeout below `required_s` fail immediately. Returns the list that records the
+    timeout of each attempt."""
     timeouts_s, connect = list[float](), Channel.open
 
     def slow(endpoint: str, timeout_s: float, *more: Any) -> Channel:

@@ -1,4 +1,4 @@
-"""The client's choice of the node for a request."""
+"""Tests of endpoint parsing and of how the client selects a node for a request."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_node_that_failed_rests_and_is_still_asked_when_there_is_nobody_else()
 def test_members_are_discovered_and_seeds_never_forgotten() -> None:
     found, clock = router("a:1")
     assert found.discovery_due()
-    assert not found.discovery_due(), "one caller does it"
+    assert not found.discovery_due(), "only one caller runs discovery"
     found.discovered(["a:1", "b:1", "c:1"])
     assert found.endpoints == ("a:1", "b:1", "c:1")
     found.saw_leader("c:1")
@@ -78,9 +78,9 @@ def test_endpoints(text: str) -> None:
         ("a:0", "from 1 to 65535"),
         ("a:65536", "from 1 to 65535"),
         ("a:x", "from 1 to 65535"),
-        ("", "no endpoint given"),
-        (",", "no endpoint given"),
-        (",".join(f"a:{port}" for port in range(1, 66)), "at most 64"),
+        ("", "no endpoint specified"),
+        (",", "no endpoint specified"),
+        (",".join(f"a:{port}" for port in range(1, 66)), "the maximum is 64"),
     ],
 )
 def test_wrong_endpoints(text: str, message: str) -> None:

@@ -1,4 +1,5 @@
-"""A write whose answer is lost is sent again and applied once. The version of a key counts how often it was written."""
+"""Tests that a write whose response is lost is retried and applied exactly once. A key's version counts how often it
+was written."""
 
 from __future__ import annotations
 
@@ -35,7 +36,7 @@ def client(proxy: ChaosProxy) -> Iterator[Client]:
 
 
 def cut_all(proxies: list[ChaosProxy], key: bytes, how: Cut, cluster: Cluster) -> None:
-    """Each node that gets the request for `key` loses its connection, once."""
+    """Makes each proxy drop its connection, once, when it sees the request for `key`."""
 
     def applied() -> bool:
         return cluster.version(key) > 0
@@ -50,7 +51,7 @@ def test_a_put_over_grpc_applies_once(how: Cut, three: Cluster, proxies: list[Ch
         cut_all(proxies, b"key-of-the-test", how, three)
         result = client.kv.put("key-of-the-test", "once")
     assert three.version(b"key-of-the-test") == 1
-    assert result.revision == 2, "the answer is that of the first time"
+    assert result.revision == 2, "the retry must return the original response"
     assert how in [cut for proxy in proxies for cut in proxy.made]
 
 
@@ -66,10 +67,10 @@ def test_with_one_node_only_the_write_waits_and_applies_once(one: Cluster, proxy
 def test_deletes_and_transactions_give_the_first_answer_again(one: Cluster, proxy: ChaosProxy, client: Client) -> None:
     client.kv.put("doomed-key", "v")
     proxy.cut(b"doomed-key", Cut.AFTER, lambda: one.version(b"doomed-key") == 0)
-    assert client.kv.delete("doomed-key").deleted == 1, "carried out again, it would have deleted nothing"
+    assert client.kv.delete("doomed-key").deleted == 1, "a second execution would have deleted nothing"
     proxy.cut(b"lock-key", Cut.AFTER, lambda: one.version(b"lock-key") > 0)
     won = client.kv.txn().when(version("lock-key") == 0).then(put("lock-key", "me")).commit()
-    assert won.succeeded, "carried out again, the lock would have been taken"
+    assert won.succeeded, "a second execution would have found the lock taken"
     assert proxy.made == [Cut.AFTER] * 2
 
 
@@ -83,13 +84,13 @@ def test_a_batch_of_flows_is_one_entry(one: Cluster, proxy: ChaosProxy, client: 
     while (events := watch.get(PATIENCE_S)) is not None and not events.kv:
         batches += len(events.flows)
     watch.close()
-    assert batches == 1, "carried out again, watchers would have seen it twice"
+    assert batches == 1, "a second execution would have sent watchers a duplicate"
 
 
 def test_many_threads_through_connections_that_break_at_random(three: Cluster, proxies: list[ChaosProxy]) -> None:
     writes, threads = 25, 6
-    # Each of these seeds breaks one of the first 25 transfers: whichever node the client prefers, and however many
-    # calls share a transfer, something is broken.
+    # Each of these seeds drops one of the first 25 transfers, so at least one fault is injected regardless of which
+    # node the client prefers and how many calls share a transfer.
     for seed, proxy in zip((1, 6, 9), proxies, strict=True):
         proxy.be_random(seed, 0.01)
     failures: list[RocinanteError] = []
@@ -110,13 +111,13 @@ def test_many_threads_through_connections_that_break_at_random(three: Cluster, p
             worker.join()
     assert not failures
     assert [three.version(f"writer-{number}".encode()) for number in range(threads)] == [writes] * threads
-    assert sum(len(proxy.made) for proxy in proxies) > 0, "nothing was broken: the test shows nothing"
+    assert sum(len(proxy.made) for proxy in proxies) > 0, "no fault was injected, so the test proves nothing"
 
 
 def test_out_of_time_after_a_lost_answer_is_said_to_be_unknown(one: Cluster, proxy: ChaosProxy, client: Client) -> None:
     client.kv.put("first", "opens the session")
     proxy.cut(b"unlucky-key", Cut.AFTER, lambda: one.version(b"unlucky-key") > 0 and (one.shut(0) or True))
-    with pytest.raises(OutcomeUnknown, match="may or may not have been carried out"):
+    with pytest.raises(OutcomeUnknown, match="may or may not have been applied"):
         client.kv.put("unlucky-key", "v", timeout_s=WHILE_S)
     assert one.version(b"unlucky-key") == 1
 

@@ -1,4 +1,5 @@
-"""The programs of the README and the docs run as they are pasted, and those of docs/examples do what they say."""
+"""Tests that the code snippets in the README and the docs run unmodified, and that the programs in docs/examples work
+as described."""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ def test_the_page_names_each_program() -> None:
 
 @pytest.mark.parametrize("name", PASTED)
 def test_an_example_runs_as_it_is_pasted(cluster: Cluster, client: Client, name: str, tmp_path: Path) -> None:
-    """Its comments `# → …` are what it prints."""
+    """The `# → …` comments in a snippet specify its expected output."""
     script = tmp_path / "example.py"
     script.write_text(PASTED[name])
     command = [sys.executable, "-W", "error", str(script)]
@@ -47,7 +48,7 @@ def test_an_example_runs_as_it_is_pasted(cluster: Cluster, client: Client, name:
     assert not promised or done.stdout.splitlines() == promised
 
 
-# --- programs in Python, which go on until they are ended
+# --- Python programs that run until terminated
 
 
 @contextmanager
@@ -63,7 +64,7 @@ def running(cluster: Cluster, name: str, *arguments: object) -> Iterator[subproc
 
 
 def asked(program: subprocess.Popen[str], *lines: str) -> list[str]:
-    """The program's answers to these lines, one line each."""
+    """Sends `lines` to the program and returns one response line for each."""
     assert program.stdin is not None
     assert program.stdout is not None
     program.stdin.write("".join(f"{line}\n" for line in lines))
@@ -115,7 +116,7 @@ def test_the_dashboard_shows_what_flows(cluster: Cluster, client: Client) -> Non
 def test_curl(cluster: Cluster, client: Client) -> None:
     shown = run(cluster, "sh", PROGRAMS / "first.sh", cluster.urls[0])
     assert '"records":1' in shown.replace(" ", "")
-    assert shown.count("192.0.2.1:41234") + shown.count('"192.0.2.1"') >= 2, "it shows no event, or no flow"
+    assert shown.count("192.0.2.1:41234") + shown.count('"192.0.2.1"') >= 2, "the output lacks the event or the flow"
     assert "data:" in shown
     check(client)
 
@@ -125,7 +126,7 @@ def test_javascript(cluster: Cluster, client: Client, tmp_path: Path) -> None:
     program = PROGRAMS / "first.js"
     (install,) = re.findall(r"^// +(npm install .*)$", program.read_text(), re.M)
     run(cluster, *install.split(), "--prefix", tmp_path, "--no-audit", "--no-fund")
-    (tmp_path / "first.js").write_text(program.read_text())  # Node.js looks for packages beside the program
+    (tmp_path / "first.js").write_text(program.read_text())  # Node.js resolves packages relative to the script
     shown = run(cluster, "node", tmp_path / "first.js")
     assert shown.splitlines() == ["its server: 10.0.0.5:8443", "a flow of 192.0.2.1:41234"]
     check(client)

@@ -1,4 +1,4 @@
-"""The client's choice of a node, and its errors when no node can answer."""
+"""Tests of the client's failover between nodes, and of its errors when no node can serve a request."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_the_leader_is_followed(three: Cluster) -> None:
     with Client(three.endpoints[0]) as client:
         client.kv.put("a", "1")
         three.lead(2)
-        three.grpc[0].set_serving(False, "the test says so")
+        three.grpc[0].set_serving(False, "disabled by the test")
         client.kv.put("a", "2")
         assert client.leader == three.endpoints[2]
 
@@ -46,7 +46,7 @@ def test_a_node_is_reached_whose_connections_take_long_to_make(one: Cluster) -> 
         way = network.forward(one.grpc_ports[0])
         network.delay([way], 0.35)
         with Client(f"{HOST}:{way.port}", discover=False) as client:
-            assert client.cluster.status(f"{HOST}:{way.port}").role  # which has only one try
+            assert client.cluster.status(f"{HOST}:{way.port}").role  # this call is not retried
 
 
 def test_a_call_waits_for_a_node_that_comes_back(one: Cluster) -> None:
@@ -81,7 +81,7 @@ def test_a_rest_port_is_named_as_what_it_is() -> None:
         ("be_not_ready", Unavailable, "not ready: replaying the log"),
         ("be_without_leader", Unavailable, "no leader"),
         ("full", ResourceExhausted, "the ingress buffer is full"),
-        ("be_slow", OutcomeUnknown, "may or may not have been carried out"),
+        ("be_slow", OutcomeUnknown, "may or may not have been applied"),
     ],
 )
 def test_a_cluster_that_cannot(state: str, error: type[Exception], message: str, one: Cluster) -> None:
@@ -96,7 +96,7 @@ def test_a_cluster_that_cannot(state: str, error: type[Exception], message: str,
         one.node.be_normal()
         client.kv.put("b", "1")
         if state != "be_slow":
-            assert client.kv.get("a").version == 1, "what is said not to be done is not done"
+            assert client.kv.get("a").version == 1, "a write reported as rejected must not be applied"
 
 
 def test_a_busy_cluster_is_asked_again_until_it_has_room(one: Cluster) -> None:
@@ -110,7 +110,7 @@ def test_a_busy_cluster_is_asked_again_until_it_has_room(one: Cluster) -> None:
 
 
 def end_session(client: Client, cluster: Cluster) -> None:
-    """Ends the client's session without telling it, as the cluster does when it has too many."""
+    """Closes the client's session without its knowledge, as the cluster does when there are too many sessions."""
     current = client._connection._sessions._current
     assert current is not None
     cluster.node.propose(Kind.SESSION_CLOSE, b"", session=SessionRef(current.id, 0)).result(PATIENCE_S)
@@ -131,13 +131,13 @@ def test_closing_ends_the_session_on_the_cluster_and_all_calls(one: Cluster) -> 
     client.close()
     client.close()
     assert one.node.state_machine.sessions_count() == before - 1
-    with pytest.raises(Closed, match="make another one"):
+    with pytest.raises(Closed, match="create a new client"):
         client.kv.put("a", "2")
 
 
 def test_calls_to_one_node_go_to_that_node_only(three: Cluster) -> None:
     with Client(three.endpoints) as client:
-        assert client.cluster.status(three.endpoints[1]).name == "node1"  # one state behind all doors
+        assert client.cluster.status(three.endpoints[1]).name == "node1"  # all servers share one node
         three.shut(1)
         with pytest.raises(Unavailable, match=three.endpoints[1]):
             client.cluster.status(three.endpoints[1])

@@ -1,4 +1,4 @@
-"""`client.flows.cut`: by a selection and by name, over gRPC and REST."""
+"""Tests of `client.flows.cut` by selection and by flow, over gRPC and REST."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ def test_by_a_selection(client: Client) -> None:
     assert (done.cut, steps) == (3, [3])
     records = cut_off(client)
     assert {record.original.source_port for record in records} == {40003, 40004, 5353}
-    assert all(record.deadline_ms > NOW_MS + CUT_BY_COMMAND_MS for record in records), "for gateways that are away"
+    assert all(record.deadline_ms > NOW_MS + CUT_BY_COMMAND_MS for record in records), "must be retained for gateways that are offline"
     assert all(record.tcp_state is TcpState.CLOSE or record.reply is None for record in records)
     (udp,) = (record for record in records if record.original.protocol == 17)
     assert (udp.backend, udp.backend_name, udp.mark) == (FULL.backend, FULL.backend_name, FULL.mark)
-    assert client.flows.cut(FlowSelection(port=40003)).cut == 0, "it is cut off already"
-    assert client.flows.cut(FlowSelection(), everything=True).cut == 28, "what has ended need not be"
+    assert client.flows.cut(FlowSelection(port=40003)).cut == 0, "the flow is already cut"
+    assert client.flows.cut(FlowSelection(), everything=True).cut == 28, "a closed connection does not need to be cut"
 
 
 def test_by_name(client: Client) -> None:
@@ -57,7 +57,7 @@ def test_over_rest(rest: RestClient) -> None:
     rest.flows.put([*WITH_REPLY, FULL])
     assert rest.flows.cut(FlowSelection(port=[40003, 40004])).cut == 2
     assert rest.flows.cut([WITH_REPLY[3], WITH_REPLY[5]]).cut == 1
-    with pytest.raises(InvalidArgument, match="all=true"):
+    with pytest.raises(InvalidArgument, match="all: must be true to cut all connections"):
         rest.flows.cut(FlowSelection())
     assert rest.flows.cut(FlowSelection(), everything=True).cut == 28
     assert len(cut_off(rest)) == 31

@@ -1,4 +1,4 @@
-"""Many flows looked up at once, over a real socket."""
+"""Tests of bulk flow lookups over a real socket."""
 
 from __future__ import annotations
 
@@ -64,11 +64,11 @@ def test_nothing_asked_and_nothing_there(client: Client) -> None:
 @pytest.mark.parametrize(
     ("asked", "told"),
     [
-        (b"\0" * 15, "packed_keys: 15 bytes"),
-        (["zz"], r"flows\[0\]: 'zz' is not a flow id"),
-        ([record(1), FlowTuple.from_text("tcp", "[::1]:1", "[::2]:2")], r"flows\[1\]: is of another address family"),
+        (b"\0" * 15, "packed_keys: the 15 bytes"),
+        (["zz"], r"flows\[0\]: 'zz' is neither a flow ID"),
+        ([record(1), FlowTuple.from_text("tcp", "[::1]:1", "[::2]:2")], r"flows\[1\]: has a different address family"),
         (FlowColumns(source=["10.0.0.1", "::1"], destination=["10.0.0.2", "::2"], protocol=6), r"flows\[1\]\.source"),
-        (record(1).key * 32_769, "32769 flows; one look-up takes at most 32768"),
+        (record(1).key * 32_769, "has 32769 keys, but a lookup accepts at most 32768"),
     ],
 )
 def test_what_cannot_be_asked(client: Client, asked: Any, told: str) -> None:

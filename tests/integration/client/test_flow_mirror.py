@@ -1,4 +1,4 @@
-"""A copy of the flow table in the application: equal to the cluster's at each index, whatever happens to the nodes."""
+"""Tests that a flow mirror equals the cluster's flow table at every log index, even when nodes fail."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def mirror(request: pytest.FixtureRequest, client: Client, tmp_path: Path) -> It
 
 
 def replayed(changes: list[FlowChange]) -> dict[str, FlowRecord]:
-    """The table of an application that follows the changes alone."""
+    """Returns the table that an application would build from the changes alone."""
     table: dict[str, FlowRecord] = {}
     for change in changes:
         if change.kind is EventKind.RESET:
@@ -88,7 +88,7 @@ def test_what_the_application_raises_does_not_stop_the_copy(client: Client) -> N
 
 
 def test_flows_that_stop_to_meet_the_selection_go(client: Client) -> None:
-    """Their keys still do; what is written of them is another state, and another backend."""
+    """The flows' keys still match the selection, but their updated state or backend does not."""
     chosen = FlowSelection(port=443, tcp_state="ESTABLISHED", backend="10.0.0.0/24")
     meant = {"tcp_state": TcpState.ESTABLISHED, "backend": Backend(b"\n\0\0\5", 80)}
     changes: list[FlowChange] = []
@@ -105,7 +105,7 @@ def test_flows_that_stop_to_meet_the_selection_go(client: Client) -> None:
         assert sorted(entry.record.original.source_port for entry in mirror) == [40001, 40004]
         wait_until(lambda: changes[-1].index == index)
         assert replayed(changes).keys() == {entry.id for entry in mirror}
-        assert sum(len(change.keys) for change in changes) == 5, "only what was there goes"
+        assert sum(len(change.keys) for change in changes) == 5, "only mirrored flows are reported as deleted"
 
 
 def test_one_datacenters_flows_or_the_newest_of_all(client: Client, mirror: FlowMirror) -> None:
@@ -149,7 +149,7 @@ def test_look_ups_in_all_their_forms(client: Client, mirror: FlowMirror) -> None
 
 
 def test_a_flow_with_mapped_addresses_is_found_by_its_own(one: Cluster, client: Client, mirror: FlowMirror) -> None:
-    """A batch that mixes them with IPv6 keeps them as they are."""
+    """A batch that mixes IPv4-mapped and IPv6 addresses keeps the mapped form."""
     columns = FlowColumns(
         source=[MAPPED.source, V6.source],
         destination=[MAPPED.destination, V6.destination],
@@ -184,17 +184,17 @@ def test_columns(client: Client, mirror: FlowMirror) -> None:
         assert numbers.tolist() == [0, 2]
         assert found.backend.tolist() == [0x0A000005] * 2
         assert found.backend_port.tolist() == [8, 9]
-    mirror.wait(client.flows.put(FULL))  # from now on there are flows that have no such columns
+    mirror.wait(client.flows.put(FULL))  # the mirror now has a flow that cannot be represented as columns
     assert mirror.get_columns(asked, ["backend_port"])[0].tolist() == [0, 2]
     assert mirror.get_columns(b"", ["mark"])[1] is None
-    with pytest.raises(InvalidArgument, match="32769 flows; one look-up takes at most 32768"):
+    with pytest.raises(InvalidArgument, match="has 32769 keys, but a lookup accepts at most 32768"):
         mirror.get_columns(tcp(1).key * 32_769, ["mark"])
     with pytest.raises(InvalidArgument, match="only: 'backends' is not one of"):
         mirror.get_columns(asked, ["backends"])
 
 
 def test_many_small_writes_are_taken_together() -> None:
-    """The table is the same as if each were taken by itself: of one flow the last record counts."""
+    """Merging events yields the same table as applying them one by one: the last record of each flow wins."""
     rng = random.Random(7)
     events = []
     for number in range(400):
@@ -219,7 +219,7 @@ def test_many_small_writes_are_taken_together() -> None:
 def test_an_entry_that_comes_in_parts_is_taken_as_a_whole(
     one: Cluster, client: Client, mirror: FlowMirror, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One write is larger than an answer can be: readers of the mirror see all of it or nothing."""
+    """When a write is too large for one response, readers of the mirror see either all of it or none of it."""
     count = FLOW_WATCH_RESPONSE_BYTES_MAX // 90 + 1000
     sources = [(10 << 24 | number).to_bytes(4, "big") for number in range(count)]
     records = [FlowRecord(FlowTuple(0, 6, source, 7, b"\xc0\0\2\1", 443), updated_ms=1) for source in sources]
@@ -252,8 +252,8 @@ def test_it_goes_on_over_the_death_of_nodes_and_says_how_old_it_is(three: Cluste
         began_s = time.monotonic()
         index = write(three, tcp(2))
         wait_until(lambda: mirror.age_s > 1 and mirror.problem is not None)
-        assert mirror.get(tcp(1)) is not None, "it serves what it has"
-        with pytest.raises(Unavailable, match=f"has not come to {index}"):
+        assert mirror.get(tcp(1)) is not None, "the mirror must keep serving stale data"
+        with pytest.raises(Unavailable, match=f"has not reached position {index}"):
             mirror.wait(index, timeout_s=0.1)
         three.open(2)
         mirror.wait(index)
@@ -284,11 +284,11 @@ def test_where_no_node_keeps_what_follows_the_table_is_read_anew(three: Cluster)
 
 
 def test_a_cluster_that_was_restored_is_read_anew(one: Cluster) -> None:
-    """Its commit index is lower than before then."""
+    """After a restore, the cluster's commit index is lower than the mirror's position."""
     changes: list[FlowChange] = []
     with Client(one.endpoints, timeout_s=PATIENCE_S) as client, client.flows.mirror(on_change=changes.append) as mirror:
         mirror.wait(client.flows.put(tcp(1)))
-        mirror._known = mirror._position = 1 << 40  # type: ignore[attr-defined]
+        mirror._cluster_position = mirror._position = 1 << 40  # type: ignore[attr-defined]
         wait_until(lambda: sum(change.kind is EventKind.SYNCED for change in changes) == 2)
         index = client.flows.put(tcp(2)).index
         assert mirror.wait(index) == index
@@ -313,7 +313,7 @@ def test_a_callback_cannot_wait_for_its_own_mirror(one: Cluster) -> None:
 
 
 def test_it_leaves_a_node_that_is_cut_off(three: Cluster) -> None:
-    """Such a node closes no connection: it is only silent."""
+    """A partitioned node does not close its connections; it just stops responding."""
     with closing(Network()) as network:
         ways = {f"127.0.0.1:{way.port}": way for way in map(network.forward, three.grpc_ports)}
         with (
@@ -331,7 +331,7 @@ def test_it_leaves_a_node_that_is_cut_off(three: Cluster) -> None:
 def test_it_may_begin_before_the_cluster_does(one: Cluster) -> None:
     one.shut(0)
     with Client(one.endpoints, timeout_s=0.3) as client:
-        with pytest.raises(Unavailable, match=r"the copy is not there after 2 s: no node answers \(127.*refused"):
+        with pytest.raises(Unavailable, match=r"the mirror is still not loaded after 2 s: no node responded \(127.*refused"):
             client.flows.mirror(timeout_s=WHILE_S)
         with client.flows.mirror(timeout_s=0) as mirror:
             assert mirror.age_s == float("inf")
@@ -348,7 +348,7 @@ def test_it_may_begin_before_the_cluster_does(one: Cluster) -> None:
 
 def test_its_memory_is_bounded(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     client.flows.put([tcp(number) for number in range(100)])
-    with pytest.raises(ResourceExhausted, match="raise bytes_max, or select fewer"):
+    with pytest.raises(ResourceExhausted, match="increase bytes_max or narrow the selection"):
         client.flows.mirror(bytes_max=10_000)
     with pytest.raises(InvalidArgument, match="bytes_max: is 0"):
         client.flows.mirror(bytes_max=0)

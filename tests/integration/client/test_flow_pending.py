@@ -1,4 +1,5 @@
-"""A writer's waiting records, against a simple model: the last record of each flow is sent, one at a time."""
+"""Model-based test of the flow writer's buffer: the latest record of each flow is sent, with at most one in flight per
+flow."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ SHAPES = [{}, {}, {"backend_name": "web"}, {"backend": Backend(bytes(16), 1)}]
 
 
 class PendingModel(RuleBasedStateMachine):
-    """Records carry the number of their put."""
+    """State machine that compares `RecordBuffer` with a simple model. Each record carries its sequence number."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,7 +38,7 @@ class PendingModel(RuleBasedStateMachine):
         for flow, shape in flows:
             self.puts += 1
             records.append(FlowRecord(flow, packets_original=self.puts, **shape))  # type: ignore[arg-type]
-        if encoded:  # batch by batch, as somebody who has encoded them already
+        if encoded:  # add pre-encoded batches one at a time
             for batch in encode_batch(records):
                 self.waiting |= {record.original: record for record in decode_batch(batch)}
                 self._add(batch)
@@ -55,14 +56,14 @@ class PendingModel(RuleBasedStateMachine):
         taken = self.pending.take(records_max, 1 << 20)
         busy = {flow for _, flows in self.under_way for flow in flows}
         if taken is None:
-            assert not self.waiting.keys() - busy, "what could go does not"
+            assert not self.waiting.keys() - busy, "a sendable record was held back"
             return
         records = decode_batch(taken.batch)
         assert 0 < len(records) <= records_max
         assert [record.key for record in records] == taken.keys
         for record in records:
-            assert record == self.waiting.pop(record.original), "the last one"
-            assert record.original not in busy, "two with one flow are on their way"
+            assert record == self.waiting.pop(record.original), "the latest record of the flow must be sent"
+            assert record.original not in busy, "two records of one flow are in flight"
             assert record.packets_original > self.seen.get(record.original, 0)
             self.seen[record.original] = record.packets_original
         self.sent += len(records)

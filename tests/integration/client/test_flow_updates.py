@@ -1,4 +1,4 @@
-"""Claims, compare-and-set and partial updates through gRPC, asyncio and REST."""
+"""Tests of flow claims, compare-and-set and partial updates through gRPC, asyncio and REST."""
 
 from __future__ import annotations
 
@@ -164,8 +164,8 @@ def test_rest_patch_changes_the_members_of_the_json_objects(http):
 @pytest.mark.parametrize(
     ("method", "query", "body", "message"),
     [
-        ("PATCH", "", [FLOW], "nothing would change"),
-        ("PATCH", "", [FLOW | {"mark": 1}, FLOW | {"backend": A}], "changes other fields"),
+        ("PATCH", "", [FLOW], "nothing to update"),
+        ("PATCH", "", [FLOW | {"mark": 1}, FLOW | {"backend": A}], "updates different fields"),
         ("PATCH", "?fields=&ttl=1", [FLOW], "fields"),
         ("POST", "?if_backend=", [FLOW], "if_backend"),
         ("POST", "?ttl=nan", [FLOW], "ttl"),

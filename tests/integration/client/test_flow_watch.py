@@ -1,4 +1,4 @@
-"""A watch of flows whose node goes away: nothing is lost, and nothing comes twice."""
+"""Tests that a flow watch neither loses nor repeats changes when its node fails."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MANY = 60_000
 
 @contextmanager
 def reading(changes: FlowWatch, count: int) -> Iterator[list[FlowChange]]:
-    """Another thread reads so many changes; it has them all at the end."""
+    """Reads `count` changes on a background thread. The yielded list is complete when the context exits."""
     found: list[FlowChange] = []
     reader = threading.Thread(target=lambda: found.extend(next(changes) for _ in range(count)))
     reader.start()
@@ -52,7 +52,7 @@ def test_a_watch_for_which_there_was_nothing_goes_on_where_its_node_was(one: Clu
     assert ports(found) == [40002]
 
 
-@pytest.mark.parametrize("records_max", [bounds.FLOW_WATCH_RECORDS_MAX, 700], ids=["the same cuts", "other cuts"])
+@pytest.mark.parametrize("records_max", [bounds.FLOW_WATCH_RECORDS_MAX, 700], ids=["same chunk size", "different chunk size"])
 def test_a_watch_that_is_cut_within_a_change_goes_on_from_there(
     one: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch, records_max: int
 ) -> None:
@@ -91,7 +91,7 @@ def test_another_watch_misses_nothing_of_a_large_write_after_the_index_of_the_fi
 def test_an_early_watch_moves_to_each_new_leader_and_misses_and_repeats_nothing(
     three: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader of the second round ends; the others only give up leadership."""
+    """The second round's leader is stopped; the others only transfer leadership."""
     monkeypatch.setattr(log_watch, "MOVE_S", 0.0)
     numbers: list[int] = []
     with Client(three.endpoints, timeout_s=PATIENCE_S) as client, client.flows.watch(early=True) as changes:
@@ -107,7 +107,7 @@ def test_an_early_watch_moves_to_each_new_leader_and_misses_and_repeats_nothing(
 
         for door in (1, 2, 0, 1):
             three.lead(door)
-            wait_until(lambda: is_at(door))  # noqa: B023 - it is called before the next round
+            wait_until(lambda: is_at(door))  # noqa: B023  # called before the next iteration
             if door == 2:
                 three.shut(door)
                 three.lead(0)

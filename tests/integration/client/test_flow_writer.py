@@ -1,4 +1,4 @@
-"""The writer of flows: how it collects and orders records, and waits when the cluster cannot take them."""
+"""Tests of the flow writer's batching, ordering and backpressure."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ from tests.support.polling import wait_until
 WAYS: list[tuple[str, Any, int]] = [
     ("one record", record(1), 1),
     ("several", [record(1), record(2)], 2),
-    ("a generator", lambda: (record(at) for at in range(3)), 3),
+    ("generator", lambda: (record(at) for at in range(3)), 3),
     ("none", [], 0),
     ("both families", [record(1), FlowRecord(FlowTuple.from_text("udp", "[::1]:1", "[::2]:2"))], 2),
-    ("a name", record(1, backend_name="web"), 1),
-    ("an encoded batch", encode_batch([record(1), record(2)])[0], 2),
-    ("a packed batch", bytes(packed(encode_batch([record(at) for at in range(9)])[0])), 9),
+    ("backend name", record(1, backend_name="web"), 1),
+    ("encoded batch", encode_batch([record(1), record(2)])[0], 2),
+    ("packed batch", bytes(packed(encode_batch([record(at) for at in range(9)])[0])), 9),
     ("columns", FlowColumns(source=[0x0A000001, 0x0A000002], destination="192.0.2.1", protocol=6), 2),
 ]
 
@@ -98,7 +98,8 @@ def test_what_is_put_is_there_after_a_flush_and_after_closing(client: Client) ->
 
 
 def test_the_first_goes_at_once_and_the_next_are_collected(client: Client, one: Cluster) -> None:
-    """Nothing is on its way: no waiting. While something is: up to `linger_s`, or until a batch is full."""
+    """With no batch in flight, the writer sends immediately. Otherwise it waits for `linger_s` or until a batch is
+    full."""
     with client.flows.writer(linger_s=30, batch_records=10) as writer:
         writer.put(record(0), until="committed", timeout_s=PATIENCE_S)
         one.node.be_slow()
@@ -106,7 +107,7 @@ def test_the_first_goes_at_once_and_the_next_are_collected(client: Client, one: 
         wait_until(lambda: writer.under_way == 1)
         for at in range(2, 11):
             writer.put(record(at))
-        assert (writer.under_way, writer.waiting) == (1, 9), "the others wait for a full batch"
+        assert (writer.under_way, writer.waiting) == (1, 9), "the other records wait for a full batch"
         writer.put(record(11))
         wait_until(lambda: writer.under_way == 11)
         one.node.be_normal()
@@ -117,7 +118,7 @@ def test_the_first_goes_at_once_and_the_next_are_collected(client: Client, one: 
 def test_one_batch_that_takes_long_stops_no_others_answers(
     client: Client, one: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So many have ended behind it that the next one has to wait for its end."""
+    """Later batches complete until the session window is full. The next one then waits for the slow batch."""
     monkeypatch.setattr(session, "SESSION_WINDOW_MAX", 4)
     propose = one.node.propose
     held: list[tuple[Future[Outcome], Future[Outcome]]] = []
@@ -135,7 +136,7 @@ def test_one_batch_that_takes_long_stops_no_others_answers(
         wait_until(lambda: bool(held))
         for at in range(1, 4):
             writer.put(record(at), until="committed")
-        with pytest.raises(OutcomeUnknown, match="goes on trying"):
+        with pytest.raises(OutcomeUnknown, match="keeps retrying"):
             writer.put(record(4), until="committed", timeout_s=0.2)
         assert not slow.done()
         monkeypatch.undo()
@@ -156,8 +157,8 @@ def test_updates_of_a_flow_coalesce_and_the_last_one_counts(client: Client, one:
         for count in range(1, 50):
             writer.put([record(1, count), record(2, count)])
         wait_until(lambda: writer.under_way == 2)
-        # The second flow left at some update of the loop: later ones of it wait as those of the first do.
-        assert writer.waiting in (1, 2), "a later update of a flow that is on its way waits for it"
+        # The second flow was sent at some point in the loop. Its later updates wait, like those of the first flow.
+        assert writer.waiting in (1, 2), "an update must wait while its flow is in flight"
         for count in range(50, 100):
             writer.put([record(2, count), record(1, count, backend_name="web")])
         assert writer.waiting == 2
@@ -172,7 +173,7 @@ def test_updates_of_a_flow_coalesce_and_the_last_one_counts(client: Client, one:
 
 
 def test_a_flow_that_gets_or_loses_its_name_is_one_flow(client: Client, one: Cluster) -> None:
-    """It changes its kind, and so its batch; the last one counts all the same."""
+    """The backend name changes the record's kind and thus its batch, but the latest record still wins."""
     with client.flows.writer(linger_s=0) as writer:
         writer.put(record(0), until="committed")
         one.node.be_slow()
@@ -213,7 +214,7 @@ def test_reports_of_each_batch(client: Client) -> None:
 
 BAD: list[tuple[Any, str]] = [
     (FlowRecord(FlowTuple(0, 6, b"123", 1, b"4567", 2)), r"flows\[0\]\.original\.source"),
-    ([record(1), record(2, application_data=bytes(2000))], r"flows\[1\]\.application_data: 2000 bytes; at most 1024"),
+    ([record(1), record(2, application_data=bytes(2000))], r"flows\[1\]\.application_data: has 2000 bytes, the maximum is 1024"),
     (b"RFB1", "batch"),
     (FlowColumns(source=[1, 2], destination=[3, 4], protocol=[6, 300]), r"flows\[1\]\.protocol"),
 ]
@@ -221,7 +222,7 @@ BAD: list[tuple[Any, str]] = [
 
 @pytest.mark.parametrize(("flows", "told"), BAD)
 def test_a_bad_record_is_refused_alone(client: Client, flows: Any, told: str) -> None:
-    """It never gets into a batch that has the records of others."""
+    """An invalid record never enters a batch with other callers' records."""
     with client.flows.writer() as writer:
         writer.put(record(7))
         with pytest.raises(InvalidArgument, match=told):
@@ -234,13 +235,13 @@ def test_a_full_writer_blocks_or_refuses(client: Client, one: Cluster) -> None:
         writer.put(record(0), until="committed")
         one.node.be_slow()
         writer.put([record(at) for at in range(10)])
-        with pytest.raises(ResourceExhausted, match="the writer is full"):
+        with pytest.raises(ResourceExhausted, match="the writer's buffer is full"):
             writer.put(record(10), timeout_s=0.05)
         waiting = threading.Thread(target=writer.put, args=(record(11),))
         waiting.start()
         one.node.be_normal()
         waiting.join(PATIENCE_S)
-        assert not waiting.is_alive(), "room again"
+        assert not waiting.is_alive(), "the put must return once there is capacity"
         assert writer.counters.blocked_s > 0.04
     with client.flows.writer(records_max=1, when_full="raise") as writer:
         one.node.be_slow()
@@ -257,7 +258,7 @@ def test_a_busy_cluster_slows_it_down_and_fails_nothing(client: Client, one: Clu
         one.node.be_refusing(ResourceExhausted("too many requests wait"))
         for at in range(100):
             writer.put(record(at))
-        wait_until(lambda: any(flight.slowed > 3 for flight in writer._flights))
+        wait_until(lambda: any(flight.throttled_attempts > 3 for flight in writer._in_flight_batches))
         one.node.be_normal()
         writer.flush()
         assert (writer.counters.failed_batches, writer.counters.slowed > 3) == (0, True)
@@ -265,7 +266,7 @@ def test_a_busy_cluster_slows_it_down_and_fails_nothing(client: Client, one: Clu
 
 
 def test_what_is_refused_for_good_is_reported(client: Client, one: Cluster) -> None:
-    """Until its time is up; the records may be put again."""
+    """The writer retries until its timeout, then reports the batch so that the caller can put it again."""
     reports: list[BatchReport] = []
     with client.flows.writer(timeout_s=WHILE_S, on_batch=reports.append) as writer:
         writer.put(record(0), until="committed")
@@ -303,7 +304,7 @@ def test_closing_a_writer_whose_cluster_is_away_ends_in_time(one: Cluster) -> No
         waits = writer.submit(record(1, 2))
         with pytest.raises(RocinanteError):
             writer.close(timeout_s=0.2)
-        assert type(sent.exception(PATIENCE_S)) is OutcomeUnknown, "it may still be written"
+        assert type(sent.exception(PATIENCE_S)) is OutcomeUnknown, "the record may still be written"
         assert type(waits.exception(PATIENCE_S)) is Unavailable
         one.node.be_normal()
 
@@ -319,13 +320,13 @@ def test_a_client_closes_its_writer_and_says_what_it_could_not_write(one: Cluste
         client.close()
     with pytest.raises(Unavailable, match="closed"):
         writer.put(record(2))
-    client.close()  # has nothing more to say
+    client.close()  # the second close raises nothing
     one.node.be_normal()
 
 
 def test_a_function_of_the_application_that_fails_costs_nobody_his_records(client: Client) -> None:
     def fail(_report: BatchReport) -> None:
-        raise RuntimeError("the application's own mistake")
+        raise RuntimeError("bug in the application's callback")
 
     with client.flows.writer(on_batch=fail) as writer:
         for at in range(2):
@@ -349,15 +350,16 @@ def test_the_application_hears_of_one_batch_at_a_time(client: Client) -> None:
 
 
 def test_who_was_refused_a_part_waits_for_nothing(client: Client, one: Cluster) -> None:
-    """Records of two kinds are two parts. The second never comes, so nobody may wait for it for ever."""
+    """A put with two kinds of records has two parts. If the second is rejected, no waiter may be left waiting for
+    it."""
     other_kind = FlowRecord(FlowTuple.from_text("udp", "[::1]:1", "[::2]:2"))
     with client.flows.writer(records_max=2, when_full="raise", linger_s=0) as writer:
         writer.put(record(0), until="committed")
         one.node.be_slow()
         writer.put(record(1))
-        with pytest.raises(ResourceExhausted, match="1 records of this put were taken"):
+        with pytest.raises(ResourceExhausted, match="1 records of this put were accepted"):
             writer.submit([record(2), other_kind])
-        assert getattr(writer, "_part", writer)._waiters == []  # of asyncio: the one that it stands before
+        assert getattr(writer, "_wrapped", writer)._waiters == []  # unwraps the asyncio writer
         one.node.be_normal()
     assert counts(client).keys() == {0, 1, 2}
 
@@ -390,7 +392,7 @@ def test_a_session_that_the_cluster_forgot_is_opened_again(client: Client, one: 
 def test_a_batch_that_arrives_late_never_overtakes(
     client: Client, one: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was given up without an answer, and arrives after all, behind the update that came later."""
+    """A batch that was abandoned without a response reaches the node after a newer update of the same flow."""
     held: list[tuple[Any, ...]] = []
     propose = one.node.propose
 
@@ -409,7 +411,7 @@ def test_a_batch_that_arrives_late_never_overtakes(
         writer.put(record(1, 2), until="committed", timeout_s=PATIENCE_S)
         kind, body, more = held[0]
         late = propose(kind, body, session=more["session"], timeout_s=PATIENCE_S)
-        assert "no longer kept" in str(late.exception(PATIENCE_S)), "the cluster refuses it"
+        assert "no longer kept" in str(late.exception(PATIENCE_S)), "the cluster must reject the delayed batch"
     assert [flow.packets_original for batch in batches(one) for flow in batch if flow.key == record(1).key] == [2]
 
 
@@ -445,7 +447,7 @@ def test_until_by_id_and_endpoint(client: Client, one: Cluster) -> None:
     with client.flows.writer() as writer:
         writer.put(record(1), until=f"applied:{format_id(one.node.member.id)}")
         writer.put(record(2), until=f"applied:{one.endpoints[0]}")
-        assert counts(client) == {1: 1, 2: 1}, "it is there when the call returns"
+        assert counts(client) == {1: 1, 2: 1}, "the records must be visible when the call returns"
 
 
 @pytest.mark.parametrize("where", ["", "applied", "applied:", "everywhere"])
@@ -462,7 +464,7 @@ def test_a_member_that_there_is_not_or_that_does_not_answer_is_named(three: Clus
     with Client(three.endpoints, timeout_s=PATIENCE_S) as client, client.flows.writer() as writer:
         with pytest.raises(InvalidArgument, match=r"until: 'node9' is neither a member \(node1, node2"):
             writer.put(record(1), until="applied:node9")
-        assert counts(client) == {}, "who cannot be waited for is told before the write"
+        assert counts(client) == {}, "an unknown member is rejected before the write"
         writer.put(record(1))
         three.shut(2)
         with pytest.raises(NotApplied) as caught:
@@ -475,7 +477,7 @@ def test_a_member_that_there_is_not_or_that_does_not_answer_is_named(three: Clus
 
 
 def test_all_members_are_asked_at_the_same_time(three: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise one that does not answer would use up the time of the others."""
+    """If they were queried in turn, an unresponsive member would use up the timeout of the others."""
     node, asked = three.node, threading.Barrier(3)
     wait_applied = node.wait_applied
 

@@ -1,4 +1,4 @@
-"""The flow writer during outages that outlast its timeout."""
+"""Tests of the flow writer during outages that outlast its timeout."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ def test_writer_keeps_records_in_order(
     for count in (1, 2):
         future = writer.submit([record(at, count) for at in range(30)])
         assert isinstance(future.exception(PATIENCE_S), OutcomeUnknown)
-    with pytest.raises(OutcomeUnknown, match="goes on trying"):
+    with pytest.raises(OutcomeUnknown, match="keeps retrying"):
         writer.flush()
-    assert "the flow writer keeps its records" in caplog.text
+    assert "flow writer is buffering records" in caplog.text
     one.open(0)
     writer.close(timeout_s=PATIENCE_S)
     assert counts(client) == dict.fromkeys(range(30), 2)
@@ -66,7 +66,7 @@ def test_writer_stays_within_bounds_during_outage(client: Client, one: Cluster) 
     one.shut(0)
     writer = client.flows.writer(timeout_s=SHORT_S, records_max=10, when_full="raise")
     assert writer.submit([record(at) for at in range(10)]).exception(PATIENCE_S)
-    with pytest.raises(ResourceExhausted, match="the writer is full"):
+    with pytest.raises(ResourceExhausted, match="the writer's buffer is full"):
         writer.put(record(10))
     one.open(0)
     writer.close(timeout_s=PATIENCE_S)

@@ -1,4 +1,4 @@
-"""`client.flows` against a real server and state machine."""
+"""Tests of `client.flows` against a real server and state machine."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_an_encoded_batch_is_kept_as_it_is(client: Client) -> None:
 def test_origins(client: Client) -> None:
     client.flows.put([tcp(1)], origin="dc2")
     assert client.flows.get([tcp(1)])[0].origin == "dc2"
-    assert client.flows.delete([tcp(1)]).deleted == 0, "it is not this datacenter's"
+    assert client.flows.delete([tcp(1)]).deleted == 0, "the flow belongs to another datacenter"
     assert client.flows.delete([tcp(1)], origin="dc2").deleted == 1
 
 
@@ -67,7 +67,7 @@ def test_no_records_is_nothing_to_do(client: Client, one: Cluster) -> None:
     [
         (lambda flows: flows.put([tcp(1), FlowRecord(tcp(1).original, mark=-1)]), r"flows\[1\].mark"),
         (lambda flows: flows.put(b"nonsense"), "batch"),
-        (lambda flows: flows.get(["zz"]), r"flows\[0\]: 'zz' is not a flow id"),
+        (lambda flows: flows.get(["zz"]), r"flows\[0\]: 'zz' is neither a flow ID"),
         (lambda flows: flows.get([b"short"]), r"flows\[0\].key"),
         (lambda flows: list(flows.list(FlowSelection(address=["nowhere"]))), r"address\[0\]"),
         (lambda flows: list(flows.list(FlowSelection(protocol=["quic"]))), r"protocol\[0\]"),
@@ -89,7 +89,7 @@ def test_wrong_use_names_the_field_and_changes_nothing(client: Client, one: Clus
 )
 def test_an_argument_that_is_no_condition_says_what_there_is(client: Client, name: str, hint: str) -> None:
     for method in (client.flows.page, client.flows.count, client.flows.watch, client.flows.delete_where):
-        with pytest.raises(TypeError, match=f"no argument '{name}': .*{hint}"):
+        with pytest.raises(TypeError, match=f"unexpected keyword argument '{name}': .*{hint}"):
             method(**{name: "ESTABLISHED"})
 
 
@@ -107,7 +107,7 @@ def test_a_watch_begins_with_the_table_and_goes_on_with_changes(client: Client) 
     assert same(written.flows[0].record, tcp(3))
     assert written.index > synced.index
     assert (deleted.kind, deleted.keys, deleted.origin) == (EventKind.DELETE, (tcp(1).key,), "dc1")
-    assert changes.index == written.index, "what was read whole"
+    assert changes.index == written.index, "the index is that of the last fully consumed change"
 
 
 def test_an_empty_table_is_a_snapshot_too(client: Client) -> None:
@@ -123,7 +123,7 @@ def test_a_watch_selects(client: Client) -> None:
 
 def test_a_watch_that_cannot_go_on_begins_anew_or_says_so(client: Client) -> None:
     client.flows.put([tcp(1)])
-    with pytest.raises(OutOfRange, match="watch again with a snapshot"):
+    with pytest.raises(OutOfRange, match="restart the watch with a snapshot"):
         next(client.flows.watch(from_index=10_000))
 
 
@@ -148,7 +148,7 @@ def test_json_says_all_of_a_record(record: FlowRecord) -> None:
         ({"protocol": "tcp", "source": "1.2.3.4:1", "destination": "1.2.3.4:2", "mark": -1}, "flow.mark"),
         (
             {"protocol": "tcp", "source": "1.2.3.4:1", "destination": "1.2.3.4:2", "mark": "1.5"},
-            "flow.mark: must be a whole",
+            "flow.mark: must be an integer",
         ),
         ({"protocol": "tcp", "source": "1.2.3.4:1", "destination": "1.2.3.4:2", "tcp_state": "OPEN"}, "flow.tcp_state"),
         ({"protocol": "tcp", "source": "1.2.3.4:1", "destination": "1.2.3.4:2", "flags": ["X"]}, "flow.flags"),

@@ -1,4 +1,5 @@
-"""A client that was used goes on in the children of its process, each under names of its own, and in the parent."""
+"""Tests that a client keeps working after a fork, both in the parent and in the children, which use their own request
+IDs."""
 
 from __future__ import annotations
 
@@ -48,7 +49,7 @@ def run(name: str, cluster: Cluster) -> None:
         try:
             _, errors = program.communicate(timeout=TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            os.killpg(program.pid, signal.SIGKILL)  # its children too
+            os.killpg(program.pid, signal.SIGKILL)  # also kills its children
             raise
     assert program.returncode == 0, errors
 

@@ -1,4 +1,4 @@
-"""In a process whose threads are greenlets of gevent, as in a web server's workers, no call stops the others."""
+"""Tests that client calls do not block other greenlets in a gevent process, such as a web server worker."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ began = gevent.event.Event()
 with Client(sys.argv[1]) as client, client.flows.mirror() as mirror:
     reader = gevent.spawn(read)
     began.wait()
-    while not reader.ready():  # the watch may begin behind a write: the next one reaches it
+    while not reader.ready():  # the watch may start after a write, so keep writing until it sees one
         client.kv.put("news", "x")
         gevent.sleep(0.01)
     assert reader.get() == b"x"
@@ -85,7 +85,7 @@ def work(name):
     assert mirror.get(name).value == b"1"
 
 if not (child := os.fork()):
-    monkey.patch_all()  # as a worker of gunicorn does
+    monkey.patch_all()  # like a gunicorn worker
     gevent.joinall([gevent.spawn(work, name) for name in "abcdef"], raise_error=True)
     os._exit(0)
 assert os.waitpid(child, 0)[1] == 0
@@ -95,7 +95,7 @@ os._exit(0)
 
 
 @pytest.mark.parametrize(
-    "program", [PROGRAM, PRELOADED, PATCHED_LATE], ids=["side by side", "forked", "forked and then patched"]
+    "program", [PROGRAM, PRELOADED, PATCHED_LATE], ids=["concurrent", "forked", "patched after fork"]
 )
 def test_watches_writers_and_mirrors_go_on(three: Cluster, tmp_path: Path, program: str) -> None:
     script = tmp_path / "program.py"

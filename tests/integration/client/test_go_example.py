@@ -1,8 +1,7 @@
-"""docs/examples/first.go, built and run: `make go-client`.
+"""Builds and runs docs/examples/first.go. Run it with `make go-client`.
 
-It is built with Debian's packages of Go's modules, so nothing is fetched. That takes half a minute of processor: too
-long for every `make test`.
-"""
+The build uses Debian's Go module packages, so it downloads nothing. It takes half a minute of CPU time, which is too
+long for `make test`."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ pytestmark = pytest.mark.extended
 
 __all__ = ["client", "cluster"]
 MODULES = Path("/usr/share/gocode")
-"""Where Debian has them."""
+"""The directory in which Debian installs Go modules."""
 
 
 @pytest.mark.skipif(not (shutil.which("go") and MODULES.exists()), reason="Debian's Go and its modules are missing")

@@ -1,4 +1,4 @@
-"""A copy of keys in the application: equal to the cluster's at each revision, whatever happens to the nodes."""
+"""Tests that a key mirror equals the cluster's keys at every revision, even when nodes fail."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_a_compaction_while_it_is_away_makes_it_read_the_keys_anew(one: Cluster,
         revision = one.node.state_machine.revision
         compaction = rpc_pb2.CompactionRequest(revision=revision)
         one.node.propose(Kind.KV_COMPACT, compaction.SerializeToString()).result(PATIENCE_S)
-        assert len(mirror) == 2, "it serves what it has"
+        assert len(mirror) == 2, "the mirror must keep serving stale data"
         one.open(0)
         mirror.wait(revision)
         assert [item.value for item in mirror] == [b"2"] * 3
@@ -109,19 +109,19 @@ def test_a_compaction_while_it_is_away_makes_it_read_the_keys_anew(one: Cluster,
 
 def test_bounds_and_refusals(client: Client) -> None:
     client.kv.put("a", "x" * 10_000)
-    with pytest.raises(ResourceExhausted, match="raise bytes_max, or give a longer prefix"):
+    with pytest.raises(ResourceExhausted, match="increase bytes_max or use a longer prefix"):
         client.kv.mirror(bytes_max=10_000)
     with pytest.raises(InvalidArgument, match="bytes_max: is 0"):
         client.kv.mirror(bytes_max=0)
     with client.kv.mirror("none/") as mirror:
         assert list(mirror) == []
-        with pytest.raises(Unavailable, match=r"has not come to 1000, it is at \d+ after 0\.1 s"):
+        with pytest.raises(Unavailable, match=r"has not reached position 1000 \(currently at \d+\) after 0\.1 s"):
             mirror.wait(1000, timeout_s=0.1)
         with pytest.raises(InvalidArgument, match="key: must be bytes or str"):
             mirror.get(1)  # type: ignore[arg-type]
-        with pytest.raises(InvalidArgument, match="key: b'a' is outside of this mirror's prefix, b'none/'"):
+        with pytest.raises(InvalidArgument, match="key: b'a' is outside the mirrored prefix b'none/'"):
             mirror.get("a")
-        with pytest.raises(InvalidArgument, match="prefix: b'a' is outside of this mirror's prefix, b'none/'"):
+        with pytest.raises(InvalidArgument, match="prefix: b'a' is outside the mirrored prefix b'none/'"):
             mirror.prefix("a")
         assert not list(mirror.prefix("no"))
     with pytest.raises(Closed, match="this mirror is closed"):

@@ -1,4 +1,4 @@
-"""`client.kv` against a real server and state machine."""
+"""Tests of `client.kv` against a real server and state machine."""
 
 from __future__ import annotations
 
@@ -79,10 +79,10 @@ def test_the_end_of_a_prefix(prefix: bytes, end: bytes) -> None:
     [
         (lambda kv: kv.put("", "v"), "^key: is empty"),
         (lambda kv: kv.get(""), "key: is empty"),
-        (lambda kv: kv.put("k" * (KEY_BYTES_MAX + 1), "v"), "^key: has 1025 bytes; at most 1024"),
-        (lambda kv: kv.put("k", b"v" * (VALUE_BYTES_MAX + 1)), "^value: has 1570817 bytes; at most 1570816"),
+        (lambda kv: kv.put("k" * (KEY_BYTES_MAX + 1), "v"), "^key: has 1025 bytes, the maximum is 1024"),
+        (lambda kv: kv.put("k", b"v" * (VALUE_BYTES_MAX + 1)), "^value: has 1570817 bytes, the maximum is 1570816"),
         (lambda kv: kv.put(7, "v"), "key: must be bytes or str, not int"),
-        (lambda kv: kv.put("k", "\ud800"), "value: is no valid text"),
+        (lambda kv: kv.put("k", "\ud800"), "value: cannot be encoded as UTF-8"),
         (lambda kv: kv.range("a", prefix=True, range_end="b"), "range_end"),
         (lambda kv: kv.range("a", limit=-1), "limit"),
         (lambda kv: next(kv.prefix("a", page=0)), "page"),
@@ -110,7 +110,7 @@ def test_compaction(client: Client) -> None:
         client.kv.get("a", revision=99)
     with pytest.raises(OutOfRange, match="compacted"):
         client.kv.compact(2)
-    with pytest.raises(OutOfRange, match="4 is the first that is kept"):
+    with pytest.raises(OutOfRange, match="the oldest available revision is 4"):
         next(client.kv.watch("a", from_revision=2))
 
 
@@ -118,7 +118,7 @@ def test_too_large_an_answer_is_refused_at_once_and_comes_by_pages(client: Clien
     for number in range(40):
         client.kv.put(f"big/{number:02}", b"x" * 512 * 1024)
     with pytest.raises(ResourceExhausted, match="larger than max"):
-        client.kv.range("big/", prefix=True, timeout_s=3600)  # a client that asked again would do so for an hour
+        client.kv.range("big/", prefix=True, timeout_s=3600)  # a client that retried would hang for an hour
     assert sum(1 for _ in client.kv.prefix("big/", page=10)) == 40
 
 
@@ -176,9 +176,9 @@ def test_a_key_ends_after_its_ttl_also_in_a_transaction(client: Client, one: Clu
     assert client.kv.get("plain").lease == 0
     refused = client.kv.txn().when(version("plain") == 0).then(put("plain", "2", ttl=60)).commit()
     assert not refused.succeeded
-    assert len(state.leases()) == 3, "a lease that no key has was left behind"
+    assert len(state.leases()) == 3, "an unused lease was leaked"
     with pytest.raises(
-        InvalidArgument, match=r"^ttl: is 'soon', must be above 0: a number of seconds, or text like 30s"
+        InvalidArgument, match=r"^ttl: is 'soon', must be a positive number of seconds or a duration such as 30s"
     ):
         put("key", "1", ttl="soon")
 
@@ -190,12 +190,12 @@ def test_a_lock_has_one_holder_at_a_time(client: Client, one: Cluster) -> None:
         assert not other.acquire(wait_s=0)
         assert not other.acquire(wait_s=0.05)
         with pytest.raises(
-            Unavailable, match=r"^lock 'import' was not free within 0.01 s: the key 'import/[0-9a-f]+' has it$"
+            Unavailable, match=r"^could not acquire lock 'import' within 0.01 s: it is held by the key 'import/[0-9a-f]+'$"
         ):
             client.kv.lock("import", wait_s=0.01).__enter__()
         assert not client.kv.lock("import", wait_s=0.01).acquire()
         keys = client.kv.range("import/", prefix=True).items
-        assert [item.key for item in keys] == [lock.key], "who gives up holds up nobody"
+        assert [item.key for item in keys] == [lock.key], "a waiter that times out must remove its key"
         own = client.kv.txn().when(create_revision(lock.key) == lock.fence)
         assert own.then(put("done", "1")).commit().succeeded
         with ThreadPoolExecutor() as pool:

@@ -1,4 +1,4 @@
-"""`client.kv.watch`: every event, in order and once, whatever becomes of the node that tells them."""
+"""Tests that `client.kv.watch` delivers every event once and in order, even when its node fails."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_a_watch_sees_every_change_in_order(client: Client) -> None:
         (EventKind.DELETE, b"a/1", 5),
     ]
     assert found[2].previous.value == b"old"
-    assert list(events) == [], "closed: nothing more comes"
+    assert list(events) == [], "a closed watch yields nothing"
 
 
 def test_a_watch_can_leave_puts_out(client: Client) -> None:
@@ -43,7 +43,7 @@ def test_a_slow_reader_of_a_watch_gets_everything_all_the_same(client: Client, o
 
 
 def test_a_node_that_dies_within_a_revision_costs_no_event(three: Cluster) -> None:
-    """3 MB of deletions in one revision: more than is on its way at a time."""
+    """One revision has 3 MB of deletions, which is more than can be in flight at once."""
     keys = [f"k{number:04}{'-' * 1000}" for number in range(3_000)]
     with Client(three.endpoints) as client, client.kv.watch("k", prefix=True, from_revision=1, puts=False) as events:
         client.kv.put("k", "0")
@@ -53,7 +53,7 @@ def test_a_node_that_dies_within_a_revision_costs_no_event(three: Cluster) -> No
             client.kv.txn().then(*(put(key, "") for key in keys[first : first + 100])).commit()
         revision = client.kv.delete("k", prefix=True).revision
         found = [next(events) for _ in range(10)]
-        assert events.next_revision == revision, "it was not read whole"
+        assert events.next_revision == revision, "the revision has not been fully read"
         for door in (0, 1, 2):
             three.shut(door)
             three.open(door)
@@ -62,7 +62,7 @@ def test_a_node_that_dies_within_a_revision_costs_no_event(three: Cluster) -> No
         assert [event.item.key.decode() for event in found] == keys
         client.kv.put("k", "0")
         client.kv.delete("k")
-        assert next(events).item.key == b"k", "and nothing twice"
+        assert next(events).item.key == b"k", "no event may be repeated"
 
 
 def test_a_watch_without_events_goes_on_behind_a_compaction(three: Cluster) -> None:

@@ -1,4 +1,5 @@
-"""`client.limits`: several processes (clients) count together, through a real server and state machine."""
+"""Tests that `client.limits` shares counts between clients, which stand for separate processes, through a real server
+and state machine."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from typing import Any
 import pytest
 
 from rocinante.client import Client, limits_sync
-from rocinante.client import aio as asynchronous
+from rocinante.client import aio
 from rocinante.client.connection import Connection
 from rocinante.client.sticks import STICK_PUT
 from rocinante.errors import InvalidArgument, NotFound, Unavailable
@@ -57,7 +58,7 @@ def test_all_processes_together_get_so_much(client: Client, other: Client) -> No
     assert client.limits.give_back(taken, 10) == 10
     wait_until(lambda: left(other) == 10)
     for name, key, window_s in (("login", "bob", DAY_S), ("logout", "ann", DAY_S), ("login", "ann", 2 * DAY_S)):
-        assert client.limits.take(name, key, limit=1, window_s=window_s), "another one"
+        assert client.limits.take(name, key, limit=1, window_s=window_s), "must be counted separately"
 
 
 def test_a_budget_that_is_charged_afterwards(client: Client, other: Client) -> None:
@@ -68,13 +69,13 @@ def test_a_budget_that_is_charged_afterwards(client: Client, other: Client) -> N
     used = client.limits.take("tokens", "ann", **budget, units=200, already_used=True)
     assert (used.allowed, used.left) == (False, 0)
     wait_until(lambda: not other.limits.take("tokens", "ann", **budget, units=0))
-    wait_until(lambda: [each.key for each in client.limits.limited()] == ["ann"])
+    wait_until(lambda: [item.key for item in client.limits.limited()] == ["ann"])
     assert client.limits.give_back(used) == 200
     wait_until(lambda: other.limits.take("tokens", "ann", **budget, units=0).left == 100)
 
 
 def test_counts_are_read_from_the_leader(three: Cluster) -> None:
-    """It knows first what is committed."""
+    """The leader is the first node to know what is committed."""
 
     def endpoint_of(client: Client) -> str:
         watch = client.limits.exchange.reader.watch
@@ -112,7 +113,7 @@ def test_urgent_counts_are_known_before_they_are_committed(client: Client, other
 
 
 def test_an_early_count_that_the_cluster_ignores_is_forgotten(client: Client, other: Client) -> None:
-    """A front end that does not know of a clear writes a count from before it."""
+    """A front end that has missed a clear publishes a count from before it."""
     for each in (client, other):
         each.limits.wait()
     assert client.limits.take("login", "ann", limit=100, window_s=DAY_S, units=60)
@@ -137,13 +138,13 @@ def test_keys_of_any_bytes_and_length_are_counted(client: Client, other: Client)
         def counted(key: str | bytes = key) -> int:
             return 100 - other.limits.take(b"\xff", key, limit=100, window_s=DAY_S, units=0).left
 
-        wait_until(lambda units=units, counted=counted: counted() == units)  # type: ignore[misc]  # it is called at once
+        wait_until(lambda units=units, counted=counted: counted() == units)  # type: ignore[misc]  # called immediately
 
 
 def test_counts_outlive_the_process(client: Client, one: Cluster) -> None:
     with Client(one.endpoints, timeout_s=PATIENCE_S) as before:
         assert before.limits.take("login", "ann", limit=100, window_s=DAY_S, units=70)
-        assert before.limits.take("login", "bob", limit=100, window_s=DAY_S)  # this one could wait; and it ends at once
+        assert before.limits.take("login", "bob", limit=100, window_s=DAY_S)  # not urgent, so only the immediate close publishes it
     client.limits.wait()
     assert (left(client), left(client, "bob")) == (30, 99)
 
@@ -159,7 +160,7 @@ def test_decisions_go_on_without_a_cluster_and_are_counted_afterwards(
     for _ in range(20):
         assert client.limits.take("login", "ann", limit=100, window_s=DAY_S)
     assert left(client) == 70
-    assert left(other) == 90, "it goes on with the last counts"
+    assert left(other) == 90, "must keep using the last known counts"
     one.open(0)
     wait_until(lambda: left(other) == 70)
     wait_until(lambda: client.limits.problem is None)
@@ -196,7 +197,7 @@ def test_cleared_counts_begin_anew(client: Client, other: Client) -> None:
 
 
 def test_a_forked_child_counts_for_itself(client: Client, one: Cluster) -> None:
-    """A web server may have loaded the application, and its limits, before it forks its workers."""
+    """A web server may load the application, including its rate limiter, before it forks its workers."""
     program = f"""
 import os
 from rocinante.client import Client
@@ -216,11 +217,12 @@ assert not child or os.waitpid(child, 0)[1] == 0
 
 
 def test_counts_of_a_year_outlive_their_entries(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An entry cannot live so long. Whoever finds one that will end before its window writes it again."""
+    """Stick entries cannot live for a year, so any client that sees an entry about to expire before its window ends
+    rewrites it."""
     window = window_at(YEAR_S, client.limits.now_ms())
     key = entry_key(window, digest_of(b"login", b"ann"), b"longgone")
     client.sticks.put(COUNTS, [StickEntry(key, encode_count(60, 0), 3_600_000)])
-    monkeypatch.setattr(bounds, "RENEWED_MS", 7_200_000)  # the present year may end soon
+    monkeypatch.setattr(bounds, "RENEWED_MS", 7_200_000)  # the current year may be about to end
     client.limits.wait()
     assert client.limits.take("login", "ann", limit=100, window_s=YEAR_S, units=0).left == 40
     wait_until(lambda: (client.sticks.get(COUNTS.name, key.hex())[0].left_ms or 0) > 3_600_000)
@@ -249,7 +251,7 @@ def test_it_is_seen_who_is_limited(client: Client, other: Client) -> None:
 def test_the_last_counts_before_a_limit_come_before_its_refusals(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The other processes let requests through until they know these counts."""
+    """Other processes keep allowing requests until they receive these counts."""
     written: list[str] = []
     is_writing, go_on, write = threading.Event(), threading.Event(), Connection.write
 
@@ -283,8 +285,8 @@ def test_somebody_who_is_limited_begins_anew(client: Client, other: Client) -> N
     wait_until(lambda: left(client) == left(other) == 100)
     assert left(client, "bob") == 98
     wait_until(lambda: other.limits.exchange.counts.keys == 2)
-    assert other.limits.clear("login", "bob") == 2, "also without a refusal"
-    with pytest.raises(NotFound, match="nothing is counted"):
+    assert other.limits.clear("login", "bob") == 2, "must also work for a key without rejections"
+    with pytest.raises(NotFound, match="no usage is recorded"):
         other.limits.clear("login", "cid")
 
 
@@ -299,7 +301,7 @@ def test_a_clear_holds_for_a_front_end_that_was_cut_off(three: Cluster, is_every
             assert each.limits.take("login", "ann", limit=100, window_s=DAY_S, units=30)
         wait_until(lambda: left(here) == left(away) == 40)
         three.shut(1)
-        assert away.limits.take("login", "ann", limit=100, window_s=DAY_S, units=40), "it does not know the clear"
+        assert away.limits.take("login", "ann", limit=100, window_s=DAY_S, units=40), "the partitioned client decides from its local counts"
         assert not here.limits.take("login", "ann", limit=100, window_s=DAY_S, units=50)
         wait_until(lambda: bool(here.limits.limited()))
         if is_everybody:
@@ -307,7 +309,7 @@ def test_a_clear_holds_for_a_front_end_that_was_cut_off(three: Cluster, is_every
         else:
             assert here.limits.clear("login", "ann") == 60
         wait_until(lambda: left(here) == 100)
-        if is_read_anew:  # as after a long time, when the nodes have forgotten what came first
+        if is_read_anew:  # as after a long outage, when the nodes no longer retain the older changes
             watch = away.limits.exchange.reader.watch
             assert watch is not None
             watch.close()
@@ -347,13 +349,13 @@ def test_without_a_cluster_it_says_why_it_waits(one: Cluster) -> None:
     one.shut(0)
     with Client(one.endpoints, timeout_s=0.2) as client:
         assert client.limits.take("login", "ann", limit=1, window_s=60)
-        with pytest.raises(Unavailable, match=r"not here: .* after 0\.2 s"):
+        with pytest.raises(Unavailable, match=r"have not been loaded: .* after 0\.2 s"):
             client.limits.wait()
 
 
 def test_an_event_loop_decides_without_await(client: Client, one: Cluster) -> None:
     async def main() -> None:
-        async with asynchronous.Client(one.endpoints, timeout_s=PATIENCE_S) as another:
+        async with aio.Client(one.endpoints, timeout_s=PATIENCE_S) as another:
             await another.limits.wait()
             taken = another.limits.take("login", "ann", limit=100, window_s=DAY_S, units=60)
             assert taken

@@ -1,4 +1,4 @@
-"""Links to other datacenters by both clients."""
+"""Tests of the datacenter link calls of the gRPC and REST clients."""
 
 from __future__ import annotations
 
@@ -84,5 +84,5 @@ def test_what_takes_several_steps_is_asked_for_until_nothing_is_left(rest: RestC
             assert (done.flows, done.left) == (12, 0)
             assert [(step.flows, step.left) for step in told] == [(5, 7), (9, 3), (12, 0)]
         links.steps = [LinkDone(1, 1, 9)] * 10_000
-        with pytest.raises(OutcomeUnknown, match="flows are done, about 9 are left: give it again"):
+        with pytest.raises(OutcomeUnknown, match=r"processed \d+ flows, about 9 remain: repeat the command"):
             grpc.control_link("dc2", "takeover", timeout_s=0.3)

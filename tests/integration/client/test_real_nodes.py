@@ -1,8 +1,8 @@
-"""Clients and copies of the tables beside real nodes whose leaders are killed (SIGKILL) and stopped (SIGSTOP) under
-load: no gap, nothing twice or overtaken, and all equal in the end.
+"""Tests clients and mirrors against real nodes whose leaders are killed (SIGKILL) and paused (SIGSTOP) under load. No
+write may be lost, duplicated or reordered, and all replicas must converge.
 
-Every record has the number of its put as the packet counter. In the order of the log the numbers of each flow rise.
-"""
+Each record carries its put's sequence number in the packet counter, so each flow's counter must increase in log
+order."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def columns(base: int, count: int) -> FlowColumns:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    # Without time-outs: on a busy machine flows would end by themselves meanwhile, at another moment in each copy.
+    # Disable flow timeouts: on a loaded host, flows would expire during the test, at a different moment in each mirror.
     with Cluster(tmp_path_factory.mktemp("cluster"), flows={"timeouts": "off"}) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -67,7 +67,7 @@ def test_leaders_are_killed_and_stopped_under_load(
     events: list[KvEvent] = []
 
     def put_many(base: int) -> int:
-        """Returns how many batches were sent again."""
+        """Writes batches until the test stops it, and returns the number of retried batches."""
         with client.flows.writer(batch_records=100, linger_s=0.001) as writer:
             puts = []
             while not over.wait(0.05):
@@ -93,12 +93,12 @@ def test_leaders_are_killed_and_stopped_under_load(
                     client.flows.delete(record)
 
     def read_there(member: int) -> None:
-        """A stale read finds each entry as soon as its member has applied it."""
+        """Checks that a stale read from a member finds each entry as soon as that member has applied it."""
         name, endpoint = cluster.nodes[member].name, cluster.endpoint(member)
         with client.flows.writer() as writer:
             for number in range(1, 1 << 32):
                 record = tcp(600 + member, packets_original=number)
-                with suppress(RocinanteError):  # it may be away
+                with suppress(RocinanteError):  # the member may be down
                     writer.put(record, until=f"applied:{name}", timeout_s=10)
                     (entry,) = client.flows.get_many([record], stale=True, endpoint=endpoint, timeout_s=10).entries()
                     assert entry is not None
@@ -117,7 +117,7 @@ def test_leaders_are_killed_and_stopped_under_load(
         wait_until(
             lambda: any(work.done() for work in works) or all(done[name] >= count for name, count in wanted.items())
         )
-        assert not any(work.done() for work in works), "one has failed: see below"
+        assert not any(work.done() for work in works), "a worker failed; its error is raised below"
 
     with (
         Client(cluster.endpoints(), timeout_s=2 * PATIENCE_S, try_timeout_s=1) as client,
@@ -150,17 +150,17 @@ def test_leaders_are_killed_and_stopped_under_load(
             over.set()
             for work in works:
                 work.result()
-        assert sum(work.result() for work in many) > 0, "no batch was under way: the test shows nothing"
+        assert sum(work.result() for work in many) > 0, "no batch was retried, so the test proves nothing"
         index, revision = client.flows.put(tcp(501), until="all").index, client.kv.put("a/last", "x").revision
         flows.wait(index)
         keys.wait(revision)
         assert rows(flows) == rows(client)
         assert list(keys) == list(client.kv.prefix("a/"))
         versions = {item.key.decode(): item.version for item in keys}
-        assert versions == {name: done[name] for name in done if "/" in name} | {"a/last": 1}, "each was applied once"
+        assert versions == {name: done[name] for name in done if "/" in name} | {"a/last": 1}, "each put must be applied once"
         wait_until(lambda: told[-1].index == index <= watch.index and events[-1].item.mod_revision == revision)
         watch.close()
-    assert sum(change.kind is EventKind.RESET for change in told) == 1, "it went on where it was"
+    assert sum(change.kind is EventKind.RESET for change in told) == 1, "the mirror must resume without reloading"
     check_order(told[:-1])
     check_order(seen[:-1])
     revisions = [event.item.mod_revision for event in events]
@@ -172,7 +172,8 @@ def test_leaders_are_killed_and_stopped_under_load(
 
 
 def test_what_was_acknowledged_just_before_the_leader_died_is_there(cluster: Cluster) -> None:
-    """`committed` means on the disks of a majority: what the one that is killed acknowledged is on another."""
+    """`committed` means stored on a majority of the nodes, so a write that the killed leader acknowledged exists on
+    another node."""
     with Client(cluster.endpoints(), timeout_s=60, try_timeout_s=1) as client, client.flows.writer() as writer:
         for round_ in range(1, 3):
             leader = cluster.wait_leader()

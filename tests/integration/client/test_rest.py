@@ -1,4 +1,4 @@
-"""`RestClient` against a real REST server."""
+"""Tests of `RestClient` against a real REST server."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_keys_and_values_are_bytes(rest: RestClient, rest_cluster: Cluster, key:
     revision = rest.kv.put(key, content).revision
     assert rest.kv.get(key) == KeyValue(key, content, revision, revision, 1)
     with Client(rest_cluster.endpoints[0]) as grpc:
-        assert grpc.kv.get(key) == rest.kv.get(key), "both see the same"
+        assert grpc.kv.get(key) == rest.kv.get(key), "both clients must return the same item"
     assert rest.kv.delete(key).deleted == 1
     assert rest.kv.get(key) is None
 
@@ -115,7 +115,7 @@ def test_another_node_is_asked_when_one_is_gone(rest: RestClient, rest_cluster: 
         (lambda rest: rest.kv.put("k" * 2000, "v"), InvalidArgument, "key"),
         (lambda rest: rest.kv.put("k", b"v" * (VALUE_BYTES_MAX + 1)), InvalidArgument, "body: is larger"),
         (lambda rest: rest.kv.get("k", revision=99), OutOfRange, "future"),
-        (lambda rest: rest.flows.get(["zz"]), InvalidArgument, "flow id"),
+        (lambda rest: rest.flows.get(["zz"]), InvalidArgument, "flow ID"),
         (lambda rest: RestClient("127.0.0.1:8001"), InvalidArgument, "base_urls"),
         (lambda rest: RestClient(""), InvalidArgument, "base_urls"),
     ],
@@ -177,7 +177,7 @@ def test_closing_ends_the_session_on_the_cluster(rest_cluster: Cluster) -> None:
         client.kv.put("a", "1")
         assert rest_cluster.node.state_machine.sessions_count() == before + 1
     assert rest_cluster.node.state_machine.sessions_count() == before
-    with pytest.raises(Closed, match="make another one"):
+    with pytest.raises(Closed, match="create a new client"):
         client.kv.put("a", "1")
 
 

@@ -1,4 +1,4 @@
-"""The loop around every call, as tables: what its tries come to, and what the caller gets."""
+"""Table-driven tests of the retry loop: given the result of each attempt, what does the caller get?"""
 
 from __future__ import annotations
 
@@ -28,19 +28,20 @@ from rocinante.errors import (
 DOWN = Failed(Unavailable("connection refused"), Next.ELSEWHERE, node_down=True)
 NO_LEADER = Failed(Unavailable("no leader"), Next.ELSEWHERE)
 LOST = Failed(Unavailable("the connection was closed"), Next.ELSEWHERE, unknown=True, node_down=True)
-LATE = Failed(OutcomeUnknown("no answer in time"), Next.ELSEWHERE, unknown=True, node_down=True)
+LATE = Failed(OutcomeUnknown("timed out waiting for a response"), Next.ELSEWHERE, unknown=True, node_down=True)
 BUSY = Failed(ResourceExhausted("the ingress buffer is full"), Next.LATER)
 EXPIRED = Failed(SessionExpired("the session is not known"), Next.REOPEN)
 WRONG = Failed(InvalidArgument("key", "is empty"), Next.STOP)
 STRANGER = Failed(Unauthenticated("no access token"), Next.ELSEWHERE_OR_STOP, node_down=True)
-DENIED = Failed(PermissionDenied("the right is missing: write keys"), Next.STOP)
+DENIED = Failed(PermissionDenied("missing permission: write keys"), Next.STOP)
 CLOSED = Failed(Unavailable("this client is closed"), Next.STOP)
 GONE = Failed(NotFound("no such flow"), Next.STOP)
 
 
 @dataclass
 class World:
-    """A transport that plays a script (the last line for ever), and a clock that moves by a little with every try."""
+    """A fake transport that replays a script, repeating its last step indefinitely, and a fake clock that advances with
+    each attempt."""
 
     script: list[Failed | str]
     clock_s: float = 0.0
@@ -77,11 +78,11 @@ class World:
         options: dict[str, Any] = {
             "write": {"sessions": self.sessions},
             "read": {},
-            "change": {"repeat_unknown": False},
-            "one node": {"endpoint": "b:1", "is_once": True},
-            "act on one node": {"endpoint": "b:1", "repeat_unknown": False, "is_once": True},
-            "each once": {"is_once": True},
-            "this node": {"endpoint": "b:1"},
+            "change": {"is_idempotent": False},
+            "single-node read": {"endpoint": "b:1", "is_once": True},
+            "single-node action": {"endpoint": "b:1", "is_idempotent": False, "is_once": True},
+            "each node once": {"is_once": True},
+            "pinned node": {"endpoint": "b:1"},
         }[kind]
         return Attempts(self.caller, self.caller.deadline(), **options).run(self.send)
 
@@ -89,57 +90,57 @@ class World:
 @pytest.mark.parametrize(
     ("kind", "script", "outcome", "tries"),
     [
-        # a node that is down, or cannot: another one is asked
+        # a node is down or cannot serve the request: try another one
         ("write", ["ok"], "ok", 1),
         ("write", [DOWN, "ok"], "ok", 2),
         ("write", [NO_LEADER, NO_LEADER, NO_LEADER, "ok"], "ok", 4),
         ("read", [DOWN, LOST, LATE, "ok"], "ok", 4),
-        # a lost answer: a named write is sent again, a read is made again, a change is not
+        # lost response: writes with a request ID and reads are retried, other changes are not
         ("write", [LOST, "ok"], "ok", 2),
         ("write", [LATE, LATE, "ok"], "ok", 3),
         ("change", [LOST], OutcomeUnknown, 1),
         ("change", [DOWN, NO_LEADER, "ok"], "ok", 3),
-        # a final answer is final, whatever came before
+        # a final error is raised regardless of earlier attempts
         ("write", [WRONG], InvalidArgument, 1),
         ("write", [LOST, WRONG], InvalidArgument, 2),
         ("read", [DOWN, GONE], NotFound, 2),
-        # a node that does not let us in is one that is configured wrongly, unless all say so
+        # a node that rejects the credentials is assumed to be misconfigured, unless all nodes do
         ("write", [STRANGER, "ok"], "ok", 2),
         ("write", [DOWN, STRANGER, "ok"], "ok", 3),
         ("read", [STRANGER], Unauthenticated, 3),
-        ("one node", [STRANGER], Unauthenticated, 1),
+        ("single-node read", [STRANGER], Unauthenticated, 1),
         ("write", [LOST, STRANGER], OutcomeUnknown, 3),
         ("read", [LOST, STRANGER], Unauthenticated, 3),
-        # one who may not do it, or may not any more
+        # the permission is missing or was revoked
         ("write", [DENIED], PermissionDenied, 1),
         ("write", [LOST, DENIED], OutcomeUnknown, 2),
         # closed by another thread
         ("write", [CLOSED], Unavailable, 1),
         ("write", [LOST, CLOSED], OutcomeUnknown, 2),
         ("read", [LOST, CLOSED], Unavailable, 2),
-        # a full buffer: pause, then again
+        # full buffer: back off, then retry
         ("write", [BUSY, BUSY, "ok"], "ok", 3),
         ("write", [BUSY], ResourceExhausted, None),
-        # time is up: certainly not done, or nobody knows
+        # timeout: either definitely not applied, or the outcome is unknown
         ("write", [DOWN], Unavailable, None),
         ("write", [LOST, DOWN], OutcomeUnknown, None),
         ("write", [LATE], OutcomeUnknown, None),
         ("read", [LATE], Unavailable, None),
-        # the session is not known: a new one, unless an earlier try may have been carried out
+        # expired session: open a new one, unless an earlier attempt may have been applied
         ("write", [EXPIRED, "ok"], "ok", 2),
         ("write", [DOWN, EXPIRED, "ok"], "ok", 3),
         ("write", [LOST, EXPIRED], OutcomeUnknown, 2),
         ("write", [EXPIRED, LOST, EXPIRED], OutcomeUnknown, 3),
-        # one node only: that it does not answer is an answer
-        ("one node", [DOWN], Unavailable, 1),
-        ("one node", [LATE], Unavailable, 1),
-        ("act on one node", [LATE], OutcomeUnknown, 1),
-        ("this node", [DOWN, NO_LEADER, LATE, "ok"], "ok", 4),
-        ("this node", [DOWN], Unavailable, None),
-        # for a caller that would rather ask again later
-        ("each once", [DOWN, NO_LEADER, "ok"], "ok", 3),
-        ("each once", [LATE], Unavailable, 3),
-        ("each once", [BUSY], ResourceExhausted, 1),
+        # calls to one specific node: its failure is the result
+        ("single-node read", [DOWN], Unavailable, 1),
+        ("single-node read", [LATE], Unavailable, 1),
+        ("single-node action", [LATE], OutcomeUnknown, 1),
+        ("pinned node", [DOWN, NO_LEADER, LATE, "ok"], "ok", 4),
+        ("pinned node", [DOWN], Unavailable, None),
+        # one attempt per node, for callers that prefer to retry later
+        ("each node once", [DOWN, NO_LEADER, "ok"], "ok", 3),
+        ("each node once", [LATE], Unavailable, 3),
+        ("each node once", [BUSY], ResourceExhausted, 1),
     ],
 )
 def test_outcomes(
@@ -155,7 +156,7 @@ def test_outcomes(
     if tries is not None:
         assert len(world.tries) == tries
     else:
-        assert 3 <= len(world.tries) < 60, "neither given up early nor in a hurry"
+        assert 3 <= len(world.tries) < 60, "must neither stop early nor retry too fast"
         assert world.clock_s <= 10.1
 
 
@@ -169,7 +170,7 @@ def test_a_write_keeps_its_name_over_all_tries_and_gets_a_new_one_under_a_new_se
 
 
 def test_a_write_that_was_refused_for_want_of_room_is_another_one_the_next_time() -> None:
-    """The cluster remembers the refusal as what became of the first."""
+    """The cluster caches the rejection as the result of the first request ID."""
     world = World([BUSY, LOST, BUSY, "ok"])
     world.run("write")
     assert [attempt.ref for attempt in world.tries] == [(1, 1, 1), (1, 2, 2), (1, 2, 2), (1, 2, 2)]
@@ -183,7 +184,7 @@ def test_every_node_is_asked_before_the_first_pause() -> None:
 
 def test_each_try_without_an_answer_waits_longer_and_all_stay_within_the_deadline() -> None:
     world = World([LATE])
-    with pytest.raises(Unavailable, match=r"no node could answer within 10 s .*no answer in time"):
+    with pytest.raises(Unavailable, match=r"no node could serve the request within 10 s .*timed out waiting for a response"):
         world.run("read")
     assert [round(attempt.timeout_s) for attempt in world.tries[:2]] == [2, 4]
     assert sum(attempt.timeout_s for attempt in world.tries) <= 10

@@ -1,4 +1,4 @@
-"""The names of writes: seqs, and the ack that lets the cluster forget."""
+"""Tests of request IDs: sequence numbers, and the ack that lets the cluster discard cached results."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_ack_is_the_lowest_seq_under_way() -> None:
     first, second, third = (sessions.begin(soon()) for _ in range(3))
     assert [ticket.ref() for ticket in (first, second, third)] == [(16, 1, 1), (16, 2, 1), (16, 3, 1)]
     sessions.end(second)
-    assert third.ref().ack == 1, "the first is still under way"
+    assert third.ref().ack == 1, "the first write is still in flight"
     sessions.end(first)
     assert third.ref().ack == 3
     sessions.end(third)
@@ -88,20 +88,20 @@ def test_when_opening_fails_the_next_one_tries_again() -> None:
 def test_no_more_writes_under_way_than_the_cluster_can_remember() -> None:
     sessions = Sessions(Opener())
     tickets = [sessions.begin(soon()) for _ in range(SESSION_WINDOW_MAX)]
-    with pytest.raises(ResourceExhausted, match="under way"):
+    with pytest.raises(ResourceExhausted, match="writes in flight"):
         sessions.begin(soon(0.01))
     done = threading.Event()
     worker = threading.Thread(target=lambda: (sessions.begin(soon()), done.set()))
     worker.start()
     sessions.end(tickets[5])
-    assert not done.is_set(), "the oldest is what counts"
+    assert not done.is_set(), "the window starts at the oldest write"
     sessions.end(tickets[0])
     worker.join(30)
     assert done.is_set()
 
 
 def test_a_write_that_was_given_up_is_passed_when_no_older_one_is_under_way() -> None:
-    """Only then do all later writes tell the cluster to refuse it."""
+    """Only then does the ack of every later write make the cluster reject the abandoned one."""
     sessions = Sessions(lambda _deadline: 7)
     older, given_up = sessions.begin(soon()), sessions.begin(soon())
     sessions.end(given_up)
@@ -112,4 +112,4 @@ def test_a_write_that_was_given_up_is_passed_when_no_older_one_is_under_way() ->
     assert sessions.passed(given_up)
     assert later.ref().ack > given_up.seq
     sessions.expired(later)
-    assert sessions.passed(later), "of a session that is used no more nothing is sent"
+    assert sessions.passed(later), "writes of an expired session are never sent"

@@ -1,5 +1,5 @@
-"""One copy of the flow table for several processes: readers never see half of a change, and the copy outlives the
-process that follows the cluster for all."""
+"""Tests of the flow mirror that several processes share: readers never see a partial change, and the mirror outlives
+its updater process."""
 
 from __future__ import annotations
 
@@ -44,12 +44,13 @@ def files(directory: Path) -> set[str]:
 
 @contextmanager
 def running(*program: str) -> Iterator[subprocess.Popen[str]]:
-    """A process of Python's, from its first line of output on."""
+    """Runs a Python process for the duration of the context, which starts after the process has printed its first
+    line."""
     command, root = [sys.executable, *program], Path(__file__).parents[3]
     with subprocess.Popen(command, cwd=root, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
-            assert process.stdout.readline().strip(), "it ended"
+            assert process.stdout.readline().strip(), "the process exited"
             yield process
         finally:
             process.kill()
@@ -71,12 +72,12 @@ def test_it_outlives_the_process_that_follows_for_all(one: Cluster, client: Clie
         running("-c", SHARES, one.endpoints[0], str(tmp_path)) as other,
         client.flows.mirror(shared=tmp_path) as mirror,
     ):
-        assert mirror._keeper is None, "the other one follows"  # type: ignore[attr-defined]
+        assert mirror._updater is None, "the other process is the updater"  # type: ignore[attr-defined]
         thread = threading.Thread(target=write)
         thread.start()
         try:
             wait_until(lambda: written[0] > 20)
-            other.kill()  # in the midst of it
+            other.kill()  # while it is applying changes
             other.wait()
             assert tcp(7) in mirror
             before = mirror.index
@@ -86,8 +87,8 @@ def test_it_outlives_the_process_that_follows_for_all(one: Cluster, client: Clie
             thread.join()
         mirror.wait(client.flows.delete(tcp(1)))
         assert rows(mirror) == rows(client)
-        assert mirror._head.version >> FIRST_TURNS == 1, "it went on where the other one was"  # type: ignore[attr-defined]
-    assert files(tmp_path) == set(), "who leaves last removes the files"
+        assert mirror._header.version >> FIRST_TURNS == 1, "the takeover must reuse the existing table"  # type: ignore[attr-defined]
+    assert files(tmp_path) == set(), "the last process must remove the files"
 
 
 def test_one_follows_for_all_and_the_others_take_over(one: Cluster, tmp_path: Path) -> None:
@@ -97,11 +98,11 @@ def test_one_follows_for_all_and_the_others_take_over(one: Cluster, tmp_path: Pa
             other.flows.mirror(shared=str(tmp_path)),
             other.flows.mirror(FlowSelection(port=1), shared=tmp_path),
         )
-        assert len({path.stem for path in tmp_path.glob("rocinante-*/*")}) == 2, "what is the same is shared"
+        assert len({path.stem for path in tmp_path.glob("rocinante-*/*")}) == 2, "mirrors with equal selections must share files"
         second.wait(client.flows.put([tcp(1), FULL]))
         assert rows(first) == rows(second) == rows(client)
         assert (len(third), second.problem) == (0, None)
-        client.close()  # and with it the mirror that followed
+        client.close()  # also closes the updating mirror
         second.wait(other.flows.put(tcp(2)))
         assert tcp(2) in second
         with pytest.raises(Closed, match="this mirror is closed"):
@@ -114,7 +115,7 @@ def test_one_follows_for_all_and_the_others_take_over(one: Cluster, tmp_path: Pa
 
 
 def table(directory: Path) -> tuple[SharedFiles, SharedTable, SharedView]:
-    """Without a cluster."""
+    """Creates a shared table without a cluster, and returns its files, writer and reader."""
     place = SharedFiles(directory, "flows")
     assert place.follow()
     made = SharedTable(place.create(1, 1 << 24), 1, place.head, FlowFilter())
@@ -122,7 +123,7 @@ def table(directory: Path) -> tuple[SharedFiles, SharedTable, SharedView]:
 
 
 def test_who_reads_never_sees_half_of_a_change(tmp_path: Path) -> None:
-    """Another process changes the table all the time, and dies in a change."""
+    """Another process updates the table continuously and is killed during a change."""
     with running("-m", "tests.integration.client.shared_mirror_writer", str(tmp_path)) as writer:
         place = SharedFiles(tmp_path, "flows")
         view = SharedView(place.head, place.open, lambda: Unavailable("none"))
@@ -150,7 +151,7 @@ def test_who_reads_never_sees_half_of_a_change(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("changes", [1, 2])
 def test_what_changes_under_the_eyes(changes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The copy that is being read stays the same for one change. After a second one the reader has to look again."""
+    """The buffer being read stays valid for one change. After a second change, the reader must retry."""
     place, shared, view = table(tmp_path)
     one, other = tcp(1).original, tcp(2).original
     figures, looked, find = count(1), [], Narrow.find
@@ -198,13 +199,13 @@ def test_what_a_process_left_in_the_midst_of_a_change_is_gone_on_with(tmp_path: 
         shared.put("dc1", batch)
     shared.settle(1)
     shared.show()
-    for number in range(30):  # names take room anew each time, until what is gone is swept
+    for number in range(30):  # each put uses new heap space for the names, until the heap is compacted
         shared.put("dc1", names)
         shared.settle(number + 2)
     shared.put("dc2", plain)
     shared.delete("dc1", keys_of([tcp(number).original for number in range(40)]), 16)
     left = SharedTable.left(place.open(1, writes=True), place.head.version, place.head, FlowFilter())
-    assert (left.index, len(left._sides[0]._tables.tables)) == (31, 1), "nothing of the last change is there"
+    assert (left.index, len(left._sides[0]._tables.tables)) == (31, 1), "the uncommitted change must be discarded"
     for index, side in enumerate(left._sides):
         assert side.flows_count() == 3000, index
     left.delete("dc1", keys_of([tcp(number).original for number in range(3000)]), 16)
@@ -219,10 +220,11 @@ def test_what_a_process_left_in_the_midst_of_a_change_is_gone_on_with(tmp_path: 
 
 
 def test_what_nobody_uses_any_more_goes(tmp_path: Path) -> None:
-    """After a crash of all its users the next process removes the mirror, even if it uses another one."""
+    """After all users of a mirror have crashed, the next process removes its files, even if that process uses another
+    mirror."""
     place, _, _ = table(tmp_path)
     for file in (place._users, place._owner):
-        file.close()  # as the kernel does
+        file.close()  # as the kernel does when a process dies
     assert files(tmp_path) == {"users", "head", "1"}
     other = SharedFiles(tmp_path, "other")
     assert {path.name for path in tmp_path.glob("rocinante-*/*")} == {"other.users", "other.head"}
@@ -244,7 +246,7 @@ def test_where_there_is_no_room_it_says_so(
     monkeypatch.setattr(os, "posix_fallocate", bounded)
     monkeypatch.setattr("rocinante.client.bounds.MIRROR_FULL_PAUSE_S", 0.01)
     client.flows.put([tcp(number) for number in range(5000)])
-    with pytest.raises(ResourceExhausted, match=r"has no room for the copy \(No space left on device\)"):
+    with pytest.raises(ResourceExhausted, match=r"not enough space for the shared mirror in .* \(No space left on device\)"):
         client.flows.mirror(shared=tmp_path)
     room[0] = 1 << 40
     with client.flows.mirror(shared=tmp_path) as mirror:
@@ -255,16 +257,16 @@ def test_where_there_is_no_room_it_says_so(
         room[0] = 1 << 40
         wait_until(lambda: mirror.problem is None)
         assert len(mirror) == 9000
-    with pytest.raises(ResourceExhausted, match="raise bytes_max, or select fewer"):
+    with pytest.raises(ResourceExhausted, match="increase bytes_max or narrow the selection"):
         client.flows.mirror(shared=tmp_path, bytes_max=100_000)
 
 
 def test_refusals(client: Client, tmp_path: Path) -> None:
-    with pytest.raises(InvalidArgument, match="on_change: a shared mirror tells no changes"):
+    with pytest.raises(InvalidArgument, match="on_change: is not supported by a shared mirror"):
         client.flows.mirror(shared=tmp_path, on_change=print)
     with pytest.raises(InvalidArgument, match="shared: must be True or a directory, not int"):
         client.flows.mirror(shared=3)  # type: ignore[arg-type]
-    with pytest.raises(FailedPrecondition, match="nowhere cannot be used: No such file or directory"):
+    with pytest.raises(FailedPrecondition, match=r"cannot use directory .*nowhere: No such file or directory"):
         client.flows.mirror(shared=tmp_path / "nowhere")
     (tmp_path / f"rocinante-{os.geteuid()}").mkdir(mode=0o755)
     with pytest.raises(FailedPrecondition, match="that only this user can read"):
@@ -273,7 +275,7 @@ def test_refusals(client: Client, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [shared_head._NUMBER, None], ids=["futex", "none"])
 def test_who_waits_is_woken(number: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_head, "_NUMBER", number)
+    monkeypatch.setattr(shared_head, "_FUTEX_SYSCALL", number)
     with (tmp_path / "head").open("w+b") as file:
         head = Head(file)
     told = head.told

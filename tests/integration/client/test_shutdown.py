@@ -1,4 +1,5 @@
-"""A program that ends without closing its writer loses nothing without a word, however it ends."""
+"""Tests that a program that exits without closing its writer never loses records silently, regardless of how it
+exits."""
 
 from __future__ import annotations
 
@@ -25,25 +26,25 @@ def columns():
                        source_port=1000, destination_port=443, tcp_state=3, updated_ms=1)
 
 def write(endpoint):
-    global client, writer  # as a script has them
+    global client, writer  # module-level, as in a script
     client = Client(endpoint, timeout_s=float(os.environ.get("PATIENCE", 30)))
     writer = client.flows.writer()
     writer.put(columns())
 """
 ENDS = {
-    "the last line": "write(sys.argv[1])",
+    "end of script": "write(sys.argv[1])",
     "sys.exit": "write(sys.argv[1]); sys.exit(0)",
-    "a thread that goes on behind the last line": """
+    "thread outlives main thread": """
 threading.Thread(target=lambda: (threading.main_thread().join(), write(sys.argv[1]))).start()""",
-    "the end of a client's with": """
+    "client context exit": """
 with Client(sys.argv[1]) as client:
     client.flows.writer().put(columns())""",
-    "a worker of multiprocessing": """
+    "multiprocessing worker": """
 worker = multiprocessing.get_context("fork").Process(target=write, args=(sys.argv[1],))
 worker.start()
 worker.join()
 sys.exit(worker.exitcode)""",
-    "a child of a fork": """
+    "forked child": """
 if (child := os.fork()):
     sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 write(sys.argv[1])""",
@@ -70,6 +71,6 @@ def test_all_is_written_however_a_program_ends(one: Cluster, tmp_path: Path, end
 
 
 def test_a_program_that_cannot_write_says_so_when_it_ends(free_port: int, tmp_path: Path) -> None:
-    done = program(tmp_path, "the last line", f"127.0.0.1:{free_port}", PATIENCE="0.5")
-    assert "flows that were put into a writer are not all written" in done.stderr
+    done = program(tmp_path, "end of script", f"127.0.0.1:{free_port}", PATIENCE="0.5")
+    assert "flow writer could not write all buffered records before exit" in done.stderr
     assert len(done.stderr.splitlines()) == 1

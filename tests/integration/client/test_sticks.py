@@ -1,4 +1,4 @@
-"""`client.sticks` against a real server and state machine."""
+"""Tests of `client.sticks` against a real server and state machine."""
 
 from __future__ import annotations
 
@@ -64,9 +64,9 @@ def test_a_key_is_found_and_cleared_by_what_is_shown_and_what_people_write(clien
     left = {found.key: found.key_text for found in client.sticks.list("users")}
     assert set(left) == set(keys)
     assert [found.key for found in client.sticks.get("users", "caf\\xe9")] == [b"caf\\xe9", b"caf\xe9"], (
-        "they look alike"
+        "both keys have the same string form"
     )
-    assert client.sticks.get("users", "caf\udce9")[0].key == b"caf\\xe9", "as a command line gives it"
+    assert client.sticks.get("users", "caf\udce9")[0].key == b"caf\\xe9", "surrogate escapes from a command line must work"
     while left:
         key, text = left.popitem()
         cleared = {key} | {each for each in left if left[each] == text}
@@ -76,7 +76,7 @@ def test_a_key_is_found_and_cleared_by_what_is_shown_and_what_people_write(clien
 
 
 def test_what_sticks_to_a_server_is_listed_and_cleared(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.limits.FLOW_DELETE_CALL_S", 0.0)  # so that each step is a call of its own
+    monkeypatch.setattr("rocinante.limits.FLOW_DELETE_CALL_S", 0.0)  # forces a separate call for each step
     monkeypatch.setattr("rocinante.server.api.handlers.sticks._STEP_ENTRIES", 300)
     for source in ("", "lb1"):
         entries = [StickEntry(number.to_bytes(4), entry("0.0.0.0", f"s{number % 3}").data) for number in range(1200)]
@@ -89,7 +89,7 @@ def test_what_sticks_to_a_server_is_listed_and_cleared(client: Client, monkeypat
     assert client.sticks.clear("mypeers/wéb", server="s2").cleared == 0
     assert len(list(client.sticks.list("mypeers/wéb"))) == 1600
     assert len(list(client.sticks.list("other", server="s2"))) == 1
-    with pytest.raises(NotFound, match="no stick table 'none'"):
+    with pytest.raises(NotFound, match="stick table 'none' does not exist"):
         client.sticks.clear("none", server="s2")
     for wrong in ({"server": ""}, {"server": "s2", "key": "192.0.2.1"}):
         with pytest.raises(InvalidArgument, match="server"):
@@ -120,7 +120,7 @@ def test_a_watch_tells_what_was_written_and_who_wrote_it(client: Client) -> None
 
 
 def test_a_snapshot_may_tell_what_was_cleared(client: Client) -> None:
-    """A follower that was away may still have the cleared entry."""
+    """A subscriber that was disconnected may still hold the cleared entry."""
     client.sticks.put(WEB, [entry("192.0.2.1", "s1"), entry("192.0.2.2", "s1")])
     client.sticks.put(WEB, [entry("192.0.2.1", "s1")], source="lb1")
     client.sticks.clear("mypeers/wéb", "192.0.2.1", source="")
@@ -170,10 +170,10 @@ def test_what_cannot_be_is_said(client: Client, one: Cluster) -> None:
         (lambda: client.sticks.put(WEB._replace(name=""), [entry("192.0.2.1", "")]), InvalidArgument, "name"),
         (lambda: client.sticks.put(WEB._replace(name="\ud800"), [entry("192.0.2.1", "")]), InvalidArgument, "name"),
         (lambda: client.sticks.put(WEB, [entry("192.0.2.1", "")], source="x" * 256), InvalidArgument, "source"),
-        (lambda: client.sticks.get("web", "192.0.2.1"), NotFound, "no stick table 'web'"),
-        (lambda: client.sticks.clear("web"), NotFound, "no stick table 'web'"),
+        (lambda: client.sticks.get("web", "192.0.2.1"), NotFound, "stick table 'web' does not exist"),
+        (lambda: client.sticks.clear("web"), NotFound, "stick table 'web' does not exist"),
         (lambda: client.sticks.page(cursor=b"x"), InvalidArgument, "cursor"),
-        (lambda: next(client.sticks.watch(from_index=10**9)), OutOfRange, "no longer kept"),
+        (lambda: next(client.sticks.watch(from_index=10**9)), OutOfRange, "no longer retained"),
     ):
         with pytest.raises(error, match=problem):
             call()

@@ -1,4 +1,4 @@
-"""`rocinante.testing`, used as its users do."""
+"""Tests of the `rocinante.testing` pytest plugin from a user's point of view."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytest_plugins = ["rocinante.testing"]
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_each_test_has_an_empty_cluster(rocinante_client: Client, number: int) -> None:
-    with Client() as tested:  # the tested program names no cluster
+    with Client() as tested:  # the code under test specifies no endpoints
         assert list(tested.kv.prefix()) == []
         assert tested.flows.count().flows == 0
         tested.kv.put("flags/new", "on")

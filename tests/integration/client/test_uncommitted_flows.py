@@ -1,4 +1,4 @@
-"""Flows that watches get before they are committed."""
+"""Tests of the delivery of uncommitted flows to watches."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ def other(one: Cluster) -> Iterator[Client]:
 
 
 def writing(client: Client, *, early: bool = False) -> FlowWriter:
-    """A writer that has its session, for which the node has to commit something."""
+    """Returns a writer whose session is already open, because opening one requires a commit."""
     writer = client.flows.writer(early=early)
     writer.put(tcp(0), until="committed")
     return writer
 
 
 def begun(watch: FlowWatch) -> FlowWatch:
-    """A watch of the table that has read it."""
+    """Consumes the watch's initial snapshot and returns the watch."""
     while next(watch).kind is not EventKind.SYNCED:
         pass
     return watch
@@ -48,7 +48,7 @@ def test_a_flow_comes_early_only_to_other_clients_that_ask(one: Cluster, client:
         written = writer.submit(tcp(1))
         change = next(asks)
         assert (change.kind, change.is_early, ports([change])) == (EventKind.PUT, True, [40001])
-        assert (change.index, asks.index) == (before, before), "it can still continue before the write"
+        assert (change.index, asks.index) == (before, before), "the resume index must stay before the uncommitted write"
         assert not written.done()
         one.node.be_normal()
         index = written.result(PATIENCE_S).index
@@ -71,7 +71,7 @@ def test_writers_pass_nothing_on_unless_they_are_told_to(one: Cluster, client: C
 
 
 def test_a_batch_that_is_sent_again_is_not_passed_on_again(one: Cluster, other: Client) -> None:
-    """It may be committed already, and so may be newer records of its flows."""
+    """The batch may already be committed, and so may newer records of its flows."""
     with (
         Client(one.endpoints, timeout_s=PATIENCE_S, try_timeout_s=0.1) as client,
         writing(client, early=True) as writer,

@@ -1,4 +1,4 @@
-"""`until="applied:dc2"`: a write that returns when another datacenter has it."""
+"""Tests of `until="applied:dc2"`, which makes a write wait until another datacenter has applied it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ THERE = "dc2"
 
 
 class SlowLinks(LocalLinks):
-    """Links whose other side answers only when the test lets it."""
+    """Fake links whose remote datacenter responds only when the test resolves `reached`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +31,7 @@ class SlowLinks(LocalLinks):
 
     def wait_reached(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
         super().wait_reached(datacenter, index, timeout_s=timeout_s)
-        if len(self.waited) > 1:  # first it is asked whether there is such a datacenter
+        if len(self.waited) > 1:  # the first call only checks that the datacenter exists
             self.asked_for.set()
         return self.reached
 
@@ -57,7 +57,7 @@ def test_a_write_waits_for_the_index_that_it_has(client: Client, links: LocalLin
         assert second is not None
         third = writer.barrier(f"applied:{THERE}")
     asked_before, *waited = links.waited
-    assert asked_before == (THERE, 1), "whether there is such a datacenter"
+    assert asked_before == (THERE, 1), "the first call checks that the datacenter exists"
     assert waited == [(THERE, first.index), (THERE, second.index), (THERE, third.index)]
 
 
@@ -121,7 +121,7 @@ def test_a_datacenter_that_does_not_come_so_far_in_time_is_named(client: Client,
 def test_a_node_that_knows_of_no_datacenters_is_not_believed(
     client: Client, links: LocalLinks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It leaves the field out that it does not know, and has waited for itself."""
+    """An older node ignores the unknown field and waits only for its own apply."""
     answer = flow_pb2.WaitAppliedResponse
     monkeypatch.setattr(flow_pb2, "WaitAppliedResponse", lambda index, datacenter: answer(index=index))
     with pytest.raises(NotApplied, match="older version"):
@@ -132,15 +132,15 @@ def test_over_rest_it_is_the_same(rest: RestClient, rest_cluster: Cluster) -> No
     links = rest_cluster.node.links
     links.shown = (LinkView(THERE, THERE),)
     index = rest.flows.put(record(1), until="applied:dc2").index
-    assert links.waited == [(THERE, 1), (THERE, index)], "the first asks whether there is such a datacenter"
+    assert links.waited == [(THERE, 1), (THERE, index)], "the first call checks that the datacenter exists"
     for until in ("applied:node1", "applied:node2", "all", "applied:dc1"):
         rest.flows.put(record(1), until=until)
     assert len(links.waited) == 2
     with pytest.raises(InvalidArgument, match="until"):
         rest.flows.put(record(2), until="dc2")
-    with pytest.raises(InvalidArgument, match=r"'dc9' is neither a member \(node1, node2\) nor a datacenter"):
+    with pytest.raises(InvalidArgument, match=r"'dc9' is neither a member \(node1, node2\) nor a configured datacenter"):
         rest.flows.put(record(2), until="applied:dc9")
-    assert rest.flows.get(record(2)) is None, "it is refused before the write"
+    assert rest.flows.get(record(2)) is None, "the request must be rejected before the write"
     links.refusal = Unavailable("the link to dc2 is down")
     with pytest.raises(NotApplied, match=r"dc2 \(the link to dc2 is down") as caught:
         rest.flows.put(record(3), until="applied:dc2")

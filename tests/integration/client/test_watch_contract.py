@@ -1,4 +1,4 @@
-"""Rules for watches of keys, flows and stick tables alike: how they end, and where they go on."""
+"""Tests of the behavior that key, flow and stick table watches share: how they end and where they resume."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WATCHES = [
 ]
 
 
-@pytest.mark.parametrize("is_away", [False, True], ids=["there", "away"])
+@pytest.mark.parametrize("is_away", [False, True], ids=["node up", "node down"])
 @pytest.mark.parametrize("begin", WATCHES)
 def test_closing_the_client_ends_a_watch_in_another_thread(one: Cluster, begin: Begin, is_away: bool) -> None:
     client, ends = Client(one.endpoints), []
@@ -36,7 +36,7 @@ def test_closing_the_client_ends_a_watch_in_another_thread(one: Cluster, begin: 
     def read() -> None:
         try:
             ends.append(list(begin(client)))
-        except Exception as error:  # noqa: BLE001  (whatever it is, it is the failure)
+        except Exception as error:  # noqa: BLE001  (any exception fails the test)
             ends.append(error)
 
     reader = threading.Thread(target=read)
@@ -58,7 +58,7 @@ def test_a_watch_of_a_closed_client_says_so(one: Cluster, begin: Begin) -> None:
 
 
 def test_watches_go_on_elsewhere_without_a_gap(three: Cluster) -> None:
-    """Their client was given only the node that goes first."""
+    """The client's only seed is the node that fails first."""
     table, written = StickTable("ids", KeyType.INT, 4, 0, (Column(TYPES[0]),)), count()
     with (
         Client(three.endpoints[0], timeout_s=PATIENCE_S) as client,
@@ -82,7 +82,8 @@ def test_watches_go_on_elsewhere_without_a_gap(three: Cluster) -> None:
 
 @pytest.mark.parametrize("kind", ["flows", "keys"])
 def test_a_watch_waits_while_the_cluster_is_away(one: Cluster, kind: str, caplog: pytest.LogCaptureFixture) -> None:
-    """It waits for longer than a call of its client, or until its own timeout, and continues where it was."""
+    """A watch waits longer than the client's call timeout, or until its own timeout, and then resumes from its
+    position."""
 
     def write(number: int) -> None:
         with Client(one.endpoints, timeout_s=PATIENCE_S) as other:
@@ -106,13 +107,13 @@ def test_a_watch_waits_while_the_cluster_is_away(one: Cluster, kind: str, caplog
         one.shut(0)
         later = threads.submit(next, patient)
         for _ in range(2):
-            with pytest.raises(Unavailable, match=r"could not be opened again within 0\.1 s"):
+            with pytest.raises(Unavailable, match=r"could not reopen the stream within 0\.1 s"):
                 next(impatient)
-        wait_until(lambda: "it waits for one" in caplog.text)
+        wait_until(lambda: "still waiting" in caplog.text)
         one.open(0)
         write(2)
         assert [number_of(later.result(PATIENCE_S)), number_of(next(impatient))] == [2, 2]
-    assert caplog.text.count("it waits for one") == 1
+    assert caplog.text.count("still waiting") == 1
 
 
 FLOW = FlowRecord(FlowTuple.from_text("tcp", "192.0.2.1:1", "192.0.2.2:2"))
@@ -124,12 +125,12 @@ def write_by_writer(client: Client) -> None:
 
 
 CALLS: list[Any] = [
-    pytest.param(lambda client: next(client.flows.watch(snapshot=True)), id="a watch of flows"),
-    pytest.param(lambda client: next(client.kv.watch("a", from_revision=2)), id="a watch of keys"),
-    pytest.param(lambda client: client.kv.get("a"), id="a read"),
-    pytest.param(lambda client: client.kv.put("a", "2"), id="a write"),
-    pytest.param(lambda client: client.flows.look_up([FLOW]).result(PATIENCE_S), id="a look-up"),
-    pytest.param(write_by_writer, id="a writer"),
+    pytest.param(lambda client: next(client.flows.watch(snapshot=True)), id="flow watch"),
+    pytest.param(lambda client: next(client.kv.watch("a", from_revision=2)), id="key watch"),
+    pytest.param(lambda client: client.kv.get("a"), id="read"),
+    pytest.param(lambda client: client.kv.put("a", "2"), id="write"),
+    pytest.param(lambda client: client.flows.look_up([FLOW]).result(PATIENCE_S), id="lookup"),
+    pytest.param(write_by_writer, id="writer"),
 ]
 
 
@@ -143,7 +144,7 @@ def test_what_meets_a_member_that_just_left_goes_on_elsewhere(
         begin, left = Channel.call, []
 
         def leaving(channel: Channel, *given: Any, **options: Any) -> Any:
-            """The first time the connection is closed just before the call."""
+            """Closes the connection just before the first call."""
             if not left:
                 left.append(channel)
                 client._connection.transport.keep_only([])

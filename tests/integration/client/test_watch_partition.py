@@ -1,5 +1,4 @@
-"""Watches whose node is there, but hears nothing of the others any more: they continue on another node, without a gap
-or a repetition."""
+"""Tests that watches on a node that is partitioned from its peers move to another node, without gaps or duplicates."""
 
 from __future__ import annotations
 
@@ -26,13 +25,14 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_port
 
 BEHIND: Final = "127.0.0.2"
-"""The nodes listen here. Each has a forwarder at 127.0.0.1, which is its address for the other nodes."""
+"""The address on which the nodes listen. Each node has a forwarder on 127.0.0.1, which is the address that its peers
+use."""
 TIMEOUT_S: Final = 60.0
 WRITES: Final = 20
 
 
 class Divided(Cluster):
-    """A cluster whose nodes can be cut off from the others, while clients still reach them."""
+    """A cluster whose nodes can be partitioned from their peers while clients can still reach them."""
 
     def __init__(self, directory: Path, network: Network) -> None:
         self._network = network
@@ -47,7 +47,7 @@ class Divided(Cluster):
         return {**super().controller(node), "address": "127.0.0.1", "listen": BEHIND}
 
     def cut_off(self, number: int) -> None:
-        """The node hears nothing of the others."""
+        """Blocks the peers' connections to the node."""
         self._network.silence([self._ways[number]])
 
     def join(self, number: int) -> None:
@@ -63,7 +63,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Divided]:
 
 
 def numbers(changes: Iterable[int]) -> list[int]:
-    """The numbers that another thread reads."""
+    """Returns a list that a background thread fills from `changes`."""
     found: list[int] = []
     threading.Thread(target=lambda: found.extend(changes), daemon=True).start()
     return found
@@ -85,13 +85,13 @@ def test_watches_leave_a_node_that_hears_no_others(
         reader.flows.watch() as flows,
         reader.sticks.watch(table.name) as sticks,
     ):
-        reader._connection.router.saw_leader(cluster.endpoint(node))  # so that the watches begin there
+        reader._connection.router.saw_leader(cluster.endpoint(node))  # makes the watches start on this node
         read = [
             numbers(int(event.item.value) for event in keys),
             numbers(map(number_of, flows)),
             numbers(int.from_bytes(entry.key) for change in sticks for entry in change.entries),
         ]
-        cluster.wait_until(lambda: bool(keys.next_revision and flows.index and sticks.index), "the watches begin")
+        cluster.wait_until(lambda: bool(keys.next_revision and flows.index and sticks.index), "the watches start")
         assert {flows.endpoint, sticks.endpoint} == {cluster.endpoint(node)}
         written = list(range(WRITES))
         try:
@@ -101,16 +101,17 @@ def test_watches_leave_a_node_that_hears_no_others(
                 writer.kv.put(table.name, str(number))
                 writer.flows.put(tcp(number))
                 writer.sticks.put(table, [StickEntry(number.to_bytes(4), b"\x01")])
-            cluster.wait_until(lambda: all(len(each) >= WRITES for each in read), "the watches continue elsewhere")
+            cluster.wait_until(lambda: all(len(each) >= WRITES for each in read), "the watches resume on another node")
         finally:
             cluster.resume(node) if fault == "paused" else cluster.join(node)
         assert read == [written] * len(read)
-        reason = "no answer in time" if fault == "paused" else "no leader for 3 s"
-        assert f"a watch leaves {cluster.endpoint(node)}: {reason}" in caplog.text
+        reason = "timed out waiting for a response" if fault == "paused" else "no leader for 3 s"
+        assert f"watch disconnected from {cluster.endpoint(node)}: {reason}" in caplog.text
 
 
 def test_a_watch_waits_while_no_node_has_a_leader(three: Doors, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It asks one node after the other, for longer than the client's timeout, and gets what each of them has."""
+    """The watch tries one node after another, beyond the client's timeout, and receives the changes that each node
+    has."""
     monkeypatch.setattr(bounds, "LEADERLESS_S", 0.3)
     monkeypatch.setattr(bounds, "STREAMS_LOOK_S", 0.05)
     monkeypatch.setattr(streams, "_HEALTHY_S", 0.1)

@@ -16,13 +16,13 @@ def record(at: int, count: int = 1, **more: Any) -> FlowRecord:
 
 
 def counts(client: Client) -> dict[int, int]:
-    """Host number → its counter, as the cluster has it."""
+    """Returns the packet counter of each stored flow, keyed by flow number."""
     found = client.flows.list()
     return {int.from_bytes(e.record.original.source[2:]): e.record.packets_original for e in found}
 
 
 def batches(cluster: Cluster) -> list[list[FlowRecord]]:
-    """All that was written, in the order of the log."""
+    """Returns all written batches in log order."""
     found, watch, last = [], cluster.node.watch(1), cluster.node.status().applied
     while (events := watch.get(0.2)) is not None:
         found += [decode_batch(change.batch) for change in events.flows if change.kind is FlowChange.PUT]
