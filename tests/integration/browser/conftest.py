@@ -1,4 +1,4 @@
-"""A real headless Chromium, started once, and a page of a fresh node for each test."""
+"""Fixtures for the web UI tests: one headless Chromium per session, and the web UI of a fresh node for each test."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node for the page's tests: a LocalNode with two peers whose state the test chooses, keys, and flows."""
+"""An in-process node with simulated peers, and sample keys, flows and stick tables for the web UI tests."""
 
 from __future__ import annotations
 
@@ -38,9 +38,14 @@ FLOWS = 180
 
 
 class DemoNode(LocalNode):
-    """node1 of three. `away`: names of peers that no node reaches; `missed`: of those that only this node does not
-    reach; `told`: the problems that each of the others reports; `silent`: peers of a version that does not report its
-    health."""
+    """An in-process node, `node1`, whose simulated peers are controlled by the test.
+
+    Attributes:
+        unreachable_peers: Names of peers that no node can reach.
+        partitioned_peers: Names of peers that only this node cannot reach.
+        peer_alerts: The alerts that each peer reports, by name.
+        legacy_peers: Names of peers that run a version without health reports.
+    """
 
     def __init__(self, *, peers: int = 2) -> None:
         super().__init__()
@@ -65,7 +70,7 @@ class DemoNode(LocalNode):
         super().close()
 
     def _look(self) -> None:
-        """As a real node's housekeeping does, but more often."""
+        """Runs the health checks periodically, like a real node but at a shorter interval."""
         while not self._ended.wait(LOOK_S):
             self.monitor.look()
             while self._minutes:
@@ -74,7 +79,7 @@ class DemoNode(LocalNode):
                 self._minutes -= 1
 
     def pass_minutes(self, number: int) -> None:
-        """Compares the flows of backends as often as in so many minutes."""
+        """Runs as many anomaly checks as a node would in `minutes` minutes, and waits for them to finish."""
         self._minutes = number
         while self._minutes:
             time.sleep(0.01)
@@ -103,7 +108,7 @@ class DemoNode(LocalNode):
             return replace(told, version="0.1.0")
         concerns = (
             *self.told.get(peer.member.name, ()),
-            *(Concern("member-silent", Level.BAD, name, f"{name} does not answer") for name in self.away),
+            *(Concern("member-silent", Level.BAD, name, f"{name} is not responding") for name in self.away),
         )
         figures = [FIGURES_OF_OTHERS.get(name, math.nan) for name in FIGURE_NAMES]
         return replace(told, report=encode_report(Report(concerns, tuple(figures))))
@@ -160,7 +165,7 @@ def make_flows(count: int, seed: int = 1) -> list[FlowRecord]:
 
 
 def flood(count: int = 3_000) -> list[FlowRecord]:
-    """The connections that three clients open to one backend. Half of them get no answer."""
+    """Creates a flood of connections from three clients to one backend. Half of the connections are unreplied."""
     flow = make_flows(1)[0]
     return [
         replace(
@@ -185,7 +190,7 @@ USERS = StickTable(HOSTILE[:40], KeyType.STRING, 65, 0, (Column(TYPES[0]), Colum
 
 
 def put_sticks(node: DemoNode, source: str = "", count: int = STICKS) -> None:
-    """Addresses from 192.0.2.0 on, each on one of four servers."""
+    """Writes `count` stick table entries for addresses starting at 192.0.2.0, spread over four servers."""
     dice = random.Random(3)
     entries = []
     for number in range(count):
@@ -196,7 +201,8 @@ def put_sticks(node: DemoNode, source: str = "", count: int = STICKS) -> None:
 
 
 def refuse(node: DemoNode, front_end: str, *keys: str, name: str = "shop.user", units: int = 20) -> None:
-    """This front end refuses requests of these keys: the first of them `units`, each other one fewer."""
+    """Records rate limit rejections by `front_end`: `units` for the first key, and one fewer for each subsequent
+    key."""
     now_ms, refusals = node.now_ms(), Refusals(front_end.encode().ljust(8)[:8], front_end)
     for number, key in enumerate(keys):
         digest = digest_of(name.encode(), key.encode())
@@ -206,7 +212,7 @@ def refuse(node: DemoNode, front_end: str, *keys: str, name: str = "shop.user", 
 
 
 def put_texts(node: DemoNode, keys: list[bytes]) -> None:
-    """A table of text keys, in which nothing is counted."""
+    """Writes entries to a stick table that has string keys and no columns."""
     table = StickTable("texts", KeyType.STRING, 65, 0, ())
     _put(node, table, "", [StickEntry(key, b"") for key in keys])
 
@@ -231,12 +237,12 @@ def fill(node: DemoNode) -> None:
 def tell_of_agents(node: DemoNode) -> None:
     views = (
         AgentView(
-            "conntrack", "gateway1", about="has the traffic, 81,234 flows, 12 of others", coverage=1.0, lag_ms=12
+            "conntrack", "gateway1", about="active, 81,234 flows, 12 remote", coverage=1.0, lag_ms=12
         ),
         AgentView(
-            "conntrack", "gateway2", about="stands by, 12 flows, 81,234 of others", coverage=0.957, waiting=12_345
+            "conntrack", "gateway2", about="standby, 12 flows, 81,234 remote", coverage=0.957, waiting=12_345
         ),
-        AgentView("haproxy", "lb1", about="lb1: 120 entries of 2 tables", lag_ms=8),
+        AgentView("haproxy", "lb1", about="lb1: 120 entries in 2 tables", lag_ms=8),
         AgentView("haproxy", HOSTILE, HOSTILE, ready=False, problem=HOSTILE, lag_ms=64_000),
     )
     for instance, view in enumerate(views, 1):

@@ -1,4 +1,4 @@
-"""Serves the web page of a `DemoNode` and interacts with it."""
+"""Serves the web UI of a `DemoNode` and drives it in a browser."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PLACE = "return decodeURIComponent(location.hash)"
 
 
 class Page(Browser):
-    """The page of a DemoNode."""
+    """A browser session on the web UI of a `DemoNode`."""
 
     def __init__(self, driver: webdriver.Chrome, node: DemoNode, server: RestServer) -> None:
         super().__init__(driver, f"http://127.0.0.1:{server.port}/")
@@ -30,8 +30,10 @@ class Page(Browser):
         return self
 
     def look_like(self, width: int, theme: str) -> None:
-        """Colours change at once, because the page has no transitions with reduced motion. Each command costs a new
-        layout of the page, so none is sent for what stays the same."""
+        """Sets the viewport width and the color scheme.
+
+        Colors change immediately, because reduced motion disables the web UI's transitions. Each command triggers a new
+        layout, so unchanged settings are not sent again."""
         before, self._look = self._look, (width, theme)
         if theme != before[1]:
             media = {"prefers-color-scheme": theme, "prefers-reduced-motion": "reduce"}
@@ -44,7 +46,7 @@ class Page(Browser):
 
 @contextmanager
 def serving(driver: webdriver.Chrome, node: DemoNode) -> Iterator[Page]:
-    """The page of this node. At the end no name has become a part of it."""
+    """Serves the web UI of `node`. On exit, asserts that no name was interpreted as HTML."""
     server = RestServer(node, host="127.0.0.1", port=0, wwwroot=WWW)
     server.start()
     page = Page(driver, node, server)
@@ -59,8 +61,8 @@ def serving(driver: webdriver.Chrome, node: DemoNode) -> Iterator[Page]:
 
 
 def search(page: Page, text: str) -> None:
-    """Types `/` anywhere on the page, and then the text."""
+    """Focuses the search field with the `/` shortcut and submits `text`."""
     page.run("document.activeElement.blur()")
     page.find("body").send_keys("/")
-    page.until(lambda: page.run("return document.activeElement.name") == "text", "the field has the focus")
+    page.until(lambda: page.run("return document.activeElement.name") == "text", "focus in the search field")
     page.driver.switch_to.active_element.send_keys(text + Keys.ENTER)

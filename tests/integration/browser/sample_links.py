@@ -1,4 +1,4 @@
-"""A sample link status for the tests of the web page."""
+"""A sample link status for the web UI tests."""
 
 from __future__ import annotations
 

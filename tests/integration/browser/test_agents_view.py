@@ -1,4 +1,4 @@
-"""The agents beside the cluster, on the page."""
+"""Tests the list of agents in the web UI."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_agents_are_shown_where_there_are_some_and_what_they_say_is_text(page: P
     assert page.run("return document.getElementById('agents').checkVisibility()") is False
     tell_of_agents(page.node)
     page.driver.refresh()
-    page.until(lambda: page.count("#agents-rows tr") == 4, "a row for each")
+    page.until(lambda: page.count("#agents-rows tr") == 4, "one row per agent")
     for text in ("gateway1", "100.0 %", "95.7 %", "12.3K", "12 ms", "64 s", "not ready", HOSTILE):
         page.sees("agents-rows", text)
     assert page.console() == []

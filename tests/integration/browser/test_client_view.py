@@ -1,4 +1,4 @@
-"""An address leads to all that is known of it, and to what can be done: the question of most calls at night."""
+"""Tests the web UI's client view, which shows the flows, stick table entries and rate limits of one address."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A browser's own EventSource on `/v1/events` goes on after a new connection by the id that it sends."""
+"""Tests that a browser's EventSource resumes `/v1/events` after a reconnect by sending the last event ID."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ window.source = new EventSource("/v1/events?types=role,kv&prefix=watched/");
 source.addEventListener("role", () => seen.push("role"));
 source.addEventListener("kv", (event) => seen.push(JSON.parse(event.data).key));
 source.addEventListener("error", () => seen.push("cut"));
-source.addEventListener("message", () => seen.push("an event that is none"));
+source.addEventListener("message", () => seen.push("unexpected message event"));
 """
 
 
@@ -25,7 +25,7 @@ def test_what_happens_while_it_is_away_is_told_though_it_had_seen_no_event(page:
         page.node.propose(Kind.KV_PUT, PutRequest(key=key.encode(), value=b"1").SerializeToString()).result(PATIENCE_S)
 
     def sees(*names: str) -> None:
-        page.until(lambda: page.run("return seen") == list(names), f"{names}, not {page.run('return seen')}")
+        page.until(lambda: page.run("return seen") == list(names), f"events {names}, got {page.run('return seen')}")
 
     page.open()
     put("before")
@@ -33,6 +33,6 @@ def test_what_happens_while_it_is_away_is_told_though_it_had_seen_no_event(page:
     sees("role")
     page.server.end_streams()
     sees("role", "cut")
-    put("watched/meanwhile")  # it comes back after two seconds
+    put("watched/meanwhile")  # the browser reconnects after two seconds
     sees("role", "cut", "role", "watched/meanwhile")
     page.run("source.close()")

@@ -1,4 +1,4 @@
-"""The flow table as an operator uses it: found, sorted, copied from, shared by its address."""
+"""Tests the web UI's flow table: filtering, paging, sorting, text selection and shareable URLs."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ def test_a_flow_is_looked_at_and_deleted_after_a_question(page: Page) -> None:
     page.click("dialog .danger-quiet")
     page.asks("Delete this record?")
     page.click("dialog:last-of-type button[type=button]")
-    page.until(lambda: page.count("dialog") == 1, "the details again")
+    page.until(lambda: page.count("dialog") == 1, "only the details dialog")
     assert page.node.state.flows_count() == FLOWS
     page.click("dialog .danger-quiet")
     page.click("dialog:last-of-type .danger")
     page.sees("toasts", "Record deleted")
-    page.until(lambda: page.count("dialog") == 0, "both are closed")
+    page.until(lambda: page.count("dialog") == 0, "both dialogs closed")
     page.sees("flows-sub", f"{FLOWS - 1} in the table")
 
 
@@ -72,14 +72,14 @@ def test_what_is_selected_and_focused_stays_while_flows_change(page: Page) -> No
     flows = make_flows(FLOWS)
     page.node.put_flows([replace(flow, bytes_original=7 << 40) for flow in flows])
     page.node.delete_flows([flows[1], flows[4]])
-    page.until(lambda: "7.0 TiB" in page.run(FIRST_TRAFFIC) != before, "the new numbers")
+    page.until(lambda: "7.0 TiB" in page.run(FIRST_TRAFFIC) != before, "the updated counters")
     assert page.run("return getSelection().toString()") == source
     assert page.count("#flows-rows tr") == 50
     assert page.count("#flows-rows tr.removed") == 2
     page.run("getSelection().removeAllRanges()")
-    page.until(lambda: page.count("#flows-rows tr.removed") == 0, "they are gone")
+    page.until(lambda: page.count("#flows-rows tr.removed") == 0, "no removed rows")
     assert page.count("#flows-rows tr") == 50
-    assert page.run("return document.activeElement.tagName") == "BUTTON", "the focus went to the next row"
+    assert page.run("return document.activeElement.tagName") == "BUTTON", "the focus must move to the next row"
     assert page.run("return document.activeElement.getAttribute('aria-label')") != named
 
 
@@ -107,7 +107,7 @@ def test_the_address_holds_filter_and_page(page: Page) -> None:
     page.driver.forward()
     page.sees("flows-range", "101 to 150")
     page.click("#flows-back")
-    page.until(lambda: page.text("flows-range") in {"1 to 50", "51 to 100"}, "a page before")
+    page.until(lambda: page.text("flows-range") in {"1 to 50", "51 to 100"}, "an earlier page")
 
 
 def test_back_closes_the_details_and_nothing_stays_over_the_next_view(page: Page) -> None:
@@ -127,15 +127,22 @@ def test_back_closes_the_details_and_nothing_stays_over_the_next_view(page: Page
     assert page.count("dialog") == 0
 
 
+def is_sorted_numerically(endpoints: list[str]) -> bool:
+    """Returns whether a list of IPv4 endpoints is non-empty and in ascending order."""
+    keys = [[int(part) for part in endpoint.replace(":", ".").split(".")] for endpoint in endpoints]
+    return bool(keys) and keys == sorted(keys)
+
+
 def test_flows_are_sorted_by_a_column(page: Page) -> None:
     page.open("flows?port=53")
     page.until(lambda: page.count("#flows-rows tr") > 0, "flows")
     page.click("[data-sort=source] button")
     page.until(lambda: page.count("[aria-sort=ascending]") == 1, "sorted")
+    # The header is updated before the rows are fetched and rendered again.
+    page.until(lambda: is_sorted_numerically(page.run(SOURCES)), "rows in ascending order")
     up = page.run(SOURCES)
-    assert up == sorted(up, key=lambda text: [int(part) for part in text.replace(":", ".").split(".")])
     page.click("[data-sort=source] button")
-    page.until(lambda: page.run(SOURCES) == up[::-1], "the other way round")
+    page.until(lambda: page.run(SOURCES) == up[::-1], "rows in descending order")
     assert "sort=-source" in page.driver.current_url
 
 
@@ -145,7 +152,7 @@ def test_the_node_counts_and_sorts_all_that_match(page: Page) -> None:
     page.open("flows")
     page.sees("flows-range", "1 to 50")
     page.click("[data-sort=traffic] button")
-    page.until(lambda: "7.0 TiB" in page.run(FIRST_TRAFFIC), "the one with the most, from the fourth page")
+    page.until(lambda: "7.0 TiB" in page.run(FIRST_TRAFFIC), "the busiest flow, which was on the fourth page")
     assert page.run("return document.getElementById('flows-note').hidden")
     page.click("#flows-next")
     page.sees("flows-range", "51 to 100")

@@ -1,4 +1,5 @@
-"""Keys are edited to the byte, and nothing that was typed or written by others goes without a word."""
+"""Tests the web UI's key editor, which must preserve exact bytes and never silently discard local or concurrent
+changes."""
 
 from __future__ import annotations
 
@@ -18,16 +19,16 @@ area.focus();
 area.setSelectionRange(arguments[0], arguments[0]);
 """
 HOLD_DELETE = """
-const ask = window.fetch, held = new Promise((resolve) => { window.release = resolve; });
-window.asked = 0;
+const realFetch = window.fetch, held = new Promise((resolve) => { window.release = resolve; });
+window.listReads = 0;
 window.fetch = async (...request) => {
-  const answer = await ask(...request);
+  const response = await realFetch(...request);
   if (request[1]?.method === "DELETE") await held;
-  else if (String(request[0]).includes("keys_only")) window.asked += 1;
-  return answer;
+  else if (String(request[0]).includes("keys_only")) window.listReads += 1;
+  return response;
 };
 """
-"""The answer to a deletion comes when `release` is called; `asked` counts how often the list was read meanwhile."""
+"""Delays the response to a DELETE until `release` is called. `window.listReads` counts the reads of the key list."""
 BACKSPACE, UNDO = "\ue003", "\ue009z\ue000"
 
 
@@ -38,7 +39,7 @@ def value_of(page: Page, key: str) -> bytes:
 
 
 def edit(page: Page, key: str, at: int, keys: str) -> None:
-    """Open a key, put the caret at a place of the text, type, save."""
+    """Opens a key, types `keystrokes` at `caret_position`, and saves the value."""
     page.open(f"keys?key={key}")
     page.until(lambda: page.run(VALUE) is not None, "the value")
     page.run(CARET, at)
@@ -72,7 +73,7 @@ def test_a_key_is_made_edited_and_deleted(page: Page) -> None:
     page.type("#keys-editor [name=value]", "one")
     page.click("#key-save")
     page.sees("toasts", "Created.")
-    page.until(lambda: page.count("#key-delete") == 1, "the key is open")
+    page.until(lambda: page.count("#key-delete") == 1, "the editor of the new key")
     page.sees("keys-editor", "fleet/a b/ñ?#")
     page.sees("keys-list", "fleet/")
     page.type("#keys-editor [name=value]", "two")
@@ -83,18 +84,18 @@ def test_a_key_is_made_edited_and_deleted(page: Page) -> None:
     page.asks("Delete this key?")
     page.click("dialog .danger")
     page.sees("toasts", "Deleted.")
-    page.until(lambda: "fleet/" not in page.text("keys-list"), "fleet/ gone")
+    page.until(lambda: "fleet/" not in page.text("keys-list"), "no fleet/ folder")
     assert page.console() == []
 
 
 def test_a_key_that_is_being_deleted_is_not_said_to_be_gone(page: Page) -> None:
-    """The page hears of a new revision before the answer to its own deletion is there."""
+    """The web UI sees the new revision before it receives the response to its own delete."""
     page.node.put("going", b"1")
     page.open("keys?key=going")
     page.run(HOLD_DELETE)
     page.click("#key-delete")
     page.click("dialog .danger")
-    page.until(lambda: page.run("return window.asked") >= 1, "the list is read anew")
+    page.until(lambda: page.run("return window.listReads") >= 1, "a refresh of the key list")
     assert page.run("return document.querySelector('#keys-editor .editor-alert').hidden")
     page.run("window.release()")
     page.sees("toasts", "Deleted.")
@@ -111,7 +112,7 @@ def test_a_key_that_is_being_deleted_is_not_said_to_be_gone(page: Page) -> None:
         (b"\n\x1b[1m\xc2\xa0\xf0\x9f\x90\x8e\t", 1, "x", b"\nx\x1b[1m\xc2\xa0\xf0\x9f\x90\x8e\t"),
         (b"one\r\n\ntwo\n", 5, BACKSPACE + UNDO + "x", b"one\r\n\nxtwo\n"),
     ],
-    ids=["CRLF", "new lines end as the others", "mixed", "byte-order mark", "control characters", "undone"],
+    ids=["CRLF", "new line matches line endings", "mixed", "byte-order mark", "control characters", "undone"],
 )
 def test_what_is_not_edited_stays_to_the_byte(page: Page, before: bytes, at: int, keys: str, after: bytes) -> None:
     page.node.put("value", before)
@@ -122,7 +123,7 @@ def test_what_is_not_edited_stays_to_the_byte(page: Page, before: bytes, at: int
 def test_bytes_that_are_no_text_are_replaced_by_a_file_only(page: Page, tmp_path: Path) -> None:
     page.node.put("binary", b"\xff\x00\r\n")
     page.open("keys?key=binary")
-    page.until(lambda: "ff 00 0d 0a" in (page.run(VALUE) or ""), "its bytes in hex")
+    page.until(lambda: "ff 00 0d 0a" in (page.run(VALUE) or ""), "the value in hex")
     assert page.run("return document.querySelector('#keys-editor [name=value]').readOnly")
     assert page.run("return document.getElementById('key-save').disabled")
     content = bytes(range(256)) * 3
@@ -154,11 +155,11 @@ def test_it_asks_before_what_was_typed_is_gone(page: Page) -> None:
         leave()
         page.asks("Discard unsaved changes?")
         page.click("dialog button[type=button]")
-        page.until(lambda: page.count("dialog") == 0 and "key=motd" in page.driver.current_url, f"still there: {name}")
+        page.until(lambda: page.count("dialog") == 0 and "key=motd" in page.driver.current_url, f"the editor still open after: {name}")
         assert page.run(VALUE) == text
-    assert page.run("return !dispatchEvent(new Event('beforeunload', {cancelable: true}))"), "reload and close"
+    assert page.run("return !dispatchEvent(new Event('beforeunload', {cancelable: true}))"), "reloading or closing the tab must prompt"
     page.click_text(".folder", "services/")
-    page.until(lambda: "api/" in page.text("keys-list"), "the list may be walked through meanwhile")
+    page.until(lambda: "api/" in page.text("keys-list"), "the folder opened during the edit")
     assert page.run(VALUE) == text
     page.click("[data-view=flows]")
     page.click("dialog .danger")
@@ -171,7 +172,7 @@ def test_what_others_wrote_meanwhile_is_shown_and_not_overwritten(page: Page) ->
     page.open("keys?key=motd")
     page.until(lambda: "Quijote" in (page.run(VALUE) or ""), "the value")
     page.node.put("motd", b"by another")
-    page.until(lambda: page.run(VALUE) == "by another", "what was not edited follows")
+    page.until(lambda: page.run(VALUE) == "by another", "the unedited value refreshed")
     page.run(CARET, 0)
     page.driver.switch_to.active_element.send_keys("mine ")
     page.node.put("motd", b"by a third")
@@ -209,14 +210,14 @@ def test_the_address_holds_prefix_and_key(page: Page) -> None:
     page.click_text(".key", "limits")
     page.until(lambda: "rate: 200" in (page.run(VALUE) or ""), "the value")
     page.driver.refresh()
-    page.until(lambda: "rate: 200" in (page.run(VALUE) or ""), "the value again")
+    page.until(lambda: "rate: 200" in (page.run(VALUE) or ""), "the value after the reload")
     page.sees("keys-crumbs", "api/")
     page.driver.back()
-    page.until(lambda: page.run(VALUE) is None, "no key")
+    page.until(lambda: page.run(VALUE) is None, "no open key")
     page.driver.back()
-    page.until(lambda: "web/" in page.text("keys-list"), "one up")
+    page.until(lambda: "web/" in page.text("keys-list"), "the parent folder")
     page.open("keys")
     page.click_text(".key", "binary")
     page.until(lambda: page.run(VALUE) is not None, "the value")
     page.driver.refresh()
-    page.until(lambda: "00 01 02" in (page.run(VALUE) or ""), "a name that is no text is in the address, too")
+    page.until(lambda: "00 01 02" in (page.run(VALUE) or ""), "the binary key restored from the URL")

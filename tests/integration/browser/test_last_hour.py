@@ -1,4 +1,5 @@
-"""The last hour at one look: what broke first, what lasts, and how often it came and went."""
+"""Tests the overview's timeline and incident list for the last hour, its getting-started steps and its compact node
+list."""
 
 from __future__ import annotations
 
@@ -21,31 +22,31 @@ INCIDENTS = "return [...document.querySelectorAll('#recent-incidents-rows li')].
 
 
 def test_a_problem_colours_the_band_of_its_node_and_leads_to_its_graphs(page: Page) -> None:
-    page.node.monitor.note("leader", "node1 leads in term 2, after node3")
-    page.node.told["node3"] = (alarm_concern("node3", "the disk is nearly full: 10 MiB are free; writes are refused"),)
+    page.node.monitor.note("leader", "node1 became the leader in term 2, replacing node3")
+    page.node.told["node3"] = (alarm_concern("node3", "the disk is nearly full: 10 MiB are free; writes are rejected"),)
     page.open()
     page.until(lambda: page.run(BANDS) == {"node1": [], "node2": [], "node3": ["bad"]}, lambda: str(page.run(BANDS)))
-    page.until(lambda: page.run(INCIDENTS)[0].endswith("now"), "the problem that lasts comes first")
+    page.until(lambda: page.run(INCIDENTS)[0].endswith("now"), "the ongoing incident listed first")
     assert page.count("#timeline-bands .bad .band-name") == 1
     page.click_text("#recent-incidents-rows a", "the disk is nearly full")
     page.sees("history-events", "the disk is nearly full")
-    page.until(lambda: page.count(".chart .x-axis.has-cursor") > 0, "the graphs show the moment")
+    page.until(lambda: page.count(".chart .x-axis.has-cursor") > 0, "a chart cursor at the time of the incident")
     page.node.told.clear()
     page.click("[data-view=overview]")
-    page.until(lambda: page.count("#timeline-bands .bad .band-name") == 0, "its name is as before")
+    page.until(lambda: page.count("#timeline-bands .bad .band-name") == 0, "no highlighted band name")
     assert page.console() == []
 
 
 def test_a_problem_that_comes_and_goes_is_one_entry(page: Page) -> None:
-    page.node.monitor.note("leader", "node1 leads in term 2, after node3")
+    page.node.monitor.note("leader", "node1 became the leader in term 2, replacing node3")
     for _ in range(4):
-        page.node.monitor.note("disk-slow", "node1 is slow: a synced write takes its disk 180 ms", Level.WARN)
-        page.node.monitor.note("disk-slow", "over: node1 is slow: a synced write takes its disk 180 ms", Level.GOOD)
+        page.node.monitor.note("disk-slow", "node1 has a slow disk: a synced write takes 180 ms", Level.WARN)
+        page.node.monitor.note("disk-slow", "over: node1 has a slow disk: a synced write takes 180 ms", Level.GOOD)
     page.open()
     page.sees("recent-incidents-rows", "occurred 4 times")
     incidents = page.run(INCIDENTS)
-    assert sum("is slow" in each for each in incidents) == 1
-    assert any("node1 leads in term 2" in each for each in incidents), "what happened before is still there"
+    assert sum("has a slow disk" in each for each in incidents) == 1
+    assert any("node1 became the leader in term 2" in each for each in incidents), "the earlier event must still be listed"
 
 
 def test_an_empty_cluster_offers_three_things_to_try(chromium: webdriver.Chrome) -> None:
@@ -58,14 +59,14 @@ def test_an_empty_cluster_offers_three_things_to_try(chromium: webdriver.Chrome)
         page.asks("HAProxy")
         page.click("dialog .primary")
         node.put("greeting", b"hello")
-        page.until(lambda: page.count("#getting-started[hidden]") == 1, "it is gone with the first key")
+        page.until(lambda: page.count("#getting-started[hidden]") == 1, "the steps hidden after the first key")
         assert page.console() == []
 
 
 def test_more_than_three_nodes_are_lines(chromium: webdriver.Chrome) -> None:
     with DemoNode(peers=4) as node, serving(chromium, node) as page:
         page.open()
-        page.until(lambda: page.count(".nodes.compact .node") == 5, "five lines")
+        page.until(lambda: page.count(".nodes.compact .node") == 5, "five compact rows")
         assert page.run("return document.querySelector('.node').offsetHeight") < 80
 
 
@@ -76,7 +77,7 @@ def test_band_is_coloured_only_while_problem_was_present(page: Page, monkeypatch
     now_ms = page.node.now_ms()
     episodes = tuple(Episode(ago(start), ago(start - 3)) for start in (66, 54, 42))
     incidents = [
-        Incident("member-silent", Level.BAD, "node2", "node2 does not answer", ago(66), ago(39), 3, episodes),
+        Incident("member-silent", Level.BAD, "node2", "node2 is not responding", ago(66), ago(39), 3, episodes),
         Incident("disk-slow", Level.WARN, "node3", "node3 is slow", from_ms=0, to_ms=0),
     ]
     monkeypatch.setattr(page.node.monitor, "incidents", lambda *_, **__: incidents)

@@ -1,8 +1,7 @@
-"""This page on a node of an earlier release, as it is while a cluster is upgraded.
+"""Tests the current web UI against nodes of earlier releases, as during a rolling upgrade.
 
-A node of 0.2.0 has none of the newer routes, and says less in its status. That is "not known", and never "healthy". A
-node of 0.3.0 sends events that are not joined to incidents.
-"""
+A 0.2.0 node lacks the newer routes and reports less in its status, so its health must be shown as unknown, never as
+healthy. A 0.3.0 node sends events that are not grouped into incidents."""
 
 from __future__ import annotations
 

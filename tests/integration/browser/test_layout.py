@@ -1,4 +1,4 @@
-"""Addresses stay on one line, and the controls are usable on a phone."""
+"""Tests the web UI's layout: addresses must not wrap, and the controls must be usable on a phone."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page's view of the clients that are limited now."""
+"""Tests the web UI's view of the clients that are currently rate limited."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ def test_who_is_limited_by_which_rule_and_where(page: Page) -> None:
     page.until(lambda: len(page.run(ROWS)) == 3, "three keys")
     page.sees("limits-summary", "192.0.2.7 has the most rejections: 13/s by shop.user.")
     page.sees("limits-sub", "3 rate limited")
-    assert page.run(ROWS)[0][:2] == ["bob", "login"], "in the order of their names"
+    assert page.run(ROWS)[0][:2] == ["bob", "login"], "rows must be sorted by name"
     who, rule, limit, now, refused, _, front_ends, _ = page.run(ROWS)[2]
     assert (who, rule, limit, now, refused) == ("192.0.2.7", "shop.user", "100 per 1 min", "13/s", "26")
     assert front_ends == "lb1 20, lb2 6"
     assert page.run(ROWS)[1][0] == HOSTILE
     page.click_text("#limits-rows a", "login")
-    page.until(lambda: [row[0] for row in page.run(ROWS)] == ["bob"], "that rule alone")
+    page.until(lambda: [row[0] for row in page.run(ROWS)] == ["bob"], "only that rule")
     page.driver.refresh()
-    page.until(lambda: [row[0] for row in page.run(ROWS)] == ["bob"], "the address has it")
+    page.until(lambda: [row[0] for row in page.run(ROWS)] == ["bob"], "the filter restored from the URL")
     page.click("#limits-all")
     page.until(lambda: len(page.run(ROWS)) > 1, "all rules")
     page.click_text("#limits-rows a", "192.0.2.7")
@@ -38,6 +38,6 @@ def test_who_is_limited_by_which_rule_and_where(page: Page) -> None:
     page.open("sticks")
     page.sees("sticks-sub", f"{STICKS + 1} entries")
     assert "rocinante/" not in page.text("sticks-tables") + page.text("sticks-rows"), (
-        "the tables behind it are no user's"
+        "internal rate limit tables must be hidden"
     )
     assert page.console() == []

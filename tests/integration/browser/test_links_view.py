@@ -1,4 +1,4 @@
-"""Other datacenters on the page."""
+"""Tests how the web UI shows and controls links to other datacenters."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ def test_there_is_a_card_and_an_arrow_each_way_where_there_are_other_datacenters
     for text in ("1.2 s", "34", "90/s", "5,678", "192.0.2.20:35001", "live for 7 s", "Outbound from dc1: 2.5 s behind"):
         page.sees("links-cards", text)
     page.sees("links-cards", "via dc2")
-    page.sees("alerts", "no flows come from dc3: connection refused")
+    page.sees("alerts", "replication from dc3 is down: connection refused")
     names = "return [...document.querySelectorAll('#links-map text')].map((e) => e.textContent)"
     assert page.run(names) == ["1.2 s", "2.5 s", "down", "down", "dc2", "dc3", "dc1"]
     lefts = "return [...document.querySelectorAll('#links-map rect')].map((e) => e.x.baseVal.value)"
     dc2, dc3, dc1 = page.run(lefts)
-    assert dc1 < dc2 < dc3, "what comes through another datacenter stands behind it"
+    assert dc1 < dc2 < dc3, "an indirect datacenter must be drawn beyond its hub"
     said = page.run("return document.querySelector('#links-map svg').getAttribute('aria-label')")
     assert said.startswith("Replication from dc2: 1.2 s behind; from dc1: 2.5 s behind.")
     page.node.links.shown = (replace(DC2, lag_ms=31_000),)
     page.sees("links-cards", "31 s")
-    page.until(lambda: page.count("#links-map rect") == 2, "one is left, and this one")
+    page.until(lambda: page.count("#links-map rect") == 2, "the local and one remote datacenter")
     assert page.console() == []
 
 
@@ -72,5 +72,5 @@ def test_card_shows_skew_mismatches_and_outbound_problems(page: Page) -> None:
     page.open()
     for text in ("6.5 s", "1 of 9", "differs from its source", "which dc1 is recovering", "resume the link in dc2"):
         page.sees("links-cards", text)
-    page.sees("alerts", "the clock of dc2 is 6.5 s behind ours")
+    page.sees("alerts", "the clock of dc2 is 6.5 s behind this cluster's")
     assert page.console() == []

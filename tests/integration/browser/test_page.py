@@ -1,4 +1,4 @@
-"""The page in a real browser, as a person uses it."""
+"""Tests the web UI in a real browser: the overview, cluster actions, themes, accessibility and login."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ pytestmark = requires("chromium", "chromedriver")
 
 
 def test_the_overview_shows_the_nodes_and_what_they_do(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The page works without an event stream, so any number of pages can be open."""
+    """The web UI must work without an event stream, so that any number of tabs can be open."""
     monkeypatch.setattr("rocinante.server.api.rest.bounds.REST_WAITING_CONNECTIONS_MAX", 0)
     page.open()
-    page.sees("health-text", "Healthy: node1 leads in term 2, 3 of 3 connected.")
+    page.sees("health-text", "Healthy: node1 is the leader in term 2, 3 of 3 nodes connected.")
     page.until(lambda: page.count(".node") == 3, "three nodes")
     assert page.count(".node.is-leader") == 1
     page.sees("nodes", "127.0.0.1:35003")
@@ -33,7 +33,8 @@ def test_the_overview_shows_the_nodes_and_what_they_do(page: Page, monkeypatch: 
     page.sees("nodes", "61.0 GiB")
 
     def rate() -> object:
-        """Of the last second or two: a busy browser may look only now and then."""
+        """Writes flows and checks for a nonzero rate. The rate covers only a second or two and a busy browser polls
+        rarely, so every attempt writes again."""
         page.node.put_flows(make_flows(2000, seed=3))
         return re.search(r"[1-9]", page.run("return document.querySelector('.tile.flows strong').innerText"))
 
@@ -46,13 +47,13 @@ def test_the_overview_shows_the_nodes_and_what_they_do(page: Page, monkeypatch: 
 def test_trouble_is_said_in_words(page: Page) -> None:
     page.open()
     for trouble, says, effect in (
-        (page.node.be_not_ready, "node1 takes no part in the cluster (replaying the log)", "use the other nodes"),
-        (page.node.be_without_leader, "there is no leader in term 2, so writes wait", "Critical. Clients cannot write"),
+        (page.node.be_not_ready, "node1 is not participating in the cluster (replaying the log)", "use the other nodes"),
+        (page.node.be_without_leader, "there is no leader in term 2; writes are blocked", "Critical. Writes are unavailable"),
     ):
         trouble()
         page.sees("alerts", says)
         page.sees("health-text", effect)
-        page.until(lambda says=says: page.driver.title.startswith(f"(1) {says[:20]}"), "the tab says it, too")
+        page.until(lambda says=says: page.driver.title.startswith(f"(1) {says[:20]}"), "the alert in the tab title")
         page.node.be_normal()
         page.sees("health-text", "Healthy")
     page.node.storage = "memory"
@@ -65,13 +66,13 @@ def test_a_node_that_does_not_answer_is_shown_as_such(page: Page) -> None:
     page.server.stop()
     page.sees("connection", "Unreachable")
     page.sees("health-text", "Unreachable: node1 has not responded for")
-    page.until(lambda: page.run("return document.getElementById('act-transfer').disabled"), "it offers nothing")
+    page.until(lambda: page.run("return document.getElementById('act-transfer').disabled"), "the actions disabled")
 
 
 def test_every_view_of_a_dead_node_leads_to_the_same_at_a_living_one(page: Page) -> None:
     page.node.away.add("node3")
     page.open()
-    page.sees("health", "node3 does not answer")
+    page.sees("health", "node3 is not responding")
     assert page.count("#notices a") == 0
     page.server.stop()
     page.sees("notices", "Open this view on another node: node2")
@@ -92,7 +93,7 @@ def test_the_curves_have_a_scale_a_time_and_words(page: Page) -> None:
 
     page.until(
         lambda: re.search(r"Flow updates in the last minute: between [\d,.]+K? and [\d,.]+[KM]? per second", words()),
-        "it",
+        "the range in the ARIA label",
     )
     assert re.search(
         r"[\d.]+0*(,000)*K?/s", page.run("return document.querySelector('.tile.flows .axis-max').innerText")
@@ -127,9 +128,9 @@ def test_leadership_is_handed_over_after_a_question(page: Page) -> None:
     page.find("dialog select").send_keys("node3")
     page.click("dialog .primary")
     page.sees("toasts", "node3 is now the leader.")
-    page.sees("health-text", "node3 leads in term 3")
+    page.sees("health-text", "node3 is the leader in term 3")
     page.until(
-        lambda: "node3" in page.run("return document.querySelector('.node.is-leader').innerText"), "node3 marked"
+        lambda: "node3" in page.run("return document.querySelector('.node.is-leader').innerText"), "node3 marked as the leader"
     )
 
 
@@ -139,8 +140,8 @@ def test_grpc_is_switched_off_and_on_after_a_question(page: Page) -> None:
     page.asks("Disable gRPC on node1?")
     assert page.node.status().grpc_enabled
     page.click("dialog .danger")
-    page.sees("alerts", "node1 takes no part in the cluster (gRPC is switched off)")
-    page.until(lambda: "Enable gRPC" in page.text("act-grpc"), "the way back")
+    page.sees("alerts", "node1 is not participating in the cluster (gRPC is switched off)")
+    page.until(lambda: "Enable gRPC" in page.text("act-grpc"), "the button to re-enable gRPC")
     page.click("#act-grpc")
     page.click("dialog .primary")
     page.sees("health-text", "Healthy")
@@ -165,7 +166,7 @@ def test_the_log_shows_the_last_entries(page: Page) -> None:
     page.sees("log-rows", f"{index:,}")
     page.click("#log-committed")
     page.sees("log-sub", f"committed up to {index:,}")
-    page.until(lambda: page.driver.title.startswith("Log – node1 in test"), "the title names the view")
+    page.until(lambda: page.driver.title.startswith("Log – node1 in test"), "the view name in the tab title")
     assert page.console() == []
 
 
@@ -192,15 +193,15 @@ Object.defineProperty(document, "hidden", {value: arguments[0], configurable: tr
 document.dispatchEvent(new Event("visibilitychange"));
 """
 CONTRAST = """
-const luminance = (colour) => {
+const luminance = (color) => {
   const linear = (v) => (v <= 0.03928 ? v / 12.92 : ((v + 0.055) / 1.055) ** 2.4);
-  const [r, g, b] = colour.match(/[\\d.]+/g).map((v) => linear(v / 255));
+  const [r, g, b] = color.match(/[\\d.]+/g).map((v) => linear(v / 255));
   return 0.2126 * r + 0.7152 * g + 0.0722 * b;
 };
 const ground = (element) => {
   for (let e = element; e; e = e.parentElement) {
-    const colour = getComputedStyle(e).backgroundColor;
-    if (!colour.startsWith("rgba(0, 0, 0, 0")) return colour;
+    const color = getComputedStyle(e).backgroundColor;
+    if (!color.startsWith("rgba(0, 0, 0, 0")) return color;
   }
 };
 return [...document.querySelectorAll("body *")].filter((e) =>
@@ -221,14 +222,15 @@ return [...document.querySelectorAll("body *")].filter((e) => e.checkVisibility(
 ).map((e) => [getComputedStyle(e).fontSize, e.innerText.slice(0, 30), e.className]);
 """
 RESTLESS = "return document.querySelectorAll('.view :is([role=status], [aria-live]):not(#history-error)').length"
-"""A screen reader reads these aloud at each change, and the figures of a view change every two seconds."""
+"""Counts ARIA live regions. A screen reader announces each change in them, and a view's metrics change every two
+seconds."""
 
 
 LONG = "rocinante-{}.rocinante-headless.shop-production-europe-west.svc.cluster.local"
 
 
 def join_with_long_names(node: DemoNode) -> None:
-    """Nodes, agents and backends have names as in Kubernetes."""
+    """Adds nodes, an agent and backends with long, Kubernetes-style names."""
     for number in range(4, 8):
         address = LONG.format(number)
         member = Member(server_id(address, 4001), f"rocinante-{number}", address, 4001, 8001)
@@ -242,7 +244,7 @@ def test_nodes_with_host_names_are_linked(page: Page) -> None:
     page.open()
     page.sees("nodes", f"{LONG.format(4)}:4001")
     links = "return [...document.querySelectorAll('#nodes a')].map((link) => link.href)"
-    page.until(lambda: f"http://{LONG.format(4)}:8001/" in page.run(links), "its page")
+    page.until(lambda: f"http://{LONG.format(4)}:8001/" in page.run(links), "a link to the node's web UI")
     page.click("#act-transfer")
     page.asks(f"rocinante-4 ({LONG.format(4)}:4001)")
 
@@ -270,7 +272,7 @@ def test_every_view_fits_is_legible_and_named(page: Page) -> None:
         ("keys", "#keys-list .key"),
         ("log", "#log-rows tr"),
     ):
-        if view == "limits":  # the page forgets refusals when their minute ends
+        if view == "limits":  # the web UI drops rejections when their one-minute window ends
             refuse(page.node, LONG.format(0), HOSTILE, LONG.format(1))
         page.open(view)
         page.find(ready)
@@ -307,12 +309,12 @@ def test_a_hidden_page_asks_nothing(page: Page) -> None:
     page.open()
     page.sees("connection", "Live")
     page.run(HIDE, True)
-    page.run("window.asked = 0; const f = fetch; window.fetch = (...a) => { window.asked += 1; return f(...a); }")
-    page.run("window.turns = 0; setInterval(() => { window.turns += 1; }, 1000)")
-    page.until(lambda: page.run("return window.turns") >= 3, "three turns of the page's own clock")
-    assert page.run("return window.asked") == 0
+    page.run("window.requests = 0; const f = fetch; window.fetch = (...a) => { window.requests += 1; return f(...a); }")
+    page.run("window.ticks = 0; setInterval(() => { window.ticks += 1; }, 1000)")
+    page.until(lambda: page.run("return window.ticks") >= 3, "three timer ticks in the browser")
+    assert page.run("return window.requests") == 0
     page.run(HIDE, False)
-    page.until(lambda: page.run("return window.asked") > 0, "it asks again")
+    page.until(lambda: page.run("return window.requests") > 0, "polling to resume")
 
 
 def test_no_other_host_is_asked(page: Page) -> None:
@@ -332,7 +334,7 @@ def test_a_person_logs_in_and_out_and_a_session_ends_with_its_token(page: Page) 
     keyring = page.server._context.keyring
     keyring.tokens = Tokens(accepted=(OLD,), anonymous=False)
     page.driver.get(f"{page.url}#/flows")
-    assert page.count("#health-text") == 0, "the page asks for a token first"
+    assert page.count("#health-text") == 0, "the web UI must require a token first"
     log_in(page, NEW)
     page.sees("login-error", "Invalid access token.")
     log_in(page, OLD)
@@ -353,7 +355,7 @@ def test_a_person_logs_in_and_out_and_a_session_ends_with_its_token(page: Page) 
     log_in(page, NEW)
     page.sees("connection", "Live")
     page.click_text("#session", "Log out")
-    page.until(lambda: page.count("#login") == 1, "the login")
+    page.until(lambda: page.count("#login") == 1, "the login form")
     assert page.console("401") == []
 
 

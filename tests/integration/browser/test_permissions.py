@@ -1,5 +1,5 @@
-"""Buttons that would be refused are disabled, and say why. What belongs to another datacenter is said before it is
-tried."""
+"""Tests that the web UI disables actions that would be rejected and gives the reason: a missing permission, or a flow
+that belongs to another datacenter."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ def test_a_caller_who_may_only_read_sees_what_he_may_not_do_and_why(page: Page) 
     page.open()
     page.sees("notices", "anonymous has limited permissions")
     closed = "return [...document.querySelectorAll('#actions button, .link-buttons button')].filter((e) => !e.disabled)"
-    page.until(lambda: page.run(f"{closed}.length") == 0, "nothing is offered that would be refused")
+    page.until(lambda: page.run(f"{closed}.length") == 0, "all actions disabled")
     reason = "return document.getElementById('act-transfer').title"
     assert page.run(reason) == "Permission denied for anonymous: requires “admin”."
     page.open("flows")
     page.click("#flows-rows tr:first-child button")
     page.asks("10.0.0.1:32768")
     why = "return document.getElementById('flow-cut').title"
-    page.until(lambda: "flows: write" in page.run(why), "the reason")
+    page.until(lambda: "flows: write" in page.run(why), "the missing permission in the tooltip")
     page.open("keys?key=motd")
-    page.until(lambda: page.run("return document.getElementById('key-delete')?.disabled"), "the key stays")
+    page.until(lambda: page.run("return document.getElementById('key-delete')?.disabled"), "the key's delete button disabled")
     page.open("sticks")
-    page.until(lambda: page.run("return document.querySelector('#sticks-rows button')?.disabled"), "the entry stays")
+    page.until(lambda: page.run("return document.querySelector('#sticks-rows button')?.disabled"), "the entry's clear button disabled")
     assert page.console() == []
 
 
@@ -59,7 +59,7 @@ def test_a_connection_is_cut_off_after_a_question(page: Page) -> None:
     page.asks("2 gateways are connected.")
     page.click("dialog:last-of-type .danger")
     page.sees("toasts", "Connection cut. 2 gateways are connected.")
-    page.until(lambda: page.count("dialog") == 0, "both are closed")
+    page.until(lambda: page.count("dialog") == 0, "both dialogs closed")
 
 
 def test_a_key_can_be_read_without_a_leader(page: Page) -> None:
@@ -70,21 +70,21 @@ def test_a_key_can_be_read_without_a_leader(page: Page) -> None:
     assert "Don Quijote" in page.run("return document.querySelector('#keys-editor textarea').value")
     assert page.run("return document.getElementById('key-delete').disabled")
     page.node.be_normal()
-    page.until(lambda: not page.run("return document.getElementById('key-delete').disabled"), "it can be changed again")
+    page.until(lambda: not page.run("return document.getElementById('key-delete').disabled"), "the key editable again")
     assert page.console("503") == []
 
 
 def test_rows_of_before_are_marked_while_a_search_waits(page: Page) -> None:
-    """This holds even while the node hangs, so that a person does not take old rows for the result of the search."""
+    """Old rows must not be mistaken for the search result, even while the node hangs."""
     page.open("flows")
     page.sees("flows-range", "1 to 50")
     page.run("window.real = fetch; window.fetch = () => new Promise(() => {})")
     page.type("[name=address]", "10.1.0.0/16")
     page.click("#flows-form .primary")
-    page.until(lambda: page.count("#flows-table.stale") == 1, "dimmed at once")
+    page.until(lambda: page.count("#flows-table.stale") == 1, "the table dimmed immediately")
     page.run("window.fetch = window.real")
     page.click("#flows-form .primary")
-    page.until(lambda: page.count("#flows-table.stale") == 0, "the answer")
+    page.until(lambda: page.count("#flows-table.stale") == 0, "the search result")
     page.click("#flows-clear")
     page.sees("flows-range", "1 to 50")
     page.click("#flows-next")
@@ -112,7 +112,7 @@ def test_a_caller_with_a_part_of_the_keys_sees_that_part(page: Page) -> None:
     page.server._context.keyring.adopt(Tokens(anonymous=False), [Listed("anonymous", rights=reads)])
     page.open("keys")
     page.sees("keys-sub", "You have access to these prefixes")
-    page.until(lambda: page.count("#keys-new[hidden]") == 1, "no key can be made")
+    page.until(lambda: page.count("#keys-new[hidden]") == 1, "the button for new keys hidden")
     page.click_text(".folder", "services/")
     page.sees("keys-list", "web/")
     assert page.console("401") == []

@@ -1,4 +1,4 @@
-"""The search field finds everything that the page shows, and says so when it finds nothing."""
+"""Tests that the web UI's search field finds everything that the UI shows, and reports when nothing matches."""
 
 from __future__ import annotations
 

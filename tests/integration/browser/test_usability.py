@@ -1,4 +1,4 @@
-"""Small things at which operators stumbled."""
+"""Tests usability details of the web UI, such as filter hints, time zones, CSV export and narrow screens."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_the_filters_of_flows_explain_themselves(page: Page) -> None:
 def test_a_dead_node_shows_how_far_it_was(page: Page) -> None:
     page.node.away.add("node3")
     page.open()
-    page.until(lambda: page.count(".node.offline") == 1, "one node marked as away")
+    page.until(lambda: page.count(".node.offline") == 1, "one node marked as offline")
     behind = page.node.status().peers[-1].lag
     card = page.run("return document.querySelector('.node.offline').innerText")
     assert f"Lag\n{behind:,}" in card
@@ -37,14 +37,14 @@ def test_a_dead_node_shows_how_far_it_was(page: Page) -> None:
 
 
 def test_durations_go_by_the_clusters_clock(page: Page) -> None:
-    """The clock of the browser's machine may be wrong."""
+    """The clock of the browser's host may be wrong."""
     script = "const real = Date.now; Date.now = () => real() + 86_400_000;"
     found = page.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": script})
     try:
         page.open("flows")
         page.sees("connection", "Live")
         ends = "return [...document.querySelectorAll('[data-label=\"Expires in\"]')].map((cell) => cell.innerText)"
-        page.until(lambda: page.run(ends) and "expired" not in "".join(page.run(ends)), "none is due")
+        page.until(lambda: page.run(ends) and "expired" not in "".join(page.run(ends)), "no flow shown as expired")
     finally:
         page.command("Page.removeScriptToEvaluateOnNewDocument", identifier=found["identifier"])
 
@@ -53,7 +53,7 @@ def test_flows_and_keys_are_saved_as_csv(page: Page, tmp_path: Path) -> None:
     def saved(selector: str, name: str) -> list[dict[str, str]]:
         page.click_text(selector, "Export CSV")
         file = tmp_path / name
-        page.until(file.exists, f"{name} is there")
+        page.until(file.exists, f"the download of {name}")
         with file.open(newline="") as lines:
             return [*csv.DictReader(lines)]
 
@@ -62,12 +62,12 @@ def test_flows_and_keys_are_saved_as_csv(page: Page, tmp_path: Path) -> None:
     page.open("flows?protocol=tcp")
     page.sees("flows-sub", f"of {FLOWS} match")
     flows = saved("#flows-copy button", "flows.csv")
-    assert page.text("flows-sub").startswith(f"{len(flows)} of"), "all pages"
+    assert page.text("flows-sub").startswith(f"{len(flows)} of"), "the export must include all pages"
     assert {flow["protocol"] for flow in flows} == {"tcp"}
     page.open("keys?prefix=formulas/")
     page.sees("keys-list", "a")
     (key,) = saved("#keys-save button", "keys.csv")
-    assert (key["key"], key["value"]) == ("formulas/a", '\'=1+1, "two"\nlines'), "no spreadsheet runs it"
+    assert (key["key"], key["value"]) == ("formulas/a", '\'=1+1, "two"\nlines'), "the formula must be escaped"
     assert page.console() == []
 
 
@@ -82,7 +82,7 @@ def test_a_table_of_flows_fits_on_a_small_screen(page: Page) -> None:
     page.open("flows", width=1024)
     page.sees("flows-range", "1 to 50")
     edge = "return document.querySelector('#flows-rows .end').getBoundingClientRect().right <= innerWidth - 24"
-    assert page.run(edge), "its last column, too"
+    assert page.run(edge), "the last column must be visible"
 
 
 def test_the_names_of_all_views_fit_beside_each_other(page: Page) -> None:

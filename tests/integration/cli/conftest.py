@@ -22,14 +22,15 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
 
 @pytest.fixture
 def on(cli: Run, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """As `cli`, with the cluster in the environment."""
+    """Like the `cli` fixture, but with `ROCINANTE_CLUSTER` pointing to the test cluster."""
     monkeypatch.setenv("ROCINANTE_CLUSTER", cluster.endpoints[0])
     return cli
 
 
 @pytest.fixture
 def spawn(cluster: Cluster) -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
-    """Start the command as a process of its own; what still runs at the end is killed."""
+    """Yields a function that starts the CLI as a subprocess. Processes that are still running at teardown are
+    killed."""
     processes: list[subprocess.Popen[bytes]] = []
 
     def start(*arguments: str, **more: Any) -> subprocess.Popen[bytes]:

@@ -18,6 +18,7 @@ TUPLE = ("--protocol", "tcp", "--source", "192.0.2.1:41234", "--destination", "1
 
 @dataclass
 class Ran:
+    """The exit status and captured output of one CLI invocation."""
     status: int
     out: bytes
     err: str
@@ -32,8 +33,8 @@ Run = Callable[..., Ran]
 
 @pytest.fixture
 def nobody(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """The cluster of commands that name none. Nobody answers there, so a check that fails to stop a command does no
-    harm."""
+    """Points `ROCINANTE_CLUSTER` to an endpoint that refuses connections, and yields it. A command that wrongly passes
+    validation then cannot do any harm."""
     with refusing() as endpoint:
         monkeypatch.setenv("ROCINANTE_CLUSTER", endpoint)
         yield endpoint
@@ -41,8 +42,8 @@ def nobody(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 @pytest.fixture
 def cli(capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
-    """Run a command line in this process; what a failure prints is checked to be single lines without a stack. A
-    command that names no cluster reaches nobody."""
+    """Yields a function that runs a command line in this process and asserts that it prints no traceback. The default
+    cluster is an endpoint that refuses connections."""
 
     def call(*arguments: str) -> Ran:
         capfdbinary.readouterr()

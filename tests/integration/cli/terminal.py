@@ -19,7 +19,7 @@ WAIT_S = 60
 
 
 class Terminal:
-    """A process on a pseudo-terminal of 120 × 12, and what it has written."""
+    """A CLI process on a pseudo-terminal of 120 columns and 12 lines, with the output that it has written so far."""
 
     def __init__(self, *arguments: str) -> None:
         self._end, end = pty.openpty()
@@ -35,18 +35,19 @@ class Terminal:
         until = time.monotonic() + WAIT_S
         while not re.search(pattern, self.text, re.DOTALL):
             left = until - time.monotonic()
-            assert left > 0, f"no {pattern!r} in {self.text[-2000:]!r}"
+            assert left > 0, f"{pattern!r} not found in {self.text[-2000:]!r}"
             if select.select([self._end], [], [], left)[0]:
                 self.text += os.read(self._end, 65_536).decode(errors="replace")
         return self.text
 
     def close(self) -> int:
-        """Ctrl-C; the exit status."""
+        """Interrupts the process with SIGINT, as Ctrl-C does, and returns its exit status."""
         self.process.send_signal(signal.SIGINT)
         return self.end()
 
     def end(self) -> int:
-        """Its exit status; what it writes is read meanwhile, or it would wait for room in the terminal."""
+        """Waits for the process to exit and returns its status. Keeps reading its output, because a full terminal
+        buffer would block the process."""
         until = time.monotonic() + WAIT_S
         while self.process.poll() is None and time.monotonic() < until:
             if select.select([self._end], [], [], 0.05)[0]:
@@ -58,7 +59,7 @@ class Terminal:
         while select.select([self._end], [], [], 0)[0]:
             try:
                 self.text += os.read(self._end, 65_536).decode(errors="replace")
-            except OSError:  # Linux's way to say that the other side is closed
+            except OSError:  # Linux raises EIO once the other side is closed
                 break
         os.close(self._end)
         return status

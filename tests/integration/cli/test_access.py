@@ -1,4 +1,4 @@
-"""`rocinante access token`, and the warnings of `rocinante config check` about open access."""
+"""Tests `rocinante access token`, and the warnings of `rocinante config check` about unrestricted access."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_token_and_its_place_in_the_file(cli: Run, tmp_path: Path) -> None:
     assert (listed.name, listed.hashes) == ("balancer", (hash_of(secret),))
     assert [str(right) for right in listed.rights] == ["flows: write", "keys: read /a b/"]
     assert "balancer token flows: write, keys: read /a b/" in " ".join(cli("access", "check", str(file)).text.split())
-    assert cli("access", "token", "balancer").err != ran.err, "each is another"
+    assert cli("access", "token", "balancer").err != ran.err, "every token must be unique"
     file.write_text("callers: 1")
     assert cli("access", "check", str(file)).status == 2
 
@@ -54,13 +54,13 @@ def test_a_token_that_is_saved_or_known_is_not_shown(cli: Run, tmp_path: Path) -
 
 
 CHECKS = [
-    # auth, address, status, what is said
+    # auth section, node address, exit status, expected message
     ("", "127.0.0.1", 0, ""),
-    ("", "192.0.2.1", 0, ":5: artifact.cluster.controllers: whoever reaches 192.0.2.1 may do everything there"),
-    ("tokenFile: {tokens}", "192.0.2.1", 0, "can be read on the way"),
-    ("tokenFile: {open}", "192.0.2.1", 0, "may do everything there"),
-    ("tokenFile: {open}, accessFile: {access}", "192.0.2.1", 0, "can be read on the way"),
-    ("accessFile: {access}", "192.0.2.1", 0, ":4: artifact.cluster.auth: the nodes have nothing to show each other"),
+    ("", "192.0.2.1", 0, ":5: artifact.cluster.controllers: any client that can reach 192.0.2.1 has full access"),
+    ("tokenFile: {tokens}", "192.0.2.1", 0, "is not encrypted"),
+    ("tokenFile: {open}", "192.0.2.1", 0, "has full access"),
+    ("tokenFile: {open}, accessFile: {access}", "192.0.2.1", 0, "is not encrypted"),
+    ("accessFile: {access}", "192.0.2.1", 0, ":4: artifact.cluster.auth: the nodes have no credentials for each other"),
     ("accessFile: {wrong}", "127.0.0.1", 2, ":4: artifact.cluster.auth.accessFile: {wrong}:1: callers[0].may: missing"),
     ("accessFile: {none}", "127.0.0.1", 2, "{none} cannot be read on this host: No such file or directory"),
     ("accessFile: {none}", "192.0.2.1", 0, "{none} cannot be read on this host: No such file or directory"),

@@ -1,4 +1,4 @@
-"""`rocinante certificate`, and what `config check` says of the files."""
+"""Tests `rocinante certificate`, and how `rocinante config check` validates TLS files."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ def cluster_yaml(path: Path, address: str = "127.0.0.1", **tls: object) -> Path:
 def test_an_authority_a_node_and_a_client(cli: Run, tmp_path: Path) -> None:
     there = ("--dir", str(tmp_path / "tls"))
     file = cluster_yaml(tmp_path / "cluster.yaml")
-    assert "authority" in cli("certificate", "nodes", str(file), *there).err, "there is none yet"
+    assert "authority" in cli("certificate", "nodes", str(file), *there).err, "the CA does not exist yet"
     assert cli("certificate", "authority", *there).status == 0
-    assert "would believe no certificate of a new one" in cli("certificate", "authority", *there).err
+    assert "would reject certificates from a new one" in cli("certificate", "authority", *there).err
     assert cli("certificate", "nodes", str(file), *there).text == f"{tmp_path}/tls/node1.crt and node1.key\n"
     said = cli("certificate", "nodes", str(file), *there).err
-    assert "give --renew" in said
+    assert "use --renew" in said
     assert "members" not in said
     before = (tmp_path / "tls/node1.crt").read_bytes()
     assert cli("certificate", "nodes", str(file), "--renew", *there).status == 0
     assert (tmp_path / "tls/node1.crt").read_bytes() != before
     assert cli("certificate", "client", "lb1.example.net", *there).status == 0
-    assert "cannot be the name" in cli("certificate", "client", "../x", *there).err
+    assert "cannot be used as a certificate file name" in cli("certificate", "client", "../x", *there).err
     assert {path.name: oct(path.stat().st_mode)[-3:] for path in (tmp_path / "tls").glob("*.key")} == {
         "authority.key": "600",
         "node1.key": "600",
@@ -80,7 +80,7 @@ def test_certificates_are_for_the_addresses_by_which_nodes_are_called(cli: Run, 
     assert config.tls.files is not None
     assert Tls(config.tls.files, address="node1.example.net").alarms == ()
     (alarm,) = Tls(config.tls.files, address="node2.example.net").alarms
-    assert "does not work at node2.example.net: Hostname mismatch" in alarm
+    assert "fails verification for node2.example.net: Hostname mismatch" in alarm
 
 
 FILES = {"authority": "authority.crt", "certificate": "node1.crt", "key": "node1.key"}
@@ -98,11 +98,11 @@ def test_what_is_said_of_the_files(cli: Run, tmp_path: Path) -> None:
     cli("certificate", "nodes", str(file), "--days", "3", *there)
     names = {key: str(tmp_path / name) for key, name in FILES.items()}
     assert said(cluster_yaml(file)) == []
-    assert "can be read on the way" in said(cluster_yaml(file, "192.0.2.1"))[0]
+    assert "is not encrypted" in said(cluster_yaml(file, "192.0.2.1"))[0]
     assert "the certificate ends in 2 days" in said(cluster_yaml(file, **names))[0]
     assert "is not valid for '::1'" in said(cluster_yaml(file, "::1", **names))[0]
     other = cluster_yaml(file, **{**names, "key": str(tmp_path / "authority.key")})
-    with pytest.raises(ConfigError, match="does not belong to the key"):
+    with pytest.raises(ConfigError, match="does not match the key"):
         said(other)
     with pytest.raises(ConfigError, match=r"tls\.key: is missing"):
         load_config(cluster_yaml(file, authority=names["authority"], certificate=names["certificate"]))
@@ -110,9 +110,9 @@ def test_what_is_said_of_the_files(cli: Run, tmp_path: Path) -> None:
 
 @pytest.mark.root
 def test_root_is_told_which_files_a_node_of_the_unit_could_not_read(cli: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the node ends at its next start, with the file that root has found valid."""
+    """Without the warning, files that pass the check as root would make the node exit at its next start."""
     monkeypatch.setattr(external_checks, "NODE_USER", "nobody")
-    with TemporaryDirectory() as made:  # pytest's own directories are for root alone
+    with TemporaryDirectory() as made:  # pytest's temporary directories are accessible only to root
         directory = Path(made)
         directory.chmod(0o755)
         there = ("--dir", made)
@@ -123,10 +123,10 @@ def test_root_is_told_which_files_a_node_of_the_unit_could_not_read(cli: Run, mo
         cluster_yaml(file, **names)
         (warning,) = said(file)
         key = directory / "node1.key"
-        assert f"cannot read {key}: chgrp" in warning
+        assert f"cannot read {key}: run chgrp" in warning
         shutil.chown(key, group=getpwnam("nobody").pw_gid)
         key.chmod(0o640)
         assert said(file) == []
         directory.chmod(0o700)
         (warning,) = said(file)
-        assert f"cannot read {' '.join(names.values())}: chgrp" in warning
+        assert f"cannot read {' '.join(names.values())}: run chgrp" in warning

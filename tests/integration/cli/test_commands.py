@@ -1,4 +1,4 @@
-"""The verbs against a real server: what they print, in both forms, and their exit status."""
+"""Tests the table and JSON output and the exit statuses of the main subcommands against a real server."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ FLOW_ID = "00000406c0000201c6336407a11201bb"
 
 def test_keys_in_tables(on: Run) -> None:
     assert on("kv", "put", "greeting", "hello").text == "revision 2\n"
-    assert on("kv", "put", "greeting", "bye", "--previous").text == "revision 3\nwas hello\n"
-    assert on("kv", "put", "new", "", "--previous").text == "revision 4\nwas not there\n"
+    assert on("kv", "put", "greeting", "bye", "--previous").text == "revision 3\nprevious value: hello\n"
+    assert on("kv", "put", "new", "", "--previous").text == "revision 4\nno previous value\n"
     assert on("kv", "get", "greeting").text == (
         "KEY       VALUE  VERSION  REVISION\n"
         "greeting  bye          2         3\n"
@@ -54,18 +54,18 @@ def test_the_status_is_shown_anew_until_ctrl_c(on: Run, cluster: Cluster, monkey
     def sleep(_seconds: float) -> None:
         looks.append(True)
         if len(looks) == 2:
-            cluster.shut(0)  # it goes on, and says so
+            cluster.shut(0)  # the command must report the error and continue
         if len(looks) == 3:
             raise KeyboardInterrupt
 
     monkeypatch.setattr("rocinante.cli.output.time.sleep", sleep)
     ran = on("status", "--watch", "--timeout", "1s")
     assert (ran.status, ran.text.count("ENDPOINT")) == (0, 2)
-    assert "rocinante: 127.0.0.1:" in ran.err  # the connection was refused, or broke off
+    assert "rocinante: 127.0.0.1:" in ran.err  # the connection was refused or lost
 
 
 def test_the_alarms_of_a_node_that_has_no_headline_are_shown(on: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes of 0.2.0 report their alarms to those that ask them, and to no other node."""
+    """A 0.2.0 node reports its alarms only to clients that query it directly, not to other nodes."""
 
     def look(*arguments: Any) -> Any:
         seen, _ = look_now(*arguments)
@@ -121,13 +121,13 @@ def test_values_are_bytes(on: Run, tmp_path: Path) -> None:
     assert on("kv", "put", "bin", "--file", str(file)).status == 0
     assert on("kv", "get", "--raw", "bin").out == content
     assert json.loads(on("kv", "get", "bin", "-o", "json").out)["value_encoding"] == "base64"
-    assert "\\x07" in on("kv", "get", "bin").text, "a value does not reach the terminal as a command to it"
+    assert "\\x07" in on("kv", "get", "bin").text, "control characters must be escaped"
 
 
 def test_a_key_that_is_not_there_is_status_1(on: Run) -> None:
     ran = on("kv", "get", "nope")
-    assert (ran.status, ran.out, ran.err) == (1, b"", "rocinante: there is no key 'nope'\n")
-    assert on("kv", "get", "a\x1b\nb").err == "rocinante: there is no key 'a\\x1b\\nb'\n"
+    assert (ran.status, ran.out, ran.err) == (1, b"", "rocinante: key 'nope' not found\n")
+    assert on("kv", "get", "a\x1b\nb").err == "rocinante: key 'a\\x1b\\nb' not found\n"
 
 
 def test_a_compacted_revision_is_status_1_and_too_large_a_value_2(on: Run, tmp_path: Path) -> None:
@@ -135,15 +135,15 @@ def test_a_compacted_revision_is_status_1_and_too_large_a_value_2(on: Run, tmp_p
     assert ran.status == 1
     (tmp_path / "big").write_bytes(b"x" * 1_600_000)
     ran = on("kv", "put", "a", "--file", str(tmp_path / "big"))
-    assert (ran.status, "value: has more than 1570816 bytes" in ran.err) == (2, True)
+    assert (ran.status, "value: exceeds the limit of 1570816 bytes" in ran.err) == (2, True)
     ran = on("kv", "put", "a", "--file", str(tmp_path / "none"))
     assert (ran.status, "No such file or directory" in ran.err) == (1, True)
 
 
 def test_status(on: Run, cluster: Cluster) -> None:
     lines = on("status").text.splitlines()
-    assert lines[0] == "Cluster test in dc1: node1 leads in term 2, 1 of 1 nodes answered"
-    assert lines[1:3] == ["Healthy: node1 leads in term 2, 1 of 1 connected.", ""]
+    assert lines[0] == "Cluster test in dc1: leader node1, term 2, 1 of 1 nodes responded"
+    assert lines[1:3] == ["Healthy: node1 is the leader in term 2, 1 of 1 nodes connected.", ""]
     assert columns(lines[3])[:5] == ["NODE", "ENDPOINT", "ROLE", "TERM", "COMMIT"]
     assert columns(lines[4])[:4] == ["node1", cluster.endpoints[0], "leader", "2"]
     found = json.loads(on("status", "-o", "json").out)
@@ -155,8 +155,8 @@ def test_status(on: Run, cluster: Cluster) -> None:
 def test_status_without_a_leader_is_status_3(on: Run, cluster: Cluster) -> None:
     cluster.node.be_without_leader()
     ran = on("status")
-    assert (ran.status, ran.text.splitlines()[0]) == (3, "Cluster test in dc1: no leader, 1 of 1 nodes answered")
-    assert "a majority of the 1 nodes must run" in ran.err
+    assert (ran.status, ran.text.splitlines()[0]) == (3, "Cluster test in dc1: no leader, 1 of 1 nodes responded")
+    assert "a majority of the 1 nodes must be running" in ran.err
     assert on("leader").status == 3
 
 
@@ -164,7 +164,7 @@ def test_status_shows_who_does_not_answer(cli: Run) -> None:
     with serving(3) as cluster:
         cluster.shut(2)
         lines = cli("status", "--timeout", "30s", "-c", cluster.endpoints[0]).text.splitlines()
-        assert lines[0].endswith("2 of 3 nodes answered")
+        assert lines[0].endswith("2 of 3 nodes responded")
         assert "node3" in lines[-1]
         by_file = cli("status", "-c", ",".join(reversed(cluster.endpoints)), "-o", "json")
         assert [node["answered"] for node in json.loads(by_file.out)["nodes"]].count(False) == 1
@@ -204,13 +204,13 @@ def test_members_come_and_go_and_leadership_moves(on: Run) -> None:
     assert "learner" in on("members", "add", "127.0.0.1:35077", "--name", "node7", "--rest", "8077").text
     assert on("members", "add", "127.0.0.1:35077").status == 1
     assert "voter" in on("members", "promote", "node7").text.splitlines()[-1]
-    assert on("leader", "transfer", "127.0.0.1:35077").text == "node7 (127.0.0.1:35077) leads\n"
+    assert on("leader", "transfer", "127.0.0.1:35077").text == "node7 (127.0.0.1:35077) is now the leader\n"
     assert on("leader").text == "node7 (127.0.0.1:35077)\n"
     assert json.loads(on("leader", "show", "-o", "json").out)["name"] == "node7"
     assert json.loads(on("leader", "transfer", "-o", "json").out)["leader_endpoint"] != "127.0.0.1:35077"
     assert "node7" not in on("members", "remove", "node7").text
     ran = on("members", "remove", "node9")
-    assert (ran.status, "no member is called 'node9'; there are node1" in ran.err) == (1, True)
+    assert (ran.status, "member 'node9' not found; members: node1" in ran.err) == (1, True)
 
 
 def test_flows(on: Run) -> None:
@@ -233,7 +233,7 @@ def test_flows(on: Run) -> None:
         assert json.loads(on("flow", "get", *words, "-o", "json").out) == [entry]
     assert on("flow", "delete", FLOW_ID).text == "deleted 1\n"
     ran = on("flow", "get", FLOW_ID)
-    assert (ran.status, ran.err) == (1, f"rocinante: there is no flow {FLOW_ID}\n")
+    assert (ran.status, ran.err) == (1, f"rocinante: flow not found: {FLOW_ID}\n")
 
 
 def test_flows_from_json_lines(on: Run, tmp_path: Path) -> None:
@@ -247,13 +247,13 @@ def test_flows_from_json_lines(on: Run, tmp_path: Path) -> None:
     again = on("flow", "list", "--lines")
     assert {json.loads(line)["backend_name"] for line in again.text.splitlines()} == {"dns-1"}
     file.write_bytes(again.out)
-    assert on("flow", "put", str(file)).status == 0, "what is listed can be put back"
+    assert on("flow", "put", str(file)).status == 0, "the output of `flow list` must be valid input"
     assert on("flow", "put", "--until", "applied:node1", str(file)).status == 0
     assert "until: 'soon' is not \"committed\"" in on("flow", "put", "--until", "soon", str(file)).err
     unknown = on("flow", "put", "--until", "applied:node9", str(file)).err
-    known_at_once = "until: 'node9' is neither a member (node1) nor a datacenter"
-    assert known_at_once in unknown or "node9 (is no datacenter" in unknown  # a busy node names its members too late
-    for wrong, message in [("{", ":1: is not JSON"), ('"x"', ":1: must be a JSON object"), ('\n{"mark": "x"}', ":2.")]:
+    known_at_once = "until: 'node9' is neither a member (node1) nor a configured datacenter"
+    assert known_at_once in unknown or "node9 (is not a configured datacenter" in unknown  # a busy node may return its member list too late
+    for wrong, message in [("{", ":1: is not valid JSON"), ('"x"', ":1: must be a JSON object"), ('\n{"mark": "x"}', ":2.")]:
         file.write_text(wrong)
         ran = on("flow", "put", str(file))
         assert (ran.status, ran.err.count("\n")) == (2, 1)
@@ -265,7 +265,7 @@ def test_watches_end_after_a_count(on: Run) -> None:
     on("kv", "put", "a", "2")
     on("kv", "del", "a")
     on("kv", "put", "jobs/", "1")
-    for more, says in (([], "watches only the key 'jobs/'; --prefix watches all"), (["--prefix"], "")):
+    for more, says in (([], "watching only the key 'jobs/'; add --prefix to watch all"), (["--prefix"], "")):
         ran = on("kv", "watch", "jobs/", "--revision", "1", "-n", "1", *more)
         assert ("PUT" in ran.text, says in ran.err, bool(ran.err)) == (True, True, bool(says))
     watched = on("kv", "watch", "a", "--revision", "1", "-n", "3", "--previous")
@@ -283,7 +283,7 @@ def test_watches_end_after_a_count(on: Run) -> None:
     changes = on("flow", "watch", "--snapshot", "-n", "2", "-o", "json").out.splitlines()
     assert [json.loads(line)["type"] for line in changes] == ["RESET", "PUT"]
     ran = on("flow", "watch", "--from-index", "99999", "-n", "1")
-    assert (ran.status, "watch again with a snapshot" in ran.err) == (1, True)
+    assert (ran.status, "restart the watch with a snapshot" in ran.err) == (1, True)
 
 
 def test_log(on: Run) -> None:
@@ -315,8 +315,8 @@ def test_an_unknown_outcome_is_status_3_and_says_so(on: Run, cluster: Cluster) -
     ran = on("kv", "put", "a", "1", "--timeout", "0.5")
     cluster.node.be_normal()
     assert (ran.status, ran.err.count("\n")) == (3, 1)
-    assert "may or may not have been carried out" in ran.err
-    assert "read it back before you repeat it" in ran.err
+    assert "may or may not have been applied" in ran.err
+    assert "read the data back before retrying" in ran.err
 
 
 def test_kv_get_and_del_suggest_prefix(on: Run) -> None:

@@ -1,4 +1,4 @@
-"""Commands that lose something ask at a terminal, and go on as ever in a script."""
+"""Tests that destructive commands prompt for confirmation on a terminal and continue without a prompt in a script."""
 
 from __future__ import annotations
 
@@ -17,19 +17,20 @@ from tests.integration.client.servers import Cluster
 WEB = StickTable("web", KeyType.INT, 4, 0, ())
 DC2 = LinkView("dc2", "dc2", LinkState.LIVE, "", "192.0.2.20:35001")
 LOSING = {
-    "flows": (["flow", "del", "--all", "--origin", "dc2"], "This deletes all flows of dc2. Go on? [y/N] "),
-    "keys": (["kv", "del", "--all"], "This deletes all keys (there are 2). Go on? [y/N] "),
-    "table": (["stick", "clear", "web"], "This clears all of web (2 entries). Go on? [y/N] "),
-    "source": (["stick", "clear", "web", "--source", "lb1"], "This clears all of web that lb1 has (1 entry)."),
+    "flows": (["flow", "del", "--all", "--origin", "dc2"], "This deletes all flows of dc2. Continue? [y/N] "),
+    "keys": (["kv", "del", "--all"], "This deletes all keys (2 in total). Continue? [y/N] "),
+    "table": (["stick", "clear", "web"], "This clears all entries in web (2 entries). Continue? [y/N] "),
+    "source": (["stick", "clear", "web", "--source", "lb1"], "This clears all entries in web from lb1 (1 entry)."),
     "member": (["members", "remove", "node7"], "This removes node7 (127.0.0.1:"),
-    "takeover": (["link", "takeover", "dc2"], "1 flow of dc2 would become flows of dc1. Go on? [y/N] "),
-    "forget": (["link", "forget", "dc2"], "1 flow of dc2 would be dropped from dc1. Go on? [y/N] "),
+    "takeover": (["link", "takeover", "dc2"], "1 flow of dc2 would be taken over by dc1. Continue? [y/N] "),
+    "forget": (["link", "forget", "dc2"], "1 flow of dc2 would be deleted from dc1. Continue? [y/N] "),
 }
 
 
 @pytest.fixture
 def on_terminal(on: Run, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., tuple[Ran, str]]]:
-    """Runs a command at a terminal where this is typed. Gives what it did, and what the terminal showed."""
+    """Yields a function that runs a command on a terminal with the given user input, and returns its result and the
+    terminal output."""
     ends = os.openpty()
 
     def call(typed: str, *arguments: str) -> tuple[Ran, str]:
@@ -64,7 +65,7 @@ def full(cluster: Cluster, on: Run) -> Cluster:
 
 
 def left(cluster: Cluster) -> tuple[int, int, int, int, list[LinkAction]]:
-    """Keys, entries, members, flows, and what was done with links."""
+    """Returns the numbers of keys, stick table entries, members and flows, and the link actions requested so far."""
     with Client(cluster.endpoints) as client:
         keys = client.kv.range(b"", prefix=True, count_only=True).count
         members = client.cluster.members().members
@@ -81,7 +82,7 @@ def test_it_asks_and_a_no_changes_nothing(
         ran, shown = on_terminal(typed, *command)
         assert ran.status == 1
         assert question in shown
-        assert "nothing was done" in shown
+        assert "canceled, nothing was changed" in shown
     assert left(full) == before
     ran, shown = on_terminal("y\n", *command)
     assert (ran.status, question in shown) == (0, True)
@@ -102,7 +103,7 @@ def test_a_script_is_not_asked_and_told_so(full: Cluster, on: Run, name: str) ->
     ran = on(*LOSING[name][0])
     assert ran.status == 0
     assert ran.err.startswith("rocinante: this ")
-    assert ran.err.endswith("; there is no terminal to ask at, so it is done (--yes: without this line)\n")
+    assert ran.err.endswith("; continuing without confirmation because there is no terminal (use --yes to suppress this message)\n")
     assert left(full) != before
 
 
@@ -110,5 +111,5 @@ def test_one_key_is_cleared_and_deleted_without_a_question(
     full: Cluster, on_terminal: Callable[..., tuple[Ran, str]]
 ) -> None:
     assert on_terminal("", "kv", "del", "a") == (Ran(0, b"deleted 1\n", ""), "\0")
-    assert on_terminal("", "stick", "clear", "web", "1") == (Ran(0, b"2 entries of web cleared\n", ""), "\0")
+    assert on_terminal("", "stick", "clear", "web", "1") == (Ran(0, b"cleared 2 entries in web\n", ""), "\0")
     assert left(full)[:2] == (1, 0)

@@ -1,4 +1,4 @@
-"""`-o csv`."""
+"""Tests the CLI's CSV output (`-o csv`), including its protection against spreadsheet formula injection."""
 
 from __future__ import annotations
 

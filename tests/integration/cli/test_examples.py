@@ -1,8 +1,7 @@
-"""The command lines of the README and the docs run as they are pasted: those that a cluster of one machine can answer.
+"""Runs the command lines in the README and the docs verbatim, if a single-host cluster can serve them.
 
-Addresses are replaced by the cluster's, and directories of a host by the one where the page's lines run. Most lines run
-in this process, since a shell and an interpreter for each would take long.
-"""
+Addresses are replaced with those of the test cluster, and system directories with the working directory of the test.
+Most lines run in this process, because starting a shell and an interpreter for each would be slow."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ ELSEWHERE: Final = re.compile(
     r"rocinante (?:-c \S+ )?(?:bench|dev|node|agent|link|members|snapshot restore|snapshot save left)\b"
     r"|curl .*(?:--unix-socket|--netrc-file|\?links|192\.0\.2\.)"
 )
-"""These need several hosts, datacenters or load balancers, or start a cluster themselves."""
+"""Matches commands that need several hosts, datacenters or load balancers, or that start their own cluster."""
 LINE: Final = re.compile(r"^ {4,}(?:\$ )?((?:rocinante|curl) (?:.*\\\n)*.*)$", re.M)
 GIVEN: Final = {
     "access.md": f"echo callers: > access.yaml; cp {ROOT}/packaging/rocinante.example.yaml cluster.yaml",
@@ -35,9 +34,9 @@ GIVEN: Final = {
     "install.md": f"cp {ROOT}/packaging/rocinante.example.yaml rocinante.yaml",
     "operations.md": "rocinante snapshot save state.snap",
 }
-"""Page → the preparations that its text asks of the reader before the commands."""
+"""Maps a document to the setup commands that its text expects the reader to have run first."""
 PLAIN: Final = re.compile(r"(?P<words>rocinante [^|>$]*)(?:(?P<how>>>?) (?P<file>\S+))?")
-"""Lines that need no shell."""
+"""Matches command lines that can run without a shell."""
 SHELL: Final = 'rocinante() { "$PYTHON" -m rocinante.cli.main "$@"; }; set -eo pipefail; '
 PAGES: Final = {
     page.name: lines
@@ -55,7 +54,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def _make_tables(endpoint: str) -> None:
-    """Makes the stick tables that HAProxys have in the examples."""
+    """Creates the stick tables that HAProxy would have in the examples."""
     with Client(endpoint) as client:
         for name in ("app", "cluster/web"):
             table = StickTable(name, KeyType.IPV4, 4, 3_600_000, (Column(TYPES[1]),))

@@ -1,4 +1,4 @@
-"""Counts and orders: `flow count`, `flow list --count` and `--sort`, alike in Python."""
+"""Tests `flow count`, `flow list --count` and `flow list --sort`, and their equivalents in the Python client."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_the_first_by_each_order(on: Run, cluster: Cluster) -> None:
 
 
 def test_a_port_by_its_service_and_a_time_that_is_not_known(on: Run) -> None:
-    """A takeover adds a millisecond to the time of a record, also to 0, which means that it has none."""
+    """An update time of 0 means unknown. A takeover adds a millisecond to it, so 1 must be shown as unknown as well."""
     named = ["--protocol", "tcp", "--source", "192.0.2.1:41234", "--destination", "198.51.100.7:https"]
     on("flow", "put", *named, "--backend", "10.0.0.5:https")
     (found,) = json.loads(on("flow", "get", *named, "-o", "json").out)

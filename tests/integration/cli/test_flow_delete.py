@@ -1,4 +1,4 @@
-"""`rocinante flow del` and `flow cut`, by name and by condition; the client behind them."""
+"""Tests `rocinante flow del` and `flow cut` with specific flows and with filters, and the client calls behind them."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_conditions(on: Run, cluster: Cluster, arguments: list[str], deleted: in
 def test_conditions_of_a_cut(on: Run, cluster: Cluster, arguments: list[str], cut: int) -> None:
     fill(cluster)
     cluster.node.agents.heard(GATEWAY)
-    assert on("flow", "cut", *arguments, "--yes").text == f"cut off {cut}{'; 1 gateway is connected' if cut else ''}\n"
+    assert on("flow", "cut", *arguments, "--yes").text == f"cut {cut}{'; 1 gateway is connected' if cut else ''}\n"
     assert json.loads(on("flow", "cut", *arguments, "--yes", "-o", "json").out)["cut"] == 0
     assert on("flow", "list").text.count("cut off") == cut
 
@@ -77,7 +77,7 @@ def test_delete_reports_skipped_flows_of_other_origins(on: Run, cluster: Cluster
     for filters in (["--protocol", "udp"], ["--protocol", "udp", "--address", "198.51.100.7:443"]):
         ran = on("flow", "del", *filters)
         assert (ran.status, ran.text) == (1, "deleted 0\n")
-        assert ran.err == "rocinante: skipped 20 flows that belong to dc2: --origin dc2 deletes them\n"
+        assert ran.err == "rocinante: skipped 20 flows that belong to dc2: use --origin dc2 to delete them\n"
     assert json.loads(on("flow", "del", "--protocol", "udp", "-o", "json").out)["skipped"] == 20
     assert on("flow", "del", "--protocol", "udp", "--origin", "dc1").status == 0
     ran = on("flow", "del", "--all", "--yes")
@@ -89,7 +89,7 @@ def test_cut_fails_without_gateway(on: Run, cluster: Cluster) -> None:
     cluster.node.agents.heard(AgentView("haproxy", "lb1", instance=2))
     ran = on("flow", "cut", "--protocol", "udp", "--yes")
     assert (ran.status, ran.text) == (1, "20 records marked\n")
-    assert "no gateway is connected to this cluster, so no connection was closed" in ran.err
+    assert "no gateway is connected to this cluster, so no connections were closed" in ran.err
     ran = on("flow", "cut", "--protocol", "tcp", "--yes", "-o", "json")
     assert (ran.status, json.loads(ran.out)["cut"], json.loads(ran.out)["gateways"]) == (1, 20, 0)
 
@@ -115,8 +115,8 @@ def test_what_is_not_clear_is_refused(on: Run, cluster: Cluster, verb: str) -> N
         ([], "--all"),
         (["--all", "00000406c0000201c6336407a11201bb"], "not both"),
         (["--source", "192.0.2.1:1", "--port", "3"], "not both"),
-        (["--source", "192.0.2.1:1"], "a tuple needs all of"),
-        (["--backend", ""], "is a variable not set?"),
+        (["--source", "192.0.2.1:1"], "a tuple requires all of"),
+        (["--backend", ""], "is a shell variable unset?"),
     ):
         ran = on("flow", verb, *arguments)
         assert (ran.status, text in ran.err) == (2, True), ran.err

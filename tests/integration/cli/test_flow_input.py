@@ -1,4 +1,4 @@
-"""Flows from files: what this program prints, JSON as others write it, and the table of conntrack."""
+"""Tests the input formats of `flow put`: the CLI's own output, JSON from other programs, and `conntrack -L` output."""
 
 from __future__ import annotations
 
@@ -57,17 +57,17 @@ def test_json_in_any_shape_is_the_same_flows(tmp_path: Path, content: bytes | st
 @pytest.mark.parametrize(
     ("content", "says"),
     [
-        ("{", ":1: is not JSON"),
-        ("[\n{},", ":2: is not JSON"),
-        (f"{LINES}\n{LINES[:-5]}", ":4: is not JSON"),
+        ("{", ":1: is not valid JSON"),
+        ("[\n{},", ":2: is not valid JSON"),
+        (f"{LINES}\n{LINES[:-5]}", ":4: is not valid JSON"),
         ('"x"', ":1: must be a JSON object"),
-        ("\nprotocol;source\n", ":2: is not JSON"),
-        ('{"type": "DELETE", "index": 1, "ids": []}', ":1: is an event DELETE"),
+        ("\nprotocol;source\n", ":2: is not valid JSON"),
+        ('{"type": "DELETE", "index": 1, "ids": []}', ":1: is a DELETE watch event"),
         (b"\xff{}", ":1: is neither UTF-8 nor UTF-16"),
         (LINES.encode() + b"\n\n{\xff", ":4: is neither UTF-8 nor UTF-16"),
-        ("<?xml version='1.0'?>", ":1: is neither JSON nor what `conntrack -L` prints without -o xml"),
-        ("tcp 6 10 ESTABLISHED src=192.0.2.1 dst=192.0.2.2 sport=1 dport=2", ":1: has not the two tuples"),
-        ("[DESTROY] tcp 6 src=192.0.2.1 dst=1.1.1.1 sport=1 dport=2", ":1: is a flow that has ended"),
+        ("<?xml version='1.0'?>", ":1: must be JSON or `conntrack -L` output without -o xml"),
+        ("tcp 6 10 ESTABLISHED src=192.0.2.1 dst=192.0.2.2 sport=1 dport=2", ":1: is not valid `conntrack -L` output: expected an original and a reply tuple"),
+        ("[DESTROY] tcp 6 src=192.0.2.1 dst=1.1.1.1 sport=1 dport=2", ":1: is a DESTROY event"),
     ],
 )
 def test_what_is_wrong_is_named_by_its_line(tmp_path: Path, content: bytes | str, says: str) -> None:
@@ -125,7 +125,7 @@ def test_the_flows_before_a_mistake_are_written_and_counted(on: Run, tmp_path: P
     flows = [A | {"source": f"192.0.2.1:{port}"} for port in range(1, 5001)]
     file.write_text("".join(f"{json.dumps(flow)}\n" for flow in flows) + '{"protocol": "tcp"}\n')
     ran = on("flow", "put", str(file))
-    assert (ran.status, "at least 5,000 flows are written" in ran.err, ":5001" in ran.err) == (2, True, True)
+    assert (ran.status, "at least 5,000 flows were written" in ran.err, ":5001" in ran.err) == (2, True, True)
     assert on("flow", "list", "--count").text == "5000\n"
 
 
@@ -135,16 +135,16 @@ def test_one_flow_and_addresses_without_options(on: Run) -> None:
     assert "10.0.0.5:80" in on("flow", "list", "192.0.2.1").text
     assert on("flow", "list", "192.0.2.3", "--count").text == "0\n"
     ran = on("flow", "list", "--backend", "10.0.0", "--count")
-    assert (ran.text, "'10.0.0' is no address, so it is taken for a backend's name" in ran.err) == ("0\n", True)
+    assert (ran.text, "'10.0.0' is not a valid address, so it is treated as a backend name" in ran.err) == ("0\n", True)
     assert on("flow", "del", "tcp", "192.0.2.1:1", "192.0.2.2:443").text == "deleted 1\n"
 
 
 def test_a_deadline_that_is_past_is_told(on: Run, tmp_path: Path) -> None:
     file = tmp_path / "flows.json"
     file.write_text(json.dumps([A | {"deadline_ms": int(time.time() * 1000) - 5000}]))
-    assert "of 1 the deadline was past" in on("flow", "put", str(file)).text
+    assert "; 1 had already expired" in on("flow", "put", str(file)).text
     assert json.loads(on("flow", "list", "-o", "json").out) == []
-    assert "past" not in on("flow", "put", "--ttl", "1m", str(file)).text
+    assert "expired" not in on("flow", "put", "--ttl", "1m", str(file)).text
     assert len(json.loads(on("flow", "list", "-o", "json").out)) == 1
 
 
@@ -153,13 +153,13 @@ def test_deleting_a_flow_of_another_datacenter_says_how(on: Run) -> None:
     assert on("flow", "put", *ends, "--origin", "dc2").status == 0
     ran = on("flow", "del", *ends)
     assert (ran.status, ran.text) == (1, "deleted 0\n")
-    assert "skipped 1 flow that belongs to dc2: --origin dc2 deletes it" in ran.err
+    assert "skipped 1 flow that belongs to dc2: use --origin dc2 to delete it" in ran.err
     ran = on("flow", "del", "--port", "https")
-    assert (ran.text, "--origin dc2 deletes it" in ran.err) == ("deleted 0\n", True)
+    assert (ran.text, "use --origin dc2 to delete it" in ran.err) == ("deleted 0\n", True)
     ran = on("flow", "del", *ends, "--origin", "dc2")
     assert (ran.text, ran.err) == ("deleted 1\n", "")
     ran = on("flow", "put", *ends, "--origin", "dc 2\n")
-    assert (ran.status, "no datacenter's name" in ran.err) == (2, True)
+    assert (ran.status, "is not a valid datacenter name" in ran.err) == (2, True)
 
 
 def test_conntrack_gre_keys_are_ports(on: Run, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Filters for one end of a flow, and counts by source and destination."""
+"""Tests flow filters that match only one endpoint, and counts by source and by destination."""
 
 from __future__ import annotations
 

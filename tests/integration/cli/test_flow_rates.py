@@ -1,4 +1,4 @@
-"""Rates from the differences of counters, as tables of what came and what is shown then."""
+"""Tests how `flow top` computes packet and byte rates from successive flow counters."""
 
 from __future__ import annotations
 
@@ -23,13 +23,14 @@ def flow(number: int, at_s: float, packets: int, size: int, *, v6: bool = False,
 
 
 class Rates(FlowRates):
+    """A `FlowRates` with test helpers that take flow records and times in seconds."""
     def came(self, now_s: float, *flows: FlowRecord, origin: str = "dc1") -> None:
         for batch in encode_batch(flows):
             info = validate_batch(batch, records_max=65_536, bytes_max=1 << 23)
             self.put(origin, batch, info, int(now_s * 1000))
 
     def shown(self, now_s: float, count: int = 10, *, by_packets: bool = False) -> list[tuple[int, float, float]]:
-        """(source port, packets/s, bytes/s)"""
+        """Returns (source port, packets per second, bytes per second) for the busiest flows."""
         top = self.top(count, int(now_s * 1000), by_packets=by_packets)
         return [(rate.record.original.source_port, rate.packets_s, rate.bytes_s) for rate in top]
 
@@ -38,7 +39,7 @@ class Rates(FlowRates):
 def test_the_rate_is_that_between_the_last_two_updates(v6: bool, name: str) -> None:
     rates = Rates()
     rates.came(1, flow(1, 0, 10, 1000, v6=v6, name=name))
-    assert rates.shown(1) == [], "one update tells no rate"
+    assert rates.shown(1) == [], "a single update yields no rate"
     rates.came(3, flow(1, 2, 15, 5000, v6=v6, name=name))
     ((_, packets_s, bytes_s),) = rates.shown(3)
     assert (packets_s, bytes_s) == (5, 2000)
@@ -61,7 +62,7 @@ def test_what_is_silent_has_no_rate_after_a_while() -> None:
     rates.came(5, flow(1, 5, 5, 500), flow(2, 5, 5, 500))
     rates.came(5.5, flow(2, 5.5, 6, 600))
     assert [port for port, *_ in rates.shown(8)] == [2, 1]
-    assert [port for port, *_ in rates.shown(9)] == [1], "flow 2 came each half second: 3 s are enough"
+    assert [port for port, *_ in rates.shown(9)] == [1], "flow 2 was updated every 0.5 s, so its rate expires after 3 s"
     assert rates.shown(20) == [(1, 2, 100)]
     assert rates.shown(21) == []
     assert rates.totals(21_000) == (0, 0)
@@ -84,7 +85,7 @@ def test_a_flow_that_began_anew_or_went_is_not_busy() -> None:
     rates.forget("dc2", [flow(3, 0, 0, 0).key])
     assert [port for port, *_ in rates.shown(1)] == [3]
     rates.came(2, flow(1, 2, 1, 110), flow(2, 2, 9, 999), flow(3, 2, 2, 4))
-    assert [port for port, *_ in rates.shown(2)] == [1, 3], "what came again begins anew"
+    assert [port for port, *_ in rates.shown(2)] == [1, 3], "a removed flow that reappears starts without a rate"
 
 
 def test_origins_are_flows_of_their_own() -> None:

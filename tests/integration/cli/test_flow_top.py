@@ -1,4 +1,4 @@
-"""`rocinante flow top`: once as JSON and as a table, and live in a terminal."""
+"""Tests `rocinante flow top`, both its one-time JSON and table output and its live view on a terminal."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def flows(turn: int) -> list[FlowRecord]:
 
 @contextmanager
 def traffic(cluster: Cluster) -> Iterator[None]:
-    """Counters that move all the time."""
+    """Keeps increasing the counters of five flows in a background thread."""
     stop = threading.Event()
 
     def run() -> None:
@@ -83,7 +83,7 @@ def test_live_in_a_terminal(cluster: Cluster) -> None:
             terminal.text = ""
             terminal.read_until(r"updates.*updates.*updates")
             updates |= {int(number) for number in re.findall(r"flows, (\d+) updates", terminal.text)}
-            assert len(updates) >= 3, "it is shown anew"
+            assert len(updates) >= 3, "the view must be refreshed"
     finally:
         status = terminal.close()
     assert status == 0, terminal.text

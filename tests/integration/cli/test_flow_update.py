@@ -1,4 +1,4 @@
-"""Conditional and partial flow writes, and flows that expire on arrival."""
+"""Tests conditional and partial flow writes from the CLI, and flows that have expired on arrival."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_put_if_absent_reads_file(on: Run, tmp_path: Path) -> None:
     assert (ran.status, results) == (4, [(True, "10.0.0.6"), (False, "10.0.0.5")])
     file.write_text(json.dumps([flows[2], {"protocol": "tcp"}]))
     ran = on("flow", "put", str(file), "--if-absent")
-    assert (ran.status, "203.0.113.3:41234" in ran.text, "ended early" in ran.err) == (2, True, True)
+    assert (ran.status, "203.0.113.3:41234" in ran.text, "aborted: the output covers only" in ran.err) == (2, True, True)
 
 
 def test_update_changes_only_given_fields(on: Run) -> None:
@@ -67,7 +67,7 @@ def test_update_changes_only_given_fields(on: Run) -> None:
     after = stored(on)
     assert (after["source"], after["reply"]["source"]["address"]) == (before["source"], "10.0.0.6")
     assert int(after["deadline_ms"]) == 2**64 - 1
-    for arguments, problem in (((), "give a field to change"), (reply, "name the flow by its ends")):
+    for arguments, problem in (((), "specify a field to update"), (reply, "specify the flow by its endpoints")):
         ran = on("flow", "update", before["id"], *arguments)
         assert (ran.status, problem in ran.err) == (2, True)
 
@@ -95,6 +95,6 @@ def test_put_reports_expiry_by_cluster_clock(
     for flow in (FLOW, [str(file)]):
         ran = on("flow", "put", *flow, "--ttl", "1h", "-o", "json")
         assert (ran.status, json.loads(ran.out)["ended"]) == (1, 1)
-        assert "1 flow had already expired on arrival: the cluster's clock is 365 d ahead" in ran.err
+        assert "1 flow had already expired on arrival: the cluster time is 365 d ahead" in ran.err
     assert on("flow", "put", *FLOW, "--ttl", "1h", "--if-absent").status == 0
     assert on("flow", "put", *FLOW, "--forever").status == 0

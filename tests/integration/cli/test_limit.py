@@ -1,4 +1,4 @@
-"""`rocinante limit` and `GET /v1/limits` against a real server."""
+"""Tests `rocinante limit` and the `/v1/limits` REST routes against a real server."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def limited(cluster: Cluster) -> None:
 
 def test_who_is_limited_is_listed(on: Run, cluster: Cluster) -> None:
     for verb in ("list", "top"):
-        assert on("limit", verb).text == "nobody is limited now\n"
+        assert on("limit", verb).text == "no clients are currently rate limited\n"
     limited(cluster)
     for verb in ("list", "top"):
         head, row = on("limit", verb).text.splitlines()
         assert columns(head) == ["LIMIT", "KEY", "RATE", "REFUSED/S", "REFUSED", "RESETS", "FRONT ENDS"]
         assert [columns(row)[at] for at in (0, 1, 2, 4, 6)] == ["shop.user", "ann", "0/60 s", "7", "lb1 7"]
-    assert on("limit", "clear", "shop.user", "ann").text == "ann has 0 more\n"
+    assert on("limit", "clear", "shop.user", "ann").text == "restored 0 to the quota of ann\n"
     assert on("limit", "clear", "shop.user", "bob").status == 1
     (found,) = json.loads(on("limit", "list", "-o", "json").out)
     assert (found["name"], found["refused"], found["front_ends"]) == ("shop.user", 7, [{"name": "lb1", "refused": 7}])
@@ -45,10 +45,11 @@ def test_the_same_by_rest() -> None:
 
 
 def test_somebody_who_has_stopped_trying_is_let_in(on: Run, cluster: Cluster) -> None:
-    """The agent counts `user=ann` of the domain `shop` like this. Refusals are only shown for seconds."""
+    """The agent counts `user=ann` in the domain `shop` under this name and key. Rejections are listed for only a few
+    seconds, so `clear` must not depend on them."""
     with Client(cluster.endpoints) as client:
         assert client.limits.take("shop/user", "ann", limit=3, window_s=86_400, units=3)
-    assert on("limit", "clear", "shop.user", "user=ann").text == "user=ann has 3 more\n"
+    assert on("limit", "clear", "shop.user", "user=ann").text == "restored 3 to the quota of user=ann\n"
     assert on("limit", "clear", "shop.user", "user=bob").status == 1
 
 
@@ -67,9 +68,9 @@ def test_the_same_clear_by_rest() -> None:
 def test_live_in_a_terminal_also_while_the_cluster_is_away(cluster: Cluster) -> None:
     terminal = Terminal("-c", cluster.endpoints[0], "--timeout", "0.5", "limit", "top", "--interval", "200ms")
     try:
-        terminal.read_until("nobody is limited now")
+        terminal.read_until("no clients are currently rate limited")
         limited(cluster)
-        terminal.read_until(r"1 key is limited, [\d.]+ requests refused per second.*LIMIT.*shop\.user +ann.*lb1 7")
+        terminal.read_until(r"1 key is rate limited, [\d.]+ requests rejected per second.*LIMIT.*shop\.user +ann.*lb1 7")
         cluster.shut(0)
         terminal.read_until("rocinante: .*rocinante: ")
     finally:
@@ -90,7 +91,7 @@ def test_get_shows_remaining_quota(on: Run, cluster: Cluster, tmp_path: Path) ->
     with Client(cluster.endpoints) as client:
         assert client.limits.take("shop/user", "ann", limit=10, window_s=YEAR_S, units=3)
     assert quota("shop.user", "user=ann") == (3, None, None)
-    assert "give --limits FILE" in on("limit", "get", "shop.user", "user=ann").text
+    assert "use --limits FILE" in on("limit", "get", "shop.user", "user=ann").text
     assert quota("shop.user", "user=ann", "--limits", str(file)) == (3, 10, 7)
     assert quota("shop.user", "user=bob", "--limits", str(file)) == (0, 10, 10)
     with Client(cluster.endpoints) as client:

@@ -1,4 +1,6 @@
-"""`rocinante members move` refuses what would stop the cluster. tests/integration/node/test_names.py has a cluster that moves."""
+"""Tests that `rocinante members move` rejects moves that would make the cluster unavailable.
+
+tests/integration/node/test_names.py tests moves in a real cluster."""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ def members(count: int, *, learners: int = 0) -> tuple[Member, ...]:
 
 
 def client(rows: tuple[Member, ...], *, connected: set[int], rules: int = 3) -> Any:
-    """A client of node 1, which is connected with these others."""
+    """Returns a fake client of node 1, which is connected to the peers whose IDs are in `connected`."""
     peers = [SimpleNamespace(id=each.id, connected=each.id in connected) for each in rows if each.id != 1]
     status = SimpleNamespace(id=1, rules=rules, peers=peers)
     return SimpleNamespace(
@@ -36,9 +38,9 @@ def client(rows: tuple[Member, ...], *, connected: set[int], rules: int = 3) -> 
     [
         (3, {2, 3}, ""),
         (3, {2}, ""),
-        (3, {3}, "without node3 there would be no majority \\(away: node2\\)"),
+        (3, {3}, "would have no majority without node3 \\(unreachable: node2\\)"),
         (5, {2, 3, 4}, ""),
-        (5, {2, 3}, "without node3 there would be no majority \\(away: node4, node5\\)"),
+        (5, {2, 3}, "would have no majority without node3 \\(unreachable: node4, node5\\)"),
     ],
 )
 def test_the_others_must_keep_a_majority(count: int, connected: set[int], said: str) -> None:
@@ -59,17 +61,17 @@ def test_what_else_is_refused() -> None:
     with pytest.raises(FailedPrecondition, match="upgrade all nodes first"):
         _check(client(old, connected={2, 3}, rules=2), old[2], PLACE)
     _check(client(old, connected={2, 3}, rules=2), old[2], "10.0.0.9:1")
-    with pytest.raises(FailedPrecondition, match=r"node3 has the address 10\.0\.0\.3:1 already"):
+    with pytest.raises(FailedPrecondition, match=r"node3 already has the address 10\.0\.0\.3:1"):
         _check(client(old, connected={2, 3}), old[2], "10.0.0.3:1")
 
 
 @pytest.mark.parametrize(("port", "said"), [(1, "address: node3.example\n"), (7, "address: node3.example, port: 7\n")])
 def test_the_steps_say_all_that_changes_in_the_file(port: int, said: str) -> None:
-    assert f"here and on the other hosts: {said}" in steps(members(3)[2], "node3.example", port)
+    assert f"on all hosts, set {said}" in steps(members(3)[2], "node3.example", port)
 
 
 def test_an_address_that_is_none(cli: Run) -> None:
     for verb in (["members", "move", "node3"], ["members", "add"]):
         said = cli(*verb, "10.1:35001")
         assert said.status == 2
-        assert "'10.1' is not an IP address, and no host name ends with a number" in said.err
+        assert "'10.1' is not a valid IP address, and a host name must not end with a numeric label" in said.err

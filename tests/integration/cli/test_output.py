@@ -1,4 +1,4 @@
-"""The command's output: tables that grow as rows come, and JSON without escape codes that a terminal would obey."""
+"""Tests the CLI's output helpers: streamed tables, and JSON and YAML that contain no terminal control characters."""
 
 from __future__ import annotations
 
@@ -62,10 +62,10 @@ def test_a_narrow_terminal_folds_cells_and_does_without_spare_columns(monkeypatc
             shown += os.read(outer, 65_536).decode()
     os.close(outer)
     assert "b" not in shown.partition("VALUE")[0]
-    assert "not shown: SPARE (-o wide)" in shown
+    assert "hidden columns: SPARE (use -o wide)" in shown
     assert "b" * 60 not in shown
     assert shown.count("a" * 12) == 2
-    assert "[2001:db8::1]:41234  [2001:db8::2]:443" in shown, "addresses stay whole"
+    assert "[2001:db8::1]:41234  [2001:db8::2]:443" in shown, "addresses must not be wrapped"
 
 
 VALUES = [[], [1], [{"a": [1, {"b": "x\ny"}]}, "é鍵🐴"], [[], {}]]

@@ -1,4 +1,4 @@
-"""Durations, numbers and ports, as people write them."""
+"""Tests the command-line parsers for durations, integers, ports and endpoints."""
 
 from __future__ import annotations
 
@@ -38,24 +38,24 @@ def test_a_default_is_shown_as_people_write_it(text: str) -> None:
 @pytest.mark.parametrize(
     ("parser", "text", "says"),
     [
-        (duration(), "soon", "write it like 30s"),
-        (duration(), "", "is no duration"),
-        (duration(), "5x", "is no duration"),
-        (duration(), "5s!", "is no duration"),
+        (duration(), "soon", "examples: 30s"),
+        (duration(), "", "is not a valid duration"),
+        (duration(), "5x", "is not a valid duration"),
+        (duration(), "5s!", "is not a valid duration"),
         (duration(), "-1", "at least 0"),
-        (duration(), "nan", "nan is not"),
-        (duration(above_s=0), "0ms", "above 0"),
+        (duration(), "nan", "seconds, got nan"),
+        (duration(above_s=0), "0ms", "greater than 0"),
         (duration(most_s=10), "11s", "at most 10 seconds"),
         (duration(most_s=10), "inf", "at most 10 seconds"),
-        (whole(), "9" * 23, "is not in 0 to"),
-        (whole(), "9" * 5000, "is not in 0 to"),
-        (whole(), "-5", "-5 is not in 0 to"),
-        (whole(), "1.5", "is not a whole number"),
-        (whole(0, 255), "0x100", "is not in 0 to 255"),
-        (ports, "65536", "is not in 0 to 65535"),
-        (ports, "no-such-service", "several are written 443,80"),
+        (whole(), "9" * 23, "is not in the range 0 to"),
+        (whole(), "9" * 5000, "is not in the range 0 to"),
+        (whole(), "-5", "-5 is not in the range 0 to"),
+        (whole(), "1.5", "is not an integer"),
+        (whole(0, 255), "0x100", "is not in the range 0 to 255"),
+        (ports, "65536", "is not in the range 0 to 65535"),
+        (ports, "no-such-service", "separate multiple ports with commas, as in 443,80"),
         (ports, "443,", "is neither a port"),
-        (ports, "443 80", "several are written 443,80"),
+        (ports, "443 80", "separate multiple ports with commas, as in 443,80"),
     ],
 )
 def test_what_is_none_names_the_right_form(parser: Any, text: str, says: str) -> None:
@@ -94,5 +94,5 @@ def test_an_endpoint_may_name_a_service(text: str, meant: str) -> None:
 
 
 def test_an_endpoint_with_an_unknown_service() -> None:
-    with pytest.raises(typer.BadParameter, match="'nonsense' is neither a port, 0 to 65535, nor a service"):
+    with pytest.raises(typer.BadParameter, match=r"'nonsense' is neither a port number \(0 to 65535\) nor a service"):
         endpoint("192.0.2.1:nonsense")

@@ -1,4 +1,4 @@
-"""Tests that need the command as a process of its own: signals, pipes, terminals, standard input."""
+"""Tests CLI behavior that requires a separate process: signals, pipes, terminals and standard input."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_watch_ends_cleanly_on_ctrl_c(spawn: Spawn, cluster: Cluster, verb: tu
         client.kv.put("k", "v")
         put_flow(client)
     assert process.stdout is not None
-    assert b"PUT" in process.stdout.readline(), "it watches"
+    assert b"PUT" in process.stdout.readline(), "the watch must be running"
     process.send_signal(number)
     _, err = process.communicate(timeout=WAIT_S)
     assert (process.returncode, err) == (0, b"")
@@ -117,10 +117,10 @@ def test_colours_only_on_a_terminal_and_never_with_no_color(
             while part := os.read(ours, 65536):
                 shown += part
         except OSError:
-            pass  # Linux's way to say that the other side is closed
+            pass  # Linux raises EIO once the other side is closed
         os.close(ours)
         assert process.wait(WAIT_S) == 0
-        # NO_COLOR is about colour; bold is not one (no-color.org).
+        # NO_COLOR disables only colors, not bold text (no-color.org).
         colours = [code for code in shown.split(b"\x1b[")[1:] if code.startswith((b"3", b"9", b"1;3"))]
         if arguments == ["--help"] or not coloured:
             assert bool(colours) is coloured, shown

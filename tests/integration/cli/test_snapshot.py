@@ -1,5 +1,5 @@
-"""`snapshot save` and `snapshot restore`: a file that is there can be restored, and what was restored is the state that
-was saved."""
+"""Tests `snapshot save`, `verify` and `restore`. Every saved file must be restorable, and the restored state must equal
+the saved state."""
 
 from __future__ import annotations
 
@@ -47,7 +47,8 @@ IDS = StickTable("ids", KeyType.INT, 4, 0, ())
 
 @pytest.fixture
 def saving(cluster: Cluster) -> Cluster:
-    """A cluster whose node saves what a real one does: its members, then the state."""
+    """Returns a cluster with sample data whose node saves snapshots like a real one: the membership header, then the
+    state."""
     node = cluster.node
     save = node.save
 
@@ -81,14 +82,14 @@ def test_what_was_saved_is_restored_on_every_node(on: Run, saving: Cluster, conf
     assert (saved["keys"], saved["flows"], saved["sticks"], saved["cluster"]) == (50, 1, 3, "test")
     assert saved["bytes"] == file.stat().st_size - HEADER_BYTES
     assert read_header(file).digest == saved["digest"]
-    assert sorted(tmp_path.iterdir()) == [file, config], "nothing half-made stays"
+    assert sorted(tmp_path.iterdir()) == [file, config], "no temporary file may remain"
     for name in ("node1", "node2"):
         directory = tmp_path / name
         arguments = ("snapshot", "restore", str(file), "--config", str(config), "--name", name, "--lineage", "second")
         ran = on(*arguments, "--data-dir", str(directory))
         assert (ran.status, ran.err) == (0, "")
-        assert f"restored to {directory}: entry {saved['index']} of term {saved['term']}, 50 keys, 1 flows" in ran.text
-        assert ", 3 entries of stick tables, " in ran.text
+        assert f"restored to {directory}: index {saved['index']}, term {saved['term']}, 50 keys, 1 flows" in ran.text
+        assert ", 3 stick table entries, " in ran.text
         found, _ = load_config(config)
         controller = found.controller(name)
         assert controller is not None
@@ -111,7 +112,7 @@ def test_a_file_is_not_replaced_unless_asked(on: Run, saving: Cluster, tmp_path:
     file = tmp_path / "backup.snap"
     file.write_text("precious")
     ran = on("snapshot", "save", str(file))
-    assert (ran.status, "is there already" in ran.err, file.read_text()) == (1, True, "precious")
+    assert (ran.status, "already exists" in ran.err, file.read_text()) == (1, True, "precious")
     assert on("snapshot", "save", str(file), "--force").status == 0
     assert read_header(file).cluster == "test"
     ran = on("snapshot", "save", str(tmp_path / "none" / "backup.snap"))
@@ -136,22 +137,22 @@ def damage(file: Path, at: int) -> None:
     file.write_bytes(content)
 
 
-WRONG_USE = {"memory", "no lineage", "odd lineage"}
+WRONG_USE = {"memory", "no lineage", "invalid lineage"}
 
 
 @pytest.mark.parametrize(
     ("trouble", "message"),
     [
         ("not empty", "is not empty"),
-        ("content", "damaged"),
-        ("header", "header is damaged"),
+        ("content", "content is corrupt"),
+        ("header", "header is corrupt"),
         ("short", "expected"),
-        ("foreign file", "is not a snapshot that"),
-        ("other datacenter", "is of datacenter 'dc1', which owns its flows"),
-        ("no lineage", "--lineage: is missing: choose a word that this cluster never had"),
-        ("odd lineage", "--lineage: 'a b' is not 1 to 63 letters, digits and . _ : -"),
-        ("no such name", "has no controller 'node9'; there are node1, node2"),
-        ("memory", "memory keeps nothing on disk"),
+        ("foreign file", "is not a complete snapshot"),
+        ("other datacenter", "belongs to datacenter 'dc1', which owns its flows"),
+        ("no lineage", "--lineage: is required: choose a value that this cluster has never used"),
+        ("invalid lineage", "--lineage: must be 1 to 63 letters, digits or . _ : - characters, got 'a b'"),
+        ("no such name", "has no node 'node9'; nodes: node1, node2"),
+        ("memory", "cannot restore to the memory engine"),
     ],
 )
 def test_what_cannot_be_restored_leaves_nothing(
@@ -177,7 +178,7 @@ def test_what_cannot_be_restored_leaves_nothing(
     name = "node9" if trouble == "no such name" else "node1"
     arguments = ["--config", str(config), "--name", name, "--data-dir", str(directory)]
     if trouble != "no lineage":
-        arguments += ["--lineage", "a b" if trouble == "odd lineage" else "second"]
+        arguments += ["--lineage", "a b" if trouble == "invalid lineage" else "second"]
     ran = on("snapshot", "restore", str(file), *arguments)
     assert (ran.status, message in ran.err) == (2 if trouble in WRONG_USE else 1, True), ran.err
     assert [path.name for path in directory.iterdir()] == ["mine"] if trouble == "not empty" else not directory.exists()
@@ -200,7 +201,7 @@ def test_all_members_at_once_under_a_word_of_its_own(on: Run, saving: Cluster, c
     identities = {found_identity(path) for path in base.iterdir()}
     assert {(found.cluster, found.lineage) for found in identities if found} == {("other", made["lineage"])}
     status, err = restored(on, file, config, "--data-dir", str(base))
-    assert (status, "say --force to have it moved aside" in err) == (1, True)
+    assert (status, "use --force to move it aside" in err) == (1, True)
 
 
 def test_force_moves_aside_and_deletes_nothing(on: Run, saving: Cluster, config: Path, tmp_path: Path) -> None:
@@ -228,7 +229,7 @@ def test_a_lineage_is_not_used_again(on: Run, saving: Cluster, config: Path, tmp
     saved = json.loads(ran.out)
     assert (saved["lineage"], saved["cluster"], saved["keys"], saved["flows"]) == ("second", "test", 50, 1)
     status, err = restored(on, again, config, *one, "second", "--force")
-    assert (status, "is that of the cluster that was saved" in err) == (2, True)
+    assert (status, "is the lineage of the saved cluster" in err) == (2, True)
 
 
 def test_one_that_fails_takes_the_others_back(on: Run, saving: Cluster, config: Path, tmp_path: Path) -> None:
@@ -239,7 +240,7 @@ def test_one_that_fails_takes_the_others_back(on: Run, saving: Cluster, config: 
         (base / name / "mine").touch()
     (base / "test-node2.before-second" / "log").mkdir(parents=True)
     status, err = restored(on, file, config, "--data-dir", str(base), "--lineage", "second", "--force")
-    assert (status, "test-node2.before-second is there already" in err) == (1, True)
+    assert (status, "test-node2.before-second already exists" in err) == (1, True)
     assert sorted(str(path.relative_to(base)) for path in base.rglob("mine")) == ["test-node1/mine", "test-node2/mine"]
 
 
@@ -248,7 +249,7 @@ def test_verify_says_what_is_in_a_file(on: Run, saving: Cluster, tmp_path: Path)
     on("snapshot", "save", str(file))
     verified = json.loads(on("snapshot", "verify", str(file), "-o", "json").out)
     assert (verified["keys"], verified["flows"], verified["bytes"]) == (50, 1, file.stat().st_size - HEADER_BYTES)
-    assert on("snapshot", "verify", str(file)).text.startswith(f"whole: {file}: entry ")
+    assert on("snapshot", "verify", str(file)).text.startswith(f"verified {file}: index ")
     damage(file, HEADER_BYTES + 500)
     ran = on("snapshot", "verify", str(file))
     assert (ran.status, "use another copy" in ran.err) == (1, True)
@@ -260,14 +261,14 @@ def test_a_save_that_is_killed_leaves_nothing(tmp_path: Path) -> None:
     file = tmp_path / "backup.snap"
     writer = SnapshotWriter(file)
     writer.write(b"half")
-    assert list(tmp_path.iterdir()) == [], "it has no name before it is whole: nothing stays of it, however it ends"
+    assert list(tmp_path.iterdir()) == [], "the file must have no name until it is complete, so that a crash leaves nothing behind"
     writer.write(b" and half")
     saved = writer.finish(cluster="test", datacenter="dc1", index=1, term=1)
     assert b"".join(read_content(file, saved)) == b"half and half"
     with SnapshotWriter(file, replace=True) as other:
         other.write(b"more")
     assert (list(tmp_path.iterdir()), read_header(file)) == ([file], saved)
-    with pytest.raises(FailedPrecondition, match="is there already"):
+    with pytest.raises(FailedPrecondition, match="already exists"):
         SnapshotWriter(file)
 
 
@@ -286,7 +287,7 @@ def test_what_is_no_data_directory_cannot_be_saved(on: Run, tmp_path: Path, plac
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("before", ["a node's", "empty", "none"])
+@pytest.mark.parametrize("before", ["data directory", "empty", "none"])
 def test_what_root_restores_belongs_to_the_owner_of_what_was_there(
     on: Run, saving: Cluster, config: Path, tmp_path: Path, before: str
 ) -> None:
@@ -294,7 +295,7 @@ def test_what_root_restores_belongs_to_the_owner_of_what_was_there(
     on("snapshot", "save", str(file))
     directory = base / "node1"
     (directory if before != "none" else base).mkdir(parents=True)
-    if before == "a node's":
+    if before == "data directory":
         (directory / "identity.json").touch()
     os.chown(directory if before != "none" else base, 4711, 4712)
     one = ("--name", "node1", "--data-dir", str(directory), "--lineage", "second")
@@ -307,7 +308,7 @@ def test_what_root_restores_belongs_to_the_owner_of_what_was_there(
 def test_a_large_table_has_hours_to_be_saved(
     on: Run, saving: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With ten minutes, tables of some ten million keys could never be saved."""
+    """With a timeout of ten minutes, tables with around ten million keys could never be saved."""
     times: list[float] = []
     begin = Backup.__init__
 

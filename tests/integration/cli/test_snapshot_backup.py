@@ -1,4 +1,4 @@
-"""`snapshot backup`: verification, retention and free space, and the metrics that follow from its history."""
+"""Tests `snapshot backup`: verification, retention, free space checks, and the metrics derived from its history."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_backup_neither_counts_nor_deletes_changed_files(backup: Run, tmp_path: 
     removed.unlink()
     ran = backup("--keep", "2")
     assert set(tmp_path.glob("*.snap")) == {good, truncated, replaced, written(ran)}
-    assert f"{truncated} has changed" in ran.err
+    assert f"{truncated} was modified after it was written" in ran.err
 
 
 def test_backup_deletes_nothing_after_failed_verification(
@@ -75,7 +75,7 @@ def test_backup_deletes_nothing_after_failed_verification(
     history = (tmp_path / "history.json").read_bytes()
     monkeypatch.setattr(SnapshotWriter, "finish", corrupting)
     ran = backup("--keep", "1")
-    assert (ran.status, "damaged" in ran.err) == (1, True)
+    assert (ran.status, "content is corrupt" in ran.err) == (1, True)
     assert set(tmp_path.glob("*.snap")) == before
     assert (tmp_path / "history.json").read_bytes() == history
 
@@ -85,14 +85,14 @@ def test_backup_leaves_minimum_free_space(backup: Run, tmp_path: Path, monkeypat
     usage = shutil.disk_usage(tmp_path)._replace(free=2**20 + read_header(first).bytes // 2)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     ran = backup("--keep", "1")
-    assert (ran.status, "1 MiB must stay free" in ran.err) == (1, True)
+    assert (ran.status, "1 MiB must remain free" in ran.err) == (1, True)
     assert list(tmp_path.glob("*.snap")) == [first]
 
 
 def test_backup_minimum_free_space_follows_disk_reserve(cli: Run, tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, storage={"diskReserveBytes": 2**40}) as cluster:
         ran = cli("snapshot", "backup", str(tmp_path / "backups"), "--config", str(cluster.config))
-    assert (ran.status, f"{2**21} MiB must stay free" in ran.err) == (1, True)
+    assert (ran.status, f"{2**21} MiB must remain free" in ran.err) == (1, True)
 
 
 def test_backup_refuses_concurrent_run_damaged_history_and_zero_retention(backup: Run, tmp_path: Path) -> None:
@@ -101,7 +101,7 @@ def test_backup_refuses_concurrent_run_damaged_history_and_zero_retention(backup
         assert "another backup is using" in backup("--keep", "1").err
     assert backup("--keep", "0").status == 2
     (tmp_path / "history.json").write_text('{"backups": [1]}')
-    assert "is not a backup history" in backup("--keep", "1").err
+    assert "is corrupt or not a backup history" in backup("--keep", "1").err
     assert list(tmp_path.glob("*.snap")) == [first]
 
 

@@ -1,4 +1,4 @@
-"""The terminal's views of problems, events and the load of nodes."""
+"""Tests how `rocinante status`, `events` and `top` show alerts, events and node load."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ def test_status_says_what_is_wrong_anywhere_and_what_to_do(on: Run, cluster: Clu
     cluster.node.links.shown = (LinkView("dc2", "dc2", LinkState.DOWN, "connection refused", since_ms=85_000),)
     lines = on("status").text.splitlines()
     assert lines[1].startswith(
-        "Trouble: no flows come from dc2: connection refused. Users are served. If dc2 fails now, "
+        "Critical: replication from dc2 is down: connection refused. Service remains available. If dc2 fails now, "
     )
-    assert lines[2].startswith("ALARM dc2: no flows come from dc2: connection refused, for 8")
+    assert lines[2].startswith("ALARM dc2: replication from dc2 is down: connection refused, for 8")
     assert lines[3].endswith(f"(http://{cluster.endpoints[0]}/docs/operations.md#rocinantelinkdown)")
     assert lines[4].strip() == f"$ rocinante -c {cluster.node.member.endpoint} link list"
     problems = on("status", "--check")
@@ -29,7 +29,7 @@ def test_status_says_what_is_wrong_anywhere_and_what_to_do(on: Run, cluster: Clu
 
 
 def test_what_happened_has_its_time_and_its_node(on: Run, cluster: Cluster) -> None:
-    assert on("events").text == "nothing happened in this time\n"
+    assert on("events").text == "no events in this period\n"
     cluster.node.monitor.note("reload", "the configuration was reloaded: no change")
     cluster.node.monitor.look()
     lines = on("events", "--since", "2h").text.splitlines()
@@ -42,7 +42,7 @@ def test_what_happened_has_its_time_and_its_node(on: Run, cluster: Cluster) -> N
 
 
 def test_times_go_by_the_clusters_clock(on: Run, cluster: Cluster) -> None:
-    """The clock of the operator's machine may be wrong, so the commands use the cluster's."""
+    """The clock of the operator's host may be wrong, so the commands use the cluster time."""
     day_ms, now_ms = 86_400_000, cluster.node.now_ms
     cluster.node.links.shown = (LinkView("dc2", "dc2", LinkState.DOWN, "connection refused", since_ms=85_000),)
     for days in (10, 11):
@@ -59,7 +59,7 @@ def test_top_shows_each_node_once_where_there_is_no_terminal(on: Run, cluster: C
     cluster.node.monitor.look()
     cluster.node.monitor.look()
     text = on("top").text
-    assert text.startswith("Healthy: node1 leads in term 2")
+    assert text.startswith("Healthy: node1 is the leader in term 2")
     assert "CPU" in text
     figures = json.loads(on("top", "-o", "json").out)["figures"]
     assert next(iter(figures.values()))["memory_bytes"] > 1 << 20

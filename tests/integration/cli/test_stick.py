@@ -1,4 +1,4 @@
-"""`rocinante stick` against a real server."""
+"""Tests `rocinante stick` against a real server."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_without_tables_it_says_so(on: Run) -> None:
     assert on("stick", "list").text.startswith("no stick tables: ")
     assert json.loads(on("stick", "list", "-o", "json").out) == []
     ran = on("stick", "get", "web", "192.0.2.1")
-    assert (ran.status, ran.err) == (1, "rocinante: there is no stick table 'web'\n")
+    assert (ran.status, ran.err) == (1, "rocinante: stick table 'web' not found\n")
 
 
 @pytest.mark.usefixtures("sticks")
@@ -49,7 +49,7 @@ def test_tables_and_entries_are_listed(on: Run) -> None:
     assert [columns(line)[:5] for line in lines[1:]] == [
         [f"192.0.2.{n}", "lb2", str(n), f"{n}/10s", f"s{n % 2}"] for n in (3, 4, 5)
     ]
-    for shared in ("-", ""):  # as it is shown, and as it is
+    for shared in ("-", ""):  # the displayed and the actual name of the shared source
         assert on("stick", "list", "mypeers/web", "--source", shared).text == "no entries\n"
     found = json.loads(on("stick", "list", "mypeers/web", "--server", "s1", "-n", "2", "-o", "json").out)
     assert [(one["key"], one["source"], one["values"]["server_key"]) for one in found] == [
@@ -72,10 +72,10 @@ def test_sums(on: Run) -> None:
 
 @pytest.mark.usefixtures("sticks")
 def test_clear(on: Run) -> None:
-    assert on("stick", "clear", "mypeers/web", "192.0.2.5").text == "2 entries of mypeers/web cleared\n"
+    assert on("stick", "clear", "mypeers/web", "192.0.2.5").text == "cleared 2 entries in mypeers/web\n"
     ran = on("stick", "get", "mypeers/web", "192.0.2.5")
     assert (ran.status, ran.err) == (1, "rocinante: mypeers/web has no entry for 192.0.2.5\n")
-    assert on("stick", "clear", "mypeers/web", "--source", "lb1").text == "5 entries of mypeers/web cleared\n"
+    assert on("stick", "clear", "mypeers/web", "--source", "lb1").text == "cleared 5 entries in mypeers/web\n"
     assert json.loads(on("stick", "clear", "mypeers/web", "-o", "json").out)["cleared"] == 2
     assert on("stick", "list", "mypeers/web").text == "no entries\n"
 
@@ -83,7 +83,7 @@ def test_clear(on: Run) -> None:
 @pytest.mark.usefixtures("sticks")
 def test_a_server_is_drained(on: Run) -> None:
     ran = on("stick", "clear", "mypeers/web", "--server", "s1")
-    assert (ran.text, ran.err) == ("5 entries of mypeers/web that stuck to s1 cleared\n", "")
+    assert (ran.text, ran.err) == ("cleared 5 entries in mypeers/web for server s1\n", "")
     assert on("stick", "list", "mypeers/web", "--server", "s1").text == "no entries\n"
     assert (
         json.loads(on("stick", "clear", "mypeers/web", "--server", "s0", "--source", "lb2", "-o", "json").out)[
@@ -97,11 +97,11 @@ def test_a_server_is_drained(on: Run) -> None:
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (["clear", "mypeers/web", "192.0.2.1", "--server", "s1"], "not both"),
+        (["clear", "mypeers/web", "192.0.2.1", "--server", "s1"], "KEY and --server are mutually exclusive"),
         (["clear", "mypeers/web", "--server", ""], "server: is empty"),
-        (["list", "--sum"], "name it"),
+        (["list", "--sum"], "specify TABLE"),
         (["list", "mypeers/web", "--above", "x"], "expected a column and a number"),
-        (["list", "mypeers/web", "--sum", "--source", "lb1"], "leave --source out"),
+        (["list", "mypeers/web", "--sum", "--source", "lb1"], "cannot be combined with --source"),
         (["get", "mypeers/web", "here"], "expected an IPv4 address"),
     ],
     ids=lambda value: "-".join(value) if isinstance(value, list) else None,
@@ -122,4 +122,4 @@ def test_watch(cluster: Cluster, spawn: Callable[..., subprocess.Popen[bytes]]) 
     assert told[2][2] == "mypeers/web (lb1)  192.0.2.1  conn_cnt=1 http_req_rate=1/10s server_key=s1\n"
     with Client(cluster.endpoints) as client:
         client.sticks.clear("mypeers/web", source="lb2")
-    assert lines.readline().decode().split(maxsplit=2)[1:] == ["DELETE", "mypeers/web (lb2)  all of it\n"]
+    assert lines.readline().decode().split(maxsplit=2)[1:] == ["DELETE", "mypeers/web (lb2)  all entries\n"]

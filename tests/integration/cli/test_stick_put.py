@@ -1,4 +1,4 @@
-"""`rocinante stick put`, also with real HAProxy, and the ways in which `stick get` finds a key."""
+"""Tests `rocinante stick put`, including with a real HAProxy, and how `stick get` looks up keys."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_put_bans_address_in_haproxy(on: Run, cluster: Cluster, tmp_path: Path) 
         stack.callback(haproxy.stop)
         haproxy.start()
 
-        # HAProxy never writes this table, so the cluster does not know it.
+        # HAProxy never writes to this table, so the cluster does not know it yet.
         assert on("stick", "put", "banned", "127.0.3.1", "gpt0=1", "--ttl", "10m").status == 0
         wait_until(lambda: haproxy.get("127.0.3.1")[0] == 403, "the address is banned")
         assert 0 < int(haproxy.table("banned")["127.0.3.1"]["exp"]) <= 600_000
@@ -93,20 +93,20 @@ def test_put_rejects_invalid_input(on: Run) -> None:
     before = on("stick", "list", "-o", "csv").text
     for arguments, problem in {
         "web 192.0.2.8 gpt0": "expected COLUMN=VALUE",
-        "web 192.0.2.8 gtp0=1": "is not a column of stick tables",
-        "web 192.0.2.8 gpc0=1": "is not a column of web, which has gpt0, conn_cnt",
-        "web 192.0.2.8 gpt0=4294967296": "is not a number from 0 to 4294967295",
-        "web 192.0.2.8 gpt0=-1": "is not a number",
-        "web 192.0.2.8 gpc=1": "write gpc[0]=N",
-        "web 192.0.2.8 gpc[3]=1": "has the indexes 0 to 2",
+        "web 192.0.2.8 gtp0=1": "is not a stick table column",
+        "web 192.0.2.8 gpc0=1": "is not a column of web; its columns: gpt0, conn_cnt",
+        "web 192.0.2.8 gpt0=4294967296": "must be an integer from 0 to 4294967295",
+        "web 192.0.2.8 gpt0=-1": "must be an integer",
+        "web 192.0.2.8 gpc=1": "use gpc[0]=N",
+        "web 192.0.2.8 gpc[3]=1": "index must be from 0 to 2",
         "web ann gpt0=1": "expected an IPv4 address",
-        "web 192.0.2.8 gpt0=1 --ttl 2h": "exceeds the `expire` of web, 1h",
+        "web 192.0.2.8 gpt0=1 --ttl 2h": "exceeds the `expire` of web (1h)",
         "per_lb 192.0.2.8 gpt0=1": "write to a shared table",
-        "new ann gpt0=1": "give the type of its keys",
+        "new ann gpt0=1": "--type: is required because table 'new' does not exist yet",
         "new ann gpt0=1 --type ip": "expected an IPv4 address",
-        "new ann gpt0=1 --type string:0": "the length 0 is not in 1 to",
-        "new ann gpt0=1 --type text": "is not ip, ipv6",
-        "new 192.0.2.8 conn_rate=1": "needs a table that HAProxy has written to",
+        "new ann gpt0=1 --type string:0": "the length must be from 1 to",
+        "new ann gpt0=1 --type text": "must be ip, ipv6",
+        "new 192.0.2.8 conn_rate=1": "requires a table that HAProxy has already written to",
     }.items():
         ran = on("stick", "put", *arguments.split())
         assert (ran.status, problem in ran.err) == (2, True), (arguments, ran.err)
@@ -125,11 +125,11 @@ def test_get_searches_all_tables(on: Run) -> None:
 def test_long_key_is_truncated_for_each_table(on: Run) -> None:
     token = "é" * 300 + "1234567"
     ran = on("stick", "put", "short", token, "gpc0=1", "--type", "string:5")
-    assert "created the table 'short' with `type string len 5 expire 1h`" in ran.err
+    assert "created table 'short' with `type string len 5 expire 1h`" in ran.err
     on("stick", "put", "long", token, "gpc0=2", "--type", "string:512")
     on("stick", "put", "long", "éé\udcc3", "gpc0=3")
     assert sorted((each["table"], each["values"]["gpc0"]) for each in entries(on, token)) == [("long", 2), ("short", 1)]
-    assert on("stick", "clear", "long", token).text == "1 entry of long cleared\n"
+    assert on("stick", "clear", "long", token).text == "cleared 1 entry in long\n"
 
 
 @pytest.mark.usefixtures("tables")

@@ -1,4 +1,4 @@
-"""Wrong use, help, completion: what needs no cluster."""
+"""Tests usage errors, help and shell completion, most of which need no cluster."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ from tests.integration.cli.runner import COMMAND, Run
 from tests.support.tools import ROOT
 
 WRONG = [
-    (["nonsense"], "no such verb 'nonsense'; see `rocinante --help`"),
-    (["statsu"], "no such verb 'statsu', did you mean 'status'?"),
-    (["--nonsense"], "no such option '--nonsense'"),
+    (["nonsense"], "unknown command 'nonsense'; see `rocinante --help`"),
+    (["statsu"], "unknown command 'statsu', did you mean 'status'?"),
+    (["--nonsense"], "unknown option '--nonsense'"),
     (["status", "extra"], "status: got unexpected extra argument"),
     (["status", "-o", "xml"], "'xml' is not one of 'table', 'wide', 'json'"),
     (["-o", "xml", "status"], "'xml' is not one of 'table', 'wide', 'json'"),
     (["status", "-o", "xml"], "'--output': 'xml' is not"),
     (["status", "--timeout", "soon"], "status: invalid value for '--timeout'"),
-    (["status", "--timeout", "0"], "0 is not above 0"),
-    (["status", "--timeout", "nan"], "nan is not above 0"),
+    (["status", "--timeout", "0"], "must be greater than 0 and at most 86400 seconds, got 0"),
+    (["status", "--timeout", "nan"], "must be greater than 0 and at most 86400 seconds, got nan"),
     (["status", "-c", "nowhere"], "cluster: 'nowhere' is not HOST:PORT"),
     (["status", "-c", "127.0.0.1:99999"], "port must be a number from 1 to 65535"),
-    (["status", "-c", "NOBODY", "--config", "x.yaml"], "--config: is given together with --cluster"),
+    (["status", "-c", "UNREACHABLE", "--config", "x.yaml"], "--config: cannot be combined with --cluster"),
     (["status", "--config", "/nonexistent.yaml"], "/nonexistent.yaml"),
     (["node"], "node: missing option '--config'"),
     (["kv", "put"], "kv put: missing argument 'KEY'"),
-    (["kv", "put", "k"], "give either VALUE"),
-    (["kv", "put", "k", "v", "--file", "f"], "give either VALUE"),
-    (["kv", "put", "n", "-5"], "a KEY or VALUE that begins with - goes behind --: rocinante kv put -- KEY VALUE"),
-    (["kv", "del"], "name a key, or say --all"),
-    (["kv", "del", "--prefix", ""], "is empty, with which all keys begin: say --all if you mean them"),
-    (["kv", "del", "--all", "k"], "leave KEY away"),
-    (["dev", "--fresh", "--dir", ""], "'--dir': is empty, expected a path"),
-    (["node", "--config", "f", "--data-dir", ""], "'--data-dir': is empty, expected a path"),
+    (["kv", "put", "k"], "specify exactly one of VALUE"),
+    (["kv", "put", "k", "v", "--file", "f"], "specify exactly one of VALUE"),
+    (["kv", "put", "n", "-5"], "put -- before a KEY or VALUE that starts with a dash: rocinante kv put -- KEY VALUE"),
+    (["kv", "del"], "specify a key or use --all"),
+    (["kv", "del", "--prefix", ""], "an empty prefix matches all keys: use --all to delete them all"),
+    (["kv", "del", "--all", "k"], "cannot be combined with --all"),
+    (["dev", "--fresh", "--dir", ""], "'--dir': must not be empty, expected a path"),
+    (["node", "--config", "f", "--data-dir", ""], "'--data-dir': must not be empty, expected a path"),
     (["--install-completion", "tcsh"], "'tcsh' is not one of bash, zsh, fish"),
-    (["kv", "gte", "k"], "kv: no such verb 'gte', did you mean 'get'?"),
+    (["kv", "gte", "k"], "kv: unknown command 'gte', did you mean 'get'?"),
     (["kv", "get", "k", "--revision", "-1"], "'--revision'"),
     (["kv", "watch", ""], "key: is empty"),
     (["get", "greeting"], "did you mean `rocinante kv get` or `rocinante flow get` or `rocinante stick get`?"),
@@ -51,39 +51,39 @@ WRONG = [
     (["backends"], "did you mean `rocinante flow count`?"),
     (["services"], "did you mean `rocinante flow count --by destination`?"),
     (["find", "192.0.2.1"], "did you mean `rocinante flow list ADDRESS` or `rocinante stick get ADDRESS`?"),
-    (["flow", "list", "--by", "source"], "no such option '--by'; see"),
-    (["flow", "list", "--sorce", "192.0.2.1"], "no such option '--sorce', did you mean '--source'?"),
-    (["flow", "list", "--ouput", "json"], "no such option '--ouput', did you mean '--output'?"),
-    (["flow", "put", "--quickly"], "no such option '--quickly'; see"),
-    (["flow", "put", "-x"], "no such option '-x'; see"),
+    (["flow", "list", "--by", "source"], "unknown option '--by'; see"),
+    (["flow", "list", "--sorce", "192.0.2.1"], "unknown option '--sorce', did you mean '--source'?"),
+    (["flow", "list", "--ouput", "json"], "unknown option '--ouput', did you mean '--output'?"),
+    (["flow", "put", "--quickly"], "unknown option '--quickly'; see"),
+    (["flow", "put", "-x"], "unknown option '-x'; see"),
     (["flow", "put", "tcp", "1.2.3.4:1", "1.2.3.4:2", "--backend", "web1.example.com:8443"], "use --backend-name"),
     (["flow", "list", "--source", "web"], "--source: 'web' is not an address or a network"),
     (["flow", "list", "--destination", ""], "--destination: '' is not an address or a network"),
-    (["flow", "put", "tcp", "192.0.2.1:1"], "give one FILE, or PROTOCOL SOURCE DESTINATION"),
-    (["flow", "put", "tcp", "1.2.3.4:1", "1.2.3.4:2", "--backend", "10.0.0.5"], "has no port: write 10.0.0.5:PORT"),
-    (["flow", "put", "tcp 1.2.3.4:1 > 1.2.3.4:2", "--backend", "10.0.0.5"], "has no port: write 10.0.0.5:PORT"),
-    (["flow", "put", "tcp", "1.2.3.4:1", "1.2.3.4:2", "--backend", "2001:db8::5"], "write [2001:db8::5]:PORT"),
-    (["flow", "put"], "describe a flow by --protocol"),
+    (["flow", "put", "tcp", "192.0.2.1:1"], "specify either one FILE or PROTOCOL SOURCE DESTINATION"),
+    (["flow", "put", "tcp", "1.2.3.4:1", "1.2.3.4:2", "--backend", "10.0.0.5"], "has no port: use 10.0.0.5:PORT"),
+    (["flow", "put", "tcp 1.2.3.4:1 > 1.2.3.4:2", "--backend", "10.0.0.5"], "has no port: use 10.0.0.5:PORT"),
+    (["flow", "put", "tcp", "1.2.3.4:1", "1.2.3.4:2", "--backend", "2001:db8::5"], "use [2001:db8::5]:PORT"),
+    (["flow", "put"], "specify a flow with --protocol"),
     (["flow", "put", "--protocol", "tcp", "--source", "192.0.2.1:1"], "--destination: is missing"),
     (["flow", "put", "--protocol", "quic", "--source", "1.2.3.4:1", "--destination", "1.2.3.4:2"], "--protocol: "),
-    (["flow", "put", "--ttl", "0"], "it would be gone at once"),
-    (["flow", "list", "-n", "9" * 23], "is not in 0 to"),
+    (["flow", "put", "--ttl", "0"], "the flow would expire immediately"),
+    (["flow", "list", "-n", "9" * 23], "is not in the range 0 to"),
     (["flow", "list", "--address", "192.0.2.1:99999"], "--address: port '99999' is not in 0 to 65535"),
     (["flow", "list", "--backend", "10.0.0.5:99999"], "--backend: port '99999' is not in 0 to 65535"),
-    (["flow", "del", "--state", "CLOSE", "--backend", ""], "'--backend': is empty"),
-    (["flow", "put", "--reply-source", "1.2.3.4:1"], "--reply-source and --reply-destination go together"),
-    (["flow", "get"], "name a flow: its ID"),
-    (["flow", "get", "--protocol", "tcp"], "a tuple needs all of --protocol, --source and --destination"),
-    (["flow", "get", "zz"], "'zz' is not a flow id"),
-    (["flow", "get", "tcp", "192.0.2.1:1"], "put quotes around a flow: 'tcp 192.0.2.1:41234 > 198.51.100.7:443'"),
+    (["flow", "del", "--state", "CLOSE", "--backend", ""], "'--backend': must not be empty"),
+    (["flow", "put", "--reply-source", "1.2.3.4:1"], "--reply-source and --reply-destination must be used together"),
+    (["flow", "get"], "specify a flow by ID"),
+    (["flow", "get", "--protocol", "tcp"], "a tuple requires all of --protocol, --source and --destination"),
+    (["flow", "get", "zz"], "'zz' is neither a flow ID"),
+    (["flow", "get", "tcp", "192.0.2.1:1"], "enclose the flow in quotes: 'tcp 192.0.2.1:41234 > 198.51.100.7:443'"),
     (["flow", "list", "--state", "OPEN"], "--state: 'OPEN' is not one of NONE"),
     (["flow", "list", "--state", "ESTABLISHED,OPEN"], "--state: 'OPEN' is not one of NONE"),
     (["flow", "list", "--port", "70000"], "'--port'"),
     (["members", "add", "nowhere"], "'nowhere' is not HOST:PORT"),
     (["log", "-n", "0"], "log: invalid value for '--limit'"),
-    (["log", "-n", "9" * 30], "is not in 1 to 1000"),
-    (["kv", "get", "k", "--revision", "9" * 20], "is not in 0 to 9223372036854775807"),
-    (["kv", "list", "-n", "9" * 20], "is not in 0 to 9223372036854775807"),
+    (["log", "-n", "9" * 30], "is not in the range 1 to 1000"),
+    (["kv", "get", "k", "--revision", "9" * 20], "is not in the range 0 to 9223372036854775807"),
+    (["kv", "list", "-n", "9" * 20], "is not in the range 0 to 9223372036854775807"),
     (["snapshot", "restore", "f"], "missing option"),
     (["config", "check", "/nonexistent.yaml"], "/nonexistent.yaml"),
 ]
@@ -94,7 +94,7 @@ def test_wrong_use_is_one_line_and_status_2(
     cli: Run, nobody: str, arguments: list[str], message: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    ran = cli(*(each.replace("NOBODY", nobody) for each in arguments))
+    ran = cli(*(each.replace("UNREACHABLE", nobody) for each in arguments))
     assert ran.status == 2, ran.err
     assert message in ran.err
     assert (ran.out, ran.err.count("\n")) == (b"", 1)
@@ -102,7 +102,7 @@ def test_wrong_use_is_one_line_and_status_2(
 
 
 def commands(command: Any, *path: str) -> Iterator[tuple[tuple[str, ...], bool]]:
-    """A command and those below it, and whether each is a group."""
+    """Yields the path of a command and of each of its subcommands, and whether it is a group."""
     below = getattr(command, "commands", {})
     yield path, bool(below)
     for name, each in below.items():
@@ -115,9 +115,9 @@ def test_every_help_has_examples_that_begin_with_the_command(cli: Run, verb: str
         ran = cli(*command, "--help")
         assert (ran.status, ran.err) == (0, "")
         assert "Usage: rocinante " + " ".join(command) in ran.text
-        assert not re.search(r"<|list\[|\[OPTIONS\] \{", ran.text.partition("Options:")[2]), "no Python types"
-        assert "--cacert" not in ran.text, "the options of all verbs are in `rocinante --help`"
-        assert not re.search(r"default: \d+\.\d", ran.text), "a duration is shown as people write it"
+        assert not re.search(r"<|list\[|\[OPTIONS\] \{", ran.text.partition("Options:")[2]), "the help must not show Python types"
+        assert "--cacert" not in ran.text, "global options belong only in `rocinante --help`"
+        assert not re.search(r"default: \d+\.\d", ran.text), "durations must be shown with units"
         examples = ran.text.partition("Examples:")[2].partition("Options:")[0]
         assert is_group or f"rocinante {' '.join(command)}" in examples
     assert cli(verb, "-h").text == cli(verb, "--help").text
@@ -196,12 +196,17 @@ def test_on_a_nodes_host_its_cluster_is_asked(monkeypatch: pytest.MonkeyPatch, t
 def test_on_a_nodes_host_commands_use_the_files_that_everybody_may_read(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The YAML names the node's own copies, which other users may not read."""
+    """The configuration refers to the node's private copies of the TLS files, which other users may not be able to
+    read."""
     for name in ("ROCINANTE_CLUSTER", "ROCINANTE_TOKEN", "ROCINANTE_CACERT"):
-        monkeypatch.setenv(name, "")  # so that it is as before after the test
+        monkeypatch.setenv(name, "")  # makes monkeypatch restore the variable after the test
         monkeypatch.delenv(name)
-    for name, file in (("CLUSTER", "rocinante.yaml"), ("TOKENS", "tokens"), ("AUTHORITY", "authority.crt")):
-        monkeypatch.setattr(common, f"HOSTS_{name}", tmp_path / file)
+    for name, file in (
+        ("LOCAL_CONFIG_FILE", "rocinante.yaml"),
+        ("LOCAL_TOKEN_FILE", "tokens"),
+        ("LOCAL_CA_FILE", "authority.crt"),
+    ):
+        monkeypatch.setattr(common, name, tmp_path / file)
     (tmp_path / "tokens").write_text("a-token-that-is-for-commands-on-this-host\n")
     (tmp_path / "tokens").chmod(0o600)
     (tmp_path / "authority.crt").touch()
@@ -214,7 +219,7 @@ def test_on_a_nodes_host_commands_use_the_files_that_everybody_may_read(
     assert os.environ["ROCINANTE_TOKEN"] == "a-token-that-is-for-commands-on-this-host"
     assert os.environ["ROCINANTE_CACERT"] == str(tmp_path / "authority.crt")
     monkeypatch.delenv("ROCINANTE_CACERT")
-    common.Settings(config=common.HOSTS_CLUSTER).endpoints()  # as the units of the agents do it
+    common.Settings(config=common.HOSTS_CLUSTER).endpoints()  # the agents' systemd units pass --config like this
     assert os.environ["ROCINANTE_CACERT"] == str(tmp_path / "authority.crt")
 
 
@@ -259,7 +264,8 @@ def test_names_of_the_cluster_are_completed(spawn: Callable[..., subprocess.Pope
 
 @pytest.mark.parametrize("arguments", [["--install-completion", "bash"], ["--install-completion=bash"]])
 def test_completion_is_installed_where_the_shell_looks(tmp_path: Path, arguments: list[str]) -> None:
-    """Also by a process with no shell above it: systemd's, a container's."""
+    """Installation must also work in a process with no shell among its ancestors, as under systemd or in a
+    container."""
     environment = {**os.environ, "HOME": str(tmp_path)}
     command = ["setsid", "--fork", "--wait", *COMMAND, *arguments]
     done = subprocess.run(command, capture_output=True, cwd=ROOT, env=environment, check=False)
@@ -281,12 +287,12 @@ artifact:
 def test_config_check(cli: Run, tmp_path: Path) -> None:
     file = tmp_path / "cluster.yaml"
     file.write_text(GOOD)
-    assert cli("config", "check", str(file)).text == f"{file}: valid; cluster test in dc1, 2 controllers\n"
+    assert cli("config", "check", str(file)).text == f"{file}: valid; cluster test in dc1, 2 nodes\n"
     found = json.loads(cli("config", "check", str(file), "-o", "json").out)
     assert (found["valid"], [one["name"] for one in found["controllers"]]) == (True, ["node1", "node2"])
     file.write_text(GOOD.replace("35002", "99999").replace("name: test", "nmae: test"))
     ran = cli("config", "check", str(file))
     assert ran.status == 2
-    assert ran.err.count("\n") >= 2, "one line a mistake"
+    assert ran.err.count("\n") >= 2, "one line per error"
     assert all(str(file) in line for line in ran.err.splitlines())
     assert json.loads(cli("-o", "json", "config", "check", str(file)).out)["valid"] is False

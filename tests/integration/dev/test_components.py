@@ -1,4 +1,4 @@
-"""The small parts of the launcher: routes, capabilities, typed keys, the table."""
+"""Tests the components of `rocinante dev`: the capability check, the command input, and the live and plain views."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ LINKED = [
 ]
 LINKS = [
     LinkRow("dc1", LinkView("dc2", "dc2", LinkState.LIVE, lag_ms=1_250, lag_records=9_000, flows=77_000)),
-    LinkRow("dc2", LinkView("dc1", "dc1", LinkState.DOWN, "nobody answers", "", 61_000, 5, 8), "dc2"),
+    LinkRow("dc2", LinkView("dc1", "dc1", LinkState.DOWN, "no response", "", 61_000, 5, 8), "dc2"),
     LinkRow("dc2", LinkView("dc1", "dc1", LinkState.REFUSED, "another cluster")),
 ]
 
@@ -93,7 +93,7 @@ Drawn = Callable[..., list[str]]
 
 @pytest.fixture
 def drawn(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Drawn:
-    """The screen of a terminal of this size."""
+    """Returns a function that renders the live view on a terminal of the given size and returns the screen lines."""
 
     def draw(width: int, rows: Sequence[Row] = ROWS, links: Sequence[LinkRow] = (), height: int = 30) -> list[str]:
         monkeypatch.setenv("COLUMNS", str(width))
@@ -135,7 +135,7 @@ def test_the_table_of_datacenters_and_their_links(drawn: Drawn) -> None:
     assert lines[4].split() == ["link", "state", "behind", "records", "flows", "note"]
     assert [" ".join(line.split()) for line in lines[5:8]] == [
         "dc2 → dc1 live 1,250 ms 9,000 77,000",
-        "dc1 → dc2 down 61,000 ms 5 8 cut off: x dc2 mends it",
+        "dc1 → dc2 down 61,000 ms 5 8 partitioned: x dc2 restores the link",
         "dc1 → dc2 refused 0 ms 0 0 another cluster",
     ]
 

@@ -1,4 +1,4 @@
-"""The ways between datacenters: they carry, they are cut, and what waits in them is bounded."""
+"""Tests the TCP forwarder between development datacenters: forwarding, partitions and bounded buffering."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def connect(port: int) -> socket.socket:
 
 
 def is_closed(connection: socket.socket) -> bool:
-    """From the other side; anything that comes first is a fault."""
+    """Returns whether the peer has closed the connection without sending any data first."""
     try:
         return connection.recv(1) == b""
     except ConnectionResetError:
@@ -51,7 +51,7 @@ def is_closed(connection: socket.socket) -> bool:
 
 
 def send_until_stuck(connection: socket.socket) -> int:
-    """How much went; nothing more goes when a second has passed in vain."""
+    """Sends data until a send blocks for a second, and returns the number of bytes sent."""
     connection.settimeout(1)
     sent = 0
     try:
@@ -71,10 +71,10 @@ def test_only_the_ways_of_who_is_cut_off_are_cut(node: socket.socket, opened: Ca
     for way in found:
         near = connect(way.port)
         far, _ = node.accept()
-        near.sendall(b"asked")
-        assert far.recv(10) == b"asked"
-        far.sendall(b"answered")
-        assert near.recv(10) == b"answered"
+        near.sendall(b"request")
+        assert far.recv(10) == b"request"
+        far.sendall(b"response")
+        assert near.recv(10) == b"response"
         held.append((near, far))
     ways.cut_off(["dc1"])
     for near, far in held[:2]:
@@ -128,7 +128,7 @@ def test_what_is_not_read_does_not_pile_up(node: socket.socket, opened: Callable
         near.close()
         with far:
             received = sum(map(len, iter(lambda: far.recv(1 << 20), b"")))
-        assert received == sent, "nothing was lost, late as it was read"
+        assert received == sent, "no data may be lost, however late it is read"
 
 
 def test_a_taken_port_opens_nothing(node: socket.socket) -> None:

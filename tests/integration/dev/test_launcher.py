@@ -1,4 +1,5 @@
-"""`rocinante dev` with real nodes: the commands, the ends it can meet, and that it leaves no process behind."""
+"""Tests `rocinante dev` with real nodes: its interactive commands, the ways it can exit, and that it leaves no process
+behind."""
 
 from __future__ import annotations
 
@@ -22,11 +23,12 @@ from tests.support.ports import free_block
 COMMAND = (sys.executable, "-m", "rocinante.cli.main")
 WAIT_S = 120.0
 PORTS = 6
-"""Of the largest of these runs: three nodes, two ports each; or two datacenters of one node, and two ways between."""
+"""Number of ports that the largest run needs: two for each of three nodes, or two single-node datacenters plus two
+forwarded ports."""
 
 
 def processes_with(text: str) -> list[int]:
-    """The pids of all processes whose command line contains `text`."""
+    """Returns the PIDs of all processes whose command line contains `text`."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal() and int(entry.name) != os.getpid():
@@ -41,7 +43,8 @@ def processes_with(text: str) -> list[int]:
 
 
 class Dev:
-    """One run in `directory`; commands go to its standard input, and what it says to a file."""
+    """A `rocinante dev` process in `directory`. Commands are written to its standard input, and its output goes to a
+    file."""
 
     def __init__(self, directory: Path, base_port: int, *arguments: str) -> None:
         self.directory = directory
@@ -56,7 +59,7 @@ class Dev:
         self.process.stdin.flush()
 
     def wait_line(self, pattern: str) -> re.Match[str]:
-        """The first line from here on that the pattern is found in."""
+        """Waits for the next unread output line that matches `pattern`, and returns the match."""
         found: list[re.Match[str]] = []
 
         def is_said() -> bool:
@@ -67,10 +70,10 @@ class Dev:
                     if match := re.search(pattern, line):
                         found.append(match)
                         return True
-            assert not has_ended, f"it ended without {pattern!r}:\n{self._said.read_text()}"
+            assert not has_ended, f"the launcher exited without printing {pattern!r}:\n{self._said.read_text()}"
             return False
 
-        until(is_said, lambda: f"a line {pattern!r}:\n{self._said.read_text()}")
+        until(is_said, lambda: f"a line matching {pattern!r}:\n{self._said.read_text()}")
         return found[0]
 
     def end(self, number: int | None = None) -> int:
@@ -108,21 +111,21 @@ def status(url: str) -> dict[str, object]:
 
 def test_the_commands(dev: Callable[..., Dev]) -> None:
     run = dev("--storage", "memory")
-    urls = [run.wait_line(rf"^node{n}: .*page (\S+)")[1] for n in (1, 2, 3)]
+    urls = [run.wait_line(rf"^node{n}: .*web UI (\S+)")[1] for n in (1, 2, 3)]
     endpoints = run.wait_line(r"export ROCINANTE_CLUSTER=(\S+)$")[1].split(",")
-    assert len(endpoints) == 3, "the ports are not those that the commands ask by themselves"
+    assert len(endpoints) == 3, "non-default ports must be announced"
     leader = int(run.wait_line(r"^node(\d): leader in term \d")[1])
     other, third = [number for number in (1, 2, 3) if number != leader]
 
     run.command(f"t {other}")
-    run.wait_line(rf"^node{other} leads$")
+    run.wait_line(rf"^node{other} is now the leader$")
     assert status(urls[other - 1])["role"] == "leader"
 
     run.command(f"k {other}")
     run.wait_line(rf"^node{other} killed$")
     leader = int(run.wait_line(rf"^node({leader}|{third}): leader in term \d")[1])
     run.command(f"k {other}")
-    run.wait_line(rf"^node{other} does not run$")
+    run.wait_line(rf"^node{other} is not running$")
     run.command(f"s {other}")
     run.wait_line(rf"^node{other} started, pid \d+")
     run.wait_line(rf"^node{other}: follower in term \d")
@@ -135,18 +138,18 @@ def test_the_commands(dev: Callable[..., Dev]) -> None:
     run.wait_line(rf"^node{other} is not paused$")
 
     for wrong, message in (
-        ("k 4", "there are the nodes 1 to 3"),
-        ("x 1", "is not a command"),
-        ("k", "is not a command"),
+        ("k 4", "expected a node number from 1 to 3"),
+        ("x 1", "unknown command"),
+        ("k", "unknown command"),
     ):
         run.command(wrong)
         run.wait_line(message)
     run.command("?")
-    run.wait_line("as a crash does")
+    run.wait_line("to simulate a crash")
 
     run.command("k leader")
     run.wait_line(rf"^node{leader} killed$")
-    run.command(f"p {other}")  # a stopped process is the hardest to end
+    run.command(f"p {other}")  # a paused process is the hardest to terminate
     run.wait_line(rf"^node{other} paused$")
     assert run.end(signal.SIGTERM) == 0
     assert run.left_behind() == []
@@ -154,7 +157,7 @@ def test_the_commands(dev: Callable[..., Dev]) -> None:
 
 def test_two_datacenters_are_cut_off_and_linked_again(dev: Callable[..., Dev]) -> None:
     run = dev("--datacenters", "2", "--nodes", "1", "--storage", "memory")
-    urls = [run.wait_line(rf"^node{n}: .*page (\S+)")[1] for n in (1, 2)]
+    urls = [run.wait_line(rf"^node{n}: .*web UI (\S+)")[1] for n in (1, 2)]
     endpoints = [run.wait_line(rf"^dc{n}, .*export ROCINANTE_CLUSTER=(\S+)$")[1] for n in (1, 2)]
     assert {run.wait_line(r"^(dc\d → dc\d): live")[1] for _ in urls} == {"dc1 → dc2", "dc2 → dc1"}
     first, second = (FlowRecord(FlowTuple.from_text("udp", f"192.0.2.1:{n}", "198.51.100.7:53")) for n in (1, 2))
@@ -164,20 +167,20 @@ def test_two_datacenters_are_cut_off_and_linked_again(dev: Callable[..., Dev]) -
         assert found is not None
         assert found.origin == "dc1"
         run.command("x dc1")
-        run.wait_line("^dc1 is cut off from the others$")
+        run.wait_line("^dc1 is partitioned from the others$")
         here.flows.put(second)
         run.wait_line("^dc1 → dc2: down$")
         assert there.flows.get(second.original) is None
-        assert [status(url)["role"] for url in urls] == ["leader", "leader"], "the links are cut, and nothing else"
+        assert [status(url)["role"] for url in urls] == ["leader", "leader"], "only the links may be affected"
         run.command("x dc1")
-        run.wait_line("^dc1 is linked again$")
-        until(lambda: there.flows.get(second.original), "what was written meanwhile is there")
+        run.wait_line("^dc1 is reconnected$")
+        until(lambda: there.flows.get(second.original), "the flow written during the partition")
 
     for wrong, message in (
-        ("x dc3", "^'x dc3': there are the datacenters dc1 and dc2$"),
-        ("x", "is not a command"),
-        ("k leader", "^'k leader': of which datacenter"),
-        ("k 3", "there are the nodes 1 to 2, and 'leader', and the datacenters dc1 and dc2$"),
+        ("x dc3", "^'x dc3': unknown datacenter; the datacenters are dc1 and dc2$"),
+        ("x", "unknown command"),
+        ("k leader", "^'k leader': specify the leader's datacenter"),
+        ("k 3", "expected a node number from 1 to 2 or 'leader', or one of the datacenters dc1 and dc2$"),
     ):
         run.command(wrong)
         run.wait_line(message)
@@ -193,7 +196,7 @@ def test_two_datacenters_are_cut_off_and_linked_again(dev: Callable[..., Dev]) -
 
 def test_a_dead_node_is_shown_and_data_is_kept(dev: Callable[..., Dev]) -> None:
     run = dev("--nodes", "1")
-    url = run.wait_line(r"page (\S+)")[1]
+    url = run.wait_line(r"web UI (\S+)")[1]
     run.wait_line(r"^node1: leader")
     assert httpx.put(f"{url}v1/kv/greeting", content=b"hello", timeout=30, trust_env=False).status_code == 200
     (pid,) = processes_with(f"{run.directory}/node1")
@@ -216,9 +219,9 @@ def test_a_dead_node_is_shown_and_data_is_kept(dev: Callable[..., Dev]) -> None:
 
 
 def test_it_goes_on_with_what_was_restored(dev: Callable[..., Dev], tmp_path: Path) -> None:
-    """`snapshot restore` with the cluster's YAML alone makes the directories that the next run uses."""
+    """Given only the cluster's YAML, `snapshot restore` creates the data directories that the next run uses."""
     first = dev("--nodes", "1")
-    endpoint, url = first.wait_line(r"gRPC (\S+), page (\S+)").groups()
+    endpoint, url = first.wait_line(r"gRPC (\S+), web UI (\S+)").groups()
     first.wait_line(r"^node1: leader")
     saved, config = str(tmp_path / "b.snap"), str(first.directory / "cluster.yaml")
     _rocinante("kv", "put", "greeting", "then", "-c", endpoint)
@@ -289,10 +292,10 @@ def test_on_a_terminal_and_when_the_terminal_goes_away(tmp_path: Path) -> None:
 @pytest.mark.root
 def test_the_sniffer_shows_the_machines_connections(dev: Callable[..., Dev]) -> None:
     run = dev("--nodes", "1", "--storage", "memory", "--sniff")
-    url = run.wait_line(r"page (\S+)")[1]
-    run.wait_line(r"^the sniffer watches lo")
+    url = run.wait_line(r"web UI (\S+)")[1]
+    run.wait_line(r"^the sniffer is capturing on lo")
     run.wait_line(r"^node1: leader")
-    # The launcher's own questions for the status are connections of this machine, too.
+    # The launcher's own status requests are local connections, too.
     port = url.rsplit(":", 1)[1].rstrip("/")
     until(lambda: b'"tcp_state"' in _get(f"{url}v1/flows?port={port}"), "a flow of the REST port")
     assert run.end(signal.SIGINT) == 0
@@ -313,4 +316,4 @@ def test_without_the_capability_it_says_how_to(tmp_path: Path) -> None:
         timeout=WAIT_S,
         check=True,
     )
-    assert re.search(r"not root, so no sniffer: .*:\nsudo .* agent sniff -i lo", run.stdout)
+    assert re.search(r"the sniffer requires root and was not started\. .*:\nsudo .* agent sniff -i lo", run.stdout)

@@ -1,4 +1,4 @@
-"""The directory of a development cluster, and of several datacenters."""
+"""Tests how `rocinante dev` assigns ports and directories to one cluster or to several datacenters."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_whether_the_command_finds_it_by_itself(ports: tuple[int, ...], usual: b
 
 
 def test_a_small_datacenter_beside_another_one_is_not_found_by_itself(tmp_path: Path) -> None:
-    """The command would speak with either."""
+    """Otherwise the CLI could connect to either datacenter."""
     one, two, four = (NodePlace(n, 35_000 + n, 8_000 + n, tmp_path) for n in (1, 2, 4))
     assert not is_usual([one], [two])
     assert is_usual([one], [four])
@@ -74,7 +74,7 @@ def test_a_node_that_was_renamed_in_the_yaml(tmp_path: Path) -> None:
     config.write_text(config.read_text().replace("name: node1", "name: alpha"))
     (renamed,) = lay_out(tmp_path, 1, DISK, None)
     assert (renamed.name, renamed.data, renamed.port) == ("alpha", tmp_path / "alpha", place.port)
-    place.data.rename(renamed.data)  # as the node does
+    place.data.rename(renamed.data)  # the node does this at startup
     (renamed.data / "identity.json").touch()
     assert lay_out(tmp_path, 1, DISK, None) == [renamed]
     wipe(tmp_path)
@@ -86,7 +86,7 @@ def test_with_data_a_taken_port_is_an_error_that_names_it(tmp_path: Path) -> Non
     first[0].data.mkdir()
     with (
         socket.create_server(("127.0.0.1", first[0].rest)),
-        pytest.raises(DevError, match=rf"port {first[0].rest} \(REST of node1, .*is taken: .*--fresh"),
+        pytest.raises(DevError, match=rf"port {first[0].rest} \(REST of node1, .*is in use: .*--fresh"),
     ):
         lay_out(tmp_path, 1, DISK, None)
 
@@ -94,9 +94,9 @@ def test_with_data_a_taken_port_is_an_error_that_names_it(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("nodes", "storage", "base_port", "message"),
     [
-        (5, DISK, None, "has data of a cluster with 3 nodes, not 5: use --fresh or another --dir"),
+        (5, DISK, None, "contains data of a cluster with 3 nodes, not 5: use --fresh or another --dir"),
         (3, MEMORY, None, "storage leveldb, not memory"),
-        (3, DISK, 60_000, "ports from .* on, not from 60000"),
+        (3, DISK, 60_000, "ports starting at .*, not 60000"),
     ],
 )
 def test_with_data_another_cluster_is_refused(
@@ -111,7 +111,7 @@ def test_with_data_another_cluster_is_refused(
 def test_a_broken_yaml_beside_data_is_an_error(tmp_path: Path) -> None:
     lay_out(tmp_path, 1, DISK, free_block(6))[0].data.mkdir()
     config_path(tmp_path).write_text("artifact: [")
-    with pytest.raises(DevError, match=r"cluster\.yaml: .*mend it or use --fresh"):
+    with pytest.raises(DevError, match=r"cluster\.yaml: .*fix it or use --fresh"):
         lay_out(tmp_path, 1, DISK, None)
 
 
@@ -148,7 +148,7 @@ def test_a_directory_that_cannot_be_made(tmp_path: Path) -> None:
 
 
 PORTS = 3 * 4 + 6 * 2
-"""Of three datacenters of two nodes each, with the routes between them."""
+"""Number of ports for three datacenters of two nodes each, including the forwarded ports between them."""
 
 
 def with_data(places: list[NodePlace]) -> None:
@@ -196,7 +196,7 @@ def test_with_data_all_ports_stay_and_one_datacenter_can_begin_anew(tmp_path: Pa
     assert later[0] == places[0]
     assert later[1].port != places[1].port
     assert [route.port for route in later_routes if route.asking == "dc1"] == [routes[0].port], (
-        "dc1 asks where it always asked"
+        "dc1 must keep its forwarded port"
     )
     assert leads_to(later_routes, "dc1", "dc2") == [later[1].port]
     assert leads_to(later_routes, "dc2", "dc1") == [places[0].port]
@@ -205,8 +205,8 @@ def test_with_data_all_ports_stay_and_one_datacenter_can_begin_anew(tmp_path: Pa
 @pytest.mark.parametrize(
     ("datacenters", "nodes", "message"),
     [
-        (3, 1, "dc1 has data of a datacenter that is linked to dc2, not to 1 nodes each of dc2, dc3"),
-        (2, 3, "dc1 has data of a cluster with 1 nodes, not 3"),
+        (3, 1, "dc1 contains data of a datacenter that is linked to dc2, but the options require dc2, dc3 with 1 nodes each"),
+        (2, 3, "dc1 contains data of a cluster with 1 nodes, not 3"),
     ],
 )
 def test_with_data_other_datacenters_are_refused(datacenters: int, nodes: int, message: str, tmp_path: Path) -> None:

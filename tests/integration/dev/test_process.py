@@ -1,4 +1,4 @@
-"""A child of the launcher: its conditions, its end, and that it never outlives the launcher."""
+"""Tests the launcher's child processes: their states, how they exit, and that they never outlive the launcher."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ def child(tmp_path: Path, program: str) -> Child:
 
 
 def state(pid: int) -> str:
-    """`R`, `S`, `T` … of /proc; "" when there is no such process."""
+    """Returns the state letter of a process from /proc, such as `R`, `S` or `T`, or "" if the process does not
+    exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
@@ -60,28 +61,28 @@ def test_a_paused_one_ends_when_it_is_asked_to(tmp_path: Path) -> None:
 def test_its_own_death_is_noticed_with_status_and_last_line(tmp_path: Path) -> None:
     made = child(tmp_path, "import sys; print('the disk is broken'); print(); sys.exit(74)")
     made.start()
-    until(made.poll, "its death")
+    until(made.poll, "the child's exit")
     assert made.condition is Condition.DIED
     assert (made.describe_end(), made.last_line()) == ("exit status 74", "the disk is broken")
-    assert not made.poll(), "said once"
+    assert not made.poll(), "an exit must be reported only once"
 
 
 def test_it_is_not_started_twice(tmp_path: Path) -> None:
     made = started(tmp_path)
-    with pytest.raises(ValueError, match="node1 runs already"):
+    with pytest.raises(ValueError, match="node1 is already running"):
         made.start()
     made.kill()
 
 
 LAUNCHER = """
 import pathlib, sys, time
-from rocinante.tools.bench.worker_pool import until
-from rocinante.tools.dev.process import Child
-made = Child("node1", ["-c", "import time; time.sleep(60)"], pathlib.Path(sys.argv[1]))
-made.start()
+from rocinante.tools.bench.worker_pool import wait_until
+from rocinante.tools.dev.process import ChildProcess
+child = ChildProcess("node1", ["-c", "import time; time.sleep(60)"], pathlib.Path(sys.argv[1]))
+child.start_node()
 if sys.argv[2] == "paused":
-    made.pause()
-print(made.pid, flush=True)
+    child.pause()
+print(child.pid, flush=True)
 time.sleep(60)
 """
 
@@ -107,4 +108,4 @@ def test_a_parent_that_died_before_the_start_is_noticed() -> None:
         text=True,
         check=False,
     )
-    assert (run.returncode, run.stdout, run.stderr) == (1, "", "the parent is gone\n")
+    assert (run.returncode, run.stdout, run.stderr) == (1, "", "the parent process has already exited\n")
