@@ -1,3 +1,5 @@
+"""Fixtures for the agent tests."""
+
 from __future__ import annotations
 
 from collections.abc import Iterator
@@ -12,7 +14,7 @@ from tests.support.local_node import LocalNode
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    """A flow table behind gRPC (one node, no Raft), and a client to look into it."""
+    """Serves a flow table over gRPC from a single node without Raft, and provides a client to inspect it."""
     with LocalNode() as node:
         server = GrpcServer(node, host="127.0.0.1", port=0)
         server.start()

@@ -11,7 +11,7 @@ from tests.unit.agents.sniffer.packets import ip_packet
 
 
 class Host:
-    """A host whose wall clock is set: `set_by_ms` changes, `passed_ms` goes on."""
+    """A fake host clock. `elapsed_ms` is the monotonic time, and changing `wall_offset_ms` steps the wall clock."""
 
     def __init__(self) -> None:
         self.passed_ms, self.set_by_ms = 50_000, 1_700_000_000_000
@@ -19,7 +19,7 @@ class Host:
 
 
 class Given:
-    """A capture whose packets come one at each read, and then what the test wants to happen."""
+    """A fake packet capture that performs one scripted step per read."""
 
     can_wait = False
 
@@ -29,7 +29,8 @@ class Given:
         self.tally = Tally()
 
     def read(self, sink: Sink, timeout_s: float) -> int:
-        """Takes the next step: a text is a packet, a number sets the clock by so many milliseconds."""
+        """Performs the next step: a string is delivered as a packet, and an integer steps the wall clock by that many
+        milliseconds."""
         self._host.passed_ms += 10
         step = next(self._steps, None)
         if isinstance(step, int):

@@ -1,4 +1,5 @@
-"""The live capture of interfaces that see the same packets: run in a network namespace by `test_interfaces.py`."""
+"""Tests of live capture on interfaces that see the same packets. `test_interfaces.py` runs them in a network
+namespace."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ SENT = 10
         ("link add br0 type veth peer name p1", ["br0", "p1"]),
         ("link add br0 type veth peer name p1", ["br0"]),
     ],
-    ids=["a bridge and its port", "both ends of a veth pair", "one interface"],
+    ids=["bridge and its port", "both ends of a veth pair", "one interface"],
 )
 def test_each_packet_counts_once(setup: str, interfaces: list[str]) -> None:
     names = {word for line in setup.splitlines() for word in line.split() if word in ("br0", "p0", "p1")}

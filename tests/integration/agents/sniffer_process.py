@@ -1,4 +1,4 @@
-"""`rocinante agent sniff` as a process, and the flow table that it writes to."""
+"""Test harness that runs `rocinante agent sniff` as a subprocess and inspects the flow table that it writes to."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ POLL_S = 0.02
 
 
 class Served(NamedTuple):
+    """A flow table served over gRPC, with a client that is connected to it."""
     node: LocalNode
     server: GrpcServer
     endpoint: str
@@ -31,14 +32,15 @@ class Served(NamedTuple):
         return sorted((entry.record for entry in self.client.flows.list()), key=lambda record: record.original)
 
     def texts(self) -> list[str]:
-        """`tcp a > b STATE packets/packets` of every flow."""
+        """Returns every flow formatted as `tcp a > b STATE packets/packets`."""
         return [describe(record) for record in self.flows()]
 
     def wait_for(self, reached: Callable[[list[str]], bool], timeout_s: float = WAIT_S) -> list[str]:
-        """Poll the table (nothing announces a write to another process) until it is as wanted."""
+        """Polls the table until `condition` holds for its formatted flows, because another process's writes trigger no
+        notification."""
         deadline = time.monotonic() + timeout_s
         while not reached(texts := self.texts()):
-            assert time.monotonic() < deadline, "the table is:\n  " + "\n  ".join(texts)
+            assert time.monotonic() < deadline, "timed out; the table contains:\n  " + "\n  ".join(texts)
             time.sleep(POLL_S)
         return texts
 
@@ -48,7 +50,7 @@ def describe(record: FlowRecord) -> str:
 
 
 class Sniff:
-    """One run. Its standard error is read all the time; `wait_line` waits for a line of it."""
+    """A running sniffer process. A background thread reads its standard error continuously."""
 
     def __init__(
         self, *arguments: str, stdin: int | IO[bytes] = subprocess.DEVNULL, prefix: Sequence[str] = ()
@@ -70,16 +72,17 @@ class Sniff:
         self._queue.put(None)
 
     def wait_line(self, part: str) -> str:
-        """The first line from here on that contains `part`."""
+        """Waits for the next line of standard error that contains `part`, and returns it."""
         while True:
             line = self._queue.get(timeout=WAIT_S)
-            assert line is not None, f"it ended without {part!r}:\n" + "\n".join(self.lines)
+            assert line is not None, f"the sniffer exited without printing {part!r}:\n" + "\n".join(self.lines)
             self.lines.append(line)
             if part in line:
                 return line
 
     def end(self, number: int | None = signal.SIGTERM) -> tuple[int, str, str]:
-        """Send a signal (or none) and wait: exit status, standard output, standard error."""
+        """Sends a signal, unless it is None, and waits for the process. Returns its exit status, standard output and
+        standard error."""
         if number is not None:
             self.process.send_signal(number)
         status = self.process.wait(WAIT_S)
@@ -106,6 +109,6 @@ class Sniff:
 def sniff(
     *arguments: str, stdin: int | IO[bytes] = subprocess.DEVNULL, prefix: Sequence[str] = ()
 ) -> tuple[int, str, str]:
-    """Run it to its end."""
+    """Runs the sniffer to completion and returns its exit status, standard output and standard error."""
     with Sniff(*arguments, stdin=stdin, prefix=prefix) as run:
         return run.end(None)

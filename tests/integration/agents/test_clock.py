@@ -1,4 +1,4 @@
-"""Clocks that are set back, or jump ahead and come back, while connections live."""
+"""Tests of the agents' clocks when the wall clock is set back, or jumps forward and back, while flows are active."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_the_host_s_clock_jumps_ahead_and_comes_back() -> None:
     before_ms = host.clock.now_ms()
     host.set_by_ms += HOUR_MS
     assert host.clock.now_ms() == before_ms
-    assert host.clock.cluster_ms() == before_ms + HOUR_MS, "a first correction after the start is believed"
+    assert host.clock.cluster_ms() == before_ms + HOUR_MS, "the first correction after startup is trusted"
     host.set_by_ms -= HOUR_MS
     assert host.clock.cluster_ms() == before_ms
 
@@ -47,7 +47,7 @@ def test_what_the_cluster_says_counts_more_than_the_host_s_clock() -> None:
     host.passed_ms += 10
     assert host.clock.cluster_ms() == now_ms - HOUR_MS + 10
     host.clock.heard(0)
-    assert host.clock.cluster_ms() == now_ms - HOUR_MS + 10, "a node that does not say it changes nothing"
+    assert host.clock.cluster_ms() == now_ms - HOUR_MS + 10, "a node that reports no time has no effect"
 
 
 @pytest.mark.parametrize(
@@ -55,9 +55,9 @@ def test_what_the_cluster_says_counts_more_than_the_host_s_clock() -> None:
     [
         pytest.param([1_000, 2_000, 1_900, 2_100], [1_000, 2_000, 2_000, 2_100], id="out of order"),
         pytest.param([9_000, 1_000, 1_500, 2_500], [9_000, 9_000, 9_500, 10_500], id="set back"),
-        pytest.param([1_000, 9_000, 1_500, 2_500], [1_000, 9_000, 9_000, 10_000], id="ahead for a moment"),
-        pytest.param([1_000, 9_000, 1_500, 9_500, 2_000], [1_000, 9_000, 9_000, 9_500, 9_500], id="two hosts' packets"),
-        pytest.param([9_000, 1_000, 1_500, 60_000], [9_000, 9_000, 9_500, 60_000], id="set back, then right"),
+        pytest.param([1_000, 9_000, 1_500, 2_500], [1_000, 9_000, 9_000, 10_000], id="temporary forward jump"),
+        pytest.param([1_000, 9_000, 1_500, 9_500, 2_000], [1_000, 9_000, 9_000, 9_500, 9_500], id="packets from two hosts"),
+        pytest.param([9_000, 1_000, 1_500, 60_000], [9_000, 9_000, 9_500, 60_000], id="set back, then corrected"),
     ],
 )
 def test_a_file_s_time(given: list[int], expected: list[int]) -> None:
@@ -67,7 +67,8 @@ def test_a_file_s_time(given: list[int], expected: list[int]) -> None:
 
 @pytest.mark.parametrize("jumps", [[-HOUR_MS], [HOUR_MS, -HOUR_MS], [-HOUR_MS, HOUR_MS]])
 def test_a_living_flow_goes_on_in_the_cluster(served: Served, jumps: list[int]) -> None:
-    """UDP without an answer, which has 30 seconds: the cluster must not end it, and its counters must move."""
+    """An unanswered UDP flow has a 30 s timeout. The cluster must not expire it, and its counters must keep
+    increasing."""
     packet = "udp 10.0.0.1:5000 > 10.0.0.2:5001 data=10"
     host = Host()
     host.set_by_ms = int(time.time() * 1_000) - host.passed_ms

@@ -1,4 +1,4 @@
-"""The HTTP server on an agent's control socket."""
+"""Tests of the HTTP server on an agent's control socket."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_a_long_answer_arrives_as_a_whole(tmp_path: Path) -> None:
 
     def client() -> None:
         assert ask(path, "GET", "/metrics", 10.0) == (200, LONG)
-        assert ask(path, "GET", "/else", 10.0) == (404, "there are: GET /metrics\n")
+        assert ask(path, "GET", "/else", 10.0) == (404, "not found; available endpoints: GET /metrics\n")
         with socket.socket(socket.AF_UNIX) as stranger:
             stranger.connect(str(path))
             stranger.sendall(b"hello\r\n\r\n")
@@ -53,7 +53,7 @@ def test_a_long_answer_arrives_as_a_whole(tmp_path: Path) -> None:
     ],
 )
 def test_an_address_without_its_port_is_refused(text: str, why: str) -> None:
-    """Without this the agent would listen on a port that nobody knows."""
+    """Without a port, the agent would listen on an unpredictable one."""
     with pytest.raises(AgentError) as error:
         address_of(text, "--listen")
     assert why in str(error.value)
@@ -66,6 +66,6 @@ def test_the_socket_may_be_named_before_the_verb(agent: str, verb: str) -> None:
     def asked(*words: str) -> str:
         return CliRunner().invoke(app, [agent, *words]).output
 
-    assert "no agent answers at /no/agent" in asked("--control", "/no/agent", verb)
-    assert "no agent answers at /this/one" in asked("--control", "/no/agent", verb, "--control", "/this/one")
-    assert f"no agent answers at /run/rocinante-{agent}/control" in asked(verb)
+    assert "cannot reach an agent at /no/agent" in asked("--control", "/no/agent", verb)
+    assert "cannot reach an agent at /this/one" in asked("--control", "/no/agent", verb, "--control", "/this/one")
+    assert f"cannot reach an agent at /run/rocinante-{agent}/control" in asked(verb)

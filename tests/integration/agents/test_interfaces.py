@@ -1,4 +1,4 @@
-"""One sniffer on interfaces that see the same packets."""
+"""Runs the tests for capturing on several interfaces that see the same packets, inside a network namespace."""
 
 from __future__ import annotations
 

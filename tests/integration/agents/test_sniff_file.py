@@ -1,4 +1,5 @@
-"""`rocinante agent sniff --pcap`: from a capture file to the flow table, and all that can be wrong with a file."""
+"""Tests of `rocinante agent sniff --pcap`: writing the flows of a capture file to the flow table, and handling invalid
+files."""
 
 from __future__ import annotations
 
@@ -40,7 +41,8 @@ LONG_AGO = 1_000_000_000.0
 
 @pytest.fixture
 def here(capsys: pytest.CaptureFixture[str]) -> Callable[..., tuple[int, str, str]]:
-    """The command in this process: exit status, standard output, standard error."""
+    """Returns a function that runs the sniffer in this process and returns its exit status, standard output and
+    standard error."""
 
     def run_here(*arguments: str) -> tuple[int, str, str]:
         status = command(["agent", "sniff", *arguments])
@@ -97,18 +99,19 @@ def test_zone_and_filter(tmp_path: Path, served: Served, here: Here) -> None:
 
 
 def test_flows_of_an_hour_are_all_written(tmp_path: Path, served: Served, here: Here) -> None:
-    """The file is read faster than it was made: a flow that ended long before the file's end is there as well."""
+    """The file is read faster than it was recorded, so a flow that ended long before the end of the file is also
+    written."""
     given = [(LONG_AGO + 60 * n, frame(f"udp 10.0.0.1:{3_000 + n} > 10.0.0.2:53 data=9")) for n in range(60)]
     assert here("--pcap", str(write_pcap(tmp_path / "a.pcap", given)), "-c", served.endpoint)[0] == 0
     assert len(served.flows()) == 60
 
 
 def test_more_flows_than_it_keeps_are_all_written(tmp_path: Path, served: Served, here: Here) -> None:
-    """The file waits for the cluster."""
+    """The sniffer pauses reading the file until the cluster catches up."""
     count, data = 30_000, bytearray(frame("udp 10.0.0.1:3000 > 10.0.0.2:53"))
     given = []
     for number in range(count):
-        data[26:30] = struct.pack(">I", 0x0A010000 + number)  # the source
+        data[26:30] = struct.pack(">I", 0x0A010000 + number)  # source address
         given.append((LONG_AGO + number / 100_000, bytes(data)))
     path = write_pcap(tmp_path / "a.pcap", given)
     _, output, _ = here("--pcap", str(path), "-c", served.endpoint, "--max-flows", "10000", "-o", "json")
@@ -117,7 +120,7 @@ def test_more_flows_than_it_keeps_are_all_written(tmp_path: Path, served: Served
 
 
 def test_standard_input_while_it_comes(served: Served, tmp_path: Path) -> None:
-    """With `tcpdump -U -w - | …` flows are written while the input goes on; SIGTERM ends it."""
+    """With `tcpdump -U -w - | …`, flows are written while the input is still open. SIGTERM stops the sniffer."""
     data = write_pcap(tmp_path / "a.pcap", frames()).read_bytes()
     reading, writing = os.pipe()
     with Sniff("--pcap", "-", "-c", served.endpoint, stdin=reading) as run:
@@ -166,16 +169,16 @@ def pcap_bytes(tmp_path: Path, link_type: int = 1) -> bytes:
 @pytest.mark.parametrize(
     ("damage", "message"),
     [
-        pytest.param(lambda data: b"", "at byte 0: truncated: magic number has 4 bytes, only 0 are there", id="empty"),
+        pytest.param(lambda data: b"", "at byte 0: truncated magic number: expected 4 bytes, got 0", id="empty"),
         pytest.param(lambda data: b"hello, no capture", "at byte 0: magic number 68656c6c: not a pcap", id="text"),
-        pytest.param(lambda data: data[:20], "at byte 0: truncated: file header has 24 bytes, only 20", id="header"),
-        pytest.param(lambda data: data[:-3], "truncated: packet has 168 bytes, only 165 are there", id="cut"),
-        pytest.param(lambda data: data[:30], "at byte 24: truncated: packet header has 16 bytes, only 6", id="begun"),
+        pytest.param(lambda data: data[:20], "at byte 0: truncated file header: expected 24 bytes, got 20", id="header"),
+        pytest.param(lambda data: data[:-3], "truncated packet: expected 168 bytes, got 165", id="truncated packet"),
+        pytest.param(lambda data: data[:30], "at byte 24: truncated packet header: expected 16 bytes, got 6", id="truncated packet header"),
         pytest.param(lambda data: data[:32] + b"\xff\xff\xff\x7f" + data[36:],
-                     "at byte 32: captured length 2147483647: at most 262144, after 0 packets", id="absurd length"),
+                     "at byte 32: captured length 2147483647 exceeds the limit of 262144, after 0 packets", id="excessive length"),
         pytest.param(lambda data: data[:20] + b"\x69\0\0\0" + data[24:],
-                     "link type 105 is not supported; supported are", id="wireless"),
-        pytest.param(lambda data: data[:4] + b"\x09\0" + data[6:], "at byte 4: version 9.4: only 2.x", id="version"),
+                     "link type 105 is not supported; supported types:", id="wireless"),
+        pytest.param(lambda data: data[:4] + b"\x09\0" + data[6:], "at byte 4: unsupported pcap version 9.4: expected 2.x", id="version"),
     ],
 )  # fmt: skip
 def test_bad_pcap(damage: object, message: str, tmp_path: Path, served: Served, here: Here) -> None:
@@ -192,12 +195,12 @@ def test_bad_pcap(damage: object, message: str, tmp_path: Path, served: Served, 
 @pytest.mark.parametrize(
     ("offset", "value", "message"),
     [
-        (8, b"\0\0\0\0", "at byte 8: byte-order magic is wrong"),
-        (12, b"\7\0", "at byte 12: pcapng version 7.0"),
-        (24, b"\0\0\0\0", "at byte 24: the block's length at its end differs"),
-        (32, b"\xff\xff\xff\xff", "at byte 32: block length 4294967295"),
-        (56, b"\1\0\0\0", "at byte 56: interface 1: the section describes 1"),
-        (68, b"\xff\0\0\0", "at byte 68: captured length 255: the block has 56 bytes for it"),
+        (8, b"\0\0\0\0", "at byte 8: invalid byte-order magic"),
+        (12, b"\7\0", "at byte 12: unsupported pcapng version 7.0"),
+        (24, b"\0\0\0\0", "at byte 24: the trailing block length does not match"),
+        (32, b"\xff\xff\xff\xff", "at byte 32: invalid block length 4294967295"),
+        (56, b"\1\0\0\0", "at byte 56: invalid interface ID 1: the section declares 1"),
+        (68, b"\xff\0\0\0", "at byte 68: captured length 255 exceeds the 56 bytes available in the block"),
     ],
 )
 def test_bad_pcapng(offset: int, value: bytes, message: str, tmp_path: Path, served: Served, here: Here) -> None:
@@ -222,9 +225,9 @@ def test_what_was_read_before_the_damage_is_written(tmp_path: Path, served: Serv
     [
         (["--pcap", "/nowhere/a.pcap"], "--pcap /nowhere/a.pcap: No such file or directory"),
         (["--pcap", "/"], "--pcap /: is a directory"),
-        ([], "give either --interface (once or more) or --pcap"),
-        (["-i", "lo", "--pcap", "-"], "give either --interface"),
-        (["-i", "lo", "--follow"], "--follow: only for --pcap"),
+        ([], "specify either --interface (one or more times) or --pcap"),
+        (["-i", "lo", "--pcap", "-"], "specify either --interface"),
+        (["-i", "lo", "--follow"], "--follow requires --pcap"),
         (
             ["--pcap", "-", "--filter", "tcp prot 80"],
             "--filter 'tcp prot 80': can't parse filter expression: syntax error",
@@ -244,18 +247,18 @@ def test_wrong_use(arguments: list[str], message: str, here: Here) -> None:
 
 
 def test_no_cluster_at_all(tmp_path: Path) -> None:
-    """Without a cluster the sniffer says so once, and ends with status 3 (not available now)."""
+    """The sniffer logs the failure once and exits with status 3 (unavailable)."""
     path = write_pcap(tmp_path / "a.pcap", frames())
     with Sniff("--pcap", str(path), "-c", f"127.0.0.1:{free_port()}", "--timeout", "0.3") as run:
-        run.wait_line("the cluster takes no flows now, the capture goes on")
+        run.wait_line("cannot write flows to the cluster (the capture continues)")
         status, _, errors = run.end(signal.SIGTERM)
     assert status == 3
-    assert errors.count("takes no flows now") == 1
-    assert "2 flows are not written" in errors.splitlines()[-1]
+    assert errors.count("cannot write flows to the cluster") == 1
+    assert "2 flows were not written" in errors.splitlines()[-1]
 
 
 def test_the_cluster_comes_back_and_gets_the_latest_state(tmp_path: Path, served: Served) -> None:
-    """While the cluster is away, only the states in between are lost."""
+    """Only the intermediate states are lost while the cluster is unavailable."""
     data = write_pcap(tmp_path / "a.pcap", frames()).read_bytes()
     cut = 24 + 16 + len(frame(LINES[0]))
     served.node.be_without_leader()
@@ -263,25 +266,25 @@ def test_the_cluster_comes_back_and_gets_the_latest_state(tmp_path: Path, served
     with Sniff("--pcap", "-", "-c", served.endpoint, "--timeout", "0.3", stdin=reading) as run:
         os.close(reading)
         os.write(writing, data[:cut])
-        run.wait_line("takes no flows now")
+        run.wait_line("cannot write flows to the cluster")
         os.write(writing, data[cut:])
         os.close(writing)
         served.node.be_normal()
-        run.wait_line("takes flows again after")
+        run.wait_line("flow writes to the cluster resumed after")
         status, _, errors = run.end(None)
     assert status == 0, errors
     assert served.texts() == FLOWS
 
 
 def test_nothing_but_a_file_is_needed_for_a_pipe_to_nowhere(served: Served) -> None:
-    """Standard input that was never a capture."""
+    """Standard input is closed before it has provided any capture data."""
     status, _, errors = sniff("--pcap", "-", "-c", served.endpoint, stdin=subprocess.DEVNULL)
     assert status == 1
     assert "--pcap standard input: at byte 0: truncated" in errors
 
 
 def packed_twice(pack: Callable[[bytes], bytes], data: bytes) -> bytes:
-    """Packed data in two parts, as from `cat a.gz b.gz`."""
+    """Compresses `data` as two concatenated streams, like `cat a.gz b.gz`."""
     return pack(data[:100]) + pack(data[100:])
 
 
@@ -300,9 +303,9 @@ def test_compressed(pack: Callable[[bytes], bytes], by: str, tmp_path: Path, ser
 @pytest.mark.parametrize(
     ("damage", "message"),
     [
-        pytest.param(lambda data: data[:-6], "the compressed data ends too early, after 7 packets", id="cut"),
-        pytest.param(lambda data: data[:-8] + bytes(8), "the compressed data is damaged: ", id="checksum"),
-        pytest.param(lambda _: b"\x04\x22\x4d\x18" + bytes(9), "is compressed by lz4", id="lz4"),
+        pytest.param(lambda data: data[:-6], "the compressed data is truncated, after 7 packets", id="truncated"),
+        pytest.param(lambda data: data[:-8] + bytes(8), "the compressed data is corrupt: ", id="checksum"),
+        pytest.param(lambda _: b"\x04\x22\x4d\x18" + bytes(9), "lz4 compression is not supported", id="lz4"),
         pytest.param(lambda _: gzip.compress(b"hello, no capture"), "magic number 68656c6c: not a pcap", id="text"),
     ],
 )
@@ -323,7 +326,8 @@ def block(order: str, kind: int, *parts: bytes) -> bytes:
 
 @pytest.mark.parametrize("order", "<>")
 def test_pcapng_of_all_kinds_of_blocks(order: str, tmp_path: Path, served: Served, here: Here) -> None:
-    """Simple packets have no time; an interface's name may be in any encoding; what one of them has may be no IP."""
+    """Simple packet blocks have no timestamp, an interface name may use any encoding, and an interface may have a
+    non-IP link type."""
     given = [data for _, data in frames()]
     section = block(order, 0x0A0D0D0A, struct.pack(order + "IHHq", 0x1A2B3C4D, 1, 0, -1))
     name = struct.pack(order + "HH", 2, 3) + b"B\xfcr\0" + bytes(4)
@@ -345,4 +349,4 @@ def test_pcapng_of_all_kinds_of_blocks(order: str, tmp_path: Path, served: Serve
     assert status == 0, errors
     assert served.texts() == FLOWS
     assert json.loads(output)["other"] == 1
-    assert errors.splitlines()[-1] == "neither TCP nor UDP: 1 link type 105"
+    assert errors.splitlines()[-1] == "ignored packets that are neither TCP nor UDP: 1 link type 105"

@@ -1,4 +1,4 @@
-"""Live capture on the loopback interface, with real connections. Needs CAP_NET_RAW."""
+"""Tests of live capture on the loopback interface with real connections. They require CAP_NET_RAW."""
 
 from __future__ import annotations
 
@@ -52,7 +52,8 @@ def test_a_tcp_connection_from_its_first_packet_to_its_last(served: Served, fami
         server.close()
         (text,) = served.wait_for(lambda texts: texts != [] and "TIME_WAIT" in texts[0])
     assert text.startswith(f"{name} TIME_WAIT ")
-    # Each packet is on the loopback interface twice, and counted once: SYN, ACK, data, ACK, FIN, ACK; some may be one.
+    # Each packet appears twice on the loopback interface but is counted once: SYN, ACK, data, ACK, FIN, ACK. Some of
+    # these may be combined.
     (record,) = served.flows()
     assert 5 <= record.packets_original <= 6
     assert 4 <= record.packets_reply <= 5
@@ -117,14 +118,14 @@ def test_what_is_left_out_does_not_leave_the_kernel() -> None:
 def test_no_such_interface() -> None:
     status, _, errors = sniff("-i", "nothing0")
     assert status == 1
-    assert "--interface nothing0: there is no such interface" in errors
+    assert "--interface nothing0: no such interface" in errors
 
 
 def test_without_the_capability_one_line_says_what_to_do() -> None:
     dropped = ("setpriv", "--bounding-set=-net_raw,-net_admin", "--inh-caps=-net_raw,-net_admin")
     if os.spawnlp(os.P_WAIT, dropped[0], *dropped, "true"):
-        pytest.skip("setpriv cannot drop capabilities here")
+        pytest.skip("setpriv cannot drop capabilities in this environment")
     status, _, errors = sniff("-i", "lo", prefix=dropped)
     assert status == 1
     assert len(errors.splitlines()) == 1
-    assert "capturing needs the capability CAP_NET_RAW: run it as root" in errors
+    assert "packet capture requires CAP_NET_RAW: run as root" in errors

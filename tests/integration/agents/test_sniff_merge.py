@@ -1,4 +1,5 @@
-"""A flow's facts in the cluster stay when a sniffer writes it: its client, backend, NAT, counters."""
+"""Tests that the sniffer preserves a stored flow's direction, backend, NAT fields and counters when it updates the
+flow."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState
 from tests.integration.agents.sniffer_process import Served
 from tests.unit.agents.sniffer.packets import frame, write_pcap
 
-# The server has the higher port: a sniffer that sees only the middle would take it for the client.
+# The server has the higher port, so a sniffer that starts midstream would mistake it for the client.
 CLIENT, SERVER = "10.0.0.1:1000", "10.0.0.2:40000"
 BEGINNING = [
     f"tcp {CLIENT} > {SERVER} S seq=1",
@@ -32,7 +33,7 @@ Sniffed = Callable[..., None]
 
 @pytest.fixture
 def sniffed(served: Served, tmp_path: Path) -> Sniffed:
-    """A sniffer that starts, sees these packets, which come now, and ends."""
+    """Returns a function that runs a new sniffer on the given packets, timestamped `ago_s` seconds before now."""
 
     def run(lines: list[str], *, ago_s: float = 0) -> None:
         began = time.time() - ago_s
@@ -62,7 +63,7 @@ def test_a_file_that_is_read_twice_counts_once(served: Served, sniffed: Sniffed)
 
 
 def balanced(**more: object) -> FlowRecord:
-    """The record of a load balancer, with facts that no packet shows."""
+    """Returns a load balancer's flow record, with fields that cannot be derived from packets."""
     original = FlowTuple.from_text("tcp", CLIENT, SERVER)
     record = FlowRecord(
         original,
@@ -111,8 +112,8 @@ TURNED = (6, bytes([10, 0, 0, 2]), 40_000, bytes([10, 0, 0, 1]), 1_000)
 
 
 def test_several_sniffers_see_the_same_flow() -> None:
-    """One sniffer sees the flow from its beginning, the other has just started. Counters in the cluster never fall, and
-    no packet counts twice."""
+    """One sniffer sees the flow from its start, and the other joins midstream. The cluster's counters never decrease,
+    and no packet is counted twice."""
     first, second = Flow(KEY, 0, guessed=False), Flow(TURNED, 1_000, guessed=True)
     for _ in range(100):
         first.count(Direction.ORIGINAL, 100)

@@ -1,5 +1,5 @@
-"""SIGHUP: a sniffer reads its files again and goes on; when its terminal has gone it ends as it should. It also goes on
-while the leader of its cluster is killed."""
+"""Tests that the sniffer reloads its configuration on SIGHUP, exits cleanly when its terminal closes, and keeps running
+when the cluster's leader is killed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LINES = ["udp 10.0.0.1:5000 > 10.0.0.2:53 data=9", "udp 10.0.0.1:5001 > 10.0.0.2
 
 @pytest.fixture
 def other() -> Iterator[Served]:
-    """Another cluster, which requires its token."""
+    """Serves a second cluster, which requires an access token."""
     with LocalNode() as node:
         server = GrpcServer(
             node, host="127.0.0.1", port=0, keyring=AccessKeyring(Tokens(TOKEN, (TOKEN,), anonymous=False))
@@ -62,15 +62,15 @@ def test_it_reads_the_cluster_file_and_the_token_again(tmp_path: Path, served: S
         os.write(writing, data[:cut])
         served.wait_for(lambda texts: len(texts) == 1)
         run.process.send_signal(signal.SIGHUP)
-        run.wait_line("as before")
+        run.wait_line("are unchanged")
         config.write_text("artifact: {cluster: {name: test, controllers: nonsense}}\n")
         run.process.send_signal(signal.SIGHUP)
-        run.wait_line("not read again, it goes on as before")
+        run.wait_line("reload failed, keeping the previous configuration")
         tokens.write_text(f"{TOKEN}\n")
         tokens.chmod(0o600)
         write_cluster(config, other, tokens)
         run.process.send_signal(signal.SIGHUP)
-        run.wait_line(f"read again: writes to {other.endpoint}")
+        run.wait_line(f"configuration reloaded: writing to {other.endpoint}")
         os.write(writing, data[cut:])
         other.wait_for(lambda texts: any(":5001" in text for text in texts))
         os.close(writing)

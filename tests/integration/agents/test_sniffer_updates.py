@@ -1,4 +1,4 @@
-"""The sniffer and a load balancer that write the same flow."""
+"""Tests of concurrent writes to the same flow by the sniffer and a load balancer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fixtures of the HAProxy agent's tests."""
+"""Fixtures for the HAProxy agent tests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def agent(cluster: MemoryCluster) -> Iterator[Agent]:
 
 @pytest.fixture
 def logged() -> Iterator[list[str]]:
-    """The lines that the agent logs."""
+    """Captures the HAProxy agent's log messages."""
     handler = Logged()
     logger = logging.getLogger("rocinante.agents.haproxy")
     logger.addHandler(handler)

@@ -1,4 +1,4 @@
-"""A cluster for the HAProxy agent that is a dict: quick, and as bad as a test wants it."""
+"""An in-memory cluster backend for the HAProxy agent, with fault injection."""
 
 from __future__ import annotations
 
@@ -17,8 +17,15 @@ Entries = dict[bytes, tuple[bytes, float]]
 
 
 class MemoryCluster:
-    """`refuses`: the error of every `put`; `loses`: the same, but the write is carried out; `holds`: while it is not
-    set, no `put` ends; `hides`: while it is set, no change is told."""
+    """A stick table backend that stores entries in a dict.
+
+    Tests inject faults through these attributes:
+
+    - `reject_error`: every `put` fails with this error.
+    - `lost_response_error`: every `put` is applied, but then fails with this error.
+    - `writes_enabled`: no `put` completes while this event is cleared.
+    - `watch_paused`: no change is delivered while this event is set.
+    """
 
     def __init__(self) -> None:
         self.tables: dict[tuple[StickTable, str], Entries] = {}
@@ -30,7 +37,7 @@ class MemoryCluster:
         self.cleared: dict[tuple[StickTable, str], dict[bytes, None]] = {}
         self.batches = 0
         self.left_ms: Sequence[int | None] | None = None
-        """The remaining lifetimes in the last batch."""
+        """Remaining TTLs of the entries in the last batch."""
         self._lock = threading.Lock()
         self._queues: list[SimpleQueue[Change | None]] = []
         self._threads: list[threading.Thread] = []
@@ -51,7 +58,7 @@ class MemoryCluster:
         if self.holds.wait(10):
             self._write(done, change)
         else:
-            done.set_exception(Unavailable("it took too long"))
+            done.set_exception(Unavailable("write timed out"))
 
     def _write(self, done: Future[None], change: Change) -> None:
         if self.refuses is not None:
@@ -72,7 +79,7 @@ class MemoryCluster:
             done.set_result(None)
 
     def write(self, table: StickTable, entries: dict[bytes, bytes | None], source: str = "") -> None:
-        """Writes as another agent would; None clears an entry."""
+        """Writes entries on behalf of another agent. A value of None clears the entry."""
         with self._lock:
             there = self.tables.setdefault((table, source), {})
             for key, data in entries.items():
@@ -88,7 +95,7 @@ class MemoryCluster:
                 self.tell(Change(EventKind.DELETE, table, source, gone))
 
     def clear_table(self, table: StickTable) -> None:
-        """All of it, for all load balancers."""
+        """Clears the entire table for all load balancers."""
         with self._lock:
             self.tables[table, ""].clear()
             self.cleared[table, ""] = {}
@@ -128,7 +135,7 @@ class MemoryCluster:
         self._queues = []
 
     def join(self) -> None:
-        """Waits until the threads that tell changes have ended."""
+        """Waits for the watch threads to exit."""
         for thread in self._threads:
             thread.join(10)
             assert not thread.is_alive()

@@ -1,4 +1,4 @@
-"""A HAProxy that says what a test wants, byte by byte."""
+"""A scriptable fake HAProxy peer that gives tests byte-level control of the peers protocol."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes
 from tests.integration.agents.haproxy.processes import ADDRESS, WAIT_S, Agent
 
 COUNTERS: Final = StickTable("t", KeyType.INT, 4, 60_000, (Column(TYPES[2]),))
-"""Keys are numbers, and each has a counter."""
+"""A table with integer keys and one counter per entry."""
 
 
 class Dialler:
-    """`number` is that of its process; `buffer_bytes`: so much the kernel takes for it. `called`: its name for the
-    agent."""
+    """A fake HAProxy that connects to the agent and sends the handshake.
+
+    `pid` is its process ID, `buffer_bytes` is the size of its socket receive buffer, and `agent_name` is the peer name
+    by which it addresses the agent."""
 
     def __init__(
         self,
@@ -65,19 +67,22 @@ class Dialler:
         self._connection.sendall(data)
 
     def welcomed(self) -> bool:
-        """Whether the agent takes it; False: it has closed the connection."""
+        """Reads the handshake response. Returns True if the agent accepted the peer, or False if it closed the
+        connection."""
         try:
             return self._connection.recv(4) == b"200\n"
         except ConnectionResetError:
             return False
 
     def meet(self, entries: dict[int, int] | None = None, first: int = 1) -> None:
-        """The agent does not know this HAProxy, and asks for its entries: it has none. The agent asks at once when
-        something is pushed. That does not count, unless the agent finds out that the HAProxy knows the tables."""
+        """Completes the full resync that the agent requests from an unknown HAProxy, without sending any entries in it.
+
+        A push makes the agent request the resync immediately. The agent discards that push unless it finds that the
+        HAProxy is synchronized with the cluster's tables."""
         self.push(entries or {0: 0}, first)
         while not self._was_asked:
             data = self._connection.recv(65_536)
-            assert data, "the agent has closed the connection"
+            assert data, "the agent closed the connection"
             self._events += self._receiver.feed(data)
             self._was_asked = Control(RESYNC) in self._events
         self._events.clear()
@@ -86,14 +91,14 @@ class Dialler:
         self._was_asked = False
 
     def push(self, entries: dict[int, int], first: int = 1, table: StickTable = COUNTERS) -> None:
-        """Key → counter, as updates from this number on."""
+        """Pushes `entries` (key to counter) as updates with consecutive IDs, starting at `first_id`."""
         made = define(7, table_bytes(table))
         for update, (key, counter) in enumerate(entries.items(), first):
             made += frame(Stick.UPDATE, update.to_bytes(4) + key.to_bytes(4) + bytes((counter,)))
         self.send(made)
 
     def next(self) -> Event | None:
-        """The next message, without heartbeats and requests for all entries; None: the agent has closed the
+        """Returns the next message, skipping heartbeats and resync requests, or None if the agent closed the
         connection."""
         while True:
             while self._events:
@@ -110,31 +115,31 @@ class Dialler:
             self._events += self._receiver.feed(data)
 
     def acknowledged(self) -> int:
-        """The update up to which the agent has everything, as it says next."""
+        """Waits for the next acknowledgement and returns its update ID."""
         while not isinstance(event := self.next(), Ack):
             assert event is not None
         assert event.table == 7
         return event.update
 
     def acknowledged_or_gone(self) -> int | None:
-        """As `acknowledged`; None: the agent has closed the connection."""
+        """Returns the update ID of the next acknowledgement, or None if the agent closed the connection."""
         while (event := self.next()) is not None:
             if isinstance(event, Ack):
                 return event.update
         return None
 
     def taught(self) -> dict[int, int]:
-        """Key → counter, as it is told next."""
+        """Waits for the next updates from the agent and returns them as a mapping from key to counter."""
         while not isinstance(event := self.next(), Pushed):
             assert event is not None
         return {int.from_bytes(key): data[0] for key, data in event.entries.items()}
 
     def asked(self) -> bool:
-        """Whether the agent has asked for its entries."""
+        """Returns whether the agent has requested a full resync."""
         return self.says_nothing() and self._was_asked
 
     def forget_question(self) -> None:
-        """Resets `asked`, so that it tells of the next question."""
+        """Resets `resync_requested` so that it detects the next request."""
         self._was_asked = False
 
     def says_nothing(self, for_s: float = 0.1) -> bool:
@@ -148,7 +153,7 @@ class Dialler:
 
 
 def connected(agent: Agent, name: str = "lb1", number: int = 1, called: str = "rocinante") -> Dialler:
-    """A HAProxy that the agent knows from now on."""
+    """Connects a fake HAProxy and completes the initial resync if its name is new to the agent."""
     dialler = Dialler(agent.port, name, number, called=called)
     assert dialler.welcomed()
     if name not in agent.met:

@@ -1,4 +1,4 @@
-"""Stock HAProxys on the loopback interface, the agent that they call, and servers that say their names."""
+"""Test harness that runs real HAProxy processes, the agent, and backend servers on the loopback interface."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ backend app
   stick on src
 {servers}
 """
-"""Clients stay with their server."""
+"""Configuration that pins each client to a server by source address."""
 LIMITED: Final = """
 frontend web
   bind {address}:{port}
@@ -64,15 +64,15 @@ frontend web
 backend everywhere
   stick-table type ip size 1m expire 5m store http_req_rate(60s),gpc0 peers cluster
 """.replace("{{name}}", "served")
-"""A client with more than 20 requests in a minute is refused, over all load balancers together."""
+"""Configuration that rejects a client with more than 20 requests per minute, summed across all load balancers."""
 
 
 wait_until = partial(polling.wait_until, timeout_s=WAIT_S, poll_s=POLL_S)
-"""The timeout is shorter than the agent's 30 s timers, so their expiry cannot make a test pass."""
+"""The timeout is shorter than the agent's 30 s timers, so that their expiry cannot make a test pass."""
 
 
 class Process:
-    """One HAProxy. Restarted it has the same ports, and has forgotten everything."""
+    """A HAProxy process. After a restart it uses the same ports and has empty tables."""
 
     def __init__(self, directory: Path, name: str, text: str) -> None:
         self.name = name
@@ -83,11 +83,11 @@ class Process:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, *wrapper: str) -> None:
-        """`wrapper`: a command that runs HAProxy."""
+        """Starts HAProxy, optionally through the `wrapper` command, and waits for its admin socket to respond."""
         with self._log.open("ab") as log:
             command = [*wrapper, "haproxy", "-db", "-f", str(self._config)]
             self._process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
-        wait_until(self._answers, f"{self.name} answers:\n{self._log.read_text()}")
+        wait_until(self._answers, f"{self.name} responds:\n{self._log.read_text()}")
 
     def stop(self) -> None:
         if self._process is not None:
@@ -104,7 +104,7 @@ class Process:
             return False
 
     def ask(self, command: str) -> str:
-        """The answer of its admin socket to a command."""
+        """Sends a command to the admin socket and returns the response."""
         with socket.socket(socket.AF_UNIX) as admin:
             admin.connect(str(self.socket))
             admin.sendall(command.encode() + b"\n")
@@ -112,7 +112,7 @@ class Process:
                 return answer.read().decode()
 
     def table(self, name: str) -> dict[str, dict[str, str]]:
-        """Key → its columns."""
+        """Returns the entries of a stick table as a mapping from key to columns."""
         found = {}
         for line in self.ask(f"show table {name}").splitlines():
             if " key=" in line:
@@ -122,7 +122,8 @@ class Process:
 
 
 class LoadBalancer(Process):
-    """`text`: the body of its configuration, with the fields `{address}`, `{port}` and `{servers}`."""
+    """A HAProxy that peers with the agent. `config` is the body of its configuration, with the placeholders
+    `{address}`, `{port}` and `{servers}`."""
 
     def __init__(self, directory: Path, name: str, agent: int, text: str, servers: Mapping[str, int]) -> None:
         self.port, peer = free_ports(2)
@@ -131,7 +132,7 @@ class LoadBalancer(Process):
         super().__init__(directory, name, peers + text.format(address=ADDRESS, port=self.port, servers=lines))
 
     def get(self, client: str = "127.0.0.1") -> tuple[int, str]:
-        """Sends a request from this loopback address; returns the status and the name of the server."""
+        """Sends a request from the loopback address `client` and returns the status and the server name."""
         connection = http.client.HTTPConnection(ADDRESS, self.port, timeout=WAIT_S, source_address=(client, 0))
         try:
             connection.request("GET", "/")
@@ -141,7 +142,7 @@ class LoadBalancer(Process):
             connection.close()
 
     def connected(self, client: str = "127.0.0.1") -> http.client.HTTPConnection:
-        """A connection that has got an answer, and stays open."""
+        """Opens a connection, completes one request on it, and returns it still open."""
         connection = http.client.HTTPConnection(ADDRESS, self.port, timeout=WAIT_S, source_address=(client, 0))
         connection.request("GET", "/")
         connection.getresponse().read()
@@ -149,14 +150,16 @@ class LoadBalancer(Process):
 
 
 def servers(directory: Path, count: int) -> tuple[Process, dict[str, int]]:
-    """One process that is all of them, and their ports."""
+    """Creates one HAProxy process that acts as `count` backend servers, each of which responds with its name. Returns
+    the process and the servers' ports."""
     ports = dict(zip([f"s{n}" for n in range(1, count + 1)], free_ports(count), strict=True))
     text = "".join(_SERVERS.format(name=name, address=ADDRESS, port=port) for name, port in ports.items())
     return Process(directory, "servers", text), ports
 
 
 class Agent:
-    """The agent in a thread of its own. `waits`: until it has the cluster's tables."""
+    """Runs the HAProxy agent in a thread. With `wait_ready`, entering the context blocks until the agent has loaded the
+    cluster's tables."""
 
     def __init__(
         self,
@@ -170,17 +173,17 @@ class Agent:
         control: Path | None = None,
         host: str = "",
     ) -> None:
-        """`host`: the place of its HAProxys; "": this host."""
+        """Creates the agent. `host` is the location of its HAProxy instances, and defaults to the local host."""
         self._waits = waits
         self.port = port or free_ports(1)[0]
         self.report = io.StringIO()
         self.next: Cluster | None = None
-        """A cluster that the agent is to use from now on."""
+        """Cluster backend that the agent switches to on its next poll."""
         self.met: set[str] = set()
-        """HAProxys that the agent has asked for their entries."""
+        """Names of the HAProxy instances from which the agent has requested a full resync."""
         options = Options(f"{ADDRESS}:{self.port}", name, sums or {}, control, wait_s=wait_s, host=host or this_host())
         self.reported: list[Health] = []
-        """The health reports for the cluster."""
+        """Health reports that the agent sent to the cluster."""
         self.agent = HaproxyAgent(cluster, options)
         self._frame = Frame(
             self.agent,
@@ -201,7 +204,7 @@ class Agent:
 
     def __enter__(self) -> Self:
         self._thread.start()
-        wait_until(self._answers, "the agent serves")
+        wait_until(self._answers, "the agent is serving")
         return self
 
     def _answers(self) -> bool:
@@ -221,7 +224,7 @@ class Agent:
 
 
 class Logged(logging.Handler):
-    """Lines of the agent."""
+    """A logging handler that collects the agent's messages."""
 
     def __init__(self) -> None:
         super().__init__()

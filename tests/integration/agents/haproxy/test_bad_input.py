@@ -1,4 +1,4 @@
-"""Strangers, broken frames and HAProxys that hang end their own connection, and disturb no other."""
+"""Tests that invalid handshakes, malformed frames and stalled peers affect only their own connection."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.integration.agents.haproxy.processes import Agent, wait_until
 @pytest.mark.parametrize(
     ("sent", "reason"),
     [
-        (b"\x0a\x82\xff\xff\xff\xff\xff\xff\x01", "more than 65536 bytes"),
-        (define(7, table_bytes(COUNTERS)) + bytes.fromhex("0a8005 00000001 7f"), "cut off"),
-        (b"\x01\x00", "protocol was broken"),
+        (b"\x0a\x82\xff\xff\xff\xff\xff\xff\x01", "frame exceeds the limit of 65536 bytes"),
+        (define(7, table_bytes(COUNTERS)) + bytes.fromhex("0a8005 00000001 7f"), "truncated update"),
+        (b"\x01\x00", "reported a protocol error"),
     ],
-    ids=["long", "cut", "error"],
+    ids=["oversized", "truncated", "error"],
 )
 def test_bad_input_ends_that_connection_alone(agent: Agent, logged: list[str], sent: bytes, reason: str) -> None:
     with connected(agent) as good, connected(agent, "lb2") as bad:
@@ -38,10 +38,10 @@ def test_a_table_that_cannot_be_is_left_out_and_named(agent: Agent, logged: list
         one.send(define(3, bad) + frame(Stick.UPDATE, bytes(9)) + b"\x0a\x99\x01\x00\x63\x01")
         one.push({1: 1})
         assert one.acknowledged() == 1
-        one.push({1: 2}, first=2, table=COUNTERS._replace(expire_ms=5_000))  # the same number, another definition
+        one.push({1: 2}, first=2, table=COUNTERS._replace(expire_ms=5_000))  # same table ID, different definition
         assert one.acknowledged() == 2
     assert len([line for line in logged if "is not UTF-8" in line]) == 1
-    assert len([line for line in logged if "unknown type 10/153" in line]) == 1
+    assert len([line for line in logged if "unknown class/type 10/153" in line]) == 1
 
 
 def test_tables_beyond_the_bound_are_left_out_and_named_and_the_others_go_on(
@@ -57,9 +57,9 @@ def test_tables_beyond_the_bound_are_left_out_and_named_and_the_others_go_on(
                 one.send(definition + frame(Stick.UPDATE, bytes(9)))
         one.push({1: 3}, first=3)
         assert one.acknowledged() == 3
-    assert [line.partition(": ")[2] for line in logged if "left out" in line] == [
-        "a table is left out: more8: it has 1 others",
-        "a table is left out: more9: it has 1 others",
+    assert [line.partition(": ")[2] for line in logged if "ignoring" in line] == [
+        "ignoring a table: more8: exceeds the limit of 1 tables per connection",
+        "ignoring a table: more9: exceeds the limit of 1 tables per connection",
     ]
 
 
@@ -67,7 +67,7 @@ def test_one_wrong_entry_is_left_out_alone(agent: Agent, cluster: MemoryCluster,
     with connected(agent) as one:
         cluster.write(COUNTERS, {b"\0\0\0\1": b"\x01", b"\0\0\0\2": b"\xf0", b"\0\0\0\3": b"\x03"})
         assert one.taught() == {1: 1, 3: 3}
-    assert len([line for line in logged if "do not fit its definition" in line]) == 1
+    assert len([line for line in logged if "do not match its definition" in line]) == 1
 
 
 @pytest.mark.parametrize(
@@ -104,10 +104,10 @@ def test_who_reads_no_more_is_let_go_and_holds_up_nobody(
         while found < 10_000:
             found += len(good.taught())
             good.send(HEARTBEAT)
-        wait_until(lambda: agent.figures.load_balancers == 1, "it is let go")
+        wait_until(lambda: agent.figures.load_balancers == 1, "the stalled peer is disconnected")
         good.push({1: 7})
         assert good.acknowledged() == 1
-    assert [line for line in logged if line.startswith("lb1 ") and "reads no more" in line]
+    assert [line for line in logged if line.startswith("lb1 ") and "peer stopped reading" in line]
 
 
 def test_a_name_cannot_steer_a_terminal(agent: Agent, logged: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""HAProxys, agents and real nodes, of which some are killed."""
+"""Tests of the HAProxy agent with real cluster nodes, including process failures."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def stack() -> Iterator[ExitStack]:
 
 @requires("haproxy")
 def test_four_load_balancers_in_two_datacenters(stack: ExitStack, tmp_path: Path) -> None:
-    """A client stays with its server wherever it comes in, and after all four were stopped at the same time."""
+    """A client keeps its server on all four load balancers, even after they were all stopped at the same time."""
     datacenters = stack.enter_context(Datacenters(tmp_path / "nodes", nodes=1))
     datacenters.start()
     datacenters.wait_links()
@@ -50,26 +50,26 @@ def test_four_load_balancers_in_two_datacenters(stack: ExitStack, tmp_path: Path
     for balancer in balancers:
         stack.callback(balancer.stop)
         balancer.start()
-    wait_until(lambda: all("last_status=ESTA" in each.ask("show peers") for each in balancers), "all have their agent")
+    wait_until(lambda: all("last_status=ESTA" in each.ask("show peers") for each in balancers), "all load balancers are connected to their agent")
     there = {client: balancer.get(client) for client, balancer in zip(CLIENTS, itertools.cycle(balancers))}
 
     def all_know() -> bool:
         return all(len(balancer.table("app")) == len(CLIENTS) for balancer in balancers)
 
-    wait_until(all_know, "all have learned all")
+    wait_until(all_know, "all load balancers have all entries")
     for balancer in balancers:
         assert {client: balancer.get(client) for client in CLIENTS} == there
     for balancer in balancers:
         balancer.stop()
     for balancer in balancers:
         balancer.start()
-    wait_until(all_know, "all have learned all again")
+    wait_until(all_know, "all load balancers have all entries after the restart")
     for balancer in balancers:
         assert {client: balancer.get(client) for client in reversed(CLIENTS)} == there
 
 
 class Process:
-    """The agent as people run it."""
+    """The agent, run as a subprocess through the CLI."""
 
     def __init__(self, directory: Path, cluster: Cluster) -> None:
         self.port = free_port()
@@ -77,7 +77,7 @@ class Process:
         self._command += ["agent", "haproxy", "--listen", f"{ADDRESS}:{self.port}", "--control", f"{directory}/control"]
         self.log = directory / "agent.log"
         self._met: set[int] = set()
-        """Agent processes that have asked the one HAProxy of these tests for its entries."""
+        """PIDs of the agent processes that have requested a full resync from the test's single fake HAProxy."""
         self.start()
 
     def start(self) -> None:
@@ -89,7 +89,7 @@ class Process:
         self.process.wait()
 
     def dial(self, name: str) -> Dialler:
-        """Connects a HAProxy as soon as the agent serves."""
+        """Connects a fake HAProxy as soon as the agent is serving."""
         while True:
             assert self.process.poll() is None, self.log.read_text()
             try:
@@ -106,7 +106,7 @@ class Process:
 
 
 def pushed(one: Dialler, safe: int, kill: Callable[[], None] | None, balancer: LoadBalancer) -> int:
-    """Push for a while, and kill something meanwhile; the last update that was said to be safe."""
+    """Pushes updates for 1.5 s, calls `kill` during that time, and returns the last acknowledged update ID."""
     killing = threading.Timer(0.3, kill or (lambda: None))
     killing.start()
     until = time.monotonic() + 1.5
@@ -122,7 +122,7 @@ def pushed(one: Dialler, safe: int, kill: Callable[[], None] | None, balancer: L
 
 
 def test_nothing_that_haproxy_was_told_is_safe_is_lost(stack: ExitStack, tmp_path: Path) -> None:
-    """The agent is killed while HAProxys push, then the leader."""
+    """Kills the agent and then the leader while HAProxy instances are pushing updates."""
     cluster = stack.enter_context(Cluster(tmp_path / "nodes"))
     cluster.start()
     cluster.wait_rules(NEWEST.number)
@@ -143,7 +143,7 @@ def test_nothing_that_haproxy_was_told_is_safe_is_lost(stack: ExitStack, tmp_pat
     found = {int.from_bytes(entry.key): entry.data[0] for entry in client.sticks.list(COUNTERS.name)}
     assert safe > 300
     used = set(balancer.table("app"))
-    wait_until(lambda: {entry.key_text for entry in client.sticks.list("app")} == used, "HAProxy has sent it again")
+    wait_until(lambda: {entry.key_text for entry in client.sticks.list("app")} == used, "HAProxy has resent its entries")
     assert found.items() >= {key: key % 200 for key in range(1, safe + 1)}.items()
     agent.process.send_signal(signal.SIGTERM)
     assert agent.process.wait(20) == 0
@@ -151,7 +151,7 @@ def test_nothing_that_haproxy_was_told_is_safe_is_lost(stack: ExitStack, tmp_pat
 
 
 def test_the_connection_to_the_cluster_is_exchanged_under_load(stack: ExitStack, tmp_path: Path) -> None:
-    """A SIGHUP, which reads the access token again, exchanges the connection like this."""
+    """SIGHUP reloads the access token and replaces the connection in the same way."""
     cluster = stack.enter_context(Cluster(tmp_path / "nodes", nodes=1))
     cluster.start()
     agent = stack.enter_context(Agent(ClientCluster(Client(cluster.endpoints()), WRITE_S)))
@@ -162,7 +162,7 @@ def test_the_connection_to_the_cluster_is_exchanged_under_load(stack: ExitStack,
         one.push(dict.fromkeys(range(first, first + 50), 1), first)
         if first % 1_000 == 1:
             agent.next = ClientCluster(Client(cluster.endpoints()), WRITE_S)
-            wait_until(lambda: agent.next is None, "it is taken")
+            wait_until(lambda: agent.next is None, "the agent switched to the new connection")
     while one.acknowledged() != 4_050 - 50:
         pass
     assert agent.figures.ready

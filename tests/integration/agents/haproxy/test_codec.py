@@ -1,5 +1,5 @@
-"""The peers protocol, by vectors from the wire, and by what any HAProxy might send. The translation of the cluster
-client's changes into those of the agent."""
+"""Tests of the peers protocol codec with captured and generated messages, and of the conversion from the cluster
+client's changes to the agent's."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def _item(column: Column) -> st.SearchStrategy[int | str | Rate]:
 
 @given(st.data())
 def test_what_one_is_taught_another_would_push(data: st.DataObject) -> None:
-    """This holds for any table, and for any cuts between the bytes that arrive."""
+    """The round trip works for any table and any fragmentation of the byte stream."""
     table = data.draw(tables())
     there = data.draw(entries(table))
     copy = TableCopy(table)
@@ -164,7 +164,7 @@ def test_any_bytes_give_events_or_a_reason(noise: bytes, data: st.DataObject) ->
 
 
 def test_names_of_servers_go_round() -> None:
-    """A connection has room for 128 of them."""
+    """A connection caches at most 128 server names."""
     table = StickTable("t", KeyType.IPV4, 4, 1000, (Column(TYPES[0]), Column(TYPES[19])))
     layout, told, heard = layout_of(table), Told(), Heard()
     for turn in range(3):
@@ -181,7 +181,7 @@ def test_data_of_unknown_types_is_left_out_and_named_once() -> None:
     newer = known[:bits] + varint(1 << 1 | 1 << 40) + known[bits + 1 :]
     receiver = Receiver()
     sent = frame(Stick.DEFINE, b"\x01" + newer) + frame(Stick.UPDATE, bytes.fromhex("00000001 7f000001 05 f001"))
-    _, pushed, again = receiver.feed(sent * 2)  # the second definition is that of before
+    _, pushed, again = receiver.feed(sent * 2)  # the second definition repeats the first
     assert isinstance(pushed, Pushed)
     assert pushed.entries == {bytes((127, 0, 0, 1)): b"\x05"}
     assert again == pushed
@@ -192,12 +192,12 @@ def test_data_of_unknown_types_is_left_out_and_named_once() -> None:
 @pytest.mark.parametrize(
     ("sent", "reason"),
     [
-        (b"\x0a\x82\xff\xff\xff\xff\xff\xff\x01", "more than"),
-        (b"\x0a\x82\xff\xff\xff\x01", "a frame of"),
-        (b"\x01\x00", "protocol was broken"),
-        (DEFINE + bytes.fromhex("0a8005 00000001 7f"), "cut off"),
-        (DEFINE + bytes.fromhex("0a800a 00000001 7f000001 01 01"), "cut off"),
-        (DEFINE + UPDATE[:-3] + b"\x09s1", "cut off"),
+        (b"\x0a\x82\xff\xff\xff\xff\xff\xff\x01", "frame exceeds the limit"),
+        (b"\x0a\x82\xff\xff\xff\x01", "frame of"),
+        (b"\x01\x00", "reported a protocol error"),
+        (DEFINE + bytes.fromhex("0a8005 00000001 7f"), "truncated update"),
+        (DEFINE + bytes.fromhex("0a800a 00000001 7f000001 01 01"), "is truncated"),
+        (DEFINE + UPDATE[:-3] + b"\x09s1", "is truncated"),
     ],
     ids=["endless", "long", "error", "key", "data", "name"],
 )
@@ -207,7 +207,7 @@ def test_what_cannot_be_ends_with_a_reason(sent: bytes, reason: str) -> None:
 
 
 def test_who_only_writes_leaves_nothing_behind() -> None:
-    """A HAProxy is not taught its own entries, so it never acknowledges them: the agent must not keep them for it."""
+    """A HAProxy is not sent its own entries and so never acknowledges them. The agent must not retain them for it."""
     table = StickTable("t", KeyType.INT, 4, 60_000, (Column(TYPES[2]),))
     peer, copy = Peer("lb1", "1"), TableCopy(table)
     teacher = Teacher(peer, timed=True)
@@ -227,7 +227,7 @@ def test_who_only_writes_leaves_nothing_behind() -> None:
 
 @pytest.mark.parametrize("number", [0, 240, 2**60, 2**64 - 1])
 def test_a_number_has_64_bits_at_most(number: int) -> None:
-    """Sums and ages are computed from accepted numbers later on, so they must be readable."""
+    """Accepted integers are later used to compute sums and ages, so they must be decodable."""
     layout = layout_of(StickTable("web", KeyType.IPV4, 4, 0, (Column(TYPES[13]),)))
     layout.check(varint(number))
     for more in (b"\xff" * 9 + b"\x0e", b"\xf0" + b"\xfe" * 8 + b"\x0e", b"\xff" * 9 + b"\x7f"):
@@ -239,7 +239,7 @@ ENDLESS = COUNTERS._replace(expire_ms=0)
 
 
 class Watch:
-    """Gives these, and nothing more."""
+    """A fake watch that yields the given changes and then blocks until it is closed."""
 
     def __init__(self, *changes: StickChange) -> None:
         self._changes, self._closed = changes, threading.Event()
@@ -255,7 +255,7 @@ class Watch:
 def test_the_time_that_is_left_says_how_old_an_entry_is(table: StickTable, lives_ms: int, *, as_batch: bool) -> None:
     entries = tuple(
         StickEntry(bytes((0, 0, 0, number)), b"\1", left_ms)
-        for number, left_ms in enumerate((lives_ms, lives_ms - 25_000, None))  # None: a program that gave no time
+        for number, left_ms in enumerate((lives_ms, lives_ms - 25_000, None))  # None: the writer did not specify a TTL
     )
     change = StickChange(EventKind.PUT, 1, table, entries=entries)
     if as_batch:
@@ -266,13 +266,13 @@ def test_the_time_that_is_left_says_how_old_an_entry_is(table: StickTable, lives
     heard: SimpleQueue[Change] = SimpleQueue()
     cluster.follow(heard.put)
     try:
-        assert heard.get(timeout=WAIT_S).ages_ms == [0, 25_000, 0], "the counts of rate limits are left out"
+        assert heard.get(timeout=WAIT_S).ages_ms == [0, 25_000, 0], "rate limit counters are skipped"
     finally:
         cluster.close()
 
 
 def test_each_clear_in_a_snapshot_keeps_its_stamp() -> None:
-    """The agent needs the stamp to know which clears it has heard of."""
+    """The agent needs the stamp to determine which clears it has already seen."""
     keys = [bytes((0, 0, 0, number)) for number in range(3)]
     stamps, left_ms = np.array([5, 7, 5], np.uint64), np.full(3, AS_TABLE, np.uint32)
     lengths, gone = np.full(3, 4, np.uint16), np.full(3, GONE, np.uint16)

@@ -1,4 +1,4 @@
-"""Stock HAProxys share their stick tables through the agent."""
+"""Tests in which real HAProxy processes share stick tables through the agent."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ def test_an_address_above_a_rate_over_all_load_balancers_is_refused_by_each(stac
     agent = stack.enter_context(Agent(MemoryCluster(), sums={"web": "everywhere"}))
     balancers = [LoadBalancer(tmp_path, f"lb{n}", agent.port, LIMITED, {}) for n in range(3)]
     started(stack, *balancers)
-    wait_until(lambda: agent.figures.load_balancers == 3, "all are connected")
+    wait_until(lambda: agent.figures.load_balancers == 3, "all load balancers are connected")
     greedy, modest = "127.0.2.1", "127.0.2.2"
-    for balancer in balancers:  # 20 are allowed, and the sum may go round between any two
+    for balancer in balancers:  # the limit is 20, and the sum may propagate between any two requests
         assert [balancer.get(greedy)[0] for _ in range(7)] == [200] * 7
         assert balancer.get(modest) == (200, "served")
 
@@ -48,18 +48,18 @@ def test_an_address_above_a_rate_over_all_load_balancers_is_refused_by_each(stac
         return {client: columns["http_req_rate(60000)"] for client, columns in balancer.table(table).items()}
 
     sums = {greedy: "21", modest: "3"}
-    wait_until(lambda: all(rates(each, "everywhere") == sums for each in balancers), "all know the sums")
+    wait_until(lambda: all(rates(each, "everywhere") == sums for each in balancers), "all load balancers have the sums")
     for balancer in balancers:
-        assert rates(balancer, "web") == {greedy: "7", modest: "1"}  # each counts for itself
+        assert rates(balancer, "web") == {greedy: "7", modest: "1"}  # the source table holds only local counts
     assert [balancer.get(greedy)[0] for balancer in balancers] == [429] * 3
     assert [balancer.get(modest)[0] for balancer in balancers] == [200] * 3
 
 
 def test_containers_with_same_name_and_pid_share_entries(stack: ExitStack, tmp_path: Path) -> None:
-    """Both use the host's network, and each has its own agent."""
+    """Both containers use the host network, and each has its own agent."""
     container = ("unshare", "--map-root-user", "--pid", "--fork", "--kill-child")
     if subprocess.run([*container, "true"], check=False, capture_output=True).returncode:
-        pytest.skip("this user may not create PID namespaces")
+        pytest.skip("the current user cannot create PID namespaces")
     text = """
 frontend web
   bind {address}:{port}
@@ -75,17 +75,17 @@ frontend web
         balancer.start(*container)
         assert "\nPid: 1\n" in balancer.ask("show info")
         balancers.append(balancer)
-    wait_until(lambda: all("last_status=ESTA" in each.ask("show peers") for each in balancers), "both are connected")
+    wait_until(lambda: all("last_status=ESTA" in each.ask("show peers") for each in balancers), "both load balancers are connected")
     clients = [f"127.0.1.{n}" for n in range(1, 21)]
     for number, client in enumerate(clients):
         balancers[number % 2].get(client)
-    wait_until(lambda: all(each.table("web").keys() == set(clients) for each in balancers), "both have all entries")
+    wait_until(lambda: all(each.table("web").keys() == set(clients) for each in balancers), "both load balancers have all entries")
 
 
 def test_agent_without_haproxy_is_reported_but_lets_haproxy_start(
     stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """HAProxy runs with the manual's configuration, on a host with another name."""
+    """HAProxy uses the configuration from the manual, on a host with a different name."""
     agent = stack.enter_context(Agent(MemoryCluster(), control=tmp_path / "control"))
     assert agent.figures.reported_health().ready, "within the grace period"
     monkeypatch.setattr(bounds, "DISCONNECTED_S", 0.3)
@@ -118,12 +118,12 @@ peers cluster
   table web type ip size 1k
 """
     started(stack, Process(tmp_path, "lb1", text))
-    wait_until(lambda: any("uses TLS" in line and "remove `ssl`" in line for line in logged), "the warning")
+    wait_until(lambda: any("uses TLS" in line and "remove `ssl`" in line for line in logged), "the TLS warning is logged")
 
 
 @contextmanager
 def busy(balancer: LoadBalancer) -> Iterator[None]:
-    """It always has something to tell."""
+    """Sends requests in the background so that the load balancer always has updates to push."""
     ended = threading.Event()
 
     def ask() -> None:
@@ -146,19 +146,19 @@ def test_open_connections_are_summed_and_a_restart_closes_them(
     agent = stack.enter_context(Agent(MemoryCluster(), sums={"web": "everywhere"}))
     one, two = (LoadBalancer(tmp_path, name, agent.port, LIMITED, {}) for name in ("lb1", "lb2"))
     started(stack, one, two)
-    wait_until(lambda: agent.figures.load_balancers == 2, "both are connected")
+    wait_until(lambda: agent.figures.load_balancers == 2, "both load balancers are connected")
 
     def connections() -> set[str]:
         return {each.table("everywhere").get("127.0.0.1", {}).get("gpc0", "0") for each in (one, two)}
 
     held = [one.connected(), one.connected(), two.connected()]
-    wait_until(lambda: connections() == {"3"}, "both know of all three")
+    wait_until(lambda: connections() == {"3"}, "both load balancers count three connections")
     held[0].close()
-    wait_until(lambda: connections() == {"2"}, "one is closed")
+    wait_until(lambda: connections() == {"2"}, "one connection is closed")
     one.stop()
     one.start()
     with load(one):
-        wait_until(lambda: connections() == {"1"}, "the restarted one has none")
+        wait_until(lambda: connections() == {"1"}, "the restarted load balancer counts no connections")
     for each in held:
         each.close()
 
@@ -190,7 +190,7 @@ def test_every_key_and_every_type_of_data_arrives(stack: ExitStack, tmp_path: Pa
     agent = stack.enter_context(Agent(MemoryCluster()))
     one, two = (LoadBalancer(tmp_path, name, agent.port, text, {}) for name in ("lb1", "lb2"))
     started(stack, one, two)
-    wait_until(lambda: agent.figures.load_balancers == 2, "both are connected")
+    wait_until(lambda: agent.figures.load_balancers == 2, "both load balancers are connected")
     columns = re.sub(r"\([^)]*\)", "", STORE).split(",")
     values = " ".join(f"data.{column} {10 ** (at % 9) + at}" for at, column in enumerate(columns))
     for name, kind in tables.items():
@@ -203,7 +203,7 @@ def test_every_key_and_every_type_of_data_arrives(stack: ExitStack, tmp_path: Pa
             del entry["exp"]
         return found[0] == found[1] and all(found[0])
 
-    wait_until(same, "both have the same")
+    wait_until(same, "both load balancers have the same entries")
     assert two.table("arrays")["127.0.0.1"]["gpt1"] == "70000"
 
 
@@ -220,7 +220,7 @@ peers two
 
 
 def test_tables_of_two_peers_sections_with_one_name_are_one(stack: ExitStack, tmp_path: Path) -> None:
-    """HAProxy does not send the name of the section. The manual says so."""
+    """HAProxy does not send the section name. The manual documents this limitation."""
     cluster = MemoryCluster()
     agent = stack.enter_context(Agent(cluster))
     balancers = []
@@ -229,8 +229,8 @@ def test_tables_of_two_peers_sections_with_one_name_are_one(stack: ExitStack, tm
         text = SECTIONS.format(name=name, first=first, second=second, agent=agent.port)
         balancers.append(Process(tmp_path, name, text))
     started(stack, *balancers)
-    wait_until(lambda: agent.figures.load_balancers == 4, "each section is connected")
+    wait_until(lambda: agent.figures.load_balancers == 4, "every peers section is connected")
     one, two = balancers
     assert not one.ask("set table one/bans key 192.0.2.1 data.gpc0 5").strip()
-    wait_until(lambda: "192.0.2.1" in two.table("two/bans"), "the other section has it, too")
+    wait_until(lambda: "192.0.2.1" in two.table("two/bans"), "the entry reaches the other section")
     assert {table.name for table, _ in cluster.tables} == {"/bans"}

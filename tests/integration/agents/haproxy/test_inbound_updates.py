@@ -1,4 +1,4 @@
-"""Updates that a HAProxy pushes reach the cluster, and are acknowledged once it has them."""
+"""Tests that updates pushed by HAProxy are written to the cluster and acknowledged only after they are committed."""
 
 from __future__ import annotations
 
@@ -18,35 +18,36 @@ from tests.integration.agents.haproxy.processes import WAIT_S, Agent, wait_until
 
 
 def test_a_new_process_is_not_acknowledged_the_updates_of_the_last_one(agent: Agent, cluster: MemoryCluster) -> None:
-    """In a container both have the same name and number. Otherwise the new one would take its own updates for safe."""
+    """In a container, both processes have the same name and PID. A stale ack would make the new process treat its own
+    updates as committed."""
     with connected(agent) as last:
         cluster.holds.clear()
         last.push({1: 10}, first=34)
-        wait_until(lambda: agent.figures.waiting == 1, "it is on its way to the cluster")
-    wait_until(lambda: agent.figures.load_balancers == 0, "it has gone")
+        wait_until(lambda: agent.figures.waiting == 1, "the write is in flight")
+    wait_until(lambda: agent.figures.load_balancers == 0, "the peer disconnected")
     with connected(agent) as new:
         new.send(RESYNC)
         new.push({2: 20})
-        wait_until(lambda: agent.figures.waiting == 2, "both wait")
+        wait_until(lambda: agent.figures.waiting == 2, "both updates are pending")
         cluster.holds.set()
         assert new.acknowledged() == 1
     assert {key[3]: data for key, (data, _) in cluster.tables[COUNTERS, ""].items()} == {1: b"\x0a", 2: b"\x14"}
 
 
-@pytest.mark.parametrize("is_told_first", [True, False], ids=["told before the answer is lost", "told later"])
+@pytest.mark.parametrize("is_told_first", [True, False], ids=["change arrives before the error", "change arrives after the error"])
 def test_a_batch_whose_answer_was_lost_overwrites_nothing(
     agent: Agent, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, is_told_first: bool
 ) -> None:
-    """The cluster has applied the batch and tells its changes; then another writer has changed the entry."""
+    """The cluster applied the batch and publishes its changes, and then another writer modifies the entry."""
     monkeypatch.setattr(bounds, "RETRY_S", 0.5)
-    cluster.loses = OutcomeUnknown("a leader died")
+    cluster.loses = OutcomeUnknown("the leader failed")
     if not is_told_first:
         cluster.hides.set()
     with connected(agent) as one:
         one.push({1: 10})
-        wait_until(lambda: cluster.batches == 1, "it is written")
+        wait_until(lambda: cluster.batches == 1, "the batch is applied")
         if not is_told_first:
-            wait_until(lambda: agent.figures.failures == 1, "the answer is lost")
+            wait_until(lambda: agent.figures.failures == 1, "the write fails")
             cluster.hides.clear()
         cluster.write(COUNTERS, {b"\0\0\0\1": b"\x14"})
         cluster.loses = None
@@ -61,12 +62,12 @@ def test_a_cluster_that_refuses_at_once_is_asked_again_only_after_a_while(
 ) -> None:
     monkeypatch.setattr(bounds, "RETRY_S", WAIT_S)
     monkeypatch.setattr("rocinante.agents.haproxy.bounds.FINAL_FLUSH_S", 0.0)
-    cluster.refuses = PermissionDenied("not for you")
+    cluster.refuses = PermissionDenied("access denied")
     with Agent(cluster) as agent, connected(agent) as one:
 
         def push(number: int) -> None:
             one.push({number: 1}, first=number)
-            wait_until(lambda: agent.figures.waiting == number, "it is here")
+            wait_until(lambda: agent.figures.waiting == number, "the update is pending")
 
         for number in range(1, 51):
             push(number)
@@ -79,7 +80,7 @@ def test_an_entry_that_the_cluster_never_takes_holds_up_no_other(
     put = cluster.put
 
     def picky(batch: Batch) -> Future[None]:
-        cluster.refuses = InvalidArgument("key", "is not wanted") if b"\0\0\0\7" in batch.keys else None
+        cluster.refuses = InvalidArgument("key", "is not allowed") if b"\0\0\0\7" in batch.keys else None
         return put(batch)
 
     monkeypatch.setattr(cluster, "put", picky)
@@ -88,14 +89,14 @@ def test_an_entry_that_the_cluster_never_takes_holds_up_no_other(
         assert one.acknowledged() == 10
     assert len(cluster.tables[COUNTERS, ""]) == 9
     assert agent.figures.refused == 1
-    assert any("is not wanted" in line for line in logged)
+    assert any("is not allowed" in line for line in logged)
 
 
 @pytest.mark.parametrize("rests_s", [600.0, 0.0])
 def test_a_table_that_the_cluster_has_no_room_for_holds_up_no_other(
     agent: Agent, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, logged: list[str], rests_s: float
 ) -> None:
-    """It is left out, and offered again after a rest."""
+    """The agent skips the table and retries it after a delay."""
     monkeypatch.setattr(bounds, "FULL_S", rests_s)
     surplus = COUNTERS._replace(name="surplus")
     put, refusals = cluster.put, list[Batch]()
@@ -105,7 +106,7 @@ def test_a_table_that_the_cluster_has_no_room_for_holds_up_no_other(
             return put(batch)
         refusals.append(batch)
         refused: Future[None] = Future()
-        refused.set_exception(ResourceExhausted("table: there are 1000 already"))
+        refused.set_exception(ResourceExhausted("table: the limit of 1000 is reached"))
         return refused
 
     monkeypatch.setattr(cluster, "put", full)
@@ -117,14 +118,14 @@ def test_a_table_that_the_cluster_has_no_room_for_holds_up_no_other(
             one.push({1: update}, first=update)
             assert two.acknowledged() == one.acknowledged() == update
     assert len(refusals) == (1 if rests_s else 5)
-    assert len([line for line in logged if "no room for surplus" in line]) == 1
+    assert len([line for line in logged if "table surplus is not shared: the cluster's stick table quota" in line]) == 1
 
 
 def test_what_waits_for_the_cluster_is_bounded(
     agent: Agent, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bounds, "WAITING_ENTRIES_MAX", 1_000)
-    cluster.refuses = Unavailable("nobody there")
+    cluster.refuses = Unavailable("no node is reachable")
     with connected(agent) as one:
 
         def push() -> None:
@@ -133,7 +134,7 @@ def test_what_waits_for_the_cluster_is_bounded(
 
         pushing = threading.Thread(target=push)
         pushing.start()
-        wait_until(lambda: agent.figures.waiting > 1_000, "it reads no more")
+        wait_until(lambda: agent.figures.waiting > 1_000, "the agent stops reading")
         most = 1_000 + READ_BYTES // 15
         assert one.says_nothing(0.5)
         assert agent.figures.waiting <= most

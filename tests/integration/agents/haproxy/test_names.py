@@ -1,4 +1,4 @@
-"""The names by which HAProxys and agents call each other."""
+"""Tests of peer names: mismatches, duplicates, and how agents identify a HAProxy."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def test_two_load_balancers_of_one_name_are_named(
 ) -> None:
     monkeypatch.setattr(bounds, "NAMESAKES_S", 0.1)
     with connected(agent, number=1), connected(agent, number=2):
-        wait_until(lambda: any("call themselves lb1" in line for line in logged), "it is said")
+        wait_until(lambda: any("use the name lb1" in line for line in logged), "the duplicate name is logged")
 
 
 @pytest.mark.parametrize("other_host", ["one+", "two+"], ids=["same_host", "other_host"])
 def test_two_of_one_name_are_named_where_each_has_its_own_agent(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, logged: list[str], other_host: str
 ) -> None:
-    """In containers their processes have the same number, too. Shared tables are not affected."""
+    """In containers, the processes also have the same PID. Shared tables are not affected."""
     monkeypatch.setattr(bounds, "NAMESAKES_S", 0.1)
     counted = COUNTERS._replace(name="counted")
     sums = {"counted": "everywhere"}
@@ -50,13 +50,13 @@ def test_two_of_one_name_are_named_where_each_has_its_own_agent(
 
         def named() -> bool:
             one.push({1: 1}, table=counted)
-            return any("call themselves lb1" in line for line in logged)
+            return any("use the name lb1" in line for line in logged)
 
-        wait_until(named, "it is said")
+        wait_until(named, "the duplicate name is logged")
 
 
 def test_a_haproxy_gets_its_own_state_from_neither_of_its_two_agents(cluster: MemoryCluster) -> None:
-    """It counts on meanwhile, so that this state would take counts away."""
+    """HAProxy keeps counting, so an echo of its earlier state would lose counts."""
     with (
         Agent(cluster) as here,
         Agent(cluster) as there,
@@ -74,7 +74,7 @@ def test_a_haproxy_gets_its_own_state_from_neither_of_its_two_agents(cluster: Me
 def test_namesakes_with_different_agent_names_are_reported(
     cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, logged: list[str]
 ) -> None:
-    """They look like one HAProxy with two agents, except that each pushes to one agent only."""
+    """The two peers look like one HAProxy with two agents, except that each pushes to only one agent."""
     with (
         Agent(cluster) as here,
         Agent(cluster) as there,
@@ -89,7 +89,7 @@ def test_namesakes_with_different_agent_names_are_reported(
         assert not logged
         monkeypatch.setattr(bounds, "NAMESAKES_S", 0.1)
         one.push({2: 10})
-        wait_until(lambda: any("lb1 and have the same process id" in line for line in logged), "the warning")
+        wait_until(lambda: any("lb1 and have the same process ID" in line for line in logged), "the duplicate name is logged")
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_an_agent_starts_where_it_may_not_ask_for_the_hosts_addresses(monkeypatc
 
 
 def test_one_haproxy_with_two_peers_sections_has_two_connections(agent: Agent, logged: list[str]) -> None:
-    """Each numbers its tables and updates by itself."""
+    """Each connection has its own table IDs and update IDs."""
     limits = COUNTERS._replace(name="limits")
     with connected(agent) as one, connected(agent) as other, connected(agent, "lb2") as two:
         other.meet()

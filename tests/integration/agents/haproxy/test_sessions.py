@@ -1,5 +1,5 @@
-"""The agent's messages to a HAProxy on one connection: lessons and questions. Entries that are cleared in the cluster
-are forgotten by the HAProxys, and do not come back."""
+"""Tests of the updates and resync requests that the agent sends on a peer connection, and that entries cleared in the
+cluster are removed from HAProxy and do not reappear."""
 
 from __future__ import annotations
 
@@ -32,12 +32,13 @@ def test_others_are_taught_and_who_wrote_it_is_not(agent: Agent, cluster: Memory
         assert two.taught() == {1: 10}
         assert one.acknowledged() == 1
         assert one.says_nothing()
-        cluster.write(COUNTERS, {b"\0\0\0\5": b"\x05"})  # another agent's
+        cluster.write(COUNTERS, {b"\0\0\0\5": b"\x05"})  # written by another agent
         assert one.taught() == two.taught() == {5: 5}
 
 
 def test_writes_that_cross_end_alike(agent: Agent) -> None:
-    """lb1 is told of 10, and has sent 20 before it knew: the cluster has 20 last, so it has to be told so."""
+    """lb1 pushes 20 before it has processed the update to 10. The cluster ends with 20, so the agent must send 20 to
+    lb1."""
     with connected(agent) as one, connected(agent, "lb2") as two:
         two.push({1: 10})
         assert one.taught() == {1: 10}
@@ -58,12 +59,12 @@ def test_who_comes_back_is_taught_what_it_missed(agent: Agent, cluster: MemoryCl
         one.send(ack(1, 1))
         one.push({3: 3})
         assert one.acknowledged() == 1
-    wait_until(lambda: agent.figures.load_balancers == 0, "it has gone")
+    wait_until(lambda: agent.figures.load_balancers == 0, "the peer disconnected")
     cluster.write(COUNTERS, {b"\0\0\0\2": b"\x02"})
     with connected(agent) as again:
         assert again.taught() == {2: 2}
         assert again.says_nothing()
-    with connected(agent, number=2) as new:  # another process: it has forgotten what it wrote, too
+    with connected(agent, number=2) as new:  # a new process has also lost its own writes
         assert new.taught() == {1: 1, 2: 2, 3: 3}
 
 
@@ -71,7 +72,7 @@ def test_who_asks_for_everything_gets_it_and_hears_the_end(agent: Agent, cluster
     with connected(agent) as one:
         one.push({1: 10})
         assert one.acknowledged() == 1
-        wait_until(lambda: agent.figures.entries == 1, "it is known")
+        wait_until(lambda: agent.figures.entries == 1, "the agent has the entry")
         one.send(RESYNC)
         assert one.taught() == {1: 10}
         assert one.next() == Control(FINISHED)
@@ -81,7 +82,8 @@ def test_who_asks_for_everything_gets_it_and_hears_the_end(agent: Agent, cluster
 
 
 def test_a_haproxy_waits_for_the_tables_and_is_taught_them(cluster: MemoryCluster) -> None:
-    """It is let in before they are here: it would give up after some seconds, and go on with what it has guessed."""
+    """The agent accepts the peer before the tables are loaded. Otherwise HAProxy would time out after a few seconds and
+    continue with its own server choices."""
     cluster.write(COUNTERS, {b"\0\0\0\1": b"\x01"})
     cluster.hides.set()
     with Agent(cluster, waits=False) as agent, Dialler(agent.port) as one:
@@ -98,10 +100,10 @@ def test_what_a_new_process_has_is_asked_for_and_only_what_is_newer_counts(
     agent: Agent, cluster: MemoryCluster
 ) -> None:
     cluster.write(COUNTERS, {b"\0\0\0\1": b"\x01"})
-    wait_until(lambda: agent.figures.entries == 1, "it is known")
+    wait_until(lambda: agent.figures.entries == 1, "the agent has the entry")
     with Dialler(agent.port) as one:
         assert one.welcomed()
-        wait_until(one.asked, "it is asked")
+        wait_until(one.asked, "the agent requests a resync")
         old, new = (30_000).to_bytes(4), (60_000).to_bytes(4)
         lesson = define(7, table_bytes(COUNTERS))
         for number, (left, key) in enumerate(((old, 1), (old, 2), (new, 3))):
@@ -109,7 +111,7 @@ def test_what_a_new_process_has_is_asked_for_and_only_what_is_newer_counts(
         one.send(lesson + FINISHED)
         assert one.next() == Control(CONFIRM)
         assert one.taught() == {1: 1}
-    wait_until(lambda: len(cluster.tables[COUNTERS, ""]) == 3, "it is written")
+    wait_until(lambda: len(cluster.tables[COUNTERS, ""]) == 3, "the entries are written")
     assert cluster.tables[COUNTERS, ""][b"\0\0\0\1"][0] == b"\x01"
 
 
@@ -120,16 +122,16 @@ def test_who_was_cut_off_or_learned_meanwhile_is_asked_again(
     with Agent(cluster, sums={"web": "everywhere"}) as agent:
         with Dialler(agent.port) as one:
             assert one.welcomed()
-            wait_until(one.asked, "it is asked")
+            wait_until(one.asked, "the agent requests a resync")
         with Dialler(agent.port) as one:
             assert one.welcomed()
-            wait_until(one.asked, "it is asked again")
+            wait_until(one.asked, "the agent requests a resync again")
             one.send(RESYNC)
             assert one.next() == Control(FINISHED)
             one.send(CONFIRM + FINISHED)
             assert one.next() == Control(CONFIRM)
             one.forget_question()
-            wait_until(one.asked, "it is asked for what it has learned")
+            wait_until(one.asked, "the agent requests the entries that the peer has learned")
             one.send(FINISHED)
             assert one.next() == Control(CONFIRM)
             one.forget_question()
@@ -141,11 +143,11 @@ def test_one_that_says_it_has_not_everything_yet_is_asked_again(agent: Agent, mo
     monkeypatch.setattr(bounds, "ASK_AGAIN_S", 0.1)
     with Dialler(agent.port) as one:
         assert one.welcomed()
-        wait_until(one.asked, "it is asked")
+        wait_until(one.asked, "the agent requests a resync")
         one.send(PARTIAL)
         assert one.next() == Control(CONFIRM)
         one.forget_question()
-        wait_until(one.asked, "it is asked again")
+        wait_until(one.asked, "the agent requests a resync again")
 
 
 def test_a_haproxy_that_pushes_and_never_answers_is_not_waited_for(
@@ -161,7 +163,7 @@ def test_a_haproxy_that_pushes_and_never_answers_is_not_waited_for(
             one.push({2: 20}, first=next(numbers))
             return cluster.tables.get((COUNTERS, ""), {}).keys() == {b"\0\0\0\1", b"\0\0\0\2"}
 
-        wait_until(has_come, "what it pushed before counts, too")
+        wait_until(has_come, "the earlier push is also written")
         assert one.acknowledged()
 
 
@@ -169,11 +171,11 @@ def test_what_the_cluster_remembers_stays_where_a_haproxy_began_without_it(
     agent: Agent, cluster: MemoryCluster
 ) -> None:
     cluster.write(COUNTERS, {b"\0\0\0\1": b"\x01"})
-    wait_until(lambda: agent.figures.entries == 1, "it is known")
+    wait_until(lambda: agent.figures.entries == 1, "the agent has the entry")
     with connected(agent) as one:
-        one.push({1: 5, 2: 6})  # from the first update on: it has never heard from an agent
+        one.push({1: 5, 2: 6})  # starts at the first update ID, so no agent has ever acknowledged this peer
         told, safe = b"", 0
-        while told != b"\1" or safe != 2:  # in any order
+        while told != b"\1" or safe != 2:  # the update and the ack may arrive in either order
             event = one.next()
             assert event is not None
             if isinstance(event, Ack):
@@ -182,7 +184,7 @@ def test_what_the_cluster_remembers_stays_where_a_haproxy_began_without_it(
                 told = event.entries[b"\0\0\0\1"]
         assert {key[3]: data for key, (data, _) in cluster.tables[COUNTERS, ""].items()} == {1: b"\x01", 2: b"\x06"}
         one.send(ack(1, 2))
-        one.push({1: 2}, first=4)  # it counts on
+        one.push({1: 2}, first=4)  # continues from the cluster's counter
         while one.acknowledged() != 4:
             pass
         assert cluster.tables[COUNTERS, ""][b"\0\0\0\1"][0] == b"\x02"
@@ -191,14 +193,14 @@ def test_what_the_cluster_remembers_stays_where_a_haproxy_began_without_it(
 def test_what_an_old_process_hands_over_after_a_lesson_is_taught_again(
     agent: Agent, cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The entry was cleared, or written by others, since the old process used it. HAProxy says that it is still being
-    taught, so it is asked again."""
+    """The entries were cleared or overwritten after the old process used them. HAProxy reports a partial resync, so the
+    agent requests another one."""
     monkeypatch.setattr(bounds, "ASK_AGAIN_S", 0.1)
     cluster.write(COUNTERS, {b"\0\0\0\1": b"\x01", b"\0\0\0\2": b"\x02", b"\0\0\0\3": b"\x03"})
     cluster.write(COUNTERS, {b"\0\0\0\1": None})
     with Dialler(agent.port) as one:
         assert one.welcomed()
-        wait_until(one.asked, "it is asked")
+        wait_until(one.asked, "the agent requests a resync")
         one.send(PARTIAL)
         assert one.next() == Control(CONFIRM)
         told: dict[int, int] = {}
@@ -206,7 +208,7 @@ def test_what_an_old_process_hands_over_after_a_lesson_is_taught_again(
             told |= one.taught()
         one.send(ack(1, 3))
         one.forget_question()
-        wait_until(one.asked, "it is asked again")
+        wait_until(one.asked, "the agent requests a resync again")
         lesson, left = define(7, table_bytes(COUNTERS)), (COUNTERS.expire_ms - 30_000).to_bytes(4)
         for number, (key, count) in enumerate({1: 1, 2: 7, 3: 3}.items(), 1):
             lesson += frame(Stick.TIMED_UPDATE, number.to_bytes(4) + left + key.to_bytes(4) + bytes((count,)))
@@ -232,29 +234,29 @@ def test_a_clear_before_a_write_that_is_under_way_leaves_nobody_without_the_entr
         one.send(ack(1, 1))
         cluster.holds.clear()
         one.push({1: 20})
-        wait_until(lambda: agent.figures.waiting == 1, "it is here")
+        wait_until(lambda: agent.figures.waiting == 1, "the write is pending")
         cluster.write(COUNTERS, {b"\0\0\0\1": None})
         assert one.taught() == {1: 0}
         cluster.holds.set()
         assert one.taught() == {1: 20}
 
 
-@pytest.mark.parametrize("is_refused", [False, True], ids=["waits", "is offered again"])
+@pytest.mark.parametrize("is_refused", [False, True], ids=["pending", "is retried"])
 def test_a_write_that_waits_does_not_undo_a_clear(agent: Agent, cluster: MemoryCluster, *, is_refused: bool) -> None:
     with connected(agent) as one:
         cluster.write(COUNTERS, {b"\0\0\0\1": b"\x01"})
         assert one.taught() == {1: 1}
         one.send(ack(1, 1))
         if is_refused:
-            cluster.refuses = Unavailable("no majority")
+            cluster.refuses = Unavailable("no quorum")
         else:
             cluster.holds.clear()
             one.push({3: 30})
-            wait_until(lambda: agent.figures.waiting == 1, "a write is under way")
+            wait_until(lambda: agent.figures.waiting == 1, "a write is in flight")
         one.push({1: 20, 2: 20}, first=2)
-        wait_until(lambda: agent.figures.waiting == 3 - is_refused, "it is here")
+        wait_until(lambda: agent.figures.waiting == 3 - is_refused, "the updates are pending")
         if is_refused:
-            wait_until(lambda: agent.figures.failures > 0, "it is refused")
+            wait_until(lambda: agent.figures.failures > 0, "the write is rejected")
         cluster.write(COUNTERS, {b"\0\0\0\1": None})
         assert one.taught() == {1: 0}
         cluster.refuses = None
@@ -282,7 +284,7 @@ def test_a_write_counts_where_its_haproxy_knew_of_the_clear_and_not_of_a_write_s
 def test_what_was_cleared_while_the_agent_was_away_does_not_come_back(
     cluster: MemoryCluster, *, all_of_it: bool
 ) -> None:
-    """HAProxy still has the entry: it pushes it when the agent asks for all entries, and when a client uses it."""
+    """HAProxy still has the entry, and pushes it both in a full resync and when a client uses it."""
     with Agent(cluster) as agent, connected(agent) as one:
         one.push({1: 1, 2: 2})
         assert one.acknowledged() == 2
@@ -292,14 +294,14 @@ def test_what_was_cleared_while_the_agent_was_away_does_not_come_back(
         cluster.write(COUNTERS, {b"\0\0\0\1": None})
     with Agent(cluster) as agent, Dialler(agent.port) as one:
         assert one.welcomed()
-        wait_until(one.asked, "it is asked")
+        wait_until(one.asked, "the agent requests a resync")
         lesson = define(7, table_bytes(COUNTERS))
         for number, key in enumerate((1, 2), 4):
             lesson += frame(Stick.TIMED_UPDATE, number.to_bytes(4) + (30_000).to_bytes(4) + key.to_bytes(4) + b"\1")
         one.send(lesson + FINISHED)
         assert one.next() == Control(CONFIRM)
         if not all_of_it:
-            one.push({1: 1}, first=3)  # it was used meanwhile
+            one.push({1: 1}, first=3)  # a client used the entry after it was cleared
         told: dict[int, int] = {}
         while told != {1: 0, 2: 0 if all_of_it else 2}:
             told |= one.taught()
@@ -310,7 +312,8 @@ def test_what_was_cleared_while_the_agent_was_away_does_not_come_back(
 
 
 def test_an_entry_whose_server_has_not_answered_yet_is_not_written(agent: Agent, cluster: MemoryCluster) -> None:
-    """HAProxy pushes it when a client comes again whose entry was cleared. Others may know the client's server."""
+    """HAProxy pushes such an entry when a client returns after its entry was cleared. Other load balancers may know the
+    client's server."""
     servers = COUNTERS._replace(name="app", columns=(Column(TYPES[0]),))
     with connected(agent) as one:
         cluster.write(servers, {b"\0\0\0\1": b"\x02"})
@@ -319,4 +322,4 @@ def test_an_entry_whose_server_has_not_answered_yet_is_not_written(agent: Agent,
             pass
         assert {key[3]: data for key, (data, _) in cluster.tables[servers, ""].items()} == {1: b"\x02", 3: b"\x01"}
         one.push({1: 0}, first=4, table=servers)
-        assert one.acknowledged() == 4, "also where nothing is written"
+        assert one.acknowledged() == 4, "the update is acknowledged even if nothing is written"

@@ -1,5 +1,7 @@
-"""The start of an agent. systemd and the start of a container let HAProxy begin once the agent has the cluster's
-tables. A server is drained: the load balancers forget the clients that stuck to it, and no other client moves."""
+"""Tests of agent startup and server draining.
+
+Under systemd and in containers, HAProxy starts once the agent has loaded the cluster's tables. When a server is
+drained, the load balancers drop the clients that were pinned to it, and no other client moves."""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ from tests.support.tools import requires
 
 @pytest.fixture
 def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
-    """The other end of NOTIFY_SOCKET."""
+    """Returns the receiving end of NOTIFY_SOCKET."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as found:
         found.bind(str(tmp_path / "notify"))
         found.settimeout(WAIT_S)
@@ -67,26 +69,27 @@ def asked(*options: str) -> tuple[int, str]:
 def test_ready_waits_as_long_as_it_is_told(tmp_path: Path) -> None:
     cluster, control = MemoryCluster(), str(tmp_path / "control")
     cluster.hides.set()
-    assert "does it run?" in asked("--control", control)[1]
+    assert "check that it is running" in asked("--control", control)[1]
     with Agent(cluster, waits=False, control=Path(control)):
         status, why = asked("--control", control, "--wait", "0.2")
         assert status == 3
-        assert "has not answered yet" in why
+        assert "has not responded yet" in why
         threading.Timer(0.2, cluster.hides.clear).start()
         assert asked("--control", control, "--wait", str(WAIT_S))[0] == 0
 
 
 def test_a_haproxy_that_runs_on_is_known_to_the_next_agent(cluster: MemoryCluster, tmp_path: Path) -> None:
-    """Even if all of its entries have changed since. Another process may have the same number, as in a container."""
+    """This works even if all of the HAProxy's entries have changed. A different process may have the same PID, as in a
+    container."""
     control, key = tmp_path / "control", b"\0\0\0\1"
 
     def restarted(first: int) -> bytes:
-        """The counter of the cluster after a restart of the agent, if the HAProxy counted 3 meanwhile."""
+        """Restarts the agent, has HAProxy report a count of 3, and returns the resulting counter in the cluster."""
         cluster.write(COUNTERS, {key: b"\5"})
         with Agent(cluster, control=control) as agent, Dialler(agent.port) as haproxy:
             assert haproxy.welcomed()
             haproxy.meet({1: 3}, first)
-            haproxy.push({1: 3}, first)  # HAProxy does so after its answer
+            haproxy.push({1: 3}, first)  # HAProxy repeats the push after its full resync
             assert haproxy.acknowledged() == first
             return cluster.tables[COUNTERS, ""][key][0]
 
@@ -102,7 +105,8 @@ def test_a_haproxy_that_runs_on_is_known_to_the_next_agent(cluster: MemoryCluste
 def test_a_haproxy_that_no_agent_has_taught_yet_is_not_known_to_the_next_one(
     cluster: MemoryCluster, tmp_path: Path
 ) -> None:
-    """It was restarted while no agent ran. The first agent acknowledges its update, and ends too soon to teach it."""
+    """HAProxy was restarted while no agent was running. The first agent acknowledges its update but exits before it has
+    sent the tables."""
     key = b"\0\0\0\1"
     cluster.write(COUNTERS, {key: b"\5"})
     for first in (1, 3):
@@ -115,7 +119,7 @@ def test_a_haproxy_that_no_agent_has_taught_yet_is_not_known_to_the_next_one(
 
 
 def test_an_agent_whose_port_is_taken_ends(agent: Agent, cluster: MemoryCluster) -> None:
-    """It must end even when the cluster sends more changes than the agent has room for."""
+    """The agent must exit even if the cluster sends more changes than its queue can hold."""
     other = MemoryCluster()
     for number in range(2 * bounds.COMING_MAX):
         other.write(COUNTERS._replace(name=f"t{number}"), {b"\0\0\0\1": b"\x01"})
@@ -137,9 +141,9 @@ def test_clients_of_a_drained_server_go_to_others(tmp_path: Path) -> None:
         for each in (behind, *balancers):
             stack.callback(each.stop)
             each.start()
-        wait_until(lambda: agent.figures.load_balancers == 2, "both are connected")
+        wait_until(lambda: agent.figures.load_balancers == 2, "both load balancers are connected")
         there = {client: balancers[0].get(client)[1] for client in CLIENTS}
-        wait_until(lambda: len(balancers[1].table("app")) == len(CLIENTS), "the other has learned them")
+        wait_until(lambda: len(balancers[1].table("app")) == len(CLIENTS), "the second load balancer has all entries")
         for each in balancers:
             each.ask("set server app/s2 state drain")
         client = stack.enter_context(Client(endpoints))
@@ -150,7 +154,7 @@ def test_clients_of_a_drained_server_go_to_others(tmp_path: Path) -> None:
                 entry.get("server_key") == "s2" for each in balancers for entry in each.table("app").values()
             )
 
-        wait_until(forgotten, "both have forgotten who stuck to it")
+        wait_until(forgotten, "both load balancers have dropped the drained server's clients")
         now = {address: balancers[1].get(address)[1] for address in CLIENTS}
         assert {address for address in CLIENTS if now[address] != there[address]} == {
             address for address in CLIENTS if there[address] == "s2"

@@ -1,4 +1,5 @@
-"""A HAProxy with more tables than it looks at in one go: each change is pushed, also where HAProxy alone forgets it."""
+"""Tests of the workaround for a HAProxy that has more tables than it scans in one pass and therefore fails to push some
+changes."""
 
 from __future__ import annotations
 
@@ -33,12 +34,12 @@ def test_a_change_in_any_of_many_tables_is_pushed(tmp_path: Path) -> None:
         balancer = LoadBalancer(tmp_path, "lb1", agent.port, text, {})
         balancer.start()
         try:
-            wait_until(lambda: agent.figures.load_balancers == 1, "it is connected")
+            wait_until(lambda: agent.figures.load_balancers == 1, "HAProxy is connected")
             for written, number in enumerate((0, TABLES - 1, TABLES // 2, 3), 1):
                 balancer.ask(f"set table b{number} key 192.0.2.1 data.gpc0 {number + 1}")
-                wait_until(partial(has_tables, cluster, written), f"that of b{number} is there")
-            wait_until(lambda: not agent.figures.waiting, "all is written")
-            assert (agent.figures.written, agent.figures.ended) == (4, 0), "each once"
+                wait_until(partial(has_tables, cluster, written), f"the entry of b{number} is written")
+            wait_until(lambda: not agent.figures.waiting, "all entries are written")
+            assert (agent.figures.written, agent.figures.ended) == (4, 0), "each entry is written once"
         finally:
             balancer.stop()
 
@@ -51,18 +52,18 @@ def test_it_is_helped_on_while_it_owes_an_answer_and_only_then(monkeypatch: pyte
     assert tables.note(11.6, owes=True, said_s=10.5)
     assert not tables.is_due(11.6, 0, is_resync=False)
     tables.gets_stuck = True
-    assert not tables.is_due(11.6, 101, is_resync=False), "what is on its way would be pushed again"
+    assert not tables.is_due(11.6, 101, is_resync=False), "pending entries would be pushed again"
     assert tables.is_due(11.6, 0, is_resync=True)
     assert tables.help(11.6, {100: 7, 105: 3}, is_resync=True).startswith(CONFIRM + ack(100, 6) + ack(200, 0xFFFF_FFFF))
     assert not tables.is_due(11.6 + AGAIN_S / 2, 0, is_resync=False)
     assert tables.is_due(11.7 + AGAIN_S, 0, is_resync=False)
     assert not tables.note(20.0, owes=False, said_s=10.5)
     assert not tables.note(20.1, owes=True, said_s=10.5)
-    assert not tables.is_due(20.1, 0, is_resync=True), "a lesson that goes on is not cut short"
+    assert not tables.is_due(20.1, 0, is_resync=True), "a resync that is making progress is not interrupted"
 
 
 def update(number: int, table: int = 100) -> bytes:
-    """An update of a table, by default of one of those that are pushed again."""
+    """Encodes an update. The default table is one of those that the workaround makes HAProxy push again."""
     return define(table, table_bytes(COUNTERS)) + frame(Stick.UPDATE, number.to_bytes(4) + b"\0\0\0\1" + b"\5")
 
 
@@ -92,7 +93,7 @@ def test_what_is_pushed_again_is_not_written_and_one_that_confirms_late_is_left_
 
 
 def test_the_first_update_of_a_new_process_is_none_that_is_pushed_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a container it has the name and number of the last one, which had pushed one update."""
+    """In a container, the new process has the same name and PID as the previous one, which had pushed one update."""
     monkeypatch.setattr(table_limit_workaround, "_SILENT_S", 0.1)
     monkeypatch.setattr(bounds, "HANDS_OVER_S", float("-inf"))
     table = TABLES_AT_ONCE + 1
@@ -101,12 +102,12 @@ def test_the_first_update_of_a_new_process_is_none_that_is_pushed_again(monkeypa
             assert last.welcomed()
             last.send(RESYNC + update(1, table))
             while last.next() != Ack(100, 0xFFFF_FFFF):
-                assert agent.figures.load_balancers, "it is helped"
-        wait_until(lambda: not agent.figures.load_balancers, "it has gone")
+                assert agent.figures.load_balancers, "the peer stays connected until the workaround runs"
+        wait_until(lambda: not agent.figures.load_balancers, "the peer disconnected")
         with Dialler(agent.port) as new:
             assert new.welcomed()
             new.send(update(1, table) + FINISHED)
-            assert new.next() == Control(CONFIRM), "it was asked what it knows"
+            assert new.next() == Control(CONFIRM), "the agent had requested a resync"
             new.send(update(1, table))
             while new.next() != Ack(table, 1):
                 assert agent.figures.load_balancers

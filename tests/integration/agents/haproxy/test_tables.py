@@ -1,5 +1,5 @@
-"""The agent's copy of a table: changes since a position, expired entries, and a table that comes anew. The sum of all
-load balancers' entries for one key, as an entry of another table."""
+"""Tests of the agent's table replicas (change tracking, expiry and reloads) and of the tables that sum each key's
+entries across load balancers."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_sums_of_what_has_ended_go_too() -> None:
     assert set(made.entries) == {B}
     wider = COUNTERS._replace(expire_ms=2 * COUNTERS.expire_ms)
     assert tables.get(wider, "lb1") is not None
-    assert not made.entries  # another takes its place
+    assert not made.entries  # a new sum table replaces it
     assert not tables.make_sums(40_000)
     (made,) = (each for each in tables.copies_for(Peer("lb2", "1")) if each.table.name == "everywhere")
     assert set(made.entries) == {B}
@@ -109,10 +109,10 @@ def test_each_column_has_its_sum() -> None:
     data, *_ = made.copy.entries[KEY]
     assert data is not None
     assert decode_data(made.copy.table, data) == {
-        "gpt0": 2,  # a mark: the greatest
-        "gpc0": 15,  # the connections, where the table itself has none
+        "gpt0": 2,  # a tag, so the maximum is used
+        "gpc0": 15,  # holds the connection count if the source table has no gpc0
         "conn_cur": 15,
-        "conn_cnt": 2**32 - 1,  # HAProxy counts no further
+        "conn_cnt": 2**32 - 1,  # saturates at HAProxy's maximum
         "bytes_in_cnt": 2**41,
         "gpc": (3, 20),
     }

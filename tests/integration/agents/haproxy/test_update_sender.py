@@ -1,5 +1,5 @@
-"""Writes of a HAProxy that cross with an update to it: the HAProxy must be sent the final entry. Entries that HAProxys
-are taught before the cluster has committed them."""
+"""Tests of the updates that the agent sends to HAProxy, including uncommitted entries. If a HAProxy's write is
+concurrent with an update sent to it, it must receive the final entry."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def test_what_was_not_told_yet_crosses_too(monkeypatch: pytest.MonkeyPatch) -> N
     teacher = Teacher(peer, timed=True)
     copy.put([A, B], [b"\1", b"\1"], 0, None)
     copy.put([C], [b"\1"], 0, peer)
-    assert teacher.crossed(copy, ALL) == {A, B}, "nothing was told yet"
+    assert teacher.crossed(copy, ALL) == {A, B}, "nothing has been sent yet"
     assert teacher.next([copy], 0)
     teacher.acknowledged(1, 1, 0.0)
-    assert teacher.crossed(copy, ALL) == {B}, "the second one's turn has not come"
+    assert teacher.crossed(copy, ALL) == {B}, "the second entry has not been sent yet"
     while teacher.next([copy], 0):
         pass
-    assert teacher.crossed(copy, ALL) == {B}, "it is on its way"
+    assert teacher.crossed(copy, ALL) == {B}, "the second entry is in flight"
     teacher.acknowledged(1, 2, 0.0)
     assert teacher.crossed(copy, ALL) == set()
 
@@ -48,7 +48,7 @@ def test_an_entry_that_lives_for_months_is_taught() -> None:
 
 
 def test_a_long_lesson_ends_in_time_and_the_rest_follows(monkeypatch: pytest.MonkeyPatch) -> None:
-    """HAProxy would end the connection, and ask again for everything."""
+    """Otherwise HAProxy would close the connection and request another full resync."""
     monkeypatch.setattr(bounds, "TEACH_ENTRIES", 1)
     copy, peer = TableCopy(COUNTERS), Peer("lb1", "1")
     copy.put([A, B, C], [b"\1", b"\1", b"\1"], 0, None)
@@ -56,7 +56,7 @@ def test_a_long_lesson_ends_in_time_and_the_rest_follows(monkeypatch: pytest.Mon
     teacher.teach_all(peer, is_asked=True)
     assert A in teacher.next([copy], 0)
     assert teacher.next([copy], RESYNC_MS + 1) == FINISHED
-    assert not teacher.confirmed(0.0), "there is more"
+    assert not teacher.confirmed(0.0), "entries remain to be sent"
     assert not peer.seen[copy].change
     assert B in teacher.next([copy], RESYNC_MS + 1)
     assert C in teacher.next([copy], RESYNC_MS + 1)
@@ -81,11 +81,11 @@ def test_each_update_says_its_number_and_what_it_wrote_against_the_cluster_is_to
 
 
 def test_an_entry_of_its_own_that_it_lost_is_taught_again() -> None:
-    """Another process of this HAProxy may have handed over an older state since."""
+    """A previous process of this HAProxy may have transferred an older state after the write."""
     copy, peer = TableCopy(COUNTERS), Peer("lb1", "1")
     teacher = Teacher(peer, timed=True)
     copy.put([A], [b"\1"], 0, peer)
-    assert not teacher.next([copy], 0), "it has it"
+    assert not teacher.next([copy], 0), "the peer already has its own entry"
     teacher.tell_again(copy, [A])
     assert A + b"\1" in teacher.next([copy], 0)
     copy.put([A], [b"\2"], 0, peer)
@@ -93,18 +93,18 @@ def test_an_entry_of_its_own_that_it_lost_is_taught_again() -> None:
 
 
 SEEN = 7
-"""The stamp that the writers have seen."""
+"""The latest stamp that the writers have seen."""
 
 
 def tell(cluster: MemoryCluster, *entries: tuple[int, int], seen: int = SEEN, **others: str) -> None:
-    """Another agent is writing these: key, counter."""
+    """Publishes (key, counter) pairs as uncommitted writes of another agent."""
     keys, data = [key.to_bytes(4) for key, _ in entries], [bytes((counter,)) for _, counter in entries]
     cluster.tell(Change(EventKind.PUT, COUNTERS, "", keys, data, stamp=seen, is_early=True, **others))
 
 
 @pytest.fixture
 def one(agent: Agent, cluster: MemoryCluster) -> Iterator[Dialler]:
-    """A HAProxy that has been taught an entry, and has acknowledged it."""
+    """Returns a fake HAProxy that has received and acknowledged one entry."""
     with connected(agent) as one:
         cluster.write(COUNTERS, {b"\0\0\0\1": b"\x01"})
         assert one.taught() == {1: 1}
@@ -134,7 +134,7 @@ def test_a_haproxy_whose_own_write_crossed_an_early_one_is_taught_the_result(
     tell(cluster, (1, 2))
     assert one.taught() == {1: 2}
     one.push({1: 9})
-    assert one.taught() == {1: 9}, "it has replaced its own state by the early one"
+    assert one.taught() == {1: 9}, "HAProxy had overwritten its own state with the uncommitted entry"
     cluster.write(COUNTERS, {b"\0\0\0\1": b"\x02"})
     assert one.taught() == {1: 2}
 
@@ -144,7 +144,7 @@ def test_an_entry_that_a_haproxy_is_writing_itself_is_left_to_the_cluster(
 ) -> None:
     cluster.holds.clear()
     one.push({1: 9})
-    wait_until(lambda: agent.figures.waiting == 1, "it is on its way")
+    wait_until(lambda: agent.figures.waiting == 1, "the write is in flight")
     tell(cluster, (1, 2), (2, 2))
     assert one.taught() == {2: 2}
     cluster.holds.set()
@@ -186,10 +186,10 @@ def test_haproxys_of_one_agent_learn_from_each_other_at_once(agent: Agent, clust
         cluster.holds.clear()
         one.push({1: 2}, first=2)
         assert two.taught() == {1: 2}
-        assert one.says_nothing(), "the cluster does not have it yet"
+        assert one.says_nothing(), "the update is not committed yet"
         cluster.holds.set()
         assert one.acknowledged() == 2
-        assert two.says_nothing(), "it has that already"
+        assert two.says_nothing(), "the peer already has the entry"
 
 
 def test_many_entries_are_taught_once_they_are_committed(agent: Agent, cluster: MemoryCluster) -> None:
@@ -207,7 +207,7 @@ def test_many_entries_are_taught_once_they_are_committed(agent: Agent, cluster: 
 def test_an_entry_that_is_cleared_once_more_while_it_is_written_is_known_to_all(
     agent: Agent, cluster: MemoryCluster
 ) -> None:
-    """The clear came first in the cluster's order, so the write counts."""
+    """The cluster orders the clear first, so the write takes effect."""
     with connected(agent) as one, connected(agent, "lb2") as two:
         cluster.write(COUNTERS, {b"\0\0\0\1": None})
         for each in (one, two):

@@ -1,4 +1,4 @@
-"""Writes of one table: the clears that a HAProxy knew of, and answers that are lost."""
+"""Tests of the stick table writer: batching, clear stamps, lost responses, and attribution of changes to peers."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ NOW_MS = 1_700_000_000_000
 
 
 class Writer(TableWriter):
-    """The writer of a table, whose writes a test answers. `last`: the keys, data and name of the last one, `seen`: key
-    → the stamp that came with it."""
+    """A table writer that is its own cluster backend, so that the test controls when each write completes.
+
+    `last_batch` holds the keys, data and writer name of the last write. `seen_stamps` maps each key to the stamp that
+    it was written with."""
 
     def __init__(self) -> None:
         super().__init__(COUNTERS, "", Writers(self, Notices(), lambda: 0.0, lambda _: None))
@@ -35,20 +37,20 @@ class Writer(TableWriter):
         return self.answer
 
     def follow(self, listener: Listener) -> None:
-        """Nothing changes by itself."""
+        """Does nothing, because tests deliver changes explicitly."""
 
     def close(self) -> None:
-        """There is nothing to close."""
+        """Does nothing, because there are no resources to release."""
 
     async def go_on(self, *parts: Part) -> None:
-        """Adds these parts, and lets the loop do all that is due."""
+        """Adds `parts` and lets the event loop run all ready callbacks."""
         for part in parts:
             self.add(part)
         for _ in range(10):
             await asyncio.sleep(0)
 
     async def answered(self) -> None:
-        """The cluster's answer to the last write arrives."""
+        """Completes the last write successfully."""
         self.answer.set_result(None)
         await self.go_on()
 
@@ -63,7 +65,7 @@ def on_a_loop(test: Callable[[], Coroutine[None, None, None]]) -> Callable[[], N
 
 @on_a_loop
 async def test_entries_that_were_cleared_one_after_the_other_are_written_with_their_own_clears() -> None:
-    """Otherwise the cluster would take the second clear for one that its writer did not know."""
+    """Otherwise the cluster would treat the second clear as one that the writer had not seen."""
     writer, peer = Writer(), Peer("lb1", "1")
     first, second = clear_stamp(NOW_MS, 0), clear_stamp(NOW_MS + 2_000, 0)
     await writer.go_on(Part(peer, {b"\0\0\0\0": b"\1"}, seen=1))
@@ -79,7 +81,7 @@ async def test_a_batch_is_written_once_its_change_comes_back_even_if_the_answer_
     writer, other = Writer(), Writer()
     for each in writer, other:
         await each.go_on(Part(Peer("lb1", "1"), {ONE: b"\1"}))
-    assert writer.whose(*other.last) == NOBODY, "another agent has written the same"
+    assert writer.whose(*other.last) == NOBODY, "an identical write of another agent is not attributed to this one"
     await writer.go_on()
     assert writer.waiting
     writer.whose(*writer.last)
@@ -89,14 +91,14 @@ async def test_a_batch_is_written_once_its_change_comes_back_even_if_the_answer_
 
 @on_a_loop
 async def test_a_batch_of_which_the_cluster_left_out_an_entry_does_not_pass_for_the_next_one() -> None:
-    """The next one has the same state of the other entry, and is not committed yet."""
+    """The next batch has the same data for the remaining entry, but is not committed yet."""
     writer, peer = Writer(), Peer("lb1", "1")
     await writer.go_on(Part(peer, {ONE: b"\1", OTHER: b"\1"}))
     await writer.answered()
     await writer.go_on(Part(peer, {OTHER: b"\1"}))
     assert writer.whose([OTHER], [b"\1"], writer.last[2]) == (peer, set())
     await writer.go_on()
-    assert writer.waiting == 1, "only the first one has come back"
+    assert writer.waiting == 1, "only the change of the first batch has arrived"
     writer.whose(*writer.last)
     await writer.go_on()
     assert not writer.waiting
@@ -104,7 +106,7 @@ async def test_a_batch_of_which_the_cluster_left_out_an_entry_does_not_pass_for_
 
 @on_a_loop
 async def test_a_haproxy_is_taught_its_own_write_again_if_another_one_of_the_agent_came_first() -> None:
-    """It was taught the first write after it had pushed its own."""
+    """The second HAProxy received the first write after it had pushed its own."""
     writer, first, second = Writer(), Peer("lb1", "1"), Peer("lb2", "1")
     await writer.go_on(Part(first, {ONE: b"\1"}))
     writer.add(Part(second, {ONE: b"\2", OTHER: b"\2"}))
@@ -115,7 +117,7 @@ async def test_a_haproxy_is_taught_its_own_write_again_if_another_one_of_the_age
 
 @on_a_loop
 async def test_a_haproxy_is_taught_the_result_even_if_its_write_waited_for_several_batches() -> None:
-    """Writes whose HAProxys knew of different clears are no part of one batch."""
+    """Writes that follow different clears go into separate batches."""
     writer, first, second = Writer(), Peer("lb1", "1"), Peer("lb2", "1")
     for number, peer in enumerate((first, first, first, second)):
         writer.add(Part(peer, {ONE if peer is second else OTHER: b"\1"}, clear=number))
@@ -129,7 +131,7 @@ async def test_a_haproxy_is_taught_the_result_even_if_its_write_waited_for_sever
 
 @on_a_loop
 async def test_each_batch_has_the_entries_of_one_haproxy_and_its_name() -> None:
-    """Another agent that serves the HAProxy must not teach it its own entries."""
+    """Another agent that serves the same HAProxy must not send it its own entries."""
     writer, first, second = Writer(), Peer("lb1", "1"), Peer("lb2", "1")
     for number, peer in enumerate((first, second, first, second, first)):
         writer.add(Part(peer, {THIRD if number == 4 else ONE if peer is first else OTHER: bytes((number,))}))
@@ -157,7 +159,7 @@ async def test_a_haproxys_entry_does_not_pass_an_older_one_of_another_haproxy() 
 
 @on_a_loop
 async def test_a_haproxy_that_counts_on_is_taught_the_result_alone() -> None:
-    """An older state of its own would take counts away, and its last write would not correct that."""
+    """Sending HAProxy an older state of its own would lose counts, and its last write would not restore them."""
     writer, peer = Writer(), Peer("lb1", "1")
     await writer.go_on(Part(peer, {ONE: b"\1"}))
     assert writer.whose([ONE], [b"\7"], "somebody else") == NOBODY
@@ -167,4 +169,4 @@ async def test_a_haproxy_that_counts_on_is_taught_the_result_alone() -> None:
     assert writer.whose(*writer.last) == (peer, {ONE})
     await writer.go_on()
     await writer.go_on(Part(peer, {ONE: b"\3"}))
-    assert writer.whose(*writer.last) == (peer, set()), "it was pushed after all that others have written"
+    assert writer.whose(*writer.last) == (peer, set()), "this update was pushed after all writes of other peers"

@@ -1,4 +1,4 @@
-"""Runs the rate limit agent and nginx, and sends HTTP requests to them."""
+"""Test harness that runs the rate limit agent and nginx and sends HTTP requests to them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FILE = "domain: shop\ndescriptors: [{key: user, rate_limit: {unit: day, requests
 
 
 class Running:
-    """An agent in a thread of its own."""
+    """A handle to a rate limit agent that runs in a thread."""
 
     def __init__(self, agent: RatelimitAgent) -> None:
         self.frame = Frame(agent, Report(StringIO(), interval_s=float("inf")))
@@ -63,7 +63,8 @@ def asked(port: int, path: str, **headers: str) -> int:
 
 
 def documented(language: str, **ports: str) -> str:
-    """The configuration in docs/limits.md, with other ports. `ports`: those of the docs, as p8081, …"""
+    """Returns a configuration block from docs/limits.md with its ports replaced. Each keyword names a documented port,
+    such as `p8081`."""
     (text,) = re.findall(rf"^```{language}\n(.*?)^```", (ROOT / "docs" / "limits.md").read_text(), re.M | re.S)
     for old, new in ports.items():
         text, count = re.subn(rf"\b{old[1:]}\b", new, text)
@@ -73,7 +74,7 @@ def documented(language: str, **ports: str) -> str:
 
 @contextmanager
 def serve_by_nginx(directory: Path, text: str) -> Iterator[None]:
-    """`text`: the body of its block `http`."""
+    """Runs nginx with `http_config` as the body of its `http` block."""
     places = "".join(f"{each}_temp_path {directory}/{each}; " for each in NGINX_PLACES)
     (directory / "nginx.conf").write_text(
         f"daemon off; master_process off; pid {directory}/pid; error_log stderr warn; events {{}}\n"

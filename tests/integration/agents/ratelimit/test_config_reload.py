@@ -1,5 +1,5 @@
-"""Changed files are read in a process of their own, and mean the same. The agent's thread for
-decisions comes before ordinary programs, where the system allows it."""
+"""Tests that limit files loaded in a subprocess yield the same rules, and that the decision thread gets real-time
+priority where the system allows it."""
 
 from __future__ import annotations
 
@@ -49,12 +49,12 @@ def test_mistakes_arrive_too(path: Path) -> None:
 
 def test_a_process_that_fails_is_no_mistake_in_the_files(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(config_reload, "_PROGRAM", "raise SystemExit(1)")
-    with pytest.raises(AgentError, match="too early"):
+    with pytest.raises(AgentError, match="exited prematurely"):
         asyncio.run(load_rules_aside([path]))
 
 
 def test_the_figures_of_a_rule_begin_before_its_first_hit(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those that are divided by values of requests begin with them."""
+    """Metrics that are labeled with request values are created only on the first hit."""
     tally, nobody = RatelimitTally(), cast(Any, None)
     decider = Decider(nobody, LimitRules({}), tally)
     asyncio.run(in_pieces(decider.use(load_rules([path]))))
@@ -63,7 +63,7 @@ def test_the_figures_of_a_rule_begin_before_its_first_hit(path: Path, monkeypatc
     monkeypatch.setattr(bounds, "METRICS_BEGUN_MAX", 6)
     many = RatelimitTally()
     Decider(nobody, decider.rules, many)
-    assert not many.rules, "those that are hit need the room"
+    assert not many.rules, "the capacity is reserved for rules that are hit"
     old = decider.rules
     asyncio.run(in_pieces(decider.use(LimitRules({}))))
     assert not old.domains
@@ -71,23 +71,24 @@ def test_the_figures_of_a_rule_begin_before_its_first_hit(path: Path, monkeypatc
 
 SCRIPT = """
 import json, threading
-from rocinante.agents.ratelimit.priority import come_first, is_first
-told, others = come_first(), []
-thread = threading.Thread(target=lambda: others.append(is_first()))
+from rocinante.agents.ratelimit.priority import enable_realtime_priority, has_realtime_priority
+enabled, others = enable_realtime_priority(), []
+thread = threading.Thread(target=lambda: others.append(has_realtime_priority()))
 thread.start()
 thread.join()
-print(json.dumps([told, is_first(), *others]))
+print(json.dumps([enabled, has_realtime_priority(), *others]))
 """
 
 
 def started(*by: str) -> Any:
-    """The answer of `come_first`, and whether its thread and a later one come first."""
+    """Returns the result of `enable_realtime_priority` in a subprocess, and whether the calling thread and a thread
+    started later have real-time priority."""
     return json.loads(subprocess.run([*by, sys.executable, "-c", SCRIPT], capture_output=True, check=True).stdout)
 
 
 @pytest.mark.root
 def test_only_the_thread_that_decides_comes_first() -> None:
-    """Some containers and control groups refuse it to root, too. Then the agent works all the same."""
+    """Some containers and cgroups deny real-time priority even to root. The agent still works there."""
     is_allowed = subprocess.run(["chrt", "--rr", "1", "true"], capture_output=True, check=False).returncode == 0
     assert started() == [is_allowed, is_allowed, False]
 

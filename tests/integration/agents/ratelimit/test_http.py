@@ -1,4 +1,5 @@
-"""One connection of HTTP/1: its requests are answered one after the other, and as fast as the client reads."""
+"""Tests of an HTTP/1 connection to the rate limit agent: requests are handled in order, and only as fast as the client
+reads."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ from rocinante.pb.envoy import ratelimit_pb2 as pb
 
 
 class Narrow:
-    """A transport that is full after each answer, until the client reads."""
+    """A transport that pauses writing after each response until the client reads."""
 
     def __init__(self, session: HttpSession) -> None:
         self.session, self.answers, self.is_reading = session, list[bytes](), True
@@ -40,7 +41,7 @@ class Narrow:
 
 
 class Wide:
-    """A transport that takes everything."""
+    """A transport that accepts all writes."""
 
     def __init__(self) -> None:
         self.written, self.is_open = b"", True
@@ -56,11 +57,11 @@ class Wide:
 
 
 def answered(parts: list[bytes], decider: Any = None) -> Wide:
-    """What a client gets that sends these parts."""
+    """Feeds `parts` to a new HTTP session and returns the transport that holds the responses."""
 
     async def ask() -> Wide:
         session, transport = HttpServer(Answers(decider, RatelimitTally(), str, str).answer).session(), Wide()
-        session.connection_made(transport)  # type: ignore[arg-type]  # it has the methods that are used
+        session.connection_made(transport)  # type: ignore[arg-type]  # implements only the methods that are used
         for part in parts:
             session.data_received(part)
         session.connection_lost(None)
@@ -79,7 +80,7 @@ def answered(parts: list[bytes], decider: Any = None) -> Wide:
     ],
 )
 def test_a_client_knows_if_the_connection_stays_open(version: str, header: str, said: bytes, is_open: bool) -> None:
-    """A client of HTTP/1.0 (`ab -k`) waits for its end otherwise."""
+    """Without the header, an HTTP/1.0 client such as `ab -k` waits for the connection to close."""
     got = answered([f"GET /healthcheck HTTP/{version}\r\n{header}\r\n".encode()])
     lines = got.written.split(b"\r\n")
     assert [line for line in lines if line.startswith(b"Connection")] == [said] * bool(said)
@@ -89,7 +90,7 @@ def test_a_client_knows_if_the_connection_stays_open(version: str, header: str, 
 
 
 class Asked:
-    """A decider that notes the requests."""
+    """A decider that allows every request and records its domain."""
 
     def __init__(self) -> None:
         self.domains: list[bytes] = []
@@ -134,9 +135,9 @@ def test_a_client_that_reads_nothing_gets_no_further_answers(path: str, answer: 
         for count in range(1, 4):
             await transport.wrote.wait()
             transport.wrote.clear()
-            assert (transport.answers, transport.is_reading) == ([answer] * count, False)
+            assert (transport.responses, transport.is_reading) == ([answer] * count, False)
             session.resume_writing()
-        assert (transport.answers, transport.is_reading) == ([answer] * 3, True)
+        assert (transport.responses, transport.is_reading) == ([answer] * 3, True)
         session.connection_lost(None)
 
     asyncio.run(ask())

@@ -1,4 +1,4 @@
-"""The nginx configuration of docs/limits.md on sites with access rules, against real nginx."""
+"""Tests of the nginx configuration in docs/limits.md on sites with access rules, using a real nginx."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ACCESS_RULES = {
         [(OFFICE, {}), ("127.0.0.1", COOKIE)],
     ),
 }
-"""Name → the directives, and the source addresses and headers that they admit."""
+"""Maps a scenario name to its nginx directives and to the (source address, headers) pairs that they admit."""
 BLOCKS = {"http": "", "server": "server {\n", "location": "location / {\n"}
 
 

@@ -1,4 +1,4 @@
-"""Files in the form of envoyproxy/ratelimit: the limit for each request, and the messages for mistakes."""
+"""Tests of limit files in envoyproxy/ratelimit format: descriptor matching, error messages and change detection."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_the_most_specific_limit_counts(rules: LimitRules) -> None:
         assert match is not None, entries
         assert (match.rule, match.limit.requests, match.limit.unit) == (rule, requests, unit)
     for entries in (["user=ann", "x=1"], ["nobody=1"], ["open=1"], ["route=/api/v1/pay"], ["code=405"], []):
-        assert found(rules, *entries) is None, "a limit is for requests of its own depth"
+        assert found(rules, *entries) is None, "a limit applies only to descriptors of the same depth"
     assert found(rules, "user=ann", domain=b"other") is None
 
 
@@ -139,7 +139,7 @@ def test_each_star_stands_for_any_text(pattern: str, value: str) -> None:
 
 
 def test_no_value_holds_up_the_agent() -> None:
-    """Clients choose their paths. A regular expression would need hours for this one."""
+    """Clients control the path. A regular expression would take hours to reject this one."""
     parts = (b"/", b"/a/", b"/a/", b"/a/", b"/end")
     assert not ValuePattern(b"*".join(parts), parts, RuleNode()).matches(b"/" + b"/a/" * 20_000)
 
@@ -149,7 +149,7 @@ def test_no_value_holds_up_the_agent() -> None:
     [
         ("", ["1: expected a mapping with domain and descriptors, got an empty file"]),
         ("- x", ["1: expected a mapping with domain and descriptors, got a list"]),
-        ("domain: a\ndescriptors:\n\t- x", ["3: not YAML: "]),
+        ("domain: a\ndescriptors:\n\t- x", ["3: invalid YAML: "]),
         ("descriptors: []", ["1: domain: missing, expected the name of a domain"]),
         ("domain: a\ndescriptor: []", ["2: descriptor: unknown key (did you mean descriptors?)"]),
         (
@@ -164,22 +164,22 @@ def test_no_value_holds_up_the_agent() -> None:
         (
             "domain: a\ndescriptors:\n  - key: b\n    value: c\n    share_threshold: true\n  - key: b\n    value: c",
             [
-                "5: descriptors[0].share_threshold: goes with a value that has a *, got 'c'",
-                "6: descriptors[1].key: 'b' is there twice with the value 'c'",
+                "5: descriptors[0].share_threshold: requires a value that contains *, got 'c'",
+                "6: descriptors[1].key: duplicate descriptor 'b' with the value 'c'",
             ],
         ),
         (
             "domain: a\ndescriptors:\n  - key: b\n    rate_limit: {unlimited: true, unit: day}",
-            ["4: descriptors[0].rate_limit.unit: does not go with unlimited"],
+            ["4: descriptors[0].rate_limit.unit: cannot be combined with unlimited"],
         ),
         (
             "domain: a\ndescriptors:\n  - key: b\n"
             "    rate_limit: {unit: day, requests_per_unit: 1, name: n, replaces: [{name: n}]}",
-            ["4: descriptors[0].rate_limit.replaces[0].name: 'n' is this limit itself"],
+            ["4: descriptors[0].rate_limit.replaces[0].name: limit 'n' cannot replace itself"],
         ),
         ("domain: a\ndescriptors:\n  - {key: b, <<: c}", ["3: descriptors[0].<<: unknown key"]),
-        ("domain: a\ndescriptors:\n  - {key: b, ? [c] : }", ["3: descriptors[0]: a key must be a word"]),
-        ('domain: a\ndescriptors:\n  - {key: "\\ud83d"}', ["3: '\\ud83d' has half a character"]),
+        ("domain: a\ndescriptors:\n  - {key: b, ? [c] : }", ["3: descriptors[0]: a key must be a string"]),
+        ('domain: a\ndescriptors:\n  - {key: "\\ud83d"}', ["3: '\\ud83d' contains an unpaired surrogate"]),
         ("domain: a\ndescriptors: &all\n  - key: b\n    descriptors: *all", ["3: ", "nested deeper than 16 levels"]),
     ],
 )
@@ -199,7 +199,7 @@ def test_files_that_are_not_there(tmp_path: Path) -> None:
     assert stamps_of([long])
     for path, problem in (
         (tmp_path / "none.yaml", "No such file"),
-        (tmp_path, "there is no *.yaml"),
+        (tmp_path, "no *.yaml files found"),
         (long, "File name too long"),
     ):
         with pytest.raises(ConfigError, match=problem.replace("*", r"\*")):
@@ -212,13 +212,13 @@ def test_a_directory_that_can_no_longer_be_read_is_a_mistake(tmp_path: Path, mon
 
     before = stamps_of([tmp_path])
     monkeypatch.setattr(os, "scandir", refuse)
-    assert stamps_of([tmp_path]) != before, "so a running agent looks at it"
+    assert stamps_of([tmp_path]) != before, "a running agent must notice the change"
     with pytest.raises(ConfigError, match="cannot be read: Permission denied"):
         load_rules([tmp_path])
 
 
 def test_the_whole_tree_is_read_also_as_kubernetes_mounts_it(tmp_path: Path) -> None:
-    """A volume shows `payments/limits.yaml` of a ConfigMap through a link to a directory."""
+    """A Kubernetes volume exposes `payments/limits.yaml` of a ConfigMap through a symlink to a directory."""
     text = "domain: %s\ndescriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 3}}]"
     behind = tmp_path / "..2026" / "payments"
     behind.mkdir(parents=True)

@@ -1,4 +1,5 @@
-"""Credentials that are limit keys are neither stored nor displayed, and their counts can still be cleared."""
+"""Tests that credentials used as rate limit keys are neither stored nor displayed, and that their counters can still be
+cleared."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The answers to Envoy, by gRPC, and to others, by HTTP: over real connections, with the counts of one process."""
+"""Tests of the rate limit service's gRPC and HTTP responses, over real connections and with the counters of a single
+process."""
 
 from __future__ import annotations
 
@@ -51,7 +52,7 @@ OK, OVER = pb.RateLimitResponse.OK, pb.RateLimitResponse.OVER_LIMIT
 
 
 class Alone:
-    """`client.limits` of a process that counts alone."""
+    """A fake `client.limits` that counts locally and does not synchronize with other processes."""
 
     def __init__(self) -> None:
         self._counts = LimitCounts(b"12345678")
@@ -74,7 +75,7 @@ class Alone:
 
 class Running:
     def __init__(self, directory: Path, tls: Tls | None = None) -> None:
-        """`tls`: clients have to show a certificate, too."""
+        """Creates the service. With `tls`, clients must also present a certificate."""
         self._tls = tls
         path = directory / "limits.yaml"
         path.write_text(FILE)
@@ -124,7 +125,7 @@ def test_envoy_is_told_what_is_left(running: Running) -> None:
     with grpc.insecure_channel(f"127.0.0.1:{running.port}") as channel:
         decide = channel.unary_unary(DECIDE)
         asked = pb.RateLimitRequest(domain=b"shop")
-        asked.descriptors.add().entries.add(key=b"user", value=b"\xff\xfe")  # a header may hold any bytes
+        asked.descriptors.add().entries.add(key=b"user", value=b"\xff\xfe")  # a header may contain arbitrary bytes
         answers = [pb.RateLimitResponse.FromString(decide(asked.SerializeToString(), timeout=30)) for _ in range(5)]
         assert [answer.overall_code for answer in answers] == [OK] * 3 + [OVER] * 2
         assert [answer.statuses[0].limit_remaining for answer in answers] == [2, 1, 0, 0, 0]
@@ -144,7 +145,7 @@ def test_envoy_is_told_what_is_left(running: Running) -> None:
         ):
             with pytest.raises(grpc.RpcError) as error:
                 channel.unary_unary(method)(request, timeout=30)
-            assert error.value.code() == code  # type: ignore[attr-defined]  # a call that ended
+            assert error.value.code() == code  # type: ignore[attr-defined]  # the error is also a completed call
 
 
 def test_a_request_that_is_refused_uses_up_nothing(running: Running) -> None:
@@ -157,17 +158,17 @@ def test_a_request_that_is_refused_uses_up_nothing(running: Running) -> None:
 
 
 def test_descriptors_that_count_together_are_added_up(running: Running) -> None:
-    """Envoy sends the same one twice where a route and its virtual host have the same action."""
+    """Envoy sends a descriptor twice if a route and its virtual host have the same action."""
     assert running.ask("user=ann", "user=ann").overall_code == OK
     refused = running.ask("user=ann", "user=ann")
     assert [(status.code, status.limit_remaining) for status in refused.statuses] == [(OK, 1), (OVER, 0)]
     assert refused.overall_code == OVER
-    assert running.ask("user=ann").overall_code == OK, "the refused request has used up nothing"
+    assert running.ask("user=ann").overall_code == OK, "the rejected request consumed no quota"
     assert running.tally.rules["shop", "user"].total_hits == 5
 
 
 def test_a_budget_that_is_charged_after_the_response_ends(running: Running) -> None:
-    """Envoy asks with 0 hits before a request, and reports its tokens afterwards (`apply_on_stream_done`)."""
+    """Envoy checks the limit with 0 hits before a request and reports the tokens afterward (`apply_on_stream_done`)."""
     used = pb.Descriptor.Number(value=4)
     passed = 0
     for _ in range(5):
@@ -193,7 +194,7 @@ def test_a_cost_is_not_charged_where_another_limit_refuses_the_request(running: 
 
 
 def test_a_refusal_shows_the_limit_that_refuses(running: Running) -> None:
-    """Envoy shows its client the limit with the least left."""
+    """Envoy reports the limit with the lowest remaining quota to its client."""
     running.ask("address=1", hits=8)
     refused = running.ask("user=ann", "address=1", hits=3)
     assert [(status.code, status.limit_remaining) for status in refused.statuses] == [(OK, 3), (OVER, 0)]
@@ -203,7 +204,7 @@ def test_of_several_quotas_one_is_enough(running: Running) -> None:
     assert running.ask("model=a", hits=2).overall_code == OK
     other = running.ask("model=a", "model=b")
     assert (other.overall_code, [status.code for status in other.statuses]) == (OK, [OVER, OK])
-    assert not running.limits.noted, "nobody was refused"
+    assert not running.limits.noted, "no request was rejected"
     assert running.ask("model=a").overall_code == OVER
     assert running.ask("model=a", "model=b").overall_code == OK
     assert running.ask("model=a", "model=b").overall_code == OVER
@@ -233,7 +234,7 @@ def test_unlimited_shadow_replaced_and_asked_limits(running: Running) -> None:
     figures = running.tally.rules["shop", "try"]
     assert (figures.total_hits, figures.within_limit, figures.over_limit, figures.shadow_mode) == (3, 1, 2, 2)
     assert running.ask("user=ann", "team=1").overall_code == OK
-    assert running.ask("user=ann", hits=3).overall_code == OK, "the limit `users` was replaced, and not touched"
+    assert running.ask("user=ann", hits=3).overall_code == OK, "the limit `users` was replaced and not charged"
     asked = pb.Descriptor.Limit(requests_per_unit=1, unit=1)
     assert [running.ask("own=1", limit=asked).overall_code for _ in range(2)] == [OK, OVER]
 
@@ -252,15 +253,15 @@ def test_a_misspelt_domain_is_logged_once(running: Running, caplog: pytest.LogCa
         asked.descriptors.add().entries.add(key=b"user", value=value)
         assert running.decider.decide(asked.SerializeToString()).is_allowed
     assert [record.message for record in caplog.records] == [
-        "requests of the domain 'shpo' pass: the files have limits of shop"
+        "allowing all requests for unknown domain 'shpo'; the limit files define shop"
     ]
 
 
 def test_a_long_key_counts_as_a_whole_and_is_shown_in_part(running: Running) -> None:
-    """Clients choose the keys. Making text of all their bytes would take longer than Envoy waits."""
+    """Clients control the keys. Formatting a long key in full would exceed Envoy's timeout."""
     key = "user=" + "é" * 100_000
     assert [running.ask(key).overall_code for _ in range(4)] == [OK, OK, OK, OVER]
-    assert running.ask(f"{key}e").overall_code == OK, "another one"
+    assert running.ask(f"{key}e").overall_code == OK, "this is a different key"
     assert len(running.limits.noted[-1][1]) <= 4 * bounds.TEXT_BYTES_MAX
 
 
@@ -286,7 +287,7 @@ def test_http_answers_with_the_usual_headers(running: Running) -> None:
     assert get("/limit/shop?user=ann", "POST", "a body")[0] == 200
     assert get("/auth/shop?user=@x-user", **{"X-User": "ann"})[0] == 200
     assert get("/auth/shop?user=@x-user", **{"X-User": "ann"})[0] == 403
-    assert get("/auth/shop?user=@x-user")[0] == 200, "without the header the limit does not hold"
+    assert get("/auth/shop?user=@x-user")[0] == 200, "the limit does not apply without the header"
     assert get("/auth/shop?user=@x-user", **{"X-User": "ann&x=1"})[0] == 200
     assert ("shop.user", "user=ann") in running.limits.noted
     status, headers, body = get("/limit/shop?user=ann")
@@ -322,7 +323,7 @@ def test_http_answers_with_the_usual_headers(running: Running) -> None:
 
 
 def status_with_headers(running: Running, path: str, *values: str) -> int:
-    """Sends one `x-user` header for each value."""
+    """Sends a request with one `x-user` header per value and returns the response status."""
     connection = http.client.HTTPConnection("127.0.0.1", running.port, timeout=30)
     try:
         connection.putrequest("GET", path)
@@ -398,7 +399,7 @@ def test_with_tls_only_known_clients_are_answered(tmp_path: Path) -> None:
 
 
 def test_a_domain_may_have_any_letters(tmp_path: Path) -> None:
-    """curl sends them as they are, browsers escape them."""
+    """curl sends such characters unescaped, whereas browsers percent-encode them."""
     path = tmp_path / "limits.yaml"
     path.write_text("domain: café\ndescriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 0}}]")
     tally = RatelimitTally()
@@ -442,7 +443,7 @@ def test_odd_requests_get_an_answer_and_the_end(running: Running, sent: bytes, s
 
 
 def test_envoy_adds_what_is_left_to_its_responses() -> None:
-    """For clients that know envoyproxy/ratelimit's headers."""
+    """The headers are for clients that understand those of envoyproxy/ratelimit."""
     limits = [Limit(60, Unit.MINUTE), Limit(500, Unit.DAY)]
     for is_over, number, left in ((False, 0, 58), (True, 1, 0)):
         statuses = [

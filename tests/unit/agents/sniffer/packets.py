@@ -1,7 +1,7 @@
-"""Packets made by dpkt from a line of text, for tests.
+"""Builds test packets with dpkt from one-line descriptions such as these:
 
-tcp 10.0.0.1:40000 > 10.0.0.2:80 SA seq=5 ack=9 data=100
-udp [2001:db8::1]:53 > [2001:db8::2]:9 data=10
+    tcp 10.0.0.1:40000 > 10.0.0.2:80 SA seq=5 ack=9 data=100
+    udp [2001:db8::1]:53 > [2001:db8::2]:9 data=10
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ FLAGS = {"F": 1, "S": 2, "R": 4, "P": 8, "A": 16}
 
 
 def ip_packet(line: str) -> IP | IP6:
-    """The packet of a line, with lengths as a sender would set them."""
+    """Builds the IP packet that `line` describes, with the length fields set as a sender would set them."""
     protocol, source, _, destination, *rest = line.split()
     options = dict(word.split("=") for word in rest if "=" in word)
     flags = sum(FLAGS[letter] for word in rest if "=" not in word for letter in word)
@@ -68,7 +68,7 @@ def write_pcapng(path: Path, frames: list[tuple[float, bytes]], link_type: int =
 
 
 def vlan(data: bytes, *tags: int) -> bytes:
-    """The frame with VLAN tags put in, the outer one first."""
+    """Inserts VLAN tags into an Ethernet frame, outermost first."""
     body = data[12:]
     for tag in reversed(tags):
         body = struct.pack(">HH", 0x8100, tag) + body
@@ -76,7 +76,8 @@ def vlan(data: bytes, *tags: int) -> bytes:
 
 
 def ipv6_with(headers: list[tuple[int, bytes]], line: str) -> bytes:
-    """A raw IPv6 packet with extension headers: (its number, its bytes without the next-header byte)."""
+    """Builds a raw IPv6 packet with extension headers, each given as (protocol number, bytes without the next-header
+    byte)."""
     packet = ip_packet(line)
     segment = bytes(packet.data)
     chain = b""

@@ -1,6 +1,5 @@
-"""Which packets the sniffer counts, and how it decodes them by link type, with everything that may stand between the
-link layer and the ports. It leaves out the traffic of the cluster's nodes. A packet that several interfaces see counts
-once."""
+"""Tests of the sniffer's packet decoding for each link type and encapsulation, of the exclusion of cluster traffic, and
+of the deduplication of packets that several interfaces see."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ V6 = "udp [2001:db8::1]:5000 > [2001:db8::2]:53 data=10"
 
 
 def text(packet: Packet) -> str:
-    """`tcp 10.0.0.1:1 > 10.0.0.2:2 length` and what else is not the default."""
+    """Formats a packet as `tcp 10.0.0.1:1 > 10.0.0.2:2 length`, followed by any fields with non-default values."""
     made = (
         f"{'tcp' if packet.protocol == 6 else 'udp'} {format_endpoint(packet.source, packet.source_port)} > "
         f"{format_endpoint(packet.destination, packet.destination_port)} {packet.length_bytes}"
@@ -61,7 +60,7 @@ def mpls(*labels: int) -> bytes:
 
 
 def nflog(order: str, data: bytes, family: int = 2) -> bytes:
-    """A prefix of 5 bytes, padded, and the packet."""
+    """Builds an NFLOG frame with a padded 5-byte prefix attribute and the packet."""
     prefix = struct.pack(order + "HH", 9, 10) + b"drop\0" + bytes(3)
     return bytes((family, 0, 0, 7)) + prefix + struct.pack(order + "HH", 4 + len(data), 9) + data
 
@@ -75,7 +74,7 @@ SNAP = b"\xaa\xaa\3\0\0\0"
 WRAPPED = [
     pytest.param(1, ether(0x8864, pppoe(b"\0\x21", raw(V4))), TCP_TEXT, id="PPPoE"),
     pytest.param(1, ether(0x8864, pppoe(b"\0\x57", raw(V6))), UDP_TEXT, id="PPPoE v6"),
-    pytest.param(1, ether(0x8864, pppoe(b"\x21", raw(V4))), TCP_TEXT, id="PPPoE, the protocol in one byte"),
+    pytest.param(1, ether(0x8864, pppoe(b"\x21", raw(V4))), TCP_TEXT, id="PPPoE with a compressed protocol field"),
     pytest.param(1, ether(0x8100, b"\0\7\x88\x64", pppoe(b"\0\x21", raw(V4))), TCP_TEXT, id="PPPoE in a vlan"),
     pytest.param(1, ether(0x88A8, b"\0\7\x81\0\0\x09\x08\0", raw(V4)), TCP_TEXT, id="QinQ"),
     pytest.param(1, ether(0x8847, mpls(16), raw(V4)), TCP_TEXT, id="MPLS"),
@@ -84,7 +83,7 @@ WRAPPED = [
     pytest.param(9, b"\0\x21" + raw(V4), TCP_TEXT, id="PPP"),
     pytest.param(9, b"\xff\3\0\x57" + raw(V6), UDP_TEXT, id="PPP with address and control"),
     pytest.param(50, b"\xff\3\0\x21" + raw(V4), TCP_TEXT, id="PPP_SERIAL"),
-    pytest.param(50, b"\x0f\0\x08\0" + raw(V4), TCP_TEXT, id="Cisco's framing in PPP_SERIAL"),
+    pytest.param(50, b"\x0f\0\x08\0" + raw(V4), TCP_TEXT, id="Cisco framing in PPP_SERIAL"),
     pytest.param(51, pppoe(b"\0\x21", raw(V4)), TCP_TEXT, id="PPP_ETHER"),
     pytest.param(104, b"\x0f\0\x86\xdd" + raw(V6), UDP_TEXT, id="Cisco HDLC"),
     pytest.param(108, struct.pack(">I", 2) + raw(V4), TCP_TEXT, id="OpenBSD loopback"),
@@ -104,7 +103,7 @@ WRAPPED = [
         pytest.param(1, vlan(frame(V4), 100), TCP_TEXT, id="vlan"),
         pytest.param(1, vlan(frame(V6), 100, 200), UDP_TEXT, id="two vlans"),
         pytest.param(1, frame(V4) + b"\0" * 6, TCP_TEXT, id="padded to the minimum frame"),
-        pytest.param(1, frame(V4)[:96], TCP_TEXT, id="cut by the snaplen after the header"),
+        pytest.param(1, frame(V4)[:96], TCP_TEXT, id="truncated by the snaplen after the header"),
         pytest.param(101, raw(V4), TCP_TEXT, id="raw v4"),
         pytest.param(101, raw(V6), UDP_TEXT, id="raw v6"),
         pytest.param(228, raw(V4), TCP_TEXT, id="link type IPV4"),
@@ -150,7 +149,7 @@ def test_ipv4_fragments() -> None:
     first = fragment4(0, True, struct.pack(">HHHH", 5000, 53, 3008, 0) + b"x" * 1472)
     later = fragment4(185, False, b"x" * 1528)
     assert text(decode(first, len(first))) == "udp 10.0.0.1:5000 > 10.0.0.2:53 1500 fragment=77"
-    # The payload of a later one could look like ports: they must not be taken for that.
+    # The payload of a non-first fragment must not be parsed as ports.
     assert text(decode(later, len(later))) == "udp 10.0.0.1:0 > 10.0.0.2:0 1548 fragment=77 later"
 
 
@@ -179,7 +178,8 @@ def test_ipv6_extension_headers(headers: list[tuple[int, bytes]], expected: str)
 
 
 def test_length_of_a_segment_before_offload_has_cut_it() -> None:
-    """Total length 0: the card will set it for each piece (TSO). What was on the wire counts."""
+    """With TSO, the total length is 0 because the NIC sets it for each segment. The length on the wire is used
+    instead."""
     data = bytearray(frame(V4))
     data[16:18] = b"\0\0"
     packet = decoder(1)(bytes(data[:96]), 9_014)
@@ -208,7 +208,7 @@ def test_too_short_is_malformed(cut: int) -> None:
 
 
 def test_an_unknown_link_type_names_the_known_ones() -> None:
-    with pytest.raises(ValueError, match=r"link type 105 is not supported; supported are .*EN10MB"):
+    with pytest.raises(ValueError, match=r"link type 105 is not supported; supported types: .*EN10MB"):
         decoder(105)
     assert all(decoder(number) for number in LINKS)
 
@@ -221,7 +221,7 @@ def test_nodes_that_move_stay_left_out() -> None:
     assert own.look(endpoints) == {(bytes((192, 0, 2, 1)), 1), (bytes.fromhex("20010db8" + "0" * 23 + "1"), 1), fixed}
     names |= {"node1": ("192.0.2.3",), "late": ("192.0.2.4",)}
     assert own.look(endpoints) == {(bytes((192, 0, 2, 3)), 1), (bytes((192, 0, 2, 4)), 3), fixed}
-    names.clear()  # the resolver fails: the known addresses stay
+    names.clear()  # if resolution fails, the last known addresses are kept
     assert own.look(endpoints) == {(bytes((192, 0, 2, 3)), 1), (bytes((192, 0, 2, 4)), 3), fixed}
 
 
@@ -258,7 +258,7 @@ def test_what_is_old_is_forgotten_once_nothing_waits() -> None:
     assert counted(seen, "eth0") == 1
     seen.forget(109.0, drained=False)
     seen.forget(109.0, drained=True)
-    assert counted(seen, "br0") == 0, "the bridge was read a moment later"
+    assert counted(seen, "br0") == 0, "the bridge's copy was read slightly later"
     seen.forget(119.0, drained=True)
     seen.forget(129.0, drained=True)
     assert not seen._seen

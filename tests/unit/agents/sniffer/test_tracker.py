@@ -1,11 +1,14 @@
-"""The flow tracker, as scenarios. Each line of one is: seconds, who sends (c client, s server), what; then, after
-`|`, the flow afterwards:
+"""Scenario tests of the flow tracker.
 
-    state, flags (b both ways, a assured), packets original/reply, seconds until its deadline
+Each line of a scenario gives the time in seconds, the sender (c for client, s for server) and the packet. After `|`
+follows the expected flow:
 
-The connection is 10.0.0.1:40000 (c) and 10.0.0.2:80 (s). `=` alone means: as after the line before.
+    state, flags (b: seen in both directions, a: assured), packets original/reply, seconds until the deadline
 
-The last tests have the TCP state machine alone: conntrack's table with the differences that tcp.py names."""
+The connection is between 10.0.0.1:40000 (c) and 10.0.0.2:80 (s). A lone `=` means unchanged from the previous line.
+
+The last test checks the TCP state machine on its own against conntrack's table, with the differences that tcp.py
+documents."""
 
 from __future__ import annotations
 
@@ -34,12 +37,13 @@ def send(to: FlowTracker, seconds: float, line: str) -> None:
 
 
 def take(of: FlowTracker, limit: int = 10) -> list[FlowRecord]:
-    """The records that would be written now."""
+    """Takes the flows that are due to be written and returns their records."""
     return of.records(of.take(limit))
 
 
 def everything(of: FlowTracker) -> list[FlowRecord]:
-    """All flows as they are, whatever the cluster knows; but for those that only it could know."""
+    """Returns records for all tracked flows, whether or not they are due. Omits connections that were first seen
+    closing, which count as flows only if the cluster has a record of them."""
     return of.records(of._flows.values())
 
 
@@ -59,7 +63,7 @@ HANDSHAKE = """
 """
 
 TCP_SCENARIOS = {
-    "handshake, data, close by the client": HANDSHAKE
+    "handshake, data, client close": HANDSHAKE
     + """
     1.0 c PA data=10       | ESTABLISHED ba 3/1 432000
     1.1 s PA data=10       | ESTABLISHED ba 3/2 432000
@@ -69,7 +73,7 @@ TCP_SCENARIOS = {
     2.3 c A                | TIME_WAIT   ba 5/4 120
     3.0 c A                | TIME_WAIT   ba 6/4 120
     """,
-    "close by the server, FIN and ACK in one": HANDSHAKE
+    "server close with combined FIN and ACK": HANDSHAKE
     + """
     2.0 s FA               | FIN_WAIT    ba 2/2 120
     2.1 c FA               | LAST_ACK    ba 3/2 30
@@ -83,70 +87,70 @@ TCP_SCENARIOS = {
     0.0 c S seq=1          | SYN_SENT    -  1/0 120
     0.1 s RA               | CLOSE       b  1/1 10
     """,
-    "a SYN without an answer is sent again": """
+    "unanswered SYN is retransmitted": """
     0.0 c S seq=1          | SYN_SENT    -  1/0 120
     1.0 c S seq=1          | SYN_SENT    -  2/0 120
     3.0 c S seq=1          | SYN_SENT    -  3/0 120
     """,
-    "a SYN of an open connection changes nothing": HANDSHAKE
+    "SYN on an established connection is ignored": HANDSHAKE
     + """
     1.0 c S seq=900        | ESTABLISHED ba 3/1 431999.2
     """,
-    "both open at the same time (RFC 9293, figure 8)": """
+    "simultaneous open (RFC 9293, figure 8)": """
     0.0 c S  seq=1         | SYN_SENT    -  1/0 120
     0.1 s S  seq=5         | SYN_SENT2   b  1/1 120
     0.2 c SA seq=1 ack=6   | SYN_RECV    b  2/1 60
     0.3 s SA seq=5 ack=2   | SYN_RECV    b  2/2 59.9
     0.4 c A                | ESTABLISHED ba 3/2 432000
     """,
-    "picked up in its middle: a packet of the client first": """
+    "midstream pickup, client packet first": """
     0.0 c PA data=9        | ESTABLISHED -  1/0 300
     0.1 c PA data=9        | ESTABLISHED -  2/0 300
     0.2 s A                | ESTABLISHED ba 2/1 432000
     """,
-    "picked up in its middle: a packet of the server first": """
+    "midstream pickup, server packet first": """
     0.0 s PA data=9        | ESTABLISHED -  0/1 300
     0.2 c A                | ESTABLISHED ba 1/1 432000
     """,
-    "the SYN was missed: the SYN/ACK tells who is who": """
+    "missed SYN, SYN/ACK determines the direction": """
     0.0 s SA seq=5 ack=2   | SYN_RECV    -  0/1 60
     0.1 c A                | ESTABLISHED ba 1/1 432000
     """,
-    "the SYN/ACK was missed": """
+    "missed SYN/ACK": """
     0.0 c S seq=1          | SYN_SENT    -  1/0 120
     0.2 c A                | ESTABLISHED -  2/0 300
     0.3 s A                | ESTABLISHED ba 2/1 432000
     """,
-    "the end of an unknown connection is not a flow": """
+    "close of an unknown connection creates no flow": """
     0.0 c FA               | none
     0.1 s R                | none
     0.2 c                  | none
     """,
-    "the same ports again after the close: a new flow": HANDSHAKE
+    "port reuse after close starts a new flow": HANDSHAKE
     + """
     2.0 s R                | CLOSE       ba 2/2 10
     3.0 c S seq=70         | SYN_SENT    -  1/0 120
     3.1 s SA seq=9 ack=71  | SYN_RECV    b  1/1 60
     """,
-    "the same ports again in TIME_WAIT, opened by the other side": HANDSHAKE
+    "port reuse in TIME_WAIT, opened by the server": HANDSHAKE
     + """
     2.0 c FA               | FIN_WAIT    ba 3/1 120
     2.1 s FA               | LAST_ACK    ba 3/2 30
     2.2 c A                | TIME_WAIT   ba 4/2 120
     3.0 s S seq=70         | SYN_SENT    -  1/0 120 s
     """,
-    "the same ports again, the close was missed": HANDSHAKE
+    "port reuse after a missed close": HANDSHAKE
     + """
     9.0 c S seq=70         | ESTABLISHED ba 3/1 431991.2
     9.1 s SA seq=9 ack=71  | SYN_RECV    b  1/1 60
     9.2 c A                | ESTABLISHED ba 2/1 432000
     """,
-    "a SYN/ACK that answers no SYN changes nothing": HANDSHAKE
+    "SYN/ACK without a matching SYN is ignored": HANDSHAKE
     + """
     9.0 c S seq=70         | ESTABLISHED ba 3/1 431991.2
     9.1 s SA seq=9 ack=5   | ESTABLISHED ba 3/2 431991.1
     """,
-    "past its deadline it is another flow": """
+    "packet after the deadline starts a new flow": """
     0.0 c S seq=1          | SYN_SENT    -  1/0 120
     121 c S seq=9          | SYN_SENT    -  1/0 120
     """,
@@ -174,15 +178,15 @@ def test_tcp(name: str) -> None:
 
 
 UDP_SCENARIOS = {
-    "a question and its answer": """
+    "request and response": """
     0.0 10.0.0.1:40000 > 10.0.0.9:53   | -  1/0 30
     0.1 10.0.0.9:53 > 10.0.0.1:40000   | b  1/1 30
     """,
-    "the answer is seen first": """
+    "response seen first": """
     0.0 10.0.0.9:53 > 10.0.0.1:40000   | -  0/1 30
     0.1 10.0.0.1:40000 > 10.0.0.9:53   | b  1/1 30
     """,
-    "a stream is assured after two seconds": """
+    "stream is assured after two seconds": """
     0.0 10.0.0.1:40000 > 10.0.0.9:9000 | -  1/0 30
     1.0 10.0.0.9:9000 > 10.0.0.1:40000 | b  1/1 30
     2.0 10.0.0.1:40000 > 10.0.0.9:9000 | b  2/1 30
@@ -314,7 +318,7 @@ def test_time_never_goes_back() -> None:
 
 
 def test_a_million_packets_of_short_connections_leave_nothing_behind() -> None:
-    """Queues, fragments and dirty sets must not grow with ended flows."""
+    """Expiry queues, fragment state and dirty sets must not retain expired flows."""
     tracked = tracker(flows_max=500)
     data = bytes(ip_packet(f"tcp {CLIENT} > {SERVER} S"))
     packet = decoder(101)(data, len(data))
@@ -336,8 +340,8 @@ def test_a_million_packets_of_short_connections_leave_nothing_behind() -> None:
 
 
 CONNTRACK = {
-    # nf_conntrack_proto_tcp.c, tcp_conntracks[], a column for each state in the order of their numbers; "-" is what it
-    # calls ignored or invalid.
+    # `tcp_conntracks[]` from nf_conntrack_proto_tcp.c, with one column per state in numeric order. "-" marks
+    # transitions that conntrack treats as ignored or invalid.
     (Direction.ORIGINAL, Event.SYN): "SS SS - - - - - SS SS S2",
     (Direction.ORIGINAL, Event.SYN_ACK): "- - - - - - - - - SR",
     (Direction.ORIGINAL, Event.FIN): "- - FW FW LA LA LA TW CL -",
