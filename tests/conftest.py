@@ -1,13 +1,13 @@
-"""Fixtures and rules for all tests.
+"""Fixtures and pytest hooks for all tests.
 
-- `@requires(...)` and `@pytest.mark.root`: a test whose needs are not met is skipped with what to do about it, and
-  fails where `CI=true`.
-- The processes that tests start keep what Python compiles, as they do where people run them: hundreds of them start,
-  and compiling the software anew costs each of them as much as all else that a node does until it is ready.
+- A test marked with `@requires(...)` or `@pytest.mark.root` is skipped if its requirements are not met, with
+  instructions as the reason. With `CI=true` it fails instead.
+- Processes that tests start cache their bytecode, as they do in production. Tests start hundreds of them, and
+  recompiling would double the startup cost of each node.
 - Random choices are the same in every run. `--hypothesis-seed=N` and `ROCINANTE_TEST_SEED=N` select other cases.
-- A failure is printed at once, so the output of an interrupted run has it.
-- A teardown that hangs ends its process, with the stacks of all threads.
-- At the end nothing may be left behind (`tests.support.leaks`): that is an error of the run.
+- Failures are printed immediately, so they appear in the output of an interrupted run.
+- A hanging teardown terminates its process and dumps the stacks of all threads.
+- Leaked processes, namespaces and mounts fail the run (see `tests.support.leaks`).
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from tests.tools import rerun_failed
 _RUN = leaks.mark_this_run()
 _TEARDOWN_S = 180
 _STDERR = pytest.StashKey[int]()
-"""A descriptor of the standard error that pytest does not capture."""
+"""A duplicate of the stderr file descriptor that pytest does not capture."""
 
-# Images of containers often forbid it. `make clean` removes what was kept; git ignores it.
+# Container images often disable the bytecode cache. `make clean` removes the cached files, and git ignores them.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
@@ -45,12 +45,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
             if reason := tools.missing(name):
                 _unmet(reason, must=tools.must_be_here(name))
     if item.get_closest_marker("root") is not None and os.geteuid() != 0:
-        _unmet("needs root", must=tools.in_ci())
+        _unmet("requires root", must=tools.in_ci())
 
 
 def _unmet(reason: str, *, must: bool) -> None:
     if must:
-        pytest.fail(f"{reason} (CI=true: nothing is skipped)", pytrace=False)
+        pytest.fail(f"{reason} (skipping is not allowed with CI=true)", pytrace=False)
     pytest.skip(reason)
 
 
@@ -75,7 +75,10 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """A script that starts the tests with `&` has SIGINT ignored, and all that they start would not hear a Ctrl-C."""
+    """Initializes the run and restores the SIGINT handler.
+
+    A script that starts the tests with `&` leaves SIGINT ignored, so processes that the tests start would not react to
+    Ctrl-C."""
     _configs.append(config)
     config.stash[_STDERR] = os.dup(2)
     if "PYTEST_XDIST_WORKER" not in os.environ:
@@ -91,21 +94,22 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _nothing_left_behind(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Set up before all other fixtures and torn down after them."""
+    """Enables the fork server and fails the run if tests leak resources. It is set up before all other fixtures and
+    torn down after them."""
     forkserver.enabled = True
     yield
     forkserver.close()
     if left := leaks.leftovers(_RUN, tmp_path_factory.getbasetemp()):
-        pytest.fail("left behind by the tests:\n  " + "\n  ".join(left), pytrace=False)
+        pytest.fail("the tests leaked resources:\n  " + "\n  ".join(left), pytrace=False)
 
 
 @pytest.fixture
 def free_port() -> int:
-    """A TCP and UDP port of 127.0.0.1 that nobody else gets in this run."""
+    """Returns a free TCP and UDP port on 127.0.0.1 that is reserved for this test."""
     return ports.free_port()
 
 
 @pytest.fixture
 def free_ports() -> Callable[[int], list[int]]:
-    """`free_ports(3)`: three different ones."""
+    """Returns a function that allocates a given number of distinct free ports."""
     return ports.free_ports

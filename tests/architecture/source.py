@@ -1,4 +1,4 @@
-"""Our own source files, parsed once, for the tests of this directory."""
+"""Parses the project's source files once and caches them for the architecture tests."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ GENERATED: Final = PACKAGE / "pb"
 
 @dataclass(frozen=True)
 class Import:
-    """One imported name: `module` is what must exist, `name` what is taken from it ("" for a plain import)."""
+    """One imported name. `name` is the name that is imported from `module`, or empty for a plain `import`."""
 
     module: str
     name: str
     line: int
     typing_only: bool
-    """Below `if TYPE_CHECKING:`."""
+    """Whether the import is inside `if TYPE_CHECKING:`."""
 
     @property
     def full(self) -> str:
@@ -70,7 +70,7 @@ class Source:
             elif isinstance(node, ast.ImportFrom):
                 only = id(node) in below_typing
                 module = node.module or ""
-                if node.level:  # relative: from the package upwards
+                if node.level:  # resolve a relative import
                     base = self.module.split(".") if self.path.name == "__init__.py" else self.module.split(".")[:-1]
                     module = ".".join([*base[: len(base) - node.level + 1], *([module] if module else [])])
                 found += [Import(module, alias.name, node.lineno, only) for alias in node.names]
@@ -78,7 +78,8 @@ class Source:
 
 
 def _read(paths: Iterable[Path]) -> list[Source]:
-    """The garbage collector rests meanwhile, and never looks at the trees: that would take longer than all checks."""
+    """Reads and parses source files. Garbage collection is disabled while parsing and the trees are then frozen,
+    because scanning them would take longer than all checks."""
     gc.disable()
     try:
         texts = [(path, path.read_text()) for path in paths]
@@ -90,20 +91,20 @@ def _read(paths: Iterable[Path]) -> list[Source]:
 
 @cache
 def sources() -> list[Source]:
-    """Everything of the package that is written by hand."""
+    """Returns all source files of the package, except generated ones."""
     return _read(path for path in sorted(PACKAGE.rglob("*.py")) if not path.is_relative_to(GENERATED))
 
 
 @cache
 def sources_of_tests() -> list[Source]:
-    """The sources of all tests, without programs that run in environments of their own."""
+    """Returns all test source files, except programs that run in their own environments."""
     paths = sorted((ROOT / "tests").rglob("*.py"))
     return _read(path for path in paths if "programs" not in path.relative_to(ROOT).parts)
 
 
 @cache
 def repository_files() -> list[Path]:
-    """The files that git has or would add: no build output, nothing ignored. All files if this is no git clone."""
+    """Returns the files that git tracks or would add, without ignored files. Outside a git clone, returns all files."""
     try:
         listing = subprocess.run(
             ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],

@@ -1,4 +1,5 @@
-"""Functions and packages keep their shape: small, exported by name, broad excepts only where they belong."""
+"""Enforces code limits: function length, module docstrings, explicit exports and the use of broad exception
+handlers."""
 
 from __future__ import annotations
 
@@ -12,36 +13,36 @@ FUNCTION_LINES_MAX = 70
 TEST_FUNCTION_LINES_MAX = 120
 
 BROAD_EXCEPTS: dict[str, str] = {
-    # `except Exception` (or everything) that does not raise again: file and function, and why it may
-    "rocinante/client/affinity/workers.py: Workers._run": "the top of the thread: logged, and retried",
-    "rocinante/client/affinity/workers.py: Workers._report_conflicts": "the application's callback: logged",
-    "rocinante/client/aio/bridge.py: finish": "raised again in the code that waits",
-    "rocinante/client/sync.py: beside.run": "raised again in the code that waits",
-    "rocinante/client/limits_sync.py: Exchange._publish_all": "the top of the thread: logged, and tried again",
-    "rocinante/client/mirror/base.py: Follower._run": "the top of the thread: logged, and the copy begins anew",
-    "rocinante/client/mirror/base.py: Follower._tell": "the application's own function: logged, the copy goes on",
-    "rocinante/client/mirror/shared/double_buffer.py: SharedView._piece": "what came of a table that changed is thrown away",
-    "rocinante/client/writer/writer.py: FlowWriter._run": "the top of the thread: logged, and told to all who wait",
-    "rocinante/client/writer/writer.py: FlowWriter._report": "the application's function: logged, the writer goes on",
-    "rocinante/cli/main.py: run": "the top of the command: one line for the user, not a stack",
-    "rocinante/server/links/manager.py: Links._update_views": "the top of an update: logged, the next one may succeed",
-    "rocinante/server/links/puller.py: Puller._run_stream": "the top of a stream's life: logged, dialled again",
-    "rocinante/server/api/grpc/router.py: Router.carry_out": "the top of a request: logged, answered with INTERNAL",
-    "rocinante/server/monitoring/monitor.py: Monitor.look": "the top of a look: logged, its thread has other work to do",
-    "rocinante/server/node/fatal.py: or_die.run": "the top of the thread: the node stops",
-    "rocinante/server/node/health.py: HealthMonitor._run": "the top of the thread: logged, the next check may succeed",
-    "rocinante/server/node/maintenance/housekeeping.py: Housekeeping._run": "the top of the thread: logged, the next round may do better",
-    "rocinante/server/peers/channel.py: Channel._run": "the top of the task: logged, dialled again",
-    "rocinante/server/api/rest/app.py: RestApp._answer": "the top of a request: logged, answered with 500",
-    "rocinante/server/api/grpc/etcd/kv.py: Together._answer": "the top of many requests: logged, answered with INTERNAL",
-    "rocinante/server/api/grpc/etcd/kv.py: Together._ask": "the top of many requests: logged, answered with INTERNAL",
-    "rocinante/net/transport.py: Inbox.pass_on": "raised again in the task that waits",
-    "rocinante/server/api/grpc/server.py: GrpcServer._serve": "the top of the thread: handed to whoever called start",
+    # Maps each function that catches `Exception` or more without re-raising to the reason why that is allowed.
+    "rocinante/client/affinity/workers.py: Workers._run": "thread entry point: logged and retried",
+    "rocinante/client/affinity/workers.py: Workers._report_conflicts": "application callback: logged",
+    "rocinante/client/aio/bridge.py: finish": "re-raised in the waiting caller",
+    "rocinante/client/sync.py: beside.run": "re-raised in the waiting caller",
+    "rocinante/client/limits_sync.py: Exchange._publish_all": "thread entry point: logged and retried",
+    "rocinante/client/mirror/base.py: Follower._run": "thread entry point: logged, and the mirror resyncs",
+    "rocinante/client/mirror/base.py: Follower._tell": "application callback: logged, and mirroring continues",
+    "rocinante/client/mirror/shared/double_buffer.py: SharedView._piece": "the result of reading a table that changed is discarded",
+    "rocinante/client/writer/writer.py: FlowWriter._run": "thread entry point: logged and reported to all waiters",
+    "rocinante/client/writer/writer.py: FlowWriter._report": "application callback: logged, and the writer continues",
+    "rocinante/cli/main.py: run": "command entry point: prints one line instead of a traceback",
+    "rocinante/server/links/manager.py: Links._update_views": "periodic update: logged, and the next one may succeed",
+    "rocinante/server/links/puller.py: Puller._run_stream": "stream entry point: logged, and the stream reconnects",
+    "rocinante/server/api/grpc/router.py: Router.carry_out": "request entry point: logged, returns INTERNAL",
+    "rocinante/server/monitoring/monitor.py: Monitor.look": "periodic poll: logged, because its thread has other work",
+    "rocinante/server/node/fatal.py: or_die.run": "thread entry point: stops the node",
+    "rocinante/server/node/health.py: HealthMonitor._run": "thread entry point: logged, and the next check may succeed",
+    "rocinante/server/node/maintenance/housekeeping.py: Housekeeping._run": "thread entry point: logged, and the next round may succeed",
+    "rocinante/server/peers/channel.py: Channel._run": "task entry point: logged, and the channel reconnects",
+    "rocinante/server/api/rest/app.py: RestApp._answer": "request entry point: logged, returns 500",
+    "rocinante/server/api/grpc/etcd/kv.py: Together._answer": "request batch entry point: logged, returns INTERNAL",
+    "rocinante/server/api/grpc/etcd/kv.py: Together._ask": "request batch entry point: logged, returns INTERNAL",
+    "rocinante/net/transport.py: Inbox.pass_on": "re-raised in the waiting task",
+    "rocinante/server/api/grpc/server.py: GrpcServer._serve": "thread entry point: passed to the caller of `start`",
 }
 
 
 def functions(source: Source) -> list[tuple[str, int, int]]:
-    """(name, first line, lines) of every function and method, its decorators not counted."""
+    """Returns the name, first line and line count of every function and method, excluding decorators."""
     return [
         (node.name, node.lineno, (node.end_lineno or node.lineno) - node.lineno + 1)
         for node in ast.walk(source.tree)
@@ -52,7 +53,7 @@ def functions(source: Source) -> list[tuple[str, int, int]]:
 @pytest.mark.parametrize(
     ("files", "lines_max"),
     [(sources, FUNCTION_LINES_MAX), (sources_of_tests, TEST_FUNCTION_LINES_MAX)],
-    ids=["software", "tests"],
+    ids=["package", "tests"],
 )
 def test_functions_are_short(files: object, lines_max: int) -> None:
     assert callable(files)
@@ -62,11 +63,11 @@ def test_functions_are_short(files: object, lines_max: int) -> None:
         for name, line, length in functions(source)
         if length > lines_max
     ]
-    assert not long, f"more than {lines_max} lines:\n" + "\n".join(long)
+    assert not long, f"functions longer than {lines_max} lines:\n" + "\n".join(long)
 
 
 def test_every_module_says_what_it_is() -> None:
-    """Its docstring is its contract."""
+    """A module's docstring documents its contract."""
     silent = [source.relative for source in sources() if source.text.strip() and not ast.get_docstring(source.tree)]
     assert not silent
 
@@ -77,7 +78,7 @@ def test_every_package_exports_by_name() -> None:
         for source in sources()
         if source.path.name == "__init__.py" and "__all__" not in _assigned(source.tree)
     ]
-    assert not missing, f"no __all__: {missing}"
+    assert not missing, f"packages without __all__: {missing}"
 
 
 def _assigned(tree: ast.Module) -> dict[str, ast.expr]:
@@ -91,7 +92,8 @@ def _assigned(tree: ast.Module) -> dict[str, ast.expr]:
 
 
 def broad_excepts(source: Source) -> list[tuple[str, int]]:
-    """(file: function, line) of each handler of everything that does not end by raising again."""
+    """Returns the location ("file: function") and line of each broad exception handler that does not end by
+    re-raising."""
     found: list[tuple[str, int]] = []
 
     def visit(node: ast.AST, inside: str) -> None:
@@ -122,13 +124,13 @@ def _raises_again(handler: ast.ExceptHandler) -> bool:
 def test_everything_is_caught_only_where_a_thread_or_a_request_begins() -> None:
     found = {place: line for source in sources() for place, line in broad_excepts(source)}
     unlisted = [f"{place} (line {line})" for place, line in found.items() if place not in BROAD_EXCEPTS]
-    assert not unlisted, "list it in BROAD_EXCEPTS with its reason, or catch what can happen:\n" + "\n".join(unlisted)
+    assert not unlisted, "catch specific exceptions, or add the function to BROAD_EXCEPTS with a reason:\n" + "\n".join(unlisted)
     gone = [place for place in BROAD_EXCEPTS if place not in found]
-    assert not gone, f"listed, but no longer there: {gone}"
+    assert not gone, f"stale entries in BROAD_EXCEPTS: {gone}"
 
 
 def test_the_repository_names_no_machine() -> None:
-    """No path of somebody's home or scratch directory, and no place that packages come from, in any file."""
+    """No file may contain a home or scratch directory path, or the host name of a package index."""
     from tests.architecture.source import repository_files
 
     words = ["/wo" + "rk/", "/ro" + "ot/", "/tmp" + "/team", "/ho" + "me/", "pypi" + ".org", "files.python" + "hosted"]

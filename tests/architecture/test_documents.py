@@ -1,4 +1,5 @@
-"""Every link in a page leads to a file and a heading that exist, and every page that a source names exists."""
+"""Checks that links, file names, identifiers and messages in the documentation and in comments refer to things that
+exist."""
 
 from __future__ import annotations
 
@@ -31,13 +32,13 @@ def tracked(*patterns: str) -> list[Path]:
 
 
 def wrong(page: Path, target: str) -> str:
-    """The reason why a link leads nowhere, or ""."""
+    """Returns the reason why a link is broken, or an empty string if it is valid."""
     path, _, anchor = target.partition("#")
     there = (page.parent / path).resolve() if path else page
     if not there.exists():
-        return f"{page.relative_to(ROOT)}: {target}: there is no such file"
+        return f"{page.relative_to(ROOT)}: {target}: no such file"
     if anchor and anchor not in anchors(there):
-        return f"{page.relative_to(ROOT)}: {target}: there is no such heading"
+        return f"{page.relative_to(ROOT)}: {target}: no such heading"
     return ""
 
 
@@ -57,7 +58,7 @@ def test_each_page_that_a_source_names_is_there() -> None:
     missing = []
     for path, (page, anchor) in named:
         if path != Path(__file__) and (why := wrong(ROOT / "README.md", f"{page}#{anchor}" if anchor else page)):
-            missing.append(f"{path.relative_to(ROOT)} names {why.partition(': ')[2]}")
+            missing.append(f"{path.relative_to(ROOT)} refers to {why.partition(': ')[2]}")
     assert not missing
 
 
@@ -65,7 +66,7 @@ def test_the_daemon_says_what_its_files_are() -> None:
     package = ROOT / "rocinante" / "node"
     named = re.findall(r"^    (\w+)  ", (package / "__init__.py").read_text(), re.M)
     there = [path.stem for path in package.glob("*.py") if path.stem != "__init__"]
-    assert sorted(named) == sorted(there), "rocinante/server/node/__init__.py has a line for each file of the package"
+    assert sorted(named) == sorted(there), "rocinante/server/node/__init__.py must list each module of the package"
 
 
 def test_the_faults_that_the_promises_name_exist() -> None:
@@ -78,7 +79,8 @@ def test_the_faults_that_the_promises_name_exist() -> None:
 
 
 def test_what_the_guided_tour_names_exists() -> None:
-    """`server/node/consensus/driver.py: Driver._ready`: a file below rocinante/, and what is defined in it."""
+    """Checks each reference such as `server/node/consensus/driver.py: Driver._ready`, which names a file under
+    rocinante/ and a definition in it."""
     stops = re.findall(r"`([\w/]+\.py): ([\w.]+)`", (ROOT / "ARCHITECTURE.md").read_text())
     assert stops
     sources = {
@@ -90,11 +92,12 @@ def test_what_the_guided_tour_names_exists() -> None:
         for part in name.split(".")
         if not re.search(rf"^ *(?:class|def|async def) {part}\b", sources.get(path, ""), re.M)
     ]
-    assert not gone, f"ARCHITECTURE.md's tour goes through what is not there: {gone}"
+    assert not gone, f"ARCHITECTURE.md refers to definitions that do not exist: {gone}"
 
 
 def test_the_files_that_the_decisions_name_exist() -> None:
-    """`tables/rows.py` is below rocinante/, `tests/...` at the top, and a name alone is in agents/ or pods/."""
+    """A path is relative to rocinante/ (`tables/rows.py`) or to the repository root (`tests/...`). A bare file name
+    must be in agents/ or pods/."""
     named = set(re.findall(r"`([\w/]+\.(?:py|c))`", (ROOT / "docs" / "internals" / "decisions.md").read_text()))
     assert named
     alone = {path.name for room in ("agents", "pods") for path in (ROOT / "rocinante" / room).rglob("*.py")}
@@ -104,7 +107,8 @@ def test_the_files_that_the_decisions_name_exist() -> None:
 
 
 def test_the_files_that_comments_name_exist() -> None:
-    """`tables/rows.py` is below rocinante/, or below the folder of the file that names it."""
+    """A path such as `tables/rows.py` is relative to the repository root, to rocinante/, or to the directory of the
+    file that mentions it."""
     sources = tracked("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.c", "rocinante/*.h")
     named = [(path, name) for path in sources for name in PYTHON.findall(path.read_text())]
     assert named
@@ -116,7 +120,7 @@ def test_the_files_that_comments_name_exist() -> None:
 
 
 def test_bare_file_names_in_comments_exist() -> None:
-    """A name without a directory is that of some file of the package, or of one at the top."""
+    """A file name without a directory must match a file in the package or in the repository root."""
     sources = tracked("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.c", "rocinante/*.h")
     existing = {path.name for path in (*sources, *ROOT.glob("*.py"))}
     named = [(path, name) for path in sources for name in BARE_PYTHON.findall(path.read_text())]
@@ -125,7 +129,8 @@ def test_bare_file_names_in_comments_exist() -> None:
 
 
 def test_each_message_of_the_troubleshooting_page_exists() -> None:
-    """`…` stands for what varies. The rows are sorted, so that people find a message without a search, too."""
+    """`…` stands for the variable part of a message. The rows must be sorted, so that readers can find a message
+    without searching."""
     page = (ROOT / "docs" / "troubleshooting.md").read_text()
     cells = [line.split(" | ")[0] for line in page.splitlines() if line.startswith("| ") and "`" in line]
     rows = [re.findall(r"`([^`]+)`", cell) for cell in cells if not cell.endswith("(a link)")]
@@ -136,6 +141,6 @@ def test_each_message_of_the_troubleshooting_page_exists() -> None:
         for message in (each for row in rows for each in row)
         if not any(all(part.strip() in text for part in message.split("…")) for text in texts)
     ]
-    assert not gone, f"docs/troubleshooting.md explains messages that no part has: {gone}"
+    assert not gone, f"docs/troubleshooting.md lists messages that are not in the source: {gone}"
     first = [re.sub(r"[^a-z0-9 ]", "", re.findall(r"`([^`]+)`", cell)[0].lower()).split() for cell in cells]
     assert first == sorted(first)

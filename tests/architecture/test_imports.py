@@ -115,7 +115,7 @@ def is_within(name: str, package: str) -> bool:
 
 
 def layer_of(name: str) -> str:
-    """Return the layer of a dotted name in `rocinante`, or its top-level package if ALLOWED has no row for it."""
+    """Returns the layer of a dotted name in `rocinante`, or its top-level package if `ALLOWED` has no row for it."""
     parts = name.split(".")[1:]
     prefixes = (".".join(parts[:length]) for length in range(len(parts), 0, -1))
     return next((prefix for prefix in prefixes if prefix in ALLOWED), ".".join(parts[:1]))
@@ -127,7 +127,7 @@ def sources_in(layers: set[str]) -> list[Source]:
 
 
 def internal_imports(source: Source) -> list[Import]:
-    """Return the imports from `rocinante`, without attributes of the root package such as `__version__`."""
+    """Returns the imports from `rocinante`, without attributes of the root package such as `__version__`."""
     return [
         each
         for each in source.imports
@@ -192,7 +192,7 @@ def test_modules_have_no_runtime_import_cycle() -> None:
 
 
 def client_packages() -> set[str]:
-    """Return the top-level packages of the client distribution, from `PARTS` in packaging/client/setup.py."""
+    """Returns the top-level packages of the client distribution, from `PARTS` in packaging/client/setup.py."""
     tree = ast.parse((ROOT / "packaging" / "client" / "setup.py").read_text())
     (parts,) = [
         node.value for node in tree.body if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "PARTS"
@@ -201,7 +201,8 @@ def client_packages() -> set[str]:
 
 
 def test_client_distribution_imports_neither_state_nor_server() -> None:
-    """Its packages import no package that the distribution omits. It contains all top-level modules."""
+    """Packages in the client distribution must not import a package that it omits. All top-level modules are included
+    in it."""
     included = client_packages()
     omitted = {path.parent.name for path in PACKAGE.glob("*/__init__.py")} - included
     assert {"server", "state"} <= omitted
@@ -228,8 +229,8 @@ def test_pure_layers_use_no_clock_thread_socket_or_file() -> None:
 
 
 def test_pure_layers_use_only_injected_randomness() -> None:
-    """The type `random.Random` is allowed. The module's functions share a global generator, and `Random()` seeds
-    itself."""
+    """The type `random.Random` is allowed. The module-level functions are not, because they share a global generator,
+    and neither is `Random()`, which seeds itself."""
     found = [
         describe(source, each)
         for source in sources_in(PURE)
@@ -267,7 +268,7 @@ def test_declared_dependencies_are_imported() -> None:
 
 
 def declared(*groups: str) -> set[str]:
-    """Return the distributions in pyproject.toml's dependencies, its extras and the given dependency groups."""
+    """Returns the distributions in pyproject.toml's dependencies, its extras and the given dependency groups."""
     document = tomllib.loads((ROOT / "pyproject.toml").read_text())
     lines = [*document["project"]["dependencies"]]
     lines += [line for extra in document["project"]["optional-dependencies"].values() for line in extra]
@@ -277,7 +278,7 @@ def declared(*groups: str) -> set[str]:
 
 @cache
 def providers() -> Mapping[str, list[str]]:
-    """Map each top-level module to the distributions that provide it."""
+    """Maps each top-level module to the distributions that provide it."""
     return packages_distributions()
 
 

@@ -1,4 +1,4 @@
-"""Shared test code lives in helper modules, not in test modules or `conftest.py` files."""
+"""Checks that shared test code is in helper modules, not in test modules or `conftest.py` files."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 from tests.architecture.source import ROOT, Import, sources_of_tests
 
 RERUNS_OTHER_TESTS: Final = "tests/integration/client/test_aio_parity.py"
-"""Imports the test modules of the blocking client to rerun them with the asyncio client."""
+"""The only exempt module. It imports the test modules of the blocking client to rerun them with the asyncio client."""
 
 
 def is_from_test_module(imported: Import) -> bool:

@@ -1,4 +1,4 @@
-"""The table of threads in docs/internals/threads.md has the names that the code gives its threads."""
+"""Checks that the thread table in docs/internals/decisions.md matches the thread names in the code."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ DOCUMENT = ROOT / "docs" / "internals" / "threads.md"
 
 
 def names_in_code(source: Source) -> set[str]:
-    """The name of every thread that is made, and of every named task; what is put in at run time is shown as `<…>`."""
+    """Returns the names of all threads and named tasks that a source file creates. Parts that are filled in at run time
+    appear as `<>`."""
     found = set()
     for node in ast.walk(source.tree):
         if not isinstance(node, ast.Call):
@@ -21,10 +22,10 @@ def names_in_code(source: Source) -> set[str]:
         name = given.get("thread_name") or given.get("thread_name_prefix")
         if function in {"Thread", "threading.Thread"}:
             name = given.get("name")
-            assert name is not None, f"{source.relative}:{node.lineno}: a thread without a name"
+            assert name is not None, f"{source.relative}:{node.lineno}: thread has no name"
         elif function.endswith(".create_task"):
             name = given.get("name")
-        if name is not None and not isinstance(name, ast.Attribute):  # an attribute: whoever sets it gives the name
+        if name is not None and not isinstance(name, ast.Attribute):  # an attribute is named where it is set
             found.add(_pattern(name))
     return found
 
@@ -32,13 +33,14 @@ def names_in_code(source: Source) -> set[str]:
 def _pattern(name: ast.expr) -> str:
     if isinstance(name, ast.Constant):
         return str(name.value)
-    assert isinstance(name, ast.JoinedStr), f"the name of a thread is a text or an f-string, not {ast.unparse(name)}"
+    assert isinstance(name, ast.JoinedStr), f"a thread name must be a string literal or an f-string, got {ast.unparse(name)}"
     parts = [str(part.value) if isinstance(part, ast.Constant) else "<>" for part in name.values]
     return "".join(parts)
 
 
 def names_in_document() -> set[str]:
-    """First column of the table below a heading with "Threads": `driver`, `append-<peer>`, …"""
+    """Returns the names in the first column of the table under the "Threads" heading, such as `driver` and
+    `append-<peer>`."""
     text = DOCUMENT.read_text()
     match = re.search(r"^#+ Threads of a node\n(.*?)(?=^#+ |\Z)", text, re.M | re.S)
     assert match, "docs/internals/threads.md has no section about threads"
@@ -50,7 +52,7 @@ def test_the_table_of_threads_is_true() -> None:
     documented = {re.sub(r"<[^>]*>", "<>", name) for name in names_in_document()}
     in_code = {name for source in sources() for name in names_in_code(source)}
     expanded = set()
-    for name in in_code:  # f"{kind}-{peer.name}": append-… and heartbeat-… by their kind
+    for name in in_code:  # expand f"{kind}-{peer.name}" to append-… and heartbeat-…
         if name == "<>-<>":
             expanded |= {each for each in documented if each in {"append-<>", "heartbeat-<>"}}
         else:

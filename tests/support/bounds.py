@@ -1,4 +1,4 @@
-"""Finds the module of a bound: `rocinante/limits.py`, or the `bounds.py` of the part that uses it."""
+"""Finds the module that defines a limit: `rocinante/limits.py`, or the `bounds.py` of the package that uses it."""
 
 from __future__ import annotations
 
@@ -14,5 +14,6 @@ from rocinante.tables import bounds as tables
 
 
 def module_of(name: str) -> ModuleType:
-    """The module that has this bound, for `setattr`. Raises StopIteration."""
+    """Returns the module that defines the limit `name`, for use with `setattr`. Raises `StopIteration` if there is
+    none."""
     return next(module for module in (limits, state, tables, node, services, peers, storage) if hasattr(module, name))

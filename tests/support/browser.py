@@ -32,13 +32,15 @@ OPTIONS = (
     "--in-process-gpu",
     "--disable-features=BackForwardCache,Translate,OptimizationHints,MediaRouter,PaintHolding",
 )
-"""Without the back-forward cache Chromium starts no new process for each page, which takes longer than the page."""
+"""With the back-forward cache disabled, Chromium does not start a new process per page, which would take longer than
+loading the page."""
 PATIENCE_S = 30
 PAUSE_S = 0.3
 
 
 class Browser:
-    """Uses a page as a person does: looks, clicks, types. Each look waits until the page is like that."""
+    """Interacts with a web page like a user: reads text, clicks and types. Assertions poll until the page reaches the
+    expected state."""
 
     def __init__(self, driver: webdriver.Chrome, url: str) -> None:
         self.driver, self.url = driver, url
@@ -50,30 +52,32 @@ class Browser:
         return self.driver.execute_script(script, *arguments)
 
     def until(self, condition: Callable[[], Any], what: str | Callable[[], str]) -> Any:
-        """Waits for a condition, with no other request to the page before: the state may last only a moment. Each look
-        costs the browser as much as a second of the page's life, so there are fewer the longer it takes."""
+        """Polls `condition` until it returns a true value, and returns that value.
+
+        No other request to the page comes first, because the state may be short-lived. Each poll costs the browser as
+        much as running the page for a second, so the interval grows."""
         deadline, pause_s = time.monotonic() + PATIENCE_S, 0.02
         while not (found := condition()):
             if time.monotonic() > deadline:
-                raise AssertionError(f"never: {what if isinstance(what, str) else what()}")
+                raise AssertionError(f"timed out waiting for: {what if isinstance(what, str) else what()}")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_S)
         return found
 
     def text(self, identifier: str) -> str:
-        """The present text of an element, even while the page is being rendered."""
+        """Returns the current text of an element. Safe to call while the page is being rendered."""
         return str(self.run("return document.getElementById(arguments[0])?.innerText ?? ''", identifier))
 
     def sees(self, identifier: str, text: str) -> None:
         self.until(
             lambda: text in self.text(identifier),
-            lambda: f"{text!r} in #{identifier}, which says {self.text(identifier)!r}",
+            lambda: f"{text!r} in #{identifier}, which contains {self.text(identifier)!r}",
         )
 
     def asks(self, text: str) -> None:
-        """The dialog that is on top says this."""
+        """Waits until the topmost open dialog contains `text`."""
         script = "return [...document.querySelectorAll('dialog[open]')].at(-1)?.innerText ?? ''"
-        self.until(lambda: text in self.run(script), lambda: f"{text!r} in a dialog, which says {self.run(script)!r}")
+        self.until(lambda: text in self.run(script), lambda: f"{text!r} in the dialog, which contains {self.run(script)!r}")
 
     def find(self, selector: str) -> WebElement:
         found: WebElement = self.until(lambda: self.driver.find_elements(By.CSS_SELECTOR, selector), selector)[0]
@@ -90,13 +94,13 @@ class Browser:
         self.on(selector, self._click)
 
     def click_text(self, selector: str, text: str) -> None:
-        """Click the element of this selector that says this."""
+        """Clicks the element that matches `selector` and contains `text`."""
         script = "return [...document.querySelectorAll(arguments[0])].find((e) => e.innerText.includes(arguments[1]))"
         what = f"{selector} with {text!r}"
         self.until(lambda: self._done(self._click, self.until(lambda: self.run(script, selector, text), what)), what)
 
     def _click(self, element: WebElement) -> None:
-        """Clicks as a person does: a browser may leave places out of its history that only a script has made."""
+        """Performs a real click, because a browser may omit history entries that were created only by a script."""
         self.run("arguments[0].scrollIntoView({block: 'center'})", element)
         element.click()
 
@@ -104,12 +108,13 @@ class Browser:
         self.on(selector, lambda field: (field.clear(), field.send_keys(text)))
 
     def on(self, selector: str, act: Callable[[WebElement], object]) -> None:
-        """Do this to an element."""
-        self.until(lambda: self._done(act, self.find(selector)), f"{selector} stays for a moment")
+        """Applies `action` to the element that matches `selector`, and retries until it succeeds."""
+        self.until(lambda: self._done(act, self.find(selector)), f"{selector} to become interactable")
 
     @staticmethod
     def _done(act: Callable[[WebElement], object], element: WebElement) -> bool:
-        """False where it was drawn anew, or is not laid out or is covered at that moment: then nothing was done."""
+        """Applies `action` to `element`. Returns false, with no effect, if the element was re-rendered, is not laid out
+        yet, or is covered."""
         try:
             act(element)
         except (StaleElementReferenceException, ElementNotInteractableException, ElementClickInterceptedException):
@@ -117,7 +122,8 @@ class Browser:
         return True
 
     def console(self, *allowed: str) -> list[str]:
-        """The console's errors and warnings, CSP violations too, without those that the test expects."""
+        """Returns the console's errors and warnings, including CSP violations, except those that contain one of
+        `allowed`."""
         return [
             f"{entry['level']} {entry['message']}"
             for entry in self.driver.get_log("browser")  # type: ignore[no-untyped-call]

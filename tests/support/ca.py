@@ -1,4 +1,4 @@
-"""Certificates for tests: an authority, and certificates that it signs for 127.0.0.1."""
+"""A test CA that issues TLS certificates for 127.0.0.1."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Authority:
         self.path = make_authority(directory, name)
 
     def files(self, name: str = "node", *, addresses: tuple[str, ...] = ("127.0.0.1",), days: int = 30) -> TlsFiles:
-        """The files of a certificate, which is made at the first call."""
+        """Returns the files of the certificate `name`, which is issued on first use."""
         path = self.directory / f"{name}.crt"
         if not path.exists():
             make_certificate(self.directory, name, addresses, days)

@@ -6,11 +6,10 @@
         cluster.kill(leader)
         cluster.wait_leader()
 
-Nodes are numbered from 1, as their names are (`node1`, …). Keyword arguments become keys of the YAML's `cluster`
-section. Each node has its own data directory and log file below `directory`. Every wait has a deadline and ends
-early when a node that should run has died. Leaving the `with` block kills, by its pid, whatever was started; when an
-exception leaves it, the end of each log is printed.
-"""
+Nodes are numbered from 1 and named `node1`, `node2` and so on. Keyword arguments become keys in the `cluster` section
+of the configuration file. Each node has its own data directory and log file under `directory`. Every wait has a
+deadline and fails early if a node exits unexpectedly. Leaving the `with` block kills all started processes by PID. If
+the block raised an exception, the tail of each log is printed."""
 
 from __future__ import annotations
 
@@ -39,28 +38,28 @@ from tests.support.rpc import Response, Rpc
 
 ADDRESS: Final = "127.0.0.1"
 START_S: Final = 90.0
-"""The time in which a started node must be ready: Python's imports on two busy cores take seconds. Only a failure waits
-for the whole of this or any other timeout here."""
+"""Timeout for a started node to become ready. Python's imports take seconds on two busy cores. Only a failing test
+waits for the full duration of this or any other timeout here."""
 STOP_S: Final = 60.0
 AGREE_S: Final = 60.0
 CALL_S: Final = 30.0
-"""The timeout of one call: a busy machine, or a change of leader, is no failure."""
+"""Timeout of one call. It is long enough that a busy host or a leader change does not fail the test."""
 ASK_S: Final = 5.0
-"""The timeout of one status request: if a node does not answer, the others are still asked."""
+"""Timeout of one status request. It is short so that an unresponsive node does not prevent polling the others."""
 POLL_S: Final = 0.02
 POLL_S_MAX: Final = 0.1
-"""The pause between two looks grows up to this: each one costs the nodes and this process some milliseconds."""
+"""Maximum poll interval. The interval grows because each poll costs the nodes and this process a few milliseconds."""
 LOG_TAIL_LINES: Final = 40
 
 Status = dict[str, object]
 
 
 class ClusterFailure(AssertionError):
-    """The cluster did not reach an expected state in time. The message has the last state that was seen."""
+    """The cluster did not reach an expected state in time. The message includes the last observed state."""
 
 
 class NodeProcess:
-    """One node: its ports, its files, and the process while it runs."""
+    """The ports, files and process of one test node."""
 
     def __init__(self, number: int, directory: Path, grpc: int, rest: int, address: str = ADDRESS) -> None:
         self.number = number
@@ -71,23 +70,23 @@ class NodeProcess:
         self.data = directory / self.name
         self.log = directory / f"{self.name}.log"
         self.output: Path | None = None
-        """A pipe that the process writes to instead of `log`."""
+        """A pipe that receives the process output instead of `log`."""
         self.process: subprocess.Popen[bytes] | None = None
         self.paused = False
         self.expected_to_run = False
         self.config: Path | None = None
-        """A configuration file of its own."""
+        """A configuration file that this node uses instead of the cluster's."""
         self.arguments: list[str] = []
-        """Further arguments of `rocinante node`."""
+        """Extra arguments for `rocinante node`."""
         self.wrapper: list[str] = []
-        """A command that executes the node's command, such as `prlimit`."""
+        """A command prefix that runs the node, such as `prlimit`."""
         self.network: Path | None = None
-        """The network namespace that the node runs in, as a file; None: that of this process."""
+        """Path of the network namespace that the node runs in, or `None` for the namespace of this process."""
         self.environment: dict[str, str] = {}
         self.headers: dict[str, str] = {}
-        """The HTTP headers of the requests that `status` makes."""
+        """HTTP headers for the requests that `status` sends."""
         self.tls: ssl.SSLContext | None = None
-        """The TLS context of these requests; None: plain text."""
+        """TLS context for REST requests, or `None` for plaintext."""
 
     @property
     def endpoint(self) -> str:
@@ -109,7 +108,8 @@ class NodeProcess:
         return self.get("/v1/status", timeout_s)
 
     def get(self, path: str, timeout_s: float = ASK_S) -> Status | None:
-        """The answer of the REST interface; None when the node does not answer (dead, paused, not listening yet)."""
+        """Returns the JSON response to a REST GET request, or `None` if the request fails (the node is dead, paused or
+        not listening yet)."""
         if not self.running or self.paused:
             return None
         connection = (
@@ -136,8 +136,8 @@ def _process(
 ) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-m", "rocinante.cli.main", *arguments]
     if threading.current_thread() is threading.main_thread():
-        # The kernel ends the node with us, even if we are killed. It follows the starting *thread*, so not from
-        # another one.
+        # The kernel kills the node when this process exits, even on SIGKILL. The signal is tied to the parent *thread*,
+        # so only the main thread can use it.
         command = ["setpriv", "--pdeathsig", "KILL", "--", *command]
     command = [*node.wrapper, *command]
     if node.network is not None:
@@ -146,8 +146,10 @@ def _process(
 
 
 class Cluster:
-    """See the module. `options` are keys of the YAML's `cluster` section; `environment` is added to the processes'
-    own."""
+    """A test cluster of real node processes.
+
+    `options` are keys in the `cluster` section of the configuration file. `environment` is added to the environment of
+    each process."""
 
     def __init__(
         self, directory: Path, nodes: int = 3, *, environment: Mapping[str, str] | None = None, **options: object
@@ -162,35 +164,35 @@ class Cluster:
         self.write_config(self.config)
 
     def place(self, number: int) -> NodeProcess:
-        """The place where a node runs: this machine, on free ports."""
+        """Returns a new node on this host, with free ports allocated for it."""
         grpc, rest = free_ports(2)
         return NodeProcess(number, self.directory, grpc, rest)
 
     def add(self) -> NodeProcess:
-        """Ports and files for one more node. The configuration file does not have it yet, nor does the cluster."""
+        """Allocates ports and paths for one more node, without adding it to the configuration file or the cluster
+        membership."""
         number = max(self.nodes) + 1
         node = self.nodes[number] = self.place(number)
         return node
 
     def write_config(self, path: Path) -> None:
-        """The configuration with all nodes that there are now, and the present `options`."""
+        """Writes a configuration file with the current nodes and `options`."""
         controllers = [self.controller(node) for node in self.nodes.values()]
         document = {"artifact": {"cleanupOnFailure": True, "cluster": {**self.options, "controllers": controllers}}}
         path.write_text(yaml.safe_dump(document, sort_keys=False))
 
     def controller(self, node: NodeProcess) -> dict[str, object]:
-        """The node in the configuration file."""
+        """Returns the node's entry in the configuration file."""
         return {"address": node.address, "port": node.grpc, "rest": node.rest, "name": node.name}
 
     # --- processes
 
     def start(self, *numbers: int, wait: bool = True) -> None:
-        """Start these nodes (all, when none is named) and wait until each has left not-ready, unless `wait` is
-        false."""
+        """Starts the given nodes (default: all). If `wait` is true, waits until each of them is ready."""
         chosen = [self.nodes[number] for number in numbers or self.nodes]
         for node in chosen:
             if node.running:
-                raise ClusterFailure(f"{node.name} runs already")
+                raise ClusterFailure(f"{node.name} is already running")
             self._spawn(node)
         if wait:
             for node in chosen:
@@ -209,7 +211,7 @@ class Cluster:
         node.expected_to_run = True
 
     def kill(self, number: int) -> None:
-        """SIGKILL, and wait until it is gone."""
+        """Sends SIGKILL to a node and waits for it to exit."""
         node = self.nodes[number]
         node.expected_to_run = False
         if node.process is not None:
@@ -218,28 +220,29 @@ class Cluster:
         node.paused = False
 
     def terminate(self, number: int) -> None:
-        """Sends SIGTERM and does not wait."""
+        """Sends SIGTERM to a node without waiting for it to exit."""
         process = self._running(self.nodes[number])
         self.nodes[number].expected_to_run = False
         process.terminate()
 
     def stop(self, number: int, timeout_s: float = STOP_S) -> int:
-        """SIGTERM; the exit status. Raises ClusterFailure when it does not end in time."""
+        """Stops a node with SIGTERM and returns its exit status. Raises `ClusterFailure` if it does not exit in
+        time."""
         self.terminate(number)
         return self.wait_exit(number, timeout_s)
 
     def wait_exit(self, number: int, timeout_s: float = STOP_S) -> int:
-        """Wait for the process to end by itself; the exit status."""
+        """Waits for a node to exit on its own and returns its exit status."""
         node = self.nodes[number]
         assert node.process is not None, f"{node.name} was never started"
         node.expected_to_run = False
         try:
             return node.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            raise ClusterFailure(f"{node.name} did not end within {timeout_s} s\n{node.tail()}") from None
+            raise ClusterFailure(f"{node.name} did not exit within {timeout_s} s\n{node.tail()}") from None
 
     def pause(self, number: int) -> None:
-        """SIGSTOP; returns once the kernel has stopped it."""
+        """Sends SIGSTOP to a node and waits until the kernel has stopped it."""
         node = self.nodes[number]
         process = self._running(node)
         process.send_signal(signal.SIGSTOP)
@@ -252,20 +255,20 @@ class Cluster:
         node.paused = False
 
     def restart(self, number: int, *, wait: bool = True) -> None:
-        """Stop it gracefully if it runs, and start it again on its data."""
+        """Stops a node gracefully if it is running, then starts it with its existing data."""
         if self.nodes[number].running:
             self.stop(number)
         self.start(number, wait=wait)
 
     def wipe(self, number: int) -> None:
-        """Remove the data of a node that does not run, as the advice for a damaged disk says."""
+        """Deletes the data directory of a stopped node, as in the recovery procedure for a corrupt disk."""
         node = self.nodes[number]
         if node.running:
-            raise ClusterFailure(f"{node.name} runs")
+            raise ClusterFailure(f"cannot wipe {node.name}: it is still running")
         subprocess.run(["rm", "-rf", "--", str(node.data)], check=True)
 
     def running(self) -> list[int]:
-        """The nodes whose process is there and not paused."""
+        """Returns the numbers of the nodes that are running and not paused."""
         return [node.number for node in self.nodes.values() if node.running and not node.paused]
 
     def pid(self, number: int) -> int:
@@ -273,13 +276,13 @@ class Cluster:
 
     def _running(self, node: NodeProcess) -> subprocess.Popen[bytes]:
         if node.process is None or node.process.poll() is not None:
-            raise ClusterFailure(f"{node.name} does not run\n{node.tail()}")
+            raise ClusterFailure(f"{node.name} is not running\n{node.tail()}")
         return node.process
 
     # --- status
 
     def endpoint(self, number: int) -> str:
-        """IP:PORT of the node's gRPC."""
+        """Returns the node's gRPC endpoint as IP:PORT."""
         return self.nodes[number].endpoint
 
     def endpoints(self) -> list[str]:
@@ -289,20 +292,20 @@ class Cluster:
         return self.nodes[number].url
 
     def status(self, number: int) -> Status:
-        """GET /v1/status of one node, which runs and listens; raises ClusterFailure when it does not answer."""
+        """Returns `GET /v1/status` of a running node. Raises `ClusterFailure` if the node does not respond."""
         node = self.nodes[number]
         answer = node.status(CALL_S)
         if answer is None:
-            raise ClusterFailure(f"node{number} does not answer\n{node.tail()}")
+            raise ClusterFailure(f"node{number} is not responding\n{node.tail()}")
         return answer
 
     def statuses(self) -> dict[int, Status]:
-        """The statuses of all nodes that answer."""
+        """Returns the status of every node that responds, by node number."""
         answers = {number: node.status() for number, node in self.nodes.items()}
         return {number: answer for number, answer in answers.items() if answer is not None}
 
     def leader(self) -> int | None:
-        """The node that a majority of all nodes agrees leads now; None while there is none."""
+        """Returns the node that a majority of all nodes recognizes as leader, or `None` if there is none."""
         found = self.statuses()
         leaders = [number for number, status in found.items() if status["role"] == "leader"]
         for number in leaders:
@@ -315,14 +318,14 @@ class Cluster:
     # --- waits
 
     def wait_until(self, reached: Callable[[], bool], what: str, timeout_s: float = AGREE_S) -> None:
-        """Poll until `reached()`; raises ClusterFailure at the deadline, or as soon as a node that should run has
-        died."""
+        """Polls until `condition()` is true. Raises `ClusterFailure` on timeout, or as soon as a node exits
+        unexpectedly."""
         deadline, pause_s = time.monotonic() + timeout_s, POLL_S
         while not reached():
             self._check_alive()
             if time.monotonic() > deadline:
                 seen = "\n".join(f"  node{number}: {_brief(status)}" for number, status in self.statuses().items())
-                raise ClusterFailure(f"not within {timeout_s} s: {what}\n{seen or '  no node answers'}")
+                raise ClusterFailure(f"timed out after {timeout_s} s: {what}\n{seen or '  no node responds'}")
             time.sleep(pause_s)
             pause_s = min(1.2 * pause_s, POLL_S_MAX)
 
@@ -331,10 +334,10 @@ class Cluster:
             if node.expected_to_run and not node.running:
                 assert node.process is not None
                 node.expected_to_run = False
-                raise ClusterFailure(f"{node.name} ended with {node.process.returncode}\n{node.tail()}")
+                raise ClusterFailure(f"{node.name} exited with status {node.process.returncode}\n{node.tail()}")
 
     def wait_ready(self, number: int, timeout_s: float = START_S) -> None:
-        """Waits until the node answers and has left not-ready."""
+        """Waits until the node responds and is ready."""
         node = self.nodes[number]
 
         def ready() -> bool:
@@ -344,8 +347,8 @@ class Cluster:
         self.wait_until(ready, f"{node.name} is ready", timeout_s)
 
     def wait_leader(self, timeout_s: float = AGREE_S, *, other_than: int | None = None) -> int:
-        """Waits until a majority agrees on a leader (another than `other_than`), and the nodes that know it have served
-        their first read. Returns its number."""
+        """Waits until a majority agrees on a leader other than `other_than`, and returns its number. Also waits until
+        the nodes that know the leader have served their first read."""
         found: list[int] = []
 
         def agreed() -> bool:
@@ -358,17 +361,17 @@ class Cluster:
         return found[-1]
 
     def wait_rules(self, number: int, timeout_s: float = AGREE_S) -> None:
-        """Waits until all nodes apply entries by these rules, or later ones."""
+        """Waits until all nodes have reached at least this cluster version."""
 
         def moved_on() -> bool:
             found = self.statuses()
             return len(found) == len(self.nodes) and all(_number(each["rules"]) >= number for each in found.values())
 
-        self.wait_until(moved_on, f"all nodes apply by rules {number}", timeout_s)
+        self.wait_until(moved_on, f"all nodes are at cluster version {number}", timeout_s)
 
     def wait_applied(self, index: int | None = None, timeout_s: float = AGREE_S) -> int:
-        """Waits until all running nodes have applied `index` (by default the highest commit index that any knows now);
-        returns that index."""
+        """Waits until all running nodes have applied `index`, and returns it. The default is the highest commit index
+        that any node currently reports."""
         target = index if index is not None else max(_number(s["commit"]) for s in self.statuses().values())
 
         def applied() -> bool:
@@ -384,32 +387,33 @@ class Cluster:
     def call(
         self, number: int, method: str, request: Message, response: type[Response], timeout_s: float = CALL_S
     ) -> Response:
-        """One gRPC call to one node, without a retry; raises grpc.RpcError."""
+        """Makes one gRPC call to a node, without retries. Raises `grpc.RpcError` on failure."""
         return self._rpc.call(self.endpoint(number), method, request, response, timeout_s)
 
     def put(self, number: int, key: str, value: str, timeout_s: float = CALL_S) -> int:
-        """Put through this node; the revision."""
+        """Writes a key through the given node and returns the revision."""
         request = rpc_pb2.PutRequest(key=key.encode(), value=value.encode())
         return self.call(number, "/etcdserverpb.KV/Put", request, rpc_pb2.PutResponse, timeout_s).header.revision
 
     def get(self, number: int, key: str, *, serializable: bool = False, timeout_s: float = CALL_S) -> str | None:
-        """The value that this node answers with; None when there is no such key."""
+        """Reads a key through the given node. Returns its value, or `None` if the key does not exist."""
         request = rpc_pb2.RangeRequest(key=key.encode(), serializable=serializable)
         answer = self.call(number, "/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse, timeout_s)
         return answer.kvs[0].value.decode() if answer.kvs else None
 
     def digest(self, number: int, at_index: int = 0, timeout_s: float = CALL_S) -> tuple[int, bytes]:
-        """(index, digest of the whole state after that entry), once the node has applied `at_index`."""
+        """Returns a log index and the digest of the node's full state at that index, once the node has applied
+        `at_index`."""
         request = admin_pb2.DigestRequest(at_index=at_index)
         answer = self.call(number, "/rocinante.v1.Admin/Digest", request, admin_pb2.DigestResponse, timeout_s)
         return answer.index, answer.digest
 
     def wait_equal_digests(self, timeout_s: float = AGREE_S) -> bytes:
-        """Waits until all running nodes give the same digest for the same index; returns that digest.
+        """Waits until all running nodes report the same state digest at the same log index, and returns the digest.
 
-        The cluster itself may write (expiry, a new term's no-op), so a node may be past the others when asked: ask
-        again. Digests that differ at one index raise ClusterFailure at once: that is what must never happen.
-        """
+        The cluster can write on its own (expiry, the no-op entry of a new term), so a node may be ahead of the others,
+        in which case the query is repeated. Different digests at the same index violate safety and raise
+        `ClusterFailure` immediately."""
         seen: dict[int, bytes] = {}
         result: list[bytes] = []
 
@@ -417,24 +421,24 @@ class Cluster:
             try:
                 found = {number: self.digest(number) for number in self.running()}
             except grpc.RpcError as error:
-                # The connection to a restarted node may not be up again yet.
+                # The channel to a restarted node may not have reconnected yet.
                 if error.code() is not grpc.StatusCode.UNAVAILABLE:
                     raise
                 return False
             for number, (index, digest) in found.items():
                 if seen.setdefault(index, digest) != digest:
-                    raise ClusterFailure(f"node{number} has another state after entry {index} than a node asked before")
+                    raise ClusterFailure(f"the state of node{number} at log index {index} differs from that of another node")
             if len(set(found.values())) == 1:
                 result.append(next(iter(found.values()))[1])
             return bool(result)
 
-        self.wait_until(equal, "all running nodes give one digest for one index", timeout_s)
+        self.wait_until(equal, "all running nodes report the same digest at the same index", timeout_s)
         return result[-1]
 
-    # --- the end
+    # --- cleanup
 
     def close(self) -> None:
-        """Kill, by its pid, every process that was started and is still there."""
+        """Kills all remaining node processes by PID."""
         self._rpc.close()
         for node in self.nodes.values():
             node.expected_to_run = False
@@ -451,11 +455,11 @@ class Cluster:
         self.close()
         if error is not None:
             for node in self.nodes.values():
-                print(f"--- {node.name}: the end of {node.log}\n{node.tail()}", file=sys.stderr)
+                print(f"--- {node.name}: tail of {node.log}\n{node.tail()}", file=sys.stderr)
 
 
 def _identity(leader: object) -> object:
-    """The leader's id, given as such or as an object about it."""
+    """Returns the leader's ID from a status field that is either the ID or an object that contains it."""
     return leader.get("id") if isinstance(leader, dict) else leader
 
 

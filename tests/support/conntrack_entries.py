@@ -11,7 +11,7 @@ from rocinante.flows import parse_address
 
 NOW = 1_700_000_000_000
 OPEN = 0x0E
-"""Status: confirmed, answered, assured."""
+"""Conntrack status bits: confirmed, seen reply, assured."""
 V6 = {
     "source": parse_address("2001:db8::7", ""),
     "destination": parse_address("2001:db8::9", ""),
@@ -22,7 +22,7 @@ PROTOCOLS = st.sampled_from([1, 6, 17, 47, 50, 58, 136])
 
 
 def entry(text: str = "192.0.2.7:41000 > 203.0.113.9:443", /, **fields: Any) -> Entry:
-    """A TCP connection whose source is translated to 198.51.100.1."""
+    """Returns the conntrack entry of a TCP connection whose source is translated to 198.51.100.1."""
     (source, source_port), (destination, destination_port) = (end.rsplit(":", 1) for end in text.split(" > "))
     user, server, outside = (parse_address(each, "address") for each in (source, destination, "198.51.100.1"))
     port, its_port = int(source_port), int(destination_port)
@@ -32,7 +32,7 @@ def entry(text: str = "192.0.2.7:41000 > 203.0.113.9:443", /, **fields: Any) -> 
 
 @st.composite
 def entries(draw: st.DrawFn) -> Entry:
-    """Entries that a kernel's table can have, translated or not."""
+    """Generates valid kernel conntrack entries."""
     width = draw(st.sampled_from([4, 16]))
     protocol = draw(PROTOCOLS)
     addresses = st.binary(min_size=width, max_size=width)

@@ -1,17 +1,16 @@
-"""Several clusters of real nodes that are each other's datacenters, with a network between them that a test can cut.
+"""Linked clusters of real nodes, one per datacenter, connected by a network that tests can partition.
 
     with Datacenters(tmp_path, nodes=1) as datacenters:
         datacenters.start()
         datacenters.wait_links()
         datacenters.clients("dc1").flows.put(records)
-        datacenters.cut("dc1", "dc2")
+        datacenters.partition("dc1", "dc2")
         …
-        datacenters.mend()
+        datacenters.heal()
 
-Each is a `tests.support.cluster.Cluster`, found as `datacenters["dc1"]`. Each is configured with the addresses of
-forwarders for the others, so a client that uses the addresses which a cluster gives for its own members bypasses the
-forwarders. One node a datacenter starts quicker than three: take three only where a leader dies.
-"""
+`datacenters["dc1"]` is a `tests.support.cluster.Cluster`. Each cluster reaches the others through forwarders, so a
+client that uses the member addresses reported by a cluster bypasses them. One node per datacenter starts faster than
+three, so use three only if the test kills a leader."""
 
 from __future__ import annotations
 
@@ -27,22 +26,24 @@ from tests.support.cluster import ADDRESS, START_S, Cluster, ClusterFailure
 from tests.support.forwarder import Forwarder, Network
 
 TIMERS: Final = {"tickMs": 10, "heartbeatMs": 50, "electionMs": 1000}
-"""Quick to notice what happens, and not so quick that a node which gets no processor for a while is taken for dead."""
+"""Timers that detect failures quickly, but do not treat a node that is briefly starved of CPU as dead."""
 LINKED_S: Final = 60.0
 POLL_S: Final = 0.05
 
 Link = dict[str, Any]
-"""A link in the answer to `GET /v1/links`."""
+"""One link in the response to `GET /v1/links`."""
 
 
 def table_of(client: Client, origin: str, *, stale: bool = False) -> dict[str, FlowRecord]:
-    """All flows of an origin that a cluster has, by their ids."""
+    """Returns all flows of `origin` in the client's cluster, by flow ID."""
     return {entry.id: entry.record for entry in client.flows.list(FlowSelection(origin=origin), stale=stale)}
 
 
 class Datacenters:
-    """See the module. `links` is the section of that name in the YAML of each; `own` has further keys of the `cluster`
-    section for single ones (`{"dc2": {"links": {"via": "dc1"}}}`), `options` those of all."""
+    """A set of linked test clusters with a controllable network between them.
+
+    `links` is the `links` section of each configuration. `options` are keys in the `cluster` section of all
+    datacenters, and `own` overrides such keys per datacenter, for example `{"dc2": {"links": {"via": "dc1"}}}`."""
 
     def __init__(
         self,
@@ -70,7 +71,7 @@ class Datacenters:
         self._clients: dict[str, Client] = {}
         self._network = Network()
         self._ways: dict[tuple[str, str], list[Forwarder]] = {}
-        """(asker, asked) → one forwarder for each node of the asked datacenter."""
+        """Maps (source, target) to one forwarder per node of the target datacenter."""
         for asker, asked in itertools.permutations(names, 2):
             nodes_there = self._clusters[asked].nodes.values()
             self._ways[asker, asked] = [self._network.forward(node.grpc) for node in nodes_there]
@@ -89,7 +90,7 @@ class Datacenters:
         return iter(self._clusters)
 
     def start(self) -> None:
-        """All nodes of all of them, at the same time; returns when each cluster has a leader."""
+        """Starts all nodes of all datacenters concurrently and waits until each cluster has a leader."""
         for cluster in self._clusters.values():
             cluster.start(wait=False)
         for cluster in self._clusters.values():
@@ -98,36 +99,36 @@ class Datacenters:
             cluster.wait_leader(START_S)
 
     def clients(self, name: str) -> Client:
-        """A client of that datacenter, the same one each time."""
+        """Returns the cached client for a datacenter."""
         if name not in self._clients:
             self._clients[name] = Client(self._clusters[name].endpoints())
         return self._clients[name]
 
-    # --- the network between them
+    # --- network faults
 
     def cut(self, one: str, other: str) -> None:
-        """Connections between the two break, both ways, and new ones are refused."""
+        """Breaks the connections between two datacenters in both directions and refuses new ones."""
         self._network.cut(self._between(one, other))
 
     def cut_way(self, asker: str, asked: str) -> None:
-        """`asker` cannot connect to `asked` any more; the other way round it can."""
+        """Blocks connections from `source` to `target`, but not in the opposite direction."""
         self._network.cut(self._ways[asker, asked])
 
     def silence(self, one: str, other: str) -> None:
-        """Holds back everything between the two. The connections stay open, so neither side is told."""
+        """Holds back all traffic between two datacenters. The connections stay open, so neither side gets an error."""
         self._network.silence(self._between(one, other))
 
     def delay(self, ms: float) -> None:
-        """Each way between any two takes that long."""
+        """Sets the one-way latency between all datacenters."""
         self._network.delay(self._between(), ms / 1000)
 
     def throttle(self, bytes_per_s: float) -> None:
-        """Each way between any two passes so many bytes a second."""
+        """Limits the bandwidth in each direction between all datacenters."""
         self._network.throttle(self._between(), bytes_per_s)
 
     def corrupt(self, reader: str, source: str, old: bytes, new: bytes) -> None:
         """Replaces the next occurrence of `old` on the connections from `reader` to `source` with `new`."""
-        assert len(old) == len(new), "another length would break the framing"
+        assert len(old) == len(new), "the replacement must have the same length, or it breaks the framing"
         self._network.corrupt(self._ways[reader, source], old, new)
 
     def forwarded_bytes(self, reader: str, source: str) -> int:
@@ -135,25 +136,25 @@ class Datacenters:
         return sum(way.forwarded_bytes for way in self._ways[reader, source])
 
     def mend(self, *names: str) -> None:
-        """Mends the cut or silent connections between two datacenters, or all of them. Bytes that were held back
-        arrive."""
+        """Restores partitioned or stalled connections between two datacenters (default: all). Data that was held back
+        is delivered."""
         self._network.open(self._between(*names))
 
     def _between(self, *names: str) -> list[Forwarder]:
-        """The forwarders of both directions between two datacenters; without names, all of them."""
+        """Returns the forwarders for both directions between two datacenters (default: all forwarders)."""
         chosen = [self._ways[way] for way in ((names, names[::-1]) if names else self._ways)]  # type: ignore[index]
         return [forwarder for way in chosen for forwarder in way]
 
-    # --- the state of links
+    # --- link status
 
     def links(self, name: str, number: int = 1) -> dict[str, Link]:
-        """Datacenter → its link, as this node shows it; empty when the node does not answer."""
+        """Returns the links that a node reports, by datacenter. The result is empty if the node does not respond."""
         answer: Any = self._clusters[name].nodes[number].get("/v1/links")
         return {} if answer is None else {link["datacenter"]: link for link in answer["links"]}
 
     def wait_links(self, state: str = "live", *, timeout_s: float = LINKED_S) -> None:
-        """Waits until every running node shows all links in this state, and none as down in the other direction; raises
-        ClusterFailure."""
+        """Waits until every running node reports all links in `state` and no outgoing direction as down. Raises
+        `ClusterFailure` on timeout."""
         deadline = time.monotonic() + timeout_s
         while wrong := list(self._other_than(state)):
             if time.monotonic() > deadline:
@@ -165,14 +166,14 @@ class Datacenters:
             for number in cluster.running():
                 found = self.links(name, number)
                 for other in self._clusters:
-                    link = found.get(other, {"state": "not answered", "outState": ""})
+                    link = found.get(other, {"state": "no response", "outState": ""})
                     if other != name and (link["state"] != state or link["outState"] == "down"):
-                        yield f"{name}/node{number}, of {other}: {link}"
+                        yield f"{name}/node{number}, link to {other}: {link}"
 
-    # --- the end
+    # --- cleanup
 
     def close(self) -> None:
-        """Kills all nodes, by their pids, and ends the forwarders."""
+        """Kills all nodes by PID and stops the forwarders."""
         for client in self._clients.values():
             client.close()
         for cluster in self._clusters.values():
@@ -185,4 +186,4 @@ class Datacenters:
     def __exit__(self, *error: Any) -> None:
         self.close()
         for cluster in self._clusters.values():
-            cluster.__exit__(*error)  # which shows its logs
+            cluster.__exit__(*error)  # prints the cluster's logs on error

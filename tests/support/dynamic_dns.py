@@ -1,8 +1,7 @@
-"""A cluster whose nodes have host names, and another address after each start.
+"""A test cluster whose nodes have host names and get a new IP address on every start.
 
-The names are in a file that nodes and writers see in place of /etc/hosts, each in a mount namespace of its own, which
-ends with the process. So a test that uses it needs root.
-"""
+The names are defined in a file that each node and writer mounts over /etc/hosts in a private mount namespace, which
+disappears with the process. Tests that use this module therefore require root."""
 
 from __future__ import annotations
 
@@ -18,14 +17,14 @@ from tests.support import forkserver
 from tests.support.cluster import Cluster, NodeProcess
 
 VARIABLE: Final = "TEST_HOSTS_FILE"
-"""The environment variable with the file's path; `tests/support/forkserver.py` looks at it."""
+"""Environment variable with the path of the hosts file. It is read by `tests/support/forkserver.py`."""
 _CLONE_NEWNS: Final = 0x00020000
 _MS_BIND: Final = 0x1000
 _MS_REC_PRIVATE: Final = 0x4000 | 0x40000
 
 
 def see(hosts: str) -> None:
-    """Puts the file in place of /etc/hosts for this process. Before it has a second thread."""
+    """Mounts a file over /etc/hosts for this process only. Must be called before the process starts a second thread."""
     libc = ctypes.CDLL(None, use_errno=True)
     failed = (
         libc.unshare(_CLONE_NEWNS)
@@ -33,11 +32,11 @@ def see(hosts: str) -> None:
         or libc.mount(hosts.encode(), b"/etc/hosts", None, ctypes.c_ulong(_MS_BIND), None)
     )
     if failed:
-        raise OSError(ctypes.get_errno(), "cannot give this process its own /etc/hosts")
+        raise OSError(ctypes.get_errno(), "cannot mount a private /etc/hosts for this process")
 
 
 class MovingCluster(Cluster):
-    """See the module."""
+    """A cluster whose nodes are configured by host name and get a new IP address on every start."""
 
     def __init__(self, directory: Path, nodes: int = 3, **options: object) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -54,11 +53,11 @@ class MovingCluster(Cluster):
         return {**super().controller(node), "address": self.name_of(node)}
 
     def _spawn(self, node: NodeProcess) -> None:
-        assert forkserver.enabled, "only nodes that are forked see their own /etc/hosts"
+        assert forkserver.enabled, "a private /etc/hosts requires the fork server"
         self._moves += 1
         node.address = f"127.7.{self._moves}.{node.number}"
         lines = [f"{each.address} {self.name_of(each)}\n" for each in self.nodes.values()]
-        with self.hosts.open("r+") as file:  # the file that is mounted stays the same one
+        with self.hosts.open("r+") as file:  # rewrite in place, because the bind mount refers to this inode
             file.write("".join(lines))
             file.truncate()
         super()._spawn(node)
@@ -68,7 +67,7 @@ class MovingCluster(Cluster):
 
 
 class Writer:
-    """A process that writes one key after the other, with the Python client and the nodes' names."""
+    """A process that writes keys sequentially through the Python client, which connects by host name."""
 
     def __init__(self, cluster: MovingCluster, endpoints: list[str]) -> None:
         self._cluster, self._endpoints = cluster, endpoints
@@ -97,7 +96,7 @@ class Writer:
         self._cluster.wait_until(
             lambda: len(self.acknowledged) >= target or self._process.poll() is not None, f"{count} more writes"
         )
-        assert self._process.poll() is None, "the writer has ended"
+        assert self._process.poll() is None, "the writer process has exited"
 
     def __exit__(self, *_: object) -> None:
         assert self._process.stdin is not None
@@ -109,7 +108,7 @@ class Writer:
 
 
 def _write(endpoints: str) -> None:
-    """Writes keys until the standard input is closed, and prints each acknowledged key as a line."""
+    """Writes keys until stdin is closed, and prints each acknowledged key on its own line."""
     from rocinante.client import Client
 
     end = threading.Thread(target=sys.stdin.read, daemon=True)

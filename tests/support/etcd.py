@@ -1,4 +1,4 @@
-"""A real etcd to compare with: one process with an empty store (Debian's package `etcd-server`)."""
+"""Runs a real single-node etcd with an empty store, for comparison tests (Debian package `etcd-server`)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ START_S = 60.0
 
 
 class EtcdProcess:
-    """Serves when this returns; `close` ends it."""
+    """An etcd process. It is serving when the constructor returns, and `close` stops it."""
 
     def __init__(self, directory: Path, program: str = "etcd", *more: str) -> None:
         ports = free_ports(2)
@@ -35,11 +35,11 @@ class EtcdProcess:
         self._process = subprocess.Popen(arguments, stdout=self._log, stderr=self._log)
         with grpc.insecure_channel(self.endpoint) as channel:
             grpc.channel_ready_future(channel).result(timeout=START_S)
-            # RangeRequest(key="a"): answered once it leads.
+            # RangeRequest(key="a"), which succeeds once etcd is the leader.
             channel.unary_unary("/etcdserverpb.KV/Range")(b"\x0a\x01a", timeout=START_S, wait_for_ready=True)
 
     def ended(self, wait_s: float = 0.0) -> bool:
-        """Whether it has ended by itself, or does so while this waits."""
+        """Returns whether etcd has exited, after waiting up to `wait_s` for it to do so."""
         try:
             self._process.wait(wait_s)
         except subprocess.TimeoutExpired:
@@ -47,7 +47,7 @@ class EtcdProcess:
         return True
 
     def terminate(self) -> None:
-        """Begin to end it."""
+        """Sends SIGTERM to etcd without waiting for it to exit."""
         self._process.terminate()
 
     def close(self) -> None:

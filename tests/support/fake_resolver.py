@@ -1,4 +1,4 @@
-"""Host names for tests, in place of the system's resolver."""
+"""A fake DNS resolver that replaces the system resolver in tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rocinante.net.resolver import RESOLVER, Addresses
 
 
 class Names(dict[str, tuple[str, ...]]):
-    """Records that a test may change at any time: name → addresses. It is a `rocinante.net.resolver.LookUp`."""
+    """Maps host names to addresses, and can be modified at any time. Implements `rocinante.net.resolver.LookUp`."""
 
     def __init__(self, **records: str) -> None:
         super().__init__({name: tuple(addresses.split()) for name, addresses in records.items()})
@@ -25,7 +25,7 @@ class Names(dict[str, tuple[str, ...]]):
 
 
 def use(monkeypatch: pytest.MonkeyPatch, **records: str) -> Names:
-    """Makes this process's resolver know these names, and no others."""
+    """Makes the resolver of this process resolve only the given host names."""
     names = Names(**records)
     monkeypatch.setattr(RESOLVER, "_look_up", names)
     monkeypatch.setattr(RESOLVER, "_fresh_s", 0.0)

@@ -1,11 +1,10 @@
-"""Nodes that start at once: forked from a process that has imported all that a node needs.
+"""Starts test nodes quickly by forking them from a process that has already imported the node's modules.
 
-Half of the processor time until a node is ready goes into Python's imports, and the tests start many hundreds of nodes.
-What is forked here is a process like any other: it has its own pid, environment, streams and end, and its parent is who
-asked for it. Two such processes take turns, so that the nodes of a cluster do not all hash strings alike.
+Imports account for half of a node's startup CPU time, and the tests start many hundreds of nodes. A forked node is an
+ordinary process: it has its own PID, environment, streams and exit status, and it is a child of the process that
+requested it. Two fork servers alternate, so that the nodes of a cluster do not all have the same string hash seed.
 
-Only for tests (`enabled`); a benchmark starts its nodes as people do.
-"""
+Only tests use the fork server (see `enabled`). Benchmarks start their nodes normally."""
 
 from __future__ import annotations
 
@@ -32,30 +31,33 @@ _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _CLONE_NEWNET: Final = 0x40000000
 BUG: Final = "TEST_BUG"
-"""The environment variable with the name of a bug that a node has (tests/mutation)."""
+"""Environment variable that names the mutant to apply to a node (see tests/mutation)."""
 _PREFIXES: Final = ("ROCINANTE_COMPILED", "LD_", "PYTHON", "MALLOC", "GLIBC", "GRPC", "OPENBLAS", "OMP", "COVERAGE")
-"""Variables that are read when a process or a library begins: a node with others of its own is started as usual."""
+"""Prefixes of variables that are read at process or library startup. A node that needs different values is started
+normally."""
 _PACKAGES: Final = ("config", "flows", "net", "raft", "server", "state", "storage")
 
 enabled = False
 _lock = threading.Lock()
 _nurseries: dict[str, list[Nursery]] = {}
-"""By the library that is loaded before all others (LD_PRELOAD)."""
+"""Fork servers, by the value of LD_PRELOAD."""
 _turns = itertools.count()
 
 
 class Forked(subprocess.Popen[bytes]):
-    """A process that another one has forked for us."""
+    """A `Popen` handle for a process that a fork server has forked."""
 
     def __init__(self, pid: int, arguments: Sequence[str]) -> None:
         super().__init__(["true"], stdin=subprocess.DEVNULL)
         self.wait()
-        self.pid, self.args, self.returncode = pid, arguments, None  # it runs
+        self.pid, self.args, self.returncode = pid, arguments, None  # mark it as running
 
 
 class Nursery:
+    """A process that has preloaded the node's modules and forks a child for each request."""
     def __init__(self, more: Mapping[str, str] | None = None, *, load: str = "rocinante.cli.main") -> None:
-        """`more`: variables that all its processes have. `load`: a module that they need besides."""
+        """Starts the fork server. `extra_env` is added to the environment of all its processes, and `preload` is an
+        additional module to import."""
         self.environment = {**os.environ, **(more or {})}
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
@@ -74,11 +76,11 @@ class Nursery:
         network: Path | None = None,
         module: str = "rocinante.cli.main",
     ) -> Forked:
-        """Starts a process that calls `main` of this module."""
+        """Forks a process that calls `main` of `module`."""
         asked = {"arguments": arguments, "environment": dict(environment), "directory": str(Path.cwd())}
         asked["module"] = module
         message = json.dumps({**asked, "network": str(network or "")})
-        _control(_PR_SET_CHILD_SUBREAPER, 1)  # whose parent has ended becomes our child, for this moment
+        _control(_PR_SET_CHILD_SUBREAPER, 1)  # temporarily adopt orphans, so that the new process is our child
         try:
             socket.send_fds(self._channel, [message.encode()], [log.fileno()])
             pid = int(self._channel.recv(32))
@@ -94,7 +96,8 @@ class Nursery:
 def start(
     arguments: Sequence[str], environment: Mapping[str, str], log: IO[bytes], network: Path | None = None
 ) -> Forked | None:
-    """`rocinante` with these arguments, in this network namespace; None where it is to be started in the usual way."""
+    """Forks `rocinante` with the given arguments in the given network namespace. Returns `None` if the caller must
+    start the process normally."""
     if not enabled:
         return None
     with _lock:
@@ -111,7 +114,7 @@ def start(
 
 
 def close() -> None:
-    """Ends the prepared processes after the tests."""
+    """Stops all fork servers at the end of the test run."""
     with _lock:
         for nursery in [each for two in _nurseries.values() for each in two]:
             nursery.close()
@@ -123,7 +126,7 @@ def _control(option: int, value: int) -> None:
         raise OSError(ctypes.get_errno(), "prctl")
 
 
-# --- the process that forks
+# --- the fork server process
 
 
 def _load(more: str) -> None:
@@ -134,14 +137,15 @@ def _load(more: str) -> None:
     importlib.import_module("rocinante.cli.node")
     main = importlib.import_module("rocinante.cli.main")
     with redirect_stdout(TextIOWrapper(BytesIO())):
-        main.run(["version"])  # Typer imports half of what it needs for the first command
+        main.run(["version"])  # Typer defers half of its imports until the first command
         importlib.import_module(more)
     gc.collect()
-    gc.freeze()  # a node collects garbage when it starts: not ours
+    gc.freeze()  # exclude the preloaded objects from the node's collection at startup
 
 
 def _serve(channel: socket.socket) -> dict[str, Any]:
-    """Forks a process for each request, and returns only in those, which become nodes. Ends with the test process."""
+    """Forks a process for each request. Returns the request in the forked process only. The server exits with the test
+    process."""
     parent = os.getppid()
     while True:
         message, files, _, _ = socket.recv_fds(channel, 1 << 20, 1)
@@ -155,7 +159,7 @@ def _serve(channel: socket.socket) -> dict[str, Any]:
         if os.fork():
             os._exit(0)
         while os.getppid() != parent:
-            time.sleep(0.0002)  # until the one between has ended: its children are ours then
+            time.sleep(0.0002)  # wait to be reparented when the intermediate process exits
         _control(_PR_SET_PDEATHSIG, signal.SIGKILL)
         for stream in (1, 2):
             os.dup2(files[0], stream)
@@ -169,7 +173,7 @@ def _serve(channel: socket.socket) -> dict[str, Any]:
 def _enter(network: str) -> None:
     file = os.open(network, os.O_RDONLY | os.O_CLOEXEC)
     if ctypes.CDLL(None, use_errno=True).setns(file, _CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), f"cannot enter {network}")
+        raise OSError(ctypes.get_errno(), f"cannot enter network namespace {network}")
     os.close(file)
 
 
@@ -186,7 +190,7 @@ def _main() -> None:
 
         see(hosts)
     if os.environ.get("LD_PRELOAD"):
-        ctypes.CDLL(None).begin_faults()  # tests/faults/faulty_disk.c finds its variables now
+        ctypes.CDLL(None).begin_faults()  # makes tests/faults/faulty_disk.c read its variables now
     if bug := os.environ.get(BUG):
         from tests.mutation.mutants import BUGS
         from tests.mutation.patching import put_in

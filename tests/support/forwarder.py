@@ -1,7 +1,6 @@
-"""A TCP port in front of another that can be cut, silent, slow or far away, as a network between two places can be.
+"""A TCP proxy that simulates network faults: partitions, stalls, limited bandwidth and latency.
 
-It knows nothing of what passes. All forwarders of a `Network` run on one thread of its own.
-"""
+It is independent of the protocol. All forwarders of a `Network` run on one dedicated thread."""
 
 from __future__ import annotations
 
@@ -19,18 +18,19 @@ T = TypeVar("T")
 
 CHUNK_BYTES: Final = 256 * 1024
 PACE_S: Final = 0.05
-"""A throttled forwarder passes the bytes of this time together."""
+"""A throttled forwarder sends data in bursts that cover this interval."""
 ON_THE_WAY_MAX: Final = 512
-"""The most chunks of a connection that have been read and not yet passed on: the capacity of a slow link."""
+"""Maximum number of chunks per connection that have been read but not yet forwarded. Models the buffer of a slow
+link."""
 DONE_S: Final = 30.0
 
 Chunk = tuple[float, bytes]
-"""(time of arrival on `time.monotonic()`, bytes; b"": the end)."""
+"""The delivery time (`time.monotonic()`) and the data. Empty data means EOF."""
 
 
 class Forwarder:
-    """Listens on `port` and passes everything to `target`, or to the same port of `host`. Its methods run on the
-    network's loop."""
+    """A TCP proxy from `port` to the `target` port, or to the same port on `host`. Its methods run on the event loop of
+    its `Network`."""
 
     def __init__(self, target: int | None, host: str = HOST) -> None:
         self.port: Final = free_port()
@@ -47,13 +47,13 @@ class Forwarder:
         """Bytes forwarded in both directions of all connections."""
 
     async def open(self) -> None:
-        """Accepts connections and passes bytes from now on."""
+        """Starts or resumes accepting connections and forwarding data."""
         self._flowing.set()
         if self._server is None:
             self._server = await asyncio.start_server(self._accept, HOST, self.port, limit=CHUNK_BYTES)
 
     async def cut(self) -> None:
-        """New connections are refused, and those that there are break."""
+        """Aborts all existing connections and refuses new ones."""
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -62,15 +62,15 @@ class Forwarder:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def silence(self) -> None:
-        """Holds back everything, even the end of a connection."""
+        """Holds back all data, including EOF, and keeps the connections open."""
         self._flowing.clear()
 
     async def delay(self, delay_s: float) -> None:
-        """Delays all bytes that are read from now on."""
+        """Delays all data that is read after this call by `delay_s`."""
         self._delay_s = delay_s
 
     async def throttle(self, bytes_per_s: float) -> None:
-        """Passes so many bytes a second in each direction of a connection."""
+        """Limits the bandwidth in each direction of each connection."""
         self._bytes_per_s = bytes_per_s
 
     async def corrupt(self, old: bytes, new: bytes) -> None:
@@ -89,7 +89,7 @@ class Forwarder:
                 ways.create_task(self._pass(reader, far_writer))
                 ways.create_task(self._pass(far_reader, writer))
         except* (OSError, asyncio.CancelledError):
-            pass  # one end is gone, or the way is cut: the other end hears of it
+            pass  # a side closed or the forwarder was cut; the abort below notifies the other
         finally:
             for end in ends:
                 end.transport.abort()
@@ -126,7 +126,8 @@ class Forwarder:
 
 
 class Network:
-    """The thread on which forwarders run. Its methods return once their effect is there. `close` it when done."""
+    """A set of forwarders and the thread that runs them. Methods return once they have taken effect. Call `close` when
+    done."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -135,7 +136,8 @@ class Network:
         self._forwarders: list[Forwarder] = []
 
     def forward(self, target: int | None = None, host: str = HOST) -> Forwarder:
-        """A forwarder to this port, which is open. Without a port it is the forwarder's own, at another `host`."""
+        """Returns an open forwarder to the `target` port. Without `target`, it forwards to its own port number on
+        `host`."""
 
         async def make() -> Forwarder:
             made = Forwarder(target, host)

@@ -14,10 +14,10 @@ CAPACITY = 60_000
 
 
 class Indexed:
-    """An index over keys that are numbers, and the dict that it must be. Rows that went are taken again."""
+    """A native hash index with integer keys, and the dict that models its expected contents. Freed rows are reused."""
 
     def __init__(self, secrets: bytes = b"", key_bytes: int = 16, *, together: bool = True) -> None:
-        """`together`: what is not there gets a row in the same look."""
+        """Creates an empty index. If `use_find_or_add` is true, `put` looks up and inserts keys in a single call."""
         self.together, self.states = together, np.zeros(CAPACITY, np.uint8)
         self.key_bytes = key_bytes
         self.keys = reserve(CAPACITY, f"V{key_bytes}")
@@ -29,7 +29,7 @@ class Indexed:
         self.used = 0
 
     def put_one(self, number: int) -> None:
-        """A key that is not there."""
+        """Inserts a key that is not in the index yet."""
         self.index.insert_one(self.used, self.packed([number]))
         self.expected[number], self.states[self.used] = self.used, 1
         self.used += 1
@@ -38,7 +38,7 @@ class Indexed:
         return b"".join(number.to_bytes(self.key_bytes, "little") for number in numbers)
 
     def put(self, numbers: list[int]) -> None:
-        """Some may be there, and some come more than once."""
+        """Inserts a batch of keys, which may contain existing keys and duplicates."""
         keys, rows = self.packed(numbers), np.empty(len(numbers), np.int64)
         new = [number for number in numbers if number not in self.expected]
         taken = [self.free.pop() for _ in range(min(len(new), len(self.free)))]

@@ -1,9 +1,8 @@
-"""Finds processes, network namespaces and mounts that a test run has left behind.
+"""Finds processes, network namespaces and mounts that a test run has leaked.
 
-Every process that a test starts inherits an environment variable with this run's name, so that one whose parent is
-gone is found as well. Namespaces are found by their name (`netns_name`), mounts by their place below the run's
-temporary directory.
-"""
+Every process that a test starts inherits an environment variable with the ID of the run, so orphaned processes are
+found too. Namespaces are identified by name (see `netns_name`), and mounts by their location under the run's temporary
+directory."""
 
 from __future__ import annotations
 
@@ -22,19 +21,20 @@ _numbers = itertools.count(1)
 
 
 def mark_this_run() -> str:
-    """Name this run in the environment, for all processes that it will start."""
+    """Generates an ID for this test run, exports it to all child processes, and returns it."""
     name = uuid.uuid4().hex
     os.environ[VARIABLE] = name
     return name
 
 
 def netns_name() -> str:
-    """A name for a network namespace that `leftovers` will recognise."""
+    """Returns a unique network namespace name that `find_leaks` recognizes."""
     return f"roci-{os.getpid()}-{next(_numbers)}"
 
 
 def leftovers(run: str, temporary: Path) -> list[str]:
-    """One line for each thing that is still there. Processes get a short grace to end, are then named and killed."""
+    """Returns one line per leaked resource. Processes get a short grace period to exit, and are then reported and
+    killed."""
     return [*_processes(run), *_namespaces(), *_mounts(temporary)]
 
 
@@ -49,7 +49,7 @@ def _processes(run: str) -> list[str]:
     for process in alive:
         try:
             if process.status() == psutil.STATUS_ZOMBIE and process.ppid() != mine.pid:
-                continue  # dead; reaping it is init's work
+                continue  # already dead; init will reap it
             lines.append(f"process {process.pid} ({process.status()}): {' '.join(process.cmdline())[:200]}")
             process.kill()
         except psutil.NoSuchProcess:
@@ -61,7 +61,7 @@ def _carries(process: psutil.Process, run: str) -> bool:
     try:
         return process.environ().get(VARIABLE) == run
     except (psutil.Error, OSError):
-        return False  # a kernel thread, somebody else's, or just gone
+        return False  # a kernel thread, another user's process, or already exited
 
 
 def _namespaces() -> list[str]:

@@ -1,4 +1,4 @@
-"""The links of a `LocalNode`: a test sets their state, and finds the calls that were made."""
+"""A fake link manager for `LocalNode`. Tests set its state and inspect the calls that it received."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class LocalReader:
-    """A datacenter that reads from the node."""
+    """A fake subscriber: a datacenter that replicates from the node."""
 
     def __init__(self) -> None:
         self.told_index = self.reached_index = 0
@@ -38,10 +38,10 @@ class LocalLinks:
         self.asked: list[tuple[str, LinkAction]] = []
         self.waited: list[tuple[str, int]] = []
         self.steps: list[LinkDone] = []
-        """The first answers of `control`."""
+        """Results that `control` returns first, in order."""
         self.readers: dict[str, LocalReader] = {}
         self.refusal: RocinanteError | None = None
-        """The error of `control` and `wait_reached`; None: they succeed."""
+        """The error that `control` and `wait_reached` raise, or `None` if they succeed."""
 
     def reader(self, datacenter: str) -> LocalReader:
         self.readers[datacenter] = LocalReader()
@@ -73,7 +73,7 @@ class LocalLinks:
 
     def _check(self, datacenter: str) -> None:
         if datacenter not in {view.datacenter for view in self.shown}:
-            raise NotFound(f"datacenter: {datacenter!r} is none of those in the configuration")
+            raise NotFound(f"datacenter: {datacenter!r} is not in the configuration")
         if self.refusal is not None:
             raise self.refusal
 

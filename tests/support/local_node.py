@@ -1,11 +1,9 @@
-"""A NodePort without Raft: the real state machine behind a queue and a thread of its own.
+"""A `NodePort` without Raft: the real state machine behind a queue and a dedicated thread.
 
-Why not the real node: services, REST, client and command line are about the way in and out. What they must get right
-is independent of how a command was agreed, and with this they are tested over real sockets in milliseconds, without
-processes, elections and disks. Nothing of the state machine is imitated; the states a cluster can be in (busy, slow,
-not ready, without a leader) are switched on by the `be_*` methods. Scenarios about consensus belong to the tests of
-the node.
-"""
+The gRPC services, REST API, client and CLI do not depend on how a command is committed. With this node they can be
+tested over real sockets in milliseconds, without processes, elections or disks. The state machine is not faked. The
+`be_*` methods simulate cluster conditions (busy, slow, not ready, no leader). Consensus scenarios belong in the tests
+of the real node."""
 
 from __future__ import annotations
 
@@ -75,13 +73,13 @@ class _Read(NamedTuple):
 
 
 def by_newest_rules(machine: StateMachine) -> StateMachine:
-    """An empty state, as it is once its cluster has moved on."""
+    """Sets an empty state machine to the latest cluster version and returns it."""
     machine._state.rules = machine._applier._writer.rules = NEWEST
     return machine
 
 
 class LocalNode:
-    """The node of a cluster that has agreed on everything already. Use it as a context manager, or call `close`."""
+    """An in-process node that commits every proposal immediately. Use it as a context manager, or call `close`."""
 
     def __init__(
         self,
@@ -106,9 +104,9 @@ class LocalNode:
         self.links = LocalLinks()
         self.agents = Agents(time.monotonic)
         self.stopped = threading.Event()
-        """Set by `stop()`, so that a test sees that it was asked for."""
+        """Set by `stop()`, so that a test can check that a shutdown was requested."""
         self.on_grpc: Callable[[bool], None] | None = None
-        """Called by `set_grpc`, as the real node switches its server."""
+        """Callback for `set_grpc`, at the point where the real node enables or disables its server."""
         self.proposals = 0
         """The number of proposals that were accepted into the queue."""
         self._members: dict[int, Member] = {self.member.id: self.member}
@@ -144,16 +142,16 @@ class LocalNode:
         self.close()
 
     def close(self) -> None:
-        """Ends the thread; waiting requests fail with Unavailable."""
+        """Stops the apply thread. Pending requests fail with `Unavailable`."""
         with self._condition:
             self._closing = True
             self._condition.notify_all()
         self._thread.join()
 
-    # --- the states a cluster can be in
+    # --- simulated cluster conditions
 
     def be_refusing(self, error: RocinanteError) -> None:
-        """Everything that needs the cluster is refused with `error`."""
+        """Rejects every request that needs consensus with `error`."""
         self._refusal = error
 
     def be_not_ready(self, reason: str = "replaying the log") -> None:
@@ -165,7 +163,8 @@ class LocalNode:
         self._refusal = Unavailable("no leader within the time")
 
     def be_slow(self) -> None:
-        """Accept, but carry nothing out until `be_normal`: the queue fills, and deadlines pass."""
+        """Queues requests without executing them until `be_normal` is called, so the queue fills up and deadlines
+        expire."""
         with self._condition:
             self._held = True
             self._condition.notify_all()
@@ -207,7 +206,7 @@ class LocalNode:
     def propose_together(
         self, kind: Kind, requests: Sequence[bytes], *, timeout_s: float | None = None
     ) -> Future[Outcome]:
-        """They are carried out one after the other."""
+        """Proposes the requests individually, in order, and returns one future for all results."""
         together: Future[Outcome] = Future()
         with self._condition:
             if len(self._proposals) + len(requests) > self.ingress_max:
@@ -232,7 +231,7 @@ class LocalNode:
         return time.time_ns() // 1_000_000
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
-        """As with `flows.timeouts: off`, so that tests find the records that they wrote."""
+        """Prepares a flow batch as with `flows.timeouts: off`, so that tests read back the records that they wrote."""
         return Timeouts(None).stamp_any(batch, self.now_ms(), records_max=65_536, bytes_max=1 << 23)
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
@@ -263,7 +262,8 @@ class LocalNode:
         return self._hub.watch(from_index, self._index)
 
     def forget_history(self) -> None:
-        """Forgets all events, as a restart does: new watches can only begin here, and open ones end."""
+        """Discards the watch history, as a restart does. Open watches end, and new ones cannot start before the current
+        index."""
         with self._condition:
             self._hub.reset(self._index)
 
@@ -272,7 +272,7 @@ class LocalNode:
             self._condition.notify_all()
 
     def wait_until(self, holds: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait for something that changes with a proposal or a watch."""
+        """Waits for a condition that depends on proposals or watches. Returns whether it was met in time."""
         with self._condition:
             return self._condition.wait_for(holds, timeout_s)
 
@@ -282,7 +282,7 @@ class LocalNode:
 
     @property
     def watch_events_max(self) -> int:
-        """The number of entries that are kept for watchers."""
+        """The maximum number of entries in the watch history."""
         return self._hub.entries_max
 
     @watch_events_max.setter
@@ -404,7 +404,7 @@ class LocalNode:
     def metrics(self) -> dict[str, float]:
         return {"raft_term": float(self.term), "raft_applied_index": float(self._index)}
 
-    # --- inside
+    # --- internals
 
     def _check(self) -> None:
         if self._closing:
@@ -467,7 +467,7 @@ class LocalNode:
         self._applied_deadlines = [deadline_s for deadline_s in self._applied_deadlines if deadline_s > now_s]
         for item in self._waiting():
             if item.deadline_s <= now_s:
-                _complete(item.future, OutcomeUnknown("the time is up; it may still happen"))
+                _complete(item.future, OutcomeUnknown("the request timed out; it may still take effect"))
         self._proposals = deque(item for item in self._proposals if item.deadline_s > now_s)
         self._reads = deque(item for item in self._reads if item.deadline_s > now_s)
 
@@ -483,7 +483,7 @@ class LocalNode:
         results = self._apply_entry(command.pack(item.data for item in batch), [item.kind for item in batch])
         self._gateway_acked = self._gateway.seq + 1 if not self._proposals else self._gateway_acked
         if len(results) != len(batch):
-            raise AssertionError(f"{len(batch)} commands had {len(results)} outcomes")
+            raise AssertionError(f"got {len(results)} outcomes for {len(batch)} commands")
         return [
             (item.future, result if isinstance(result, RocinanteError) else Outcome(self._index, self.term, result))
             for item, result in zip(batch, results, strict=True)

@@ -1,4 +1,4 @@
-"""The watches of a LocalNode: the node's own history, which also tells when a watcher comes or goes."""
+"""The watch hub of a `LocalNode`: the real `WatchHub`, with a callback for when a watcher is added or removed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A named pipe between a process and its log file, whose reader can stop as a hung container runtime does."""
+"""A named pipe between a process and its log file. Its reader can be stalled to simulate a hung container runtime."""
 
 from __future__ import annotations
 

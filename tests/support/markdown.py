@@ -9,8 +9,8 @@ from pathlib import Path
 
 @cache
 def anchors(page: Path) -> set[str]:
-    """The anchors that GitHub gives to headings: small letters, no punctuation, hyphens for spaces, numbered
-    repetitions."""
+    """Returns the anchors that GitHub generates for the headings of a page: lowercase, without punctuation, with
+    hyphens for spaces and a numeric suffix for duplicates."""
     found: list[str] = []
     text = re.sub(r"^(```|~~~).*?^\1", "", page.read_text(), flags=re.M | re.S)
     for heading in re.findall(r"^#{1,6} (.+?)\s*$", text, re.M):

@@ -1,7 +1,7 @@
-"""An ordered store in memory that behaves as the real one (`storage/leveldb.py`), power cuts included.
+"""An in-memory key store that behaves like the real one (`storage/leveldb.py`), including on power loss.
 
-The same tests run over both (tests/unit/state/test_disk_keys.py), and the simulator's nodes have their keys in this one.
-"""
+The same tests run against both stores (tests/unit/state/test_disk_keys.py). Simulated nodes store their keys in this
+one."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ Item = tuple[bytes, bytes]
 
 
 class MemoryOrdered:
-    """Implements `rocinante.native.ordered_store.KeyStore`."""
+    """An in-memory implementation of `rocinante.native.ordered_store.KeyStore`."""
 
     def __init__(self, name: str = "1") -> None:
         self.name = name
         self.failure = ""
-        """Every call fails with this message, unless it is empty."""
+        """If not empty, every call fails with this message."""
         self.is_quick = True
         self.walks = None
         self.on_read: Callable[[bytes], None] = lambda _place: None
-        """Called at each read, with the key or the start of the range."""
+        """Callback for each read. Receives the key or the start of the range."""
         self._items: SortedDict[bytes, bytes] = SortedDict()
         self._settled: dict[bytes, bytes] = {}
         self._unsynced: list[tuple[list[Item], list[bytes]]] = []
         self.on_write: Callable[[], None] = lambda: None
-        """Called after each write of one of the two databases."""
+        """Callback that runs after each write to either of the two databases."""
 
     def _check(self) -> None:
         if self.failure:
@@ -57,7 +57,7 @@ class MemoryOrdered:
 
     def write(self, items: list[Item], removed: list[bytes] | None = None) -> None:
         self._check()
-        for is_value in (True, False):  # the values have a database of their own
+        for is_value in (True, False):  # values are stored in a separate database
             some = [item for item in items if item[0].startswith(b"r") == is_value]
             gone = [key for key in removed or () if key.startswith(b"r") == is_value]
             self._apply((some, gone))
@@ -84,7 +84,8 @@ class MemoryOrdered:
         self._check()
 
     def power_cut(self, random: Random) -> None:
-        """Loses any of the batches that were not synced, even some in the middle."""
+        """Simulates a power loss that drops a random subset of the unsynced batches, not necessarily the latest
+        ones."""
         survived = [batch for batch in self._unsynced if random.random() < random.choice((0.0, 0.5, 1.0))]
         self._items = SortedDict(self._settled)
         for batch in survived:
@@ -92,11 +93,11 @@ class MemoryOrdered:
         self._sync()
 
     def after_power_cut(self, random: Random) -> MemoryOrdered:
-        """Another store with the state that LevelDB would have: of each database's unsynced writes the first ones
-        survive."""
+        """Returns a copy of the store in the state that LevelDB would have after a power loss. A prefix of each
+        database's unsynced writes survives."""
         left = MemoryOrdered(self.name)
         left._items = SortedDict(self._settled)
-        for batches in (self._unsynced[::2], self._unsynced[1::2]):  # of the values, and of the others
+        for batches in (self._unsynced[::2], self._unsynced[1::2]):  # the value database, then the other one
             for batch in batches[: random.choice((0, random.randint(0, len(batches)), len(batches)))]:
                 left._apply(batch)
         left._sync()
@@ -107,7 +108,7 @@ class MemoryOrdered:
 
 
 class MemoryStores(OrderedStores):
-    """The directory of such stores, on one disk."""
+    """An in-memory manager for the key stores on one simulated disk."""
 
     cache_bytes = 0
 
@@ -145,7 +146,7 @@ class MemoryStores(OrderedStores):
             store.power_cut(random)
 
     def after_power_cut(self, random: Random) -> MemoryStores:
-        """The disk after a restart, while this one goes on."""
+        """Returns a copy of all stores as they would be after a power loss, and leaves the originals unchanged."""
         left = MemoryStores()
         left.stores = {name: store.after_power_cut(random) for name, store in list(self.stores.items())}
         left._made = self._made

@@ -1,4 +1,4 @@
-"""The two modules behind `native.compiled`: the one in C, and `native.fallback`."""
+"""Switches `native.compiled` between its two backends: the C extension and `native.fallback`."""
 
 from __future__ import annotations
 
@@ -28,15 +28,16 @@ def way(name: str) -> Iterator[None]:
 
 
 def need_compiled() -> None:
-    """Skip where there is no compiled module; fail where there must be one."""
+    """Skips the test if the C extension is unavailable, or fails it in CI."""
     if native.why_not:
         if tools.in_ci():
-            pytest.fail(f"{native.why_not} (CI=true: nothing is skipped)", pytrace=False)
+            pytest.fail(f"{native.why_not} (skipping is not allowed with CI=true)", pytrace=False)
         pytest.skip(native.why_not)
 
 
 def both(work: Callable[[], Any], *refusals: type[Exception]) -> Any:
-    """The result of both ways, or the type and text of a refusal. Fails where they differ."""
+    """Runs `function` with both backends and asserts that the results are equal. Returns the result, or the type and
+    message of an expected error."""
     results = []
     for name in WAYS:
         with way(name):
@@ -50,7 +51,7 @@ def both(work: Callable[[], Any], *refusals: type[Exception]) -> Any:
 
 @pytest.fixture(scope="module", params=WAYS)
 def each_way(request: pytest.FixtureRequest) -> Iterator[str]:
-    """Runs a module's tests in both ways."""
+    """Runs the tests of a module once per backend."""
     if request.param == "compiled":
         need_compiled()
     with way(request.param):

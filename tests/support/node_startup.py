@@ -11,7 +11,7 @@ from rocinante.server.node.persistence.data_directory import settle
 from rocinante.storage import found_identity
 
 NAMES = {"node1": 1, "node2": 2, "node3": 3}
-"""Name and last byte of the address: that is who a node is."""
+"""Maps each node name to the last byte of its address, which determines the node's identity."""
 
 
 def cluster(base: Path, names: Mapping[str, int] = NAMES, name: str = "test") -> ClusterConfig:
@@ -20,7 +20,8 @@ def cluster(base: Path, names: Mapping[str, int] = NAMES, name: str = "test") ->
 
 
 def start(config: ClusterConfig, name: str, asked: Path | None = None) -> tuple[Path, bool]:
-    """Opens a node as the daemon does: (its directory, whether it began without data)."""
+    """Opens a node's data directory as the daemon does. Returns the directory and whether the node started without
+    data."""
     controller = config.controller(name)
     assert controller is not None
     found = settle(config, controller, asked)

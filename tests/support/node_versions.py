@@ -8,6 +8,7 @@ from tests.support.cluster import Cluster
 
 
 def use(cluster: Cluster, number: int, place: Path | None) -> None:
-    """Has a node run the software at `place`, or this one, from its next start on."""
-    # PYTHONSAFEPATH: not what lies in the directory in which the tests run.
+    """Makes a node run the release at `source_dir` from its next start, or the current code if `source_dir` is
+    `None`."""
+    # PYTHONSAFEPATH prevents imports from the working directory of the tests.
     cluster.nodes[number].environment = {"PYTHONPATH": str(place), "PYTHONSAFEPATH": "1"} if place else {}

@@ -1,4 +1,4 @@
-"""Tokens that change in the worst moment."""
+"""A policy store that rotates its token in the middle of a request."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ OLD, NEW = "old-" + "a1" * 16, "new-" + "b2" * 16
 
 
 class ChangesInBetween(AccessKeyring):
-    """Accepts OLD when it is first asked, and NEW from then on: a request is let in, and its token is gone before it is
-    a stream that can be ended."""
+    """Accepts `OLD_TOKEN` on the first lookup and `NEW_TOKEN` afterward.
+
+    A request is therefore authenticated, but its token is revoked before the request is registered as a stream that can
+    be terminated."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -24,4 +26,4 @@ class ChangesInBetween(AccessKeyring):
 
     @policy.setter
     def policy(self, _policy: Policy) -> None:
-        """(The base class's own.)"""
+        """Ignores the policy that the base class assigns."""

@@ -17,10 +17,9 @@ def wait_until(
     timeout_s: float = TIMEOUT_S,
     poll_s: float = POLL_S,
 ) -> None:
-    """Polls `condition` until it returns a true value, or raises AssertionError after `timeout_s`.
+    """Polls `condition` until it returns a true value, or raises `AssertionError` after `timeout_s`.
 
-    `what` describes the condition in the error message. A callable is evaluated only after the timeout.
-    """
+    `description` names the condition in the error message. A callable is evaluated only after the timeout."""
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:

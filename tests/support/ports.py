@@ -1,11 +1,11 @@
-"""Free TCP and UDP ports for tests.
+"""Allocates free TCP and UDP ports for tests.
 
-No other test run on this machine gets the last CLAIMS_MAX ports of a run: it holds an abstract Unix socket named after
-each of them (it vanishes with the process, so nothing is left behind). It cannot hold more, because `select` takes no
-file descriptor above 1023. Ports come from below the kernel's ephemeral range
-(`net.ipv4.ip_local_port_range`, by default from 32768), so that no outgoing connection takes one between the probe and
-its use.
-"""
+A test run claims each of its last `CLAIMS_MAX` ports by binding an abstract Unix socket named after it, so that
+concurrent runs on the same host do not get the same port. The sockets disappear with the process. The number of claims
+is limited because `select` does not support file descriptors above 1023.
+
+Ports are below the kernel's ephemeral range (`net.ipv4.ip_local_port_range`, from 32768 by default), so an outgoing
+connection cannot take one between the probe and its use."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ HOST: Final = "127.0.0.1"
 
 _claims: dict[int, socket.socket] = {}
 _candidates = itertools.cycle(range(FIRST, LAST))
-# Runs that start together begin their walk at different places.
+# Concurrent runs start at different offsets in the port range.
 for _ in range(os.getpid() * 37 % (LAST - FIRST)):
     next(_candidates)
 
 
 def free_port(host: str = HOST) -> int:
-    """A port that is free at `host` for TCP and UDP, and that no other caller gets. Raises OSError when
-    there is none."""
+    """Returns a port that is free on `host` for TCP and UDP, and claims it for the caller. Raises `OSError` if there is
+    none."""
     for port in itertools.islice(_candidates, LAST - FIRST):
         if port not in _claims and (claim := _claim(port)) is not None:
             if _can_bind(host, port):
@@ -43,12 +43,12 @@ def free_port(host: str = HOST) -> int:
 
 
 def free_ports(count: int, host: str = HOST) -> list[int]:
-    """`count` different ports, see `free_port`."""
+    """Returns `count` distinct free ports, each claimed as by `free_port`."""
     return [free_port(host) for _ in range(count)]
 
 
 def free_block(count: int, host: str = HOST) -> int:
-    """The first of `count` ports in a row, all of them as `free_port` gives them."""
+    """Claims `count` consecutive free ports and returns the first one."""
     row: list[int] = []
     while len(row) < count:
         port = free_port(host)
@@ -70,7 +70,7 @@ def _can_bind(host: str, port: int) -> bool:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
         with socket.socket(family, kind) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # TIME_WAIT is no reason to refuse a port
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a port in TIME_WAIT is still usable
             try:
                 probe.bind((host, port))
             except OSError:
@@ -80,7 +80,7 @@ def _can_bind(host: str, port: int) -> bool:
 
 @contextmanager
 def refusing() -> Iterator[str]:
-    """IP:PORT of a port that refuses connections. It is bound, so no other process can listen there."""
+    """Yields an IP:PORT endpoint that refuses connections. The port is bound, so no other process can listen on it."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{held.getsockname()[1]}"

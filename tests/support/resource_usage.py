@@ -10,7 +10,7 @@ MIB = 1024 * 1024
 
 
 def sizes(cluster: Cluster) -> tuple[int, int]:
-    """The largest resident memory of a node, and the largest data directory; bytes."""
+    """Returns the largest RSS and the largest data directory size among the cluster's nodes, in bytes."""
     memory = max(psutil.Process(cluster.pid(number)).memory_info().rss for number in cluster.nodes)
     directories = [cluster.nodes[number].data for number in cluster.nodes]
     disk = max(sum(path.stat().st_size for path in data.rglob("*") if path.is_file()) for data in directories)

@@ -1,4 +1,4 @@
-"""Plain gRPC calls for tests, by method path: no client library in between that could hide a fault by a retry."""
+"""Makes raw gRPC calls by method path, without a client library whose retries could hide a fault."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ _OPTIONS = [
     ("grpc.enable_retries", 0),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.max_receive_message_length", 64 * 1024 * 1024),
-    ("grpc.max_metadata_size", GRPC_METADATA_BYTES_MAX),  # as the Python client: nodes that are not ready answer it
-    # A node that was killed comes back within milliseconds: do not sit out gRPC's back-off of a minute.
+    ("grpc.max_metadata_size", GRPC_METADATA_BYTES_MAX),  # as in the Python client; needed for nodes that are not ready
+    # A killed node restarts within milliseconds, so do not wait out gRPC's backoff of a minute.
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 5_000),  # no pause, but the shortest time limit for making a connection
+    ("grpc.min_reconnect_backoff_ms", 5_000),  # despite its name, this is the minimum connect timeout
     ("grpc.max_reconnect_backoff_ms", 200),
 ]
 
 
 class Rpc:
-    """One channel for each endpoint, opened on first use. `close` when done."""
+    """A gRPC client that opens one channel per endpoint on first use. Call `close` when done."""
 
     def __init__(self) -> None:
         self._channels: dict[str, grpc.Channel] = {}
@@ -33,7 +33,7 @@ class Rpc:
     def call(
         self, endpoint: str, method: str, request: Message, response: type[Response], timeout_s: float = 5.0
     ) -> Response:
-        """Call `/package.Service/Method` at `IP:PORT`; raises grpc.RpcError as gRPC does."""
+        """Calls `/package.Service/Method` at `IP:PORT`. Raises `grpc.RpcError` on failure."""
         channel = self._channels.get(endpoint)
         if channel is None:
             channel = self._channels[endpoint] = grpc.insecure_channel(endpoint, options=_OPTIONS)
@@ -44,10 +44,10 @@ class Rpc:
         return answer
 
     def forget(self, endpoint: str) -> None:
-        """Another process listens there from now on: the next call dials it. The old channel may not have noticed yet
-        that its connection is gone, or sit out a back-off, and would fail that call; calls that another thread still
-        has on it end by themselves.
-        """
+        """Makes the next call to `endpoint` open a new channel, because a new process is listening there.
+
+        The old channel may not have detected the lost connection yet, or may be in backoff, and would fail the call. It
+        stays open so that calls in other threads can finish."""
         if (channel := self._channels.pop(endpoint, None)) is not None:
             self._old.append(channel)
 

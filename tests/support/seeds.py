@@ -1,4 +1,4 @@
-"""The seed of all random choices in tests that have no seed of their own."""
+"""The default random seed for tests that do not define their own."""
 
 from __future__ import annotations
 

@@ -1,9 +1,7 @@
-"""Programs of the operating system that some tests need: `@requires("etcdctl", "h2load")`.
+"""Declares the external programs that a test requires: `@requires("etcdctl", "h2load")`.
 
-`packaging/apt-test.txt` is the one list of them. Without a tool its tests are skipped, with the package to install
-as the reason; where `CI=true` is set they fail, so that a continuous integration that tests less than it claims is
-noticed.
-"""
+All such tools are listed in `packaging/apt-test.txt`. If a tool is missing, its tests are skipped, and the reason names
+the package to install. With `CI=true` they fail instead, so that CI cannot silently lose coverage."""
 
 from __future__ import annotations
 
@@ -21,15 +19,17 @@ LIST: Final = ROOT / "packaging" / "apt-test.txt"
 
 class Tool(NamedTuple):
     name: str
-    """The command that proves it is there, or an absolute path."""
+    """The command or absolute path whose presence shows that the tool is installed."""
     package: str
     only_on: str
-    """The ID of the one distribution (os-release) that has it in a usable form; empty: all."""
+    """The os-release ID of the only distribution with a usable package, or empty if all distributions have one."""
 
 
 @cache
 def tools() -> dict[str, Tool]:
-    """The list, by name of the tool. A line: package, tool (or file), optional distribution; `#` begins a comment."""
+    """Returns the listed tools by name.
+
+    Each line of the list has a package, a command or file, and an optional distribution. `#` starts a comment."""
     found: dict[str, Tool] = {}
     for line in LIST.read_text().splitlines():
         fields = line.partition("#")[0].split()
@@ -44,26 +44,26 @@ def in_ci() -> bool:
 
 
 def requires(*names: str) -> pytest.MarkDecorator:
-    """Mark a test (or a module, by `pytestmark`) that needs these tools."""
+    """Returns a marker for a test that requires the given tools. Assign it to `pytestmark` for a whole module."""
     for name in names:
         if name not in tools():
-            raise LookupError(f"{name} is not in {LIST.relative_to(ROOT)}")
+            raise LookupError(f"{name} is not listed in {LIST.relative_to(ROOT)}")
     return pytest.mark.requires(*names)
 
 
 @cache
 def missing(name: str) -> str:
-    """Empty when the tool is here, else why not and what to do."""
+    """Returns a message that explains how to get a missing tool, or an empty string if it is installed."""
     tool = tools()[name]
     if Path(name).exists() if name.startswith("/") else shutil.which(name) is not None:
         return ""
     if tool.only_on and _distribution() != tool.only_on:
-        return f"{name} is missing (only {tool.only_on} has a usable package of it)"
+        return f"{name} is missing (only {tool.only_on} has a usable package)"
     return f"{name} is missing: apt-get install {tool.package}"
 
 
 def must_be_here(name: str) -> bool:
-    """Whether a missing tool is a failure and not a reason to skip."""
+    """Returns whether a test must fail, instead of being skipped, if the tool is missing."""
     only_on = tools()[name].only_on
     return in_ci() and (not only_on or _distribution() == only_on)
 

@@ -1,8 +1,10 @@
-"""Whether the lock files fit pyproject.toml, without a network: `python -m tests.tools.check_lock`.
+"""Checks offline that the lock files match pyproject.toml: `python -m tests.tools.check_lock`.
 
-Held: every dependency that pyproject.toml names is locked, at a version that it allows, and nothing is locked as
-"needed by pyproject.toml" that is not named there (any more); every package has hashes; no line names a place to
-download from; what is in both files has one version.
+- Every dependency in pyproject.toml is locked at an allowed version.
+- Every package that is locked as a direct dependency is listed in pyproject.toml.
+- Every package has hashes.
+- No line specifies a download location.
+- Every package in requirements.lock has the same version in the other lock files.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ LOCKS: Final[dict[str, tuple[str, ...]]] = {
     "requirements-fuzz.lock": ("build", "fuzz"),
     "requirements-molecule.lock": ("build", "molecule"),
 }
-"""Each lock file with the dependency groups that it holds besides the project's own dependencies."""
+"""Maps each lock file to the dependency groups that it contains in addition to the project's dependencies."""
 
 _PIN = re.compile(r"^(?P<name>[A-Za-z0-9._-]+)==(?P<version>[^ ;\\]+)")
 
@@ -34,18 +36,18 @@ class Pin:
     version: str
     hashes: int = 0
     direct: bool = False
-    """Named by pyproject.toml itself, says the lock."""
+    """Whether the lock file marks the package as a direct dependency from pyproject.toml."""
 
 
 @dataclass
 class Lock:
     pins: dict[str, list[Pin]] = field(default_factory=dict)
-    """By canonical name; more than one where a version depends on the Python."""
+    """Pins by canonical package name. A package has several if its version depends on the Python version."""
     strange: list[str] = field(default_factory=list)
 
 
 def read_lock(text: str) -> Lock:
-    """Parse what `uv pip compile --generate-hashes` writes."""
+    """Parses the output of `uv pip compile --generate-hashes`."""
     lock = Lock()
     pin: Pin | None = None
     for number, line in enumerate(text.splitlines(), 1):
@@ -62,7 +64,7 @@ def read_lock(text: str) -> Lock:
 
 
 def wanted(pyproject: dict[str, object], groups: tuple[str, ...]) -> dict[str, Requirement]:
-    """The requirements that pyproject.toml names: its dependencies and those groups."""
+    """Returns the project's dependencies and those of the given dependency groups, by canonical name."""
     project, tables = pyproject["project"], pyproject["dependency-groups"]
     assert isinstance(project, dict)
     assert isinstance(tables, dict)
@@ -78,19 +80,19 @@ def problems_of(lock: Lock, requirements: dict[str, Requirement]) -> list[str]:
         if not pins:
             problems.append(f"{name} is not locked")
         problems += [
-            f"{name}=={pin.version} is locked, pyproject.toml wants {requirement}"
+            f"{name}=={pin.version} is locked, but pyproject.toml requires {requirement}"
             for pin in pins
             if not requirement.specifier.contains(pin.version, prereleases=True)
         ]
     for name, pins in lock.pins.items():
         if any(pin.direct for pin in pins) and name not in requirements:
-            problems.append(f"{name} is locked for pyproject.toml, which does not name it")
+            problems.append(f"{name} is locked as a direct dependency, but pyproject.toml does not list it")
         problems += [f"{name}=={pin.version} has no hash" for pin in pins if not pin.hashes]
     return problems
 
 
 def check(root: Path = ROOT) -> list[str]:
-    """One line a problem."""
+    """Checks all lock files and returns one line per problem."""
     pyproject = tomllib.loads((root / "pyproject.toml").read_text())
     problems: list[str] = []
     locks = {name: read_lock((root / name).read_text()) for name in LOCKS}
@@ -109,9 +111,9 @@ def check(root: Path = ROOT) -> list[str]:
 def main() -> int:
     problems = check()
     if problems:
-        print("the lock does not fit pyproject.toml, run `make lock`:", *problems, sep="\n  ", file=sys.stderr)
+        print("lock files do not match pyproject.toml; run `make lock`:", *problems, sep="\n  ", file=sys.stderr)
         return 1
-    print("locks fit pyproject.toml")
+    print("lock files match pyproject.toml")
     return 0
 
 

@@ -1,11 +1,13 @@
-"""Generate `rocinante/pb` from `proto/`: `python -m tests.tools.generate_proto [--check]`.
+"""Generates `rocinante/pb` from `proto/`: `python -m tests.tools.generate_proto [--check]`.
 
-The output of protoc is changed in three ways. The modules live in the package `rocinante.pb`. Their descriptors have a
-pool of their own (`rocinante/pb/pool.py` says why). The check that refuses any protobuf older than this protoc is left
-out, because the client has to work beside the version that an application needs; `tests/e2e/packaging/test_client_distribution.py`
-tries the oldest one. `--check` writes nothing and fails when what is committed is
-not what would be generated.
-"""
+The output of protoc is modified in three ways:
+
+- The modules are moved into the package `rocinante.pb`.
+- Their descriptors use a private pool (see `rocinante/pb/pool.py`).
+- The check that rejects a protobuf runtime older than protoc is removed, because the client must work with the version
+  that the application needs. `tests/e2e/packaging/test_client_distribution.py` tests the oldest one.
+
+With `--check`, the tool writes nothing and fails if the committed files are out of date."""
 
 from __future__ import annotations
 
@@ -24,7 +26,8 @@ OUT = ROOT / "rocinante" / "pb"
 
 
 def _package_imports(text: str) -> str:
-    """`from etcd import kv_pb2` → `from rocinante.pb.etcd import kv_pb2` (our own packages only)."""
+    """Rewrites imports of this project's proto packages, for example `from etcd import kv_pb2` to `from
+    rocinante.pb.etcd import kv_pb2`."""
     text = re.sub(r"^from (etcd|rocinante\.v1) import", r"from rocinante.pb.\1 import", text, flags=re.M)
     return text.replace("rocinante.pb.rocinante.v1", "rocinante.pb.v1")
 
@@ -42,7 +45,7 @@ def _any_version(text: str) -> str:
 
 
 def generate(out: Path) -> dict[Path, str]:
-    """Run protoc into a temporary directory; the files, by their path below `out`, as they should be."""
+    """Runs protoc in a temporary directory. Returns the final contents of each file, by its path under `out`."""
     sources = sorted(str(path.relative_to(PROTO)) for path in PROTO.rglob("*.proto"))
     include = str(Path(grpc_tools.__file__).parent / "_proto")
     files: dict[Path, str] = {}
@@ -60,7 +63,7 @@ def generate(out: Path) -> dict[Path, str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="only say whether the committed files are current")
+    parser.add_argument("--check", action="store_true", help="only check that the committed files are up to date")
     check = parser.parse_args().check
     stale = []
     for path, text in generate(OUT).items():
@@ -71,7 +74,7 @@ def main() -> int:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
     if check and stale:
-        print("not current, run `make proto`:", *stale, sep="\n  ", file=sys.stderr)
+        print("generated files are out of date; run `make proto`:", *stale, sep="\n  ", file=sys.stderr)
         return 1
     print(f"{len(stale)} file(s) {'stale' if check else 'written'}")
     return 0

@@ -1,13 +1,12 @@
-"""Runs the tests that failed in the last run once more, alone:
+"""Reruns the tests that failed in the last pytest run, in isolation:
 
     python -m tests.tools.rerun_failed
 
-A test that passes now is a *flaky* one. Its first failure is printed behind `flaky:`, and its cause is to be found
-before anything else: it may be a fault of the product. The exit status is 0 if all of them pass.
+A test that now passes is flaky. Its first failure is printed after `flaky:` and must be investigated before other work,
+because it may be a product bug. The exit status is 0 if all tests pass.
 
-Nothing is run again if more than `FAILED_MAX` tests failed, if pytest itself broke off, or if something went wrong
-behind a test: what a test left behind is not put right by running it again.
-"""
+Nothing is rerun if more than `FAILED_MAX` tests failed, if pytest aborted, or if a teardown failed, because a rerun
+does not fix a leak."""
 
 from __future__ import annotations
 
@@ -26,27 +25,27 @@ _CACHE: Final = Path(".pytest_cache", "v")
 
 
 def begin(config: pytest.Config) -> None:
-    """A run of pytest begins: nothing has failed."""
+    """Clears the recorded failures at the start of a pytest run."""
     if (cache := getattr(config, "cache", None)) is not None:
         cache.set(_NOTED, [])
         cache.set(_ENDED, None)
 
 
 def end(config: pytest.Config, status: int) -> None:
-    """It has come to its end, with this exit status."""
+    """Records the exit status at the end of a pytest run."""
     if (cache := getattr(config, "cache", None)) is not None:
         cache.set(_ENDED, int(status))
 
 
 def note(config: pytest.Config, report: pytest.TestReport) -> None:
-    """A test has failed."""
+    """Records a test failure in the pytest cache."""
     if (cache := getattr(config, "cache", None)) is not None:
         one = {"test": report.nodeid, "when": report.when, "text": report.longreprtext}
         cache.set(_NOTED, [*cache.get(_NOTED, []), one])
 
 
 def to_run_again(failures: list[dict[str, Any]], status: int | None) -> list[str]:
-    """The tests that get another try; none if one of the failures cannot be put right by that."""
+    """Returns the tests to rerun, or an empty list if the run is not eligible for a rerun."""
     tests = list(dict.fromkeys(one["test"] for one in failures))
     if (
         status != pytest.ExitCode.TESTS_FAILED
@@ -66,7 +65,7 @@ def main() -> int:
     failures, status = _noted(_NOTED) or [], _noted(_ENDED)
     tests = to_run_again(failures, status)
     if not tests:
-        print(f"{len(failures)} failures: none of them is tried again")
+        print(f"{len(failures)} failures: not eligible for a rerun")
         return 1
     done = subprocess.run([sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *tests], check=False)
     if done.returncode == 0:

@@ -1,4 +1,4 @@
-"""The lock check finds each kind of problem in a lock file."""
+"""Tests that the lock file check detects each kind of problem."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ beta==0.1 ; python_full_version < '3.12' \\
         (GOOD, ["alpha"], ""),
         (GOOD, ["alpha>=1", "beta"], ""),
         (GOOD, ["alpha", "gamma"], "gamma is not locked"),
-        (GOOD, ["alpha>=2"], "alpha==1.2 is locked, pyproject.toml wants alpha>=2"),
-        (GOOD, ["beta"], "alpha is locked for pyproject.toml, which does not name it"),
+        (GOOD, ["alpha>=2"], "alpha==1.2 is locked, but pyproject.toml requires alpha>=2"),
+        (GOOD, ["beta"], "alpha is locked as a direct dependency, but pyproject.toml does not list it"),
         (GOOD + "delta==1\n    # via alpha\n", ["alpha"], "delta==1 has no hash"),
         ("--index-url https://example.invalid/\n" + GOOD, ["alpha"], "unexpected line 1"),
         (GOOD + "epsilon @ file:///somewhere\n", ["alpha"], "unexpected line 8"),

@@ -1,4 +1,4 @@
-"""Tests that failed once get another try, and nothing else does."""
+"""Tests which failures are rerun and how flaky tests are reported."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ def test_it():
     marker = Path(__file__).with_name("seen")
     seen = marker.exists()
     marker.touch()
-    assert seen, "the first time it fails"
+    assert seen, "fails on the first run"
 """
 CONFTEST = """
-from tests.tools import again
+from tests.tools import rerun_failed
 
 _configs = []
 
 def pytest_configure(config):
     _configs.append(config)
-    again.begin(config)
+    rerun_failed.reset_failures(config)
 
 def pytest_runtest_logreport(report):
     if report.failed:
-        again.note(_configs[0], report)
+        rerun_failed.record_failure(_configs[0], report)
 
 def pytest_sessionfinish(session, exitstatus):
-    again.end(session.config, exitstatus)
+    rerun_failed.record_exit_status(session.config, exitstatus)
 """
 
 
@@ -42,7 +42,7 @@ def test_a_test_that_fails_once_is_flaky(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_it.py").write_text(ONCE)
     for arguments, status, said in (
-        (["pytest", "-q"], 1, "the first time it fails"),
+        (["pytest", "-q"], 1, "fails on the first run"),
         (["tests.tools.rerun_failed"], 0, "flaky: test_it.py::test_it"),
     ):
         environment = {"PYTHONPATH": str(ROOT), "PATH": "/usr/bin:/bin"}
@@ -54,7 +54,7 @@ def test_a_test_that_fails_once_is_flaky(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("count", "when", "status"),
     [(FAILED_MAX + 1, "call", 1), (1, "teardown", 1), (1, "call", 2), (1, "call", None), (0, "call", 0)],
-    ids=["too many", "behind the test", "broken off", "killed", "none"],
+    ids=["too many failures", "teardown failure", "interrupted run", "killed", "none"],
 )
 def test_nothing_is_run_again(count: int, when: str, status: int | None) -> None:
     failures = [{"test": f"test_{number}", "when": when} for number in range(count)]

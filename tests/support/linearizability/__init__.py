@@ -1,1 +1,1 @@
-"""A linearizability checker, and what holds it to known verdicts."""
+"""A linearizability checker and its tests."""

@@ -1,13 +1,14 @@
-"""Is a history of concurrent calls on one key linearizable? Wing and Gong's search with Lowe's memo.
+"""Checks a history of concurrent operations on one key for linearizability, using Wing and Gong's search with Lowe's
+memoization.
 
-Contract: `check(operations)` says whether there is an order of the calls, each somewhere between its call and its
-return, in which a single copy of the key would have answered as it did. A call without a return (`math.inf`)
-may have happened at any time after its call, or never. The search is exact; after `steps_max` steps it gives up with
-`UNKNOWN`, which a test must count as a failure.
+`check(operations)` determines whether the operations can be ordered, each between its call and its return, so that a
+single copy of the key would produce the same outputs. An operation that never returned (`math.inf`) may take effect at
+any time after its call, or not at all. The search is exact. After `steps_max` steps it stops with `UNKNOWN`, which a
+test must treat as a failure.
 
-Check each key by itself: linearizability is local (Herlihy and Wing 1990, theorem 1), and the cost grows with what is
-concurrent. Sources: Wing and Gong 1993; Lowe 2017, "Testing for linearizability", section 4.
-"""
+Check each key separately: linearizability is a local property (Herlihy and Wing 1990, theorem 1), and the cost grows
+with the number of concurrent operations. Sources: Wing and Gong 1993; Lowe 2017, "Testing for linearizability", section
+4."""
 
 from __future__ import annotations
 
@@ -18,17 +19,17 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 STEPS_MAX: Final = 2_000_000
-"""About ten seconds of search."""
+"""Default step limit, which corresponds to about ten seconds of search."""
 
 
 class Verdict(Enum):
     LINEARIZABLE = "linearizable"
     NOT_LINEARIZABLE = "not linearizable"
-    UNKNOWN = "unknown: the search was given up"
+    UNKNOWN = "unknown: the search reached its step limit"
 
 
 class Call(NamedTuple):
-    """`verb`: get, put, delete, or cas (`expected` → `value`)."""
+    """The input of an operation. `kind` is get, put, delete or cas (compare-and-swap from `expected` to `value`)."""
 
     verb: str
     value: Hashable = None
@@ -39,10 +40,10 @@ class Operation(NamedTuple):
     client: int
     called: float
     returned: float
-    """`math.inf`: nobody knows the outcome. `output` is not looked at then."""
+    """The return time, or `math.inf` if the outcome is unknown, in which case `output` is ignored."""
     input: Call
     output: Hashable
-    """Of a get the value (None: there is none), of a cas whether it was done, of the others nothing."""
+    """For a get, the value (`None` if the key does not exist). For a cas, whether it succeeded. Unused otherwise."""
 
     @property
     def known(self) -> bool:
@@ -50,7 +51,8 @@ class Operation(NamedTuple):
 
 
 def step(state: Hashable, operation: Operation) -> tuple[bool, Hashable]:
-    """Whether a key with this value could have answered so, and its value afterwards."""
+    """Applies an operation to a key whose value is `state`. Returns whether the recorded output is possible, and the
+    new value."""
     call, output = operation.input, operation.output
     if call.verb == "get":
         return not operation.known or output == state, state
@@ -62,17 +64,17 @@ def step(state: Hashable, operation: Operation) -> tuple[bool, Hashable]:
 
 @dataclass(slots=True, eq=False)
 class _Event:
-    """A call or a return, in a doubly linked list in the order of time."""
+    """A call or return event in a doubly linked list that is ordered by time."""
 
     number: int
     matching: _Event | None
-    """Of a call: its return, None where there is none. Of a return: itself."""
+    """The return event of a call. `None` for a call that never returned, and for a return event."""
     is_call: bool
     before: _Event | None = None
     after: _Event | None = None
 
     def lift(self) -> None:
-        """Takes a call and its return out of the list."""
+        """Removes a call and its return from the list."""
         _unlink(self)
         if self.matching is not None:
             _unlink(self.matching)
@@ -98,7 +100,8 @@ def _relink(event: _Event) -> None:
 
 
 def _events(operations: Sequence[Operation]) -> _Event:
-    """The head of the list. At one and the same time calls stand before returns: then they are concurrent."""
+    """Builds the event list and returns its head. At equal times, calls precede returns, so the operations count as
+    concurrent."""
     rows: list[tuple[float, int, _Event]] = []
     for number, operation in enumerate(operations):
         if operation.returned < operation.called:
@@ -117,11 +120,10 @@ def _events(operations: Sequence[Operation]) -> _Event:
 
 
 def _equivalent_predecessors(operations: Sequence[Operation]) -> dict[int, int]:
-    """Maps each write with an unknown outcome to the last earlier one that has the same visible effect, if any.
+    """Maps each write with an unknown outcome to the latest earlier such write with the same visible effect, if any.
 
-    A value that no call reads or compares is as good as any other such value. The earlier write can always take the
-    place of the later one, so the search uses them in order, and need not try every subset.
-    """
+    Values that no operation reads or compares are interchangeable. The earlier write can always substitute for the
+    later one, so the search uses them in order instead of trying every subset."""
     visible = {each.output for each in operations if each.input.verb == "get" and each.known}
     visible |= {each.input.expected for each in operations} | {None}
     last: dict[tuple[object, ...], int] = {}
@@ -136,7 +138,8 @@ def _equivalent_predecessors(operations: Sequence[Operation]) -> dict[int, int]:
 
 
 def check(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> Verdict:
-    """See the module. Raises ValueError for an operation that returns before it is called."""
+    """Returns whether a history of operations on one key is linearizable. Raises `ValueError` if an operation returns
+    before it is called."""
     head, predecessors = _events(operations), _equivalent_predecessors(operations)
     left = sum(operation.known for operation in operations)
     state: Hashable = None
@@ -147,13 +150,13 @@ def check(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> Ver
     for _ in range(steps_max):
         if not left:
             return Verdict.LINEARIZABLE
-        assert event is not None, "returns are left, so the list has not come to its end"
+        assert event is not None, "the event list ended although return events remain"
         if event.is_call:
             operation = operations[event.number]
             possible, following = step(state, operation)
             if not operation.known:
                 is_next = event.number not in predecessors or done >> predecessors[event.number] & 1
-                possible = bool(is_next) and following != state  # without an effect, it may as well never happen
+                possible = bool(is_next) and following != state  # a no-op is equivalent to never taking effect
             if possible:
                 key = (done | 1 << event.number, following)
                 if key not in seen:

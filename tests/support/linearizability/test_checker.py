@@ -1,4 +1,4 @@
-"""The checker against histories with known verdicts, and against a search that tries every order."""
+"""Tests the linearizability checker against histories with known verdicts and against a brute-force search."""
 
 from __future__ import annotations
 
@@ -15,37 +15,37 @@ YES, NO = Verdict.LINEARIZABLE, Verdict.NOT_LINEARIZABLE
 
 
 def op(called: float, returned: float | None, verb: str, *arguments: Hashable, output: Hashable = None) -> Operation:
-    """`returned` None: nobody knows."""
+    """Builds an operation. `returned` is `None` if the outcome is unknown."""
     return Operation(0, called, math.inf if returned is None else returned, Call(verb, *arguments), output)
 
 
 CASES: list[tuple[str, Verdict, list[Operation]]] = [
-    ("nothing happened", YES, []),
-    ("a read of nothing", YES, [op(0, 1, "get")]),
-    ("a read of what nobody wrote", NO, [op(0, 1, "get", output="a")]),
-    ("a write is read", YES, [op(0, 1, "put", "a"), op(2, 3, "get", output="a")]),
-    ("a stale read", NO, [op(0, 1, "put", "a"), op(2, 3, "put", "b"), op(4, 5, "get", output="a")]),
-    ("a lost write", NO, [op(0, 1, "put", "a"), op(2, 3, "get")]),
-    ("a read that overlaps a write sees the old", YES, [op(0, 5, "put", "a"), op(1, 2, "get")]),
-    ("a read that overlaps a write sees the new", YES, [op(0, 5, "put", "a"), op(1, 2, "get", output="a")]),
+    ("empty history", YES, []),
+    ("read of missing key", YES, [op(0, 1, "get")]),
+    ("read of unwritten value", NO, [op(0, 1, "get", output="a")]),
+    ("read after write", YES, [op(0, 1, "put", "a"), op(2, 3, "get", output="a")]),
+    ("stale read", NO, [op(0, 1, "put", "a"), op(2, 3, "put", "b"), op(4, 5, "get", output="a")]),
+    ("lost write", NO, [op(0, 1, "put", "a"), op(2, 3, "get")]),
+    ("read concurrent with write sees old value", YES, [op(0, 5, "put", "a"), op(1, 2, "get")]),
+    ("read concurrent with write sees new value", YES, [op(0, 5, "put", "a"), op(1, 2, "get", output="a")]),
     (
-        "two reads during a write go back in time",
+        "non-monotonic reads during write",
         NO,
         [op(0, 9, "put", "a"), op(1, 2, "get", output="a"), op(3, 4, "get")],
     ),
     (
-        "calls that meet at one moment are concurrent",
+        "operations with equal timestamps are concurrent",
         YES,
         [op(0, 1, "put", "a"), op(1, 2, "get")],
     ),
-    ("an unknown write may never happen", YES, [op(0, None, "put", "a"), op(1, 2, "get"), op(3, 4, "get")]),
+    ("indeterminate write never takes effect", YES, [op(0, None, "put", "a"), op(1, 2, "get"), op(3, 4, "get")]),
     (
-        "an unknown write may happen late",
+        "indeterminate write takes effect late",
         YES,
         [op(0, None, "put", "a"), op(1, 2, "get"), op(3, 4, "get", output="a")],
     ),
     (
-        "an unknown write happens once",
+        "indeterminate write takes effect twice",
         NO,
         [
             op(0, None, "put", "a"),
@@ -55,12 +55,12 @@ CASES: list[tuple[str, Verdict, list[Operation]]] = [
         ],
     ),
     (
-        "an unknown write does not happen before its call",
+        "indeterminate write takes effect before its call",
         NO,
         [op(1, 2, "get", output="a"), op(3, None, "put", "a")],
     ),
     (
-        "one of two swaps is done",
+        "one of two concurrent swaps succeeds",
         YES,
         [
             op(0, 1, "put", "a"),
@@ -70,7 +70,7 @@ CASES: list[tuple[str, Verdict, list[Operation]]] = [
         ],
     ),
     (
-        "both swaps are done",
+        "both concurrent swaps succeed",
         NO,
         [
             op(0, 1, "put", "a"),
@@ -79,12 +79,12 @@ CASES: list[tuple[str, Verdict, list[Operation]]] = [
         ],
     ),
     (
-        "a swap is refused for no reason",
+        "swap fails despite matching value",
         NO,
         [op(0, 1, "put", "a"), op(2, 3, "cas", "b", "a", output=False)],
     ),
-    ("a delete", YES, [op(0, 1, "put", "a"), op(2, 3, "delete"), op(4, 5, "get")]),
-    ("a delete that did not last", NO, [op(0, 1, "put", "a"), op(2, 3, "delete"), op(4, 5, "get", output="a")]),
+    ("read after delete", YES, [op(0, 1, "put", "a"), op(2, 3, "delete"), op(4, 5, "get")]),
+    ("lost delete", NO, [op(0, 1, "put", "a"), op(2, 3, "delete"), op(4, 5, "get", output="a")]),
 ]
 
 
@@ -94,7 +94,7 @@ def test_case(verdict: Verdict, history: list[Operation]) -> None:
 
 
 def by_trying_every_order(history: Sequence[Operation]) -> Verdict:
-    """No cleverness: every order of every choice of the calls without a return."""
+    """Checks a history by trying every order of the operations, with every subset of those that never returned."""
     known = [item for item in history if item.known]
     unknown = [item for item in history if not item.known]
     for chosen in range(1 << len(unknown)):
@@ -134,11 +134,11 @@ def test_agrees_with_a_search_that_tries_every_order() -> None:
         verdict = check(history)
         assert verdict is by_trying_every_order(history), f"seed {seed}"
         verdicts.append(verdict)
-    assert 200 < verdicts.count(YES) < 1300, "the cases are one-sided"
+    assert 200 < verdicts.count(YES) < 1300, "the generated verdicts are too unbalanced"
 
 
 def test_many_unknown_writes_do_not_exhaust_the_search() -> None:
-    """A long outage leaves dozens of them, and most never took effect."""
+    """A long outage leaves dozens of writes with an unknown outcome, most of which never took effect."""
     history = [op(number, None, "put", f"lost {number}") for number in range(12)]
     history += [op(number, None, "delete") for number in range(12)]
     history += [op(number, None, "cas", f"swapped {number}", "a") for number in range(12)]

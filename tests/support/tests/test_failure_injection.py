@@ -1,4 +1,5 @@
-"""The failure-injection suite finds the tasks that change something, fails the right one, and reads the advice."""
+"""Tests that the failure injection harness discovers mutating Ansible tasks, fails the selected one, and parses
+recovery commands."""
 
 from __future__ import annotations
 

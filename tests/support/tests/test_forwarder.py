@@ -1,4 +1,4 @@
-"""The network between the tests' datacenters does what tests rely on. (Cuts and silence are seen by those tests.)"""
+"""Tests the latency simulation of the TCP forwarder. Partitions and stalls are covered by the datacenter tests."""
 
 from __future__ import annotations
 

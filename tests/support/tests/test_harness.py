@@ -1,5 +1,4 @@
-"""The tests' own tools do what the tests rely on: leaks are found, missing tools are not hidden, dead nodes are
-named."""
+"""Tests the test harness: leak detection, missing tools, port allocation and the reporting of dead nodes."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def run_pytest(directory: Path, test: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Another pytest, with our conftest, on one file of its own."""
+    """Runs pytest in a subprocess on a single test file, with this project's conftest."""
     (directory / "test_it.py").write_text(test)
     clean = {name: value for name, value in os.environ.items() if name != "CI" and not name.startswith("PYTEST")}
     command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "-q", "-rs", "-p", "no:cacheprovider"]
@@ -35,7 +34,7 @@ def run_pytest(directory: Path, test: str, **environment: str) -> subprocess.Com
 ORPHAN = """
 import subprocess, sys
 def test_orphan(tmp_path):
-    # The shell ends at once: its child's parent is then nobody of ours.
+    # The shell exits immediately, so its child is orphaned.
     out = subprocess.run(["sh", "-c", "sleep 60 >/dev/null 2>&1 & echo $!"], capture_output=True, text=True)
     open("pid", "w").write(out.stdout)
 """
@@ -88,5 +87,5 @@ def test_two_runs_get_different_ports() -> None:
 def test_a_node_that_does_not_start_is_named_with_its_log(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1, noSuchOption=1) as cluster, pytest.raises(ClusterFailure) as caught:
         cluster.start()
-    assert "node1 ended with 2" in str(caught.value)
+    assert "node1 exited with status 2" in str(caught.value)
     assert "noSuchOption" in str(caught.value)

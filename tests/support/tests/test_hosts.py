@@ -1,4 +1,4 @@
-"""The reports about operations on real hosts are true."""
+"""Tests the downtime and failure reports of the scenarios that run on real hosts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def status(uptime_s: float, role: str = "follower", ready: bool = True) -> dict[
 @pytest.mark.parametrize(
     ("uptime_s", "ready", "away"),
     [(3.0, True, [(10.0, 15.0)]), (100.0, True, []), (3.0, False, [])],
-    ids=["started again", "answered late", "started, and not ready yet"],
+    ids=["restarted", "slow response", "restarted but not ready"],
 )
 def test_a_node_was_away_when_it_was_started_again(
     uptime_s: float, ready: bool, away: list[tuple[float, float]]

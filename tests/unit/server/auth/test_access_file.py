@@ -1,4 +1,4 @@
-"""The access file: its content, and the message for each mistake."""
+"""Tests the parsing of the access file and its error messages."""
 
 from __future__ import annotations
 
@@ -63,24 +63,24 @@ def test_a_right_as_people_write_it() -> None:
 
 
 MISTAKES = [
-    # what one caller has, what is said of it
+    # file content, expected error
     ("", "1: callers: expected a mapping"),
     ("callers: 1", "1: callers: expected a list of 0 to"),
     ("others: []", "1: others: unknown key"),
-    (f"callers: [{{name: a, token: {HASH}}}]", "1: callers[0].may: missing, expected a list of rights"),
-    ("callers: [{name: a, may: admin}]", "1: callers[0].token: missing, expected the hash of a token"),
-    (f"callers: [{{name: a, token: {OLD}, may: admin}}]", "1: callers[0].token: expected the hash of a token"),
-    (f"callers: [{{name: a b, token: {HASH}, may: admin}}]", "1: callers[0].name: 'a b' is not a name of"),
+    (f"callers: [{{name: a, token: {HASH}}}]", "1: callers[0].may: missing, expected a list of permissions"),
+    ("callers: [{name: a, may: admin}]", "1: callers[0].token: missing, expected a token hash"),
+    (f"callers: [{{name: a, token: {OLD}, may: admin}}]", "1: callers[0].token: expected a token hash"),
+    (f"callers: [{{name: a b, token: {HASH}, may: admin}}]", "1: callers[0].name: 'a b' is not a name consisting of"),
     (f"callers: [{{name: a, token: {HASH}, may: root}}]", "1: callers[0].may: expected admin, peer, link: DATACENTER"),
     (f"callers: [{{name: a, token: {HASH}, may: [peer, 'flows: all']}}]", "callers[0].may[1]: expected flows: read or"),
     (f"callers: [{{name: a, token: {HASH}, may: 'flows: read zone 65536'}}]", "a number up to 65535, got 'flows: read"),
-    (f"callers: [{{name: a, token: {HASH}, may: peer, until: soon}}]", "callers[0].until: expected a day (2027-06-30)"),
+    (f"callers: [{{name: a, token: {HASH}, may: peer, until: soon}}]", "callers[0].until: expected a date (2027-06-30)"),
     (
         f"callers:\n- {{name: a, token: {HASH}, may: peer}}\n- {{name: b, token: {HASH}, may: peer}}",
-        "3: callers[1].token: is already that of callers[0]",
+        "3: callers[1].token: is already used by callers[0]",
     ),
-    ("callers: [{name: anonymous, may: metrics, until: 2999-01-01}]", "until: anonymous has no end"),
-    (f"callers: [{{name: anonymous, token: {HASH}, may: peer}}]", "token: anonymous is who shows nothing"),
+    ("callers: [{name: anonymous, may: metrics, until: 2999-01-01}]", "until: the caller anonymous cannot expire"),
+    (f"callers: [{{name: anonymous, token: {HASH}, may: peer}}]", "token: the caller anonymous cannot have credentials"),
 ]
 
 
@@ -97,13 +97,13 @@ def test_who_may_write_the_file_may_do_all(tmp_path: Path) -> None:
     path = tmp_path / "access.yaml"
     path.write_text("callers: []")
     path.chmod(0o646)
-    with pytest.raises(ConfigError, match="everybody on this host may write it: chmod o-w"):
+    with pytest.raises(ConfigError, match="is world-writable; run chmod o-w"):
         read_callers(path)
 
 
 def test_rights_that_have_ended(tmp_path: Path) -> None:
     policy = read(tmp_path, f"callers: [{{name: a, token: {HASH}, may: admin, until: 2020-02-29}}]")
-    assert policy.holder(OLD).refusal == "the access of a has expired: it was until 2020-02-29"
+    assert policy.holder(OLD).refusal == "access for a expired: it was valid until 2020-02-29"
     assert not policy.knows(OLD)
 
 

@@ -1,4 +1,4 @@
-"""What a node logs and uses when it starts with a YAML that differs from the one of its first start."""
+"""Tests what a node logs and uses when its configuration has changed since its first start."""
 
 from __future__ import annotations
 

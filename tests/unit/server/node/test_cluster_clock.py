@@ -1,4 +1,4 @@
-"""The cluster's time, with clocks that the test moves: tables of what happens and what the time is then."""
+"""Tests the cluster time with simulated monotonic and wall clocks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ HOLD_MS = bounds.CLOCK_HOLD_MS
 
 
 class Host:
-    """A node's clocks and its view of the cluster's time. All times are told as ms after EPOCH_MS."""
+    """A node's simulated clocks and its view of the cluster time. Times are in milliseconds after `EPOCH_MS`."""
 
     def __init__(
         self, replicated_ms: int | None = 0, *, monotonic_ms: int = 5_000, jumped_ms: int = 0, restored: bool = False
@@ -39,7 +39,7 @@ class Host:
         return self.clock.now_ms() - EPOCH_MS
 
     def passes(self, ms: int, *, leads: bool = True, step_ms: int = 1_000) -> int:
-        """Time goes by, with a round of housekeeping each second."""
+        """Advances the clocks by `ms`, with one housekeeping update per step. Returns the cluster time."""
         for _ in range(ms // step_ms):
             self.monotonic_ms += step_ms
             self.look(leads=leads)
@@ -65,7 +65,7 @@ def leader() -> Host:
 
 def test_a_new_cluster_takes_the_time_of_its_leader() -> None:
     host = Host(None, jumped_ms=77)
-    assert host.now == 77, "before anybody has said it: this host's own"
+    assert host.now == 77, "the local clock is used until a leader proposes a time"
     host.look()
     assert host.said_ms == EPOCH_MS + 77
     host.passes(10_000)
@@ -75,22 +75,22 @@ def test_a_new_cluster_takes_the_time_of_its_leader() -> None:
 @pytest.mark.parametrize(
     ("jump_ms", "after_ms", "expected_ms"),
     [
-        # the wall clock jumps by …, and after … the cluster's time is …
-        (400, 1_000, 1_050),  # near: slewed by 5 %
+        # wall clock jump, elapsed time, expected cluster time
+        (400, 1_000, 1_050),  # small offset: slewed by 5 %
         (400, 10_000, 10_400),
         (-400, 1_000, 950),
         (-400, 10_000, 9_600),
-        (10_000, 4_000, 8_000),  # further: at double speed …
+        (10_000, 4_000, 8_000),  # larger offset: double speed if ahead
         (10_000, 60_000, 70_000),
-        (-10_000, 4_000, 2_000),  # … or at half
+        (-10_000, 4_000, 2_000),  # half speed if behind
         (-10_000, 60_000, 50_000),
-        (288_000, 60_000, 60_000),  # a jump: not followed at once …
+        (288_000, 60_000, 60_000),  # a jump is not followed immediately
         (-288_000, 60_000, 60_000),
         (3 * HOUR_MS, HOLD_MS - 1_000, HOLD_MS - 1_000),
-        (288_000, HOLD_MS + 101_000, HOLD_MS + 201_000),  # … but at double speed once it has held still
+        (288_000, HOLD_MS + 101_000, HOLD_MS + 201_000),  # followed at double speed once stable
         (288_000, HOLD_MS + 600_000, HOLD_MS + 888_000),
-        (-288_000, HOLD_MS + 101_000, HOLD_MS + 50_500),  # backwards at half speed, …
-        (-288_000, HOLD_MS + 600_000, HOLD_MS + 312_000),  # … until the wall clock is there
+        (-288_000, HOLD_MS + 101_000, HOLD_MS + 50_500),  # a backward jump is followed at half speed
+        (-288_000, HOLD_MS + 600_000, HOLD_MS + 312_000),  # until the clocks agree
         (3 * HOUR_MS, HOLD_MS + HOUR_MS, HOLD_MS + 2 * HOUR_MS),
         (-3 * HOUR_MS, HOLD_MS + HOUR_MS, HOLD_MS + HOUR_MS // 2),
     ],
@@ -98,7 +98,7 @@ def test_a_new_cluster_takes_the_time_of_its_leader() -> None:
 def test_the_leaders_wall_clock_jumps(jump_ms: int, after_ms: int, expected_ms: int) -> None:
     host = leader()
     host.jumped_ms += jump_ms
-    assert host.now == 0, "nothing is followed at once"
+    assert host.now == 0, "a jump must not be followed immediately"
     now_ms = host.passes(after_ms)
     assert abs(now_ms - expected_ms) <= 1_000, now_ms - expected_ms
 
@@ -141,8 +141,7 @@ def test_an_operator_is_told(caplog: pytest.LogCaptureFixture) -> None:
     host.jumped_ms -= 288_000
     host.passes(10_000)
     assert host.clock.alarm == (
-        "the clock of this host is 4.8 min behind the cluster's time: flows end by the cluster's time; a leader's "
-        "clock that stays so is followed in 4.85 min; check its NTP"
+        "the clock of this host is 4.8 min behind the cluster time: flows expire by the cluster time, which will follow the leader's clock in 4.85 min if the offset stays stable; check NTP on this host"
     )
     assert (host.clock.jumps, host.clock.offset_ms) == (1, -288_000)
     host.passes(HOLD_MS)
@@ -150,8 +149,8 @@ def test_an_operator_is_told(caplog: pytest.LogCaptureFixture) -> None:
     host.passes(600_000)
     assert not host.clock.alarm
     assert [record.levelname for record in caplog.records] == ["WARNING", "INFO", "INFO"]
-    assert "near the cluster's time again" in caplog.text
-    assert "runs half as fast until they agree" in caplog.messages[2]
+    assert "close to the cluster time again" in caplog.text
+    assert "will run half as fast until they agree" in caplog.messages[2]
 
 
 def test_a_follower_goes_by_what_the_leader_says() -> None:
@@ -159,20 +158,20 @@ def test_a_follower_goes_by_what_the_leader_says() -> None:
     host.hears(50_000)
     assert host.now == 50_000
     assert host.passes(10_000, leads=False) == 60_000
-    assert "4.97 min behind the cluster's time" not in host.clock.alarm
-    assert "behind the cluster's time" in host.clock.alarm, "of a follower's clock too: it may lead soon"
+    assert "4.97 min behind the cluster time" not in host.clock.alarm
+    assert "behind the cluster time" in host.clock.alarm, "a follower raises the alarm too, because it may become leader"
     host.hears(59_900)
-    assert host.now == 60_000, "it waits for a leader that is a little slower, and does not go back"
+    assert host.now == 60_000, "a follower waits for a slightly slower leader instead of going back"
     host.passes(1_000, leads=False)
-    assert host.now == 60_990, "a CLOCK comes late: its own time counts, but for what its clock may have gained"
+    assert host.now == 60_990, "after a late CLOCK entry, the local time counts, minus the possible drift"
     host.hears(200_000)
     host.hears(65_000)
     host.passes(1_000, leads=False)
-    assert host.now == 200_000, "a leader that is far behind is followed, by waiting for it"
+    assert host.now == 200_000, "a follower pauses its time for a leader that is far behind"
 
 
 def test_a_late_clock_does_not_put_a_node_behind() -> None:
-    """After a pause, the messages that waited in the socket have old times."""
+    """After a pause, the messages that were queued in the socket carry old times."""
     host = Host(0)
     for turn in range(1, 7):
         host.passes(10_000, leads=False)
@@ -187,7 +186,7 @@ def test_a_node_that_leads_soon_after_its_start_makes_up_for_what_it_missed_with
     host.hears(12_000)
     host.look()
     assert host.said_ms - EPOCH_MS == 12_000
-    assert host.passes(10_000) == 28_200, "it was 7 s behind: 6 at double speed, the last at leisure"
+    assert host.passes(10_000) == 28_200, "7 s behind: 6 s are corrected at double speed, and the last one is slewed"
     assert not host.clock.alarm
 
 
@@ -196,9 +195,9 @@ def test_a_new_leader_goes_on_from_the_replicated_time() -> None:
     host.hears(50_000)
     host.passes(5_000, leads=False)
     host.look()
-    assert host.said_ms - EPOCH_MS == 55_000, "its own wall clock is off, which it finds out as any leader does"
+    assert host.said_ms - EPOCH_MS == 55_000, "a new leader must not adopt its own incorrect wall clock"
     assert host.passes(60_000) == 115_000
-    assert "ahead of the cluster's time" in host.clock.alarm
+    assert "ahead of the cluster time" in host.clock.alarm
 
 
 def test_a_leader_that_was_deposed_takes_the_new_leaders_time() -> None:
@@ -213,14 +212,14 @@ def test_a_leader_that_was_deposed_takes_the_new_leaders_time() -> None:
     ("down_ms", "expected_ms"),
     [
         (20_000, 20_000),
-        (9 * HOUR_MS, 9 * HOUR_MS),  # the cluster was down: that time is over
-        (-9 * HOUR_MS, 0),  # a wall clock behind what was replicated has jumped, whatever happened
+        (9 * HOUR_MS, 9 * HOUR_MS),  # the downtime has really elapsed
+        (-9 * HOUR_MS, 0),  # a wall clock behind the replicated time must have jumped
     ],
 )
 def test_a_cluster_that_was_down(down_ms: int, expected_ms: int) -> None:
     host = Host(0, jumped_ms=down_ms)
-    host.hears(0, said=False)  # the log is replayed
-    assert host.now == expected_ms, "a follower stamps writes with it before any leader has sent the time"
+    host.hears(0, said=False)  # log replay
+    assert host.now == expected_ms, "a follower needs this time to stamp writes before a leader has sent one"
     host.look()
     assert host.now == expected_ms
     assert bool(host.clock.alarm) == (down_ms < 0)
@@ -229,17 +228,17 @@ def test_a_cluster_that_was_down(down_ms: int, expected_ms: int) -> None:
 def test_a_follower_that_has_just_started_raises_no_alarm() -> None:
     host = Host(0, jumped_ms=9 * HOUR_MS)
     host.passes(3_000, leads=False)
-    assert not host.clock.alarm, "nobody has said the time since: it may be the cluster that was down"
+    assert not host.clock.alarm, "without a time from a leader, the offset may be cluster downtime"
     host.hears(9 * HOUR_MS + 3_000)
     host.passes(9_000, leads=False)
     assert not host.clock.alarm
     host.jumped_ms = 0
     host.passes(1_000, leads=False)
-    assert "9 h behind the cluster's time" in host.clock.alarm
+    assert "9 h behind the cluster time" in host.clock.alarm
 
 
 def test_a_follower_that_catches_up_slowly_raises_no_alarm() -> None:
-    """It was away for 80 s, and takes 6 s for each 10 s of the log."""
+    """The follower was down for 80 s and needs 6 s to apply each 10 s of the log."""
     host = Host(0, jumped_ms=80_000)
     for told_ms in range(10_000, 200_000, 10_000):
         host.hears(min(told_ms, host.monotonic_ms - host.began_ms + host.jumped_ms))
@@ -248,18 +247,18 @@ def test_a_follower_that_catches_up_slowly_raises_no_alarm() -> None:
 
 
 def test_what_another_nodes_log_tells_of_the_time_before_is_not_the_time() -> None:
-    """A cluster that was down: this node was stopped first, the others said the time a while longer."""
+    """The whole cluster was down. This node stopped first, and the others kept proposing times for a while."""
     host = Host(0, jumped_ms=9 * HOUR_MS)
     host.hears(40_000, said=False)
     host.passes(6_000, leads=False)
     assert not host.clock.alarm
     host.look()
-    assert host.now == 9 * HOUR_MS + 6_000, "nobody led meanwhile: it steps"
+    assert host.now == 9 * HOUR_MS + 6_000, "the time must step forward after a period without a leader"
     assert not host.clock.alarm
 
 
 def test_a_follower_that_catches_up_for_long_raises_no_alarm() -> None:
-    """It was down for an hour, and reads the times of that hour, one for every ten seconds, in a few seconds."""
+    """The follower was down for an hour and replays that hour's CLOCK entries, one per ten seconds, within seconds."""
     host = Host(0, jumped_ms=HOUR_MS)
     for said_ms in range(0, HOUR_MS + 10_000, 10_000):
         host.hears(said_ms)
@@ -276,7 +275,7 @@ def test_a_follower_that_catches_up_for_long_raises_no_alarm() -> None:
 
 def test_a_node_that_restarts_in_a_living_cluster_does_not_step() -> None:
     host = Host(0, jumped_ms=9 * HOUR_MS)
-    host.hears(40_000)  # what the leader says, behind the end of the log that was found
+    host.hears(40_000)  # a time from the leader, after the end of the recovered log
     host.look()
     assert host.now == 40_000
     assert host.clock.alarm
@@ -290,22 +289,23 @@ def test_an_older_time_in_a_snapshot_changes_nothing() -> None:
 
 
 def test_a_node_that_has_just_caught_up_leads() -> None:
-    """The last CLOCK in its log is 9 s old, and no other node has told it (faults: seed 71, power-cut and others)."""
+    """The node has just caught up. The last CLOCK entry in its log is 9 s old, and no peer has reported a newer time.
+    Fault tests reach this state with seed 71 (power-cut and others)."""
     host = Host(0, jumped_ms=19_000)
     host.hears(10_000)
     assert host.now == 10_000
     host.look()
-    assert host.passes(5_000) == 20_000, "double speed: no flow ends before half of its time-out"
+    assert host.passes(5_000) == 20_000, "at most double speed, so no flow expires before half of its timeout"
     assert not host.clock.alarm
-    assert host.passes(5_000) == 28_100, "the last second at leisure"
+    assert host.passes(5_000) == 28_100, "the last second is slewed"
     host.jumped_ms += bounds.CLOCK_NEAR_MS + 1_000
-    assert host.passes(5_000) == 33_100, "more than that is a jump"
+    assert host.passes(5_000) == 33_100, "a larger offset counts as a jump"
     assert host.clock.alarm
 
 
 def test_a_follower_that_has_just_caught_up_raises_no_alarm_about_the_age_of_what_it_found() -> None:
     host = Host(0, jumped_ms=19_000)
-    for said_ms in (0, 10_000):  # a log that is caught up with: all at once
+    for said_ms in (0, 10_000):  # catch-up delivers these entries together
         host.hears(said_ms)
     host.passes(1_000, leads=False)
     assert not host.clock.alarm
@@ -316,12 +316,12 @@ def test_a_follower_that_has_just_caught_up_raises_no_alarm_about_the_age_of_wha
     host.passes(9_000, leads=False)
     host.hears(30_000)
     host.passes(5_000, leads=False)
-    assert "90 s ahead of the cluster's time" in host.clock.alarm
+    assert "90 s ahead of the cluster time" in host.clock.alarm
 
 
 def test_a_process_knows_since_when_it_has_the_time() -> None:
-    """After the cluster was down, this is the time to which the leader stepped; for followers it is the first that they
-    heard."""
+    """After cluster downtime, this is the time that the leader stepped to. On a follower, it is the first time received
+    from a leader."""
     host = Host(0, jumped_ms=HOUR_MS)
     assert host.clock.began_ms == 0
     host.look()
@@ -329,7 +329,7 @@ def test_a_process_knows_since_when_it_has_the_time() -> None:
     assert host.clock.began_ms == EPOCH_MS + HOUR_MS
     other = Host(0)
     other.hears(HOUR_MS - 7_000, said=False)
-    assert other.clock.began_ms == 0, "an old leader's word"
+    assert other.clock.began_ms == 0, "a time from a former leader does not count"
     other.hears(HOUR_MS)
     other.hears(HOUR_MS + 2_000)
     assert other.clock.began_ms == EPOCH_MS + HOUR_MS
@@ -356,8 +356,8 @@ def test_implausible_jump_is_not_adopted_at_start_or_later() -> None:
         (-YEAR_MS, [], "the cluster's time is ahead of the clock of this host by 365 days"),
         (-YEAR_MS, [-YEAR_MS, 0], "the cluster's time is ahead of the clocks of 2 nodes by 365 days"),
         (YEAR_MS, [YEAR_MS, YEAR_MS], "the cluster's time is behind the clocks of 3 nodes by 365 days"),
-        (YEAR_MS, [0], "the clock of this host is 365 days ahead of the cluster's time"),
-        (-EPOCH_MS, [], "the clock of this host is 57 years behind the cluster's time"),
+        (YEAR_MS, [0], "the clock of this host is 365 days ahead of the cluster time"),
+        (-EPOCH_MS, [], "the clock of this host is 57 years behind the cluster time"),
     ],
 )
 def test_alarm_blames_the_clock_that_others_contradict(jumped_ms: int, peers: list[int], alarm: str) -> None:

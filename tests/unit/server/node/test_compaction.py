@@ -1,4 +1,4 @@
-"""The part of the log that is kept when a snapshot is taken."""
+"""Tests which part of the log is retained after a snapshot."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ENTRIES, ENTRY_BYTES = 100, 1000
 
 @pytest.fixture
 def leader() -> Node:
-    """Node 3 is on its way: it has the first ten entries."""
+    """Returns a leader whose follower, node 3, is catching up and has only the first ten entries."""
     cluster = Cluster([1, 2, 3])
     made = cluster.elect(1)
     for number in range(ENTRIES):
@@ -33,12 +33,12 @@ def leader() -> Node:
 
 
 def kept_from(leader: Node, wait_bytes: int, keep_entries: int = 0) -> int:
-    """Takes a snapshot as large as this, and returns the first entry that the disk keeps."""
+    """Compacts the log after a snapshot of `snapshot_bytes`, and returns the first index that is retained on disk."""
     made: list[int] = []
-    disk: Any = SimpleNamespace(compact=lambda _snapshot, keep_from: made.append(keep_from), after=lambda act: act())
-    ingress: Any = SimpleNamespace(put_act=lambda act: act())
-    quotas: Any = SimpleNamespace(log_share=lambda _bytes: 2.0)
-    state: Any = SimpleNamespace(stored_keys=None)
+    disk: Any = SimpleNamespace(compact=lambda _snapshot, keep_from: made.append(keep_from), enqueue_callback=lambda act: act())
+    ingress: Any = SimpleNamespace(put_callback=lambda act: act())
+    quotas: Any = SimpleNamespace(max_log_ratio=lambda _bytes: 2.0)
+    state: Any = SimpleNamespace(disk_keys=None)
     admission = Admission(replace(CONFIG, storage=StorageOptions(keep_entries=keep_entries)))
     file: Any = SimpleNamespace(meta=leader.machine.snapshot()[0], size_bytes=wait_bytes)
     compaction = Compaction(leader.raft, disk, ingress, admission, quotas, state)
@@ -58,11 +58,11 @@ def test_it_stays_only_while_it_is_less_than_another_snapshot(leader: Node, monk
 
 def test_the_last_entries_stay_for_who_is_not_there(leader: Node) -> None:
     assert isinstance(leader.raft.behaviour, Leader)
-    for _ in range(2):  # it was not heard between two checks of the quorum
+    for _ in range(2):  # no contact between two quorum checks
         leader.raft.behaviour.replication.set_active(False)
     assert kept_from(leader, 2 * ENTRIES * ENTRY_BYTES, keep_entries=5) == leader.raft.log.last_index - 4
 
 
 def test_a_follower_can_catch_up_with_a_small_state_that_changes_much(leader: Node) -> None:
-    """The log since its snapshot is larger than the next snapshot."""
+    """The log that the follower needs is larger than the next snapshot."""
     assert kept_from(leader, ENTRY_BYTES) == 11

@@ -1,4 +1,4 @@
-"""What a node does before it knows its own address, or the cluster to which it belongs."""
+"""Tests node startup before the node has resolved its own address or discovered its cluster's lineage."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def named(*addresses: str) -> ClusterConfig:
 
 
 class Steps:
-    """Takes the place of the clock: each pause changes the name records by one step."""
+    """Replaces the `time` module. Each call to `sleep` applies the next update to the DNS records."""
 
     def __init__(self, records: Names, *steps: dict[str, tuple[str, ...]]) -> None:
         self._records, self._steps = records, list(steps)
@@ -46,10 +46,10 @@ def test_it_waits_for_its_name_and_says_why(monkeypatch: pytest.MonkeyPatch, cap
     with claim_patiently(named("node1", "node2"), "node1") as mine:
         assert mine.listen == ("127.0.0.1",)
     assert [record.getMessage() for record in caplog.records] == [
-        "not ready, and waiting: cannot be node1: node1 has no address yet: Name or service not known",
-        "not ready, and waiting: cannot be node1: node1 is 203.0.113.77, which is not an address of this host",
-        "node1 listens on 127.0.0.1",
-        "node1 is 127.0.0.1 on this host, where other hosts cannot reach it: correct /etc/hosts, or set `listen`",
+        "not ready, retrying: cannot run as node1: node1 cannot be resolved yet: Name or service not known",
+        "not ready, retrying: cannot run as node1: node1 resolves to 203.0.113.77, which is not an address of this host",
+        "node1 is listening on 127.0.0.1",
+        "node1 resolves to 127.0.0.1 on this host, which other hosts cannot reach: fix /etc/hosts or set `listen`",
     ]
 
 
@@ -67,7 +67,7 @@ def test_probes_get_an_answer_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None
             super().sleep(0)
 
     monkeypatch.setattr(discovery, "time", Probes(records, {"node1": ("127.0.0.1",)}))
-    why = "not ready: cannot be node1: node1 has no address yet: Name or service not known"
+    why = "not ready: cannot run as node1: node1 cannot be resolved yet: Name or service not known"
     with claim_patiently(config, "node1"):
         assert said["livez"] == (200, "ok\n")
         assert said["readyz"] == (503, f"{why}\n")
@@ -115,7 +115,7 @@ def test_while_it_waits_it_answers_only_where_it_will_listen(monkeypatch: pytest
 
 
 def test_while_it_waits_others_on_its_host_can_begin(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They have the same port at addresses of their own."""
+    """The nodes use the same port on different addresses."""
     config = named("node1", "node2")
     first, second = config.controllers
     config = replace(config, controllers=(first, replace(second, rest=first.rest)))
@@ -151,7 +151,7 @@ def test_it_follows_its_name_while_it_runs(monkeypatch: pytest.MonkeyPatch, capl
         records["node1"] = ("203.0.113.77", "127.0.0.2")
         own.look()
         assert (grpc, rest) == (["127.0.0.2"], [])
-        assert "node1 is 127.0.0.2 now, and the node is not reached there: taken" in caplog.text
+        assert "node1 now resolves to 127.0.0.2, but the node cannot listen there: taken" in caplog.text
         records["ready"] = ()
         own.look()
         own.look()
@@ -161,7 +161,7 @@ def test_it_follows_its_name_while_it_runs(monkeypatch: pytest.MonkeyPatch, capl
     with claim_patiently(named("node1"), "node1", ("127.0.0.1",)) as mine:
         records["node1"] = ("127.0.0.2",)
         discovery.OwnName(mine, grpc.append).look()
-        assert grpc == ["127.0.0.2"], "`listen` says where it listens"
+        assert grpc == ["127.0.0.2"], "an explicit `listen` must not follow the host name"
 
 
 def test_it_does_not_wait_for_what_does_not_pass(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -173,7 +173,7 @@ def test_it_does_not_wait_for_what_does_not_pass(monkeypatch: pytest.MonkeyPatch
 
 @pytest.fixture
 def config(monkeypatch: pytest.MonkeyPatch) -> ClusterConfig:
-    """Nodes that all say that they were restored."""
+    """Returns a configuration whose peers all report the lineage of a restored cluster."""
 
     def answer(_config: ClusterConfig, other: Controller, *_more: object) -> Told:
         return Told(other.name, "2026-11-23")

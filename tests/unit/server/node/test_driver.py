@@ -1,4 +1,4 @@
-"""What the driver does at once, leaves to the disk thread, or puts off."""
+"""Tests which work the Raft driver does immediately, delegates to the WAL writer, or defers."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from tests.fuzz.samples import PEER, THIRD, raft_message
 
 
 class Answers:
-    """Takes the place of the connection to the leader. It notes the thread of each answer, and what was durable
-    then."""
+    """A fake connection to the leader. It records which thread sent each acknowledgment, and checks that the WAL writer
+    acknowledges only durable entries."""
 
     def __init__(self, node: HandDriven, *, works: bool = True) -> None:
         self.by_disk: list[int] = []
@@ -59,7 +59,7 @@ def append(index: int) -> pb.PeerMessage:
     return raft_message(MessageType.APPEND, log_index=index - 1, log_term=2, entries=entries, commit=2)
 
 
-@pytest.mark.parametrize("works", [True, False], ids=["", "the connection is busy"])
+@pytest.mark.parametrize("works", [True, False], ids=["", "connection busy"])
 def test_the_disk_thread_answers_the_leader(works: bool) -> None:
     with HandDriven.follower() as node:
         answers = Answers(node, works=works)
@@ -72,9 +72,9 @@ def test_the_disk_thread_answers_the_leader(works: bool) -> None:
         assert not node.node.replica.driver._answers._prepared
 
 
-@pytest.mark.parametrize("waits", [True, False], ids=["a client waits", "nobody waits"])
+@pytest.mark.parametrize("waits", [True, False], ids=["client waiting", "no client waiting"])
 def test_a_slow_disk_does_not_keep_a_client_waiting_for_the_next_tick(waits: bool) -> None:
-    """The others have committed the entry before this node's disk has written it."""
+    """The other nodes commit the entry before this node has written it to disk."""
     with HandDriven.follower() as node:
         answers, replica = Answers(node), node.node.replica
         if waits:
@@ -103,7 +103,7 @@ def test_a_candidate_is_woken_for_its_own_vote() -> None:
 
 
 def test_an_answer_that_a_leader_need_not_look_at_waits() -> None:
-    """The second follower's, when the first one's has committed the entry."""
+    """The second follower's acknowledgment is redundant once the first one has committed the entry."""
     with HandDriven.leader() as node:
         ingress, turns = node.node.replica.ingress, []
         ingress.on_work = lambda: turns.append(1)
@@ -128,23 +128,23 @@ def test_answers_to_heartbeats_wait_while_all_hold_all() -> None:
         ingress.put_messages([answer], [])
         assert not turns
         ingress.put_messages([Message(MessageType.HEARTBEAT_RESPONSE, node.core.id, PEER, 2, context=1)], [])
-        assert turns, "it confirms a round of reads"
+        assert turns, "a response that confirms reads must wake the driver"
         ingress.take()
         turns.clear()
         ingress.is_level = False
         ingress.put_messages([answer], [])
-        assert turns, "somebody has entries to get"
+        assert turns, "a response must wake the driver while a follower is behind"
 
 
 class Follower:
-    """A follower without clients. Its leader sends one entry after the other."""
+    """A follower without clients that receives consecutive entries from its leader."""
 
     def __init__(self, node: HandDriven) -> None:
         self._node, self.replica, self.last = node, node.node.replica, node.core.log.last_index
         self.replica.driver._after = lambda act: act()
 
     def get(self, entries: int = 1) -> None:
-        """Gets new entries. With them it hears that those before are committed."""
+        """Delivers new entries in an append message that also commits all earlier ones."""
         before, self.last = self.last, self.last + entries
         made = tuple(Entry(index, 2, EntryKind.NORMAL, b"") for index in range(before + 1, self.last + 1))
         append = Message(MessageType.APPEND, self._node.core.id, PEER, 2, before, 2, made, before)
@@ -165,7 +165,7 @@ def test_a_follower_answers_the_leader_before_it_applies() -> None:
             follower.replica.disk._turn()
         assert (follower.applied, answers.woken) == (before, 0)
         follower.get()
-        assert follower.applied == before, "the disk thread has not answered yet"
+        assert follower.applied == before, "the WAL writer has not sent the acknowledgment yet"
         follower.replica.disk._turn()
         assert answers.woken == 1
         follower.replica.driver._one_turn()
@@ -182,7 +182,7 @@ def test_a_client_does_not_wait_for_the_disk() -> None:
         assert follower.applied == follower.last - 1
 
 
-@pytest.mark.parametrize("waits", [True, False], ids=["a client waits", "nobody waits"])
+@pytest.mark.parametrize("waits", [True, False], ids=["client waiting", "no client waiting"])
 def test_others_on_the_host_come_first_unless_somebody_waits(waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     yielded: list[int] = []
     monkeypatch.setattr(os, "sched_yield", lambda: yielded.append(1))
@@ -211,7 +211,7 @@ def test_others_on_the_host_come_first_unless_somebody_waits(waits: bool, monkey
         (Kind.FLOW_PUT, 1, 20_000, False),
         (Kind.FLOW_PUT, 1, 10_000, True),
     ],
-    ids=["few with values", "many", "too large", "many tiny ones", "a large batch", "a small batch"],
+    ids=["few puts with values", "many", "large puts", "many tiny puts", "large flow batch", "small flow batch"],
 )
 def test_the_driver_applies_itself_what_does_not_take_long(
     kind: Kind, commands: int, size_bytes: int, is_little: bool
@@ -223,7 +223,7 @@ def test_the_driver_applies_itself_what_does_not_take_long(
 
 
 @pytest.mark.skipif(not native.in_use, reason=native.why_not)
-@pytest.mark.parametrize(("range_end", "is_little"), [(b"", True), (b"\0", False)], ids=["single keys", "a range"])
+@pytest.mark.parametrize(("range_end", "is_little"), [(b"", True), (b"\0", False)], ids=["single keys", "key range"])
 def test_the_driver_applies_transactions_of_single_keys_as_it_does_puts(range_end: bytes, is_little: bool) -> None:
     put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"key", value=bytes(1500)))
     delete = rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=b"key", range_end=range_end))
@@ -235,7 +235,7 @@ def test_the_driver_applies_transactions_of_single_keys_as_it_does_puts(range_en
 
 
 def test_a_third_write_goes_to_the_leader_as_soon_as_the_first_has_its_outcome() -> None:
-    """Two forwards may be under way. The third does not wait for the next tick."""
+    """At most two forwards can be in flight. The third must not wait for the next tick."""
     with HandDriven.follower() as node:
         replica, sent, due = node.node.replica, list[pb.PeerMessage](), list[Callable[[], None]]()
         driver = replica.driver
@@ -266,33 +266,33 @@ def test_a_third_write_goes_to_the_leader_as_soon_as_the_first_has_its_outcome()
 
 
 def test_a_change_may_be_tried_again_until_the_new_leader_has_applied_what_was_there_before() -> None:
-    with HandDriven.follower() as node:  # with an entry of the leader before that is not committed yet
+    with HandDriven.follower() as node:  # has an uncommitted entry from the previous leader
         core, membership = node.core, node.node.replica.membership
         core.campaign()
         node.settle()
         node.feed(raft_message(MessageType.PRE_VOTE_RESPONSE, term=3))
         node.feed(raft_message(MessageType.VOTE_RESPONSE, term=3))
         assert core.role is Role.LEADER
-        with pytest.raises(Unavailable, match="nothing is committed"):
+        with pytest.raises(Unavailable, match="has not committed an entry in its term"):
             membership.propose_remove(core, THIRD)
         node.feed(raft_message(MessageType.APPEND_RESPONSE, term=3, log_index=core.log.last_index))
-        applied, core.log.applied = core.log.applied, core.log.applied - 2  # the state machine has much to do
-        with pytest.raises(Unavailable, match="an earlier change may be pending"):
+        applied, core.log.applied = core.log.applied, core.log.applied - 2  # the state machine lags behind
+        with pytest.raises(Unavailable, match="an earlier membership change may still be pending"):
             membership.propose_remove(core, THIRD)
         core.log.applied = applied
         assert membership.propose_remove(core, THIRD) == (core.log.last_index, 3)
 
 
-@pytest.mark.parametrize("in_a_turn", [True, False], ids=["switched off", "stopped"])
+@pytest.mark.parametrize("in_a_turn", [True, False], ids=["disabled", "stopped"])
 def test_a_node_that_leaves_ends_also_what_the_driver_has_not_seen(in_a_turn: bool) -> None:
     with HandDriven.follower() as node:
         replica = node.node.replica
         write, read = node.node.propose(Kind.KV_PUT, b""), node.node.read()
         if in_a_turn:
-            replica.ingress.put_act(lambda: replica.switch.abandon("it leaves"))
+            replica.ingress.put_act(lambda: replica.switch.abandon("the node is leaving"))
             replica.driver._one_turn()
         else:
-            replica.switch.abandon("it leaves")
+            replica.switch.abandon("the node is leaving")
         assert isinstance(write.exception(0), Unavailable)
         assert isinstance(read.exception(0), Unavailable)
         assert replica.proposer.open == 0

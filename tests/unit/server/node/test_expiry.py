@@ -1,4 +1,4 @@
-"""Leases end by the monotonic clocks of the leaders, and flows that expire together by one command after another."""
+"""Tests that leases expire by the leaders' monotonic clocks, and that flows expire one command at a time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.unit.state.lease_driver import TERM, Leases
 
 
 class Leader(Leases):
-    """A leader whose proposals are applied at once, unless it is cut off."""
+    """A fake leader whose proposals are applied immediately, unless it is partitioned."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ def test_a_lease_ends_in_time_by_the_monotonic_clock() -> None:
     leader.lead(1)
     leader.grant(7, 10)
     leader.lead(10)
-    assert leader.left_ms(7) > 0, "its time began with the first look behind its grant"
+    assert leader.left_ms(7) > 0, "the TTL starts at the first poll after the grant"
     leader.lead(0.5)
     assert leader.left_ms(7) == -1
 
@@ -103,7 +103,7 @@ def test_the_next_leader_goes_on_from_what_was_committed() -> None:
         said.append(read_uptime(memoryview(body))[0])
         return Future()
 
-    UptimeCounter(follower, propose, lambda: 5.0).step()  # its clock has nothing to do with the other's
+    UptimeCounter(follower, propose, lambda: 5.0).step()  # its clock is unrelated to the old leader's
     assert said == [Uptime(TERM + 1, follower.position.index, 5_000)]
 
 
@@ -128,9 +128,9 @@ def test_one_command_at_a_time_and_a_rest_as_long_as_it_took() -> None:
 
     def propose(kind: Kind, body: bytes) -> Future[Outcome]:
         assert kind is Kind.FLOW_EXPIRE
-        assert len(begun) == len(done), "another one is under way"
+        assert len(begun) == len(done), "another command is still in flight"
         begun.append(time.monotonic())
-        future: Future[Any] = Future()  # its result is not used
+        future: Future[Any] = Future()  # the result is unused
 
         def commit() -> None:
             state.apply(next(index), 1, command.pack([command.encode(kind, 0, 0, 0, body)]))

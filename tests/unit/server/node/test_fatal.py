@@ -1,4 +1,4 @@
-"""The end of a node whose disk has failed. It comes whatever the last words do."""
+"""Tests that a node exits after a disk failure, regardless of what its failure callbacks do."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rocinante.server.node.fatal import die
 
 
 class Ended(BaseException):
-    """Stands for the end of the process."""
+    """Raised instead of exiting the process."""
 
 
 @pytest.fixture(autouse=True)
@@ -31,8 +31,8 @@ def test_the_peers_are_told_why() -> None:
     said: list[str] = []
     fatal.at_failure(lambda error: said.append(str(error)))
     with pytest.raises(Ended, match=str(EXIT_STORAGE)):
-        die(StorageError("the disk is gone"))
-    assert said == ["the disk is gone"]
+        die(StorageError("disk is unavailable"))
+    assert said == ["disk is unavailable"]
 
 
 def test_a_hanging_disk_does_not_hold_the_end_up(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,7 +44,7 @@ def test_a_hanging_disk_does_not_hold_the_end_up(monkeypatch: pytest.MonkeyPatch
 
     fatal.at_failure(wait)
     with pytest.raises(Ended, match=str(EXIT_STORAGE)):
-        die(StorageError("the disk hangs"))
+        die(StorageError("disk is hanging"))
     hangs.set()
 
 
@@ -55,4 +55,4 @@ def test_the_node_ends_also_where_the_system_gives_no_more_threads(monkeypatch: 
     fatal.at_failure(lambda _error: None)
     monkeypatch.setattr(threading.Thread, "start", refuse)
     with pytest.raises(Ended, match=str(EXIT_STORAGE)):
-        die(StorageError("the disk is gone"))
+        die(StorageError("disk is unavailable"))

@@ -1,4 +1,4 @@
-"""The last entries of the log, and as people read them."""
+"""Tests the in-memory log tail and the human-readable descriptions of log entries."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ KEY = FlowTuple.from_text("tcp", "192.0.2.1:1", "192.0.2.2:2").key()
     ("kind", "body", "line"),
     [
         (Kind.FLOW_PUT, encode_put("dc1", BATCH), "flow put: 102 bytes, origin dc1"),
-        (Kind.FLOW_PUT, b"\x03dc", "flow put (unreadable)"),
+        (Kind.FLOW_PUT, b"\x03dc", "flow put (malformed)"),
         (Kind.FLOW_DELETE, encode_delete("dc1", [KEY]), "flow delete: 1 flow, origin dc1"),
-        (Kind.FLOW_DELETE, encode_delete("", [KEY, KEY]), "flow delete: 2 flows, every origin"),
-        (Kind.FLOW_DELETE, encode_delete("", [KEY])[:-1], "flow delete (unreadable)"),
+        (Kind.FLOW_DELETE, encode_delete("", [KEY, KEY]), "flow delete: 2 flows, all origins"),
+        (Kind.FLOW_DELETE, encode_delete("", [KEY])[:-1], "flow delete (malformed)"),
         (Kind.FLOW_EXPIRE, encode_expire(5, Rows("dc1", 16, 3, 9)), "flow expire: rows 3 to 8, origin dc1"),
         (
             Kind.FLOW_DELETE_WHERE,
             encode_delete_where(Rows("dc1", 40, 0, 9), FlowFilter.parse(port=[443])),
             "flow delete by filter: rows 0 to 8, origin dc1",
         ),
-        (Kind.FLOW_DELETE_WHERE, b"\x10", "flow delete where (unreadable)"),
+        (Kind.FLOW_DELETE_WHERE, b"\x10", "flow delete where (malformed)"),
     ],
 )
 def test_commands_of_flows(kind: Kind, body: bytes, line: str) -> None:
@@ -64,13 +64,13 @@ def taken(source: str, following: LinkPlace) -> bytes:
     ("kind", "body", "line"),
     [
         (Kind.LINK_INCARNATION, encode_incarnation(5), "link incarnation"),
-        (Kind.LINK_IMPORT, taken("dc1", LinkPlace(5, 77)), "link import: 9 bytes of dc1, to 77"),
+        (Kind.LINK_IMPORT, taken("dc1", LinkPlace(5, 77)), "link import: 9 bytes from dc1, up to index 77"),
         (
             Kind.LINK_IMPORT,
             taken("hub", LinkPlace(0, 5, 3)),
-            "link import: 9 bytes of dc1 by hub, part 3 of a whole table",
+            "link import: 9 bytes from dc1 via hub, part 3 of a full sync",
         ),
-        (Kind.LINK_IMPORT, b"\x03dc1", "link import (unreadable)"),
+        (Kind.LINK_IMPORT, b"\x03dc1", "link import (malformed)"),
         (Kind.LINK_SWEEP, encode_sweep(Rows("dc1", 16, 3, 9)), "link sweep: rows 3 to 8, origin dc1"),
         (Kind.LINK_SET, encode_link_set("dc1", LinkSet.PAUSE), "link pause dc1"),
         (Kind.LINK_TAKE, encode_take(Rows("dc1", 16, 3, 9), "dc2"), "link takeover: rows 3 to 8 of dc1 by dc2"),

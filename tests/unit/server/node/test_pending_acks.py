@@ -1,4 +1,4 @@
-"""When an answer may go out that promises that something is on this node's disk (server/node/consensus/pending_acks.py)."""
+"""Tests that acknowledgments are sent only after their entries are durable (server/node/consensus/pending_acks.py)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ ANSWER = Message(MessageType.APPEND_RESPONSE, to=2, sender=1, term=1)
 
 
 class Disk:
-    """A driver and its disk thread. Each Ready has one message, and the test decides who does its next step."""
+    """Simulates a driver and its WAL writer. Each `Ready` has one message, and the test chooses which thread runs
+    next."""
 
     def __init__(self, *, works: bool = True) -> None:
         self.answers = Answers()
@@ -34,7 +35,7 @@ class Disk:
     def prepare(self, ready: Ready) -> None:
         def prepared(_message: Message) -> Send:
             def send() -> bool:
-                assert ready.number <= self.durable, "an answer went out before its entries were durable"
+                assert ready.number <= self.durable, "an acknowledgment was sent before its entries were durable"
                 if self._works:
                     self.by_disk.append(ready.number)
                 return self._works
@@ -44,7 +45,7 @@ class Disk:
         self.answers.prepare(ready, prepared)
 
     def write(self) -> bool:
-        """Writes everything on its way. Returns whether the driver is woken."""
+        """Persists all in-flight writes. Returns whether the driver is woken."""
         readys, self.under_way = self.under_way, []
         self.durable = readys[-1].number if readys else self.durable
         return bool(readys) and self.answers.written(readys)
@@ -56,10 +57,11 @@ class Disk:
         return self.answers.rest(needs_unsent=needs_unsent, needs_all=needs_all)
 
 
-@pytest.mark.parametrize("works", [True, False], ids=["", "the connection is busy"])
+@pytest.mark.parametrize("works", [True, False], ids=["", "connection busy"])
 @pytest.mark.parametrize("steps", list(product("pwt", repeat=4)), ids="".join)
 def test_each_answer_goes_out_once_and_only_when_it_is_true(steps: tuple[str, ...], works: bool) -> None:
-    """In whatever order the driver prepares answers (p) and takes turns (t), and the disk writes (w)."""
+    """Covers every order in which the driver prepares acknowledgments (p) and runs an iteration (t), and the WAL writer
+    writes (w)."""
     disk = Disk(works=works)
     first, second = disk.put(), disk.put()
     unprepared = [first, second]
@@ -84,7 +86,7 @@ def test_each_answer_goes_out_once_and_only_when_it_is_true(steps: tuple[str, ..
         (False, False, False, False),
         (True, False, True, True),
     ],
-    ids=["the disk has answered", "the driver has to answer", "an answer that nobody waits for", "room at the disk"],
+    ids=["WAL writer sent the ack", "driver must send the ack", "ack is not urgent", "driver waits for WAL capacity"],
 )
 def test_the_driver_is_woken_only_for_what_it_needs(
     prepared: bool, needs_unsent: bool, needs_all: bool, woken: bool

@@ -1,4 +1,5 @@
-"""The outcome that a client gets for a command whose way is not certain (server/node/requests/proposer.py)."""
+"""Tests the outcomes that clients get for proposals that are retried, rejected or lost
+(server/node/requests/proposer.py)."""
 
 from __future__ import annotations
 
@@ -32,7 +33,7 @@ LIMITS = IngressLimits(ingress_proposals=100)
 
 
 class OnlyDeletes:
-    """The room of a node that has none for puts."""
+    """Fake quotas of a node that is out of space and accepts only deletes."""
 
     def check(self, kind: Kind, body: bytes) -> None:
         return
@@ -46,7 +47,7 @@ class OnlyDeletes:
 
 
 class Waiting:
-    """A node's commands that wait, and a core that it can give them to: 1 of three, which leads or follows."""
+    """A proposer on node 1 of a three-node in-memory cluster. The node can be the leader or a follower."""
 
     def __init__(self, leader: int | None = 1) -> None:
         self.cluster = Cluster([1, 2, 3])
@@ -59,7 +60,7 @@ class Waiting:
         self.proposer.gateway.is_open = True
 
     def hand_over(self, to: int) -> None:
-        """Makes another node the leader, in another term."""
+        """Transfers leadership to another node, which starts a new term."""
         leader = self.cluster.leader
         assert leader is not None
         leader.raft.transfer(to)
@@ -72,21 +73,21 @@ class Waiting:
         return True
 
     def add(self, *, session: SessionRef | None = None, kind: Kind = Kind.KV_PUT, count: int = 1) -> Proposal:
-        """With a larger `count`, several commands that came together."""
+        """Enqueues a proposal, or a batch of commands if `count` is greater than 1."""
         proposal = Proposal(kind, [b"body"] * count, time.monotonic() + 60, is_several=count > 1)
         self.proposer.add(proposal, session)
         self.take()
         return proposal
 
     def take(self) -> list[Proposal]:
-        """The driver takes all proposals that wait."""
+        """Drains and returns the queued proposals, as the driver does."""
         proposals = self.proposer._new
         self.proposer._take_new()
         return proposals
 
 
 def commands(*proposals: Proposal) -> list[bytes]:
-    """As a forwarded request has them."""
+    """Returns the commands of the proposals as they are encoded in a forwarded request."""
     return [bytes(unframed(frame)) for proposal in proposals for frame in proposal.frames]
 
 
@@ -142,7 +143,7 @@ def test_a_change_of_leader_is_no_answer_but_another_try(leader: int) -> None:
 
 
 def test_what_has_no_outcome_for_long_goes_again_and_nothing_else() -> None:
-    """This holds even when another command of the same frame was given up before."""
+    """This holds even if another command of the same frame was aborted earlier."""
     waiting = Waiting(leader=2)
     lost, given_up = waiting.add(), waiting.add()
     waiting.proposer.run()
@@ -194,7 +195,7 @@ def test_what_came_together_has_one_outcome_with_the_result_of_each() -> None:
 
 def test_what_came_together_goes_again_only_if_none_of_it_was_carried_out() -> None:
     waiting = Waiting()
-    gone = SessionExpired("not known")
+    gone = SessionExpired("unknown session")
     outcomes: tuple[list[Made], ...] = ([gone, 2, 3], [gone, gone, gone])
     for results in outcomes:
         proposal = waiting.add(count=3)
@@ -218,7 +219,7 @@ def test_what_came_together_and_does_not_fit_leaves_nothing_behind() -> None:
 
 
 def test_a_refusal_takes_back_only_the_try_that_was_refused() -> None:
-    """The command of the other try may be in the log."""
+    """The command from the other attempt may be in the log."""
     waiting = Waiting(leader=2)
     proposal = waiting.add()
     waiting.proposer.run()
@@ -232,7 +233,7 @@ def test_a_refusal_takes_back_only_the_try_that_was_refused() -> None:
 
 
 def test_what_frees_room_is_not_refused_with_what_needs_some() -> None:
-    """The leader refuses a frame as a whole, so the delete must be sent again without the put."""
+    """The leader rejects a frame as a whole, so the delete must be resent without the put."""
     waiting = Waiting(leader=2)
     put, delete = waiting.add(), waiting.add(kind=Kind.KV_DELETE)
     waiting.proposer.run()
@@ -241,7 +242,7 @@ def test_what_frees_room_is_not_refused_with_what_needs_some() -> None:
     waiting.proposer.take_dropped(pb.ForwardDropped(number=forward.number, reason="full", exhausted=True))
     assert isinstance(put.future.exception(0), ResourceExhausted)
     more = waiting.add()
-    while not delete.tries:  # the pause after a refusal
+    while not delete.tries:  # backoff after a rejection
         waiting.proposer.run()
     forwards = [list(frame.forward.commands) for _, frame in waiting.frames[1:]]
     assert forwards == [commands(delete), commands(more)]
@@ -287,12 +288,12 @@ def test_a_leader_without_room_takes_what_frees_some() -> None:
 def test_a_command_of_an_ended_gateway_session_gets_a_new_name_only_if_it_was_tried_once(
     tries: int, again: bool
 ) -> None:
-    """After two tries, the first may have been applied before the session ended."""
+    """After two attempts, the first may have been applied before the session expired."""
     waiting = Waiting()
     proposal = waiting.add()
     waiting.proposer.run()
     proposal.tries = tries
-    waiting.proposer.resolve(7, 1, [(*proposal.key, SessionExpired("it ended"))])
+    waiting.proposer.resolve(7, 1, [(*proposal.key, SessionExpired("session expired"))])
     assert bool(waiting.take()) is again
     if not again:
         assert isinstance(proposal.future.exception(0), OutcomeUnknown)
@@ -300,7 +301,8 @@ def test_a_command_of_an_ended_gateway_session_gets_a_new_name_only_if_it_was_tr
 
 @pytest.mark.parametrize("leader", [1, 2])
 def test_a_session_is_opened_under_its_id_once_at_most(leader: int) -> None:
-    """A second OPEN may arrive after the session was used and closed: a repeated command would count as new then."""
+    """A second OPEN could arrive after the session was used and closed, and a duplicate command would then count as
+    new."""
     waiting = Waiting(leader)
     proposal = waiting.add(session=SessionRef(5, 0), kind=Kind.SESSION_OPEN)
     waiting.proposer.run()
@@ -313,7 +315,7 @@ def test_a_session_is_opened_under_its_id_once_at_most(leader: int) -> None:
 
 
 def test_an_opening_that_was_refused_is_tried_again() -> None:
-    """It is in no log, so the second try cannot be a repetition."""
+    """A rejected OPEN is not in any log, so the retry cannot be a duplicate."""
     waiting = Waiting(leader=2)
     proposal = waiting.add(session=SessionRef(5, 0), kind=Kind.SESSION_OPEN)
     waiting.proposer.run()
@@ -327,7 +329,7 @@ def test_an_opening_that_was_refused_is_tried_again() -> None:
 
 @pytest.mark.parametrize("outcome", [None, OutcomeUnknown("the leader changed")], ids=["opened", "unknown"])
 def test_a_command_gets_its_name_when_the_gateway_session_is_open(outcome: OutcomeUnknown | None) -> None:
-    """If nobody knows whether the session was opened, the node opens another one."""
+    """If it is unknown whether the session was opened, the node opens another one."""
     waiting = Waiting(leader=2)
     gateway = waiting.proposer.gateway
     gateway.is_open = False
@@ -345,11 +347,11 @@ def test_a_command_gets_its_name_when_the_gateway_session_is_open(outcome: Outco
 
 @pytest.mark.parametrize(("tries", "told"), [(1, SessionExpired), (2, OutcomeUnknown)])
 def test_a_clients_own_session_is_never_renamed(tries: int, told: type[Exception]) -> None:
-    """SessionExpired tells the client that nothing happened, so it can write again under another session."""
+    """`SessionExpired` guarantees that the write was not applied, so the client can retry it in another session."""
     waiting = Waiting()
     proposal = waiting.add(session=SessionRef(5, 1, 1))
     proposal.tries = tries
-    waiting.proposer.resolve(7, 1, [(5, 1, SessionExpired("it ended"))])
+    waiting.proposer.resolve(7, 1, [(5, 1, SessionExpired("session expired"))])
     assert not waiting.take()
     assert type(proposal.future.exception(0)) is told
 

@@ -1,4 +1,4 @@
-"""The commands that a node still takes when the state or the disk has no room."""
+"""Tests which commands a node accepts when its state or disk is full."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_a_disk_that_is_nearly_full_has_room_for_the_way_out(
     assert [takes(room, kind) for kind in way_out] == [deletes] * len(way_out)
     forwarded = [command.encode(kind, 5, 1, 0, b"") for kind in (Kind.KV_DELETE, Kind.KV_PUT)]
     assert (not room.refusal_of(forwarded), not room.refusal_of(forwarded[:1])) == (puts, deletes)
-    says = {(True, True): "", (False, True): "deletes are taken", (False, False): "deletes too"}
+    says = {(True, True): "", (False, True): "except for deletes", (False, False): "including deletes"}
     assert "".join(room.alarms).rpartition(", ")[2] == says[puts, deletes]
 
 
@@ -125,7 +125,7 @@ def test_etcds_clients_know_the_refusal_by_its_whole_text() -> None:
 @pytest.mark.parametrize("pack", [bytes, packed])
 @pytest.mark.parametrize("most", [1_000, 20_000])
 def test_a_table_of_flows_takes_no_more_than_it_may(most: int, pack: Callable[[bytes], bytes]) -> None:
-    """Also where the table was nearly empty when the node last looked at it."""
+    """The limit also holds if the table was nearly empty when the quotas were last refreshed."""
     state = StateMachine()
     room = Quotas(
         Admission(replace(CONFIG, flows=FlowOptions(max_records=most))), Disk(MemoryLog(), MemorySnapshots()), state
@@ -137,14 +137,14 @@ def test_a_table_of_flows_takes_no_more_than_it_may(most: int, pack: Callable[[b
         if takes(room, Kind.FLOW_PUT, body):
             state.apply(index, 1, command.framed(Kind.FLOW_PUT, 0, 0, 0, body))
     assert state.flows_count() == most
-    assert takes(room, Kind.FLOW_PUT, bodies[0]), "updates go on"
+    assert takes(room, Kind.FLOW_PUT, bodies[0]), "updates must still be accepted"
 
 
 def test_the_log_may_grow_where_the_disk_has_room_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     def share(free_bytes: int | None) -> float:
         return room_with(free_bytes=free_bytes).log_share(limits.MIB)
 
-    assert share(None) == node_bounds.COMPACT_SHARE_NARROW, "all of it is in memory"
+    assert share(None) == node_bounds.COMPACT_SHARE_NARROW, "the whole log is in memory"
     monkeypatch.setattr(MemoryLog, "held_bytes", 64)
     assert share(None) == share(RESERVE_BYTES + limits.MIB) == node_bounds.COMPACT_SHARE
     assert share(RESERVE_BYTES + limits.MIB - 1) == node_bounds.COMPACT_SHARE_NARROW

@@ -1,4 +1,4 @@
-"""Retries of ReadIndex requests at a follower (server/node/requests/read_index.py)."""
+"""Tests how a follower retries ReadIndex requests (server/node/requests/read_index.py)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.raft.harness import Cluster
 
 
 class Follower:
-    """A follower's reader, with the contexts of the requests that it has sent."""
+    """The read coordinator of a follower, with the contexts of the requests that it has sent."""
 
     def __init__(self, election_ms: int = 1_000) -> None:
         cluster = Cluster([1, 2, 3])
@@ -100,5 +100,5 @@ def test_read_reports_unreachable_leader_if_retry_cannot_be_sent() -> None:
     follower.is_connected = False
     follower.sweep(0.6)
     follower.sweep(601)
-    with pytest.raises(Unavailable, match="the leader cannot be reached"):
+    with pytest.raises(Unavailable, match="the leader is unreachable"):
         read.result(0)

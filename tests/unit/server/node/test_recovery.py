@@ -1,4 +1,5 @@
-"""The rules by which a node that lost its data may vote again (server/node/consensus/recovery.py): a real core, and peers' answers."""
+"""Tests when a node that lost its data may vote again (server/node/consensus/recovery.py), with a real Raft core and
+simulated peer reports."""
 
 from __future__ import annotations
 
@@ -13,7 +14,8 @@ from tests.unit.raft.harness import Cluster, Disk, Node
 
 
 class Wiped:
-    """Node 3 of a cluster that 1 leads, after its disk was lost: it starts from the bootstrap snapshot at 1."""
+    """Node 3 of a cluster led by node 1, restarted after losing its disk. It has only the bootstrap snapshot at index
+    1."""
 
     def __init__(self, path: Path, size: int = 3) -> None:
         self.cluster = Cluster(range(1, size + 1), index=1)
@@ -30,11 +32,11 @@ class Wiped:
         self.recovery = Recovery(self.node.raft, self.marker, active=True, on_done=lambda: None)
 
     def withholds(self) -> bool:
-        """Whether it holds its vote back."""
+        """Returns whether the node still withholds its vote."""
         return self.recovery.active
 
     def hears(self, *peers: int, term: int = 0, last_index: int = 0) -> None:
-        """Gives it these peers' answers about their logs, with another term or last index if one is given."""
+        """Delivers the log status of the given peers, optionally with a different term or last index."""
         for peer in peers:
             core = self.cluster.nodes[peer].raft
             log = core.log
@@ -42,7 +44,7 @@ class Wiped:
             self.recovery.heard(peer, info)
 
     def follows(self) -> None:
-        """The leader notices the loss, and sends it the whole log."""
+        """Makes the leader detect the data loss and replicate its whole log to the node."""
         self.leader.raft.peer_lost_its_log(3, self.node.raft.log.last_index)
         self.cluster.tick(2)
         self.recovery.check()
@@ -60,7 +62,8 @@ def test_it_gives_no_vote_and_does_not_run(wiped: Wiped, kind: MessageType) -> N
 
 
 def test_a_leader_that_it_hears_no_more_is_none(wiped: Wiped) -> None:
-    """It may wait for long to vote again. Meanwhile it must tell how old its reads are, and that it knows no leader."""
+    """Recovery can take long. During that time the node must still report the age of its reads and that it has no
+    leader."""
     wiped.follows()
     core = wiped.node.raft
     assert (core.leader, core.silence) == (1, 0)
@@ -86,7 +89,7 @@ def test_it_votes_again_once_it_has_what_was_committed(wiped: Wiped) -> None:
 
 
 def test_it_waits_for_all_that_the_leader_had_when_it_asked(wiped: Wiped) -> None:
-    """An acknowledgement from before the loss may still be on its way, and commit those entries."""
+    """An acknowledgment from before the data loss may still be in flight and commit those entries."""
     last = wiped.leader.raft.log.last_index
     wiped.follows()
     wiped.hears(2)
@@ -120,7 +123,8 @@ def test_it_waits_for_the_highest_term_that_it_heard_of(wiped: Wiped) -> None:
 
 
 def test_the_vote_of_the_term_in_which_it_catches_up_is_the_leaders(wiped: Wiped) -> None:
-    """It may have given it away before; a restart before that is durable must not make it forget again."""
+    """The node may already have voted in this term. The marker stays until the vote is durable, so a restart cannot
+    lose it again."""
     wiped.hears(1, 2)
     wiped.follows()
     assert wiped.node.raft.vote == 1
@@ -141,11 +145,11 @@ def test_a_majority_of_new_nodes_is_a_new_cluster(tmp_path: Path) -> None:
 
 
 BASE = (1_000_000_028, 3)
-"""Index and term of the snapshot that a cluster was restored from."""
+"""Index and term of the snapshot that the cluster was restored from."""
 
 
 def restored(tmp_path: Path) -> Recovery:
-    """Node 1 of three, restored, and with no more than the snapshot."""
+    """Returns the recovery state of node 1 of three, which was restored and has only the snapshot."""
     marker = Marker(tmp_path / "CATCHING-UP")
     marker.set(BASE)
     node = Cluster([1, 2, 3], index=BASE[0]).nodes[1]
@@ -162,7 +166,7 @@ def test_a_majority_of_restored_nodes_is_a_new_cluster(tmp_path: Path) -> None:
 def test_a_node_that_is_restored_again_when_the_others_went_on_holds_back_its_vote(
     tmp_path: Path, entries: int, terms: int
 ) -> None:
-    """Before it was restored again, it may have voted and acknowledged entries under the same lineage."""
+    """Before the second restore, the node may have voted and acknowledged entries under the same lineage."""
     recovery = restored(tmp_path)
     recovery.heard(2, pb.NodeInfo(term=BASE[1] + terms, last_index=BASE[0] + entries, commit=BASE[0]))
     assert recovery.active

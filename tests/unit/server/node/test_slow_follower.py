@@ -1,4 +1,4 @@
-"""The leader's patience with the follower that gets new entries first, by a simulated clock."""
+"""Tests how the leader detects that its preferred follower is slow, with a simulated clock."""
 
 from __future__ import annotations
 
@@ -15,23 +15,24 @@ from rocinante.server.node.consensus.slow_follower import Patience
 
 TICK_S = 0.05
 EQUAL_S = 1.0
-"""The time after `hasten` in which all followers get new entries at once."""
+"""The time after `replicate_to_all` suspends deferral during which all followers get new entries immediately."""
 PUT_EVERY_S = 0.03
 
 
 class Leader:
-    """A core that sends each entry to one follower first, whose disk takes `first_s`. The other one takes `other_s`."""
+    """A fake Raft leader that sends each entry to the preferred follower first. That follower's disk takes
+    `preferred_s`, and the other's takes `other_s`."""
 
     def __init__(self, first_s: float, other_s: float) -> None:
         self.first_s, self.other_s = first_s, other_s
         self.now = 0.0
         self.spared = False
-        """Whether the last entry went to one follower first."""
+        """Whether the last entry was sent only to the preferred follower at first."""
         self.role, self.term, self._spares = Role.LEADER, 1, False
         self.log = SimpleNamespace(commit=0, last_index=0, uncommitted_bytes=100)
         self.hastened: list[float] = []
         self.lasting: list[float] = []
-        """The times of those after which all followers get new entries at once for a while."""
+        """The times of the `replicate_to_all` calls that suspended deferral."""
         self._due: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
         core: Any = self
@@ -60,7 +61,7 @@ class Leader:
         self.turn()
 
     def put(self) -> float:
-        """Returns the time until the entry is committed."""
+        """Proposes an entry and returns its commit latency."""
         began_s = self.now
         self.log.last_index += 1
         self._spares = self.spared = not self.lasting or self.now - self.lasting[-1] > EQUAL_S
@@ -70,7 +71,7 @@ class Leader:
             self.now, _, act = heappop(self._due)
             act()
         took_s = self.now - began_s
-        while self._due:  # late answers, and the timer
+        while self._due:  # late acknowledgments and the timer
             self.now, _, act = heappop(self._due)
             act()
         self.now = max(self.now, began_s + PUT_EVERY_S)
@@ -81,7 +82,7 @@ def test_a_slow_disk_at_which_clients_wait_does_not_make_all_writes_slow() -> No
     leader = Leader(first_s=0.02, other_s=0.001)
     took_s = [leader.put() for _ in range(3000)]
     assert max(took_s) <= 0.005
-    assert len(leader.hastened) > 10, "the other one is still spared in between"
+    assert len(leader.hastened) > 10, "deferral must resume between the slow periods"
 
 
 @pytest.mark.parametrize("slow", [1, 4])
@@ -94,7 +95,7 @@ def test_a_few_slow_answers_do_not_end_the_saving(slow: int) -> None:
         for _ in range(80):
             leader.put()
     assert len(leader.hastened) == 3 * slow
-    assert not leader.lasting, "the next entry goes to one follower first again"
+    assert not leader.lasting, "the next entry must go to the preferred follower first again"
 
 
 def test_slow_answers_one_after_the_other_end_it_for_a_while() -> None:

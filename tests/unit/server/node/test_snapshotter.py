@@ -1,4 +1,5 @@
-"""A snapshot stands for the entries that were applied when the state was frozen (server/node/persistence/snapshotter.py)."""
+"""Tests when snapshots are taken, and that each one reflects the entries applied when the state was frozen
+(server/node/persistence/snapshotter.py)."""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ from tests.unit.storage.helpers import ME
 
 
 class Applied:
-    """The apply thread's data without the thread: `put` carries an act out at once, so that the moment is certain."""
+    """A fake apply worker without a thread. It runs callbacks immediately, so their timing is deterministic."""
 
     def __init__(self, config: Config, members: dict[int, Member]) -> None:
         self.state = StateMachine()
@@ -47,7 +48,7 @@ class Applied:
 
     def put(self, act: Act) -> None:
         act.run()
-        # Entries that are applied from now on are not in the snapshot, whose file is written later.
+        # Entries applied after this point must not be in the snapshot, whose file is written later.
         self.applied, self.applied_term, self.config, self.members = 9, 4, Config(), {}
 
 
@@ -67,7 +68,7 @@ def running(
         engine.log.load()
         storage = StorageOptions(compact_entries=compact_entries, compact_bytes=compact_bytes)
         snapshotter = Snapshotter(
-            applied,  # type: ignore[arg-type]  # see there
+            applied,  # type: ignore[arg-type]  # a fake apply worker
             engine.snapshots,
             Admission(replace(CONFIG, storage=storage)),
             log_share=lambda _size: log_share,
@@ -97,7 +98,7 @@ def test_its_configuration_is_that_of_its_index_with_learners_and_both_halves(tm
     with running(applied, tmp_path / "data", compact_entries=100, compact_bytes=MIB) as (engine, snapshotter):
         file = snapshotter.take_file().result(60)
         assert file.meta == (7, 3, config)
-        assert len(file.digest) == 32, "who asks for a snapshot is told its digest"
+        assert len(file.digest) == 32, "a requested snapshot must have a digest"
         described, _ = split_snapshot(engine.snapshots.read(file, 1 << 16))
         assert described == {identifier: members[identifier] for identifier in config.members}
 
@@ -105,14 +106,14 @@ def test_its_configuration_is_that_of_its_index_with_learners_and_both_halves(tm
 def test_who_asks_while_one_is_written_gets_what_is_applied_by_then(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A backup must have every write that was acknowledged before the request for it."""
+    """A backup must contain every write that was acknowledged before it was requested."""
     applied = Applied(Config(), {})
     with running(applied, tmp_path / "data", compact_entries=100, compact_bytes=MIB) as (engine, snapshotter):
         create, asked = engine.snapshots.create, threading.Event()
 
         def late(meta: SnapshotMeta, *, digested: bool = True) -> SnapshotSink:
             assert asked.wait(60)
-            return create(meta, digested=digested)
+            return create(meta, compute_digest=digested)
 
         monkeypatch.setattr(engine.snapshots, "create", late)
         under_way = snapshotter.take_file()
@@ -123,7 +124,8 @@ def test_who_asks_while_one_is_written_gets_what_is_applied_by_then(
 
 
 def test_who_asked_hears_of_it_when_the_log_behind_it_is_dropped(tmp_path: Path) -> None:
-    """A node that dies after that answer begins from this snapshot; and one that stops before it says so."""
+    """A node that crashes after the response restarts from this snapshot. A node that stops earlier fails the
+    request."""
     written: SimpleQueue[Callable[[bool], None]] = SimpleQueue()
     applied = Applied(Config(), {})
     with running(
@@ -152,7 +154,7 @@ def test_who_asked_hears_of_it_when_the_log_behind_it_is_dropped(tmp_path: Path)
 def test_a_large_table_is_written_when_the_log_has_a_share_of_its_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, share: float
 ) -> None:
-    """This holds for a table that has grown since the last snapshot, and for one that was large already."""
+    """This holds both for a table that has grown since the last snapshot and for one that was already large."""
     applied = Applied(Config(), {})
     flows_bytes = freezes = 0
     freeze = applied.state.freeze
@@ -227,7 +229,7 @@ def test_a_node_with_a_head_start_is_that_much_ahead_of_the_others_from_then_on(
 def test_who_writes_a_snapshot_rests_as_long_as_it_worked_within_a_bound(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The rests let writes go on beside it."""
+    """The pauses let client writes proceed during the snapshot."""
     rests: list[float] = []
     now_s = 0.0
 
@@ -250,7 +252,8 @@ def test_who_writes_a_snapshot_rests_as_long_as_it_worked_within_a_bound(
 
 @pytest.fixture
 def unsaved() -> Applied:
-    """A node that got its keys from the leader: none of its own snapshots names them yet."""
+    """Returns the state of a node that received its keys from the leader, so none of its own snapshots references them
+    yet."""
     applied = Applied(Config(), {})
     applied.state = begun(DiskSource(MemoryStores(), 0))
     assert applied.state.stored_keys is not None
@@ -259,7 +262,7 @@ def unsaved() -> Applied:
 
 
 def test_keys_that_no_snapshot_names_are_due_for_a_single_one(tmp_path: Path, unsaved: Applied) -> None:
-    """It may have a gigabyte of flows, so no second one begins before the log behind it is dropped."""
+    """A snapshot can hold a gigabyte of flows, so no second one starts until the log has been compacted."""
     written: SimpleQueue[Callable[[bool], None]] = SimpleQueue()
     keys = unsaved.state.stored_keys
     assert keys is not None
@@ -281,7 +284,7 @@ def test_keys_that_no_snapshot_names_are_due_for_a_single_one(tmp_path: Path, un
 
 
 def test_the_snapshot_of_the_leader_does_not_name_the_keys_of_this_node(tmp_path: Path, unsaved: Applied) -> None:
-    """A request for a snapshot finds the leader's. The node still has to take one of its own."""
+    """A snapshot request is served by the leader's snapshot, but the node must still take its own."""
     written: SimpleQueue[Callable[[bool], None]] = SimpleQueue()
     keys = unsaved.state.stored_keys
     assert keys is not None
@@ -314,7 +317,8 @@ def test_the_snapshot_of_the_leader_does_not_name_the_keys_of_this_node(tmp_path
 def test_a_node_takes_a_last_snapshot_if_its_next_start_would_take_longer(
     tmp_path: Path, near: int, puts: int, value_bytes: int, entries: int, is_taken: bool
 ) -> None:
-    """It would have to apply each entry since the snapshot before, and to look up the keys that are not in memory."""
+    """Without it, the node would have to reapply every entry since the previous snapshot and look up the keys that are
+    not in memory."""
     applied = Applied(Config(), {})
     applied.applied = entries
     applied.state = begun(DiskSource(MemoryStores(), near))

@@ -1,4 +1,4 @@
-"""What a node reports about its peers and the agents."""
+"""Tests what a node reports about its peers and agents."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LAST = 9_000
 
 
 class Network:
-    """A transport to a node that is gone. Its last report said that it had applied all but 150 entries."""
+    """A fake transport to a dead peer, whose last report showed it 150 entries behind."""
 
     def info(self, _peer: int) -> pb.NodeInfo:
         return pb.NodeInfo(role="leader", applied=LAST - 150, commit=LAST - 150)
@@ -41,7 +41,7 @@ class Network:
 @pytest.mark.parametrize(
     "progress",
     [{}, {2: SimpleNamespace(match=0, state=SimpleNamespace(value="probe"))}],
-    ids=["on a follower", "on the new leader, who knows no progress of it"],
+    ids=["on follower", "on new leader without progress"],
 )
 def test_a_leader_that_is_gone_is_as_far_behind_on_every_page(progress: dict[int, Any]) -> None:
     status: Any = SimpleNamespace(peers=progress, last_index=LAST)
@@ -54,7 +54,7 @@ def test_report_is_overdue_after_a_gap_until_reports_arrive_on_time() -> None:
     assert not timer.is_overdue(100)
     timer.arrived(100)
     assert (timer.is_overdue(102), timer.is_overdue(104)) == (False, True)
-    for now in (108.0, 108.1):  # delayed in the connection
+    for now in (108.0, 108.1):  # delayed in transit
         timer.arrived(now)
         assert timer.is_overdue(now + 0.8)
     timer.arrived(109)
@@ -64,10 +64,10 @@ def test_report_is_overdue_after_a_gap_until_reports_arrive_on_time() -> None:
 @pytest.mark.parametrize("name", ['rack "a"', "back\\name", "end\\", 'x",channel="y'])
 def test_member_name_survives_as_metric_label(name: str) -> None:
     outbox = SimpleNamespace(items=[], dropped=0)
-    channel = SimpleNamespace(kind="append", outbox=outbox, batches=0, sent_bytes=0, connects=0)
+    channel = SimpleNamespace(kind="append", outbox=outbox, sent_batches=0, sent_bytes=0, connect_count=0)
     replica: Any = SimpleNamespace(
-        transport=SimpleNamespace(unsent=0, links=lambda: [(Member(2, name, "127.0.0.1", 1, 2), [channel])]),
-        receiver=SimpleNamespace(refused=0, malformed=0),
+        transport=SimpleNamespace(dropped_messages=0, list_channels=lambda: [(Member(2, name, "127.0.0.1", 1, 2), [channel])]),
+        receiver=SimpleNamespace(rejected_count=0, malformed_count=0),
         membership=SimpleNamespace(published=((), False)),
     )
     labels = {parse_sample(key, value).labels for key, value in _peers(replica).items()}
@@ -122,4 +122,4 @@ def test_there_is_room_for_so_many(agents: Agents, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(bounds, "AGENTS_MAX", 2)
     for instance in (1, 2, 1, 3):
         agents.heard(agent(instance, str(instance)))
-    assert [each.instance for each in agents.views()] == [1, 3], "who has been silent for longest goes"
+    assert [each.instance for each in agents.views()] == [1, 3], "the agent with the oldest report must be evicted"

@@ -1,4 +1,4 @@
-"""An idle node sleeps through the ticks that bring about nothing, and keeps every time that it promises."""
+"""Tests that an idle node skips ticks that have no effect, but still meets all its deadlines."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tests.fuzz.samples import PEER, hello, raft_message
 
 TICK_S = CONFIG.timers.tick_ms / 1000
 LATE_S = 0.003
-"""An event loop counts whole milliseconds."""
+"""Tolerance for timers, because an event loop rounds to whole milliseconds."""
 
 
 class Loop:
-    """Moves the node's clock to the next timer, and counts how often it woke the driver."""
+    """A fake event loop that advances the node's clock from timer to timer and counts driver wakeups."""
 
     def __init__(self, node: HandDriven) -> None:
         self.node = node
@@ -61,13 +61,13 @@ def test_a_follower_that_hears_its_leader_sleeps() -> None:
         for beat in range(1, 101):
             loop.run(began + beat * 0.1 + TICK_S / 2)
             heartbeat(node)
-            assert node.core.elapsed == 0, "the ticks before it count before it"
+            assert node.core.elapsed == 0, "skipped ticks must be counted before the heartbeat"
         assert node.core.role is Role.FOLLOWER
-        assert loop.woken <= 60, "in ten seconds"
+        assert loop.woken <= 60, "too many wakeups in ten seconds"
 
 
 def test_a_follower_that_sleeps_still_finishes_its_recovery() -> None:
-    """It had lost its data, and removes the mark of that once its vote is on the disk."""
+    """The node lost its data, and removes the recovery marker once its vote is durable."""
     with HandDriven.follower() as node:
         loop, recovery = Loop(node), node.node.replica.recovery
         loop.run(node.now + 0.1)
@@ -91,7 +91,7 @@ def test_the_age_of_an_answer_counts_the_sleep() -> None:
 
 
 def test_the_core_soon_knows_what_is_applied() -> None:
-    """It hands out no more entries, and leaves no joint configuration, before it does."""
+    """Until it does, the core neither delivers more entries nor leaves a joint configuration."""
     with HandDriven.follower() as node:
         loop, replica = Loop(node), node.node.replica
         entry = Entry(4, 2, EntryKind.NORMAL, b"")
@@ -148,7 +148,7 @@ def test_a_leader_sends_its_heartbeats_in_time() -> None:
         loop = Loop(node)
         loop.run(node.now + 0.8)
         times = sorted(set(sent))
-        every_s = 2 * CONFIG.timers.heartbeat_ms / 1000  # there is nothing to tell
+        every_s = 2 * CONFIG.timers.heartbeat_ms / 1000  # the interval doubles while idle
         assert len(times) >= 3
         assert all(abs(b - a - every_s) <= TICK_S for a, b in pairwise(times))
         assert loop.woken <= 2 * len(times)

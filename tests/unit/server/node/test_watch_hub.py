@@ -1,4 +1,4 @@
-"""The fan-out to watchers: limits, resumption, and the error for a watcher that has lost its place."""
+"""Tests event delivery to watchers: limits, resumption, and the error for a watcher that has fallen behind."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ def test_one_whose_place_is_gone_is_told_that_it_fell_behind_and_costs_nothing_m
         hub.publish(events(index))
         assert quick.get(0) is not None
     assert (hub.fell_behind, hub.count) == (1, 1)
-    with pytest.raises(OutOfRange, match="fell behind"):
+    with pytest.raises(OutOfRange, match="fell too far behind"):
         slow.get(0)
     assert slow.index == 1
 
 
 def test_a_large_event_displaces_the_others_a_few_at_a_time() -> None:
-    """The thread that applies entries would otherwise free thousands of them at once."""
+    """Otherwise the apply thread would have to free thousands of events at once."""
     hub = filled(100)
     hub.publish(events(102, bounds.WATCH_HISTORY_BYTES_MAX))
     kept = [len(hub.history)]
@@ -83,7 +83,7 @@ def test_a_large_event_passes_and_many_large_ones_do_not() -> None:
     assert watch.get(0) is not None
     hub.publish(events(3, bounds.WATCH_HISTORY_BYTES_MAX // 2 + 1))
     hub.publish(events(4, bounds.WATCH_HISTORY_BYTES_MAX // 2 + 1))
-    with pytest.raises(OutOfRange, match="fell behind"):
+    with pytest.raises(OutOfRange, match="fell too far behind"):
         watch.get(0)
 
 
@@ -96,7 +96,7 @@ def test_a_watch_knows_how_far_it_is_whether_there_was_something_for_it_or_not()
     assert (watch.index, len(woken)) == (9, 1)
     hub.publish(events(12))
     hub.advance(12)
-    assert (watch.index, len(woken)) == (11, 2), "the twelfth was not read yet"
+    assert (watch.index, len(woken)) == (11, 2), "the event at index 12 has not been read yet"
     assert watch.get(0) is not None
     assert watch.index == 12
 
@@ -113,7 +113,7 @@ def test_what_is_published_after_a_watch_began_behind_it_is_not_given() -> None:
 @pytest.mark.parametrize(
     ("what", "from_index", "says"),
     [
-        ("older than what is kept", 2, "start again from a snapshot"),
+        ("older than the history", 2, "Restart from a snapshot"),
         ("in the future", 10_000_000, "is in the future"),
     ],
 )
@@ -136,7 +136,7 @@ def test_a_snapshot_in_place_of_the_state_ends_the_watches() -> None:
     hub = filled(5)
     watch = hub.watch(0, 6)
     hub.reset(100)
-    with pytest.raises(OutOfRange, match="start again"):
+    with pytest.raises(OutOfRange, match="restart it from a snapshot"):
         watch.get(0)
     with pytest.raises(OutOfRange):
         hub.watch(50, 100)
