@@ -1,4 +1,5 @@
-"""`python -m tests.integration.kubernetes.run_pod ACCOUNT ARGUMENT…`: the command `rocinante`, with a service account that lies elsewhere."""
+"""Runs the `rocinante` command with a custom service account directory: `python -m tests.integration.kubernetes.run_pod
+ACCOUNT ARGUMENT…`."""
 
 import sys
 from pathlib import Path

@@ -1,8 +1,8 @@
-"""Real pods and a stand-in of the Kubernetes API: the cluster follows the replicas, and nothing else.
+"""Tests with real pod processes and a fake Kubernetes API: cluster membership follows only the StatefulSet's replica
+count.
 
-The tests are one story, told in order. The cluster begins with one node, so that each step shows what a wrong one would
-break: a node that leaves too late, or counts too early, takes the majority with it.
-"""
+The tests share one cluster and must run in order. The cluster starts with one node, so that every membership error is
+visible: a node that leaves too late or becomes a voter too early causes a loss of quorum."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ NAME: Final = "app"
 
 
 class Pods:
-    """The pods of one StatefulSet, each with an address and a volume of its own."""
+    """The pod processes of one StatefulSet, each with its own address and volume."""
 
     def __init__(self, directory: Path, api: Api) -> None:
         self.api = api
@@ -75,13 +75,14 @@ class Pods:
             )
 
     def end(self, ordinal: int) -> int:
-        """As Kubernetes ends a pod."""
+        """Terminates a pod with SIGTERM, as Kubernetes does, and returns its exit status."""
         process = self.processes.pop(ordinal)
         process.send_signal(signal.SIGTERM)
         return process.wait(WAIT_S)
 
     def members(self) -> dict[str, str]:
-        """Name and kind, as the cluster has them; none while it has no leader."""
+        """Returns the role ("voter" or "learner") of each member by name, or an empty dict if the cluster has no
+        leader."""
         try:
             with Client([f"{self.address(0)}:{self.port}"], timeout_s=2) as client:
                 found = client.cluster.members().members
@@ -99,10 +100,10 @@ class Pods:
 
     def wait_members(self, *ordinals: int) -> None:
         expected = {f"{NAME}-{ordinal}": "voter" for ordinal in ordinals}
-        self.wait(lambda: self.members() == expected, f"the members {ordinals}")
+        self.wait(lambda: self.members() == expected, f"members {ordinals} to be the only voters")
 
     def put(self, key: str) -> None:
-        """A write that a majority has."""
+        """Writes a key, which succeeds only if the cluster has a quorum."""
         with Client([f"{self.address(0)}:{self.port}"], timeout_s=WAIT_S) as client:
             client.kv.put(key, "v")
 
@@ -115,7 +116,7 @@ def pods(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pods]:
         try:
             yield running
         finally:
-            api.replicas = 0  # all stop, and none has to leave
+            api.replicas = 0  # all pods stop, so none has to leave the cluster
             for ordinal in list(running.processes):
                 running.end(ordinal)
 
@@ -123,7 +124,7 @@ def pods(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pods]:
 def test_the_first_pod_begins_the_cluster_and_records_it(pods: Pods) -> None:
     pods.start(0)
     pods.wait_members(0)
-    pods.wait(lambda: "begun" in pods.api.record, "the record that the cluster has begun")
+    pods.wait(lambda: "begun" in pods.api.record, "the bootstrap marker in the ConfigMap")
 
 
 def test_further_pods_add_themselves_and_become_voters(pods: Pods) -> None:
@@ -131,27 +132,27 @@ def test_further_pods_add_themselves_and_become_voters(pods: Pods) -> None:
     pods.start(1)
     pods.start(2)
     pods.wait_members(0, 1, 2)
-    assert "was added to the cluster, as a learner" in pods.log(2)
+    assert "was added to the cluster as a learner" in pods.log(2)
 
 
 def test_a_pod_that_restarts_stays_a_member(pods: Pods) -> None:
     assert pods.end(2) == 0
     assert len(pods.members()) == 3
-    assert "scaled away" not in pods.log(2)
+    assert "scaled down" not in pods.log(2)
 
 
 def test_a_pod_that_lost_its_volume_joins_empty(pods: Pods) -> None:
     shutil.rmtree(pods.volume(2))
     pods.start(2)
-    pods.wait(lambda: "it votes from now on: caught up" in pods.log(2), "the empty node has caught up")
+    pods.wait(lambda: "can now vote: caught up" in pods.log(2), "the empty node has caught up")
 
 
 def test_pods_that_are_scaled_away_leave_before_they_end(pods: Pods) -> None:
-    """Two of three leave at once: if they had only stopped, the cluster could not write."""
+    """Two of three pods leave concurrently. If they only stopped, the cluster would lose its quorum."""
     pods.api.replicas = 1
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(pods.end, (1, 2))) == [0, 0]
-    assert "is scaled away: it leaves the cluster" in pods.log(1)
+    assert "is being scaled down and is leaving the cluster" in pods.log(1)
     pods.put("needs one")
     assert pods.members() == {f"{NAME}-0": "voter"}
 
@@ -161,11 +162,12 @@ def test_a_pod_that_comes_back_with_its_old_volume_is_a_member_again(pods: Pods)
     pods.start(1)
     pods.wait_members(0, 1)
     pods.put("needs both")
-    assert "starts anew" not in pods.log(1), "its own removal is in its log, and so is its return"
+    assert "has been added again; restarting it" not in pods.log(1), "its log contains both its removal and its re-addition"
 
 
 def test_the_leaders_pod_removes_one_that_was_killed_before_it_could_leave(pods: Pods) -> None:
-    """Its node still runs here, and only the report calls it silent: of two, one alone could agree on nothing."""
+    """The node keeps running and is only reported as unresponsive, because one of two nodes could not commit the
+    removal alone."""
     pods.api.replicas = 1
     config, _ = load_config(pods.config)
     controller = config.controllers[0]

@@ -68,7 +68,7 @@ def wait_live(sites: dict[str, Site]) -> None:
 
 
 def lose_and_recover(sites: dict[str, Site], clients: dict[str, Client], network: Network) -> None:
-    """Loses dc1 with its disk, moves its connections to the other sites, and brings it back."""
+    """Destroys dc1 and its disk, moves its connections to the other sites, and then restarts it."""
     dc1, dc2, dc3 = clients.values()
     wait_live(sites)
     flows = versions(range(3_000))

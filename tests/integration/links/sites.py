@@ -46,7 +46,7 @@ def versions(numbers: Iterable[int], version: int = 1) -> Versions:
 
 
 def records(flows: Versions, ahead_ms: int = 0) -> list[FlowRecord]:
-    """Builds the records of a writer whose clock is `ahead_ms` ahead."""
+    """Builds flow records as written by a client whose clock is `ahead_ms` ahead."""
     made = (flow(number, version) for number, version in flows.items())
     return [replace(record, updated_ms=record.updated_ms + ahead_ms) for record in made]
 
@@ -56,7 +56,7 @@ def tuples(numbers: Iterable[int]) -> list[FlowTuple]:
 
 
 def visible(client: Client) -> Versions:
-    """Returns what a lookup finds for each flow in the table, whatever its origin."""
+    """Returns the version that a lookup finds for each flow in the table, regardless of its origin."""
     listed = {entry.record.original for entry in client.flows.list()}
     found = [entry.record for entry in client.flows.get(listed) if entry] if listed else []
     return {int.from_bytes(record.original.source[1:]): record.packets_original for record in found}
@@ -84,7 +84,7 @@ def _difference(found: Versions, expected: Versions) -> str:
     kinds = {
         "missing": expected.keys() - found.keys(),
         "unexpected": found.keys() - expected.keys(),
-        "with another version": {number for number in found.keys() & expected if found[number] != expected[number]},
+        "with a different version": {number for number in found.keys() & expected if found[number] != expected[number]},
     }
     return ", ".join(f"{len(some)} {kind} ({min(some)} to {max(some)})" for kind, some in kinds.items() if some)
 
@@ -95,7 +95,7 @@ def wait_converged(sites: Datacenters, expected: Versions) -> None:
 
 
 def wait_link(sites: Datacenters, name: str, other: str, **expected: object) -> Link:
-    """Waits until `name` shows these fields for its link to `other`, and returns the link."""
+    """Waits until the link from datacenter `name` to `other` has the expected field values, and returns the link."""
     link: Link = {}
 
     def matches() -> bool:
@@ -123,7 +123,8 @@ def headline(cluster: Cluster) -> str:
 def assert_undisturbed(
     client: Client, since_index: int, *, live: Iterable[int], ended: Iterable[int], last: int
 ) -> None:
-    """Asserts that a watcher saw no live flow removed and no ended flow written before flow `last` arrived."""
+    """Asserts that a watch delivered no removal of a live flow and no write of an ended flow before flow `last`
+    arrived."""
     with client.flows.watch(from_index=since_index) as changes:
         events = read(changes, last)
     removed = [number for number in live if any(kind is not EventKind.PUT for kind, _ in events[id_of(number)])]
@@ -132,10 +133,10 @@ def assert_undisturbed(
 
 
 def preserve_disk(cluster: Cluster, disk: str) -> Callable[[], None]:
-    """Saves the running node's present state, and returns a function that puts it back once the node is dead.
+    """Saves the running node's current state, and returns a function that restores it after the node has been killed.
 
-    `disk` is "unchanged", "empty", "backup" (`snapshot save` and `restore`) or "volume" (a copy of the data directory).
-    """
+    `disk` is "unchanged", "empty", "backup" (`snapshot save` and `restore`) or "volume" (a copy of the data
+    directory)."""
     data, saved = cluster.nodes[1].data, cluster.directory / "saved"
     if disk == "backup":
         assert run(["snapshot", "save", str(saved), "-c", cluster.endpoint(1)]) == 0

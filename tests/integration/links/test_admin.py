@@ -1,4 +1,4 @@
-"""Taking over, or dropping, the flows of another datacenter."""
+"""Tests of the link actions that take over or delete the flows of another datacenter."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FLOWS = 300
 
 @pytest.fixture
 def node() -> Iterator[LocalNode]:
-    """dc1, with flows that came from dc2 and from a dc3 that the configuration does not name any more."""
+    """A node of dc1 with flows replicated from dc2 and from dc3, which is no longer configured."""
     records = [FlowRecord(FlowTuple.from_text("tcp", f"10.0.0.1:{n + 1}", "10.0.0.2:443")) for n in range(FLOWS)]
     with LocalNode() as node:
         node.links.shown = (LinkView("dc2", "dc2", LinkState.DOWN),)
@@ -70,7 +70,7 @@ def test_a_large_table_takes_several_steps_each_of_which_tells_how_much_is_left(
     monkeypatch.setattr(bounds, "FLOW_EXPIRE_ROWS_MAX", 100)
     steps = [asyncio.run(act(node, "dc1", "dc2", action))]
     is_whole_needed = node.state.imports["dc2"].place == LinkPlace()
-    assert is_whole_needed == (action is LinkAction.FORGET), "also where it ends here, and somebody resumes the link"
+    assert is_whole_needed == (action is LinkAction.FORGET), "must also hold if the action is aborted here and the link is resumed"
     while steps[-1].left:
         steps.append(asyncio.run(act(node, "dc1", "dc2", action)))
     assert [(step.flows, step.left) for step in steps] == [(100, 200), (100, 100), (100, 0)]

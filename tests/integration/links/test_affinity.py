@@ -1,4 +1,4 @@
-"""Load balancers with an affinity each, in two linked datacenters."""
+"""Tests of flow affinity for load balancers in two linked datacenters."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ def test_affinity_converges_across_datacenters(tmp_path: Path) -> None:
         for affinity in (first, second):
             wait_equal(lambda affinity=affinity: [affinity.get(each) for each in flows[:2]], [C, None], "both changes")
 
-        # A datacenter that restarts after an outage receives the flows that its load balancer assigned meanwhile.
+        # A datacenter that restarts after an outage receives the flows that its load balancer assigned during the
+        # outage.
         sites["dc1"].kill(1)
         with clients[0].flows.affinity(timeout_s=0.1) as late:
             assert late.get_or_assign(flow(99), choose=lambda: A) == A

@@ -1,4 +1,4 @@
-"""When a link is said to be down."""
+"""Tests of the consecutive failure count that determines when a link is reported as down."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ BROKE = End("Stream removed", broke=True)
 def test_one_connection_that_breaks_is_no_failure_in_a_row() -> None:
     tries = Tries()
     assert [tries.count(BROKE, heard_s) for heard_s in (60.0, 0.5, 60.0)] == [1, 1, 1]
-    assert [tries.count(End("it cannot be reached"), -1.0) for _ in range(3)] == [2, 3, 4]
-    assert tries.count(End("no room"), 60.0) == 1, "something came for a long time"
+    assert [tries.count(End("unreachable"), -1.0) for _ in range(3)] == [2, 3, 4]
+    assert tries.count(End("out of capacity"), 60.0) == 1, "a long period of received data resets the count"
 
 
 def test_connections_that_break_again_and_again_are_failures() -> None:

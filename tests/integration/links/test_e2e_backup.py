@@ -1,4 +1,4 @@
-"""A datacenter that begins again from an old backup gets from the others what it had since."""
+"""Tests that a datacenter restored from an old backup recovers its newer flows from the other datacenters."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ FLOWS = 500
 
 
 def counts(client: Client) -> dict[str, int]:
-    """The counters of dc1's flows. (Their deadlines may be later than they were: the time that they were away.)"""
+    """Returns the packet counters of dc1's flows. Deadlines are omitted, because recovery may extend them by the
+    duration of the outage."""
     return {key: record.packets_original for key, record in table_of(client, "dc1").items()}
 
 
 def test_a_datacenter_that_is_restored_has_its_newer_flows_again(tmp_path: Path) -> None:
-    """Also though its log is behind the place that the other side had: that begins anew, and loses nothing."""
+    """The restored log is behind the link position of dc2, so dc2 restarts replication without losing any flow."""
     with Datacenters(tmp_path, nodes=1) as datacenters:
         datacenters.start()
         datacenters.wait_links()
@@ -35,11 +36,11 @@ def test_a_datacenter_that_is_restored_has_its_newer_flows_again(tmp_path: Path)
         restore = ["snapshot", "restore", file, "--config", str(one.config), "--name", "node1", "--lineage", "second"]
         assert run([*restore, "--data-dir", str(one.nodes[1].data), "--force"]) == 0
         one.start(1)
-        one.wait_until(lambda: counts(home) == wanted, "dc1 has what it had")
+        one.wait_until(lambda: counts(home) == wanted, "dc1 has recovered its flows")
         datacenters.wait_links()
         home.flows.put(flow(4000), until=APPLIED)
         home.flows.delete([flow(1).original])
         home.flows.put(flow(4001), until=APPLIED)
-        one.wait_until(lambda: len(table_of(home, "dc2")) == 2, "and the flows of dc2")
+        one.wait_until(lambda: len(table_of(home, "dc2")) == 2, "dc1 has the flows of dc2")
         assert table_of(there, "dc1") == table_of(home, "dc1")
         assert len(table_of(there, "dc1")) == 2 * FLOWS + 1

@@ -1,4 +1,4 @@
-"""Flows while their datacenter sends its whole table, stops in the middle of it, or has none."""
+"""Tests of replicated flows during a full sync, after an interrupted sync, and when the source has lost its data."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from tests.support.datacenters import Datacenters, table_of
 from tests.support.link_data import flow
 
 FLOWS = 24_000
-"""Their table comes in several parts, …"""
+"""Enough flows that a full sync needs several messages."""
 BYTES_PER_SECOND = 700_000
-"""… and takes some seconds."""
+"""A rate limit at which a full sync takes several seconds."""
 WHILE_S = 3.0
-"""For what does not happen."""
+"""How long a test waits to verify that something does not happen."""
 
 
 @pytest.fixture(scope="module")
 def datacenters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Datacenters]:
-    """dc1 has flows, and dc2 has them too."""
+    """Two linked datacenters, where dc2 has replicated the flows of dc1."""
     slow = {"dc2": {"links": {"bytesPerSecond": BYTES_PER_SECOND}}}
     with Datacenters(tmp_path_factory.mktemp("table"), nodes=1, own=slow) as datacenters:
         datacenters.start()
@@ -35,7 +35,7 @@ def datacenters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Datacenter
 
 
 class Finder(Beside):
-    """Looks flows up in dc2, all the time, each of which must be there."""
+    """Continuously looks up flows in dc2 and asserts on exit that all lookups succeeded."""
 
     def __init__(self, client: Client) -> None:
         super().__init__()
@@ -53,11 +53,11 @@ class Finder(Beside):
     def __exit__(self, *_: object) -> None:
         super().__exit__()
         assert self.asked
-        assert self.missed == 0, f"{self.missed} of {self.asked} look-ups of live flows found nothing"
+        assert self.missed == 0, f"{self.missed} of {self.asked} lookups of live flows found nothing"
 
 
 def wait_syncing(datacenters: Datacenters) -> None:
-    datacenters["dc2"].wait_until(lambda: datacenters.links("dc2")["dc1"]["state"] == "syncing", "the table is coming")
+    datacenters["dc2"].wait_until(lambda: datacenters.links("dc2")["dc1"]["state"] == "syncing", "the full sync has started")
 
 
 def test_live_flows_are_found_while_the_whole_table_comes_and_when_that_breaks_off(datacenters: Datacenters) -> None:
@@ -70,18 +70,19 @@ def test_live_flows_are_found_while_the_whole_table_comes_and_when_that_breaks_o
         datacenters.cut("dc1", "dc2")
         home.flows.delete([flow(2).original])
         home.flows.put(flow(FLOWS))
-        datacenters["dc2"].wait_until(lambda: datacenters.links("dc2")["dc1"]["state"] == "down", "it breaks off")
+        datacenters["dc2"].wait_until(lambda: datacenters.links("dc2")["dc1"]["state"] == "down", "the sync is interrupted")
         assert there.flows.count().flows in (FLOWS, FLOWS - 1)
         datacenters.mend()
         datacenters.wait_links()
         home.flows.put(flow(3, 7), until=APPLIED)
-    # Flows that are not in the table are deleted after it, a few at a time.
-    datacenters["dc2"].wait_until(lambda: there.flows.count().flows == FLOWS - 1, "the deleted flows go")
+    # Flows that the full sync did not include are deleted afterward, in small batches.
+    datacenters["dc2"].wait_until(lambda: there.flows.count().flows == FLOWS - 1, "the deleted flows are removed from dc2")
     assert table_of(there, "dc1") == table_of(home, "dc1")
 
 
 def test_who_was_away_for_longer_than_anybody_remembers_gets_what_changed_once(datacenters: Datacenters) -> None:
-    """The source has restarted meanwhile, and its history begins anew."""
+    """The source restarts during the partition and loses its in-memory history. It still sends only the changed flows,
+    once each."""
     home, there = datacenters.clients("dc1"), datacenters.clients("dc2")
     before = datacenters.links("dc2")["dc1"]
     datacenters.cut("dc1", "dc2")
@@ -89,7 +90,7 @@ def test_who_was_away_for_longer_than_anybody_remembers_gets_what_changed_once(d
     home.flows.delete([flow(13).original, flow(11).original])
     for packets in range(100):
         home.flows.put(flow(10, packets))
-    datacenters["dc1"].wait_until(lambda: home.flows.get(flow(12)) is None, "a flow ends earlier than it would have")
+    datacenters["dc1"].wait_until(lambda: home.flows.get(flow(12)) is None, "the flow with the shortened TTL expires")
     assert rest(datacenters["dc1"], 1, "POST", "/v1/admin/snapshot", {}).status == 200
     datacenters["dc1"].kill(1)
     datacenters["dc1"].start(1)
@@ -97,8 +98,8 @@ def test_who_was_away_for_longer_than_anybody_remembers_gets_what_changed_once(d
         datacenters.mend()
         datacenters.wait_links()
         home.flows.put(flow(4, 9), until=APPLIED)
-    assert "receiving the changes of dc1 since" in datacenters["dc2"].nodes[1].log.read_text()
-    datacenters["dc2"].wait_until(lambda: there.flows.get(flow(12)) is None, "it ends there, too")
+    assert "starting incremental sync of dc1 after index" in datacenters["dc2"].nodes[1].log.read_text()
+    datacenters["dc2"].wait_until(lambda: there.flows.get(flow(12)) is None, "the flow also expires in dc2")
     assert table_of(there, "dc1") == table_of(home, "dc1")
     after = datacenters.links("dc2")["dc1"]
     assert after["fullSyncsTotal"] == before["fullSyncsTotal"]
@@ -117,15 +118,15 @@ def test_a_slow_and_a_full_importer_delay_nobody_at_the_source(datacenters: Data
     assert rest(there, 1, "POST", "/v1/links/dc1/resync", {}).status == 200
     wait_syncing(datacenters)
     home.flows.put(flow(5, 1))
-    assert datacenters.links("dc2")["dc1"]["state"] == "syncing", "a write does not wait until dc2 has the table"
+    assert datacenters.links("dc2")["dc1"]["state"] == "syncing", "a write must not wait for the full sync of dc2"
     datacenters.wait_links()
     set_flows_max(datacenters, FLOWS // 2)
-    there.wait_until(lambda: "flows.max" in str(there.status(1)["alarms"]), "dc2 knows its new bound")
+    there.wait_until(lambda: "flows.max" in str(there.status(1)["alarms"]), "dc2 has applied its new limit")
     home.flows.put(flow(FLOWS + 7))
-    there.wait_until(lambda: "no room" in datacenters.links("dc2")["dc1"]["problem"], "dc2 takes nothing more")
+    there.wait_until(lambda: "out of capacity" in datacenters.links("dc2")["dc1"]["problem"], "dc2 skips new flows")
     for packets in range(100):
         home.flows.put(flow(5, packets))
-    assert "no room" in datacenters.links("dc2")["dc1"]["problem"]
+    assert "out of capacity" in datacenters.links("dc2")["dc1"]["problem"]
     set_flows_max(datacenters, 10 * FLOWS)
     datacenters.wait_links()
     home.flows.delete([flow(FLOWS + 7)])
@@ -133,8 +134,8 @@ def test_a_slow_and_a_full_importer_delay_nobody_at_the_source(datacenters: Data
 
 
 def test_a_source_that_begins_empty_deletes_nothing(datacenters: Datacenters) -> None:
-    """It cannot ask the other side what it had, and takes writes: nothing that it lost is taken for deleted. Once it
-    can ask it has everything again."""
+    """The source accepts writes while it cannot fetch its lost flows from dc2, which must not treat them as deleted.
+    The source recovers them when the partition heals."""
     home, there = datacenters["dc1"], datacenters.clients("dc2")
     count = there.flows.count().flows
     home.kill(1)

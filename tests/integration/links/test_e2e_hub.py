@@ -1,4 +1,4 @@
-"""Three datacenters around a hub, whose clocks are an hour apart."""
+"""Tests of three datacenters in a hub topology whose clocks differ by an hour."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ SHORT_S = 3
 
 
 def flow(number: int, packets: int = 1) -> FlowRecord:
-    """UDP without a deadline lives for 30 s, of its datacenter's time."""
+    """Builds a UDP flow without a deadline, which expires after 30 s on the clock of its datacenter."""
     original = FlowTuple(0, 17, b"\x0a" + number.to_bytes(3), 40_000, bytes((192, 0, 2, 1)), 53)
     return FlowRecord(original, packets_original=packets)
 
 
 SHORT = FlowRecord(FlowTuple(0, 47, b"\x0a\0\0\x01", 0, bytes((192, 0, 2, 1)), 0))
-"""GRE, for SHORT_S."""
+"""A GRE flow, which expires after `SHORT_TTL_S`."""
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def datacenters(tmp_path: Path) -> Iterator[Datacenters]:
 
 
 def changes_of(client: Client, from_index: int, origin: str) -> list[tuple[EventKind, str, int]]:
-    """The events of an origin's flows behind an index, up to the one of its flow FLOWS."""
+    """Returns the events of an origin's flows after `from_index`, up to the event of flow number `FLOW_COUNT`."""
     seen = []
     with client.flows.watch(from_index=from_index) as changes:
         for change in changes:
@@ -72,17 +72,17 @@ def test_each_record_comes_once_round_a_hub_and_lives_as_long_as_at_home(datacen
     for name, client in clients.items():
         for origin in NAMES:
             seen = changes_of(client, before[name], origin)
-            # A datacenter that is a moment behind is told the last change of a flow alone.
-            assert len(seen) == len(set(seen)), f"flows of {origin} in {name}: nothing comes twice"
+            # A datacenter that lags briefly receives only the last change of a flow.
+            assert len(seen) == len(set(seen)), f"duplicate events for the flows of {origin} in {name}"
             assert set(seen) <= set(written)
             assert {change for change in written if change[2] != 1 or change[1] == flow(FLOWS).key.hex()} <= set(seen)
     last = clients[AHEAD].flows.put(flow(FLOWS, 2), until=f"applied:{BEHIND}")
-    assert last is not None, "who waits for another datacenter behind the hub"
+    assert last is not None, "a write can wait for a datacenter behind the hub"
     assert clients[BEHIND].flows.get(flow(FLOWS)) is not None
     for name, client in clients.items():
         datacenters[name].wait_until(
             lambda client=client: [len(table_of(client, origin)) for origin in NAMES] == [FLOWS + 1] * 3,  # type: ignore[misc]
-            "those alone end whose time is up",
+            "only the short-lived flows have expired",
             timeout_s=20,
         )
 

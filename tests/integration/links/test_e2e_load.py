@@ -1,4 +1,5 @@
-"""Leaders of both sides of a link die and fall silent while flows are written: nothing is lost, nothing comes twice."""
+"""Tests that no flow update is lost or duplicated when the leaders on both sides of a link crash or stall under
+load."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ BATCH: Final = 50
 
 
 class Load(Beside):
-    """Writes the same flows again and again, each time with a higher counter, as applications do."""
+    """Repeatedly writes the same flows with an increasing packet counter, as applications do."""
 
     def __init__(self, client: Client) -> None:
         super().__init__()
@@ -31,7 +32,8 @@ class Load(Beside):
 
 
 class Checker(Beside):
-    """Reads every change in the other datacenter: each must be newer than the one before of its flow."""
+    """Watches all changes in the remote datacenter and records any that is not newer than the previous change of its
+    flow."""
 
     def __init__(self, client: Client) -> None:
         super().__init__()
@@ -47,7 +49,7 @@ class Checker(Beside):
             for entry in change.flows:
                 packets = entry.record.packets_original
                 if packets <= self._last.get(entry.id, 0):
-                    self.backwards.append(f"{entry.id}: {packets} behind {self._last[entry.id]}")
+                    self.backwards.append(f"{entry.id}: {packets} after {self._last[entry.id]}")
                 self._last[entry.id] = packets
                 if entry.id == flow(FLOWS).key.hex():
                     self.ended = True
@@ -58,7 +60,7 @@ class Checker(Beside):
         super().__exit__()
 
     def wait(self, timeout_s: float = 60) -> None:
-        """Until the last flow was read."""
+        """Waits until the last flow has been read."""
         self._thread.join(timeout_s)
         assert self.ended
 
@@ -77,7 +79,7 @@ def test_leaders_of_both_sides_die_and_fall_silent_under_load(tmp_path: Path) ->
                     silent = cluster.wait_leader(other_than=dead)
                     cluster.start(dead)
                     before = load.turns
-                    cluster.wait_until(lambda before=before: load.turns > before + 10, "it goes on")  # type: ignore[misc]
+                    cluster.wait_until(lambda before=before: load.turns > before + 10, "the writer makes progress")  # type: ignore[misc]
                     cluster.pause(silent)
                     cluster.wait_leader(other_than=silent)
                     cluster.resume(silent)

@@ -1,4 +1,4 @@
-"""Flows while the link between two datacenters is cut or silent, and once it is mended."""
+"""Tests of flow replication while the link between two datacenters is partitioned or stalled, and after it heals."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ LIFE_S = 3.0
 
 
 def mend(datacenters: Datacenters) -> None:
-    """Mends the link, and waits until the flows of dc1 go to dc2 and dc1 knows it."""
+    """Heals the partition and waits until dc1 reports that replication to dc2 is live."""
     datacenters.mend()
     datacenters.wait_links()
-    datacenters["dc1"].wait_until(lambda: datacenters.links("dc1")["dc2"]["outState"] == "live", "dc2 reads from dc1")
+    datacenters["dc1"].wait_until(lambda: datacenters.links("dc1")["dc2"]["outState"] == "live", "dc2 replicates from dc1")
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +53,8 @@ def there(datacenters: Datacenters) -> Client:
 def test_what_changed_while_the_link_was_cut_is_there_once_it_is_mended(
     datacenters: Datacenters, home: Client, there: Client
 ) -> None:
-    """Deleted flows stay deleted, new ones come, one that was written often travels once, and no other flow changes."""
+    """Deleted flows stay deleted, new flows arrive, a frequently updated flow is sent once, and no other flow
+    changes."""
     home.flows.put([flow(number) for number in range(100)], until=APPLIED)
     before = there.cluster.status().applied
     datacenters.cut("dc1", "dc2")
@@ -72,7 +73,7 @@ def test_what_changed_while_the_link_was_cut_is_there_once_it_is_mended(
 
 
 def test_the_last_write_of_a_flow_counts_in_both_datacenters(home: Client, there: Client) -> None:
-    """Also if the program sets no times."""
+    """The application sets no timestamps."""
     name = "tcp 192.0.2.1:41234 > 198.51.100.7:443"
     for number, client in enumerate((home, there, home, there), start=1):
         until = APPLIED if client is home else "applied:dc1"
@@ -84,7 +85,7 @@ def test_the_last_write_of_a_flow_counts_in_both_datacenters(home: Client, there
 def test_large_batches_that_were_written_while_the_link_was_cut_arrive(
     datacenters: Datacenters, home: Client, there: Client
 ) -> None:
-    """They are packed, as the writer sends them; of flows that are in several the last record counts."""
+    """The batches are packed, as the flow writer sends them. If a flow is in several batches, its last record wins."""
     pattern = fresh(FlowPlan(batch=3_000)).pattern()
     datacenters.cut("dc1", "dc2")
     for turn in range(3):
@@ -102,9 +103,9 @@ def test_who_waits_for_the_other_side_of_a_cut_link_is_told_at_once(
     datacenters: Datacenters, home: Client, there: Client
 ) -> None:
     datacenters.cut("dc1", "dc2")
-    datacenters["dc1"].wait_until(lambda: datacenters.links("dc1")["dc2"]["outState"] != "live", "dc1 sees it")
+    datacenters["dc1"].wait_until(lambda: datacenters.links("dc1")["dc2"]["outState"] != "live", "dc1 detects the partition")
     with pytest.raises(NotApplied, match=r"^committed at log index .*dc2.*the link to dc2 is down"):
-        home.flows.put(flow(200), until=APPLIED, timeout_s=3600)  # a client that waited would do so for an hour
+        home.flows.put(flow(200), until=APPLIED, timeout_s=3600)  # a client that waited would block for an hour
     assert home.flows.get(flow(200)) is not None
     assert there.flows.get(flow(200)) is None
     mend(datacenters)
@@ -113,7 +114,8 @@ def test_who_waits_for_the_other_side_of_a_cut_link_is_told_at_once(
 
 
 def test_a_link_that_is_behind_ends_no_flow_that_lives(datacenters: Datacenters, home: Client, there: Client) -> None:
-    """The other side has an old deadline of a flow that goes on; and when it ends at home, it ends there."""
+    """The replica has an outdated deadline for a flow that is still active. The flow expires there when it expires at
+    its origin."""
     home.flows.put(flow(300, 1, LIFE_S), until=APPLIED)
     datacenters.silence("dc1", "dc2")
     packets, until_s = 1, time.monotonic() + 2 * LIFE_S
@@ -129,14 +131,14 @@ def test_a_link_that_is_behind_ends_no_flow_that_lives(datacenters: Datacenters,
     found = there.flows.get(flow(300))
     assert found is not None
     assert found.record.packets_original == packets + 1
-    datacenters["dc2"].wait_until(lambda: there.flows.get(flow(300)) is None, "the flow ends there, too")
+    datacenters["dc2"].wait_until(lambda: there.flows.get(flow(300)) is None, "the flow also expires in dc2")
     assert home.flows.get(flow(300)) is None
 
 
 def test_a_flow_that_moved_and_went_does_not_come_back_from_where_it_was(
     datacenters: Datacenters, home: Client, there: Client
 ) -> None:
-    """Neither when it was deleted there, nor when its time was up."""
+    """Covers both deletion and expiry in the datacenter that the flow moved to."""
     home.flows.put([flow(500), flow(501)], until=APPLIED)
     there.flows.put([flow(500, 2), flow(501, 2, LIFE_S)], until="applied:dc1")
     there.flows.delete([flow(500).original])

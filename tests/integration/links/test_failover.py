@@ -1,4 +1,4 @@
-"""The loss and return of a datacenter, and overloaded links, as clients and operators observe them."""
+"""Tests of the loss and return of a datacenter and of overloaded links, as observed by clients and operators."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_full_link_applies_updates_and_deletions_and_recovers(tmp_path: Path) ->
 
         dc1.flows.put(records(versions(range(1_000, 1_200))))
         wait_link(sites, "dc2", "dc1", state="down")
-        assert "no room" in sites.links("dc2")["dc1"]["problem"]
+        assert "out of capacity" in sites.links("dc2")["dc1"]["problem"]
         dc1.flows.put(records(versions(range(10), 2) | versions([1_200])))
         dc1.flows.delete(tuples(range(10, 15)))
         wait_equal(lambda: visible(dc2), versions(range(10), 2) | versions(range(15, 920)), "flows in dc2")
@@ -151,7 +151,7 @@ def test_returning_site_with_clock_ahead_keeps_changes_of_survivor(tmp_path: Pat
 
 @pytest.mark.parametrize(("disk", "first"), [("empty", "dc3"), ("empty", "both"), ("backup", "dc3"), ("volume", "dc3")])
 def test_returning_site_recovers_from_most_advanced_copy(tmp_path: Path, disk: str, first: str) -> None:
-    """dc3's copy of dc1 is older than dc2's. `first` is the site that dc1 reaches first."""
+    """dc3's replica of dc1 is older than dc2's. `first` is the site that dc1 reaches first."""
     with linked(tmp_path, THREE) as sites:
         dc1, dc2 = sites.clients("dc1"), sites.clients("dc2")
         dc1.flows.put(records(versions(range(80))), until="applied:dc3")
@@ -270,14 +270,14 @@ def test_lag_includes_time_on_saturated_line(tmp_path: Path) -> None:
             missing = written_s[marker.record.packets_original :]
             return time.monotonic() - missing[0] if missing else 0.0
 
-        sites["dc2"].wait_until(lambda: missing_for_s() > 5, "dc2's copy is 5 s old")
+        sites["dc2"].wait_until(lambda: missing_for_s() > 5, "dc2's replica lags by 5 s")
         link = sites.links("dc2")["dc1"]
         assert link["state"] != "down", link
         assert 3_000 <= link["lagMs"] <= 1_000 * (time.monotonic() - written_s[0] + 2), link
 
 
 def test_live_update_takes_at_most_35_bytes_in_batches_of_100(tmp_path: Path) -> None:
-    """The count includes gRPC and HTTP/2 framing and the reader's acknowledgements."""
+    """The byte count includes gRPC and HTTP/2 framing and the subscriber's acknowledgments."""
     with linked(tmp_path) as sites:
         dc1, dc2, rng = sites.clients("dc1"), sites.clients("dc2"), random.Random(1)
         dc1.flows.put(updates(100, rng), until="applied:dc2")

@@ -1,4 +1,4 @@
-"""Keys between real clusters, which all tests of this file share."""
+"""Tests of key replication between two real clusters, which all tests in this file share."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_a_large_deletion_arrives_though_its_node_is_killed_in_the_middle(pair: 
 
 
 def test_a_datacenter_that_lost_its_disk_gets_its_keys_and_flows_back(pair: Datacenters) -> None:
-    """The other one keeps them: what is missing was not deleted."""
+    """The other datacenter keeps them, because data that was lost must not be treated as deleted."""
     one, two = pair.clients("dc1"), pair.clients("dc2")
     one.kv.put("shared/kept", "1")
     one.flows.put([flow(number) for number in range(3000)])

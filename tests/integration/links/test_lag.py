@@ -1,4 +1,4 @@
-"""A lag that can be trusted: it grows while nothing is heard, and not while nothing happens."""
+"""Tests of the reported replication lag, which grows while the source is unresponsive but not while it is idle."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from rocinante.tables.links import Imported, LinkPlace
     ],
 )
 def test_silence_is_lag_and_idleness_is_none(waits_since_ms: int, silent_s: float, lag_ms: int) -> None:
-    """The source has said that it is 10 s after its beginning, and since when a write of it waits."""
+    """The source has reported a current time of 10 s and the time of its oldest pending write."""
     figures = PullFigures()
     figures.source_ms, figures.waits_since_ms, figures.heard = 10_000, waits_since_ms, 100.0
     assert figures.lag_ms(100.0 + silent_s) == pytest.approx(lag_ms, abs=1)
@@ -36,11 +36,11 @@ def test_a_live_link_is_down_after_some_silence_until_the_next_message() -> None
     assert figures.state is LinkState.LIVE
     figures.heard -= LIVE_S + 1
     figures.look()
-    assert (figures.state, figures.problem) == (LinkState.DOWN, "it has been silent for 5 s")
+    assert (figures.state, figures.problem) == (LinkState.DOWN, "no data received for 5 s")
 
 
 def test_a_new_leader_counts_from_what_came_last_and_not_where_nothing_ever_came() -> None:
-    """A link may be paused before anything comes."""
+    """A link can be paused before it has received any data, in which case its lag is zero."""
     assert unheard_ms(Imported(here_ms=7_000), 10_000) == 3_000
     assert unheard_ms(Imported(paused=True), 10_000) == unheard_ms(None, 10_000) == 0
 
@@ -53,5 +53,5 @@ def test_while_a_table_comes_a_new_leader_knows_how_old_the_rest_is() -> None:
 
 @pytest.mark.parametrize(("since_ms", "as_of"), [(0, 90_000), (30_000, 29_500), (90_400, 89_900), (91_000, 90_000)])
 def test_flows_end_by_the_time_of_what_has_come_and_not_by_that_of_what_waits(since_ms: int, as_of: int) -> None:
-    """A link that is a minute behind has not brought yet what renewed a flow of half a minute."""
+    """A link that lags by a minute has not yet delivered the update that renewed a flow with a TTL of 30 s."""
     assert as_of_ms(PullResponse(now_ms=90_000, since_ms=since_ms)) == as_of

@@ -1,4 +1,5 @@
-"""A node pulls from other datacenters while it leads, and each time that it leads again."""
+"""Tests that a node replicates from other datacenters while it is the leader, and again each time it regains
+leadership."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ async def unanswered(_endpoint: str, **_options: object) -> Any:
 
 
 async def pulls(node: LocalNode) -> list[bool]:
-    """Whether there is a puller after each change of leadership."""
+    """Toggles leadership and returns whether a puller is running after each change."""
     links = Links(node, replace(CONFIG, datacenters=(SOURCE,)), Dialer(dial=unanswered), dict)
     links.start(asyncio.get_running_loop())
     found = []

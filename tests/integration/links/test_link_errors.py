@@ -1,4 +1,5 @@
-"""Datacenters that cannot be linked: each is shown with what to do, and the rest of the cluster goes on."""
+"""Tests that an incompatible datacenter is reported with an actionable error while the cluster keeps serving
+requests."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from tests.support.cluster import ADDRESS, Cluster
 
 @pytest.fixture
 def stranger() -> Iterator[int]:
-    """The port of a gRPC server that knows no links, as a node of an older version."""
+    """The port of a gRPC server without the link service, like a node of an older version."""
     server = grpc.server(ThreadPoolExecutor(1))
     port = server.add_insecure_port(f"{ADDRESS}:0")
     server.start()
@@ -39,8 +40,8 @@ def test_who_cannot_be_linked_is_shown_with_what_to_do(tmp_path: Path, stranger:
                 seen.update({view.datacenter: view for view in client.links()})
                 return all(view.state is LinkState.REFUSED for view in seen.values())
 
-            cluster.wait_until(all_are_refused, "no datacenter can be linked")
-            assert seen["dc2"].problem == "its software knows no links: upgrade it"
-            assert seen["dc3"].problem.startswith("name: 'test' is another cluster than 'other'")
-            assert seen["dc4"].problem.startswith("datacenter: 'dc1' is this datacenter's name too")
+            cluster.wait_until(all_are_refused, "all links are rejected")
+            assert seen["dc2"].problem == "the remote node runs a version that does not support links: upgrade it"
+            assert seen["dc3"].problem.startswith("name: 'test' does not match the cluster name 'other'")
+            assert seen["dc4"].problem.startswith("datacenter: both datacenters are named 'dc1'")
             client.kv.put("k", b"v")

@@ -1,4 +1,4 @@
-"""A whole table is fetched once, as a datacenter does that has lost its own flows."""
+"""Tests of the one-shot full sync with which a datacenter recovers its own lost flows."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ from tests.support.local_node import LocalNode
 
 CONFIG = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
 COMMANDS = 3
-"""The number of commands in which the table below comes."""
+"""The number of import commands that a full sync from `serve_full_sync` produces."""
 
 
 class Unlucky(LocalNode):
-    """One of the commands that are proposed has the outcome `instead`; it changes nothing."""
+    """A node on which proposal number `number` has no effect and returns or raises `instead`."""
 
     def __init__(self, number: int, instead: Outcome | RocinanteError) -> None:
         super().__init__()
@@ -60,7 +60,7 @@ class Unlucky(LocalNode):
 
 
 class Noting(LocalNode):
-    """Knows the source's time in each command that takes something over."""
+    """A node that records the source timestamp of each import command."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -85,7 +85,8 @@ async def table(_requests: AsyncIterator[bytes], _context: Any) -> AsyncIterator
 
 
 async def fetch(node: LocalNode, table: Any = table) -> tuple[bool, PullFigures]:
-    """Pulls from a datacenter that has one flow of ours."""
+    """Runs a one-shot sync from a fake datacenter that holds one local flow. Returns the result and the link
+    metrics."""
     server = grpc.aio.server()
     _, service, method = PULL.split("/")
     handler = grpc.stream_stream_rpc_method_handler(table)
@@ -113,7 +114,7 @@ def test_a_table_that_was_applied_is_here() -> None:
 @pytest.mark.parametrize("number", range(1, COMMANDS + 1))
 @pytest.mark.parametrize("instead", [Unavailable("another leader"), Outcome(1, 1, 0)], ids=["lost", "overtaken"])
 def test_a_table_of_which_a_command_was_not_applied_is_not_here(number: int, instead: Outcome | RocinanteError) -> None:
-    """Or the datacenter would tell the others that what is missing has ended."""
+    """Otherwise the datacenter would report the missing flows to the others as ended."""
     with Unlucky(number, instead) as node:
         is_here, figures = asyncio.run(fetch(node))
         assert not is_here
@@ -121,7 +122,7 @@ def test_a_table_of_which_a_command_was_not_applied_is_not_here(number: int, ins
 
 
 def test_a_first_table_has_the_time_of_its_source_also_where_the_link_was_paused_before() -> None:
-    """Without its time the first flows would expire by the clock here, before the whole table has come."""
+    """Without the source's time, the first flows would expire by the local clock before the full sync completes."""
     with Noting() as node:
         for action in (LinkSet.PAUSE, LinkSet.RESUME):
             node.propose(Kind.LINK_SET, encode_link_set("dc1@dc2", action)).result(30)
@@ -130,7 +131,8 @@ def test_a_first_table_has_the_time_of_its_source_also_where_the_link_was_paused
 
 
 def test_after_an_hour_without_the_link_stick_entries_live_on_and_the_time_of_flows_stands_still() -> None:
-    """By the clock of the last import the new entries would have ended half an hour ago."""
+    """After an outage of an hour, the flow expiry clock stays paused during the sync. Stick table entries use the
+    current time: by the time of the last import, they would have expired half an hour ago."""
     sticks = StickTable("web", KeyType.IPV4, 4, 1_800_000, ())
     batch = encode_entries([StickEntry(b"\0\0\0\1", b"", 1_700_000)])
     change = StickChange(sticks, table_bytes(sticks), "", batch, 1_790_000_000_000_000)

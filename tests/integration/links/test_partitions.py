@@ -1,7 +1,6 @@
-"""A link comes back by itself, however often it is cut, over a slow line, and from a slow source.
+"""Tests that a link recovers automatically from repeated partitions, also with a slow network or a slow source.
 
-`make faults` has a hundred cuts, with three nodes each, and judges the time.
-"""
+`make faults` runs 100 partitions with three nodes per datacenter and checks the recovery time."""
 
 from __future__ import annotations
 
@@ -15,8 +14,8 @@ from tests.support.datacenters import Datacenters
 
 IS_LONG = os.environ.get("ROCINANTE_LIVES") == "all"
 CUTS, SEED, NODES = (100, "1", 3) if IS_LONG else (3, "1152", 1)
-"""With the short one's seed one cut is silent, one is longer, and once each the line is slow, the line is long, and the
-source is slow."""
+"""The seed of the short run covers one partition that silently drops traffic, one longer partition, and one case each
+of low bandwidth, high latency and a slow source."""
 LIMIT_S = 10.0 if IS_LONG else 60.0
 
 

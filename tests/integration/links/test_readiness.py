@@ -1,4 +1,4 @@
-"""Which datacenters one that comes up waits for before it is ready with links."""
+"""Tests of the remote datacenters that a starting cluster waits for before it reports its links as ready."""
 
 from __future__ import annotations
 
@@ -53,4 +53,4 @@ def test_what_has_come_counts_until_the_cluster_stood_still_for_long() -> None:
     arrivals.look(123, HOLD_S, led=False, views=[dead], told=())
     assert arrivals.names == set()
     arrivals.look(124, HOLD_S, led=True, views=[dead], told=())
-    assert arrivals.names == set(), "it comes back"
+    assert arrivals.names == set(), "the cluster has recovered and must sync again"

@@ -1,4 +1,5 @@
-"""Datacenters are linked and unlinked while the nodes run (SIGHUP). One that is dead keeps no node out of service."""
+"""Tests of adding and removing datacenters at run time (SIGHUP). A datacenter that is down must not make a node
+unready."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from tests.support.link_data import flow
 
 
 def readiness(cluster: Cluster, number: int) -> tuple[int, str]:
-    """The status of `/readyz?links`, and its line about the link."""
+    """Returns the HTTP status of `/readyz?links` and the response line about the link."""
     try:
         answer = rest(cluster, number, "GET", "/readyz?links")
     except OSError:
@@ -30,11 +31,11 @@ def reload(cluster: Cluster, **options: object) -> None:
         offset = log_size(cluster, number)
         os.kill(cluster.pid(number), signal.SIGHUP)
         wait_log(cluster, number, "configuration reloaded: datacenters", offset)
-        assert "need a restart" not in log_since(cluster, number, offset)
+        assert "require a restart" not in log_since(cluster, number, offset)
 
 
 def named(cluster: Cluster, name: str) -> dict[str, object]:
-    """A datacenter whose controller has a host name."""
+    """Returns the configuration of a datacenter whose node is addressed by host name."""
     return {"name": name, "controllers": [{"address": "localhost", "port": cluster.nodes[1].grpc}]}
 
 
@@ -49,22 +50,22 @@ def test_a_datacenter_is_linked_and_unlinked_without_a_restart(tmp_path: Path) -
         home.wait_leader()
         client.flows.put([flow(number) for number in range(100)])
         reload(home, datacenters=[named(there, "dc2")])
-        home.wait_until(lambda: "down for" in readiness(home, 1)[1], "dc2 is seen to be down")
-        assert readiness(home, 1)[0] == 200, "it did without dc2 until now"
+        home.wait_until(lambda: "down for" in readiness(home, 1)[1], "dc2 is reported as down")
+        assert readiness(home, 1)[0] == 200, "the node was ready before dc2 was added"
         home.kill(2)
         home.start(2)
-        home.wait_until(lambda: readiness(home, 2)[0] == 200, "a node that restarts takes the word of the others")
+        home.wait_until(lambda: readiness(home, 2)[0] == 200, "the restarted node adopts the readiness of its peers")
         assert readiness(home, 2)[1].startswith("[!]link from dc2 alarm: down for")
         there.options["datacenters"] = [named(home, "dc1")]
         there.write_config(there.config)
         there.start()
         other.flows.put([flow(number) for number in range(200, 250)])
         home.wait_until(lambda: len(table_of(client, "dc2")) == 50, "dc1 has the flows of dc2")
-        there.wait_until(lambda: len(table_of(other, "dc1")) == 100, "and dc2 has the flows of dc1")
+        there.wait_until(lambda: len(table_of(other, "dc1")) == 100, "dc2 has the flows of dc1")
         assert client.links()[0].endpoint.startswith("localhost:")
         reload(home, datacenters=[])
         assert client.links() == ()
         other.flows.put([flow(300)])
-        there.wait_until(lambda: other.links()[0].out_state == "down", "nobody reads from dc2 any more")
-        assert len(table_of(client, "dc2")) == 50, "what is here stays"
+        there.wait_until(lambda: other.links()[0].out_state == "down", "dc2 has no subscriber any more")
+        assert len(table_of(client, "dc2")) == 50, "replicated flows are kept"
         assert client.control_link("dc2", "forget").flows == 50

@@ -1,4 +1,4 @@
-"""Whether another datacenter has a write, asked by a cluster that is only just there."""
+"""Tests of waiting for a write to reach another datacenter when the local cluster has just been bootstrapped."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ INCARNATION = 7
 
 
 async def reached(raw: bytes, _context: Any) -> bytes:
-    """Has whatever has a place that it can know."""
+    """Handles the `Reached` RPC by confirming whichever position is requested."""
     asked = pb.ReachedRequest.FromString(raw)
     return pb.ReachedResponse(index=asked.place.index, incarnation=asked.place.incarnation).SerializeToString()
 
 
 async def ask(node: LocalNode, *, begins: bool, timeout_s: float) -> int:
-    """The index that the other datacenter says for 5, where the first answer comes before this cluster has places."""
+    """Waits for index 5 to reach the remote datacenter and returns the confirmed index. The wait starts before the
+    local links are initialized."""
     server = grpc.aio.server()
     _, service, method = REACHED.split("/")
     handler = grpc.unary_unary_rpc_method_handler(reached)
@@ -46,7 +47,7 @@ async def ask(node: LocalNode, *, begins: bool, timeout_s: float) -> int:
     try:
         waiting = asyncio.wrap_future(reaching.wait(VIEW, 5, timeout_s))
         done, _ = await asyncio.wait([waiting], timeout=0.05)
-        assert not done, "no place, and an answer"
+        assert not done, "the write was confirmed before it had a link position"
         if begins:
             await asyncio.wrap_future(node.propose(Kind.LINK_INCARNATION, encode_incarnation(INCARNATION)))
             await asyncio.wrap_future(node.propose(Kind.LINK_EPOCH, encode_incarnation(1)))
@@ -62,5 +63,5 @@ def test_a_write_of_a_new_clusters_first_moments_is_waited_for_by_the_place_that
 
 
 def test_a_cluster_that_gets_no_places_says_why() -> None:
-    with LocalNode() as node, pytest.raises(Unavailable, match="no other datacenter has answered yet"):
+    with LocalNode() as node, pytest.raises(Unavailable, match="no other datacenter has responded"):
         asyncio.run(ask(node, begins=False, timeout_s=0.3))

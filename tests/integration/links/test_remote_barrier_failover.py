@@ -1,4 +1,4 @@
-"""The choice of the node that confirms a write for another datacenter."""
+"""Tests of failover between the remote nodes that can confirm that a write has reached their datacenter."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ POINT: Final = LinkPoint(7, 5)
 
 
 class Host:
-    """A fake node of dc2, and the connection to it."""
+    """A fake node of dc2, which also acts as the connection to that node."""
 
     is_usable = True
 

@@ -1,4 +1,4 @@
-"""Which node of a source is asked: not one that says nothing, and rather not the one that leads."""
+"""Tests of how the puller selects a source node: it skips unresponsive nodes and prefers followers to the leader."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LONG_S: Final = 3600.0
 
 
 class _Jumping(selectors.DefaultSelector):
-    """Waits for nothing: the time of its loop jumps to what is due next."""
+    """A selector that never blocks and instead advances its event loop's clock to the next timer."""
 
     ahead_s = 0.0
 
@@ -43,7 +43,7 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class _Node(LocalNode):
-    """Answers at once, so that nothing here waits for a thread."""
+    """A node that completes requests synchronously, so that the event loop never waits for another thread."""
 
     def read(self, **_options: Any) -> Future[ReadPoint]:
         answered: Future[ReadPoint] = Future()
@@ -57,7 +57,7 @@ class _Node(LocalNode):
 
 
 class _Silent:
-    """A connection, and a call over it, whose other end takes everything and sends nothing."""
+    """A fake connection and call whose peer accepts all messages and never responds."""
 
     unfinished_bytes = 0
 
@@ -79,7 +79,7 @@ class _Silent:
 
 
 def pulled(dial: Any) -> PullFigures:
-    """A puller's figures, once it knows the state of its link."""
+    """Runs a puller until the state of its link is known, and returns its metrics."""
 
     async def pull(node: LocalNode) -> PullFigures:
         is_known = asyncio.Event()
@@ -105,12 +105,12 @@ def test_a_source_that_says_nothing_is_gone_and_another_one_is_asked() -> None:
 
     figures = pulled(dial)
     assert figures.state is LinkState.DOWN
-    assert "has sent nothing for" in figures.problem
+    assert "has sent no data for" in figures.problem
     assert set(asked) == set(SOURCE.endpoints)
 
 
 class _Talking(_Silent):
-    """Says once who it is, and then nothing."""
+    """A fake connection whose peer sends its first response and then stops responding."""
 
     def __init__(self, *, leads: bool) -> None:
         self._first = pb.PullResponse(version="0", leads=leads, now_ms=1, place=pb.LinkPlace(incarnation=1, index=1))
@@ -127,7 +127,8 @@ class _Talking(_Silent):
 
 @pytest.mark.parametrize("leaders", [1, 2])
 def test_who_leads_there_is_left_in_peace_where_another_one_answers(leaders: int) -> None:
-    """This holds when leadership moves meanwhile, too: the puller does not ask the nodes again and again."""
+    """The puller switches only once, even if leadership moves to the next node, so it does not cycle through the
+    nodes."""
     asked: list[str] = []
 
     async def dial(endpoint: str, **_options: object) -> Any:

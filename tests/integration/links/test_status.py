@@ -1,4 +1,5 @@
-"""The operator's view of links between real clusters, and the steps when a datacenter is lost."""
+"""Tests of the link status and readiness of real clusters, and of the operator's procedure when a datacenter is
+lost."""
 
 from __future__ import annotations
 
@@ -30,19 +31,19 @@ def test_a_datacenter_is_ready_with_the_flows_of_the_others_and_takes_them_over_
         one.wait_leader()
         assert readiness(datacenters, "dc1", "/readyz")[0] == 200
         status, text = readiness(datacenters, "dc1")
-        assert (status, "[-]link from dc2 failed: its flows have not all come" in text) == (503, True)
+        assert (status, "[-]link from dc2 failed: not all of its flows have been received" in text) == (503, True)
         two.start()
         datacenters.clients("dc2").flows.put([flow(number) for number in range(500)])
-        one.wait_until(lambda: readiness(datacenters, "dc1")[0] == 200, "dc1 has what dc2 has")
+        one.wait_until(lambda: readiness(datacenters, "dc1")[0] == 200, "dc1 has synchronized with dc2")
         client = datacenters.clients("dc1")
-        one.wait_until(lambda: len(table_of(client, "dc2")) == 500, "also what was written since")
+        one.wait_until(lambda: len(table_of(client, "dc2")) == 500, "dc1 has the later writes of dc2")
         two.kill(1)
-        one.wait_until(lambda: client.links()[0].state == "down", "dc2 is seen to be down")
-        assert readiness(datacenters, "dc1")[0] == 200, "it serves on"
+        one.wait_until(lambda: client.links()[0].state == "down", "dc2 is reported as down")
+        assert readiness(datacenters, "dc1")[0] == 200, "dc1 must stay ready"
         assert client.control_link("dc2", "takeover").flows == 500
         assert client.flows.count(FlowSelection(origin="dc1")).flows == 500
         two.start(1)
-        assert client.links()[0].state != "paused", "the link resumes by itself"
+        assert client.links()[0].state != "paused", "the link must resume automatically"
         datacenters.wait_links()
         assert client.flows.get(flow(7).original) is not None
         returned = datacenters.clients("dc2")

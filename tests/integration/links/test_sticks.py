@@ -1,5 +1,4 @@
-"""Stick tables of two datacenters are one table, also after a cut. So are the counts of rate limits, which are in
-such tables."""
+"""Tests that stick tables, including rate limit counters, converge across two datacenters, also after a partition."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ def test_each_has_what_the_other_wrote_and_the_last_write_counts(tmp_path: Path)
         datacenters.start()
         here, there = datacenters.clients("dc1"), datacenters.clients("dc2")
         datacenters["dc1"].wait_rules(2)
-        here.sticks.put(WEB, [entry(number, "s1") for number in range(100)])  # comes with the whole table
+        here.sticks.put(WEB, [entry(number, "s1") for number in range(100)])  # replicated by the full sync
         datacenters.wait_links()
         here.sticks.put(WEB, [entry(100, "s1")], until="applied:dc2")
         assert len(table(there)) == 101
@@ -34,7 +33,7 @@ def test_each_has_what_the_other_wrote_and_the_last_write_counts(tmp_path: Path)
         datacenters.cut("dc1", "dc2")
         assert here.limits.take("login", "ann", limit=100, window_s=86_400, units=5)
         assert there.limits.take("login", "ann", limit=100, window_s=86_400, units=20)
-        assert left(there) == 50, "it goes on with the last counts"
+        assert left(there) == 50, "dc2 must keep using the last replicated counts"
         here.sticks.put(WEB, [entry(1, "s3"), entry(2, "s3")])
         there.sticks.put(WEB, [entry(2, "s4"), entry(3, "s4")])
         assert here.sticks.clear("web", "0.0.0.5").cleared == 1

@@ -1,4 +1,5 @@
-"""Background verification: a reader compares its copy with the source by digest and repairs differences."""
+"""Tests of background verification: a subscriber compares its replica with the source by digest and repairs
+differences."""
 
 from __future__ import annotations
 
@@ -75,7 +76,7 @@ def test_verification_reports_and_repairs_corrupted_flow(sites: Datacenters, fie
     source = table_of(dc1, "dc1")
 
     wait_link(sites, "dc2", "dc1", mismatchesTotal=mismatches + 1)
-    wait_equal(lambda: table_of(dc2, "dc1") == source, True, "dc2's copy equals the source")
+    wait_equal(lambda: table_of(dc2, "dc1") == source, True, "dc2's replica equals the source")
     wait_link(sites, "dc2", "dc1", state="live", diverged=False)
     assert sites.links("dc2")["dc1"]["mismatchesTotal"] == mismatches + 1
     assert table_of(dc1, "dc1") == source

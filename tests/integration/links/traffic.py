@@ -11,11 +11,11 @@ from tests.support.link_data import flow
 
 APPLIED = "applied:dc2"
 Seen = dict[str, list[tuple[EventKind, int]]]
-"""Flow → its events, each with the flow's counter."""
+"""The events of each flow by flow ID, each with the flow's packet counter."""
 
 
 class Beside:
-    """Does something again and again beside the test."""
+    """Base class for a context manager that runs `run` in a background thread during a test."""
 
     def __init__(self) -> None:
         self._stop = threading.Event()
@@ -38,7 +38,7 @@ def id_of(number: int) -> str:
 
 
 def read(changes: FlowWatch, last: int) -> Seen:
-    """Up to the first change of flow `last`."""
+    """Collects events from a watch, up to the first change of flow number `last`."""
     seen: Seen = defaultdict(list)
     for change in changes:
         for entry in change.flows:

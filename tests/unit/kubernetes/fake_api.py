@@ -1,4 +1,5 @@
-"""The part of the Kubernetes API that a pod asks: one StatefulSet and one ConfigMap, by TLS and with a token."""
+"""A fake of the part of the Kubernetes API that a pod uses: one StatefulSet and one ConfigMap, with TLS and token
+authentication."""
 
 from __future__ import annotations
 
@@ -17,8 +18,10 @@ TOKEN: Final = "a-token-of-the-service-account"
 
 
 class Api:
-    """`with Api(directory, "app") as api`: the StatefulSet `app` has `api.replicas`; `api.record` is the ConfigMap's
-    data. `account` is the directory that Kubernetes mounts into each pod."""
+    """A fake Kubernetes API server, used as a context manager.
+
+    `replicas` is the replica count of the StatefulSet `name`, and `config_map_data` is the data of its ConfigMap.
+    `account_dir` is the service account directory that Kubernetes mounts into each pod."""
 
     def __init__(
         self, directory: Path, name: str, *, replicas: int = 1, address: str = "127.0.0.1", namespace: str = NAMESPACE
@@ -79,7 +82,7 @@ class Api:
             do_GET = do_PATCH = _serve
 
             def log_message(self, *_: Any) -> None:
-                """The test reads `asked` instead."""
+                """Logs nothing, because tests read `requests` instead."""
 
         return Handler
 

@@ -1,5 +1,5 @@
-"""The decisions of a pod about its data, with the other nodes and Kubernetes played: when an empty node may begin a
-cluster, and whether the data of a failed disk is used again."""
+"""Tests of the pod supervisor's decisions about its data, with fakes for the other nodes and Kubernetes: when an empty
+node may bootstrap a cluster, and whether the data of a failed disk is reused."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from rocinante.kubernetes.membership import Standing
 
 
 class Others:
-    """Stands for the pod's seat, and for its StatefulSet."""
+    """A fake of both the pod's `PodMembership` and its `StatefulSetClient`."""
 
     standing = Standing.VOTER
 
     def __init__(self, *, serve: bool = True, begun: bool = True, looks: int = 0) -> None:
-        """`looks`: how often there is no leader yet."""
+        """Creates the fake. `leaderless_polls` is the number of polls that report no leader."""
         self._serve = serve
         self._begun = begun
         self.looks = looks
@@ -67,12 +67,12 @@ def pod_of(others: Any, command: str, data: Path, *, is_founder: bool = True) ->
 @pytest.mark.parametrize(
     ("is_founder", "begun", "has_data", "joins"),
     [(True, False, False, False), (True, True, False, True), (False, False, False, True), (True, False, True, True)],
-    ids=["new cluster", "lost volume", "further pod", "with data"],
+    ids=["new cluster", "lost volume", "additional pod", "with data"],
 )
 def test_only_the_first_pods_of_a_new_cluster_begin_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_founder: bool, begun: bool, has_data: bool, joins: bool
 ) -> None:
-    """`--join` changes nothing for a node that has data."""
+    """`--join` has no effect on a node that has data."""
     monkeypatch.setattr(bounds, "LOOK_S", 0.01)
     others = Others(begun=begun, looks=3)
     pod = pod_of(
@@ -82,13 +82,13 @@ def test_only_the_first_pods_of_a_new_cluster_begin_one(
         is_founder=is_founder,
     )
     assert pod.run() == joins
-    assert others.looks == (3 if has_data or not joins else -1), "an empty node waits for a leader, and no other does"
+    assert others.looks == (3 if has_data or not joins else -1), "only an empty joining node waits for a leader"
 
 
 @pytest.mark.parametrize("serve", [True, False])
 def test_its_data_is_put_aside_only_where_the_others_serve_without_it(tmp_path: Path, serve: bool) -> None:
     data = tmp_path / "app-0"
-    for name in (data.name, "app-0.failed"):  # another disk has failed before
+    for name in (data.name, "app-0.failed"):  # left over from an earlier disk failure
         (tmp_path / name).mkdir()
         (tmp_path / name / "log").write_text(name)
     pod = pod_of(Others(serve=serve), f"raise SystemExit({EXIT_STORAGE})", data)

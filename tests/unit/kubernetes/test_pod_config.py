@@ -1,4 +1,5 @@
-"""The YAML of a pod that the cluster's file does not name: one more controller, and nothing else is different."""
+"""Tests of the configuration generated for a pod that the cluster's YAML does not list: it adds one node and changes
+nothing else."""
 
 from __future__ import annotations
 
@@ -11,21 +12,21 @@ from rocinante.config import load_config
 from rocinante.kubernetes import further_pods, with_controllers
 
 HEAD = """\
-# a comment, as people write them: {with: braces}
+# a comment that resembles YAML: {with: braces}
 artifact:
   cluster:
     name: app
     rotation: {mode: off}
 """
 FORMS = {
-    "a line each": HEAD
+    "flow mappings": HEAD
     + """\
     controllers:
       - {name: app-0, address: 127.0.0.11, port: 35001, rest: 8001}
       - {name: app-1, address: 127.0.0.12, port: 35001, rest: 8001}
     log: {level: debug}
 """,
-    "a line a key": HEAD
+    "block mappings": HEAD
     + """\
     controllers:
     - name: app-0    # the first
@@ -38,7 +39,7 @@ FORMS = {
       rest: 8001
     log: {level: debug}
 """,
-    "one line": HEAD
+    "flow sequence": HEAD
     + """\
     log: {level: debug}
     controllers: [{name: app-0, address: 127.0.0.11, port: 35001, rest: 8001},
@@ -48,7 +49,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize("text", FORMS.values(), ids=FORMS)
-@pytest.mark.parametrize("ends", ["\n", "\r\n"], ids=["", "of Windows"])
+@pytest.mark.parametrize("ends", ["\n", "\r\n"], ids=["LF", "CRLF"])
 def test_a_pod_has_its_own_line_and_all_others(tmp_path: Path, text: str, ends: str) -> None:
     file, copy = tmp_path / "cluster.yaml", tmp_path / "copy.yaml"
     file.write_bytes(b"\xef\xbb\xbf" * (ends != "\n") + text.replace("\n", ends).encode())
@@ -68,5 +69,5 @@ def test_the_pods_up_to_this_one_are_described_and_make_an_odd_number() -> None:
     assert further_pods(known, "app", 3, "app-3.app.shop.svc") == two
     assert further_pods(known, "app", 4, "app-4.app.shop.svc") == two
     assert further_pods(known, "app", 3, "192.0.2.3") == {"app-3": "192.0.2.3"}, (
-        "it does not tell the others' addresses"
+        "the addresses of other pods cannot be derived from an IP address"
     )

@@ -1,4 +1,4 @@
-"""A pod's questions to the Kubernetes API, and its behaviour when the API does not help."""
+"""Tests of a pod's requests to the Kubernetes API and of its handling of API errors."""
 
 from __future__ import annotations
 
@@ -46,19 +46,19 @@ def test_the_record_says_whether_the_cluster_has_begun(api: Api) -> None:
     assert api.record == {"begun": "00000000000000ff"}
     assert of(api).has_begun()
     api.there = False
-    with pytest.raises(Unavailable, match="the ConfigMap app is missing in the namespace shop"):
+    with pytest.raises(Unavailable, match="ConfigMap app not found in namespace shop"):
         of(api).has_begun()
 
 
 def test_a_refusal_says_what_was_refused(api: Api) -> None:
     stateful_set = of(api)
-    (api.account / "token").write_text("another")  # it is read for each request, since Kubernetes replaces it
-    with pytest.raises(Unavailable, match=r"refuses GET /apis/.*/app: 403 this service account may not do that"):
+    (api.account / "token").write_text("another")  # the token is read for each request, because Kubernetes rotates it
+    with pytest.raises(Unavailable, match=r"rejected GET /apis/.*/app: 403 this service account may not do that"):
         stateful_set.replicas()
 
 
 def test_the_authority_of_the_cluster_need_not_have_every_extension(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python is strict by default from 3.13 on."""
+    """From version 3.13, Python by default rejects CA certificates that lack certain extensions."""
     made = []
 
     def strict_context(cafile: str) -> ssl.SSLContext:
@@ -76,7 +76,7 @@ def test_an_api_that_is_away_is_no_answer(api: Api) -> None:
     stateful_set = StatefulSet(
         "app-0", account=api.account, environment={**api.environment, "KUBERNETES_SERVICE_PORT": "1"}
     )
-    with pytest.raises(Unavailable, match="does not answer"):
+    with pytest.raises(Unavailable, match="request to the Kubernetes API failed"):
         stateful_set.replicas()
 
 

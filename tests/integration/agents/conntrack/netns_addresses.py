@@ -1,4 +1,5 @@
-"""The addresses of a host, on links of several kinds: run in a network namespace by `test_kernel.py`."""
+"""Tests of `AddressMonitor` with several kinds of interface addresses. `test_kernel.py` runs them in a network
+namespace."""
 
 from __future__ import annotations
 
@@ -35,10 +36,10 @@ def test_the_other_end_of_a_point_to_point_link_is_another_host(addresses: Addre
     ip("address add 192.0.2.1 peer 192.0.2.2 dev one", "address add 2001:db8::1 peer 2001:db8::2 dev one nodad")
     ip("address add 198.51.100.1/24 broadcast + dev one", "address add 2001:db8:1::1/64 dev one nodad")
     own = {parse_address(each, "") for each in ("192.0.2.1", "2001:db8::1", "198.51.100.1", "2001:db8:1::1")}
-    for made in (addresses, Addresses()):  # by events, and asked for
+    for made in (addresses, Addresses()):  # one monitor learns from events, the other from a dump
         made.read()
-        while not own <= made.here:  # the kernel tells of IPv6 a moment later
-            assert select.select([made], [], [], 10.0)[0], "no event has come"
+        while not own <= made.here:  # the kernel reports IPv6 addresses slightly later
+            assert select.select([made], [], [], 10.0)[0], "no address event arrived"
             made.read()
         assert is_here(made, "198.51.100.255")
         assert not is_here(made, "192.0.2.2")
@@ -51,7 +52,7 @@ def test_an_address_that_went_and_came_back_is_known(addresses: Addresses) -> No
     addresses.read()
     ip("address del 192.0.2.1/32 dev lo")
     addresses.read()
-    assert not addresses.went, "another interface has it"
+    assert not addresses.went, "another interface still has the address"
     ip("address del 192.0.2.1/24 dev one", "address add 192.0.2.1/24 dev one")
     addresses.read()
     assert is_here(addresses, "192.0.2.1")
@@ -61,7 +62,7 @@ def test_an_address_that_went_and_came_back_is_known(addresses: Addresses) -> No
 
 
 def test_it_is_known_when_an_address_came(addresses: Addresses) -> None:
-    """An agent that starts needs this to know whether other gateways may have had the traffic."""
+    """A starting agent uses the age to determine whether other gateways may have carried the traffic."""
     one = frozenset({parse_address("192.0.2.1", "")})
     began_s = time.monotonic()
     ip("address add 192.0.2.1/24 dev one")

@@ -1,7 +1,7 @@
-"""The agent with a kernel's table of its own: run in a network namespace by `test_kernel.py`.
+"""Tests of the agent with a real conntrack table. `test_kernel.py` runs them in a network namespace.
 
-Node and agent are in this process, so that the figures can be looked at; time-outs are shorter than an agent's.
-"""
+The node and the agent run in this process, so that tests can read the agent's metrics. Timeouts are shorter than in
+production."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ WAIT_S = 30.0
 
 
 class Running:
-    """An agent in a thread."""
+    """A conntrack agent that runs in a thread. Unknown attributes are read from its metrics."""
 
     def __init__(
         self, served: Served, directory: Path, install: Install, scope: Scope, timeout_s: float, hold: int | None
@@ -89,7 +89,8 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def other() -> Iterator[Installer]:
-    """Another program that changes the kernel's table; the table is empty at the end."""
+    """A ctnetlink client that acts as another process modifying the conntrack table. It empties the table on
+    teardown."""
     made = Installer()
     yield made
     made.delete(table())
@@ -97,7 +98,7 @@ def other() -> Iterator[Installer]:
 
 
 def table() -> list[Entry]:
-    """The kernel's entries, without this host's own connections."""
+    """Returns the kernel's conntrack entries, excluding loopback connections."""
     found: list[Entry] = []
     dump = Dump()
     dump.begin()
@@ -127,7 +128,7 @@ def running(
 
 
 def record(given: Entry, **fields: object) -> FlowRecord:
-    """The record of a connection as another gateway would write it."""
+    """Returns the record that another gateway would write for a connection."""
     made = unpack_record(*record_of(given, int(time.time() * 1000) - 1, 15_000))
     for name, value in fields.items():
         setattr(made, name, value)
@@ -163,13 +164,13 @@ def test_a_take_over_installs_what_the_others_have(served: Served, other: Instal
     with running(served, tmp_path, scope=Scope(frozenset({virtual}))) as agent:
         other.create([handshake, stale])
         served.wait_for(lambda texts: len(texts) == 1)
-        assert served.flows()[0].mark == 5, "a handshake is nothing to take over"
+        assert served.flows()[0].mark == 5, "an incomplete handshake must not be replicated"
         gone = record(several(5)[4], deadline_ms=1)
         closed = record(several(5)[3], tcp_state=TcpState.TIME_WAIT)
         served.client.flows.put([*map(record, several(3)), closed, gone])
-        wait_until(lambda: agent.others == 4, "it has them")
+        wait_until(lambda: agent.others == 4, "the agent has received the remote flows")
         other.delete([handshake])
-        assert len(table()) == 1, "it stands by, but what is here follows the others"
+        assert len(table()) == 1, "a standby gateway must only update existing entries"
         status, answer = ask(agent.control, "POST", "/takeover", WAIT_S)
         assert (status, answer["installed"]) == (200, 2)
         there = sorted(table())
@@ -177,66 +178,66 @@ def test_a_take_over_installs_what_the_others_have(served: Served, other: Instal
             each._replace(status=0x16, timeout_s=300) for each in several(3)
         ]
         assert all(290 <= each.timeout_s <= 316 for each in there[1:])
-        assert there[0].timeout_s > 400_000, "an open connection has days, whatever its last event said"
+        assert there[0].timeout_s > 400_000, "an established connection has a timeout of days, regardless of its last event"
 
 
 def test_all_gateways_follow_each_other(served: Served, other: Installer, tmp_path: Path) -> None:
     flow = entry(tcp_state=2)
     with running(served, tmp_path, Install.ALWAYS):
         served.client.flows.put(record(flow))
-        wait_until(lambda: [each.tcp_state for each in table()] == [2], "it is installed")
+        wait_until(lambda: [each.tcp_state for each in table()] == [2], "the flow is installed")
         served.client.flows.put(record(flow._replace(tcp_state=3)))
-        wait_until(lambda: [each.tcp_state for each in table()] == [3], "it follows")
+        wait_until(lambda: [each.tcp_state for each in table()] == [3], "the state change is applied")
         served.client.flows.put(record(flow._replace(tcp_state=1, mark=7)))
         served.client.flows.put(record(flow._replace(tcp_state=3, mark=9)))
-        wait_until(lambda: [(each.tcp_state, each.mark) for each in table()] == [(3, 9)], "it is not set back")
+        wait_until(lambda: [(each.tcp_state, each.mark) for each in table()] == [(3, 9)], "the TCP state has not regressed")
 
         def has_a_last_time() -> bool:
-            if served.flows():  # a write of the agent may have been on its way
+            if served.flows():  # a write by the agent may have been in flight
                 served.client.flows.delete(record(flow))
             return [each.timeout_s <= 30 for each in table()] == [True]
 
-        wait_until(has_a_last_time, "it has a last time")
+        wait_until(has_a_last_time, "the entry has its short final timeout")
 
 
 def test_a_connection_that_a_program_deletes_stays_cut_off(served: Served, other: Installer, tmp_path: Path) -> None:
-    """This holds with `Install.ALWAYS`, too. A new connection with the same addresses and ports lives."""
+    """This also holds with `InstallMode.ALWAYS`. A new connection with the same tuple is not affected."""
     here, elsewhere = several(2)
     with running(served, tmp_path, Install.ALWAYS) as agent:
         other.create([here])
         served.client.flows.put(record(elsewhere))
-        wait_until(lambda: len(table()) == 2, "both are there")
+        wait_until(lambda: len(table()) == 2, "both entries exist")
         served.wait_for(lambda texts: len(texts) == 2)
         other.delete([here, elsewhere])
         served.wait_for(lambda texts: all("CLOSE" in text for text in texts))
         surveyed = agent.gateway._table._survey
-        wait_until(lambda: agent.gateway._table._survey > surveyed + 3, "the next surveys")
+        wait_until(lambda: agent.gateway._table._survey > surveyed + 3, "several more table scans")
         assert not table()
         other.create([here])
         served.wait_for(lambda texts: sum("ESTABLISHED" in text for text in texts) == 1)
         served.client.flows.put(cut_off(record(here)))
-        wait_until(lambda: not table(), "another gateway has cut it off")
+        wait_until(lambda: not table(), "the remote cut is applied")
         assert agent.cut == 1
 
 
 def test_an_agent_that_starts_again_leaves_the_kernel_alone_and_ends_what_ended_meanwhile(
     served: Served, other: Installer, tmp_path: Path
 ) -> None:
-    scope = Scope(frozenset({parse_address("10.1.0.1", "")}))  # this host has it
+    scope = Scope(frozenset({parse_address("10.1.0.1", "")}))  # an address of this host
     lasting, ending = several(4)[:2], several(4)[2:]
     with running(served, tmp_path, scope=scope) as agent:
         other.create([*lasting, *ending])
         served.wait_for(lambda texts: len(texts) == 4)
         gateway = agent.gateway
-        wait_until(lambda: not agent.waiting, "all is written")
-        wait_until(lambda: gateway._is_surveyed and not gateway._installing.under_way, "this kernel has all flows")
+        wait_until(lambda: not agent.waiting, "all flows are written")
+        wait_until(lambda: gateway._is_surveyed and not gateway._installing.under_way, "all flows are installed")
     other.delete(ending)
     made, gone = list[Entry](), list[Entry]()
     events = Events(0)
     with running(served, tmp_path, Install.ALWAYS, scope=scope) as agent:
         served.wait_for(lambda texts: len(texts) == 2)
         surveyed = agent.gateway._table._survey
-        wait_until(lambda: agent.gateway._table._survey > surveyed + 3, "the next surveys")
+        wait_until(lambda: agent.gateway._table._survey > surveyed + 3, "several more table scans")
         events.read(made.append, lambda entry, _by: gone.append(entry))
     events.close()
     assert not gone
@@ -258,11 +259,12 @@ def packed(given: FlowRecord) -> tuple[bytes, bytes]:
 def test_the_figure_says_when_the_cluster_lacks_flows(
     served: Served, other: Installer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The flows are deleted without telling the agent; its audit notices, shows it, and writes them again."""
+    """The flows are deleted without the agent noticing. Its audit detects that, lowers the coverage, and writes them
+    again."""
     with running(served, tmp_path) as agent:
         other.create(several(40))
         served.wait_for(lambda texts: len(texts) == 40)
-        wait_until(lambda: agent.coverage == 1.0 and agent.gateway._audit.found.asked == 40, "all are covered")
+        wait_until(lambda: agent.coverage == 1.0 and agent.gateway._audit.found.asked == 40, "coverage is complete")
         shares = []
         end = audit.Audit.end
 
@@ -271,11 +273,11 @@ def test_the_figure_says_when_the_cluster_lacks_flows(
             shares.append(self.found.share)
 
         monkeypatch.setattr(audit.Audit, "end", noted)
-        monkeypatch.setattr(Table, "deleted", lambda _self, _keys: set())  # else they are written again at once
+        monkeypatch.setattr(Table, "deleted", lambda _self, _keys: set())  # otherwise the flows are rewritten immediately
         served.client.flows.delete([record(each) for each in several(10)])
-        wait_until(lambda: 0.75 in shares, "the figure falls")
+        wait_until(lambda: 0.75 in shares, "coverage drops")
         served.wait_for(lambda texts: len(texts) == 40)
-        wait_until(lambda: agent.coverage == 1.0, "all are covered again")
+        wait_until(lambda: agent.coverage == 1.0, "coverage is complete again")
 
 
 def test_events_that_were_lost_are_made_up_for(
@@ -284,11 +286,11 @@ def test_events_that_were_lost_are_made_up_for(
     monkeypatch.setattr(ctnetlink, "EVENTS_BUFFER_BYTES", 4_096)
     with running(served, tmp_path) as agent:
         monkeypatch.setattr(bounds, "SURVEY_S", 1000.0)
-        wait_until(lambda: agent.gateway._survey_at > time.monotonic() + 500, "the long pause")
+        wait_until(lambda: agent.gateway._survey_at > time.monotonic() + 500, "the long scan interval takes effect")
         other.create(several(2_000))
-        wait_until(lambda: agent.overruns, "the overrun")
-        wait_until(lambda: served.client.flows.count().flows == 2_000, "all are written")
-        assert "more events than there was room for" in agent.said.getvalue()
+        wait_until(lambda: agent.overruns, "the event buffer overflows")
+        wait_until(lambda: served.client.flows.count().flows == 2_000, "all flows are written")
+        assert "the conntrack event buffer overflowed" in agent.said.getvalue()
 
 
 def test_a_kernel_without_events_and_counters(served: Served, other: Installer, tmp_path: Path) -> None:
@@ -311,7 +313,7 @@ def test_without_the_right_to_netlink_one_line_says_what_to_do(tmp_path: Path) -
     command = ["setpriv", "--bounding-set=-all", "--inh-caps=-all", sys.executable, "-m", "rocinante.cli.main"]
     command += ["-c", "127.0.0.1:35001", "agent", "conntrack", "--control", str(tmp_path / "control")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
-    line = "rocinante: agent conntrack: may not read the kernel's connections: run it as root, or with CAP_NET_ADMIN\n"
+    line = "rocinante: agent conntrack: no permission to read the conntrack table: run the agent as root or with CAP_NET_ADMIN\n"
     assert (done.returncode, done.stderr) == (1, line)
 
 
@@ -338,14 +340,14 @@ def test_what_the_kernel_refuses_is_counted_and_named_once_and_the_others_are_in
             [each._replace(mark=mark) for each, mark in zip(several(5)[3:], errors, strict=True)],
         )
         served.client.flows.put([record(each) for each in (*good, *bad)])
-        wait_until(lambda: agent.others == 5, "it has them")
+        wait_until(lambda: agent.others == 5, "the agent has received the remote flows")
         assert ask(agent.control, "POST", "/takeover", WAIT_S)[1]["installed"] == 3
-        wait_until(lambda: agent.refused >= 4, "they are offered again")
+        wait_until(lambda: agent.refused >= 4, "the rejected entries are retried")
         other.create([entry("192.0.2.99:1 > 203.0.113.9:443")])
         served.wait_for(lambda texts: len(texts) == 6)
         said = agent.said.getvalue()
-    assert said.count("the kernel's table of connections is full") == 1
-    assert said.count("the kernel refuses flows of other gateways: Invalid argument") == 1
+    assert said.count("the conntrack table is full") == 1
+    assert said.count("the kernel rejected flows from other gateways: Invalid argument") == 1
 
 
 def test_a_cluster_without_room_gets_the_rest_once_it_has_some(
@@ -362,7 +364,7 @@ def test_a_cluster_without_room_gets_the_rest_once_it_has_some(
         other.create(several(5))
         served.wait_for(lambda texts: len(texts) == 5)
         other.create(several(8)[5:])
-        wait_until(lambda: "the cluster takes no flows now, traffic and the agent go on" in caplog.text, "it is said")
+        wait_until(lambda: "cannot write flows to the cluster (traffic is not affected)" in caplog.text, "the write failure is logged")
         assert "at most 6 flows" in caplog.text
         assert agent.failures
         other.change([several(1)[0]._replace(mark=7)])
@@ -379,16 +381,16 @@ def test_while_the_cluster_is_away_what_changed_is_kept_and_merged(
         served.server.stop(0.1)
         for mark in range(20):
             other.create([entry()]) if not mark else other.change([entry(mark=mark)])
-        wait_until(lambda: agent.waiting == 1 and agent.failures, "it waits")
+        wait_until(lambda: agent.waiting == 1 and agent.failures, "one flow is pending and a write has failed")
         assert agent.coverage == 0.0
-        wait_until(lambda: not agent.ready, "it is not ready")
+        wait_until(lambda: not agent.ready, "the agent is not ready")
         again = GrpcServer(served.node, host="127.0.0.1", port=served.server.port)
         again.start()
         again.set_serving(True)
         try:
             served.wait_for(lambda texts: len(texts) == 1)
             assert served.flows()[0].mark == 19
-            wait_until(lambda: agent.ready and agent.coverage == 1.0, "it is ready again")
+            wait_until(lambda: agent.ready and agent.coverage == 1.0, "the agent is ready again")
         finally:
             again.stop(0.5)
 
@@ -414,7 +416,7 @@ import socket, sys, time
 while socket.socket(socket.AF_INET6 if ":" in sys.argv[1] else socket.AF_INET).connect_ex((sys.argv[1], 80)):
     time.sleep(0.01)
 """
-"""Waits on the server's host until the server listens."""
+"""A script that waits on the server's host until the server accepts connections."""
 
 
 @requires("iptables")
@@ -445,13 +447,13 @@ def test_the_first_answer_waits_until_the_cluster_has_the_flow(
             ]
             assert agent.held
             assert not agent.held_in_vain
-            with pytest.raises(AgentError, match="another program has this queue"):
+            with pytest.raises(AgentError, match="the queue is in use by another process"):
                 Queue(QUEUE)
             served.server.set_serving(False)
             served.server.stop(0.1)
-            wait_until(lambda: not agent.ready, "it is seen")
-            assert connected(), "nobody waits for a cluster that is away"
-        assert connected(), "nobody waits for an agent that has ended"
+            wait_until(lambda: not agent.ready, "the agent detects the outage")
+            assert connected(), "packets must not be held while the cluster is unavailable"
+        assert connected(), "packets must not be held after the agent has stopped"
     finally:
         for host in (user, server):
             host.kill()
@@ -474,5 +476,5 @@ def test_who_asks(served: Served, other: Installer, tmp_path: Path) -> None:
         with socket.create_connection(("127.0.0.1", 9435)) as stranger:
             stranger.send(b"POST /takeover HTTP/1.1\r\n\r\n")
             assert stranger.makefile("rb").read().startswith(b"HTTP/1.1 404")
-        with pytest.raises(AgentError, match="another agent has"):
+        with pytest.raises(AgentError, match="is in use by another agent"):
             Running(served, tmp_path, Install.ALWAYS, Scope(), 2.0, None).frame.run()

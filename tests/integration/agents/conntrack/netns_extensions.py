@@ -1,5 +1,5 @@
-"""The kernel's further facts of a connection (helpers, labels, sequence shifts, policies), read from its table and put
-back: run in a network namespace by `test_kernel.py`."""
+"""Tests of reading and installing conntrack extensions (helpers, labels, sequence adjustments, timeout policies).
+`test_kernel.py` runs them in a network namespace."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def table(usual_s: list[int] | None = None) -> list[Entry]:
 
 @pytest.fixture
 def installer() -> Iterator[Installer]:
-    """An installer; the kernel's table is empty at the end."""
+    """A ctnetlink client. It empties the conntrack table on teardown."""
     made = Installer(usual_s=usual_timeouts())
     yield made
     made.delete(table())
@@ -45,7 +45,7 @@ def installer() -> Iterator[Installer]:
 def test_what_the_kernel_knows_is_read_and_written(installer: Installer) -> None:
     subprocess.run(
         ["nft", "add table ip t; add chain ip t c; add rule ip t c ct label set 5"], check=True
-    )  # else there are none
+    )  # the kernel has no labels unless a rule uses them
     facts: dict[int, bytes] = {
         Extra.ADJUSTED: b"".join(number.to_bytes(4) for number in (1, 2, 3, 4, 5, 0xFFFF_FFFE)),
         Extra.SYNPROXY: b"".join(number.to_bytes(4) for number in (7, 8, 9)),
@@ -72,11 +72,11 @@ def test_a_connection_goes_on_without_a_helper_that_this_kernel_lacks(installer:
 
 
 def test_what_a_helper_made_is_changed_but_not_ended(installer: Installer) -> None:
-    """A data connection of FTP: the kernel refuses a status that does not say so."""
+    """For an FTP data connection, the kernel rejects a status without the EXPECTED flag."""
     control, data = entry("192.0.2.8:1 > 203.0.113.9:21"), entry("192.0.2.8:2 > 203.0.113.9:20")
     installer.create([control])
     order = creating(data, 0)
-    at = order.index(b"\x01\x80") - 2  # CTA_TUPLE_ORIG, once more as CTA_TUPLE_MASTER, with the ports of the first
+    at = order.index(b"\x01\x80") - 2  # append the control connection's CTA_TUPLE_ORIG as CTA_TUPLE_MASTER
     first = creating(control, 0)
     master = first[at : at + int.from_bytes(first[at : at + 2], "little")]
     order += master[:2] + b"\x0e\x80" + master[4:]
@@ -93,7 +93,7 @@ def test_what_a_helper_made_is_changed_but_not_ended(installer: Installer) -> No
 
 
 def test_time_outs_of_a_policy_are_kept_for_entries_that_were_installed(installer: Installer) -> None:
-    """`prolong` stands for a packet: the kernel gives the entry its own time-out then."""
+    """`set_timeouts` simulates a packet, which resets the entry to the kernel's default timeout."""
     usual_s = usual_timeouts()
     own_s = usual_s[usual_at(17, 14)]
     policy = pack_extras({Extra.TIMEOUT: (900).to_bytes(4)})
@@ -104,22 +104,22 @@ def test_time_outs_of_a_policy_are_kept_for_entries_that_were_installed(installe
     def left() -> list[int]:
         return sorted(each.timeout_s for each in table())
 
-    assert own_s - 5 < left()[0] <= own_s, "no more than a packet would give"
+    assert own_s - 5 < left()[0] <= own_s, "the timeout must not exceed the kernel's default"
     assert left()[1] > 840
     keeper = Keeper(installer, usual_s)
     keeper.go_on(1000.0)
     assert 840 < left()[1] <= 850
     installer.prolong([(call, own_s)])
     keeper.go_on(1000.0 + 20)
-    assert left()[1] > 890, "the policy holds again"
+    assert left()[1] > 890, "the policy timeout must be restored"
     installer.prolong([(call, 500)])
     keeper.go_on(1020.0 + 400)
-    assert left()[1] <= 500, "no packet has come"
+    assert left()[1] <= 500, "the timeout must not be refreshed without a packet"
     after = Keeper(installer, usual_s)
     installer.prolong([(call, 10)])
     after.know([Flow(*record_of(call, 1_700_000_000_000, 0), 0)], 1_700_000_000_000)
     after.go_on(2000.0)
-    assert 900 - own_s < left()[1] <= 900 - own_s + 10, "an agent that was restarted goes on with it"
+    assert 900 - own_s < left()[1] <= 900 - own_s + 10, "a restarted agent must resume the refresh"
 
 
 def test_a_longer_time_out_than_the_kernels_own_is_a_policys(installer: Installer) -> None:
@@ -132,7 +132,7 @@ def test_a_longer_time_out_than_the_kernels_own_is_a_policys(installer: Installe
 
 
 @pytest.mark.parametrize(
-    ("events", "line"), [("0", "tells no events of connections,"), ("2", "older than this agent"), ("1", "")]
+    ("events", "line"), [("0", "conntrack events are disabled,"), ("2", "older than this agent"), ("1", "")]
 )
 def test_what_is_said_of_events(events: str, line: str) -> None:
     setting = Path("/proc/sys/net/netfilter/nf_conntrack_events")

@@ -1,7 +1,7 @@
-"""`make gateways`: two, three and five gateways that forward at the same time, where answers return by another one than
-the packets went by. No connection breaks when one of them dies, or two at once. And one that returns gets the address
-only when it holds what the others have.
-"""
+"""Tests (`make gateways`) of two, three and five gateways that forward concurrently with asymmetric routing.
+
+No connection breaks when one gateway fails, or two at the same time. A returning gateway gets the virtual address only
+after it has the flows of the others."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ def test_any_of_them_may_die(tmp_path: Path, gateways: int, dead: list[int]) -> 
 
 
 def test_a_gateway_that_returns_waits_until_it_has_the_flows(tmp_path: Path) -> None:
-    """It is to have the address before the others do. Connections live through both moves."""
+    """The returning gateway has the highest priority for the virtual address. Connections survive both the failover and
+    the failback."""
     early = []
     with Stage(tmp_path) as stage:
         stage.add_datacenters("dc1")
@@ -44,7 +45,7 @@ def test_a_gateway_that_returns_waits_until_it_has_the_flows(tmp_path: Path) -> 
 
         def death() -> None:
             first.die()
-            stage.wait("the second one has the address", lambda: second.active)
+            stage.wait("the second gateway has the virtual address", lambda: second.active)
             stage.bring_back(1, "dc1")
 
         def look(_: Act) -> None:

@@ -1,4 +1,5 @@
-"""Groups of gateways in one cluster: each knows its own flows alone, in the zone of its kernel."""
+"""Tests of gateway groups that share a cluster: each group sees only its own flows, mapped to its kernel's conntrack
+zone."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from typing import cast
 
 import pytest
 from hypothesis import given
-from hypothesis import strategies as some
+from hypothesis import strategies as st
 
 from rocinante.agents.conntrack.cluster_view import GroupView, OutsideGroups, zoned
 from rocinante.agents.conntrack.convert import batch_of, kind_of, record_of
@@ -44,7 +45,7 @@ def batch(given: Entry, now_ms: int = NOW) -> bytes:
     return batch_of(kind_of(key, value), [(key, value)])
 
 
-@given(some.lists(entries(), min_size=1, max_size=5), some.integers(0, 0xFFFF))
+@given(st.lists(entries(), min_size=1, max_size=5), st.integers(0, 0xFFFF))
 def test_a_batch_gets_another_zone_and_nothing_else(given: list[Entry], zone: int) -> None:
     kinds: dict[BatchKind, list[tuple[bytes, bytes]]] = {}
     for number, each in enumerate(given):
@@ -58,12 +59,12 @@ def test_a_batch_gets_another_zone_and_nothing_else(given: list[Entry], zone: in
 
 def test_a_batch_that_no_gateway_writes_is_refused() -> None:
     in_columns = batch(entry())[:5] + b"\4" + batch(entry())[6:]
-    with pytest.raises(FlowError, match="4 is not a kind"):
+    with pytest.raises(FlowError, match="4 is not a batch kind"):
         zoned(in_columns, 7)
 
 
 class Seen:
-    """Collects the changes that a gateway's agent hears of."""
+    """Collects the flow changes that an agent receives from its watch."""
 
     def __init__(self, cluster: ClientCluster) -> None:
         self.texts: set[str] = set()
@@ -98,7 +99,7 @@ def views(served: Served) -> Iterator[dict[str, ClientCluster]]:
         }
 
 
-@pytest.mark.parametrize("one", KINDS, ids=["IPv4", "IPv6", "with facts"])
+@pytest.mark.parametrize("one", KINDS, ids=["IPv4", "IPv6", "with extensions"])
 def test_groups_are_kept_apart(served: Served, views: dict[str, ClientCluster], one: Entry) -> None:
     now_ms = 2 * NOW
     flow = f"{decode_batch(batch(one))[0].original}"
@@ -161,7 +162,7 @@ def test_two_names_that_stand_for_one_zone_are_noticed(served: Served) -> None:
     look(chosen, other)
     look(chosen, "site-b")
     with pytest.raises(
-        AgentError, match=f'--group {name}: its flows would mix with those of the group "{other}"'
+        AgentError, match=f'--group {name}: its flows would be mixed with those of group "{other}"'
     ) as told:
         look(chosen, name)
     assert told.value.status == EXIT_USAGE

@@ -1,4 +1,4 @@
-"""The agent with a real table of connections, in a network namespace between a user and a server."""
+"""Runs the `netns_*.py` tests against a real conntrack table, in a network namespace between a client and a server."""
 
 from __future__ import annotations
 

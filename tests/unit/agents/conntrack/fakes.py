@@ -18,7 +18,7 @@ from tests.support.conntrack_entries import NOW
 
 
 class Gateway:
-    """A table with the other gateways' flows, as the agent combines them."""
+    """A gateway's `LocalFlows` and `RemoteFlows`, connected as in the agent."""
 
     def __init__(self, scope: Scope | None = None) -> None:
         self.others = Others()
@@ -26,7 +26,8 @@ class Gateway:
         self.table.now_ms = NOW
 
     def written(self) -> list[FlowRecord]:
-        """The records that are written now; the cluster tells them to all gateways, this one too."""
+        """Writes the pending flows and returns their records. As with a real cluster, this gateway also receives
+        them."""
         records = []
         for _, batch in self.table.take(100):
             records += decode_batch(batch)
@@ -34,18 +35,18 @@ class Gateway:
         return records
 
     def tells(self, other: Gateway, connection: Entry) -> None:
-        """The other gateway hears of a connection that this one forwards."""
+        """Adds a connection to this gateway and delivers the resulting record to `other`."""
         self.table.seen(connection)
         other.hears(*self.written())
 
     def installs(self) -> bytes:
-        """Installs the only flow of other gateways, and returns its key."""
+        """Marks the only remote flow as installed and returns its key."""
         ((key, value),) = self.others.items()
         self.table.installed(key, value)
         return key
 
     def survey(self, *entries: Entry) -> int:
-        """A survey finds these entries."""
+        """Simulates a table scan that finds `entries`, and returns the result of `finish_scan`."""
         self.table.begin_survey()
         for each in entries:
             self.table.found(each)
@@ -57,7 +58,7 @@ class Gateway:
 
 
 class Kernel:
-    """A kernel whose table has these entries in the way. It notes the requests that it gets."""
+    """A fake `CtnetlinkClient` that records its calls by method name. New entries conflict with `existing` entries."""
 
     def __init__(self, *there: Entry) -> None:
         self.there = there

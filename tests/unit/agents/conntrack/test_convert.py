@@ -1,4 +1,4 @@
-"""Records of connections with facts that no field has, beside records without."""
+"""Tests of converting and merging flow records with and without conntrack extensions."""
 
 from __future__ import annotations
 
@@ -88,13 +88,13 @@ def test_flows_go_into_batches_of_their_kind() -> None:
 
 def test_records_of_two_shapes_are_compared_by_what_they_say() -> None:
     plain, shifted = value_of(entry()), value_of(entry(), extras=SHIFTED)
-    assert not tells_more(plain, shifted), "an older agent's record lacks the facts, and says nothing else"
+    assert not tells_more(plain, shifted), "an older agent's record without extensions must not count as a change"
     assert tells_more(shifted, plain)
     assert tells_more(value_of(entry(), mark=9), shifted)
     assert tells_more(value_of(entry(tcp_state=4)), shifted)
     assert tells_more(value_of(entry(), status=0x0A), shifted)
     assert same_way(plain, shifted)
-    assert not same_way(shifted, plain), "another gateway would not shift the numbers"
+    assert not same_way(shifted, plain), "another gateway would not adjust the sequence numbers"
     assert not same_way(value_of(entry(), reply_destination_port=7), shifted)
 
 
@@ -114,7 +114,7 @@ def test_a_record_of_an_older_gateway_takes_no_facts_away() -> None:
     theirs = value_of(entry(), mark=3)
     after = with_facts_of(theirs, before)
     assert (after[19], extras_of(after)) == (3, unpack_extras(SHIFTED))
-    assert not tells_more(value_of(entry(), mark=3, extras=SHIFTED), after), "so it is not written again"
+    assert not tells_more(value_of(entry(), mark=3, extras=SHIFTED), after), "the flow must not be written again"
     assert with_facts_of(theirs, value_of(entry())) is theirs
     assert not extras_of(with_facts_of(theirs, with_extras(before, {Extra.CUT_OFF: bytes(8)})))
 

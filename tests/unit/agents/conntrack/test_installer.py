@@ -1,4 +1,4 @@
-"""Entries that a full kernel table refuses do not count as installed, and are offered again."""
+"""Tests of `FlowInstaller`: takeovers with a full conntrack table, conflicting entries and outdated entries."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.agents.conntrack.fakes import Gateway, Kernel, taken_over
 
 
 class Full:
-    """A kernel's table with room for so many."""
+    """A fake `CtnetlinkClient` whose table accepts `capacity` more entries."""
 
     def __init__(self, room: int) -> None:
         self.room = room
@@ -54,14 +54,15 @@ def test_a_full_table(monkeypatch: pytest.MonkeyPatch) -> None:
             work.go_on()
 
     take_over()
-    assert (len(heir.table), kernel.offered, work.lacks) == (6, 12, True), "it stops where nothing is taken any more"
+    assert (len(heir.table), kernel.offered, work.lacks) == (6, 12, True), "installation must stop after a fully rejected batch"
     kernel.room = 100
     take_over()
     assert (len(heir.table), work.lacks) == (20, False)
 
 
 def two_that_were_active() -> tuple[Gateway, Gateway]:
-    """The first one has an old entry of its own, of a connection that has gone on at the second one."""
+    """Returns two gateways that have both been active. The first has a stale entry for a connection that continued on
+    the second."""
     first, second = Gateway(), Gateway()
     first.tells(second, entry("192.0.2.1:1 > 203.0.113.9:443"))
     first.table.take_role(Role.STANDBY)
@@ -72,29 +73,29 @@ def two_that_were_active() -> tuple[Gateway, Gateway]:
 
 def test_when_the_traffic_comes_back_old_entries_stay_and_their_windows_open() -> None:
     first, _ = two_that_were_active()
-    assert taken_over(first, Kernel()) == [("loosen", 1), ("create", 2)]
-    assert taken_over(first, Kernel()) == [], "once is enough"
+    assert taken_over(first, Kernel()) == [("set_liberal", 1), ("create", 2)]
+    assert taken_over(first, Kernel()) == [], "a second takeover must change nothing"
 
 
 def test_an_entry_in_the_way_is_replaced_only_if_it_is_old() -> None:
-    """Another connection has the same address and port outside."""
+    """Another connection uses the same translated address and port."""
     there = entry("192.0.2.3:2 > 203.0.113.9:443")
     first, _ = two_that_were_active()
     assert taken_over(first, Kernel(there))[1:] == [("create", 2), ("replace", 2)]
     first, _ = two_that_were_active()
     first.table.seen(there)
-    assert taken_over(first, Kernel(there)) == [("loosen", 1), ("loosen", 3), ("create", 2)]
+    assert taken_over(first, Kernel(there)) == [("set_liberal", 1), ("set_liberal", 3), ("create", 2)]
 
 
 def test_a_handshake_that_went_on_elsewhere_is_brought_up_to_date() -> None:
-    """The table does not know of handshakes."""
+    """`LocalFlows` does not track handshakes."""
     first, _ = two_that_were_active()
     there = entry("192.0.2.2:2 > 203.0.113.9:443", tcp_state=1)
     assert taken_over(first, Kernel(there))[1:] == [("create", 2), ("change", 2)]
 
 
 def test_a_handshake_from_before_the_traffic_came_goes_on_as_an_open_connection() -> None:
-    """Another gateway may have let the answer through without having written it."""
+    """Another gateway may have forwarded the SYN-ACK without writing the flow."""
     gateway = Gateway()
     gateway.table.now_ms += 1
     gateway.table.seen(entry("192.0.2.1:1 > 203.0.113.9:443", tcp_state=1))
@@ -102,11 +103,11 @@ def test_a_handshake_from_before_the_traffic_came_goes_on_as_an_open_connection(
     gateway.table.take_role(Role.STANDBY)
     gateway.table.take_role(Role.TOLD)
     gateway.table.seen(entry("192.0.2.2:1 > 203.0.113.9:443", tcp_state=1))
-    assert taken_over(gateway, Kernel()) == [("loosen", 1), ("loosen", 2), ("change", 1)]
+    assert taken_over(gateway, Kernel()) == [("set_liberal", 1), ("set_liberal", 2), ("change", 1)]
 
 
 def test_a_record_that_ends_before_the_entry_takes_nothing_of_its_time() -> None:
-    """Packets came here while the agent was restarted, and the cluster's record is from before."""
+    """Packets arrived on this gateway while its agent was restarting, so the cluster's record is outdated."""
     gateway, udp = Gateway(), entry(protocol=17, tcp_state=NO_STATE)
 
     def hears(timeout_s: int) -> None:

@@ -1,4 +1,4 @@
-"""A kernel that was built without something refuses what needs it: each refusal has its own advice."""
+"""Tests that each request rejected by a kernel without some feature produces a specific, actionable warning."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def attributes(message: bytes) -> set[int]:
 
 
 class Without:
-    """A kernel that refuses all messages with one of these attributes. `taken`: the attributes of the others."""
+    """A fake netlink socket that rejects all messages with one of the `missing` attributes. `accepted` holds the
+    attribute types of all other messages."""
 
     def __init__(self, *missing: int, error: int = errno.EOPNOTSUPP) -> None:
         self.missing, self.error = set(missing), error
@@ -91,13 +92,13 @@ def test_zone_0_is_not_named(zone: int) -> None:
 def test_a_kernel_without_zones_takes_what_has_none() -> None:
     assert said(entry(), Without(ZONE)) == []
     (line,) = said(entry(zone=7), Without(ZONE))
-    assert "this kernel has no conntrack zones" in line
+    assert "the kernel has no conntrack zone support" in line
 
 
 def test_a_kernel_that_cannot_translate() -> None:
     for zone in (0, 7):
         (line,) = said(entry(zone=zone), Without(NAT_SRC))
-        assert "load nf_nat" in line
+        assert "load the nf_nat module" in line
 
 
 def test_a_kernel_without_the_helper_takes_the_connection() -> None:
@@ -112,7 +113,7 @@ def test_a_kernel_with_long_chains_in_its_hash_table_needs_more_buckets() -> Non
 
 
 def test_a_kernel_whose_rules_use_no_labels_has_changed_the_rest() -> None:
-    """It gives the same errno then, after the change."""
+    """If no rule uses labels, the kernel also returns ENOSPC, but only after it has applied the rest of the update."""
     installer = Installer(Without(TUPLE, error=errno.ENOSPC))
     assert installer.change([entry()]) == {}
     assert not installer.failed

@@ -1,4 +1,4 @@
-"""The agent's table of the kernel's flows: those that are written to the cluster, and those that are not."""
+"""Tests of `LocalFlows`: which of the kernel's connections the agent writes to the cluster, and when."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ def test_changes_are_merged_until_they_are_written() -> None:
         gateway.table.seen(entry(tcp_state=state))
     assert [record.tcp_state for record in gateway.written()] == [TcpState.ESTABLISHED]
     gateway.table.seen(entry())
-    assert not gateway.written(), "nothing is new"
+    assert not gateway.written(), "an unchanged flow must not be written"
     gateway.table.seen(entry(tcp_state=NO_STATE, mark=9))
     (record,) = gateway.written()
-    assert (record.mark, record.tcp_state) == (9, TcpState.ESTABLISHED), "an event need not say the state"
+    assert (record.mark, record.tcp_state) == (9, TcpState.ESTABLISHED), "an event may omit the TCP state"
 
 
 def test_a_flow_that_lives_on_without_events_does_not_end_in_the_cluster() -> None:
@@ -93,7 +93,7 @@ def test_the_end_is_written_by_who_wrote_last() -> None:
     key, value = record_of(entry(), NOW, 0)
     second.table.installed(key, value)
     second.table.gone(entry(timeout_s=0))
-    assert not second.written(), "its entry ran out where no packet came"
+    assert not second.written(), "the entry expired on a gateway that saw no packets"
     first.table.now_ms += 5
     first.table.gone(entry(timeout_s=0))
     (end,) = first.written()
@@ -122,7 +122,7 @@ def test_what_was_not_written_is_news_again() -> None:
     ((flows, _),) = gateway.table.take(10)
     gateway.table.gone(entry(timeout_s=0))
     gateway.table.give_back(flows)
-    assert gateway.written()[0].deadline_ms == NOW, "the cluster may have it, so it hears of the end"
+    assert gateway.written()[0].deadline_ms == NOW, "the cluster may have the flow, so its end must be written"
 
 
 def test_a_cluster_without_room_gets_the_updates_of_what_it_has() -> None:
@@ -142,7 +142,7 @@ def test_a_cluster_without_room_gets_the_updates_of_what_it_has() -> None:
 
 
 def test_a_cluster_without_room_gets_updates_although_it_was_slow_to_tell_of_the_flow() -> None:
-    """The flow's first record comes back only after a batch with its next one was refused."""
+    """The watch delivers the flow's first record only after a batch with its next record has been rejected."""
     gateway = Gateway()
     gateway.table.seen(entry())
     ((_, first),) = gateway.table.take(10)
@@ -157,7 +157,7 @@ def test_a_cluster_without_room_gets_updates_although_it_was_slow_to_tell_of_the
 
 
 def test_a_cluster_without_room_gets_updates_also_after_it_has_told_all_flows_again() -> None:
-    """So many batches were refused meanwhile that the agent no longer takes the cluster's record for its own."""
+    """So many batches have been rejected that the agent no longer recognizes the cluster's record as its own."""
     gateway = Gateway()
     gateway.table.seen(entry())
     ((_, first),) = gateway.table.take(10)
@@ -204,9 +204,9 @@ def test_an_agent_that_starts_again_does_not_write_what_the_cluster_has() -> Non
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"source": "198.51.100.1"}, "the box itself began it"),
-        ({"reply_source": "198.51.100.1"}, "the box itself answers"),
-        ({"destination": "224.0.0.18"}, "nobody forwards it"),
+        ({"source": "198.51.100.1"}, "the gateway originated the connection"),
+        ({"reply_source": "198.51.100.1"}, "the gateway terminates the connection"),
+        ({"destination": "224.0.0.18"}, "multicast is not forwarded"),
         ({"destination": "203.0.113.77"}, "excluded"),
     ],
 )
@@ -251,7 +251,7 @@ def test_while_the_table_comes_anew_the_old_one_counts() -> None:
     gateway.others.reset()
     assert len(gateway.others) == 1
     gateway.hears(FlowRecord(entry_text("udp"), updated_ms=NOW, deadline_ms=NOW + 9_000))
-    assert gateway.others.get(entry_text("udp").key()), "or its entry would count as ended"
+    assert gateway.others.get(entry_text("udp").key()), "otherwise its entry would be treated as ended"
     gateway.others.synced()
     assert [key[3] for key, _ in gateway.others.items()] == [17]
 
@@ -272,7 +272,7 @@ def test_a_connection_that_began_while_the_agent_was_paused_is_written_though_th
 
 
 def test_a_survey_finds_what_a_kernel_has_done_to_a_connection_while_no_agent_ran() -> None:
-    """Another gateway wrote the record later than the last agent here, and does not know of the shift."""
+    """Another gateway wrote the record after the previous local agent's last write, without the sequence adjustment."""
     gateway, shifted = (
         Gateway(),
         entry()._replace(extras=pack_extras({Extra.ADJUSTED: struct.pack(">6I", 1, 0, 9, 0, 0, 0)})),
@@ -285,7 +285,7 @@ def test_a_survey_finds_what_a_kernel_has_done_to_a_connection_while_no_agent_ra
 
 
 def test_packets_that_come_again_prolong_a_record_of_another_gateway() -> None:
-    """This gateway had an old entry when the traffic came back."""
+    """This gateway still had a stale entry when the traffic returned."""
     gateway, udp = Gateway(), entry(protocol=17, tcp_state=NO_STATE)
     key, value = record_of(udp._replace(timeout_s=10), NOW, 0)
     gateway.hears(unpack_record(key, value))

@@ -1,5 +1,5 @@
-"""The kernel's messages about connections and about this host's addresses (linux/if_addr.h): read by their layout, and
-written the same way. Missing entries count as gone only if the dump of the table is complete."""
+"""Tests of encoding and decoding netlink messages about conntrack entries and interface addresses (linux/if_addr.h),
+and of detecting an incomplete table dump. Missing entries count as deleted only after a complete dump."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_several_messages_come_in_one_datagram() -> None:
 
 @given(st.lists(entries(), min_size=1, max_size=8))
 def test_what_is_written_is_read(some: list[Entry]) -> None:
-    """Layouts that were learnt from one message are not taken for another's."""
+    """A layout cached from one message must not be applied to a message with a different layout."""
     reader = Reader()
     for entry in some * 2:
         (header,) = netlink.split(creating(entry, 7))
@@ -70,7 +70,7 @@ def test_what_is_written_is_read(some: list[Entry]) -> None:
 
 @given(st.binary(max_size=200), st.integers(0, 60))
 def test_anything_else_is_refused_or_says_nothing(noise: bytes, at: int) -> None:
-    """Any bytes give an entry or raise MalformedMessage."""
+    """Any input either decodes to an entry or raises `MalformedMessage`."""
     text = CREATED[: 20 + at] + noise
     text = struct.pack("=I", len(text)) + text[4:]
     try:
@@ -100,7 +100,7 @@ def done(code: int = 0, kind: int = netlink.DONE) -> bytes:
 
 
 class Kernel:
-    """A socket that has these to be read."""
+    """A fake netlink socket that returns or raises `responses` in order."""
 
     def __init__(self, *answers: bytes | OSError) -> None:
         self._answers = list(answers)
@@ -134,10 +134,10 @@ class Kernel:
         ([CREATED, CREATED, done()], True),
         ([CREATED, done(-errno.ENOMEM)], False),
         ([done(-errno.EBUSY, netlink.ERROR)], False),
-        ([CREATED, OSError(errno.ENOBUFS, "no room")], False),
+        ([CREATED, OSError(errno.ENOBUFS, "no buffer space")], False),
         ([CREATED, CREATED[:-8], done()], False),
     ],
-    ids=["whole", "broken-off", "refused", "lost", "cut"],
+    ids=["complete", "aborted", "rejected", "overflow", "truncated"],
 )
 def test_a_dump_says_whether_it_was_whole(answers: list[bytes | OSError], whole: bool) -> None:
     dump, seen = Dump(Kernel(*answers)), list[Entry]()
@@ -152,7 +152,7 @@ HERE, THERE, EVERYBODY = (parse_address(each, "") for each in ("192.0.2.1", "192
 
 
 def message(**attributes: bytes) -> bytes:
-    """RTM_NEWADDR, with the attributes IFA_…"""
+    """Builds an RTM_NEWADDR message with the given IFA_* attributes."""
     kinds = {"address": 1, "local": 2, "broadcast": 4, "cacheinfo": 6}
     parts = [
         (4 + len(value)).to_bytes(2, "little") + bytes((kinds[name], 0)) + value for name, value in attributes.items()
@@ -167,7 +167,7 @@ def message(**attributes: bytes) -> bytes:
         ({"address": THERE, "local": HERE}, [HERE]),
         ({"address": parse_address("2001:db8::1", "")}, [parse_address("2001:db8::1", "")]),
     ],
-    ids=["a network", "a point-to-point link", "IPv6"],
+    ids=["broadcast network", "point-to-point link", "IPv6"],
 )
 def test_the_other_end_of_a_link_is_no_own_address(attributes: dict[str, bytes], own: list[bytes]) -> None:
     times = b"".join(number.to_bytes(4, "little") for number in (0, 0, 12_345, 0))
@@ -175,9 +175,9 @@ def test_the_other_end_of_a_link_is_no_own_address(attributes: dict[str, bytes],
 
 
 def test_the_kernel_counts_from_0_again_after_497_days() -> None:
-    """Otherwise an address that came a minute ago would seem to have been there for all that time."""
+    """Without unwrapping, an address that was added a minute ago would appear to be 497 days old."""
     day_s, again_s = 86_400.0, 2**32 / 100
     said_s = 500 * day_s - 60 - again_s
     assert addresses._last_time_s(said_s, 500 * day_s) == pytest.approx(500 * day_s - 60)
     assert addresses._last_time_s(100.0, 160.0) == pytest.approx(100.0)
-    assert addresses._last_time_s(100.5, 100.0) == pytest.approx(100.5), "the two clocks differ"
+    assert addresses._last_time_s(100.5, 100.0) == pytest.approx(100.5), "a small offset between the two clocks must be tolerated"

@@ -1,4 +1,4 @@
-"""A gateway recognizes its own records in the watch."""
+"""Tests that a gateway recognizes its own records in the watch."""
 
 from __future__ import annotations
 

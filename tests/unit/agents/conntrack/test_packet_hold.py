@@ -1,4 +1,4 @@
-"""The agent finds the connection of a packet in the queue."""
+"""Tests of parsing the connection tuple from a queued packet."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def v6(protocol: int) -> bytes:
         (v6(6)[:30], None),
         (b"", None),
     ],
-    ids=["tcp", "options", "ipv6", "unfragmented", "fragment", "icmp", "extended", "cut", "short", "nothing"],
+    ids=["tcp", "options", "ipv6", "unfragmented", "fragment", "icmp", "extension-header", "truncated", "short", "empty"],
 )
 def test_the_ends_of_a_packet(start: bytes, ends: Entry | None) -> None:
     assert answer_of(start) == ends

@@ -1,4 +1,5 @@
-"""Connections that gateways do not exchange, because no other one could continue them."""
+"""Tests of `ReplicationScope`, which excludes connections that no other gateway could continue, and of static address
+detection, the cluster probe and incomplete events."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ OWN, OTHERS, VIRTUAL, PEER = (parse_address(f"198.51.100.{each}", "") for each i
 
 
 def scope(*, staying: bool = True) -> Scope:
-    """That of a gateway with an address of its own, which stands by."""
+    """Returns the scope of a standby gateway that has an address of its own."""
     made = Scope(frozenset({VIRTUAL}))
     made.know(frozenset({OWN}), frozenset({OWN}) if staying else frozenset())
     return made
@@ -33,15 +34,15 @@ def scope(*, staying: bool = True) -> Scope:
 
 USERS = entry()
 CALLS = {
-    "its own call": USERS._replace(source=OWN),
-    "a call to it": USERS._replace(destination=OWN, reply_source=OWN),
-    "a container's": USERS._replace(reply_destination=OWN),
+    "outgoing": USERS._replace(source=OWN),
+    "incoming": USERS._replace(destination=OWN, reply_source=OWN),
+    "container": USERS._replace(reply_destination=OWN),
 }
 
 
 @pytest.mark.parametrize(("call", "is_installed"), [*((each, False) for each in CALLS.values()), (USERS, True)])
 def test_a_gateway_installs_no_record_of_a_connection_of_its_own(call: Entry, is_installed: bool) -> None:
-    """Another gateway forwards it, and has written it."""
+    """Another gateway forwards the connection and has written it."""
     first, second, kernel = Gateway(), Gateway(scope()), Kernel()
     first.tells(second, call)
     work = Installing(second.table, second.others, scope(), cast(Installer, kernel), cast(Installer, kernel))
@@ -53,7 +54,7 @@ def test_a_gateway_installs_no_record_of_a_connection_of_its_own(call: Entry, is
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 def test_an_entry_that_takes_the_place_of_a_connection_of_this_host_is_not_made(call: Entry) -> None:
-    """Both have the same port outside."""
+    """Both connections use the same translated port."""
     first, second, kernel = Gateway(), Gateway(scope()), Kernel(call)
     first.tells(second, USERS)
     work = Installing(second.table, second.others, scope(), cast(Installer, kernel), cast(Installer, kernel))
@@ -75,7 +76,7 @@ def test_a_gateway_that_deletes_its_own_connection_cuts_off_nobody_elses(call: E
 def test_the_records_end_of_connections_whose_address_turns_out_to_stay() -> None:
     here = scope(staying=False)
     gateway = Gateway(here)
-    gateway.table.seen(CALLS["a container's"])
+    gateway.table.seen(CALLS["container"])
     gateway.table.seen(entry("192.0.2.9:1 > 203.0.113.9:443"))
     assert len(gateway.written()) == 2
     here.know(frozenset({OWN}), frozenset({OWN}))
@@ -85,7 +86,7 @@ def test_the_records_end_of_connections_whose_address_turns_out_to_stay() -> Non
 
 
 class Addresses:
-    """`ages`: address → seconds since it came."""
+    """A fake `AddressMonitor`. `ages` maps each address to the seconds since it was added."""
 
     went: frozenset[bytes] = frozenset()
 
@@ -126,7 +127,7 @@ def test_an_address_stays_if_it_does_not_come_with_the_virtual_one(
 
 
 def test_an_address_that_leaves_a_moment_after_the_virtual_one_does_not_stay() -> None:
-    """The operator has named only one of them."""
+    """The operator has configured only one of two addresses that move together."""
     here, ages = Scope(frozenset({VIRTUAL})), {OWN: 60.0, VIRTUAL: 60.0}
     moving = Moving(here, Addresses(ages))
     moving.look(1_000.0)
@@ -166,7 +167,7 @@ def test_a_mark_that_comes_while_data_waits_for_its_acknowledgement_takes_no_tim
 
 
 def test_an_open_connection_whose_last_event_says_neither_time_nor_state_lives_on_elsewhere() -> None:
-    """Linux 5.10: the kernel has removed the entry before its time."""
+    """On Linux 5.10, an event without timeout and state means that the kernel removed the entry early."""
     gateway = Gateway()
     gateway.table.seen(entry())
     gateway.written()

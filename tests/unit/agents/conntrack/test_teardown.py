@@ -1,4 +1,5 @@
-"""The end of a connection's entry in one kernel: the record that this gateway writes, and the others' reaction."""
+"""Tests of the removal of a conntrack entry on one gateway: the record that it writes, and how the other gateways
+react."""
 
 from __future__ import annotations
 
@@ -15,13 +16,13 @@ from tests.support.conntrack_entries import NOW, entry
 from tests.unit.agents.conntrack.fakes import Gateway
 
 SOMEBODY = 4711
-"""The port of a program that deletes entries."""
+"""The netlink port ID of a process that deletes entries."""
 ADDRESSES = ("source", "destination", "reply_source", "reply_destination")
 UDP = entry(protocol=17, timeout_s=120, tcp_state=NO_STATE)
 
 
 def two(connection: Entry) -> tuple[Gateway, Gateway]:
-    """The first gateway forwards the connection, the second one stands by."""
+    """Returns an active gateway that forwards the connection, and a standby gateway that has received its record."""
     first, second = Gateway(), Gateway()
     second.table.take_role(Role.STANDBY)
     first.tells(second, connection)
@@ -35,14 +36,14 @@ def test_a_program_that_deletes_an_entry_cuts_the_connection_off_on_all_gateways
     first.table.now_ms += 100
     first.table.gone(connection, SOMEBODY)
     (record,) = first.written()
-    assert record.deadline_ms == NOW + 100 + CUT_BY_KERNEL_MS, "gateways that are away hear of it later"
-    assert record.tcp_state is TcpState.CLOSE or record.reply is None, "no agent of an earlier version installs it"
+    assert record.deadline_ms == NOW + 100 + CUT_BY_KERNEL_MS, "disconnected gateways must be able to learn of the cut later"
+    assert record.tcp_state is TcpState.CLOSE or record.reply is None, "an older agent must not install the record"
     second.hears(record)
     assert not list(second.others.items())
     second.table.cut(key, second.others.get(key) or b"")
     assert [each[:4] for each in second.table.to_cut] == [connection[:4]]
     second.table.gone(connection, SOMEBODY)
-    assert not second.written(), "its own deletion is no news"
+    assert not second.written(), "the agent's own deletion must not be written"
 
 
 def test_a_new_connection_with_the_addresses_of_one_that_was_cut_off_lives() -> None:
@@ -58,13 +59,14 @@ def test_a_new_connection_with_the_addresses_of_one_that_was_cut_off_lives() -> 
     second.table.seen(entry())
     key = record.original.key()
     second.table.cut(key, second.others.get(key) or b"")
-    assert not second.table.to_cut, "it began after the cut, of which this gateway heard late"
+    assert not second.table.to_cut, "the connection started after the cut, which this gateway received late"
     assert len(second.written()) == 1
 
 
 @pytest.mark.parametrize("stands_by", [True, False])
 def test_a_copy_of_a_record_whose_writer_did_not_know_of_the_cut_is_cut_off(stands_by: bool) -> None:
-    """The gateway of the cut could not reach the cluster, and the connection went on by the first gateway."""
+    """The gateway that made the cut could not reach the cluster, and the connection continued through the first
+    gateway."""
     first, second = two(entry())
     first.table.now_ms = second.table.now_ms = NOW + 2_000
     first.tells(second, entry(mark=1))
@@ -73,7 +75,7 @@ def test_a_copy_of_a_record_whose_writer_did_not_know_of_the_cut_is_cut_off(stan
     second.table.installed(key, value)
     second.table.cut(key, cut_off(key, value, NOW + 1_000, NOW + 2_100, CUT_BY_KERNEL_MS))
     assert len(second.table.to_cut) == 1
-    assert not second.written(), "that would bring the connection back"
+    assert not second.written(), "a write would revive the connection"
 
 
 def test_an_agent_that_was_away_cuts_off_what_it_finds_and_not_what_began_later() -> None:
@@ -94,23 +96,23 @@ def test_a_flush_where_other_gateways_have_the_traffic_says_nothing() -> None:
     first.table.take_role(Role.STANDBY)
     first.table.gone(entry(), SOMEBODY)
     assert not first.written()
-    assert len(first.others) == 1, "it is installed when the traffic comes back"
+    assert len(first.others) == 1, "the flow must be installed when the traffic returns"
     first.table.seen(entry("192.0.2.9:1 > 203.0.113.9:443"))
     first.written()
     first.table.gone(entry("192.0.2.9:1 > 203.0.113.9:443"), SOMEBODY)
-    assert len(first.written()) == 1, "packets of this one have come here"
+    assert len(first.written()) == 1, "this gateway has forwarded packets of this connection"
     first.hears(*second.written())
 
 
 def test_events_from_before_a_pause_do_not_say_that_packets_come_here_now() -> None:
-    """The agent was paused, and the traffic moved meanwhile."""
+    """The traffic moved to another gateway while the agent was paused."""
     gateway = Gateway()
     gateway.table.take_role(Role.STANDBY)
     for state, timeout_s in ((1, 120), (2, 60), (3, 432_000)):
         gateway.table.seen_late(entry(tcp_state=state, timeout_s=timeout_s))
     assert [record.tcp_state for record in gateway.written()] == [TcpState.ESTABLISHED]
     gateway.table.gone(entry(), SOMEBODY)
-    assert not gateway.written(), "a flush cuts nothing off"
+    assert not gateway.written(), "a flush must cut nothing"
 
 
 def test_events_from_before_the_traffic_left_do_not_say_that_packets_come_here_now() -> None:
@@ -120,14 +122,14 @@ def test_events_from_before_the_traffic_left_do_not_say_that_packets_come_here_n
     gateway.table.seen(entry(mark=1))
     gateway.table.seen(entry("192.0.2.9:1 > 203.0.113.9:443"))
     gateway.table.caught_up()
-    assert len(gateway.written()) == 2, "nobody else has seen these packets"
+    assert len(gateway.written()) == 2, "no other gateway has seen these packets"
     gateway.table.gone(entry(), SOMEBODY)
     gateway.table.gone(entry("192.0.2.9:1 > 203.0.113.9:443"), SOMEBODY)
-    assert not gateway.written(), "a flush cuts nothing off"
+    assert not gateway.written(), "a flush must cut nothing"
 
 
 def test_a_stray_packet_does_not_make_a_connection_this_gateway_s_for_good() -> None:
-    """A neighbour sent it to the old gateway for a moment longer."""
+    """A neighbor kept sending packets to the previous gateway for a moment."""
     gateway = Gateway()
     gateway.table.take_role(Role.STANDBY)
     gateway.table.seen(entry())
@@ -136,7 +138,7 @@ def test_a_stray_packet_does_not_make_a_connection_this_gateway_s_for_good() -> 
         gateway.table.now_ms += 10_000
         gateway.survey(entry(timeout_s=left_s))
     gateway.table.gone(entry(), SOMEBODY)
-    assert not gateway.written(), "the connection goes on elsewhere"
+    assert not gateway.written(), "the connection continues on another gateway"
 
 
 def test_an_answered_datagram_outlives_a_flush_where_other_gateways_have_the_traffic() -> None:
@@ -144,11 +146,11 @@ def test_an_answered_datagram_outlives_a_flush_where_other_gateways_have_the_tra
     first, _ = two(asked)
     first.table.take_role(Role.STANDBY)
     first.table.gone(asked, SOMEBODY)
-    assert len(first.others) == 1, "it is installed when the traffic comes back"
+    assert len(first.others) == 1, "the flow must be installed when the traffic returns"
 
 
 def test_a_flush_that_no_event_told_ends_no_connection_when_the_traffic_comes() -> None:
-    """The kernel tells no events of entries that are older than the agent."""
+    """The kernel sends no events for entries that are older than the agent."""
     gateway = Gateway()
     gateway.table.seen(entry())
     gateway.written()
@@ -156,11 +158,11 @@ def test_a_flush_that_no_event_told_ends_no_connection_when_the_traffic_comes() 
     gateway.table.take_role(Role.UNTOLD)
     assert gateway.survey() == 1
     assert not gateway.written()
-    assert len(gateway.others) == 1, "it is to be installed"
+    assert len(gateway.others) == 1, "the flow must remain available for installation"
 
 
 def test_a_kernel_without_room_or_interface_ends_no_connection() -> None:
-    """The kernel deletes the entry before its timeout, without a request of any program."""
+    """The kernel deletes the entry early and on its own, because its table is full or an interface was removed."""
     gateway = Gateway()
     gateway.table.seen(entry())
     gateway.written()
@@ -208,7 +210,7 @@ def test_what_ended_while_no_agent_ran_is_ended_then() -> None:
 
 
 def test_a_record_does_not_end_before_its_connection() -> None:
-    """A packet comes in the first half of the time-out, and then none."""
+    """One packet arrives in the first half of the timeout, and none after that."""
     gateway = Gateway()
     gateway.table.seen(UDP)
     deadline_ms = gateway.written()[0].deadline_ms
@@ -221,7 +223,7 @@ def test_a_record_does_not_end_before_its_connection() -> None:
 
 
 def test_what_the_cluster_has_lost_is_written_again() -> None:
-    """It was restored from a backup, say, and tells all that it has."""
+    """For example, the cluster was restored from a backup and sends a full sync."""
     gateway = Gateway()
     lost, kept = (entry(f"192.0.2.{host}:1 > 203.0.113.9:443") for host in (1, 2))
     gateway.table.seen(lost)
@@ -266,11 +268,11 @@ def test_the_record_of_a_connection_that_lives_is_written_again_when_somebody_de
     assert len(first.written()) == 1
     second.table.installed(key, second.others.get(key) or b"")
     second.table.deleted([key])
-    assert not second.written(), "it stands by"
+    assert not second.written(), "a standby gateway must not rewrite the record"
 
 
 def test_a_connection_that_is_deleted_before_the_first_survey_is_cut_off() -> None:
-    """The agent has just been started, and does not know yet what the cluster has."""
+    """The agent has just started and has not received the cluster's flows yet."""
     before, after = Gateway(), Gateway()
     before.table.seen(entry())
     records = before.written()
@@ -292,7 +294,7 @@ def test_an_event_of_a_flow_that_a_survey_found_first_is_news() -> None:
 
 
 def test_a_clock_that_was_wrong_at_the_start_changes_nothing() -> None:
-    """The cluster says its time, and is an hour ahead."""
+    """The agent learns that the cluster time is an hour ahead of its own clock."""
     gateway = Gateway()
     gateway.table.take_role(Role.STANDBY)
     gateway.table.found(entry())
@@ -314,7 +316,7 @@ def test_an_end_is_one_also_for_a_host_whose_clock_is_behind() -> None:
 
 
 def test_a_connection_that_nobody_has_written_is_written_by_the_gateway_that_takes_over() -> None:
-    """Its record was deleted while no agent ran here. No packet need have come since."""
+    """Its record was deleted while no agent ran on this gateway, and no packet may have arrived since."""
     gateway = Gateway()
     gateway.table.take_role(Role.STANDBY)
     gateway.table.found(entry())
@@ -329,7 +331,7 @@ def test_an_entry_whose_connection_has_ended_elsewhere_is_written_only_if_packet
     gateway.table.take_role(Role.STANDBY)
     gateway.table.found(entry())
     (flow,) = gateway.table.flows()
-    gateway.table.installed(flow.key, flow.value, created=False)  # with a short time-out
+    gateway.table.installed(flow.key, flow.value, created=False)  # with a short timeout
     gateway.table.take_role(Role.TOLD)
     gateway.table.found(entry(timeout_s=30))
     assert not gateway.written()
@@ -338,7 +340,7 @@ def test_an_entry_whose_connection_has_ended_elsewhere_is_written_only_if_packet
 
 
 def test_a_gateway_that_has_counted_less_writes_what_the_others_have_counted() -> None:
-    """An event came before the others' flows, and said neither a TCP state nor counters."""
+    """An event without TCP state or counters arrived before the remote flows did."""
     first, second = Gateway(), Gateway()
     first.table.seen(entry(packets_original=9, packets_reply=4))
     second.table.seen(entry(tcp_state=NO_STATE, packets_reply=5))
@@ -362,4 +364,4 @@ def test_a_record_that_is_on_its_way_does_not_bring_back_what_was_cut_off() -> N
     assert not list(first.others.items())
     (record,) = first.written()
     assert record.updated_ms > NOW + 100
-    assert record.application_data, "it is cut off once more, for all who have heard of the late record"
+    assert record.application_data, "the cut must be repeated for gateways that received the late record"

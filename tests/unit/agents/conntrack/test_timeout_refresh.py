@@ -1,4 +1,4 @@
-"""An entry that came from another gateway keeps the time-out that its policy gives it."""
+"""Tests that an entry installed from another gateway keeps the timeout of its policy."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ UDP, USUAL_S, POLICY_S = 17, 30, 600
 
 
 class Kernel:
-    """Has one entry."""
+    """A fake `CtnetlinkClient` with a single entry."""
 
     def __init__(self, here: Entry) -> None:
         self.here, self.given_s = here, list[int]()
@@ -33,7 +33,7 @@ class Kernel:
 
 
 def kept() -> tuple[Kernel, Keeper]:
-    """A kernel with one entry, and a keeper that has looked at it once."""
+    """Returns a kernel with one entry, and a `TimeoutRefresher` that has checked it once."""
     usual_s = list(UNLIMITED)
     usual_s[usual_at(UDP, 0)] = usual_s[usual_at(UDP, Status.ASSURED)] = USUAL_S
     policy = pack_extras({Extra.TIMEOUT: POLICY_S.to_bytes(4)})
@@ -46,14 +46,14 @@ def kept() -> tuple[Kernel, Keeper]:
 def test_a_packet_does_not_take_the_policys_time_out_away() -> None:
     kernel, keeper = kept()
     assert not kernel.given_s
-    kernel.here = kernel.here._replace(timeout_s=USUAL_S - 4)  # a packet came four seconds ago
+    kernel.here = kernel.here._replace(timeout_s=USUAL_S - 4)  # a packet arrived four seconds ago
     for now_s in (11.0, 12.0):
         keeper.go_on(now_s)
     assert kernel.given_s == [POLICY_S - 4]
 
 
 def test_an_entry_that_got_a_short_time_out_ends() -> None:
-    """A short timeout means that the connection has ended elsewhere, or has been quiet for long."""
+    """A short timeout means that the connection has ended on another gateway or has been idle for a long time."""
     kernel, keeper = kept()
     kernel.here = kernel.here._replace(timeout_s=USUAL_S)
     kernel.changed = [kernel.here]
@@ -64,7 +64,7 @@ def test_an_entry_that_got_a_short_time_out_ends() -> None:
 
 
 def test_a_record_that_prolongs_the_entry_is_no_policy_of_this_kernel() -> None:
-    """Packets have passed another gateway, whose record has a later deadline."""
+    """Packets have passed through another gateway, whose record has a later deadline."""
     kernel, keeper = kept()
     kernel.here = kernel.here._replace(timeout_s=POLICY_S)
     kernel.changed = [kernel.here]

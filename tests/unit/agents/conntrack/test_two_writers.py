@@ -1,5 +1,5 @@
-"""Two gateways write the same flow, since the address moved while one of them could not reach the cluster, say. The
-connection goes on with what each of them knows."""
+"""Tests of two gateways that write the same flow, for example because the virtual address moved while one could not
+reach the cluster. The flow must keep the information of both."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.support.conntrack_entries import NOW, entry
 from tests.unit.agents.conntrack.fakes import Gateway, Kernel, taken_over
 
 OPEN, STREAM = 0xA, 0xE
-"""Status: answered; and assured."""
+"""Conntrack status of a connection that has seen a reply, and of one that is also assured."""
 
 
 def shifted(position: int = 100, by: int = 9) -> Entry:
-    """A helper of the kernel has made the user's data longer."""
+    """Returns an entry with a sequence adjustment, as after a conntrack helper has lengthened the client's payload."""
     shift = b"".join(number.to_bytes(4) for number in (position, 0, by, 0, 0, 0))
     return entry(packets_original=3)._replace(extras=pack_extras({Extra.ADJUSTED: shift}))
 
@@ -34,7 +34,7 @@ def test_what_others_wrote_during_an_outage_is_not_taken_for_its_own() -> None:
     first.table.now_ms += 9_000
     first.table.seen(entry(packets_original=1, mark=1))
     ((flows, _),) = first.table.take(10)
-    first.table.give_back(flows)  # the cluster was away
+    first.table.give_back(flows)  # the cluster was unavailable
     second.table.now_ms += 5_000
     second.tells(first, entry(packets_original=7))
     (record,) = first.written()
@@ -55,7 +55,7 @@ def test_records_that_cross_on_their_way_are_written_again_with_the_higher_count
 
 
 def test_a_shift_that_no_agent_saw_is_written_by_the_gateway_that_stands_by() -> None:
-    """The gateway's agent did not run when a helper moved the numbers."""
+    """The gateway's agent was not running when a helper adjusted the sequence numbers."""
     first, second = Gateway(), Gateway()
     second.tells(first, entry())
     first.table.take_role(Role.STANDBY)
@@ -63,7 +63,7 @@ def test_a_shift_that_no_agent_saw_is_written_by_the_gateway_that_stands_by() ->
     (record,) = first.written()
     assert record.application_data
     first.table.found(shifted())
-    assert not first.written(), "once is enough"
+    assert not first.written(), "the adjustment must be written only once"
 
 
 def test_an_own_entry_without_the_shift_that_the_cluster_knows_is_made_anew() -> None:
@@ -71,13 +71,13 @@ def test_an_own_entry_without_the_shift_that_the_cluster_knows_is_made_anew() ->
     second.tells(first, shifted())
     first.table.watched_ms = NOW - 1
     first.table.found(entry(packets_original=3))
-    assert taken_over(first, Kernel()) == [("loosen", 7), ("replace", 7)]
+    assert taken_over(first, Kernel()) == [("set_liberal", 7), ("replace", 7)]
 
 
 def test_a_shift_from_before_an_outage_reaches_the_gateway_that_has_the_connection_now() -> None:
-    """The record with the shift must be written first, so that the later one keeps the shift."""
+    """The record with the adjustment must be written first, so that the later record keeps the adjustment."""
     first, second = Gateway(), Gateway()
-    first.table.seen(shifted())  # the cluster is away
+    first.table.seen(shifted())  # the cluster is unavailable
     first.table.take_role(Role.STANDBY)
     second.table.seen(entry(packets_original=3))
     theirs = second.written()
@@ -87,12 +87,12 @@ def test_a_shift_from_before_an_outage_reaches_the_gateway_that_has_the_connecti
     (record,) = first.written()
     assert record.updated_ms > theirs[0].updated_ms
     second.hears(record)
-    assert taken_over(second, Kernel()) == [("loosen", 7), ("replace", 7)]
+    assert taken_over(second, Kernel()) == [("set_liberal", 7), ("replace", 7)]
 
 
-@pytest.mark.parametrize(("began_ms", "orders"), [(-10, ["loosen", "replace"]), (3, ["loosen"])])
+@pytest.mark.parametrize(("began_ms", "orders"), [(-10, ["set_liberal", "replace"]), (3, ["set_liberal"])])
 def test_a_later_shift_is_right_although_its_record_is_older(began_ms: int, orders: list[str]) -> None:
-    """This does not hold for the shift of an earlier connection with the same ports."""
+    """This does not apply to the adjustment of an earlier connection with the same tuple."""
     first, second = Gateway(), Gateway()
     second.table.seen(shifted())
     first.table.now_ms += began_ms
@@ -106,7 +106,7 @@ def test_a_later_shift_is_right_although_its_record_is_older(began_ms: int, orde
 @pytest.mark.parametrize("lasts_longer", [False, True])
 @pytest.mark.parametrize("lost", [shifted(), entry(packets_original=18)])
 def test_who_wrote_what_a_poorer_record_has_replaced_writes_it_again(lost: Entry, lasts_longer: bool) -> None:
-    """The other gateway could not hear of it in time, and has the traffic now."""
+    """The other gateway did not receive the record in time, and now carries the traffic."""
     first, second = Gateway(), Gateway()
     first.table.seen(lost)
     first.written()
@@ -144,7 +144,7 @@ def test_a_connection_gets_nothing_of_an_earlier_one_whose_end_the_kernel_did_no
 
 
 def test_an_older_record_ends_no_datagrams_sooner() -> None:
-    """The older record is from another datacenter, and from before the first answer."""
+    """The older record is from another datacenter and predates the first reply."""
     udp = entry(protocol=17, tcp_state=NO_STATE)
     key, old = record_of(udp._replace(status=OPEN, timeout_s=5), NOW, 0)
     _, new = record_of(udp._replace(status=STREAM, timeout_s=120), NOW, 0)
@@ -156,11 +156,12 @@ def test_an_older_record_ends_no_datagrams_sooner() -> None:
     first.table.now_ms += 10
     first.table.seen(udp)
     assert first.written()
-    assert first.others.get(key) is None, "its own record is newer"
+    assert first.others.get(key) is None, "the gateway's own record is newer"
 
 
 def test_a_record_that_says_less_than_the_entry_is_written_again() -> None:
-    """A gateway that could not reach the cluster writes late, and its record is from before the traffic left it."""
+    """A gateway that could not reach the cluster writes late, with a record from before the traffic moved away from
+    it."""
     first, second = Gateway(), Gateway()
     second.table.now_ms -= 5
     second.table.seen(entry(tcp_state=2))
@@ -189,7 +190,7 @@ def test_a_record_that_ends_too_early_is_written_again_once_packets_come() -> No
 
 
 def test_a_record_has_the_time_out_of_the_policy_as_soon_as_a_packet_has_come() -> None:
-    """The kernel gives an entry that came from another gateway its own time-out at first."""
+    """The kernel initially gives its default timeout to an entry that was installed from another gateway."""
     policy = pack_extras({Extra.TIMEOUT: (600).to_bytes(4)})
     first, second = Gateway(), Gateway()
     first.table.seen(entry(protocol=17, tcp_state=NO_STATE, timeout_s=600)._replace(extras=policy))
@@ -202,7 +203,7 @@ def test_a_record_has_the_time_out_of_the_policy_as_soon_as_a_packet_has_come() 
 
 
 def test_a_restarted_agent_writes_the_time_out_of_the_policy_with_its_first_survey() -> None:
-    """A packet has set the kernel's own time-out while no agent ran."""
+    """A packet reset the entry to the kernel's default timeout while no agent was running."""
     policy = pack_extras({Extra.TIMEOUT: (600).to_bytes(4)})
     udp = entry(protocol=17, tcp_state=NO_STATE, timeout_s=30)
     first, again = Gateway(), Gateway()
@@ -225,18 +226,19 @@ def test_the_later_shift_is_right() -> None:
         True, True, False, False, False,
     ]  # fmt: skip
     wrapped = record_of(shifted(0xFFFF_FFF0), NOW, 0)[1]
-    assert shifts_later(one, wrapped), "sequence numbers begin anew"
+    assert shifts_later(one, wrapped), "sequence numbers wrap around"
 
 
 @pytest.mark.parametrize(
     ("left_s", "lives_on"),
     [((300, 300, 300, 300), True), ((305, 295), False)],
-    ids=["packets come", "no packets come"],
+    ids=["packets arrive", "no packets arrive"],
 )
 def test_a_connection_whose_record_was_deleted_lives_on_where_its_packets_come(
     left_s: tuple[int, ...], *, lives_on: bool
 ) -> None:
-    """It was another gateway's until then. Its entry lives a little longer than the record from which it was made."""
+    """The flow belonged to another gateway until its record was deleted. Its entry slightly outlives the record that it
+    was installed from."""
     first, second = Gateway(), Gateway()
     second.tells(first, entry())
     key = first.installs()
@@ -252,7 +254,7 @@ def test_a_connection_whose_record_was_deleted_lives_on_where_its_packets_come(
 
 
 def test_a_deletion_may_take_along_a_record_that_was_on_its_way() -> None:
-    """The watch may tell of a deletion alone, without the record that was written just before it."""
+    """The watch may deliver only the deletion, without the record that was written just before it."""
     first, second = Gateway(), Gateway()
     second.tells(first, entry())
     key = first.installs()
@@ -262,7 +264,7 @@ def test_a_deletion_may_take_along_a_record_that_was_on_its_way() -> None:
     assert first.written()
     first.others.drop("dc1", [key])
     first.table.deleted([key])
-    assert first.table.was_deleted(key), "so the audit does not write it again"
+    assert first.table.was_deleted(key), "the audit must not write the flow again"
     ends = []
     for _ in range(4):
         first.survey(entry())
@@ -271,7 +273,7 @@ def test_a_deletion_may_take_along_a_record_that_was_on_its_way() -> None:
 
 
 def test_a_record_of_another_gateway_that_ends_too_early_is_written_again() -> None:
-    """Both gateways wrote at the same time, and the other one's record came last."""
+    """Both gateways wrote concurrently, and the other gateway's record was applied last."""
     gateway, udp = Gateway(), entry(protocol=17, tcp_state=NO_STATE, timeout_s=120)
     gateway.table.seen(udp)
     gateway.written()

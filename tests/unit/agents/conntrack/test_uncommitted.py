@@ -1,4 +1,4 @@
-"""Flows of other gateways that are not committed yet, and the audit of this gateway's own ones."""
+"""Tests of uncommitted flows from other gateways, and of the audit of local flows."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ UNTIL_S = 6.0
 
 
 class Hearing(Gateway):
-    """A gateway that hears of another one's flows early, and has them in its kernel at once."""
+    """A gateway that receives uncommitted flows from another gateway and installs them immediately."""
 
     def __init__(self, *there: Entry) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ class Hearing(Gateway):
 
 
 def written(given: Entry) -> bytes:
-    """The batch with which another gateway writes this connection."""
+    """Returns the batch that another gateway would write for a connection."""
     other = Gateway()
     other.table.seen(given)
     [(_, batch)] = other.table.take(1)
@@ -58,19 +58,19 @@ def test_a_flow_is_installed_early_and_its_commit_changes_nothing() -> None:
     gateway, batch = Hearing(), written(entry())
     [key] = gateway.hears_early(batch)
     assert gateway.kernel.told == [("create", 7)]
-    assert (len(gateway.others), gateway.others.committed(key)) == (0, None), "the cluster does not have it"
+    assert (len(gateway.others), gateway.others.committed(key)) == (0, None), "the flow is not committed yet"
     gateway.work.follow(gateway.others.put("dc1", batch, NOW), create=True)
     assert (gateway.kernel.told, gateway.changed) == ([("create", 7)], [])
     assert gateway.others.committed(key)
     assert gateway.others.take_lost(UNTIL_S) == []
-    assert gateway.hears_early(batch) == [], "a batch that was sent twice"
+    assert gateway.hears_early(batch) == [], "a duplicate batch must be ignored"
 
 
 def test_the_entry_of_a_flow_whose_write_has_failed_ends_soon() -> None:
     gateway = Hearing()
     [key] = gateway.hears_early(written(entry()))
     assert gateway.others.take_lost(UNTIL_S - 0.1) == []
-    assert dict(gateway.others.items()).keys() == {key}, "a take-over would install it"
+    assert dict(gateway.others.items()).keys() == {key}, "a takeover would install the flow"
     gateway.work.end_lost(gateway.others.take_lost(UNTIL_S))
     assert [each.timeout_s for each in gateway.changed] == [LAST_S]
     assert (dict(gateway.others.items()), gateway.written()) == ({}, [])
@@ -80,7 +80,7 @@ def test_a_flow_whose_write_has_failed_is_written_by_the_gateway_that_its_packet
     gateway = Hearing()
     gateway.hears_early(written(entry()))
     gateway.table.seen(entry())
-    assert gateway.written() == [], "its first gateway does that"
+    assert gateway.written() == [], "the original gateway is responsible for the write"
     gateway.work.end_lost(gateway.others.take_lost(UNTIL_S))
     assert gateway.changed == []
     assert len(gateway.written()) == 1
@@ -96,7 +96,7 @@ def test_a_held_packet_waits_for_the_commit() -> None:
 
 
 def test_a_committed_record_counts_more_than_an_early_one() -> None:
-    """Another gateway has written the connection, too, or somebody has cut it off."""
+    """Another gateway has also written the connection, or the connection has been cut."""
     gateway = Hearing()
     [key] = gateway.hears_early(written(entry(mark=2)))
     gateway.others.put("dc1", written(entry(mark=1)), NOW)
@@ -115,11 +115,11 @@ def test_early_records_do_not_touch_what_this_kernel_has_or_had() -> None:
     assert gateway.hears_early(written(entry(mark=5))) == []
     gateway.table.gone(entry(timeout_s=0))
     assert gateway.hears_early(written(entry())) == []
-    assert len(gateway.written()) == 1, "its end"
+    assert len(gateway.written()) == 1, "the end of the flow must be written"
 
 
 def test_an_entry_in_the_way_of_an_early_record_stays() -> None:
-    """It may be of a newer connection that the table does not know yet."""
+    """The entry may belong to a newer connection that `LocalFlows` does not know yet."""
     gateway, batch = Hearing(entry("192.0.2.3:2 > 203.0.113.9:443")), written(entry())
     gateway.hears_early(batch)
     assert gateway.kernel.told == [("create", 7)]
@@ -127,9 +127,9 @@ def test_an_entry_in_the_way_of_an_early_record_stays() -> None:
     assert gateway.kernel.told == [("create", 7), ("create", 7), ("replace", 7)]
 
 
-@pytest.mark.parametrize(("began_ms", "is_written"), [(NOW, False), (NOW + 2_000, True)], ids=["this", "an earlier"])
+@pytest.mark.parametrize(("began_ms", "is_written"), [(NOW, False), (NOW + 2_000, True)], ids=["same connection", "earlier connection"])
 def test_a_connection_that_was_cut_off_a_moment_ago_is_not_written_again(began_ms: int, is_written: bool) -> None:
-    """The watch has not told of the cut yet."""
+    """The watch has not delivered the cut yet."""
     gateway = Gateway()
     key, value = record_of(entry(), NOW, 0)
     cut = cut_off(key, value, NOW + 1_000, NOW + 1_000, CUT_BY_KERNEL_MS)

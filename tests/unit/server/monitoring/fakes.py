@@ -16,7 +16,8 @@ NOW_MS = 1_800_000_000_000
 
 
 class Host:
-    """A host whose wall clock is off, and the cluster's clock on it. `passed_s` seconds have passed since NOW_MS."""
+    """A fake host with a skewed wall clock and its view of the cluster clock. `elapsed_s` is the time since
+    `NOW_MS`."""
 
     def __init__(self, *, ahead_ms: int = 0, replicated_ms: int = 0) -> None:
         self.passed_s, self.ahead_ms = 0.0, ahead_ms
@@ -36,7 +37,7 @@ class Host:
         return monitor
 
     def learn_time(self) -> None:
-        """A leader tells the cluster's time."""
+        """Simulates receiving the cluster time from the leader."""
         self.clock.observe(NOW_MS + int(1000 * self.passed_s), said=True)
 
 

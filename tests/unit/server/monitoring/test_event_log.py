@@ -1,4 +1,4 @@
-"""Events: bounded, kept over a restart, and copied from node to node until all have them."""
+"""Tests of the event log: size limits, persistence across restarts, and propagation of events between nodes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def event(node: int, at_ms: int, text: str = "x", kind: str = "reload") -> Event
 
 
 def exchange(*logs: EventLog) -> None:
-    """A round of reports: each tells all others."""
+    """Simulates one round of health reports, in which each log sends its events to all others."""
     known = [log.known() for log in logs]
     parts = [log.missing([each for other, each in enumerate(known) if other != at]) for at, log in enumerate(logs)]
     for at, log in enumerate(logs):
@@ -40,7 +40,7 @@ def test_all_nodes_learn_all_events_also_of_one_that_is_gone() -> None:
     rounds = 0
     while one.since(0) != three.since(0) or len(two.since(0)) != len(three.since(0)):
         exchange(two, three)
-        exchange(one, two)  # it never hears of 3 itself
+        exchange(one, two)  # node 1 never receives a report from node 3 directly
         rounds += 1
         assert rounds < 10
     assert len(one.since(0)) == 3 * bounds.REPORT_EVENTS_MAX
@@ -48,7 +48,7 @@ def test_all_nodes_learn_all_events_also_of_one_that_is_gone() -> None:
 
 
 def test_a_node_that_returns_takes_no_event_before_those_that_it_missed() -> None:
-    """The first word that it hears may be for others, who have more."""
+    """The first report that it receives may be intended for peers that already have more events."""
     away, there, other = (EventLog(number) for number in (1, 2, 3))
     there.happened(event(2, 10))
     exchange(there, away, other)
@@ -90,9 +90,9 @@ def test_file_and_memory_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_what_several_nodes_see_alike_is_told_once() -> None:
-    seen = [event(node, at_ms, "node3 does not answer", "member-silent") for node, at_ms in ((1, 1000), (2, 1800))]
-    assert told_once([*seen, event(1, 60_000, "node3 does not answer", "member-silent")])[1].at_ms == 60_000
-    assert len(told_once([event(1, 1, "same"), event(2, 2, "same")])) == 2, "each node's own reload counts"
+    seen = [event(node, at_ms, "node3 is not responding", "member-silent") for node, at_ms in ((1, 1000), (2, 1800))]
+    assert told_once([*seen, event(1, 60_000, "node3 is not responding", "member-silent")])[1].at_ms == 60_000
+    assert len(told_once([event(1, 1, "same"), event(2, 2, "same")])) == 2, "each node's own reload is a separate event"
 
 
 def test_an_event_after_a_torn_line_is_found_again(tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ def test_a_node_without_a_disk_gathers_nothing_for_it() -> None:
 
 
 def test_long_texts_come_in_several_reports() -> None:
-    """A report that is too long counts as none, so its sender would never be heard again."""
+    """An oversized report is discarded, so its sender would never appear to report again."""
     there, away, text = EventLog(1), EventLog(2), "ü" * bounds.TEXT_CHARACTERS_MAX
     for at_ms in range(1, bounds.REPORT_EVENTS_MAX + 1):
         there.happened(event(1, at_ms, text))

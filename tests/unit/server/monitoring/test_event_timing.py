@@ -1,4 +1,4 @@
-"""A restart or a change of leader adds no false problem to the history, and does not reset the age of a real one."""
+"""Tests that a restart or leader change records no false alert and does not reset the age of a real one."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_restarted_node_records_unheard_peer_only_after_grace_period(
         for uptime_ms, is_recorded in ((bounds.STARTING_MS, False), (bounds.CONNECTING_MS, True)):
             monkeypatch.setattr(node, "status", lambda uptime_ms=uptime_ms: replace(status, uptime_ms=uptime_ms))
             monitor.look()
-            assert "node2 does not answer" in monitor.headline().text
+            assert "node2 is not responding" in monitor.headline().text
             assert any(event.kind == "member-silent" for event in monitor.events(0, 0)) is is_recorded
 
 

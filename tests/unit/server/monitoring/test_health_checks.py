@@ -1,5 +1,5 @@
-"""The headline of a cluster: nothing that a node, a link or an agent suffers from is left out, and what cannot be known
-is never taken for good."""
+"""Tests of the cluster health summary: it includes every alert of a node, link or agent, and never reports an unknown
+state as healthy."""
 
 from __future__ import annotations
 
@@ -61,21 +61,21 @@ def said(
 
 
 def test_why_a_node_cannot_be_reached_is_said() -> None:
-    away = replace(peer(3, connected=False), problem="it has no address yet (Name or service not known)")
+    away = replace(peer(3, connected=False), problem="cannot be resolved yet (Name or service not known)")
     status = replace(STATUS, peers=(peer(2), away))
-    assert "node3 does not answer: it has no address yet (Name or service not known)" in said(status).text
+    assert "node3 is not responding: cannot be resolved yet (Name or service not known)" in said(status).text
 
 
 def test_all_is_well() -> None:
-    assert said() == Headline(Level.GOOD, "Healthy: node1 leads in term 7, 3 of 3 connected.", (), said().state)
+    assert said() == Headline(Level.GOOD, "Healthy: node1 is the leader in term 7, 3 of 3 nodes connected.", (), said().state)
 
 
 def test_an_alarm_of_another_node_is_in_the_headline_with_what_to_do() -> None:
-    told = Report((alarm_concern("node2", "the disk is nearly full (3 MiB left); writes are refused"),))
+    told = Report((alarm_concern("node2", "the disk is nearly full (3 MiB left); writes are rejected"),))
     found = said(told={2: told})
     assert found.level is Level.BAD
     assert found.text.startswith(
-        "Trouble: node2: the disk is nearly full (3 MiB left); writes are refused. Clients cannot write through node2"
+        "Critical: node2: the disk is nearly full (3 MiB left); writes are rejected. Writes through node2 fail"
     )
     assert found.concerns[0].runbook == "a-full-disk"
 
@@ -83,9 +83,9 @@ def test_an_alarm_of_another_node_is_in_the_headline_with_what_to_do() -> None:
 def test_a_peer_that_says_nothing_of_itself_is_not_taken_for_healthy() -> None:
     found = said(replace(STATUS, peers=(peer(2), replace(peer(3), version="0.1.0"))), {3: None})
     assert found.level is Level.UNKNOWN
-    assert "node3 runs 0.1.0, which does not tell others of its alarms" in found.text
+    assert "node3 runs version 0.1.0, which does not report its alarms to other nodes" in found.text
     new = said(replace(STATUS, peers=(peer(2), replace(peer(3), version=__version__))), {3: None})
-    assert "node3 has not said yet how it is" in new.text
+    assert "node3 has not reported its health yet" in new.text
 
 
 @pytest.mark.parametrize(
@@ -106,26 +106,26 @@ def test_a_silent_member_is_worse_when_the_next_loss_stops_the_cluster(
 
 def test_a_cut_between_two_nodes_is_told_from_a_dead_node() -> None:
     status = replace(STATUS, peers=(peer(2), peer(3, connected=False, heard_ms=60_000)))
-    assert said(status).concerns[0].text == "node3 does not answer node1, though node2 can reach it"
-    silent = Concern("member-silent", Level.BAD, "node3", "node3 does not answer")
-    assert said(status, {2: Report((silent,))}).concerns[0].text == "node3 does not answer"
-    assert said(STATUS, {2: Report((silent,))}).concerns[0].text.startswith("node3 does not answer node2, though node1")
+    assert said(status).concerns[0].text == "node3 is unreachable from node1, but reachable from node2"
+    silent = Concern("member-silent", Level.BAD, "node3", "node3 is not responding")
+    assert said(status, {2: Report((silent,))}).concerns[0].text == "node3 is not responding"
+    assert said(STATUS, {2: Report((silent,))}).concerns[0].text.startswith("node3 is unreachable from node2, but reachable from node1")
 
 
 def test_no_leader_is_said_once_for_all_and_by_name_where_there_is_one() -> None:
-    blind = Concern("no-leader", Level.BAD, "node2", "node2 knows no leader")
+    blind = Concern("no-leader", Level.BAD, "node2", "node2 has no leader")
     lost = replace(STATUS, role="follower", leader=0)
     found = said(lost, {2: Report((blind,))})
-    assert [each.text for each in found.concerns] == ["there is no leader in term 7, so writes wait for an election"]
-    assert said(STATUS, {2: Report((blind,))}).concerns[0].text == "node2 knows no leader, though there is one"
+    assert [each.text for each in found.concerns] == ["there is no leader in term 7; writes are blocked until one is elected"]
+    assert said(STATUS, {2: Report((blind,))}).concerns[0].text == "node2 has no leader, although the cluster has one"
     lost = replace(lost, peers=(peer(2, role="leader"), peer(3)))
-    assert said(lost).concerns[0].text == "node1 knows no leader, though there is one"
+    assert said(lost).concerns[0].text == "node1 has no leader, although the cluster has one"
 
 
 def test_a_node_that_is_slow_says_so() -> None:
     found = said(strain=Strain(sync_ms=180, ticks_skipped=3, lag_entries=20_000))
     assert [each.kind for each in found.concerns] == ["disk-slow", "processor-short", "behind"]
-    assert "node1 is slow: a synced write takes its disk 180 ms" in found.text
+    assert "node1 has a slow disk: a synced write takes 180 ms" in found.text
 
 
 def test_links_and_agents_are_part_of_it() -> None:
@@ -148,8 +148,8 @@ def test_links_and_agents_are_part_of_it() -> None:
     ]
     found = agent_concerns(agents, {2}, NOW_MS)
     assert [each.text for each in found] == [
-        "the agent conntrack on gateway1 has stopped reporting",
-        "the agent haproxy on lb1 is not ready: no HAProxy",
+        "agent conntrack on gateway1 has stopped reporting",
+        "agent haproxy on lb1 is not ready: no HAProxy",
     ]
     assert said(around=[*links, *found]).concerns[0].level is Level.BAD
 
@@ -157,12 +157,12 @@ def test_links_and_agents_are_part_of_it() -> None:
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
-        ({"clock_skew_ms": 180_000}, "the clock of dc2 is 180.0 s ahead of ours"),
-        ({"clock_skew_ms": -5_100}, "the clock of dc2 is 5.1 s behind ours"),
-        ({"diverged": True}, "the copy of the flows of dc2 differs from its source"),
-        ({"out_ahead": True}, "dc2 has a newer copy of our flows, which this datacenter is recovering"),
-        ({"out_state": LinkState.PAUSED, "out_lag_ms": 90_000}, "dc2 has paused its link from here"),
-        ({"out_state": LinkState.REFUSED}, "dc2 does not get our flows"),
+        ({"clock_skew_ms": 180_000}, "the clock of dc2 is 180.0 s ahead of this cluster's"),
+        ({"clock_skew_ms": -5_100}, "the clock of dc2 is 5.1 s behind this cluster's"),
+        ({"diverged": True}, "the local replica of dc2 differs from its source"),
+        ({"out_ahead": True}, "dc2 has a newer replica of the local flows, which this datacenter is recovering"),
+        ({"out_state": LinkState.PAUSED, "out_lag_ms": 90_000}, "replication to dc2 is paused in that datacenter"),
+        ({"out_state": LinkState.REFUSED}, "replication to dc2 is down"),
     ],
 )
 def test_live_link_with_problem_is_not_healthy(fields: dict[str, Any], text: str) -> None:
@@ -184,7 +184,7 @@ def test_remote_pause_advice_names_both_datacenters(via: str, command: str) -> N
 
 
 def test_an_old_copy_is_a_problem_until_it_is_in_step() -> None:
-    """It does not end between two attempts of a link that breaks again and again."""
+    """The alert is not resolved between two connection attempts of a flapping link."""
 
     def kinds(tracker: Tracker, state: LinkState, lag_ms: int, now_ms: int) -> list[str]:
         found = link_concerns([LinkView("dc2", "dc2", LinkState.LIVE, out_state=state, out_lag_ms=lag_ms)], now_ms)
@@ -192,20 +192,20 @@ def test_an_old_copy_is_a_problem_until_it_is_in_step() -> None:
 
     tracker = Tracker()
     assert kinds(tracker, LinkState.SYNCING, 4_000, 1_000) == []
-    assert kinds(tracker, LinkState.SYNCING, 85_000, 2_000) == ["dc2 has an old copy of our flows"]
+    assert kinds(tracker, LinkState.SYNCING, 85_000, 2_000) == ["replication to dc2 is lagging"]
     for now_ms in range(3_000, 60_000, 3_000):
         assert kinds(tracker, LinkState.LIVE, 0, now_ms) == []
         assert [each.since_ms for each in tracker.held([])] == [2_000]
-        assert tracker.held([])[0].text.endswith(", until a moment ago")
+        assert tracker.held([])[0].text.endswith(" (cleared a moment ago)")
         assert kinds(tracker, LinkState.SYNCING, 86_000, now_ms + 1_000) == []
     assert kinds(tracker, LinkState.LIVE, 0, 67_000) == []
-    assert kinds(tracker, LinkState.LIVE, 0, 68_000) == ["over: dc2 has an old copy of our flows"]
+    assert kinds(tracker, LinkState.LIVE, 0, 68_000) == ["over: replication to dc2 is lagging"]
     assert tracker.held([]) == []
 
 
 def test_a_gateway_that_cannot_go_down_safely_is_named() -> None:
     agent = AgentView("conntrack", "gateway1", instance=1, coverage=0.957, up_ms=3_600_000)
-    assert agent_concerns([agent], (), NOW_MS)[0].text == "95.7 % of the flows of gateway1 would outlive it"
+    assert agent_concerns([agent], (), NOW_MS)[0].text == "only 95.7 % of the flows of gateway1 would survive a failover"
     assert agent_concerns([replace(agent, up_ms=5_000)], (), NOW_MS) == []
     assert agent_concerns([replace(agent, coverage=math.nextafter(1, 0))], (), NOW_MS) == []
 

@@ -1,4 +1,4 @@
-"""Incidents: a problem is one thing, from its beginning to its end, however often it came and went."""
+"""Tests of incidents, which group the start, recurrences and resolution of an alert."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ def event(at_s: int, level: Level, text: str, kind: str = "alarm", subject: str 
 
 
 def link(at_s: int, *, is_down: bool) -> Event:
-    level, text = (Level.BAD, "dc2 is down") if is_down else (Level.GOOD, "flows of dc2 come again")
+    level, text = (Level.BAD, "dc2 is down") if is_down else (Level.GOOD, "replication from dc2 has resumed")
     return event(at_s, level, text, "link-down", "dc2")
 
 
 def told(events: list[Event], *concerns: Concern) -> list[tuple[int, int, int, str]]:
-    """Beginning, end, times and text of each incident."""
+    """Returns the start (s), end (s), occurrence count and text of each incident."""
     found: list[Incident] = Incidents(sorted(events, key=lambda each: each.at_ms)).beside(concerns)
     return [(each.from_ms // 1000, each.to_ms // 1000, each.times, each.text) for each in found]
 
@@ -49,8 +49,8 @@ def test_an_incident_lasts_as_long_as_its_problem() -> None:
     alarm = Concern("alarm", Level.WARN, "node1", "node1: a has 9", since_ms=70_000)
     events = [link(60, is_down=True), link(75, is_down=False), link(90, is_down=True)]
     assert told(events, down, alarm) == [(60, 0, 2, "dc2 is down"), (70, 0, 1, "node1: a has 9")]
-    assert told(events) == [(60, 90, 2, "dc2 is down")], "its end was not recorded"
-    assert told([link(75, is_down=False)]) == [(0, 75, 1, "flows of dc2 come again")], "its beginning was dropped"
+    assert told(events) == [(60, 90, 2, "dc2 is down")], "the resolution was not recorded"
+    assert told([link(75, is_down=False)]) == [(0, 75, 1, "replication from dc2 has resumed")], "the start event has been dropped"
 
 
 def test_incident_lists_episodes_of_recurring_problem() -> None:

@@ -1,4 +1,4 @@
-"""A node's memory of links, agents and itself, look by look."""
+"""Tests of `ClusterMonitor`, which tracks the state of links, agents and its own node across health checks."""
 
 from __future__ import annotations
 
@@ -52,26 +52,26 @@ def test_a_restart_that_nobody_asked_for_is_told_from_a_stop(tmp_path: Path) -> 
             monitor.save(with_history=True)
             if ends_well:
                 monitor.end()
-        told = [event.text.partition("; ")[2] for event in monitor.events(0, 0) if event.kind == "started"]
-    assert told == ["", "", "before that it ended without being stopped"]
+        told = [event.text.partition(") ")[2] for event in monitor.events(0, 0) if event.kind == "started"]
+    assert told == ["", "", "after an unclean shutdown"]
 
 
 def test_a_fault_in_a_look_is_logged_and_stops_nothing_else(caplog: pytest.LogCaptureFixture) -> None:
     with LocalNode() as node:
         node.links.views = None  # type: ignore[assignment, method-assign]
         node.monitor.look()
-    assert "the health of the cluster could not be looked at" in caplog.text
+    assert "health check failed with an unexpected error" in caplog.text
 
 
 def test_new_rules_are_told_also_where_no_version_is_newer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first leader of a new cluster activates them, too."""
+    """The first leader of a new cluster also raises the cluster version, although no node was upgraded."""
     with LocalNode() as node:
         status, monitor = node.status(), Monitor(node, node.member.id, around=Time().surroundings())
         monitor.look()
         monkeypatch.setattr(node, "status", lambda: replace(status, rules=status.rules + 1))
         monitor.look()
         (event,) = [event for event in monitor.events(0, 0) if event.kind == "rules"]
-        assert event.text.startswith(f"cluster version is now {status.rules + 1}")
+        assert event.text.startswith(f"cluster version upgraded to {status.rules + 1}")
 
 
 def test_peers_hear_that_a_node_knows_no_leader_once_an_election_takes_too_long(
@@ -97,7 +97,7 @@ def test_peers_hear_that_a_node_knows_no_leader_once_an_election_takes_too_long(
 
 
 def test_connected_peer_with_an_overdue_report_is_not_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With packet loss a peer reconnects now and then, and its reports do not arrive."""
+    """With packet loss, a peer reconnects occasionally, but its reports do not arrive."""
     with LocalNode() as node:
         status, monitor = node.status(), Monitor(node, node.member.id)
         for is_overdue, level in ((False, Level.GOOD), (True, Level.UNKNOWN), (False, Level.GOOD)):
@@ -107,7 +107,8 @@ def test_connected_peer_with_an_overdue_report_is_not_healthy(monkeypatch: pytes
 
 
 def test_a_peer_whose_report_does_not_change_any_more_is_not_taken_for_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each report has the time since the start. The thread that makes them may hang, while the node still answers."""
+    """Reports contain the uptime, so they always change unless the thread that builds them hangs while the node still
+    responds."""
     time = Time()
     with LocalNode() as node:
         status, monitor = node.status(), Monitor(node, node.member.id, around=time.surroundings())
@@ -127,7 +128,7 @@ def test_a_peer_whose_report_does_not_change_any_more_is_not_taken_for_healthy(m
 @pytest.mark.parametrize(
     ("ahead_ms", "replicated_ms"),
     [(24 * HOUR_MS, 0), (-24 * HOUR_MS, 0), (0, NOW_MS - HOUR_MS)],
-    ids=["the clock was ahead", "the clock was behind", "the node was down for an hour"],
+    ids=["clock ahead", "clock behind", "node down for an hour"],
 )
 def test_an_event_of_the_start_gets_the_clusters_time(tmp_path: Path, ahead_ms: int, replicated_ms: int) -> None:
     host = Host(ahead_ms=ahead_ms, replicated_ms=replicated_ms)
@@ -135,8 +136,8 @@ def test_an_event_of_the_start_gets_the_clusters_time(tmp_path: Path, ahead_ms: 
         monitor = host.monitor(node, tmp_path)
         host.passed_s = 3
         monitor.look()
-        assert [event.kind for event in monitor.events(0, 0)] == ["started"], "shown at once"
-        assert decode_report(monitor.report).known == {}, "the peers are not told yet"  # type: ignore[union-attr]
+        assert [event.kind for event in monitor.events(0, 0)] == ["started"], "the event must be visible immediately"
+        assert decode_report(monitor.report).known == {}, "the event must not be sent to peers yet"  # type: ignore[union-attr]
         host.learn_time()
         monitor.look()
         (event,) = monitor.events(0, 0)
@@ -156,7 +157,7 @@ def test_a_peer_tells_the_time_before_the_leader_does(tmp_path: Path, monkeypatc
 
 
 def test_runs_that_ended_before_they_knew_the_time_are_told_later(tmp_path: Path) -> None:
-    """A node that fails while it applies its log never hears from a leader."""
+    """A node that crashes while applying its log never learns the cluster time from a leader."""
     with LocalNode() as node:
         for _ in range(3):
             host = Host(ahead_ms=HOUR_MS)
@@ -165,10 +166,10 @@ def test_runs_that_ended_before_they_knew_the_time_are_told_later(tmp_path: Path
         host.learn_time()
         monitor.look()
         events = monitor.events(0, 0)
-        assert [event.text.partition("; ")[2] for event in events] == [
+        assert [event.text.partition(") ")[2] for event in events] == [
             "",
-            "before that it ended without being stopped",
-            "before that it ended without being stopped",
+            "after an unclean shutdown",
+            "after an unclean shutdown",
         ]
         assert all(event.at_ms <= NOW_MS + len(events) for event in events)
         monitor.save()
@@ -193,14 +194,14 @@ def test_a_concern_lasts_no_longer_because_the_clock_was_set(tmp_path: Path) -> 
 def test_a_node_gets_back_events_that_only_its_peers_still_have(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its disk was replaced, or a power cut took the end of the file."""
+    """The events were lost because the disk was replaced or a power failure truncated the file."""
     host = Host()
     with LocalNode() as node:
         own, status = node.member.id, node.status()
         lost = Event(own, NOW_MS - HOUR_MS, "node1", "disk-failed", Level.BAD, "node1", "node1 has ended")
         monitor = host.monitor(node, tmp_path)
         host.learn_time()
-        for told in (Told(), Told((lost,))):  # the peer sends it once it has heard that it is missing here
+        for told in (Told(), Told((lost,))):  # the peer sends the event once it learns that this node lacks it
             heard = peer(Report(known={own: lost.at_ms}, told=told, now_ms=NOW_MS))
             monkeypatch.setattr(node, "status", lambda heard=heard: replace(status, peers=(heard,)))
             monitor.look()
@@ -211,7 +212,7 @@ def test_a_node_gets_back_events_that_only_its_peers_still_have(
 def test_the_others_say_that_a_node_ended_because_its_disk_failed(
     heard_before: Report | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its last report comes just before the connection breaks."""
+    """The node's last report arrives just before its connection breaks."""
     with LocalNode() as failing:
         heard = replace(failing.status(), peers=(peer(heard_before),))
         monkeypatch.setattr(failing, "status", lambda: heard)
@@ -224,13 +225,13 @@ def test_the_others_say_that_a_node_ended_because_its_disk_failed(
         monkeypatch.setattr(node, "status", lambda: replace(status, peers=(gone,)))
         monitor.look()
         headline = monitor.headline()
-    assert "has ended: its disk has failed (write: Input/output error)" in headline.text
+    assert "has exited because its disk failed (write: Input/output error)" in headline.text
     assert headline.concerns[0].runbook == "a-lost-node"
     assert "disk-failed" in {event.kind for event in monitor.events(0, 0)}
 
 
 def counting(monitor: Monitor) -> list[None]:
-    """A list that gets an item for each look."""
+    """Instruments `monitor` and returns a list that grows by one item for each health check."""
     looks: list[None] = []
     look = monitor.look
 
@@ -261,7 +262,7 @@ def test_an_idle_node_is_looked_at_now_and_then_and_at_once_when_something_chang
         monitor.note("reload", "the configuration was reloaded")
         assert seconds(1, "another leads") == 1
         monitor.headline()
-        assert seconds(5, "another leads") == 5, "somebody watches"
+        assert seconds(5, "another leads") == 5, "a health query must raise the check rate"
 
 
 def test_while_somebody_looks_at_a_page_all_nodes_measure_often(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,5 @@
-"""A day of figures in a fixed size: finely for an hour, coarsely for a day, kept over a restart."""
+"""Tests of the fixed-size metrics history: fine resolution for an hour, coarse resolution for a day, and persistence
+across restarts."""
 
 from __future__ import annotations
 
@@ -43,7 +44,7 @@ def test_a_long_time_has_few_points_and_old_slots_do_not_show() -> None:
     assert known == sorted(known)
     assert known[0] > 86_000
     assert abs(found.first_ms + found.count * found.step_ms - now_ms) <= found.step_ms
-    assert history.series(900_000, now_ms + 7_200_000, ["flows"], 240).values == {}, "nothing of the last 15 minutes"
+    assert history.series(900_000, now_ms + 7_200_000, ["flows"], 240).values == {}, "no samples exist for the last 15 minutes"
 
 
 def test_a_restart_finds_it_again_and_a_damaged_file_is_no_harm(tmp_path: Path) -> None:
@@ -68,12 +69,12 @@ def test_a_few_megabytes_for_many_nodes() -> None:
 
 
 def test_an_unknown_figure_is_named() -> None:
-    with pytest.raises(InvalidArgument, match="figure: 'speed' is none of"):
+    with pytest.raises(InvalidArgument, match="figure: 'speed' is not one of"):
         History().series(60_000, BEGIN_MS, ["speed"], 10)
 
 
 def test_a_damaged_figure_is_one_that_is_not_known(tmp_path: Path) -> None:
-    """JSON has no infinity, so one in an answer would take the whole page its graphs."""
+    """JSON cannot represent infinity, so one such value in a response would break all graphs in the web UI."""
     file, history = tmp_path / "history", filled(200, flows=math.inf)
     write_anew(file, history.encoded())
     again = History()

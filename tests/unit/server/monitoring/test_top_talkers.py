@@ -1,5 +1,5 @@
-"""The load of backends and services: exact for a small table, a good estimate for a large one, and traffic from the
-growth of the counters."""
+"""Tests of per-backend and per-service load: exact counts for a small table, estimates for a large one, traffic rates
+from counter deltas, and anomaly detection."""
 
 from __future__ import annotations
 
@@ -109,19 +109,19 @@ def test_the_busiest_backend_changes_only_when_another_clearly_leads() -> None:
 
     counted = Counted()
     busiest = Changes(counted, clock)  # type: ignore[arg-type]
-    assert busiest.look(195, lambda: "") == ("a", "a has most flows now")
+    assert busiest.look(195, lambda: "") == ("a", "a is now the busiest backend")
     clock.now_s += 30
-    assert busiest.look(195, lambda: "") is None, "once in a minute"
+    assert busiest.look(195, lambda: "") is None, "the check runs once per minute"
     clock.now_s += 31
     counted.found = Counter(a=100, b=105)
     assert busiest.look(205, lambda: "a") is None
     clock.now_s += 61
     counted.found = Counter(a=100, b=120)
-    assert busiest.look(220, lambda: "a") == ("b", "b has most flows now, before it was a")
+    assert busiest.look(220, lambda: "a") == ("b", "b is now the busiest backend (previously a)")
 
 
 class Watched:
-    """The backends of an hour, minute by minute."""
+    """Feeds per-minute backend flow counts into an hourly baseline and tracks the resulting surges."""
 
     def __init__(self, minutes: int, now: dict[str, int], **usual: int) -> None:
         self.hour, self.found = Hour(), list[Grown]()
@@ -138,7 +138,7 @@ def test_a_backend_with_ten_times_its_flows_is_found() -> None:
     ((name, times, flows, _),) = watched.found
     assert (name, round(times), flows) == ("b", 11, 27_600)
     watched.add({"a": 5_000, "b": 18_000})
-    assert [each.backend for each in watched.found] == ["b"], "it has not ended because it is a little less"
+    assert [each.backend for each in watched.found] == ["b"], "a small decrease must not end the surge"
     watched.add({"a": 5_000, "b": 3_000})
     assert not watched.found
 
@@ -146,10 +146,10 @@ def test_a_backend_with_ten_times_its_flows_is_found() -> None:
 @pytest.mark.parametrize(
     ("minutes", "now", "usual", "why"),
     [
-        (5, {"a": 50_000}, {"a": 2_000}, "nobody knows yet what is ordinary"),
-        (20, {"a": 900}, {"a": 10}, "so few flows are no trouble"),
-        (20, {"a": 40_000, "b": 50_000}, {"a": 3_000, "b": 4_000}, "all have more"),
-        (20, {"a": 5_000, "new": 5_000}, {"a": 5_000}, "a new backend gets its share"),
+        (5, {"a": 50_000}, {"a": 2_000}, "no baseline exists yet"),
+        (20, {"a": 900}, {"a": 10}, "too few flows to matter"),
+        (20, {"a": 40_000, "b": 50_000}, {"a": 3_000, "b": 4_000}, "all backends have grown"),
+        (20, {"a": 5_000, "new": 5_000}, {"a": 5_000}, "a new backend receives its share"),
     ],
 )
 def test_what_is_ordinary(minutes: int, now: dict[str, int], usual: dict[str, int], why: str) -> None:
@@ -192,4 +192,4 @@ def test_what_is_out_of_the_ordinary_and_who_makes_it() -> None:
         assert not any(name.startswith("10.9.0.4") for _, name in found)
         (concern,) = grown_concerns(changes.grown)
         assert concern.text.startswith("10.9.0.3:8443 has ")
-        assert concern.text.endswith("made 100 % of the growth")
+        assert concern.text.endswith("caused 100 % of the increase")
