@@ -1,4 +1,4 @@
-"""`python -m tests.sim.conntrack`: lives of gateways; see `tests/sim/runner.py`."""
+"""Runs the gateway simulation: `python -m tests.sim.conntrack`. See `tests/sim/runner.py` for the options."""
 
 from __future__ import annotations
 

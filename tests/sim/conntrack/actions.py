@@ -1,4 +1,4 @@
-"""Acts of operators on gateways, and faults: one at a time, at random."""
+"""Operator actions and faults that the gateway simulation injects at random, one at a time."""
 
 from __future__ import annotations
 
@@ -21,15 +21,17 @@ from .sessions import Session
 from .traffic import Traffic
 
 _WITH_MORE: Final = 0.3
-"""The share of lives with connections that get the ports of earlier ones, `flow cut`, and helpers that move numbers
-while an agent starts."""
+"""Fraction of runs that include port reuse, `flow cut`, and conntrack helpers that adjust sequence numbers while an
+agent starts."""
 _PAUSES_S: Final = (0.2, 1.0, 3.0, 8.0, 20.0)
 _WRITES_S: Final = 0.05
 
 
 class Operators:
-    """`boxes`: the gateways of one virtual address. `rare`: draws the acts that only some lives have, so that the
-    others stay the same; None: there are none."""
+    """Injects operator actions and faults into the gateways (`hosts`) that share one virtual address.
+
+    `rare_rng` selects the actions that only some runs have, so that the other runs are unaffected. None disables
+    them."""
 
     def __init__(
         self,
@@ -65,17 +67,17 @@ class Operators:
         if self.boxes[0].options.early:
             self._acts.append((4, self._die_while_writing))
         self._pending: dict[int, Callable[[], object]] = {}
-        """Number → the call that ends a fault which lasts now."""
+        """Fault ID → callback that ends the active fault."""
         self._number = 0
 
     def act(self) -> None:
-        """Carries out one random act."""
+        """Runs one randomly chosen action."""
         weights = [weight for weight, _ in self._acts]
         [(_, act)] = self._world.random.choices(self._acts, weights)
         act()
 
     def heal(self) -> None:
-        """Ends all faults."""
+        """Ends all active faults and restarts every gateway and agent that is down."""
         for number in list(self._pending):
             self._end(number)
         for site in self._sites:
@@ -99,7 +101,7 @@ class Operators:
         return self._traffic.inside
 
     def give(self, to: Box) -> None:
-        """The virtual addresses go to a gateway, and everybody hears of it."""
+        """Moves the virtual addresses to `target`, and routes the traffic of both sides through it."""
         for box in self.boxes:
             if INSIDE in box.has and box is not to:
                 box.take_address(False)
@@ -110,7 +112,7 @@ class Operators:
         self._traffic.inside = self._traffic.outside = to
         self._note(f"{to.name} has the virtual addresses")
 
-    # --- acts
+    # --- actions
 
     def _move(self) -> None:
         if (other := self._other()) is not None:
@@ -124,10 +126,10 @@ class Operators:
         self._later(lambda: self.give(before) if before.up else None)
 
     def _split(self) -> None:
-        """Two gateways have the virtual addresses at the same time, and each gets the packets of one side."""
+        """Assigns the virtual addresses to two gateways at once, so that each receives the packets of one side."""
         before, other = self.holder, self._other()
         if before is None or other is None or not before.settings.liberal:
-            return  # with strict windows neither knows what passes the other: no agent can help
+            return  # strict window tracking needs both directions, so no agent can help
         other.take_address(True)
         self._traffic.outside, self._rules.joined_at = other, inf
         self._note(f"{other.name} has the virtual addresses as well")
@@ -155,8 +157,8 @@ class Operators:
             self._later(lambda: box.agent.go_on() if box.agent.paused else None)
 
     def _die_while_writing(self) -> None:
-        """A gateway's host loses its power, with the cluster's leader, when the others have heard of the next flow, and
-        before it is committed."""
+        """Schedules a power loss of a gateway, together with the cluster leader, after its next flow has been forwarded
+        to the other agents but before it is committed."""
         client = self._any().agent
         if client.gateway is not None:
             traffic = self._traffic
@@ -168,7 +170,8 @@ class Operators:
         self._lose_power(self._any())
 
     def _lose_power(self, box: Box) -> None:
-        """If the gateway has the virtual addresses, another one takes them."""
+        """Powers a gateway off until a later reboot. If it has the virtual addresses, another gateway takes them
+        over."""
         self._note(f"{box.name} loses its power")
         other = self._other()
         self._rules.loses_table(box)
@@ -201,7 +204,7 @@ class Operators:
             agent.client.break_off()
 
     def _flush_standby(self) -> None:
-        """`conntrack -F` where no traffic is."""
+        """Runs `conntrack -F` on a gateway that carries no traffic."""
         box = self._any()
         if not box.has and box not in (self._traffic.inside, self._traffic.outside):
             self._note(f"conntrack -F on {box.name}, which stands by")
@@ -211,7 +214,7 @@ class Operators:
                 box.alone.remove(entry)
 
     def _cut_connection(self) -> None:
-        """`conntrack -D` of a connection where it passes."""
+        """Cuts a random TCP connection with `conntrack -D` on the active gateway or, in some runs, with `flow cut`."""
         box = self.holder
         living = [each for each in self._traffic.sessions if each.lives and each.talk.protocol == TCP]
         if box is None or box is not self._traffic.outside or not box.agent.runs or not living:
@@ -234,10 +237,10 @@ class Operators:
             box.alone.remove(found[0])
 
     def cut(self, session: Session) -> None:
-        """`flow cut` of a connection: on all gateways."""
+        """Cuts a connection on all gateways, as `flow cut` does."""
         site = next(site for site in self._sites if site.get(session.key))
         batch, count = cut_batch([(session.key, site.get(session.key) or b"")], site.now_ms())
-        if not count:  # the cluster only has the end of an earlier connection with the same ports
+        if not count:  # the cluster has only the final record of an earlier connection with the same ports
             return
         self._note(f"{session} is cut off in {site.name}")
         session.cut_at, session.cut_in = self._world.now, self.holder
@@ -247,7 +250,8 @@ class Operators:
                 box.alone.remove(found[0])
 
     def _help(self) -> None:
-        """A helper of the kernel makes data longer, as that of FTP does: from then on numbers are moved."""
+        """Simulates a conntrack helper, such as FTP, that lengthens a payload, so that sequence numbers are adjusted
+        from then on."""
         box = self.holder
         still = [each for each in self._traffic.sessions if each.lives and each.is_still and each.helped_at is None]
         if box is None or box is not self._traffic.outside or not still:
@@ -255,7 +259,7 @@ class Operators:
         session, side = self._world.random.choice(still), self._world.random.choice(("user", "server"))
         found = [kernel.find(session.talk.way) for kernel in (box.netlink.kernel, box.alone)]
         if session.talk.protocol != TCP or found[0] is None or found[0][0].offloaded_until_s > self._world.now:
-            return  # no helper sees the packets of offloaded connections
+            return  # helpers do not see the packets of offloaded connections
         session.helped_at = self._world.now
         self._note(f"a helper in {box.name} makes data of the {side} of {session} longer")
         by = session.talk.lengthen(side, 9)
@@ -270,7 +274,7 @@ class Operators:
         if listening:
             self._note(f"events are lost in {box.name}")
             listening[0].lose()
-            for session in self._traffic.sessions:  # the event of a deletion may be among them
+            for session in self._traffic.sessions:  # the lost events may include a deletion
                 if session.cut_in is box and self._world.now - (session.cut_at or 0.0) < HEARD_S:
                     session.is_cut_unsaid = True
 
@@ -279,7 +283,7 @@ class Operators:
             socket.break_off()
 
     def _delete_flows(self) -> None:
-        """`flow del` of a connection that lives: it is written again."""
+        """Deletes the flow of a live connection, as `flow del` does. The agent must write it again."""
         site = self._world.random.choice(self._sites)
         living = [each for each in self._traffic.sessions if each.lives and each.key in site.since]
         if living and site.up:
@@ -304,17 +308,18 @@ class Operators:
             self._begin_again(earlier)
 
     def _begin_again(self, earlier: Session) -> None:
-        """A new connection gets the ports of an earlier one. No gateway can tell them apart if the new one's agent is
-        killed before it has written it: see "ports that are used again" in docs/conntrack.md. So that does not happen
-        here."""
+        """Opens a connection that reuses the ports of `earlier`, and waits until its flow is written.
+
+        No gateway can distinguish the two connections if the agent is killed before that write (see port reuse in
+        docs/conntrack.md), so the wait keeps faults out of that window."""
         session, world = self._traffic.begin(instead_of=earlier), self._world
         while not self._rules.is_written(session) and world.now < session.began_at + SETTLED_S:
             world.run_until(world.now + _WRITES_S)
 
-    # --- how
+    # --- utilities
 
     def _ask(self, box: Box, kind: int, body: bytes) -> None:
-        """Sends a request as the command `conntrack` does, with a socket of its own."""
+        """Sends a netlink request on a new socket, as the `conntrack` command does."""
         socket = box.netlink.open()
         socket.send(messages.message(Header(kind, messages.REQUEST | messages.ACK, 1, 0), body))
         socket.close()
@@ -345,7 +350,7 @@ class Operators:
         return self._world.random.choice(others) if others else None
 
     def _later(self, end: Callable[[], object]) -> None:
-        """Calls `end` after a while, or when everything is healed."""
+        """Calls `end_fault` after a random delay, or earlier if `heal` is called."""
         self._number += 1
         number = self._number
         self._pending[number] = end

@@ -1,4 +1,4 @@
-"""An agent's connection to the cluster of its site: its writes, look-ups and watch, with their delays."""
+"""A simulated connection from an agent to its datacenter's cluster, with delayed writes, lookups and watch events."""
 
 from __future__ import annotations
 
@@ -19,20 +19,21 @@ from .fake_cluster import Site, batches_of, info_of
 
 TIMEOUT_S: Final = 5.0
 SETTLED_S: Final = 3.0
-"""A record that has been the same for this long is known everywhere, unless something is wrong."""
+"""Time after which an unchanged record is known everywhere, unless a fault is active."""
 _AGAIN_S: Final = 1.0
 _TRIES_S: Final = 0.2
 _QUEUE_MAX: Final = 256
 _COMMITS_S: Final = 0.005
 _FAILS: Final = 0.02
-"""The share of batches that others hear of and that are never committed …"""
+"""Fraction of batches that are forwarded to other agents but never committed."""
 _REPEATED: Final = 0.02
-"""… and of those that they hear of once more after that, because the answer was lost."""
+"""Fraction of batches that are forwarded a second time after their commit, because the response was lost."""
 
 
 class Client:
-    """Both `rocinante.agents.writer.Cluster` and `rocinante.agents.conntrack.watcher.Followed`. `awake`: a change has
-    come. `slow_s`: the longest time that a message takes."""
+    """A fake cluster client that implements both `FlowCluster` and `FlowChangeSource`.
+
+    `wake` is called when a change arrives. `latency_max_s` is the maximum latency of a message."""
 
     timeout_s = TIMEOUT_S
 
@@ -47,26 +48,28 @@ class Client:
         early: bool = False,
     ) -> None:
         self._early: list[FlowChange] | None = [] if early else None
-        """Batches that are not committed yet, and that the agent has not been told of; None: it does not ask."""
+        """Uncommitted batches that have not been delivered to the agent yet, or None if it does not subscribe to
+        them."""
         self.when_passed_on: Callable[[], None] | None = None
-        """Called when others have heard of the next batch, before it is committed."""
+        """Callback that runs once the next batch has been forwarded to other agents, before it is committed."""
         self._world, self._site, self._place, self._slow_s, self._awake = world, site, place, slow_s, awake
         self.reachable = True
         self.reachable_since = world.now
         self.answers_s = 0.0
-        """The time that the answer to a look-up takes on its way back."""
+        """Additional delay of the response to a lookup."""
         self._written_at = 0.0
-        """Batches are applied in their order, …"""
+        """Time at which the last batch reaches the cluster. Keeps the batches in order."""
         self._waiting: deque[Future[PutFlowsResult]] = deque()
-        """… also when they have to wait for the cluster."""
+        """Futures of the batches that are not applied yet. Keeps the batches in order while they wait for the
+        cluster."""
         self._queue: deque[FlowChange] = deque()
         self._position = -1
-        """The watch's position in the site's history; -1: the watch has yet to begin."""
+        """Position of the watch in the cluster's history, or -1 if the watch has not started."""
         self._closed = self._looks = False
         self.live = False
         self.synced_since = 0.0
         self.went_on_at = 0.0
-        """When the agent went on after its last pause."""
+        """Time at which the agent resumed after its last pause."""
         self.problem = ""
         site.followers[self] = None
         self.told()
@@ -78,7 +81,7 @@ class Client:
     def set_reachable(self, reachable: bool) -> None:
         self.reachable, self.reachable_since = reachable, self._world.now
 
-    # --- the writer's side
+    # --- writes and lookups
 
     def submit(self, flows: Iterable[FlowRecord] | bytes, /) -> Future[PutFlowsResult]:
         assert isinstance(flows, bytes)
@@ -99,7 +102,7 @@ class Client:
             if self.away or self._world.now > until + _AGAIN_S:  # a client sends nothing after its deadline
                 answer.set_exception(Unavailable("the cluster is away"))
                 return
-            if is_early:  # until it is committed the cluster may go away, and the agent may die
+            if is_early:  # the cluster may fail, or the agent may crash, before the commit
                 is_early = False
                 self._site.tell_early(self, flows)
                 self._waiting.appendleft(answer)
@@ -152,7 +155,7 @@ class Client:
         self._closed = True
         self._site.followers.pop(self, None)
 
-    # --- the watch
+    # --- watch
 
     def fileno(self) -> int:
         return -2
@@ -166,24 +169,24 @@ class Client:
             yield self._queue.popleft()
 
     def break_off(self) -> None:
-        """The watch ends, and begins anew."""
+        """Interrupts the watch, which then restarts with a full sync."""
         self._position, self.live = -1, False
         self.told()
 
     def told(self) -> None:
-        """The site has something new."""
+        """Schedules a poll of the watch because the cluster's state has changed."""
         if not self._looks:
             self._looks = True
             self._later(self._watch)
 
     def told_early(self, change: FlowChange) -> None:
-        """A batch is on its way to the log."""
+        """Queues an uncommitted batch for delivery, if the agent subscribes to them."""
         if self._early is not None and self._position >= 0:
             self._early.append(change)
             self.told()
 
     def _watch(self) -> None:
-        """Takes over the new changes."""
+        """Moves new changes from the cluster's history to the agent's queue."""
         self._looks = False
         if self._closed:
             return
@@ -194,13 +197,14 @@ class Client:
             return
         if self._position < 0:
             self._early = None if self._early is None else []
-            # A page is read a moment after the index that it stands for, so changes in between are repeated.
+            # A snapshot page is read slightly after the index that it reports, so changes in between are delivered
+            # twice.
             self._position = max(len(self._site.history) - int(3 * self._world.chance()), 0)
             self._queue.extend(self._site.snapshot())
             self.live, self.problem, self.synced_since = True, "", self._world.now
         new = self._site.history[self._position : self._position + _QUEUE_MAX]
         self._position += len(new)
-        if self._early:  # each keeps its place
+        if self._early:  # merge the uncommitted batches in index order
             new = sorted(
                 [*new, *(each for each in self._early if each.index <= self._position)], key=attrgetter("index")
             )
@@ -212,11 +216,11 @@ class Client:
             self.told()
 
     def _known_until(self) -> float:
-        """The agent knows what others wrote until then, whatever delays it."""
+        """Returns the time up to which the agent is certain to have received other agents' writes, or 0."""
         settled = self._world.now - SETTLED_S
         return settled if self.live and max(self.synced_since, self.went_on_at) < settled else 0.0
 
-    # --- time
+    # --- latency
 
     def _later(self, act: Callable[[], Any]) -> None:
         self._world.at(0.0005 + self._slow_s * self._world.chance(), self._place, "cluster", act)

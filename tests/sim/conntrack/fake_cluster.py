@@ -1,8 +1,7 @@
-"""The cluster of a datacenter as it should be: one ordered history of flows. PURE but for its virtual time.
+"""An idealized cluster of one datacenter: a single ordered history of flows in virtual time. Performs no I/O.
 
-It knows nothing of Raft, which is the matter of tests/sim/cluster. It has what agents meet: delays, absences, a watch
-that begins anew, flows that end by the cluster's own time, and other datacenters whose flows come later.
-"""
+Raft is not modeled; tests/sim/cluster covers it. The model has only what agents observe: latency, outages, watch
+restarts, expiry by the cluster's clock, and delayed flows from other datacenters."""
 
 from __future__ import annotations
 
@@ -23,45 +22,46 @@ Table = dict[bytes, bytes]
 
 class Follower(Protocol):
     def told(self) -> None:
-        """There is something new."""
+        """Signals that the cluster has new changes or that its availability has changed."""
 
     def told_early(self, change: FlowChange) -> None:
-        """A batch is on its way to the log."""
+        """Delivers a batch that is not committed yet."""
 
 
 class Site:
-    """`clock_ms`: by so much the cluster's time is off."""
+    """The flow tables and change history of one datacenter. `clock_skew_ms` is the error of the cluster's clock."""
 
     def __init__(self, world: World, name: str, clock_ms: int) -> None:
         self.world, self.name, self._clock_ms = world, name, clock_ms
         self.tables: dict[str, Table] = {name: {}}
-        """Datacenter → the flows that it wrote."""
+        """Origin datacenter → the flows that it wrote."""
         self.since: dict[bytes, float] = {}
-        """Flow → since when the cluster has had it, without those that have ended."""
+        """Key of a live flow → time since which the cluster has had it."""
         self.history: list[FlowChange] = []
         self.up = True
-        """It has a leader."""
+        """Whether the cluster has a leader."""
         self.up_since = 0.0
         self.linked: list[tuple[Site, float]] = []
-        """The datacenters that get this one's flows, with the delay of each."""
+        """The datacenters that replicate this one's flows, each with its link latency in seconds."""
         self.followers: dict[Follower, None] = {}
         self.written: Callable[[Site, bytes, bytes | None, bytes, float], None] = lambda *_: None
-        """Told of each record, and of the one before it."""
+        """Callback for each written record. It also receives the record that is replaced."""
         world.at(EXPIRES_EVERY_S, None, "expire", self._expire)
 
     def now_ms(self) -> int:
-        """The cluster's time."""
+        """Returns the time on the cluster's clock."""
         return EPOCH_NS // 1_000_000 + int(self.world.now * 1000) + self._clock_ms
 
     def get(self, key: bytes) -> bytes | None:
-        """The newest record that has not ended. Of equally new ones, it is that of the datacenter whose name
-        sorts first, as in `tables/flows.py`."""
+        """Returns the newest record of a flow, or None if it is missing or has expired. Ties go to the datacenter whose
+        name sorts first, as in `tables/flows.py`."""
         found = [table[key] for _, table in sorted(self.tables.items()) if key in table]
         newest = max(found, key=updated_ms, default=None)
         return None if newest is None or deadline_ms(newest) <= self.now_ms() else newest
 
     def put(self, origin: str, batch: bytes, known_until: float = 0.0) -> int:
-        """A batch is applied; its index. `known_until`: its writer knows what others wrote until then."""
+        """Applies a batch and returns its index. `synced_until` is the time up to which its writer has received other
+        agents' writes."""
         table = self.tables.setdefault(origin, {})
         for key, value in pairs(batch):
             self.written(self, key, table.get(key), value, known_until)
@@ -73,7 +73,7 @@ class Site:
         return self._add(EventKind.PUT, origin, batch=batch)
 
     def tell_early(self, writer: Follower, batch: bytes) -> None:
-        """Passes a batch on that is not committed yet, and may never be."""
+        """Forwards a batch to the other subscribers before it is committed. It may never be committed."""
         change = FlowChange(EventKind.PUT, len(self.history), self.name, batch=batch, is_early=True)
         for each in self.followers:
             if each is not writer:
@@ -90,7 +90,7 @@ class Site:
         self._tell()
 
     def snapshot(self) -> list[FlowChange]:
-        """The whole table, as a watch gets it first."""
+        """Returns the changes of a full sync, with which every watch starts."""
         index = len(self.history)
         changes = [FlowChange(EventKind.RESET, index)]
         for origin, table in self.tables.items():
@@ -115,7 +115,7 @@ class Site:
             self._end_older(origin, gone)
 
     def _end_older(self, origin: str, gone: dict[bytes, int]) -> None:
-        """Ends the older records of these flows that other datacenters wrote."""
+        """Deletes older records of the removed flows that other datacenters wrote."""
         for name, table in self.tables.items():
             older = tuple(key for key, at_ms in gone.items() if key in table and updated_ms(table[key]) < at_ms)
             if name != origin and older:
@@ -130,7 +130,7 @@ class Site:
                 act = (
                     (lambda site=other: site.put(origin, batch))
                     if batch
-                    else (lambda site=other: site._drop_linked(kind, origin, keys))
+                    else (lambda site=other: site._remove_replicated_flows(kind, origin, keys))
                 )
                 self.world.at(delay_s, None, "link", act)
         return index
@@ -153,7 +153,7 @@ def pairs(batch: bytes) -> list[tuple[bytes, bytes]]:
 
 
 def batches_of(table: Table) -> dict[BatchKind, bytes]:
-    """Kind → a batch with the flows of this kind, if there are any."""
+    """Encodes the flows as one batch for each kind that occurs."""
     parts: dict[BatchKind, list[bytes]] = {}
     for key, value in table.items():
         kind = _KINDS.get(len(value), BatchKind.VARIABLE)

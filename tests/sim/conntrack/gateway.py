@@ -1,4 +1,4 @@
-"""A gateway: its kernel, its addresses, and the process of the agent, with the agent's real code in it."""
+"""A simulated gateway host: its kernel, its addresses, and an agent process that runs the real agent code."""
 
 from __future__ import annotations
 
@@ -29,15 +29,16 @@ from .kernel.table import Kernel, Settings
 from .kernel.tcp_state import ESTABLISHED, TIMEOUTS_S
 
 INSIDE: Final = bytes((10, 1, 0, 1))
-"""The users' gateway."""
+"""The virtual address that users have as their default gateway."""
 COLLECTS_S: Final = 20.0
 _OLDER_S: Final = 60.0
-"""A host's own addresses are older than its agent by this, and so than the virtual ones (see `dynamic_dns.py`)."""
+"""Age of a host's static addresses at boot, which makes them older than its agent and the virtual addresses."""
 _TURN_S: Final = 0.000_2
 
 
 def usual_s(settings: Settings) -> Sequence[int]:
-    """The kernel's own timeouts, as `settings.usual_timeouts` reads them from a real one."""
+    """Returns the simulated kernel's default timeouts, in the format that `sysctl.read_default_timeouts` uses for a
+    real one."""
     usual = list(UNLIMITED)
     usual[usual_at(TCP, 0)] = usual[usual_at(TCP, Status.ASSURED)] = TIMEOUTS_S[ESTABLISHED]
     usual[usual_at(UDP, 0)], usual[usual_at(UDP, Status.ASSURED)] = settings.udp_s, settings.udp_stream_s
@@ -45,15 +46,15 @@ def usual_s(settings: Settings) -> Sequence[int]:
 
 
 class Readable(Protocol):
-    """A source of the agent's loop, as the simulation sees it."""
+    """An input source of the agent's event loop that the simulation can poll."""
 
     @property
     def ready(self) -> bool:
-        """There is something to read."""
+        """Whether input is available."""
 
 
 class Addresses:
-    """The host's addresses, as the agent asks for them (`sources.HostAddresses`)."""
+    """A fake `HostAddresses` that reports the addresses of a simulated gateway to its agent."""
 
     def __init__(self, box: Box) -> None:
         self._box = box
@@ -69,7 +70,7 @@ class Addresses:
         return bool(self._lost) or self.here != self._box.here
 
     def lose(self, addresses: Iterable[bytes]) -> None:
-        """Some go."""
+        """Records that addresses were removed from the host."""
         self._lost.update(addresses)
 
     def had_for_s(self, addresses: frozenset[bytes]) -> float:
@@ -85,7 +86,7 @@ class Addresses:
 
 
 class Writer(ClusterWriter[Flow]):
-    """Lets the rest of the world go on while an agent waits for the cluster."""
+    """A `ClusterWriter` that advances the simulation while the agent waits for the cluster."""
 
     def __init__(self, world: World, client: Client, clock: Callable[[], float]) -> None:
         super().__init__(client, clock)
@@ -97,23 +98,23 @@ class Writer(ClusterWriter[Flow]):
 
 @dataclass(slots=True)
 class Options:
-    """The options that all agents of a life share."""
+    """Options that are common to all agents of a run."""
 
     install: Install
     busy_s: float
-    """The longest delay of an agent's turn."""
+    """Maximum delay of an iteration of the agent's loop."""
     slow_s: float
-    """The longest time that a message to the cluster takes."""
+    """Maximum latency of a message to the cluster."""
     clocks_s: tuple[int, ...]
-    """How far the gateways' clocks may be off."""
+    """Possible errors of the gateways' wall clocks."""
     early: bool = False
-    """The agents hear of flows before they are committed."""
+    """Whether agents receive flows before they are committed."""
     virtual: frozenset[bytes] = frozenset()
-    """Further virtual addresses, which another gateway may have."""
+    """Additional virtual addresses, which may be on a different gateway."""
 
 
 class Agent:
-    """The process; implements `world.Place`. `life` grows with each start."""
+    """The agent process of a gateway. Implements `ScheduledHost`; `generation` increases with each start."""
 
     rate = 1.0
 
@@ -128,7 +129,7 @@ class Agent:
         self.client: Client
         self.addresses = Addresses(box)
         self.since = 0.0
-        """The time of its start, or of the end of its last pause."""
+        """Time at which the agent started or last resumed."""
         self._turn_at = 0.0
 
     @property
@@ -170,7 +171,7 @@ class Agent:
         self._turn()
 
     def stop(self) -> None:
-        """Stops the agent as SIGTERM does."""
+        """Stops the agent gracefully, as SIGTERM does."""
         gateway = self.gateway
         if gateway is not None:
             self.gateway = None
@@ -179,7 +180,7 @@ class Agent:
             self.end()
 
     def end(self) -> None:
-        """Ends the process, as SIGKILL does, or at the end of a stop."""
+        """Terminates the process, as SIGKILL does. Also the last step of a graceful stop."""
         if self.life:
             self.client.close()
         self.gateway, self.paused, self.stash = None, False, []
@@ -187,7 +188,7 @@ class Agent:
         self.box.netlink.sockets.clear()
 
     def heal(self) -> None:
-        """Nothing more happens because of a write."""
+        """Cancels a fault that is waiting for the agent's next write."""
         if self.life:
             self.client.when_passed_on = None
 
@@ -199,7 +200,7 @@ class Agent:
         self._world.resume(self)
 
     def awake(self) -> None:
-        """There is something to read."""
+        """Schedules a loop iteration because input is available."""
         if self.gateway is not None:
             self._plan(_TURN_S + self._options.busy_s * self._world.chance())
 
@@ -210,7 +211,7 @@ class Agent:
             self._world.at(delay_s, self, "turn", self._turn)
 
     def _turn(self) -> None:
-        """One round of the loop, as `ConntrackAgent` runs it."""
+        """Runs one iteration of the event loop, as `ConntrackAgent` does."""
         gateway, now = self.gateway, self._world.now
         if gateway is None or now < self._turn_at:
             return
@@ -234,7 +235,8 @@ class Agent:
 
 @dataclass(eq=False)
 class Box:
-    """`outside`: the address that all gateways translate to."""
+    """A simulated gateway with its kernel and agent. `snat_address` is the source NAT address that all gateways
+    share."""
 
     world: World
     name: str
@@ -243,19 +245,19 @@ class Box:
     settings: Settings
     options: Options
     name_of: Callable[[Tuple], str] = str
-    """The name of the connection with this tuple, for people."""
+    """Returns the display name of the connection with a given tuple."""
     has: set[bytes] = field(default_factory=set)
-    """Virtual addresses."""
+    """The virtual addresses that the host currently holds."""
     stays: frozenset[bytes] = frozenset()
-    """Its own addresses."""
+    """The host's own addresses, which never move."""
     sources: dict[bytes, bytes] = field(default_factory=dict)
-    """See `kernel.table.Kernel`."""
+    """Inside host → its source NAT address, if that is not `snat_address`."""
     came: dict[bytes, float] = field(default_factory=dict)
-    """Address → when it came."""
+    """Address → time at which it was added."""
     has_since: float | None = None
-    """Since when the virtual addresses are here; None: they are elsewhere."""
+    """Time since which the host has held the virtual addresses, or None if it does not hold them."""
     moves: list[float] = field(default_factory=list)
-    """The times at which they came or went."""
+    """Times at which virtual addresses were added or removed."""
     up: bool = False
 
     def __post_init__(self) -> None:
@@ -268,12 +270,12 @@ class Box:
         self.netlink = Netlink(self._now, self.outside, self.settings, lambda: self.agent.awake())
         self.netlink.ordered = self._ordered
         self.alone = Kernel(self._now, self.outside, self.settings)
-        """The same kernel without an agent: an agent must not block packets that pass here."""
+        """An identical kernel without an agent. The agent must not cause drops of packets that this kernel forwards."""
         for kernel in (self.netlink.kernel, self.alone):
             kernel.local, kernel.sources = self.stays, self.sources
 
     def _ordered(self, _port: int, header: Header, body: bytes, error: int) -> None:
-        """Notes a change of the table, by the agent or by another program."""
+        """Adds a request that modifies the conntrack table, from the agent or another program, to the trace."""
         parts = messages.tree(body[4:])
         if header.kind == messages.DELETE:
             verb = "is deleted"
@@ -289,7 +291,7 @@ class Box:
 
     @property
     def here(self) -> frozenset[bytes]:
-        """All of its addresses."""
+        """The host's static and virtual addresses."""
         return self.stays | self.has
 
     def boot(self) -> None:
@@ -299,18 +301,18 @@ class Box:
         self._collect(self.netlink.kernel)
 
     def die(self) -> None:
-        """A power cut."""
+        """Simulates a power loss."""
         self.up, self.has_since = False, None
         self.has.clear()
         self.agent.end()
 
     def take_address(self, takes: bool) -> None:
-        """The virtual addresses come, or go."""
+        """Adds or removes the primary virtual addresses."""
         self.take_addresses(takes, (INSIDE, self.outside))
         self.has_since = self.world.now if takes else None
 
     def take_addresses(self, takes: bool, addresses: Iterable[bytes]) -> None:
-        """Some virtual addresses come, or go."""
+        """Adds or removes the given virtual addresses."""
         if takes:
             self.has.update(addresses)
             self.came |= dict.fromkeys(addresses, self.world.now)
@@ -321,14 +323,15 @@ class Box:
         self.agent.awake()
 
     def forward(self, packet: Packet) -> tuple[Packet | None, Packet | None]:
-        """The packet as it leaves, and as it would leave without an agent; None: it is dropped."""
+        """Forwards a packet through the kernel and the reference kernel, and returns both results. None means
+        dropped."""
         here, alone = self.netlink.kernel.forward(packet), self.alone.forward(packet)
         if here is None and packet.way in self.netlink.kernel.given_up and (found := self.alone.find(packet.way)):
-            self.alone.remove(found[0])  # the connection begins in both kernels with the same packet
+            self.alone.remove(found[0])  # so that both kernels start tracking at the same packet
         return here, alone
 
     def _collect(self, kernel: Kernel) -> None:
-        """The kernel removes expired entries."""
+        """Removes expired entries from both kernels, and schedules the next garbage collection."""
         if self.up and kernel is self.netlink.kernel:
             kernel.collect()
             self.alone.collect()

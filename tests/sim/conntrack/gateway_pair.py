@@ -17,7 +17,7 @@ QUICK = Options(Install.ON_TAKEOVER, 0.0, 0.002, (0,))
 
 
 def two_gateways(settings: Settings, options: Options = QUICK) -> tuple[World, Operators, Traffic]:
-    """Their agents run, and the first one has the traffic."""
+    """Starts two gateways with their agents, and routes the traffic through the first one."""
     world = World(1)
     site, rules = Site(world, "dc1", 0), Rules(world)
     boxes = [Box(world, name, site, OUTSIDE, settings, options) for name in ("one", "two")]

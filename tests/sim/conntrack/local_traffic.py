@@ -1,10 +1,9 @@
-"""Connections beside those of the users: of the gateways themselves, of containers behind them, and of a user of a
-second virtual address, which may be at another gateway.
+"""Background connections in the gateway simulation: those of the gateways themselves, of containers behind them, and of
+a user of a second virtual address, which may be on another gateway.
 
-An agent must not touch the first two kinds: no other gateway could continue them. So they have a rule of their own: a
-gateway forwards each of their packets, to the same address as the same kernel without an agent. The third kind is
-carried on like any other connection.
-"""
+An agent must not touch the first two kinds, because no other gateway could take them over. Their invariant is that a
+gateway forwards each of their packets to the same address as the same kernel without an agent. The third kind fails
+over like any other connection."""
 
 from __future__ import annotations
 
@@ -26,21 +25,22 @@ from .sessions import key_of
 
 SERVER: Final = bytes((192, 0, 2, 81))
 CONTAINER: Final = bytes((172, 17, 0, 2))
-"""Docker gives it to the first container on each host."""
+"""The address that Docker assigns to the first container on each host."""
 CALLER: Final = bytes((10, 1, 0, 99))
 SECOND_USER: Final = bytes((10, 1, 0, 98))
 SECOND: Final = bytes((10, 1, 0, 97)), bytes((198, 51, 100, 3))
-"""The second virtual addresses: inside, and the one that its users are translated to."""
+"""The second pair of virtual addresses: the inside address and its source NAT address."""
 _PORT: Final = 5060
 _APART: Final = 1_000
-"""Between the ports of two errands, since equal ones would be translated to others. Only containers share theirs."""
+"""Distance between the source ports of two connections, because NAT would remap equal ports. Only containers share a
+port."""
 _RESTS_S: Final = (0.2, 1.0, 3.0, 9.0)
 _HOLDS: Final = 0.5
 
 
 class Errand:
-    """A connection that speaks from time to time. `way`: the gateways that its packets pass, from the user to the
-    server; none: there is no way now."""
+    """A connection that exchanges packets at random intervals. `get_route` returns the gateways on the path from the
+    user to the server, or nothing if there is currently no route."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Errand:
     ) -> None:
         self._errands, self.name, self._protocol, self._ends, self._way = errands, name, protocol, ends, way
         self._carried = carried
-        """It goes on when it comes to another gateway."""
+        """Whether the connection continues when it moves to another gateway."""
         self._port = _PORT if ends[0] == CONTAINER else _PORT + _APART * next(errands.numbers)
         self._passes: Sequence[Box] = ()
         self._translated: dict[tuple[Box, str], tuple[bytes, bytes]] = {}
@@ -78,7 +78,7 @@ class Errand:
             self._exchange("user", self._talk.user.send(100, ACK))
 
     def _begin(self, way: Sequence[Box]) -> None:
-        """A new connection. Datagrams have the same port again, as those of SIP and VPNs."""
+        """Opens a new connection. UDP reuses its source port, as SIP and VPNs do."""
         source, server, port = self._ends
         self._port += self._protocol == TCP
         self._passes, self._since = way, self._errands.world.now
@@ -88,11 +88,11 @@ class Errand:
         self._exchange("user", first)
 
     def _exchange(self, side: str, packet: Packet | None) -> None:
-        """Sends a packet, and those that answer it."""
+        """Sends a packet and all replies that it triggers."""
         while packet is not None and self._talk is not None:
             arrives = self._pass(side, packet)
             if arrives is None:
-                self._talk = None  # it begins anew
+                self._talk = None  # reconnect next time
                 return
             side = "server" if side == "user" else "user"
             packet = self._talk.end(side).receive(arrives)
@@ -105,29 +105,30 @@ class Errand:
             if rules.is_full(box):
                 return None
             if alone is not None and after is None:
-                raise SimulationFailure(f"{box.name} drops what it would let through without an agent: {self.name}")
+                raise SimulationFailure(f"{box.name} dropped a packet of {self.name} that it would forward without an agent")
             if after is None:
                 self._must_be_lost(box)
                 return None
             if not self._carried and alone is not None and after[:3] != alone[:3]:
-                ways = " and not ".join(
+                ways = " instead of ".join(
                     f"from {each.source.hex()} to {each.destination.hex()}" for each in (after, alone)
                 )
-                raise SimulationFailure(f"{box.name} sends {self.name} {ways}, as it would without an agent")
+                raise SimulationFailure(f"{box.name} forwarded {self.name} {ways}, unlike a kernel without an agent")
             packet = after
         return packet
 
     def _must_be_lost(self, box: Box) -> None:
-        """Fails if a gateway had the time to hear of a connection that it drops."""
+        """Fails if a gateway dropped a replicated TCP connection although it had time to receive its flow."""
         assert self._talk is not None
         known_s = self._errands.world.now - box.site.since.get(key_of(self._talk), self._errands.world.now)
         had_s = min(self._errands.second_s, self._errands.rules.in_touch_s(box), known_s)
         if self._carried and self._protocol == TCP and had_s > SETTLED_S:
-            raise SimulationFailure(f"{box.name} drops {self.name}, which the cluster has known for long")
+            raise SimulationFailure(f"{box.name} dropped a packet of {self.name} although it had time to install the flow")
 
 
 class Errands:
-    """`holder`: the gateway that has the first virtual address."""
+    """Starts the background connections and moves the second virtual address. `get_active_host` returns the gateway
+    that has the first virtual address."""
 
     def __init__(
         self, world: World, rules: Rules, boxes: Sequence[Box], random: Random, holder: Callable[[], Box | None]
@@ -140,11 +141,11 @@ class Errands:
 
     @property
     def second_s(self) -> float:
-        """How long it has had it."""
+        """Time since the second virtual address last moved."""
         return self.world.now - self._moved_at
 
     def begin(self, *, with_second: bool) -> None:
-        """Begins some connections of each kind."""
+        """Starts some connections of each kind."""
         for number, box in enumerate(self.boxes):
             own = next(iter(box.stays))
             protocol = self.random.choice((TCP, UDP))
@@ -152,8 +153,8 @@ class Errands:
             if number < 2:
                 for kind in (TCP, UDP):
                     calls = (CALLER, own, SERVICE)
-                    Errand(self, f"a call to {box.name}", kind, calls, partial(self._through, box, back=True))
-                    Errand(self, f"a call of {box.name}", kind, (own, SERVER, 443), partial(self._through, box))
+                    Errand(self, f"a connection to {box.name}", kind, calls, partial(self._through, box, back=True))
+                    Errand(self, f"a connection from {box.name}", kind, (own, SERVER, 443), partial(self._through, box))
         if with_second:
             ends = SECOND_USER, SERVER, 443
             Errand(self, "a user of the second address", TCP, ends, self._way_of_second, carried=True)
@@ -161,8 +162,8 @@ class Errands:
             self._move_later()
 
     def _through(self, box: Box, *, back: bool = False) -> Sequence[Box]:
-        """The way from a gateway to the server, by the one that has the virtual address, if that is another one.
-        `back`: the way from a user to the gateway."""
+        """Returns the route from `host` to the server, which includes the active gateway if that is a different one.
+        With `inbound`, returns the route from a user to `host`."""
         holder = self.holder()
         if holder is None or holder is box:
             return () if holder is None else (box,)
@@ -173,11 +174,11 @@ class Errands:
 
     @property
     def _is_held(self) -> bool:
-        """A gateway has the second virtual addresses, and has not lost its power since."""
+        """Whether a gateway received the second virtual addresses and has not lost power since."""
         return self.second is not None and SECOND[0] in self.second.has
 
     def give_second(self, to: Box) -> None:
-        """The second virtual address goes to a gateway."""
+        """Moves the second virtual addresses to `target`."""
         if self._is_held and self.second is not None:
             self.second.take_addresses(False, SECOND)
         to.take_addresses(True, SECOND)

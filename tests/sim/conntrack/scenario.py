@@ -1,5 +1,5 @@
-"""One life of some gateways, from one integer. `run(seed)` raises `SimulationFailure` with the last things that
-happened, in words."""
+"""Generates and runs one gateway scenario from a seed. On failure, `run` raises `SimulationFailure` with the end of the
+trace."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ CALM_S: Final = 4.0
 STORMS_S: Final = (10.0, 30.0, 60.0, 150.0)
 RESTS_S: Final = (0.05, 0.5, 2.0, 5.0, 15.0)
 SETTLES_S: Final = 25.0
-"""The rest after everything is healed: long enough for the agents' next survey but one."""
+"""Time to wait after all faults have ended, long enough for two table scans by each agent."""
 ANSWERED_S: Final = 12.0
-"""The time in which each connection must then get an answer: two tries."""
+"""Time within which each connection must then get a response. It allows for two attempts."""
 SESSIONS: Final = (2, 4, 8)
 CLOCKS_S: Final = ((0,), (0,), (0,), (0, 30, -30, 3600))
-"""How far the clocks of the gateways and of the clusters may be off."""
+"""Choices of clock errors for the gateways and the clusters."""
 LINKS_S: Final = (0.05, 0.5)
-"""The time that a flow takes to another datacenter."""
+"""Choices of replication latency between datacenters."""
 POLICIES: Final = 0.15
-"""The share of lives with a rule that gives datagrams a longer timeout …"""
+"""Fraction of runs with a `ct timeout` policy that gives UDP a longer timeout."""
 SHORT_S, LONG_S = 10, 200
-"""… than the kernel's own one."""
+"""The kernel's default UDP timeout and the policy's timeout in runs with a policy."""
 EARLY: Final = 0.7
-"""The share of lives in which agents hear of flows before they are committed."""
+"""Fraction of runs in which agents receive flows before they are committed."""
 SLOW: Final = 0.2
-"""The share of lives with kernels whose tables take long to read."""
+"""Fraction of runs in which dumps of the conntrack table are slow."""
 MARKS, FLOWTABLES, OLD, SECONDS, ERRANDS = 0.4, 0.3, 0.2, 0.3, 0.6
-"""The shares of lives whose firewall marks connections, with a flowtable, with a kernel before Linux 5.11, with a
-second virtual address, and with connections of the gateways themselves and of containers behind them."""
+"""Fractions of runs with connection marks, a flowtable, a kernel older than Linux 5.11, a second virtual address, and
+connections of the gateways themselves and of containers behind them."""
 ROOM: Final = (*(262_144,) * 7, 8)
-"""Entries of a kernel's table."""
+"""Choices of `nf_conntrack_max`."""
 
 
 class Life(runner.Life):
@@ -53,10 +53,10 @@ class Life(runner.Life):
     def __init__(self, seed: int, *, verbose: bool = False) -> None:
         super().__init__(seed, verbose=verbose)
         world, choice = self.world, self.world.random.choice
-        rare = random.Random(-seed)  # so that the lives without these stay the same
+        rare = random.Random(-seed)  # a separate generator, so that runs without rare events are unaffected
         self.rules = Rules(world)
         clocks_s = choice(CLOCKS_S)
-        clock_ms = 1000 * choice(clocks_s)  # datacenters go by the same time
+        clock_ms = 1000 * choice(clocks_s)  # all datacenters have the same clock
         self.sites = [Site(world, name, clock_ms) for name in choice((("dc1",), ("dc1",), ("dc1", "dc2")))]
         for site in self.sites:
             site.linked = [(other, choice(LINKS_S)) for other in self.sites if other is not site]
@@ -77,7 +77,7 @@ class Life(runner.Life):
         settings.slow = rare.random() < SLOW
         more = random.Random(f"more {seed}")
         settings.marks, settings.flowtable, settings.old = (more.random() < share for share in (MARKS, FLOWTABLES, OLD))
-        settings.flowtable = settings.flowtable and not settings.policy_s  # a flowtable knows no policies
+        settings.flowtable = settings.flowtable and not settings.policy_s  # flowtables ignore timeout policies
         self._has_second = more.random() < SECONDS
         options.virtual = frozenset(SECOND) if self._has_second else frozenset()
         for number, box in enumerate(self.boxes, 11):
@@ -113,7 +113,7 @@ class Life(runner.Life):
         self._end()
 
     def _end(self) -> None:
-        """Fails when a connection that could live does not answer."""
+        """Checks that every connection that must have survived gets a response, then checks the final counters."""
         world = self.world
         world.note("each connection is to answer")
         began = world.now
@@ -127,11 +127,11 @@ class Life(runner.Life):
             if not session.lives or session.progress_at >= began:
                 continue
             if self.rules.could_live(session, holder):
-                raise SimulationFailure(f"{session} is stuck")
-            world.count("connections lost, as they must be")
+                raise SimulationFailure(f"{session} got no response after all faults had ended")
+            world.count("connections lost unavoidably")
         self.rules.end()
 
 
 def run(seed: int, *, verbose: bool = False) -> runner.Lived:
-    """See the module."""
+    """Runs the gateway scenario of one seed. Raises `SimulationFailure` if an invariant is violated."""
     return Life(seed, verbose=verbose).run()

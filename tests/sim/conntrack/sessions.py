@@ -1,4 +1,4 @@
-"""Users' connections: they send packets, and repeat each one until it is answered. They never give up."""
+"""Simulated user connections, which retransmit each packet indefinitely until it is acknowledged."""
 
 from __future__ import annotations
 
@@ -31,42 +31,41 @@ _PLANS: Final[tuple[tuple[tuple[str, int], ...], ...]] = (
 
 
 def key_of(talk: Talk) -> bytes:
-    """The key of a connection's flow in the cluster (docs/internals/flow-format.md)."""
+    """Returns the key of a connection's flow in the cluster (see docs/internals/flow-format.md)."""
     user, (server, port) = talk.user, talk.user.other
     one, other = sorted(((user.address, user.port), (server, port)))
     return _KEY.pack(0, 4, talk.protocol, one[0], other[0], one[1], other[1])
 
 
 class Session:
-    """One connection, from its first packet to its last."""
+    """One TCP or UDP connection between a user and the server, from its first packet to its last."""
 
     def __init__(self, world: World, traffic: Traffic, name: str, talk: Talk) -> None:
         self.world, self._traffic, self.name, self.talk = world, traffic, name, talk
         self._plan: deque[tuple[str, int, int]] = deque()
-        """Segments to send: by whom, length, flags."""
+        """Segments to send, as (sender, length, flags)."""
         self._rests = False
         self.began_at = world.now
         self.opened_at: float | None = None
-        """Since when both ends know the connection."""
+        """Time at which the connection became open on both endpoints."""
         self.over_at: float | None = None
-        """An end has closed it, or was reset."""
+        """Time at which an endpoint closed or reset the connection."""
         self.cut_at: float | None = None
-        """An operator has cut it off …"""
+        """Time at which an operator cut the connection."""
         self.cut_in: Box | None = None
-        """… in this gateway's kernel."""
+        """The gateway in whose kernel the connection was cut."""
         self.is_cut_unsaid = False
-        """The kernel told no event of that, since the entry is older than the agent."""
+        """Whether the cut caused no conntrack event, because the entry is older than the agent."""
         self.is_cut_missed = False
-        """The cluster then has an ordinary end in place of the cut, and another gateway was away when it was
-        written."""
+        """Whether the cluster recorded a normal close instead of the cut, while another gateway was disconnected."""
         self.helped_at: float | None = None
-        """Since then its numbers are moved, …"""
+        """Time since which the connection's sequence numbers have been adjusted."""
         self.moved_from = b""
-        """… from this one on."""
+        """The sequence number at which the adjustment starts."""
         self.progress_at = world.now
-        """The time of the last answer."""
+        """Time at which an endpoint last received new data or an acknowledgment."""
         self.key = key_of(talk)
-        """The key of its flow in the cluster."""
+        """The key of the connection's flow in the cluster."""
 
     def __str__(self) -> str:
         return self.name
@@ -77,7 +76,7 @@ class Session:
 
     @property
     def is_done(self) -> bool:
-        """It was cut off, or both ends have closed it, and the gateways have heard of that."""
+        """Whether the TCP connection was cut or closed by both endpoints long enough ago for all gateways to know."""
         if self.talk.protocol != TCP:
             return False
         at = self.cut_at or self.over_at
@@ -85,12 +84,12 @@ class Session:
 
     @property
     def waits(self) -> bool:
-        """Something was sent and is not answered."""
+        """Whether a segment is unacknowledged or waiting to be sent."""
         return bool(self.talk.user.waiting or self.talk.server.waiting or self._plan)
 
     @property
     def is_still(self) -> bool:
-        """Nothing is on its way."""
+        """Whether the connection is idle, with no packets in flight."""
         return self._rests and not self.waits and self.progress_at < self.world.now - 0.01
 
     def begin(self) -> None:
@@ -98,8 +97,8 @@ class Session:
         self._send("user", self.talk.user.send(length, flags))
 
     def ask(self) -> None:
-        """A request and its answer, if nothing is under way."""
-        if self.talk.protocol != TCP:  # a server that asks a user whose entry has run out is never answered
+        """Starts a request and its response, unless an exchange is already in progress."""
+        if self.talk.protocol != TCP:  # a server gets no response from a user whose entry has expired
             self.talk.server.waiting = self.talk.user.waiting = None
             self._plan.clear()
         if not self.waits:
@@ -107,7 +106,7 @@ class Session:
         self._go_on()
 
     def close(self, *, reset: bool = False) -> None:
-        """The user closes the connection, and the server answers."""
+        """Closes a TCP connection from the user's side, with a FIN exchange or a reset."""
         if self.talk.protocol != TCP or self.over_at is not None:
             return
         self.over_at = self.world.now
@@ -121,13 +120,13 @@ class Session:
             self._go_on()
 
     def forget(self) -> None:
-        """Both ends are done with it, and another connection may get its ports."""
+        """Discards all pending segments so that another connection can reuse the ports."""
         self._plan.clear()
         self.talk.user.waiting = self.talk.server.waiting = None
         self.over_at = self.over_at or self.world.now
 
     def receive(self, side: str, packet: Packet) -> None:
-        """A packet has come to an end."""
+        """Delivers a packet to the endpoint `side` and sends its reply."""
         end = self.talk.end(side)
         waited, received = end.waiting, end.received
         answer = end.receive(packet)
@@ -143,7 +142,7 @@ class Session:
         self._go_on()
 
     def _go_on(self) -> None:
-        """The next segment, once the last one is answered."""
+        """Sends the next segment if the previous one has been acknowledged."""
         if self.talk.user.waiting or self.talk.server.waiting:
             return
         if self._plan:

@@ -1,4 +1,4 @@
-"""A gateway whose kernel table is too small reports it, and recovers when the limit is raised."""
+"""Tests that a gateway reports a full conntrack table, and recovers when the limit is raised."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_gateway_with_missing_flows_is_not_ready(monkeypatch: pytest.MonkeyPatch
     for _ in range(12):
         traffic.begin().over_at = world.now  # idle connections
     world.run_until(6.0)
-    assert "nf_conntrack_max" in figures(second).why, "the standby reports it before a take-over"
+    assert "nf_conntrack_max" in figures(second).why, "the standby must report the problem before a takeover"
     flows = figures(first).flows
     assert flows > 8
 
@@ -44,7 +44,7 @@ def test_gateway_with_missing_flows_is_not_ready(monkeypatch: pytest.MonkeyPatch
     world.run_until(8.0)
     full = figures(second)
     assert (full.active, full.ready, full.flows, full.missing) == (True, False, 4, flows - 4)
-    assert f"lacks {flows - 4} flows" in full.health().problem
+    assert f"so {flows - 4} flows from other gateways are not installed" in full.health().problem
     assert full.coverage == pytest.approx(4 / flows, abs=0.001)
     assert "rocinante_conntrack_table_full 1.0\n" in full.metrics()
 
@@ -67,4 +67,4 @@ def test_gateway_filled_by_own_traffic_is_reported_but_keeps_the_address() -> No
     assert not figures(first).reported_health().ready
     operators.give(second)
     world.run_until(9.0)
-    assert not figures(first).ready, "it does not take the address back while it is full"
+    assert not figures(first).ready, "a gateway with a full table must not take the address back"

@@ -1,4 +1,4 @@
-"""The agent's requests, carried out by simulated kernels with other settings than this machine's."""
+"""Tests the agent's netlink requests against simulated kernels whose settings differ from this host's."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_kernel_without_zones_takes_what_has_none(zones: bool, refused: dict[i
     ],
 )
 def test_what_a_helper_of_this_kernel_made_stays_as_it_is(order: Callable[[Installer, Entry], object]) -> None:
-    """A data connection of FTP: the kernel refuses to change its status, but only after it has changed the time-out."""
+    """For an FTP data connection, the kernel rejects a status change, but only after it has applied the new timeout."""
     here = kernel(Settings())
     first = Packet(TCP, USER, SERVER, 1000, 80, SYN, 1, window=100)
     here.kernel.expected.add(first.way)
@@ -93,7 +93,7 @@ def test_an_offloaded_entry_counts_as_open_although_the_kernel_says_neither_stat
     dump.begin()
     dump.read(found.append)
     assert [(each.timeout_s, each.tcp_state) for each in found] == [(432_000, ENTRY.tcp_state)]
-    assert table(here)[0].timeout_s == 86_400, "the settings are unknown"
+    assert table(here)[0].timeout_s == 86_400, "expected the fallback timeout when the kernel's defaults are unknown"
 
 
 @pytest.mark.parametrize(("status", "timeout_s"), [(Status.SEEN_REPLY, 120), (0, 30)])

@@ -1,4 +1,4 @@
-"""Lives of gateways; a seed is a life."""
+"""Runs the gateway simulation with a fixed set of seeds."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ SEEDS = (
     727576,
     738440,
 )
-"""The later ones have shown faults that the first ones do not show."""
+"""The first 30 seeds, followed by seeds that have detected bugs that those miss."""
 TWICE = (3, 40)
 
 

@@ -1,4 +1,4 @@
-"""The virtual addresses move at an unlucky moment."""
+"""Tests failovers of the virtual addresses that race with other events."""
 
 from __future__ import annotations
 
@@ -27,14 +27,15 @@ SESSIONS = 4
 
 
 def one_of(traffic: Traffic, protocol: int) -> Session:
-    """A new connection by this protocol, behind as many others as it takes."""
+    """Opens connections until one uses `protocol`, and returns that one."""
     while (session := traffic.begin()).talk.protocol != protocol:
         pass
     return session
 
 
 def test_an_agent_that_starts_just_before_the_address_comes_ends_no_connection() -> None:
-    """Its last run had all connections. Another gateway has had them since, and this kernel was flushed."""
+    """The agent's previous run owned all connections. Another gateway has taken them over since, and this kernel was
+    flushed."""
     world, operators, traffic = two_gateways(Settings())
     first, second = operators.boxes
     sessions = [traffic.begin() for _ in range(SESSIONS)]
@@ -52,7 +53,8 @@ def test_an_agent_that_starts_just_before_the_address_comes_ends_no_connection()
 
 
 def two_with_a_call(settings: Settings, *, by_both: bool = False) -> tuple[World, Operators, Sequence[Box], Session]:
-    """Two gateways that forward together. `by_both`: the call leaves by one and returns by the other."""
+    """Starts two active-active gateways and a UDP call. With `asymmetric`, requests and replies use different
+    gateways."""
     world, operators, traffic = two_gateways(settings, replace(QUICK, install=Install.ALWAYS))
     if by_both:
         operators.boxes[1].take_address(True)
@@ -90,7 +92,7 @@ def test_a_call_ends_that_leaves_by_one_gateway_and_returns_by_the_other() -> No
 
 
 def test_a_setting_that_was_lowered_holds_for_connections_that_go_on() -> None:
-    """An operator does so when the kernel's table is full."""
+    """Operators lower the timeout when the conntrack table is full."""
     settings = Settings(udp_stream_s=900)
     world, _, boxes, call = two_with_a_call(settings)
     settings.udp_stream_s = 60
@@ -103,15 +105,15 @@ def test_a_setting_that_was_lowered_holds_for_connections_that_go_on() -> None:
 
 
 def entry_of(box: Box, session: Session) -> Entry:
-    """The session's entry in a gateway's kernel."""
+    """Returns the session's entry in a gateway's kernel."""
     found = box.netlink.kernel.find(session.talk.way)
     assert found is not None
     return found[0]
 
 
 def two_with_a_connection(settings: Settings, options: Options = QUICK) -> tuple[World, Operators, Traffic, Session]:
-    """Two gateways of which the first one has the traffic. The connection is older than their agents, so with
-    `nf_conntrack_events=2` the kernel reports nothing of it."""
+    """Starts two gateways and a TCP connection through the first one. The connection is older than the agents, so with
+    `nf_conntrack_events=2` the kernel sends no events for it."""
     world, operators, traffic = two_gateways(settings, options)
     for box in operators.boxes:
         box.agent.end()
@@ -143,7 +145,7 @@ def test_a_new_connection_with_the_ports_of_one_that_was_cut_off_lives_and_is_wr
 
 @pytest.mark.parametrize("install", [Install.ON_TAKEOVER, Install.ALWAYS])
 def test_a_new_connection_with_the_ports_of_one_that_has_ended_goes_on_elsewhere(install: Install) -> None:
-    """The other gateway still has an entry of the earlier one, and would soon remove it."""
+    """The other gateway still has the entry of the earlier connection, which is about to expire."""
     world, operators, traffic, session = two_with_a_connection(Settings(), replace(QUICK, install=install))
     first, second = operators.boxes
     operators.give(second)
@@ -159,7 +161,7 @@ def test_a_new_connection_with_the_ports_of_one_that_has_ended_goes_on_elsewhere
 
 @pytest.mark.parametrize("slow_s", [0.002, 0.3])
 def test_a_shift_that_an_agent_hears_of_late_brings_no_connection_back(slow_s: float) -> None:
-    """The connection went to the other gateway while the agent was paused, and ended there."""
+    """The connection moved to the other gateway while the agent was paused, and was closed there."""
     world, operators, _, session = two_with_a_connection(Settings(events=1), replace(QUICK, slow_s=slow_s))
     first, second = operators.boxes
     site = first.site
@@ -177,8 +179,8 @@ def test_a_shift_that_an_agent_hears_of_late_brings_no_connection_back(slow_s: f
 
 @pytest.mark.parametrize("seed", [46])
 def test_a_shift_that_is_written_while_the_other_agent_starts_reaches_its_kernel(seed: int) -> None:
-    """Both agents are restarted after the traffic has moved, and both have something to write. The seeds draw moments
-    at which the second agent has found its entry, but not the whole table."""
+    """Both agents restart after the failover, and both have changes to write. With these seeds, the adjustment arrives
+    when the second agent has read its entry but not the full table."""
     random = Random(seed)
     options = Options(Install.ON_TAKEOVER, random.choice((0.05, 0.2)), random.choice((0.02, 0.3)), (0,))
     world, operators, traffic, session = two_with_a_connection(Settings(events=1), options)
@@ -203,7 +205,7 @@ def test_a_shift_that_is_written_while_the_other_agent_starts_reaches_its_kernel
 
 
 def test_an_answer_that_takes_long_does_not_set_the_clock_back() -> None:
-    """The notes of an agent that stops then would be older than its last records."""
+    """Otherwise the state that an agent saves on shutdown would be older than its last records."""
     _, operators, _, _ = two_with_a_connection(Settings())
     box = operators.holder
     assert box is not None
@@ -217,7 +219,7 @@ def test_an_answer_that_takes_long_does_not_set_the_clock_back() -> None:
 
 
 def test_a_connection_goes_on_that_only_the_other_gateway_has_heard_of(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its gateway and the cluster's leader are one host, which dies before the flow is committed."""
+    """The connection's gateway and the cluster leader share a host, which crashes before the flow is committed."""
     world, operators, traffic, _ = two_with_a_connection(Settings(), replace(QUICK, early=True))
     first, second = operators.boxes
     while (session := traffic.begin()).talk.protocol != TCP:
@@ -228,7 +230,7 @@ def test_a_connection_goes_on_that_only_the_other_gateway_has_heard_of(monkeypat
     monkeypatch.setattr(client_module, "_FAILS", 0.0)
     operators.give(second)
     world.run_until(world.now + 1.0)
-    assert first.site.get(session.key), "the second gateway has written it"
+    assert first.site.get(session.key), "the second gateway must have written the flow"
     session.ask()
     world.run_until(world.now + 30.0)
     assert not session.waits

@@ -1,4 +1,4 @@
-"""The hosts on both sides of the gateways, and which gateway their packets go by."""
+"""Creates the connections between users and the server, and routes their packets through the gateways."""
 
 from __future__ import annotations
 
@@ -17,23 +17,24 @@ _USERS: Final = tuple(bytes((10, 1, 0, 2 + number)) for number in range(3))
 _WAY_S: Final = 0.001
 FIRST_PORT: Final = 20_000
 _EXPECTED: Final = 0.1
-"""The share of connections that a helper waits for."""
+"""Fraction of connections for which a conntrack helper has an expectation."""
 _SERVICES: Final = (80, 443)
 
 
 class Traffic:
-    """`inside`, `outside`: the gateway that has the virtual address for the hosts on that side."""
+    """Owns the user sessions and routes their packets. `inside_host` and `outside_host` are the gateways that have the
+    virtual address on each side."""
 
     def __init__(self, world: World, rules: Rules) -> None:
         self._world, self._rules = world, rules
         self.sessions: list[Session] = []
         self.by_key: dict[bytes, Session] = {}
-        """Key of the flow → connection; the last one of several with the same ports."""
+        """Flow key → the most recent connection with that key."""
         self.inside: Box | None = None
         self.outside: Box | None = None
 
     def begin(self, instead_of: Session | None = None) -> Session:
-        """A new connection. `instead_of`: an earlier one that is over, and whose ports it gets."""
+        """Opens a new connection. If `reuse_ports_of` is a closed connection, the new one gets its ports."""
         random, number = self._world.random, len(self.sessions)
         protocol = random.choice((TCP, TCP, TCP, UDP))
         user = random.choice(_USERS), FIRST_PORT + number
@@ -56,12 +57,12 @@ class Traffic:
         return made
 
     def name_of(self, way: Tuple) -> str:
-        """`way`: of the packets or of their answers."""
+        """Returns the name of the connection with this original or reply tuple."""
         port = max(way[3:])
         return next((str(each) for each in reversed(self.sessions) if each.talk.user.port == port), str(way))
 
     def send(self, session: Session, side: str, packet: Packet) -> None:
-        """Sends a packet from one end to the other, through a gateway that may drop it."""
+        """Sends a packet from `side` to the other endpoint, through a gateway that may drop it."""
         box = self.inside if side == "user" else self.outside
         if box is None or not box.up or self.by_key[session.key] is not session:
             return

@@ -1,4 +1,4 @@
-"""`python -m tests.sim.haproxy`: lives of load balancers; see `tests/sim/runner.py`."""
+"""Runs the load balancer simulation: `python -m tests.sim.haproxy`. See `tests/sim/runner.py` for the options."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Acts of operators, and faults. Each one returns its description in plain words, and ends by itself."""
+"""Operator actions and faults of the load balancer simulation. Each action returns its trace message and schedules its
+own recovery."""
 
 from __future__ import annotations
 
@@ -48,14 +49,14 @@ class Operators:
         )
 
     def do(self) -> None:
-        """Carries out one random act."""
+        """Runs one randomly chosen action."""
         deed = self.world.random.choice(self._deeds)
-        self.world.count(f"deed: {deed.__name__.replace('_', ' ')}")
+        self.world.count(f"action: {deed.__name__.replace('_', ' ')}")
         if said := deed():
             self.world.note(said)
 
     def heal(self) -> None:
-        """All is up, and all lines are there."""
+        """Ends all faults: starts or resumes every process and server, and restores every connection."""
         for site in self.sites:
             site.is_away = False
             site.join(is_apart=False)
@@ -74,7 +75,7 @@ class Operators:
     # --- load balancers and agents
 
     def _for(self, most_s: float = LONG_S) -> float:
-        """A random duration: often short, sometimes long."""
+        """Returns a random duration that is usually short and at most `max_s`."""
         return self.world.random.choice((0.1, 1.0, most_s)) * self.world.chance()
 
     def _after(self, seconds: float, act: Callable[[], None]) -> None:
@@ -152,7 +153,7 @@ class Operators:
         self._after(for_s, balancer.heal)
         return f"nothing passes between {balancer.name} and its agent for {for_s:.1f} s"
 
-    # --- the cluster
+    # --- cluster
 
     def lose_cluster(self) -> str:
         agent, for_s = self.world.random.choice(self.agents), self._for()
@@ -189,7 +190,7 @@ class Operators:
         self._after(for_s, lambda: site.join(is_apart=False))
         return f"{site.name} tells other datacenters nothing for {for_s:.1f} s" if len(self.sites) > 1 else ""
 
-    # --- the service
+    # --- servers and clients
 
     def lose_server(self) -> str:
         if len(self.service.up) < 2:
@@ -202,7 +203,7 @@ class Operators:
         return f"the server {server} is down for {for_s:.1f} s"
 
     def clear_client(self) -> str:
-        """Clears a client that stays away until all is quiet."""
+        """Clears the entry of a client, which sends no more requests until the next quiescent check."""
         client = self.world.random.choice(self.service.clients)
         client.stays_away = True
 
@@ -215,7 +216,7 @@ class Operators:
         return f"{client} comes no more"
 
     def clear_busy_client(self) -> str:
-        """Clears a client that goes on coming: it may get another server."""
+        """Clears the entry of a client that keeps sending requests, so it may be assigned another server."""
         client = self.world.random.choice(self.service.clients)
         if not self.world.random.choice(self.sites).clear(APP, [client.key]):
             return ""
@@ -223,7 +224,7 @@ class Operators:
         return f"{client} is cleared, and goes on coming"
 
     def ban(self) -> str:
-        """Bans a client at one load balancer, which must count for all; some are let in again."""
+        """Bans a client on one load balancer, which must take effect on all of them. Some bans are lifted later."""
         client, balancer = self.world.random.choice(self.service.clients), self.world.random.choice(self.balancers)
         if (process := balancer.process) is None:
             return ""

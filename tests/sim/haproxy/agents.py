@@ -1,4 +1,4 @@
-"""An agent: the real one, on a loop whose time is the world's."""
+"""Runs the real HAProxy agent on an event loop that uses the simulation's virtual time."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from .processes import Place
 _QUIET: Final = Report(io.StringIO(), interval_s=inf)
 _QUIET.start("")
 TURN_MAX: Final = 10_000
-"""Calls in one turn of a loop."""
+"""Maximum number of callbacks in one loop iteration."""
 _CERTAIN: Final = Handle(set(), 0)
-"""The handle of a call that is never cancelled."""
+"""Placeholder handle for callbacks that are never canceled."""
 
 
 class Listener:
-    """The result of `create_server`."""
+    """A fake `asyncio.Server`, returned by `create_server`."""
 
     sockets = ()
 
@@ -45,8 +45,8 @@ class Listener:
 
 
 class AgentLoop(VirtualLoop):
-    """Its connections are lines of the world. One event is a whole turn, with all callbacks of `call_soon`: as in
-    asyncio, no other process can come between."""
+    """The agent's event loop, with simulated connections. Each scheduler event runs a full iteration, including all
+    `call_soon` callbacks, so that no other process can run in between, as in asyncio."""
 
     def __init__(self, world: World, place: Place, agent: Agent) -> None:
         super().__init__(world, place)
@@ -61,7 +61,8 @@ class AgentLoop(VirtualLoop):
         return _CERTAIN
 
     def call_soon_threadsafe(self, callback: Callable[..., object], *arguments: Any, context: object = None) -> Handle:
-        """Other threads ask at their own events, whose times are random already."""
+        """Runs a callback without adding a delay, because other threads call from their own events, whose times are
+        already random."""
         if self._is_running:
             self._soon.append((callback, arguments))
         elif self._place.life == self._life:
@@ -70,12 +71,12 @@ class AgentLoop(VirtualLoop):
 
     def _at(self, delay: float, what: str, callback: Callable[..., object], arguments: tuple[Any, ...]) -> Handle:
         if self._place.life != self._life:
-            return _CERTAIN  # an object of another process still refers to this one, which has ended
+            return _CERTAIN  # another process still holds a reference to this terminated one
         self._world.at(delay, self._place, what, partial(self.run_now, callback, *arguments))
         return self._world.handle()
 
     def run_now(self, act: Callable[..., object], *arguments: object) -> None:
-        """A turn, within an event of the agent's."""
+        """Runs `callback` and all callbacks that it queues as one loop iteration, within the agent's current event."""
         soon, left = self._soon, TURN_MAX
         self._is_running = True
         _set_running_loop(self)  # type: ignore[arg-type]
@@ -83,7 +84,7 @@ class AgentLoop(VirtualLoop):
             act(*arguments)
             while soon and self._place.life == self._life:
                 left -= 1
-                assert left, f"a turn has no end: {soon[0]}"
+                assert left, f"loop iteration does not terminate, next callback: {soon[0]}"
                 act, arguments = soon.popleft()
                 act(*arguments)
         finally:
@@ -100,21 +101,21 @@ class AgentLoop(VirtualLoop):
 
 
 class Agent:
-    """A host's agent, over all its lives."""
+    """The simulated agent of one host, across all its restarts."""
 
     def __init__(self, world: World, site: Site, place: Place, sums: Mapping[str, str], address: str) -> None:
-        """`address`: of its host, as other hosts see it."""
+        """Creates a stopped agent. `address` is the address at which other hosts reach its host."""
         self.world, self.site, self.place, self.name = world, site, place, place.name
         self._options = Options("127.0.0.1:35010", "", sums, host=place_of(place.name, [address]))
         self.accept: Callable[[], asyncio.Protocol] | None = None
-        """Makes the protocol of a new connection; None: the agent does not listen."""
+        """Creates the protocol for a new connection. None if the agent is not listening."""
         self.lines: list[Line] = []
         self.notes = Kept()
         self.is_up = self._is_renewing = False
         self.began_s = 0.0
-        """The present process."""
+        """Time at which the current process started."""
         self.forgot_s = 0.0
-        """The time of its last start without notes."""
+        """Time of the last start without a state file."""
         self.cluster: AgentCluster
         self._process: HaproxyAgent
         self._frame: Frame[AgentCluster]
@@ -137,7 +138,7 @@ class Agent:
         task.add_done_callback(self._ended)
 
     def reload(self) -> None:
-        """It reads its files again, and has another connection to the cluster from then on."""
+        """Reloads the agent's configuration files, which replaces its connection to the cluster."""
         self._is_renewing = self.is_up
 
     def _renewed(self) -> AgentCluster | None:
@@ -155,7 +156,7 @@ class Agent:
             self.kill()
 
     def stop(self) -> None:
-        """Has the agent write its waiting entries and end."""
+        """Makes the agent write its pending entries and exit."""
         if self.is_up:
             self._frame.stop()
 
@@ -170,7 +171,7 @@ class Agent:
             line.leave(1)
 
     def take(self, line: Line) -> bool:
-        """Accepts a connection; False: the agent does not listen."""
+        """Accepts a connection. Returns False if the agent is not listening."""
         if self.accept is None:
             return False
         accept = self.accept
@@ -187,7 +188,7 @@ class Agent:
 
     @property
     def is_ready(self) -> bool:
-        """It has the cluster's tables, and answers."""
+        """Whether the agent has loaded the cluster's tables and is not paused."""
         exchange = self.exchange
         return exchange is not None and exchange.is_ready and not self.place.paused
 

@@ -1,4 +1,4 @@
-"""A load balancer: the host on which a HAProxy runs, is restarted and reloaded, and whose peers are agents."""
+"""A simulated load balancer host, which starts, kills and reloads HAProxy processes whose peers are agents."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from .model.versions import Version
 from .processes import Place
 
 FIRST_PROCESS = 101
-"""The number of a load balancer's first process."""
+"""PID of a load balancer's first process."""
 HANDED_OVER_S = 30.0
-"""An old process that cannot hand over ends by then (`hard-stop-after`)."""
+"""Time after which an old process exits even if it has not finished the local resync (`hard-stop-after`)."""
 
 
 @dataclass(slots=True, eq=False)
 class Between:
-    """One end of the connection by which an old process teaches the new one."""
+    """One end of the local peer connection over which an old HAProxy process teaches the new one."""
 
     world: World
     place: Place
@@ -42,7 +42,7 @@ class Between:
 
 
 class _Life:
-    """One process: the surroundings of the model."""
+    """One HAProxy process, together with the `ProcessEnv` that its model runs in."""
 
     def __init__(self, balancer: Balancer, number: int, *, follows: bool) -> None:
         self._balancer, self._world, self.number = balancer, balancer.world, number
@@ -95,7 +95,7 @@ class _Life:
 
 
 class _Dialled:
-    """HAProxy's end of a connection to an agent."""
+    """HAProxy's end of a connection to an agent. Fails the run if the agent violates the peers protocol."""
 
     def __init__(self, life: _Life, peer: Peer) -> None:
         self._life, self._peer = life, peer
@@ -104,15 +104,15 @@ class _Dialled:
         try:
             self._peer.received(data)
         except Malformed as error:
-            raise AssertionError(f"the agent said what HAProxy does not understand: {error}") from error
-        assert self._peer.status in (CONNECTED, SUCCESS), f"the agent answered {self._peer.status}"
+            raise AssertionError(f"the agent sent a malformed message to HAProxy: {error}") from error
+        assert self._peer.status in (CONNECTED, SUCCESS), f"the agent rejected the handshake with status {self._peer.status}"
 
     def closed(self) -> None:
         self._peer.closed()
 
 
 class Balancer:
-    """`agents`: by their names in HAProxy's `peers` sections."""
+    """A host that runs HAProxy. `agents` is keyed by the names in HAProxy's `peers` sections."""
 
     def __init__(
         self,
@@ -126,33 +126,33 @@ class Balancer:
         self.world, self.name, self.config, self.version = world, name, config, version
         self.agents, self.delay_s = agents, delay_s
         self.observer: Observer | None = None
-        """Sees the updates that it pushes to its agents."""
+        """Observes the updates that HAProxy pushes to its agents."""
         self.addresses: dict[str, str] = {}
-        """Its addresses, as agents of other hosts see them."""
+        """Peer name → this host's address as seen by that agent, for agents on other hosts."""
         self.is_cut = False
         self.in_container = False
-        """Its process has the same number after each start. A reload gives another one, as the old process still has
-        it."""
+        """Whether HAProxy has the same PID after each start. A reload still changes the PID, because the old process
+        has it."""
         self.waits_for_agents = self._is_waiting = False
-        """Whether it starts only once its agents are ready, and whether it waits for them now."""
+        """Whether HAProxy starts only after its agents are ready, and whether it is currently waiting for them."""
         self.hands_over_s = 0.0001
-        """The duration of each step by which an old process teaches a new one: large tables take seconds."""
+        """Latency of each step of the local resync after a reload. Large tables take seconds."""
         self.began_s = 0.0
-        """When the present process began."""
+        """Time at which the current process started."""
         self._was_served = False
-        """All agents had a connection with the process before a reload."""
+        """Whether all agents were connected to the old process at the last reload."""
         self._number = FIRST_PROCESS - 1
         self._now: _Life | None = None
         self._old: list[_Life] = []
 
     @property
     def process(self) -> Process | None:
-        """The present one; None: it is down, or stands still."""
+        """The current process, or None if it is down or paused."""
         return self._now.process if self._now is not None and not self._now.place.paused else None
 
     @property
     def former(self) -> Process | None:
-        """The process before the last reload, until it ends."""
+        """The process from before the last reload, or None once it has exited."""
         return self._old[-1].process if self._old else None
 
     @property
@@ -160,7 +160,7 @@ class Balancer:
         return self._now is not None
 
     def begins_alone(self, table: str) -> bool:
-        """Whether the process before a reload has yet to hand this table over, and no agent knows of the reload."""
+        """Returns whether the old process has yet to hand over `table` after a reload that no agent knows about."""
         process = self.process
         if process is None or not process.follows:
             return False
@@ -172,7 +172,7 @@ class Balancer:
         )
 
     def later(self, process: Process, delay_s: float, act: Callable[[], None]) -> None:
-        """Runs `act` in that process, unless it has ended by then."""
+        """Schedules `callback` in `process`. It does not run if the process has exited by then."""
         for life in (self._now, *self._old):
             if life is not None and life.process is process:
                 self.world.at(delay_s, life.place, "answer", act)
@@ -199,13 +199,13 @@ class Balancer:
         return life
 
     def kill(self) -> None:
-        """Kills all of its processes."""
+        """Kills all HAProxy processes on this host."""
         for life in (*self._old, *([self._now] if self._now else [])):
             life.end()
         self._old, self._now = [], None
 
     def reload(self) -> None:
-        """The old process ends once it has handed over, and its requests are answered."""
+        """Starts a new process and stops the old one, which exits after the local resync and its pending requests."""
         if (old := self._now) is None:
             return
         sections = old.process.sections.values()
@@ -229,7 +229,7 @@ class Balancer:
             self.world.resume(self._now.place)
 
     def cut(self) -> None:
-        """Holds back everything between it and its agents. The connections stay open."""
+        """Holds back all traffic between HAProxy and its agents. The connections stay open."""
         self.is_cut = True
         for line in self._now.lines if self._now is not None else []:
             line.is_cut = True
@@ -240,7 +240,7 @@ class Balancer:
             line.heal()
 
     def dial_new(self, peer: Peer, old: _Life) -> Wire:
-        """An old process connects to the one that has its place now."""
+        """Connects an old process to the process that replaced it."""
         assert self._now is not None
         new = self._now
         section = next(each for each in new.process.sections.values() if each.name == peer.section.name)

@@ -1,4 +1,4 @@
-"""Clients of a service, who come in at any load balancer, and the servers behind."""
+"""Simulated clients that send requests through random load balancers, and the backend servers that handle them."""
 
 from __future__ import annotations
 
@@ -14,29 +14,30 @@ from .params import APP, Plan
 
 FIRST: Final = 0x7F00_0001
 SELDOM: Final = 4
-"""While nothing changes, clients come less often by this factor: another request at the same server shows nothing."""
+"""Factor by which clients slow down while nothing changes, because repeated requests to the same server test
+nothing."""
 
 
 @dataclass(slots=True, eq=False)
 class Client:
     key: bytes
     home: str = ""
-    """The server where it is to stay; "": it has none yet, or may have another one."""
+    """The server that the client must stick to, or "" if it has none yet or may be reassigned."""
     asked_s: float = -inf
     stays_away: bool = False
-    """It does not come any more, until all is quiet …"""
+    """Whether the client sends no requests until the next quiescent check."""
     is_cleared: bool = False
-    """… since an operator has it forgotten."""
+    """Whether an operator cleared the client's entry while it was suspended."""
     is_banned: bool = False
-    """Whether it was banned when all was last quiet."""
+    """Whether the client was banned at the last quiescent check."""
     bans: int = 0
-    """The number of bans since then."""
+    """Number of bans since the last quiescent check."""
     is_let_in: bool = False
     counted: dict[str, int] = field(default_factory=dict)
-    """Load balancer → the requests that it had counted when all was last quiet."""
+    """Load balancer → its request count for this client at the last quiescent check."""
 
     def may_leave(self, server: str) -> None:
-        """It is down."""
+        """Allows the client to be reassigned if it sticks to `server`, which is down."""
         if self.home == server:
             self.home = ""
 
@@ -52,11 +53,11 @@ class Service:
     up: set[str] = field(init=False)
     clients: list[Client] = field(init=False)
     is_open: bool = False
-    """Clients come by themselves."""
+    """Whether clients send requests periodically."""
     changed_s: float = 0.0
-    """The time until which things change: up to then clients come at their usual pace."""
+    """End of the fault phase, until which clients send requests at their normal rate."""
     _opened: int = 0
-    """The number of times that it was opened. A client's turn from before the last one does not count any more."""
+    """Number of calls of `start_traffic`. Requests that were scheduled before the last call are discarded."""
 
     def __post_init__(self) -> None:
         self.up = set(self.plan.servers)
@@ -69,18 +70,18 @@ class Service:
         return client
 
     def is_late(self, client: Client) -> bool:
-        """It was away for so long that it may have been forgotten."""
+        """Returns whether the client has been idle for so long that its entry may have expired."""
         return self.world.now - client.asked_s > self.plan.expire_ms / 2_000
 
     def open(self) -> None:
-        """Has each client come again and again from now on."""
+        """Makes every client send requests periodically."""
         self.is_open = True
         self._opened += 1
         for client in self.clients:
             self._comes(client, self.world.chance() * self.plan.pace_s)
 
     def welcome(self) -> None:
-        """Adds a client, which comes at once."""
+        """Adds a client that sends its first request immediately."""
         self._comes(self._add(), 0.0)
 
     def _comes(self, client: Client, in_s: float) -> None:
@@ -96,7 +97,7 @@ class Service:
         self._comes(client, rest_s if self.world.now + rest_s < self.changed_s else rest_s * SELDOM)
 
     def ask(self, client: Client, balancer: Balancer) -> Request | None:
-        """Begins one request; None: the load balancer is down, or no server is up."""
+        """Starts one request. Returns None if the load balancer is down or no server is up."""
         process = balancer.process
         request = process.begin(client.key, self.up.__contains__) if process is not None else None
         if process is None or request is None:

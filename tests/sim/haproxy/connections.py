@@ -1,4 +1,5 @@
-"""Connections: bytes arrive in order, late, in other pieces than they were sent, and not at all while a line is cut."""
+"""Simulated TCP connections. Data arrives in order after a delay, may be split into chunks, and is held back during a
+partition."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ from .processes import Place
 
 
 class End(Protocol):
-    """The owner of one end of a connection."""
+    """The receiver at one end of a simulated connection."""
 
     def received(self, data: bytes, /) -> None: ...
 
@@ -20,7 +21,8 @@ class End(Protocol):
 
 
 class Line:
-    """`places`: of its two ends; `delay_s`: one way, at least; `address`: of the end that has dialled."""
+    """A simulated TCP connection between two `hosts`. `delay_s` is the minimum one-way latency, and `address` belongs
+    to the end that connected."""
 
     def __init__(self, world: World, places: tuple[Place, Place], delay_s: float, address: str) -> None:
         self.address = address
@@ -29,10 +31,10 @@ class Line:
         self.is_cut = False
         self._held: list[tuple[int, bytes | None]] = []
         self._arrives = [0.0, 0.0]
-        """The time at which the last piece that was sent to each end arrives."""
+        """Arrival time of the last chunk that was sent to each end."""
 
     def send(self, to: int, data: bytes | None) -> None:
-        """None: the other end has closed it."""
+        """Sends `data` to the end with index `to`. None signals that the other end has closed the connection."""
         if self.is_cut:
             self._held.append((to, data))
             return
@@ -59,7 +61,7 @@ class Line:
             end.received(data)
 
     def leave(self, who: int) -> None:
-        """This end closes it, or its process has ended."""
+        """Closes one end of the connection, either explicitly or because its process has exited."""
         if self.ends[who] is not None:
             self.ends[who] = None
             self.send(1 - who, None)
@@ -72,7 +74,7 @@ class Line:
 
 
 class Near:
-    """The end of the HAProxy that has dialled: a `Wire` of the model."""
+    """HAProxy's end of a connection to an agent. Implements the model's `PeerConnection`."""
 
     def __init__(self, line: Line) -> None:
         self._line = line
@@ -85,20 +87,20 @@ class Near:
 
 
 class Transport:
-    """The agent's end: the part of an asyncio transport that a `Session` uses."""
+    """The agent's end of a connection. Implements the subset of `asyncio.Transport` that the agent uses."""
 
     def __init__(self, line: Line, protocol: asyncio.Protocol, loop: Any) -> None:
         self._line, self._protocol, self._loop = line, protocol, loop
         self._is_closing = self._is_paused = False
         self._waiting: list[bytes | None] = []
 
-    # --- asyncio's
+    # --- asyncio.Transport
 
     def get_extra_info(self, name: str, default: object = None) -> object:
         return (self._line.address, 1) if name == "peername" else default
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """All that is written is on its way at once."""
+        """Does nothing, because writes are never buffered."""
 
     def write(self, data: bytes) -> None:
         if not self._is_closing:
@@ -125,7 +127,7 @@ class Transport:
         for data in waiting:
             self._loop.call_soon(self._take, data)
 
-    # --- the line's
+    # --- ConnectionEndpoint
 
     def received(self, data: bytes) -> None:
         self._loop.run_now(self._take, data)

@@ -1,8 +1,8 @@
-"""The cluster of one datacenter, as an agent sees it: an ordered history of stick tables, and links to others.
+"""An idealized cluster of one datacenter, as the HAProxy agent sees it: an ordered history of stick table changes, with
+links to other datacenters.
 
-Of an entry that two datacenters have written the greater stamp counts, in each of them. Clears are stamped ahead, as in
-`rocinante/state/sticks/rows.py`; `test_history.py` does the same with this and with the real state machine.
-"""
+If two datacenters write the same entry, the greater stamp wins in both. Clears are stamped in the future, as in
+`rocinante/state/sticks/rows.py`."""
 
 from __future__ import annotations
 
@@ -23,37 +23,38 @@ from tests.sim.scheduler import World
 from .processes import Place
 
 Where = tuple[StickTable, str]
-"""A table, and the source of its entries."""
+"""A stick table and the source of its entries."""
 TIMEOUT_S: Final = 10.0
 TOLD_S: Final = 0.0002
-"""The time between two changes that an agent is told."""
+"""Interval between two changes that are delivered to an agent."""
 EPOCH_MS: Final = 1_700_000_000_000
 REMEMBERED_S: Final = 3_600.0
-"""How long a clear of an entry is remembered."""
+"""Time for which the tombstone of a cleared entry is kept."""
 FROM_LEADER: Final = 0.8
-"""The share of agents that read from the leader, and so hear of writes that are not committed yet."""
+"""Fraction of agents that watch the leader and therefore receive uncommitted writes."""
 DISORDERED: Final = 0.1
-"""The share of these writes that overtake older changes, because the agent is behind."""
+"""Fraction of uncommitted writes that overtake older changes because the agent is lagging."""
 FAILS: Final = 0.02
-"""The share of these writes that fail, and are repeated later."""
+"""Fraction of uncommitted writes that fail and are retried later."""
 LATE_MS: Final = 1_000
-"""A change that is older is told with its age."""
+"""Changes that are older than this are delivered with their age."""
 
 
 class Row(NamedTuple):
     data: bytes | None
-    """None: cleared."""
+    """The encoded values, or None for a tombstone."""
     stamp: int
     ends_s: float
     writer: str = ""
 
     @property
     def clear(self) -> int:
-        """The clear that it was written behind, if it was."""
+        """The stamp of the clear that preceded this write, if there was one."""
         return self.stamp - self.stamp % CLEAR_US
 
     def wins_over(self, other: Row) -> bool:
-        """Two datacenters can write an entry with equal stamps just after a clear. Then the greater data counts."""
+        """Returns whether this row replaces `other`. Two datacenters can write equal stamps just after a clear, in
+        which case the greater data wins."""
         if self.stamp != other.stamp or other.data is None:
             return self.stamp > other.stamp
         return self.data is None or self.data > other.data
@@ -61,25 +62,25 @@ class Row(NamedTuple):
 
 @dataclass(slots=True)
 class Written:
-    """One item of the history."""
+    """One write or clear in the cluster's history."""
 
     where: Where
     rows: dict[bytes, Row]
     cleared: int = 0
-    """The whole table was cleared up to this stamp."""
+    """Stamp up to which the entire table was cleared, or 0."""
     gone: list[bytes] | None = None
-    """The keys that this clear removed; None: all."""
+    """The keys that the clear removed, or None if it removed all."""
 
 
 @dataclass(eq=False)
 class Early:
-    """A write that is not committed yet."""
+    """A write that has reached the leader but is not committed yet."""
 
     change: Change
     after: int
-    """The length of the history when it began."""
+    """Length of the history when the leader received the write."""
     at: int | None = None
-    """Its own position in the history, once it is committed."""
+    """Position of the write in the history, once it is committed."""
 
 
 @dataclass(eq=False)
@@ -88,32 +89,32 @@ class Site:
     name: str
     delay_s: float
     clock_s: float = 0.0
-    """How far its clock is off."""
+    """Error of the cluster's clock."""
     loses: float = 0.0
-    """The share of writes whose answer is lost."""
+    """Fraction of writes whose response is lost."""
     is_away: bool = False
-    """The cluster has no majority: it takes no writes and tells no changes."""
+    """Whether the cluster has lost its quorum. It then accepts no writes and delivers no changes."""
     tables: dict[Where, dict[bytes, Row]] = field(default_factory=dict)
     log: list[Written] = field(default_factory=list)
     others: list[Site] = field(default_factory=list)
     is_apart: bool = False
-    """The links to other datacenters are down."""
+    """Whether the links to other datacenters are down."""
     cleared: dict[Where, int] = field(default_factory=dict)
-    """Table → the stamp of its last whole clear, which covers all entries that are not newer."""
+    """Table → stamp of its last full clear, which covers all entries that are not newer."""
     written_s: dict[tuple[str, bytes], float] = field(default_factory=dict)
-    """Name of a table and a key → when it was last written by an agent."""
+    """Table name and key → time of the last write by an agent."""
     cleared_s: dict[tuple[str, bytes], float] = field(default_factory=dict)
-    """Name of a table and a key → when it was last cleared."""
+    """Table name and key → time of the last clear."""
     clears_told: dict[tuple[Place, int, str, bytes], tuple[int, float]] = field(default_factory=dict)
-    """An agent's process, the name of a table, and a key, or b"" for the whole table → the last clear that this process
-    knows: its stamp, and when the process was first told."""
+    """(agent host, generation, table name, key) → stamp of the last clear that this agent process knows, and the time
+    at which it first received it. The key b"" stands for the entire table."""
     followers: list[AgentCluster] = field(default_factory=list)
     _unsent: list[tuple[Site, Written]] = field(default_factory=list)
     _stamp: int = 0
 
     @property
     def now_ms(self) -> int:
-        """The present time by its clock."""
+        """The current time on the cluster's clock."""
         return EPOCH_MS + int((self.world.now + self.clock_s) * 1_000)
 
     def write(
@@ -127,7 +128,7 @@ class Site:
             before = there.get(key) or Row(None, cleared, 0.0)
             newest = max(before.stamp, cleared)
             if newest >= stamp and seen and newest - newest % CLEAR_US > seen:
-                missed[key] = before._replace(writer="")  # it is told as a correction
+                missed[key] = before._replace(writer="")  # delivered to the writer as a correction
             else:
                 ends_s = now_s + min(left_ms.get(key, lives_ms), lives_ms) / 1_000
                 rows[key] = Row(data, max(newest + 1, stamp), ends_s, writer)
@@ -137,7 +138,8 @@ class Site:
                 self._tell_all(Written(where, some))
 
     def clear(self, name: str, keys: Sequence[bytes] = ()) -> bool:
-        """Clears all tables of this name, as `rocinante stick clear` does. False: the cluster refuses it."""
+        """Clears all tables with this name, as `rocinante stick clear` does. Returns False if the cluster is
+        unavailable."""
         if self.is_away:
             return False
         for where in list(self.tables):
@@ -172,10 +174,10 @@ class Site:
             return
         unsent, self._unsent = self._unsent, []
         for other, written in unsent:
-            self.world.at(0.02 + self.delay_s, None, "link", lambda o=other, w=written: o.take(w))  # type: ignore[misc]
+            self.world.at(0.02 + self.delay_s, None, "link", lambda o=other, w=written: o.apply_remote(w))  # type: ignore[misc]
 
     def take(self, written: Written) -> None:
-        """Takes over entries and clears of another datacenter that are newer than the own ones."""
+        """Applies the entries and clears of another datacenter that are newer than the local ones."""
         where, name = written.where, written.where[0].name
         there, cleared = self.tables.setdefault(where, {}), self.cleared.get(where, 0)
         ahead = ahead_from(self.now_ms)
@@ -202,11 +204,11 @@ class Site:
         self._send()
 
     def knows(self, name: str, key: bytes) -> bool:
-        """It has this entry, or had it."""
+        """Returns whether the cluster has an entry or a tombstone for `key`."""
         return any(where[0].name == name and key in rows for where, rows in self.tables.items())
 
     def value(self, name: str, key: bytes, column: str, source: str = "") -> int | str:
-        """The column's value in the entry that was written last; 0 if there is none."""
+        """Returns the value of `column` in the most recently written entry for `key`, or 0 if there is none."""
         found = [
             (rows[key].stamp, where, rows[key])
             for where, rows in self.tables.items()
@@ -223,25 +225,25 @@ class Site:
 
 
 class AgentCluster:
-    """A `Cluster` for one life of an agent."""
+    """A fake `StickBackend` that connects one agent process to a `FakeStickCluster`."""
 
     def __init__(self, world: World, site: Site, place: Place) -> None:
         self._world, self._site, self._place = world, site, place
         self._life = place.life
         self._listener: Listener | None = None
         self._at: int | None = None
-        """The agent's position in the history; None: it gets the whole table anew."""
+        """The agent's position in the history, or None if it needs a full sync."""
         self._coming: list[Change] = []
         self._is_telling = self._was_away = self._is_closed = False
         self._early: list[Early] = []
-        """Writes that are not committed yet, and that this agent is still to hear of."""
+        """Uncommitted writes that have not been delivered to this agent yet."""
         self._is_from_leader = world.chance() < FROM_LEADER
         self.is_cut = False
-        """The agent does not reach it."""
+        """Whether the agent cannot reach the cluster."""
 
     @property
     def is_behind(self) -> bool:
-        """The agent has yet to be told something."""
+        """Whether any changes have not been delivered to the agent yet."""
         return bool(self._coming or self._early) or self._at is None or self._at < len(self._site.log)
 
     def put(self, batch: Batch) -> Future[None]:
@@ -264,7 +266,7 @@ class AgentCluster:
     def _arrive(
         self, done: Future[None], write: Callable[[Early | None], None], since_s: float, change: Change | None
     ) -> None:
-        """The leader has the write, tells others of it, and begins to commit it."""
+        """Receives a write at the leader, forwards it to the subscribers and starts to commit it."""
         early = None
         if change is not None and not self.is_cut:
             early = Early(change, len(self._site.log))
@@ -305,20 +307,20 @@ class AgentCluster:
             self._site.followers.remove(self)
 
     def lose_place(self) -> None:
-        """The cluster has dropped changes that this agent has not got yet, so it gets the whole table anew."""
+        """Forces a full sync, as if the cluster had discarded changes that this agent has not received."""
         self._at = None
         self._coming.clear()
         self._early.clear()
         self.tell()
 
     def tell(self) -> None:
-        """There is something new."""
+        """Schedules the delivery of new changes."""
         if not self._is_telling and not self._is_closed:
             self._is_telling = True
             self._later(self._delay(), self._tell_next)
 
     def _tell_next(self) -> None:
-        """One change, in the order of the history."""
+        """Delivers the next change, in history order."""
         if self._is_closed:
             return
         assert self._listener is not None
@@ -348,7 +350,8 @@ class AgentCluster:
             self._later(TOLD_S, self._tell_next)
 
     def _next_early(self, at: int) -> Early | None:
-        """The next write that is told before it is committed. It never comes after its own change."""
+        """Returns the next uncommitted write to deliver, or None. A write is never delivered after its committed
+        change."""
         self._early = [each for each in self._early if each.at is None or each.at >= at]
         for each in self._early:
             if each.after <= at or self._world.chance() < DISORDERED:
@@ -373,7 +376,7 @@ class AgentCluster:
             self._listener(Change(None, problem="no node answers"))
 
     def _whole(self) -> list[Change]:
-        """All entries, and the clears of entries that a HAProxy may still have."""
+        """Returns the changes of a full sync: all entries, and the clears of entries that HAProxy may still have."""
         site = self._site
         found = [Change(EventKind.DELETE, *where, stamp=stamp) for where, stamp in site.cleared.items()]
         for where, rows in site.tables.items():
@@ -389,7 +392,7 @@ class AgentCluster:
         return found
 
     def _changes(self, written: Written) -> list[Change]:
-        """The changes as the client tells them: clears and writes apart."""
+        """Converts a history entry to changes. As in the real client, clears and writes are separate changes."""
         if written.cleared:
             is_some = written.gone is not None
             made = Change(EventKind.DELETE, *written.where, written.gone or [], stamp=written.cleared)

@@ -1,8 +1,8 @@
-"""The rules for a life of load balancers: some must always hold, the others whenever all is quiet.
+"""Invariants of the load balancer simulation.
 
-Always: an agent says nothing that HAProxy does not understand (`balancer.py`), and what it acknowledges is in the
-cluster. When all is quiet: all have the same, clients are where they were, cleared entries are gone.
-"""
+At all times, an agent sends only messages that HAProxy can parse (checked in `balancer.py`), and every update that it
+acknowledges is in the cluster. When the system is quiescent, all load balancers and clusters have the same entries,
+clients have kept their servers, and cleared entries have not come back."""
 
 from __future__ import annotations
 
@@ -26,46 +26,49 @@ def must(holds: object, otherwise: str) -> None:
 
 
 ANSWERED_S: Final = 1.0
-"""The longest time from a request to its answer (`params.py`). HAProxy stores the server that it had chosen before."""
+"""Maximum response time of a request (see `params.py`). On the response, HAProxy stores the server that it chose
+earlier."""
 LATE_S: Final = 30.0
-"""Where two load balancers choose a server for one client, the first choice may stay for this long after one of them
-was taught the tables, or its agent has lost its notes."""
+"""If two load balancers choose a server for the same client, the first choice may win for this long after one of them
+was taught the tables or its agent lost its state file."""
 RETURNED_S: Final = 2.0
-"""After its agent was away, a HAProxy may go on for this long with a server that another load balancer has replaced
-meanwhile."""
+"""Time for which HAProxy may keep using a server after its agent reconnects, although another load balancer replaced
+that server during the outage."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Use:
-    """A use of an entry, as a HAProxy has pushed it."""
+    """An update of an entry that HAProxy has pushed to an agent."""
 
     key: bytes
     used_s: float
     server: object
     requests: int | None
-    """The number that it has counted on from what the process before a reload handed over; None: it did not."""
+    """The request count, if it is based on a value from the process before a reload. Otherwise None."""
 
 
 class Acknowledged:
-    """An `Observer`: when an agent acknowledges an entry, it was written to a cluster since the HAProxy used it. The
-    exceptions are those of `docs/haproxy.md`, "What does not survive". Whether the HAProxy is told what the cluster has
-    is seen when all is quiet."""
+    """A `PeerObserver` that checks that each entry that an agent acknowledges was written to a cluster after HAProxy
+    used it.
+
+    The exceptions are listed in `docs/haproxy.md` under "What does not survive". `QuiescentChecker` checks that HAProxy
+    receives the cluster's entries."""
 
     def __init__(self, world: World, balancer: Balancer, site: Site) -> None:
         self._world, self._balancer, self._site = world, balancer, site
         self._pushed: dict[tuple[Peer, str], dict[int, _Use]] = {}
-        """Table → number of an update → the use that it tells."""
+        """Peer and table name → update ID → the unacknowledged update."""
         self._served: dict[Peer, tuple[Wire | None, float]] = {}
-        """The present connection, and when something was first said on it."""
+        """Peer → its current connection and the time of the first update on it."""
         self._met: dict[Peer, float] = {}
-        """When an agent without notes first served it."""
+        """Peer → time of its first update with an agent that had started without a state file."""
         self._taught: dict[Table, float] = {}
-        """When a process first received an entry of this table from an agent, or last from the process before a reload.
-        The latter counts only if that process had entries from an agent."""
+        """Table → time at which the process first received an entry from an agent, or last received one from the
+        process before a reload. The latter counts only if the old process had entries from an agent."""
         self._heard: dict[tuple[Table, bytes], float] = {}
-        """When a process was first told of an entry after it was cleared."""
+        """Time at which a process first received each entry after it was cleared."""
         self._handed_over: set[tuple[Table, bytes]] = set()
-        """The entries that a process has as the one before a reload had them: no agent has told it of them since."""
+        """Entries that a process inherited in a reload and that no agent has updated since."""
 
     def told(self, peer: Peer, shared: Shared, key: bytes) -> None:
         self._note_wire(peer)
@@ -90,7 +93,7 @@ class Acknowledged:
 
     def pushed(self, peer: Peer, shared: Shared, entry: Entry, number: int) -> None:
         if peer.is_local or not entry.values.get("server_key", "none is needed"):
-            return  # without a server a request is under way
+            return  # the server is not set while the first request is in progress
         there = self._pushed.setdefault((peer, shared.table.definition.name), {})
         self._note_wire(peer)
         age_ms = shared.table.definition.expire_ms - (entry.ends_ms - shared.table.now_ms())
@@ -111,12 +114,12 @@ class Acknowledged:
                 self._did_not_know(shared.table, use)
                 or self._had_counted_further(name, use)
                 or self._is_mistaken(peer, shared.table, use),
-                f"update {each} of {name}, {'.'.join(map(str, use.key))}, which {self._balancer.name} used at "
-                f"{use.used_s:.4f}, is acknowledged, and the cluster does not have it",
+                f"update {each} of table {name} (key {'.'.join(map(str, use.key))}, used by {self._balancer.name} at {use.used_s:.4f}) was acknowledged but not written to the cluster",
             )
 
     def _did_not_know(self, table: Table, use: _Use) -> bool:
-        """Whether the HAProxy took the client for a new one, because it had just begun, or had not heard of a clear."""
+        """Returns whether HAProxy treated a known client as new, because it had just started or had not yet received a
+        clear."""
         name = table.definition.name
         knows_s, cleared_s = self._taught.get(table, inf), self._site.cleared_s.get((name, use.key), -inf)
         if cleared_s >= knows_s:
@@ -125,27 +128,27 @@ class Acknowledged:
         return self._site.knows(name, use.key) and use.used_s <= knows_s + ANSWERED_S
 
     def _had_counted_further(self, name: str, use: _Use) -> bool:
-        """Whether a reload has set the HAProxy's own counter back."""
+        """Returns whether a reload has rolled back HAProxy's own request counter."""
         if use.requests is None:
             return False
         return int(self._site.value(name, use.key, "http_req_cnt", self._balancer.config.name)) > use.requests
 
     def _is_mistaken(self, peer: Peer, table: Table, use: _Use) -> bool:
-        """Whether the agent cannot know what the HAProxy knew."""
+        """Returns whether the agent could not determine which state HAProxy had at the time of the update."""
         name, (_, served_s) = table.definition.name, self._served[peer]
         if (name, use.key) in self._site.cleared_s and use.used_s < served_s + ANSWERED_S:
-            return True  # it wrote this while no agent ran
+            return True  # HAProxy wrote the entry while no agent was running
         agent = self._balancer.agents[peer.name]
         process, told = (agent.place, agent.place.life, name), agent.site.clears_told
         if any(use.used_s <= told[*process, key][1] for key in (b"", use.key) if (*process, key) in told):
-            return True  # it was cleared, and this agent did not know it yet
+            return True  # the entry was cleared, but this agent did not know yet
         has_another = bool(use.server) and self._site.value(name, use.key, "server_key") not in (0, use.server)
         taught_s = max(self._met[peer], self._taught.get(table, -inf))
         return has_another and use.used_s < max(served_s + RETURNED_S, taught_s + LATE_S)
 
 
 class Rules:
-    """The rules for moments when all is quiet."""
+    """Checks the invariants that must hold when the system is quiescent."""
 
     def __init__(self, sites: list[Site], balancers: list[Balancer], service: Service) -> None:
         self.sites, self.balancers, self.service = sites, balancers, service
@@ -165,8 +168,8 @@ class Rules:
     def _all_have_the_same(self, client: Client, name: str, column: str) -> None:
         found = {balancer.name: self._value(balancer, name, client.key, column) for balancer in self.balancers}
         for site in self.sites:
-            found[f"the cluster {site.name}"] = site.value(name, client.key, column)
-        must(len(set(found.values())) == 1, f"{column} of {client} is not the same everywhere: {found}")
+            found[f"cluster {site.name}"] = site.value(name, client.key, column)
+        must(len(set(found.values())) == 1, f"{column} of {client} differs between load balancers and clusters: {found}")
 
     @staticmethod
     def _value(balancer: Balancer, name: str, key: bytes, column: str) -> int | str:
@@ -180,23 +183,23 @@ class Rules:
     def _stays(self, client: Client) -> None:
         server = self.sites[0].value(APP, client.key, "server_key")
         if client.is_cleared:
-            must(not server, f"{client} was cleared, and is at {server} again")
+            must(not server, f"the entry of {client} was cleared but came back with server {server}")
         elif client.home:
-            must(server == client.home, f"{client} was at {client.home}, which lives, and is at {server or 'none'} now")
+            must(server == client.home, f"{client} moved from healthy server {client.home} to {server or 'none'}")
         client.home, client.is_cleared, client.stays_away = str(server or ""), False, False
 
     def _is_let_in(self, client: Client) -> None:
         is_banned = bool(self.sites[0].value(MARKS, client.key, "gpt0"))
         if client.is_banned and not client.bans:
             if client.is_let_in:
-                must(not is_banned, f"{client} was let in again, and is banned")
+                must(not is_banned, f"{client} is banned although the ban was lifted")
             else:
-                must(is_banned, f"{client} was banned, and is not any more")
+                must(is_banned, f"the ban of {client} was lost")
         client.is_banned, client.bans, client.is_let_in = is_banned, 0, False
 
     def _sums(self) -> None:
-        """Compares the sums with the cluster's counts: a reloaded HAProxy may have forgotten the last requests that its
-        old process counted."""
+        """Checks the sums against the counts in the cluster rather than in HAProxy, because a reload may lose the last
+        requests that the old process counted."""
         for client in self.service.clients:
             own = {
                 each.name: int(self.sites[0].value(WEB, client.key, "http_req_cnt", each.config.name))
@@ -204,8 +207,8 @@ class Rules:
             }
             for name, count in own.items():
                 before = client.counted.get(name, 0)
-                must(count >= before, f"{name} had counted {before} requests of {client}, and has {count} now")
+                must(count >= before, f"the request count of {client} on {name} decreased from {before} to {count}")
             client.counted, total = own, sum(own.values())
             for balancer in self.balancers:
                 found = self._value(balancer, SUM, client.key, "http_req_cnt")
-                must(found == total, f"{balancer.name} has a sum of {found} requests of {client}, counted are {own}")
+                must(found == total, f"the request sum of {client} on {balancer.name} is {found}, but the individual counts are {own}")

@@ -1,4 +1,5 @@
-"""Draws the parameters of a life from its seed: sites, load balancers, tables, servers, clients."""
+"""Generates the parameters of a load balancer scenario from its seed: sites, load balancers, tables, servers and
+clients."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ _BY_NAME: Final = {each.name: each for each in TYPES.values()}
 
 
 def table(name: str, expire_ms: int, *columns: str, period_ms: int = 10_000) -> StickTable:
-    """Columns by their names, in their order."""
+    """Builds an IPv4 stick table definition from column names. The columns are sorted by data type number."""
     types = sorted((_BY_NAME[column] for column in columns), key=lambda each: each.number)
     made = tuple(Column(each, 1, period_ms if each.name.endswith("_rate") else 0) for each in types)
     return StickTable(name, KeyType.IPV4, 4, expire_ms, made)
@@ -28,38 +29,41 @@ def table(name: str, expire_ms: int, *columns: str, period_ms: int = 10_000) -> 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A life. All load balancers share the table `app`, in which clients stick to servers, and `marks`, in which some
-    are banned; each counts for itself in `web`, whose sum is `everywhere`."""
+    """The parameters of one run.
+
+    All load balancers share the table `app`, which sticks clients to servers, and the table `marks`, which holds bans.
+    Each one counts requests in its own `web` table, and `everywhere` holds the sums."""
 
     sites: int
     balancers: tuple[int, ...]
-    """The site of each load balancer."""
+    """The site index of each load balancer."""
     versions: tuple[Version, ...]
     shares_agent: bool
-    """All HAProxys of a site share one agent; otherwise each has its own."""
+    """Whether all HAProxy instances of a site share one agent instead of having one each."""
     servers: tuple[str, ...]
     clients: int
     pace_s: float
-    """The approximate time between two requests of a client."""
+    """Approximate interval between two requests of a client."""
     answer_s: float
-    """The longest time that a server takes to answer."""
+    """Maximum response time of a server."""
     delay_s: float
     cluster_s: float
     sums: bool
     rounds: int
     sections: tuple[str, ...]
-    """Two `peers` sections may name the same agent."""
+    """Names of the `peers` sections. Two sections may refer to the same agent."""
     are_namesakes: bool
-    """All HAProxys have one name, and one process number after each start, as in containers of one image."""
+    """Whether all HAProxy instances have the same name and the same PID after each start, like containers of one
+    image."""
     expire_ms: int
-    """The lifetime of an entry of `app`."""
+    """Expiry time of the entries in `app`."""
     hands_over_s: float
-    """The duration of each step by which a reloaded HAProxy teaches its new process."""
+    """Latency of each step of the local resync after a reload."""
     has_reserve: bool
-    """Each HAProxy also calls the agent of another host, if its site has one."""
+    """Whether each HAProxy also connects to the agent of another host, if its site has one."""
     waits_for_agents: bool
-    """A HAProxy begins once its agent is ready, as the packages' units have it. Otherwise it may begin while its agent
-    is not there, as in containers that do not wait for it."""
+    """Whether HAProxy starts only after its agent is ready, as with the packaged systemd units. Otherwise it may start
+    without its agent, as in containers."""
 
     @property
     def tables(self) -> dict[StickTable, str]:
@@ -71,7 +75,8 @@ class Plan:
 
 
 def draw(random: Random, more: Random) -> Plan:
-    """`more`: for what was added later, so that earlier seeds keep their lives."""
+    """Generates random scenario parameters. New parameters use `extra_rng`, so that recorded seeds keep their
+    scenarios."""
     sites = random.choice((1, 1, 2))
     count = random.choice((2, 2, 3, 3, 4, 5))
     versions = [random.choice(VERSIONS)] * count

@@ -1,4 +1,4 @@
-"""Processes of a life: each has a clock, may stand still, and may end. Implements `world.Place`."""
+"""Scheduler state of the simulated processes, each of which has its own clock and can be paused or terminated."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class Machine(Protocol):
-    """An agent or a load balancer, as operators start and kill it."""
+    """An agent or a load balancer that the simulation can start and kill."""
 
     name: str
 
@@ -19,6 +19,7 @@ class Machine(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Place:
+    """The clock, pause state and generation of one process. Implements `ScheduledHost`."""
     name: str
     rate: float = 1.0
     offset: float = 0.0
@@ -28,7 +29,7 @@ class Place:
     stash: list[tuple[str, Callable[[], object]]] = field(default_factory=list)
 
     def end(self) -> None:
-        """Ends the process: its pending events do not happen."""
+        """Terminates the process and drops its pending events."""
         self.life += 1
         self.paused = False
         self.stash.clear()

@@ -1,8 +1,8 @@
-"""One life of load balancers, their agents and their clusters, from one integer: `run(seed)`.
+"""Generates and runs one scenario of load balancers, agents and clusters from a seed.
 
-A life has rounds. In each round clients come, operators act and faults happen; then all is healed, and once it is quiet
-the rules must hold. A life that breaks one raises SimulationFailure with its last steps.
-"""
+A run consists of rounds. In each round, clients send requests while operator actions and faults occur. All faults then
+end, and the invariants are checked once the system is quiescent. A violation raises `SimulationFailure` with the end of
+the trace."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ BEGIN_S: Final = 8.0
 STORM_S: Final = 16.0
 RECOVER_S: Final = 16.0
 CHANGES_S: Final = 7.0
-"""The time after the healing in which all HAProxys get their agents back."""
+"""Time after the end of the faults within which every HAProxy reconnects to its agents."""
 QUIET_S: Final = 30.0
 LOST: Final = 0.003
-"""The share of a cluster's answers to writes that are lost."""
+"""Fraction of the cluster's write responses that are lost."""
 RESERVE: Final = "reserve"
 
 
 def _address(number: int) -> str:
-    """The address of a load balancer's host, as other hosts see it."""
+    """Returns the address at which other hosts reach a load balancer."""
     return f"192.0.2.{number + 1}"
 
 
@@ -64,7 +64,7 @@ class Life(runner.Life):
         plan, world = self.plan, self.world
         agent = next((each for each in self.agents if each.site is site), None) if plan.shares_agent else None
         if agent is None:
-            rate = world.random.choice((1.0, 1.0, 0.999, 1.001))  # the clocks of two hosts differ by less
+            rate = world.random.choice((1.0, 1.0, 0.999, 1.001))  # real clock rates differ by less
             place = Place(f"agent{number + 1}", rate, world.random.uniform(0, 1_000))
             agent = Agent(world, site, place, {WEB: SUM} if plan.sums else {}, _address(number))
             self.agents.append(agent)
@@ -83,7 +83,7 @@ class Life(runner.Life):
         self.balancers.append(balancer)
 
     def _add_reserves(self) -> None:
-        """The second `peer` line of each HAProxy names the agent of the next host of its site."""
+        """Gives each HAProxy a second peer: the agent of the next host in its site."""
         for site in range(self.plan.sites):
             there = [each for each, at in zip(self.balancers, self.plan.balancers, strict=True) if at == site]
             for balancer, other in zip(there, there[1:] + there[:1], strict=True):
@@ -119,13 +119,13 @@ class Life(runner.Life):
         self.world.run_until(self.world.now + seconds)
 
     def _calm(self) -> None:
-        """Stops the clients, and waits until everything has arrived. Then the rules must hold, and each client must
-        find its server."""
+        """Stops the clients and waits until the system is quiescent. Then checks the invariants, and that each client
+        is routed to its server."""
         self.service.is_open = False
         self.operators.heal()
         self.pass_by(2.0)
         self.world.run_until(self.world.now + QUIET_S, self._is_quiet)
-        must(self._is_quiet(), f"it does not become quiet: {self._noise()}")
+        must(self._is_quiet(), f"the system did not become quiescent: {self._noise()}")
         self.pass_by(1.0)
         self.world.note("all is quiet")
         self.rules.check()
@@ -135,7 +135,7 @@ class Life(runner.Life):
                 assert request is not None
                 must(
                     not client.home or request.server == client.home,
-                    f"{client} is at {client.home}, and {balancer.name} sends it to {request.server}",
+                    f"{client} sticks to {client.home}, but {balancer.name} routed it to {request.server}",
                 )
                 self.pass_by(0.0 if client.home else 2.0)
                 client.home = request.server
@@ -145,25 +145,25 @@ class Life(runner.Life):
         return not self._noise()
 
     def _noise(self) -> str:
-        """The first thing that is not done yet, or ""."""
+        """Describes the first activity that is still pending, or returns "" if the system is quiescent."""
         for agent in self.agents:
             exchange = agent.exchange
             if exchange is None or not exchange.is_ready or exchange.writers.waiting or agent.cluster.is_behind:
                 return f"{agent.name} is not up to date"
             if any(copy.early for copy in exchange.tables):
-                return f"{agent.name} has taught entries that are not committed"
+                return f"{agent.name} has sent entries to HAProxy that are still uncommitted"
         for balancer in self.balancers:
             for section in balancer.process.sections.values() if balancer.process is not None else ():
                 for peer in section.remotes:
                     if peer.wire is None or peer.status != 200:
-                        return f"{balancer.name} has no agent"
+                        return f"{balancer.name} is not connected to an agent"
                     if any(each.last_pushed != each.table.local_update for each in peer.shared):
-                        return f"{balancer.name} has not pushed everything"
+                        return f"{balancer.name} has updates left to push"
                     if any(each.acknowledged != each.last_pushed for each in peer.shared):
-                        return f"{balancer.name} waits for acknowledgements"
+                        return f"{balancer.name} is waiting for acknowledgments"
         return ""
 
 
 def run(seed: int, *, verbose: bool = False) -> runner.Lived:
-    """See the module."""
+    """Runs the load balancer scenario of one seed. Raises `SimulationFailure` if an invariant is violated."""
     return Life(seed, verbose=verbose).run()

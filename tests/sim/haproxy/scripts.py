@@ -1,4 +1,4 @@
-"""Scripts that a HAProxy's one peer plays with it, while it records the HAProxy's messages and entries."""
+"""Scripts that act as the only peer of a real or simulated HAProxy, and record its messages and table entries."""
 
 from __future__ import annotations
 
@@ -28,45 +28,45 @@ from .model.messages import (
 
 SERVERS: Final = ("s1", "s2", "s3")
 COUNTS: Final = StickTable("counts", KeyType.IPV4, 4, 60_000, (Column(TYPES[1]), Column(TYPES[2])))
-"""`gpt0` and `gpc0`."""
+"""A table that stores `gpt0` and `gpc0`."""
 APP: Final = StickTable("app", KeyType.IPV4, 4, 60_000, (Column(TYPES[0]), Column(TYPES[19])))
-"""`stick on src`."""
+"""The table of `stick on src`."""
 TABLES: Final = (APP, COUNTS)
 _SAID: Final = {
-    RESYNC: "asks for everything",
-    FINISHED: "that was all",
-    PARTIAL: "that was all, it is not up to date itself",
-    CONFIRM: "confirms",
+    RESYNC: "resync request",
+    FINISHED: "resync finished",
+    PARTIAL: "resync partial",
+    CONFIRM: "resync confirm",
 }
 
 
 class Subject(Protocol):
-    """A HAProxy: the model or a real one. Its one peer is called `script`."""
+    """A real or simulated HAProxy whose only peer is named `script`."""
 
     def start(self) -> None:
-        """It begins, and its peer takes the connection."""
+        """Starts HAProxy and accepts its peer connection."""
 
     def reload(self) -> None:
-        """A new process takes over from the old one. The peer takes the new one's connection."""
+        """Reloads HAProxy and accepts the peer connection of the new process."""
 
     def leave(self) -> None:
-        """The peer closes the connection …"""
+        """Closes the peer connection."""
 
     def return_(self) -> None:
-        """… and takes the next one."""
+        """Accepts HAProxy's next peer connection."""
 
     def say(self, data: bytes) -> None: ...
 
     def heard(self) -> bytes:
-        """All that it has said since, once it says no more."""
+        """Waits until HAProxy stops sending, and returns the bytes received since the last call."""
 
     def set(self, key: str, **values: int) -> None:
-        """Sets values of an entry of COUNTS."""
+        """Sets values of an entry in `COUNTS`."""
 
     def clear(self, key: str) -> None: ...
 
     def request(self, client: str) -> str:
-        """One request of this client; the server."""
+        """Sends one request from `client` and returns the name of the server that handled it."""
 
     def shown(self, table: StickTable) -> dict[str, dict[str, int | str]]: ...
 
@@ -74,7 +74,7 @@ class Subject(Protocol):
 
 
 class Script:
-    """A peer of the HAProxy that records what happens."""
+    """A scripted peer of HAProxy that records a transcript."""
 
     def __init__(self, subject: Subject) -> None:
         self.subject = subject
@@ -83,13 +83,13 @@ class Script:
         self._current: StickTable | None = None
         self._names = Names()
         self._number = 0
-        """The number of the last update."""
+        """ID of the last update received."""
 
     def new_connection(self) -> None:
         self._names, self._tables, self._current = Names(), {}, None
 
     def hear(self) -> None:
-        """Records its new messages."""
+        """Reads HAProxy's new messages and adds them to the transcript."""
         data = self.subject.heard()
         while (found := next_frame(data)) is not None:
             kind, sort, body, stop = found
@@ -107,13 +107,13 @@ class Script:
             return f"table {number}: {self._current.name}, {body[at:].hex()}"
         if sort == ACK:
             number, at = read_varint(body, 0)
-            return f"acknowledges {int.from_bytes(body[at:])} of table {number}"
+            return f"ack {int.from_bytes(body[at:])} of table {number}"
         if sort in UPDATES:
             assert self._current is not None
             read = read_update(self._current, self._current, sort, body, self._names, 0)
             values = " ".join(f"{name}={value}" for name, value in read.values.items())
             self._number = self._number + 1 if read.number is None else read.number
-            # Some milliseconds pass on a real machine.
+            # Round, because a few milliseconds elapse on a real host.
             left = "" if read.left_ms is None else f", {round(read.left_ms / 5_000) * 5} s left"
             return f"update {self._number}: {self._current.key_text(read.key)} {values}{left}"
         return f"{kind}/{sort} {body.hex()}"
@@ -124,7 +124,8 @@ class Script:
     def teach(
         self, table: StickTable, entries: Mapping[str, bytes], first: int = 1, left_ms: int | None = None
     ) -> None:
-        """Key → data. The first has its number, the others follow."""
+        """Sends `entries` (key → encoded data) as updates. Only the first has an update ID; the others are
+        incremental."""
         made = b""
         for number, (key, data) in enumerate(entries.items(), first):
             timed = b"" if left_ms is None else left_ms.to_bytes(4)
@@ -137,8 +138,8 @@ class Script:
         self.subject.wait(0.01)
 
     def request(self, client: str) -> None:
-        """One request, and its last update. How many there are, and so their numbers, is a matter of microseconds:
-        HAProxy may push one before the server has answered."""
+        """Sends one request and records only its last update. The number of updates, and thus their IDs, depends on
+        timing, because HAProxy may push one before the server has responded."""
         self.lines.append(self.subject.request(client))
         lines, self.lines = self.lines, []
         self.hear()
@@ -147,7 +148,7 @@ class Script:
         self.lines += [line.partition(": ")[2] for line in updates[-1:]]
 
     def show(self, table: StickTable) -> None:
-        """Records its entries."""
+        """Adds the entries of `table` to the transcript."""
         for key, values in sorted(self.subject.shown(table).items()):
             self.lines.append(f"has {key} {' '.join(f'{name}={value}' for name, value in values.items())}")
 
@@ -156,7 +157,7 @@ class Script:
 
 
 def learns(script: Script) -> None:
-    """At its start it asks to be taught, and is, before it pushes anything."""
+    """HAProxy requests a resync at startup and completes it before it pushes any update."""
     script.subject.set("192.0.2.9", gpc0=9)
     script.hear()
     script.define(COUNTS, 5)
@@ -169,7 +170,7 @@ def learns(script: Script) -> None:
 
 
 def is_late(script: Script) -> None:
-    """It learns nothing from a peer that has nothing, and pushes then."""
+    """HAProxy starts to push updates after an empty, partial resync."""
     script.subject.set("192.0.2.9", gpc0=9)
     script.subject.say(PARTIAL)
     script.hear()
@@ -189,7 +190,7 @@ def pushes(script: Script) -> None:
 
 
 def pushes_again(script: Script) -> None:
-    """On its next connection it pushes the entries that were not acknowledged."""
+    """HAProxy pushes unacknowledged updates again after it reconnects."""
     pushes(script)
     script.subject.leave()
     script.subject.set("192.0.2.4", gpc0=4)
@@ -199,7 +200,7 @@ def pushes_again(script: Script) -> None:
 
 
 def is_asked(script: Script) -> None:
-    """It is asked for all that it has: its own entries, and those that it was taught."""
+    """On a resync request, HAProxy teaches both its own entries and those that it learned."""
     script.define(COUNTS, 1)
     script.teach(COUNTS, {"192.0.2.1": b"\x00\x01", "192.0.2.2": b"\x00\x02"}, left_ms=40_000)
     script.subject.say(FINISHED)
@@ -218,7 +219,7 @@ def is_asked(script: Script) -> None:
 
 
 def is_taught_later(script: Script) -> None:
-    """An entry that changes here and there."""
+    """The same entry is updated both by HAProxy and by its peer."""
     script.subject.say(FINISHED)
     script.hear()
     script.subject.set("192.0.2.1", gpc0=1)
@@ -234,7 +235,7 @@ def is_taught_later(script: Script) -> None:
 
 
 def sticks(script: Script) -> None:
-    """A server is told by name, the second time by its number; a name without a letter is that of none."""
+    """A server name is sent in full once, and then by dictionary ID. An empty name means that there is no server."""
     script.subject.say(FINISHED)
     script.hear()
     for client in ("127.0.0.1", "127.0.0.1", "127.0.0.2"):
@@ -247,7 +248,7 @@ def sticks(script: Script) -> None:
 
 
 def forgets(script: Script) -> None:
-    """It forgets an entry that was taught with a millisecond left, and one that is cleared here."""
+    """HAProxy removes an entry that it learned with 1 ms left to live, and an entry that is cleared locally."""
     script.subject.say(FINISHED)
     script.hear()
     script.subject.set("192.0.2.1", gpc0=1)
@@ -265,7 +266,8 @@ def forgets(script: Script) -> None:
 
 
 def is_reloaded(script: Script) -> None:
-    """The old process hands over to the new one, which does not ask or tell its other peers."""
+    """After a reload, the new process learns from the old one, and neither requests a resync from remote peers nor
+    pushes to them."""
     script.subject.say(FINISHED)
     script.hear()
     script.subject.set("192.0.2.1", gpc0=1)
@@ -282,7 +284,7 @@ def is_reloaded(script: Script) -> None:
 
 
 def is_alone(script: Script) -> None:
-    """It has no teacher: after 5 s it gives up, and never asks again."""
+    """Without a peer to learn from, HAProxy abandons the resync after 5 s and never requests it again."""
     script.subject.leave()
     script.subject.wait(12)
     script.subject.set("192.0.2.1", gpc0=1)
@@ -302,11 +304,11 @@ QUICK: Final[tuple[Callable[[Script], None], ...]] = (
     is_reloaded,
 )
 SLOW: Final[tuple[Callable[[Script], None], ...]] = (pushes_again, is_alone)
-"""Steps that wait for HAProxy's own timeouts."""
+"""Scripts that wait for HAProxy's own timeouts."""
 
 
 def told(subject: Subject, steps: Callable[[Script], None]) -> list[str]:
-    """Plays the steps, and returns the lines about what this HAProxy said and had."""
+    """Runs a script and returns the transcript of HAProxy's messages and table entries."""
     script = Script(subject)
     subject.start()
     script.hear()

@@ -1,4 +1,4 @@
-"""The model of HAProxy, led through the steps of a script, in a time of its own."""
+"""Runs peer scripts against the HAProxy model in virtual time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .scripts import APP, COUNTS, SERVERS, TABLES
 
 @dataclass(slots=True, eq=False)
 class Line:
-    """A connection, as the HAProxy has it that dialled."""
+    """HAProxy's end of a peer connection, which buffers the data that HAProxy sends."""
 
     peer: Peer
     said: list[bytes] = field(default_factory=list)
@@ -41,7 +41,7 @@ class ModelSubject:
         self._version = version
         self._process = Process(self._config, version, self)
 
-    # --- the surroundings of the process
+    # --- ProcessEnv
 
     def now_ms(self) -> int:
         return round((self._place.offset + self._world.now) * 1_000)
@@ -65,7 +65,7 @@ class ModelSubject:
         old.status = 110
         new.accept(Between(self._world, self._place, old, 0.0))
 
-    # --- what a script does
+    # --- HaproxyUnderTest
 
     def start(self) -> None:
         self._process.start()

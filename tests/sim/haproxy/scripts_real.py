@@ -1,4 +1,4 @@
-"""A HAProxy of this machine, led through the steps of a script."""
+"""Runs peer scripts against the HAProxy that is installed on this host."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .model.versions import V2_6, V3_0_0, V3_1, V3_3, Version
 from .scripts import COUNTS
 
 QUIET_S: Final = 0.08
-"""HAProxy has said everything when it has said nothing for so long."""
+"""Idle time after which HAProxy is assumed to have nothing more to send."""
 TEXT: Final = """
 frontend web
   bind {address}:{port}
@@ -32,7 +32,7 @@ backend counts
 
 
 def version() -> Version:
-    """The version of the installed HAProxy."""
+    """Returns the model version that matches the installed HAProxy."""
     said = subprocess.run(["haproxy", "-v"], capture_output=True, text=True, check=True).stdout
     found = re.search(r"version (\d+)\.(\d+)(?:\.(\d+))?", said)
     assert found is not None, said
@@ -84,7 +84,7 @@ class RealSubject(LoadBalancer):
             hello = b""
             while hello.count(b"\n") < 3:
                 hello += self._connection.recv(1_024)
-            if self._is_open():  # HAProxy ends one that is not answered for 5 s
+            if self._is_open():  # HAProxy closes a connection that gets no response for 5 s
                 self._connection.sendall(b"200\n")
                 return
 
@@ -102,7 +102,8 @@ class RealSubject(LoadBalancer):
         self._connection.sendall(data)
 
     def heard(self) -> bytes:
-        """Silence alone may be that of a busy machine: so HAProxy is asked something else, and heard once more."""
+        """Reads until HAProxy is idle. Silence may only mean that the host is busy, so this also runs an admin command
+        and then reads again."""
         said = self._said()
         while self.ask("show info") and (more := self._said()):
             said += more

@@ -1,4 +1,4 @@
-"""The model of HAProxy sends the same messages, and has the same entries, as the HAProxy of this machine."""
+"""Tests that the HAProxy model sends the same messages and stores the same entries as the installed HAProxy."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ Steps = Callable[[Script], None]
 
 @pytest.fixture(scope="module")
 def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Steps, Future[list[str]]]]:
-    """The output of real HAProxys. They all run at the same time, since each takes a second."""
+    """Runs every script against a real HAProxy and yields the transcripts. They run concurrently, because each takes a
+    second."""
     directory = tmp_path_factory.mktemp("haproxys")
     behind, ports = servers(directory, len(SERVERS))
     behind.start()

@@ -1,4 +1,4 @@
-"""Lives of load balancers hold their rules; a seed is a run."""
+"""Runs the load balancer simulation with fixed seeds and with scripted scenarios."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ FOUND: Final = (
     126, 133, 308, 685, 821, 864, 1185, 1253, 1382, 1412, 1553, 1733, 1987, 2254, 2606, 2621, 2709, 4465, 5467, 7306,
     9978, 30098, 30335, 30419, 30565, 31184, 41628,
 )  # fmt: skip
-"""Further seeds that have found a fault."""
+"""Additional seeds that have detected bugs."""
 
 
 def test_lives() -> None:
     total = campaign(run, (*FOUND, *SEEDS))
     assert not total.failures, "\n\n".join(total.failures.values())
-    assert total.counts["requests"] > 20 * total.seeds, "nobody comes: nothing is tested"
-    assert total.counts["deed: restart all"]
+    assert total.counts["requests"] > 20 * total.seeds, "too few requests for a meaningful test"
+    assert total.counts["action: restart all"]
 
 
 def test_a_seed_is_a_run() -> None:
@@ -37,7 +37,7 @@ def test_a_seed_is_a_run() -> None:
 
 @contextmanager
 def living(seed: int, prepare: Callable[[Life], None] | None = None) -> Iterator[Life]:
-    """A life in which all have started, and nothing happens by chance."""
+    """Yields a simulation in which all processes have started, without random requests or faults."""
     life = Life(seed)
     if prepare is not None:
         prepare(life)
@@ -51,7 +51,7 @@ def living(seed: int, prepare: Callable[[Life], None] | None = None) -> Iterator
 
 @pytest.mark.parametrize("seed", [1, 2, 3, 5])
 def test_clients_that_came_while_the_agent_was_away_are_known_after_a_reload(seed: int) -> None:
-    """The seeds have four versions of HAProxy."""
+    """The seeds cover four HAProxy versions."""
     with living(seed) as life:
         balancer, service, servers = life.balancers[0], life.service, {}
         agent = balancer.agents["rocinante"]
@@ -71,7 +71,7 @@ def test_clients_that_came_while_the_agent_was_away_are_known_after_a_reload(see
 
 @pytest.mark.parametrize("seed", [2, 6, 12, 27])
 def test_counters_do_not_fall_while_the_process_before_a_reload_hands_them_over(seed: int) -> None:
-    """The seeds have four versions of HAProxy, and sums."""
+    """The seeds cover four HAProxy versions, and all of them enable sums."""
     with living(seed) as life:
         balancer, client = life.balancers[0], life.service.clients[0]
         balancer.hands_over_s = 0.3
@@ -87,12 +87,12 @@ def test_counters_do_not_fall_while_the_process_before_a_reload_hands_them_over(
         life.pass_by(0.1)
         life.service.ask(client, balancer)
         life.pass_by(25.0)
-        assert counted() == 5, "the request in between may be lost"
+        assert counted() == 5, "only the request during the reload may be lost"
 
 
 @pytest.mark.parametrize("seed", [2, 3, 5])
 def test_a_haproxy_with_two_agents_counts_every_request(seed: int) -> None:
-    """In a shared table, in which no other HAProxy counts this client. Neither agent may teach it an older count."""
+    """The table is shared, but no other HAProxy counts this client. Neither agent may send back an older count."""
     counts = table("counts", HOUR_MS, "http_req_cnt")
 
     def count(life: Life) -> None:

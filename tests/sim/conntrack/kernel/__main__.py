@@ -1,8 +1,8 @@
-"""`unshare --net python -m tests.sim.conntrack.kernel`, as root: compares the simulated kernel with this machine's.
+"""Compares the simulated kernel with this host's kernel. Run it as root: `unshare --net python -m
+tests.sim.conntrack.kernel`.
 
-It plays the scripts of `scripts/`, then some that are drawn from seeds. `--write` records in the scripts what this
-machine's kernel did. Exit status 1 when the two differ.
-"""
+Runs the scripts in `scripts/`, then scripts generated from seeds. `--write` records the output of this host's kernel in
+the script files. The exit status is 1 if the kernels differ."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from .runner import SimulatedKernel, play
 SCRIPTS: Final = sorted((Path(__file__).parent / "scripts").iterdir())
 _DIFFERENCES_MAX: Final = 3
 _QUICK_S: Final = 1.5
-"""UDP's time-out depends on whether two seconds have passed. A script that took this long is played again."""
+"""A script that takes this long is rerun, because the UDP timeout depends on whether two seconds have passed."""
 _TRIES: Final = 5
 
 
 def steps_of(script: str) -> list[str]:
-    """The steps of a script, without the recorded outcomes below them."""
+    """Returns the steps of a script, without the indented recorded output."""
     return [line for line in script.splitlines() if line and not line[0].isspace()]
 
 
 def simulated(steps: Sequence[str]) -> str:
-    """The outcome of these steps in the simulated kernel."""
+    """Runs the steps on the simulated kernel and returns the output."""
     return play(SimulatedKernel(), steps)
 
 
 def really(kernel: RealKernel, steps: Sequence[str]) -> str:
-    """The outcome of these steps in this machine's kernel."""
+    """Runs the steps on this host's kernel and returns the output."""
     for _ in range(_TRIES):
         began, waits = (
             time.monotonic(),
@@ -49,17 +49,18 @@ def really(kernel: RealKernel, steps: Sequence[str]) -> str:
 
 
 def differs(name: str, expected: str, real: str) -> bool:
+    """Prints a diff and returns True if the real kernel's output differs from the expected output."""
     if expected == real:
         return False
-    print(f"{name}: this machine's kernel does something else")
+    print(f"{name}: the output of this host's kernel differs")
     print("".join(unified_diff(expected.splitlines(True), real.splitlines(True), "expected", "real", n=30)))
     return True
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.conntrack.kernel", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=30, metavar="N", help="scripts that are drawn (default 30)")
-    parser.add_argument("--write", action="store_true", help="record what this machine's kernel does")
+    parser.add_argument("--seeds", type=int, default=30, metavar="N", help="number of generated scripts (default 30)")
+    parser.add_argument("--write", action="store_true", help="record the output of this host's kernel in the scripts")
     chosen = parser.parse_args()
     kernel, wrong = RealKernel(), 0
     for path in SCRIPTS:
@@ -76,7 +77,7 @@ def main() -> int:
         if wrong >= _DIFFERENCES_MAX:
             break
     kernel.close()
-    print(f"{len(SCRIPTS)} scripts, {chosen.seeds} drawn: {wrong or 'none'} differ")
+    print(f"{len(SCRIPTS)} recorded and {chosen.seeds} generated scripts: {wrong or 'none'} differ")
     return 1 if wrong else 0
 
 

@@ -1,4 +1,5 @@
-"""Classic BPF as the kernel runs it over a netlink message, as far as the agent's program needs it (linux/filter.h)."""
+"""A classic BPF interpreter for netlink socket filters (linux/filter.h). Supports only the instructions that the agent
+uses."""
 
 from __future__ import annotations
 
@@ -17,7 +18,7 @@ def _steps(program: bytes) -> tuple[tuple[int, int, int, int], ...]:
 
 
 def _found(data: bytes, at: int, end: int, kind: int) -> int:
-    """The offset of the attribute of a kind; 0: there is none."""
+    """Returns the offset of the first netlink attribute of type `kind`, or 0 if there is none."""
     while at + 4 <= end:
         length, here = struct.unpack_from("=HH", data, at)
         if length < 4:
@@ -29,14 +30,14 @@ def _found(data: bytes, at: int, end: int, kind: int) -> int:
 
 
 def passes(program: bytes, data: bytes) -> bool:
-    """Whether a message comes through. A program that reads behind its end drops it."""
+    """Returns whether the filter accepts a message. A read past the end of the message drops it."""
     steps, at, a, x = _steps(program), 0, 0, 0
     while True:
         code, if_true, if_false, operand = steps[at]
         at += 1
         if code == 0x06:  # return
             return bool(operand)
-        if code == 0x15:  # compare, and jump
+        if code == 0x15:  # jump if equal
             at += if_true if a == operand else if_false
         elif code == 0x00:
             a = operand
@@ -55,4 +56,4 @@ def passes(program: bytes, data: bytes) -> bool:
                 return False
             a = int.from_bytes(data[where : where + width])
         else:
-            raise NotImplementedError(f"step {code:#x} of a filter")
+            raise NotImplementedError(f"unsupported BPF opcode {code:#x}")

@@ -1,4 +1,4 @@
-"""Messages of netfilter in words: the same for a real kernel's and a simulated one's. PURE."""
+"""Formats ctnetlink messages as text, in the same way for a real and a simulated kernel. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -41,14 +41,15 @@ def _ways(one: Tuple, other: Tuple) -> str:
 
 
 def of_entry(body: bytes) -> str:
-    """An entry. Its time-out is rounded to tens: a real kernel's clock goes on between two looks."""
+    """Formats a conntrack entry. The timeout is rounded to 10 s, because a real kernel's clock advances between
+    reads."""
     parts = tree(body[4:])
     ways = [way_of(parts[kind]) for kind in (messages.ORIGINAL, messages.REPLY) if kind in parts]
     return ", ".join([_ways(ways[0], ways[-1]), *details(parts)])
 
 
 def details(parts: Tree) -> list[str]:
-    """All but the tuples."""
+    """Formats all attributes of an entry except its tuples."""
     number = {kind: int.from_bytes(value) for kind, value in parts.items() if len(value) <= 4}
     words = []
     if messages.PROTOINFO in parts:

@@ -1,4 +1,4 @@
-"""Scripts for `runner.py`, drawn from a seed: what a gateway sees of connections that also go by others. PURE."""
+"""Generates random scripts for `runner.py` from a seed, in which some packets use another gateway. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from typing import Final
 
 STEPS: Final = 25
 _WAITS: Final = (23, 103, 403)
-"""No sum of up to four is a time-out: then it would be chance whether an entry is still there."""
+"""No sum of up to four waits equals a timeout, because the expiry of an entry would then be a race."""
 _WAITS_MAX: Final = 4
 _STATES: Final = ("SYN_SENT", "SYN_RECV", "ESTABLISHED", "FIN_WAIT", "CLOSE_WAIT", "LAST_ACK", "TIME_WAIT")
 _LENGTHS: Final = (0, 1, 100, 1_400, 30_000, 60_000)
 
 
 def drawn(seed: int) -> list[str]:
+    """Returns the steps of the script for a seed."""
     random = Random(seed)
     choice = random.choice
     steps = [f"set {name} {choice((0, 0, 0, 1))}" for name in ("tcp_loose", "tcp_be_liberal", "acct")]

@@ -1,7 +1,6 @@
-"""Entries of the simulated kernel as messages of netlink, and requests read from them (nf_conntrack_netlink.c). PURE.
+"""Encodes and parses the ctnetlink messages of the simulated kernel (nf_conntrack_netlink.c). Performs no I/O.
 
-Nothing here is the agent's: its encoding and its reading are what this is to test.
-"""
+It shares no code with the agent, because the agent's encoding and parsing are under test."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ ORIGINAL, REPLY, STATUS, PROTOINFO, NAT_SRC, TIMEOUT, MARK, COUNTERS_ORIGINAL, C
 )
 USE, IDENTIFIER, NAT_DST, SHIFT_ORIGINAL, SHIFT_REPLY, ZONE = 11, 12, 13, 15, 16, 18
 Tree = dict[int, bytes]
-"""Attributes by kind; where one stands twice the last one counts."""
+"""Attribute type → payload. If a type occurs twice, the last one wins."""
 
 
 class Header(NamedTuple):
@@ -49,7 +48,7 @@ def message(header: Header, body: bytes) -> bytes:
 
 
 def split(data: bytes) -> Iterator[tuple[Header, bytes]]:
-    """The messages of a datagram, each with its body."""
+    """Yields the header and body of each message in a datagram."""
     at = 0
     while at < len(data):
         length, *header = HEADER.unpack_from(data, at)
@@ -58,13 +57,13 @@ def split(data: bytes) -> Iterator[tuple[Header, bytes]]:
 
 
 def tree(data: bytes) -> Tree:
-    """Raises ValueError for what the kernel would refuse."""
+    """Parses one level of netlink attributes. Raises `ValueError` for input that the kernel would reject."""
     found: Tree = {}
     at = 0
     while at + 4 <= len(data):
         length, kind = _ATTRIBUTE.unpack_from(data, at)
         if not 4 <= length <= len(data) - at:
-            raise ValueError("an attribute that is longer than what it is in")
+            raise ValueError("attribute length does not fit its container")
         found[kind & 0x3FFF] = data[at + 4 : at + length]
         at += length + 3 & ~3
     return found
@@ -95,7 +94,7 @@ def tuple_of(kind: int, way: Tuple) -> bytes:
 
 
 def way_of(value: bytes) -> Tuple:
-    """The tuple in an attribute. Raises KeyError where something is missing."""
+    """Parses a tuple attribute. Raises `KeyError` if a field is missing."""
     outer = tree(value)
     addresses, protocol = tree(outer[1]), tree(outer[2])
     first = 1 if 1 in addresses else 3
@@ -113,7 +112,7 @@ def _protoinfo(tcp: Tracked, *, ended: bool) -> bytes:
 
 
 def attribute_of(kind: int, shift: Shift) -> bytes:
-    """`kind`: SHIFT_ORIGINAL or SHIFT_REPLY."""
+    """Encodes a sequence number adjustment. `kind` is `SEQ_ADJ_ORIG` or `SEQ_ADJ_REPLY`."""
     return _inside(kind, _number(1, shift.position), _number(2, shift.before), _number(3, shift.after))
 
 
@@ -137,6 +136,7 @@ def _counters(entry: Entry) -> list[bytes]:
 
 
 def _always(entry: Entry, now: float) -> list[bytes]:
+    """Encodes the nfgenmsg header and the attributes that every message about an entry has."""
     family = 2 if len(entry.original[1]) == 4 else 10
     parts = [bytes((family, 0, 0, 0)), tuple_of(ORIGINAL, entry.original), tuple_of(REPLY, entry.reply)]
     if entry.zone:
@@ -146,8 +146,8 @@ def _always(entry: Entry, now: float) -> list[bytes]:
 
 
 def event(change: Change, entry: Entry, port: int, now: float, *, old: bool = False) -> bytes:
-    """The message of an event. Only an entry's last event has its counters, and a timeout if the entry did not
-    expire. `old`: see `Settings`."""
+    """Encodes a conntrack event. Only the destroy event has counters, and it has a timeout only if the entry did not
+    expire. For `old_kernel`, see `KernelSettings`."""
     parts = _always(entry, now)
     if change & Change.ENDED:
         if (left_s := _left_s(entry, now)) and not old:
@@ -169,8 +169,8 @@ def event(change: Change, entry: Entry, port: int, now: float, *, old: bool = Fa
 
 
 def answer(entry: Entry, asked: Header, port: int, now: float, *, several: bool) -> bytes:
-    """An entry with all that there is to say, as part of a dump, or alone. Of an offloaded one the kernel says neither
-    timeout nor state."""
+    """Encodes an entry with all its attributes, for a dump or a single lookup. As in the kernel, an offloaded entry has
+    neither timeout nor state."""
     parts = [*_always(entry, now), _number(MARK, entry.mark), _number(USE, 1)]
     if entry.offloaded_until_s <= now:
         parts.append(_number(TIMEOUT, _left_s(entry, now)))
@@ -183,13 +183,13 @@ def answer(entry: Entry, asked: Header, port: int, now: float, *, several: bool)
 
 
 def outcome(error: int, asked: Header, port: int) -> bytes:
-    """The answer to a request: an errno, or 0 for success."""
+    """Encodes the NLMSG_ERROR response to a request. `error` is an errno, or 0 for success."""
     head = HEADER.pack(HEADER.size, *asked)
     return message(Header(ERROR, 0, asked.sequence, port), struct.pack("=i", -error) + head)
 
 
 def end(asked: Header, port: int, error: int = 0) -> bytes:
-    """The end of a dump; `error`: the errno with which the kernel broke it off."""
+    """Encodes the NLMSG_DONE message that ends a dump. `error` is the errno if the dump was interrupted."""
     return message(Header(DONE, MULTI, asked.sequence, port), struct.pack("=i", -error))
 
 

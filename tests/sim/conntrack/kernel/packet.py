@@ -1,4 +1,4 @@
-"""A packet as connection tracking sees it, and as bytes for a real kernel."""
+"""The packet fields that connection tracking uses, and their IPv4 encoding for a real kernel."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SYN, FIN, RST, ACK = 0x02, 0x01, 0x04, 0x10
 _LETTERS: Final = {"S": SYN, "F": FIN, "R": RST, "A": ACK}
 _WORD: Final = 0xFFFF_FFFF
 Tuple = tuple[int, bytes, bytes, int, int]
-"""Protocol, source, destination, their ports."""
+"""Protocol, source address, destination address, source port and destination port."""
 
 
 class Packet(NamedTuple):
@@ -21,30 +21,30 @@ class Packet(NamedTuple):
     source_port: int
     destination_port: int
     flags: int = 0
-    """TCP's flags. All fields below, but `length`, are TCP's, too."""
+    """TCP flags. All following fields except `length` also apply only to TCP."""
     sequence: int = 0
     acknowledged: int = 0
     window: int = 0
-    """The window as it stands in the packet, without its scale."""
+    """The unscaled window field."""
     length: int = 0
-    """Bytes of data."""
+    """Payload length in bytes."""
     scale: int = -1
-    """The window's scale, which a SYN may offer; -1: it does not. With it comes the permission for SACK."""
+    """The window scale option of a SYN, or -1 if it is absent. It implies the SACK-permitted option."""
 
     @property
     def way(self) -> Tuple:
-        """The tuple by which a table finds the packet's connection."""
+        """The tuple by which conntrack looks up the packet's connection."""
         return self.protocol, self.source, self.destination, self.source_port, self.destination_port
 
     @property
     def end(self) -> int:
-        """The sequence number behind it."""
+        """The sequence number that follows this segment."""
         behind = self.sequence + self.length + bool(self.flags & SYN) + bool(self.flags & FIN)
         return behind & _WORD
 
 
 def letters_of(flags: int) -> str:
-    """`SA`: a SYN that acknowledges."""
+    """Formats TCP flags as letters, such as `SA` for a SYN-ACK."""
     return "".join(letter for letter, flag in _LETTERS.items() if flags & flag)
 
 
@@ -56,7 +56,7 @@ def _sum(data: bytes) -> int:
 
 
 def encoded(packet: Packet) -> bytes:
-    """The packet's bytes from the IPv4 header on."""
+    """Encodes a packet, starting with its IPv4 header."""
     data = bytes(packet.length)
     if packet.protocol == TCP:
         options = b"" if packet.scale < 0 else bytes((3, 3, packet.scale, 1, 4, 2, 1, 1))
@@ -78,7 +78,7 @@ def encoded(packet: Packet) -> bytes:
 
 
 def decoded(data: bytes) -> Packet:
-    """An IPv4 packet of TCP or UDP; the options of a SYN are not read."""
+    """Decodes an IPv4 TCP or UDP packet. TCP options are ignored."""
     protocol, source, destination = data[9], data[12:16], data[16:20]
     segment = data[4 * (data[0] & 15) : int.from_bytes(data[2:4])]
     source_port, destination_port = struct.unpack_from(">HH", segment)

@@ -1,7 +1,6 @@
-"""This machine's kernel as a gateway between two devices of this process, in a network namespace of its own.
+"""Uses this host's kernel as a gateway between two TUN devices of this process, in a separate network namespace.
 
-A packet that is written to one device has left by the other when `write` returns, or was dropped.
-"""
+By the time `write` to one device returns, the packet has either left through the other device or been dropped."""
 
 from __future__ import annotations
 
@@ -55,7 +54,8 @@ address add {OUTSIDE}/24 dev wan0
 
 
 class RealKernel:
-    """This machine's kernel, for a process that is alone in its network namespace (`unshare --net`)."""
+    """This host's kernel, configured as a NAT gateway. The process must have its own network namespace (`unshare
+    --net`)."""
 
     def __init__(self) -> None:
         self._devices = {name: _device(name) for name in ("lan0", "wan0")}
@@ -66,13 +66,13 @@ class RealKernel:
         self._asking = opened()
 
     def begin(self) -> None:
-        """The settings that a script begins with."""
+        """Restores the conntrack settings with which every script starts."""
         for name, value in _BEGINNING.items():
             self.set(f"netfilter/nf_conntrack_{name}", value)
 
     @staticmethod
     def set(name: str, value: int) -> None:
-        """A setting below net."""
+        """Writes a sysctl under /proc/sys/net."""
         (_SYSCTL / name).write_text(str(value))
 
     def open(self, groups: int = 0, *, leave_out: bytes = b"", buffer_bytes: int = 0) -> Socket:
@@ -88,7 +88,7 @@ class RealKernel:
             return None
 
     def wait(self, seconds: int) -> None:
-        """Shortens the timeout of each entry, as if so much time had passed. A short wait is a real one."""
+        """Simulates elapsed time by reducing the timeout of every entry. Waits shorter than 10 s really sleep."""
         if seconds < 10:
             time.sleep(seconds)
             return
@@ -99,11 +99,12 @@ class RealKernel:
             way = messages.attribute(messages.ORIGINAL | 0x8000, parts[messages.ORIGINAL])
             self._asking.send(messages.message(Header(messages.NEW, messages.REQUEST, 0, 0), body[:4] + way + changed))
         time.sleep(0.01)
-        self._entries()  # that removes those that have run out
+        self._entries()  # a dump removes expired entries
 
     @property
     def port(self) -> int:
-        """The port of the socket that `wait` uses: events of its requests are not part of the script."""
+        """The netlink port ID of the socket that `wait` uses. Events caused by its requests are not part of the
+        script."""
         port: int = self._asking.getsockname()[0]
         return port
 
@@ -117,7 +118,7 @@ class RealKernel:
 
 
 def entries(socket: Socket) -> list[bytes]:
-    """The bodies of all that is in the table."""
+    """Dumps the conntrack table and returns the message body of each entry."""
     socket.send(messages.message(Header(messages.GET, messages.REQUEST | messages.DUMP, 0, 0), bytes(4)))
     found: list[bytes] = []
     while True:

@@ -1,4 +1,4 @@
-"""Requests of programs to the simulated kernel: find, create, change and delete entries."""
+"""Handles ctnetlink requests in the simulated kernel: looks up, creates, updates and deletes entries."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from .tcp_state import SCALED, SYN_SENT2, Tracked
 
 _DYING: Final = 0x200
 _FIXED: Final = 0x3F9 | 0x1800 | 0xC000
-"""Status bits that programs cannot change; some of them are refused, others ignored."""
+"""Status bits that user space cannot change. Attempts are rejected for some bits and ignored for the others."""
 _ALL: Final = Change.STATE | Change.STATUS | Change.MARK | Change.SHIFT
 
 
 def carry_out(kernel: Kernel, header: Header, body: bytes, port: int) -> int:
-    """Carries out a request that changes the table; the errno, or 0."""
+    """Executes a request that modifies the table. Returns an errno, or 0 on success."""
     parts = tree(body[4:])
     if messages.ZONE in parts and not kernel.settings.zones:
         return errno.EOPNOTSUPP
@@ -46,7 +46,7 @@ def carry_out(kernel: Kernel, header: Header, body: bytes, port: int) -> int:
 
 
 def found(kernel: Kernel, ways: dict[int, Tuple], parts: Tree) -> Entry | None:
-    """The entry with the original direction's tuple, if that is given, otherwise with the other one."""
+    """Looks up an entry by the original tuple if the request has one, otherwise by the reply tuple."""
     zone = int.from_bytes(parts.get(messages.ZONE, b""))
     way = ways.get(messages.ORIGINAL) or ways.get(messages.REPLY)
     here = None if way is None else kernel.find(way, zone)
@@ -106,7 +106,7 @@ def _create(kernel: Kernel, ways: dict[int, Tuple], parts: Tree, port: int) -> i
 
 
 def _translated(reply: Tuple, parts: Tree) -> tuple[Tuple, int]:
-    """The tuple of the answers, and the status."""
+    """Applies the NAT attributes to the reply tuple. Returns the new tuple and the NAT status bits."""
     protocol, answering, answered, answering_port, answered_port = reply
     status = SRC_NAT_DONE | DST_NAT_DONE
     if messages.NAT_DST in parts:
@@ -121,7 +121,7 @@ def _translated(reply: Tuple, parts: Tree) -> tuple[Tuple, int]:
 
 
 def _range(value: bytes, port: int) -> tuple[bytes, int]:
-    """Address and port; of a range the least."""
+    """Returns the lowest address and port of a NAT range. `port` is the default if the range has no ports."""
     inside = tree(value)
     address = inside.get(1) or inside[4]
     ports = tree(inside[3]) if 3 in inside else {}
@@ -129,7 +129,8 @@ def _range(value: bytes, port: int) -> tuple[bytes, int]:
 
 
 def _change(kernel: Kernel, entry: Entry, parts: Tree) -> int:
-    """Changes an entry in the kernel's order: when a part is refused, those before it have been changed."""
+    """Applies attributes to an entry in the same order as the kernel. If one is rejected, the earlier ones stay
+    applied."""
     if messages.TIMEOUT in parts:
         entry.deadline_s = kernel.now() + int.from_bytes(parts[messages.TIMEOUT])
     if messages.STATUS in parts:

@@ -1,18 +1,18 @@
-"""Scripts of events at a gateway, played with the simulated kernel or a real one. The effects of
-each step stand below it, in the same words for both.
+"""Runs conntrack scripts on the simulated kernel or a real one. The output lists the effects of each step below it, in
+the same format for both kernels.
 
-    c1 opens                         three packets
-    c1 user sends 100                with the acknowledgement
-    c1 server sends 100 elsewhere    by another gateway
-    c1 user closes                   a FIN, and its acknowledgement; `resets`: a RST
-    c1 user repeats 3                the last acknowledgement, so often
-    delete c1; flush                 as the command `conntrack` does
-    install c1 300 ESTABLISHED       as an agent does with another gateway's flow; `change` of one that is there
-    shift c1 user 7                  a helper has made the user's data longer by 7 bytes; of an entry that was installed
-    listen                           from now on events are told
-    wait 100                         seconds
-    set tcp_be_liberal 1             net.netfilter.nf_conntrack_…
-    table                            all entries
+    c1 opens                         three-way handshake
+    c1 user sends 100                data and its acknowledgment
+    c1 server sends 100 elsewhere    the same through another gateway
+    c1 user closes                   a FIN and its acknowledgment; `resets` sends a RST
+    c1 user repeats 3                repeats the last acknowledgment 3 times
+    delete c1; flush                 as the `conntrack` command does
+    install c1 300 ESTABLISHED       installs another gateway's flow as an agent does; `change` updates an entry
+    shift c1 user 7                  a helper has added 7 bytes to the user's data; only for installed entries
+    listen                           prints events from now on
+    wait 100                         advances time by 100 seconds
+    set tcp_be_liberal 1             sets net.netfilter.nf_conntrack_…
+    table                            prints all entries
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ _ALL_EVENTS: Final = 0b111
 
 
 class Played(Protocol):
-    """A kernel, as a script needs it."""
+    """The interface of a real or simulated kernel that a script needs."""
 
     @property
     def port(self) -> int:
-        """The port of a socket whose requests are not part of the script; 0: there is none."""
+        """The netlink port ID of a socket whose requests are not part of the script, or 0 if there is none."""
 
     def set(self, name: str, value: int) -> None: ...
 
@@ -59,7 +59,7 @@ class Played(Protocol):
 
 
 class SimulatedKernel:
-    """The kernel of tests/sim/conntrack/kernel, with a clock of its own."""
+    """Adapts the kernel model to `ScriptKernel` and gives it a virtual clock."""
 
     port = 0
 
@@ -79,7 +79,7 @@ class SimulatedKernel:
         if seconds >= 10:
             kernel = self._netlink.kernel
             for entry in kernel.entries.values():
-                entry.stream_after_s += seconds  # a real kernel knows that no time has passed
+                entry.stream_after_s += seconds  # a real kernel does not count the simulated wait
             kernel.collect()
 
 
@@ -104,7 +104,7 @@ class Player:
         }
 
     def play(self, steps: Iterable[str]) -> str:
-        """Plays the steps; returns them, each with its outcome below it."""
+        """Runs the steps and returns a transcript with the output of each step below it."""
         lines = []
         for step in steps:
             self._said = []
@@ -112,14 +112,14 @@ class Player:
             self._verbs[first](*rest) if first in self._verbs else self._talked(first, *rest)
             events = self._told()
             if first in ("flush", "wait"):
-                events.sort()  # they come in the order of a hash
+                events.sort()  # the kernel sends them in hash table order
             lines += [step, *(f"    {line}" for line in [*self._said, *events])]
         return "\n".join(lines) + "\n"
 
     # --- packets
 
     def _talked(self, name: str, *words: str) -> None:
-        """`c1 …` is TCP, `u1 …` UDP."""
+        """Runs a step that sends packets. Connections named `c1`, `c2`, … use TCP, and `u1`, … use UDP."""
         if name not in self._talks:
             protocol = TCP if name[0] == "c" else UDP
             port = 1000 + int(name[1:])
@@ -140,7 +140,7 @@ class Player:
             self._exchange(talk, side, end.send(flags=flags), elsewhere=elsewhere)
 
     def _exchange(self, talk: Talk, side: str, packet: Packet | None, *, elsewhere: bool) -> None:
-        """A packet, and those that answer it."""
+        """Sends a packet and all replies that it triggers."""
         while packet is not None:
             what = letters_of(packet.flags) or "datagram"
             arrives = _translated(packet) if elsewhere else self._kernel.forward(packet)
@@ -203,7 +203,7 @@ class Player:
         self._ask(messages.NEW, bytes((2, 0, 0, 0)) + way + shift)
 
     def _entry(self, name: str, timeout_s: str, state: str = "NONE", mark: str = "0") -> Entry:
-        """The entry that another gateway's record describes."""
+        """Builds the entry that an agent would install from another gateway's record."""
         if name not in self._talks:
             self._talked(name, "opens", "elsewhere")
         end = self._talks[name].user
@@ -220,21 +220,21 @@ class Player:
 
 
 def _translated(packet: Packet) -> Packet:
-    """The packet as another gateway passes it on."""
+    """Returns the packet after NAT by another gateway."""
     if packet.source == USER:
         return packet._replace(source=TRANSLATED)
     return packet._replace(destination=USER)
 
 
 def _moved(before: Packet, after: Packet) -> str:
-    """The changes of a packet's numbers by a helper's shift, in words."""
+    """Formats the adjustment of a packet's sequence and acknowledgment numbers, or returns "" if there is none."""
     one = after.sequence - before.sequence & 0xFFFF_FFFF
     other = after.acknowledged - before.acknowledged & 0xFFFF_FFFF
     return f", moved by {one} and {other}" if one or other else ""
 
 
 def play(kernel: Played, steps: Iterable[str]) -> str:
-    """See `Player.play`. The kernel's table is empty afterwards."""
+    """Runs a script with a new `ScriptRunner` and returns its transcript."""
     player = Player(kernel)
     try:
         return player.play(steps)

@@ -1,4 +1,4 @@
-"""Netlink sockets of a simulated kernel, as the agent opens them (`rocinante.agents.conntrack.ctnetlink.Open`)."""
+"""Netlink sockets of the simulated kernel. `NetlinkSubsystem.open` implements the agent's `SocketFactory`."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from .requests import carry_out, found
 from .table import Change, Entry, Kernel, Settings
 
 DUMP_ENTRIES: Final = 8
-"""The entries in one piece of a dump. A real one has some hundred; the table changes between two pieces."""
+"""Number of entries in one chunk of a dump. A real chunk has several hundred. The table can change between chunks."""
 EVENT_BYTES: Final = 1_024
-"""The room that an event takes in a socket's buffer."""
+"""Space that one event occupies in a socket's receive buffer."""
 BUFFER_BYTES: Final = 212_992
 
 
 class Socket:
-    """`awake` is called when there is something to read."""
+    """A non-blocking netlink socket with a limited receive buffer and an optional BPF filter."""
 
     def __init__(self, netlink: Netlink, port: int, groups: int, leave_out: bytes, buffer_bytes: int) -> None:
         self._netlink, self.port, self.groups, self._leave_out = netlink, port, groups, leave_out
         self._room = max((buffer_bytes or BUFFER_BYTES) // EVENT_BYTES, 1)
         self._waiting: deque[bytes] = deque()
         self._dump: tuple[Header, list[int]] | None = None
-        """The request of the dump under way, and the entries that are still to come."""
+        """The request of the dump in progress, and the IDs of the entries that have not been sent yet."""
         self._rests = False
         self._lost = False
 
@@ -64,7 +64,7 @@ class Socket:
         self._netlink.sockets.pop(self.port, None)
 
     def tell(self, datagram: bytes) -> None:
-        """An event, or an answer."""
+        """Queues an event or a response, unless the filter drops it or the buffer is full."""
         if self._leave_out and not passes(self._leave_out, datagram):
             return
         if len(self._waiting) >= self._room:
@@ -74,7 +74,7 @@ class Socket:
         self._netlink.awake()
 
     def lose(self) -> None:
-        """Loses the waiting messages, as if the buffer had been too small."""
+        """Discards the queued messages, as if the receive buffer had overflowed."""
         self._waiting.clear()
         self._lost = True
         self._netlink.awake()
@@ -84,7 +84,7 @@ class Socket:
         self._netlink.awake()
 
     def break_off(self) -> None:
-        """The dump under way ends with an error, before its time."""
+        """Ends the dump in progress with EINTR."""
         if self._dump is not None:
             self._waiting.append(messages.end(self._dump[0], self.port, errno.EINTR))
             self._dump = None
@@ -101,7 +101,7 @@ class Socket:
 
 
 class Netlink:
-    """The sockets of one kernel. `awake`: one of them has something to read."""
+    """A simulated kernel and its netlink sockets. `wake` is called when a socket becomes readable."""
 
     def __init__(self, now: Callable[[], float], outside: bytes, settings: Settings, awake: Callable[[], None]) -> None:
         self.kernel = Kernel(now, outside, settings, self._tell, self._is_listened_to)
@@ -109,7 +109,8 @@ class Netlink:
         self._ports = count(1001)
         self._now, self.awake = now, awake
         self.ordered: Callable[[int, Header, bytes, int], None] = lambda *_: None
-        """Told of each request that changes the table: the socket's port, the message, the outcome."""
+        """Callback for each request that modifies the table. It receives the port ID, the header, the body and the
+        errno."""
 
     def open(self, groups: int = 0, *, leave_out: bytes = b"", buffer_bytes: int = 0) -> Socket:
         made = Socket(self, next(self._ports), groups, leave_out, buffer_bytes)
@@ -117,7 +118,7 @@ class Netlink:
         return made
 
     def take(self, socket: Socket, header: Header, body: bytes) -> None:
-        """Answers a request, or carries it out."""
+        """Executes a request and queues its response."""
         if header.kind == messages.GET:
             self._answer(socket, header, body)
             return
@@ -127,7 +128,7 @@ class Netlink:
             socket.tell(messages.outcome(error, header, socket.port))
 
     def told(self, asked: Header, numbers: list[int], port: int) -> bytes:
-        """The part of a dump with those of the entries that are still there."""
+        """Encodes a dump chunk with those of the given entries that still exist."""
         there = [self.kernel.entries[number] for number in numbers if number in self.kernel.entries]
         return b"".join(messages.answer(each, asked, port, self._now(), several=True) for each in there)
 

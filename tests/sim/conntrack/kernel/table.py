@@ -1,8 +1,9 @@
-"""A gateway's kernel: its table of connections, by which it forwards, translates or drops packets. PURE.
+"""A model of a gateway's conntrack table, which decides whether packets are forwarded, translated or dropped. Performs
+no I/O.
 
-The firewall is that of docs/conntrack.md: connections begin inside (`lan`), their source is translated to `outside`,
-and packets of no connection are dropped. `test_model.py` plays the same scripts with a real kernel.
-"""
+The firewall is the one in docs/conntrack.md: connections start on the inside (`lan`), their source is translated to
+`snat_address`, and packets that belong to no connection are dropped. `test_model.py` compares the model with a real
+kernel."""
 
 from __future__ import annotations
 
@@ -24,21 +25,21 @@ _NATTED: Final = SRC_NAT_DONE | DST_NAT_DONE
 UDP_STREAM_AFTER_S: Final = 2.0
 _DAY_S: Final = 86_400.0
 OFFLOADED_S: Final = 30.0
-"""A flowtable gives a connection back that has been quiet for this long."""
+"""Idle time after which a flowtable returns a connection to conntrack."""
 MARK: Final = 7
 SERVICE: Final = 7
-"""The port at which the gateways themselves answer."""
+"""The port on which the gateways themselves accept connections."""
 _PORTS: Final = range(1024, 65_536)
 _WORD: Final = 0xFFFF_FFFF
 
 
 class Change(IntFlag):
-    """The changes that an event can tell."""
+    """The changes that a conntrack event can report (IPCT_*)."""
 
     NEW = 1
     ENDED = 2
     STATE = 4
-    """The state of TCP."""
+    """The TCP state has changed."""
     STATUS = 8
     MARK = 16
     SHIFT = 32
@@ -46,7 +47,8 @@ class Change(IntFlag):
 
 @dataclass(slots=True)
 class Shift:
-    """The shift of a direction's sequence numbers: `before` up to `position`, and `after` behind it."""
+    """The sequence number adjustment of one direction: offset `before` applies up to `position`, and `after` beyond
+    it."""
 
     position: int = 0
     before: int = 0
@@ -67,52 +69,59 @@ class Entry:
     zone: int = 0
     tcp: Tracked | None = None
     counted: list[int] | None = None
-    """Packets and bytes of the original direction, then of the other; None: the kernel does not count."""
+    """Packets and bytes of the original direction, then of the reply direction. None if accounting is disabled."""
     shifts: tuple[Shift, Shift] = field(default_factory=lambda: (Shift(), Shift()))
     can_shift: bool = False
-    """Programs may set the shifts: the entry was made by one, or has a helper."""
+    """Whether user space may set sequence adjustments, which requires an entry created through netlink or with a
+    helper."""
     stream_after_s: float = 0.0
     policy_s: int = 0
     tells: bool = True
-    """Whether the kernel tells its events."""
+    """Whether the kernel sends events for this entry."""
     made_s: float = 0.0
     offloaded_until_s: float = 0.0
-    """Until then a flowtable forwards its packets, if no more come."""
+    """Time until which a flowtable forwards the connection's packets, unless another packet extends it."""
 
 
 Told = Callable[[Change, Entry, int], None]
-"""Takes a change of an entry, and the port of the netlink socket that asked for it; 0: none did."""
+"""Receives the events of an entry and the port ID of the netlink socket that caused them, or 0 if none did."""
 
 
 @dataclass(slots=True)
 class Settings:
-    """net.netfilter.nf_conntrack_…"""
+    """Configuration of a simulated kernel: the net.netfilter.nf_conntrack_* sysctls, build options and firewall
+    rules."""
 
     loose: bool = False
     liberal: bool = False
     acct: bool = True
     events: int = 2
-    """2: only entries that are made while a program listens, anywhere on the machine, have events."""
+    """`nf_conntrack_events`. With 2, only entries created while a listener exists anywhere on the host have events."""
     zones: bool = True
-    """The kernel was built with them."""
+    """Whether the kernel was built with conntrack zones."""
     udp_s: int = 30
     udp_stream_s: int = 120
     policy_s: int = 0
-    """The time-out that a rule (`ct timeout`) gives to datagrams that begin here; 0: there is none."""
+    """Timeout that a `ct timeout` rule sets for UDP connections that start on this gateway, or 0 if there is no
+    rule."""
     marks: bool = False
-    """The firewall marks each connection at its first data."""
+    """Whether the firewall marks each connection at its first packet with a payload."""
     flowtable: bool = False
-    """Established connections are offloaded."""
+    """Whether established connections are offloaded to a flowtable."""
     old: bool = False
-    """Before Linux 5.11 an entry's last event has neither timeout nor state."""
+    """Whether to behave like Linux before 5.11, whose destroy events have neither timeout nor state."""
     max: int = 262_144
-    """This and the 2 above are the machine's, so they are not compared with a real kernel's."""
+    """`nf_conntrack_max`. Like `events` = 2, it applies to the entire host, so it is not compared with a real
+    kernel."""
     slow: bool = False
-    """Each turn of a program gets one entry of a dump, as if the table were large."""
+    """Whether a dump returns only one entry per loop iteration of its reader, as if the table were large."""
 
 
 class Kernel:
-    """`now`: seconds. `told` is called with each event. `listened`: whether anybody listens to events."""
+    """A conntrack table with the firewall and NAT rules of a gateway.
+
+    `now` returns the time in seconds. `on_event` is called for each event. `has_listeners` returns whether any socket
+    subscribes to events."""
 
     def __init__(
         self,
@@ -125,14 +134,14 @@ class Kernel:
         self.now, self.outside, self.settings = now, outside, settings or Settings()
         self._told, self._listened = told, listened
         self.ways: dict[tuple[int, Tuple], tuple[Entry, int]] = {}
-        """(zone, tuple) → (entry, direction; 0: the original one)."""
+        """(zone, tuple) → (entry, direction). Direction 0 is the original direction."""
         self.entries: dict[int, Entry] = {}
         self.local: frozenset[bytes] = frozenset()
-        """The host's own addresses that stay on it."""
+        """The host's static addresses."""
         self.sources: dict[bytes, bytes] = {}
-        """Hosts inside → the address that they are translated to, where that is another one than `outside`."""
+        """Inside host → its source NAT address, if that is not `snat_address`."""
         self.expected: set[Tuple] = set()
-        """Connections that a helper waits for, as that of FTP does for data."""
+        """Expectations of conntrack helpers, such as FTP data connections."""
         self.given_up: set[Tuple] = set()
         """Connections that have no entry because the table was full."""
         self._number = 0
@@ -140,7 +149,7 @@ class Kernel:
     # --- packets
 
     def forward(self, packet: Packet) -> Packet | None:
-        """The packet as it leaves the gateway; None: it is dropped."""
+        """Returns the packet as it leaves the gateway, or None if it is dropped."""
         while True:
             found = self.find(packet.way)
             if found is None:
@@ -155,7 +164,7 @@ class Kernel:
             return _translated(entry, packet, direction)
 
     def find(self, way: Tuple, zone: int = 0) -> tuple[Entry, int] | None:
-        """The entry of a tuple, and the tuple's direction. One that has run out is gone now."""
+        """Returns the entry of a tuple and the tuple's direction, or None. Removes the entry if it has expired."""
         found = self.ways.get((zone, way))
         if found is not None and found[0].deadline_s <= self.now():
             self.remove(found[0])
@@ -163,16 +172,17 @@ class Kernel:
         return found
 
     def _first(self, packet: Packet) -> Packet | None:
-        """Forwards the first packet of a connection."""
+        """Creates an entry for the first packet of a connection. Returns the translated packet, or None if it is
+        dropped."""
         tcp = None
         if packet.protocol == TCP:
             tcp = tcp_state.begun(packet, loose=self.settings.loose)
             if tcp is None:
-                return None  # invalid
+                return None  # ct state invalid
         is_called = packet.destination in self.local and packet.destination_port == SERVICE
         is_local = is_called or packet.source in self.local
         if packet.destination in (self.outside, *self.sources.values()) and not is_local:
-            return None  # new, from outside
+            return None  # ct state new, from outside
         address = packet.source if is_local else self.sources.get(packet.source, self.outside)
         there = (packet.protocol, packet.destination, address, packet.destination_port)
         ports = chain((packet.source_port,), _PORTS)
@@ -200,7 +210,7 @@ class Kernel:
         return _translated(entry, packet, 0)
 
     def _follow(self, entry: Entry, packet: Packet, direction: int) -> Verdict:
-        """A packet of a connection that is there."""
+        """Updates an existing entry for a packet and returns the verdict."""
         change = Change(0)
         if entry.tcp is None:
             timeout_s = entry.policy_s or self.settings.udp_s
@@ -248,7 +258,7 @@ class Kernel:
         if self.settings.flowtable and entry.status & ASSURED:
             is_open = entry.tcp is None or entry.tcp.state == tcp_state.ESTABLISHED
             entry.offloaded_until_s = self.now() + OFFLOADED_S if is_open else 0.0
-            if is_open and entry.deadline_s < self.now() + _DAY_S / 2:  # so that the packets' path need not look
+            if is_open and entry.deadline_s < self.now() + _DAY_S / 2:  # so that the fast path need not refresh the timeout
                 entry.deadline_s = self.now() + _DAY_S
         self.tell(change | self._answered(entry, direction), entry)
         return Verdict.PASSES
@@ -262,8 +272,8 @@ class Kernel:
 
     @staticmethod
     def _as_tracked(entry: Entry, packet: Packet, direction: int) -> Packet:
-        """The packet with the acknowledged number in its receiver's own count: after a shift the packet has another
-        one."""
+        """Returns the packet with the sequence adjustment removed from its acknowledgment number, as its receiver sees
+        it."""
         if not entry.status & SEQ_ADJUST:
             return packet
         shift = entry.shifts[1 - direction].at(packet.acknowledged - 1 & _WORD)
@@ -280,7 +290,7 @@ class Kernel:
             entry.counted[2 * direction] += 1
             entry.counted[2 * direction + 1] += head + packet.length
 
-    # --- the table
+    # --- table
 
     def _made(self, original: Tuple, reply: Tuple, status: int) -> Entry:
         self._number += 1
@@ -290,13 +300,14 @@ class Kernel:
         return entry
 
     def make(self, original: Tuple, reply: Tuple, status: int) -> Entry | None:
-        """An entry that a program asks for, not in the table yet; None: there is no room."""
+        """Allocates an entry for a netlink request without inserting it. Returns None if the table is full."""
         entry = self._made(original, reply, status | CONFIRMED)
         entry.can_shift = True
         return entry if self.has_room() else None
 
     def has_room(self) -> bool:
-        """A full table gives up a connection that is not assured, if it has one."""
+        """Returns whether an entry can be added. If the table is full, first evicts an entry that is not assured (early
+        drop)."""
         if len(self.entries) < self.settings.max:
             return True
         victim = next((entry for entry in self.entries.values() if not entry.status & ASSURED), None)
@@ -313,7 +324,8 @@ class Kernel:
         self.ways[entry.zone, entry.reply] = entry, 1
 
     def remove(self, entry: Entry, port: int = 0) -> None:
-        """Removes an entry. `port`: of the netlink socket that asks for it; 0: none does."""
+        """Removes an entry. `port` is the port ID of the netlink socket that requested the removal, or 0 if none
+        did."""
         if self.entries.pop(entry.number, None) is None:
             return
         del self.ways[entry.zone, entry.original]
@@ -321,7 +333,7 @@ class Kernel:
         self.tell(Change.ENDED, entry, port)
 
     def collect(self) -> None:
-        """Removes expired entries, as the kernel does from time to time."""
+        """Removes expired entries, as the kernel's periodic garbage collection does."""
         now = self.now()
         for entry in [each for each in self.entries.values() if each.deadline_s <= now]:
             self.remove(entry)
@@ -331,17 +343,17 @@ class Kernel:
             self._told(change, entry, port)
 
     def shift(self, entry: Entry, direction: int, by: Shift) -> None:
-        """A helper has made the data of a direction longer."""
+        """Updates the sequence adjustment of a direction after a helper has lengthened its payload."""
         shift = entry.shifts[direction]
         shift.position, shift.before, shift.after = by.position, shift.after, shift.after + by.after & _WORD
         entry.can_shift = True
         entry.status |= SEQ_ADJUST
-        entry.deadline_s = max(entry.deadline_s, self.now() + tcp_state.TIMEOUTS_S[tcp_state.UNACKED])  # by its packet
+        entry.deadline_s = max(entry.deadline_s, self.now() + tcp_state.TIMEOUTS_S[tcp_state.UNACKED])  # refreshed by the modified packet
         self.tell(Change.SHIFT, entry)
 
 
 def _translated(entry: Entry, packet: Packet, direction: int) -> Packet:
-    """The packet with the addresses and numbers that the other end knows."""
+    """Returns the packet after NAT and sequence number adjustment."""
     _, answering, answered, answering_port, answered_port = (entry.reply, entry.original)[direction]
     sequence, acknowledged = packet.sequence, packet.acknowledged
     if entry.status & SEQ_ADJUST:

@@ -1,8 +1,7 @@
-"""Two ends that talk through gateways: their packets, with the numbers that TCP gives them. PURE.
+"""Minimal TCP and UDP endpoints that generate packets with valid sequence numbers. Performs no I/O.
 
-Each end has at most one segment under way, which is sent again until it is acknowledged. A datagram of UDP is
-acknowledged by an empty one.
-"""
+Each endpoint has at most one segment in flight, which is retransmitted until it is acknowledged. A UDP datagram is
+acknowledged by an empty datagram."""
 
 from __future__ import annotations
 
@@ -13,12 +12,12 @@ from .table import Shift
 
 WINDOW: Final = 512
 SCALE: Final = 7
-"""The window is 64 KiB: so many bytes may be sent beyond the last acknowledged one."""
+"""Window scale. It gives a window of 64 KiB, the amount that may be sent beyond the last acknowledged byte."""
 _WORD: Final = 0xFFFF_FFFF
 
 
 class End:
-    """`other`: address and port of the other end, as this one knows them."""
+    """One endpoint of a connection. `peer` is the address and port of the other endpoint, as seen from this one."""
 
     def __init__(self, protocol: int, address: bytes, port: int, sequence: int = 0) -> None:
         self.protocol, self.address, self.port = protocol, address, port
@@ -27,13 +26,13 @@ class End:
         """The sequence number of the next byte to send."""
         self.expected = 0
         self.received = 0
-        """Bytes of data."""
+        """Number of payload bytes received."""
         self.waiting: Packet | None = None
-        """It is not acknowledged yet."""
+        """The packet in flight that has not been acknowledged yet."""
         self.open = self.closed = self.reset = False
 
     def send(self, length: int = 0, flags: int = ACK) -> Packet:
-        """The next segment; of UDP a datagram."""
+        """Returns the next TCP segment or UDP datagram, and records it as in flight if it needs an acknowledgment."""
         packet = self._packet(flags, length)
         if self.protocol == TCP:
             self.sequence = packet.end
@@ -42,7 +41,7 @@ class End:
         return packet
 
     def receive(self, packet: Packet) -> Packet | None:
-        """The acknowledgement, where there is to be one."""
+        """Processes a packet and returns its acknowledgment, or None if it needs none."""
         if self.protocol != TCP:
             self.open, self.other = True, (packet.source, packet.source_port)
             self.received += packet.length
@@ -86,7 +85,7 @@ class End:
 
 
 class Talk:
-    """A connection of a user with a server."""
+    """The user and server endpoints of one connection."""
 
     def __init__(self, protocol: int, user: tuple[bytes, int], server: tuple[bytes, int], sequence: int = 1000) -> None:
         self.user = End(protocol, *user, sequence)
@@ -96,13 +95,15 @@ class Talk:
 
     @property
     def way(self) -> Tuple:
-        """The connection's tuple, as the gateways know it."""
+        """The connection's original tuple in the gateways' conntrack tables."""
         (server, port), user = self.user.other, self.user
         return self.protocol, user.address, server, user.port, port
 
     def lengthen(self, side: str, by: int) -> Shift:
-        """A helper has made the data of a side longer by so many bytes, which the other one has received; how a gateway
-        must move the numbers from now on. For a side that waits for nothing, once."""
+        """Simulates a helper that added `added_bytes` to the data from `side`, which the other endpoint has received.
+        Returns the sequence adjustment that a gateway must apply from now on.
+
+        May be called only once, and only while `side` has no segment in flight."""
         end, other = (self.user, self.server) if side == "user" else (self.server, self.user)
         other.expected = other.expected + by & _WORD
         return Shift(end.sequence - 1 & _WORD, 0, by & _WORD)

@@ -1,6 +1,6 @@
-"""TCP as the kernel's connection tracking follows it (nf_conntrack_proto_tcp.c of Linux 6.1 and later): states, and the
-windows in which a packet must lie. `test_model.py` compares it with the real kernel. PURE.
-"""
+"""A model of TCP state and window tracking in nf_conntrack_proto_tcp.c (Linux 6.1 and later). Performs no I/O.
+
+`test_model.py` compares it with a real kernel."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from .packet import ACK, FIN, RST, SYN, Packet
 NONE, SYN_SENT, SYN_RECV, ESTABLISHED, FIN_WAIT, CLOSE_WAIT, LAST_ACK, TIME_WAIT, CLOSE, SYN_SENT2 = range(10)
 INVALID, IGNORED = 10, 11
 SCALED, SACK, LIBERAL, CLOSES, UNACKNOWLEDGED, ACKED = 0x01, 0x02, 0x08, 0x04, 0x10, 0x20
-"""Flags of a direction (IP_CT_TCP_FLAG_…)."""
+"""Per-direction flags (IP_CT_TCP_FLAG_*)."""
 RETRANSMITTED, UNACKED = 10, 11
-"""Two more timeouts, behind those of the states."""
+"""Indexes of two additional timeouts, which follow those of the states in `TIMEOUTS_S`."""
 TIMEOUTS_S: Final = (120, 120, 60, 432_000, 120, 60, 30, 120, 10, 120, 300, 300)
 RETRANSMISSIONS_MAX: Final = 3
 _ACK_WINDOW_MIN: Final = 66_000
@@ -23,7 +23,7 @@ _WORD: Final = 0xFFFF_FFFF
 _HALF: Final = 0x8000_0000
 
 _S, _SA, _F, _A, _R, _NOTHING = range(6)
-"""Kinds of packets, by their flags."""
+"""Packet indexes, derived from the TCP flags (`enum tcp_bit_set`)."""
 _SS, _SR, _ES, _FW, _CW, _LA, _TW, _CL, _S2, _IV, _IG = 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11
 _NEXT: Final = (
     (
@@ -43,26 +43,26 @@ _NEXT: Final = (
         (_IV,) * 10,
     ),
 )
-"""The next state, by direction, kind of packet, and present state."""
+"""The next state, indexed by direction, packet index and current state (`tcp_conntracks`)."""
 
 
 class Verdict(Enum):
     PASSES = auto()
-    """It belongs to the connection."""
+    """The packet belongs to the connection and updates it."""
     IGNORED = auto()
-    """It passes, and changes nothing."""
+    """The packet is forwarded but does not change the connection's state."""
     INVALID = auto()
-    """`ct state invalid`."""
+    """The packet matches `ct state invalid`."""
     OUT_OF_STEP = auto()
-    """Invalid, too, but both sides have closed the connection outside of the window: the entry gets the timeout
-    UNACKED."""
+    """The packet is invalid, but both sides have closed the connection outside the window, so the entry gets the
+    `UNACKED` timeout."""
     ANEW = auto()
-    """The connection is over, and this packet begins another one: the entry is deleted first."""
+    """The connection has ended and the packet starts a new one. The old entry is deleted first."""
 
 
 @dataclass(slots=True)
 class Side:
-    """The tracked values of one direction."""
+    """The window tracking state of one direction (`struct ip_ct_tcp_state`)."""
 
     end: int = 0
     end_max: int = 0
@@ -74,12 +74,12 @@ class Side:
 
 @dataclass(slots=True)
 class Tracked:
-    """An entry's part that only TCP has."""
+    """The TCP-specific part of a conntrack entry (`struct ip_ct_tcp`)."""
 
     state: int = NONE
     sides: tuple[Side, Side] = field(default_factory=lambda: (Side(), Side()))
     last: tuple[int, int, int, int] = (0, 0, 0, 0)
-    """Sequence, acknowledgement, end, window."""
+    """Sequence number, acknowledgment number, end and window of the last packet."""
     last_direction: int = 0
     last_kind: int = _NOTHING
     last_flags: int = 0
@@ -108,7 +108,8 @@ def _take_options(side: Side, packet: Packet) -> None:
 
 
 def begun(packet: Packet, *, loose: bool) -> Tracked | None:
-    """A connection that begins with this packet; None: it does not begin one."""
+    """Returns the state of a connection that starts with this packet, or None if the packet cannot start one
+    (`tcp_new`)."""
     state = _NEXT[0][_kind(packet.flags)][NONE]
     if state == INVALID or (state != SYN_SENT and not loose):
         return None
@@ -126,7 +127,7 @@ def begun(packet: Packet, *, loose: bool) -> Tracked | None:
 
 
 def take(tracked: Tracked, packet: Packet, direction: int, *, liberal: bool, assured: bool, answered: bool) -> Verdict:
-    """A packet of the connection; `tracked` is as it is after it."""
+    """Updates `tracked` for a packet of the connection and returns the verdict (`nf_conntrack_tcp_packet`)."""
     kind, before = _kind(packet.flags), tracked.state
     state = _NEXT[direction][kind][before]
     mine, other = tracked.sides[direction], tracked.sides[1 - direction]
@@ -159,7 +160,7 @@ def take(tracked: Tracked, packet: Packet, direction: int, *, liberal: bool, ass
 
 
 def timeout_s(tracked: Tracked, packet: Packet, timeouts: tuple[int, ...] = TIMEOUTS_S) -> int:
-    """The timeout that an entry gets after a packet that passed."""
+    """Returns the timeout that an entry gets after an accepted packet."""
     normal = timeouts[tracked.state]
     one, other = tracked.sides
     if tracked.retransmissions >= RETRANSMISSIONS_MAX and normal > timeouts[RETRANSMITTED]:
@@ -180,7 +181,7 @@ def _enter(tracked: Tracked, kind: int, direction: int, state: int, before: int)
 
 
 def _is_in_step(tracked: Tracked, packet: Packet, kind: int, direction: int) -> bool:
-    """The answer to a SYN that was ignored: both ends are in step, and the entry gets there, too."""
+    """Resynchronizes the entry if the packet is the SYN-ACK for an ignored SYN. Returns whether it did."""
     if kind != _SA or tracked.last_kind != _S or tracked.last_direction == direction:
         return False
     if packet.acknowledged != tracked.last[2]:
@@ -195,7 +196,7 @@ def _is_in_step(tracked: Tracked, packet: Packet, kind: int, direction: int) -> 
 
 
 def _remember(tracked: Tracked, packet: Packet, kind: int, direction: int) -> None:
-    """A packet that was ignored."""
+    """Records an ignored packet so that the entry can be resynchronized later."""
     tracked.last_kind, tracked.last_direction = kind, direction
     tracked.last = packet.sequence, tracked.last[1], packet.end, packet.window
     if kind == _S and direction == 0:
@@ -205,7 +206,7 @@ def _remember(tracked: Tracked, packet: Packet, kind: int, direction: int) -> No
 
 
 def _after_reset(tracked: Tracked, packet: Packet, direction: int, *, assured: bool) -> int:
-    """The state after a RST; a wrong one closes nothing."""
+    """Returns the state after a RST. A RST with an unexpected sequence number does not close the connection."""
     other = tracked.sides[1 - direction]
     established = tracked.state == ESTABLISHED and assured
     if not other.flags & ACKED or tracked.last_kind == _S or (not packet.sequence and not established):
@@ -268,7 +269,7 @@ def _in_window(tracked: Tracked, packet: Packet, kind: int, direction: int, *, l
 
 
 def _judged(mine: Side, other: Side, sequence: int, end: int, acknowledged: int) -> Verdict:
-    """Whether a packet lies where its receiver would take it."""
+    """Checks whether a packet is within its receiver's window, and returns the verdict."""
     ack_window = max(mine.window_max, _ACK_WINDOW_MIN)
     in_receivers = _after(end, mine.end - other.window_max - 1)
     ack_recent = _after(acknowledged, other.end - ack_window - 1)

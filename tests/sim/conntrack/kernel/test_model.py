@@ -1,4 +1,5 @@
-"""The simulated kernel does what a real one did when the scripts were recorded; as root: what this machine's does."""
+"""Compares the simulated kernel with the recorded output of a real kernel and, when run as root, with this host's
+kernel."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The peers protocol as HAProxy writes and reads it: an entry of a table to bytes, and back (src/peers.c)."""
+"""Encodes and parses messages of the peers protocol as HAProxy does (src/peers.c)."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ NUMBERED: Final = (UPDATE, TIMED_UPDATE)
 TIMED: Final = (TIMED_UPDATE, NEXT_TIMED_UPDATE)
 UPDATES: Final = (UPDATE, NEXT_UPDATE, TIMED_UPDATE, NEXT_TIMED_UPDATE)
 NAMES_MAX: Final = 128
-"""Texts that a connection remembers by number."""
+"""Number of strings in the dictionary cache of a connection."""
 
 
 class Malformed(Exception):
-    """HAProxy ends the connection over it."""
+    """A protocol error that makes HAProxy close the connection."""
 
 
 @dataclass(slots=True)
 class Names:
-    """The texts (names of servers) of one connection, by their numbers."""
+    """The dictionary cache of one connection (`struct dcache`), which maps server names to IDs in each direction."""
 
     told: list[str | None] = field(default_factory=lambda: [None] * NAMES_MAX)
     next: int = 0
@@ -47,15 +47,16 @@ class Names:
         return varint(len(said)) + said
 
     def hear(self, said: bytes) -> str | None:
-        """None: the number stands for nothing, and the entry keeps what it has. Raises Malformed."""
+        """Decodes a dictionary entry. Returns None for an unknown ID, in which case the table entry keeps its value.
+        Raises `MalformedMessage`."""
         number, at = read_varint(said, 0)
         if not 0 < number <= NAMES_MAX:
-            raise Malformed(f"the text number {number}")
+            raise Malformed(f"invalid dictionary ID {number}")
         if at == len(said):
             return self.heard.get(number)
         length, at = read_varint(said, at)
         if at + length > len(said):
-            raise Malformed("a text that is cut off")
+            raise Malformed("truncated dictionary entry")
         name = self.heard[number] = said[at : at + length].decode()
         return name
 
@@ -69,7 +70,7 @@ def _key(table: StickTable, key: bytes) -> bytes:
 
 
 def update(table: Table, entry: Entry, number: int, names: Names, *, numbered: bool, timed: bool) -> bytes:
-    """The message that tells a peer of an entry. `numbered`: with its number; otherwise it has the next one."""
+    """Encodes an update message for an entry. Without `with_id`, the update is incremental and has the next ID."""
     now_ms = table.now_ms()
     body = number.to_bytes(4) if numbered else b""
     if timed:
@@ -83,7 +84,7 @@ def update(table: Table, entry: Entry, number: int, names: Names, *, numbered: b
             assert isinstance(value, tuple)
             body += b"".join(_number(item, now_ms) for item in value)
         else:
-            body += _number(value, now_ms)  # type: ignore[arg-type]  # an array is a column of its own kind
+            body += _number(value, now_ms)  # type: ignore[arg-type]  # arrays are handled above
     kind = (TIMED_UPDATE if timed else UPDATE) + (not numbered)
     return frame(kind, body)
 
@@ -97,7 +98,7 @@ def _number(value: int | Rate, now_ms: int) -> bytes:
 
 @dataclass(slots=True)
 class Read:
-    """An update that came."""
+    """A parsed update message."""
 
     number: int | None
     left_ms: int | None
@@ -106,7 +107,8 @@ class Read:
 
 
 def read_update(table: StickTable, sent: StickTable, kind: int, body: bytes, names: Names, now_ms: int) -> Read:
-    """`table` is HAProxy's own, `sent` the peer's definition of it. Raises Malformed."""
+    """Parses an update message. `table` is HAProxy's definition of the table and `remote_table` is the peer's. Raises
+    `MalformedMessage`."""
     at, number, left_ms = 0, None, None
     try:
         if kind in NUMBERED:
@@ -118,7 +120,7 @@ def read_update(table: StickTable, sent: StickTable, kind: int, body: bytes, nam
             length, at = read_varint(body, at)
         key, at = body[at : at + length], at + length
         if at > len(body):
-            raise Malformed("a key that is cut off")
+            raise Malformed("truncated key")
         values: dict[str, Value] = {}
         for column in sent.columns:
             value, at = _value(column, body, at, names, now_ms)
@@ -127,7 +129,7 @@ def read_update(table: StickTable, sent: StickTable, kind: int, body: bytes, nam
     except StickError as error:
         raise Malformed(str(error)) from None
     if at != len(body):
-        raise Malformed(f"{len(body) - at} bytes behind an update")
+        raise Malformed(f"{len(body) - at} trailing bytes after an update")
     return Read(number, left_ms, key, values)
 
 
@@ -135,7 +137,7 @@ def _value(column: Column, body: bytes, at: int, names: Names, now_ms: int) -> t
     if column.type.shape is Shape.TEXT:
         length, at = read_varint(body, at)
         if at + length > len(body):
-            raise Malformed("a text that is cut off")
+            raise Malformed("truncated dictionary entry")
         return (names.hear(body[at : at + length]) if length else None), at + length
     items: list[int | Rate] = []
     for _ in range(column.items):
@@ -150,7 +152,7 @@ def _value(column: Column, body: bytes, at: int, names: Names, now_ms: int) -> t
 
 
 def next_frame(data: bytes) -> tuple[int, int, bytes, int] | None:
-    """Class, type, body and where the next frame begins; None: it has not come whole."""
+    """Returns the class, type, body and end offset of the first message, or None if it is incomplete."""
     if len(data) < 2:
         return None
     if data[1] < 0x80:

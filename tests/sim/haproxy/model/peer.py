@@ -1,4 +1,5 @@
-"""One peer of a HAProxy (src/peers.c): the updates sent to it, its acknowledgements, and its messages."""
+"""A model of one peer of HAProxy (`struct peer` in src/peers.c): its connection, its incoming messages, and the updates
+sent to it."""
 
 from __future__ import annotations
 
@@ -37,14 +38,14 @@ CONNECTED: Final = 110
 SUCCESS: Final = 200
 _OK: Final = b"200\n"
 _defined = lru_cache(read_table)
-"""Tables are announced again and again."""
+"""Cached, because peers send the same table definitions repeatedly."""
 RECONNECT_MS: Final = 5_000
-"""The pause before a peer is dialled again."""
+"""Delay before HAProxy reconnects to a peer."""
 HEARTBEAT_MS: Final = 3_000
 
 
 class Wire(Protocol):
-    """A connection, as one end has it."""
+    """The sending side of a connection to a peer."""
 
     def send(self, data: bytes, /) -> None: ...
 
@@ -53,27 +54,28 @@ class Wire(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Shared:
-    """A peer's position in one table."""
+    """The replication state of one table for one peer (`struct shared_table`)."""
 
     table: Table
     number: int
-    """The number of the table in messages to the peer."""
+    """The table's ID in messages to the peer."""
     remote_number: int = 0
     sent: StickTable | None = None
-    """The peer's own definition."""
+    """The peer's definition of the table."""
     last_got: int = 0
     last_acked: int = 0
     last_pushed: int = 0
     acknowledged: int = 0
     origin: int = 0
-    """The update at which a lesson began."""
+    """The update ID at which teaching started."""
     is_past_end: bool = False
-    """The lesson has come to the end of the numbers; it goes on from the first one to `origin`."""
+    """Whether teaching has reached the highest update ID. Stage 2 continues from the lowest ID up to
+    `teaching_origin`."""
     is_taught: bool = False
 
 
 class Observer(Protocol):
-    """Sees the updates that are sent to a peer, and its acknowledgements."""
+    """Observes the updates that HAProxy exchanges with a peer, and the peer's acknowledgments."""
 
     def pushed(self, peer: Peer, shared: Shared, entry: Entry, number: int, /) -> None: ...
 
@@ -93,22 +95,22 @@ class Peer:
         self.heard_ms = 0
         self.has_spoken = self.has_to_beat = False
         self.is_teacher = False
-        """It is to teach this HAProxy everything …"""
+        """Whether HAProxy has chosen this peer to learn from."""
         self.was_asked = False
-        """… and was told so."""
+        """Whether the resync from this peer has been requested."""
         self.is_behind = False
-        """It has taught, and said that it did not have everything itself."""
+        """Whether this peer ended its resync as partial, because it was not up to date itself."""
         self.is_pupil = self.was_finished = self.has_taught = False
         self._confirms = 0
         self._input = b""
         self._names = Names()
         self._remote: Shared | None = None
-        """The table that its updates are of."""
+        """The table to which the peer's updates apply."""
         self._current: Shared | None = None
-        """The table that updates to it are of."""
+        """The table to which updates sent to the peer apply."""
         self.observer: Observer | None = None
 
-    # --- the connection
+    # --- connection
 
     @property
     def is_connected(self) -> bool:
@@ -120,13 +122,13 @@ class Peer:
         self.wire = self.section.surroundings.dial(self)
 
     def opened(self, hello: bytes) -> None:
-        """The other end has taken the connection."""
+        """Sends the hello message after the peer has accepted the connection."""
         assert self.wire is not None
         self.status = CONNECTED
         self.wire.send(hello)
 
     def accept(self, wire: Wire) -> None:
-        """An old process has dialled, to teach."""
+        """Accepts the connection of an old process that is about to teach this one."""
         self.wire, self.status, self.heard_ms = wire, SUCCESS, self.section.surroundings.now_ms()
         wire.send(_OK)
         self._begin()
@@ -150,14 +152,14 @@ class Peer:
         self.is_pupil = self.was_finished = self.is_teacher = self.was_asked = self.is_behind = False
 
     def end(self) -> None:
-        """Close the connection."""
+        """Closes the connection to the peer, if there is one."""
         if self.wire is not None:
             wire = self.wire
             self.closed()
             wire.close()
 
     def closed(self) -> None:
-        """There is no connection any more."""
+        """Resets the session state after the connection has closed."""
         self.wire, self._input, self._names = None, b"", Names()
         self._remote = self._current = None
         if self.is_teacher:
@@ -169,7 +171,7 @@ class Peer:
     # --- messages from the peer
 
     def received(self, data: bytes) -> None:
-        """Raises Malformed, over which HAProxy would end the connection."""
+        """Processes data from the peer. Raises `MalformedMessage` where HAProxy would close the connection."""
         self._input += data
         self.heard_ms = self.section.surroundings.now_ms()
         if self.status != SUCCESS:
@@ -197,7 +199,7 @@ class Peer:
         if kind == 0:
             self._control(bytes((kind, sort)))
         elif kind == 1:
-            raise Malformed("the peer says that the protocol was broken")
+            raise Malformed("the peer reported a protocol error")
         elif kind == STICK:
             if sort == DEFINE:
                 self._define(body)
@@ -279,7 +281,7 @@ class Peer:
     # --- messages to the peer
 
     def work(self) -> None:
-        """peer_send_msgs: answer, push and teach."""
+        """Sends pending control messages, acknowledgments, updates and resync data (`peer_send_msgs`)."""
         if self.wire is None or not self.is_connected:
             return
         made: list[bytes] = []
@@ -312,7 +314,8 @@ class Peer:
             self.wire.send(b"".join(made))
 
     def _in_turn(self) -> list[Shared]:
-        """The tables from the one behind the last one on; the last one that was declared comes first."""
+        """Returns the tables in round-robin order, starting after the last one sent. The list is in reverse order of
+        declaration."""
         order = self.shared[::-1]
         at = order.index(self._current) + 1 if self._current is not None else 1
         return order[at:] + order[:at]
@@ -337,7 +340,7 @@ class Peer:
         return made
 
     def _tell_all(self, shared: Shared) -> list[bytes]:
-        """A lesson whose entries have numbers of their own."""
+        """Returns the messages that teach a table in versions that number the entries of a resync from 0."""
         if shared.is_taught or not shared.table.entries:
             return []
         shared.is_taught, self._current = True, shared
@@ -348,7 +351,8 @@ class Peer:
 
     @staticmethod
     def _next_pushed(shared: Shared) -> Entry | None:
-        """A change that was made here and not told."""
+        """Returns the next locally changed entry that has not been pushed, or None
+        (`peer_teach_process_stksess_lookup`)."""
         table, last = shared.table, shared.last_pushed
         entry = table.first_from(last + 1)
         if entry is None:

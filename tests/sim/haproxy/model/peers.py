@@ -1,4 +1,4 @@
-"""A `peers` section of HAProxy (src/peers.c): whom it dials, when it asks to be taught, and when it gives up."""
+"""A model of HAProxy's `peers` section (src/peers.c): reconnects, heartbeats, and the resync state machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .versions import Version
 
 RESYNC_MS: Final = 5_000
 SILENCE_MS: Final = 5_000
-"""The silence of a peer after which the connection is ended."""
+"""Time without data from a peer after which HAProxy closes the connection."""
 
 
 class Alarm(Protocol):
@@ -20,29 +20,30 @@ class Alarm(Protocol):
 
 
 class Surroundings(Protocol):
-    """The part of its machine that a HAProxy uses: clock, timers, connections, chance."""
+    """The services of the host that a HAProxy process uses: clock, timers, connections and random numbers."""
 
     def now_ms(self) -> int: ...
 
     def later(self, delay_ms: int, act: Callable[[], None], /) -> Alarm: ...
 
     def dial(self, peer: Peer, /) -> Wire:
-        """Open a connection. Its events reach `peer.opened`, `received` and `closed`."""
+        """Opens a connection to `peer`. Its events go to `Peer.on_connected`, `Peer.on_data` and `Peer.on_close`."""
 
     def chance(self) -> float: ...
 
 
 class Lesson(Enum):
-    """The teacher that a new process waits for, to be taught all entries."""
+    """The source from which a new process is waiting to learn all entries."""
 
     FROM_OLD_PROCESS = auto()
     FROM_PEERS = auto()
     OVER = auto()
-    """It was taught, or has given up."""
+    """The resync has completed or timed out."""
 
 
 class Peers:
-    """`follows`: an old process of this HAProxy still runs, and hands over what it has."""
+    """One `peers` section of a process. `has_old_process` is True if the process before a reload is still running and
+    will teach this one."""
 
     def __init__(
         self, name: str, tables: list[Table], surroundings: Surroundings, version: Version, *, follows: bool
@@ -50,12 +51,12 @@ class Peers:
         self.name, self.tables, self.surroundings, self.version = name, tables, surroundings, version
         self.lesson = Lesson.FROM_OLD_PROCESS
         self.is_assigned = False
-        """One of the peers is to teach."""
+        """Whether a peer has been chosen to learn from."""
         self.was_taught = False
-        """Whole, by a peer that had everything."""
+        """Whether the process has completed a resync from an up-to-date peer."""
         self.is_stopping = False
         self.teaches_until: Callable[[], None] | None = None
-        """Called once an old process has handed over."""
+        """Callback that runs when this stopping process has finished teaching the new one."""
         self._follows = follows
         self._gives_up_ms: int | None = None
         self.local = Peer(self, name, is_local=True)
@@ -66,7 +67,7 @@ class Peers:
             table.changed = self.wake
 
     def add(self, name: str) -> Peer:
-        """Adds the section's line for another peer."""
+        """Adds a remote peer, as a `peer` line in the section does."""
         peer = Peer(self, name, is_local=False)
         self.remotes.append(peer)
         return peer
@@ -81,25 +82,25 @@ class Peers:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether it calls itself up to date at the end of a lesson that it gives."""
+        """Whether this process ends the resyncs that it serves as finished rather than partial."""
         return self.lesson is Lesson.OVER
 
     def wake(self) -> None:
-        """Schedules the next look at all peers."""
+        """Schedules the sync task, which checks all peers."""
         if not self._is_due:
             self._is_due = True
             self.surroundings.later(0, self._sync)
 
     def postpone(self) -> None:
-        """Restarts the wait for a peer that teaches."""
+        """Restarts the resync timeout."""
         self._gives_up_ms = self.surroundings.now_ms() + RESYNC_MS
 
     def assign(self, peer: Peer) -> None:
-        """It is to teach."""
+        """Chooses `peer` as the one to learn from."""
         self.is_assigned = peer.is_teacher = True
 
     def learned(self, *, whole: bool) -> None:
-        """The teacher has finished."""
+        """Handles the end of a resync. `complete` is False if the peer reported it as partial."""
         self.is_assigned = False
         if whole:
             self.lesson, self.was_taught = Lesson.OVER, True
@@ -133,7 +134,8 @@ class Peers:
             self._alarm = self.surroundings.later(max(min(wake_ms) - now_ms, 1), self._sync)
 
     def _look(self, peer: Peer, now_ms: int) -> int | None:
-        """Dial it, have it teach, push to it, or see whether it lives; when to look again."""
+        """Connects to a peer, assigns it the resync, pushes updates or sends a heartbeat, as needed. Returns the time
+        of the next check, or None."""
         if peer.wire is not None and now_ms - peer.heard_ms >= SILENCE_MS:
             if peer.status == SUCCESS:
                 wait_ms = RECONNECT_MS if peer.has_spoken else 50 + int(self.surroundings.chance() * 2_000)
@@ -159,10 +161,10 @@ class Peers:
             peer.work()
         return min(ends_ms, peer.beats_ms)
 
-    # --- the end of an old process
+    # --- soft stop of an old process
 
     def stop(self, handed_over: Callable[[], None]) -> None:
-        """Leave all peers, and teach the new process."""
+        """Disconnects from all remote peers and starts to teach the new process."""
         self.is_stopping, self.teaches_until = True, handed_over
         for peer in self.remotes:
             peer.end()

@@ -1,4 +1,4 @@
-"""One process of HAProxy: its tables, its peers, and what requests do to them (src/stream.c)."""
+"""A model of one HAProxy process: its stick tables, its peers, and the effects of requests on them (src/stream.c)."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from .versions import Version
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """`haproxy.cfg`, as far as it matters here."""
+    """The parts of `haproxy.cfg` that the model uses."""
 
     name: str
-    """The name of its `localpeer`."""
+    """The `localpeer` name."""
     sections: Mapping[str, Sequence[str]]
-    """`peers` section → the names of the others in it."""
+    """`peers` section → names of its remote peers."""
     tables: Mapping[StickTable, str]
     """Table → its `peers` section."""
     servers: tuple[str, ...] = ()
     sticky: str = ""
-    """The table of `stick on src`."""
+    """Name of the table that `stick on src` uses."""
     counted: str = ""
-    """The table of `track-sc0 src`."""
+    """Name of the table that `track-sc0 src` uses."""
     size: int = 1_000_000
-    """Entries of a table."""
+    """Maximum number of entries in each table."""
 
 
 @dataclass(slots=True, eq=False)
@@ -45,7 +45,7 @@ class Process:
     version: Version
     surroundings: Surroundings
     follows: bool = False
-    """An old process of this HAProxy still runs."""
+    """Whether the process from before a reload is still running."""
     tables: dict[str, Table] = field(init=False)
     sections: dict[str, Peers] = field(init=False)
     requests: list[Request] = field(default_factory=list)
@@ -67,7 +67,7 @@ class Process:
             section.wake()
 
     def stop(self, ended: Callable[[], None]) -> None:
-        """Another process has taken its place: it is handed everything, then this one ends."""
+        """Starts a soft stop: teaches all tables to the new process, then calls `on_stopped`."""
         left = list(self.sections.values())
 
         def handed_over() -> None:
@@ -81,7 +81,7 @@ class Process:
     # --- requests
 
     def begin(self, client: bytes, is_up: Callable[[str], bool]) -> Request | None:
-        """None: no server is up."""
+        """Chooses a server for a request and updates the counters. Returns None if no server is up."""
         server = ""
         if (sticky := self.tables.get(self.config.sticky)) is not None and (entry := sticky.find(client)) is not None:
             known = str(entry.values["server_key"])
@@ -99,7 +99,7 @@ class Process:
         return request
 
     def _next(self, is_up: Callable[[str], bool]) -> str:
-        """The next server that is up (round robin), or ""."""
+        """Returns the next server that is up, in round-robin order, or "" if there is none."""
         for _ in self.config.servers:
             server = self.config.servers[self._turn % len(self.config.servers)]
             self._turn += 1
@@ -108,7 +108,7 @@ class Process:
         return ""
 
     def end(self, request: Request, *, is_answered: bool = True) -> None:
-        """Ends a request. HAProxy remembers the server only now, and only if it has answered."""
+        """Finishes a request. HAProxy stores the server only at this point, and only if it has responded."""
         self.requests.remove(request)
         request.is_over = True
         sticky = self.tables.get(self.config.sticky) if is_answered else None
@@ -141,22 +141,22 @@ class Process:
             began_ms, current = self.surroundings.now_ms() & ~1, 0
         return began_ms, current + step, previous
 
-    # --- the admin socket
+    # --- admin socket
 
     def set(self, name: str, key: bytes, values: Mapping[str, int]) -> None:
-        """`set table NAME key KEY data.gpt0 1`."""
+        """Sets values of an entry, like `set table NAME key KEY data.gpt0 1`."""
         table = self.tables[name]
         if (entry := table.get(key)) is not None:
             entry.values.update(values)
             table.touch(entry)
 
     def clear(self, name: str, key: bytes) -> None:
-        """`clear table NAME key KEY`: no peer is told."""
+        """Removes an entry, like `clear table NAME key KEY`. Peers are not notified."""
         table = self.tables[name]
         if (entry := table.find(key)) is not None:
             table.remove(entry)
 
     def shown(self, name: str) -> dict[bytes, Entry]:
-        """`show table NAME`."""
+        """Returns the entries of a table, like `show table NAME`."""
         self.tables[name].expire()
         return self.tables[name].entries

@@ -1,8 +1,7 @@
-"""A stick table as HAProxy keeps it (src/stick_table.c): entries, when they end, and the numbers of their updates.
+"""A model of HAProxy's stick table (src/stick_table.c): entries, their expiry, and their update IDs.
 
-Each entry has a place in the order of updates. One that was changed here gets the next number; one that a peer taught
-gets a number half of the range away, which only a peer that asks for everything is told.
-"""
+Entries are ordered by update ID. A locally changed entry gets the next ID. An entry learned from a peer gets an ID half
+the range away, so that it is sent only in a full resync."""
 
 from __future__ import annotations
 
@@ -19,12 +18,12 @@ U32: Final = 0xFFFF_FFFF
 HALF: Final = 0x8000_0000
 
 Rate = tuple[int, int, int]
-"""(begin of the present period, count in it, count in the period before)."""
+"""A frequency counter: (start of the current period, count in that period, count in the previous period)."""
 Value = int | Rate | str | tuple[int | Rate, ...]
 
 
 def is_ahead(number: int, other: int) -> bool:
-    """Whether `number` is greater, by HAProxy's signed difference of two numbers that wrap round."""
+    """Returns whether `update_id` comes after `other`, using HAProxy's signed difference of wrapping 32-bit IDs."""
     return 0 < (number - other) & U32 < HALF
 
 
@@ -34,18 +33,18 @@ class Entry:
     values: dict[str, Value]
     ends_ms: int
     queued_ms: int
-    """The time at which HAProxy checks whether it has expired. It does not check earlier, even if a peer has shortened
-    the time."""
+    """Time at which HAProxy checks whether the entry has expired. It does not check earlier, even if a peer has
+    shortened the lifetime."""
     number: int | None = None
-    """Its place in the order of updates."""
+    """The entry's key in the update tree, or None if it is not in the tree."""
     seen: bool = False
-    """A peer was told of it since it got that."""
+    """Whether the entry has been sent to a peer since it got its update ID."""
     uses: int = 0
-    """Requests that hold it: while there are some it is not removed."""
+    """Number of requests that reference the entry. It cannot be removed while there are any."""
 
 
 def nothing(table: StickTable) -> dict[str, Value]:
-    """The values of a new entry."""
+    """Returns the zero values of a new entry."""
     values: dict[str, Value] = {}
     for column in table.columns:
         value: int | Rate = (0, 0, 0) if column.type.shape is Shape.RATE else 0
@@ -63,14 +62,14 @@ class Table:
     version: Version
     now_ms: Callable[[], int]
     changed: Callable[[], None] = lambda: None
-    """Wakes who pushes updates."""
+    """Callback that wakes the task that pushes updates."""
     entries: dict[bytes, Entry] = field(default_factory=dict)
     update: int = 0
-    """The last number that was given."""
+    """The last update ID that was assigned."""
     local_update: int = 0
-    """The last one of a change that was made here."""
+    """The update ID of the last local change."""
     commit_update: int = 0
-    """The last one of these that any peer was told."""
+    """The update ID of the last local change that was sent to any peer."""
     _updates: dict[int, Entry] = field(default_factory=dict)
     _order: list[int] = field(default_factory=list)
 
@@ -81,7 +80,8 @@ class Table:
         return self.entries.get(key)
 
     def get(self, key: bytes) -> Entry | None:
-        """A new one where there is none; None: the table is full of entries in use."""
+        """Returns the entry for `key`, creating it if necessary. Returns None if the table is full of referenced
+        entries."""
         self.expire()
         if not self.make_room():
             return None
@@ -92,7 +92,8 @@ class Table:
         return entry
 
     def make_room(self) -> bool:
-        """HAProxy takes room for an entry before it looks whether it has it: those that end first go."""
+        """Evicts the entries that expire first if the table is full, and returns whether there is space. HAProxy does
+        this before it checks whether the key already exists."""
         if len(self.entries) < self.size:
             return True
         free = sorted((each for each in self.entries.values() if not each.uses), key=lambda each: each.queued_ms)
@@ -101,7 +102,7 @@ class Table:
         return bool(free)
 
     def remove(self, entry: Entry) -> bool:
-        """False: a request uses it."""
+        """Removes an entry. Returns False if a request still references it."""
         if entry.uses:
             return False
         self._leave(entry)
@@ -118,10 +119,11 @@ class Table:
             else:
                 self.remove(entry)
 
-    # --- the order of updates
+    # --- update tree
 
     def touch(self, entry: Entry) -> None:
-        """It was used or changed here."""
+        """Refreshes the expiry of a locally used or changed entry, and queues it for the peers
+        (`stktable_touch_local`)."""
         entry.ends_ms = self.now_ms() + self.definition.expire_ms
         if self._is_due(entry):
             self.update = (self.update + 1) & U32
@@ -130,7 +132,8 @@ class Table:
         self.changed()
 
     def _is_due(self, entry: Entry) -> bool:
-        """Whether a peer may have been told of it, or none ever will be."""
+        """Returns whether the entry needs a new update ID, because its current one may have been sent already or will
+        never be sent."""
         if entry.number is None:
             return True
         if self.version.marks_seen:
@@ -138,7 +141,7 @@ class Table:
         return (self.commit_update - entry.number) & U32 < HALF or (entry.number - self.local_update) & U32 < HALF
 
     def taught(self, entry: Entry, left_ms: int) -> None:
-        """Notes that the entry was taught by a peer."""
+        """Sets the expiry and update ID of an entry that was received from a peer (`stktable_touch_remote`)."""
         entry.ends_ms = self.now_ms() + left_ms
         if entry.number is None and not self.version.numbers_lesson:
             self.update = (self.update + 1) & U32
@@ -160,7 +163,8 @@ class Table:
             entry.number = None
 
     def first_from(self, number: int) -> Entry | None:
-        """The entry with this number, or the next one up to the end of the range."""
+        """Returns the entry with the lowest update ID that is at least `update_id`, without wrapping around, or
+        None."""
         at = bisect_left(self._order, number & U32)
         return self._updates[self._order[at]] if at < len(self._order) else None
 

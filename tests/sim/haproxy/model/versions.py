@@ -1,4 +1,4 @@
-"""Versions of HAProxy that differ as a peer."""
+"""The differences between HAProxy versions that are visible in the peers protocol."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from typing import Final
 class Version:
     name: str
     marks_seen: bool = False
-    """An entry remembers that a peer was told of it. Before 3.0 its number was compared with what any peer had."""
+    """Whether each entry has a flag that it was sent to a peer. Before 3.0, its update ID was compared with the last
+    one sent to any peer."""
     pushes_taught: bool = True
-    """An entry that a peer taught is pushed when it changes here. From 3.0.0 to 3.0.4, and in 3.2.0, it is not."""
+    """Whether an entry learned from a peer is pushed when it changes locally. False from 3.0.0 to 3.0.4, and in
+    3.2.0."""
     acks_lesson: bool = True
-    """Updates are acknowledged while it learns, too."""
+    """Whether HAProxy also acknowledges updates while it is learning."""
     swaps_numbers: bool = False
-    """The number behind an incremental update is remembered with its bytes in reverse order."""
+    """Whether the ID of an incremental update is stored with its bytes swapped."""
     numbers_lesson: bool = False
-    """The entries of a lesson are numbered from 0. Those pushed before a lesson are not pushed again after it."""
+    """Whether the entries of a resync are numbered from 0. Updates pushed before a resync are then not pushed again
+    after it."""
 
 
 V2_6: Final = Version("2.6")
