@@ -128,7 +128,7 @@ class Session:
     def receive(self, side: str, packet: Packet) -> None:
         """Delivers a packet to the endpoint `side` and sends its reply."""
         end = self.talk.end(side)
-        waited, received = end.waiting, end.received
+        waited, received = end.waiting, end.received_bytes
         answer = end.receive(packet)
         if answer is not None:
             if answer is end.waiting:
@@ -137,7 +137,7 @@ class Session:
                 self._traffic.send(self, side, answer)
         if self.opened_at is None and self.talk.user.open and self.talk.server.open:
             self.opened_at = self.world.now
-        if end.waiting is not waited or end.received != received:
+        if end.waiting is not waited or end.received_bytes != received:
             self.progress_at = self.world.now
         self._go_on()
 

@@ -25,11 +25,11 @@ class End:
         self.sequence = sequence
         """The sequence number of the next byte to send."""
         self.expected = 0
-        self.received = 0
+        self.received_bytes = 0
         """Number of payload bytes received."""
         self.waiting: Packet | None = None
         """The packet in flight that has not been acknowledged yet."""
-        self.open = self.closed = self.reset = False
+        self.open = self.received_fin = self.reset = False
 
     def send(self, length: int = 0, flags: int = ACK) -> Packet:
         """Returns the next TCP segment or UDP datagram, and records it as in flight if it needs an acknowledgment."""
@@ -44,7 +44,7 @@ class End:
         """Processes a packet and returns its acknowledgment, or None if it needs none."""
         if self.protocol != TCP:
             self.open, self.other = True, (packet.source, packet.source_port)
-            self.received += packet.length
+            self.received_bytes += packet.length
             if packet.length:
                 return self._packet(0, 0)
             self.waiting = None
@@ -61,8 +61,8 @@ class End:
             return None
         if packet.sequence == self.expected:
             self.expected = packet.end
-            self.received += packet.length
-            self.closed = self.closed or bool(packet.flags & FIN)
+            self.received_bytes += packet.length
+            self.received_fin = self.received_fin or bool(packet.flags & FIN)
         return self._packet(ACK, 0)
 
     def _opened(self, packet: Packet) -> Packet:
