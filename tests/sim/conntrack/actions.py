@@ -132,27 +132,27 @@ class Operators:
             return  # strict window tracking needs both directions, so no agent can help
         other.take_address(True)
         self._traffic.outside, self._rules.joined_at = other, inf
-        self._note(f"{other.name} has the virtual addresses as well")
+        self._note(f"split brain: {other.name} also has the virtual addresses")
         self._later(lambda: self.give(other if other.up else before))
 
     def _restart_agent(self) -> None:
         box = self._any()
         if box.agent.runs:
-            self._note(f"the agent of {box.name} is stopped")
+            self._note(f"stopping the agent on {box.name}")
             box.agent.stop()
             self._later(lambda: self._start_agent(box))
 
     def _kill_agent(self) -> None:
         box = self._any()
         if box.agent.gateway is not None:
-            self._note(f"the agent of {box.name} is killed")
+            self._note(f"killing the agent on {box.name}")
             box.agent.end()
             self._later(lambda: self._start_agent(box))
 
     def _pause_agent(self) -> None:
         box = self._any()
         if box.agent.runs:
-            self._note(f"the agent of {box.name} is paused")
+            self._note(f"pausing the agent on {box.name}")
             box.agent.pause()
             self._later(lambda: box.agent.go_on() if box.agent.paused else None)
 
@@ -172,7 +172,7 @@ class Operators:
     def _lose_power(self, box: Box) -> None:
         """Powers a gateway off until a later reboot. If it has the virtual addresses, another gateway takes them
         over."""
-        self._note(f"{box.name} loses its power")
+        self._note(f"{box.name} loses power")
         other = self._other()
         self._rules.loses_table(box)
         box.die()
@@ -200,14 +200,14 @@ class Operators:
     def _begin_watch_anew(self) -> None:
         agent = self._any().agent
         if agent.gateway is not None:
-            self._note(f"the watch of {agent.name} begins anew")
+            self._note(f"restarting the watch of {agent.name}")
             agent.client.break_off()
 
     def _flush_standby(self) -> None:
         """Runs `conntrack -F` on a gateway that carries no traffic."""
         box = self._any()
         if not box.has and box not in (self._traffic.inside, self._traffic.outside):
-            self._note(f"conntrack -F on {box.name}, which stands by")
+            self._note(f"conntrack -F on standby {box.name}")
             self._rules.loses_table(box)
             self._ask(box, messages.DELETE, bytes(4))
             for entry in list(box.alone.entries.values()):
@@ -242,7 +242,7 @@ class Operators:
         batch, count = cut_batch([(session.key, site.get(session.key) or b"")], site.now_ms())
         if not count:  # the cluster has only the final record of an earlier connection with the same ports
             return
-        self._note(f"{session} is cut off in {site.name}")
+        self._note(f"flow cut of {session} in {site.name}")
         session.cut_at, session.cut_in = self._world.now, self.holder
         site.put(site.name, batch)
         for box in self.boxes:
@@ -261,7 +261,7 @@ class Operators:
         if session.talk.protocol != TCP or found[0] is None or found[0][0].offloaded_until_s > self._world.now:
             return  # helpers do not see the packets of offloaded connections
         session.helped_at = self._world.now
-        self._note(f"a helper in {box.name} makes data of the {side} of {session} longer")
+        self._note(f"a helper on {box.name} lengthens the {side} payload of {session}")
         by = session.talk.lengthen(side, 9)
         session.moved_from = by.position.to_bytes(4)
         for kernel, each in zip((box.netlink.kernel, box.alone), found, strict=True):
@@ -272,7 +272,7 @@ class Operators:
         box = self._any()
         listening = [each for each in box.netlink.sockets.values() if each.groups]
         if listening:
-            self._note(f"events are lost in {box.name}")
+            self._note(f"conntrack events are lost on {box.name}")
             listening[0].lose()
             for session in self._traffic.sessions:  # the lost events may include a deletion
                 if session.cut_in is box and self._world.now - (session.cut_at or 0.0) < HEARD_S:
@@ -326,7 +326,7 @@ class Operators:
 
     def _start_agent(self, box: Box) -> None:
         if box.up and box.agent.gateway is None:
-            self._note(f"the agent of {box.name} is started")
+            self._note(f"starting the agent on {box.name}")
             box.agent.start()
             if self._rare and self._is_drawn(0.3):
                 self._world.at(self._rare.random(), None, "help", self._help)

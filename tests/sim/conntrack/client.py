@@ -100,7 +100,7 @@ class Client:
                 return
             self._waiting.remove(answer)
             if self.away or self._world.now > until + _AGAIN_S:  # a client sends nothing after its deadline
-                answer.set_exception(Unavailable("the cluster is away"))
+                answer.set_exception(Unavailable("the cluster is unavailable"))
                 return
             if is_early:  # the cluster may fail, or the agent may crash, before the commit
                 is_early = False
@@ -112,13 +112,13 @@ class Client:
                     self._world.at(0.0, None, "passed on", act)
                 return
             if self._early is not None and self._world.chance() < _FAILS:
-                answer.set_exception(Unavailable("the leader has lost it"))
+                answer.set_exception(Unavailable("the leader lost the batch"))
                 return
             index = self._site.put(self._site.name, flows, known_until)
             if self._early is not None and self._world.chance() < _REPEATED:
                 self._later(lambda: self._site.tell_early(self, flows))
             if self._world.chance() < 0.01:
-                self._later(lambda: answer.set_exception(OutcomeUnknown("the answer was lost")))
+                self._later(lambda: answer.set_exception(OutcomeUnknown("the response was lost")))
             else:
                 self._later(lambda: answer.set_result(PutFlowsResult(count, index)))
 
@@ -131,7 +131,7 @@ class Client:
 
         def look() -> None:
             if self.away:
-                answer.set_exception(Unavailable("the cluster is away"))
+                answer.set_exception(Unavailable("the cluster is unavailable"))
                 return
             found = {key: value for key in keys if (value := self._site.get(key)) is not None}
             batches = batches_of(found)

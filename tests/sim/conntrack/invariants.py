@@ -167,8 +167,8 @@ class Rules:
         session = self.session_of(key)
         if session is not None:
             left_s = (deadline_ms(value) - site.now_ms()) // 1000
-            is_cut = ", cut off" * (cut_ms_of(value) is not None)
-            self._world.note(f"{site.name} is told of {session}: {TcpState(value[_STATE]).name}, {left_s} s{is_cut}")
+            is_cut = ", cut" * (cut_ms_of(value) is not None)
+            self._world.note(f"{site.name} stores {session}: {TcpState(value[_STATE]).name}, {left_s} s{is_cut}")
         if session is None or before is None or not session.lives or deadline_ms(value) <= site.now_ms():
             return
         counted_since = max(session.began_at, self.deleted_at.get(key, 0.0))

@@ -107,7 +107,7 @@ class Life(runner.Life):
         while world.now < until:
             self.operators.act()
             world.run_until(world.now + choice(RESTS_S))
-        world.note("everything is healed")
+        world.note("all faults have ended")
         self.operators.heal()
         world.run_until(world.now + SETTLES_S)
         self._end()
@@ -115,7 +115,7 @@ class Life(runner.Life):
     def _end(self) -> None:
         """Checks that every connection that must have survived gets a response, then checks the final counters."""
         world = self.world
-        world.note("each connection is to answer")
+        world.note("checking that every connection gets a response")
         began = world.now
         for session in self.traffic.sessions:
             if session.lives:

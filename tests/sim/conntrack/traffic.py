@@ -44,7 +44,7 @@ class Traffic:
             old, sequence = instead_of.talk, talk.user.sequence
             talk = Talk(old.protocol, (old.user.address, old.user.port), old.user.other, sequence)
             name = f"tcp connection {number + 1}"
-            self._world.note(f"{name} gets the ports of the {instead_of}")
+            self._world.note(f"{name} reuses the ports of {instead_of}")
             instead_of.forget()
         made = Session(self._world, self, name, talk)
         self.sessions.append(made)

@@ -120,7 +120,7 @@ class Operators:
                 each.notes = Kept()
             self._after(away_s, each.start)
             said.append(f"{each.name} after {away_s:.1f} s")
-        return f"the power fails; started are {', '.join(said)}"
+        return f"power loss; restarting {', '.join(said)}"
 
     def reload(self) -> str:
         balancer = self.world.random.choice(self.balancers)
@@ -139,19 +139,19 @@ class Operators:
         balancer, for_s = self.world.random.choice(self.balancers), self._for()
         balancer.pause()
         self._after(for_s, balancer.resume)
-        return f"{balancer.name} stands still for {for_s:.1f} s"
+        return f"{balancer.name} is paused for {for_s:.1f} s"
 
     def pause_agent(self) -> str:
         agent, for_s = self.world.random.choice(self.agents), self._for()
         agent.place.paused = agent.is_up
         self._after(for_s, lambda: self.world.resume(agent.place) if agent.place.paused else None)
-        return f"{agent.name} stands still for {for_s:.1f} s"
+        return f"{agent.name} is paused for {for_s:.1f} s"
 
     def cut_line(self) -> str:
         balancer, for_s = self.world.random.choice(self.balancers), self._for()
         balancer.cut()
         self._after(for_s, balancer.heal)
-        return f"nothing passes between {balancer.name} and its agent for {for_s:.1f} s"
+        return f"{balancer.name} is partitioned from its agents for {for_s:.1f} s"
 
     # --- cluster
 
@@ -166,7 +166,7 @@ class Operators:
             cluster.is_cut = False
 
         self._after(for_s, heal)
-        return f"{agent.name} does not reach the cluster for {for_s:.1f} s"
+        return f"{agent.name} is partitioned from the cluster for {for_s:.1f} s"
 
     def lose_majority(self) -> str:
         site, for_s = self.world.random.choice(self.sites), self._for()
@@ -182,13 +182,13 @@ class Operators:
         agent = self.world.random.choice(self.agents)
         if agent.is_up:
             agent.cluster.lose_place()
-        return f"the tables come anew to {agent.name}"
+        return f"forcing a full sync of {agent.name}"
 
     def lose_link(self) -> str:
         site, for_s = self.world.random.choice(self.sites), self._for()
         site.join(is_apart=True)
         self._after(for_s, lambda: site.join(is_apart=False))
-        return f"{site.name} tells other datacenters nothing for {for_s:.1f} s" if len(self.sites) > 1 else ""
+        return f"the links from {site.name} to other datacenters are down for {for_s:.1f} s" if len(self.sites) > 1 else ""
 
     # --- servers and clients
 
@@ -213,7 +213,7 @@ class Operators:
                 self.world.note(f"{client} is cleared")
 
         self._after(self.service.plan.answer_s + 0.5, clear)
-        return f"{client} comes no more"
+        return f"{client} stops sending requests"
 
     def clear_busy_client(self) -> str:
         """Clears the entry of a client that keeps sending requests, so it may be assigned another server."""
@@ -221,7 +221,7 @@ class Operators:
         if not self.world.random.choice(self.sites).clear(APP, [client.key]):
             return ""
         client.home = ""
-        return f"{client} is cleared, and goes on coming"
+        return f"{client} is cleared and keeps sending requests"
 
     def ban(self) -> str:
         """Bans a client on one load balancer, which must take effect on all of them. Some bans are lifted later."""
@@ -239,9 +239,9 @@ class Operators:
             return ""
         for client in self.service.clients:
             client.is_let_in = True
-        return "all are let in again"
+        return "all bans are lifted"
 
     def _let_in(self, client: Client) -> None:
         if self.world.random.choice(self.sites).clear(MARKS, [client.key]):
             client.is_let_in = True
-            self.world.note(f"{client} is let in again")
+            self.world.note(f"the ban of {client} is lifted")

@@ -105,7 +105,7 @@ class Service:
         client.asked_s = self.world.now
         if request.server != client.home and balancer.begins_alone(APP):
             client.home = ""
-        self.world.note(f"{client} asks {balancer.name}, which sends it to {request.server}")
+        self.world.note(f"{balancer.name} routes a request of {client} to {request.server}")
         self.world.count("requests")
         answered_s = self.plan.answer_s * self.world.chance()
         balancer.later(process, answered_s, lambda: process.end(request, is_answered=request.server in self.up))

@@ -288,11 +288,11 @@ class AgentCluster:
         elif not self._site.is_away and not self.is_cut:
             write()
             if self._world.chance() < self._site.loses:
-                self._later(TIMEOUT_S, lambda: done.set_exception(Unavailable("no node answers")))
+                self._later(TIMEOUT_S, lambda: done.set_exception(Unavailable("no node responded")))
             else:
                 self._later(self._delay(), lambda: done.set_result(None))
         elif self._world.now - since_s > TIMEOUT_S:
-            done.set_exception(Unavailable("no node answers"))
+            done.set_exception(Unavailable("no node responded"))
         else:
             self._later(0.2, lambda: self._write(done, write, since_s))
 
@@ -373,7 +373,7 @@ class AgentCluster:
             self._at = None
             self._coming.clear()
             self._early.clear()
-            self._listener(Change(None, problem="no node answers"))
+            self._listener(Change(None, problem="no node responded"))
 
     def _whole(self) -> list[Change]:
         """Returns the changes of a full sync: all entries, and the clears of entries that HAProxy may still have."""

@@ -111,7 +111,7 @@ class Life(runner.Life):
                 world.at(world.chance() * STORM_S, None, "client", self.service.welcome)
             self.pass_by(STORM_S)
             self.operators.heal()
-            world.note("all is healed")
+            world.note("all faults have ended")
             self.pass_by(RECOVER_S)
             self._calm()
 
@@ -127,7 +127,7 @@ class Life(runner.Life):
         self.world.run_until(self.world.now + QUIET_S, self._is_quiet)
         must(self._is_quiet(), f"the system did not become quiescent: {self._noise()}")
         self.pass_by(1.0)
-        self.world.note("all is quiet")
+        self.world.note("the system is quiescent")
         self.rules.check()
         for client in self.service.clients:
             for balancer in self.world.random.sample(self.balancers, 2):
