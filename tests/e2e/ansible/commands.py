@@ -42,7 +42,7 @@ RENDER: Final = """\
 
 
 def call(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
-    """A program of Ansible, with its files in the test's own directory."""
+    """Runs an Ansible command in the collection directory, with its home, cache and temporary files in `directory`."""
     environment = {
         **os.environ,
         "PATH": f"{BIN}:{os.environ['PATH']}",
@@ -65,7 +65,7 @@ def loaded(*parts: str) -> Any:
 
 
 def render(tmp_path: Path, *extra: str) -> subprocess.CompletedProcess[str]:
-    """The example inventory's YAML of every node, as the role writes it."""
+    """Renders each node's configuration from the example inventory, using the templates of the configure role."""
     variables = loaded("roles", "configure", "defaults", "main.yml") | loaded("roles", "configure", "vars", "main.yml")
     play = tmp_path / "render.yml"
     text = RENDER.replace("ROLE", str(COLLECTION / "roles" / "configure")).replace("OUT", str(tmp_path))

@@ -1,4 +1,4 @@
-"""A datacenter of real nodes on this machine, which playbooks manage by a local connection and a stand-in systemctl."""
+"""Real nodes on the local host that playbooks manage through a local connection and a fake systemctl."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ esac
 
 
 class LocalHosts:
-    """The hosts of cluster `shop`, each in a directory of its own below `root`."""
+    """The hosts of the cluster `shop`, each with its own directory under `root`."""
 
     def __init__(self, root: Path, datacenters: dict[str, list[str]]) -> None:
         self.root = root
         self.hosts: dict[str, dict[str, Any]] = {}
-        """The inventory's variables, by host."""
+        """The inventory variables of each host."""
         for name in ("bin", "faults"):
             (root / name).mkdir()
         self._program("systemctl", SYSTEMCTL.format(root=root, python=sys.executable))
@@ -96,12 +96,14 @@ class LocalHosts:
             subprocess.run([self.root / "bin" / "systemctl", action, f"rocinante@{name}"], check=True)
 
     def fail(self, pattern: str, *, once: bool = True) -> None:
-        """Make the `systemctl` or `rocinante` command line that matches a regular expression fail."""
+        """Injects a failure into the `systemctl` or `rocinante` command whose command line matches the regex
+        `pattern`."""
         faults = self.root / "faults"
         (faults / f"{len(list(faults.iterdir()))}.{'once' if once else 'always'}").write_text(pattern)
 
     def play(self, playbook: str, **variables: object) -> tuple[int, str]:
-        """Run a playbook. Return its exit status and its last failure, or all of its output if it has none."""
+        """Runs a playbook and returns its exit status and last fatal message (its full output if it did not fail with
+        one)."""
         common = {
             "rocinante_cluster": "shop",
             "rocinante_backups": str(self.root / "backups"),

@@ -1,4 +1,4 @@
-"""Writes the configuration file and the data directories of already deployed nodes."""
+"""Helpers that write the configuration file and data directories of nodes that are already deployed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def write_yaml(root: Path, cluster: str = "shop", port: int = 7400, names: str =
 
 
 def write_data(root: Path, name: str, cluster: str = "shop") -> Path:
-    """Makes a data directory as the first start of a node does."""
+    """Creates a data directory the way a node does on its first start, and returns its path."""
     controller = Controller(name, ADDRESSES[name], 7400, 7401)
     config = ClusterConfig(cluster, (controller,), datacenter="dc1")
     place = settle(config, controller, root / "data" / name)

@@ -1,9 +1,8 @@
-"""A cheap host for playbooks that install and remove the package. Needs root.
+"""A lightweight test host for playbooks that install and remove the package. Requires root.
 
-It is this machine's file system under an overlay in memory, with a network of its own. dpkg, apt, their locks and the
-package's prerm and postrm are real. The package is tiny, and scripts stand in for systemctl and the `rocinante`
-command; they keep their state in /run/test. All hosts of the inventory are this one machine.
-"""
+The host is an in-memory overlay on the local file system, with its own network namespace. dpkg, apt, their locks and
+the package's prerm and postrm are real. The package is a small stub, and systemctl and the `rocinante` command are fake
+scripts that keep their state in /run/test. All inventory hosts map to this one host."""
 
 from __future__ import annotations
 
@@ -75,7 +74,8 @@ exec chroot root sh -c 'echo ready; exec cat'
 def build_package(
     directory: Path, version: str, *, name: str = "rocinante", fault: str = "", releases: tuple[str, ...] = ()
 ) -> Path:
-    """Builds a package. `fault` is `start`, `serve`, `depends`, or the name of a maintainer script that fails."""
+    """Builds a stub Debian package. `fault` selects what fails: `start`, `serve`, `depends`, or a maintainer script by
+    name."""
     tree = directory / f"tree-{name}-{version}-{fault}"
     command = COMMAND.replace("VERSION", version).replace("NODE_STATUS", "1" if fault == "start" else "0")
     control = f"Package: {name}\nVersion: {version}\nArchitecture: amd64\nMaintainer: none\nDescription: none\n"
@@ -104,7 +104,7 @@ def build_package(
 
 
 class OverlayHost:
-    """See the module. `directory` has the same content inside and outside."""
+    """A test host in an overlay of the local file system. `directory` is shared between the test and the host."""
 
     def __init__(self, pid: int, directory: Path, stack: ExitStack) -> None:
         self.directory = directory
@@ -131,7 +131,7 @@ class OverlayHost:
         return self.sh(f"ls -d {' '.join(paths)} 2>/dev/null || true").split()
 
     def start(self, *command: str) -> subprocess.Popen[str]:
-        """Starts a program that runs until the test ends, and waits for its first line."""
+        """Starts a process that runs until the end of the test, and waits for its first line of output."""
         process = subprocess.Popen([*self._prefix, *command], stdout=subprocess.PIPE, text=True)
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
@@ -143,7 +143,7 @@ class OverlayHost:
         return self.sh("dpkg-query --show --showformat='${db:Status-Status} ${Version}' rocinante || true")
 
     def play(self, playbook: str | list[dict[str, object]], *options: str, **variables: object) -> tuple[int, str]:
-        """Runs a playbook of the collection, or the given plays. Returns the exit status and the output."""
+        """Runs a playbook of the collection or a list of plays, and returns the exit status and the output."""
         if isinstance(playbook, str):
             file = ROOT / "ansible" / "playbooks" / playbook
         else:
@@ -173,6 +173,6 @@ def overlay_host(directory: Path) -> Iterator[OverlayHost]:
         state = {"state": "active", "rules": "4", "peers": "0.4.0", "log": "", "hosts.yml": yaml.safe_dump(INVENTORY)}
         for name, text in state.items():
             host.write(f"/run/test/{name}", text)
-        # Without this machine's package lists, as on a host without a network; apt reads them for seconds.
+        # Hide the local package lists, as on an offline host, because apt takes seconds to read them.
         host.sh("mkdir -p /run/systemd/system; mount -t tmpfs none /var/lib/apt/lists")
         yield host

@@ -1,4 +1,4 @@
-"""An operator's own PKI for tests, created by `openssl`: a root CA, an intermediate CA, node certificates."""
+"""An operator-managed PKI for tests, built with `openssl`: a root CA, an intermediate CA and node certificates."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class OperatorPki:
     def issue(
         self, name: str, names: str = "IP:127.0.0.1", usages: str = "serverAuth,clientAuth", days: int = 90
     ) -> dict[str, Path]:
-        """Issues a node certificate, and returns the files by the last word of their inventory variables."""
+        """Issues a node certificate and returns its files, keyed by the suffix of their `rocinante_tls_*` variable."""
         extensions = ["basicConstraints=CA:FALSE", f"extendedKeyUsage={usages}", f"subjectAltName={names}"]
         path = self._sign(name, self.intermediate, days, tuple(extensions))
         return {

@@ -1,4 +1,4 @@
-"""backup.yml, restore.yml and the salvage of lost_majority.yml against real nodes: `make collection-test`."""
+"""Tests backup.yml, restore.yml and the salvage step of lost_majority.yml on real nodes (`make collection-test`)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ DC1: Final = ("a", "b", "c")
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[LocalHosts]:
-    """dc1 runs. Its key `k` is `saved` in dc1.snap, and `current` now. The node of dc2 is stopped."""
+    """Yields hosts with dc1 running and dc2 stopped. The key `k` is `saved` in dc1.snap and `current` in the
+    cluster."""
     with closing(LocalHosts(tmp_path, {"dc1": list(DC1), "dc2": ["z"]})) as hosts:
         hosts.systemctl("start", *DC1)
         with hosts.client(*DC1) as client:
@@ -66,9 +67,9 @@ def assert_serves(hosts: LocalHosts, value: bytes, *names: str) -> None:
         (b'"dc1"', b'"dc2"', "is a backup of datacenter dc2, not of dc1. Set backup_file to a backup of dc1"),
         (b'"shop"', b'"test"', "add -e backup_from_cluster=test"),
         (b"ROCINANTE", b"\xff\xfeSOMEONE", "is not a complete backup"),
-        (b'"digest": "', b'"digest":"0', "it is damaged; use another copy"),
+        (b'"digest": "', b'"digest":"0', "the content is corrupt (digest mismatch); use another copy"),
     ],
-    ids=["datacenter", "cluster", "foreign", "damaged"],
+    ids=["datacenter", "cluster", "foreign", "corrupt"],
 )
 def test_restore_refuses_wrong_file_before_stop(hosts: LocalHosts, old: bytes, new: bytes, message: str) -> None:
     (hosts.root / "wrong.snap").write_bytes((hosts.root / "dc1.snap").read_bytes().replace(old, new, 1))
@@ -160,7 +161,7 @@ def test_salvage_failure_starts_no_empty_node_and_second_run_finishes(hosts: Loc
 
 
 def test_backup_saves_datacenter_with_leader_and_names_the_others(hosts: LocalHosts) -> None:
-    """The first host of dc1 is unreachable, the second one's node is stopped, and dc2 has no leader."""
+    """The first host of dc1 is unreachable, the node on its second host is stopped, and dc2 has no leader."""
     hosts.systemctl("stop", "b")
     assert_serves(hosts, b"current", "a", "c")
     with refusing() as endpoint:

@@ -1,7 +1,8 @@
-"""The collection without a host: what it declares is what it has, and what it writes is a configuration that loads.
+"""Tests of the Ansible collection that need no host: its declarations are consistent, and the configurations that it
+renders are valid.
 
-`make collection-test` runs what takes minutes (`test_lint_and_playbooks.py`): the linter, and plays over the inventory.
-"""
+`make collection-test` runs the slow tests in `test_lint_and_playbooks.py`: the linter and plays on the example
+inventory."""
 
 from __future__ import annotations
 
@@ -20,20 +21,20 @@ from tests.e2e.ansible.commands import BIN, COLLECTION, INTERPRETER, call, loade
 ROLES: Final = sorted(path.name for path in (COLLECTION / "roles").iterdir())
 PLAYBOOKS: Final = sorted(path.name for path in (COLLECTION / "playbooks").glob("*.yml"))
 
-pytestmark = pytest.mark.timeout(600)  # seconds of processor; minutes where all work
+pytestmark = pytest.mark.timeout(600)  # needs seconds of CPU time, but minutes on a loaded host
 
 
 @pytest.mark.parametrize("role", ROLES)
 def test_argument_specs_are_the_defaults(role: str) -> None:
-    """Every default is described, with the same value; what is described without a default is required."""
+    """Every default appears in the argument specs with the same value, and options without a default are required."""
     specs = loaded("roles", role, "meta", "argument_specs.yml")["argument_specs"]
     defaults = loaded("roles", role, "defaults", "main.yml")
     described: dict[str, Any] = {}
     for entry, spec in specs.items():
         file = COLLECTION / "roles" / role / "tasks" / f"{entry}.yml"
-        assert file.exists(), f"{entry} is described, there is no {file.name}"
+        assert file.exists(), f"the argument specs list {entry}, but {file.name} does not exist"
         for name, option in spec["options"].items():
-            assert described.setdefault(name, option) == option, f"{name} is described in two ways"
+            assert described.setdefault(name, option) == option, f"{name} has conflicting argument specs"
             assert option["description"]
             assert ("default" in option) != option.get("required", False), name
     assert {name: option["default"] for name, option in described.items() if "default" in option} == defaults
@@ -52,7 +53,7 @@ def test_every_playbook_is_one(tmp_path: Path) -> None:
 
 
 def test_every_rolling_play_takes_one_host_at_a_time() -> None:
-    """serial 1 is what stops at a host that cannot be reached, too; a list or a share goes on to the next."""
+    """Only `serial: 1` also stops at an unreachable host. With a list or a percentage, the play continues."""
     names = "restart rotate_authority rotate_secrets site upgrade"
     rolling = [
         (name, play)
@@ -77,7 +78,7 @@ def test_every_rescue_ends_in_a_failure() -> None:
 
 
 def conditions(part: Any) -> Iterator[Any]:
-    """All conditions below a part of a playbook or of a file with tasks."""
+    """Yields all conditions nested in a fragment of a playbook or task file."""
     if isinstance(part, list):
         for each in part:
             yield from conditions(each)
@@ -90,8 +91,8 @@ def conditions(part: Any) -> Iterator[Any]:
 
 
 def test_every_condition_is_one() -> None:
-    """YAML reads a condition with a colon and a space as a mapping, which Ansible refuses only when it reaches the
-    task."""
+    """YAML parses a condition that contains a colon and a space as a mapping. Ansible rejects that only when it reaches
+    the task."""
     found = [
         (str(path), condition)
         for path in COLLECTION.rglob("*.yml")
@@ -102,7 +103,7 @@ def test_every_condition_is_one() -> None:
 
 
 def tasks_of(part: Any) -> Iterator[dict[str, Any]]:
-    """All tasks below a part of a file with tasks, those in blocks too."""
+    """Yields all tasks in a task list, including those nested in blocks."""
     for task in part:
         yield task
         for block in ("block", "rescue", "always"):
@@ -110,7 +111,8 @@ def tasks_of(part: Any) -> Iterator[dict[str, Any]]:
 
 
 def test_check_mode_validates_what_a_run_validates() -> None:
-    """Ansible runs `validate` only where it writes, so the role has the program read the same in check mode."""
+    """Ansible runs `validate` only when it writes a file, so in check mode the role must run the same command
+    itself."""
     for role in ROLES:
         tasks = [
             task
@@ -129,7 +131,7 @@ def test_check_mode_validates_what_a_run_validates() -> None:
 
 
 def test_the_list_of_variables_is_complete() -> None:
-    """The role facts refuses what is almost one of these names, so the list must have every variable that is read."""
+    """The facts role rejects near misses of these names, so the list must include every variable that is read."""
     known = set(loaded("roles", "facts", "vars", "main.yml")["facts_known"])
     files = [path for part in ("roles", "playbooks") for path in COLLECTION.glob(f"{part}/**/*") if path.is_file()]
     read = {name for path in files for name in re.findall(r"\brocinante_[a-z_]+", path.read_text())}
@@ -139,7 +141,7 @@ def test_the_list_of_variables_is_complete() -> None:
 
 
 def test_the_example_inventory_makes_configurations_that_load(tmp_path: Path) -> None:
-    written = {"dc1": ("dc1a", "dc1b"), "dc2": ("dc2a",)}  # three of six: each takes seconds
+    written = {"dc1": ("dc1a", "dc1b"), "dc2": ("dc2a",)}  # three of six hosts, since each takes seconds
     named = {"rocinante_address": "DC1a.Example.Net."}
     (tmp_path / "more.yml").write_text(yaml.safe_dump({"rocinante": {"hosts": {"dc1a": named}}}))
     places = {f"dc{number}": [f"10.81.{number}.{10 + position}" for position in (1, 2, 3)] for number in (1, 2)}
@@ -150,9 +152,9 @@ def test_the_example_inventory_makes_configurations_that_load(tmp_path: Path) ->
     for number, datacenter in enumerate(("dc1", "dc2"), 1):
         hosts = [f"{datacenter}{letter}" for letter in "abc"]
         texts = {(tmp_path / f"{host}.yaml").read_text() for host in written[datacenter]}
-        assert len(texts) == 1, "one file a datacenter"
+        assert len(texts) == 1, "all nodes of a datacenter must have the same file"
         settings, alone = ((tmp_path / f"{hosts[0]}.{kind}").read_text() for kind in ("settings", "alone"))
-        assert settings == alone, "no node is restarted when another datacenter comes"
+        assert settings == alone, "adding a datacenter must not restart any node"
         config, warnings = load_config(tmp_path / f"{hosts[0]}.yaml")
         assert warnings == []
         assert (config.name, config.datacenter) == ("example", datacenter)
@@ -161,7 +163,7 @@ def test_the_example_inventory_makes_configurations_that_load(tmp_path: Path) ->
         ]
         other = f"dc{3 - number}"
         assert config.datacenters == (Datacenter(other, tuple(f"{place}:7400" for place in places[other])),)
-        assert "Example" not in texts.pop(), "certificates are made for the spelling in the file"
+        assert "Example" not in texts.pop(), "the address must be normalized, since certificates are issued for it"
 
 
 @pytest.mark.parametrize("name", ["rotate_secrets", "rotate_authority"])
@@ -191,8 +193,8 @@ TOKEN: Final = "agents-0123456789abcdef"
 
 @pytest.mark.root
 def test_the_token_of_agents_is_in_a_file_for_root_and_nowhere_else(tmp_path: Path) -> None:
-    """Without the variable the role takes back only the token that it wrote itself, not one of the operator. The file
-    stays, as its time tells all agents of the host that the token has changed."""
+    """If the variable is unset, the role removes only a token that it wrote, never one set by the operator. The file
+    remains, because its mtime signals the token change to all agents on the host."""
     (tmp_path / "agent.yml").write_text(AGENT)
     (tmp_path / "rocinante.yaml").touch()
     file = tmp_path / "agents.env"

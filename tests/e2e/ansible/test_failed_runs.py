@@ -1,7 +1,6 @@
-"""What plays refuse before a change, and what a failed roll leaves behind: `make collection-test`.
+"""Tests the validation that precedes any change, and the state after a failed rolling restart (`make collection-test`).
 
-The hosts are directories, and scripts stand in for systemctl and `rocinante status`.
-"""
+Hosts are simulated by directories, and systemctl and `rocinante status` by fake scripts."""
 
 from __future__ import annotations
 
@@ -45,7 +44,7 @@ echo "{\\"nodes\\": [$(node a follower $own), $(node b leader true), $(node c fo
 
 
 def play(root: Path, plays: list[dict[str, Any]], variables: dict[str, Any], *options: str) -> tuple[int, str]:
-    """Runs plays for the hosts a, b and c. Returns the exit status and the output."""
+    """Runs plays on the hosts a, b and c, and returns the exit status and the output."""
     (root / "bin").mkdir(exist_ok=True)
     for name, script in {"systemctl": SYSTEMCTL, "rocinante": ROCINANTE}.items():
         (root / "bin" / name).write_text(script)
@@ -91,7 +90,7 @@ def test_site_validates_before_any_change(
 
 @pytest.mark.parametrize(("limit", "message"), [("b", ""), ("c", "a cannot be reached, and may have a cluster")])
 def test_site_with_limit_tolerates_lost_host_except_for_a_new_one(tmp_path: Path, limit: str, message: str) -> None:
-    """A script stands in for ssh, so nothing is contacted."""
+    """A fake ssh script is used, so no connection is made."""
     if not message:
         write_data(tmp_path / "b", "b")
     (tmp_path / "ssh").write_text("#!/bin/sh\nexit 255\n")
@@ -134,7 +133,7 @@ def test_roll_brings_node_back(tmp_path: Path, old: str, new: str, kept: str, st
 
 
 def test_roll_has_printed_recovery_command_when_connection_is_lost(tmp_path: Path) -> None:
-    """The roll's action stops the node, and then switches to a script that fails as ssh does."""
+    """The rolled task stops the node and then switches to a fake ssh that simulates a lost connection."""
     (tmp_path / "state").write_text("active")
     (tmp_path / "ssh").write_text("#!/bin/sh\nexit 255\n")
     (tmp_path / "ssh").chmod(0o755)

@@ -1,4 +1,5 @@
-"""The scripts with which the collection compares the inventory with the hosts, and moves old data aside."""
+"""Tests the collection's scripts that compare the inventory with each host's stored identity and move old data
+aside."""
 
 from __future__ import annotations
 
@@ -25,7 +26,8 @@ def run(script: Path, *arguments: object, stdin: str = "") -> str:
 
 
 def node(root: Path, host: str, units: list[str] | None = None, **changes: object) -> dict[str, Any]:
-    """Returns a node of the inventory with the report of its host. By default its unit is enabled if it has data."""
+    """Returns an inventory entry with the identity report of its host. By default, its unit is enabled if it has
+    data."""
     report = json.loads(run(READ, root / host / "etc", root / host / "data"))
     report["units"] = [host] if units is None and report["directories"] else units or []
     given = {"host": host, "name": host, "cluster": "shop", "datacenter": "dc1", "address": ADDRESSES[host]}
@@ -43,7 +45,7 @@ def problems(*nodes: dict[str, Any]) -> str:
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Path:
-    """The hosts a and b have a cluster; c is new."""
+    """Returns the hosts' root directory. Hosts a and b belong to a cluster, and c is new."""
     for name in "ab":
         write_yaml(tmp_path / name)
         write_data(tmp_path / name, name)
@@ -132,7 +134,7 @@ def test_bootstrap_is_refused_while_existing_cluster_does_not_respond(hosts: Pat
     assert "a cannot be reached" in compare(node(hosts, "a", report="", unreachable=True), new)["c"]["doubt"]
     assert compare(node(hosts, "a", report=""), new)["c"]["doubt"] == ""
     write_yaml(hosts / "a", names="abc")
-    assert compare(node(hosts, "a"), new)["c"]["doubt"] == "", "an interrupted first run, or a replaced machine"
+    assert compare(node(hosts, "a"), new)["c"]["doubt"] == "", "an interrupted first run or a replaced host must be accepted"
 
 
 def test_move_aside_completes_an_interrupted_move(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The linter over the whole collection, and what its plays do with the example inventory: `make collection-test`."""
+"""Runs ansible-lint on the collection and tests its plays with the example inventory (`make collection-test`)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_the_linter_finds_nothing(tmp_path: Path) -> None:
 
 
 def test_the_others_of_a_hub_get_all_flows_from_there(tmp_path: Path) -> None:
-    """As the README has it."""
+    """Uses the example settings from the README."""
     readme = (COLLECTION / "README.md").read_text()
     settings = yaml.safe_load(readme[readme.index("    rocinante_settings:\n") :].split("\n\n")[0])
     done = render(tmp_path, "--extra-vars", json.dumps(settings))
@@ -69,7 +69,7 @@ TOKENS: Final = """{{ ['first-0123456789abcdef'] if rocinante_datacenter == 'dc1
 def test_a_run_that_would_cut_nodes_off_is_refused(
     limit: str, tokens: str | None, left_out: str, tmp_path: Path
 ) -> None:
-    """Datacenters with tokens of their own may be changed one after the other."""
+    """Datacenters that have their own tokens can be changed one at a time."""
     play = tmp_path / "whole.yml"
     play.write_text(WHOLE)
     extra = ["-e", json.dumps({"rocinante_tokens": tokens})] if tokens else []
@@ -83,7 +83,7 @@ def test_a_run_that_would_cut_nodes_off_is_refused(
 
 
 @pytest.mark.parametrize(
-    ("limit", "tls", "without"),
+    ("limit", "tls", "without_tls"),
     [
         ("all", "true", []),
         ("dc1", "true", ["dc2a", "dc2b", "dc2c"]),
@@ -140,14 +140,14 @@ FACTS: Final = """\
 def test_the_inventory_is_read_as_it_is_meant(
     variables: dict[str, object], refused: bool, said: str, tmp_path: Path
 ) -> None:
-    """A variable that is almost a known one is refused. An inventory may have others, for its own use."""
+    """A near miss of a known variable is rejected. Other unknown variables are allowed for the inventory's own use."""
     done = play(FACTS, tmp_path, "-e", json.dumps(variables), "--limit", "dc1a")
     assert (done.returncode != 0) == refused, done.stdout + done.stderr
     assert said in " ".join((done.stdout + done.stderr).split())
 
 
 def play(text: str, directory: Path, *extra: str, programs: Path | None = None) -> subprocess.CompletedProcess[str]:
-    """Runs a playbook with the example inventory, with these programs before those of the machine."""
+    """Runs a playbook on the example inventory. The directory `programs`, if set, is prepended to PATH."""
     (directory / "play.yml").write_text(text)
     path = [f"PATH={programs}:{BIN}:{os.environ['PATH']}"] if programs else []
     command = (str(BIN / "ansible-playbook"), "-i", "inventories/example", "-e", INTERPRETER, *extra)
@@ -205,7 +205,7 @@ BUILD: Final = "0.4.0~dev0.202612231200"
 def test_versions_are_compared_as_debian_has_them(
     entry: str, installed: str, package: str, data_format: int, refused: bool, said: str, tmp_path: Path
 ) -> None:
-    """With a package that has nothing but its versions, and programs in place of a host's that say what is there."""
+    """Uses a package that contains only version numbers, and fake commands that report the installed version."""
     tree = tmp_path / "tree"
     module = tree / "opt/rocinante/lib/python3/rocinante/version.py"
     module.parent.mkdir(parents=True)
@@ -240,7 +240,7 @@ CHECK: Final = """\
     ("limit", "status", "refused"), [("dc1a", 0, False), ("dc1b", 0, True), ("dc1a,dc1b", 0, True), ("dc1b", 3, False)]
 )
 def test_a_new_host_of_a_cluster_that_runs_is_refused(limit: str, status: int, refused: bool, tmp_path: Path) -> None:
-    """Also when the run is for the new host alone. Where no cluster answers, the hosts begin one."""
+    """This also applies if the run is limited to the new host. If no cluster responds, the hosts bootstrap one."""
     members = json.dumps({"members": [{"endpoint": "10.81.1.11:7400"}]})
     programs = tmp_path / "programs"
     programs.mkdir()
@@ -250,7 +250,7 @@ def test_a_new_host_of_a_cluster_that_runs_is_refused(limit: str, status: int, r
     }.items():
         (programs / name).write_text(f"#!/bin/sh\n{script}\n")
         (programs / name).chmod(0o755)
-    # A delegated task takes the connection of its host.
+    # A delegated task uses the connection of the host that it is delegated to.
     done = play(CHECK, tmp_path, "--limit", limit, "-e", "ansible_connection=local", programs=programs)
     assert (done.returncode != 0) == refused, done.stdout + done.stderr
     said = " ".join((done.stdout + done.stderr).split())

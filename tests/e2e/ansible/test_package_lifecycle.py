@@ -1,4 +1,4 @@
-"""Where the package comes from, failed upgrades, uninstall.yml and the preflight: `make collection-test`, as root."""
+"""Tests package sources, failed upgrades, uninstall.yml and the preflight role (`make collection-test`, as root)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OLD: Final = "0.4.0"
 NEW: Final = "0.5.0"
 CACHE: Final = "/var/cache/rocinante"
 SERVER: Final = "http://127.0.0.1:8000"
-"""In the host's own network."""
+"""The URL of the package server, inside the host's network namespace."""
 INSTALL: Final[list[dict[str, object]]] = [{"hosts": "a", "roles": ["install"]}]
 
 
@@ -36,7 +36,7 @@ def host(tmp_path: Path) -> Iterator[OverlayHost]:
 
 @pytest.fixture
 def node(host: OverlayHost) -> OverlayHost:
-    """A host that runs the old version, as site.yml leaves it."""
+    """Returns a host with the old version installed, as after a run of site.yml."""
     package = build_package(host.directory, OLD)
     host.sh(f"dpkg --install {package}; mkdir -p {CACHE}; cp {package} {CACHE}/rocinante_{OLD}.deb")
     return host
@@ -68,7 +68,7 @@ def test_url_is_installed_only_with_its_checksum(host: OverlayHost) -> None:
     assert (status, host.installed()) == (0, f"installed {NEW}"), output
     package.unlink()
     status, output = host.play(INSTALL, rocinante_package=url, rocinante_package_checksum=f"sha256:{digest}")
-    assert (status, "changed=0" in output) == (0, True), "the download is cached"
+    assert (status, "changed=0" in output) == (0, True), "the download must be cached"
 
 
 REPOSITORY: Final = """\
@@ -186,7 +186,7 @@ def test_upgrade_does_not_stop_node_while_dpkg_is_locked(node: OverlayHost) -> N
     assert node.sh("cat /run/test/log") == ""
 
 
-@pytest.mark.parametrize(("held", "version"), [("briefly", NEW), ("for good", OLD)])
+@pytest.mark.parametrize(("held", "version"), [("briefly", NEW), ("permanently", OLD)])
 def test_upgrade_survives_lock_taken_after_stop(node: OverlayHost, held: str, version: str) -> None:
     node.write("/usr/local/bin/dpkg", DPKG)
     node.write("/run/test/on-stop", "until [ -e locked ]; do sleep 0.05; done")
@@ -256,7 +256,7 @@ REMOVED: Final = (
 
 @pytest.fixture
 def deployed(node: OverlayHost) -> OverlayHost:
-    """A node with a mounted data disk, which is a member of dc1."""
+    """Returns a node that is a member of dc1 and has a mounted data disk."""
     node.sh(f"mkdir -p {DATA}; mount -t tmpfs none {DATA}; mkdir {DATA}/lost+found")
     node.write(f"{DATA}/identity.json", json.dumps({"complete": True, "datacenter": "dc1", "node": "0a"}))
     for path in (*REMOVED, BACKUP, FOREIGN_BACKUP, f"{DATA}/log/1"):
@@ -329,7 +329,7 @@ def test_purge_empties_mounted_disk_and_keeps_backups(deployed: OverlayHost) -> 
 def preflight(host: OverlayHost, **variables: object) -> tuple[int, str]:
     facts = {"facts_node": {"name": "a", "port": 35001, "rest": 35002}, "facts_has_name": True}
     limits = {"preflight_disk_mib_min": 64, "preflight_memory_mib_min": 1}
-    # Ansible detects systemd by the name of process 1.
+    # Ansible detects systemd by the name of PID 1.
     host.sh("echo systemd >/run/test/comm; mount --bind /run/test/comm /proc/1/comm")
     return host.play([{"hosts": "a", "roles": ["preflight"]}], **facts, **limits, **variables)
 

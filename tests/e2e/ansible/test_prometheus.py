@@ -1,4 +1,4 @@
-"""playbooks/prometheus.yml, checked by promtool and by a real Prometheus: `make collection-test`."""
+"""Tests playbooks/prometheus.yml with promtool and a real Prometheus (`make collection-test`)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), requires("promtool
 
 
 def generate(directory: Path, groups: dict[str, Any], **variables: object) -> str:
-    """Runs the playbook with every host on this machine, and returns its output."""
+    """Runs prometheus.yml with a local connection for every host, and returns its output."""
     (directory / "hosts.yml").write_text(yaml.safe_dump(groups | {"prometheus": {"hosts": {"monitor": None}}}))
     variables |= {"ansible_connection": "local", "ansible_become": False, "rocinante_cluster": "test"}
     variables |= {"scrape_directory": str(directory / "out"), "scrape_owner": getpass.getuser()}
@@ -81,7 +81,7 @@ def test_scrape_configuration_needs_a_token_if_the_nodes_do(tmp_path: Path) -> N
 
 
 def query(port: int, expression: str) -> list[dict[str, str]]:
-    """Returns the labels of the matching series, or nothing while Prometheus starts."""
+    """Returns the labels of the matching series, or an empty list while Prometheus is starting."""
     url = f"http://127.0.0.1:{port}/api/v1/query?{urllib.parse.urlencode({'query': expression})}"
     try:
         with urllib.request.urlopen(url, timeout=30) as response:

@@ -1,4 +1,4 @@
-"""The backup role's rollback script undoes a replacement of a data directory, wherever that was interrupted."""
+"""Tests that the backup role's rollback script undoes a data directory replacement that was interrupted at any step."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""The programs behind the TLS tasks of the role configure, with directories as hosts.
+"""Tests the scripts that implement the TLS tasks of the configure role. Hosts are simulated by directories.
 
-`make collection-test` runs the slower tests: rotations, a real node, and the playbooks (`test_tls_rotation.py`).
-"""
+`make collection-test` runs the slower tests in `test_tls_rotation.py`: rotations, a real node and the playbooks."""
 
 from __future__ import annotations
 
@@ -163,14 +162,14 @@ def test_check_refuses_unusable_operator_certificate(tmp_path: Path, pki: Operat
 
 
 class Killed(BaseException):
-    """Stands for the end of the process: nothing that follows has an effect."""
+    """Simulates a killed process: no later file system call has any effect."""
 
 
 @pytest.mark.parametrize("failure", [OSError, Killed])
 def test_install_replaces_all_files_or_none(
     tmp_path: Path, failure: type[BaseException], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each call that changes the file system fails once."""
+    """Injects a failure into each call that modifies the file system, one call per iteration."""
     monkeypatch.setattr(os, "fsync", lambda _: None)
     directory = tmp_path / "tls"
     old, new = ({name: f"{age} {name}" for name in NAMES} for age in ("old", "new"))

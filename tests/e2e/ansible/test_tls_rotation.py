@@ -1,4 +1,4 @@
-"""CA rotations, a real node with the installed files, and the TLS tasks in plays: `make collection-test`."""
+"""Tests CA rotation, a real node that uses the installed files, and the TLS tasks in plays (`make collection-test`)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> OperatorPki:
 @pytest.mark.parametrize("target", ["collection", "operator"])
 @pytest.mark.parametrize("steps", range(1, 8))
 def test_rotation_resumes_after_interruption(site: Site, pki: OperatorPki, target: str, steps: int) -> None:
-    """A site.yml in between either refuses or keeps the nodes connected."""
+    """Running site.yml during a rotation either fails without changes or keeps the nodes connected."""
     old = certificates.parse_certificates(site.files().authority.read_text(), "")
     if target == "operator":
         site.provided = pki.issue("node")
@@ -148,7 +148,7 @@ exec flock {host} unshare --mount sh -c \\
 
 
 class Hosts:
-    """Three hosts, each with a private overlay on /etc. Scripts stand in for systemd and for a healthy cluster."""
+    """Three hosts, each with a private overlay on /etc. Fake scripts simulate systemd and a healthy cluster."""
 
     names: Final = ("a", "b", "c")
 
@@ -168,7 +168,7 @@ class Hosts:
             for part in ("etc/rocinante", "work"):
                 (directory / name / part).mkdir(parents=True)
             (directory / name / "etc/group").write_text("root:x:0:\nrocinante:x:64123:\n")
-            self.tls(name).mkdir()  # hides any files of this machine
+            self.tls(name).mkdir()  # hides any such files on the local host
             os.setxattr(self.tls(name).parent, "trusted.overlay.opaque", b"y")
             programs[f"{name}/python"] = INTERPRETER.format(host=directory / name, python=sys.executable)
         for name, text in programs.items():

@@ -1,4 +1,5 @@
-"""Runs the programs behind the TLS tasks of the role configure, with directories as hosts."""
+"""Test harness for the scripts that implement the TLS tasks of the configure role. Hosts are simulated by
+directories."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ NAMES: Final = ("authority.crt", "node.crt", "node.key")
 
 
 def load(name: str) -> Any:
-    """Imports a program of the role, without leaving bytecode in the collection."""
+    """Imports a script of the configure role without writing bytecode into the collection."""
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(ROOT / "ansible" / "roles" / "configure" / "files")
         patch.setattr(sys, "dont_write_bytecode", True)
@@ -35,11 +36,12 @@ tls_plan, node_files, certificates = load("tls_plan"), load("node_files"), load(
 
 
 class Refused(Exception):
-    """The plan reported an error."""
+    """An error reported by the `tls_plan` script."""
 
 
 class Site:
-    """An inventory with two datacenters of one host each. It runs the actions in the order of the playbooks."""
+    """A simulated inventory of two single-host datacenters that runs the TLS actions in the same order as the
+    playbooks."""
 
     def __init__(self, directory: Path) -> None:
         self.hosts = {name: directory / name for name in ("a", "b")}
@@ -67,14 +69,14 @@ class Site:
         return result
 
     def deploy(self, *limit: str) -> set[str]:
-        """Does what site.yml does, and returns the names of the replaced files."""
+        """Runs the TLS steps of site.yml and returns the names of the replaced files."""
         hosts = limit or tuple(self.hosts)
         if any([self.run("check", host)["create"] for host in hosts]):  # noqa: C419  (all hosts are checked first)
             self.run("create")
         return {name for host in hosts for name in self.run("configure", host)["files"]}
 
     def rotation(self, clients_know: bool) -> Iterator[None]:
-        """Does what rotate_authority.yml does, and yields after each change."""
+        """Runs the steps of rotate_authority.yml, yielding after each change."""
         self.settings["clients_know"] = clients_know
         for host in self.hosts:
             self.run("check_rotation", host)
@@ -94,7 +96,7 @@ class Site:
         return {path: path.read_bytes() for host in self.hosts.values() for path in host.glob("*")}
 
     def assert_connected(self) -> None:
-        """Checks by TLS handshakes with the node's own code that the hosts accept each other."""
+        """Asserts that the hosts complete TLS handshakes with each other, using the node's TLS code."""
         for server, client in itertools.permutations([Tls(self.files(host)) for host in self.hosts], 2):
             assert refusal(server.server, client.client, "127.0.0.1") == ""
 

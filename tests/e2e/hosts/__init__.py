@@ -1,1 +1,2 @@
-"""Hosts for tests that need a whole machine: systemd as process 1, sshd, a network between them. See `lab`."""
+"""Test hosts that run systemd as PID 1 and sshd, connected by a virtual network. The entry point is the `lab`
+module."""

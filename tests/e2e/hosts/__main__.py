@@ -1,4 +1,4 @@
-"""Labs by hand: `python -m tests.e2e.hosts --help`."""
+"""Command-line tool for managing test labs: `python -m tests.e2e.hosts --help`."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ def _run(arguments: argparse.Namespace) -> None:
     machine = lab.find(arguments.lab).machine(arguments.host)
     leader = machine.leader()
     if leader is None:
-        raise LabError(f"{arguments.host} is off")
+        raise LabError(f"{arguments.host} is powered off")
     os.execvp("nsenter", ["nsenter", "--all", f"--target={leader}", "--", *arguments.command])
 
 
 def _power(arguments: argparse.Namespace) -> None:
     machine = lab.find(arguments.lab).machine(arguments.host)
-    if arguments.verb == "off":
+    if arguments.subcommand == "off":
         machine.stop()
     else:
         machine.start()
@@ -64,21 +64,21 @@ def _power(arguments: argparse.Namespace) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.hosts", description=lab.__doc__)
-    verbs = parser.add_subparsers(dest="verb", required=True)
-    verbs.add_parser("tree", help="make the tree that hosts start from; its path").set_defaults(do=_tree)
-    verbs.add_parser("list", help="the labs that are up, and what there is of them").set_defaults(do=_list)
-    made = verbs.add_parser("packages", help="make the packages that scenarios install; where they are")
-    made.add_argument("--dist", type=Path, default=ROOT / "dist", help="where `make package` put the one to begin with")
-    made.add_argument("--previous", action="store_true", help="also build the previous release, from the git history")
+    verbs = parser.add_subparsers(dest="subcommand", required=True)
+    verbs.add_parser("tree", help="build the hosts' base file system and print its path").set_defaults(do=_tree)
+    verbs.add_parser("list", help="list existing labs and their resources").set_defaults(do=_list)
+    made = verbs.add_parser("packages", help="build the packages that scenarios install and print their directory")
+    made.add_argument("--dist", type=Path, default=ROOT / "dist", help="output directory of `make package`")
+    made.add_argument("--previous", action="store_true", help="also build the previous release from the git history")
     made.set_defaults(do=_packages)
-    up = verbs.add_parser("up", help="make a lab; returns when all hosts have booted")
-    up.add_argument("--layout", metavar="JSON", help='{"dc1": ["host", ...], ...}; default: two of three hosts')
+    up = verbs.add_parser("up", help="create a lab and wait until all hosts have booted")
+    up.add_argument("--layout", metavar="JSON", help='{"dc1": ["host", ...], ...}; default: two datacenters of three hosts')
     up.add_argument("--data-disks", action="store_true", help="mount a new disk at /var/lib/rocinante/HOST")
     up.set_defaults(do=_up)
-    down = verbs.add_parser("down", help="remove a lab, or what is left of it")
+    down = verbs.add_parser("down", help="remove a lab or its leftover resources")
     down.set_defaults(do=_down)
-    run = verbs.add_parser("run", help="a command on a host, as root")
-    power = [verbs.add_parser("off", help="pull a host's plug"), verbs.add_parser("on", help="start it again")]
+    run = verbs.add_parser("run", help="run a command on a host as root")
+    power = [verbs.add_parser("off", help="power off a host without a shutdown"), verbs.add_parser("on", help="power on a host")]
     for verb in (up, down, run, *power):
         verb.add_argument("lab")
     for verb in (run, *power):
@@ -90,7 +90,7 @@ def main() -> int:
     arguments = parser.parse_args()
     try:
         if os.getuid():
-            raise LabError("hosts are made by root only: run it as root")
+            raise LabError("managing test hosts requires root")
         arguments.do(arguments)
     except LabError as error:
         print(f"error: {error}", file=sys.stderr)

@@ -1,20 +1,19 @@
-"""A bytecode cache that all hosts share. This file is installed on each host as Python's `sitecustomize`.
+"""A bytecode cache shared by all test hosts. This file is installed on each host as `sitecustomize`.
 
-Ansible sends every task as a zip file of sources, which Python compiles twice, and the package's postinst compiles
-all of its libraries. The cache is keyed by the Python version and the source text, so it returns the code that the
-compiler would. Only Ansible modules and `compileall` use it: nodes and commands run as on any host.
-"""
+Ansible sends every task as a zip file of sources, which Python compiles twice, and the package's postinst compiles all
+of its libraries. The cache is keyed by the Python version and the source text, so it returns the same code as the
+compiler. Only Ansible modules and `compileall` use it. Nodes and commands run as they do on any other host."""
 
 # ruff: noqa: PTH105, PTH123 - importing pathlib would slow down every task
 
 import sys
 
 DIRECTORY = "/var/cache/lab-bytecode"
-"""Where a host has the cache mounted."""
+"""The mount point of the cache on each host."""
 
 
 def install(directory: str) -> None:
-    """Route the compilation of zip imports and of source files through the cache in `directory`."""
+    """Routes the compilation of zip imports and source files through the cache in `directory`."""
     import _imp
     import marshal
     import os
@@ -35,7 +34,7 @@ def install(directory: str) -> None:
                 with open(partial, "wb") as writer:
                     writer.write(marshal.dumps(code))
                 os.replace(partial, entry)
-            except OSError:  # only root may write
+            except OSError:  # only root can write to the cache
                 return code
         _imp._fix_co_filename(code, path)  # type: ignore[attr-defined]
         return code
@@ -47,7 +46,7 @@ def install(directory: str) -> None:
     SourceFileLoader.source_to_code = source_to_code  # type: ignore[assignment]
 
 
-# With pipelining a module arrives on standard input, and the interpreter has no arguments.
+# With pipelining, Ansible sends the module on stdin and the interpreter has no arguments.
 if __name__ == "sitecustomize" and (
     len(sys.orig_argv) == 1 or any(word == "compileall" or "/AnsiballZ_" in word for word in sys.orig_argv)
 ):

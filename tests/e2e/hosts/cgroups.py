@@ -1,5 +1,7 @@
-"""A cgroup for each host, in every hierarchy that there is: systemd inside must not share one with another systemd, and
-what is in one can be killed as a whole."""
+"""Creates and removes a cgroup for each test host in every hierarchy.
+
+A host's systemd must not share a cgroup with another systemd. The cgroup also allows killing all of the host's
+processes together."""
 
 from __future__ import annotations
 
@@ -14,11 +16,11 @@ from tests.e2e.hosts.names import LabError
 KILL_TIMEOUT_S: Final = 30.0
 _DEPTH_MAX: Final = 6
 _REALTIME_US: Final = "50000"
-"""How much of each second the realtime threads of a host may run, where the kernel shares that out among cgroups."""
+"""Real-time CPU budget of a host in microseconds per second, on kernels that allocate it per cgroup."""
 
 
 def _mounts() -> list[tuple[str, Path]]:
-    """(controllers, where it is mounted) of each hierarchy; "" is the unified one."""
+    """Returns (controllers, mount point) for each cgroup hierarchy. The unified hierarchy has "" as its controllers."""
     found = []
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, place, kind, options, *_ = line.split()
@@ -30,7 +32,7 @@ def _mounts() -> list[tuple[str, Path]]:
 
 
 def make(name: str) -> list[Path]:
-    """Below the cgroups that this process is in; the directories, one a hierarchy."""
+    """Creates the cgroup `name` under this process's cgroup in each hierarchy, and returns the directories."""
     own = {}
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, controllers, path = line.split(":", 2)
@@ -43,7 +45,7 @@ def make(name: str) -> list[Path]:
             continue
         directory = place / mine[0] / name
         directory.mkdir(exist_ok=True)
-        for setting in ("cpuset.cpus", "cpuset.mems"):  # empty in a new cgroup of version 1: nobody could enter
+        for setting in ("cpuset.cpus", "cpuset.mems"):  # a new v1 cgroup rejects processes until these are set
             if (directory / setting).exists() and not (directory / setting).read_text().strip():
                 (directory / setting).write_text((directory.parent / setting).read_text())
         _allow_realtime(directory / "cpu.rt_runtime_us")
@@ -54,26 +56,27 @@ def make(name: str) -> list[Path]:
 
 
 def _allow_realtime(share: Path) -> None:
-    """A new cgroup of version 1 has no share, so programs on the host could not have the priority that they have on a
-    real one."""
+    """Grants a cgroup real-time CPU time. A new v1 cgroup has none, so its processes could not use the real-time
+    priority that they have on a real host."""
     if share.exists():
-        with suppress(OSError):  # this process's own cgroup has none
+        with suppress(OSError):  # the parent cgroup has no real-time budget
             share.write_text(_REALTIME_US)
 
 
 def remove(prefix: str) -> None:
-    """Kill all that is in cgroups whose names begin so, and remove them. Raises LabError when they do not go."""
+    """Kills all processes in the cgroups whose names start with `prefix`, and removes the cgroups. Raises LabError on
+    timeout."""
     deadline = time.monotonic() + KILL_TIMEOUT_S
     while found := named(prefix):
         for path in found:
             _empty(path)
         if time.monotonic() > deadline:
-            raise LabError(f"cgroups do not go: {', '.join(map(str, found))}")
-        time.sleep(0.05)  # the kernel tells nobody when a killed process has left its cgroup
+            raise LabError(f"timed out removing cgroups: {', '.join(map(str, found))}")
+        time.sleep(0.05)  # poll: there is no notification when a killed process leaves its cgroup
 
 
 def named(prefix: str) -> list[Path]:
-    """The cgroups whose names begin so, in all hierarchies."""
+    """Returns the cgroups in all hierarchies whose names start with `prefix`."""
     return [path for _, place in _mounts() for path in _named(place, prefix)]
 
 
@@ -98,4 +101,4 @@ def _empty(top: Path) -> None:
                     os.kill(int(pid), 9)
             Path(directory).rmdir()
     except OSError:
-        return  # still busy: the next turn
+        return  # still busy; the caller retries

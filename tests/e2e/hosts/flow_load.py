@@ -1,13 +1,19 @@
-"""Writes flows in two linked datacenters during an operation, and checks them afterwards:
-`python -m tests.e2e.hosts.flow_load dc1=IP:PORT,… dc2=IP:PORT,… --directory D --report F`.
+"""Writes flows in two linked datacenters during an operation and verifies them afterward: `python -m
+tests.e2e.hosts.flow_load dc1=IP:PORT,… dc2=IP:PORT,… --directory D --report F`.
 
-Each datacenter has a writer, which updates the same flows again and again and adds new ones. The file D/linked tells
-the program that runs the operation that all is well. That program makes the file D/joined just before the datacenters
-reach each other again. From then on both write until each has what the other wrote; then both tables are compared.
+Each datacenter has a writer that repeatedly updates the same flows and adds new ones. This tool creates D/linked when
+the links are live and the operation can start. The process that runs the operation creates D/joined just before it
+reconnects the datacenters. Both writers continue until the links have caught up, and then the flow tables are compared.
 
-The report, one JSON object: `acknowledged` (flows), `errors` (what a writer saw), `lost` (flows that a datacenter has
-not, or in a version older than the last that was acknowledged), `twice` (in a version that nobody wrote), `gap_ms` (the
-longest time that one writer waited), `cut_s` (how long the links were not live) and `joined_s` (until they were again).
+The report is a JSON object with these keys:
+
+- `acknowledged`: the number of acknowledged flows.
+- `errors`: errors returned to the writers.
+- `lost`: flows that are missing in a datacenter or older than the last acknowledged version.
+- `twice`: flows with a version that was never written.
+- `gap_ms`: the longest time that a writer waited.
+- `cut_s`: how long the links were not live.
+- `joined_s`: the time from D/joined until the links were live again.
 """
 
 from __future__ import annotations
@@ -31,20 +37,20 @@ PAUSE_S: Final = 0.05
 POLL_S: Final = 0.1
 LINKED_S: Final = 120.0
 WORK_S: Final = 1000.0
-"""The longest time that the operation may take."""
+"""The maximum duration of the operation."""
 CAUGHT_UP_MS: Final = 1000
 
 
 @dataclass(slots=True)
 class Writer:
-    """One datacenter: its client, and the acknowledged flows."""
+    """Writes flows to one datacenter and records the acknowledged versions."""
 
     name: str
     number: int
     client: Client
     acknowledged: dict[str, int] = field(default_factory=dict)
     written: int = 0
-    """The last version of all."""
+    """The most recent version written."""
     acks: list[float] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
 
@@ -65,7 +71,7 @@ class Writer:
                 self.acknowledged |= {record.key.hex(): self.written for record in records}
 
     def is_linked(self) -> bool:
-        """It has what the other one writes, to the last second."""
+        """Returns whether all links are live and lag by at most one second."""
         try:
             links = self.client.links()
         except RocinanteError:
@@ -78,24 +84,24 @@ class Writer:
 
 
 def wait_linked(writers: list[Writer], timeout_s: float) -> float:
-    """Waits until all links are live; returns the seconds that it took. Raises TimeoutError."""
+    """Waits until all links are live and returns the elapsed seconds. Raises TimeoutError."""
     began = time.monotonic()
     while not all(writer.is_linked() for writer in writers):
         if time.monotonic() - began > timeout_s:
-            raise TimeoutError(f"the links are not live after {timeout_s:.0f} s")
+            raise TimeoutError(f"the links did not become live within {timeout_s:.0f} s")
         time.sleep(POLL_S)
     return time.monotonic() - began
 
 
 def operate(writers: list[Writer], directory: Path) -> dict[str, float]:
-    """Let the operation happen; how long the links were away."""
+    """Waits for the operation to finish, and returns the duration of the link outage and of the recovery."""
     wait_linked(writers, LINKED_S)
     (directory / "linked").touch()
     cut_at = back_at = 0.0
     deadline = time.monotonic() + WORK_S
     while not (directory / "joined").exists():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"the operation is not done after {WORK_S:.0f} s")
+            raise TimeoutError(f"the operation did not finish within {WORK_S:.0f} s")
         if not cut_at and not all(writer.is_linked() for writer in writers):
             cut_at = time.monotonic()
         time.sleep(POLL_S)
@@ -105,7 +111,8 @@ def operate(writers: list[Writer], directory: Path) -> dict[str, float]:
 
 
 def compare(writers: list[Writer]) -> tuple[list[str], list[str]]:
-    """(flows that are missing or old somewhere, flows that no writer wrote), once the writers have ended."""
+    """Returns the flows that are missing or stale in any datacenter, and those with a version that was never written.
+    The writers must have stopped."""
     lost, twice = [], []
     for home in writers:
         for place in writers:
@@ -114,7 +121,7 @@ def compare(writers: list[Writer]) -> tuple[list[str], list[str]]:
             there = place.versions(home.name)
             for key, version in home.acknowledged.items():
                 if there.get(key, 0) < version:
-                    lost.append(f"{place.name} has version {there.get(key, 0)} of {home.name}'s {key}, not {version}")
+                    lost.append(f"{place.name} has version {there.get(key, 0)} of {home.name}'s {key}, expected {version}")
             twice += [f"{place.name}: {key} is {found}" for key, found in there.items() if found > home.written]
     return lost, twice
 
@@ -148,9 +155,9 @@ def run(writers: list[Writer], directory: Path) -> dict[str, Any]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("datacenters", nargs=2, metavar="NAME=IP:PORT,...", help="a datacenter and its nodes")
-    parser.add_argument("--directory", type=Path, required=True, help="where the files are that the module names")
-    parser.add_argument("--report", type=Path, required=True, help="where to write the report")
+    parser.add_argument("datacenters", nargs=2, metavar="NAME=IP:PORT,...", help="name and node endpoints of a datacenter")
+    parser.add_argument("--directory", type=Path, required=True, help="directory for the marker files `linked` and `joined`")
+    parser.add_argument("--report", type=Path, required=True, help="output file for the JSON report")
     arguments = parser.parse_args()
     writers = []
     for number, text in enumerate(arguments.datacenters, 1):
@@ -161,7 +168,7 @@ def main() -> int:
         writer.client.close()
     scratch = arguments.report.with_suffix(".part")
     scratch.write_text(json.dumps(report, indent=2))
-    scratch.rename(arguments.report)  # a report that is there is whole
+    scratch.rename(arguments.report)  # the report appears atomically
     return 1 if report["errors"] or report["lost"] or report["twice"] else 0
 
 

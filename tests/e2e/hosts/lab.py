@@ -1,14 +1,15 @@
-"""Datacenters of hosts, for tests: `with Lab("name", LAYOUT) as lab: lab.machine("dc1a").run("hostname")`.
+"""A lab is a set of test hosts grouped into datacenters: `with Lab("name", LAYOUT) as lab:
+lab.machine("dc1a").run("hostname")`.
 
-    10.81.1.0/24  a bridge for the first datacenter's hosts (10.81.1.11, 10.81.1.12, ...)
-    10.81.2.0/24  ... the second one's; joined by a router, which has 10.81.x.1
-    fd81:0:0:1::/64, fd81:0:0:2::/64  the same hosts by IPv6, within a datacenter (fd81:0:0:1::11, ...)
-    10.81.0.2     the operator: `lab.ssh` and whatever `lab.prefix` runs are there
+    10.81.1.0/24  the bridge of the first datacenter (hosts 10.81.1.11, 10.81.1.12, ...)
+    10.81.2.0/24  the bridge of the second datacenter; a router at 10.81.x.1 connects them
+    fd81:0:0:1::/64, fd81:0:0:2::/64  the same hosts over IPv6, within a datacenter (fd81:0:0:1::11, ...)
+    10.81.0.2     the operator's address, used by `lab.ssh` and by commands run with `lab.prefix`
 
-Contract: the host's own network is not touched, so any number of labs can have the same addresses. `up` gives all or
-raises and leaves nothing; `remove` needs the name alone, works after a crash of whoever made the lab, and raises
-LabError when something stays. Needs root and systemd-nspawn (Debian: systemd-container), iproute2, openssh-client.
-"""
+The network of the local host is not modified, so any number of labs can use the same addresses. `up` either creates the
+complete lab or raises and leaves nothing behind. `remove` needs only the name, works after the lab's creator has
+crashed, and raises LabError if any resource remains. Requires root, systemd-nspawn (Debian: systemd-container),
+iproute2 and openssh-client."""
 
 from __future__ import annotations
 
@@ -38,12 +39,12 @@ TWO_DATACENTERS: Final = {"dc1": ["dc1a", "dc1b", "dc1c"], "dc2": ["dc2a", "dc2b
 
 @dataclass(frozen=True, slots=True)
 class Lab:
-    """See the module. `layout`: the names of the hosts of each datacenter."""
+    """A set of test hosts and their network. `layout` maps each datacenter to its host names."""
 
     name: str
     layout: dict[str, list[str]]
     data_disks: bool = False
-    """Each host has a mount at /var/lib/rocinante/NAME."""
+    """Whether each host has a data disk mounted at /var/lib/rocinante/NAME."""
 
     @property
     def directory(self) -> Path:
@@ -65,16 +66,16 @@ class Lab:
 
     @property
     def prefix(self) -> list[str]:
-        """The words before a command that run it in the operator's network."""
+        """The command prefix that runs a command in the operator's network namespace."""
         return ["nsenter", f"--net={NETNS / scope(self.name, OPERATOR)}", "--"]
 
     @property
     def ssh(self) -> Path:
-        """A program that is `ssh` to the hosts of this lab: in its network, with its key and the known host keys."""
+        """The path of an `ssh` wrapper that uses this lab's network, client key and known host keys."""
         return self.directory / "ssh"
 
     def up(self) -> None:
-        """Make and boot it all; returns when every host has booted."""
+        """Creates the network and the hosts, and waits until every host has booted."""
         _check_names(self)
         base = tree()
         _prepare_bytecode_cache()
@@ -95,9 +96,9 @@ class Lab:
             raise
 
     def disconnect(self) -> None:
-        """End the ssh connections that Ansible keeps open, which would hang after a host has lost power."""
+        """Closes Ansible's persistent ssh connections, which would hang after a host is powered off."""
         for control in self.directory.glob("control/*"):
-            with suppress(LabError):  # it has ended by itself
+            with suppress(LabError):  # the connection has already closed
                 run(self.ssh, "-S", control, "-O", "exit", "host")
 
     def _network(self) -> None:
@@ -109,7 +110,7 @@ class Lab:
             self._segment(datacenter, number, {host: machines[host].address for host in hosts})
 
     def _segment(self, name: str, number: int, hosts: dict[str, str]) -> None:
-        """A bridge in the router's namespace, and these hosts on it."""
+        """Creates a bridge in the router's namespace and attaches `hosts` to it."""
         bridge, gateway = f"br-{name}"[:15], f"{NETWORK}.{number}.1"
         self._ip(ROUTER, "link", "add", bridge, "type", "bridge", "stp_state", "0", "mcast_snooping", "0")
         self._ip(ROUTER, "address", "add", f"{gateway}/24", "dev", bridge)
@@ -135,7 +136,8 @@ class Lab:
         run("ip", "-netns", scope(self.name, part), *arguments)
 
     def _keys(self) -> dict[str, str]:
-        """Keys of the operator and of the hosts (one for all of them), and the program that uses them."""
+        """Generates the operator's key, one shared host key and the ssh wrappers. Returns the files to install on each
+        host."""
         for name in ("key", "lab_host_key"):
             run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", name, "-f", self.directory / name)
         known = (self.directory / "lab_host_key.pub").read_text().split()[:2]
@@ -168,15 +170,15 @@ class Lab:
 
 
 def find(name: str) -> Lab:
-    """The lab of that name that is up. Raises LabError."""
+    """Returns the running lab called `name`. Raises LabError if it does not exist."""
     try:
         return Lab(name, json.loads((state_of(checked_name(name)) / "layout.json").read_text()))
     except OSError:
-        raise LabError(f"there is no lab {name!r}") from None
+        raise LabError(f"lab {name!r} not found") from None
 
 
 def remove(name: str) -> None:
-    """Removes all that a lab of this name has left on this host, if anything. Raises LabError when something stays."""
+    """Removes all resources of the lab called `name`, if any. Raises LabError if some remain."""
     prefix = scope(checked_name(name))
     cgroups.remove(prefix)
     _end_processes(prefix)
@@ -185,11 +187,11 @@ def remove(name: str) -> None:
     if state_of(name).exists():
         shutil.rmtree(state_of(name))
     if left := leftovers(name):
-        raise LabError(f"of lab {name} this is left: {', '.join(left)}")
+        raise LabError(f"failed to remove resources of lab {name}: {', '.join(left)}")
 
 
 def leftovers(name: str) -> list[str]:
-    """The things of a lab that are on this host, in words: namespaces, mounts, cgroups, files."""
+    """Returns a description of each existing resource of a lab: namespaces, processes, mounts, cgroups and files."""
     prefix = scope(checked_name(name))
     found = [f"namespace {path.name}" for path in _namespaces(prefix)]
     found += [f"process {pid}" for path in _namespaces(prefix) for pid in _pids(path.name)]
@@ -199,20 +201,20 @@ def leftovers(name: str) -> list[str]:
 
 
 def labs() -> list[str]:
-    """The names of all labs that are up, or have left something."""
+    """Returns the names of all labs that are running or have leftover resources."""
     names = {path.name for path in STATE.iterdir()} if STATE.is_dir() else set()
     return sorted(names | {path.name.split("-")[1] for path in _namespaces(scope("")[:-1])})
 
 
 def _tuning(base: Path) -> dict[str, str]:
-    """Return the files that save a host repeated compilation, and dpkg's sync of every file that it unpacks."""
+    """Returns the host files that enable the bytecode cache and stop dpkg from syncing every file that it unpacks."""
     hook = Path(bytecode.__file__).read_text()
     files = {f"etc/{python.name}/sitecustomize.py": hook for python in base.glob("etc/python3.*")}
     return files | {"etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\n"}
 
 
 def _prepare_bytecode_cache() -> None:
-    """Create the cache, and expire its old entries: each changed source file adds one."""
+    """Creates the bytecode cache and expires old entries, since each changed source file adds one."""
     BYTECODE.mkdir(parents=True, exist_ok=True)
     for entry in BYTECODE.iterdir():
         with suppress(FileNotFoundError):  # another lab renamed or expired it
@@ -233,19 +235,20 @@ def _pids(namespace: str) -> list[int]:
 
 
 def _end_processes(prefix: str) -> None:
-    """Kills processes that still run in the lab's namespaces: connections that ssh keeps, clients of a test."""
+    """Kills the processes still running in the lab's namespaces, such as persistent ssh connections and test
+    clients."""
     deadline = time.monotonic() + END_TIMEOUT_S
     while pids := [pid for path in _namespaces(prefix) for pid in _pids(path.name)]:
         if time.monotonic() > deadline:
-            raise LabError(f"processes do not end: {pids}")
+            raise LabError(f"timed out killing processes: {pids}")
         for pid in pids:
             if pid == os.getpid():
-                raise LabError("this process is itself in the lab's network")
+                raise LabError("cannot remove a lab from inside its own network namespace")
             try:
                 os.kill(pid, signal.SIGKILL)
             except ProcessLookupError:
                 continue
-        time.sleep(0.05)  # no event tells when they have ended
+        time.sleep(0.05)  # poll: there is no notification when they exit
 
 
 def _check_names(lab: Lab) -> None:
@@ -254,9 +257,9 @@ def _check_names(lab: Lab) -> None:
     for name in names:
         checked_name(name)
     if len(set(names)) != len(names) or {ROUTER, OPERATOR} & set(names):
-        raise LabError(f"names must be different, and none of {ROUTER}, {OPERATOR}: {', '.join(names)}")
+        raise LabError(f"names must be unique and must not be {ROUTER} or {OPERATOR}: {', '.join(names)}")
     if leftovers(lab.name):
-        raise LabError(f"there is a lab {lab.name!r} already, or something of it: remove it first")
+        raise LabError(f"lab {lab.name!r} already exists or has leftover resources: remove it first")
 
 
 def _inside(lab: str, part: str) -> list[str]:

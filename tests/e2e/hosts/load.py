@@ -1,18 +1,24 @@
-"""Writers during an operation, and their report: `python -m tests.e2e.hosts.load ENDPOINTS --rest ENDPOINTS --report F`.
+"""Writes keys during an operation and reports the impact: `python -m tests.e2e.hosts.load ENDPOINTS --rest ENDPOINTS
+--report F`.
 
-Eight writers of the Python client with its default retries and time-outs, each writing keys of its own, one after the
-other with a short pause, until SIGTERM, a file, or a time. (Without a pause they take all of a small machine, whose
-nodes then wait for the processor and not for each other.) Beside them a watcher for each node notes when it is away
-and whether it led. Then every acknowledged key is read back. The report, one JSON object: `acknowledged`, `errors`
-(what the application saw), `lost` (acknowledged, but not there with its value), `twice` (there, but written more than
-once), `gap_ms`, the longest time without an acknowledgement, and `nodes`: for each node that was started again, in
-order, how long it was away, whether it led when its turn began, and the longest gap of its turn. A turn begins when the
-one before ended: when that node was back.
+Eight writers use the Python client with its default retries and timeouts. Each writes its own keys sequentially until
+SIGTERM, the stop file or the time limit. They pause briefly between writes. Otherwise they would saturate a small host,
+and the nodes would wait for the CPU instead of each other. One monitor per node records when the node is down and when
+it is the leader. At the end, every acknowledged key is read back.
 
-Where `ROCINANTE_CACERT` names an authority, all of them speak TLS.
+The report is a JSON object with these keys:
 
-Exit status 1 when something was lost, written twice or seen as an error, or a gap was longer than it may be.
-"""
+- `acknowledged`: the number of acknowledged writes.
+- `errors`: errors returned to the application.
+- `lost`: acknowledged keys that are missing or have another value.
+- `twice`: keys that were written more than once.
+- `gap_ms`: the longest time without an acknowledgment.
+- `nodes`: for each restarted node, in order, its downtime, whether it was the leader in its restart window, and the
+  longest gap in that window. A window starts when the previously restarted node is back.
+
+If `ROCINANTE_CACERT` is set to a CA certificate, all connections use TLS.
+
+The exit status is 1 if a write was lost, duplicated or failed, or if a gap exceeded its limit."""
 
 from __future__ import annotations
 
@@ -41,12 +47,12 @@ PAUSE_S: Final = 0.01
 POLL_S: Final = 0.1
 POLL_TIMEOUT_S: Final = 2.0
 SHOWN_MAX: Final = 20
-_COUNTS: Final = {"acknowledged": "writes acknowledged", "lost": "lost", "twice": "done twice", "errors": "failed"}
+_COUNTS: Final = {"acknowledged": "writes acknowledged", "lost": "lost", "twice": "duplicated", "errors": "failed"}
 
 
 @dataclass(slots=True)
 class Writer:
-    """One writer: its acknowledged keys, the times of the answers, and its errors."""
+    """Writes keys in a loop and records the acknowledged keys, the acknowledgment times and the errors."""
 
     number: int
     prefix: str
@@ -72,14 +78,14 @@ class Writer:
 
 @dataclass(slots=True)
 class Watched:
-    """One node, as its REST interface shows it."""
+    """Polls a node's REST API and records when the node is down and when it is the leader."""
 
     rest: str
     name: str = ""
     away: list[tuple[float, float]] = field(default_factory=list)
     led: list[float] = field(default_factory=list)
     gone: float | None = None
-    """The time of the first request without an answer since the node was last ready."""
+    """The time of the first failed request since the node was last ready."""
 
     def watch(self, stop: threading.Event) -> None:
         authority = os.environ.get(AUTHORITY)
@@ -90,19 +96,19 @@ class Watched:
                 self._watch(http, stop)
 
     def _watch(self, http: httpx.Client, stop: threading.Event) -> None:
-        """Polls until a request fails: then the certificate's authority may have changed."""
+        """Polls until a request fails. The caller then reconnects, because the CA may have changed."""
         status: dict[str, Any] | None = {}
         while status is not None and not stop.wait(POLL_S):
             asked = time.monotonic()
             try:
                 answer = http.get("/v1/status")
-                status = answer.json() if answer.is_success else None  # 503: it starts
+                status = answer.json() if answer.is_success else None  # 503 while the node is starting
             except (httpx.HTTPError, ValueError):
                 status = None
             self.note(asked, time.monotonic(), status)
 
     def note(self, asked: float, now: float, status: dict[str, Any] | None) -> None:
-        """One answer, or none."""
+        """Records the result of one poll. `status` is None if the request failed."""
         if status is None:
             self.gone = asked if self.gone is None else self.gone
             return
@@ -110,14 +116,14 @@ class Watched:
         if status["role"] == "leader":
             self.led.append(asked)
         if status["ready"] and self.gone is not None:
-            if status["uptime_ms"] < 1000 * (now - self.gone):  # otherwise it ran all the time, and only answered late
+            if status["uptime_ms"] < 1000 * (now - self.gone):  # otherwise it did not restart and was only slow
                 self.away.append((self.gone, now))
             self.gone = None
 
 
 @dataclass(slots=True)
 class Turn:
-    """The effect on the writers of one node's time away."""
+    """The impact of one node's restart on the writers."""
 
     node: str
     led: bool
@@ -126,18 +132,18 @@ class Turn:
 
 
 def longest_gap(acks: list[float], since: float, until: float) -> float:
-    """The longest time without an acknowledgement between two moments, in seconds."""
+    """Returns the longest time without an acknowledgment between `since` and `until`, in seconds."""
     moments = [since, *(ack for ack in acks if since < ack < until), until]
     return max(after - before for before, after in pairwise(moments))
 
 
 def turns(nodes: list[Watched], acks: list[float], began: float, ended: float) -> list[Turn]:
-    """See the module."""
+    """Returns the downtime and the longest write gap of each node restart, in chronological order."""
     found = []
     since = began
     times = sorted((back, left, number) for number, node in enumerate(nodes) for left, back in node.away)
     for position, (back, left, number) in enumerate(times):
-        # A gap that a node's return causes belongs to its turn; the last turn lasts until the end.
+        # A gap caused by a node's return counts toward its restart. The last window extends to the end of the run.
         until = ended if position + 1 == len(times) else back
         led = any(since <= moment <= back for moment in nodes[number].led)
         gap = longest_gap(acks, since, until)
@@ -147,7 +153,7 @@ def turns(nodes: list[Watched], acks: list[float], began: float, ended: float) -
 
 
 def held(endpoints: list[str], prefix: str) -> dict[str, tuple[str, int]]:
-    """All keys of the writers that the cluster has: value and version."""
+    """Returns the value and version of every key that the writers stored in the cluster."""
     found: dict[str, tuple[str, int]] = {}
     with Client(endpoints, timeout_s=60.0) as client:
         for writer in range(WRITERS):
@@ -157,7 +163,7 @@ def held(endpoints: list[str], prefix: str) -> dict[str, tuple[str, int]]:
 
 
 def run(endpoints: list[str], rests: list[str], stop: threading.Event, seconds: float) -> dict[str, Any]:
-    """Write until told to stop; the report."""
+    """Runs the writers until `stop` is set or `seconds` have elapsed, and returns the report."""
     prefix = f"load/{time.time_ns()}/"
     writers = [Writer(number, prefix) for number in range(WRITERS)]
     nodes = [Watched(rest) for rest in rests]
@@ -190,18 +196,18 @@ def run(endpoints: list[str], rests: list[str], stop: threading.Event, seconds: 
 
 
 def in_words(report: dict[str, Any]) -> str:
-    """A report in one line."""
+    """Formats a report as one line."""
     turns = ", ".join(
-        f"{turn['gap_ms']} ms ({turn['node']}{' led' if turn['led'] else ''}, away {turn['away_ms'] / 1000:.0f} s)"
+        f"{turn['gap_ms']} ms ({turn['node']}{', leader' if turn['led'] else ''}, down {turn['away_ms'] / 1000:.0f} s)"
         for turn in report["nodes"]
     )
     counts = ", ".join(f"{report[name]} {what}" for name, what in _COUNTS.items())
-    link = f"; links away for {report['cut_s']} s, live {report['joined_s']} s after" if "cut_s" in report else ""
+    link = f"; links down for {report['cut_s']} s, recovery {report['joined_s']} s" if "cut_s" in report else ""
     return f"{counts}; longest gap {turns or str(report['gap_ms']) + ' ms'}{link}"
 
 
 def wait_for(path: Path, stop: threading.Event) -> None:
-    """Say stop when the file is there."""
+    """Sets `stop` when the file at `path` exists."""
     while not stop.wait(POLL_S):
         if path.exists():
             stop.set()
@@ -209,13 +215,13 @@ def wait_for(path: Path, stop: threading.Event) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("endpoints", help="of gRPC: IP:PORT,IP:PORT,...")
-    parser.add_argument("--rest", required=True, help="of REST: IP:PORT,IP:PORT,...")
-    parser.add_argument("--report", type=Path, required=True, help="where to write the report")
-    parser.add_argument("--seconds", type=float, default=1800.0, help="the longest time that it writes")
-    parser.add_argument("--follower-gap-ms", type=int, default=1000, help="the longest gap for a node that follows")
-    parser.add_argument("--leader-gap-ms", type=int, default=2000, help="the longest gap for a node that leads")
-    parser.add_argument("--stop-file", type=Path, help="stop when this file is there, too")
+    parser.add_argument("endpoints", help="gRPC endpoints: IP:PORT,IP:PORT,...")
+    parser.add_argument("--rest", required=True, help="REST endpoints: IP:PORT,IP:PORT,...")
+    parser.add_argument("--report", type=Path, required=True, help="output file for the JSON report")
+    parser.add_argument("--seconds", type=float, default=1800.0, help="maximum duration of the run")
+    parser.add_argument("--follower-gap-ms", type=int, default=1000, help="maximum write gap for a follower restart")
+    parser.add_argument("--leader-gap-ms", type=int, default=2000, help="maximum write gap for a leader restart")
+    parser.add_argument("--stop-file", type=Path, help="also stop when this file exists")
     arguments = parser.parse_args()
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -228,7 +234,7 @@ def main() -> int:
     report["too_late"] = late
     scratch = arguments.report.with_suffix(".part")
     scratch.write_text(json.dumps(report, indent=2))
-    scratch.rename(arguments.report)  # a report that is there is whole
+    scratch.rename(arguments.report)  # the report appears atomically
     bad = report["errors"] or report["lost"] or report["twice"] or late or not report["acknowledged"]
     return 1 if bad else 0
 

@@ -1,10 +1,9 @@
-"""One host: a tree of its own over the cached one, systemd as process 1, a network namespace that is there before and
-stays until after.
+"""A test host: an overlay on the cached base file system, with systemd as PID 1, in a network namespace that outlives
+it.
 
-The tree is an overlay that only the host's own mount namespace knows, so it is gone with its last process. What the
-host wrote is in the lab's state directory. A host that reboots itself keeps its process on our side, its address and
-its files; one that powers off can be started again.
-"""
+The overlay is mounted only in the host's mount namespace, so it disappears when the last process exits. Files that the
+host writes are stored in the lab's state directory. A host that reboots keeps its launcher process, its address and its
+files. A host that powers off can be started again."""
 
 from __future__ import annotations
 
@@ -28,9 +27,9 @@ _LAUNCH: Final = """\
 set -e
 for directory in {cgroups}; do echo $$ >$directory/cgroup.procs; done
 mount -t overlay overlay -o lowerdir={lower},upperdir={upper},workdir={work} {root}
-# Its network is its own, as a real host's is: its root may change that, and the kernel's settings for it.
+# As on a real host, root may reconfigure the network and its sysctls.
 export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network
-# 133: it wants to boot again, which with --keep-unit is for whoever runs it.
+# Exit status 133 requests a reboot, which --keep-unit leaves to the caller.
 while :; do
     systemd-nspawn --quiet --directory={root} --hostname={name} --network-namespace-path={netns} \
         --capability=CAP_NET_ADMIN --register=no --keep-unit --resolv-conf=off --timezone=off --link-journal=no \
@@ -43,7 +42,7 @@ done
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """See the module. The lab makes and removes its network namespace."""
+    """A test host that runs in a systemd-nspawn container. The lab creates and removes its network namespace."""
 
     lab: str
     name: str
@@ -59,17 +58,18 @@ class Machine:
 
     @property
     def disk(self) -> Path:
-        """The content of its data disk, if it has one."""
+        """The directory that backs the host's data disk, if it has one."""
         return self.directory / "disk"
 
     def add_data_disk(self) -> None:
-        """Mount what looks like a new ext4 file system at its node's data directory, from the next boot on."""
+        """Adds a data disk that looks like a new ext4 file system. It is mounted at the node's data directory from the
+        next boot."""
         for path, mode in ((self.disk, 0o755), (self.disk / "lost+found", 0o700)):
             path.mkdir()
             path.chmod(mode)
 
     def prepare(self, tree: Path, files: dict[str, str]) -> None:
-        """Makes its disk, with these files (path and content; keys get the mode 0600)."""
+        """Creates the host's overlay directories and writes `files` (path to content). Key files get mode 0600."""
         checked_name(self.name)
         for part in ("upper", "work", "root"):
             (self.directory / part).mkdir(parents=True)
@@ -77,7 +77,7 @@ class Machine:
         files = {**files, "etc/hostname": f"{self.name}\n", "etc/machine-id": f"{uuid.uuid4().hex}\n"}
         for path, content in files.items():
             target = self.directory / "upper" / path
-            # An overlay takes a directory's owner and mode from the upper one.
+            # overlayfs takes a directory's owner and mode from the upper layer.
             for parent in reversed(target.relative_to(self.directory / "upper").parents[:-1]):
                 made = self.directory / "upper" / parent
                 made.mkdir(exist_ok=True)
@@ -86,7 +86,7 @@ class Machine:
             target.chmod(0o600 if path.endswith("key") else 0o644)
 
     def start(self) -> None:
-        """Switch it on; `wait` waits for it."""
+        """Powers on the host without waiting for it to boot."""
         cgroup = scope(self.lab, self.name)
         cgroups.remove(cgroup + ".")
         script = _LAUNCH.format(
@@ -107,12 +107,12 @@ class Machine:
         (self.directory / "pid").write_text(str(process.pid))
 
     def _mounts(self) -> dict[Path, str]:
-        """Return the directories that the host mounts at each boot, with their mount points."""
+        """Returns the directories that are bind-mounted at each boot, mapped to their mount points."""
         disk = {self.disk: f"/var/lib/rocinante/{self.name}"} if self.disk.is_dir() else {}
         return {BYTECODE: bytecode.DIRECTORY} | disk
 
     def leader(self) -> int | None:
-        """The pid of its process 1 in our namespace."""
+        """Returns the PID of the host's init process in the caller's PID namespace, or None if it is not running."""
         try:
             pid = int((self.directory / "pid").read_text())
             children = [grandchild for child in _children(pid) for grandchild in _children(child)]
@@ -120,7 +120,7 @@ class Machine:
             return None
         for child in children:
             try:
-                # The last number is the pid in the innermost namespace.
+                # The last number is the PID in the innermost namespace.
                 status = Path(f"/proc/{child}/status").read_text()
                 line = next(line for line in status.splitlines() if line.startswith("NSpid:"))
                 if (
@@ -134,9 +134,9 @@ class Machine:
         return None
 
     def wait(self, timeout_s: float = BOOT_TIMEOUT_S) -> None:
-        """Waits until it has booted. If it does not, raises LabError with the end of its console."""
+        """Waits until the host has booted. On timeout, raises LabError with the last lines of the console."""
         deadline = time.monotonic() + timeout_s
-        state = "no process 1"
+        state = "no init process"
         while time.monotonic() < deadline:
             if self.leader() is not None:
                 try:
@@ -146,28 +146,28 @@ class Machine:
                     state = str(error)
             time.sleep(0.2)
         tail = "\n".join((self.directory / "console").read_text(errors="replace").splitlines()[-20:])
-        raise LabError(f"{self.name} does not boot ({state}):\n{tail}")
+        raise LabError(f"{self.name} failed to boot ({state}):\n{tail}")
 
     def system_state(self) -> str:
-        """systemd's own word: running, degraded, starting, ..."""
+        """Returns the output of `systemctl is-system-running`, such as running, degraded or starting."""
         return self.run("/bin/sh", "-c", "systemctl is-system-running || true").strip()
 
     def run(self, *command: str, stdin: str | None = None, timeout_s: float = 60.0) -> str:
-        """Runs a command on the host, as root; returns its output. Raises LabError with its messages."""
+        """Runs a command on the host as root and returns its stdout. Raises LabError with the output if it fails."""
         leader = self.leader()
         if leader is None:
-            raise LabError(f"{self.name} is off")
+            raise LabError(f"{self.name} is powered off")
         return run("nsenter", "--all", f"--target={leader}", "--", *command, stdin=stdin, timeout_s=timeout_s)
 
     def stop(self) -> None:
-        """Pull its plug: nothing in it hears of that. Its disk stays."""
+        """Kills all processes of the host to simulate a power loss. Its files are kept."""
         cgroups.remove(scope(self.lab, self.name) + ".")
 
     def has_checkpoint(self, checkpoint: str) -> bool:
         return (self.directory / "checkpoints" / checkpoint / "tree").exists()
 
     def restore(self, checkpoint: str) -> None:
-        """Switch it off, and return its files to a checkpoint."""
+        """Powers off the host and resets its files to a checkpoint."""
         self.stop()
         place = self.directory / "checkpoints" / checkpoint
         for part in ("upper", "work"):
@@ -181,17 +181,17 @@ class Machine:
 
 
 def save(machines: Collection[Machine], checkpoint: str) -> None:
-    """Copy the files of running hosts to a checkpoint. Only their data disks may be in active use.
+    """Copies the files of running hosts to a checkpoint. Only their data disks may be in active use.
 
-    All data disks are copied during one pause, as after a common power cut. Copies from different moments could lack
-    writes that a majority has acknowledged. The pause must stay shorter than the nodes' watchdog timeout.
-    """
+    All data disks are copied during a single pause, which is equivalent to a simultaneous power loss. Copies taken at
+    different times could lack writes that a majority has acknowledged. The pause must be shorter than the nodes'
+    watchdog timeout."""
     places = {machine: machine.directory / "checkpoints" / checkpoint for machine in machines}
     for machine, place in places.items():
         shutil.rmtree(place, ignore_errors=True)
         place.mkdir(parents=True)
         run("cp", "--archive", machine.directory / "upper", place)
-        # The copy becomes a read-only layer of the overlay, so that a restore does not copy it back.
+        # The copy becomes a read-only overlay layer, so a restore does not need to copy it back.
         (place / "tree").write_text(f"{place / 'upper'}:{(machine.directory / 'tree').read_text()}")
     pids = [int(pid) for machine in machines for pid in run("ip", "netns", "pids", machine.netns.name).split()]
     _signal(pids, signal.SIGSTOP)

@@ -1,4 +1,4 @@
-"""The names of a lab's parts on its host, and the function that runs a command of the host."""
+"""Names and paths of a lab's resources on the local host, and a helper that runs commands."""
 
 from __future__ import annotations
 
@@ -9,36 +9,36 @@ from pathlib import Path
 from typing import Final
 
 PREFIX: Final = "rocl-"
-"""All that a lab makes on the host (namespaces, cgroups) is called `rocl-<lab>-...`: so it can be found by its name,
-even when the process that made it has crashed."""
+"""The prefix of a lab's namespaces and cgroups (`rocl-<lab>-...`). It allows finding them by name even after the
+process that created them has crashed."""
 STATE: Final = Path("/var/lib/rocinante-lab")
-"""`<lab>/` has the files that the hosts of a lab wrote, and its keys."""
+"""The state directory. `<lab>/` holds a lab's keys and the files written by its hosts."""
 CACHE: Final = Path("/var/cache/rocinante-lab")
-"""The trees that hosts start from."""
+"""The cache of the hosts' base file systems."""
 BYTECODE: Final = Path("/var/cache/rocinante-lab-bytecode")
-"""The bytecode cache that all hosts share (bytecode.py)."""
+"""The bytecode cache shared by all hosts (bytecode.py)."""
 NETNS: Final = Path("/run/netns")
 OPERATOR: Final = "operator"
-"""The host in the lab's network from which the tests act."""
+"""The name of the lab's network namespace from which tests connect to the hosts."""
 USER: Final = "admin"
-"""The user that the tests log in as on a host; it may do everything by sudo."""
+"""The user that tests log in as. It has unrestricted sudo access."""
 COMMAND_TIMEOUT_S: Final = 60.0
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,15}")
 
 
 class LabError(Exception):
-    """Something that a lab needs is missing, or a command failed. The message names it, with its output."""
+    """A prerequisite of a lab is missing or a command failed. The message identifies it and includes its output."""
 
 
 def checked_name(name: str) -> str:
-    """The name, when it can be that of a lab or a host. Raises LabError."""
+    """Returns `name` if it is a valid lab or host name, and raises LabError otherwise."""
     if not _NAME.fullmatch(name):
-        raise LabError(f"{name!r} cannot be a name: a letter, then letters, digits and _, at most 16, all small")
+        raise LabError(f"invalid name {name!r}: expected a lowercase letter, then lowercase letters, digits or _, at most 16 in total")
     return name
 
 
 def scope(lab: str, part: str = "") -> str:
-    """The name of a namespace or cgroup."""
+    """Returns the name of a lab's namespace or cgroup."""
     return f"{PREFIX}{lab}-{part}"
 
 
@@ -47,7 +47,7 @@ def state_of(lab: str) -> Path:
 
 
 def run(*command: str | Path, stdin: str | None = None, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
-    """Runs a command; returns its output. Raises LabError with its messages."""
+    """Runs a command and returns its stdout. Raises LabError with the output if it fails."""
     words = [str(word) for word in command]
     try:
         done = subprocess.run(
@@ -62,5 +62,5 @@ def run(*command: str | Path, stdin: str | None = None, timeout_s: float = COMMA
 
 
 def _environment() -> dict[str, str]:
-    """The environment of a command: root's programs are in its path, even if they are not in the caller's."""
+    """Returns the environment for commands, with the sbin directories added to the caller's PATH."""
     return {**os.environ, "PATH": os.environ.get("PATH", "") + ":/usr/sbin:/sbin", "LC_ALL": "C.UTF-8"}

@@ -1,9 +1,8 @@
-"""The packages that scenarios install: the one that was built, a next version of it, and one whose node cannot start.
+"""Builds the packages that scenarios install: the current one, a next version, and a bad one whose node fails to start.
 
-The last two are the first one, taken apart and put together again with another version number; the bad one with one
-line more, where the node starts. All else works in it, as with a real mistake. The package of the previous
-release is built from the git history, by that release's own build script.
-"""
+The next and bad packages are the current one repacked with another version number. The bad one also has an extra line
+that aborts node startup. Everything else in it works, as with a real bug. The package of the previous release is built
+from the git history with that release's build script."""
 
 from __future__ import annotations
 
@@ -18,7 +17,8 @@ from tests.e2e.hosts.names import STATE, LabError, run
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 PLACE: Final = STATE.parent / "rocinante-lab-packages"
-"""The directory in which scenarios find the packages: ansible/extensions/molecule/inventory/group_vars/all.yml."""
+"""The directory where scenarios look for the packages (see
+ansible/extensions/molecule/inventory/group_vars/all.yml)."""
 NEXT: Final = "99.0.0"
 BAD: Final = "99.0.1"
 BUILD_TIMEOUT_S: Final = 600.0
@@ -27,26 +27,28 @@ _VERSION_LINE: Final = "__version__: Final = "
 
 
 def make_newest(dist: Path) -> Path:
-    """`make` with the newest package of a directory; the one that was made last where it has none. Raises LabError when
-    there is neither."""
+    """Builds the scenario packages from the newest package in `dist`, and returns their directory.
+
+    If `dist` has no package, the last ones built are reused. Raises LabError if there are none."""
     built = max(dist.glob("rocinante_*.deb"), key=lambda path: path.stat().st_mtime, default=None)
     if built is not None:
         make(built)
     elif not (PLACE / "rocinante_now.deb").exists():
-        raise LabError(f"there is no package in {dist}: run `make package` first")
+        raise LabError(f"no package found in {dist}: run `make package` first")
     return PLACE
 
 
 def make(built: Path) -> None:
-    """Makes rocinante_now.deb, rocinante_next.deb and rocinante_bad.deb, unless they are newer than `built`."""
+    """Builds rocinante_now.deb, rocinante_next.deb and rocinante_bad.deb, unless they are newer than
+    `source_package`."""
     PLACE.mkdir(parents=True, exist_ok=True)
     with (PLACE / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # scenarios that run at once
+        fcntl.flock(lock, fcntl.LOCK_EX)  # scenarios may run concurrently
         _make(built)
 
 
 def make_previous() -> None:
-    """Make rocinante_previous.deb the package of the newest release, which is built once. Raises LabError."""
+    """Links rocinante_previous.deb to the package of the latest release, building it if necessary. Raises LabError."""
     from tests.compatibility.released import COMMITS  # imports pytest, which the other commands do not need
 
     version, commit = list(COMMITS.items())[-1]
@@ -63,7 +65,7 @@ def make_previous() -> None:
 
 
 def _build_release(version: str, commit: str, path: Path) -> None:
-    for stale in PLACE.glob("building-*"):  # of a build that was killed
+    for stale in PLACE.glob("building-*"):  # left by an interrupted build
         shutil.rmtree(stale)
     with tempfile.TemporaryDirectory(prefix="building-", dir=PLACE) as scratch:
         source = Path(scratch, "source")
@@ -71,7 +73,7 @@ def _build_release(version: str, commit: str, path: Path) -> None:
             run("git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, source)
             run("git", "-C", source, "checkout", "--quiet", "--detach", commit)
         except LabError as error:
-            raise LabError(f"release {version} is not in the git history (a shallow clone?): {error}") from None
+            raise LabError(f"release {version} is not in the git history (is this a shallow clone?): {error}") from None
         for tools in (".venv", ".deps"):
             if (ROOT / tools).exists():
                 (source / tools).symlink_to(ROOT / tools)
@@ -107,7 +109,7 @@ def _set_version(tree: Path, version: str) -> None:
     lines = module.read_text().splitlines()
     found = [number for number, line in enumerate(lines) if line.startswith(_VERSION_LINE)]
     if len(found) != 1:
-        raise LabError(f"{module}: where is the version?")
+        raise LabError(f"{module}: expected exactly one __version__ line")
     lines[found[0]] = f'{_VERSION_LINE}"{version}"'
     module.write_text("\n".join(lines) + "\n")
     (tree / "DEBIAN" / "md5sums").unlink(missing_ok=True)

@@ -1,12 +1,11 @@
-"""The scenarios of ansible/extensions/molecule, run and judged: `python -m tests.e2e.hosts.scenarios [NAME ...]`.
+"""Runs the molecule scenarios and checks their results: `python -m tests.e2e.hosts.scenarios [NAME ...]`.
 
-Each one in hosts of its own, so several may run at once (`--jobs`), with a bound on its time. Molecule passes what it
-cannot find, with a warning: so its recap is read too, and a scenario in which something is missing has failed. Whatever
-happened, its hosts are removed at the end, and something that stays of them is a failure.
+The scenarios are in ansible/extensions/molecule. Each has its own hosts and a timeout, so several can run concurrently
+(`--jobs`). Molecule only warns about a missing playbook, so its recap is also parsed, and a missing playbook fails the
+scenario. The hosts are always removed at the end, and leftover resources count as a failure.
 
-`together` is default and upgrade in one lab, for where the time is too short for all; it runs when it is
-named.
-"""
+`together` combines default and upgrade in one lab, for when there is no time to run all scenarios. It runs only if it
+is named explicitly."""
 
 from __future__ import annotations
 
@@ -43,38 +42,38 @@ class Outcome(NamedTuple):
     name: str
     seconds: float
     problem: str
-    """Empty: it passed."""
+    """The reason for the failure, or "" if the scenario passed."""
     seen: str
-    """The report of its writers in one line, if the scenario has some."""
+    """The one-line report of the scenario's writers, if it has any."""
     log: str
-    """The task that failed, with its output; empty: the scenario passed, or its log does not say."""
+    """The failed task and its output, or "" if the scenario passed or the log shows no failed task."""
 
 
 def names() -> list[str]:
-    """All scenarios, `default` first."""
+    """Returns the names of all scenarios, with `default` first."""
     found = sorted(path.parent.name for path in SCENARIOS.glob("*/molecule.yml"))
     return sorted(found, key=lambda name: name != "default")
 
 
 def lab_name(scenario: str) -> str:
-    """The name of the scenario's lab, the same as in inventory/group_vars/all.yml."""
+    """Returns the name of a scenario's lab, which must match inventory/group_vars/all.yml."""
     return "m" + scenario
 
 
 def problem_of(status: int, output: str) -> str:
-    """The reason why a finished run of molecule counts as failed, or ""."""
+    """Returns the reason why a finished molecule run counts as failed, or "" if it passed."""
     if status:
         return f"molecule: exit status {status}"
     missing = [int(number) for number in _MISSING.findall(_COLOR.sub("", output))]
     if any(missing):
-        return "a playbook of its sequence is missing"
+        return "a playbook in the test sequence is missing"
     if "PLAY RECAP" not in output:
         return "no play was run"
     return ""
 
 
 def failure_of(output: str) -> str:
-    """The last task that failed, with what it said."""
+    """Returns the output of the last failed task."""
     tasks = re.split(r"^(?=TASK \[|PLAY \[|PLAY RECAP)", _COLOR.sub("", output), flags=re.MULTILINE)
     failed = [
         task for task in tasks if re.search(r"^(fatal|failed): ", task, re.MULTILINE) and "...ignoring" not in task
@@ -104,7 +103,7 @@ def run(name: str, molecule: Path, timeout_s: float) -> Outcome:
         try:
             status = process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            problem = f"not done after {timeout_s:.0f} s"
+            problem = f"timed out after {timeout_s:.0f} s"
             os.killpg(process.pid, signal.SIGKILL)
             status = process.wait()
         except BaseException:
@@ -116,7 +115,7 @@ def run(name: str, molecule: Path, timeout_s: float) -> Outcome:
     problem = problem or problem_of(status, output)
     left = lab.leftovers(lab_name(name))
     if left and not problem:
-        problem = f"its destroy left {', '.join(left)}"
+        problem = f"the destroy step left resources behind: {', '.join(left)}"
     if left:
         lab.remove(lab_name(name))
     seen = load.in_words(json.loads(report.read_text())) if report.exists() else ""
@@ -127,18 +126,18 @@ def run(name: str, molecule: Path, timeout_s: float) -> Outcome:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.hosts.scenarios", description=__doc__.partition("\n")[0])
-    parser.add_argument("scenario", nargs="*", help=f"of {', '.join(names())}; default: all but {TOGETHER}")
+    parser.add_argument("scenario", nargs="*", help=f"one or more of {', '.join(names())}; default: all except {TOGETHER}")
     parser.add_argument("--package", type=Path, required=True, help="the .deb to install")
-    parser.add_argument("--molecule", type=Path, default=ROOT / ".venv/bin/molecule", help="the program")
-    parser.add_argument("--on", choices=list(SYSTEMS), default=next(iter(SYSTEMS)), help="what the hosts run")
-    parser.add_argument("--jobs", type=int, default=1, help="how many at once (1)")
-    parser.add_argument("--timeout", type=float, default=TIMEOUT_S, help="seconds that one may take")
+    parser.add_argument("--molecule", type=Path, default=ROOT / ".venv/bin/molecule", help="path of molecule")
+    parser.add_argument("--on", choices=list(SYSTEMS), default=next(iter(SYSTEMS)), help="system image of the hosts")
+    parser.add_argument("--jobs", type=int, default=1, help="number of concurrent scenarios (default: 1)")
+    parser.add_argument("--timeout", type=float, default=TIMEOUT_S, help="timeout per scenario in seconds")
     arguments = parser.parse_args()
     wanted = arguments.scenario or [name for name in names() if name != TOGETHER]
     if unknown := set(wanted) - set(names()):
         parser.error(f"no such scenario: {', '.join(sorted(unknown))}")
     LOGS.mkdir(exist_ok=True)
-    os.environ[VARIABLE] = arguments.on  # read by everything that makes hosts, molecule's playbooks too
+    os.environ[VARIABLE] = arguments.on  # read by all code that creates hosts, including molecule's playbooks
     try:
         tree()
         packages.make(arguments.package)

@@ -1,11 +1,11 @@
-"""The file system that every host starts from: Debian or Ubuntu with systemd, sshd and what Ansible needs, made once.
+"""Builds and caches the base file system (tree) of test hosts: Debian or Ubuntu with systemd, sshd and Ansible's
+prerequisites.
 
-`ROCINANTE_LAB_SYSTEM` says which (SYSTEMS; the first, where it is not set).
+`ROCINANTE_LAB_SYSTEM` selects an entry of SYSTEMS. The default is the first.
 
-Contract: a tree is named by the digest of its recipe, so a change of the recipe makes another one; it appears whole
-(made aside, then renamed) and is never written to again. Making it takes a minute or two and Debian's packages; having
-it takes nothing. `KEPT_MAX` of them stay, the ones used last.
-"""
+A tree is named after the digest of its recipe, so changing the recipe creates a new tree. It is built in a temporary
+directory, renamed atomically and never modified again. A build takes one or two minutes and downloads Debian packages,
+while a cached tree is available immediately. The `CACHED_TREES_MAX` most recently used trees are kept."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from tests.e2e.hosts.names import CACHE, USER, LabError, run
 
 
 class System(NamedTuple):
-    """The arguments of debootstrap for one system."""
+    """The debootstrap arguments for one distribution."""
 
     suite: str
     mirror: str
     script: str = ""
-    """The script that debootstrap uses for a suite that it may not know."""
+    """The debootstrap script to use for a suite that debootstrap may not know."""
     keyring: str = ""
-    """The package on the mirror that has the keys which sign it, where they are not debootstrap's own, …"""
+    """The path on the mirror of the package with its signing keys, if debootstrap's default keys do not apply."""
     keyring_sha256: str = ""
     keyring_file: str = ""
-    """… and their file in it."""
+    """The path of the keyring file in that package."""
 
 
 SYSTEMS: Final = {
@@ -64,14 +64,14 @@ PACKAGES: Final = (
     "systemd-sysv",
 )
 MORE: Final = {
-    "debian13": ("python3-plyvel",),  # the package depends on it there, and hosts reach no mirror
+    "debian13": ("python3-plyvel",),  # a dependency on this release; hosts cannot reach a mirror
     "gateways": ("curl", "keepalived", "kmod", "nftables"),
     "balancers": ("haproxy",),
 }
-"""Further packages of some systems."""
+"""Additional packages, by system."""
 FILES: Final = {
     "etc/sudoers.d/admin": f"{USER} ALL=(ALL) NOPASSWD: ALL\n",
-    # Keys are where no home directory is needed; host keys are the lab's (lab.py).
+    # Authorized keys are stored outside the home directories. The lab provides the host key (lab.py).
     "etc/ssh/sshd_config.d/lab.conf": (
         "AuthorizedKeysFile /etc/ssh/authorized_keys\nHostKey /etc/ssh/lab_host_key\nPasswordAuthentication no\n"
         "UseDNS no\nMaxStartups 64\n"
@@ -79,7 +79,7 @@ FILES: Final = {
     "etc/systemd/journald.conf.d/lab.conf": "[Journal]\nStorage=persistent\nRateLimitIntervalSec=0\nSystemMaxUse=64M\n",
     "etc/apt/apt.conf.d/99lab": 'APT::Periodic::Enable "0";\n',
 }
-"""Written into the tree: path and content."""
+"""The files to write into the tree, as a mapping from path to content."""
 SCRIPT: Final = f"""\
 set -e
 useradd --create-home --shell /bin/bash {USER}
@@ -100,28 +100,28 @@ KEPT_MAX: Final = 2 * len(SYSTEMS)
 
 
 def system() -> System:
-    """The system that the environment asks for. Raises LabError."""
+    """Returns the system selected by `ROCINANTE_LAB_SYSTEM`. Raises LabError if it is unknown."""
     name = os.environ.get(VARIABLE) or next(iter(SYSTEMS))
     if name not in SYSTEMS:
-        raise LabError(f"{VARIABLE} is {name!r}; it can be {' or '.join(SYSTEMS)}")
+        raise LabError(f"{VARIABLE} is {name!r}, expected {' or '.join(SYSTEMS)}")
     return SYSTEMS[name]
 
 
 def packages() -> tuple[str, ...]:
-    """The packages of the system that the environment asks for."""
+    """Returns the packages to install for the selected system."""
     return PACKAGES + MORE.get(os.environ.get(VARIABLE, ""), ())
 
 
 def place(made: System) -> Path:
-    """The directory of the tree that this recipe makes."""
+    """Returns the cache directory of the tree, which is named after the digest of its recipe."""
     recipe = repr((made, packages(), sorted(FILES.items()), SCRIPT))
     return CACHE / f"{made.suite}-{hashlib.sha256(recipe.encode()).hexdigest()[:16]}"
 
 
 def tree() -> Path:
-    """The tree; made now when it is not there. Raises LabError."""
+    """Returns the path of the base file system, building it if necessary. Raises LabError."""
     if os.getuid():
-        raise LabError("hosts are made by root only")
+        raise LabError("creating test hosts requires root")
     made = system()
     CACHE.mkdir(parents=True, exist_ok=True)
     with _lock():
@@ -150,7 +150,8 @@ def _make(made: System, path: Path) -> None:
         with tempfile.TemporaryDirectory(prefix="rocinante-keys-") as keys:
             if made.keyring:
                 options.append(f"--keyring={_keyring(made, Path(keys))}")
-            # Without a sync after each file: a tree that a crash has damaged never gets its name.
+            # Skipping the sync after each file is safe, because an interrupted build is never renamed to its final
+            # path.
             run("env", "DPKG_FORCE=unsafe-io", "debootstrap", *options, *where, timeout_s=MAKE_TIMEOUT_S)
         for name, content in FILES.items():
             target = scratch / name
@@ -165,7 +166,7 @@ def _make(made: System, path: Path) -> None:
 
 
 def _remove(scratch: Path) -> None:
-    """Removes a tree that is not whole. A killed debootstrap leaves the kernel's file systems mounted in it."""
+    """Removes an incomplete tree, first unmounting the kernel file systems that a killed debootstrap leaves in it."""
     mounts = [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
     for place in reversed(mounts):
         if place.startswith(f"{scratch}/"):
@@ -174,13 +175,13 @@ def _remove(scratch: Path) -> None:
 
 
 def _keyring(made: System, directory: Path) -> Path:
-    """The file with the keys that sign the mirror."""
+    """Downloads and verifies the mirror's keyring package, and returns the path of the keyring file."""
     try:
         content = httpx.get(f"{made.mirror}/{made.keyring}", follow_redirects=True).raise_for_status().content
     except httpx.HTTPError as error:
         raise LabError(f"{made.mirror}/{made.keyring}: {error}") from None
     if hashlib.sha256(content).hexdigest() != made.keyring_sha256:
-        raise LabError(f"{made.mirror}/{made.keyring} is another file than the one that is known here")
+        raise LabError(f"{made.mirror}/{made.keyring} does not have the expected SHA-256 digest")
     package = directory / "keyring.deb"
     package.write_bytes(content)
     run("dpkg-deb", "--extract", package, directory)
@@ -188,8 +189,10 @@ def _keyring(made: System, directory: Path) -> Path:
 
 
 def _remove_old(current: Path) -> None:
-    """Removes trees of older recipes, and the remains of a `_make` that was killed. The newest older trees are kept,
-    because a running lab may have one mounted and would lose all files that are not open."""
+    """Removes trees of older recipes and the leftovers of interrupted builds.
+
+    The most recent older trees are kept, because a running lab may have one mounted and would lose all files that are
+    not open."""
     for path in CACHE.glob("making-*"):
         _remove(path)
     trees = sorted((path for path in CACHE.iterdir() if path.is_dir()), key=lambda path: path.stat().st_mtime)

@@ -1,4 +1,4 @@
-"""Builds the Debian package, for the tests that use it."""
+"""Builds the Debian package for tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""RocinanteBackupOverdue judges each datacenter by its most recent scheduled backup."""
+"""Tests that RocinanteBackupOverdue fires per datacenter, based on its most recent scheduled backup."""
 
 from __future__ import annotations
 

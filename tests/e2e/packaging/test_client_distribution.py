@@ -1,4 +1,4 @@
-"""`pip install ./packaging/client`: the client alone, with the few libraries that it names."""
+"""Tests the client-only distribution (`pip install ./packaging/client`) with only its declared dependencies."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LIBRARIES = [Path(sysconfig.get_path("purelib"))]
 EVERY_MODULE = """
 import importlib, pkgutil, rocinante
 modules = [found.name for found in pkgutil.walk_packages(rocinante.__path__, "rocinante.")]
-for name in modules:  # but those of the servers
+for name in modules:  # except those that need the server's dependencies
     if not name.startswith(("rocinante.client.rest", "rocinante.__main__", "rocinante.testing", "rocinante.net")):
         importlib.import_module(name)
 print(len(modules))
@@ -65,7 +65,7 @@ with Client(ENDPOINT, timeout_s=60) as client:
 
 @pytest.fixture(scope="module")
 def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel's files, built from a copy, so that nothing is left in the sources."""
+    """Returns the unpacked wheel. It is built from a copy, so the source tree stays clean."""
     source, out = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("wheel")
     shutil.copytree(ROOT / "rocinante", source / "rocinante", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     shutil.copytree(PROJECT.parent, source / "packaging" / "client")
@@ -77,7 +77,7 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_it_shares_no_file_with_the_whole_software(unpacked: Path, tmp_path: Path) -> None:
-    """A project may have the client, and the whole for its tests. Each is removed without harm to the other."""
+    """A project may install the client and, for its tests, the full package. Removing one must not break the other."""
     names = {path.name for path in unpacked.iterdir() if path.suffix != ".dist-info"}
     assert names == {"_rocinante_client", "rocinante.py", "rocinante-client.pth"}
     where = "import rocinante.client; print(rocinante.client.__file__)"
@@ -93,7 +93,7 @@ def test_it_shares_no_file_with_the_whole_software(unpacked: Path, tmp_path: Pat
 
 @pytest.fixture(scope="module")
 def libraries(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The dependencies in its pyproject.toml, and their own ones; nothing else of this environment."""
+    """Returns a directory that contains only the client's direct and transitive dependencies."""
     place = tmp_path_factory.mktemp("libraries")
     wanted, seen = list(tomllib.loads(PROJECT.read_text())["project"]["dependencies"]), set()
     while wanted:
@@ -121,7 +121,7 @@ def test_every_module_of_it_finds_what_it_needs(unpacked: Path, libraries: Path)
 
 
 def test_it_works_with_the_oldest_libraries_that_it_admits(unpacked: Path, libraries: Path, tmp_path: Path) -> None:
-    """Applications choose the version of protobuf, and many hold it back."""
+    """Applications choose the protobuf version, and many pin an old one."""
     bounds = [each for each in tomllib.loads(PROJECT.read_text())["project"]["dependencies"] if ">=" in each]
     oldest = [each for each in bounds if each.startswith("protobuf")]
     assert len(oldest) == 1

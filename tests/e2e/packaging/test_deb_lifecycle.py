@@ -1,5 +1,5 @@
-"""The Debian package (`make systemd-test`): the same bytes from the same commit, and its life on a host without a
-network: installed, upgraded, removed, purged. The host is this one's own file system under an overlay in memory."""
+"""Tests that the Debian package builds reproducibly and can be installed, upgraded, removed and purged offline (`make
+systemd-test`). The test host is an in-memory overlay on the local file system."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_what_is_in_it(names: list[str]) -> None:
         assert wanted in names, wanted
     for version in ("311", "312", "313"):
         assert re.search(rf"^/opt/rocinante/lib/python3.../site-packages/.*cpython-{version}-x86_64.*\.so$", text, re.M)
-    assert not re.search(r"\.pyc|__pycache__|\.venv|/tests/", text), "no bytecode, no tests of the libraries"
+    assert not re.search(r"\.pyc|__pycache__|\.venv|/tests/", text), "the package must not contain bytecode or library tests"
 
 
 def test_lintian_finds_nothing_but_what_is_overridden_with_a_reason(package: Path) -> None:
@@ -56,13 +56,14 @@ def test_lintian_finds_nothing_but_what_is_overridden_with_a_reason(package: Pat
 
 
 class Host:
-    """This host's file system in a mount namespace of its own; what is written goes to memory and is gone with it."""
+    """An in-memory overlay on the local file system in a private mount namespace. Changes are discarded with the
+    namespace."""
 
     def __init__(self, place: Path) -> None:
         self.place = place
 
     def run(self, script: str) -> str:
-        """Run it as root of that host, with no network."""
+        """Runs a script as root on the host, without network access, and returns its output."""
         prepare = (
             f"set -e; mount -t tmpfs -o size=1g none {self.place}; cd {self.place}; mkdir upper work root; "
             "mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work overlay root; "
@@ -84,7 +85,7 @@ class Host:
 def host(package: Path, tmp_path: Path) -> Host:
     (tmp_path / "packages").mkdir()
     (tmp_path / "packages" / "rocinante.deb").hardlink_to(package)
-    # The upgrade: the same content under a higher number, which costs no second build.
+    # The upgrade package has the same content with a higher version, which avoids a second build.
     subprocess.run(["dpkg-deb", "--raw-extract", package, tmp_path / "next"], check=True)
     control = tmp_path / "next" / "DEBIAN" / "control"
     control.write_text(re.sub(r"(?m)^Version: .*$", f"Version: {NEXT}", control.read_text()))
@@ -103,7 +104,7 @@ rocinante version | grep -q '^rocinante {__version__} '
 rocinante version -o json | grep -q '"compiled": true'
 getent passwd rocinante | grep -q /usr/sbin/nologin
 [ "$(stat -c '%U %a' /var/lib/rocinante)" = 'rocinante 750' ]
-[ -n "$(find /opt/rocinante -path '*/rocinante/node/*.pyc' -print -quit)" ]
+[ -n "$(find /opt/rocinante -path '*/rocinante/server/node/*.pyc' -print -quit)" ]
 rocinante config check /usr/share/doc/rocinante/examples/rocinante.yaml >/dev/null
 cd / && python3 -I -c 'import sys; assert not any("/opt/rocinante" in path for path in sys.path)'
 /opt/rocinante/bin/python3 -I -c 'import grpc, ngh2, numpy, plyvel; assert grpc.__file__.startswith("/opt/rocinante/")'
@@ -121,7 +122,7 @@ dpkg --install --force-confdef --force-confold /tmp/next.deb >/dev/null
 grep -q join /etc/default/rocinante
 grep -q data /var/lib/rocinante/node1/log
 grep -q mine /etc/rocinante/rocinante.yaml
-[ -n "$(find /opt/rocinante -path '*/rocinante/node/*.pyc' -print -quit)" ]
+[ -n "$(find /opt/rocinante -path '*/rocinante/server/node/*.pyc' -print -quit)" ]
 echo upgraded
 
 dpkg --remove rocinante >/dev/null

@@ -1,4 +1,4 @@
-"""A lock file is installed as it was written, whatever was released since."""
+"""Tests that install-lock.sh installs exactly the locked versions, even if newer releases exist."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def make_wheel(shelf: Path, name: str, version: str, *metadata: str) -> str:
-    """A package without files; returns its line of a lock."""
+    """Builds an empty wheel and returns its lock file entry."""
     info = f"{name}-{version}.dist-info"
     path = shelf / f"{name}-{version}-py3-none-any.whl"
     head = ("Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", *metadata)
@@ -28,9 +28,9 @@ def make_wheel(shelf: Path, name: str, version: str, *metadata: str) -> str:
     return f"{name}=={version} \\\n    --hash=sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}\n"
 
 
-@pytest.mark.parametrize("who", ["uv", "pip"])
+@pytest.mark.parametrize("installer", ["uv", "pip"])
 def test_a_lock_older_than_the_registry_is_installed_as_it_stands(tmp_path: Path, who: str) -> None:
-    """`browser` asks for `http` with an extra, of which there is a newer release than the locked one."""
+    """`browser` requires `http` with an extra, and `http` has a newer release than the locked one."""
     shelf = tmp_path / "shelf"
     shelf.mkdir()
     lock = tmp_path / "old.lock"
@@ -42,7 +42,7 @@ def test_a_lock_older_than_the_registry_is_installed_as_it_stands(tmp_path: Path
     venv.create(tmp_path / "venv", with_pip=True, symlinks=True)
     python = tmp_path / "venv" / "bin" / "python"
     places = {"UV_NO_INDEX": "1", "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(shelf)}
-    if who == "uv":  # … and pip's turn comes where uv finds nothing
+    if who == "uv":  # without this, uv finds nothing and the script falls back to pip
         places["UV_FIND_LINKS"] = str(shelf)
     done = subprocess.run(
         [ROOT / "packaging" / "install-lock.sh", python, lock],

@@ -1,5 +1,5 @@
-"""The alert rules and the dashboard, against metrics that were really scraped: promtool's checks, a unit test of each
-alert, and a Prometheus that reads a cluster of three and answers every question that the dashboard asks."""
+"""Tests the alert rules and the dashboard against real metrics: promtool's checks, a unit test for each alert, and
+every dashboard query on a Prometheus that scrapes a three-node cluster."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def write(cluster: Cluster) -> None:
-    """Some of everything that is counted."""
+    """Sends key and flow requests so that every kind of counter increases."""
     with Client(cluster.endpoints()) as client:
         for number in range(5):
             client.kv.put(f"key-{number}", "value")
@@ -65,7 +65,7 @@ def write(cluster: Cluster) -> None:
 
 @pytest.fixture(scope="module")
 def scraped(cluster: Cluster) -> dict[int, str]:
-    """By node."""
+    """Returns the /metrics output of each node, by node number."""
     found = {}
     for number in (1, 2, 3):
         with urllib.request.urlopen(f"{cluster.url(number)}/metrics", timeout=30) as answer:
@@ -99,7 +99,7 @@ def test_the_rules_are_right_and_each_alert_is_complete() -> None:
         assert re.fullmatch(r"\d+[mh]", rule["for"]), name
         assert set(rule["annotations"]) == {"summary", "runbook_url"}, name
         page, _, anchor = rule["annotations"]["runbook_url"].partition("#")
-        assert (page, anchor in anchors) == ("docs/operations.md", True), f"{name}: {anchor} is no section"
+        assert (page, anchor in anchors) == ("docs/operations.md", True), f"{name}: section {anchor} not found"
 
 
 INFO: Final = (
@@ -120,7 +120,7 @@ def of(metric: str, values: str, instance: str = "a", **labels: str) -> tuple[st
 def when(
     metric: str, fires: str, quiet: str, *beside: tuple[str, str], **labels: str
 ) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
-    """An alert fires with the first values of a metric, and not with the others; `beside` are further series."""
+    """Returns the series for which an alert fires and those for which it does not. Both include `extra_series`."""
     return [of(metric, fires, **labels), *beside], [of(metric, quiet, **labels), *beside]
 
 
@@ -128,7 +128,7 @@ BOTH: Final = (node("a", "node1"), node("b", "node2"))
 DURATION: Final = "rocinante_grpc_request_duration_seconds_bucket"
 RESERVE: Final = of("rocinante_storage_reserve_bytes", "500x90")
 ALERTS: Final[dict[str, tuple[list[tuple[str, str]], list[tuple[str, str]]]]] = {
-    # alert: series under which it fires, and similar ones under which it does not (a sample a minute)
+    # alert: (series that trigger it, similar series that do not), with one sample per minute
     "RocinanteNoLeader": when(
         "rocinante_raft_has_leader", "0x90", "1x90", of("rocinante_raft_has_leader", "0x90"), instance="b"
     ),
@@ -201,7 +201,7 @@ ALERTS: Final[dict[str, tuple[list[tuple[str, str]], list[tuple[str, str]]]]] = 
             of("rocinante_link_lag_seconds", "29x90", datacenter="dc2"),
             of("rocinante_link_lag_seconds", "31x90", datacenter="dc3"),
             of("rocinante_link_mode", "1x90", datacenter="dc3", mode="down"),
-            # An operator paused it, which is not a fault.
+            # A link paused by an operator is not a fault.
             of("rocinante_link_lag_seconds", "31x90", datacenter="dc4"),
             of("rocinante_link_mode", "1x90", datacenter="dc4", mode="paused"),
         ],
@@ -230,7 +230,7 @@ def count_firing(alert: str) -> str:
 
 
 def unit_test(alert: str, series: list[tuple[str, str]], firing: int) -> dict[str, Any]:
-    """Nothing fires before its time (`for:`), and later what should."""
+    """Returns a promtool test that expects no alert at the start, and `firing` alerts after the `for:` duration."""
     late = "75m" if alerts()[alert]["for"] == "1h" else "30m"
     expected = (("0m", 0), (late, firing))
     return {
@@ -245,10 +245,10 @@ def unit_test(alert: str, series: list[tuple[str, str]], firing: int) -> dict[st
 
 @requires("promtool")
 def test_each_alert_fires_when_it_should_and_not_otherwise(tmp_path: Path) -> None:
-    assert set(ALERTS) == set(alerts()), "every alert has its test"
+    assert set(ALERTS) == set(alerts()), "every alert must have a test case"
     files = []
     for alert, (fires, quiet) in ALERTS.items():
-        rules = tmp_path / f"{alert}.rules.yml"  # of its own, for promtool evaluates all there are, for each test
+        rules = tmp_path / f"{alert}.rules.yml"  # one file per alert, because promtool evaluates all rules in each test
         rules.write_text(yaml.safe_dump({"groups": [{"name": "one", "rules": [alerts()[alert]]}]}))
         tests = [unit_test(alert, fires, 1), unit_test(alert, quiet, 0)]
         file = tmp_path / f"{alert}.test.yml"
@@ -270,7 +270,7 @@ def test_diverged_alert_fires_while_repair_is_pending(tmp_path: Path) -> None:
 
 
 class Prometheus:
-    """A real one, that scrapes a cluster with our rules."""
+    """A Prometheus process that scrapes a cluster and evaluates the packaged alert rules."""
 
     def __init__(self, directory: Path, cluster: Cluster) -> None:
         (port,) = free_ports(1)
@@ -348,7 +348,7 @@ def test_every_panel_of_the_dashboard_gets_an_answer(cluster: Cluster, prometheu
             if not prometheus.query(substituted(target["expr"]))
         ]
 
-    until(lambda: not empty(), lambda: f"none of these is empty: {empty()}", 1)
+    until(lambda: not empty(), lambda: f"these panel queries return data: {empty()}", 1)
 
 
 @requires("promtool")
@@ -361,10 +361,10 @@ def test_the_panels_show_what_is_the_case(cluster: Cluster, prometheus: Promethe
             item["metric"].get("name", ""): item["value"][1] for item in prometheus.query(substituted(target["expr"]))
         }
 
-    cluster.wait_until(lambda: list(shown("Leader")) == [f"node{cluster.leader()}"], "the panel shows who leads")
+    cluster.wait_until(lambda: list(shown("Leader")) == [f"node{cluster.leader()}"], "the panel shows the leader")
     cluster.wait_until(
         lambda: shown("Role") == {f"node{n}": "3" if n == cluster.leader() else "1" for n in (1, 2, 3)},
-        "… and the roles",
+        "the panel shows each node's role",
     )
     for title, value in (("Keys", "5"), ("Flows", "1"), ("Voters connected", "3")):
         cluster.wait_until(lambda title=title, value=value: shown(title) == {"": value}, f"{title}: {value}")
@@ -385,7 +385,7 @@ def test_the_dashboard_is_laid_out_without_gaps_and_each_panel_has_a_unit() -> N
     for panel in document["panels"]:
         box = panel["gridPos"]
         cells = {(x, y) for x in range(box["x"], box["x"] + box["w"]) for y in range(box["y"], box["y"] + box["h"])}
-        assert not cells & places, f"{panel['title']} lies on another panel"
+        assert not cells & places, f"{panel['title']} overlaps another panel"
         assert box["x"] + box["w"] <= 24, panel["title"]
         places |= cells
     for panel in panels():

@@ -1,4 +1,4 @@
-"""The units: systemd understands them, and their exposure stays where it is. Those on real hosts: tests/e2e/systemd."""
+"""Static checks of the systemd units: syntax and security exposure. tests/e2e/systemd tests them on real hosts."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_what_a_restart_does_not_mend_is_not_restarted() -> None:
 
 @pytest.mark.parametrize("unit", ["rocinante@.service", "rocinante-haproxy.service"])
 def test_who_asks_which_host_this_is_gets_an_answer(unit: str) -> None:
-    """getifaddrs uses netlink, and /proc/sys has the boot's id. Without them the agent for HAProxy ends at once."""
+    """getifaddrs uses netlink, and the boot ID is in /proc/sys. Without them, the HAProxy agent exits immediately."""
     lines = (UNITS / unit).read_text().splitlines()
     (families,) = (line for line in lines if line.startswith("RestrictAddressFamilies="))
     assert "AF_NETLINK" in families.split()

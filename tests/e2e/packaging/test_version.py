@@ -1,4 +1,4 @@
-"""The version number is the same wherever it is written, and packages are in the order in which they were built."""
+"""Tests that the version number is the same everywhere and that Debian versions sort in build order."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.tools import ROOT
 
 def test_the_collection_and_its_example_name_this_version() -> None:
     collection = yaml.safe_load((ROOT / "ansible/galaxy.yml").read_text())["version"]
-    assert collection.replace("-dev.", ".dev") == __version__  # Galaxy takes semantic versions only
+    assert collection.replace("-dev.", ".dev") == __version__  # Galaxy accepts only semantic versions
     example = (ROOT / "ansible/inventories/example/group_vars/rocinante.yml").read_text()
     assert f"/dist/rocinante_{__version__}_amd64.deb" in example
 

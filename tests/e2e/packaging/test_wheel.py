@@ -1,5 +1,5 @@
-"""The sdist has everything, and so has the wheel that is built from it: installed away from the sources it serves the
-page, loads its configuration and runs its command."""
+"""Tests that the sdist and the wheel built from it are complete. Installed outside the source tree, the wheel must find
+the web UI, load a configuration and run the CLI."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ IN_SDIST = (
 
 @pytest.fixture(scope="module")
 def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Built from a copy, so that neither build/ here nor a file that git ignores gets in."""
+    """Returns an sdist built from a copy of the sources, so that build/ and files ignored by git are not included."""
     source = tmp_path_factory.mktemp("source")
     for path in (ROOT / name for name in IN_SDIST):
         if path.is_dir():
@@ -43,7 +43,7 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def wheel(sdist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Built from the sdist, as `make wheel` does."""
+    """Returns a wheel built from the sdist, as `make wheel` does."""
     out = tmp_path_factory.mktemp("wheel")
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "wheel", "--no-index", "--no-deps"]
     call([*pip, "--no-build-isolation", "--wheel-dir", str(out), str(sdist)], out)
@@ -52,7 +52,8 @@ def wheel(sdist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A virtual environment with the wheel; the libraries are those of this one, by a path file."""
+    """Returns a virtual environment with the wheel installed. A .pth file provides the current environment's
+    libraries."""
     place = tmp_path_factory.mktemp("installed") / "venv"
     venv.create(place, with_pip=False, symlinks=True)
     python = place / "bin" / "python"
@@ -64,7 +65,7 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run(place: Path, *command: str) -> str:
-    """Run a program of that environment, away from the sources."""
+    """Runs a program of the virtual environment outside the source tree, and returns its stdout."""
     program, *arguments = command
     done = subprocess.run(
         [str(place / "bin" / program), *arguments], cwd=place, capture_output=True, text=True, check=False
@@ -92,14 +93,14 @@ def test_the_wheel_has_the_page_the_types_and_the_licence(wheel: Path) -> None:
     assert page <= names
     manual = {f"rocinante/www/{path.relative_to(ROOT)}" for path in (ROOT / "docs").rglob("*.md")}
     assert "rocinante/www/docs/operations.md" in manual
-    assert manual <= names, "the manual, which a node serves to the page"
+    assert manual <= names, "the wheel must include the manual for the web UI"
     assert {"rocinante/py.typed", "rocinante/pb/v1/flow_pb2.pyi", "rocinante/cli/main.py"} <= names
     assert any(name.endswith("/LICENSE") for name in names)
     assert not [name for name in names if name.startswith(("tests/", "www/", "proto/"))]
 
 
 def test_the_wheel_has_the_compiled_module_for_every_python(wheel: Path) -> None:
-    """… from 3.11 on; without a compiler it is a wheel for any machine, and has none."""
+    """One abi3 extension covers Python 3.11 and later. Without a compiler, the wheel is pure Python and has none."""
     native = {name.partition("/native/")[2] for name in zipfile.ZipFile(wheel).namelist() if "/native/" in name}
     is_compiled = wheel.name.partition("-py3-")[0] == wheel.name
     sources = ROOT / "rocinante/native"
@@ -109,7 +110,7 @@ def test_the_wheel_has_the_compiled_module_for_every_python(wheel: Path) -> None
     assert is_compiled or not tools.in_ci()
     if is_compiled:
         module = zipfile.ZipFile(wheel).read("rocinante/native/_compiled.abi3.so")
-        assert max(int(minor) for minor in re.findall(rb"GLIBC_2\.(\d+)", module)) <= 28, "as the libraries' wheels"
+        assert max(int(minor) for minor in re.findall(rb"GLIBC_2\.(\d+)", module)) <= 28, "must not need a newer glibc than the dependencies' wheels"
 
 
 def test_the_wheel_has_every_module(wheel: Path) -> None:

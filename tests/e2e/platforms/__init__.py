@@ -1,1 +1,1 @@
-"""Tests on other distributions, Python versions and library versions. Each has its own target in the Makefile."""
+"""Tests on other distributions, Python versions and library versions. Each suite has its own Makefile target."""

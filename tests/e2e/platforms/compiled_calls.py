@@ -1,9 +1,8 @@
-"""Calls every function and method of the installed compiled module, and prints a digest of the results of each.
+"""Calls every function and method of the installed C extension and prints a digest of each one's results.
 
-It fails if one is left out, or if the calls change the reference count of None, True or False. Those objects are
-immortal from Python 3.12 on. A module built with later headers may omit references that 3.11 needs, and one built with
-earlier headers may raise their counts on 3.14 until they overflow.
-"""
+The script fails if one is not covered, or if the calls change the reference count of None, True or False. Those objects
+are immortal since Python 3.12. An extension built with newer headers may omit references that 3.11 needs, and one built
+with older headers may increment their counts on 3.14 until they overflow."""
 
 from __future__ import annotations
 
@@ -42,7 +41,7 @@ RESULTS: Final[dict[str, Any]] = defaultdict(hashlib.sha256)
 
 
 def call(owner: Any, name: str, *arguments: object, varies: bool = False) -> Any:
-    """Call a function or method and record its result, unless that `varies` from run to run."""
+    """Calls a function or method and adds its result to the digest, unless the result `varies` between runs."""
     result = getattr(owner, name)(*arguments)
     label = name if owner is MODULE else f"{type(owner).__name__}.{name}"
     RESULTS[label].update(b"" if varies else repr(result).encode())
@@ -192,7 +191,7 @@ def exported_names() -> set[str]:
 
 def reference_counts() -> list[int]:
     gc.collect()
-    sys._clear_type_cache()  # its empty entries refer to None
+    sys._clear_type_cache()  # its empty entries hold references to None
     return [sys.getrefcount(singleton) for singleton in (None, True, False)]
 
 
@@ -204,7 +203,7 @@ def main() -> None:
     for _ in range(ROUNDS):
         call_all()
     drift = [after - first for first, after in zip(before, reference_counts(), strict=True)]
-    # One wrong call changes a count in every round. The interpreter's own caches change it a few times at most.
+    # A faulty call changes a count in every round. The interpreter's caches change it only a few times.
     assert max(map(abs, drift)) < ROUNDS / 2, f"reference counts of None, True and False changed by {drift}"
     print(json.dumps({name: digest.hexdigest() for name, digest in sorted(RESULTS.items())}))
 

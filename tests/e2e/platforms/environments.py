@@ -1,4 +1,4 @@
-"""Builds wheels with a chosen Python, and installs them into virtual environments outside the checkout."""
+"""Builds wheels with a specific Python version and installs them into virtual environments outside the checkout."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OUTPUT_CHARACTERS_MAX: Final = 8_000
 
 
 def run(*command: str | Path, cwd: Path = Path("/"), **variables: str) -> str:
-    """Run a command without this checkout on its Python path, and return its standard output."""
+    """Runs a command without this checkout on its Python path, and returns its stdout."""
     inherited = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "ROCINANTE_COMPILED")}
     done = subprocess.run(
         command, cwd=cwd, env=inherited | variables, stdin=subprocess.DEVNULL, capture_output=True, text=True
@@ -33,14 +33,14 @@ def uv() -> str:
 
 
 def interpreter(version: str) -> Path:
-    """Return the Python of this version that the Makefile has installed."""
+    """Returns the path of the Python interpreter of `version` that the Makefile installed."""
     path = ROOT / ".deps" / f"python-{version}" / "bin" / "python"
     assert path.exists(), f"Python {version} is missing: make {path.relative_to(ROOT)}"
     return path
 
 
 def copy_checkout(target: Path) -> Path:
-    """Copy the files that git tracks or would add, so that no earlier build takes part."""
+    """Copies the files that git tracks or would add, which excludes the output of earlier builds."""
     for name in run("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=ROOT).split("\0"):
         if (ROOT / name).is_file():
             (target / name).parent.mkdir(parents=True, exist_ok=True)
@@ -49,7 +49,7 @@ def copy_checkout(target: Path) -> Path:
 
 
 class Environment:
-    """A new virtual environment."""
+    """A fresh virtual environment for a specific Python version."""
 
     def __init__(self, directory: Path, version: str) -> None:
         run(uv(), "venv", "--quiet", "--no-project", "--python", interpreter(version), directory)
@@ -60,18 +60,19 @@ class Environment:
         run(uv(), "pip", "install", "--quiet", "--no-config", "--python", self.python, *arguments)
 
     def versions(self) -> dict[str, str]:
-        """Return the version of each installed package."""
+        """Returns the version of each installed package."""
         lines = run(uv(), "pip", "list", "--format", "freeze", "--python", self.python).split()
         return dict(line.split("==") for line in lines)
 
     def build_wheel(self, project: Path, out: Path, **variables: str) -> Path:
-        """Build a project with the setuptools of this environment."""
+        """Builds a project's wheel with this environment's setuptools, and returns its path."""
         script = "import sys; from setuptools import build_meta; build_meta.build_wheel(sys.argv[1])"
         run(self.python, "-I", "-c", script, out, cwd=project, **variables)
         (wheel,) = out.glob("*.whl")
         return wheel
 
     def smoke_test(self, client: Environment | None = None) -> None:
-        """Run a node of this environment, and use it with the Python client of `client` or of this environment."""
+        """Runs a node from this environment and tests it with the Python client from `client` (default: this
+        environment)."""
         ports = map(str, free_ports(2))
         run(self.python, "-I", HERE / "smoke.py", self.rocinante, (client or self).python, *ports)

@@ -1,4 +1,4 @@
-"""Reads the requirements that users install: those of the server, the client package and the Ansible collection."""
+"""Reads the declared requirements of the server, the client package and the Ansible collection."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CLIENT: Final = ROOT / "packaging" / "client"
 
 
 def declared(project: Path) -> list[Requirement]:
-    """Return the dependencies of a project, with those of its extras and its build system."""
+    """Returns a project's dependencies, including those of its extras and its build system."""
     tables = tomllib.loads((project / "pyproject.toml").read_text())
     extras = [line for lines in tables["project"]["optional-dependencies"].values() for line in lines]
     lines = (*tables["project"]["dependencies"], *extras, *tables["build-system"]["requires"])

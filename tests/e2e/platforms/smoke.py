@@ -1,8 +1,8 @@
-"""Uses an installed Rocinante as an operator does: smoke.py COMMAND CLIENT_PYTHON GRPC_PORT REST_PORT.
+"""Smoke test of an installed Rocinante: smoke.py COMMAND CLIENT_PYTHON GRPC_PORT REST_PORT.
 
-It makes certificates, starts a node that requires one, and uses the command, REST and the Python client. Then the node
-restarts with the other gRPC transport and must still have the data. It needs only the standard library.
-"""
+It creates certificates, starts a node that requires a client certificate, and exercises the CLI, the REST API and the
+Python client. It then restarts the node with the other gRPC transport and checks that the data is still there. It needs
+only the standard library."""
 
 from __future__ import annotations
 

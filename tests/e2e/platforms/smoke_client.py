@@ -1,4 +1,4 @@
-"""The Python client's part of `smoke.py`. It uses each library that the client package depends on."""
+"""The Python client part of `smoke.py`. It exercises every dependency of the client package."""
 
 from __future__ import annotations
 

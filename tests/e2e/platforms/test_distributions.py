@@ -1,5 +1,7 @@
-"""`make distributions`: `make run`, `make test` and the Debian package on a minimal installation of each supported
-distribution. Each system is a chroot in an overlay over a tree of `tests.e2e.hosts`, and starts without a compiler."""
+"""Tests `make run`, `make test` and the Debian package on a minimal installation of each supported distribution (`make
+distributions`).
+
+Each system is a chroot in an overlay on a base file system from `tests.e2e.hosts`, and starts without a compiler."""
 
 from __future__ import annotations
 
@@ -19,12 +21,13 @@ from tests.e2e.platforms.environments import HERE, copy_checkout, run
 
 SYSTEMS: Final = ("debian", "debian13", "ubuntu")
 PACKAGE_BUILDERS: Final = {"debian": "debian13", "debian13": "debian", "ubuntu": "ubuntu"}
-"""The system on which the package for each system is built. The oldest and the newest exchange theirs."""
+"""The system that builds the package for each target. The oldest and the newest systems build for each other."""
 TESTS: Final = (
     "test_leveldb.py", "test_migrate_v3.py", "test_wheel.py", "test_wal_writer.py", "test_etcdctl.py", "test_certificate.py",
-    "test_every_playbook_is_one",
+    "test_playbooks_pass_syntax_check",
 )  # fmt: skip
-"""The tests that `make test-all` runs here. It collects all. ROCINANTE_TEST_ARGS replaces this selection."""
+"""The tests that `make test-all` runs on each system, after collecting all tests. ROCINANTE_TEST_ARGS overrides
+them."""
 NETWORK_VARIABLES: Final = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "UV_DEFAULT_INDEX")
 CA_BUNDLE: Final = "/etc/host-ca-certificates.crt"
 ENTER: Final = """
@@ -53,8 +56,8 @@ pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(7200)]
 
 
 class System:
-    """A fresh system with this host's DNS server and CA certificates. Its files persist between scripts; its processes
-    and mounts end with each script."""
+    """A freshly installed distribution that uses the local host's DNS server and CA certificates. Files persist between
+    scripts, but processes and mounts do not."""
 
     def __init__(self, name: str, directory: Path) -> None:
         with pytest.MonkeyPatch.context() as patch:
@@ -68,7 +71,7 @@ class System:
         shutil.copy("/etc/ssl/certs/ca-certificates.crt", self.files / CA_BUNDLE.lstrip("/"))
         (self.files / "etc/hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")
         (self.files / "etc/apt/apt.conf.d/90unsafe-io").write_text('DPkg::Options:: "--force-unsafe-io";\n')
-        components = "main universe" if name == "ubuntu" else "main"  # as after a default installation
+        components = "main universe" if name == "ubuntu" else "main"  # as in a default installation
         (self.files / "etc/apt/sources.list").write_text(f"deb {recipe.mirror} {recipe.suite} {components}\n")
         self.run(
             "printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d\n"
@@ -76,7 +79,7 @@ class System:
         )
 
     def run(self, script: str, *, network: bool = True) -> str:
-        """Run a script as root, and return its output. Without `network` it has only a loopback of its own."""
+        """Runs a script as root and returns its output. Without `network`, it has only a private loopback interface."""
         variables = {name: os.environ[name] for name in NETWORK_VARIABLES if name in os.environ} | {
             "PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LC_ALL": "C.UTF-8",
             "DEBIAN_FRONTEND": "noninteractive", "SSL_CERT_FILE": CA_BUNDLE, "PIP_CERT": CA_BUNDLE,
@@ -84,7 +87,7 @@ class System:
         unshare = ["unshare", "--mount", "--pid", "--fork", "--kill-child"]
         if not network:
             unshare, script = [*unshare, "--net"], f"ip link set lo up\n{script}"
-        # PID 1 stays a shell, which reaps orphans, also during the last command.
+        # Keep a shell as PID 1, even during the last command, so that orphans are reaped.
         command = [*unshare, "/bin/sh", "-ec", ENTER, "enter", str(self._tree), f"{script}\nexit"]
         done = subprocess.run(
             command, cwd=self._directory, env=variables, text=True,
@@ -96,7 +99,7 @@ class System:
 
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A directory that is removed at the end, because each system takes gigabytes."""
+    """Yields a directory that is removed afterward, because each system takes gigabytes."""
     path = tmp_path_factory.mktemp("systems")
     yield path
     shutil.rmtree(path)
@@ -104,13 +107,13 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def developer_system(directory: Path) -> Callable[[str], System]:
-    """Systems with the prerequisites of README.md (python3, make, git), and this checkout in /src."""
+    """Returns a factory for systems with the README's prerequisites (python3, make, git) and this checkout in /src."""
 
     @cache
     def make(name: str) -> System:
         system = System(name, directory / f"developer-{name}")
         source = copy_checkout(system.files / "src")
-        run("git", "clone", "--quiet", "--bare", HERE.parents[1], source / ".git")
+        run("git", "clone", "--quiet", "--bare", HERE.parents[2], source / ".git")
         system.run(
             "apt-get -q -y install --no-install-recommends make git\n"
             "cd /src; git config core.bare false; git reset --quiet"
@@ -146,7 +149,7 @@ def test_package_installs_and_runs_node(developer_system: Callable[[str], System
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_make_test_installs_tools_and_passes(developer_system: Callable[[str], System], name: str) -> None:
     arguments = os.environ.get("ROCINANTE_TEST_ARGS", f"-q -k '{' or '.join(TESTS)}'")
-    # CI=true: a tool that was not installed fails its tests. One process, because each would collect all tests.
+    # With CI=true, a missing tool fails its tests. Use one process, because each worker would collect all tests.
     output = developer_system(name).run(f"CI=true make -C /src test-all PARALLEL= ARGS={shlex.quote(arguments)}")
     print(output[-2_000:])
     assert " passed" in output

@@ -1,4 +1,4 @@
-"""`make lower-bounds`: Rocinante builds and works with the oldest Python and the oldest libraries that it admits."""
+"""Tests that Rocinante builds and works with the oldest supported Python and library versions (`make lower-bounds`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.tools import ROOT
 PYTHON: Final = "3.11"
 TEST_TOOLS: Final = ("hypothesis", "pytest-timeout", "packaging")
 PYTEST: Final = ("-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "-p", "no:anyio")
-"""The newest anyio comes with httpx, and its plugin need not support the oldest pytest."""
+"""httpx pulls in the newest anyio, whose pytest plugin may not support the oldest pytest."""
 TESTS: Final = {
     "grpcio-protobuf": ("tests/integration/grpc/test_server.py", "-k", "health_watch or reflection or oversized"),
     "h2-hyperframe": ("tests/unit/net/test_calls.py", "tests/unit/net/test_direct_frames.py", "-k", "not ngh2"),
@@ -33,9 +33,9 @@ TESTS: Final = {
     "plyvel": ("tests/unit/storage/test_leveldb.py", "tests/unit/storage/test_migrate_v3.py"),
     "psutil": ("tests/integration/dev/test_process.py",),
     "matplotlib": ("tests/integration/bench/test_bench_flows.py", "-k", "every_combination"),
-    "ansible-core": ("tests/e2e/ansible/test_collection.py", "-k", "every_playbook_is_one or example_inventory"),
+    "ansible-core": ("tests/e2e/ansible/test_collection.py", "-k", "playbooks_pass_syntax_check or example_inventory"),
 }
-"""Arguments of pytest, by the libraries that those tests exercise."""
+"""pytest arguments, keyed by the libraries that the selected tests exercise."""
 EXTRAS_TEST: Final = """
 from rocinante.tools.bench.mirror import _redis_get_us
 
@@ -51,7 +51,8 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
 
 
 def install_oldest(directory: Path, project: Path, *more: Requirement) -> Environment:
-    """Install a project's dependencies at exactly their lower bounds, then build the project there and install it."""
+    """Installs a project's dependencies at exactly their lower bounds, then builds and installs the project with
+    them."""
     requirements = [each for each in (*declared(project), *more) if each.marker is None or each.marker.evaluate()]
     environment = Environment(directory / "venv", PYTHON)
     environment.install("--resolution", "lowest-direct", *map(str, requirements))
@@ -70,7 +71,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Environment:
 
 @pytest.fixture(scope="module")
 def tester(server: Environment) -> Environment:
-    """The same environment, with the tools that the checkout's tests need."""
+    """Returns the `server` environment with the test tools added."""
     pins = [f"{name}=={version}" for name, version in server.versions().items() if name != "rocinante"]
     server.install(*TEST_TOOLS, *pins)
     return server

@@ -1,4 +1,4 @@
-"""Every dependency has a lower bound. `make lower-bounds` tests that the bounds are true."""
+"""Tests that every dependency has a lower bound. `make lower-bounds` tests that those versions work."""
 
 from __future__ import annotations
 

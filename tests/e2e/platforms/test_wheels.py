@@ -1,4 +1,4 @@
-"""`make wheel-test`: the tag cp311-abi3 is true. A wheel built by any supported Python works on each of them."""
+"""Tests the cp311-abi3 tag: a wheel built by any supported Python works on all of them (`make wheel-test`)."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def runtime(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 @pytest.fixture(scope="module")
 def expected_results() -> object:
-    """The results of the checkout's own module, which the other tests verify."""
+    """Returns the result digests of the checkout's own C extension, which the rest of the test suite verifies."""
     return json.loads(run(sys.executable, CALLS, PYTHONPATH=str(ROOT)))
 
 
@@ -75,5 +75,5 @@ def test_free_threaded_build_omits_compiled_module(tmp_path: Path) -> None:
 
 
 def test_free_threaded_build_fails_if_module_is_required(tmp_path: Path) -> None:
-    with pytest.raises(AssertionError, match="a free-threaded Python cannot use the compiled module"):
+    with pytest.raises(AssertionError, match="free-threaded Python cannot use the C extension"):
         build(tmp_path, FREE_THREADED, ROCINANTE_COMPILED="yes")

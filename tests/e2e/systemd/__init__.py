@@ -1,1 +1,2 @@
-"""The units and the package on a real systemd host: `make systemd-test`. Not part of `make test`: it takes minutes."""
+"""Tests of the units and the package on a real systemd host (`make systemd-test`). They take minutes, so `make test`
+skips them."""

@@ -21,7 +21,8 @@ def lab() -> Iterator[Lab]:
 
 @pytest.fixture(scope="module")
 def host(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Host:
-    """With the package, which is built for it; ROCINANTE_PACKAGE names one that was built already."""
+    """Returns a host with the package installed. The package is built unless ROCINANTE_PACKAGE points to an existing
+    one."""
     named = os.environ.get("ROCINANTE_PACKAGE")
     package = Path(named) if named else build(tmp_path_factory.mktemp("package"))
     found = Host(lab.machine("dc1a"))

@@ -21,7 +21,7 @@ artifact:
 
 
 class Host:
-    """The host, and what systemd says there of the unit."""
+    """A test host with helpers that control and inspect the node's systemd unit."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -48,5 +48,5 @@ class Host:
 
     def wait_restart(self, pid: str) -> None:
         self.wait(
-            lambda: self.show("ActiveState") == "active" and self.show("MainPID") not in ("0", pid), "another process"
+            lambda: self.show("ActiveState") == "active" and self.show("MainPID") not in ("0", pid), "the node restarts with a new PID"
         )

@@ -1,4 +1,5 @@
-"""Backups on a real host with TLS and a token: the timer as the collection configures it, and backup.yml over ssh."""
+"""Tests backups on a real host with TLS and a token: the timer that the collection configures, and backup.yml over
+ssh."""
 
 from __future__ import annotations
 
@@ -53,7 +54,7 @@ def _node(host: Host) -> None:
 
 
 def play(lab: Lab, directory: Path, playbook: Path | str, **variables: object) -> str:
-    """Run a playbook as a login user that is not root, and return its output."""
+    """Runs a playbook as a non-root login user and returns its output."""
     common = {f"ansible_{program}_executable": str(lab.directory / program) for program in ("ssh", "scp", "sftp")} | {
         "ansible_host": lab.machine("dc1a").address,
         "ansible_user": "admin",
@@ -102,8 +103,8 @@ def test_timer_saves_prunes_and_reports_until_it_is_turned_off(host: Host, lab: 
     soon = "/etc/systemd/system/rocinante-backup.timer.d/soon.conf"
     host.machine.run("tee", soon, stdin="[Timer]\nOnActiveSec=1\nRandomizedDelaySec=0\nAccuracySec=1\n")
     host.sh("systemctl daemon-reload; systemctl restart rocinante-backup.timer")
-    host.wait(lambda: metric(host, "last_success_timestamp_seconds") > first_s, "the timer's backup")
-    host.wait(lambda: host.show("ActiveState", "rocinante-backup") == "inactive", "the end of the backup")
+    host.wait(lambda: metric(host, "last_success_timestamp_seconds") > first_s, "the timer saves a backup")
+    host.wait(lambda: host.show("ActiveState", "rocinante-backup") == "inactive", "the backup finishes")
     (second,) = host.sh(f"rm {soon}; ls /srv/rocinante/backups/*").split()
     assert second != first
     assert " 1 keys" in host.sh(f"rocinante snapshot verify {second}")
@@ -118,7 +119,7 @@ def test_service_uses_default_directory_and_fails_on_full_disk(host: Host) -> No
     host.sh("mkdir -p /var/backups/rocinante; mount -t tmpfs -o size=100M tmpfs /var/backups/rocinante")
     with pytest.raises(LabError):
         host.sh("systemctl start rocinante-backup")
-    assert any("must stay free" in line["MESSAGE"] for line in host.journal("-u rocinante-backup"))
+    assert any("must remain free" in line["MESSAGE"] for line in host.journal("-u rocinante-backup"))
     host.sh("umount /var/backups/rocinante; rmdir /var/backups/rocinante; systemctl start rocinante-backup")
     assert " 1 keys" in host.sh("rocinante snapshot verify /var/backups/rocinante/*.snap")
 
@@ -126,7 +127,7 @@ def test_service_uses_default_directory_and_fails_on_full_disk(host: Host) -> No
 def test_playbook_streams_backup_through_login_user(host: Host, lab: Lab, tmp_path: Path) -> None:
     output = play(lab, tmp_path, "playbooks/backup.yml", rocinante_backups=str(tmp_path / "backups"))
     assert "failed=0" in output, output[-4000:]
-    assert "slurp" not in output, "that module reads the whole file into memory"
+    assert "slurp" not in output, "slurp must not be used, since it reads the entire file into memory"
     (file,) = (tmp_path / "backups").iterdir()
     assert (read_header(file).cluster, file.stat().st_mode & 0o777) == ("test", 0o600)
     assert host.sh("ls -A /var/lib/rocinante; find /var/tmp -name 'rocinante-fetch*'") == "node1"

@@ -1,4 +1,4 @@
-"""A node under systemd, from the package, on a host of tests/e2e/hosts: one life, in the order of this file."""
+"""Tests the packaged node under systemd on a host from tests/e2e/hosts. The tests share state and run in file order."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ TRIES = 5
 def test_start_returns_when_the_node_is_ready_and_status_says_what_it_is(host: Host) -> None:
     host.sh(f"systemctl enable {UNIT}; systemctl start {UNIT}")
     assert "not ready" not in host.sh("curl -s 127.0.0.1:8001/v1/role || rocinante -c 127.0.0.1:25001 status")
-    host.wait(lambda: host.show("StatusText").startswith("leader, term "), "the status line of a leader")
+    host.wait(lambda: host.show("StatusText").startswith("leader, term "), "the status line reports the leader role")
     assert ", leader node1, commit " in host.show("StatusText")
 
 
@@ -53,8 +53,8 @@ def test_a_reload_adopts_what_it_can_and_fails_on_a_wrong_file(host: Host) -> No
     host.sh(f"systemctl reload {UNIT}")
 
     said = [line["MESSAGE"] for line in host.journal("NODE=node1")]
-    assert any("configuration reloaded: timers.electionMs (1000 -> 2000)" in line for line in said), "it was waited for"
-    assert any("these changes need a restart: timers.tickMs (20 -> 10)" in line for line in said)
+    assert any("configuration reloaded: timers.electionMs (1000 -> 2000)" in line for line in said), "reload must be synchronous"
+    assert any("these changes require a restart: timers.tickMs (20 -> 10)" in line for line in said)
     host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin="artifact: [")
     with pytest.raises(LabError):
         host.sh(f"systemctl reload {UNIT}")
@@ -77,12 +77,12 @@ def test_a_node_that_stands_still_is_killed_and_started_again(host: Host) -> Non
 
 
 def test_a_reload_in_the_first_moment_does_not_end_it(host: Host) -> None:
-    """A process that does not listen to SIGHUP yet is ended by it, and systemd starts another one."""
+    """SIGHUP kills a process that has not installed its handler yet. systemd must then restart it."""
     host.sh(
         f"systemctl stop {UNIT}; systemctl start --no-block {UNIT}; for each in $(seq 20); do "
         f"pid=$(systemctl show -P MainPID {UNIT}); [ $pid = 0 ] || kill -HUP $pid || true; done"
     )
-    host.wait(lambda: host.show("ActiveState") == "active", "a node")
+    host.wait(lambda: host.show("ActiveState") == "active", "the node is active")
     assert "node1" in host.sh("rocinante -c 127.0.0.1:25001 status")
 
 
@@ -122,7 +122,7 @@ def test_data_of_a_newer_format_is_not_tried_again(host: Host) -> None:
 
 
 def test_a_failing_disk_is_not_tried_again(host: Host) -> None:
-    """The log's first file grows with what is written, until the limit makes a write fail, as a disk would."""
+    """The first WAL file grows until the file size limit makes a write fail, which simulates a disk error."""
     host.sh(f"systemctl stop {UNIT}; systemctl reset-failed {UNIT} || true")
     host.sh(f"mkdir -p /run/systemd/system/{UNIT}.service.d")
     host.machine.run("tee", f"/run/systemd/system/{UNIT}.service.d/disk.conf", stdin="[Service]\nLimitFSIZE=4M\n")
@@ -131,7 +131,7 @@ def test_a_failing_disk_is_not_tried_again(host: Host) -> None:
         "head -c 400000 /dev/urandom >/tmp/value; for i in $(seq 20); do "
         "rocinante --timeout 3 -c 127.0.0.1:25001 kv put key$i --file /tmp/value || break; done"
     )
-    host.wait(lambda: host.show("ActiveState") == "failed", "the failure")
+    host.wait(lambda: host.show("ActiveState") == "failed", "the unit fails")
     assert (host.show("ExecMainStatus"), host.show("NRestarts")) == (str(EXIT_STORAGE), "0")
     host.sh(f"rm -r /run/systemd/system/{UNIT}.service.d; systemctl daemon-reload; systemctl reset-failed {UNIT}")
 
@@ -139,17 +139,17 @@ def test_a_failing_disk_is_not_tried_again(host: Host) -> None:
 def check_not_restarted(host: Host, status: int) -> None:
     with pytest.raises(LabError):
         host.sh(f"systemctl start {UNIT}")
-    assert host.show("ActiveState") == "failed", "it is not started again and again"
+    assert host.show("ActiveState") == "failed", "the unit must not be restarted in a loop"
     assert (host.show("ExecMainStatus"), host.show("NRestarts")) == (str(status), "0")
 
 
 def test_the_sniffer_runs_with_its_one_capability(host: Host) -> None:
-    unit = "rocinante-sniffer@br-lan"  # the hyphen stays one
+    unit = "rocinante-sniffer@br-lan"  # the hyphen must not be unescaped to a slash
     host.sh("ip link add br-lan type bridge && ip link set br-lan up")
     host.sh(f"systemctl start {unit}")
     pid = host.show("MainPID", unit)
     assert "CapEff:\t0000000000002000" in host.sh(f"cat /proc/{pid}/status")
-    host.wait(lambda: "flows, " in host.show("StatusText", unit), "its status line")
+    host.wait(lambda: "flows, " in host.show("StatusText", unit), "the sniffer reports its status")
     host.sh(f"systemctl stop {unit}; ip link delete br-lan")
 
 
@@ -183,17 +183,17 @@ def test_the_agent_for_rate_limits_runs_without_any_capability(host: Host) -> No
     assert host.sh(f"{ask}; {ask}").split() == ["200", "429"]
     host.machine.run("tee", "/etc/rocinante/limits.yaml", stdin=limits % 2)
     host.sh(f"systemctl reload {unit}")
-    host.wait(lambda: host.sh(ask) == "200", "the new limit")
+    host.wait(lambda: host.sh(ask) == "200", "the new limit applies")
     assert host.show("MainPID", unit) == pid
     assert '"limits": 1' in host.sh("rocinante agent ratelimit status -o json")
     host.sh(f"systemctl stop {unit}")
 
 
 def test_only_the_thread_that_decides_about_limits_comes_before_ordinary_programs(host: Host) -> None:
-    """A container may be unable to raise the unit's limit. There a capability takes its place, so that the unit's other
-    restrictions are tried all the same."""
+    """A container may be unable to raise the unit's real-time priority limit. In that case, a capability replaces it,
+    so that the unit's other restrictions are still tested."""
     if host.sh("chrt --rr 1 true 2>/dev/null || echo refused"):
-        pytest.skip("this machine gives nobody realtime priority")
+        pytest.skip("real-time priority is not available on this host")
     unit = "rocinante-ratelimit"
     drop_in = f"/run/systemd/system/{unit}.service.d"
     host.sh(f"systemctl start {unit}")
@@ -211,18 +211,18 @@ def test_only_the_thread_that_decides_about_limits_comes_before_ordinary_program
 
 
 def test_a_sniffer_lives_through_every_sighup(host: Host) -> None:
-    """One that comes before the program listens to it ends it: systemd starts it again."""
+    """A SIGHUP that arrives before the handler is installed kills the sniffer. systemd must then restart it."""
     unit = "rocinante-sniffer@lo"
     host.sh(
         f"systemctl start --no-block {unit}; until [ $(systemctl show -P MainPID {unit}) != 0 ]; do sleep 0.02; done; "
         f"systemctl kill --signal=HUP {unit}"
     )
-    host.wait(lambda: host.show("ActiveState", unit) == "active", "a sniffer that is ready")
+    host.wait(lambda: host.show("ActiveState", unit) == "active", "the sniffer is ready")
     pid = host.show("MainPID", unit)
     host.sh(f"systemctl reload {unit}")
     host.wait(
-        lambda: any("read again" in line["MESSAGE"] for line in host.journal(f"_SYSTEMD_UNIT={unit}.service")),
-        "the end of a reload",
+        lambda: any("configuration reloaded" in line["MESSAGE"] for line in host.journal(f"_SYSTEMD_UNIT={unit}.service")),
+        "the reload finishes",
     )
     assert (host.show("ActiveState", unit), host.show("MainPID", unit)) == ("active", pid)
     host.sh(f"systemctl stop {unit}")
@@ -244,22 +244,22 @@ NAMES = ("a", "b", "c")
 def test_a_leader_that_is_stopped_hands_over_before_its_process_ends(
     host: Host, lab: Lab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Under eight writers, of whom nobody loses anything. How long the longest gap was, and what did not end in time,
-    is printed, not judged: the machine may be busy."""
+    """With eight concurrent writers, no write may be lost. The longest gap and any timeouts are printed but not
+    asserted, because the host may be busy."""
     host.sh(f"systemctl stop {UNIT} || true")
     host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=THREE)
     host.sh(f"systemctl start {' '.join(f'rocinante@{name}' for name in NAMES)}")
-    host.wait(lambda: leader_of(host) != "", "a leader")
+    host.wait(lambda: leader_of(host) != "", "a leader is elected")
     with load(lab, tmp_path) as report:
         before = commit_of(host)
-        host.wait(lambda: commit_of(host) > before + WRITES_BEFORE, "what is written")
+        host.wait(lambda: commit_of(host) > before + WRITES_BEFORE, "writes are committed")
         leader = stop_the_leader(host)
-        host.wait(lambda: leader_of(host) not in ("", leader), "another leader")
+        host.wait(lambda: leader_of(host) not in ("", leader), "a new leader is elected")
         after = commit_of(host)
-        host.wait(lambda: commit_of(host) > after + WRITES_BEFORE, "what is written afterwards")
+        host.wait(lambda: commit_of(host) > after + WRITES_BEFORE, "writes are committed under the new leader")
     said = [line["MESSAGE"] for line in host.journal(f"NODE={leader}")]
-    assert any("handed leadership over to" in line for line in said), said
-    assert any(line.endswith("stopped") for line in said), "it ended by itself"
+    assert any("transferred leadership to" in line for line in said), said
+    assert any(line.endswith("stopped") for line in said), "the node must shut down cleanly"
     assert host.show("Result", f"rocinante@{leader}") == "success"
     seen = json.loads(report.read_text())
     with capsys.disabled():
@@ -269,9 +269,9 @@ def test_a_leader_that_is_stopped_hands_over_before_its_process_ends(
 
 
 def stop_the_leader(host: Host) -> str:
-    """Stops the leader and returns its name. On a busy machine another may lead by then: it tries again."""
+    """Stops the leader and returns its name. Retries if leadership has moved first, which can happen on a busy host."""
     for _ in range(TRIES):
-        host.wait(lambda: leader_of(host) != "", "a leader")
+        host.wait(lambda: leader_of(host) != "", "a leader is elected")
         leader = leader_of(host)
         if not leader:
             continue
@@ -280,11 +280,11 @@ def stop_the_leader(host: Host) -> str:
         if roles[-1] == "leader":
             return leader
         host.sh(f"systemctl start rocinante@{leader}")
-    raise AssertionError(f"{TRIES} times the leader was another before it was stopped")
+    raise AssertionError(f"the leader changed before it was stopped in all {TRIES} attempts")
 
 
 def status_of(host: Host, name: str) -> dict[str, str]:
-    """The words of the status line of a node that runs: role, term, leader, commit."""
+    """Returns the fields of a node's systemd status line (role, term, leader, commit), or {} if it is not running."""
     unit = f"rocinante@{name}"
     if host.show("ActiveState", unit) != "active":
         return {}
@@ -293,7 +293,7 @@ def status_of(host: Host, name: str) -> dict[str, str]:
 
 
 def leader_of(host: Host) -> str:
-    """The one that leads, when all that run agree; else nothing."""
+    """Returns the name of the leader if all running nodes agree on it, and "" otherwise."""
     seen = [status for name in NAMES if (status := status_of(host, name))]
     leaders = {status.get("leader", "none") for status in seen}
     found = leaders.pop() if len(leaders) == 1 else "none"
@@ -306,7 +306,8 @@ def commit_of(host: Host) -> int:
 
 @contextmanager
 def load(lab: Lab, directory: Path) -> Iterator[Path]:
-    """Eight writers where the operator is, as long as this is open; their report is there afterwards."""
+    """Runs eight writers in the operator's network during the block. Yields the path of the report that is written on
+    exit."""
     report, stop = directory / "report.json", directory / "stop"
     nodes = [",".join(f"10.81.1.11:{first + number}" for number in range(3)) for first in (25011, 8011)]
     command = [
@@ -346,10 +347,10 @@ def test_unit_waits_for_new_disk_and_takes_it_over(host: Host) -> None:
     for name, text in LATE_DISK.items():
         host.machine.run("tee", f"/etc/systemd/system/{name}", stdin=text)
     host.sh(f"systemctl daemon-reload; systemctl enable --now --no-block {UNIT}")
-    host.wait(lambda: host.show("ActiveState", "late-disk") == "activating", "the request for the disk")
+    host.wait(lambda: host.show("ActiveState", "late-disk") == "activating", "the disk is requested")
     assert host.sh(f"systemctl list-jobs --no-legend {UNIT}.service").split()[-1] == "waiting"
     host.sh("touch /run/attached")
-    host.wait(lambda: host.show("ActiveState") == "active", "a node")
+    host.wait(lambda: host.show("ActiveState") == "active", "the node is active")
     host.sh("rocinante kv put greeting hello; test -s /srv/disk/identity.json")
     assert host.sh("stat -c %U /srv/disk /srv/disk/lost+found").split() == ["rocinante", "root"]
 

@@ -1,9 +1,9 @@
-"""Make each state-changing task of a playbook fail once, and check the cluster: `python -m tests.e2e.hosts.failures`.
+"""Makes each state-changing task of a playbook fail once and checks the cluster: `python -m tests.e2e.hosts.failures`.
 
-A run without a failure shows which tasks change something. Each of them is a case. After the failed run every node
-accepts a write and has all acknowledged data, or the last message reports what is down and its command repairs that.
-From that state a second run must finish the job, and a reboot of all hosts must bring every node back.
-"""
+A run without failures identifies the tasks that make changes. Each of them becomes a test case. After the failed run,
+either every node accepts a write and has all acknowledged data, or the last message reports what is down and gives a
+command that repairs it. From that state, a second run must complete the operation, and all nodes must recover from a
+reboot of all hosts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ DIRECTORY: Final = LOGS / "failures"
 
 
 class Results:
-    """The cases of one playbook and their results, saved after each change so that a run can be resumed."""
+    """The test cases of one playbook and their results, saved after each change so that a run can be resumed."""
 
     def __init__(self, playbook: str, resume: bool) -> None:
         self.logs = DIRECTORY / playbook
@@ -47,7 +47,7 @@ class Results:
 
 
 def run_playbook(cluster: Cluster, playbook: str, arguments: argparse.Namespace) -> list[tuple[bool, str]]:
-    """Run the selected cases that have not passed yet. Return the success and the table line of each."""
+    """Runs the selected cases that have not passed yet, and returns (passed, table row) for each selected case."""
     results = Results(playbook, arguments.resume)
     trial = Trial(cluster, OPERATIONS[playbook], results.logs)
     if not results.rows:
@@ -57,7 +57,7 @@ def run_playbook(cluster: Cluster, playbook: str, arguments: argparse.Namespace)
             print(line := f"FAILED  {playbook}: {error}", flush=True)
             return [(False, line)]
         results.save()
-        print(f"{playbook}: {len(results.rows)} tasks change something", flush=True)
+        print(f"{playbook}: {len(results.rows)} state-changing tasks", flush=True)
     moment = "after" if arguments.after else "before"
     table = []
     for number, row in enumerate(results.rows, 1):
@@ -87,16 +87,16 @@ def run_playbook(cluster: Cluster, playbook: str, arguments: argparse.Namespace)
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.hosts.failures", description=__doc__)
-    parser.add_argument("playbook", nargs="*", help=f"of {', '.join(OPERATIONS)}; default: all")
+    parser.add_argument("playbook", nargs="*", help=f"one or more of {', '.join(OPERATIONS)}; default: all")
     parser.add_argument("--package", type=Path, required=True, help="the .deb to install")
     parser.add_argument("--task", type=re.compile, default="", help="only tasks that match this regular expression")
     parser.add_argument("--after", action="store_true", help="let each task take effect before it fails")
-    parser.add_argument("--resume", action="store_true", help="keep the last run's cases, and skip those that passed")
+    parser.add_argument("--resume", action="store_true", help="reuse the last run's cases and skip those that passed")
     arguments = parser.parse_args()
     if unknown := set(arguments.playbook) - set(OPERATIONS):
         parser.error(f"no such playbook: {', '.join(sorted(unknown))}")
     playbooks = arguments.playbook or list(OPERATIONS)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the lab is removed
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # exit through the cleanup that removes the lab
     try:
         packages.make(arguments.package)
         if "upgrade" in playbooks:

@@ -1,4 +1,4 @@
-"""One datacenter with TLS in a lab, as its operator and its clients use it."""
+"""Operator and client access to a single TLS-enabled datacenter in a lab."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ WRITE_PAUSE_S: Final = 0.5
 
 
 class Violation(Exception):
-    """The cluster is not in the state that the operator may expect."""
+    """The cluster is not in the state that an operator can expect."""
 
 
 def eventually(check: Callable[[], object]) -> None:
-    """Repeat a check until it passes. Raises its last Violation after the timeout."""
+    """Retries `check` until it passes. After the timeout, raises its last `InvariantViolation`."""
     deadline = time.monotonic() + SETTLE_TIMEOUT_S
     while True:
         try:
@@ -46,7 +46,7 @@ def eventually(check: Callable[[], object]) -> None:
 
 
 class Cluster:
-    """See the module. The operator's inventory, CA and backups are in the lab's directory."""
+    """A TLS-enabled datacenter in a lab. The operator's inventory, CA and backups are stored in the lab's directory."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
@@ -74,7 +74,7 @@ class Cluster:
         self.inventory.write_text(json.dumps({"rocinante": {"vars": variables, "children": {DATACENTER: group}}}))
 
     def operate(self, command: list[str], directory: Path, case: runs.Case | None = None) -> runs.Run:
-        """Run a command in the collection's directory, with the lab's inventory as the default."""
+        """Runs a command in the collection directory, with the lab's inventory as the default."""
         environment = {
             **os.environ,
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -87,7 +87,7 @@ class Cluster:
         return runs.run(command, COLLECTION, environment, directory, case)
 
     def restore(self, checkpoint: str, hosts: tuple[str, ...]) -> None:
-        """Boot these hosts from a checkpoint, and leave the others off."""
+        """Boots `hosts` from a checkpoint and leaves the other hosts powered off."""
         for machine in self.lab.machines.values():
             machine.stop()
         self.lab.disconnect()
@@ -101,7 +101,8 @@ class Cluster:
         save(self.lab.machines.values(), checkpoint)
 
     def request(self, host: str, path: str, *options: str) -> str:
-        """Send a REST request from the operator's network, and return the body. Raises Violation."""
+        """Sends a REST request from the operator's network and returns the response body. Raises
+        `InvariantViolation`."""
         url = f"https://{self.lab.machine(host).address}:{REST_PORT}{path}"
         curl = ["curl", "-sS", "--fail-with-body", "--noproxy", "*", "--max-time", "10"]
         command = [*self.lab.prefix, *curl, "--cacert", str(self.certificates / "authority.crt"), *options, url]
@@ -117,7 +118,7 @@ class Cluster:
         self.request(host, f"/v1/kv/{key}", "-X", "PUT", "--data-binary", value)
 
     def keys(self, host: str) -> dict[str, str]:
-        """Read all keys from this node's own state."""
+        """Returns all keys from the local state of the node on `host`."""
         page = json.loads(self.request(host, "/v1/kv?serializable&limit=1000"))
         found = {kv["key"]: kv["value"] for kv in page["keys"]}
         while page["cursor"]:
@@ -126,7 +127,7 @@ class Cluster:
         return found
 
     def command(self, host: str, *arguments: str) -> str:
-        """Run `rocinante` on a host. Raises Violation."""
+        """Runs `rocinante` on a host and returns its output. Raises `InvariantViolation`."""
         endpoints = ",".join(f"{self.lab.machine(node).address}:7400" for node in NODES)
         try:
             return self.lab.machine(host).run("rocinante", *arguments, "--cluster", endpoints)
@@ -134,7 +135,7 @@ class Cluster:
             raise Violation(str(error)) from None
 
     def elect(self, host: str) -> None:
-        """Make this node the leader, so that each run takes the same path."""
+        """Transfers leadership to `host`, so that every run follows the same path."""
 
         def transfer() -> None:
             if self.status(host)["role"] != "leader":
@@ -144,7 +145,7 @@ class Cluster:
 
     @contextmanager
     def writing(self, acknowledged: dict[str, str]) -> Iterator[None]:
-        """Write a key now and then, through one node after the other, and record those that were acknowledged."""
+        """Writes keys in the background to the nodes in round-robin order, and records the acknowledged ones."""
         stop = threading.Event()
 
         def write() -> None:

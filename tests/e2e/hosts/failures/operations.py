@@ -1,4 +1,4 @@
-"""The playbooks under test: where each begins, how it is called, and what it has achieved when it has finished."""
+"""The playbooks under test, each with its initial state, its arguments and a check of its result."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from tests.e2e.hosts.names import run
 
 BACKED_UP: Final = {"kept": "in the backup", "deleted": "after the backup"}
 CURRENT: Final = {"kept": "after the backup", "added": "after the backup"}
-"""The keys in the backup file, and the keys with which each case begins."""
+"""`BACKUP_KEYS` are the keys in the backup file, and `CURRENT_KEYS` are the keys at the start of each case."""
 ALLOWED_HOST: Final = "balancer.example.net"
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One playbook."""
+    """A playbook under test, with its initial state and its completion check."""
 
     playbook: str
     check_finished: Callable[[Cluster], None]
-    """Raises Violation unless the playbook has reached its goal."""
+    """Raises `InvariantViolation` unless the playbook has reached its goal."""
     installed: str = "now"
-    """The package that the nodes run at the start (packages.py)."""
+    """The package that the nodes run at the start (see packages.py)."""
     hosts: tuple[str, ...] = NODES
     settings: dict[str, Any] = field(default_factory=dict)
     variables: Callable[[Cluster], dict[str, str]] = lambda _: {}
@@ -57,14 +57,14 @@ def _check_version(cluster: Cluster) -> None:
 def _check_restored(cluster: Cluster) -> None:
     for host in NODES:
         if not BACKED_UP.items() <= cluster.keys(host).items():
-            raise Violation(f"{host} does not have the data of the backup")
+            raise Violation(f"{host} is missing data from the backup")
 
 
 def _check_voter(cluster: Cluster) -> None:
     members = json.loads(cluster.command(NODES[0], "members", "list", "--output", "json"))["members"]
     voters = sorted(member["name"] for member in members if not member["learner"])
     if voters != [*NODES, SPARE]:
-        raise Violation(f"the voters are {', '.join(voters)}")
+        raise Violation(f"unexpected voters: {', '.join(voters)}")
 
 
 def _restore_variables(cluster: Cluster) -> dict[str, str]:

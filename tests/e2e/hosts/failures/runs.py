@@ -1,4 +1,4 @@
-"""Runs of `ansible-playbook` under the injection plugin, and the cases that a run reveals."""
+"""Runs `ansible-playbook` with the failure injection plugin and derives test cases from the recorded events."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.e2e.hosts.names import LabError
 PLUGINS: Final = Path(__file__).with_name("plugins")
 RUN_TIMEOUT_S: Final = 900.0
 _IN_MEMORY: Final = frozenset({"add_host", "group_by", "set_fact"})
-"""Actions that may report a change, but change only Ansible's own variables."""
+"""Actions that may report a change but modify only Ansible's in-memory variables."""
 
 
 class Task(NamedTuple):
-    """A task's identity, which does not depend on line numbers."""
+    """The identity of an Ansible task, independent of line numbers."""
 
     play: str
     file: str
@@ -31,12 +31,12 @@ class Task(NamedTuple):
 
 
 class Case(NamedTuple):
-    """One task that fails on one host."""
+    """A test case in which one task fails on one host."""
 
     task: Task
     host: str
     after: bool = False
-    """The task takes effect before it fails."""
+    """Whether the task takes effect before it fails."""
 
 
 class Event(NamedTuple):
@@ -46,12 +46,12 @@ class Event(NamedTuple):
     action: str
     host: str
     status: str
-    """ok, changed, ignored or failed."""
+    """One of ok, changed, ignored or failed."""
     message: str
 
 
 class Run(NamedTuple):
-    """A finished run."""
+    """The exit status and task results of a finished playbook run."""
 
     status: int
     events: list[Event]
@@ -64,10 +64,9 @@ class Run(NamedTuple):
         return " ".join(failures[-1].split()) if failures else ""
 
     def cases(self) -> list[Case]:
-        """Return a case for each task that changed something, in the order of the run.
+        """Returns a test case for each task that made a change, in execution order.
 
-        A task that changed several hosts fails on the second, so that the hosts are left in different states.
-        """
+        A task that changed several hosts fails on the second one, so that the hosts end up in different states."""
         changed: dict[Task, list[str]] = {}
         for event in self.events:
             if event.status == "changed" and event.action not in _IN_MEMORY:
@@ -78,7 +77,8 @@ class Run(NamedTuple):
 def run(
     command: Sequence[str], cwd: Path, environment: Mapping[str, str], directory: Path, case: Case | None = None
 ) -> Run:
-    """Run a command that calls Ansible, with its output and events in `directory`. Raises LabError on a timeout."""
+    """Runs a command that invokes Ansible, and saves its output and events in `directory`. Raises LabError on
+    timeout."""
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
     if case is not None:
@@ -93,7 +93,7 @@ def run(
         try:
             status = process.wait(RUN_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            raise LabError(f"the run did not end within {RUN_TIMEOUT_S:.0f} s; see {log.name}") from None
+            raise LabError(f"the run did not finish within {RUN_TIMEOUT_S:.0f} s; see {log.name}") from None
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)

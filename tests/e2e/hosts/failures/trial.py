@@ -1,4 +1,4 @@
-"""The course of one case, and the checks of what a failed run leaves behind."""
+"""Runs failure injection cases and checks the state of the cluster after each failed run."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ from tests.e2e.hosts.names import LabError
 
 BLANK: Final = "blank"
 _FAILED: Final = "failed"
-"""The checkpoints of hosts on which nothing is installed, and of the state after the failed run."""
+"""Checkpoint names for hosts with nothing installed and for the state after the failed run."""
 _DOWN: Final = re.compile(r"\b(\w+) is down")
 _COMMAND: Final = re.compile(r"\b(?:ansible-playbook|dpkg|systemctl) .*?(?=[.,;] |\.?$)")
 
 
 def outages(message: str) -> dict[str, str]:
-    """Return the nodes and datacenters that a message reports as down, each with its command. Raises Violation."""
+    """Returns the recovery command for each node or datacenter that `message` reports as down. Raises
+    `InvariantViolation` if one has no command."""
     _, *parts = _DOWN.split(message)
     found = {}
     for name, advice in zip(parts[::2], parts[1::2], strict=True):
@@ -36,7 +37,7 @@ def outages(message: str) -> dict[str, str]:
 
 @contextmanager
 def _stage(name: str) -> Iterator[None]:
-    """Name the stage of a case in the violations that it raises."""
+    """Prefixes errors raised in the block with the name of the stage."""
     try:
         yield
     except (Violation, LabError) as error:
@@ -44,7 +45,8 @@ def _stage(name: str) -> Iterator[None]:
 
 
 class Trial:
-    """Runs the cases of one operation. Each begins at the same checkpoint, whatever the last one left."""
+    """Runs the failure cases of one operation. Every case starts from the same checkpoint, regardless of the previous
+    one."""
 
     def __init__(self, cluster: Cluster, operation: Operation, logs: Path) -> None:
         self._cluster = cluster
@@ -53,13 +55,13 @@ class Trial:
         self._acknowledged: dict[str, str] = {}
 
     def discover(self) -> list[Case]:
-        """Run the playbook without a failure, and return its cases. Raises Violation."""
+        """Runs the playbook without injecting a failure and returns its test cases. Raises `InvariantViolation`."""
         self._reset()
         with _stage("run without a failure"):
             return self._finish(self._logs / "discovery").cases()
 
     def run(self, case: Case, name: str) -> str:
-        """Run a case, and return how the cluster recovered. Raises Violation."""
+        """Runs a test case and returns a description of how the cluster recovered. Raises `InvariantViolation`."""
         cluster, logs = self._cluster, self._logs / name
         self._reset()
         with nullcontext() if self._operation.replaces_data else cluster.writing(self._acknowledged):
@@ -67,7 +69,7 @@ class Trial:
         with _stage("after the failure"):
             outcome = self._recover(failed, logs)
             self._check_serving(NODES)
-        # The second run and the reboot each start from this state: either of them could repair it for the other.
+        # The second run and the reboot both start from this state, since either could repair it for the other.
         cluster.save(_FAILED)
         acknowledged = dict(self._acknowledged)
         with _stage("second run"):
@@ -81,22 +83,24 @@ class Trial:
         return outcome
 
     def _recover(self, failed: Run, logs: Path) -> str:
-        """Check the run's exit status, and follow its last message if that reports an outage."""
+        """Checks the exit status of the failed run, and runs the recovery commands if its last message reports an
+        outage."""
         if not failed.injected:
             raise Violation(f"the task was not reached (exit status {failed.status}) {failed.last_message}")
         if failed.status == 0:
             if any(event.status == "failed" for event in failed.events):
-                raise Violation("the run ended with exit status 0")
+                raise Violation("the run exited with status 0 although a task failed")
             eventually(lambda: self._operation.check_finished(self._cluster))
-            return "the task may fail, and the run finished"
-        # The new node of add_node.yml did not run before, so the others must serve without any command.
+            return "the failure was tolerated and the run finished"
+        # The node added by add_node.yml was not running before, so the other nodes must serve without a recovery
+        # command.
         down = {name: command for name, command in outages(failed.last_message).items() if name != SPARE}
         for name, command in down.items():
             if not command.startswith("ansible-playbook") and name in NODES:
                 self._cluster.lab.machine(name).run("sh", "-c", command, timeout_s=RUN_TIMEOUT_S)
             else:
                 self._succeed(["sh", "-c", command], logs / f"recovery-{name}")
-        return f"{', '.join(down)} down, and serving after the message's command" if down else "serving"
+        return f"{', '.join(down)} down, serving after the recovery command" if down else "serving"
 
     def _finish(self, logs: Path) -> Run:
         done = self._succeed(self._operation.command(self._cluster), logs)
@@ -111,7 +115,7 @@ class Trial:
         return done
 
     def _check_serving(self, hosts: tuple[str, ...]) -> None:
-        """Check that each node accepts a write and that all have the same, complete data."""
+        """Checks that every node accepts a write and that all nodes have the same, complete data."""
         for host in hosts:
             key = f"probe/{time.time_ns()}"
             eventually(partial(self._cluster.put, host, key, host))
@@ -123,7 +127,7 @@ class Trial:
         for host in hosts:
             keys = self._cluster.keys(host)
             if lost := sorted(key for key, value in self._acknowledged.items() if keys.get(key) != value):
-                raise Violation(f"{host} lacks {len(lost)} acknowledged writes, first {lost[0]}")
+                raise Violation(f"{host} is missing {len(lost)} acknowledged writes, starting with {lost[0]}")
             found.append({key: value for key, value in keys.items() if key in BACKED_UP | CURRENT})
         allowed = [CURRENT, BACKED_UP] if self._operation.replaces_data else [CURRENT]
         if not any(found == [data] * len(hosts) for data in allowed):
@@ -138,11 +142,11 @@ class Trial:
             cluster.write_inventory(operation.hosts, package("now"), operation.settings)
             self._acknowledged = {}
             self._check_serving(NODES)
-            self._acknowledged = {}  # a restore drops the probes
+            self._acknowledged = {}  # a restore discards the probe keys
             cluster.elect(NODES[-1])
 
     def _deploy(self) -> None:
-        """Install the datacenter on blank hosts, back it up, change its data, and save the checkpoint."""
+        """Installs the datacenter on blank hosts, takes a backup, modifies the data and saves a checkpoint."""
         cluster, installed = self._cluster, self._operation.installed
         cluster.restore(BLANK, tuple(cluster.lab.machines))
         cluster.write_inventory(NODES, package(installed), {})

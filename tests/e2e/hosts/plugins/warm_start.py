@@ -1,8 +1,7 @@
-"""An Ansible callback plugin that does once what Ansible would repeat for each task or each run.
+"""An Ansible callback plugin that speeds up runs by preloading plugins and caching module payloads.
 
-Ansible forks a worker for each task and host. Each worker imports the filter and test plugins again, and each run
-builds the payloads of its modules again. Neither depends on the playbook, so what runs on the hosts stays the same.
-"""
+Ansible forks a worker for each task and host. Every worker imports the filter and test plugins again, and every run
+rebuilds the module payloads. Neither depends on the playbook, so the code that runs on the hosts is unchanged."""
 
 from __future__ import annotations
 
@@ -17,11 +16,11 @@ from ansible.release import __version__
 
 PAYLOADS: Final = Path(__file__).resolve().parents[4] / ".molecule" / f"payloads-{__version__}"
 POLL_INTERVAL_S: Final = 0.01
-"""How often Ansible looks for results while it waits; its default is 1 ms."""
+"""The interval at which Ansible polls for results. Its default is 1 ms."""
 
 
 class CallbackModule(CallbackBase):  # type: ignore[misc]
-    """See the module."""
+    """Preloads Ansible's plugins before workers are forked, and shares module payloads between runs."""
 
     CALLBACK_VERSION = 2.0
     CALLBACK_TYPE = "aggregate"
@@ -44,4 +43,4 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
             loader.action_loader.get(f"ansible.legacy.{name}", class_only=True)
 
     def v2_runner_on_start(self, host: Any, task: Any) -> None:
-        gc.freeze()  # a collection in the worker would copy every page that it shares with this process
+        gc.freeze()  # a GC pass in the worker would copy every page shared with this process

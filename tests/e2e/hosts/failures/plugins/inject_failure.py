@@ -1,10 +1,9 @@
-"""An Ansible callback plugin that records the tasks of a run and makes one of them fail.
+"""An Ansible callback plugin that records the task results of a run and makes one task fail.
 
-`ROCINANTE_RUN_DIRECTORY` receives `events.jsonl`, one line for each result. If it contains `target.json` (a task's
-identity, a host, and `after`), that task fails on that host the first time that it runs, and `injected` is created.
-The failure replaces the action's result, so `failed_when`, `ignore_errors` and `rescue` treat it as a real one. With
-`after`, the action has taken effect before it reports the failure.
-"""
+The plugin writes one line per result to `events.jsonl` in `ROCINANTE_RUN_DIRECTORY`. If that directory contains
+`target.json` (a task identity, a host and `after`), the task fails the first time it runs on that host, and the file
+`injected` is created. The failure replaces the action's result, so `failed_when`, `ignore_errors` and `rescue` treat it
+as a real one. With `after`, the action takes effect before it reports the failure."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ MESSAGE: Final = "injected failure"
 
 
 def identity(task: Any) -> dict[str, str]:
-    """Identify a task by its play, its name as written, and its file with the files that include it."""
+    """Returns the identity of a task: its play, its name as written, and its file with the chain of including files."""
     files: list[str] = []
     parent = task
     while parent is not None:
@@ -33,7 +32,7 @@ def identity(task: Any) -> dict[str, str]:
 
 
 def arm(target: dict[str, Any], marker: Path) -> None:
-    """Wrap the action of the target task. The workers are forked later, and inherit the wrapper."""
+    """Wraps the action of the target task so that it fails. Workers are forked later and inherit the wrapper."""
     original = TaskExecutor._get_action_handler_with_module_context
 
     def get_handler(executor: Any, *args: Any, **kwargs: Any) -> Any:
@@ -42,7 +41,7 @@ def arm(target: dict[str, Any], marker: Path) -> None:
         if executor._host.name != target["host"] or marker.exists() or identity(task) != target["identity"]:
             return handler, context
         marker.touch()
-        task.retries = 0  # as if all retries had failed, without their delays
+        task.retries = 0  # act as if all retries had failed, without the delays
         run = handler.run
 
         def fail(*args: Any, **kwargs: Any) -> dict[str, Any]:
@@ -56,7 +55,7 @@ def arm(target: dict[str, Any], marker: Path) -> None:
 
 
 class CallbackModule(CallbackBase):  # type: ignore[misc]
-    """See the module."""
+    """Records task results and injects the failure described in `target.json`."""
 
     CALLBACK_VERSION = 2.0
     CALLBACK_TYPE = "aggregate"
