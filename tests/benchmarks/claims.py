@@ -1,12 +1,12 @@
-"""Claims of new flows against Redis and etcd, in turns: `python -m tests.benchmarks.claims [--help]`.
+"""Benchmarks flow claims against Redis and etcd: `python -m tests.benchmarks.claims [--help]`.
 
-The systems and the method are those of `tests.benchmarks.compare`. A claim writes a record unless its flow exists, and
-returns the winner: Flow/Update with `if_absent`, Redis' `SET NX GET` followed by `WAIT 1`, and an etcd transaction that
-puts the key if its version is 0 and reads it otherwise.
+Uses the same systems and method as `tests.benchmarks.compare`. A claim writes a record unless its flow exists, and
+returns the winning record. It is implemented as Flow/Update with `if_absent`, as Redis `SET NX GET` followed by `WAIT
+1`, and as an etcd transaction that puts the key if its version is 0 and reads it otherwise.
 
     batched  each system with the batch size, depth and connections that give its highest rate (without etcd)
     single   one claim at a time
-    lookup   in one process: `affinity.get_or_assign` of a known flow against `mirror.get`
+    lookup   in process: `affinity.get_or_assign` of a known flow, compared with `mirror.get`
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _IF_ABSENT: Final = flow_pb2.UpdateFlowsRequest(if_absent=True).SerializeToStrin
 
 class FlowClaims(Flows):
     def maker(self, batch: int) -> Callable[[int], Sequence[bytes]]:
-        put = super().maker(batch)  # both requests have the batch in field 1
+        put = super().maker(batch)  # Both request types carry the batch in field 1.
         return lambda first: [put(first)[0] + _IF_ABSENT]
 
     async def send(self, channel: Any, requests: Sequence[bytes], batch: int) -> bool:
@@ -89,7 +89,7 @@ class EtcdClaims(Keys):
 
 @dataclass(frozen=True)
 class Lookup:
-    """A way to find the backends of some flows."""
+    """A named method of looking up the backends of a list of flows."""
 
     name: str
     run: Callable[[Sequence[FlowTuple]], object]
@@ -108,7 +108,7 @@ class Lookups:
 
 
 def compare_lookups(system: Rocinante, rounds: int) -> list[Row]:
-    """Looks up known flows in random order. The latency columns have the mean."""
+    """Measures lookups of known flows in random order. All latency columns report the mean."""
     flows = [FlowTuple(0, 6, number.to_bytes(4), 1024, bytes([192, 0, 2, 1]), 80) for number in range(LOOKUP_FLOWS)]
 
     def choose() -> str:
@@ -130,12 +130,12 @@ def compare_lookups(system: Rocinante, rounds: int) -> list[Row]:
 
 def main() -> int:
     parser = arguments(__doc__, 3)
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each turn (3)")
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each run (default: 3)")
     names = ["lookup", "batched", "single"]
     parser.add_argument("--scenarios", nargs="+", choices=names, default=names)
     options = parser.parse_args()
     if options.seconds <= 0 or options.rounds < 1:
-        parser.error("--seconds must be above 0, --rounds at least 1")
+        parser.error("--seconds must be positive and --rounds must be at least 1")
     rows, settings = [], {}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-claims-")))

@@ -1,9 +1,8 @@
-"""Compares this Python client with redis-py, as an application calls them: `python -m tests.benchmarks.clients`.
+"""Compares the call overhead of the Python client with redis-py: `python -m tests.benchmarks.clients`.
 
-Three nodes of Rocinante, and one Redis that syncs its file before each answer (`appendfsync always`), are on this
-machine and are called in turns. Each figure is the median of the rounds, in microseconds for one call: one after the
-other, and 1,000 at once in an event loop.
-"""
+Runs a three-node Rocinante cluster and one Redis server that syncs before each response (`appendfsync always`) on the
+local host, and alternates between them. Each result is the median over all rounds, in microseconds per call, for
+sequential calls and for 1,000 concurrent calls in an event loop."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ from tests.benchmarks.systems import Redis, Rocinante
 
 AT_ONCE: Final = 1_000
 TIMEOUT_S: Final = 120.0
-"""A busy machine may take long for so many."""
+"""Timeout long enough for all concurrent calls to complete on a busy host."""
 VALUE: Final = b"x" * 100
 
 
@@ -44,10 +43,10 @@ async def at_once_us(call: Callable[[], Awaitable[object]]) -> float:
 
 
 async def measure(endpoints: list[str], port: int, rounds: int, calls: int) -> dict[str, tuple[float, float]]:
-    """The times of this client and of redis-py for each kind of call."""
+    """Returns the median microseconds per call as (Rocinante, redis-py) for each type of call."""
     found: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
     theirs: Any = redis.Redis(ADDRESS, port)
-    pool = redis.asyncio.BlockingConnectionPool(host=ADDRESS, port=port, timeout=TIMEOUT_S)  # of 50 connections
+    pool = redis.asyncio.BlockingConnectionPool(host=ADDRESS, port=port, timeout=TIMEOUT_S)  # The pool has 50 connections.
     with Client(endpoints, timeout_s=TIMEOUT_S) as ours, theirs:
         async with (
             aio.Client(endpoints, timeout_s=TIMEOUT_S) as our_tasks,
@@ -70,7 +69,7 @@ async def measure(endpoints: list[str], port: int, rounds: int, calls: int) -> d
                     ),
                 }
                 for name, times in now.items():
-                    if number:  # the first round opens the connections
+                    if number:  # Skip the first round, which opens the connections.
                         found[name].append(times)
     return {name: (median(us for us, _ in times), median(us for _, us in times)) for name, times in found.items()}
 
@@ -78,7 +77,7 @@ async def measure(endpoints: list[str], port: int, rounds: int, calls: int) -> d
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--calls", type=int, default=1_000, help="calls of a round, one after the other")
+    parser.add_argument("--calls", type=int, default=1_000, help="number of sequential calls per round")
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as directory,
@@ -86,7 +85,7 @@ def main() -> int:
         Redis(Path(directory), nodes=1) as server,
     ):
         found = asyncio.run(measure(nodes.endpoints(), server.ports[0], options.rounds, options.calls))
-    print(f"{'one call, in us':<16}{'rocinante':>10}{'redis-py':>10}{'times':>7}")
+    print(f"{'us per call':<16}{'rocinante':>10}{'redis-py':>10}{'ratio':>7}")
     for name, (ours, theirs) in found.items():
         print(f"{name:<16}{ours:>10.0f}{theirs:>10.0f}{ours / theirs:>7.1f}")
     return 0

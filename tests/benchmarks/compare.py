@@ -1,16 +1,18 @@
-"""Rocinante, Redis and etcd with the same flow records, in turns: `python -m tests.benchmarks.compare [--help]`.
+"""Compares how fast Rocinante, Redis and etcd store the same flow records: `python -m tests.benchmarks.compare
+[--help]`.
 
-Three nodes of each run at the same time on this machine, on the loopback interface and the same file system: Debian's
-Redis (a primary and two replicas, appendfsync always, WAIT 1), Debian's etcd, and Rocinante with its defaults. They are
-loaded one at a time, in a closed loop, with requests that were made before the turn. All store the same 90 bytes a
-record (docs/internals/flow-format.md, IPv4), out of the mix of tools/bench/traffic.py; to Rocinante they go packed, as its
-client's writer sends them, or (`--encoding plain`) as they are. All keys are new: before each turn the system is
-emptied, after it every node must have as many records as were acknowledged.
+Three nodes of each system run simultaneously on the local host, on the loopback interface and the same file system:
+Debian's Redis (a primary and two replicas, appendfsync always, WAIT 1), Debian's etcd, and Rocinante with its defaults.
+One system at a time is loaded in a closed loop, with requests that are built before the run. All systems store the same
+90 bytes per record (docs/internals/flow-format.md, IPv4), drawn from the traffic mix in tools/bench/traffic.py.
+Rocinante receives packed batches, as the client's writer sends them, or unpacked ones with `--encoding plain`. All keys
+are new: the system is cleared before each run, and afterwards every node must hold as many records as were
+acknowledged.
 
-    best    each with the batch size, depth and connections with which it does most (tried first, twice, briefly)
-    writer  one writer on one connection, batches of 1,000, eight of them on their way
-    waits   the same, but one that waits for each batch before it sends the next
-    single  one record at a time, otherwise idle: a put of one flow, a SET with WAIT, a put of one key
+    best    each system with its fastest batch size, depth and connection count (found by two short trials of each)
+    writer  one writer on one connection, batches of 1,000, eight batches in flight
+    waits   one writer that waits for each batch of 1,000 before it sends the next
+    single  one record at a time on an idle system: a put of one flow, a SET with WAIT, a put of one key
 """
 
 from __future__ import annotations
@@ -47,33 +49,33 @@ from tests.support.rpc import Rpc
 
 KEY: Final = b"K" * 16
 VALUE: Final = b"V" * 74
-"""Stand for a record's key and value, as a node stores them, in the pattern of a request."""
+"""Placeholders in a request template for the key and value of a record, as a node stores them."""
 TXN_PUTS_MAX: Final = 128
-"""etcd's own bound (--max-txn-ops)."""
+"""etcd's limit on operations per transaction (--max-txn-ops)."""
 TIMEOUT_S: Final = 60.0
 LIFE_MS: Final = 24 * 3_600_000
 PREPARED_PER_S: Final[Mapping[str, int]] = {"rocinante": 1_500_000, "redis": 600_000, "etcd": 100_000}
-"""Records that are made for each second of a turn, before it …"""
+"""Number of records to build in advance for each second of a run, by system."""
 PREPARED_BATCHES_PER_S: Final = 2_000
-"""… but not more batches than this …"""
+"""Maximum number of batches to build in advance for each second of a run."""
 PREPARED_BYTES_MAX: Final = 512 << 20
-"""… or bytes. What is needed beyond it is made while the system is loaded."""
+"""Maximum size of the requests built in advance. Further requests are built during the run."""
 SETTLE_S: Final = 0.5
-"""The rest after a system was emptied, so that its last writes do not slow down the next one."""
+"""Pause after clearing a system, so that its remaining writes do not slow down the next run."""
 TRIES: Final = 2
-"""The tries of each setting, to find the best one."""
+"""Number of trials per setting in the search for the fastest one."""
 WAIT: Final = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$5\r\n60000\r\n"
 _REDIS_BUFFER_BYTES: Final = 1 << 22
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """How a system is loaded."""
+    """The batch size and concurrency with which a system is loaded."""
 
     batch: int
-    """Records that are acknowledged together."""
+    """Number of records that are acknowledged together."""
     in_flight: int
-    """Batches of a connection on their way."""
+    """Number of in-flight batches per connection."""
     connections: int = 1
 
 
@@ -84,7 +86,7 @@ CANDIDATES: Final[Mapping[str, Sequence[Setting]]] = {
     "rocinante": (Setting(4_096, 8), Setting(8_192, 4), Setting(16_384, 4), Setting(32_768, 4), Setting(65_536, 3)),
 }
 BASELINE: Final = "baseline"
-"""The name of the cluster that runs another version of Rocinante."""
+"""Name of the cluster that runs another version of Rocinante."""
 
 
 def pattern(records: int, encoding: Encoding = Encoding.PLAIN) -> Pattern:
@@ -93,7 +95,10 @@ def pattern(records: int, encoding: Encoding = Encoding.PLAIN) -> Pattern:
 
 
 def filled(request: bytes, batch: int) -> Callable[[int], NDArray[np.uint8]]:
-    """Makes a request for each record of a batch, from a number on: one a row, with its KEY and VALUE."""
+    """Returns a function that fills the `request` template with each record of a batch.
+
+    The function takes the first flow number and returns one request per row, with the key and value placeholders
+    replaced."""
     made, key_at, value_at = pattern(batch), request.index(KEY), request.index(VALUE)
     rows = np.tile(np.frombuffer(request, np.uint8), (batch, 1))
 
@@ -107,34 +112,34 @@ def filled(request: bytes, batch: int) -> Callable[[int], NDArray[np.uint8]]:
 
 
 class Target(ABC):
-    """A system, and how it takes flow records."""
+    """Adapter that writes flow records to one system under test."""
 
     def __init__(self, system: Any) -> None:
         self.system, self.name = system, str(system.name)
         self.kind = "rocinante" if self.name == BASELINE else self.name
 
     async def connect(self) -> Any:
-        """One connection, which has a method `close`."""
+        """Opens a connection to the leader. The returned object has a `close` method."""
         return (await open_channels([self.system.endpoint("leader")], TIMEOUT_S))[0]
 
     @abstractmethod
     def maker(self, batch: int) -> Callable[[int], Sequence[bytes]]:
-        """Makes the requests for a batch of flows, from a number on."""
+        """Returns a function that builds the requests for one batch, given its first flow number."""
 
     @abstractmethod
     async def send(self, channel: Any, requests: Sequence[bytes], batch: int) -> bool:
-        """Sends the requests of a batch. Returns whether all of it was acknowledged."""
+        """Sends the requests of one batch and returns whether all its records were acknowledged."""
 
     @abstractmethod
     def records(self) -> list[int]:
-        """The number of records on each node."""
+        """Returns the number of records on each node."""
 
     @abstractmethod
     def clear(self) -> None: ...
 
 
 class Flows(Target):
-    """Rocinante, which gets batches (Flow/Put)."""
+    """Writes flow batches to Rocinante with Flow/Put."""
 
     def __init__(self, system: Rocinante, encoding: Encoding) -> None:
         super().__init__(system)
@@ -160,7 +165,7 @@ class Flows(Target):
 
 
 class Keys(Target):
-    """etcd. A batch is cut into transactions of at most 128 puts, which are on their way together."""
+    """Writes flow records to etcd, splitting each batch into concurrent transactions of at most 128 puts."""
 
     def __init__(self, system: Etcd) -> None:
         super().__init__(system)
@@ -198,7 +203,7 @@ class Keys(Target):
 
 
 class _Pipeline:
-    """A connection to Redis. The answers come in the order of the requests."""
+    """A pipelined connection to Redis. Responses arrive in request order."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer, self.order = reader, writer, asyncio.Lock()
@@ -208,8 +213,9 @@ class _Pipeline:
 
 
 class Sets(Target):
-    """Redis, which gets pipelines of SET with `WAIT 1` at the end: the primary and a replica have it then, both
-    synced."""
+    """Writes flow records to Redis as a pipeline of SET commands followed by `WAIT 1`.
+
+    An acknowledged batch is therefore synced to disk on the primary and on one replica."""
 
     reply = b"+OK\r\n"
 
@@ -223,14 +229,14 @@ class Sets(Target):
     async def send(self, channel: Any, requests: Sequence[bytes], batch: int) -> bool:
         channel.writer.write(requests[0])
         expected = self.reply * batch
-        async with channel.order:  # a lock wakes those who wait in their order
+        async with channel.read_lock:  # An asyncio lock wakes its waiters in FIFO order.
             answers = await channel.reader.readexactly(len(expected))
             replicas = await channel.reader.readline()
         return answers == expected and int(replicas.strip().removeprefix(b":")) >= 1
 
     def records(self) -> list[int]:
-        until(lambda: len(set(self.system.sizes())) == 1, "all nodes of Redis have the same number of records")
-        return self.system.sizes()
+        until(lambda: len(set(self.system.key_counts())) == 1, "all nodes of Redis have the same number of records")
+        return self.system.key_counts()
 
     def clear(self) -> None:
         self.system.clear()
@@ -238,33 +244,35 @@ class Sets(Target):
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A load: new flow records, in a closed loop."""
+    """A workload that writes new flow records in a closed loop."""
 
     name: str
     settings: Mapping[str, Setting]
-    """By system."""
+    """Load settings by system name."""
     seconds: float
     warm_up: float
 
     def turn(self, target: Target) -> Turn:
-        """Raises SystemExit when a node lacks acknowledged records."""
+        """Clears `target`, loads it and returns the metrics. Raises `SystemExit` if a node is missing acknowledged
+        records."""
         target.clear()
         time.sleep(SETTLE_S)
         setting = self.settings[target.name]
         calls, measured, cpu_s = uvloop.run(self._load(target, setting))
         acknowledged = len(calls.ended_s) * setting.batch
         if calls.errors or target.records() != [acknowledged] * len(target.system.pids()):
-            raise SystemExit(f"{target.name}: {acknowledged} records were acknowledged, there are {target.records()}")
+            raise SystemExit(f"{target.name}: {acknowledged} records were acknowledged, but the nodes have {target.records()}")
         return turn_of(measured, cpu_s, setting.batch)
 
     async def _load(self, target: Target, setting: Setting) -> tuple[Calls, Calls, float]:
-        """(all calls, those that were answered in the measured time, the processor time of the nodes in it)."""
+        """Runs the load and returns all calls, the calls completed in the measured interval, and the nodes' CPU time in
+        that interval."""
         channels = [await target.connect() for _ in range(setting.connections)]
         make, calls = target.maker(setting.batch), Calls()
         made = deque(self._prepared(make, setting.batch, PREPARED_PER_S[target.kind]))
 
         async def send(channel: Any, number: int, _due_s: float) -> bool:
-            requests = made.popleft() if made else make(number * setting.batch)  # they were made in this order
+            requests = made.popleft() if made else make(number * setting.batch)  # The prebuilt requests are in call order.
             return await target.send(channel, requests, setting.batch)
 
         async def watch() -> tuple[Stretch, float]:
@@ -278,10 +286,10 @@ class Scenario:
         for channel in channels:
             channel.close()
         measured = calls.answered_in(during)
-        return calls, measured if measured.ended_s else calls, cpu_s  # a slow system has answered later
+        return calls, measured if measured.ended_s else calls, cpu_s  # A slow system may complete no call in the interval.
 
     def _prepared(self, make: Callable[[int], Sequence[bytes]], batch: int, per_s: int) -> Iterator[Sequence[bytes]]:
-        """The requests of the turn, as far as there is room."""
+        """Yields the requests to build before a run, up to the batch and memory limits."""
         records, size = int(min(per_s, PREPARED_BATCHES_PER_S * batch) * (self.seconds + self.warm_up)), 0
         for first in range(0, records, batch):
             made = make(first)
@@ -294,7 +302,9 @@ class Scenario:
 def best_setting(
     target: Target, scenario: Scenario, candidates: Mapping[str, Sequence[Setting]] = CANDIDATES
 ) -> Setting:
-    """The one that does most in short tries of each, in turns: the machine's pace is not the same in any two."""
+    """Returns the candidate setting with the highest throughput in short trials.
+
+    The trials are interleaved because the speed of the host varies over time."""
     tried = dict.fromkeys(candidates[target.kind], 0.0)
     for setting in [*tried] * TRIES:
         seconds = scenario.seconds / 3
@@ -315,16 +325,16 @@ def start(name: str, directory: Path, stack: ExitStack, encoding: Encoding, tree
 
 def main() -> int:
     parser = arguments(__doc__, 3)
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each turn (3)")
-    parser.add_argument("--warm-up", type=float, default=1.0, help="seconds before it (1)")
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each run (default: 3)")
+    parser.add_argument("--warm-up", type=float, default=1.0, help="warm-up before each run, in seconds (default: 1)")
     parser.add_argument("--systems", nargs="+", choices=[*CANDIDATES], default=[*CANDIDATES])
     parser.add_argument("--scenarios", nargs="+", choices=["best", *FIXED], default=["best", *FIXED])
     parser.add_argument("--encoding", choices=list(Encoding), type=Encoding, default=Encoding.PACKED,
-                        help="of Rocinante's batches")  # fmt: skip
-    parser.add_argument("--baseline", type=Path, help="another source tree, built, whose nodes take turns too")
+                        help="encoding of the batches sent to Rocinante")  # fmt: skip
+    parser.add_argument("--baseline", type=Path, help="another built source tree to include in the comparison")
     options = parser.parse_args()
     if options.seconds <= 0 or options.rounds < 1 or options.warm_up < 0:
-        parser.error("--seconds must be above 0, --rounds at least 1, --warm-up not negative")
+        parser.error("--seconds must be positive, --rounds must be at least 1, and --warm-up must not be negative")
     rows, settings = [], {}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-compare-")))

@@ -1,9 +1,10 @@
-"""The cost of the table of flows, without a disk, a network or another thread: `python -m tests.benchmarks.flow_table PART`.
+"""Benchmarks the flow table in isolation, without disk, network or other threads: `python -m
+tests.benchmarks.flow_table PART`.
 
-tables  processor time for a record of a packed batch, where it is checked and where it is applied, by the compiled
-        module and in Python, in turns
-memory  what an IPv4 flow takes in a table whose changes a link asks for: the memory of this process with the flows,
-        less that without
+|tables  CPU time per record to validate and to apply a packed batch, alternating between the C extension and the
+|        Python fallback
+|memory  bytes per IPv4 flow in a table that tracks changes for a link, measured as the growth of this process's
+|        resident memory
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ _RANDOM: Final = random.Random(SEED)
 
 
 class Batches:
-    """Packed batches of the benchmarks' flows."""
+    """Generates packed batches of benchmark flows."""
 
     def __init__(self, records: int) -> None:
         now_ms = time.time_ns() // 10**6
@@ -52,7 +53,7 @@ class Batches:
         return [self.one(first + number * self.pattern.records) for number in range(self.count)]
 
     def scattered(self, most: int) -> list[bytes]:
-        """Flows from all over a table."""
+        """Returns batches of flows drawn at random from the first `table_size` flows."""
         made = []
         for _ in range(self.count):
             batch = bytearray(self.pattern.batch(0, 1))
@@ -78,7 +79,7 @@ def _timed_us(work: Callable[[bytes], object], batches: Sequence[bytes], records
 
 def tables(options: argparse.Namespace) -> dict[str, float]:
     if native.why_not:
-        raise SystemExit(f"there is nothing to compare: {native.why_not}")
+        raise SystemExit(f"cannot compare with the C extension: {native.why_not}")
     found = {}
     for rows in options.rows:
         for records in options.batch:
@@ -133,10 +134,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parts = {"tables": tables, "memory": memory}
     parser.add_argument("part", choices=parts)
-    parser.add_argument("--rows", type=int, nargs="+", default=[100_000, 5_000_000], help="of `tables`")
-    parser.add_argument("--batch", type=int, nargs="+", default=[1_000, 32_768], help="of `tables`")
-    parser.add_argument("--rounds", type=int, default=5, help="of `tables`")
-    parser.add_argument("--flows", type=int, default=1_000_000, help="of `memory`")
+    parser.add_argument("--rows", type=int, nargs="+", default=[100_000, 5_000_000], help="table sizes (`tables` only)")
+    parser.add_argument("--batch", type=int, nargs="+", default=[1_000, 32_768], help="batch sizes (`tables` only)")
+    parser.add_argument("--rounds", type=int, default=5, help="number of rounds (`tables` only)")
+    parser.add_argument("--flows", type=int, default=1_000_000, help="number of flows (`memory` only)")
     options = parser.parse_args()
     figures = {name: round(value, 4) for name, value in parts[options.part](options).items()}
     print(json.dumps({**machine(), "measured": figures}, indent=2, ensure_ascii=False))

@@ -1,10 +1,9 @@
-"""The goals of the flow engine, one row each: `python -m tests.benchmarks.goals [--help]`.
+"""Measures the flow engine against its performance goals: `python -m tests.benchmarks.goals [--help]`.
 
-Runs the rows that are named (all, when none is), one after the other, and prints what came of each beside its goal.
-Each row is one command that measures and prints JSON; this file only picks figures from it. The results are kept in a
-file (`--results`), so that rows may be run one at a time; `--write` puts the table of that file into
-docs/benchmarks.md. The file also has the day, and the load average before each command.
-"""
+Runs the named rows (all by default) in sequence and prints each result next to its goal. Each row is one benchmark
+command that prints JSON; this module only extracts values from that output. Results are saved to a file (`--results`),
+so rows can be run one at a time, and `--write` renders that file as the table in docs/benchmarks.md. The file also
+records the date and the load average before each command."""
 
 from __future__ import annotations
 
@@ -28,36 +27,37 @@ NOT_MEASURED: Final = "not measured"
 HALF: Final = "HALF"
 Document = dict[str, Any]
 Results = dict[str, Any]
-"""By name of the row."""
+"""Saved results by row name."""
 
 
 class CannotRun(Exception):
-    """A row needs another one's figure, or its command has printed none."""
+    """A row depends on a result that is missing, or its command printed no result."""
 
 
 class Row(NamedTuple):
-    """One goal."""
+    """A performance goal and the benchmark command that measures it."""
 
     name: str
     measure: str
     goal: str
     words: str
-    """A verb of `rocinante bench`, or one of the programs beside this file. HALF is half of what the row `writer` came
-    to, whose batches have 1,000 records, too."""
+    """A `rocinante bench` subcommand or a module in this package, with its arguments.
+
+    `HALF` is replaced with half the rate measured by the row `writer`, which also uses batches of 1,000 records."""
     shown: str | Callable[[Document], str]
-    """How the figures are shown: by a format, or by a function."""
+    """Format string or function that formats the benchmark's JSON output."""
 
     @property
     def call(self) -> str:
-        """What to name in `make bench-goals ARGS="…"` to measure this row by itself."""
+        """The row names to pass to `make bench-goals ARGS="…"` to measure this row alone."""
         return f"writer {self.name}" if HALF in self.words else self.name
 
     def command(self, results: Results) -> list[str]:
-        """The command line of the row. Raises CannotRun."""
+        """Returns the command line that measures this row. Raises `RowNotMeasured` if it needs a missing result."""
         is_verb, words = self.words.startswith("bench "), self.words
         if HALF in words:
             if "writer" not in results:
-                raise CannotRun("run the row `writer` first: this one is at half of its rate")
+                raise CannotRun("run the row `writer` first: this row runs at half its rate")
             words = words.replace(HALF, f"{compared(results['writer']['document'])['rocinante']['per_second'] / 2:.0f}")
         program = f"rocinante.cli.main {words} -o json" if is_verb else f"tests.benchmarks.{words}"
         return [sys.executable, "-m", *program.split()]
@@ -71,7 +71,7 @@ class Row(NamedTuple):
 
 
 def compared(document: Document) -> dict[str, dict[str, Any]]:
-    """The results of a comparison with one load, by system."""
+    """Returns the results of a single-workload comparison, keyed by system name."""
     return {each["system"]: each for each in document["results"]}
 
 
@@ -114,63 +114,64 @@ def elections(document: Document) -> str:
 
 ROWS: Final = (
     Row(
-        "rate", "new flows/s, best batch size", "1,500,000; 12 × Redis, 50 × etcd",
+        "rate", "new flows/s at the best batch size", "1,500,000; 12 × Redis, 50 × etcd",
         "compare --scenarios best --rounds 5 --json -", rate),
     Row(
-        "writer", "the same, one writer, batches of 1,000", "6 × Redis",
+        "writer", "new flows/s from one writer, batches of 1,000", "6 × Redis",
         "compare --scenarios writer --systems rocinante redis --json -", writer),
     Row(
-        "latency", "p50 and p99 of such a batch at half of that rate", "10 ms, 50 ms",
+        "latency", "batch latency at half the single-writer rate (p50, p99)", "10 ms, 50 ms",
         f"bench flows --batch 1000 --rate {HALF} --seconds 30 --warm-up 5",
         "{stages[0][latency][p50_ms]:.1f} ms, {stages[0][latency][p99_ms]:.1f} ms"),
     Row(
-        "single", "p50 of one flow at a time", "etcd's put",
+        "single", "write latency of a single flow (p50)", "no slower than an etcd put",
         "compare --scenarios single --systems rocinante etcd --json -", single),
     Row(
-        "cost", "processor time of a million updates, 10,000 to 10,000,000 flows in the table", "equal within 20 %",
-        # At one rate for all: in a closed loop it differs, and with it how many batches come at once and share costs.
+        "cost", "CPU time per million updates, with 10,000 to 10,000,000 flows in the table", "equal within 20 %",
+        # Use a fixed rate. In a closed loop the rate varies, and so does the number of batches that share costs.
         "bench flows --table 10000,1000000,10000000 --updates --rate 600000 --seconds 130", cost),
     Row(
-        "memory", "memory of a node for each flow", "250 bytes",
+        "memory", "node memory per flow", "250 bytes",
         "bench restart --flows 5000000 --rounds 1", "{memory_bytes_per_flow:.0f} bytes"),
     Row(
-        "table", "the same, in the table alone", "110 bytes",
-        "parts memory --flows 10000000", "{measured[table_bytes_per_flow]:.1f} bytes"),
+        "table", "flow table memory per flow", "110 bytes",
+        "flow_table memory --flows 10000000", "{measured[table_bytes_per_flow]:.1f} bytes"),
     Row(
-        "stall", "longest wait of a write during a snapshot of 5,000,000 flows", "50 ms",
+        "stall", "maximum write latency during a snapshot of 5,000,000 flows", "50 ms",
         "bench snapshot --flows 5000000 --rounds 12", stall),
     Row(
-        "restart", "start of a node with 5,000,000 flows", "15 s",
-        "bench restart --flows 5000000 --rounds 3", "{ready_median_s:.1f} s, longest {ready_max_s:.1f} s"),
+        "restart", "node startup time with 5,000,000 flows", "15 s",
+        "bench restart --flows 5000000 --rounds 3", "{ready_median_s:.1f} s, max {ready_max_s:.1f} s"),
     Row(
-        "expiry", "until 1,000,000 flows that end in one second are gone; p99 of updates meanwhile", "10 s; 100 ms",
+        "expiry", "time to expire 1,000,000 flows due in the same second; update latency (p99)", "10 s; 100 ms",
         "large_flows expiry", "{measured[gone_after_s]:.1f} s; {measured[p99_during_ms]:.0f} ms"),
     Row(
-        "lookup", "stale look-ups/s on a follower, batches of 1,000", "1,000,000",
+        "lookup", "stale lookups/s on a follower, batches of 1,000", "1,000,000",
         "bench lookup --batch 1000 --seconds 15", "{flows_per_second:,.0f}"),
     Row(
-        "search", "search of 10,000,000 flows for an address; p99 of look-ups meanwhile", "100 ms; 50 ms",
+        "search", "search of 10,000,000 flows by address; concurrent lookup latency (p99)", "100 ms; 50 ms",
         "large_flows search --flows 10000000",
         "{measured[search_median_ms]:.0f} ms; {measured[lookup_p99_during_ms]:.1f} ms"),
     Row(
-        "watch", "of 4 watchers, those that fall behind at 300,000 updates/s; p99 of their lag", "0",
+        "watch", "watchers (of 4) that fall behind at 300,000 updates/s; watch lag (p99)", "0",
         "bench watch --watchers 4 --rate 300000 --seconds 30", watch),
     Row(
-        "failover", "without writes after the leader was killed (median); lost, applied twice", "1 s; 0, 0",
+        "failover", "write outage after killing the leader (median); lost, duplicated writes", "1 s; 0, 0",
         "bench failover --rounds 20 --rate 200000 --down 1.5",
-        "{gap_median_s:.2f} s, longest {gap_max_s:.2f} s; {lost}, {twice}"),
+        "{gap_median_s:.2f} s, max {gap_max_s:.2f} s; {lost}, {twice}"),
     Row(
-        "elections", "false elections under full load", "0 in 30 minutes",
+        "elections", "spurious elections under full load", "0 in 30 minutes",
         "bench flows --table 1000000 --updates --seconds 1800", elections),
 )  # fmt: skip
 
 
 def measure(row: Row, results: Results) -> Results:
-    """Runs its command. Returns what it printed. Raises CannotRun."""
+    """Runs the command of `row` and returns its JSON output with run metadata. Raises `RowNotMeasured` if there is no
+    output."""
     words, load_before, began_s = row.command(results), os.getloadavg()[0], time.monotonic()
     done = subprocess.run(words, stdout=subprocess.PIPE, cwd=ROOT, check=False)
     if not done.stdout.strip():
-        raise CannotRun(f"ended with {done.returncode} and no figures: {row.words}")
+        raise CannotRun(f"command exited with status {done.returncode} and printed no result: {row.words}")
     return {
         "document": json.loads(done.stdout),
         "status": done.returncode,
@@ -181,13 +182,13 @@ def measure(row: Row, results: Results) -> Results:
 
 
 def table(results: Results) -> str:
-    """Markdown."""
+    """Returns the results as a Markdown table."""
     lines = [f"| {row.measure} | {row.figure(results)} | `{row.call}` |" for row in ROWS]
-    return "\n".join(["| measure | measured | ROW |", "| --- | --- | --- |", *lines])
+    return "\n".join(["| Measurement | Result | ROW |", "| --- | --- | --- |", *lines])
 
 
 def write(results: Results) -> None:
-    """The table into the document."""
+    """Replaces the goals table in docs/benchmarks.md."""
     head, _, rest = DOCUMENT.read_text().partition(BEGIN)
     _, _, tail = rest.partition(END)
     DOCUMENT.write_text(f"{head}{BEGIN}\n{table(results)}\n{END}{tail}")
@@ -195,13 +196,13 @@ def write(results: Results) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("rows", nargs="*", help=f"of: {', '.join(row.name for row in ROWS)}")
-    parser.add_argument("--results", type=Path, default=Path("goals.json"), help="kept here (default goals.json)")
-    parser.add_argument("--write", action="store_true", help="the table into docs/benchmarks.md")
-    parser.add_argument("--no-run", action="store_true", help="measure nothing: only what is kept")
+    parser.add_argument("rows", nargs="*", help=f"rows to measure: {', '.join(row.name for row in ROWS)}")
+    parser.add_argument("--results", type=Path, default=Path("goals.json"), help="file that stores the results (default: goals.json)")
+    parser.add_argument("--write", action="store_true", help="write the table to docs/benchmarks.md")
+    parser.add_argument("--no-run", action="store_true", help="use the saved results without running any benchmark")
     options = parser.parse_args(arguments)
     if unknown := set(options.rows) - {row.name for row in ROWS}:
-        parser.error(f"no such row: {', '.join(sorted(unknown))}")
+        parser.error(f"unknown row: {', '.join(sorted(unknown))}")
     results: Results = json.loads(options.results.read_text()) if options.results.exists() else {}
     say, failed = Console(stderr=True, highlight=False), False
     for row in ROWS:
@@ -215,7 +216,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             say.print(f"  not measured: {error}")
             continue
         options.results.write_text(json.dumps(results, indent=1) + "\n")
-        say.print(f"  seen: {row.figure(results)}\n  goal: {row.goal}")
+        say.print(f"  result: {row.figure(results)}\n  goal: {row.goal}")
     if options.write:
         write(results)
     print(table(results))

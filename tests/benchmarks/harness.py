@@ -1,15 +1,15 @@
-"""The harness of all comparisons: every load on every system in turns, for so many rounds, and one table.
+"""Shared harness for comparison benchmarks: runs every workload on every system for several rounds and prints one
+table.
 
-A benchmark is a load and the systems that take it:
+A benchmark consists of workloads and the systems that they run on:
 
     with ExitStack() as stack:
         systems = [stack.enter_context(Etcd(directory / "etcd")), stack.enter_context(Rocinante(directory / "ours"))]
-        finish(options, take_turns(systems, [Puts()], options.rounds), systems)
+        report_results(options, run_interleaved(systems, [Puts()], options.rounds))
 
-All systems run at the same time and take turns, so other work on the machine slows all of them alike: compare the
-figures within one run only. The table has the medians over the rounds. The last system is compared with each of the
-others, by the median of the ratios in each round.
-"""
+All systems are up at the same time and their runs are interleaved, so other work on the host slows them equally.
+Compare results only within one invocation. The table shows the medians over all rounds. The last system is compared
+with each of the others by the median of the per-round ratios."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from rocinante.version import __version__
 from tests.support.seeds import SEED
 
 FIGURES: Final = {"per_second": ",.0f", "p50_ms": ".2f", "p99_ms": ".2f", "max_ms": ".1f", "cpu_us": ",.1f"}
-"""The figures of a turn, and how they are shown; `cpu_us` is the processor time of all nodes for a call or record."""
+"""Format specs of the metrics of a run. `cpu_us` is the CPU time of all nodes per call or record."""
 RATIOS: Final = ("per_second", "p50_ms", "cpu_us")
 _RANDOM: Final = random.Random(SEED)
 
@@ -45,18 +45,19 @@ class Named(Protocol):
 
 S = TypeVar("S", bound=Named, contravariant=True)
 Turn = Mapping[str, float]
-"""The figures of one load on one system, in one round."""
+"""Metrics of one workload on one system in one round."""
 
 
 class Load(Protocol[S]):
     @property
     def name(self) -> str: ...
     def turn(self, system: S) -> Turn:
-        """Loads the system, and checks what came of it. Raises SystemExit when something was lost."""
+        """Runs the workload on `system`, verifies the outcome and returns the metrics. Raises `SystemExit` if data was
+        lost."""
 
 
 def turn_of(calls: Calls, cpu_s: float, each: int = 1) -> Turn:
-    """The figures of a load whose calls have `each` records; `cpu_s` is the processor time of all nodes."""
+    """Computes the metrics of a run from its calls and `cpu_s`, the CPU time of all nodes."""
     latency, done = calls.latency, max(1, len(calls.ended_s) * each)
     return {
         "per_second": calls.per_second * each,
@@ -67,13 +68,13 @@ def turn_of(calls: Calls, cpu_s: float, each: int = 1) -> Turn:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The result of one load on one system."""
+    """The results of one workload on one system over all rounds."""
 
     load: str
     system: str
     turns: Sequence[Turn]
     ratio: Mapping[str, float]
-    """That of the last system to this one; empty for itself."""
+    """Ratio of the last system's metrics to this system's. Empty for the last system."""
 
     def document(self) -> dict[str, Any]:
         figures = {name: median(turn[name] for turn in self.turns) for name in FIGURES}
@@ -88,7 +89,7 @@ class Row:
 
 
 def take_turns(systems: Sequence[S], loads: Iterable[Load[S]], rounds: int, *, is_quiet: bool = False) -> list[Row]:
-    """Each load `rounds` times on each system. The order of the systems is another one in each round."""
+    """Runs each workload `rounds` times on each system, shuffling the order of the systems in every round."""
     rows = []
     for load in loads:
         found: dict[str, list[Turn]] = {system.name: [] for system in systems}
@@ -108,21 +109,21 @@ def take_turns(systems: Sequence[S], loads: Iterable[Load[S]], rounds: int, *, i
 
 
 def arguments(about: str, rounds: int) -> argparse.ArgumentParser:
-    """The options of all comparisons."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the clusters are ended and the data removed
+    """Returns an argument parser with the options shared by all comparison benchmarks."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # Stop the clusters and remove their data on SIGTERM.
     parser = argparse.ArgumentParser(description=about, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=rounds, help=f"turns of each system ({rounds})")
-    parser.add_argument("--json", type=Path, help="write the figures into this file, too; -: only JSON, to stdout")
+    parser.add_argument("--rounds", type=int, default=rounds, help=f"number of runs per system (default: {rounds})")
+    parser.add_argument("--json", type=Path, help="also write the results to this file; '-' prints only JSON to stdout")
     return parser
 
 
 def several(kind: type = str) -> Any:
-    """For `add_argument`: values with commas between them."""
+    """Returns an `add_argument` type that parses a comma-separated list."""
     return lambda text: [kind(part) for part in text.split(",")]
 
 
 def finish(options: argparse.Namespace, rows: Sequence[Row], **more: Any) -> None:
-    """Prints the table, and writes the JSON document; `more` are further members of it."""
+    """Prints the results table and writes the JSON document, with `extra_fields` as additional top-level keys."""
     found = [row.document() for row in rows]
     text = json.dumps({"version": __version__, **machine(), **more, "results": found}, indent=2)
     if str(options.json) == "-":

@@ -1,14 +1,13 @@
-"""Puts, gets and transactions of three nodes of Rocinante beside three of Debian's etcd, or of other source trees:
-`python -m tests.benchmarks.keys [--help]`.
+"""Compares key-value performance with Debian's etcd or other source trees: `python -m tests.benchmarks.keys [--help]`.
 
-A transaction updates a key as Kubernetes does: if its comparison holds it puts the key, else it reads it. `lease` is
-the same with a lease, as Kubernetes writes its events. With `--watch`, a client of a follower watches all keys.
+Measures puts, gets and transactions on three-node clusters. A transaction updates a key as Kubernetes does: it puts the
+key if the comparison succeeds, and reads it otherwise. `lease` is the same transaction with a lease, as Kubernetes uses
+for events. With `--watch`, a client watches all keys on a follower.
 
-The same load generator (h2load: a closed loop over one HTTP/2 connection) sends both the same gRPC calls. What a figure
-is worth is checked: every answer has a message, for h2load sees HTTP only, where a call that gRPC refused is a 200
-without one; and after each round of puts the key's version, which counts its changes, is what it was plus the puts that
-were sent, on every node, and the watch has reported each of them.
-"""
+One load generator (h2load, a closed loop over one HTTP/2 connection) sends the same gRPC calls to all systems. The
+results are validated in two ways. Every response must contain a message, because h2load only sees HTTP, where a
+rejected gRPC call is a 200 response without one. After each round of puts, the key's version on every node must have
+increased by the number of puts sent, and the watch must have reported each of them."""
 
 from __future__ import annotations
 
@@ -45,16 +44,19 @@ WATCH: Final = "/etcdserverpb.Watch/Watch"
 LEASE_S: Final = 3600
 VALUE_BYTES: Final = {"put": 100, "get": 100, "txn": 1500, "lease": 1500}
 TARGETS: Final = {"put": ("leader", "follower"), "get": ("leader", "follower"), "txn": ("all",), "lease": ("all",)}
-"""The nodes that are asked by default. Each of Kubernetes' API servers has a node of its own."""
+"""Default target nodes by operation. Each Kubernetes API server uses its own node."""
 TIMEOUT_S: Final = 120.0
 REQUESTS: Final = range(100, 200_000)
 WARM_UP_REQUESTS: Final = 100
-"""… and as many again for each call in flight beyond the first; they also tell how many make a round."""
+"""Base number of warm-up requests; more are added per in-flight call. The warm-up rate determines the size of a
+round."""
 
 
 def h2load(endpoint: str, method: str, request: Message, count: int, in_flight: int) -> tuple[Calls, int]:
-    """Sends so many calls, `in_flight` at a time. Returns their times, from the request's first byte to the answer's
-    last, and the size of all answers. Raises SystemExit when one was not answered."""
+    """Sends `count` calls with h2load, `in_flight` at a time.
+
+    Returns their timings (first request byte to last response byte) and the total size of the responses. Raises
+    `SystemExit` if a call gets no successful response."""
     body = request.SerializeToString()
     with tempfile.TemporaryDirectory(prefix="h2load-") as scratch:
         data, log = Path(scratch, "body"), Path(scratch, "log")
@@ -63,11 +65,11 @@ def h2load(endpoint: str, method: str, request: Message, count: int, in_flight: 
         command += ["-H", "te: trailers", "-H", "content-type: application/grpc"]
         command += [f"--log-file={log}", f"http://{endpoint}{method}"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-        # A line a request: start (µs since the epoch), HTTP status, response time (µs).
+        # One line per request: start time (µs since the epoch), HTTP status, response time (µs).
         rows = [tuple(map(int, line.split())) for line in log.read_text().splitlines()] if log.exists() else []
     if done.returncode or [row[1] for row in rows] != [200] * count:
         raise SystemExit(
-            f"h2load: {len(rows)} of {count} answered by {endpoint}\n{(done.stderr or done.stdout)[-800:]}"
+            f"h2load: {endpoint} responded to {len(rows)} of {count} requests\n{(done.stderr or done.stdout)[-800:]}"
         )
     began, ended = (
         array("d", (us / 1e6 for us in some)) for some in ([r[0] for r in rows], [r[0] + r[2] for r in rows])
@@ -79,8 +81,9 @@ def h2load(endpoint: str, method: str, request: Message, count: int, in_flight: 
 
 
 def spread(endpoints: Sequence[str], method: str, request: Message, count: int, in_flight: int) -> tuple[Calls, int]:
-    """Does the same with a share of the calls for each of these nodes. Nodes are asked one after the other while fewer
-    calls are in flight than there are nodes."""
+    """Runs h2load with the calls split evenly across `endpoints`, and merges the results.
+
+    If fewer calls are in flight than there are nodes, the nodes are loaded sequentially."""
     nodes = len(endpoints)
     at_once = min(nodes, in_flight)
 
@@ -98,7 +101,7 @@ def spread(endpoints: Sequence[str], method: str, request: Message, count: int, 
 
 
 def update(value: bytes, lease: int = 0) -> rpc_pb2.TxnRequest:
-    """The comparison holds as long as the key exists."""
+    """Builds a Kubernetes-style update transaction whose comparison succeeds as long as the key exists."""
     return rpc_pb2.TxnRequest(
         compare=[rpc_pb2.Compare(key=KEY, target="VERSION", result="GREATER", version=0)],
         success=[rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=KEY, value=value, lease=lease))],
@@ -108,7 +111,7 @@ def update(value: bytes, lease: int = 0) -> rpc_pb2.TxnRequest:
 
 @contextmanager
 def watching(endpoint: str) -> Iterator[Callable[[], int]]:
-    """Watches all keys at a node. Yields a function that returns the number of events so far."""
+    """Watches all keys on one node, and yields a function that returns the number of events received so far."""
     request = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0"))
     counts: list[int] = []
     options = [("grpc.max_receive_message_length", -1)]
@@ -116,7 +119,7 @@ def watching(endpoint: str) -> Iterator[Callable[[], int]]:
         watch = channel.stream_stream(WATCH, rpc_pb2.WatchRequest.SerializeToString, rpc_pb2.WatchResponse.FromString)
         answers = watch(iter([request]))
         if not next(answers).created:
-            raise SystemExit(f"{endpoint} has refused the watch")
+            raise SystemExit(f"{endpoint} rejected the watch")
         reader.submit(counts.extend, (len(answer.events) for answer in answers))
         try:
             yield lambda: sum(counts)
@@ -126,7 +129,7 @@ def watching(endpoint: str) -> Iterator[Callable[[], int]]:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A load: a `put`, a linearizable `get`, or a transaction (`txn`, `lease`) of one key, sent to the `leader`, a
+    """A workload of `put`, linearizable `get` or transaction (`txn`, `lease`) calls on one key, sent to the `leader`, a
     `follower` or `all` nodes."""
 
     operation: str
@@ -143,8 +146,9 @@ class Call:
         return f"{self.operation} to {target}, {self.in_flight} in flight{', watched' * self.is_watched}"
 
     def turn(self, system: System) -> Turn:
-        """About `seconds` long; again if another node leads at the end. Raises SystemExit when calls were refused, or
-        puts were lost."""
+        """Runs the workload for about `seconds`, and repeats it if the leader has changed.
+
+        Raises `SystemExit` if calls were rejected or puts were lost."""
         leader = system.wait_leader()
         found = self._measured(system)
         return found if system.wait_leader() == leader else self.turn(system)
@@ -170,18 +174,18 @@ class Call:
             written = 0 if self.operation == "get" else warm_up + count
             busy_s = system.busy_s()
             calls, size = spread(endpoints, method, request, count, self.in_flight)
-            until(lambda: events is None or events() == written, f"the watch of {system.name} has {written} events")
+            until(lambda: events is None or events() == written, f"the watch on {system.name} has received {written} events")
             busy_s = system.busy_s() - busy_s
         if size < count * (5 + len(self.value) if self.operation == "get" else 6):
-            raise SystemExit(f"{system.name}: {self.name}: gRPC refused calls ({size} bytes in {count} answers)")
+            raise SystemExit(f"{system.name}: {self.name}: some gRPC calls were rejected ({size} bytes in {count} responses)")
         puts = before + written
         until(lambda: min(self._versions(system)) >= puts, f"{system.name} has all {puts} puts on every node")
         if max(self._versions(system)) != puts:
-            raise SystemExit(f"{system.name}: {puts} puts were answered, the nodes have {self._versions(system)}")
+            raise SystemExit(f"{system.name}: {puts} puts were acknowledged, but the nodes have {self._versions(system)}")
         return turn_of(calls, busy_s)
 
     def _versions(self, system: System) -> Sequence[int]:
-        """How often the key was put, as each node has it."""
+        """Returns the version of the key, which is its number of puts, on each node."""
         request = rpc_pb2.RangeRequest(key=KEY, serializable=True)
         found = [self.rpc.call(each, RANGE, request, rpc_pb2.RangeResponse).kvs for each in system.endpoints()]
         return [kvs[0].version if kvs else 0 for kvs in found]
@@ -189,18 +193,18 @@ class Call:
 
 def main() -> int:
     parser = arguments(__doc__, 3)
-    parser.add_argument("--in-flight", type=several(int), default=[1, 10, 100], help="calls at a time (1,10,100)")
+    parser.add_argument("--in-flight", type=several(int), default=[1, 10, 100], help="numbers of concurrent calls (default: 1,10,100)")
     parser.add_argument("--operations", type=several(), default=list(TARGETS), help="put,get,txn,lease")
     parser.add_argument(
-        "--targets", type=several(), help="leader,follower,all (put, get: leader,follower; others: all)"
+        "--targets", type=several(), help="leader,follower,all (default: leader,follower for put and get, otherwise all)"
     )
-    parser.add_argument("--watch", action="store_true", help="a client watches all keys meanwhile")
+    parser.add_argument("--watch", action="store_true", help="watch all keys during the benchmark")
     parser.add_argument("--systems", type=several(), default=["etcd", "rocinante"],
-                        help="etcd, rocinante, and NAME=DIRECTORY of other clones, which are compiled")  # fmt: skip
-    parser.add_argument("--seconds", type=float, default=3.0, help="about how long one measurement lasts (3)")
-    parser.add_argument("--value-bytes", type=int, help="(put, get: 100; others: 1500)")
-    parser.add_argument("--storage", choices=["leveldb", "memory"], default="leveldb", help="Rocinante's engine")
-    parser.add_argument("--dir", type=Path, help="where the data goes (a new temporary directory, removed afterwards)")
+                        help="etcd, rocinante, or NAME=DIRECTORY for another built clone")  # fmt: skip
+    parser.add_argument("--seconds", type=float, default=3.0, help="approximate duration of each run (default: 3)")
+    parser.add_argument("--value-bytes", type=int, help="value size (default: 100 for put and get, otherwise 1500)")
+    parser.add_argument("--storage", choices=["leveldb", "memory"], default="leveldb", help="Rocinante's storage engine")
+    parser.add_argument("--dir", type=Path, help="parent of the temporary data directory, which is removed afterwards")
     options = parser.parse_args()
     known = {"operations": set(TARGETS), "targets": {"leader", "follower", "all"}}
     for option, allowed in known.items():
@@ -210,7 +214,7 @@ def main() -> int:
         parser.error("--rounds, --seconds, --in-flight and --value-bytes must be positive")
     for tool in {"h2load"} | {"etcd"} & set(options.systems):
         if shutil.which(tool) is None:
-            parser.error(f"{tool} is missing; packaging/apt-test.txt names its package")
+            parser.error(f"{tool} is not installed; see packaging/apt-test.txt for its package")
     value_bytes = {each: options.value_bytes or VALUE_BYTES[each] for each in options.operations}
     loads = [
         Call(operation, target, count, options.seconds, os.urandom(value_bytes[operation]), options.watch)
@@ -225,7 +229,7 @@ def main() -> int:
 
 
 def _system(what: str, directory: Path, engine: str) -> System:
-    """`what`: as of `--systems`."""
+    """Creates the system described by `spec`, one element of `--systems`."""
     name, _, tree = what.partition("=")
     if name == "etcd":
         return Etcd(directory / name)

@@ -1,9 +1,9 @@
-"""The cost of a large table of flows: `python -m tests.benchmarks.large_flows expiry|search [--help]`.
+"""Benchmarks operations on a large flow table: `python -m tests.benchmarks.large_flows expiry|search [--help]`.
 
-expiry  three nodes have a million flows that end in the same second, during updates at a fixed rate: when the last
-        one is gone on every node, and the latency of the updates before and meanwhile
-search  three nodes, look-ups of single flows all the time: how long a search for the flows of one address takes,
-        and whether the look-ups wait for it
+|expiry  a million flows expire in the same second on three nodes that receive updates at a fixed rate; measures the
+|        time until every node has removed them, and the update latency before and during the expiry
+|search  three nodes serve continuous single-flow lookups; measures the duration of a search by address, and whether
+|        the search delays the lookups
 """
 
 from __future__ import annotations
@@ -36,9 +36,11 @@ from rocinante.tools.bench.worker_pool import Crew, until
 
 BATCH: Final = 10_000
 LEAD_S: Final = 30
-"""Until the flows that are written first are due: all must be there before."""
+"""Time until the first flows expire. All flows must be written by then."""
 _SERVICES_INSIDE: Final = b"\x0a\0\0"
-"""Below all clients, so it is the first end; the other services are above them (tools/bench/traffic.py)."""
+"""Prefix of the services that sort below all clients and so are the first endpoint in a key.
+
+The other services sort above the clients (see tools/bench/traffic.py)."""
 
 
 def with_cluster(measure: Callable[[Bench, OwnCluster, argparse.Namespace], dict[str, float]]) -> Callable[..., object]:
@@ -54,7 +56,7 @@ def with_cluster(measure: Callable[[Bench, OwnCluster, argparse.Namespace], dict
 
 
 def put_ending(client: Client, flows: int, deadline_ms: int) -> None:
-    """Puts flows that all end at that moment, in a zone of their own."""
+    """Writes flows that all expire at `deadline_ms`, in a separate zone."""
     made = Pattern(FlowKind.IPV4, BATCH, zone=BENCH_ZONE + 1, deadline_ms=deadline_ms, updated_ms=deadline_ms)
     for first in range(0, flows, BATCH):
         batch = bytearray(made.batch(first, 1))
@@ -67,14 +69,14 @@ def expiry(bench: Bench, own: OwnCluster, options: argparse.Namespace) -> dict[s
     deadline_ms = int((time.time() + LEAD_S) * 1000)
     put_ending(bench.client, options.flows, deadline_ms)
     plan = FlowPlan((bench.leader,), batch=1_000, rate=options.rate, updates=True, table=20_000)
-    bench.write(replace(plan, rate=None, records=plan.table), "the flows that stay")
+    bench.write(replace(plan, rate=None, records=plan.table), "the long-lived flows")
     with plan.load(LEAD_S) as load:
         load.go()
         load.watch_for(deadline_ms / 1000 - time.time())
         due_s, before = time.monotonic(), bench.nodes.figures()
         until(
             lambda: all(int(own.status(name)["flows"]) <= plan.table for name in own.nodes),
-            "the flows that ended are gone on every node",
+            "every node has removed the expired flows",
             BENCH_POLL_S,
         )
         gone_s = time.monotonic() - due_s
@@ -90,7 +92,8 @@ def expiry(bench: Bench, own: OwnCluster, options: argparse.Namespace) -> dict[s
 
 
 def client_of(key: bytes) -> str:
-    """Of a flow's two ends the one that some hundred flows have, not the service, which may have a million."""
+    """Returns the client address in a flow key. A client has a few hundred flows, whereas a service may have a
+    million."""
     return format_address(key[8:12] if key[4:7] == _SERVICES_INSIDE else key[4:8])
 
 
@@ -124,9 +127,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     measures = {"expiry": with_cluster(expiry), "search": with_cluster(search)}
     parser.add_argument("measure", choices=measures)
-    parser.add_argument("--flows", type=int, default=1_000_000, help="in the table (1,000,000)")
-    parser.add_argument("--rate", type=float, default=100_000, help="updates a second, of `expiry`")
-    parser.add_argument("--searches", type=int, default=20, help="of `search`")
+    parser.add_argument("--flows", type=int, default=1_000_000, help="number of flows in the table (default: 1,000,000)")
+    parser.add_argument("--rate", type=float, default=100_000, help="updates per second (`expiry` only)")
+    parser.add_argument("--searches", type=int, default=20, help="number of searches (`search` only)")
     options = parser.parse_args()
     print(json.dumps({**machine(), "measured": measures[options.measure](options)}, indent=2))
     return 0

@@ -1,13 +1,14 @@
-"""A table of keys that is larger than memory should be, beside etcd: `python -m tests.benchmarks.large_keys [--help]`.
+"""Compares Rocinante with etcd on a key space too large to keep in memory: `python -m tests.benchmarks.large_keys
+[--help]`.
 
-One node of Rocinante and one of etcd (`--nodes 3`: clusters of three), each with its own defaults and a quota that the
-table fits into, get the same keys in no order, by etcd's API and the same client. Once both are at rest, each in its
-turn answers puts and linearizable gets of keys at random, several times: the machine may be much slower a few minutes
-later. Then each tells its memory without mapped files, the longest wait of one writer while a snapshot is taken, a
-prefix is deleted and history is compacted, and how long a start takes until it answers.
+One node of each system (three with `--nodes 3`) runs with its defaults and a quota that fits the data. Both are loaded
+with the same keys in random order, through the etcd API and the same client. Once both are idle, they alternately serve
+puts and linearizable gets of random keys for several rounds, because the host may be much slower a few minutes later.
+The benchmark then measures each system's memory excluding mapped files, the maximum latency of one writer during a
+snapshot, a prefix deletion and a compaction, and the time from startup to the first response.
 
-The disk of a virtual machine may pause, so there is also a wait beside nothing else.
-"""
+The disk of a virtual machine can stall, so the maximum write latency is also measured without a background
+operation."""
 
 from __future__ import annotations
 
@@ -41,21 +42,21 @@ TXN: Final = "/etcdserverpb.KV/Txn"
 SNAPSHOT: Final = "/rocinante.v1.Admin/Snapshot"
 TXN_PUTS: Final = 100
 LOADERS: Final = 8
-"""Transactions in flight while the table is filled."""
+"""Number of in-flight transactions during the initial load."""
 TIMEOUT_S: Final = 600.0
 QUOTA_BYTES: Final = 64 << 30
 RESTING_SHARE: Final = 0.1
-"""A system that takes less than this of a processor has nothing left to do."""
+"""Fraction of one CPU below which a system is considered idle."""
 REST_S_MAX: Final = 120
 
 
 def key_of(number: int) -> bytes:
-    """Keys that follow on each other are far apart."""
+    """Returns the key for `number`. Consecutive numbers map to keys that are far apart."""
     return b"large/%016x" % (number * 0x9E3779B97F4A7C15 % (1 << 64))
 
 
 class Values:
-    """Random values of one size."""
+    """Generates random values of a fixed size."""
 
     def __init__(self, size: int) -> None:
         self.size, self.random = size, Random(1)
@@ -67,7 +68,7 @@ class Values:
 
 
 async def connect(endpoint: str) -> LoadChannel:
-    """Dials until this node answers a linearizable get."""
+    """Connects to `endpoint`, retrying until the node serves a linearizable get."""
     deadline_s, request = time.monotonic() + TIMEOUT_S, rpc_pb2.RangeRequest(key=b"any").SerializeToString()
     while True:
         try:
@@ -84,7 +85,8 @@ async def connect(endpoint: str) -> LoadChannel:
 async def send(
     endpoint: str, numbers: Iterator[int], clients: int, make: Callable[[int], tuple[str, Message]]
 ) -> Calls:
-    """A closed loop. Raises SystemExit when a call fails, or a get has no value."""
+    """Sends calls in a closed loop and returns their statistics. Raises `SystemExit` if a call fails or a get finds no
+    value."""
     channel, calls = await connect(endpoint), Calls()
 
     async def ask(channel: LoadChannel, number: int, _due_s: float) -> bool:
@@ -100,7 +102,7 @@ async def send(
 
 
 def fill(system: System, prefix: bytes, keys: int, values: Values) -> float:
-    """Returns the keys put in per second."""
+    """Writes `keys` keys under `prefix` and returns the rate in keys per second."""
 
     def make(number: int) -> tuple[str, Message]:
         txn = rpc_pb2.TxnRequest()
@@ -115,7 +117,7 @@ def fill(system: System, prefix: bytes, keys: int, values: Values) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """A load: puts or linearizable gets of keys at random."""
+    """A workload of puts or linearizable gets of random keys."""
 
     operation: str
     in_flight: int
@@ -140,7 +142,7 @@ class Rate:
 
 
 def rest(system: System) -> None:
-    """Waits until the system has merged what it was given, as it does for some time after a table was filled."""
+    """Waits until the system has finished the background merges that follow a bulk load."""
     for _ in range(REST_S_MAX):
         before_s = system.busy_s()
         time.sleep(1)
@@ -150,8 +152,10 @@ def rest(system: System) -> None:
 
 @contextmanager
 def standing_still(systems: Sequence[System]) -> Iterator[None]:
-    """Pauses these systems. Go's garbage collector, for example, takes both processors of a small machine for seconds
-    now and then, also in an idle etcd."""
+    """Pauses the processes of `systems` for the duration of the block.
+
+    Even idle systems disturb a measurement: Go's garbage collector in etcd occasionally occupies both CPUs of a small
+    host for seconds."""
     pids = [pid for system in systems for pid in system.pids()]
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
@@ -163,7 +167,7 @@ def standing_still(systems: Sequence[System]) -> Iterator[None]:
 
 
 async def longest_wait_ms(endpoint: str, method: str, request: Message, seconds: float) -> float:
-    """The longest wait of a writer beside that call."""
+    """Returns the maximum latency of a sequential writer while `request` is being executed."""
     channel, put = await connect(endpoint), rpc_pb2.PutRequest(key=b"writer", value=b"x").SerializeToString()
     asked = asyncio.create_task(channel.ask(method, request.SerializeToString(), bytes, TIMEOUT_S))
     waits_ms, end_s = list[float](), time.monotonic() + seconds
@@ -177,7 +181,7 @@ async def longest_wait_ms(endpoint: str, method: str, request: Message, seconds:
 
 
 def waits(system: System, seconds: float, deleted: int, revisions: int) -> dict[str, float]:
-    """The longest waits of one writer while something large is done."""
+    """Measures the maximum write latency during each expensive operation."""
     fill(system, b"old/", deleted, Values(100))
     leader = system.endpoint("leader")
     hot = (PUT, [rpc_pb2.PutRequest(key=b"hot/%d" % number, value=b"x") for number in range(977)])
@@ -198,13 +202,13 @@ def waits(system: System, seconds: float, deleted: int, revisions: int) -> dict[
 
 
 def memory_mb(pid: int) -> float:
-    """Without mapped files."""
+    """Returns the resident memory of a process in MiB, excluding mapped files."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon:")) / 1024
 
 
 def restart_s(system: System) -> float:
-    """How long a follower, or the only node, takes from its start until it answers."""
+    """Restarts a follower, or the only node, and returns the seconds from its start to its first response."""
     node = (system.wait_leader() - 1) % len(system.endpoints())
     system.stop(node)
     began_s = time.monotonic()
@@ -220,7 +224,8 @@ def make(name: str, directory: Path, nodes: int) -> System:
 
 
 def say(system: System, figures: dict[str, float]) -> dict[str, float]:
-    """Prints figures at once: the run takes many minutes, and a fault in it must not take the others along."""
+    """Prints `results` immediately and returns them, so that a later failure in this long benchmark does not lose
+    them."""
     for name, value in figures.items():
         print(f"{system.name}: {name}: {value:,.1f}", file=sys.stderr, flush=True)
     return figures
@@ -229,13 +234,13 @@ def say(system: System, figures: dict[str, float]) -> dict[str, float]:
 def main() -> int:
     parser = arguments(__doc__, 3)
     parser.add_argument("--keys", type=int, default=5_000_000)
-    parser.add_argument("--nodes", type=int, default=1, help="of each cluster, all on this machine")
+    parser.add_argument("--nodes", type=int, default=1, help="nodes per cluster, all on this host")
     parser.add_argument("--value-bytes", type=int, default=1024)
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each rate")
-    parser.add_argument("--deleted", type=int, default=100_000, help="keys of the prefix that is deleted")
-    parser.add_argument("--revisions", type=int, default=1_000_000, help="that are compacted")
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each throughput run")
+    parser.add_argument("--deleted", type=int, default=100_000, help="number of keys under the deleted prefix")
+    parser.add_argument("--revisions", type=int, default=1_000_000, help="number of revisions to compact")
     parser.add_argument("--systems", type=several(), default=["rocinante", "etcd"])
-    parser.add_argument("--directory", type=Path, help="where the data goes (default: a temporary directory)")
+    parser.add_argument("--directory", type=Path, help="parent directory for the data (default: the system's temporary directory)")
     options = parser.parse_args()
     values = Values(options.value_bytes)
     with tempfile.TemporaryDirectory(dir=options.directory) as place, ExitStack() as stack:

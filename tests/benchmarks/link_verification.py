@@ -1,9 +1,9 @@
-"""The cost and the detection time of link verification: `python -m tests.benchmarks.link_verification [--help]`.
+"""Measures the CPU cost and detection time of link verification: `python -m tests.benchmarks.link_verification
+[--help]`.
 
-Two datacenters of one node each hold the same flows. The benchmark measures the CPU usage of the idle nodes with
-verification off and on. Then a forwarder flips one bit of one record right after a verification, which is the worst
-moment, and the benchmark measures the time until the reader reports the difference and until it has repaired it.
-"""
+Two single-node datacenters hold the same flows. The benchmark measures the CPU usage of the idle nodes with
+verification off and on. A forwarder then flips one bit of one record right after a verification, which is the worst
+case, and the benchmark measures the time until the subscriber reports the mismatch and until it has repaired it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def fill(client: Client, flows: int) -> None:
 
 
 def wait_link(sites: Datacenters, reached: Callable[[Link], bool], what: str) -> None:
-    """Polls dc2's link from dc1 until `reached` holds."""
+    """Polls dc2's link from dc1 until `predicate` is true."""
     deadline = time.monotonic() + WAIT_S
     while not ((link := sites.links("dc2").get("dc1")) and reached(link)):
         if time.monotonic() > deadline:
@@ -62,7 +62,7 @@ def wait_verification(sites: Datacenters) -> None:
 
 
 def restart(sites: Datacenters, verify_seconds: int) -> None:
-    """Restarts both sites with this verification interval."""
+    """Restarts both datacenters with the given verification interval."""
     for name in sites:
         sites[name].stop(1)
         sites[name].options["links"] = {"verifySeconds": verify_seconds}
@@ -105,11 +105,11 @@ def repair_times(sites: Datacenters) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.link_verification", description=__doc__)
-    parser.add_argument("--flows", type=int, default=1_000_000, help="flows in the source (%(default)s)")
+    parser.add_argument("--flows", type=int, default=1_000_000, help="number of flows in the source datacenter (%(default)s)")
     parser.add_argument(
         "--verify-seconds", type=int, default=LinkOptions().verify_seconds, help="links.verifySeconds (%(default)s)"
     )
-    parser.add_argument("--intervals", type=int, default=1, help="intervals in each CPU measurement (%(default)s)")
+    parser.add_argument("--intervals", type=int, default=1, help="verification intervals per CPU measurement (%(default)s)")
     options = parser.parse_args()
     idle_s = options.intervals * options.verify_seconds
     with (

@@ -1,9 +1,8 @@
-"""Measures the sniffer's packets a second: `python -m tests.benchmarks.sniffer [PACKETS] [FLOWS]`.
+"""Measures the sniffer's throughput in packets per second: `python -m tests.benchmarks.sniffer [PACKETS] [FLOWS]`.
 
-Stages, each with those before it: `decode` (dpkt), `track` (the flow tracker), `file` (a pcap file read as `--pcap`
-does). Times are of the processor, so that a busy machine does not change them much. With root also `live`: as many
-packets as the loopback interface gives while `tcpreplay`-like UDP load runs.
-"""
+Each stage includes the previous ones: `decode` (dpkt), `track` (the flow tracker) and `file` (reading a pcap file, as
+`--pcap` does). The benchmark measures CPU time, so a busy host has little effect on it. As root it also runs `live`,
+which captures as many packets as possible from the loopback interface under a UDP flood."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ LIVE_S = 3.0
 
 
 def frames(flows: int) -> list[bytes]:
-    """Data packets of TCP connections in both directions, half of them IPv6."""
+    """Builds one TCP data frame per direction for each flow. Half of the flows are IPv6."""
     made = []
     for number in range(flows):
         a, b = ("10.0.{}.{}", "10.9.0.1") if number % 2 else ("[2001:db8::{}:{}]", "[2001:db8::9]")
@@ -47,8 +46,7 @@ def report(stage: str, packets: int, seconds: float) -> None:
 
 
 def live() -> None:
-    """Floods the loopback interface with UDP, and prints how many packets are captured, and how many the kernel
-    drops."""
+    """Floods the loopback interface with UDP and prints the numbers of captured packets and of kernel drops."""
     port = free_port()
     source = LiveCapture(["lo"], snaplen=SNIFF_SNAPLEN_BYTES, expression=f"udp port {port}")
     tracked = tracker()
@@ -65,7 +63,7 @@ def live() -> None:
     seconds = time.process_time() - began_cpu
     os.waitpid(child, 0)
     report("live", tracked.packets, seconds)
-    print(f"         in {LIVE_S:.0f} s beside the sender; the kernel dropped {source.dropped():,}")
+    print(f"         in {LIVE_S:.0f} s with the sender running; the kernel dropped {source.dropped():,}")
     source.close()
 
 

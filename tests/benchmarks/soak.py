@@ -1,11 +1,10 @@
-"""Does anything grow without bound? `python -m tests.benchmarks.soak [--help]`, or `make soak`.
+"""Checks that memory and disk usage stay bounded: `python -m tests.benchmarks.soak [--help]`, or `make soak`.
 
-Three real nodes take as many log entries as an hour of steady writes makes (50 a second), as fast as they go: puts of a
-bounded set of keys, whose old revisions are compacted as an operator would, and batches of flows that end and are
-expired. In the first third of the entries caches fill, and the first snapshots and compactions happen. Then nothing may
-grow: the most memory and disk that a node takes in the last third may exceed that of the second by a small tolerance
-only. Exit status: 0 flat, 1 grown.
-"""
+Three real nodes process the log entries of one hour of steady writes (50 per second) as fast as they can. The load
+consists of puts to a bounded set of keys, whose old revisions are compacted as an operator would, and of flow batches
+that expire. During the first third of the entries, caches fill and the first snapshots and compactions run. After that,
+usage must be flat: a node's peak memory and disk usage in the last third may exceed that in the second third only by a
+small tolerance. The exit status is 0 if usage is flat and 1 if it has grown."""
 
 from __future__ import annotations
 
@@ -28,14 +27,14 @@ from tests.support.resource_usage import MIB, sizes
 from tests.support.seeds import SEED
 
 ENTRIES: Final = 180_000
-"""An hour at 50 writes a second, each an entry of its own."""
+"""Number of log entries in one hour at 50 unbatched writes per second."""
 KEYS: Final = 1_000
 FLOWS: Final = 20_000
 FLOWS_A_BATCH: Final = 100
 FLOW_LIFE_MS: Final = 5_000
 REVISIONS_KEPT: Final = 1_000
 STALL_S: Final = 60.0
-"""A cluster that has had no new entry for this long is stuck."""
+"""The cluster is considered stuck if it applies no entry for this long."""
 TOLERANCES: Final = {"memory": (1.05, 6 * MIB), "disk": (1.15, 8 * MIB)}
 _RANDOM: Final = random.Random(SEED)
 
@@ -64,8 +63,9 @@ def compact(client: Client) -> None:
 
 
 def watch(cluster: Cluster, entries: int) -> list[tuple[int, ...]]:
-    """The most memory and disk of a node in each third of so many entries. Raises ClusterFailure when no more are
-    applied."""
+    """Returns the peak memory and disk usage of any node during each third of the next `entries` entries.
+
+    Raises `ClusterFailure` if the cluster stops applying entries."""
 
     def applied() -> int:
         return max(int(str(status["applied"])) for status in cluster.statuses().values())
@@ -81,12 +81,12 @@ def watch(cluster: Cluster, entries: int) -> list[tuple[int, ...]]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="soak", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--entries", type=int, default=ENTRIES, help=f"log entries to make ({ENTRIES:,})")
-    parser.add_argument("--writers", type=int, default=4, help="threads that put (4)")
-    parser.add_argument("--compact-entries", type=int, default=20_000, help="a node's storage.compactEntries (20,000)")
+    parser.add_argument("--entries", type=int, default=ENTRIES, help=f"number of log entries to write (default: {ENTRIES:,})")
+    parser.add_argument("--writers", type=int, default=4, help="number of threads that put keys (default: 4)")
+    parser.add_argument("--compact-entries", type=int, default=20_000, help="storage.compactEntries (default: 20,000)")
     options = parser.parse_args()
     if options.entries < 3 * options.compact_entries:
-        parser.error("--entries: at least three times --compact-entries, so that each third sees a compaction")
+        parser.error("--entries must be at least three times --compact-entries, so that each third includes a compaction")
     storage = {"compactEntries": options.compact_entries, "keepEntries": options.compact_entries // 4}
     steps: list[Callable[[Client], None]] = [*[put_key] * options.writers, put_flows, compact]
     stop = threading.Event()
@@ -104,7 +104,7 @@ def main() -> int:
                     try:
                         step(client)
                     except (ResourceExhausted, Unavailable, OutcomeUnknown):
-                        stop.wait(0.1)  # a refusal for lack of room is waited out
+                        stop.wait(0.1)  # Back off and retry, for example if the cluster is full.
 
             running = [pool.submit(repeat, step) for step in steps]
             try:
@@ -119,7 +119,7 @@ def main() -> int:
         has_grown = found[2] > found[1] * factor + slack
         is_flat &= not has_grown
         shown = ", ".join(f"{size / MIB:.0f}" for size in found)
-        print(f"{what}: the most of a node in each third: {shown} MiB: {'GROWN' if has_grown else 'flat'}")
+        print(f"{what}: peak usage per node in each third: {shown} MiB: {'GROWN' if has_grown else 'flat'}")
     return 0 if is_flat else 1
 
 

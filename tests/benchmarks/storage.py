@@ -1,9 +1,8 @@
-"""Measures a disk under the durable engine: `python -m tests.benchmarks.storage [--directory DIR]`.
+"""Benchmarks the durable storage engine on a disk: `python -m tests.benchmarks.storage [--directory DIR]`.
 
-It writes to a new directory below DIR (default: the current directory, for /tmp may be memory) and removes it. Every
-figure is of the engine as the node uses it: checksums, the mark, one synced batch per `persist`. The processor time is
-beside the disk's.
-"""
+Writes to a temporary directory under DIR, which defaults to the current directory because /tmp may be in memory. The
+engine is measured as a node uses it, including checksums, the mark and one synced batch per `persist`. CPU time is
+reported next to the latency."""
 
 from __future__ import annotations
 
@@ -24,11 +23,11 @@ ME = Identity(1, 1, "benchmark")
 def show(name: str, seconds: list[float], processor_s: float) -> None:
     found = latency_of(seconds)
     figures = " ".join(f"{each} {found[each]:8.3f} ms " for each in ("p50_ms", "p99_ms", "max_ms"))
-    print(f"{name:40} {figures.replace('_ms', '')} processor {1000 * processor_s / len(seconds):.3f} ms")
+    print(f"{name:40} {figures.replace('_ms', '')} CPU {1000 * processor_s / len(seconds):.3f} ms")
 
 
 def sync(directory: Path, count: int) -> None:
-    """The time of the disk alone: append 512 bytes, fdatasync."""
+    """Measures the raw disk latency of appending 512 bytes and calling fdatasync."""
     seconds, busy_s = [], time.process_time()
     with tempfile.TemporaryFile(dir=directory) as file:
         for _ in range(count):
@@ -36,11 +35,11 @@ def sync(directory: Path, count: int) -> None:
             os.write(file.fileno(), bytes(512))
             os.fdatasync(file.fileno())
             seconds.append(time.perf_counter() - began_s)
-    show("fdatasync of 512 B, alone", seconds, time.process_time() - busy_s)
+    show("raw fdatasync of 512 B", seconds, time.process_time() - busy_s)
 
 
 def write(directory: Path, name: str, count: int, entries: int, entry_bytes: int) -> None:
-    """So many synced writes, and then a restart."""
+    """Measures `count` synced log writes, and then the time to reload the log."""
     engine, seconds = open_disk(directory, ME), []
     engine.log.load()
     data, busy_s = os.urandom(entry_bytes), time.process_time()

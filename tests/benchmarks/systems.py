@@ -1,5 +1,6 @@
-"""The clusters that benchmarks load: of this tree or another one, and Debian's etcd as the yardstick. Each has its own
-defaults, and its nodes are on the loopback interface. Nodes are numbered from 0."""
+"""Clusters for the benchmarks: Rocinante from this or another source tree, and Debian's etcd and Redis as baselines.
+
+Each system runs with its own defaults on the loopback interface. Nodes are numbered from 0."""
 
 from __future__ import annotations
 
@@ -23,37 +24,38 @@ STOP_S: Final = 600.0
 
 
 def processor_s(pid: int) -> float:
-    """The processor time that a process has taken. The kernel has a clock for each."""
+    """Returns the CPU time used by a process, read from the kernel's per-process CPU clock."""
     return time.clock_gettime((~pid << 3) | 2)
 
 
 class System(Began):
-    """`with` starts the nodes, waits until they agree on a leader, and kills them at the end."""
+    """A cluster under test. The context manager starts the nodes, waits until they agree on a leader, and kills them on
+    exit."""
 
     name: str
 
     @abstractmethod
     def endpoints(self) -> list[str]:
-        """IP:PORT of each node's gRPC."""
+        """Returns the gRPC endpoint of each node as IP:PORT."""
 
     @abstractmethod
     def leader(self) -> int | None:
-        """None: not all nodes agree on one."""
+        """Returns the index of the leader, or None unless all nodes agree on it."""
 
     @abstractmethod
     def pids(self) -> list[int]:
-        """Those of the nodes that run."""
+        """Returns the process IDs of the running nodes."""
 
     @abstractmethod
     def kill(self, node: int) -> None: ...
 
     @abstractmethod
     def stop(self, node: int) -> None:
-        """Ends a node as its service would, and waits until it has gone."""
+        """Stops a node gracefully, as a service manager would, and waits for it to exit."""
 
     @abstractmethod
     def start(self, node: int) -> None:
-        """Starts a node, and does not wait."""
+        """Starts a node without waiting for it to become ready."""
 
     def wait_leader(self) -> int:
         found: list[int | None] = [None]
@@ -67,17 +69,18 @@ class System(Began):
         return found[0]
 
     def endpoint(self, target: str) -> str:
-        """IP:PORT of the `leader`, or of a `follower`."""
+        """Returns the IP:PORT of the `leader` or of a `follower`."""
         leader = self.wait_leader()
         return self.endpoints()[leader if target == "leader" else leader - 1]
 
     def busy_s(self) -> float:
-        """Processor time of all nodes."""
+        """Returns the total CPU time used by all nodes."""
         return sum(map(processor_s, self.pids()))
 
 
 class Rocinante(System):
-    """`options` are those of the cluster YAML. `tree`: the source tree whose nodes run; None: this one."""
+    """A Rocinante cluster. `options` are cluster YAML settings, and `tree` is the source tree to run (default: this
+    one)."""
 
     def __init__(
         self, directory: Path, nodes: int = 3, name: str = "rocinante", tree: Path | None = None, **options: object
@@ -109,14 +112,14 @@ class Rocinante(System):
 
     def stop(self, node: int) -> None:
         if status := self.cluster.stop(node + 1, STOP_S):
-            raise RuntimeError(f"node{node + 1} ended with status {status}")
+            raise RuntimeError(f"node{node + 1} exited with status {status}")
 
     def start(self, node: int) -> None:
         self.cluster.start(node + 1, wait=False)
 
 
 class Etcd(System):
-    """`options` are passed on to each member."""
+    """An etcd cluster. `options` are passed to each member on the command line."""
 
     name = "etcd"
 
@@ -164,7 +167,7 @@ class Etcd(System):
         return identities.index(leader) if not leaders and leader in identities and leader else None
 
     def _status(self, endpoint: str) -> dict[str, Any]:
-        """By etcd's JSON gateway; empty while the member does not answer."""
+        """Returns a member's status from etcd's JSON gateway, or an empty dict if it does not respond."""
         try:
             answer = self._http.post(f"http://{endpoint}/v3/maintenance/status", json={})
             found: dict[str, Any] = answer.json() if answer.is_success else {}
@@ -181,14 +184,15 @@ class Etcd(System):
     def stop(self, node: int) -> None:
         self._children[node].terminate()
         if not self._children[node].wait(STOP_S):
-            raise RuntimeError(f"etcd did not end within {STOP_S:.0f} s")
+            raise RuntimeError(f"etcd did not exit within {STOP_S:.0f} s")
 
     def start(self, node: int) -> None:
         self._children[node].start()
 
 
 class Redis(Began):
-    """A primary and its replicas. Each syncs every change before it answers, as nodes do with their log."""
+    """A Redis primary and its replicas. Each syncs every change before responding, as Rocinante nodes do with their
+    log."""
 
     name = "redis"
 
@@ -208,7 +212,7 @@ class Redis(Began):
     def begin(self) -> None:
         for child in self._children:
             child.start()
-        until(self._is_followed, "all replicas of Redis follow the primary")
+        until(self._is_followed, "all Redis replicas are online")
 
     def _is_followed(self) -> bool:
         for child in self._children:
@@ -228,15 +232,15 @@ class Redis(Began):
         return [child.pid for child in self._children]
 
     def sizes(self) -> list[Any]:
-        """The number of keys on each node."""
+        """Returns the number of keys on each node."""
         return [client.dbsize() for client in self._clients]
 
     def clear(self) -> None:
-        """Deletes all keys, and waits until the replicas have done so."""
+        """Deletes all keys and waits until the replicas are empty too."""
         self._clients[0].flushall()
         until(lambda: not any(self.sizes()), "Redis is empty")
 
 
 def _architecture() -> str:
-    """By Go's name."""
+    """Returns Go's name for the CPU architecture of this host."""
     return {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())

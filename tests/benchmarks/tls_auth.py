@@ -1,8 +1,7 @@
-"""Measures the cost of TLS and rights: `python -m tests.benchmarks.tls_auth [--rounds 3] [--seconds 5]`.
+"""Measures the overhead of TLS and authentication: `python -m tests.benchmarks.tls_auth [--rounds 3] [--seconds 5]`.
 
-Two clusters of three nodes on this machine, one in plain text and open to all, one with TLS between all and a token for
-each caller, are loaded in turns by the same commands.
-"""
+Runs the same commands alternately against two local three-node clusters. One uses plaintext without authentication. The
+other uses TLS on all connections and requires a token from each caller."""
 
 from __future__ import annotations
 
@@ -32,7 +31,7 @@ LOADS: Final = {
 
 
 class Secured(Rocinante):
-    """A cluster with both. `words`: the options of its callers."""
+    """A cluster with TLS and token authentication. `client_args` holds the options that its clients need."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
@@ -44,7 +43,7 @@ class Secured(Rocinante):
         access.write_text(yaml.safe_dump({"callers": [{"name": "writer", "token": hash_of(TOKEN), "may": "admin"}]}))
         tls = {"authority": str(files.authority), "certificate": str(files.certificate), "key": str(files.key)}
         auth = {"tokenFile": str(tokens), "accessFile": str(access)}
-        super().__init__(directory / "nodes", name="with TLS and rights", tls=tls, auth=auth)
+        super().__init__(directory / "nodes", name="with TLS and auth", tls=tls, auth=auth)
         for node in self.cluster.nodes.values():
             node.tls = client_context(authority.files("me", addresses=()))
             node.headers = {"Authorization": f"Bearer {TOKEN}"}
@@ -53,13 +52,13 @@ class Secured(Rocinante):
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """A load: `rocinante bench` with these words."""
+    """A workload that runs `rocinante bench` with the given arguments."""
 
     name: str
     words: Sequence[str]
 
     def turn(self, system: Rocinante) -> Turn:
-        words = [*self.words, "--cluster", ",".join(system.endpoints()), *getattr(system, "words", ())]
+        words = [*self.words, "--cluster", ",".join(system.endpoints()), *getattr(system, "client_args", ())]
         command, busy_s = [sys.executable, "-m", "rocinante", "bench", *words, "-o", "json"], system.busy_s()
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:

@@ -1,8 +1,8 @@
-"""`make containers`: the manifests of packaging/kubernetes over real containers, by a stand-in of a StatefulSet.
+"""`make containers`: runs the manifests in packaging/kubernetes in real containers, using a fake StatefulSet
+controller.
 
-Needs root, podman with the image `rocinante:latest` (`make image`), kubectl and haproxy. Everything is made in network
-namespaces and a mount namespace of its own, and is gone afterwards.
-"""
+Requires root, podman with the image `rocinante:latest` (`make image`), kubectl and haproxy. Everything runs in
+dedicated network and mount namespaces and is removed afterwards."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ TOOLS: Final = ("podman", "runc", "haproxy", "ip", "nsenter", "unshare")
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("overlays", nargs="*", default=["base"], help="base (the default), secured")
+    parser.add_argument("overlays", nargs="*", default=["base"], help="overlays to test: base (default), secured")
     parser.add_argument("--keep", action="store_true", help="keep the pods' volumes and logs")
     options = parser.parse_args()
-    missing = [f"{name} is missing" for name in TOOLS if not shutil.which(name)]
-    if why := "containers need root" if os.geteuid() else ", ".join(missing) or kustomize.missing():
+    missing = [f"{name} is not installed" for name in TOOLS if not shutil.which(name)]
+    if why := "running containers requires root" if os.geteuid() else ", ".join(missing) or kustomize.missing():
         print(why, file=sys.stderr)
         return 1
     for overlay in options.overlays:
@@ -47,7 +47,7 @@ def _run(overlay: str, *, keep: bool) -> int:
     finally:
         remove(hub)
     if keep or status:
-        print(f"kept: {directory}", flush=True)
+        print(f"kept volumes and logs in {directory}", flush=True)
     else:
         shutil.rmtree(directory)
     return status

@@ -1,4 +1,5 @@
-"""The example with two HAProxys: the agents are containers with the command of the manifests, HAProxy is the host's."""
+"""Tests the example with two HAProxys. The agents run in containers with the command from the manifests, and HAProxy
+runs from the host."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ WAIT_S: Final = 60.0
 
 
 def share_a_table(pods: Pods) -> None:
-    """A client that one HAProxy has sent to a server is sent to the same server by the other."""
+    """Checks that both HAProxys route a client to the server that the first one chose."""
     objects = manifests("haproxy")
     network, config = pods.network, pods.directory / "haproxy.cfg"
     config.write_text(find(objects, "ConfigMap", "haproxy")["data"]["haproxy.cfg"])
@@ -49,11 +50,11 @@ def share_a_table(pods: Pods) -> None:
                     )
                 )
         here, there = (network.addresses[name] for name in NAMES)
-        # Each HAProxy gives its first client to `blue`. So the second client of `here`, which gets `green`, tells them
-        # apart.
+        # Each HAProxy routes its first client to `blue`. The second client of the first HAProxy gets `green`, so it
+        # shows whether the table is shared.
         assert (_ask(here, OTHER_CLIENT), _ask(here, GATEWAY)) == ("blue", "green")
-        until(lambda: _has_entry(pods.directory / f"{NAMES[1]}.sock", GATEWAY), "the other has learnt the client")
-        assert _ask(there, GATEWAY) == "green", "it would have been `blue` without the other's table"
+        until(lambda: _has_entry(pods.directory / f"{NAMES[1]}.sock", GATEWAY), "the second HAProxy has the client's entry")
+        assert _ask(there, GATEWAY) == "green", "the second HAProxy ignored the shared entry"
         print("two HAProxys share a table: both send a client to the same server", flush=True)
     finally:
         for process in balancers:
@@ -64,8 +65,8 @@ def share_a_table(pods: Pods) -> None:
 
 
 def _has_entry(control: Path, client: str) -> bool:
-    """Whether this HAProxy has been taught the client."""
-    with socket.socket(socket.AF_UNIX) as asking, suppress(OSError):  # it may still be starting
+    """Returns whether the stick table of the HAProxy at `control` has an entry for `client`."""
+    with socket.socket(socket.AF_UNIX) as asking, suppress(OSError):  # HAProxy may still be starting.
         asking.connect(str(control))
         asking.sendall(b"show table app\n")
         return f"key={client} " in asking.makefile().read()
@@ -73,7 +74,7 @@ def _has_entry(control: Path, client: str) -> bool:
 
 
 def _ask(address: str, client: str) -> str:
-    """The server that answers a client with this address."""
-    transport = httpx.HTTPTransport(local_address=client, retries=7)  # for half a minute: HAProxy may still be starting
+    """Sends an HTTP request from the address `client` and returns the name of the server that responds."""
+    transport = httpx.HTTPTransport(local_address=client, retries=7)  # Retry for 30 s while HAProxy starts.
     with httpx.Client(transport=transport, timeout=WAIT_S) as asking:
         return asking.get(f"http://{address}:8080/").text

@@ -1,9 +1,7 @@
-"""`make installed`: three nodes of a Rocinante that was installed outside the checkout: from the wheel, from git, and
-from the image. The test is the same for each.
+"""`make installed`: smoke-tests a three-node cluster installed outside the checkout from the wheel, git or the image.
 
-A client writes, the leader is killed, the client writes on, and in the end all three nodes have everything. The nodes
-run in a network namespace of their own.
-"""
+A client writes, the leader is killed, the client writes again, and finally all three nodes must have both keys. The
+nodes run in their own network namespace."""
 
 from __future__ import annotations
 
@@ -31,7 +29,7 @@ NODES: Final = ("node1", "node2", "node3")
 
 
 class Installed:
-    """The command of a virtual environment outside the checkout, with everything that pip installs for `what`."""
+    """The `rocinante` command in a virtual environment outside the checkout, installed with pip from `requirement`."""
 
     def __init__(self, directory: Path, namespace: str, what: str) -> None:
         uv, place = run(ROOT / "packaging" / "uv.sh").strip(), directory / "venv"
@@ -40,7 +38,7 @@ class Installed:
         self._command: tuple[str, ...] = ("nsenter", f"--net=/run/netns/{namespace}", str(place / "bin" / "rocinante"))
 
     def words(self, _name: str, options: Sequence[str]) -> Sequence[str]:
-        """The command with these options, for a process of this name."""
+        """Returns the command line that runs `rocinante` with `options` as the process `name`."""
         return (*self._command, *options)
 
     def kill(self, _name: str, process: subprocess.Popen[bytes]) -> None:
@@ -48,7 +46,7 @@ class Installed:
 
 
 class InImage(Installed):
-    """The image of `make image`, with its own user."""
+    """The `rocinante` command in the image built by `make image`, run as the image's user."""
 
     def __init__(self, directory: Path, namespace: str) -> None:
         self._command: tuple[str, ...] = (
@@ -64,15 +62,15 @@ class InImage(Installed):
 
 
 def from_wheel(directory: Path, namespace: str) -> Installed:
-    """The newest wheel of `make wheel`."""
+    """Installs the newest wheel built by `make wheel`."""
     wheels = sorted((ROOT / "dist").glob("rocinante-*.whl"), key=lambda path: path.stat().st_mtime)
     if not wheels:
-        raise SystemExit("there is no wheel in dist/: run `make wheel`")
+        raise SystemExit("no wheel found in dist/: run `make wheel`")
     return Installed(directory, namespace, str(wheels[-1]))
 
 
 def from_git(directory: Path, namespace: str) -> Installed:
-    """The last commit of this checkout."""
+    """Installs the latest commit of this checkout."""
     return Installed(directory, namespace, f"rocinante @ git+file://{ROOT}")
 
 
@@ -80,7 +78,7 @@ WAYS: Final = {"wheel": from_wheel, "git": from_git, "image": InImage}
 
 
 class Cluster:
-    """Three nodes of an installed program, and its client."""
+    """A three-node cluster that runs an installed `rocinante`, with access to its CLI."""
 
     def __init__(self, directory: Path, program: Installed) -> None:
         self._directory, self._program = directory, program
@@ -95,7 +93,7 @@ class Cluster:
         (directory / "data").chmod(0o777)
         self._endpoints = ",".join(f"127.0.0.1:{each['port']}" for each in controllers)
         self._said = ""
-        """The client's last answer."""
+        """Output of the most recent CLI command, for failure messages."""
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str) -> None:
@@ -114,10 +112,10 @@ class Cluster:
         self._said = f"{' '.join(options)}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout if done.returncode == 0 else ""
 
-    def nodes(self) -> list[dict[str, Any]]:
-        """The status of each node; empty while none answers."""
-        found: list[dict[str, Any]] = json.loads(self.ask("status", "-o", "json") or '{"nodes": []}')["nodes"]
-        return found
+    def node_statuses(self) -> list[dict[str, Any]]:
+        """Returns the status of each node, or an empty list if no node responds."""
+        statuses: list[dict[str, Any]] = json.loads(self.ask("status", "-o", "json") or '{"nodes": []}')["nodes"]
+        return statuses
 
     def wait(self, reached: Callable[[], object], what: str) -> None:
         def logs() -> str:
@@ -132,21 +130,21 @@ class Cluster:
 
 
 def live(cluster: Cluster) -> None:
-    """The test."""
+    """Checks that the cluster keeps its data and accepts writes when the leader is killed and restarted."""
     for name in NODES:
         cluster.start(name)
     cluster.wait(lambda: cluster.ask("kv", "put", "first", "1"), "the first write")
-    leader = next(each["name"] for each in cluster.nodes() if each.get("role") == "leader")
+    leader = next(each["name"] for each in cluster.node_statuses() if each.get("role") == "leader")
     cluster.kill(leader)
-    cluster.wait(lambda: cluster.ask("kv", "put", "second", "2"), "a write after the leader's end")
+    cluster.wait(lambda: cluster.ask("kv", "put", "second", "2"), "a write after the leader was killed")
     cluster.start(leader)
-    cluster.wait(lambda: [each.get("keys") for each in cluster.nodes()] == [2, 2, 2], "all nodes have both keys")
-    cluster.wait(lambda: cluster.ask("kv", "get", "--raw", "second").strip() == "2", "the second write is read")
+    cluster.wait(lambda: [each.get("keys") for each in cluster.node_statuses()] == [2, 2, 2], "all nodes have both keys")
+    cluster.wait(lambda: cluster.ask("kv", "get", "--raw", "second").strip() == "2", "the second key is readable")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("ways", nargs="*", metavar="WAY", help=f"{', '.join(WAYS)}; all of them without an argument")
+    parser.add_argument("ways", nargs="*", metavar="WAY", help=f"installation methods: {', '.join(WAYS)} (default: all)")
     for way in parser.parse_args().ways or WAYS:
         if way not in WAYS:
             parser.error(f"{way!r} is not one of {', '.join(WAYS)}")
@@ -164,7 +162,7 @@ def main() -> int:
                     cluster.close()
             finally:
                 remove(namespace)
-        print(f"{way}: installed, and three nodes work ({time.monotonic() - began_s:.0f} s)", flush=True)
+        print(f"{way}: installed, and a three-node cluster works ({time.monotonic() - began_s:.0f} s)", flush=True)
     return 0
 
 

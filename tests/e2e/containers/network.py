@@ -1,4 +1,4 @@
-"""A network for pods: each gets a new address at every start, and a file has their names, as DNS would."""
+"""A bridge network for pods. Each pod gets a new address at every start, and a hosts file replaces DNS."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def run(*command: str | Path) -> str:
 
 
 def make_hub() -> str:
-    """A namespace with the bridge that joins all pods; its name."""
+    """Creates the namespace with the bridge that connects all pods, and returns its name."""
     hub = netns_name()
     run("ip", "netns", "add", hub)
     run("ip", "-netns", hub, "link", "set", "lo", "up")
@@ -39,7 +39,7 @@ def remove(namespace: str) -> None:
 
 
 class Network:
-    """The pods that are joined to a hub. `hosts` is the file with their names, which every container has as
+    """The pods connected to one bridge. `hosts` is the file with their names that every container mounts as
     /etc/hosts."""
 
     def __init__(self, hub: str, hosts: Path) -> None:
@@ -49,13 +49,13 @@ class Network:
         self._number = 0
         self._namespaces: dict[str, str] = {}
         self.addresses: dict[str, str] = {}
-        """By the pod's full name."""
+        """IP addresses by fully qualified pod name."""
         self.names: dict[str, str] = {}
-        """Further names, with their address."""
+        """IP addresses of additional host names."""
         hosts.write_text("127.0.0.1 localhost\n")
 
-    def join(self, name: str) -> str:
-        """A new namespace with a new address; its path."""
+    def attach(self, name: str) -> str:
+        """Creates a network namespace with a new address for the pod `name`, and returns its path."""
         with self._lock:
             self._number += 1
             number = self._number
@@ -71,19 +71,21 @@ class Network:
         self._write()
         return f"/run/netns/{namespace}"
 
-    def part(self, name: str) -> None:
-        """The pod is gone, and its name with it."""
+    def detach(self, name: str) -> None:
+        """Deletes the network namespace and the host name of a pod."""
         remove(self._namespaces.pop(name))
         self.addresses.pop(name, None)
         self._write()
 
     def close(self) -> None:
         for name in list(self._namespaces):
-            self.part(name)
+            self.detach(name)
 
     def _write(self) -> None:
-        """In place, because the containers have this very file, and never shorter than before, so that no reader finds
-        half of it."""
+        """Rewrites the hosts file.
+
+        The file is updated in place because the containers bind-mount it. It never shrinks, so that readers do not see
+        partial content."""
         with self._lock, self.hosts.open("r+") as file:
             lines = [
                 "127.0.0.1 localhost",

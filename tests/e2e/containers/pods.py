@@ -1,9 +1,8 @@
-"""A small stand-in of what Kubernetes does with a StatefulSet, over real containers.
+"""A minimal fake of the Kubernetes StatefulSet controller and kubelet that runs real containers.
 
-It reads the manifests that are published, so the command, the variables, the volumes, the user and the probes are
-theirs. Pods keep their name and their volume, and get a new address at each start. As with `podManagementPolicy:
-Parallel`, pods are started and ended all at once.
-"""
+It takes the command, environment, volumes, user and probes from the published manifests. Pods keep their name and
+volume but get a new address at each start. Pods start and stop concurrently, as with `podManagementPolicy:
+Parallel`."""
 
 from __future__ import annotations
 
@@ -32,12 +31,12 @@ PODMAN: Final = ("podman", "--runtime", "runc", "--cgroup-manager", "cgroupfs")
 
 
 def manifests(overlay: str) -> list[dict[str, Any]]:
-    """The objects that `kubectl apply -k` would send."""
+    """Returns the objects that `kubectl apply -k` would send for `overlay`."""
     return list(kustomize.built(overlay))
 
 
 def find(objects: list[dict[str, Any]], kind: str, name: str) -> dict[str, Any]:
-    """The object of that name; generated names have a hash behind it."""
+    """Returns the object with the given kind and name, ignoring the hash suffix of generated names."""
     return next(
         each
         for each in objects
@@ -46,7 +45,7 @@ def find(objects: list[dict[str, Any]], kind: str, name: str) -> dict[str, Any]:
 
 
 class Pods:
-    """The pods of the StatefulSet in `objects`."""
+    """Runs the pods of the StatefulSet in `objects` with podman."""
 
     def __init__(
         self,
@@ -56,7 +55,7 @@ class Pods:
         directory: Path,
         secrets: Mapping[str, dict[str, str]],
     ) -> None:
-        """`secrets`: the content of the secrets that the manifests name."""
+        """Creates the controller. `secrets` holds the data of the Secrets that the manifests refer to."""
         self.network = network
         self.directory = directory
         self._api = api
@@ -64,10 +63,10 @@ class Pods:
         self.running: set[int] = set()
         self.apply(objects)
 
-    # --- what Kubernetes does
+    # --- Kubernetes operations
 
     def apply(self, objects: list[dict[str, Any]]) -> None:
-        """Other manifests, for the pods that start from now on."""
+        """Replaces the manifests. The change affects only pods that start afterwards."""
         self.objects = objects
         self._set = find(objects, "StatefulSet", "rocinante")
         self.name: str = self._set["metadata"]["name"]
@@ -75,7 +74,7 @@ class Pods:
         self.spec: dict[str, Any] = self._set["spec"]["template"]["spec"]
 
     def scale(self, replicas: int) -> None:
-        """Returns when the pods that had to go are gone; new ones are started, and not waited for."""
+        """Scales the StatefulSet. Waits for removed pods to exit, but not for new pods to become ready."""
         self._api.replicas = replicas
         self._at_once(self.end, [each for each in self.running if each >= replicas])
         self._at_once(self.start, [each for each in range(replicas) if each not in self.running])
@@ -91,11 +90,11 @@ class Pods:
             command += ["--volume", mount]
         if "command" in container:
             command += ["--entrypoint", json.dumps(container["command"])]
-        self.run(name, self.network.join(self.host(ordinal)), container, command)
+        self.run(name, self.network.attach(self.host(ordinal)), container, command)
         self.running.add(ordinal)
 
     def run(self, name: str, namespace: str, container: dict[str, Any], options: list[str]) -> None:
-        """Starts a container of the manifests in this network namespace."""
+        """Starts a container from the manifests in the network namespace `namespace`."""
         command = [*PODMAN, "run", "--detach", "--log-driver", "k8s-file", "--name", self.label(name)]
         command += ["--hostname", name, "--network", f"ns:{namespace}", "--no-hosts", "--cap-drop", "ALL"]
         command += ["--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096", "--security-opt=no-new-privileges"]
@@ -103,35 +102,35 @@ class Pods:
         run(*command, *options, IMAGE, *container.get("args", ()))
 
     def end(self, ordinal: int) -> None:
-        """SIGTERM, and SIGKILL after the grace period, which must not be needed."""
+        """Stops a pod with SIGTERM, and asserts that it exits before the grace period ends with SIGKILL."""
         name, grace_s = self.pod(ordinal), self.spec["terminationGracePeriodSeconds"]
         began_s = time.monotonic()
         run(*PODMAN, "stop", "--time", str(grace_s), self.label(name))
         if "args" in self.spec["containers"][0]:
-            assert time.monotonic() - began_s < grace_s, f"{name} did not end by itself\n{self.log(ordinal)}"
+            assert time.monotonic() - began_s < grace_s, f"{name} did not exit within the grace period\n{self.log(ordinal)}"
         self._remove(ordinal)
 
     def execute(self, ordinal: int, *command: str) -> str:
-        """`kubectl exec`."""
+        """Runs a command in a pod and returns its output, like `kubectl exec`."""
         return run(*PODMAN, "exec", self.label(self.pod(ordinal)), *command)
 
     def copy(self, file: str, *, to: int, of: int) -> None:
-        """`kubectl cp` of a file in one pod's volume into another's."""
+        """Copies a file from one pod's volume to another's, like `kubectl cp`."""
         if to != of:
             copied = shutil.copy(self._claim(of) / file, self._claim(to) / file)
             os.chown(copied, self.spec["securityContext"]["runAsUser"], self.spec["securityContext"]["fsGroup"])
 
     def is_ready(self, ordinal: int) -> bool:
-        """By the probe of the manifests."""
+        """Returns whether a pod passes the readiness probe from the manifests."""
         probe = self.spec["containers"][0]["readinessProbe"]["httpGet"]
         place = f"{self.network.addresses[self.host(ordinal)]}:8001{probe['path']}"
-        try:  # the kubelet checks no certificate either
+        try:  # The kubelet does not verify the certificate either.
             url = f"{probe.get('scheme', 'HTTP').lower()}://{place}"
             return httpx.get(url, verify=False, timeout=5, trust_env=False).is_success
         except httpx.HTTPError:
             return False
 
-    # --- what tests ask
+    # --- Queries for tests
 
     def pod(self, ordinal: int) -> str:
         return f"{self.name}-{ordinal}"
@@ -156,7 +155,7 @@ class Pods:
             subprocess.run([*PODMAN, "kill", self.label(self.pod(ordinal))], capture_output=True, check=False)
             self._remove(ordinal)
 
-    # --- the pieces of a pod
+    # --- Pod internals
 
     def _at_once(self, act: Callable[[int], None], ordinals: list[int]) -> None:
         if ordinals:
@@ -173,11 +172,11 @@ class Pods:
         with (self.directory / f"{self.pod(ordinal)}.log").open("a") as file:
             file.write(text.stdout + text.stderr)
         run(*PODMAN, "rm", "--force", "--volumes", self.label(self.pod(ordinal)))
-        self.network.part(self.host(ordinal))
+        self.network.detach(self.host(ordinal))
         self.running.discard(ordinal)
 
     def _environment(self, name: str, container: dict[str, Any]) -> dict[str, str]:
-        """The variables of a container, in a pod of this name."""
+        """Returns the environment variables of `container` in the pod `name`."""
         fields = {"metadata.name": name, "metadata.namespace": self.namespace}
         found = dict(self._api.environment)
         for each in container["env"]:
@@ -191,7 +190,7 @@ class Pods:
         )
 
     def _mounts(self, ordinal: int, container: dict[str, Any]) -> list[str]:
-        """SOURCE:PLACE[:ro] for each directory, and for the files that Kubernetes itself puts into a pod."""
+        """Returns SOURCE:TARGET[:ro] for each volume mount and for the files that Kubernetes adds to every pod."""
         claim = self._claim(ordinal)
         if not claim.exists():
             claim.mkdir()
@@ -216,7 +215,7 @@ class Pods:
         return empty
 
     def projected(self, name: str, volume: dict[str, Any]) -> Path:
-        """A directory of this name with the files of the sources, for the pod's group alone."""
+        """Creates the directory `name` with the files of a projected volume, readable only by the pod's group."""
         directory = self.directory / name
         directory.mkdir(exist_ok=True)
         group = self.spec["securityContext"]["fsGroup"]
@@ -226,7 +225,7 @@ class Pods:
             elif (secret := source["secret"])["name"] in self._secrets:
                 files = {item["path"]: self._secrets[secret["name"]][item["key"]] for item in secret["items"]}
             else:
-                assert secret["optional"], f"the secret {secret['name']} is missing"
+                assert secret["optional"], f"required secret {secret['name']} is missing"
                 continue
             for file, text in files.items():
                 path = directory / file

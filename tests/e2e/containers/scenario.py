@@ -1,8 +1,8 @@
-"""The published manifests over containers: a cluster begins, a backup is restored, two HAProxys share a table. The life
-of a StatefulSet: tests/unit/kubernetes, and `make kubernetes`.
+"""Container scenario for the published manifests: bootstraps a cluster, restores a backup and shares a table between
+two HAProxys.
 
-Called by `__main__`, inside of the pods' network and with a /etc/hosts that has their names.
-"""
+The StatefulSet lifecycle is tested by tests/unit/kubernetes and `make kubernetes`. `__main__` runs this module inside
+the pod network, with an /etc/hosts that resolves the pod names."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ def main() -> int:
         def connect() -> Client:
             return Client(endpoints, timeout_s=30)
 
-        with step("three pods begin a cluster"):
+        with step("three pods bootstrap a cluster"):
             pods.scale(3)
             pods.wait_ready()
-            pods.wait(lambda: "begun" in api.record, "the record that the cluster has begun")
-        with step("a value of 1.3 MB by REST, which waits in a file while it arrives"):
+            pods.wait(lambda: "begun" in api.record, "the ConfigMap records the bootstrap")
+        with step("a 1.3 MB value is written over REST, which spools it to a file"):
             scheme = "https" if made else "http"
             with RestClient([f"{scheme}://{pods.host(ordinal)}:8001" for ordinal in range(3)], timeout_s=30) as rest:
                 rest.kv.put("large", bytes(1_300_000))
@@ -59,7 +59,7 @@ def main() -> int:
 
 
 def secrets_of(directory: Path, namespace: str) -> dict[str, dict[str, str]]:
-    """The secrets of docs/kubernetes.md: one certificate for all pods, and a token."""
+    """Creates the Secrets described in docs/kubernetes.md: one certificate for all pods, and a token."""
     authority = make_authority(directory / "certificates", "pods")
     names = [f"*.rocinante.{namespace}.svc", f"rocinante-clients.{namespace}.svc"]
     certificate = make_certificate(authority.parent, "node", names)
@@ -74,7 +74,7 @@ def secrets_of(directory: Path, namespace: str) -> dict[str, dict[str, str]]:
 
 
 def restore(pods: Pods, connect: Callable[[], Client]) -> None:
-    """The steps of docs/kubernetes.md."""
+    """Restores a backup by following the steps in docs/kubernetes.md, and checks the result."""
     cluster, backup = pods.objects, "state.snap"
     with step("a backup is restored"):
         pods.execute(0, "rocinante", "--timeout", "60s", "snapshot", "save", f"/var/lib/rocinante/{backup}")

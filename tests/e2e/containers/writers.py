@@ -1,4 +1,4 @@
-"""Clients that write all the time, and know what was acknowledged."""
+"""Background clients that write continuously and record which writes were acknowledged."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ PREFIX: Final = "written/"
 
 
 class Writers:
-    """`number` threads with a client each. After `stop`, `missing` has the acknowledged writes that are gone."""
+    """Writer threads with one client each. After `stop`, `missing_keys` returns the acknowledged writes that were
+    lost."""
 
     def __init__(self, connect: Callable[[], Client], number: int = 2) -> None:
         self._connect = connect
@@ -22,7 +23,7 @@ class Writers:
         self.acknowledged: list[set[str]] = [set() for _ in range(number)]
         self.failed = 0
         self.longest_s = 0.0
-        """The longest time that one write took, with all its retries."""
+        """Maximum latency of one write, including its retries."""
         self._threads = [threading.Thread(target=self._write, args=(each,)) for each in range(number)]
         for thread in self._threads:
             thread.start()
@@ -59,12 +60,12 @@ class Writers:
 def judge(writers: Writers, when: str) -> None:
     missing = writers.missing()
     print(f"{when}: {writers.count} writes acknowledged, {len(missing)} of them missing;", end=" ")
-    print(f"{writers.failed} got no answer in 30 s; the longest took {writers.longest_s:.1f} s", flush=True)
+    print(f"{writers.failed} timed out after 30 s; max latency {writers.longest_s:.1f} s", flush=True)
     assert not missing, sorted(missing)[:10]
 
 
 def voters(connect: Callable[[], Client]) -> int:
-    """The number of voters; 0 while no node has a leader."""
+    """Returns the number of voters, or 0 if the cluster has no leader."""
     try:
         with connect() as client:
             members = client.cluster.members(timeout_s=5).members

@@ -1,6 +1,7 @@
-"""`make demo`: clients keep their backend when a load balancer dies, and connections survive their gateway.
+"""`make demo`: shows that clients keep their backend when a load balancer fails, and that connections survive a gateway
+failure.
 
-`balancers.py` is the first part, which runs on loopback (`loopback.py`). The second part needs root: `rocinante/tools/netns`
-has its hosts in network namespaces, `transfer.py` a user's download, `scenes.py` the acts, `screen.py` the output. Tests
-play both parts, too. `screenshot.py` makes the README's picture.
-"""
+`balancers.py` is the first part and runs on the loopback interface (`loopback.py`). The second part requires root:
+`rocinante/tools/netns` creates its hosts in network namespaces, `transfer.py` runs a client's download, `scenes.py`
+contains the scenarios, and `screen.py` renders the output. Tests also run both parts. `screenshot.py` generates the
+screenshot for the README."""

@@ -1,4 +1,5 @@
-"""`make demo`: two acts with load balancers, and as root three with gateways. Exits with 0 if all ended as expected."""
+"""`make demo`: runs two load balancer scenarios and, as root, three gateway scenarios. Exits with 0 if all end as
+expected."""
 
 from __future__ import annotations
 
@@ -20,12 +21,12 @@ which moves the users' gateway address to the next one when one dies. Each place
 something came, in · nothing.
 """
 _PLAYED_MB = 1.7
-"""Some five seconds of each transfer."""
+"""Size of each download, which takes about five seconds."""
 
 
 def main() -> int:
-    """Plays the demonstration and returns the exit status."""
-    for ends in (signal.SIGTERM, signal.SIGHUP):  # as Ctrl-C: the namespaces are removed
+    """Runs the demo and returns the exit status."""
+    for ends in (signal.SIGTERM, signal.SIGHUP):  # Handle them like Ctrl-C, so that the namespaces are removed.
         signal.signal(ends, signal.default_int_handler)
     screen = Screen()
     directory = Path(tempfile.mkdtemp(prefix="rocinante-demo-"))
@@ -47,21 +48,21 @@ def main() -> int:
     if good:
         shutil.rmtree(directory)
     else:
-        print(f"demo: it did not come out as it should; logs are in {directory}", file=sys.stderr)
+        print(f"demo: a scenario did not end as expected; logs are in {directory}", file=sys.stderr)
     return 0 if good else 1
 
 
 def gateways(directory: Path, screen: Screen) -> bool:
-    """Plays the acts that need root."""
+    """Runs the gateway scenarios, which require root. Returns whether all ended as expected."""
     screen.say(_INTRODUCTION)
     with Stage(directory) as stage:
         good = all([without(stage, screen), with_agents(stage, screen), datacenter(stage, screen)])
-    screen.say("How to set this up: docs/conntrack.md. Nothing of it is left on this machine.")
+    screen.say("How to set this up: docs/conntrack.md. The demo's namespaces and processes have been removed.")
     return good
 
 
 def without(stage: Stage, screen: Screen) -> bool:
-    """Plays the act with stock gateways, without Rocinante."""
+    """Kills a gateway that runs no agent. Returns whether all connections broke, as expected."""
     screen.begin("3  Without Rocinante, a gateway is killed")
     first, _ = stage.add_gateways("", "", agents=False)
     act = stage.play(first.die, megabytes=_PLAYED_MB, patience_s=3.0, show=screen.show)
@@ -75,7 +76,7 @@ def without(stage: Stage, screen: Screen) -> bool:
 
 
 def with_agents(stage: Stage, screen: Screen) -> bool:
-    screen.begin("4  The same, with Rocinante's agent on each gateway")
+    screen.begin("4  With Rocinante's agent, a gateway is killed")
     stage.add_datacenters("dc1", "dc2")
     first, *_ = stage.add_gateways("dc1", "dc1", "dc2")
     act = stage.play(first.die, megabytes=_PLAYED_MB, show=screen.show)
@@ -83,7 +84,7 @@ def with_agents(stage: Stage, screen: Screen) -> bool:
 
 
 def datacenter(stage: Stage, screen: Screen) -> bool:
-    screen.begin("5  The whole datacenter is killed: gateway2, and Rocinante's cluster there")
+    screen.begin("5  A datacenter is killed: gateway2 and the Rocinante cluster in dc1")
 
     def death() -> None:
         stage.gateways[1].die()
@@ -106,7 +107,7 @@ def _count(some: list[Transfer], act: Act) -> str:
 
 
 def _taken_s(act: Act) -> float:
-    """The time from a gateway's death until the next one had its address."""
+    """Returns the seconds from the gateway failure until the next gateway held the virtual address."""
     return next((since_s - act.died_s for since_s, name in act.held[1:] if name), 0.0)
 
 

@@ -1,4 +1,4 @@
-"""The first part of `make demo`: two example balancers in two datacenters, without and with Rocinante."""
+"""Load balancer scenarios of `make demo`: two example balancers in two datacenters, without and with Rocinante."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.ports import HOST, free_port
 
 CLIENTS: Final = 36
 _SERVICE: Final = "192.0.2.80:80"
-"""The destination in the flow records. Nothing is sent to it."""
+"""Destination address in the flow records. No traffic is sent to it."""
 _LABEL_WIDTH: Final = 26
 _INTRODUCTION: Final = f"""\
 Two instances of docs/examples/balancer.py, lb1 in dc1 and lb2 in dc2, send {CLIENTS // 2} TCP and {CLIENTS // 2} UDP \
@@ -31,7 +31,7 @@ Assignments = Mapping[EchoClient, str]
 
 
 def play(directory: Path, screen: Screen) -> bool:
-    """Runs the scenario twice. Returns whether clients lost their backend without Rocinante, and none with it."""
+    """Runs the scenario twice. Returns whether clients lost their backend without Rocinante and none did with it."""
     screen.say(_INTRODUCTION)
     with ExitStack() as stack:
         datacenters = start_datacenters(stack, directory)
@@ -50,8 +50,10 @@ def play(directory: Path, screen: Screen) -> bool:
 def _run(
     directory: Path, screen: Screen, backends: list[str], clients: list[EchoClient], datacenters: Sequence[Datacenter]
 ) -> int:
-    """Returns the number of clients that reached another backend. Without datacenters the balancers get the address of
-    a cluster that does not exist, so they use their local choice."""
+    """Runs the scenario once and returns the number of clients that reached a different backend.
+
+    Without `datacenters`, the balancers get the address of a nonexistent cluster and fall back to their local
+    choice."""
     for datacenter in datacenters:
         datacenter.wait_linked()
     clusters = [datacenter.endpoints for datacenter in datacenters] or [f"{HOST}:{free_port()}"] * 2
@@ -68,8 +70,8 @@ def _run(
         connection = stack.enter_context(clients[0].connect(lb1.port))
         connection.recv(2, socket.MSG_WAITALL)
 
-        # Clients return in another order than they came. Half of them stay idle until dc1 is down, so that lb2 cannot
-        # know them from its own traffic.
+        # Clients reconnect in a different order. Half of them stay idle until dc1 is down, so that lb2 cannot learn
+        # their backends from its own traffic.
         returning = random.Random(1).sample(clients, len(clients))
         lb1.child.kill()
         half = {client: client.request(lb2.port) for client in returning[: len(clients) // 2]}

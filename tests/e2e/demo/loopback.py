@@ -1,4 +1,4 @@
-"""Backends, clients, example balancers and linked clusters on the loopback interface. None of them needs root."""
+"""Backends, clients, example balancers and linked clusters on the loopback interface. None of them requires root."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _RETRY_S: Final = 0.5
 
 
 def wait_until(what: str, condition: Callable[[], object]) -> None:
-    """Polls the condition, also while the cluster is unavailable. Raises DemoError after TIMEOUT_S."""
+    """Polls `condition`, ignoring cluster errors. Raises `NetnsError` after `TIMEOUT_S`."""
     deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
         with suppress(RocinanteError):
@@ -42,7 +42,9 @@ class _TcpServer(socketserver.ThreadingTCPServer):
 
 
 class EchoBackend:
-    """Responds with `NAME:` and the request. Over TCP it sends the name at once, and the request after its EOF."""
+    """A TCP and UDP server that responds with `NAME:` followed by the request.
+
+    Over TCP, it sends the name immediately and echoes the request after EOF."""
 
     def __init__(self, name: str) -> None:
         prefix, port = f"{name}:".encode(), free_port()
@@ -71,7 +73,7 @@ class EchoBackend:
 
 
 class EchoClient:
-    """A client with a loopback address of its own. Over UDP it keeps its source port."""
+    """A test client with its own loopback address. Over UDP, it always uses the same source port."""
 
     def __init__(self, protocol: str, number: int) -> None:
         self.protocol, self.address = protocol, f"127.0.1.{number}"
@@ -84,7 +86,8 @@ class EchoClient:
         return socket.create_connection((host, port), TIMEOUT_S, source_address=(self.address, 0))
 
     def request(self, port: int, host: str = HOST) -> str:
-        """Sends a request through the balancer at this port. Returns the backend's name; "": the connection ended."""
+        """Sends a request through the balancer on `port`. Returns the backend's name, or "" if the connection was
+        closed."""
         self._requests += 1
         payload = str(self._requests).encode()
         if self.protocol == "tcp":
@@ -96,14 +99,15 @@ class EchoClient:
         for _ in range(round(TIMEOUT_S / _RETRY_S)):
             self._udp.sendto(payload, (host, port))
             with suppress(TimeoutError):
-                while True:  # skips late responses to earlier requests
+                while True:  # Skip late responses to earlier requests.
                     name, _, echo = self._udp.recv(65536).partition(b":")
                     if echo == payload:
                         return name.decode()
         raise DemoError(f"no UDP response from port {port}")
 
     def race(self, ports: Sequence[int]) -> list[str]:
-        """Sends a datagram to all these balancers at once. Returns the names of the backends that responded."""
+        """Sends a datagram to all balancers on `ports` concurrently. Returns the names of the backends that
+        responded."""
         self._udp.settimeout(TIMEOUT_S)
         for port in ports:
             self._udp.sendto(b"", (HOST, port))
@@ -126,7 +130,7 @@ def running(child: Child) -> Iterator[Child]:
 
 
 class BalancerProcess:
-    """The example balancer. `listen` is its first argument, with `{}` for the port."""
+    """The example balancer running as a process. `listen` is its first argument, with `{}` in place of the port."""
 
     def __init__(
         self, stack: ExitStack, directory: Path, cluster: str, *arguments: str, listen: str = HOST + ":{}"
@@ -144,7 +148,7 @@ class BalancerProcess:
 
 
 class Datacenter:
-    """The node processes of one cluster, and a client for it."""
+    """The node processes of one cluster, and a client connected to it."""
 
     def __init__(self, stack: ExitStack, places: Sequence[NodePlace]) -> None:
         self.places = places
@@ -161,7 +165,7 @@ class Datacenter:
 
 
 def start_datacenters(stack: ExitStack, directory: Path, nodes: int = 3) -> tuple[Datacenter, Datacenter]:
-    """Starts two linked clusters, dc1 and dc2, without waiting for them."""
+    """Starts two linked clusters, dc1 and dc2, without waiting for them to become ready."""
     places = {
         name: [
             NodePlace(first + at, free_port(), free_port(), directory / name, datacenter=name) for at in range(nodes)

@@ -1,8 +1,7 @@
-"""The acts of the demonstration, without a screen: tests play them too.
+"""Gateway failover scenarios of the demo. They produce no output, so that tests can run them too.
 
-A stage has a user, a server, and gateways between them. In an act the user begins several transfers, then a gateway
-dies; the result says how each transfer ended.
-"""
+The lab has a client, a server and gateways between them. In each scenario, the client starts several transfers and then
+a gateway fails. The result records how each transfer ended."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ _SCRIPT: Final = transfer.__file__
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """One kind of transfer. `port` has a `u` before it for UDP."""
+    """The destination and protocol of a transfer. A `u` prefix on `port` selects UDP."""
 
     title: str
     address: str
@@ -38,11 +37,11 @@ WAYS: Final = (
     Way("TCP, forwarded port", VIRTUAL[0], str(FORWARDED_PORT)),
     Way("UDP", SERVER, "u53"),
 )
-"""The source address is translated in all of them, the destination too in the third."""
+"""The transfers of a scenario. All use source NAT, and the third also uses destination NAT."""
 
 
 class Transfer:
-    """One download of the user."""
+    """A download that runs as a process on the client host."""
 
     def __init__(self, host: Host, way: Way, megabytes: float, patience_s: float, log: Path) -> None:
         self.way = way
@@ -53,16 +52,17 @@ class Transfer:
         os.set_blocking(self._process.stdout.fileno(), False)
         self._text = b""
         self.bytes: list[int] = []
-        """How many bytes had come at each tick."""
+        """Total bytes received at each tick."""
         self.end: dict[str, Any] | None = None
-        """`why` it ended early, or "", and `gap_s`, the longest time without a byte."""
+        """The final result: `why` is the reason for an early end or "", and `gap_s` is the longest time without
+        data."""
 
     @property
     def whole(self) -> bool:
         return self.end is not None and not self.end["why"]
 
-    def read(self) -> bool:
-        """Reads the transfer's new output. Returns whether the transfer goes on."""
+    def poll_output(self) -> bool:
+        """Reads new output from the download process. Returns whether the transfer is still running."""
         assert self._process.stdout is not None
         while part := self._process.stdout.read():
             self._text += part
@@ -73,27 +73,27 @@ class Transfer:
             else:
                 self.bytes.append(int(line))
         if self.end is None and self._process.poll() is not None:
-            self.end = {"why": "it could not begin", "bytes": 0, "gap_s": 0.0}
+            self.end = {"why": "the download failed to start", "bytes": 0, "gap_s": 0.0}
         return self.end is None
 
 
 @dataclass(slots=True)
 class Act:
-    """The course of an act. Times are in seconds since the transfers began."""
+    """The timeline of a failover scenario. Times are in seconds since the transfers started."""
 
     transfers: list[Transfer]
     died_s: float = 0.0
     held: list[tuple[float, str]] = field(default_factory=list)
-    """(time, gateway) for each gateway that got the virtual address; "": none has it."""
+    """(time, gateway name) for each change of the virtual address's owner. The name is "" while no gateway holds it."""
 
     @property
     def gap_s(self) -> float:
-        """The longest time in which a transfer received nothing."""
+        """The longest time for which any transfer received no data."""
         return max(float(each.end["gap_s"]) for each in self.transfers if each.end is not None)
 
 
 class Stage(Gateways):
-    """A stage whose server serves transfers."""
+    """A gateway lab whose server host serves downloads."""
 
     def __enter__(self) -> Self:
         super().__enter__()
@@ -103,8 +103,9 @@ class Stage(Gateways):
         return self
 
     def steer(self, there: Gateway, back: Gateway) -> None:
-        """Routes the user's packets through one gateway and the answers through another, as routers may do. No address
-        moves."""
+        """Routes client packets through one gateway and responses through another, without moving the virtual address.
+
+        This simulates asymmetric routing."""
         for host, gateway, network, some in (
             (self._user, there, 1, ("default", "::/0", f"{VIRTUAL[0]}/32")),
             (self._server, back, 2, (f"{VIRTUAL[1]}/32", f"{VIRTUAL[3]}/128")),
@@ -114,7 +115,7 @@ class Stage(Gateways):
             host.ip(*(f"route replace {each} via {way}" for each, way in ways.items()))
 
     def bring_back(self, number: int, datacenter: str) -> Gateway:
-        """Boots a dead gateway again: keepalived and the agent start at the same time."""
+        """Restarts a failed gateway, starting keepalived and the agent at the same time."""
         gateway = self.gateways[number - 1] = Gateway(self._network, number, self.directory)
         gateway.start_keepalived(asks=True)
         gateway.start_agent(self.endpoint(datacenter))
@@ -133,12 +134,12 @@ class Stage(Gateways):
         patience_s: float = 4.0,
         show: Callable[[Act], None] = lambda _: None,
     ) -> Act:
-        """Starts the transfers, calls `death` when all have received for `after_s`, and waits until each has ended or
-        broken."""
+        """Starts the transfers, calls `inject_failure` once all have received data for `after_s`, and waits until each
+        has completed or failed."""
         log = self.directory / "user.log"
         act = Act([Transfer(self._user, way, megabytes, patience_s, log) for way in ways])
         began, flowing_s = time.monotonic(), 0.0
-        while sum(each.read() for each in act.transfers):
+        while sum(each.poll_output() for each in act.transfers):
             now_s = time.monotonic() - began
             if not all(each.bytes and each.bytes[-1] for each in act.transfers):
                 flowing_s = now_s

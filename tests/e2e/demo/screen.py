@@ -1,7 +1,6 @@
-"""Shows an act: one line for each transfer, one character for each tenth of a second, and a sentence at the end.
+"""Renders a failover scenario: one line per transfer, one character per tenth of a second, and a final summary.
 
-80 columns. On a terminal the lines are drawn while the act runs, elsewhere once at its end.
-"""
+The output is 80 columns wide. A terminal is updated live; other outputs get the lines once, when the scenario ends."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ _WIDTH: Final = 80
 _TITLE: Final = 21
 _PLACES: Final = _WIDTH - _TITLE - 2
 _PLACE_TICKS: Final = 2
-"""Ticks of a transfer for one character: 0.1 s."""
+"""Number of transfer ticks per character (0.1 s)."""
 _PLACE_S: Final = _PLACE_TICKS * TICK_S
 _CAME, _NOTHING, _BROKEN = "█", "·", "✗"
 
@@ -36,10 +35,10 @@ class Screen:
         self.console.print(Padding(Text(text, style), (0, 1)))
 
     def begin(self, title: str) -> None:
-        """Announces an act, before its hosts are made."""
+        """Announces a scenario before its hosts are created."""
         self._title = title
         if self.console.is_terminal:
-            self._live = Live(self._frame(Text("setting the stage …", "dim")), console=self.console, auto_refresh=False)
+            self._live = Live(self._frame(Text("setting up hosts …", "dim")), console=self.console, auto_refresh=False)
             self._live.start(refresh=True)
 
     def show(self, act: Act) -> None:
@@ -67,11 +66,11 @@ class Screen:
 
 def _picture(act: Act) -> Text:
     lines = [Text.assemble(f"{each.way.title:<{_TITLE}}", _received(each)) for each in act.transfers]
-    return Text("\n").join([*lines, Text.assemble(f"{'the address is at':<{_TITLE}}", (_holders(act), "cyan"))])
+    return Text("\n").join([*lines, Text.assemble(f"{'active gateway':<{_TITLE}}", (_holders(act), "cyan"))])
 
 
 def _received(transfer: Transfer) -> Text:
-    """One character for each tenth of a second: data came, or none did."""
+    """Renders a transfer as one character per tenth of a second, showing whether data arrived."""
     ticks = [0, *transfer.bytes]
     marks = [
         (_CAME, "green") if ticks[at] > ticks[at - _PLACE_TICKS] else (_NOTHING, "red")
@@ -84,7 +83,7 @@ def _received(transfer: Transfer) -> Text:
 
 
 def _holders(act: Act) -> str:
-    """Each gateway's name, from the moment when it had the address."""
+    """Returns a line with each gateway's name at the position where it acquired the virtual address."""
     text = ""
     for since_s, name in act.held:
         if name:

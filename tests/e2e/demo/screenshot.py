@@ -1,7 +1,6 @@
-"""Makes the README's screenshot: `python -m tests.e2e.demo.screenshot`. It needs Chromium and takes about 90 s.
+"""Generates the README screenshot: `python -m tests.e2e.demo.screenshot`. Requires Chromium and takes about 90 s.
 
-Two real datacenters run on this machine, and a simulated load balancer writes flows to them.
-"""
+Runs two real datacenters on the local host while a simulated load balancer writes flows to them."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ from tests.support.browser import CHROMEDRIVER, CHROMIUM, OPTIONS, Browser
 TARGET: Final = ROOT / "docs" / "page.png"
 SIZE: Final = {"width": 1320, "height": 644, "deviceScaleFactor": 1, "mobile": False}
 TRAFFIC_S: Final = 70
-"""The page's charts show one minute."""
+"""Duration of the traffic, long enough to fill the one-minute charts of the web UI."""
 
 
 def write_traffic(client: Client, rng: random.Random, seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""docs/examples/balancer.py as a process, between real clients and backends."""
+"""Tests docs/examples/balancer.py as a process between real clients and backends."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tests.integration.client.servers import Cluster, serving
 from tests.support.ports import HOST, free_port
 
 PATIENT = ("--timeout", str(TIMEOUT_S))
-"""On a busy machine the default timeout would make the balancers fall back to their own choice."""
+"""Options for a long timeout. With the default, balancers on a busy host would fall back to their local choice."""
 SERVICE = ("--service", "192.0.2.80:80", *PATIENT)
 
 
 @dataclass
 class Site:
-    """A cluster, three backends, and three clients of each protocol."""
+    """Test environment with a cluster, three backends, and three clients per protocol."""
 
     stack: ExitStack
     directory: Path
@@ -44,7 +44,7 @@ class Site:
     def start(
         self, *lists: str, options: tuple[str, ...] = SERVICE, listen: str = HOST + ":{}"
     ) -> list[BalancerProcess]:
-        """Starts a balancer for each list of backend names."""
+        """Starts one balancer for each string of backend names."""
         endpoints = [[self.backends[name].endpoint for name in names] for names in lists]
         cluster = self.cluster.endpoints[0]
         started = [
@@ -55,11 +55,11 @@ class Site:
         return started
 
     def requests(self, balancer: BalancerProcess) -> str:
-        """Returns the name of each client's backend."""
+        """Sends one request from each client and returns the names of the responding backends."""
         return "".join(client.request(balancer.port) for client in self.clients)
 
     def wait_stored(self, names: str) -> None:
-        """Waits until the cluster has exactly as many flows of each backend."""
+        """Waits until the number of stored flows per backend matches `names`."""
         expected = Counter(self.backends[name].endpoint for name in names)
         with Client(self.cluster.endpoints) as client:
             wait_until("the flows are stored", lambda: Counter(str(f.backend) for f in client.flows.list()) == expected)

@@ -1,4 +1,5 @@
-"""The part of docs/balancer.md that needs several clusters. tests/integration/client/test_examples.py runs its programs."""
+"""Tests the example in docs/balancer.md that needs several clusters. tests/integration/client/test_examples.py runs the
+other examples."""
 
 from __future__ import annotations
 

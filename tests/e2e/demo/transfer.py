@@ -1,12 +1,11 @@
-"""A user's download, and its server. Run as a script, in a host of its own; imports nothing of ours.
+"""Download client and server for the demo. Runs as a script in a network namespace and uses only the standard library.
 
     transfer.py serve ADDRESS PORT
-    transfer.py load ADDRESS PORT BYTES PATIENCE-S
+    transfer.py load ADDRESS PORT BYTES IDLE-TIMEOUT-S
 
-`serve` sends to each client that asks once, by TCP, or by UDP where PORT has a `u` before it, until it is killed.
-`load` asks, and prints how many bytes have come, one line each TICK_S. Its last line is JSON with the result. Both
-sides know the content, so a wrong byte is noticed. Some datagrams may be lost.
-"""
+`serve` streams data to every client that connects, until it is killed. It uses TCP, or UDP if PORT has a `u` prefix.
+`load` downloads and prints the total bytes received every `TICK_S`; its last line is the result as JSON. The content is
+deterministic, so the client detects corruption. Lost datagrams are tolerated."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ PIECE_BYTES = 4_096
 DATAGRAM_BYTES = 1_024
 TICK_S = 0.05
 PAUSE_S = 0.01
-"""Pause between two pieces: short enough to notice an interruption."""
+"""Pause between two chunks, short enough to make an interruption visible."""
 
 
 def piece(number: int) -> bytes:
@@ -29,7 +28,7 @@ def piece(number: int) -> bytes:
 
 
 def opened(address: str, port: str) -> tuple[socket.socket, tuple[str, int]]:
-    """A socket for this kind of port, and the address that it sends to."""
+    """Returns a TCP or UDP socket, depending on the `u` prefix of `port`, and the socket address."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     kind = socket.SOCK_DGRAM if port.startswith("u") else socket.SOCK_STREAM
     return socket.socket(family, kind), (address, int(port.lstrip("u")))
@@ -45,13 +44,13 @@ def serve(address: str, port: str) -> NoReturn:
 
 
 def push(listening: socket.socket) -> NoReturn:
-    """Sends datagrams to each client that has sent one."""
+    """Streams datagrams to every client that has sent one."""
     clients: dict[tuple[str, int], int] = {}
     listening.settimeout(PAUSE_S)
     while True:
         try:
             clients[listening.recvfrom(64)[1]] = 0
-        except OSError:  # no request has come, or a client has ended
+        except OSError:  # No request arrived, or a client has exited.
             pass
         for client, number in clients.items():
             try:
@@ -82,7 +81,7 @@ def stream(listening: socket.socket) -> NoReturn:
 
 
 class Received:
-    """The data that a client has received, and its longest time without any."""
+    """Verifies received data and tracks the byte count and the longest gap."""
 
     def __init__(self, datagrams: bool) -> None:
         self.datagrams = datagrams
@@ -96,12 +95,12 @@ class Received:
         self.bytes += len(got)
         if self.datagrams:
             if got != piece(int.from_bytes(got[:4], "big"))[:DATAGRAM_BYTES]:
-                self.why = "wrong bytes came"
+                self.why = "received corrupt data"
             return
         self.rest += got
         while len(self.rest) >= PIECE_BYTES:
             if self.rest[:PIECE_BYTES] != piece(self.number):
-                self.why = "wrong bytes came"
+                self.why = "received corrupt data"
             self.number, self.rest = self.number + 1, self.rest[PIECE_BYTES:]
 
     def tell(self) -> None:
@@ -126,7 +125,7 @@ def load(address: str, port: str, wanted: int, patience_s: float) -> None:
                 received.why = "the server closed the connection"
         except TimeoutError:
             if time.monotonic() - received.last > patience_s:
-                received.why = f"nothing came for {patience_s:g} s"
+                received.why = f"no data received for {patience_s:g} s"
         except OSError as error:
             received.why = str(error.strerror)
         received.tell()

@@ -1,4 +1,5 @@
-"""`make kubernetes`: Kubernetes' control plane on Rocinante beside one on etcd, and the manifests on real kubelets."""
+"""`make kubernetes`: compares a Kubernetes control plane on Rocinante with one on etcd, and tests the manifests on real
+kubelets."""
 
 from __future__ import annotations
 
@@ -15,11 +16,11 @@ MANIFESTS: Final = "manifests"
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", type=Path, help="the directory with kube-apiserver and the others")
+    parser.add_argument("programs", type=Path, help="directory with kube-apiserver and the other Kubernetes binaries")
     parts = (*control_plane.PARTS, MANIFESTS)
-    parser.add_argument("--only", choices=parts, action="append", help="a part; may be repeated")
+    parser.add_argument("--only", choices=parts, action="append", help="run only this scenario; may be repeated")
     parser.add_argument(
-        "--store", choices=control_plane.SYSTEMS, action="append", help="the control plane on this alone"
+        "--store", choices=control_plane.SYSTEMS, action="append", help="run the control plane only on this store; may be repeated"
     )
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="rocinante-kubernetes-"))
@@ -33,7 +34,7 @@ def main() -> int:
         failed.append(MANIFESTS)
     if not failed:
         shutil.rmtree(directory)
-    print(f"failed: {', '.join(failed)}" if failed else "all is as it should be")
+    print(f"failed: {', '.join(failed)}" if failed else "all scenarios passed")
     return bool(failed)
 
 

@@ -1,4 +1,4 @@
-"""A Kubernetes API server on the loopback interface, whose store is a cluster of Rocinante or of etcd."""
+"""A Kubernetes API server on the loopback interface that uses a Rocinante or etcd cluster as its store."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ _DURATION: Final = re.compile(
 _AGAIN: Final = frozenset({429, 500, 503, 504})
 
 Buckets = dict[str, Counter[float]]
-"""Requests to the store by operation and by the upper bound of their time in seconds, cumulative as in Prometheus."""
+"""Cumulative Prometheus histogram of store request latency, by operation and upper bound in seconds."""
 
 
 class ApiServer(Began):
-    """Any thread may call it; each has a connection of its own."""
+    """A kube-apiserver process and its HTTPS client. Thread-safe: each thread uses its own connection."""
 
     def __init__(self, program: Path, directory: Path, endpoints: Sequence[str]) -> None:
         self.port = free_port()
@@ -45,7 +45,7 @@ class ApiServer(Began):
             ["pkey", "-in", str(key), "-pubout", "-out", str(public)],
         ):
             subprocess.run(["openssl", *command], check=True, capture_output=True)
-        # The address for the service `kubernetes` may not be a loopback address. Nobody connects to it.
+        # The address advertised for the `kubernetes` service must not be a loopback address. Nothing connects to it.
         arguments = [
             f"--etcd-servers={','.join(f'http://{endpoint}' for endpoint in endpoints)}",
             "--etcd-compaction-interval=10s",
@@ -57,18 +57,18 @@ class ApiServer(Began):
         ]
         self._child = Child("kube-apiserver", arguments, directory / "kube-apiserver.log", str(program))
         self._tls = ssl.create_default_context()
-        self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE  # it has made its certificate itself
+        self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE  # The certificate is self-signed.
         self._local = threading.local()
 
     def begin(self) -> None:
         self._child.start()
-        until(self._is_ready, lambda: f"the API server is ready; it says: {self._child.last_line()}", timeout_s=START_S)
+        until(self._is_ready, lambda: f"the API server is ready; last log line: {self._child.last_line()}", timeout_s=START_S)
 
     def close(self) -> None:
         end(self._child)
 
     def restart(self) -> float:
-        """Returns the seconds until it is ready again."""
+        """Restarts the API server and returns the seconds until it is ready."""
         self.close()
         began_s = time.monotonic()
         self.begin()
@@ -77,12 +77,13 @@ class ApiServer(Began):
     def _is_ready(self) -> bool:
         check_alive(self._child)
         try:
-            return self.ask("GET", "/readyz")[0] == 200
+            return self.send_request("GET", "/readyz")[0] == 200
         except (OSError, http.client.HTTPException):
             return False
 
-    def ask(self, method: str, path: str, body: object = None) -> tuple[int, Any]:
-        """One request: its status, and the answer's JSON or text. Raises OSError or HTTPException without an answer."""
+    def send_request(self, method: str, path: str, body: object = None) -> tuple[int, Any]:
+        """Sends one request and returns the status and the JSON or text body. Raises `OSError` or `HTTPException` if
+        there is no response."""
         connection: http.client.HTTPSConnection | None = getattr(self._local, "connection", None)
         if connection is None:
             connection = http.client.HTTPSConnection(HOST, self.port, context=self._tls, timeout=CALL_S)
@@ -97,14 +98,14 @@ class ApiServer(Began):
         return status, json.loads(raw) if is_json else raw.decode()
 
     def call(self, method: str, path: str, body: object = None) -> Any:
-        """The answer's JSON. Asks again while the API server is busy or not there."""
+        """Sends a request and returns the response body, retrying while the API server is overloaded or unavailable."""
         until_s = time.monotonic() + START_S
         while True:
             try:
-                status, answer = self.ask(method, path, body)
+                status, answer = self.send_request(method, path, body)
             except (OSError, http.client.HTTPException) as error:
                 status, answer = 503, str(error)
-            # A write that is repeated may have been done already.
+            # A retried write may already have been applied.
             if status < 300 or (method, status) in {("POST", 409), ("DELETE", 404)}:
                 return answer
             if status not in _AGAIN or time.monotonic() > until_s:
@@ -112,7 +113,7 @@ class ApiServer(Began):
             time.sleep(0.2)
 
     def watch(self, path: str, revision: str, lasts_s: int) -> Iterator[dict[str, Any]]:
-        """The events of a watch that lasts so long."""
+        """Yields the events of a watch that starts at `revision` and lasts `duration_s` seconds."""
         connection = http.client.HTTPSConnection(HOST, self.port, context=self._tls, timeout=lasts_s + CALL_S)
         query = f"?watch=1&resourceVersion={revision}&timeoutSeconds={lasts_s}"
         connection.request("GET", path + query, headers={"Authorization": f"Bearer {TOKEN}"})
@@ -124,7 +125,7 @@ class ApiServer(Began):
         connection.close()
 
     def store_times(self) -> Buckets:
-        """How long the store took, as the API server measures it."""
+        """Returns the store latency histograms from the API server's metrics."""
         found: Buckets = defaultdict(Counter)
         for operation, bound, count in _DURATION.findall(self.call("GET", "/metrics")):
             found[operation][float(bound)] += float(count)  # type: ignore[assignment]
@@ -132,7 +133,7 @@ class ApiServer(Began):
 
 
 def quantile_ms(before: Counter[float], after: Counter[float], share: float) -> float:
-    """The upper bound of the time that this share of the requests in between took."""
+    """Returns the upper bound, in milliseconds, of a latency quantile of the requests between two histogram samples."""
     counts = {bound: after[bound] - before[bound] for bound in sorted(after)}
     least = share * max(counts.values(), default=0)
     return next((1000 * bound for bound, count in counts.items() if count >= least), math.nan)

@@ -1,7 +1,7 @@
-"""A Kubernetes API server on Rocinante, and beside it one on etcd, with the same work.
+"""Runs the same scenarios against a Kubernetes API server backed by Rocinante and one backed by etcd.
 
-Each part ends with an error if the API server loses, misses or repeats anything. The figures are for comparison.
-"""
+A scenario fails if the API server loses an object, or misses or duplicates an event. The timings are only for
+comparison."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ THREADS: Final = 8
 AGREED_S: Final = 240.0
 WATCH_S: Final = 600
 LARGE: Final = 1_000_000
-"""Bytes of an object. Kubernetes accepts ConfigMaps of up to 1 MiB."""
+"""Size of a large object. Kubernetes accepts ConfigMaps of up to 1 MiB."""
 LARGE_COUNT: Final = 210
 
 
@@ -38,7 +38,7 @@ def maps(namespace: str) -> str:
 
 
 def make_namespace(api: ApiServer, name: str) -> str:
-    """The path of its ConfigMaps."""
+    """Creates a namespace and returns the API path of its ConfigMaps."""
     api.call("POST", "/api/v1/namespaces", {"metadata": {"name": name}})
     return maps(name)
 
@@ -49,7 +49,7 @@ def many(act: Callable[[int], object], numbers: Iterable[int]) -> None:
 
 
 def names(api: ApiServer, path: str, page: int = 100) -> set[str]:
-    """Read in pages, which must have one revision."""
+    """Lists object names page by page, and asserts that all pages have the same revision and no duplicates."""
     found: list[str] = []
     revisions, token = set(), ""
     while True:
@@ -57,18 +57,20 @@ def names(api: ApiServer, path: str, page: int = 100) -> set[str]:
         found += [each["metadata"]["name"] for each in answer["items"]]
         revisions.add(answer["metadata"]["resourceVersion"])
         if not (token := answer["metadata"].get("continue", "")):
-            assert len(revisions) == 1, f"the pages have the revisions {revisions}"
-            assert len(found) == len(set(found)), "a page repeats an object"
+            assert len(revisions) == 1, f"the pages have different revisions: {revisions}"
+            assert len(found) == len(set(found)), "an object is listed twice"
             return set(found)
 
 
 class Following:
-    """A watch of ConfigMaps, in a thread. Like Kubernetes' own clients, it begins again after the last event, or with a
-    list if the API server no longer has the events since then."""
+    """Watches ConfigMaps in a background thread.
+
+    Like Kubernetes' own clients, it resumes after the last event, and relists if the API server no longer has the
+    events since then."""
 
     def __init__(self, api: ApiServer, path: str) -> None:
         self.seen: Counter[str] = Counter()
-        """How often each object was added."""
+        """Number of ADDED events per object name."""
         self.lists = 0
         self._api, self._path = api, path
         self._revision = api.call("GET", f"{path}?limit=1")["metadata"]["resourceVersion"]
@@ -98,18 +100,19 @@ class Following:
         self.lists += 1
 
     def end(self, expected: set[str]) -> None:
-        """Waits until it has seen all of these objects; each once."""
+        """Waits until the watch has seen all `expected` objects, stops it, and asserts that each was added only
+        once."""
         until(lambda: expected <= set(self.seen), "the watch has seen all objects", timeout_s=AGREED_S)
         self._is_ended = True
         self._api.call("POST", self._path, {"metadata": {"name": "end"}})
         self._thread.join(AGREED_S)
-        assert not self._thread.is_alive(), "the watch is silent"
+        assert not self._thread.is_alive(), "the watch stopped delivering events"
         repeated = [name for name, times in self.seen.items() if times > 1]
-        assert not repeated, f"the watch repeats {repeated[:5]}"
+        assert not repeated, f"the watch delivered duplicates: {repeated[:5]}"
 
 
 def objects(api: ApiServer, system: System) -> str:
-    """Creates, patches, reads and deletes, and what they take."""
+    """Creates, patches, lists and deletes objects, and returns a summary of the timings."""
     path = make_namespace(api, "objects")
     following = Following(api, path)
     wanted = {f"c{number}" for number in range(OBJECTS)}
@@ -119,7 +122,7 @@ def objects(api: ApiServer, system: System) -> str:
     found = names(api, path)
     assert wanted <= found, f"{len(wanted - found)} objects are missing"
     many(lambda n: api.call("DELETE", f"{path}/c{n}"), range(0, OBJECTS, 2))
-    assert not names(api, path) & {f"c{number}" for number in range(0, OBJECTS, 2)}, "deleted objects are there"
+    assert not names(api, path) & {f"c{number}" for number in range(0, OBJECTS, 2)}, "deleted objects are still listed"
     took_s, busy_s, after = time.monotonic() - began_s, system.busy_s() - busy_s, api.store_times()
     following.end(wanted)
     times = ", ".join(
@@ -127,11 +130,11 @@ def objects(api: ApiServer, system: System) -> str:
         f"{quantile_ms(before[operation], after[operation], 0.99):g} ms"
         for operation in ("create", "update", "delete")
     )
-    return f"{took_s:.1f} s, processor time of the nodes {busy_s:.1f} s; half / 99 % of requests within: {times}"
+    return f"{took_s:.1f} s, node CPU time {busy_s:.1f} s; store latency p50/p99: {times}"
 
 
 def compaction(api: ApiServer, system: System) -> str:
-    """The API server compacts old revisions, which the store then refuses."""
+    """Checks that the store rejects reads of old revisions after the API server has compacted them."""
     path = make_namespace(api, "compaction")
     api.call("POST", path, {"metadata": {"name": "kept"}})
     began_s = time.monotonic()
@@ -142,11 +145,11 @@ def compaction(api: ApiServer, system: System) -> str:
 
     until(is_compacted, "old revisions are compacted", timeout_s=AGREED_S)
     assert "kept" in names(api, path)
-    return f"old revisions are refused after {time.monotonic() - began_s:.0f} s"
+    return f"old revisions are rejected after {time.monotonic() - began_s:.0f} s"
 
 
 def restarts(api: ApiServer, system: System) -> str:
-    """Leaders are killed and all nodes restarted while objects are written and watched."""
+    """Kills leaders and restarts all nodes while objects are written and watched, and checks that none is lost."""
     path = make_namespace(api, "restarts")
     following, is_ended = Following(api, path), threading.Event()
     acknowledged: list[tuple[str, float]] = []
@@ -158,7 +161,7 @@ def restarts(api: ApiServer, system: System) -> str:
             number += 1
             name = f"x{writer}-{number}"
             try:
-                status, answer = api.ask("POST", path, {"metadata": {"name": name}})
+                status, answer = api.send_request("POST", path, {"metadata": {"name": name}})
             except (OSError, http.client.HTTPException) as error:
                 status, answer = 0, {"message": repr(error)}
             if status == 201:
@@ -178,18 +181,18 @@ def restarts(api: ApiServer, system: System) -> str:
             thread.join()
     wanted = {name for name, _ in acknowledged}
     lost = wanted - names(api, path, 500)
-    assert not lost, f"{len(lost)} acknowledged objects are lost: {sorted(lost)[:5]}"
+    assert not lost, f"{len(lost)} acknowledged objects were lost: {sorted(lost)[:5]}"
     following.end(wanted)
     times = sorted(at for _, at in acknowledged)
     gap_s = max(later - at for at, later in itertools.pairwise(times))
     return (
         f"{len(wanted):,} written, 0 lost, {failed.total()} failed, longest pause {gap_s:.1f} s, "
-        f"{following.lists} new lists for the watch {dict(failed) or ''}"
+        f"{following.lists} watch relists {dict(failed) or ''}"
     )
 
 
 def large(api: ApiServer, system: System) -> str:
-    """The API server starts again with 200 MiB of one kind, which it reads before it is ready."""
+    """Restarts the API server with 200 MiB of one resource type, which it must read before it is ready."""
     path = make_namespace(api, "large")
     many(
         lambda n: api.call("POST", path, {"metadata": {"name": f"l{n}"}, "data": {"v": "x" * LARGE}}),
@@ -197,8 +200,8 @@ def large(api: ApiServer, system: System) -> str:
     )
     busy_s, took_s = system.busy_s(), api.restart()
     found = names(api, path, 50)
-    assert len(found) == LARGE_COUNT, f"{len(found)} of {LARGE_COUNT} objects are there"
-    return f"ready after {took_s:.1f} s, processor time of the nodes {system.busy_s() - busy_s:.1f} s"
+    assert len(found) == LARGE_COUNT, f"only {len(found)} of {LARGE_COUNT} objects are listed"
+    return f"ready after {took_s:.1f} s, node CPU time {system.busy_s() - busy_s:.1f} s"
 
 
 PARTS: Final = {"objects": objects, "compaction": compaction, "restarts": restarts, "large": large}
@@ -209,7 +212,7 @@ FAILURES: Final = (AssertionError, RuntimeError, OSError, http.client.HTTPExcept
 
 
 def run(program: Path, directory: Path, parts: Iterable[str], systems: Iterable[str]) -> list[str]:
-    """The chosen parts on each of the systems. Returns which have failed."""
+    """Runs the selected scenarios on each system and returns the names of those that failed."""
     failed = []
     for name in systems:
         with (
@@ -219,7 +222,7 @@ def run(program: Path, directory: Path, parts: Iterable[str], systems: Iterable[
             for part in parts:
                 try:
                     print(f"{name:9} {part}: {PARTS[part](api, system)}", flush=True)
-                except FAILURES:  # the other parts are of use without it
+                except FAILURES:  # Continue, because the other scenarios are independent.
                     failed.append(f"{name} {part}")
                     print(f"{name:9} {part}: FAILED\n{traceback.format_exc()}", flush=True)
     return failed

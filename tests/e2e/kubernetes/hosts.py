@@ -1,7 +1,6 @@
-"""A whole Kubernetes in network namespaces: its control plane on Rocinante, DNS, and hosts with real kubelets.
+"""A complete Kubernetes cluster in network namespaces: a control plane on Rocinante, DNS, and hosts with real kubelets.
 
-It runs in the hub's network, which joins the hosts and their pods. Needs cgroups of version 1.
-"""
+It runs in the hub namespace, whose bridge connects the hosts and their pods. Requires cgroup v1."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ from tests.support.leaks import netns_name
 
 HOSTS: Final = ("host1", "host2", "host3")
 VOLUMES: Final = 4
-"""Of each host."""
+"""Number of persistent volumes per host."""
 START_S: Final = 240.0
 CGROUPS: Final = Path("/sys/fs/cgroup")
 _PODS: Final = "10.83"
@@ -54,7 +53,8 @@ class Kubernetes(Began):
         self._wait_ready()
 
     def close(self) -> None:
-        """Ends the hosts first, since their pods are processes of them."""
+        """Stops the cluster and removes its namespaces and cgroups. Hosts stop first, because pods are their child
+        processes."""
         for child in reversed(self._children.values()):
             end(child)
         self._store.close()
@@ -63,7 +63,7 @@ class Kubernetes(Began):
         for group in CGROUPS.glob(f"*/{self._cgroup}"):
             until(lambda group=group: _remove_cgroups(group), f"{group} is empty", timeout_s=30)  # type: ignore[misc]
 
-    # --- what tests ask
+    # --- Operations for tests
 
     def kubectl(self, *words: str, given: str | None = None) -> str:
         command = [str(self.programs / "kubectl"), f"--kubeconfig={self.directory}/super-admin.conf", *words]
@@ -82,7 +82,7 @@ class Kubernetes(Began):
         self._start(name, "/bin/bash", script, name, place, network, group, str(self.programs))
 
     def kill_host(self, name: str) -> None:
-        """Its network and its processes end at once. Returns when Kubernetes has noticed."""
+        """Disconnects a host and kills its processes, then waits until Kubernetes marks it not ready."""
         run("ip", "link", "set", name, "down")
         end(self._children[name])
         until(lambda: name not in self._ready_hosts(), f"{name} is not ready", timeout_s=START_S)
@@ -93,7 +93,7 @@ class Kubernetes(Began):
         self._wait_ready()
 
     def load(self, *images: str) -> None:
-        """Copies images of podman to every host."""
+        """Copies podman images to every host."""
         archive = self.directory / "images.tar"
         run("podman", "save", "--quiet", "--multi-image-archive", "--output", archive, *images)
         with ThreadPoolExecutor(len(HOSTS)) as pool:
@@ -105,7 +105,7 @@ class Kubernetes(Began):
         inside = ["nsenter", "--target", str(first.pid), "--mount", "--pid", "--net", "--ipc", "--cgroup"]
         run(*inside, "ctr", "--namespace", "k8s.io", "images", "import", archive)
 
-    # --- the control plane
+    # --- Control plane
 
     def _start(self, name: str, program: str, *arguments: str) -> None:
         child = self._children[name] = Child(name, arguments, self.directory / f"{name}.log", program)
@@ -115,7 +115,7 @@ class Kubernetes(Began):
         self._start(name, str(self.programs / name), *arguments)
 
     def _kubeadm(self, *words: str, host: str = "hub") -> None:
-        """A phase of `kubeadm init`."""
+        """Runs one phase of `kubeadm init`."""
         cluster = {
             "apiVersion": "kubeadm.k8s.io/v1beta4",
             "kind": "ClusterConfiguration",
@@ -195,10 +195,11 @@ class Kubernetes(Began):
             if each["type"] == "Ready" and each["status"] == "True"
         }
 
-    # --- hosts
+    # --- Hosts
 
     def _join(self, number: int, name: str) -> None:
-        """A host has the address .1.NUMBER, and its pods a network of their own behind it."""
+        """Connects a host to the hub. The host's address ends in .1.NUMBER, and its pods use a separate subnet routed
+        through it."""
         network, address = self._networks[name], f"{NETWORK}.1.{number}"
         run("ip", "netns", "add", network)
         run("ip", "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", network)
@@ -235,7 +236,7 @@ class Kubernetes(Began):
         }
         chain = {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]}
         (place / "cni" / "10-pods.conflist").write_text(json.dumps(chain))
-        # This user may be forbidden to lower a score that protects a process from the kernel's OOM killer.
+        # The current user may not be allowed to lower a process's OOM score adjustment.
         (place / "containerd.toml").write_text(f"""version = 2
 [plugins."io.containerd.grpc.v1.cri"]
   sandbox_image = "localhost/pause:1"
@@ -295,8 +296,8 @@ class Kubernetes(Began):
 
 
 def _objects() -> Sequence[dict[str, Any]]:
-    """The right of the API server to call kubelets, the service of CoreDNS beside the control plane, and the class
-    of the volumes."""
+    """Returns the objects that let the API server call kubelets, expose CoreDNS as a Service, and define the storage
+    class."""
     name, ports = "kube-dns", [{"name": "dns", "port": 53, "protocol": "UDP"}]
     labels = {"kubernetes.io/service-name": name}
     group = {"kind": "Group", "name": "kubeadm:cluster-admins", "apiGroup": "rbac.authorization.k8s.io"}
@@ -333,7 +334,8 @@ def _objects() -> Sequence[dict[str, Any]]:
 
 
 def _remove_cgroups(top: Path) -> bool:
-    """Whether none is left. One with a process that is still ending cannot be removed."""
+    """Removes a cgroup tree and returns whether that succeeded. A cgroup cannot be removed while a process in it is
+    exiting."""
     try:
         for directory, _, _ in os.walk(top, topdown=False):
             Path(directory).rmdir()

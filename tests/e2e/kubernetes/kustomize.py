@@ -1,4 +1,4 @@
-"""The manifests as `kubectl apply -k` sends them."""
+"""Builds the Kubernetes manifests with kustomize, as `kubectl apply -k` does."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ import yaml
 
 DIRECTORY: Final = Path(__file__).resolve().parents[3] / "packaging" / "kubernetes"
 MINOR_MIN: Final = 21
-"""Debian 12 has kubectl 1.20, whose kustomize is too old for these files."""
+"""Oldest supported kubectl minor version. The kustomize in Debian 12's kubectl 1.20 is too old for these files."""
 
 
 def missing() -> str:
-    """Why this host's kubectl cannot do it; "": it can."""
+    """Returns the reason why the local kubectl cannot build the manifests, or "" if it can."""
     if shutil.which("kubectl") is None:
-        return "kubectl is missing"
+        return "kubectl is not installed"
     said = subprocess.run(["kubectl", "version", "--client", "-o", "json"], capture_output=True, text=True, check=False)
     minor = int(re.sub(r"\D", "", json.loads(said.stdout)["clientVersion"]["minor"]))
     return "" if minor >= MINOR_MIN else f"kubectl 1.{minor} is too old: 1.{MINOR_MIN} or later is needed"
 
 
 def built(overlay: str) -> tuple[dict[str, Any], ...]:
-    """The objects of a directory below packaging/kubernetes."""
+    """Returns the objects that kustomize builds from a directory under packaging/kubernetes."""
     done = subprocess.run(["kubectl", "kustomize", DIRECTORY / overlay], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert not done.stderr, "a warning about what is deprecated"
+    assert not done.stderr, "kustomize printed a warning, probably about a deprecation"
     return tuple(each for each in yaml.safe_load_all(done.stdout) if each)

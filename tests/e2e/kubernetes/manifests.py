@@ -1,7 +1,7 @@
-"""The manifests of packaging/kubernetes on real kubelets, by the steps of docs/kubernetes.md, while clients write.
+"""Tests the manifests in packaging/kubernetes on real kubelets, following docs/kubernetes.md while clients write.
 
-Called by `__main__`, inside of the hub's network: `python -m tests.e2e.kubernetes.manifests HUB DIRECTORY PROGRAMS`.
-"""
+`__main__` runs this module inside the hub namespace: `python -m tests.e2e.kubernetes.manifests HUB DIRECTORY
+PROGRAMS`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ READY_S: Final = 300.0
 
 
 def run_in_hub(programs: Path, directory: Path) -> int:
-    """Its exit status."""
+    """Runs this module in a new hub namespace and returns its exit status."""
     hub = make_hub()
     try:
         command = ["unshare", "--mount", "--propagation", "slave", "nsenter", f"--net=/run/netns/{hub}"]
@@ -35,7 +35,7 @@ def run_in_hub(programs: Path, directory: Path) -> int:
         with subprocess.Popen(command) as process:
             try:
                 return process.wait()
-            except KeyboardInterrupt:  # the story gets it, too, and clears up
+            except KeyboardInterrupt:  # The child also receives the signal and cleans up.
                 return process.wait()
     finally:
         remove(hub)
@@ -46,7 +46,7 @@ def connect() -> Client:
 
 
 def make_images() -> None:
-    """The image of `make image` under two versions, and one for the sandboxes of pods."""
+    """Tags the image from `make image` with two versions, and builds a pause image for pod sandboxes."""
     for version in ("1", "2"):
         run("podman", "tag", "rocinante:latest", f"{IMAGE}:{version}")
     with tempfile.TemporaryDirectory() as context:
@@ -61,7 +61,8 @@ class Story:
         self._own.mkdir()
 
     def apply(self, version: str, count: int) -> None:
-        """The kustomization of the manual, with this image and so many nodes. Returns when all are ready."""
+        """Applies the kustomization from the manual with the given image version and node count, and waits until all
+        nodes are ready."""
         wanted = {
             "apiVersion": "kustomize.config.k8s.io/v1beta1",
             "kind": "Kustomization",
@@ -77,7 +78,7 @@ class Story:
         return self._kubernetes.kubectl("--namespace", "rocinante", *words)
 
     def wait_ready(self, count: int) -> None:
-        """All pods are ready, also those that were just replaced, and vote."""
+        """Waits until `count` pods, including any that were just replaced, are ready and are voters."""
         self.ask("rollout", "status", "statefulset", "rocinante", f"--timeout={READY_S:.0f}s")
         until(lambda: self._ready() >= count, lambda: f"{count} pods are ready\n{self._pods()}", timeout_s=READY_S)
         until(lambda: voters(connect) == count, lambda: f"{count} voters\n{self._pods()}", timeout_s=READY_S)
@@ -86,16 +87,18 @@ class Story:
         return self.ask("get", "pods", "--output=wide")
 
     def _ready(self) -> int:
-        """The rollout's status may be older than the deletion of a pod. A pod that ends is still shown as ready."""
+        """Counts the ready pods that are not terminating.
+
+        The rollout status may predate the deletion of a pod, and a terminating pod is still shown as ready."""
         return sum(" 1/1 " in line and "Terminating" not in line for line in self._pods().splitlines())
 
     def replace(self, pod: str) -> None:
-        """A pod whose volume is gone."""
+        """Deletes a pod together with its volume."""
         self.ask("delete", "pvc", f"data-{pod}", "--wait=false")
         self.ask("delete", "pod", pod)
 
     def lose_host(self, pod: str) -> None:
-        """The host of a pod dies with its volumes."""
+        """Kills the host of `pod`, replaces the pod and its volume, and then restarts the host."""
         host = self.ask("get", "pod", pod, "--output=jsonpath={.spec.nodeName}")
         self._kubernetes.kill_host(host)
         self.ask("delete", "pod", pod, "--force")
@@ -104,35 +107,35 @@ class Story:
         self._kubernetes.bring_back(host)
 
     def tell(self) -> None:
-        with step("three nodes"):
+        with step("deploy three nodes"):
             self.apply("1", 3)
         assert "leader" in self.ask("exec", "rocinante-0", "--", "rocinante", "status")
         writers = Writers(connect)
         try:
             until(lambda: writers.count > 100, "clients write", timeout_s=READY_S)
-            with step("another image: one pod after the other"):
+            with step("rolling update to another image"):
                 self.apply("2", 3)
-            with step("five nodes"):
+            with step("scale up to five nodes"):
                 self.apply("2", 5)
-            with step("three again"):
+            with step("scale down to three nodes"):
                 self.apply("2", 3)
-            with step("a volume is lost"):
+            with step("replace a lost volume"):
                 self.replace("rocinante-1")
                 self.wait_ready(3)
-            with step("a host dies"):
+            with step("recover from a host failure"):
                 self.lose_host("rocinante-2")
         finally:
             writers.stop()
-        judge(writers, "at the end")
+        judge(writers, "final check")
 
 
 def main() -> int:
     hub, directory, programs = sys.argv[1], Path(sys.argv[2]), Path(sys.argv[3])
-    with step("images"):
+    with step("build images"):
         make_images()
     with Kubernetes(programs, directory, hub) as kubernetes:
         run("mount", "--bind", directory / "resolv.conf", "/etc/resolv.conf")
-        with step(f"the images on {len(HOSTS)} hosts"):
+        with step(f"load the images on {len(HOSTS)} hosts"):
             kubernetes.load(f"{IMAGE}:1", f"{IMAGE}:2", "localhost/pause:1")
         Story(kubernetes).tell()
     return 0

@@ -1,4 +1,5 @@
-"""The image: its command, and what the manifests take for granted. `make containers` runs the whole of it."""
+"""Tests the container image's entry point and the image properties that the manifests rely on. `make containers` tests
+the built image."""
 
 from __future__ import annotations
 

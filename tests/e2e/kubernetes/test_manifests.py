@@ -1,4 +1,4 @@
-"""The manifests: valid by Kubernetes' own schemas, and true to what the software needs."""
+"""Checks the manifests against the Kubernetes schemas and against Rocinante's requirements."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from tests.e2e.kubernetes import kustomize
 from tests.e2e.kubernetes.kustomize import DIRECTORY
 
 VERSIONS: Final = ("1.29", "1.35")
-"""The oldest that has all of it, and a newer one."""
+"""Kubernetes versions to validate against: the oldest that supports all features used, and a recent one."""
 WITHOUT_SCHEMA: Final = {"PodMonitor"}
-"""Kinds of the Prometheus operator."""
+"""Kinds defined by the Prometheus operator, which have no Kubernetes schema."""
 OVERLAYS: Final = (".", "secured", "haproxy", "restore")
 
 
 def documents() -> list[tuple[str, dict[str, Any]]]:
-    """(file, object) of every manifest, but those that kustomize reads itself."""
+    """Returns (file, object) for every manifest except kustomize's own configuration files."""
     return [
         (str(path.relative_to(DIRECTORY)), document)
         for path in sorted(DIRECTORY.rglob("*.yaml"))
@@ -36,7 +36,7 @@ def documents() -> list[tuple[str, dict[str, Any]]]:
 
 @cache
 def built(overlay: str) -> tuple[dict[str, Any], ...]:
-    """The objects that `kubectl apply -k` sends. Skips the test without a kubectl that knows today's kustomize."""
+    """Returns the objects that `kubectl apply -k` sends. Skips the test if kubectl is missing or too old."""
     if why := kustomize.missing():
         pytest.skip(why)
     return kustomize.built(overlay)
@@ -64,7 +64,7 @@ def test_what_kustomize_makes_of_them_is_valid_and_whole(overlay: str) -> None:
         for volume in _pod(each).get("volumes", ()):
             for source in [volume, *volume.get("projected", {}).get("sources", ())]:
                 if "configMap" in source:
-                    assert ("ConfigMap", source["configMap"]["name"]) in names, "its generated name was put in"
+                    assert ("ConfigMap", source["configMap"]["name"]) in names, "reference lacks the generated ConfigMap name"
 
 
 def test_the_kustomization_of_the_manual_has_its_own_files_and_image(tmp_path: Path) -> None:
@@ -142,14 +142,14 @@ def test_the_files_that_the_secured_cluster_names_are_mounted() -> None:
 
 
 def find(kind: str, name: str) -> dict[str, Any]:
-    """A manifest as it is in its file."""
+    """Returns the manifest with the given kind and name, as written in its file."""
     (found,) = (each for _, each in documents() if (each["kind"], each["metadata"]["name"]) == (kind, name))
     return found
 
 
 def test_hosts_that_take_no_pods_leave_no_pod_pending() -> None:
-    """By default Kubernetes counts a tainted control plane and a dead host as places without pods, so that no other
-    host may have a second one."""
+    """By default, Kubernetes counts a tainted control plane node or a failed host as an empty topology domain, which
+    prevents every other host from running a second pod."""
     (strict,) = (
         each
         for each in _pod(find("StatefulSet", "rocinante"))["topologySpreadConstraints"]
@@ -172,7 +172,7 @@ def test_the_operator_names_the_job_as_the_manual_says() -> None:
 
 
 def test_prometheus_presents_one_token_also_while_tokens_are_changed() -> None:
-    """The nodes' own secret has two lines then, and no header may have a line break."""
+    """During a token rotation, the nodes' own secret has two lines, which is invalid in an HTTP header."""
     component = yaml.safe_load((DIRECTORY / "monitoring" / "secured" / "kustomization.yaml").read_text())
     ((change,),) = (yaml.safe_load(each["patch"]) for each in component["patches"])
     secret = change["value"]["authorization"]["credentials"]

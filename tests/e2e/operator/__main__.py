@@ -1,7 +1,6 @@
-"""`python -m tests.e2e.operator`, as root: days of operations with real kernels and programs, each from a seed.
+"""`python -m tests.e2e.operator`: runs seeded operator scenarios against real kernels and processes. Requires root.
 
-Half an hour by default. Exit status 1 when a user was harmed.
-"""
+Runs for 30 minutes by default. The exit status is 1 if a scenario caused a user-visible failure."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ PARTS: Final[Mapping[str, scenario.Make]] = {"gateways": Gateways, "balancers": 
 
 
 def run(only: str | None, seed: int, *, verbose: bool = False) -> Lived:
-    """`only`: a part; None: the seed chooses one."""
+    """Runs one scenario on the deployment named by `only`, or on the one that the seed selects if `only` is None."""
     name = only or list(PARTS)[seed % len(PARTS)]
     print(f"{name}, seed {seed}", flush=True)
     with tempfile.TemporaryDirectory(prefix="operations-") as directory:
@@ -34,7 +33,7 @@ def run(only: str | None, seed: int, *, verbose: bool = False) -> Lived:
 
 def main() -> int:
     parser = parser_for("operations", __doc__, processes=1)
-    parser.add_argument("--only", choices=PARTS, metavar="PART", help=f"one of {', '.join(PARTS)}; default: in turns")
+    parser.add_argument("--only", choices=PARTS, metavar="PART", help=f"one of {', '.join(PARTS)} (default: alternate between them)")
     first = time.time_ns() // 1_000_000 % 1_000_000
     parser.set_defaults(seeds=range(first, first + 1_000_000), minutes=30.0)
     chosen = parser.parse_args()

@@ -1,5 +1,5 @@
-"""Stock HAProxys with an agent beside each, nodes and servers, all on the loopback interface: what operators do to them
-while clients come."""
+"""Operator scenario for unmodified HAProxys under client traffic. Each HAProxy has an agent, and all processes run on
+the loopback interface."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ _BALANCERS: Final = 3
 _SERVERS: Final = 4
 _CLIENTS: Final = [f"127.0.1.{number}" for number in range(1, 121)]
 _PAUSES_S: Final = (0.02, 0.1, 0.3)
-"""The pauses between two requests of any client."""
+"""Possible intervals between two client requests."""
 _WAIT_S: Final = 90.0
-"""Only a failure waits so long."""
+"""Timeout that is only reached on failure."""
 _POLL_S: Final = 0.1
 
 
 def _wait(noise: Callable[[], str]) -> None:
-    """Waits until `noise` returns ""; raises Broken with its last reason."""
+    """Polls until `pending_reason` returns "". Raises `UserVisibleFailure` with the last reason on timeout."""
     deadline = time.monotonic() + _WAIT_S
     while why := noise():
         if time.monotonic() > deadline:
@@ -47,12 +47,12 @@ def _wait(noise: Callable[[], str]) -> None:
 
 
 class _Agent:
-    """The agent as a process, as people run it."""
+    """An HAProxy agent running as a separate process, as in production."""
 
     def __init__(self, directory: Path, name: str, cluster: Cluster) -> None:
         self.name, self.port = name, free_port()
         self.control, self.log = directory / f"{name}.control", directory / f"{name}.log"
-        # The kernel ends it with us, even if we are killed.
+        # The kernel kills the agent when this process exits, even after SIGKILL.
         self._command = ["setpriv", "--pdeathsig", "KILL", "--", sys.executable, "-m", "rocinante.cli.main"]
         self._command += ["-c", ",".join(cluster.endpoints()), "agent", "haproxy", "--quiet"]
         self._command += ["--listen", f"{ADDRESS}:{self.port}", "--control", str(self.control)]
@@ -75,13 +75,14 @@ class _Agent:
         self._process, self.is_paused = None, False
 
     def stop(self) -> None:
-        """Stops the agent as systemd does. Raises Broken if it leaves something behind."""
+        """Stops the agent with SIGTERM, as systemd does. Raises `UserVisibleFailure` if it fails or leaves its control
+        socket behind."""
         assert self._process is not None
         self._process.terminate()
         status = self._process.wait(_WAIT_S)
         self._process = None
         if status or self.control.exists():
-            raise Broken(f"{self.name} ends with {status}, its control socket is there: {self.control.exists()}")
+            raise Broken(f"{self.name} exited with status {status}; control socket left behind: {self.control.exists()}")
 
     def heal(self) -> None:
         if self._process is None:
@@ -91,9 +92,9 @@ class _Agent:
             self.is_paused = False
 
     def noise(self) -> str:
-        """The reason why the agent is not up to date, or ""."""
+        """Returns the reason why the agent is not up to date, or "" if it is."""
         if self._process is None or self._process.poll() is not None:
-            return f"{self.name} does not run"
+            return f"{self.name} is not running"
         try:
             _, figures = ask(self.control, "GET", "/status", 5.0)
         except AgentError as error:
@@ -113,7 +114,7 @@ class _Agent:
 
 
 class _Balancer(LoadBalancer):
-    """One that may be reloaded, and from which a server may be taken out."""
+    """An HAProxy that supports reloads and draining a server."""
 
     def __init__(self, directory: Path, name: str, agent: _Agent, ports: Mapping[str, int]) -> None:
         super().__init__(directory, name, agent.port, STICKY, ports)
@@ -122,20 +123,20 @@ class _Balancer(LoadBalancer):
         self._old: list[subprocess.Popen[bytes]] = []
 
     def configure(self, drained: str) -> None:
-        """This server gets no new clients, from the next start on."""
+        """Rewrites the configuration so that the server `drained` gets no new clients after the next start."""
         line = f"  server {drained} "
         lines = (f"{each} weight 0" if each.startswith(line) else each for each in self._whole.splitlines())
         self._config.write_text("\n".join(lines) + "\n")
 
     def reload(self) -> None:
-        """The new process takes over from the old one, which ends by itself."""
+        """Starts a new HAProxy process that takes over from the old one, which then exits by itself."""
         assert self._process is not None
         self._old.append(self._process)
         with self._log.open("ab") as log:
             command = ["haproxy", "-db", "-f", str(self._config), "-sf", str(self._process.pid)]
             self._process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
         pid = f"\nPid: {self._process.pid}\n"
-        _wait(lambda: "" if self._says(pid) else f"{self.name} is not reloaded")
+        _wait(lambda: "" if self._says(pid) else f"{self.name} has not finished reloading")
 
     def _says(self, text: str) -> bool:
         with suppress(OSError):
@@ -155,20 +156,23 @@ class _Balancer(LoadBalancer):
         self._old.clear()
 
     def homes(self) -> dict[str, str]:
-        """Client → the server that it sticks to. If a client comes again that was cleared, HAProxy has an entry without
-        a server until one answers. After a reload in that moment, the new process keeps this entry."""
+        """Returns the server that each client sticks to, skipping entries without a server.
+
+        When a cleared client returns, its entry has no server until one responds. A reload at that moment preserves the
+        incomplete entry."""
         return {key: server for key, columns in self.table(_TABLE).items() if (server := columns["server_key"])}
 
     def noise(self) -> str:
         if "last_status=ESTA" not in self.ask("show peers"):
-            return f"{self.name} has no agent"
+            return f"{self.name} is not connected to its agent"
         if any(each.poll() is None for each in self._old):
-            return f"an old process of {self.name} is still there"
+            return f"an old process of {self.name} is still running"
         return ""
 
 
 class _Clients:
-    """They come now and then, at any load balancer. One that is down gives no answer."""
+    """Sends periodic requests from random clients to random load balancers, and counts the outcomes, including no
+    response."""
 
     def __init__(self, random: Random, balancers: list[_Balancer]) -> None:
         self._random, self._balancers = random, balancers
@@ -196,7 +200,7 @@ class _Clients:
 
 
 class Balancers:
-    """See `day.Part`."""
+    """Load balancer deployment for operator scenarios: HAProxys with agents, a cluster, backend servers and clients."""
 
     def __init__(self, random: Random, directory: Path) -> None:
         self._random, self._directory = random, directory
@@ -209,7 +213,7 @@ class Balancers:
         ]
         self._clients = _Clients(Random(random.random()), self._balancers)
         self._homes: dict[str, str] = {}
-        """Client → the server where it is to stay. Who was cleared has none."""
+        """Expected server by client. Clients whose entry was cleared are absent."""
         self._drained = ""
         self._acts = (
             self._restart_balancer, self._restart_balancer, self._reload_balancer, self._restart_agent,
@@ -246,7 +250,7 @@ class Balancers:
     def settle(self) -> None:
         self._clients.stop()
         if refused := self._clients.found.keys() - {"200", "no answer"}:
-            raise Broken(f"clients were answered with {refused}")
+            raise Broken(f"clients received unexpected statuses: {refused}")
         self._heal()
         self._calm()
         if self._drained:
@@ -258,9 +262,9 @@ class Balancers:
     def logs(self) -> str:
         files = [log for each in self._balancers for log in (each.agent.log, each.log)]
         texts = [f"{file.name}\n{file.read_text(errors='replace')}" for file in files if file.exists()]
-        return "\n".join([*texts, f"answers: {dict(self._clients.found)}"])
+        return "\n".join([*texts, f"responses: {dict(self._clients.found)}"])
 
-    # --- what is done
+    # --- Operator actions and faults
 
     def _restart_balancer(self) -> str:
         balancer = self._random.choice(self._balancers)
@@ -269,7 +273,7 @@ class Balancers:
         else:
             balancer.terminate()
         balancer.start()
-        return f"{balancer.name} is {'killed' if is_killed else 'stopped'}, and started"
+        return f"{balancer.name} is {'killed' if is_killed else 'stopped'} and restarted"
 
     def _reload_balancer(self) -> str:
         balancer = self._random.choice(self._balancers)
@@ -296,14 +300,14 @@ class Balancers:
         return f"{agent.name} is killed"
 
     def _kill_node(self) -> str:
-        """The one before is started again: there is always a majority."""
+        """Kills a random node after restarting any that is down, so that a majority is always running."""
         self._heal_nodes()
         number = self._random.choice(list(self._cluster.nodes))
         self._cluster.kill(number)
         return f"node{number} is killed"
 
     def _cut_power(self) -> str:
-        """At the boot each HAProxy waits for its agent."""
+        """Kills and restarts all HAProxys and agents. As at boot, each HAProxy waits for its agent."""
         for balancer in self._balancers:
             balancer.stop()
         for agent in self._agents:
@@ -313,7 +317,7 @@ class Balancers:
         for balancer in self._balancers:
             balancer.agent.wait_ready()
             balancer.start()
-        return "all load balancers and their agents have lost power, and are back"
+        return "all load balancers and their agents lost power and restarted"
 
     def _clear_client(self) -> str:
         client = self._random.choice(_CLIENTS)
@@ -322,21 +326,21 @@ class Balancers:
         return f"stick clear {_TABLE} {client}"
 
     def _drain(self) -> str:
-        """The one before gets clients again."""
+        """Drains a random server and re-enables the previously drained one."""
         before, self._drained = self._drained, self._random.choice(list(self._ports))
         for balancer in self._balancers:
             balancer.configure(self._drained)
             if before:
                 balancer.ask(f"set server {_TABLE}/{before} state ready")
-                balancer.ask(f"set server {_TABLE}/{before} weight 1")  # it has 0 since a restart
+                balancer.ask(f"set server {_TABLE}/{before} weight 1")  # Its weight is 0 if HAProxy has restarted.
             balancer.ask(f"set server {_TABLE}/{self._drained} state drain")
         self._homes = {client: server for client, server in self._homes.items() if server != self._drained}
         return f"stick clear {_TABLE} --server {self._drained}: {self._clear_drained()} entries"
 
-    # --- how
+    # --- Helpers
 
     def _clear_drained(self) -> int:
-        """Clears the entries of the drained server until none is left; returns their number."""
+        """Clears the entries of the drained server until none remains, and returns their number."""
         cleared = 0
         while found := self._client.sticks.clear(_TABLE, server=self._drained).cleared:
             cleared += found
@@ -354,7 +358,7 @@ class Balancers:
             agent.heal()
 
     def _calm(self) -> None:
-        """Waits until nothing is under way, and all have the same."""
+        """Waits until no updates are pending and every HAProxy's table matches the cluster."""
         _wait(self._noise)
 
     def _noise(self) -> str:
@@ -368,7 +372,8 @@ class Balancers:
         return ""
 
     def _check(self) -> None:
-        """Each client comes to one load balancer, and then to all."""
+        """Checks that every client reaches its expected server, first through one load balancer and then through
+        all."""
         for client in _CLIENTS:
             self._ask(client, self._random.choice(self._balancers))
         self._calm()
@@ -379,19 +384,19 @@ class Balancers:
     def _ask(self, client: str, balancer: _Balancer) -> None:
         status, server = balancer.get(client)
         if status != 200:
-            raise Broken(f"{balancer.name} answers {client} with {status}")
+            raise Broken(f"{balancer.name} responded to {client} with status {status}")
         home = self._homes.setdefault(client, server)
         if server != home:
-            raise Broken(f"{client} is at {home}, and {balancer.name} sends it to {server}")
+            raise Broken(f"{client} is assigned to {home}, but {balancer.name} sent it to {server}")
         if server == self._drained:
-            raise Broken(f"{balancer.name} sends {client} to {server}, which is drained")
+            raise Broken(f"{balancer.name} sent {client} to the drained server {server}")
 
     def _end(self) -> None:
-        """Nothing is left behind: neither entries of a cleared table, nor anything of an agent that was stopped."""
+        """Checks that clearing the table leaves no entries and that stopped agents leave nothing behind."""
         self._calm()
         self._client.sticks.clear(_TABLE)
         self._calm()
         if left := self._balancers[0].homes():
-            raise Broken(f"{_TABLE} was cleared, and has {len(left)} entries")
+            raise Broken(f"{_TABLE} still has {len(left)} entries after being cleared")
         for agent in self._agents:
             agent.stop()

@@ -1,4 +1,4 @@
-"""Gateways with real kernels, in network namespaces: what operators do to them while users work."""
+"""Operator scenario for conntrack gateways in network namespaces, with real kernels and live client connections."""
 
 from __future__ import annotations
 
@@ -23,29 +23,30 @@ _ADDRESSES: Final = {"lan0": ("10.1.0.1/24",), "wan0": ("10.2.0.1/24",)}
 _SCRIPT: Final = traffic.__file__
 _KINDS: Final = ("chat", "chat", "load", "call")
 _SETTLES_S: Final = 14.0
-"""An agent reads the whole table every ten seconds."""
+"""Time to wait for convergence. An agent scans the full table every ten seconds."""
 _ANSWERED_S: Final = 20.0
 _KNOWN_S: Final = 1.5
-"""The time until the other gateways know a connection, on a busy machine."""
+"""Time for a new connection to reach the other gateways on a busy host."""
 
 
 class _Stage(Stage):
-    """The gateways of the demonstration, without keepalived."""
+    """A gateway lab without keepalived."""
 
     def hear(self) -> None:
-        """Has the neighbours ask again for the owner of the addresses."""
+        """Flushes the neighbor caches, so that hosts resolve the new owner of the virtual addresses."""
         for host in (self._user, self._server):
             host.ip("neigh flush dev eth0")
 
     def talk(self, directory: Path) -> subprocess.Popen[bytes]:
-        """Starts the server and the users."""
+        """Starts the server and the client program, and returns the client process."""
         log = directory / "users.log"
         self._server.python("-I", "-S", _SCRIPT, "serve", SERVER, log=log)
         return self._user.python("-I", "-S", _SCRIPT, "use", SERVER, log=log, pipe=True)
 
 
 class Gateways:
-    """See `day.Part`."""
+    """Gateway deployment for operator scenarios: two gateways with agents, a cluster, a server and client
+    connections."""
 
     def __init__(self, random: Random, directory: Path) -> None:
         self._random, self._directory = random, directory
@@ -55,14 +56,14 @@ class Gateways:
         self._opened = 0
         self._cut: set[str] = set()
         self._unseen: set[str] = set()
-        """Connections that began while the agent of their gateway did not run, and that no agent has written yet."""
+        """Connections opened while their gateway's agent was down, which no agent has published yet."""
         self._lost: set[str] = set()
-        """Of these, the ones whose traffic has moved. No gateway can know them (docs/conntrack.md, "What does not
-        survive a take-over")."""
+        """Unpublished connections whose traffic has moved to another gateway. They are expected to break (see "What
+        does not survive a takeover" in docs/conntrack.md)."""
         self._stopped: dict[str, Callable[[], object]] = {}
-        """Stopped thing → the call that lets it go on."""
+        """Callbacks that resume or restart stopped agents, by gateway name."""
         self._dead: set[str] = set()
-        """Gateways whose agent was killed, and has not been started again."""
+        """Gateways whose agent was killed and not yet restarted."""
         self._acts = (
             self._move, self._move, self._move_back, self._restart_agent, self._kill_agent, self._pause_agent,
             self._flush_standby, self._cut_one, self._open,
@@ -101,7 +102,7 @@ class Gateways:
         tables = [f"{each.name}\n{each.log()}{each.host.run('conntrack', '-L')}" for each in self._stage.gateways]
         return "\n".join(tables)
 
-    # --- what is done
+    # --- Operator actions and faults
 
     def _move(self) -> str:
         return self._give(next(each for each in self._stage.gateways if each is not self._holder))
@@ -134,10 +135,11 @@ class Gateways:
     def _flush_standby(self) -> str:
         standby = next(each for each in self._stage.gateways if each is not self._holder)
         standby.host.run("conntrack", "-F")
-        return f"conntrack -F on {standby.name}, which stands by"
+        return f"conntrack -F on the standby {standby.name}"
 
     def _cut_one(self) -> str:
-        """Where the agent hears of it."""
+        """Deletes the first connection on the active gateway. Opens a connection instead if that gateway's agent is
+        stopped."""
         if self._holder.name in self._stopped:
             return self._open()
         port = self._ask_users("port first")
@@ -152,14 +154,14 @@ class Gateways:
         if self._holder.name in self._dead:
             self._unseen.add(name)
         if not self._ask_users(f"open {name} {kind}"):
-            raise Broken(f"no new connection passes {self._holder.name}")
+            raise Broken(f"cannot open a new connection through {self._holder.name}")
         time.sleep(_KNOWN_S)
         return f"connection {name} is opened ({kind})"
 
-    # --- how
+    # --- Helpers
 
     def _any(self) -> Gateway:
-        """A random gateway, after all stopped agents go on."""
+        """Resumes all stopped agents and returns a random gateway."""
         for go_on in self._stopped.values():
             go_on()
         self._stopped.clear()
@@ -172,7 +174,7 @@ class Gateways:
             verb = "replace" if gateway is to else "del"
             for device, addresses in _ADDRESSES.items():
                 for address in addresses:
-                    with suppress(Exception):  # it has none to lose
+                    with suppress(Exception):  # The gateway may not have the address.
                         gateway.host.ip(f"address {verb} {address} dev {device}")
         self._holder = to
         self._stage.hear()
@@ -180,7 +182,7 @@ class Gateways:
 
     def _end_agent(self, gateway: Gateway, how: signal.Signals) -> None:
         gateway.host.run("kill", f"-{int(how)}", str(gateway.agent_pid))
-        self._stage.wait("the agent has ended", lambda: not Path(f"/proc/{gateway.agent_pid}/exe").exists())
+        self._stage.wait("the agent has exited", lambda: not Path(f"/proc/{gateway.agent_pid}/exe").exists())
 
     def _start_agent(self, gateway: Gateway) -> None:
         gateway.start_agent("10.9.0.1:35001", *self._options)
@@ -200,6 +202,6 @@ class Gateways:
         for name, end in self._ask_users(f"ask {_ANSWERED_S}").items():
             if name in self._cut:
                 if end == "answered":
-                    raise Broken("the first connection was cut off, and lives again")
+                    raise Broken("the first connection still works after it was deleted")
             elif end != "answered" and name not in self._lost:
                 raise Broken(f"connection {name} through {self._holder.name}: {end}")

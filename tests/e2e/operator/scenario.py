@@ -1,4 +1,4 @@
-"""A day of operations: things that operators do, one after the other, while users work. From one integer."""
+"""Runs a random sequence of operator actions and faults, generated from a seed, while clients send traffic."""
 
 from __future__ import annotations
 
@@ -15,33 +15,37 @@ RESTS_S: Final = (0.2, 1.0, 3.0, 8.0)
 
 
 class Broken(SimulationFailure):
-    """A user was harmed. One line names the user and the harm."""
+    """A user-visible failure. The one-line message names the affected client and what happened."""
 
 
 class Part(Protocol):
-    """A system to operate: gateways, or load balancers, with users. A context manager that leaves nothing behind."""
+    """A system to operate (gateways or load balancers) and its clients. Exiting the context removes everything it
+    created."""
 
     def __enter__(self) -> Self:
-        """Starts everything; users begin to work."""
+        """Starts all components and the client traffic."""
 
     def __exit__(self, *_: object) -> None: ...
 
     def act(self) -> str:
-        """Carries out one act of an operator, or one fault, and returns its description. Raises Broken."""
+        """Performs one operator action or injects one fault, and returns its description. Raises
+        `UserVisibleFailure`."""
 
     def settle(self) -> None:
-        """Heals everything, waits until all is well, and checks. Raises Broken."""
+        """Repairs all faults, waits for the system to converge, and checks it. Raises `UserVisibleFailure`."""
 
     def logs(self) -> str:
-        """The logs of a day that failed."""
+        """Returns the logs to print when a scenario fails."""
 
 
 Make = Callable[[Random, Path], Part]
-"""The directory is for logs and data; it is removed after a day that went well."""
+"""Creates a deployment from a random generator and a directory for logs and data, which is removed after a successful
+run."""
 
 
 def live(make: Make, seed: int, directory: Path, say: Callable[[str], None]) -> None:
-    """Raises Broken, after it has said the logs."""
+    """Runs the scenario for `seed`. On failure, prints the logs and re-raises the error, usually
+    `UserVisibleFailure`."""
     random = Random(seed)
     with make(random, directory) as part:
         began = time.monotonic()
@@ -50,7 +54,7 @@ def live(make: Make, seed: int, directory: Path, say: Callable[[str], None]) -> 
                 say(f"{time.monotonic() - began:6.1f} s  {part.act()}")
                 time.sleep(random.choice(RESTS_S))
             part.settle()
-            say(f"{time.monotonic() - began:6.1f} s  all is well")
+            say(f"{time.monotonic() - began:6.1f} s  all checks passed")
         except Exception:
             say(part.logs())
             raise

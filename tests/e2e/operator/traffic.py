@@ -1,11 +1,11 @@
-"""Users' connections and their server, each on a host of its own: `traffic.py serve ADDRESS`, `traffic.py use ADDRESS`.
+"""Test traffic server and client, each run on its own host: `traffic.py serve ADDRESS` and `traffic.py use ADDRESS`.
 
-The server repeats what it gets at port 22, sends without end from port 81, and repeats datagrams at port 54. The
-users' program takes commands, one a line, and answers each with a line of JSON:
+The server echoes TCP on port 22, streams data continuously on port 81, and echoes UDP on port 54. The client reads one
+command per line and responds to each with one line of JSON:
 
-    open NAME chat|load|call     a connection, whether it is there
-    port NAME                    its own
-    ask SECONDS                  all of them: what has come of a question, or of the load, within that time
+    open NAME chat|load|call     opens a connection and reports whether that succeeded
+    port NAME                    reports the connection's local port
+    ask SECONDS                  probes all connections and reports the outcome of each within that time
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ REST_S = 0.02
 
 
 def serve(address: str) -> None:
-    """Until it is killed."""
+    """Runs the echo and streaming servers until the process is killed."""
     selector = selectors.DefaultSelector()
     for kind, port in PORTS.items():
         if kind == "call":
@@ -63,7 +63,7 @@ def serve(address: str) -> None:
 
 
 def use(address: str) -> None:
-    """Until its input ends."""
+    """Executes client commands from stdin until EOF."""
     talks: dict[str, tuple[str, socket.socket]] = {}
     for line in sys.stdin:
         command, *words = line.split()
@@ -87,9 +87,9 @@ def use(address: str) -> None:
 
 
 def ask(talks: dict[str, tuple[str, socket.socket]], seconds: float) -> dict[str, str]:
-    """By name: "answered", "no answer", or why it has ended."""
+    """Probes all connections and returns, by name, "answered", "no answer" or the reason why the connection ended."""
     found = dict.fromkeys(talks, "no answer")
-    for name, (_, one) in talks.items():  # what has come before is no answer
+    for name, (_, one) in talks.items():  # Discard data that arrived before the probe.
         with suppress(BlockingIOError):
             try:
                 while one.recv(1 << 20):
@@ -104,7 +104,7 @@ def ask(talks: dict[str, tuple[str, socket.socket]], seconds: float) -> dict[str
         for name, (kind, one) in talks.items():
             if found[name] != "no answer":
                 continue
-            if is_due and (kind == "call" or (kind == "chat" and is_first)):  # TCP repeats by itself
+            if is_due and (kind == "call" or (kind == "chat" and is_first)):  # TCP retransmits by itself.
                 with suppress(OSError):
                     one.send(b"?")
             with suppress(BlockingIOError):

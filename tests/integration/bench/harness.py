@@ -1,4 +1,4 @@
-"""Runs `rocinante bench` as people do, against three nodes, and checks the JSON that it prints."""
+"""Helpers that run `rocinante bench` as a subprocess against three nodes and validate its JSON output."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from tests.support.cluster import Cluster
 
 QUICK: Final = ("--seconds", "0.5", "--warm-up", "0.2")
 DOCUMENTS: Final = Path(__file__).with_name("documents.txt")
-"""For each object in the JSON of a benchmark the names of its members."""
+"""File that lists the expected keys of each object in the JSON output of each benchmark."""
 MAPS: Final = {"errors", "parts", "envoy_waited_p99_ms", "decisions_per_core_s"}
-"""Objects whose members are named by what is measured."""
+"""JSON objects whose keys depend on what was measured."""
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +40,7 @@ def bench(*arguments: str, timeout_s: float = 300) -> subprocess.CompletedProces
 
 
 def measured(verb: str, *arguments: str) -> dict[str, Any]:
-    """The document that the benchmark prints with `-o json`. No member is missing, and there are no others."""
+    """Runs a benchmark with `-o json`, asserts that the output has exactly the expected keys, and returns it."""
     done = bench(verb, *arguments, "-o", "json")
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
@@ -51,7 +51,7 @@ def measured(verb: str, *arguments: str) -> dict[str, Any]:
 
 
 def members(value: Any, path: str) -> Iterator[str]:
-    """A line for each object, as in DOCUMENTS."""
+    """Yields one line with the path and keys of each object in `value`, in the format of documents.txt."""
     if isinstance(value, list):
         for each in value:
             yield from members(each, f"{path}[]")
@@ -64,7 +64,7 @@ def members(value: Any, path: str) -> Iterator[str]:
 
 
 def shown(document: dict[str, Any], *rows: str) -> None:
-    """Checks that these rows of the goals find their figures in the document."""
+    """Asserts that the named goal rows can format their result from `document`."""
     for row in ROWS:
         if row.name in rows:
             assert row.figure({row.name: {"document": document, "status": 0}})

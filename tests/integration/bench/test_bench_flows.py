@@ -1,7 +1,6 @@
-"""`rocinante bench flows` against real nodes, with small numbers, and every wrong use of `bench`.
+"""Tests a small `rocinante bench flows` run against real nodes, and the usage errors of all `bench` subcommands.
 
-`make bench-test` runs all other parts of it (`test_smoke.py`).
-"""
+`make bench-test` runs the other benchmarks (`test_smoke.py`)."""
 
 from __future__ import annotations
 
@@ -52,21 +51,21 @@ WRONG = [
     (("flows", "--seconds", "0"), 2, "seconds"),
     (("flows", "--plot", "picture.gif"), 2, "--plot"),
     (("flows", "--plot", "nowhere/x.svg"), 2, "--plot"),
-    (("flows", "--own-cluster", "--cluster", "NOBODY"), 2, "--own-cluster"),
+    (("flows", "--own-cluster", "--cluster", "UNREACHABLE"), 2, "--own-cluster"),
     (("watch", "--watchers", "0"), 2, "watchers"),
     (("watch", "--table", "10"), 2, "table"),
     (("lookup", "--misses", "101"), 2, "misses"),
     (("lookup", "--batch", "40000"), 2, "batch"),
     (("mirror", "--processes", "65"), 2, "processes"),
     (("mirror", "--batch", "60000"), 2, "table"),
-    (("failover", "--cluster", "NOBODY"), 2, "--cluster"),
-    (("restart", "--cluster", "NOBODY"), 2, "--cluster"),
+    (("failover", "--cluster", "UNREACHABLE"), 2, "--cluster"),
+    (("restart", "--cluster", "UNREACHABLE"), 2, "--cluster"),
     (("snapshot", "--config", "x.yaml"), 2, "--config"),
     (("failover", "--rounds", "0"), 2, "rounds"),
     (("failover", "--table", "10"), 2, "flows"),
     (("restart", "--flows", "0"), 2, "flows"),
     (("snapshot", "--rate", "0"), 2, "rate"),
-    (("link", "--cluster", "NOBODY"), 2, "--cluster"),
+    (("link", "--cluster", "UNREACHABLE"), 2, "--cluster"),
     (("link", "--flows", "10"), 2, "flows"),
     (("stick", "--nodes", "6"), 2, "nodes"),
     (("limit", "--config", "x.yaml"), 2, "--config"),
@@ -93,7 +92,7 @@ def test_wrong_use_is_named_before_anything_is_started(
 ) -> None:
     from rocinante.cli.main import run
 
-    assert run(["bench", *(each.replace("NOBODY", nobody) for each in arguments)]) == status
+    assert run(["bench", *(each.replace("UNREACHABLE", nobody) for each in arguments)]) == status
     out, err = capfd.readouterr()
     assert out == ""
     assert message in err

@@ -1,4 +1,4 @@
-"""`rocinante bench kv` as people run it, against a real node."""
+"""Tests the `rocinante bench kv` command against a real node."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_each_call_is_answered_and_the_keys_are_gone_afterwards(node: Cluster) -
     for stage in document["stages"]:
         assert (stage["calls"], stage["errors"]) == (50, {})
         assert 0 < stage["median_ms"] <= stage["p99_ms"] <= stage["max_ms"]
-        assert stage["seconds"] == pytest.approx(50 / stage["per_second"], rel=0.05, abs=0.001), "it is rounded"
+        assert stage["seconds"] == pytest.approx(50 / stage["per_second"], rel=0.05, abs=0.001), "seconds must match the rate, up to rounding"
     assert not bench_keys(node)
 
 
@@ -62,21 +62,21 @@ def test_the_keys_are_what_was_asked_for_and_people_get_a_table(node: Cluster) -
 
 
 def test_a_node_that_dies_is_counted_not_fatal(tmp_path: Path) -> None:
-    """Calls that were answered before the death count as done; the others are counted by their status."""
+    """Calls completed before the node is killed count as successful, and the others are counted by status code."""
     with Cluster(tmp_path, nodes=1) as cluster:
         cluster.start()
         cluster.wait_leader()
         command = [sys.executable, "-m", "rocinante.cli.main", "bench", "kv", "--cluster", cluster.endpoint(1)]
-        # No warm-up: the first call that is applied is one that counts.
+        # Disable the warm-up, so that the first applied call is measured.
         command += ["--clients", "4", "--seconds", "6", "--timeout", "1", "-o", "json", "--warm-up", "0"]
         running = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         before = int(str(cluster.status(1)["applied"]))
-        cluster.wait_until(lambda: int(str(cluster.status(1)["applied"])) > before + 20, "the load has begun")
+        cluster.wait_until(lambda: int(str(cluster.status(1)["applied"])) > before + 20, "the load has started")
         cluster.kill(1)
         output, errors = running.communicate(timeout=300)
     stage = json.loads(output)["stages"][0]
     assert stage["calls"] > 0
-    assert 5.9 < stage["seconds"] < 60, "it lasts as long as it should, and as the machine lets it"
+    assert 5.9 < stage["seconds"] < 60, "the run must last the requested time, plus slack for a slow host"
     assert set(stage["errors"]) <= {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
     assert stage["errors"]
-    assert "keys below bench/" in errors  # they could not be removed, and that is said
+    assert "cleanup failed, keys with the prefix bench/" in errors  # The failed cleanup is reported.

@@ -1,4 +1,4 @@
-"""`tests.benchmarks.compare` measures three real systems, and `tests.benchmarks.goals` knows what to run."""
+"""Tests the comparison harness of `tests.benchmarks.compare` and the commands and table of `tests.benchmarks.goals`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ RATE = {"writer": {"document": {"results": [{"system": "rocinante", "per_second"
 
 
 class Slow:
-    """A system that answers nothing for a while."""
+    """A fake target that responds only after the measured interval has ended."""
 
     name = kind = "etcd"
     system = SimpleNamespace(pids=lambda: [os.getpid()])
@@ -54,7 +54,7 @@ def test_a_system_is_measured_until_it_has_answered() -> None:
 
 def test_the_last_system_is_compared_with_the_others() -> None:
     class Counting:
-        """A load that is twice as fast in each turn of a system."""
+        """A fake workload whose rate on a system doubles with each run."""
 
         name = "counting"
 
@@ -84,14 +84,14 @@ BENCH = [row for row in goals.ROWS if row.words.startswith("bench ")]
 
 @pytest.mark.parametrize("row", BENCH, ids=lambda row: row.name)
 def test_the_options_of_a_row_exist(row: goals.Row, capfd: pytest.CaptureFixture[str], nobody: str) -> None:
-    """Runs without a cluster: a row that starts its own nodes refuses the option `--cluster`, the others find no
-    node."""
+    """Runs each command without a cluster. A benchmark that starts its own nodes rejects `--cluster`, and the others
+    fail to connect."""
     words = row.command(RATE)[3:]
     status = run([*words, "--cluster", nobody, "--timeout", "0.2"])
     error = capfd.readouterr().err
     starts_its_own = words[1] in {"restart", "snapshot", "failover"}
     assert status == (2 if starts_its_own else 3), error
-    assert ("starts three of its own" if starts_its_own else "connection refused") in error
+    assert ("starts its own three-node cluster" if starts_its_own else "connection refused") in error
 
 
 def test_half_of_the_rate_is_that_of_the_row_before() -> None:

@@ -1,7 +1,6 @@
-"""Each part of `rocinante bench` as people run it, with small numbers, against real nodes: `make bench-test`.
+"""Smoke tests that run each `rocinante bench` subcommand at a small scale against real nodes: `make bench-test`.
 
-`test_bench_flows.py` has one of them, and all wrong uses.
-"""
+`test_bench_flows.py` covers the basic `flows` run and all usage errors."""
 
 from __future__ import annotations
 
@@ -33,8 +32,8 @@ def test_updates_at_a_rate_are_written_as_often_as_was_asked_for(nodes: Cluster)
     (stage,) = document["stages"]
     shown(document, "latency", "elections")
     assert (stage["rate"], stage["in_flight"], stage["errors"]) == (4000, None, {})
-    assert stage["per_second"] < 8000, "a rate is kept"
-    assert {node["flows"] for node in stage["nodes"]} == {2000}, "the same flows were written again"
+    assert stage["per_second"] < 8000, "the rate limit was not applied"
+    assert {node["flows"] for node in stage["nodes"]} == {2000}, "updates must rewrite the same flows"
     with Client(nodes.endpoint(1)) as client:
         flows = list(client.flows.list(FlowSelection(zone=BENCH_ZONE)))
         assert len(flows) == 2000
@@ -62,7 +61,7 @@ def test_look_ups_find_what_is_there(nodes: Cluster, consistency: tuple[str, ...
     document = measured("lookup", "--cluster", nodes.endpoint(1), *arguments)
     assert document["lookups"] > 0
     shown(document, "lookup")
-    assert document["errors"] == {}, "an answer with another number of flows would be one"
+    assert document["errors"] == {}, "a response with an unexpected number of flows counts as an error"
     assert document["consistency"] == ("linearizable" if consistency else "stale")
 
 
@@ -80,7 +79,7 @@ def test_without_a_cluster_three_nodes_are_started(monkeypatch: pytest.MonkeyPat
     document = measured("flows", "--batch", "100", *QUICK)
     assert (document["own_cluster"], len(document["endpoints"])) == (True, 3)
     assert document["stages"][0]["records"] > 0
-    assert not list(tmp_path.iterdir()), "its data is gone"
+    assert not list(tmp_path.iterdir()), "the cluster's data was not removed"
 
 
 def test_the_leader_is_killed_and_nothing_is_lost_or_applied_twice() -> None:
@@ -106,7 +105,7 @@ def test_a_follower_is_started_again_with_all_its_flows() -> None:
 def test_a_snapshot_under_load() -> None:
     document = measured("snapshot", "--flows", "20000", "--rounds", "1", "--rate", "1000", "--batch", "20")
     (one,) = document["rounds"]
-    assert one["bytes"] > 20_000 * 90, "the whole table is in it"
+    assert one["bytes"] > 20_000 * 90, "the snapshot must contain the full table"
     assert 0 < one["gap_s"] == document["gap_max_s"]
     shown(document, "stall")
 
@@ -130,7 +129,7 @@ def test_one_limit_over_three_envoys_beside_redis() -> None:
     assert set(document["parts"]) == {"quiet", "leader", "agent", "linked", "datacenter", "redis"}
     for part in document["parts"].values():
         assert part["failed"] == 0
-        assert part["excess"] >= 0, "nobody is refused too early"
+        assert part["excess"] >= 0, "requests were rejected below the limit"
     assert min(*document["decisions_per_core_s"].values(), *document["envoy_waited_p99_ms"].values()) > 0
 
 
@@ -149,7 +148,7 @@ def test_a_link_between_two_datacenters() -> None:
 
 
 def test_a_rate_that_is_too_high_is_seen_in_the_latency(nodes: Cluster) -> None:
-    """Most batches are due long before they can be sent, and their waiting counts as latency."""
+    """Most batches are due long before they can be sent, and that delay counts as latency."""
     (stage,) = measured(
         "flows", "--cluster", nodes.endpoint(1), "--batch", "100", "--rate", "1e6", "--updates", "--table", "1000",
         "--seconds", "0.5", "--warm-up", "0.2",
@@ -162,8 +161,7 @@ def test_a_rate_that_is_too_high_is_seen_in_the_latency(nodes: Cluster) -> None:
 
 @requires("etcd", "redis-server")
 def test_three_systems_take_the_same_records_and_have_them_all_afterwards() -> None:
-    """After each turn the program checks that every node has the acknowledged records; otherwise its status is not
-    0."""
+    """The benchmark exits with a nonzero status unless every node has all acknowledged records after each run."""
     words = ("--seconds", "0.3", "--warm-up", "0.1", "--rounds", "1", "--scenarios", "writer", "single", "--json", "-")
     command = [sys.executable, "-m", "tests.benchmarks.compare", *words]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=300, cwd=goals.ROOT)

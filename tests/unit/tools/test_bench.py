@@ -1,4 +1,4 @@
-"""The flows of the benchmarks are what the format says, and their arithmetic is right."""
+"""Tests that the benchmarks generate valid flow batches and compute their statistics correctly."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_a_request_is_a_batch_that_every_node_takes(kind: FlowKind, first: int) 
     records = list(decode_batch(batch))
     assert {(record.original.zone, record.mark) for record in records} == {(ZONE, 12_345)}
     assert all(NOW_MS - traffic.AGE_MS_MAX < record.updated_ms <= NOW_MS for record in records)
-    assert all(record.deadline_ms > END_MS for record in records), "nothing ends while it is measured"
+    assert all(record.deadline_ms > END_MS for record in records), "flows must not expire during the benchmark"
     assert b"".join(record.key for record in records) == made.keys(range(first, first + 50))
     assert len({record.key for record in records}) == 50
     numbers, stamps = made.read(batch)
@@ -59,9 +59,9 @@ def test_a_packed_request_stands_for_the_same_records(kind: FlowKind) -> None:
     for stamp in (7, 0xFFFF_FFFF):
         sent = flow_pb2.PutFlowsRequest.FromString(made.request(5, stamp)).batch
         assert bytes(unpacked(sent, **BOUNDS)) == plain.batch(5, stamp)
-        assert is_packed(sent) is (kind is not FlowKind.VARIABLE), "there is no packed form of the variable kind"
+        assert is_packed(sent) is (kind is not FlowKind.VARIABLE), "only the variable kind has no packed form"
     small = pattern(kind, WRITER_PACK_RECORDS_MIN - 1, Encoding.PACKED)
-    assert small.made(0, request=False).stamped(1) == small.batch(0, 1), "as the client's writer does it"
+    assert small.made(0, request=False).stamped(1) == small.batch(0, 1), "small batches stay unpacked, as in the client's writer"
 
 
 def test_a_request_that_is_sent_again_has_another_stamp_and_else_the_same() -> None:
@@ -72,7 +72,7 @@ def test_a_request_that_is_sent_again_has_another_stamp_and_else_the_same() -> N
 
 
 def test_the_records_are_a_mix() -> None:
-    """Its shares, and what follows from them: a packed record has the columns of real ones."""
+    """Checks the shares of the traffic mix, and that the packed record size is realistic as a result."""
     records = list(decode_batch(pattern(FlowKind.IPV4, 4_096).batch(0, 1)))
     tcp = [record for record in records if record.original.protocol == 6]
     assert len(tcp) / len(records) == pytest.approx(0.73, abs=0.05)
@@ -81,10 +81,10 @@ def test_the_records_are_a_mix() -> None:
     assert len({record.original.source[:3] for record in records}) > 900, "prefixes"
     servers = Counter(record.original.destination for record in records)
     assert len(servers) > 60
-    assert servers.most_common(1)[0][1] > 5 * len(records) / len(servers), "a few are busy"
+    assert servers.most_common(1)[0][1] > 5 * len(records) / len(servers), "a few servers must get most flows"
     assert all(32_768 <= record.original.source_port < 49_152 for record in records)
     packets = sorted(record.packets_original for record in records)
-    assert packets[len(packets) // 2] * 50 < packets[-1], "a few flows have most of the packets"
+    assert packets[len(packets) // 2] * 50 < packets[-1], "a few flows must carry most packets"
     assert 0.6 < sum(record.backend is not None for record in records) / len(records) < 0.8
     seconds = {(record.deadline_ms - END_MS + NOW_MS - record.updated_ms) // 1000 for record in records}
     assert {10, 30, 60, 120, 432_000} == seconds
@@ -145,11 +145,11 @@ def test_percentiles_are_of_every_value() -> None:
 @pytest.mark.parametrize(
     ("times", "expected"),
     [
-        ([1, 2, 3, 4, 9, 9.5, 10.5], 5),  # 4 to 9
-        ([1, 9.9, 30], 20.1),  # one that lasts beyond the end counts wholly
-        ([12], 12),  # nothing inside: from the begin to what came after
+        ([1, 2, 3, 4, 9, 9.5, 10.5], 5),  # The gap from 4 to 9.
+        ([1, 9.9, 30], 20.1),  # A gap that extends past the end counts in full.
+        ([12], 12),  # No event in the interval: from its start to the next event.
         ([], 10),
-        ([-5, 1, 2], 8),  # nothing afterwards: until the end
+        ([-5, 1, 2], 8),  # No later event: up to the end of the interval.
     ],
 )
 def test_the_longest_gap(times: list[float], expected: float) -> None:
@@ -171,7 +171,7 @@ def test_the_calls_of_all_processes_count() -> None:
     calls = together([one, two])
     assert (len(calls.ended_s), dict(calls.errors)) == (4, {"UNAVAILABLE": 2, "CANCELLED": 3})
     assert [calls.latency[name] for name in ("p50_ms", "max_ms", "mean_ms")] == [2.0, 10.0, 4.0]
-    assert calls.per_second == 1.0  # 4 calls; the processes ran at the same time, the longest for 4 s
+    assert calls.per_second == 1.0  # 4 calls in concurrent processes, of which the slowest ran for 4 s.
 
 
 def test_the_checker_counts_what_came_twice_or_after_a_later_one() -> None:
