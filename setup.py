@@ -18,39 +18,39 @@ HERE = Path(__file__).parent
 WWW = HERE / "www"
 DOCS = HERE / "docs"
 NATIVE = Path("rocinante", "native")
-WANTED = os.environ.get("ROCINANTE_COMPILED", "")
+COMPILE_MODE = os.environ.get("ROCINANTE_COMPILED", "")
 """`no` skips the C extension and `yes` requires it. With any other value, it is built only if it can be compiled."""
 
 
-class BuildWithPage(build_py):
+class BuildWithWebUi(build_py):
     """Copies the web UI (www/) to rocinante/www in the build, together with the docs, whose runbooks the UI displays.
     An editable install uses both from the source tree."""
 
     def run(self) -> None:
         super().run()
         if not self.editable_mode:
-            shutil.copytree(WWW, self._target, dirs_exist_ok=True)
+            shutil.copytree(WWW, self._web_ui_dir, dirs_exist_ok=True)
             for page in DOCS.rglob("*.md"):
-                copy = self._target / "docs" / page.relative_to(DOCS)
-                copy.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy(page, copy)
+                destination = self._web_ui_dir / "docs" / page.relative_to(DOCS)
+                destination.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy(page, destination)
 
     def get_outputs(self, include_bytecode: bool = True) -> list[str]:
-        page = [str(self._target / path.relative_to(WWW)) for path in WWW.rglob("*") if path.is_file()]
-        manual = [str(self._target / "docs" / path.relative_to(DOCS)) for path in DOCS.rglob("*.md")]
-        return [*super().get_outputs(include_bytecode), *page, *manual]
+        web_ui_files = [str(self._web_ui_dir / path.relative_to(WWW)) for path in WWW.rglob("*") if path.is_file()]
+        doc_files = [str(self._web_ui_dir / "docs" / path.relative_to(DOCS)) for path in DOCS.rglob("*.md")]
+        return [*super().get_outputs(include_bytecode), *web_ui_files, *doc_files]
 
     @property
-    def _target(self) -> Path:
+    def _web_ui_dir(self) -> Path:
         return Path(self.build_lib) / "rocinante" / "www"
 
 
-class BuildForAnyHost(build_ext):
+class BuildWithoutRpath(build_ext):
     """Builds extensions without the -rpath flags that a Python installed under a custom prefix adds to every module."""
 
     def build_extensions(self) -> None:
         linker = self.compiler.linker_so
-        self.compiler.linker_so = [word for word in linker if not word.startswith("-Wl,-rpath")]
+        self.compiler.linker_so = [flag for flag in linker if not flag.startswith("-Wl,-rpath")]
         super().build_extensions()
 
 
@@ -59,10 +59,10 @@ def can_compile() -> bool:
     return shutil.which(compiler) is not None and Path(sysconfig.get_path("include"), "Python.h").exists()
 
 
-def compiled() -> Extension:
+def define_extension() -> Extension:
     """Returns the definition of the C extension. It supports Python 3.11 and later, and the same compiler builds it
     reproducibly on any host."""
-    version = runpy.run_path(str(HERE / NATIVE / "source_hash.py"))["version_of"](HERE / NATIVE)
+    version = runpy.run_path(str(HERE / NATIVE / "source_hash.py"))["hash_sources"](HERE / NATIVE)
     return Extension(
         "rocinante.native._compiled",
         sorted(str(NATIVE / path.name) for path in (HERE / NATIVE).glob("*.c")),
@@ -71,21 +71,22 @@ def compiled() -> Extension:
         extra_compile_args=["-O3", "-g0", "-fvisibility=hidden"],
         extra_link_args=["-Wl,--strip-all"],
         py_limited_api=True,
-        optional=WANTED != "yes",
+        optional=COMPILE_MODE != "yes",
     )
 
 
 def should_compile() -> bool:
-    if sysconfig.get_config_var("Py_GIL_DISABLED"):  # free-threaded builds have no stable ABI, and the extension relies on the GIL
-        if WANTED == "yes":
+    # free-threaded builds have no stable ABI, and the extension relies on the GIL.
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):
+        if COMPILE_MODE == "yes":
             raise SystemExit("ROCINANTE_COMPILED is yes, but free-threaded Python cannot use the C extension")
         return False
-    return WANTED == "yes" or (WANTED != "no" and can_compile())
+    return COMPILE_MODE == "yes" or (COMPILE_MODE != "no" and can_compile())
 
 
 is_compiled = should_compile()
 setup(
-    cmdclass={"build_py": BuildWithPage, "build_ext": BuildForAnyHost},
-    ext_modules=[compiled()] if is_compiled else [],
+    cmdclass={"build_py": BuildWithWebUi, "build_ext": BuildWithoutRpath},
+    ext_modules=[define_extension()] if is_compiled else [],
     options={"bdist_wheel": {"py_limited_api": "cp311"}} if is_compiled else {},
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 
-class NamedNumber(IntEnum):
+class NamedIntEnum(IntEnum):
     """An integer enum for protocol and file format constants that equals both its name and its value.
 
     For example, `kind == "PUT"` and `kind == 0` are both true. A member prints as its name and hashes as its integer

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 class Code(StrEnum):
     """The canonical gRPC status names that identify a Rocinante error."""
+
     INVALID_ARGUMENT = "INVALID_ARGUMENT"
     OUT_OF_RANGE = "OUT_OF_RANGE"
     UNAUTHENTICATED = "UNAUTHENTICATED"
@@ -48,7 +49,7 @@ HTTP_STATUS: Final[dict[Code, int]] = {
 """Maps error codes to HTTP statuses. 413 is absent: the REST server sends it directly, only for an oversized body."""
 
 
-class _Portable(Exception):
+class _PicklableError(Exception):
     """An exception that can be copied and pickled regardless of its constructor's signature.
 
     Applications need this to send errors from worker processes to the parent process."""
@@ -57,7 +58,7 @@ class _Portable(Exception):
         return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]
 
 
-class RocinanteError(_Portable):
+class RocinanteError(_PicklableError):
     """Base class for request failures. `leader` is the leader's server ID if it is known and relevant, otherwise 0."""
 
     code: Code = Code.INTERNAL
@@ -145,8 +146,8 @@ class NotApplied(RocinanteError):
     code = Code.UNAVAILABLE
 
     def __init__(self, index: int, missing: dict[str, str]) -> None:
-        who = ", ".join(f"{name} ({why})" for name, why in missing.items())
-        super().__init__(f"committed at log index {index}, but not known to be applied by {who}")
+        details = ", ".join(f"{name} ({reason})" for name, reason in missing.items())
+        super().__init__(f"committed at log index {index}, but not known to be applied by {details}")
         self.index = index
         self.missing = missing
 
@@ -167,7 +168,7 @@ class Internal(RocinanteError):
     code = Code.INTERNAL
 
 
-_KINDS: Final = {kind.code: kind for kind in (
+_ERROR_CLASS_BY_CODE: Final = {error_class.code: error_class for error_class in (
     OutOfRange, Unauthenticated, PermissionDenied, NotFound, AlreadyExists, FailedPrecondition, ResourceExhausted,
     Unavailable, OutcomeUnknown, SessionExpired, DataLoss,
 )} | {Code.UNIMPLEMENTED: FailedPrecondition}  # fmt: skip
@@ -175,10 +176,14 @@ _KINDS: Final = {kind.code: kind for kind in (
 
 def error_of(code: Code, message: str) -> RocinanteError:
     """Returns the exception for an error code and message received from a node."""
-    return InvalidArgument("", message) if code == Code.INVALID_ARGUMENT else _KINDS.get(code, Internal)(message)
+    return (
+        InvalidArgument("", message)
+        if code == Code.INVALID_ARGUMENT
+        else _ERROR_CLASS_BY_CODE.get(code, Internal)(message)
+    )
 
 
-class ConfigError(_Portable):
+class ConfigError(_PicklableError):
     """The configuration is invalid. `problems` has one entry per error, with its line, key and expected value."""
 
     def __init__(self, problems: list[str]) -> None:

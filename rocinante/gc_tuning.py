@@ -8,16 +8,16 @@ from __future__ import annotations
 import gc
 from typing import Final
 
-_AFTER: Final = (2_000, 0, 2_400)
+_GC_THRESHOLDS: Final = (2_000, 0, 2_400)
 """Garbage collector thresholds. The youngest generation is collected after every 2,000 new objects, and every second
 run also includes the previous run's survivors, so pauses last a few milliseconds. A full collection runs after 10
 million new objects, so that garbage cannot accumulate."""
 
 
-def spare_present_objects() -> None:
+def freeze_existing_objects() -> None:
     """Excludes all existing objects from garbage collection, and makes later collections small.
 
     Call this after the process has loaded its data."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(*_AFTER)
+    gc.set_threshold(*_GC_THRESHOLDS)

@@ -13,21 +13,21 @@ from typing import Final
 
 from rocinante.limits import HOST_CHARACTERS_MAX, NAME_BYTES_MAX
 
-NAME: Final = f"letters, digits, '.', '_' and '-' (at most {NAME_BYTES_MAX} characters)"
+NAME_FORMAT: Final = f"letters, digits, '.', '_' and '-' (at most {NAME_BYTES_MAX} characters)"
 """A description of the names that `is_valid_name` accepts, for error messages."""
-_NAME: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
-_LABEL: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
-_NUMBER: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
-EXACT_MAX: Final = 2**53
+_NAME_FORMAT: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
+_DNS_LABEL_PATTERN: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
+_NUMERIC_LABEL_PATTERN: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
+JSON_SAFE_INT_MAX: Final = 2**53
 """The largest integer that JavaScript and jq read from JSON without rounding."""
 ServerId = int
 """An unsigned 64-bit server ID. 0 means no server."""
 
 
-def is_name(text: str) -> bool:
+def is_valid_name(text: str) -> bool:
     """Returns whether a string is a valid cluster, datacenter or node name, which is safe in paths and metric
     labels."""
-    return len(text) <= NAME_BYTES_MAX and _NAME.fullmatch(text) is not None
+    return len(text) <= NAME_BYTES_MAX and _NAME_FORMAT.fullmatch(text) is not None
 
 
 def is_ip(address: str) -> bool:
@@ -44,7 +44,7 @@ def is_loopback(address: str) -> bool:
     return ipaddress.ip_address(address).is_loopback if is_ip(address) else address == "localhost"
 
 
-def one_spelling(address: str) -> str:
+def normalize_address(address: str) -> str:
     """Returns the canonical form of a node address.
 
     An IP address is compressed. A host name is lowercased, and its trailing dot is removed. Raises ValueError with the
@@ -53,12 +53,12 @@ def one_spelling(address: str) -> str:
         return str(ipaddress.ip_address(address))
     except ValueError:
         name = address.removesuffix(".").lower()
-    if problem := _wrong_in(name):
+    if problem := _host_name_error(name):
         raise ValueError(f"{address!r:.80} {problem}")
     return name
 
 
-def _wrong_in(name: str) -> str:
+def _host_name_error(name: str) -> str:
     """Returns the reason why a string is not a valid host name, or "" if it is valid."""
     if "://" in name:
         return "has a scheme, expected only the host"
@@ -69,16 +69,16 @@ def _wrong_in(name: str) -> str:
     if len(name) > HOST_CHARACTERS_MAX:
         return f"is not a valid host name: it is longer than {HOST_CHARACTERS_MAX} characters"
     labels = name.split(".")
-    if _NUMBER.fullmatch(labels[-1]):  # the resolver would read 10.1 as 10.0.0.1
+    if _NUMERIC_LABEL_PATTERN.fullmatch(labels[-1]):  # the resolver would read 10.1 as 10.0.0.1
         return "is not a valid IP address, and a host name must not end with a numeric label"
-    if not all(map(_LABEL.fullmatch, labels)):
+    if not all(map(_DNS_LABEL_PATTERN.fullmatch, labels)):
         return "is not an IP address or a host name (labels of 1 to 63 letters, digits, '-' and '_')"
     return ""
 
 
-def endpoint(address: str, port: int) -> str:
+def format_endpoint(address: str, port: int) -> str:
     """Returns the canonical `ADDRESS:PORT` string, with an IPv6 address in brackets. Raises ValueError."""
-    address = one_spelling(address)
+    address = normalize_address(address)
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
@@ -91,7 +91,7 @@ def split_endpoint(text: str) -> tuple[str, int]:
 @lru_cache(1024)
 def server_id(address: str, port: int) -> ServerId:
     """Returns a node's server ID: the 8-byte BLAKE2b hash of its canonical `ADDRESS:PORT`, as a big-endian integer."""
-    return int.from_bytes(blake2b(endpoint(address, port).encode(), digest_size=8).digest(), "big")
+    return int.from_bytes(blake2b(format_endpoint(address, port).encode(), digest_size=8).digest(), "big")
 
 
 def cluster_id(name: str, datacenter: str, lineage: str = "") -> int:
@@ -116,7 +116,7 @@ def parse_id(text: str) -> int:
     return int(text, 16)
 
 
-def exact(number: int) -> int | str:
+def json_safe_int(number: int) -> int | str:
     """Returns an integer for use in JSON, as a string if it exceeds `JSON_SAFE_INT_MAX`. JavaScript and jq would round
     it."""
-    return number if number <= EXACT_MAX else str(number)
+    return number if number <= JSON_SAFE_INT_MAX else str(number)

@@ -22,7 +22,7 @@ REQUEST_TIMEOUT_S_MAX: Final = 60.0
 # --- gRPC
 GRPC_MESSAGE_BYTES_MAX: Final = 20 * MIB
 GRPC_METADATA_BYTES_MAX: Final = 16 * KIB
-GRPC_ANSWER_BYTES_MAX: Final = 2**31 - 1
+GRPC_RESPONSE_BYTES_MAX: Final = 2**31 - 1
 """Maximum size of a response to a key-value request. The etcd server and its Go client use the same limit."""
 
 # --- node: peers
@@ -68,9 +68,9 @@ REST_THREADS: Final = 32
 CLIENT_TIMEOUT_S: Final = 10.0
 """Default timeout of a client call, including all retries."""
 CLIENT_TIMEOUT_S_MAX: Final = 86_400.0
-CLIENT_TRY_TIMEOUT_S: Final = 2.0
+CLIENT_ATTEMPT_TIMEOUT_S: Final = 2.0
 """Timeout of a client call's first attempt. It doubles after each attempt that times out."""
-CLIENT_KEEPALIVE_AFTER_S: Final = 2.0
+CLIENT_KEEPALIVE_IDLE_S: Final = 2.0
 """While a call is open, the client pings a node that has sent nothing for this time."""
 CLIENT_KEEPALIVE_TIMEOUT_S: Final = 3.0
 """The client closes the connection if nothing arrives within this time after a keepalive ping."""

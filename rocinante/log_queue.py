@@ -27,20 +27,20 @@ LINE_OVERHEAD_BYTES: Final = 256
 """Memory used by a queued line in addition to its text."""
 WRITE_BYTES_MAX: Final = 64 * KIB
 """Consecutive lines are batched into one write, up to this size."""
-DRAIN_S: Final = 3.0
+DRAIN_TIMEOUT_S: Final = 3.0
 """Maximum time that an exiting process waits for its queued log output to be read."""
 FILE_WAIT_S: Final = 0.02
 """Time that the caller waits for a write to a regular file, unless there is a backlog. Such a write normally takes
 microseconds, and waiting keeps the file complete if the process is killed."""
 
 
-class _Item(NamedTuple):
+class _LogQueueItem(NamedTuple):
     content: bytes | Callable[[], None]
     """Bytes to write to the descriptor, or a function that sends one line to another destination."""
     size_bytes: int
 
     @property
-    def lines(self) -> int:
+    def line_count(self) -> int:
         return self.content.count(b"\n") if isinstance(self.content, bytes) else 1
 
 
@@ -51,9 +51,9 @@ class LogQueue:
         self.descriptor = descriptor
         self.dropped = 0
         """Number of lines that were dropped because the queue was full or a write failed."""
-        self._reported = 0
+        self._reported_drops = 0
         self._is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
-        self._items: deque[_Item] = deque()
+        self._items: deque[_LogQueueItem] = deque()
         self._size_bytes = 0
         self._is_writing = self._is_closed = False
         self._changed = threading.Condition()
@@ -64,10 +64,10 @@ class LogQueue:
         """Queues bytes to write, or a function that sends one log line of `size_bytes`."""
         with self._changed:
             may_wait = self._is_file and self._is_idle() and isinstance(content, bytes)
-            self._items.append(_Item(content, size_bytes + LINE_OVERHEAD_BYTES))
+            self._items.append(_LogQueueItem(content, size_bytes + LINE_OVERHEAD_BYTES))
             self._size_bytes += size_bytes + LINE_OVERHEAD_BYTES
             while self._size_bytes > QUEUE_BYTES_MAX and len(self._items) > 1:
-                self.dropped += self._pop().lines
+                self.dropped += self._pop().line_count
             self._changed.notify_all()
             if may_wait:
                 self._changed.wait_for(self._is_idle, FILE_WAIT_S)
@@ -87,13 +87,13 @@ class LogQueue:
     def _is_idle(self) -> bool:
         return not (self._items or self._is_writing)
 
-    def _pop(self) -> _Item:
+    def _pop(self) -> _LogQueueItem:
         item = self._items.popleft()
         self._size_bytes -= item.size_bytes
         return item
 
     def _run(self) -> None:
-        while (item := self._take()) is not None:
+        while (item := self._next_batch()) is not None:
             try:
                 self._report_dropped()
                 if isinstance(item.content, bytes):
@@ -102,9 +102,9 @@ class LogQueue:
                     item.content()
             except (OSError, ValueError):  # the reader has exited, the disk is full, or the stream is closed
                 with self._changed:
-                    self.dropped += item.lines
+                    self.dropped += item.line_count
 
-    def _take(self) -> _Item | None:
+    def _next_batch(self) -> _LogQueueItem | None:
         """Waits for the next item, merging consecutive text. Returns None when the queue is closed and empty."""
         with self._changed:
             self._is_writing = False
@@ -119,20 +119,20 @@ class LogQueue:
                     break
                 text += content
                 self._pop()
-            return _Item(bytes(text), len(text)) if text else self._pop()
+            return _LogQueueItem(bytes(text), len(text)) if text else self._pop()
 
     def _report_dropped(self) -> None:
-        if count := self.dropped - self._reported:
+        if count := self.dropped - self._reported_drops:
             self._write(f"rocinante: {count} log lines were dropped because the log could not be written\n".encode())
-            self._reported += count
+            self._reported_drops += count
 
     def _write(self, text: bytes) -> None:
         """Writes directly to the descriptor. A blocked write to Python's buffered file would still hold its lock at
         exit."""
-        left = memoryview(text)
-        while left:
+        remaining = memoryview(text)
+        while remaining:
             try:
-                left = left[os.write(self.descriptor, left) :]
+                remaining = remaining[os.write(self.descriptor, remaining) :]
             except BlockingIOError:  # another process has made the shared descriptor non-blocking
                 poll = select.poll()
                 poll.register(self.descriptor, select.POLLOUT)
@@ -164,7 +164,7 @@ class _QueuedFile(io.RawIOBase):
         return len(text)
 
 
-_active: Final[list[LogQueue]] = []
+_active_queues: Final[list[LogQueue]] = []
 
 
 @contextmanager
@@ -184,34 +184,34 @@ def queued_output(name: Literal["stdout", "stderr"]) -> Iterator[None]:
     file = _QueuedFile(queue)
     stream = io.TextIOWrapper(file, original.encoding, "backslashreplace", line_buffering=True)  # type: ignore[type-var]
     setattr(sys, name, stream)
-    _active.append(queue)
+    _active_queues.append(queue)
     try:
         yield
     finally:
         stream.flush()
-        is_written = queue.drain(DRAIN_S)
-        _active.remove(queue)
-        if is_written:  # otherwise a later line, such as a fatal error, would block the exit
+        is_drained = queue.drain(DRAIN_TIMEOUT_S)
+        _active_queues.remove(queue)
+        if is_drained:  # otherwise a later line, such as a fatal error, would block the exit
             file.is_direct = True
             setattr(sys, name, original)
-            queue.close(DRAIN_S)
+            queue.close(DRAIN_TIMEOUT_S)
 
 
 def submit(send: Callable[[], None], size_bytes: int) -> None:
     """Runs `send`, which emits one log line of `size_bytes`, on the log thread. Runs it immediately if no queue is
     active."""
-    if _active:
-        _active[-1].put(send, size_bytes)
+    if _active_queues:
+        _active_queues[-1].put(send, size_bytes)
     else:
         send()
 
 
 def drain() -> None:
     """Waits, with a timeout, until the queued log lines are written. Call this before `os._exit`."""
-    for queue in _active:
-        queue.drain(DRAIN_S)
+    for queue in _active_queues:
+        queue.drain(DRAIN_TIMEOUT_S)
 
 
 def dropped_lines() -> int:
     """Returns the number of log lines that this process has dropped."""
-    return sum(queue.dropped for queue in _active)
+    return sum(queue.dropped for queue in _active_queues)

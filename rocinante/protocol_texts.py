@@ -85,6 +85,6 @@ class Alarm(StrEnum):
     AUTHORITY_EXPIRING = "the authority ends in"
 
     @classmethod
-    def of(cls, text: str) -> Alarm | None:
+    def from_message(cls, text: str) -> Alarm | None:
         """Returns the alarm that `text` begins with, or None if it is unknown."""
         return next((alarm for alarm in cls if text.startswith(alarm)), None)

@@ -9,20 +9,21 @@ from random import Random, SystemRandom
 from typing import Final
 
 
-def _wall_ms() -> int:
+def _unix_time_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class RuntimeEnv:
     """The injectable sources of time and randomness."""
+
     monotonic: Callable[[], float] = time.monotonic
     """Returns the monotonic time in seconds."""
-    wall_ms: Callable[[], int] = _wall_ms
+    wall_ms: Callable[[], int] = _unix_time_ms
     """Returns the Unix time in milliseconds."""
-    chance: Random = field(default_factory=SystemRandom)
+    rng: Random = field(default_factory=SystemRandom)
     """Defaults to the OS random source, so that two nodes, or two runs of one node, never generate the same
     sequence."""
 
 
-REAL: Final = Surroundings()
+SYSTEM_ENV: Final = RuntimeEnv()

@@ -22,9 +22,9 @@ import pytest
 if TYPE_CHECKING:
     from rocinante.client import Client
 
-_START_S: Final = 60.0
-_STOP_S: Final = 10.0
-_TRIES: Final = 5
+_START_TIMEOUT_S: Final = 60.0
+_STOP_TIMEOUT_S: Final = 10.0
+_START_ATTEMPTS: Final = 5
 _PORTS: Final = range(20_000, 32_000)
 """Candidate ports, below the kernel's ephemeral port range."""
 
@@ -37,25 +37,25 @@ def rocinante_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str
     from rocinante.errors import RocinanteError
     from rocinante.tools.dev import layout
 
-    for _ in range(_TRIES):  # a concurrent pytest run may pick the same port
+    for _ in range(_START_ATTEMPTS):  # a concurrent pytest run may pick the same port
         directory = tmp_path_factory.mktemp("rocinante")
-        (place,), _ = layout.lay_out(directory, 1, 1, StorageEngine.MEMORY, random.choice(_PORTS))
-        node = place.child()
+        (node_layout,), _ = layout.plan_layout(directory, 1, 1, StorageEngine.MEMORY, random.choice(_PORTS))
+        node = node_layout.create_process()
         node.start()
         try:
-            with Client(place.endpoint, timeout_s=_START_S) as client:
+            with Client(node_layout.endpoint, timeout_s=_START_TIMEOUT_S) as client:
                 while not node.poll():
                     try:
                         client.kv.put("ready", "", timeout_s=1)
                     except RocinanteError:
                         continue
-                    yield place.endpoint
+                    yield node_layout.endpoint
                     return
         finally:
             node.terminate()
-            if not node.wait(_STOP_S):
+            if not node.wait(_STOP_TIMEOUT_S):
                 node.kill()
-    raise RuntimeError(f"failed to start a test node: {node.last_line()}")
+    raise RuntimeError(f"failed to start a test node: {node.last_log_line()}")
 
 
 @pytest.fixture
@@ -67,6 +67,6 @@ def rocinante_client(rocinante_endpoint: str, monkeypatch: pytest.MonkeyPatch) -
     with Client() as client:
         client.kv.delete("", prefix=True)
         client.flows.delete_where(everything=True)
-        for table in {found.table.name for found in client.sticks.tables() if found.entries}:
+        for table in {info.table.name for info in client.sticks.tables() if info.entries}:
             client.sticks.clear(table)
         yield client

@@ -23,8 +23,8 @@ import pytest
 from tests.support import forkserver, hypothesis_profiles, leaks, ports, tools
 from tests.tools import rerun_failed
 
-_RUN = leaks.mark_this_run()
-_TEARDOWN_S = 180
+_RUN_ID = leaks.mark_this_run()
+_TEARDOWN_TIMEOUT_S = 180
 _STDERR = pytest.StashKey[int]()
 """A duplicate of the stderr file descriptor that pytest does not capture."""
 
@@ -42,14 +42,14 @@ def pytest_collectstart(collector: pytest.Collector) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     for marker in item.iter_markers("requires"):
         for name in marker.args:
-            if reason := tools.missing(name):
-                _unmet(reason, must=tools.must_be_here(name))
+            if reason := tools.describe_missing(name):
+                _skip_or_fail(reason, mandatory=tools.is_mandatory(name))
     if item.get_closest_marker("root") is not None and os.geteuid() != 0:
-        _unmet("requires root", must=tools.in_ci())
+        _skip_or_fail("requires root", mandatory=tools.in_ci())
 
 
-def _unmet(reason: str, *, must: bool) -> None:
-    if must:
+def _skip_or_fail(reason: str, *, mandatory: bool) -> None:
+    if mandatory:
         pytest.fail(f"{reason} (skipping is not allowed with CI=true)", pytrace=False)
     pytest.skip(reason)
 
@@ -57,7 +57,7 @@ def _unmet(reason: str, *, must: bool) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     """Limits the time of a teardown, because pytest-timeout cancels its own limit when the test fails."""
-    faulthandler.dump_traceback_later(_TEARDOWN_S, file=item.config.stash[_STDERR], exit=True)
+    faulthandler.dump_traceback_later(_TEARDOWN_TIMEOUT_S, file=item.config.stash[_STDERR], exit=True)
     try:
         yield
     finally:
@@ -69,7 +69,7 @@ _configs: list[pytest.Config] = []
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     if report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
-        rerun_failed.note(_configs[0], report)
+        rerun_failed.record_failure(_configs[0], report)
         terminal = _configs[0].pluginmanager.get_plugin("terminalreporter")
         terminal.write_line(f"\n{report.nodeid}: failed ({report.when})\n{report.longreprtext[-2000:]}", flush=True)
 
@@ -82,25 +82,25 @@ def pytest_configure(config: pytest.Config) -> None:
     _configs.append(config)
     config.stash[_STDERR] = os.dup(2)
     if "PYTEST_XDIST_WORKER" not in os.environ:
-        rerun_failed.begin(config)
+        rerun_failed.reset_failures(config)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     if "PYTEST_XDIST_WORKER" not in os.environ:
-        rerun_failed.end(session.config, exitstatus)
+        rerun_failed.record_exit_status(session.config, exitstatus)
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _nothing_left_behind(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def _check_for_leaks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Enables the fork server and fails the run if tests leak resources. It is set up before all other fixtures and
     torn down after them."""
     forkserver.enabled = True
     yield
     forkserver.close()
-    if left := leaks.leftovers(_RUN, tmp_path_factory.getbasetemp()):
-        pytest.fail("the tests leaked resources:\n  " + "\n  ".join(left), pytrace=False)
+    if leaked := leaks.find_leaks(_RUN_ID, tmp_path_factory.getbasetemp()):
+        pytest.fail("the tests leaked resources:\n  " + "\n  ".join(leaked), pytrace=False)
 
 
 @pytest.fixture

@@ -13,6 +13,6 @@ with Client() as client, client.flows.mirror() as flows:
         for count in counts.counts[:5]:
             print(f"{count.flows:8} to {count.backend or count.backend_name or 'no backend'}")
         for flow in flows.first("bytes", limit=5):
-            carried = flow.record.bytes_original + flow.record.bytes_reply
-            print(f"{carried:12} bytes  {flow.record.original}")
+            total_bytes = flow.record.bytes_original + flow.record.bytes_reply
+            print(f"{total_bytes:12} bytes  {flow.record.original}")
         time.sleep(1)

@@ -1,4 +1,5 @@
-// Writes a flow over gRPC, reads it, and follows the flows of its client. With Go's plugins for protoc, in a clone:
+// Writes a flow over gRPC, reads it, and watches its client's flows. Requires the Go plugins for protoc.
+// Run it from the repository root:
 //
 //	mkdir first && cp docs/examples/first.go first && cd first
 //	go mod init first && go get google.golang.org/grpc google.golang.org/protobuf
@@ -23,13 +24,15 @@ func endpoint(address string, port uint32) *flowpb.Endpoint {
 	return &flowpb.Endpoint{Address: net.ParseIP(address).To4(), Port: port}
 }
 
-func text(end *flowpb.Endpoint) string { return fmt.Sprintf("%v:%d", net.IP(end.Address), end.Port) }
+func formatEndpoint(e *flowpb.Endpoint) string {
+	return fmt.Sprintf("%v:%d", net.IP(e.Address), e.Port)
+}
 
-func must[T any](answer T, err error) T {
+func must[T any](value T, err error) T {
 	if err != nil {
 		log.Fatal(err)
 	}
-	return answer
+	return value
 }
 
 func main() {
@@ -45,19 +48,19 @@ func main() {
 	record := &flowpb.FlowRecord{Original: flow, Backend: endpoint("10.0.0.5", 8443)}
 	must(flows.Put(ctx, &flowpb.PutFlowsRequest{Flows: []*flowpb.FlowRecord{record}}))
 	found := must(flows.Get(ctx, &flowpb.GetFlowsRequest{Tuples: []*flowpb.Tuple{flow}}))
-	fmt.Println("its server:", text(found.Results[0].Flow.Backend))
+	fmt.Println("its server:", formatEndpoint(found.Results[0].Flow.Backend))
 
 	filter := &flowpb.FlowFilter{Address: []string{"192.0.2.1"}, Port: []uint32{41234}}
 	changes := must(flows.Watch(ctx, &flowpb.WatchFlowsRequest{Snapshot: true, Filter: filter}))
 	for {
-		answer := must(changes.Recv())
-		for _, event := range answer.Events {
+		response := must(changes.Recv())
+		for _, event := range response.Events {
 			for _, flow := range event.Flows {
-				fmt.Println("a flow of", text(flow.Original.Source))
+				fmt.Println("a flow of", formatEndpoint(flow.Original.Source))
 			}
 		}
-		if answer.State == flowpb.WatchFlowsResponse_SNAPSHOT_DONE {
-			return // without this line it goes on with each change
+		if response.State == flowpb.WatchFlowsResponse_SNAPSHOT_DONE {
+			return // remove this line to keep watching
 		}
 	}
 }

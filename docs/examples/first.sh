@@ -1,8 +1,8 @@
 #!/bin/sh
-# Writes a flow over REST, reads it, and shows the event that others get: sh first.sh [http://NODE:8001]
+# Writes a flow over REST, reads it, and prints the event that watchers receive: sh first.sh [http://NODE:8001]
 node=${1:-http://127.0.0.1:8001}
 
-# The event, as soon as the flow is written.
+# Print the event as soon as the flow is written.
 curl -sN --max-time 10 "$node/v1/events?types=flow" | grep -m 1 41234 &
 sleep 1
 

@@ -12,7 +12,7 @@ import sys
 from rocinante.client import Client
 from rocinante.flows import FlowRecord
 
-OUTSIDE = "203.0.113.1"
+PUBLIC_IP = "203.0.113.1"
 client = Client()
 table = client.flows.mirror()
 
@@ -20,19 +20,19 @@ table = client.flows.mirror()
 def translate(source: str, destination: str) -> str:
     """Returns the translated source endpoint of a connection, allocating a public port if it has none."""
     flow = f"tcp {source} > {destination}"
-    known = table.get(flow)
-    if known is not None and known.record.reply is not None:
-        return f"{OUTSIDE}:{known.record.reply.destination_port}"
+    entry = table.get(flow)
+    if entry is not None and entry.record.reply is not None:
+        return f"{PUBLIC_IP}:{entry.record.reply.destination_port}"
     while True:
-        seen = f"{OUTSIDE}:{random.randint(1024, 65535)}"
-        answers = f"tcp {destination} > {seen}"
-        if answers not in table:
+        translated = f"{PUBLIC_IP}:{random.randint(1024, 65535)}"
+        reply_flow = f"tcp {destination} > {translated}"
+        if reply_flow not in table:
             break
     # The second record matches the server's replies and prevents the port from being allocated twice.
-    ways = ((flow, answers), (answers, flow))
-    written = client.flows.put([FlowRecord(way, tcp_state="ESTABLISHED", reply=back) for way, back in ways])
-    table.wait(written)  # so that the next packet finds the translation in the mirror
-    return seen
+    pairs = ((flow, reply_flow), (reply_flow, flow))
+    result = client.flows.put([FlowRecord(original, tcp_state="ESTABLISHED", reply=reply) for original, reply in pairs])
+    table.wait(result)  # so that the next packet finds the translation in the mirror
+    return translated
 
 
 for line in sys.stdin:

@@ -19,15 +19,15 @@ client = Client()
 flows = client.flows.mirror(shared=True)
 
 
-def application(request: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
     try:
-        found = flows.list(address=request["PATH_INFO"].strip("/"))
-        servers = {str(flow.backend) for flow in found if flow.backend}
-        answer, status = {"servers": sorted(servers), "age_s": round(flows.age_s, 3)}, "200 OK"
+        entries = flows.list(address=environ["PATH_INFO"].strip("/"))
+        servers = {str(flow.backend) for flow in entries if flow.backend}
+        body, status = {"servers": sorted(servers), "age_s": round(flows.age_s, 3)}, "200 OK"
     except InvalidArgument as error:
-        answer, status = {"error": error.message}, "400 Bad Request"
-    start(status, [("Content-Type", "application/json")])
-    return [json.dumps(answer).encode()]
+        body, status = {"error": error.message}, "400 Bad Request"
+    start_response(status, [("Content-Type", "application/json")])
+    return [json.dumps(body).encode()]
 
 
 if __name__ == "__main__":

@@ -20,14 +20,14 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 HERE: Final = Path(__file__).resolve().parent
-DEB: Final = runpy.run_path(str(ROOT / "packaging" / "deb" / "build.py"))
+DEB_BUILD: Final = runpy.run_path(str(ROOT / "packaging" / "deb" / "build.py"))
 """Globals of the Debian package's build script, which defines the dependencies to install and their target platform."""
 PYTHON: Final = "3.11"
-BASE: Final = "debian:12-slim"
-OWN_BASE: Final = "debootstrap"
-OWN_BASE_TAG: Final = "localhost/rocinante-base:debian-12"
+DEFAULT_BASE: Final = "debian:12-slim"
+DEBOOTSTRAP_BASE: Final = "debootstrap"
+DEBOOTSTRAP_BASE_TAG: Final = "localhost/rocinante-base:debian-12"
 BUILDERS: Final = ("podman", "buildah", "docker")
-LEFT_OUT: Final = (
+EXCLUDED_PATHS: Final = (
     *("dev/*", "proc/*", "etc/resolv.conf", "usr/share/doc/*", "usr/share/info/*", "usr/share/lintian/*"),
     *("usr/share/locale/*", "usr/share/man/*", "var/cache/apt/*", "var/lib/apt/lists/*", "var/log/*"),
 )
@@ -36,7 +36,9 @@ LEFT_OUT: Final = (
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--base", default=BASE, help=f"base image, or {OWN_BASE} to build one (default: {BASE})")
+    parser.add_argument(
+        "--base", default=DEFAULT_BASE, help=f"base image, or {DEBOOTSTRAP_BASE} to build one (default: {DEFAULT_BASE})"
+    )
     parser.add_argument("--tag", action="append", help="image tag; may be repeated (default: rocinante:VERSION)")
     options = parser.parse_args()
     builder = next((name for name in BUILDERS if shutil.which(name)), None)
@@ -47,33 +49,33 @@ def main() -> int:
     if not wheels:
         print("no wheel found in dist/: run `make wheel`", file=sys.stderr)
         return 1
-    base = own_base(builder) if options.base == OWN_BASE else options.base
+    base = build_base_image(builder) if options.base == DEBOOTSTRAP_BASE else options.base
     tags = options.tag or [f"rocinante:{wheels[-1].name.split('-')[1]}", "rocinante:latest"]
     with tempfile.TemporaryDirectory(prefix="rocinante-image-") as directory:
         context = Path(directory)
         shutil.copy(HERE / "Containerfile", context)
-        fill(context / "root", wheels[-1])
-        build(builder, context, tags, [f"BASE={base}"])
+        stage_files(context / "root", wheels[-1])
+        build_image(builder, context, tags, [f"BASE={base}"])
     print(f"built {', '.join(tags)} from {base}")
     return 0
 
 
-def build(builder: str, context: Path, tags: Sequence[str], arguments: Sequence[str] = ()) -> None:
-    words = [builder, "build", "--file", str(context / "Containerfile")]
-    words += [word for tag in tags for word in ("--tag", tag)]
-    words += [word for argument in arguments for word in ("--build-arg", argument)]
-    subprocess.run([*words, str(context)], check=True, stdout=sys.stderr)
+def build_image(builder: str, context: Path, tags: Sequence[str], arguments: Sequence[str] = ()) -> None:
+    command = [builder, "build", "--file", str(context / "Containerfile")]
+    command += [part for tag in tags for part in ("--tag", tag)]
+    command += [part for argument in arguments for part in ("--build-arg", argument)]
+    subprocess.run([*command, str(context)], check=True, stdout=sys.stderr)
 
 
-def fill(root: Path, wheel: Path) -> None:
+def stage_files(root: Path, wheel: Path) -> None:
     """Stages all files that the image adds to its base under `root`."""
     prefix = root / "opt" / "rocinante"
     packages = prefix / "lib" / f"python{PYTHON}" / "site-packages"
     packages.mkdir(parents=True)
     with tempfile.TemporaryDirectory(prefix="rocinante-lock-") as directory:
         lock = Path(shutil.copy(ROOT / "requirements.lock", directory))
-        subprocess.run(DEB["install_command"](lock, PYTHON, packages), check=True)
-    DEB["prune_site_packages"](packages)
+        subprocess.run(DEB_BUILD["install_command"](lock, PYTHON, packages), check=True)
+    DEB_BUILD["prune_site_packages"](packages)
     shutil.unpack_archive(wheel, packages, "zip")
     (prefix / "bin").mkdir()
     (prefix / "bin" / "python3").symlink_to("/usr/bin/python3")
@@ -84,27 +86,30 @@ def fill(root: Path, wheel: Path) -> None:
     command.chmod(0o755)
 
 
-def own_base(builder: str) -> str:
+def build_base_image(builder: str) -> str:
     """Builds a base image of Debian 12 with Python and returns its tag."""
     context = ROOT / ".deps" / "debian-12"
     if not context.exists():
-        bootstrap(context)
-    build(builder, context, [OWN_BASE_TAG])
-    return OWN_BASE_TAG
+        bootstrap_debian(context)
+    build_image(builder, context, [DEBOOTSTRAP_BASE_TAG])
+    return DEBOOTSTRAP_BASE_TAG
 
 
-def bootstrap(context: Path) -> None:
+def bootstrap_debian(context: Path) -> None:
     """Creates the build context of the base image with debootstrap. Requires root and takes a minute or two."""
     context.parent.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="rocinante-debian-", dir=context.parent) as directory:
-        tree, made = Path(directory, "tree"), Path(directory, "context")
+        tree, staged_context = Path(directory, "tree"), Path(directory, "context")
         command = ["debootstrap", "--variant=minbase", "--include=python3", "bookworm", str(tree)]
         subprocess.run(command, check=True, stdout=sys.stderr)
-        made.mkdir()
-        left_out = [f"--exclude=./{name}" for name in LEFT_OUT]
-        subprocess.run(["tar", "--numeric-owner", *left_out, "-C", tree, "-cf", made / "base.tar", "."], check=True)
-        (made / "Containerfile").write_text("FROM scratch\nADD base.tar /\n")
-        made.rename(context)
+        staged_context.mkdir()
+        exclude_options = [f"--exclude=./{name}" for name in EXCLUDED_PATHS]
+        subprocess.run(
+            ["tar", "--numeric-owner", *exclude_options, "-C", tree, "-cf", staged_context / "base.tar", "."],
+            check=True,
+        )
+        (staged_context / "Containerfile").write_text("FROM scratch\nADD base.tar /\n")
+        staged_context.rename(context)
 
 
 if __name__ == "__main__":

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import typer
 
-from rocinante.cli.help import records
-from rocinante.cli.main import PROGRAM, VERBS, app, run
+from rocinante.cli.help import collect_help_sections
+from rocinante.cli.main import PROGRAM, SUBCOMMANDS, app, run
 from rocinante.version import __version__
 
 EXIT_STATUS: Final = (
@@ -29,7 +29,10 @@ EXIT_STATUS: Final = (
     ("4", "The condition of a flow write was not met."),
     ("65", "The data directory is corrupt, belongs to another node, or has a newer format (rocinante node)."),
     ("74", "Disk I/O error (rocinante node)."),
-    ("75", "The data directory is temporarily unusable: another process has locked it, or the disk is full. Try again."),
+    (
+        "75",
+        "The data directory is temporarily unusable: another process has locked it, or the disk is full. Try again.",
+    ),
 )
 
 
@@ -38,29 +41,29 @@ def main() -> None:
     (out / "man").mkdir(parents=True)
     root = typer.main.get_command(app)
     context = root.make_context(PROGRAM, [], resilient_parsing=True)
-    (out / "man" / f"{PROGRAM}.1").write_text(overview(root, context))
-    for name in VERBS:
-        verb = root.get_command(context, name)  # type: ignore[attr-defined]  # the root command is a group
-        (out / "man" / f"{PROGRAM}-{name}.1").write_text(page(name, verb, context))
+    (out / "man" / f"{PROGRAM}.1").write_text(render_overview(root, context))
+    for name in SUBCOMMANDS:
+        command = root.get_command(context, name)  # type: ignore[attr-defined]  # the root command is a group
+        (out / "man" / f"{PROGRAM}-{name}.1").write_text(render_command_page(name, command, context))
     for shell in ("bash", "zsh", "fish"):
         with (out / shell).open("w") as script, redirect_stdout(script):
             if status := run(["--show-completion", shell]):
                 raise SystemExit(status)
 
 
-def overview(root: Any, context: Any) -> str:
+def render_overview(root: Any, context: Any) -> str:
     lines = [
-        *head(PROGRAM, root.help),
+        *render_header(PROGRAM, root.help),
         ".SH SYNOPSIS",
         f".B {PROGRAM}",
         "[\\fIoptions\\fR] \\fIcommand\\fR ...",
         ".SH COMMANDS",
     ]
-    for name, verb in VERBS.items():
-        lines += [".TP", f".BR {PROGRAM}\\-{name} (1)", roff(verb.help)]
-    lines += [".SH OPTIONS", *parameters(root, context), *examples(root.epilog), ".SH EXIT STATUS"]
+    for name, command in SUBCOMMANDS.items():
+        lines += [".TP", f".BR {PROGRAM}\\-{name} (1)", escape_roff(command.help)]
+    lines += [".SH OPTIONS", *render_parameters(root, context), *render_examples(root.epilog), ".SH EXIT STATUS"]
     for number, meaning in EXIT_STATUS:
-        lines += [".TP", f".B {number}", roff(meaning)]
+        lines += [".TP", f".B {number}", escape_roff(meaning)]
     lines += [
         ".SH FILES", ".TP", ".I /etc/rocinante/rocinante.yaml", "Configuration used by the systemd units.",
         ".TP", ".I /usr/share/doc/rocinante/examples/rocinante.yaml", "All options with their defaults and units.",
@@ -69,67 +72,77 @@ def overview(root: Any, context: Any) -> str:
     return "\n".join(lines) + "\n"
 
 
-def page(name: str, verb: Any, parent: Any) -> str:
+def render_command_page(name: str, command: Any, parent: Any) -> str:
     """Returns the manual page of one top-level command, including all its subcommands."""
-    context = type(parent)(verb, info_name=name, parent=parent)
-    first = (verb.help or "").partition("\n\n")[0]
-    lines = head(f"{PROGRAM}-{name}", first or VERBS[name].help)
-    lines += [".SH SYNOPSIS", *synopsis(verb, context), ".SH DESCRIPTION", *paragraphs(verb.help), *body(verb, context)]
-    for below, inner in subcommands(verb, context):
-        lines += [f".SH {roff(below.command_path.upper())}", *synopsis(inner, below), *paragraphs(inner.help)]
-        lines += body(inner, below)
+    context = type(parent)(command, info_name=name, parent=parent)
+    summary = (command.help or "").partition("\n\n")[0]
+    lines = render_header(f"{PROGRAM}-{name}", summary or SUBCOMMANDS[name].help)
+    lines += [
+        ".SH SYNOPSIS",
+        *render_synopsis(command, context),
+        ".SH DESCRIPTION",
+        *render_paragraphs(command.help),
+        *render_body(command, context),
+    ]
+    for sub_context, subcommand in walk_subcommands(command, context):
+        lines += [
+            f".SH {escape_roff(sub_context.command_path.upper())}",
+            *render_synopsis(subcommand, sub_context),
+            *render_paragraphs(subcommand.help),
+        ]
+        lines += render_body(subcommand, sub_context)
     lines += [".SH SEE ALSO", f".BR {PROGRAM} (1)"]
     return "\n".join(lines) + "\n"
 
 
-def subcommands(command: Any, context: Any) -> Iterator[tuple[Any, Any]]:
+def walk_subcommands(command: Any, context: Any) -> Iterator[tuple[Any, Any]]:
     """Yields the context and command object of every subcommand, recursively and depth first."""
     for name in command.list_commands(context) if hasattr(command, "list_commands") else ():
-        inner = command.get_command(context, name)
-        below = type(context)(inner, info_name=name, parent=context)
-        yield below, inner
-        yield from subcommands(inner, below)
+        subcommand = command.get_command(context, name)
+        sub_context = type(context)(subcommand, info_name=name, parent=context)
+        yield sub_context, subcommand
+        yield from walk_subcommands(subcommand, sub_context)
 
 
-def body(command: Any, context: Any) -> list[str]:
-    return [".PP", *parameters(command, context), *examples(command.epilog)]
+def render_body(command: Any, context: Any) -> list[str]:
+    return [".PP", *render_parameters(command, context), *render_examples(command.epilog)]
 
 
-def head(name: str, line: str) -> list[str]:
+def render_header(name: str, summary: str) -> list[str]:
     return [
-        f'.TH "{roff(name.upper())}" 1 "" "Rocinante {__version__}" "Rocinante"',
-        ".SH NAME", f"{roff(name)} \\- {roff(line.rstrip('.'))}",
+        f'.TH "{escape_roff(name.upper())}" 1 "" "Rocinante {__version__}" "Rocinante"',
+        ".SH NAME", f"{escape_roff(name)} \\- {escape_roff(summary.rstrip('.'))}",
     ]  # fmt: skip
 
 
-def synopsis(command: Any, context: Any) -> list[str]:
-    pieces = " ".join(command.collect_usage_pieces(context))
-    return [f".B {roff(context.command_path)}", roff(pieces)]
+def render_synopsis(command: Any, context: Any) -> list[str]:
+    usage = " ".join(command.collect_usage_pieces(context))
+    return [f".B {escape_roff(context.command_path)}", escape_roff(usage)]
 
 
-def paragraphs(text: str | None) -> list[str]:
+def render_paragraphs(text: str | None) -> list[str]:
     lines: list[str] = []
     for paragraph in inspect.cleandoc(text or "").split("\n\n"):
-        lines += [".PP", roff(" ".join(paragraph.split()))]
+        lines += [".PP", escape_roff(" ".join(paragraph.split()))]
     return lines
 
 
-def parameters(command: Any, context: Any) -> list[str]:
+def render_parameters(command: Any, context: Any) -> list[str]:
     """Returns the roff lines for a command's arguments and options, as its help lists them."""
     lines = []
-    for names, about in chain.from_iterable(records(command, context).values()):
-        lines += [".TP", f"\\fB{roff(names.strip())}\\fR", roff(" ".join(about.split())) or "\\&"]
+    for names, help_text in chain.from_iterable(collect_help_sections(command, context).values()):
+        lines += [".TP", f"\\fB{escape_roff(names.strip())}\\fR", escape_roff(" ".join(help_text.split())) or "\\&"]
     return lines
 
 
-def examples(epilog: str | None) -> list[str]:
+def render_examples(epilog: str | None) -> list[str]:
     if not epilog:
         return []
-    lines = [roff(line.strip()) for line in epilog.splitlines()[1:]]
+    lines = [escape_roff(line.strip()) for line in epilog.splitlines()[1:]]
     return [".PP", "Examples:", ".PP", ".nf", ".RS", *lines, ".RE", ".fi"]
 
 
-def roff(text: str) -> str:
+def escape_roff(text: str) -> str:
     """Escapes text so that roff interprets no commands in it. Hyphens are escaped so that options can be copied from
     the page."""
     text = text.replace("\\", "\\e").replace("-", "\\-").replace("'", "\\(aq").replace("…", "...").replace("·", "\\(bu")

@@ -8,16 +8,16 @@ AGENT_BATCHES_MAX: Final = 4
 """Maximum number of write batches that an agent has in flight."""
 AGENT_RETRY_PAUSE_S: Final = 0.2
 AGENT_RETRY_PAUSE_S_MAX: Final = 2.0
-LOOK_S: Final = 0.25
+TASK_POLL_S: Final = 0.25
 """Interval at which `AgentDriver` checks whether any of its periodic tasks is due."""
-STATUS_S: Final = 5.0
+STATUS_INTERVAL_S: Final = 5.0
 """Interval at which an agent sends its status to systemd and checks whether a health report is due."""
-ASKING_MAX: Final = 32
+CONTROL_CONNECTIONS_MAX: Final = 32
 """Maximum number of open connections to an agent's control socket or metrics port."""
-REQUEST_S: Final = 10.0
+CONTROL_IDLE_TIMEOUT_S: Final = 10.0
 """Time after which an unanswered connection to the control socket is closed."""
-HEALTH_S: Final = 7.0
+HEALTH_INTERVAL_S_MIN: Final = 7.0
 """Minimum interval between health reports to the nodes. Agents check every 5 s, so they report every 10 s."""
-HEALTH_ANSWER_S: Final = 5.0
-HEALTH_END_S: Final = 1.0
+HEALTH_TIMEOUT_S: Final = 5.0
+FINAL_HEALTH_TIMEOUT_S: Final = 1.0
 """How long a stopping agent waits for its final health report to be sent."""

@@ -15,17 +15,17 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-_REORDERED_MS: Final = 1_000
+_REORDER_TOLERANCE_MS: Final = 1_000
 """Maximum reordering of packet timestamps in a capture file, caused by multiple interfaces or queues, that is not
 treated as a clock step."""
 
 
-def _passed_ms() -> int:
+def _read_boottime_ms() -> int:
     """Returns the milliseconds since boot, including time in suspend. This clock cannot be set."""
     return time.clock_gettime_ns(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) // 1_000_000
 
 
-def _wall_ms() -> int:
+def _read_wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
@@ -34,26 +34,28 @@ class HostClock:
 
     `boottime_ms` must never jump. `wall_ms` returns the host's wall clock in Unix milliseconds."""
 
-    def __init__(self, passed_ms: Callable[[], int] = _passed_ms, wall_ms: Callable[[], int] = _wall_ms) -> None:
-        self._passed_ms, self._wall_ms = passed_ms, wall_ms
-        self._began_ms = wall_ms() - passed_ms()
-        self._ahead_ms: int | None = None
+    def __init__(
+        self, boottime_ms: Callable[[], int] = _read_boottime_ms, wall_ms: Callable[[], int] = _read_wall_ms
+    ) -> None:
+        self._boottime_ms, self._wall_ms = boottime_ms, wall_ms
+        self._boot_wall_ms = wall_ms() - boottime_ms()
+        self._cluster_offset_ms: int | None = None
         """Offset of the cluster time from `now_ms`, or None if no node has reported it yet."""
 
     def now_ms(self) -> int:
         """Returns the wall clock time at startup plus the time elapsed since, in Unix milliseconds."""
-        return self._began_ms + self._passed_ms()
+        return self._boot_wall_ms + self._boottime_ms()
 
-    def heard(self, cluster_ms: int) -> None:
+    def set_cluster_time(self, cluster_ms: int) -> None:
         """Synchronizes with the cluster time that a node reported. A value of 0 means that the node sent none, and is
         ignored."""
         if cluster_ms:
-            self._ahead_ms = cluster_ms - self.now_ms()
+            self._cluster_offset_ms = cluster_ms - self.now_ms()
 
     def cluster_ms(self) -> int:
         """Returns the cluster's time, or the best estimate of it."""
         now_ms = self.now_ms()
-        return max(now_ms, self._wall_ms()) if self._ahead_ms is None else now_ms + self._ahead_ms
+        return max(now_ms, self._wall_ms()) if self._cluster_offset_ms is None else now_ms + self._cluster_offset_ms
 
 
 class PacketClock:
@@ -61,24 +63,24 @@ class PacketClock:
 
     def __init__(self) -> None:
         self._last_ms = 0
-        self._behind_ms = 0
+        self._correction_ms = 0
         """Total amount by which the timestamps in the file have stepped backward."""
 
-    def at(self, packet_ms: int | None) -> int:
+    def advance(self, packet_ms: int | None) -> int:
         """Advances the clock to a packet's timestamp and returns the corrected time.
 
         If `packet_ms` is None, returns the previous packet's time, or the current time for the first packet."""
         if packet_ms is None:
-            self._last_ms = self._last_ms or _wall_ms()
+            self._last_ms = self._last_ms or _read_wall_ms()
             return self._last_ms
-        now_ms = packet_ms + self._behind_ms
-        if now_ms < self._last_ms - _REORDERED_MS:
-            self._behind_ms += self._last_ms - now_ms
-        elif now_ms > self._last_ms + _REORDERED_MS and self._behind_ms:
+        now_ms = packet_ms + self._correction_ms
+        if now_ms < self._last_ms - _REORDER_TOLERANCE_MS:
+            self._correction_ms += self._last_ms - now_ms
+        elif now_ms > self._last_ms + _REORDER_TOLERANCE_MS and self._correction_ms:
             # The timestamps jumped forward again: either the clock was corrected, or some packets were stamped by a
             # different clock.
-            came_back_ms = min(self._behind_ms, now_ms - self._last_ms)
-            self._behind_ms -= came_back_ms
-            now_ms -= came_back_ms
+            recovered_ms = min(self._correction_ms, now_ms - self._last_ms)
+            self._correction_ms -= recovered_ms
+            now_ms -= recovered_ms
         self._last_ms = max(self._last_ms, now_ms)
         return self._last_ms

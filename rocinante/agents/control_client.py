@@ -14,12 +14,12 @@ from rocinante.agents.errors import AgentError
 from rocinante.errors import EXIT_UNAVAILABLE
 
 
-def socket_of(agent: str) -> Path:
+def default_socket_path(agent: str) -> Path:
     """Returns the default control socket path of an agent that runs as a service."""
     return Path(f"/run/rocinante-{agent}/control")
 
 
-class _Connection(http.client.HTTPConnection):
+class _UnixHttpConnection(http.client.HTTPConnection):
     def __init__(self, path: Path, timeout_s: float) -> None:
         super().__init__("agent", timeout=timeout_s)
         self._path = path
@@ -30,20 +30,22 @@ class _Connection(http.client.HTTPConnection):
         self.sock.connect(os.fspath(self._path))
 
 
-def ask(path: Path, method: str, what: str, timeout_s: float) -> tuple[int, Any]:
+def send_request(path: Path, method: str, target: str, timeout_s: float) -> tuple[int, Any]:
     """Sends an HTTP request to an agent's control socket, and returns the status code and the body, decoded as JSON if
     possible. Raises `AgentError` if the agent is unreachable."""
-    connection = _Connection(path, timeout_s)
+    connection = _UnixHttpConnection(path, timeout_s)
     try:
-        connection.request(method, what)
-        answer = connection.getresponse()
-        text = answer.read().decode()
+        connection.request(method, target)
+        response = connection.getresponse()
+        body = response.read().decode()
     except (OSError, http.client.HTTPException) as error:
-        why = getattr(error, "strerror", None) or str(error)
-        raise AgentError(f"cannot reach an agent at {path} ({why}): check that it is running", EXIT_UNAVAILABLE) from None
+        reason = getattr(error, "strerror", None) or str(error)
+        raise AgentError(
+            f"cannot reach an agent at {path} ({reason}): check that it is running", EXIT_UNAVAILABLE
+        ) from None
     finally:
         connection.close()
     try:
-        return answer.status, json.loads(text)
+        return response.status, json.loads(body)
     except ValueError:
-        return answer.status, text
+        return response.status, body

@@ -11,10 +11,10 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from rocinante.agents.metrics import Figures
+from rocinante.agents.metrics import AgentMetrics
 
 
-class Report:
+class ProgressPrinter:
     """Prints `AgentMetrics` periodically to a stream, normally standard error.
 
     On a terminal it updates a single line in place. With an infinite `interval_s` it prints only at startup and
@@ -31,37 +31,39 @@ class Report:
         self._last: tuple[float, tuple[int, ...]] | None = None
         self._due_s = 0.0
 
-    def say(self, line: str) -> None:
+    def print_line(self, line: str) -> None:
         """Prints a message on its own line, above the live progress line."""
         self.console.print(line, soft_wrap=True, markup=False)
 
-    def start(self, what: str) -> None:
+    def start(self, title: str) -> None:
         now_s = time.monotonic()
         self._due_s = now_s + self._interval_s
         self._last = (now_s, ())
-        self.say(what)
+        self.print_line(title)
         if self._live:
             self._live.start()
 
-    def due(self, now_s: float) -> bool:
+    def is_due(self, now_s: float) -> bool:
         return now_s >= self._due_s
 
-    def show(self, figures: Figures, now_s: float) -> None:
-        before_s, before = self._last or (now_s, ())
-        seconds, counted = max(now_s - before_s, 1e-3), figures.counted
-        before = before or (0,) * len(counted)
-        text = figures.line(*((now - then) / seconds for now, then in zip(counted, before, strict=True)))
+    def print_progress(self, metrics: AgentMetrics, now_s: float) -> None:
+        previous_s, previous = self._last or (now_s, ())
+        seconds, counters = max(now_s - previous_s, 1e-3), metrics.rate_counters
+        previous = previous or (0,) * len(counters)
+        text = metrics.format_line(
+            *((count - previous_count) / seconds for count, previous_count in zip(counters, previous, strict=True))
+        )
         if self._live:
             self._live.update(Text(text, overflow="ellipsis", no_wrap=True), refresh=True)
         else:
-            self.say(text)
-        self._last = (now_s, counted)
+            self.print_line(text)
+        self._last = (now_s, counters)
         self._due_s = now_s + self._interval_s
 
-    def end(self, figures: Figures | None) -> None:
+    def end(self, metrics: AgentMetrics | None) -> None:
         """Restores the terminal and prints the final totals."""
         if self._live:
             self._live.stop()
             self._live = None
-        if figures is not None:
-            self.say("done: " + ", ".join(f"{value:,} {name}" for name, value in figures.totals().items()))
+        if metrics is not None:
+            self.print_line("done: " + ", ".join(f"{value:,} {name}" for name, value in metrics.totals().items()))

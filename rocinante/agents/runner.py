@@ -18,52 +18,52 @@ from typing import Generic, Protocol, TypeVar
 import uvloop
 from sdnotify import SystemdNotifier
 
-from rocinante.agents.bounds import LOOK_S, STATUS_S
-from rocinante.agents.control_server import Answer, Control, listening_at, listening_on
-from rocinante.agents.health import Health
-from rocinante.agents.metrics import Figures
-from rocinante.agents.progress import Report
-from rocinante.net.http1 import JSON, METRICS, HttpReply
+from rocinante.agents.bounds import STATUS_INTERVAL_S, TASK_POLL_S
+from rocinante.agents.control_server import ControlResponse, ControlServer, listen_tcp, listen_unix
+from rocinante.agents.health import AgentHealth
+from rocinante.agents.metrics import AgentMetrics
+from rocinante.agents.progress import ProgressPrinter
+from rocinante.net.http1 import JSON_CONTENT_TYPE, METRICS_CONTENT_TYPE, HttpReply
 
-Cluster = TypeVar("Cluster")
-Cluster_contra = TypeVar("Cluster_contra", contravariant=True)
+ClusterT = TypeVar("ClusterT")
+ClusterT_contra = TypeVar("ClusterT_contra", contravariant=True)
 
 
-class Agent(Protocol[Cluster_contra]):
+class Agent(Protocol[ClusterT_contra]):
     """The interface that an agent implements for `AgentDriver`. While one of its coroutines blocks, the control socket
     serves no requests."""
 
     @property
-    def is_up(self) -> bool:
+    def is_started(self) -> bool:
         """Whether startup is complete, so that systemd may start the units that depend on this agent."""
         return True
 
     @property
-    def commands(self) -> Mapping[str, Callable[[], Answer]]:
+    def commands(self) -> Mapping[str, Callable[[], ControlResponse]]:
         """Handlers for the control socket requests that are specific to this agent, such as `POST /takeover`."""
         return {}
 
     async def start(self) -> None:
         """Opens the agent's sockets and files. Raises `AgentError`."""
 
-    async def turn(self) -> bool:
+    async def run_iteration(self) -> bool:
         """Waits briefly for work and performs it. Returns False when no more work can arrive, for example at the end of
         a capture file."""
 
-    async def stop(self, is_urgent: Callable[[], bool]) -> None:
+    async def stop(self, should_abort: Callable[[], bool]) -> None:
         """Flushes pending changes and closes all resources, including the cluster connection.
 
         The flush has a time limit and ends early when `should_abort()` returns True. `AgentDriver` also calls this
         method after a failed start."""
 
-    def exchange(self, cluster: Cluster_contra, /) -> None:
+    def replace_cluster(self, cluster: ClusterT_contra, /) -> None:
         """Switches to a new cluster connection and closes the previous one."""
 
-    def figures(self) -> Figures:
+    def collect_metrics(self) -> AgentMetrics:
         """Returns a snapshot of the agent's metrics."""
 
 
-class Frame(Generic[Cluster]):
+class AgentDriver(Generic[ClusterT]):
     """Runs an agent until `stop` is called or the agent has no more work.
 
     - `control_path` is the path of the control socket, and `metrics_address` is the IP:PORT for Prometheus.
@@ -74,26 +74,31 @@ class Frame(Generic[Cluster]):
 
     def __init__(
         self,
-        agent: Agent[Cluster],
-        report: Report,
-        control: Path | None = None,
-        metrics: str = "",
-        renewed: Callable[[], Cluster | None] = lambda: None,
-        tell: Callable[[Health], None] = lambda _: None,
+        agent: Agent[ClusterT],
+        progress: ProgressPrinter,
+        control_path: Path | None = None,
+        metrics_address: str = "",
+        poll_new_cluster: Callable[[], ClusterT | None] = lambda: None,
+        report_health: Callable[[AgentHealth], None] = lambda _: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.agent, self._report, self._control, self._metrics = agent, report, control, metrics
-        self._renewed, self._tell, self._clock = renewed, tell, clock
+        self.agent, self._progress, self._control_path, self._metrics_address = (
+            agent,
+            progress,
+            control_path,
+            metrics_address,
+        )
+        self._poll_new_cluster, self._report_health, self._clock = poll_new_cluster, report_health, clock
         self._systemd = SystemdNotifier()
-        self._is_up = self._was_ready = False
+        self._is_started = self._was_ready = False
         """The startup and readiness state last reported to systemd and the cluster's nodes."""
-        self._look_at = self._status_at = 0.0
-        self._is_stopping = self._writes_last = self._is_urgent = False
+        self._tasks_due_at = self._status_due_at = 0.0
+        self._is_stopping = self._is_flushing = self._should_abort = False
 
     def stop(self) -> None:
         """Requests a graceful shutdown, in which the agent flushes pending changes and `run` returns. A second call
         abandons the flush. Intended for signal handlers."""
-        self._is_urgent = self._writes_last
+        self._should_abort = self._is_flushing
         self._is_stopping = True
 
     def run(self) -> None:
@@ -102,71 +107,71 @@ class Frame(Generic[Cluster]):
 
     async def serve(self) -> None:
         """Runs the agent on the caller's event loop until it stops. Raises `AgentError`."""
-        controls: list[Control] = []
+        servers: list[ControlServer] = []
         try:
-            self._open(controls)
+            self._open_servers(servers)
             await self.agent.start()
-            for control in controls:
-                await control.start()
+            for server in servers:
+                await server.start()
             while not self._is_stopping:
-                self._do_common_tasks()
-                if not await self.agent.turn():
+                self._run_periodic_tasks()
+                if not await self.agent.run_iteration():
                     break
         finally:
-            self._writes_last = True
+            self._is_flushing = True
             try:
-                await self.agent.stop(lambda: self._is_urgent)
+                await self.agent.stop(lambda: self._should_abort)
             finally:
-                for control in controls:
-                    control.close()
+                for server in servers:
+                    server.close()
 
-    def figures(self) -> Figures:
+    def collect_metrics(self) -> AgentMetrics:
         """Returns a snapshot of the agent's metrics."""
-        return self.agent.figures()
+        return self.agent.collect_metrics()
 
-    def _open(self, controls: list[Control]) -> None:
+    def _open_servers(self, servers: list[ControlServer]) -> None:
         """Opens the control socket and the Prometheus port, if they are configured."""
-        answers: dict[str, Callable[[], Answer]] = {
-            "GET /status": lambda: HttpReply(200, self.figures().json(), JSON),
-            "GET /ready": self._ready,
-            "GET /metrics": self._show_metrics,
+        handlers: dict[str, Callable[[], ControlResponse]] = {
+            "GET /status": lambda: HttpReply(200, self.collect_metrics().to_json(), JSON_CONTENT_TYPE),
+            "GET /ready": self._handle_ready,
+            "GET /metrics": self._handle_metrics,
         }
-        if self._control is not None:
-            controls.append(Control(listening_at(self._control), {**answers, **self.agent.commands}))
-        if self._metrics:
-            controls.append(Control(listening_on(self._metrics), answers))
+        if self._control_path is not None:
+            servers.append(ControlServer(listen_unix(self._control_path), {**handlers, **self.agent.commands}))
+        if self._metrics_address:
+            servers.append(ControlServer(listen_tcp(self._metrics_address), handlers))
 
-    def _ready(self) -> Answer:
-        health = self.figures().health()
+    def _handle_ready(self) -> ControlResponse:
+        health = self.collect_metrics().health()
         return HttpReply(200, "ready\n") if health.ready else HttpReply(503, f"{health.problem}\n")
 
-    def _show_metrics(self) -> Answer:
+    def _handle_metrics(self) -> ControlResponse:
         """Serves `/metrics`. The text is rendered on a worker thread, so that the metrics of thousands of rate limit
         rules do not delay decisions."""
-        figures = self.figures()
+        metrics = self.collect_metrics()
 
-        def make() -> HttpReply:
-            return HttpReply(200, figures.metrics(), METRICS)
+        def render_response() -> HttpReply:
+            return HttpReply(200, metrics.format_prometheus(), METRICS_CONTENT_TYPE)
 
-        return asyncio.get_running_loop().run_in_executor(None, make)
+        return asyncio.get_running_loop().run_in_executor(None, render_response)
 
-    def _do_common_tasks(self) -> None:
+    def _run_periodic_tasks(self) -> None:
         """Runs the periodic tasks that are due: printing progress, reporting health, and replacing the cluster
         connection."""
         now_s = self._clock()
-        if now_s < self._look_at:
+        if now_s < self._tasks_due_at:
             return
-        self._look_at = now_s + LOOK_S
-        if not self._is_up and self.agent.is_up:
-            self._is_up = True
+        self._tasks_due_at = now_s + TASK_POLL_S
+        if not self._is_started and self.agent.is_started:
+            self._is_started = True
             self._systemd.notify("READY=1")
-        if (cluster := self._renewed()) is not None:
-            self.agent.exchange(cluster)
-        figures = self.figures()
-        if self._report.due(now_s):
-            self._report.show(figures, now_s)
-        health = figures.reported_health()
-        if now_s >= self._status_at or health.ready != self._was_ready:
-            self._status_at, self._was_ready = now_s + STATUS_S, health.ready
-            self._systemd.notify(f"STATUS={figures.summary()}")
-            self._tell(health)
+        if (cluster := self._poll_new_cluster()) is not None:
+            self.agent.replace_cluster(cluster)
+        metrics = self.collect_metrics()
+        if self._progress.is_due(now_s):
+            self._progress.print_progress(metrics, now_s)
+        health = metrics.reported_health()
+        if now_s >= self._status_due_at or health.ready != self._was_ready:
+            self._status_due_at, self._was_ready = now_s + STATUS_INTERVAL_S, health.ready
+            self._systemd.notify(f"STATUS={metrics.format_status()}")
+            self._report_health(health)

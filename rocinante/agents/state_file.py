@@ -8,16 +8,17 @@ from pathlib import Path
 from typing import Any, Protocol
 
 
-class Notes(Protocol):
+class AgentStateStorage(Protocol):
     """Storage for state that an agent keeps across restarts."""
+
     def read(self) -> dict[str, Any]:
         """Returns the state saved by the previous agent, or an empty dict if there is none."""
 
-    def write(self, notes: Mapping[str, object]) -> None:
+    def write(self, state: Mapping[str, object]) -> None:
         """Replaces the saved state."""
 
 
-class NotesFile:
+class JsonStateFile:
     """Stores an agent's state in a JSON file.
 
     The file is replaced atomically but not synced, because it must survive only an agent restart, not a host crash."""
@@ -27,17 +28,17 @@ class NotesFile:
 
     def read(self) -> dict[str, Any]:
         try:
-            notes = json.loads(self._path.read_text())
+            state = json.loads(self._path.read_text())
         except (OSError, ValueError):
             return {}
-        return notes if isinstance(notes, dict) else {}
+        return state if isinstance(state, dict) else {}
 
-    def write(self, notes: Mapping[str, object]) -> None:
+    def write(self, state: Mapping[str, object]) -> None:
         """Saves the state, ignoring I/O errors. If the file cannot be written, the next agent starts without state, as
         on its first start."""
-        made = self._path.with_suffix(".new")
+        temp_path = self._path.with_suffix(".new")
         try:
-            made.write_text(json.dumps(notes))
-            made.replace(self._path)
+            temp_path.write_text(json.dumps(state))
+            temp_path.replace(self._path)
         except OSError:
             return

@@ -8,16 +8,16 @@ closes."""
 import signal
 import sys
 
-__all__ = ["RELOADING", "let_hangup_in"]
+__all__ = ["RELOADABLE_COMMANDS", "unblock_sighup"]
 
-RELOADING = frozenset({"node", "pod"})
+RELOADABLE_COMMANDS = frozenset({"node", "pod"})
 """Subcommands that start with SIGHUP blocked and unblock it after installing their reload handler."""
 
 
-def let_hangup_in() -> None:
+def unblock_sighup() -> None:
     """Unblocks SIGHUP. A pending signal is delivered immediately."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
 
 
-if RELOADING & set(sys.argv[1:]):
+if RELOADABLE_COMMANDS & set(sys.argv[1:]):
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import quote
 
-from rocinante.cli.output import complain
+from rocinante.cli.output import print_error
 from rocinante.errors import FailedPrecondition
 from rocinante.formats.backup_history import BackupRecord, read_history, write_history
 from rocinante.formats.snapshot_file import SavedSnapshot, read_content, read_header
@@ -29,7 +29,7 @@ class BackupDirectory:
         self._history.max_age_s = max_age_s
         write_history(history_file, self._history)
 
-    def new_file(self, cluster: str, datacenter: str) -> Path:
+    def new_backup_path(self, cluster: str, datacenter: str) -> Path:
         """Returns the path for a new backup. A random suffix prevents collisions between hosts that share the
         directory."""
         now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
@@ -40,14 +40,16 @@ class BackupDirectory:
         free = shutil.disk_usage(self._path).free
         if free - remaining_bytes < self._min_free_bytes:
             raise FailedPrecondition(
-                f"{self._path} has {free >> 20} MiB free, but the backup needs another {remaining_bytes >> 20} MiB and {self._min_free_bytes >> 20} MiB must remain free (--min-free-mib): free up space or use another disk. No backup was deleted"
+                f"{self._path} has {free >> 20} MiB free, but the backup needs another {remaining_bytes >> 20} MiB and "
+                f"{self._min_free_bytes >> 20} MiB must remain free (--min-free-mib): "
+                "free up space or use another disk. No backup was deleted"
             )
 
-    def add(self, file: Path, saved: SavedSnapshot) -> None:
+    def add_backup(self, file: Path, saved: SavedSnapshot) -> None:
         """Verifies a new backup and records it in the history. If either step fails, deletes the file and raises
         FailedPrecondition or OSError."""
         try:
-            _verify(file, saved)
+            _verify_backup(file, saved)
             record = BackupRecord(str(file), saved.cluster, saved.datacenter, saved.digest, saved.taken_ms)
             self._history.backups.append(record)
             write_history(self._history_file, self._history)
@@ -58,20 +60,20 @@ class BackupDirectory:
     def prune(self, newest: SavedSnapshot, keep: int) -> list[str]:
         """Deletes all but the last `keep` complete backups from the same datacenter as `newest`. Returns the deleted
         paths."""
-        records = self._history.of(newest.cluster, newest.datacenter)
-        here = [record for record in records if Path(record.path).parent == self._path]
-        complete = [record for record in here if _is_complete(record)]
+        records = self._history.for_datacenter(newest.cluster, newest.datacenter)
+        local_records = [record for record in records if Path(record.path).parent == self._path]
+        complete = [record for record in local_records if _is_complete(record)]
         deleted = [record.path for record in complete[:-keep]]
         for path in deleted:
             Path(path).unlink()
-        forgotten = set(here) - set(complete[-keep:])
-        self._history.backups = [record for record in self._history.backups if record not in forgotten]
+        dropped_records = set(local_records) - set(complete[-keep:])
+        self._history.backups = [record for record in self._history.backups if record not in dropped_records]
         write_history(self._history_file, self._history)
         return deleted
 
 
 @contextmanager
-def open_backups(
+def open_backup_directory(
     path: Path, history_file: Path | None, max_age_s: float, min_free_bytes: int
 ) -> Iterator[BackupDirectory]:
     """Opens a backup directory, creating it if necessary, and locks its history file. Raises FailedPrecondition or
@@ -88,12 +90,12 @@ def open_backups(
         yield BackupDirectory(path.resolve(), history_file, max_age_s, min_free_bytes)
 
 
-def _verify(file: Path, saved: SavedSnapshot) -> None:
+def _verify_backup(file: Path, saved: SavedSnapshot) -> None:
     """Verifies that a backup file matches the snapshot that was saved and loaded. Reads from disk, bypassing the page
     cache."""
     if hasattr(os, "posix_fadvise"):
-        with file.open("rb") as opened:
-            os.posix_fadvise(opened.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        with file.open("rb") as backup_file:
+            os.posix_fadvise(backup_file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     if read_header(file) != saved:
         raise FailedPrecondition(f"{file}: the header on disk differs from the header that was written; check the disk")
     deque(read_content(file, saved), maxlen=0)
@@ -109,5 +111,7 @@ def _is_complete(record: BackupRecord) -> bool:
         return False
     except FailedPrecondition:
         pass
-    complain(f"{record.path} was modified after it was written: it does not count as a backup and will not be deleted")
+    print_error(
+        f"{record.path} was modified after it was written: it does not count as a backup and will not be deleted"
+    )
     return False

@@ -20,82 +20,82 @@ import typer
 from typer.core import TyperCommand
 
 from rocinante import errors, protocol_texts
-from rocinante.cli.help import COMMON, Command, Group, option
+from rocinante.cli.help import GLOBAL_OPTIONS_TITLE, CliCommand, CliGroup, option
 from rocinante.cli.output import (
-    Output,
-    Table,
-    complain,
+    OutputFormat,
+    OutputTable,
+    escape_unprintable,
     print_csv,
-    refuse_csv,
-    say,
-    say_json,
-    say_json_list,
-    show,
-    shown,
-    write_documents_as,
+    print_error,
+    print_json,
+    print_json_list,
+    print_lines,
+    print_table,
+    reject_csv,
+    set_output_format,
 )
-from rocinante.cli.param_types import COUNT_MAX, duration, whole
+from rocinante.cli.param_types import COUNT_MAX, duration_parser, integer_parser
 from rocinante.limits import CLIENT_TIMEOUT_S, CLIENT_TIMEOUT_S_MAX
 
 if TYPE_CHECKING:
     from rocinante.client import Client
 
 
-CLUSTER_VARIABLE: Final = "ROCINANTE_CLUSTER"
-AUTHORITY: Final = "ROCINANTE_CACERT"
-CERTIFICATE: Final = "ROCINANTE_CERT"
-KEY: Final = "ROCINANTE_KEY"
+CLUSTER_ENV_VAR: Final = "ROCINANTE_CLUSTER"
+CACERT_ENV_VAR: Final = "ROCINANTE_CACERT"
+CERT_ENV_VAR: Final = "ROCINANTE_CERT"
+KEY_ENV_VAR: Final = "ROCINANTE_KEY"
 """Names of the TLS environment variables. They are duplicated from net/tls.py, which is slow to import."""
-DEFAULT_SHOWN: Final = "127.0.0.1, ports 35001 to 35003"
+DEFAULT_ENDPOINTS_HELP: Final = "127.0.0.1, ports 35001 to 35003"
 """The default endpoints as shown in --help. They are duplicated from client/endpoints.py, which is slow to import."""
-HOSTS_CLUSTER: Final = Path("/etc/rocinante/rocinante.yaml")
+LOCAL_CONFIG_FILE: Final = Path("/etc/rocinante/rocinante.yaml")
 """Path of the cluster configuration file of the local node."""
-HOSTS_TOKENS: Final = Path("/etc/rocinante/tokens")
+LOCAL_TOKEN_FILE: Final = Path("/etc/rocinante/tokens")
 """Path where Ansible installs the local node's access tokens."""
-HOSTS_AUTHORITY: Final = Path("/etc/rocinante/authority.crt")
+LOCAL_CA_FILE: Final = Path("/etc/rocinante/authority.crt")
 """Path where Ansible installs the CA certificate used to verify nodes, if all nodes use TLS."""
-HOSTS_LIMITS: Final = Path("/etc/rocinante/limits.yaml")
+LOCAL_LIMITS_FILE: Final = Path("/etc/rocinante/limits.yaml")
 """Default rules file of `agent ratelimit`."""
-_WRITING: Final = frozenset(
+_WRITE_COMMANDS: Final = frozenset(
     {"put", "update", "renew", "del", "delete", "cut", "clear", "add", "promote", "remove", "move"}
 )
 """Subcommands that modify the cluster state."""
-COMPLETED_MAX: Final = 100
+COMPLETIONS_MAX: Final = 100
 """Maximum number of values offered by shell completion."""
 Change = TypeVar("Change")
 
 
 @dataclass(slots=True)
-class Settings:
+class CliSettings:
     """The global options of one CLI invocation. A field is None if its option was not specified."""
 
     cluster: str | None = None
     config: Path | None = None
-    output: Output | None = None
+    output: OutputFormat | None = None
     timeout_s: float | None = None
     token_file: Path | None = None
     """File whose first token is used for authentication. If None, the token comes from the environment or the local
     node."""
-    verb: str = ""
+    command_name: str = ""
     """Name of the running subcommand."""
-    token_of_nodes: bool = False
+    uses_node_token: bool = False
     """Whether `resolve_endpoints` exported the local node's token to the environment."""
 
     @property
-    def json(self) -> bool:
+    def is_json_or_yaml(self) -> bool:
         """Whether the output format is JSON or YAML. `print_json` and `print_json_list` handle both."""
-        return self.output in (Output.JSON, Output.YAML)
+        return self.output in (OutputFormat.JSON, OutputFormat.YAML)
 
     @property
-    def csv(self) -> bool:
-        return self.output is Output.CSV
+    def is_csv(self) -> bool:
+        return self.output is OutputFormat.CSV
 
     @property
     def is_live(self) -> bool:
         """Whether a command that supports it should refresh its table on the terminal instead of printing it once."""
-        return sys.stdout.isatty() and not (self.json or self.csv)
+        return sys.stdout.isatty() and not (self.is_json_or_yaml or self.is_csv)
 
-    def endpoints(self) -> tuple[str, ...]:
+    def resolve_endpoints(self) -> tuple[str, ...]:
         """Returns the endpoints of the nodes to contact.
 
         The first available source wins: --cluster, --config, the environment, the local cluster configuration file, and
@@ -103,13 +103,13 @@ class Settings:
         from rocinante.client.endpoints import parse_endpoints
 
         config_file = self.config
-        if config_file is None and not (self.cluster or os.environ.get(CLUSTER_VARIABLE)):
-            config_file = HOSTS_CLUSTER if os.access(HOSTS_CLUSTER, os.R_OK) else None
+        if config_file is None and not (self.cluster or os.environ.get(CLUSTER_ENV_VAR)):
+            config_file = LOCAL_CONFIG_FILE if os.access(LOCAL_CONFIG_FILE, os.R_OK) else None
         if self.config is None:
-            self._take_token_of_nodes(HOSTS_TOKENS)
-        if config_file in (None, HOSTS_CLUSTER) and HOSTS_AUTHORITY.is_file():
+            self._load_node_token(LOCAL_TOKEN_FILE)
+        if config_file in (None, LOCAL_CONFIG_FILE) and LOCAL_CA_FILE.is_file():
             # This copy is world-readable, while the file named in the configuration may be readable only by the node.
-            os.environ.setdefault(AUTHORITY, str(HOSTS_AUTHORITY))
+            os.environ.setdefault(CACERT_ENV_VAR, str(LOCAL_CA_FILE))
         if self.cluster is not None:
             if self.config is not None:
                 raise errors.InvalidArgument(
@@ -118,227 +118,250 @@ class Settings:
             return parse_endpoints(self.cluster)
         if config_file is not None:
             from rocinante.config import load_config
-            from rocinante.identity import endpoint
+            from rocinante.identity import format_endpoint
 
             config, _ = load_config(config_file)
-            self._take_token_of_nodes(config.auth.token_file)
+            self._load_node_token(config.auth.token_file)
             if config.tls.files is not None and not config.tls.plain:
-                os.environ.setdefault(AUTHORITY, str(config.tls.authority))
-            return tuple(endpoint(controller.address, controller.port) for controller in config.controllers)
+                os.environ.setdefault(CACERT_ENV_VAR, str(config.tls.authority))
+            return tuple(format_endpoint(node.address, node.port) for node in config.controllers)
         return parse_endpoints(None)
 
     @property
-    def patience_s(self) -> float:
+    def effective_timeout_s(self) -> float:
         """The timeout for a request or watch while the cluster is unresponsive: --timeout, or the client's default."""
         return self.timeout_s or CLIENT_TIMEOUT_S
 
-    def open(self) -> Client:
+    def create_client(self) -> Client:
         """Creates a client for a long-running process that must survive an unreachable cluster."""
         from rocinante.client import Client
 
-        return Client(self.endpoints(), timeout_s=self.patience_s)
+        return Client(self.resolve_endpoints(), timeout_s=self.effective_timeout_s)
 
     @contextmanager
-    def client(self) -> Iterator[Client]:
+    def connect(self) -> Iterator[Client]:
         """Yields a client for a single command.
 
         If no node is listening, the first request fails immediately unless --timeout is set. If the cluster has no
         leader, the error reports that as the cause."""
-        from rocinante.cli.diagnostics import check_absence, explained
+        from rocinante.cli.diagnostics import explain_unavailable, raise_if_unreachable
 
-        endpoints = self.endpoints()
-        with self.open() as client:
-            client._connection.router.at_absence = partial(check_absence, waits=self.timeout_s is not None)
+        endpoints = self.resolve_endpoints()
+        with self.create_client() as client:
+            client._connection.router.on_seeds_unreachable = partial(
+                raise_if_unreachable, waits=self.timeout_s is not None
+            )
             try:
                 yield client
             except errors.Unavailable as error:
-                raise explained(client, endpoints, error, writes=self.verb in _WRITING) from None
+                raise explain_unavailable(
+                    client, endpoints, error, is_write=self.command_name in _WRITE_COMMANDS
+                ) from None
 
-    def read_again(self) -> tuple[str, ...]:
+    def reload_files(self) -> tuple[str, ...]:
         """Reloads the access token and the configuration from disk and returns the endpoints. Raises InvalidArgument or
         ConfigError."""
-        from rocinante.net.tokens import VARIABLE, client_token
+        from rocinante.net.tokens import TOKEN_ENV_VAR, read_client_token
 
         if self.token_file is not None:
-            os.environ[VARIABLE] = client_token(self.token_file)
-        elif self.token_of_nodes:
-            os.environ.pop(VARIABLE, None)
-        return self.endpoints()
+            os.environ[TOKEN_ENV_VAR] = read_client_token(self.token_file)
+        elif self.uses_node_token:
+            os.environ.pop(TOKEN_ENV_VAR, None)
+        return self.resolve_endpoints()
 
-    def print_as(self, output: Output) -> None:
+    def set_output(self, output: OutputFormat) -> None:
         self.output = output
-        write_documents_as(output)
+        set_output_format(output)
 
-    def take_token_of(self, file: Path) -> None:
+    def load_token_file(self, file: Path) -> None:
         """Exports the first token in a user-specified file to the environment, where clients read it. Raises
         BadParameter."""
-        from rocinante.net.tokens import VARIABLE, client_token
+        from rocinante.net.tokens import TOKEN_ENV_VAR, read_client_token
 
         try:
-            os.environ[VARIABLE] = client_token(file)
+            os.environ[TOKEN_ENV_VAR] = read_client_token(file)
         except errors.ConfigError as error:
             raise typer.BadParameter("; ".join(error.problems)) from None
         self.token_file = file
 
-    def _take_token_of_nodes(self, file: Path) -> None:
+    def _load_node_token(self, file: Path) -> None:
         """Exports the first token in the node's token file, if the user provided no token and the file is readable.
         Raises ConfigError."""
-        from rocinante.net.tokens import VARIABLE, client_token
+        from rocinante.net.tokens import TOKEN_ENV_VAR, read_client_token
 
-        if VARIABLE not in os.environ and file.is_file() and os.access(file, os.R_OK):
-            os.environ[VARIABLE] = client_token(file)
-            self.token_of_nodes = True
+        if TOKEN_ENV_VAR not in os.environ and file.is_file() and os.access(file, os.R_OK):
+            os.environ[TOKEN_ENV_VAR] = read_client_token(file)
+            self.uses_node_token = True
 
 
-def settings(ctx: typer.Context) -> Settings:
+def get_settings(ctx: typer.Context) -> CliSettings:
     """Returns the global options of this invocation, given the context of any command in it."""
-    if not isinstance(ctx.obj, Settings):
-        ctx.obj = ctx.find_root().obj if isinstance(ctx.find_root().obj, Settings) else Settings()
-    found: Settings = ctx.obj
-    found.verb = ctx.info_name or ""
-    return found
+    if not isinstance(ctx.obj, CliSettings):
+        ctx.obj = ctx.find_root().obj if isinstance(ctx.find_root().obj, CliSettings) else CliSettings()
+    cli_settings: CliSettings = ctx.obj
+    cli_settings.command_name = ctx.info_name or ""
+    return cli_settings
 
 
-def _common(usage: str, about: str, keep: Callable[[Settings, Any], object], **more: Any) -> Any:
+def _global_option(usage: str, help_text: str, store: Callable[[CliSettings, Any], object], **kwargs: Any) -> Any:
     """Declares a global option. `store` saves its value in the settings, so command functions need no parameter for
     it."""
 
-    def kept(ctx: typer.Context, value: Any) -> None:
+    def store_value(ctx: typer.Context, value: Any) -> None:
         if value is not None:
-            keep(settings(ctx), value)
+            store(get_settings(ctx), value)
 
-    return option(usage, about, callback=kept, expose_value=False, rich_help_panel=COMMON, **more)
-
-
-def _setting(name: str) -> Callable[[Settings, Any], None]:
-    return lambda run, value: setattr(run, name, value)
+    return option(
+        usage, help_text, callback=store_value, expose_value=False, rich_help_panel=GLOBAL_OPTIONS_TITLE, **kwargs
+    )
 
 
-def _exported(variable: str) -> Callable[[Settings, Path], None]:
+def _setting_setter(name: str) -> Callable[[CliSettings, Any], None]:
+    return lambda cli_settings, value: setattr(cli_settings, name, value)
+
+
+def _env_var_setter(variable: str) -> Callable[[CliSettings, Path], None]:
     """Returns a callback that exports a path as an environment variable. All clients read it from there, including
     those in a benchmark's subprocesses."""
     return lambda _, path: os.environ.update({variable: str(path)})
 
 
 OutputOption = Annotated[
-    Output | None,
-    _common(
+    OutputFormat | None,
+    _global_option(
         "--output -o",
         "Output format: table (default), wide (all columns), json, yaml or csv.",
-        lambda run, value: run.print_as(value),
+        lambda run, value: run.set_output(value),
     ),
 ]
 
 
-def _cluster_and_output(  # only declares the options and is never passed their values
+def _declare_global_options(  # only declares the options and is never passed their values
     cluster: Annotated[
         str | None,
-        _common(
+        _global_option(
             "--cluster -c HOST:PORT[,HOST:PORT]",
-            f"gRPC endpoints of one or more nodes (environment: {CLUSTER_VARIABLE}; default: the nodes in {HOSTS_CLUSTER}, or {DEFAULT_SHOWN}).",
-            _setting("cluster"),
+            f"gRPC endpoints of one or more nodes (environment: {CLUSTER_ENV_VAR}; default: "
+            f"the nodes in {LOCAL_CONFIG_FILE}, or {DEFAULT_ENDPOINTS_HELP}).",
+            _setting_setter("cluster"),
         ),
     ] = None,
     config: Annotated[
-        Path | None, _common("--config FILE", "Read the node endpoints from this cluster configuration file.", _setting("config"))
+        Path | None,
+        _global_option(
+            "--config FILE", "Read the node endpoints from this cluster configuration file.", _setting_setter("config")
+        ),
     ] = None,
     token_file: Annotated[
         Path | None,
-        _common(
+        _global_option(
             "--token-file FILE",
-            f"Authenticate with the first access token in this file (default: ROCINANTE_TOKEN, then the token file of --config, then {HOSTS_TOKENS} if readable).",
-            lambda run, value: run.take_token_of(value),
+            "Authenticate with the first access token in this file (default: ROCINANTE_TOKEN, "
+            f"then the token file of --config, then {LOCAL_TOKEN_FILE} if readable).",
+            lambda run, value: run.load_token_file(value),
         ),
     ] = None,
     tls_authority: Annotated[
         Path | None,
-        _common(
+        _global_option(
             "--cacert FILE",
-            f"Use TLS and verify node certificates against this CA (environment: {AUTHORITY}; default: the CA of --config, or {HOSTS_AUTHORITY}).",
-            _exported(AUTHORITY),
+            f"Use TLS and verify node certificates against this CA (environment: {CACERT_ENV_VAR}; default: "
+            f"the CA of --config, or {LOCAL_CA_FILE}).",
+            _env_var_setter(CACERT_ENV_VAR),
         ),
     ] = None,
     tls_certificate: Annotated[
         Path | None,
-        _common(
+        _global_option(
             "--cert FILE",
-            f"Client certificate, for nodes that require one (environment: {CERTIFICATE}).",
-            _exported(CERTIFICATE),
+            f"Client certificate, for nodes that require one (environment: {CERT_ENV_VAR}).",
+            _env_var_setter(CERT_ENV_VAR),
         ),
     ] = None,
     tls_key: Annotated[
-        Path | None, _common("--key FILE", f"Private key for --cert (environment: {KEY}).", _exported(KEY))
+        Path | None,
+        _global_option(
+            "--key FILE", f"Private key for --cert (environment: {KEY_ENV_VAR}).", _env_var_setter(KEY_ENV_VAR)
+        ),
     ] = None,
     output: OutputOption = None,
     timeout: Annotated[
         float | None,
-        _common(
+        _global_option(
             "--timeout DURATION",
-            f"Request timeout including retries, such as 500ms or 2m (default {CLIENT_TIMEOUT_S:g}s). If set, the command also waits for nodes that have not started yet.",
-            _setting("timeout_s"),
-            parser=duration(above_s=0, most_s=CLIENT_TIMEOUT_S_MAX),
+            f"Request timeout including retries, such as 500ms or 2m (default {CLIENT_TIMEOUT_S:g}s). If set, "
+            "the command also waits for nodes that have not started yet.",
+            _setting_setter("timeout_s"),
+            parser=duration_parser(above_s=0, max_s=CLIENT_TIMEOUT_S_MAX),
         ),
     ] = None,
 ) -> None: ...
 
 
-def _output_only(output: OutputOption = None) -> None: ...
+def _declare_output_option(output: OutputOption = None) -> None: ...
 
 
-def parameters(function: Callable[..., None]) -> list[Any]:
+def extract_parameters(function: Callable[..., None]) -> list[Any]:
     """Returns the Typer parameter objects for the options that a function declares."""
-    carrier = typer.Typer(add_completion=False)
-    carrier.command(cls=Command)(function)
-    return [parameter for parameter in typer.main.get_command(carrier).params if parameter.name != "help"]
+    temporary_app = typer.Typer(add_completion=False)
+    temporary_app.command(cls=CliCommand)(function)
+    return [parameter for parameter in typer.main.get_command(temporary_app).params if parameter.name != "help"]
 
 
-def common_parameters() -> list[Any]:
+def global_parameters() -> list[Any]:
     """Returns the global options as Typer parameter objects, for a command's `params`."""
-    return parameters(_cluster_and_output)
+    return extract_parameters(_declare_global_options)
 
 
-class ClusterCommand(Command):
+class ClusterCommand(CliCommand):
     """A command that also accepts the global options after the subcommand name."""
 
     def __init__(self, *args: Any, params: Sequence[Any] | None = None, **kwargs: Any) -> None:
-        super().__init__(*args, params=[*(params or ()), *common_parameters()], **kwargs)
+        super().__init__(*args, params=[*(params or ()), *global_parameters()], **kwargs)
 
 
-class ClusterGroup(Group):
+class ClusterGroup(CliGroup):
     """A command group that also accepts the global options before the subcommand name."""
 
     def __init__(self, *, params: Sequence[Any] | None = None, **kwargs: Any) -> None:
-        super().__init__(params=[*(params or ()), *common_parameters()], **kwargs)
+        super().__init__(params=[*(params or ()), *global_parameters()], **kwargs)
 
 
-class OutputCommand(Command):
+class OutputCommand(CliCommand):
     """A command that does not contact a cluster and accepts only `-o` of the global options."""
 
     def __init__(self, *args: Any, params: Sequence[Any] | None = None, **kwargs: Any) -> None:
-        super().__init__(*args, params=[*(params or ()), *parameters(_output_only)], **kwargs)
+        super().__init__(*args, params=[*(params or ()), *extract_parameters(_declare_output_option)], **kwargs)
 
 
 StaleOption = Annotated[
     bool,
-    option("--stale --serializable", "Read from the first node contacted instead of the leader. The result may be stale."),
+    option(
+        "--stale --serializable", "Read from the first node contacted instead of the leader. The result may be stale."
+    ),
 ]
 
 
-def limit_option(about: str = "Maximum number of results to show.", old: str = "", least: int = 0, most: int = COUNT_MAX) -> Any:
+def limit_option(
+    help_text: str = "Maximum number of results to show.",
+    legacy_name: str = "",
+    minimum: int = 0,
+    maximum: int = COUNT_MAX,
+) -> Any:
     """Declares the `--limit` option. `legacy_name` is an alias under which the option was released earlier."""
-    return option(f"--limit {old} -n N", about, parser=whole(least, most))
+    return option(f"--limit {legacy_name} -n N", help_text, parser=integer_parser(minimum, maximum))
 
 
 YesOption = Annotated[bool, option("--yes", "Do not prompt for confirmation.")]
 """The `--yes` option of a destructive command. See `confirm_action`."""
 
 
-def can_ask() -> bool:
+def can_prompt() -> bool:
     """Returns whether standard input and standard error are terminals, so the user can respond to a prompt."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def make_sure(what: str, *, yes: bool, how_much: Callable[[], str] | None = None) -> None:
+def confirm_action(action: str, *, yes: bool, get_detail: Callable[[], str] | None = None) -> None:
     """Prompts for confirmation of a destructive action. Must be called before the first change.
 
     `action` is a sentence without the final period ("this deletes all keys"), and `yes` is the value of `YesOption`.
@@ -347,24 +370,27 @@ def make_sure(what: str, *, yes: bool, how_much: Callable[[], str] | None = None
     error and continues."""
     if yes:
         return
-    if not can_ask():
-        complain(f"{what}; continuing without confirmation because there is no terminal (use --yes to suppress this message)")
+    if not can_prompt():
+        print_error(
+            f"{action}; continuing without confirmation because there is no terminal (use --yes to "
+            "suppress this message)"
+        )
         return
-    more = ""
-    if how_much is not None:
+    detail = ""
+    if get_detail is not None:
         with suppress(errors.RocinanteError):  # the caller may have permission to delete but not to count
-            more = f" ({how_much()})"
-    sys.stderr.write(f"{shown(what[:1].upper() + what[1:] + more)}. Continue? [y/N] ")
+            detail = f" ({get_detail()})"
+    sys.stderr.write(f"{escape_unprintable(action[:1].upper() + action[1:] + detail)}. Continue? [y/N] ")
     sys.stderr.flush()
-    answer = sys.stdin.readline()
-    if answer.strip().lower() not in ("y", "yes"):
-        if not answer:  # after Ctrl-D, the cursor is still on the prompt line
+    response = sys.stdin.readline()
+    if response.strip().lower() not in ("y", "yes"):
+        if not response:  # after Ctrl-D, the cursor is still on the prompt line
             sys.stderr.write("\n")
-        complain("canceled, nothing was changed")
+        print_error("canceled, nothing was changed")
         raise typer.Exit(errors.EXIT_FAILED)
 
 
-def some_path(text: str | Path) -> Path:
+def parse_nonempty_path(text: str | Path) -> Path:
     """Parses a path argument. Raises BadParameter if it is empty, which usually comes from an unset shell variable and
     would otherwise mean the current directory."""
     if not str(text):
@@ -372,25 +398,25 @@ def some_path(text: str | Path) -> Path:
     return Path(text)
 
 
-def examples(*lines: str) -> str:
+def format_examples(*lines: str) -> str:
     """Formats the examples section at the end of a command's help."""
     return "\n".join(("Examples:", *(f"  {line}" for line in lines)))
 
 
-def answer(ctx: typer.Context, document: Any, text: str | Iterable[str] | Table) -> None:
+def print_result(ctx: typer.Context, document: Any, text: str | Iterable[str] | OutputTable) -> None:
     """Prints a command's result in the selected output format: `document` for JSON and YAML, otherwise `text` (lines or
     a table). If `document` is an iterator, it is streamed as a list."""
-    if settings(ctx).json:
-        say_json_list(document) if isinstance(document, Iterator) else say_json(document)
-    elif isinstance(text, Table):
-        show(text)
-    elif settings(ctx).csv and isinstance(document, Mapping):
-        print_csv(Table.of_documents([document], list(document)))
+    if get_settings(ctx).is_json_or_yaml:
+        print_json_list(document) if isinstance(document, Iterator) else print_json(document)
+    elif isinstance(text, OutputTable):
+        print_table(text)
+    elif get_settings(ctx).is_csv and isinstance(document, Mapping):
+        print_csv(OutputTable.from_documents([document], list(document)))
     else:
-        say(*([text] if isinstance(text, str) else text))
+        print_lines(*([text] if isinstance(text, str) else text))
 
 
-def show_changes(
+def print_changes(
     ctx: typer.Context,
     changes: Iterable[Change],
     to_json: Callable[[Change], Any],
@@ -399,26 +425,26 @@ def show_changes(
 ) -> None:
     """Streams watch events as documents or lines of text, until Ctrl-C or until `count` events are printed (0 for no
     limit)."""
-    refuse_csv()
+    reject_csv()
     with suppress(KeyboardInterrupt):
         for change in islice(changes, count or None):
-            if settings(ctx).json:
-                say_json(to_json(change), line=True)
+            if get_settings(ctx).is_json_or_yaml:
+                print_json(to_json(change), line=True)
             else:
-                say(*to_lines(change))
+                print_lines(*to_lines(change))
 
 
-def from_cluster(names: Callable[[Client, str], Iterable[str]]) -> Callable[..., list[str]]:
+def cluster_completer(list_names: Callable[[Client, str], Iterable[str]]) -> Callable[..., list[str]]:
     """Returns a shell completion callback that offers names from the cluster, if it responds immediately. `list_names`
     receives the prefix typed so far."""
 
     def complete(ctx: typer.Context, incomplete: str) -> list[str]:
         with suppress(errors.RocinanteError, errors.ConfigError, OSError):
-            run = settings(ctx)
-            run.timeout_s = None  # a timeout would make completion wait for nodes to start
-            with run.client() as client:
-                client_names = names(client, incomplete)
-                return sorted({name for name in client_names if name.startswith(incomplete)})[:COMPLETED_MAX]
+            cli_settings = get_settings(ctx)
+            cli_settings.timeout_s = None  # a timeout would make completion wait for nodes to start
+            with cli_settings.connect() as client:
+                candidates = list_names(client, incomplete)
+                return sorted({name for name in candidates if name.startswith(incomplete)})[:COMPLETIONS_MAX]
         return []
 
     return complete
@@ -427,21 +453,21 @@ def from_cluster(names: Callable[[Client, str], Iterable[str]]) -> Callable[...,
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
-def verb(
-    app: typer.Typer, name: str, *lines: str, cls: type[TyperCommand] = ClusterCommand, **more: Any
+def subcommand(
+    app: typer.Typer, name: str, *example_lines: str, cls: type[TyperCommand] = ClusterCommand, **kwargs: Any
 ) -> Callable[[Function], Function]:
     """Returns a decorator that registers a subcommand with `app`. `example_lines` are shown in its help."""
-    return app.command(name, cls=cls, epilog=examples(*lines), **more)
+    return app.command(name, cls=cls, epilog=format_examples(*example_lines), **kwargs)
 
 
-def exit_status(error: errors.RocinanteError) -> int:
+def exit_status_for(error: errors.RocinanteError) -> int:
     """Returns the exit status for an error: 1 for failure, 2 for a usage error, 3 for temporary unavailability."""
     if isinstance(error, errors.Unavailable | errors.OutcomeUnknown | errors.ResourceExhausted):
         return errors.EXIT_UNAVAILABLE
     return errors.EXIT_USAGE if isinstance(error, errors.InvalidArgument) else errors.EXIT_FAILED
 
 
-def hint(error: errors.RocinanteError) -> str:
+def error_hint(error: errors.RocinanteError) -> str:
     """Returns a suggested next step for errors whose message does not include one, otherwise ""."""
     if isinstance(error, errors.OutcomeUnknown):
         return "read the data back before retrying"

@@ -14,26 +14,26 @@ from typing import Annotated, Final
 import typer
 
 from rocinante.cli.bounds import DEV_NODES_MAX
-from rocinante.cli.common import some_path, verb
-from rocinante.cli.help import Command, described, option
-from rocinante.cli.output import complain, redraw, screen_table, styled
+from rocinante.cli.common import parse_nonempty_path, subcommand
+from rocinante.cli.help import CliCommand, auto_named_option, option
+from rocinante.cli.output import apply_style, format_screen_table, print_error, redraw_screen
 from rocinante.config import StorageEngine
-from rocinante.tools.dev.launcher import Launcher, Options
+from rocinante.tools.dev.launcher import DevLauncher, DevOptions
 from rocinante.tools.dev.layout import DevError
-from rocinante.tools.dev.process import Condition
-from rocinante.tools.dev.view import COLUMNS, HELP, LINK_COLUMNS, LinkRow, Row, View
+from rocinante.tools.dev.process import ProcessState
+from rocinante.tools.dev.view import HELP, LINK_COLUMNS, NODE_COLUMNS, DevView, LinkRow, NodeRow
 
 DATACENTERS_MAX: Final = 4
 MESSAGES_MAX: Final = 6
-PLAIN_INTERVAL_S: Final = 10.0
+SUMMARY_INTERVAL_S: Final = 10.0
 """Interval between summary lines for all nodes when there is no terminal. Events are printed as they occur."""
-_SPARE: Final = ("pid", "applied", "keys", "flows")
+_OPTIONAL_COLUMNS: Final = ("pid", "applied", "keys", "flows")
 """Columns to hide on a narrow terminal, in this order, so that the web UI's URL is not truncated."""
-_NUMBERS: Final = frozenset({"pid", "term", "commit", "applied", "rate", "flows", "keys", "behind", "records"})
-_GREEN, _YELLOW, _RED, _MAGENTA, _GREY = "32", "33", "31", "35", "2"
-_STYLES: Final = {
+_NUMERIC_COLUMNS: Final = frozenset({"pid", "term", "commit", "applied", "rate", "flows", "keys", "behind", "records"})
+_GREEN, _YELLOW, _RED, _MAGENTA, _GRAY = "32", "33", "31", "35", "2"
+_STATE_STYLES: Final = {
     "leader": f"1;{_GREEN}", "live": _GREEN, "died": f"1;{_RED}", "killed": _RED, "down": f"1;{_RED}",
-    "refused": f"1;{_RED}", "paused": _MAGENTA, "ended": _GREY,
+    "refused": f"1;{_RED}", "paused": _MAGENTA, "ended": _GRAY,
     **dict.fromkeys(("candidate", "not_ready", "starting", "syncing"), _YELLOW),
 }  # fmt: skip
 """ANSI style for each node or link state."""
@@ -41,38 +41,43 @@ _STYLES: Final = {
 app = typer.Typer()
 
 
-@verb(
+@subcommand(
     app,
     "dev",
     "rocinante dev",
     "rocinante dev --nodes 5 --storage memory --fresh",
     "rocinante dev --datacenters 2",
     "echo 'k 1' | rocinante dev",
-    cls=Command,
+    cls=CliCommand,
 )
-def dev(
-    nodes: Annotated[int, described("Number of nodes.", min=1, max=DEV_NODES_MAX)] = 3,
+def run_dev_cluster(
+    nodes: Annotated[int, auto_named_option("Number of nodes.", min=1, max=DEV_NODES_MAX)] = 3,
     directory: Annotated[
         Path,
         option(
             "--dir DIR",
             "Directory for data, logs and the cluster configuration file. It is preserved between runs.",
-            parser=some_path,
+            parser=parse_nonempty_path,
         ),
     ] = Path(".rocinante/dev"),
     base_port: Annotated[
         int | None,
-        described(
-            "First gRPC port. The REST ports follow the gRPC ports. Default: gRPC from 35001, REST from 8001. Ports in use are skipped.",
+        auto_named_option(
+            "First gRPC port. The REST ports follow the gRPC ports. Default: gRPC from 35001, REST from 8001. "
+            "Ports in use are skipped.",
             min=1024,
             max=65_000,
         ),
     ] = None,
-    storage: Annotated[StorageEngine, described("Storage engine: on disk or in memory only.")] = (StorageEngine.LEVELDB),
+    storage: Annotated[StorageEngine, auto_named_option("Storage engine: on disk or in memory only.")] = (
+        StorageEngine.LEVELDB
+    ),
     datacenters: Annotated[
         int,
-        described(
-            "Number of datacenters. Each is a separate cluster that is linked to the others.", min=1, max=DATACENTERS_MAX
+        auto_named_option(
+            "Number of datacenters. Each is a separate cluster that is linked to the others.",
+            min=1,
+            max=DATACENTERS_MAX,
         ),
     ] = 1,
     sniff: Annotated[
@@ -92,15 +97,15 @@ def dev(
     leader. With --sniff, connections are written to dc1."""
     live = sys.stdout.isatty() and not headless and os.environ.get("TERM") != "dumb"
     interactive = live and sys.stdin.isatty()
-    options = Options(directory, nodes, storage, base_port, sniff, fresh, datacenters)
-    view: View = LiveView(options.help) if live else PlainView()
+    options = DevOptions(directory, nodes, storage, base_port, sniff, fresh, datacenters)
+    view: DevView = LiveView(options.help) if live else PlainView()
     try:
-        launcher = Launcher(options, view)
+        launcher = DevLauncher(options, view)
         if not live:
-            view.say(f"reading commands from standard input: {options.help}")
+            view.show_message(f"reading commands from standard input: {options.help}")
         status = launcher.run(interactive=interactive)
     except DevError as error:
-        complain(f"dev: {error}")
+        print_error(f"dev: {error}")
         raise typer.Exit(error.status) from None
     raise typer.Exit(status)
 
@@ -114,72 +119,90 @@ class LiveView:
         self._messages: deque[str] = deque(maxlen=MESSAGES_MAX)
 
     def start(self) -> None:
-        redraw(())
+        redraw_screen(())
 
-    def say(self, message: str) -> None:
+    def show_message(self, message: str) -> None:
         self._messages.append(f"{time.strftime('%H:%M:%S')}  {message}")
 
-    def show(self, rows: Sequence[Row], typed: str, links: Sequence[LinkRow] = ()) -> None:
-        first = 0 if any(row.datacenter for row in rows) else 1
-        address, cells = max((len(row.url) for row in rows), default=0), [row.cells()[first:] for row in rows]
-        lines = screen_table(COLUMNS[first:], cells, right=_NUMBERS, spare=_SPARE, last=address, styles=_STYLES)
+    def show_status(self, rows: Sequence[NodeRow], typed: str, links: Sequence[LinkRow] = ()) -> None:
+        first_column = 0 if any(row.datacenter for row in rows) else 1
+        url_width, cells = max((len(row.url) for row in rows), default=0), [row.cells()[first_column:] for row in rows]
+        lines = format_screen_table(
+            NODE_COLUMNS[first_column:],
+            cells,
+            right_aligned=_NUMERIC_COLUMNS,
+            optional_columns=_OPTIONAL_COLUMNS,
+            last_column_width=url_width,
+            styles=_STATE_STYLES,
+        )
         if links:
-            found = [link.cells() for link in links]
-            lines += ["", *screen_table(LINK_COLUMNS, found, right=_NUMBERS, styles=_STYLES)]
+            link_cells = [link.cells() for link in links]
+            lines += [
+                "",
+                *format_screen_table(LINK_COLUMNS, link_cells, right_aligned=_NUMERIC_COLUMNS, styles=_STATE_STYLES),
+            ]
         width, height = get_terminal_size()
-        redraw([*lines, "", *self._latest(height - len(lines) - 4, width), styled(self._hint[:width], _GREY),
-                f"> {typed}▏"])  # fmt: skip
+        redraw_screen(
+            [
+                *lines,
+                "",
+                *self._recent_messages(height - len(lines) - 4, width),
+                apply_style(self._hint[:width], _GRAY),
+                f"> {typed}▏",
+            ]
+        )
 
     def stop(self) -> None:
         print()
 
-    def _latest(self, room: int, width: int) -> list[str]:
+    def _recent_messages(self, free_lines: int, width: int) -> list[str]:
         """Returns the most recent messages that fit in `free_lines` lines, but at least one."""
-        found: list[str] = []
+        recent: list[str] = []
         for message in reversed(self._messages):
-            room -= 1 + len(message) // width
-            if room < 0 and found:
+            free_lines -= 1 + len(message) // width
+            if free_lines < 0 and recent:
                 break
-            found.append(message)
-        return found[::-1]
+            recent.append(message)
+        return recent[::-1]
 
 
 class PlainView:
     """Line-oriented view of a development cluster. Prints one line per event and a periodic summary of all nodes."""
 
-    def __init__(self, interval_s: float = PLAIN_INTERVAL_S) -> None:
+    def __init__(self, interval_s: float = SUMMARY_INTERVAL_S) -> None:
         self._interval_s = interval_s
         self._states: dict[str, str] = {}
-        self._due_s = time.monotonic() + interval_s
+        self._next_summary_s = time.monotonic() + interval_s
 
     def start(self) -> None:
         """Does nothing, because plain output needs no setup."""
 
-    def say(self, message: str) -> None:
+    def show_message(self, message: str) -> None:
         print(message, flush=True)
 
-    def show(self, rows: Sequence[Row], typed: str, links: Sequence[LinkRow] = ()) -> None:  # noqa: ARG002  # only the terminal view echoes input
+    # Only the terminal view echoes input.
+    def show_status(self, rows: Sequence[NodeRow], typed: str, links: Sequence[LinkRow] = ()) -> None:  # noqa: ARG002
         states = {
-            row.name: row.state if row.health is None else f"{row.state} in term {row.health.term}" for row in rows
+            row.name: row.state if row.status is None else f"{row.state} in term {row.status.term}" for row in rows
         }
-        states |= {link.name: link.health.state for link in links}
+        states |= {link.name: link.link.state for link in links}
         for name, state in states.items():
             if self._states.get(name) != state:
                 self._states[name] = state
-                self.say(f"{name}: {state}")
-        if time.monotonic() >= self._due_s:
-            self._due_s = time.monotonic() + self._interval_s
-            behind = [f"{link.name} {link.health.state}, {link.health.lag_ms} ms behind" for link in links]
-            self.say(" | ".join([*(_brief(row) for row in rows), *behind]))
+                self.show_message(f"{name}: {state}")
+        if time.monotonic() >= self._next_summary_s:
+            self._next_summary_s = time.monotonic() + self._interval_s
+            link_summaries = [f"{link.name} {link.link.state}, {link.link.lag_ms} ms behind" for link in links]
+            self.show_message(" | ".join([*(_format_node_summary(row) for row in rows), *link_summaries]))
 
     def stop(self) -> None:
         """Does nothing, because plain output needs no cleanup."""
 
 
-def _brief(row: Row) -> str:
-    if row.health is None or row.condition is not Condition.RUNNING:
+def _format_node_summary(row: NodeRow) -> str:
+    if row.status is None or row.process_state is not ProcessState.RUNNING:
         return f"{row.name} {row.state}"
-    health = row.health
+    health = row.status
     return (
         f"{row.name} {row.state} applied {health.applied} {health.entries_per_s:.0f}/s "
         f"flows {health.flows} keys {health.keys}"

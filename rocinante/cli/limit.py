@@ -12,10 +12,18 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from rocinante.cli.common import HOSTS_LIMITS, ClusterGroup, answer, from_cluster, limit_option, settings, verb
+from rocinante.cli.common import (
+    LOCAL_LIMITS_FILE,
+    ClusterGroup,
+    cluster_completer,
+    get_settings,
+    limit_option,
+    print_result,
+    subcommand,
+)
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import Columns, Table, again_and_again, duration, show
-from rocinante.cli.param_types import duration as parse_duration
+from rocinante.cli.output import Columns, OutputTable, format_duration, print_table, refresh_until_interrupted
+from rocinante.cli.param_types import duration_parser as parse_duration
 from rocinante.errors import NotFound
 
 if TYPE_CHECKING:
@@ -23,117 +31,141 @@ if TYPE_CHECKING:
 
 app = typer.Typer(cls=ClusterGroup, help="Show rate-limited clients and reset their counters.", no_args_is_help=True)
 
-_NUMBERS: Final = ("REFUSED/S", "REFUSED")
+_NUMERIC_COLUMNS: Final = ("REFUSED/S", "REFUSED")
 _CSV_COLUMNS: Final = ("name", "key", "limit", "window_s", "resets_ms", "refused", "per_second", "front_ends")
-_HEAD_LINES: Final = 4
+_HEADER_LINES: Final = 4
 _COUNT_MAX: Final = 1_000
 
-_limits = from_cluster(lambda client, _: (each.name for each in client.limits.limited()))
-_keys = from_cluster(lambda client, _: (each.key for each in client.limits.limited()))
-LimitArgument = Annotated[str, argument("LIMIT", "Name of the limit, as shown by `limit list`.", autocompletion=_limits)]
-KeyArgument = Annotated[str, argument("KEY", "Key of the client, as shown by `limit list`.", autocompletion=_keys)]
-Count = Annotated[int | None, limit_option(old="--count", least=1, most=_COUNT_MAX)]
+_complete_limits = cluster_completer(lambda client, _: (each.name for each in client.limits.limited()))
+_complete_keys = cluster_completer(lambda client, _: (each.key for each in client.limits.limited()))
+LimitArgument = Annotated[
+    str, argument("LIMIT", "Name of the limit, as shown by `limit list`.", autocompletion=_complete_limits)
+]
+KeyArgument = Annotated[
+    str, argument("KEY", "Key of the client, as shown by `limit list`.", autocompletion=_complete_keys)
+]
+CountOption = Annotated[int | None, limit_option(legacy_name="--count", minimum=1, maximum=_COUNT_MAX)]
 
 
-@verb(app, "list", "rocinante limit list", "rocinante limit list -o json")
-def list_(ctx: typer.Context, count: Count = None) -> None:
+@subcommand(app, "list", "rocinante limit list", "rocinante limit list -o json")
+def list_limited_clients(ctx: typer.Context, count: CountOption = None) -> None:
     """List the clients that were rate limited in the last ten seconds, with the limit and the front ends that rejected
     them. The busiest clients are listed first."""
-    with settings(ctx).client() as client:
-        found = client.limits.limited()[:count]
-    from rocinante.ratelimit import limited_json
+    with get_settings(ctx).connect() as client:
+        limited_keys = client.limits.limited()[:count]
+    from rocinante.ratelimit import limited_to_json
 
-    documents = [limited_json(each) for each in found]
-    answer(ctx, documents, _table(found)._replace(export=Table.of_documents(documents, _CSV_COLUMNS)))
+    documents = [limited_to_json(entry) for entry in limited_keys]
+    print_result(
+        ctx,
+        documents,
+        _build_table(limited_keys)._replace(csv_table=OutputTable.from_documents(documents, _CSV_COLUMNS)),
+    )
 
 
-@verb(app, "top", "rocinante limit top", "rocinante limit top -n 20 --interval 5s")
-def top(
+@subcommand(app, "top", "rocinante limit top", "rocinante limit top -n 20 --interval 5s")
+def show_top(
     ctx: typer.Context,
-    count: Count = None,
+    count: CountOption = None,
     interval_s: Annotated[
-        float, option("--interval -i DURATION", "Refresh interval.", parser=parse_duration(least_s=0.1))
+        float, option("--interval -i DURATION", "Refresh interval.", parser=parse_duration(min_s=0.1))
     ] = 1.0,
 ) -> None:
     """Show a live view of rate-limited clients until Ctrl-C. Without a terminal, print once, like `list`."""
-    if not settings(ctx).is_live:
-        list_(ctx, count)
+    if not get_settings(ctx).is_live:
+        list_limited_clients(ctx, count)
         return
 
-    def look() -> Callable[[], None]:
-        found, room = client.limits.limited(), max(1, get_terminal_size().lines - _HEAD_LINES)
-        return partial(_show, found, min(room, count or room))
+    def poll() -> Callable[[], None]:
+        limited_keys, rows_max = client.limits.limited(), max(1, get_terminal_size().lines - _HEADER_LINES)
+        return partial(_print_top, limited_keys, min(rows_max, count or rows_max))
 
-    with settings(ctx).client() as client:
-        again_and_again(look, interval_s)
+    with get_settings(ctx).connect() as client:
+        refresh_until_interrupted(poll, interval_s)
 
 
-@verb(
+@subcommand(
     app, "get", "rocinante limit get shop.user user=ann", "rocinante limit get shop.user user=ann --limits limits.yaml"
 )
-def get(
+def show_usage(
     ctx: typer.Context,
     limit: LimitArgument,
     key: KeyArgument,
     files: Annotated[
         list[Path] | None,
-        option("--limits FILE", f"Limits file of the agent. May be repeated (default {HOSTS_LIMITS}, if readable)."),
+        option(
+            "--limits FILE", f"Limits file of the agent. May be repeated (default {LOCAL_LIMITS_FILE}, if readable)."
+        ),
     ] = None,
 ) -> None:
     """Show a client's used and remaining quota for a limit in the current window.
 
     The cluster knows a limit's size only while that limit is rejecting requests. At other times, the LEFT column
     requires the agent's limits file."""
-    from rocinante.cli.limit_usage import usage_documents
+    from rocinante.cli.limit_usage import fetch_usage
 
-    files = files or ([HOSTS_LIMITS] if os.access(HOSTS_LIMITS, os.R_OK) else [])
-    with settings(ctx).client() as client:
-        documents = usage_documents(client, limit, key, files)
+    files = files or ([LOCAL_LIMITS_FILE] if os.access(LOCAL_LIMITS_FILE, os.R_OK) else [])
+    with get_settings(ctx).connect() as client:
+        documents = fetch_usage(client, limit, key, files)
     columns: Columns = {
         "LIMIT": itemgetter("name"),
         "KEY": itemgetter("key"),
-        "RATE": lambda each: f"{'?' if each['limit'] is None else each['limit']}/{duration(each['window_s'] * 1000)}",
+        "RATE": lambda usage: (
+            f"{'?' if usage['limit'] is None else usage['limit']}/{format_duration(usage['window_s'] * 1000)}"
+        ),
         "USED": itemgetter("used"),
-        "LEFT": lambda each: "?" if each["left"] is None else each["left"],
-        "RESETS": lambda each: duration(each["resets_ms"]),
+        "LEFT": lambda usage: "?" if usage["left"] is None else usage["left"],
+        "RESETS": lambda usage: format_duration(usage["resets_ms"]),
     }
-    is_unknown = any(each["limit"] is None for each in documents)
+    is_unknown = any(usage["limit"] is None for usage in documents)
     notes = ["?: the cluster does not know the size of this limit; use --limits FILE"] if is_unknown else []
-    export = Table.of_documents(documents, list(documents[0]))
-    answer(ctx, documents, Table.of(documents, columns, right_aligned=("LEFT",), notes=notes, csv_table=export))
+    export = OutputTable.from_documents(documents, list(documents[0]))
+    print_result(
+        ctx,
+        documents,
+        OutputTable.from_items(documents, columns, right_aligned=("LEFT",), notes=notes, csv_table=export),
+    )
 
 
-@verb(app, "clear", "rocinante limit clear shop.user user=ann")
-def clear(ctx: typer.Context, limit: LimitArgument, key: KeyArgument) -> None:
+@subcommand(app, "clear", "rocinante limit clear shop.user user=ann")
+def clear_counter(ctx: typer.Context, limit: LimitArgument, key: KeyArgument) -> None:
     """Reset a rate-limited client's counter for the current window."""
-    from rocinante.cli.limit_usage import not_counted
+    from rocinante.cli.limit_usage import build_no_usage_error
     from rocinante.ratelimit import redact
 
-    with settings(ctx).client() as client:
+    with get_settings(ctx).connect() as client:
         try:
-            given_back = client.limits.clear(limit, key)
+            restored = client.limits.clear(limit, key)
         except NotFound:
-            raise not_counted(client, "clear", limit, key) from None
-    answer(ctx, {"given_back": given_back}, f"restored {given_back:,} to the quota of {redact(limit, key)[1]}")
+            raise build_no_usage_error(client, "clear", limit, key) from None
+    print_result(ctx, {"given_back": restored}, f"restored {restored:,} to the quota of {redact(limit, key)[1]}")
 
 
-def _show(found: Sequence[Limited], count: int) -> None:
-    keys = f"{len(found):,} keys are" if len(found) != 1 else "1 key is"
-    head = f"{keys} rate limited, {sum(each.per_second for each in found):,.1f} requests rejected per second"
-    show(_table(found[:count]), *([head, ""] if found else []))
+def _print_top(limited_keys: Sequence[Limited], count: int) -> None:
+    keys_text = f"{len(limited_keys):,} keys are" if len(limited_keys) != 1 else "1 key is"
+    summary = (
+        f"{keys_text} rate limited, {sum(entry.per_second for entry in limited_keys):,.1f} requests rejected per second"
+    )
+    print_table(_build_table(limited_keys[:count]), *([summary, ""] if limited_keys else []))
 
 
-def _table(found: Sequence[Limited]) -> Table:
+def _build_table(limited_keys: Sequence[Limited]) -> OutputTable:
     columns: Columns = {
         "LIMIT": "name",
         "KEY": "key",
-        "RATE": lambda each: f"{each.limit}/{duration(each.window_s * 1000)}",
-        "REFUSED/S": lambda each: f"{each.per_second:,.1f}",
-        "REFUSED": lambda each: f"{each.refused:,}",
-        "RESETS": lambda each: duration(each.resets_ms),
-        "FRONT ENDS": lambda each: ", ".join(
-            f"{name} {refused:,}" for name, refused in sorted(each.front_ends.items(), key=lambda item: -item[1])
+        "RATE": lambda entry: f"{entry.limit}/{format_duration(entry.window_s * 1000)}",
+        "REFUSED/S": lambda entry: f"{entry.per_second:,.1f}",
+        "REFUSED": lambda entry: f"{entry.refused:,}",
+        "RESETS": lambda entry: format_duration(entry.resets_ms),
+        "FRONT ENDS": lambda entry: ", ".join(
+            f"{name} {rejected:,}" for name, rejected in sorted(entry.front_ends.items(), key=lambda item: -item[1])
         ),
     }
-    spare = ("FRONT ENDS", "RESETS")
-    return Table.of(found, columns, right_aligned=_NUMBERS, optional_columns=spare, empty_message="no clients are currently rate limited")
+    optional_columns = ("FRONT ENDS", "RESETS")
+    return OutputTable.from_items(
+        limited_keys,
+        columns,
+        right_aligned=_NUMERIC_COLUMNS,
+        optional_columns=optional_columns,
+        empty_message="no clients are currently rate limited",
+    )

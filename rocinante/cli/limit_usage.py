@@ -12,36 +12,36 @@ from shlex import join
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rocinante.errors import NotFound
-from rocinante.ratelimit import ends_ms, redact, window_at
-from rocinante.ratelimit.entries import descriptors_of_text, text_of_entries
+from rocinante.ratelimit import get_window_end_ms, get_window_id, redact
+from rocinante.ratelimit.entries import format_descriptor, parse_descriptors
 
 if TYPE_CHECKING:
     from rocinante.client import Client
 
 
-class _Rule(NamedTuple):
+class _MatchedRule(NamedTuple):
     window_s: int
     limit: int
     key: str
     """The key under which the agent counts requests. With `share_threshold`, it contains the pattern."""
 
 
-def usage_documents(client: Client, name: str, key: str, files: Sequence[Path]) -> list[dict[str, Any]]:
+def fetch_usage(client: Client, name: str, key: str, files: Sequence[Path]) -> list[dict[str, Any]]:
     """Returns a JSON document with the usage of each current window of a key. `files` are the agent's rule files.
     Raises NotFound or ConfigError."""
     rule = _find_rule(name, key, files)
-    used = {each.window_s: each.used for each in client.limits.usage(name, rule.key if rule else key)}
-    rejected = [each for each in client.limits.limited() if each.name == name]
-    limits = {each.window_s: each.limit for each in rejected}
+    used = {entry.window_s: entry.used for entry in client.limits.usage(name, rule.key if rule else key)}
+    rejected = [entry for entry in client.limits.limited() if entry.name == name]
+    limits = {entry.window_s: entry.limit for entry in rejected}
     if rule is not None:
         limits[rule.window_s] = rule.limit
         used.setdefault(rule.window_s, 0)
-    for each in rejected:
-        if each.key == key:  # callers can set a different limit for each key
-            limits[each.window_s] = each.limit
-            used.setdefault(each.window_s, 0)
+    for entry in rejected:
+        if entry.key == key:  # callers can set a different limit for each key
+            limits[entry.window_s] = entry.limit
+            used.setdefault(entry.window_s, 0)
     if not used:
-        raise not_counted(client, "get", name, key)
+        raise build_no_usage_error(client, "get", name, key)
     now_ms = client.limits.now_ms()
     return [
         {
@@ -51,49 +51,49 @@ def usage_documents(client: Client, name: str, key: str, files: Sequence[Path]) 
             "used": units,
             "limit": limits.get(window_s),
             "left": max(0, limits[window_s] - units) if window_s in limits else None,
-            "resets_ms": ends_ms(window_at(window_s, now_ms)) - now_ms,
+            "resets_ms": get_window_end_ms(get_window_id(window_s, now_ms)) - now_ms,
         }
         for window_s, units in sorted(used.items())
     ]
 
 
-def _find_rule(name: str, key: str, files: Sequence[Path]) -> _Rule | None:
+def _find_rule(name: str, key: str, files: Sequence[Path]) -> _MatchedRule | None:
     if not files:
         return None
     from rocinante.agents.ratelimit.config import load_rules
 
     rules = load_rules(files)
-    for domain, entries in descriptors_of_text(name, key):
-        if (match := rules.find(domain, entries)) is not None and not match.limit.is_unlimited:
-            counted = text_of_entries(match.counted).decode(errors="replace")
-            return _Rule(match.limit.unit.length_s, match.limit.requests, counted)
+    for domain, entries in parse_descriptors(name, key):
+        if (match := rules.find_match(domain, entries)) is not None and not match.limit.is_unlimited:
+            counter_key = format_descriptor(match.counter_key).decode(errors="replace")
+            return _MatchedRule(match.limit.unit.length_s, match.limit.requests, counter_key)
     return None
 
 
-def not_counted(client: Client, command: str, name: str, key: str) -> NotFound:
+def build_no_usage_error(client: Client, command: str, name: str, key: str) -> NotFound:
     """Returns the NotFound error for a key without a counter, suggesting a similar limit and key that have one."""
-    rejected = {(each.name, each.key) for each in client.limits.limited()}
+    rejected = {(entry.name, entry.key) for entry in client.limits.limited()}
     names = sorted({known for known, _ in rejected})
-    problem = f"no usage recorded for {redact(name, key)[1]!r} under limit {name!r}"
-    for other_name, other_key in _corrections(name, key, names):
+    message = f"no usage recorded for {redact(name, key)[1]!r} under limit {name!r}"
+    for other_name, other_key in _suggest_corrections(name, key, names):
         if (other_name, other_key) in rejected or client.limits.usage(other_name, other_key):
-            problem = problem if other_name == name else f"unknown limit {name!r}"
+            message = message if other_name == name else f"unknown limit {name!r}"
             suggestion = join(["rocinante", "limit", command, other_name, redact(other_name, other_key)[1]])
-            return NotFound(f"{problem}; did you mean `{suggestion}`?")
+            return NotFound(f"{message}; did you mean `{suggestion}`?")
     if name in names:
-        return NotFound(problem)
+        return NotFound(message)
     active = f"; limits currently rejecting requests: {', '.join(names)}" if names else ""
-    return NotFound(f"{problem}: the limit is unknown, or the key has not used it in this window{active}")
+    return NotFound(f"{message}: the limit is unknown, or the key has not used it in this window{active}")
 
 
-def _corrections(name: str, key: str, known_names: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _suggest_corrections(name: str, key: str, known_names: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yields (limit, key) pairs that the user may have meant. For example, the agent's limit `shop.user` has keys such
     as `user=ann`."""
     domain, _, _ = name.rpartition(".")
     entry_key, is_entry, _ = key.partition("=")
     derived = [f"{domain or name}.{entry_key}"] if is_entry else []
-    for other in dict.fromkeys([name, *get_close_matches(name, known_names), *derived]):
-        if other != name:
-            yield other, key
-        if "." in other:
-            yield other, f"{other.rpartition('.')[2]}={key}"
+    for candidate in dict.fromkeys([name, *get_close_matches(name, known_names), *derived]):
+        if candidate != name:
+            yield candidate, key
+        if "." in candidate:
+            yield candidate, f"{candidate.rpartition('.')[2]}={key}"

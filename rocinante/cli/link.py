@@ -7,9 +7,25 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from rocinante.cli.common import ClusterGroup, YesOption, answer, can_ask, from_cluster, make_sure, settings, verb
+from rocinante.cli.common import (
+    ClusterGroup,
+    YesOption,
+    can_prompt,
+    cluster_completer,
+    confirm_action,
+    get_settings,
+    print_result,
+    subcommand,
+)
 from rocinante.cli.help import argument
-from rocinante.cli.output import Columns, Output, Table, duration, shown, value_cell
+from rocinante.cli.output import (
+    Columns,
+    OutputFormat,
+    OutputTable,
+    escape_unprintable,
+    format_duration,
+    format_value_cell,
+)
 from rocinante.errors import InvalidArgument, NotFound
 from rocinante.formats.links import LinkAction, LinkDone, LinkState, conflict_to_json, link_to_json
 from rocinante.limits import LINK_SKEW_MS_MAX
@@ -20,13 +36,16 @@ if TYPE_CHECKING:
 
 app = typer.Typer(cls=ClusterGroup, help="Show and manage links to other datacenters.")
 
-_NUMBERS = ("LAG", "RECORDS/S", "THERE-LAG", "SKEW")
+_NUMERIC_COLUMNS = ("LAG", "RECORDS/S", "THERE-LAG", "SKEW")
 _CONFLICT_COLUMNS = ("KEY", "WHEN", "KEPT", "VALUE", "LOST", "ITS-VALUE")
-_SPARE = ("VERSION", "SINCE", "RECORDS/S", "FROM")
+_OPTIONAL_COLUMNS = ("VERSION", "SINCE", "RECORDS/S", "FROM")
 
-_names = from_cluster(lambda client, _: (each.datacenter for each in client.links()))
+_complete_datacenters = cluster_completer(lambda client, _: (each.datacenter for each in client.links()))
 DatacenterArgument = Annotated[
-    str, argument("DATACENTER", "Name of the remote datacenter, as shown by `link list`.", autocompletion=_names)
+    str,
+    argument(
+        "DATACENTER", "Name of the remote datacenter, as shown by `link list`.", autocompletion=_complete_datacenters
+    ),
 ]
 
 
@@ -34,180 +53,207 @@ DatacenterArgument = Annotated[
 def link(ctx: typer.Context) -> None:
     """Show and manage links to other datacenters. The default subcommand is list."""
     if ctx.invoked_subcommand is None:
-        list_(ctx)
+        list_links(ctx)
 
 
-@verb(app, "list", "rocinante link list", "rocinante link -o json")
-def list_(ctx: typer.Context) -> None:
+@subcommand(app, "list", "rocinante link list", "rocinante link -o json")
+def list_links(ctx: typer.Context) -> None:
     """List the links to other datacenters.
 
     LAG and BEHIND (in records) show how far the local replica of the remote flows is behind. THERE-LAG shows how far
     the remote replica of the local flows is behind. SKEW is how far the remote clock is ahead of this cluster's, and
     appears if it exceeds 5 s. `-o wide` always shows SKEW, and adds how often the replica was compared with its source
     (VERIFIED) and how often it differed (MISMATCHES). Problems are listed below the table."""
-    with settings(ctx).client() as client:
+    with get_settings(ctx).connect() as client:
         links = client.links()
-        own = client.cluster.status().datacenter
-    notes = [f"{each.datacenter}: {problem}" for each in links for problem in _problems(each, own)]
-    if known := sum(each.conflicts_total for each in links):
-        notes.append(f"{known} key {'conflict' if known == 1 else 'conflicts'}: see `rocinante link conflicts`")
-    empty = f"{own} has no links: no other datacenters are configured"
-    document = {"datacenter": own, "links": [link_to_json(each) for each in links]}
+        local_datacenter = client.cluster.status().datacenter
+    notes = [
+        f"{view.datacenter}: {problem}" for view in links for problem in _describe_problems(view, local_datacenter)
+    ]
+    if conflict_count := sum(view.conflicts_total for view in links):
+        notes.append(
+            f"{conflict_count} key {'conflict' if conflict_count == 1 else 'conflicts'}: see `rocinante link conflicts`"
+        )
+    empty = f"{local_datacenter} has no links: no other datacenters are configured"
+    document = {"datacenter": local_datacenter, "links": [link_to_json(view) for view in links]}
     columns = dict(_COLUMNS)
-    if settings(ctx).output is Output.WIDE:
+    if get_settings(ctx).output is OutputFormat.WIDE:
         columns |= _WIDE_COLUMNS
     elif any(map(_is_skewed, links)):
-        columns["SKEW"] = _skew_cell
-    answer(ctx, document, Table.of(links, columns, right_aligned=_NUMBERS, optional_columns=_SPARE, empty_message=empty, notes=notes))
+        columns["SKEW"] = _format_skew
+    print_result(
+        ctx,
+        document,
+        OutputTable.from_items(
+            links,
+            columns,
+            right_aligned=_NUMERIC_COLUMNS,
+            optional_columns=_OPTIONAL_COLUMNS,
+            empty_message=empty,
+            notes=notes,
+        ),
+    )
 
 
-def _problems(link: LinkView, own: str) -> list[str]:
+def _describe_problems(link: LinkView, local_datacenter: str) -> list[str]:
     """Returns one message for each problem of a link."""
-    found = [link.problem, link.keys_apart]
+    problems = [link.problem, link.keys_apart]
     if link.diverged:
-        found.append("the local replica differs from its source; the node is repairing it with a full sync")
+        problems.append("the local replica differs from its source; the node is repairing it with a full sync")
     if _is_skewed(link):
         direction = "ahead of" if link.clock_skew_ms > 0 else "behind"
-        found.append(
-            f"its clock is {duration(abs(link.clock_skew_ms))} {direction} the local clock; check NTP in both datacenters"
+        problems.append(
+            f"its clock is {format_duration(abs(link.clock_skew_ms))} {direction} the local clock; "
+            "check NTP in both datacenters"
         )
     if link.out_ahead:
-        found.append(f"it has a newer replica of the local flows, which {own} is recovering; recovery requires a connection to it")
+        problems.append(
+            f"it has a newer replica of the local flows, which {local_datacenter} is recovering; "
+            "recovery requires a connection to it"
+        )
     if link.out_state is LinkState.PAUSED:
-        found.append(f"it has paused its link from this datacenter; run `rocinante link resume {own}` in {link.datacenter}")
-    return [problem for problem in found if problem]
+        problems.append(
+            f"it has paused its link from this datacenter; run `rocinante link resume {local_datacenter}` in "
+            f"{link.datacenter}"
+        )
+    return [problem for problem in problems if problem]
 
 
 def _is_skewed(link: LinkView) -> bool:
     return abs(link.clock_skew_ms) > LINK_SKEW_MS_MAX
 
 
-def _skew_cell(link: LinkView) -> str:
+def _format_skew(link: LinkView) -> str:
     sign = "+" if link.clock_skew_ms > 0 else "-" if link.clock_skew_ms < 0 else ""
-    return sign + duration(abs(link.clock_skew_ms))
+    return sign + format_duration(abs(link.clock_skew_ms))
 
 
-@verb(app, "conflicts", "rocinante link conflicts", "rocinante link conflicts -o json")
-def conflicts(ctx: typer.Context) -> None:
+@subcommand(app, "conflicts", "rocinante link conflicts", "rocinante link conflicts -o json")
+def list_conflicts(ctx: typer.Context) -> None:
     """List keys that were written concurrently in two datacenters.
 
     The later write wins in all datacenters. The list shows the last 1,000 conflicts, newest first."""
-    with settings(ctx).client() as client:
-        found = client.link_conflicts()
-    document = {"total": found.total, "conflicts": [conflict_to_json(one) for one in found.conflicts]}
-    notes = [f"{found.total} conflicts in total"] if found.total > len(found.conflicts) else []
+    with get_settings(ctx).connect() as client:
+        result = client.link_conflicts()
+    document = {"total": result.total, "conflicts": [conflict_to_json(conflict) for conflict in result.conflicts]}
+    notes = [f"{result.total} conflicts in total"] if result.total > len(result.conflicts) else []
     empty = "no conflicts: no key was written concurrently in two datacenters"
-    rows = map(_conflict_row, found.conflicts)
-    answer(ctx, document, Table(_CONFLICT_COLUMNS, rows, spare=("WHEN",), empty=empty, notes=notes))
+    rows = map(_format_conflict_row, result.conflicts)
+    print_result(
+        ctx,
+        document,
+        OutputTable(_CONFLICT_COLUMNS, rows, optional_columns=("WHEN",), empty_message=empty, notes=notes),
+    )
 
 
-def _conflict_row(each: KeyConflict) -> list[str]:
-    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each.seen_ms / 1000))
-    sides = [cell for side in (each.won, each.lost) for cell in (side.datacenter, _value_cell(side))]
-    return [value_cell(each.key), when, *sides]
+def _format_conflict_row(conflict: KeyConflict) -> list[str]:
+    timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(conflict.seen_ms / 1000))
+    sides = [cell for side in (conflict.won, conflict.lost) for cell in (side.datacenter, _format_write_value(side))]
+    return [format_value_cell(conflict.key), timestamp, *sides]
 
 
-def _value_cell(side: KeyWrite) -> str:
-    return "(deleted)" if side.deleted else value_cell(side.value)
+def _format_write_value(side: KeyWrite) -> str:
+    return "(deleted)" if side.deleted else format_value_cell(side.value)
 
 
-def _is_known(each: LinkView) -> bool:
+def _has_remote_status(view: LinkView) -> bool:
     """Returns whether the remote datacenter has reported the state of its replica."""
-    return each.out_state is not LinkState.STARTING
+    return view.out_state is not LinkState.STARTING
 
 
 _COLUMNS: Columns = {
     "DATACENTER": "datacenter",
     "STATE": "state",
-    "SINCE": lambda each: duration(each.since_ms),
-    "LAG": lambda each: duration(each.lag_ms),
+    "SINCE": lambda each: format_duration(each.since_ms),
+    "LAG": lambda each: format_duration(each.lag_ms),
     "BEHIND": "lag_records",
     "FLOWS": "flows",
     "RECORDS/S": lambda each: f"{each.records_per_second:.0f}",
-    "THERE": lambda each: each.out_state if _is_known(each) else "-",
-    "THERE-LAG": lambda each: duration(each.out_lag_ms if _is_known(each) else -1),
+    "THERE": lambda each: each.out_state if _has_remote_status(each) else "-",
+    "THERE-LAG": lambda each: format_duration(each.out_lag_ms if _has_remote_status(each) else -1),
     "FROM": lambda each: (f"{each.via} " if each.via != each.datacenter else "") + (each.endpoint or "-"),
     "VERSION": lambda each: each.version or "-",
 }
-_WIDE_COLUMNS: Columns = {"SKEW": _skew_cell, "VERIFIED": "verifications_total", "MISMATCHES": "mismatches_total"}
+_WIDE_COLUMNS: Columns = {"SKEW": _format_skew, "VERIFIED": "verifications_total", "MISMATCHES": "mismatches_total"}
 
 
-@verb(app, "pause", "rocinante link pause dc2")
-def pause(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
+@subcommand(app, "pause", "rocinante link pause dc2")
+def pause_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Pause replication of flows from a datacenter until `resume`. Flows that were already replicated remain until they
     expire."""
-    _act(ctx, datacenter, LinkAction.PAUSE, "paused")
+    _control_link(ctx, datacenter, LinkAction.PAUSE, "paused")
 
 
-@verb(app, "resume", "rocinante link resume dc2")
-def resume(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
+@subcommand(app, "resume", "rocinante link resume dc2")
+def resume_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Resume a paused link."""
-    _act(ctx, datacenter, LinkAction.RESUME, "resumed")
+    _control_link(ctx, datacenter, LinkAction.RESUME, "resumed")
 
 
-@verb(app, "resync", "rocinante link resync dc2")
-def resync(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
+@subcommand(app, "resync", "rocinante link resync dc2")
+def resync_link(ctx: typer.Context, datacenter: DatacenterArgument) -> None:
     """Start a full sync of a datacenter's flow table. The existing replica stays in use until the new one is
     complete."""
-    _act(ctx, datacenter, LinkAction.RESYNC, "full sync requested")
+    _control_link(ctx, datacenter, LinkAction.RESYNC, "full sync requested")
 
 
-@verb(app, "takeover", "rocinante link takeover dc2", "rocinante link takeover dc2 --yes")
-def takeover(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOption = False) -> None:
+@subcommand(app, "takeover", "rocinante link takeover dc2", "rocinante link takeover dc2 --yes")
+def take_over_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOption = False) -> None:
     """Take over the flows of a lost datacenter, making this cluster their owner.
 
     A temporary outage does not require a takeover, because this cluster can already update and delete those flows. The
     link is not paused, so replication resumes automatically when the datacenter recovers.
 
     On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
-    _ask_first(ctx, datacenter, "be taken over by", yes)
-    _act(ctx, datacenter, LinkAction.TAKEOVER, "{flows} taken over")
+    _confirm_flow_action(ctx, datacenter, "be taken over by", yes)
+    _control_link(ctx, datacenter, LinkAction.TAKEOVER, "{flows} taken over")
 
 
-@verb(app, "forget", "rocinante link forget dc2", "rocinante link forget dc2 --yes")
-def forget(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOption = False) -> None:
+@subcommand(app, "forget", "rocinante link forget dc2", "rocinante link forget dc2 --yes")
+def forget_flows(ctx: typer.Context, datacenter: DatacenterArgument, yes: YesOption = False) -> None:
     """Delete this cluster's replica of a datacenter's flows.
 
     On a terminal, the command prompts for confirmation. Otherwise --yes is required."""
-    _ask_first(ctx, datacenter, "be deleted from", yes)
-    _act(ctx, datacenter, LinkAction.FORGET, "{flows} deleted")
+    _confirm_flow_action(ctx, datacenter, "be deleted from", yes)
+    _control_link(ctx, datacenter, LinkAction.FORGET, "{flows} deleted")
 
 
-def _act(ctx: typer.Context, datacenter: str, action: LinkAction, done: str) -> None:
-    options = settings(ctx)
+def _control_link(ctx: typer.Context, datacenter: str, action: LinkAction, result_template: str) -> None:
+    cli_settings = get_settings(ctx)
 
-    def on_step(so_far: LinkDone) -> None:
-        if so_far.left:
-            told = done.format(flows=_flows(so_far.flows))
-            typer.echo(f"{shown(datacenter)}: {told}, about {so_far.left} remaining", err=True)
+    def on_step(progress: LinkDone) -> None:
+        if progress.left:
+            message = result_template.format(flows=_format_flow_count(progress.flows))
+            typer.echo(f"{escape_unprintable(datacenter)}: {message}, about {progress.left} remaining", err=True)
 
-    with options.client() as client:
-        result = client.control_link(datacenter, action, timeout_s=options.timeout_s, on_step=on_step)
-    answer(
+    with cli_settings.connect() as client:
+        result = client.control_link(datacenter, action, timeout_s=cli_settings.timeout_s, on_step=on_step)
+    print_result(
         ctx,
         {"index": result.index, "flows": result.flows},
-        f"{datacenter}: {done.format(flows=_flows(result.flows))}",
+        f"{datacenter}: {result_template.format(flows=_format_flow_count(result.flows))}",
     )
 
 
-def _flows(count: int) -> str:
+def _format_flow_count(count: int) -> str:
     return f"{count} flow" if count == 1 else f"{count} flows"
 
 
-def _ask_first(ctx: typer.Context, datacenter: str, what: str, yes: bool) -> None:
+def _confirm_flow_action(ctx: typer.Context, datacenter: str, action: str, yes: bool) -> None:
     """Prompts for confirmation, showing the number of affected flows. Raises InvalidArgument if there is no terminal
     and `--yes` is not set."""
     if yes:
         return
     from rocinante.client import FlowSelection
 
-    with settings(ctx).client() as client:
+    with get_settings(ctx).connect() as client:
         flows = client.flows.count(FlowSelection(origin=datacenter)).flows
-        linked = [each.datacenter for each in client.links()]
-        own = client.cluster.status().datacenter
-    if not flows and datacenter not in linked:  # a datacenter that was removed from the configuration may still have flows here
+        linked = [view.datacenter for view in client.links()]
+        local_datacenter = client.cluster.status().datacenter
+    # A datacenter that was removed from the configuration may still have flows here.
+    if not flows and datacenter not in linked:
         raise NotFound(f"unknown datacenter {datacenter!r}; linked datacenters: {', '.join(linked) or 'none'}")
-    would = f"{_flows(flows)} of {datacenter} would {what} {own}"
-    if not can_ask():
-        raise InvalidArgument("--yes", f"is required without a terminal: {would}")
-    make_sure(would, yes=False)
+    consequence = f"{_format_flow_count(flows)} of {datacenter} would {action} {local_datacenter}"
+    if not can_prompt():
+        raise InvalidArgument("--yes", f"is required without a terminal: {consequence}")
+    confirm_action(consequence, yes=False)

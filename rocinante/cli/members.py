@@ -7,23 +7,31 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from rocinante.cli.common import ClusterGroup, YesOption, answer, from_cluster, make_sure, settings, verb
+from rocinante.cli.common import (
+    ClusterGroup,
+    YesOption,
+    cluster_completer,
+    confirm_action,
+    get_settings,
+    print_result,
+    subcommand,
+)
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import Columns, Table, say, shown
+from rocinante.cli.output import Columns, OutputTable, escape_unprintable, print_lines
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, RocinanteError, Unavailable
-from rocinante.identity import endpoint, format_id, is_ip, one_spelling, split_endpoint
+from rocinante.identity import format_endpoint, format_id, is_ip, normalize_address, split_endpoint
 
 if TYPE_CHECKING:
     from rocinante.client import Client, Member, Members
 
 app = typer.Typer(cls=ClusterGroup, help="List, add, promote, move and remove nodes.")
-_names = from_cluster(lambda client, _: (member.name for member in client.cluster.members().members))
+_complete_members = cluster_completer(lambda client, _: (member.name for member in client.cluster.members().members))
 NodeArgument = Annotated[
-    str, argument("NODE", "Node name, HOST:PORT, or ID (16 hex digits).", autocompletion=_names)
+    str, argument("NODE", "Node name, HOST:PORT, or ID (16 hex digits).", autocompletion=_complete_members)
 ]
-_NAMES_RULES: Final = 3
+_HOST_NAMES_CLUSTER_VERSION: Final = 3
 """Minimum cluster version that allows host names as member addresses (server/node/consensus/membership.py)."""
-_STEPS: Final = """
+_MOVE_INSTRUCTIONS: Final = """
 Now run on the host of {name}:
   systemctl stop rocinante@{name}
   mv /var/lib/rocinante/{name} /var/lib/rocinante/{name}.before
@@ -38,64 +46,67 @@ Then, before moving another node:
 def members(ctx: typer.Context) -> None:
     """List, add, promote, move and remove nodes. The default subcommand is list."""
     if ctx.invoked_subcommand is None:
-        list_(ctx)
+        list_members(ctx)
 
 
-@verb(app, "list", "rocinante members list", "rocinante members -o json")
-def list_(ctx: typer.Context) -> None:
+@subcommand(app, "list", "rocinante members list", "rocinante members -o json")
+def list_members(ctx: typer.Context) -> None:
     """List the members of the cluster."""
-    with settings(ctx).client() as client:
-        show_members(ctx, client.cluster.members())
+    with get_settings(ctx).connect() as client:
+        print_members(ctx, client.cluster.members())
 
 
-@verb(
+@subcommand(
     app,
     "add",
     "rocinante members add 127.0.0.1:35004 --name node4 --rest 8004",
     "rocinante members add node4.example.net:35001 --name node4 --rest 8001",
     "rocinante members promote node4",
 )
-def add(
+def add_member(
     ctx: typer.Context,
-    endpoint: Annotated[str, argument("ADDRESS:PORT", "gRPC endpoint of the new node. ADDRESS is an IP address or a host name.")],
+    endpoint: Annotated[
+        str, argument("ADDRESS:PORT", "gRPC endpoint of the new node. ADDRESS is an IP address or a host name.")
+    ],
     name: Annotated[str, option("--name NAME", "Name of the new node (default: its address).")] = "",
     rest: Annotated[int, option("--rest PORT", "REST port of the new node.", min=0, max=65535)] = 0,
     voter: Annotated[
         bool,
         option(
             "--voter",
-            "Add the node as a voter immediately. If the leader fails before the new node has caught up, a small cluster may be unable to elect a new leader.",
+            "Add the node as a voter immediately. If the leader fails before the new node has caught up, "
+            "a small cluster may be unable to elect a new leader.",
         ),
     ] = False,
 ) -> None:
     """Add a node as a learner, which receives all data but does not vote until `members promote`."""
-    host, port = endpoint_parts(endpoint)
-    with settings(ctx).client() as client:
-        show_members(ctx, client.cluster.add(host, port, name=name, rest=rest, voter=voter))
+    host, port = parse_endpoint_argument(endpoint)
+    with get_settings(ctx).connect() as client:
+        print_members(ctx, client.cluster.add(host, port, name=name, rest=rest, voter=voter))
 
 
-@verb(app, "promote", "rocinante members promote node4")
-def promote(ctx: typer.Context, node: NodeArgument) -> None:
+@subcommand(app, "promote", "rocinante members promote node4")
+def promote_member(ctx: typer.Context, node: NodeArgument) -> None:
     """Promote a learner that has caught up to a voter."""
-    with settings(ctx).client() as client:
-        show_members(ctx, client.cluster.promote(find_member(client, node).id))
+    with get_settings(ctx).connect() as client:
+        print_members(ctx, client.cluster.promote(find_member(client, node).id))
 
 
-@verb(app, "remove", "rocinante members remove node4", "rocinante members remove 127.0.0.1:35004")
-def remove(ctx: typer.Context, node: NodeArgument, yes: YesOption = False) -> None:
+@subcommand(app, "remove", "rocinante members remove node4", "rocinante members remove 127.0.0.1:35004")
+def remove_member(ctx: typer.Context, node: NodeArgument, yes: YesOption = False) -> None:
     """Remove a node from the cluster. Its data must not be reused in this cluster. On a terminal, the command prompts
     for confirmation."""
-    with settings(ctx).client() as client:
+    with get_settings(ctx).connect() as client:
         member = find_member(client, node)
-        make_sure(
+        confirm_action(
             f"this removes {member.name} ({member.endpoint}); its data must be deleted before it can rejoin",
             yes=yes,
         )
-        show_members(ctx, client.cluster.remove(member.id))
+        print_members(ctx, client.cluster.remove(member.id))
 
 
-@verb(app, "move", "rocinante members move node3 node3.example.net:35001", "rocinante members promote node3")
-def move(
+@subcommand(app, "move", "rocinante members move node3 node3.example.net:35001", "rocinante members promote node3")
+def move_member(
     ctx: typer.Context,
     node: NodeArgument,
     to: Annotated[str, argument("ADDRESS:PORT", "New gRPC endpoint. ADDRESS is an IP address or a host name.")],
@@ -107,68 +118,76 @@ def move(
     host. Until the node rejoins, a majority of the remaining nodes must be available. On a terminal, the command
     prompts for confirmation."""
     # A node's ID is derived from its address, so a new address makes it a different member.
-    host, port = endpoint_parts(to)
-    options = settings(ctx)
-    with options.client() as client:
+    host, port = parse_endpoint_argument(to)
+    cli_settings = get_settings(ctx)
+    with cli_settings.connect() as client:
         member = find_member(client, node)
-        _check(client, member, endpoint(host, port))
-        make_sure(f"this removes {member.name} ({member.endpoint}) until it rejoins as {to}", yes=yes)
+        _check_move_is_safe(client, member, format_endpoint(host, port))
+        confirm_action(f"this removes {member.name} ({member.endpoint}) until it rejoins as {to}", yes=yes)
         if member.leader:
-            client.cluster.transfer(timeout_s=options.timeout_s)
+            client.cluster.transfer(timeout_s=cli_settings.timeout_s)
         client.cluster.remove(member.id)
         try:
-            found = client.cluster.add(host, port, name=member.name, rest=member.rest)
+            membership = client.cluster.add(host, port, name=member.name, rest=member.rest)
         except RocinanteError as error:
-            again = f"rocinante members add {endpoint(host, port)} --name {member.name} --rest {member.rest}"
+            add_command = (
+                f"rocinante members add {format_endpoint(host, port)} --name {member.name} --rest {member.rest}"
+            )
             raise FailedPrecondition(
-                f"{member.name} was removed but could not be added again: {error}. To add it, run: {again}"
+                f"{member.name} was removed but could not be added again: {error}. To add it, run: {add_command}"
             ) from None
-        show_members(ctx, found)
-    if not options.json:
-        say(*steps(member, host, port).split("\n"))
+        print_members(ctx, membership)
+    if not cli_settings.is_json_or_yaml:
+        print_lines(*format_move_instructions(member, host, port).split("\n"))
 
 
-def steps(member: Member, host: str, port: int) -> str:
+def format_move_instructions(member: Member, host: str, port: int) -> str:
     """Returns the instructions for completing a move on the member's host."""
-    place = f"address: {host}" + (f", port: {port}" if port != member.port else "")
-    return _STEPS.format(name=shown(member.name), place=place)
+    config_line = f"address: {host}" + (f", port: {port}" if port != member.port else "")
+    return _MOVE_INSTRUCTIONS.format(name=escape_unprintable(member.name), place=config_line)
 
 
-def _check(client: Client, member: Member, place: str) -> None:
+def _check_move_is_safe(client: Client, member: Member, new_endpoint: str) -> None:
     """Raises FailedPrecondition if moving the member would lose quorum or the cluster could not add it again."""
     status = client.cluster.status()
-    if member.endpoint == place:
-        raise FailedPrecondition(f"{member.name} already has the address {place}")
-    if not is_ip(split_endpoint(place)[0]) and status.rules < _NAMES_RULES:
+    if member.endpoint == new_endpoint:
+        raise FailedPrecondition(f"{member.name} already has the address {new_endpoint}")
+    if not is_ip(split_endpoint(new_endpoint)[0]) and status.rules < _HOST_NAMES_CLUSTER_VERSION:
         raise FailedPrecondition("some members do not support host names as addresses: upgrade all nodes first")
     if member.learner:
         return
-    others = [each for each in client.cluster.members().members if not each.learner and each.id != member.id]
-    if not others:
+    other_voters = [
+        peer_member
+        for peer_member in client.cluster.members().members
+        if not peer_member.learner and peer_member.id != member.id
+    ]
+    if not other_voters:
         raise FailedPrecondition(f"{member.name} is the only voter: add another node first, or restore a backup")
-    reached = {status.id, *(peer.id for peer in status.peers if peer.connected)}
-    away = [each.name for each in others if each.id not in reached]
-    if 2 * len(away) >= len(others):
-        raise FailedPrecondition(f"the cluster would have no majority without {member.name} (unreachable: {', '.join(away)})")
+    reachable_ids = {status.id, *(peer.id for peer in status.peers if peer.connected)}
+    unreachable = [peer_member.name for peer_member in other_voters if peer_member.id not in reachable_ids]
+    if 2 * len(unreachable) >= len(other_voters):
+        raise FailedPrecondition(
+            f"the cluster would have no majority without {member.name} (unreachable: {', '.join(unreachable)})"
+        )
 
 
 def find_member(client: Client, node: str) -> Member:
     """Finds a member by name, endpoint or ID. Raises NotFound."""
     members = client.cluster.members().members
     try:
-        node = endpoint(*split_endpoint(node))  # normalize to the form used in the member list
+        node = format_endpoint(*split_endpoint(node))  # normalize to the form used in the member list
     except ValueError:
         pass  # not an endpoint, so a name or an ID
     for member in members:
         if node in (member.name, member.endpoint, format_id(member.id)):
             return member
-    known = ", ".join(f"{member.name} ({member.endpoint})" for member in members)
-    raise NotFound(f"member {node!r} not found; members: {known}")
+    member_list = ", ".join(f"{member.name} ({member.endpoint})" for member in members)
+    raise NotFound(f"member {node!r} not found; members: {member_list}")
 
 
-def show_members(ctx: typer.Context, members: Members) -> None:
+def print_members(ctx: typer.Context, members: Members) -> None:
     document = {
-        "members": [member_json(member) for member in members.members],
+        "members": [member_to_json(member) for member in members.members],
         "changing": members.joint,
         "index": members.index,
     }
@@ -181,24 +200,24 @@ def show_members(ctx: typer.Context, members: Members) -> None:
         "ID": lambda member: format_id(member.id),
     }
     notes = ["A membership change is in progress."] if members.joint else []
-    answer(ctx, document, Table.of(members.members, columns, right_aligned=("REST",), notes=notes))
+    print_result(ctx, document, OutputTable.from_items(members.members, columns, right_aligned=("REST",), notes=notes))
 
 
-def endpoint_parts(endpoint: str) -> tuple[str, int]:
+def parse_endpoint_argument(endpoint: str) -> tuple[str, int]:
     """Parses an ADDRESS:PORT argument into a normalized address and a port. Raises BadParameter."""
     from rocinante.client.endpoints import parse_endpoint
 
     try:
         address, port = split_endpoint(parse_endpoint(endpoint))
-        return one_spelling(address), port
+        return normalize_address(address), port
     except InvalidArgument as error:
-        said = error.message.removeprefix(f"{error.field}: ")
+        problem = error.message.removeprefix(f"{error.field}: ")
     except ValueError as error:
-        said = str(error)
-    raise typer.BadParameter(said, param_hint="'ADDRESS:PORT'")
+        problem = str(error)
+    raise typer.BadParameter(problem, param_hint="'ADDRESS:PORT'")
 
 
-def member_json(member: Member) -> dict[str, Any]:
+def member_to_json(member: Member) -> dict[str, Any]:
     return asdict(member) | {"id": format_id(member.id), "endpoint": member.endpoint}
 
 
@@ -212,33 +231,37 @@ def leader(ctx: typer.Context) -> None:
         show_leader(ctx)
 
 
-@verb(leader_app, "show", "rocinante leader", "rocinante leader show -o json")
+@subcommand(leader_app, "show", "rocinante leader", "rocinante leader show -o json")
 def show_leader(ctx: typer.Context) -> None:
     """Show the current leader. The exit status is 3 if no leader is known."""
-    with settings(ctx).client() as client:
-        found = client.cluster.leader()
-    if found is None:
+    with get_settings(ctx).connect() as client:
+        leader_member = client.cluster.leader()
+    if leader_member is None:
         raise Unavailable("no leader is known: a majority of the nodes must be running and able to reach each other")
-    answer(ctx, member_json(found), f"{found.name} ({found.endpoint})")
+    print_result(ctx, member_to_json(leader_member), f"{leader_member.name} ({leader_member.endpoint})")
 
 
-@verb(leader_app, "transfer", "rocinante leader transfer", "rocinante leader transfer node2")
-def transfer(
+@subcommand(leader_app, "transfer", "rocinante leader transfer", "rocinante leader transfer node2")
+def transfer_leadership(
     ctx: typer.Context,
     to: Annotated[
         str | None,
-        argument("NODE", "Name, HOST:PORT or ID of the new leader (default: any voter).", autocompletion=_names),
+        argument(
+            "NODE", "Name, HOST:PORT or ID of the new leader (default: any voter).", autocompletion=_complete_members
+        ),
     ] = None,
 ) -> None:
     """Transfer leadership to another node. The transfer is transparent to clients, and the command returns once that
     node is the leader."""
-    options = settings(ctx)
-    with options.client() as client:
-        wanted = find_member(client, to).id if to is not None else 0
-        identifier = client.cluster.transfer(wanted, timeout_s=options.timeout_s)
-        found = next((member for member in client.cluster.members().members if member.id == identifier), None)
-    answer(
+    cli_settings = get_settings(ctx)
+    with cli_settings.connect() as client:
+        target_id = find_member(client, to).id if to is not None else 0
+        leader_id = client.cluster.transfer(target_id, timeout_s=cli_settings.timeout_s)
+        new_leader = next((member for member in client.cluster.members().members if member.id == leader_id), None)
+    print_result(
         ctx,
-        {"leader": format_id(identifier), "leader_endpoint": found.endpoint if found else None},
-        f"{found.name} ({found.endpoint}) is now the leader" if found else f"{format_id(identifier)} is now the leader",
+        {"leader": format_id(leader_id), "leader_endpoint": new_leader.endpoint if new_leader else None},
+        f"{new_leader.name} ({new_leader.endpoint}) is now the leader"
+        if new_leader
+        else f"{format_id(leader_id)} is now the leader",
     )

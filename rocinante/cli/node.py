@@ -12,31 +12,32 @@ from typing import Annotated
 import typer
 
 from rocinante import native
-from rocinante.cli.common import OutputCommand, answer, settings, some_path, verb
-from rocinante.cli.help import Command, Group, argument, option
-from rocinante.cli.output import complain, say_json
+from rocinante.cli.common import OutputCommand, get_settings, parse_nonempty_path, print_result, subcommand
+from rocinante.cli.help import CliCommand, CliGroup, argument, option
+from rocinante.cli.output import print_error, print_json
 from rocinante.errors import EXIT_USAGE, ConfigError
-from rocinante.identity import endpoint, format_id, server_id
+from rocinante.identity import format_endpoint, format_id, server_id
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION, __version__
 
 app = typer.Typer()
 
 
-@verb(
+@subcommand(
     app,
     "node",
     "rocinante node --config /etc/rocinante/rocinante.yaml",
     "rocinante node --config cluster.yaml --name node2 --data-dir /var/lib/rocinante/node2",
     "rocinante node --config cluster.yaml --name node4 --join",
-    cls=Command,
+    cls=CliCommand,
 )
-def node(
+def run_node(
     config: Annotated[Path, option("--config FILE", "Cluster configuration file.", envvar="ROCINANTE_CONFIG")],
     name: Annotated[
         str | None,
         option(
             "--name NAME",
-            "Name of this node in the file's `controllers` list. Default: the first entry whose address is local and whose ports are free. Required if host names are used with `listen`.",
+            "Name of this node in the file's `controllers` list. Default: the first entry whose address is local and "
+            "whose ports are free. Required if host names are used with `listen`.",
             envvar="ROCINANTE_NAME",
         ),
     ] = None,
@@ -46,14 +47,15 @@ def node(
             "--data-dir DIR",
             "Data directory of the node. Default: a per-node subdirectory of storage.dataDir.",
             envvar="ROCINANTE_DATA_DIR",
-            parser=some_path,
+            parser=parse_nonempty_path,
         ),
     ] = None,
     join: Annotated[
         bool,
         option(
             "--join",
-            "Join an existing cluster, to which this node is added with `rocinante members add`. Required only on the first start.",
+            "Join an existing cluster, to which this node is added with `rocinante members add`. "
+            "Required only on the first start.",
             envvar="ROCINANTE_JOIN",
         ),
     ] = False,
@@ -61,7 +63,8 @@ def node(
         str,
         option(
             "--listen ADDRESS[,ADDRESS]",
-            "IP addresses to listen on; 0.0.0.0 or :: for all (default: `listen` from the configuration file, or else the node's own address).",
+            "IP addresses to listen on; 0.0.0.0 or :: for all (default: `listen` from the configuration file, "
+            "or else the node's own address).",
             envvar="ROCINANTE_LISTEN",
         ),
     ] = "",
@@ -76,18 +79,18 @@ def node(
 
     Exit status: 1 port in use, 2 invalid configuration, 65 data is corrupt or belongs to another node, 74 disk failure,
     75 data directory temporarily unavailable (in use by another process, or out of space)."""
-    from rocinante.config.parsers import listen_addresses
+    from rocinante.config.parsers import parse_listen_addresses
     from rocinante.server.daemon.main import run
 
     try:
-        places = listen_addresses(listen.split(",")) if listen.strip() else ()
+        addresses = parse_listen_addresses(listen.split(",")) if listen.strip() else ()
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="'--listen'") from None
-    raise SystemExit(run(config, name or None, data_dir, join=join, listen=places))
+    raise SystemExit(run(config, name or None, data_dir, join=join, listen=addresses))
 
 
-@verb(app, "version", "rocinante version", "rocinante version -o json", cls=OutputCommand)
-def version(ctx: typer.Context) -> None:
+@subcommand(app, "version", "rocinante version", "rocinante version -o json", cls=OutputCommand)
+def show_version(ctx: typer.Context) -> None:
     """Show the versions of this program, the node-to-node protocol and the data format."""
     python = platform.python_version()
     document = {
@@ -99,11 +102,11 @@ def version(ctx: typer.Context) -> None:
     }
     text = [f"rocinante {__version__} (protocol {PROTOCOL_VERSION}, data format {DATA_FORMAT}, Python {python})"]
     if not native.in_use:
-        text.append(f"The C extension is not in use, so flow processing is slower: {native.why_not}")
-    answer(ctx, document, text)
+        text.append(f"The C extension is not in use, so flow processing is slower: {native.fallback_reason}")
+    print_result(ctx, document, text)
 
 
-config_app = typer.Typer(cls=Group, help="Validate a cluster configuration file.", no_args_is_help=True)
+config_app = typer.Typer(cls=CliGroup, help="Validate a cluster configuration file.", no_args_is_help=True)
 
 
 @config_app.callback()
@@ -111,48 +114,55 @@ def config() -> None:
     """Validate a cluster configuration file."""
 
 
-@verb(
+@subcommand(
     config_app,
     "check",
     "rocinante config check /etc/rocinante/rocinante.yaml",
     "rocinante config check cluster.yaml -o json",
     cls=OutputCommand,
 )
-def check(ctx: typer.Context, file: Annotated[Path, argument("FILE", "Cluster configuration file.")]) -> None:
+def check_config(ctx: typer.Context, file: Annotated[Path, argument("FILE", "Cluster configuration file.")]) -> None:
     """Validate a cluster configuration file. Print each error with its line number and key.
 
     The exit status is 2 if there are errors. On a cluster host, the access files and certificates are also checked.
     Host names are resolved, and a name that does not resolve produces a warning."""
     from rocinante.config import load_config
-    from rocinante.config.external_checks import check_tls_files, look_names_up
+    from rocinante.config.external_checks import check_tls_files, resolve_host_names
     from rocinante.server.auth.access_file import check_access
 
     try:
-        found, warnings = load_config(file)
-        warnings += check_access(file, found) + check_tls_files(file, found)
-        names, unknown = look_names_up(file, found)
-        warnings += unknown
+        cluster_config, warnings = load_config(file)
+        warnings += check_access(file, cluster_config) + check_tls_files(file, cluster_config)
+        names, dns_warnings = resolve_host_names(file, cluster_config)
+        warnings += dns_warnings
     except ConfigError as error:
-        if settings(ctx).json:
-            say_json({"valid": False, "problems": error.problems, "warnings": []})
+        if get_settings(ctx).is_json_or_yaml:
+            print_json({"valid": False, "problems": error.problems, "warnings": []})
             raise typer.Exit(EXIT_USAGE) from None
         raise
     controllers = [
         {
-            "id": format_id(server_id(controller.address, controller.port)),
-            "name": controller.name,
-            "endpoint": endpoint(controller.address, controller.port),
-            "rest": controller.rest,
+            "id": format_id(server_id(node_config.address, node_config.port)),
+            "name": node_config.name,
+            "endpoint": format_endpoint(node_config.address, node_config.port),
+            "rest": node_config.rest,
         }
-        for controller in found.controllers
+        for node_config in cluster_config.controllers
     ]
-    if not settings(ctx).json:
+    if not get_settings(ctx).is_json_or_yaml:
         for warning in warnings:
-            complain(f"warning: {warning}")
+            print_error(f"warning: {warning}")
     document = {"valid": True, "problems": [], "warnings": warnings}
-    document |= {"cluster": found.name, "datacenter": found.datacenter, "controllers": controllers, "names": names}
-    document["datacenters"] = [{"name": each.name, "endpoints": each.endpoints} for each in found.datacenters]
-    linked = ", ".join(each.name for each in found.datacenters)
-    text = f"{file}: valid; cluster {found.name} in {found.datacenter}, {len(controllers)} nodes"
+    document |= {
+        "cluster": cluster_config.name,
+        "datacenter": cluster_config.datacenter,
+        "controllers": controllers,
+        "names": names,
+    }
+    document["datacenters"] = [
+        {"name": remote.name, "endpoints": remote.endpoints} for remote in cluster_config.datacenters
+    ]
+    linked = ", ".join(remote.name for remote in cluster_config.datacenters)
+    text = f"{file}: valid; cluster {cluster_config.name} in {cluster_config.datacenter}, {len(controllers)} nodes"
     lines = [f"  {name}: {', '.join(addresses) or 'does not resolve'}" for name, addresses in names.items()]
-    answer(ctx, document, [text + (f", linked to {linked}" if linked else ""), *lines])
+    print_result(ctx, document, [text + (f", linked to {linked}" if linked else ""), *lines])

@@ -13,26 +13,31 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 
-class Declaration(NamedTuple):
+class ParameterDeclaration(NamedTuple):
     """The type, parser and range declared for a command parameter."""
+
     kind: Any = None
     """The annotated type without `| None`. It is None for a parameter that Typer added."""
     parser: Callable[[Any], Any] | None = None
-    least: float | None = None
-    most: float | None = None
+    minimum: float | None = None
+    maximum: float | None = None
 
     @property
     def choices(self) -> tuple[Enum, ...]:
         return tuple(self.kind) if isinstance(self.kind, type) and issubclass(self.kind, Enum) else ()
 
 
-def declaration(parameter: Any) -> Declaration:
+def get_declaration(parameter: Any) -> ParameterDeclaration:
     """Returns the type, parser and range declared for a Typer parameter."""
     function = getattr(parameter, "declared_by", None)
-    return Declaration() if function is None else _declarations(function).get(parameter.name, Declaration())
+    return (
+        ParameterDeclaration()
+        if function is None
+        else _read_declarations(function).get(parameter.name, ParameterDeclaration())
+    )
 
 
-def adopt(parameters: Iterable[Any], function: Callable[..., Any] | None) -> None:
+def install_fast_conversion(parameters: Iterable[Any], function: Callable[..., Any] | None) -> None:
     """Installs the fast value conversion on `parameters` and records `function` as their declaring function. Skips
     parameters that already have one."""
     for parameter in parameters:
@@ -42,26 +47,26 @@ def adopt(parameters: Iterable[Any], function: Callable[..., Any] | None) -> Non
 
 
 @lru_cache(maxsize=256)
-def _declarations(function: Callable[..., Any]) -> dict[str, Declaration]:
-    found = {}
+def _read_declarations(function: Callable[..., Any]) -> dict[str, ParameterDeclaration]:
+    declarations = {}
     for name, hint in get_type_hints(function, include_extras=True).items():
         if get_origin(hint) is Annotated:
             kind, *_, info = get_args(hint)
             if get_origin(kind) in (Union, UnionType):
-                kind = next(each for each in get_args(kind) if each is not NoneType)
-            found[name] = Declaration(kind, info.parser, info.min, info.max)
-    return found
+                kind = next(member_type for member_type in get_args(kind) if member_type is not NoneType)
+            declarations[name] = ParameterDeclaration(kind, info.parser, info.min, info.max)
+    return declarations
 
 
 def _process_value(parameter: Any, ctx: Any, value: Any) -> Any:
     """Converts a value in place of Typer's `process_value`. Lists, ranges and missing required values are delegated to
     Typer."""
-    declared = declaration(parameter)
+    declared = get_declaration(parameter)
     is_list = parameter.multiple or parameter.nargs == -1
     if value is None and not parameter.required:
         value = () if is_list else None
     elif value is not None and not is_list and declared.parser is not None:
         value = declared.parser(value)
-    elif is_list or type(value) is not declared.kind or (declared.least, declared.most) != (None, None):
+    elif is_list or type(value) is not declared.kind or (declared.minimum, declared.maximum) != (None, None):
         return type(parameter).process_value(parameter, ctx, value)
     return value if parameter.callback is None else parameter.callback(ctx, parameter, value)

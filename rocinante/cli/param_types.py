@@ -22,85 +22,90 @@ from rocinante.formats.duration import EXAMPLES, parse_duration
 
 COUNT_MAX: Final = 2**63 - 1
 """Maximum value of a count, a limit or a log index."""
-DURATION: Final = "DURATION"
+DURATION_METAVAR: Final = "DURATION"
 """The metavar of an option that takes a duration."""
-_WHOLE: Final = re.compile(r"(0x[0-9a-f]+|[+-]?\d[\d_]*)(\.0*)?", re.IGNORECASE | re.ASCII)
+_INTEGER_PATTERN: Final = re.compile(r"(0x[0-9a-f]+|[+-]?\d[\d_]*)(\.0*)?", re.IGNORECASE | re.ASCII)
 _DIGITS_MAX: Final = 40
 """Maximum length of a number. No option needs longer ones, and parsing them would be slow."""
 _PORT_MAX: Final = 65_535
-_WITH_SERVICE: Final = re.compile(
+_SERVICE_ENDPOINT_PATTERN: Final = re.compile(
     r"(\d+(?:\.\d+){3}|\[[0-9a-f:.]+\]):([a-z0-9-]*[a-z][a-z0-9-]*)", re.IGNORECASE | re.ASCII
 )
 """Matches an IP address followed by a service name instead of a port number."""
 
 
-def duration(
-    *, above_s: float | None = None, least_s: float = 0, most_s: float = math.inf, why: str = ""
+def duration_parser(
+    *, above_s: float | None = None, min_s: float = 0, max_s: float = math.inf, reason: str = ""
 ) -> Callable[[object], float]:
     """Returns a parser that converts a duration to seconds. The value must be at least `min_s` (or greater than
     `above_s`) and at most `max_s`. `reason` explains these limits in the error message."""
 
     def parse(value: object) -> float:
-        seconds = float(value) if isinstance(value, int | float) else _seconds(str(value))
-        low = seconds <= above_s if above_s is not None else seconds < least_s
-        if low or seconds > most_s or math.isnan(seconds):
-            range_ = f"greater than {above_s:g}" if above_s is not None else f"at least {least_s:g}"
-            if most_s < math.inf:
-                range_ += f" and at most {most_s:.0f}"
-            raise typer.BadParameter(f"must be {range_} seconds, got {str(value).strip()}" + (f": {why}" if why else ""))
+        seconds = float(value) if isinstance(value, int | float) else _parse_seconds(str(value))
+        is_too_small = seconds <= above_s if above_s is not None else seconds < min_s
+        if is_too_small or seconds > max_s or math.isnan(seconds):
+            range_text = f"greater than {above_s:g}" if above_s is not None else f"at least {min_s:g}"
+            if max_s < math.inf:
+                range_text += f" and at most {max_s:.0f}"
+            raise typer.BadParameter(
+                f"must be {range_text} seconds, got {str(value).strip()}" + (f": {reason}" if reason else "")
+            )
         return seconds
 
     return parse
 
 
-class Seconds(float):
+class DisplaySeconds(float):
     """A duration in seconds that prints in command-line notation, such as 1d, 1h30m or 500ms. Used for option defaults
     in the help."""
 
     def __str__(self) -> str:
-        left_ms, parts = round(self * 1000), ""
+        remaining_ms, parts = round(self * 1000), ""
         for unit, ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)):
-            count, left_ms = divmod(left_ms, ms)
+            count, remaining_ms = divmod(remaining_ms, ms)
             parts += f"{count}{unit}" if count else ""
         return parts or "0s"
 
 
-def _seconds(text: str) -> float:
+def _parse_seconds(text: str) -> float:
     if (seconds := parse_duration(text)) is None:
         raise typer.BadParameter(f"{text.strip()[:_DIGITS_MAX]!r} is not a valid duration; examples: {EXAMPLES}")
     return seconds
 
 
-def whole(least: int = 0, most: int = COUNT_MAX) -> Callable[[object], int]:
+def integer_parser(minimum: int = 0, maximum: int = COUNT_MAX) -> Callable[[object], int]:
     """Returns a parser for decimal or hexadecimal (0x) integers from `minimum` to `maximum`."""
 
     def parse(value: object) -> int:
         text = str(value).strip()
-        match = _WHOLE.fullmatch(text[:_DIGITS_MAX])
+        match = _INTEGER_PATTERN.fullmatch(text[:_DIGITS_MAX])
         if match is None:
             raise typer.BadParameter(f"{text[:_DIGITS_MAX]!r} is not an integer")
         number = int(match[1], 0 if "x" in match[1].lower() else 10)
-        if len(text) > _DIGITS_MAX or not least <= number <= most:
-            raise typer.BadParameter(f"{text[:_DIGITS_MAX]} is not in the range {least} to {most}")
+        if len(text) > _DIGITS_MAX or not minimum <= number <= maximum:
+            raise typer.BadParameter(f"{text[:_DIGITS_MAX]} is not in the range {minimum} to {maximum}")
         return number
 
     return parse
 
 
-def ports(value: object) -> tuple[int, ...]:
+def parse_ports(value: object) -> tuple[int, ...]:
     """Parses a comma-separated list of port numbers or service names."""
-    return tuple(_port(part.strip(), "; separate multiple ports with commas, as in 443,80") for part in str(value).split(","))
+    return tuple(
+        _parse_port(part.strip(), "; separate multiple ports with commas, as in 443,80")
+        for part in str(value).split(",")
+    )
 
 
-def endpoint(value: object) -> str:
+def resolve_service_port(value: object) -> str:
     """Replaces a service name in an endpoint with its port: `192.0.2.1:https` becomes `192.0.2.1:443`. Any other text,
     such as a backend name that contains a colon, is returned unchanged."""
     text = str(value).strip()
-    match = _WITH_SERVICE.fullmatch(text)
-    return f"{match[1]}:{_port(match[2])}" if match else text
+    match = _SERVICE_ENDPOINT_PATTERN.fullmatch(text)
+    return f"{match[1]}:{_parse_port(match[2])}" if match else text
 
 
-def _port(text: str, hint: str = "") -> int:
+def _parse_port(text: str, hint: str = "") -> int:
     if text.isascii() and text.isdigit():
         if len(text) > _DIGITS_MAX or int(text) > _PORT_MAX:
             raise typer.BadParameter(f"{text[:_DIGITS_MAX]} is not in the range 0 to {_PORT_MAX}")
@@ -109,5 +114,6 @@ def _port(text: str, hint: str = "") -> int:
         return socket.getservbyname(text.lower())
     except (OSError, UnicodeError, ValueError):
         raise typer.BadParameter(
-            f"{text[:_DIGITS_MAX]!r} is neither a port number (0 to {_PORT_MAX}) nor a service name known to this host{hint}"
+            f"{text[:_DIGITS_MAX]!r} is neither a port number (0 to {_PORT_MAX}) nor a service name known "
+            f"to this host{hint}"
         ) from None

@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from rocinante.cli.common import some_path, verb
-from rocinante.cli.help import Command, option
+from rocinante.cli.common import parse_nonempty_path, subcommand
+from rocinante.cli.help import CliCommand, option
 from rocinante.errors import ConfigError, DataDirectoryError, InvalidArgument, StorageError
 
 if TYPE_CHECKING:
-    from rocinante.config import ClusterConfig, Controller
-    from rocinante.kubernetes import Pod, StatefulSet
+    from rocinante.config import ClusterConfig, NodeConfig
+    from rocinante.kubernetes import PodSupervisor, StatefulSetClient
 
 app = typer.Typer()
 
 
-@verb(app, "pod", "rocinante pod", "rocinante pod --config rocinante.yaml --name rocinante-3", cls=Command)
-def pod(
+@subcommand(app, "pod", "rocinante pod", "rocinante pod --config rocinante.yaml --name rocinante-3", cls=CliCommand)
+def run_pod(
     config: Annotated[
         Path,
         option(
@@ -42,7 +42,12 @@ def pod(
     ] = "",
     data_dir: Annotated[
         Path | None,
-        option("--data-dir DIR", "Data directory, as for `rocinante node`.", envvar="ROCINANTE_DATA_DIR", parser=some_path),
+        option(
+            "--data-dir DIR",
+            "Data directory, as for `rocinante node`.",
+            envvar="ROCINANTE_DATA_DIR",
+            parser=parse_nonempty_path,
+        ),
     ] = None,
 ) -> None:
     """Run a node as a pod of a Kubernetes StatefulSet, and keep cluster membership in sync with its replicas.
@@ -51,104 +56,112 @@ def pod(
     before it stops, while a pod that only restarts remains a member. The exit status is the same as for `rocinante
     node`."""
     from rocinante.config import StorageEngine, load_config
-    from rocinante.kubernetes import StatefulSet
+    from rocinante.kubernetes import StatefulSetClient
     from rocinante.log_queue import queued_output
 
-    loaded, _ = load_config(config)
-    if loaded.storage.engine is StorageEngine.MEMORY:
+    cluster_config, _ = load_config(config)
+    if cluster_config.storage.engine is StorageEngine.MEMORY:
         raise InvalidArgument("storage", "must not be memory, because a pod would lose all data when it restarts")
     with queued_output("stdout"):
         logging.basicConfig(
-            level=loaded.log.level.upper(),
+            level=cluster_config.log.level.upper(),
             format="%(asctime)s %(levelname)-7s %(name)s: %(message)s",
             stream=sys.stdout,
             force=True,
         )
-        raise SystemExit(_pod(config, loaded, StatefulSet(name), address, data_dir).run())
+        raise SystemExit(_build_pod(config, cluster_config, StatefulSetClient(name), address, data_dir).run())
 
 
-def _pod(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, address: str, data_dir: Path | None) -> Pod:
+def _build_pod(
+    config: Path, cluster_config: ClusterConfig, stateful_set: StatefulSetClient, address: str, data_dir: Path | None
+) -> PodSupervisor:
     """Builds the pod supervisor and its dependencies. Raises InvalidArgument or ConfigError."""
     from rocinante.config import load_config
     from rocinante.identity import is_ip
-    from rocinante.kubernetes import Asking, Pod, Seat
-    from rocinante.net.tls import Tls
-    from rocinante.server.daemon.startup_probe import EarlyRest
+    from rocinante.kubernetes import NodeClient, PodMembership, PodSupervisor
+    from rocinante.net.tls import TlsManager
+    from rocinante.server.daemon.startup_probe import StartupProbeServer
 
-    file = _file(config, loaded, stateful_set, address)
-    described, _ = load_config(file)
-    controller = described.controller(stateful_set.pod)
-    assert controller is not None, "the pod was added to the configuration"
-    asking = Asking(described, controller, os.environ.get("ROCINANTE_LISTEN", ""))
-    own = (controller.address,) if is_ip(controller.address) else ()
-    tls = Tls(described.tls.files) if described.tls.files else None
-    early = EarlyRest(controller.rest, tls, hosts=asking.listen or own)
+    file = _prepare_config_file(config, cluster_config, stateful_set, address)
+    pod_config, _ = load_config(file)
+    node_config = pod_config.find_node(stateful_set.pod)
+    assert node_config is not None, "the pod was added to the configuration"
+    node_client = NodeClient(pod_config, node_config, os.environ.get("ROCINANTE_LISTEN", ""))
+    own_addresses = (node_config.address,) if is_ip(node_config.address) else ()
+    tls = TlsManager(pod_config.tls.files) if pod_config.tls.files else None
+    probe_server = StartupProbeServer(node_config.rest, tls, hosts=node_client.listen or own_addresses)
 
-    def tell_probes(why: str) -> None:
-        early.why = why
-        early.open() if why else early.close()
+    def update_probes(reason: str) -> None:
+        probe_server.reason = reason
+        probe_server.open() if reason else probe_server.close()
 
-    others = [each.endpoint for each in loaded.controllers if each.id != controller.id]
+    peer_endpoints = [peer.endpoint for peer in cluster_config.controllers if peer.id != node_config.id]
     command = [sys.executable, *(["-I"] if sys.flags.isolated else []), "-m", "rocinante", "node"]
-    command += ["--config", str(file), "--name", controller.name]
-    return Pod(
+    command += ["--config", str(file), "--name", node_config.name]
+    return PodSupervisor(
         [*command, *(["--data-dir", str(data_dir)] if data_dir else [])],
         stateful_set,
-        Seat(controller, others or [controller.endpoint], stateful_set, asking.connect),
-        is_founder=loaded.controller(controller.name) is not None,
-        data=lambda: _data(described, controller, data_dir),
-        status=asking.status,
-        renew=lambda: _renew(config, stateful_set, address),
-        tell_probes=tell_probes,
+        PodMembership(node_config, peer_endpoints or [node_config.endpoint], stateful_set, node_client.connect),
+        is_founder=cluster_config.find_node(node_config.name) is not None,
+        find_data_dir=lambda: _find_existing_data(pod_config, node_config, data_dir),
+        fetch_status=node_client.fetch_status,
+        refresh_config=lambda: _refresh_config_file(config, stateful_set, address),
+        set_probe_reason=update_probes,
     )
 
 
-def _file(config: Path, loaded: ClusterConfig, stateful_set: StatefulSet, address: str) -> Path:
+def _prepare_config_file(
+    config: Path, cluster_config: ClusterConfig, stateful_set: StatefulSetClient, address: str
+) -> Path:
     """Returns the configuration file for the node: the cluster's file if it lists this pod, otherwise a newly written
     copy that includes the pod. Raises InvalidArgument."""
-    from rocinante.identity import one_spelling
-    from rocinante.kubernetes import further_pods, with_controllers
+    from rocinante.identity import normalize_address
+    from rocinante.kubernetes import add_nodes_to_yaml, find_unlisted_pods
 
     name = stateful_set.pod
     try:
-        address = one_spelling(address) if address else ""
+        address = normalize_address(address) if address else ""
     except ValueError as error:
         raise InvalidArgument("address", str(error)) from None
-    known = loaded.controller(name)
-    if known is not None:
-        if address not in ("", known.address):
+    listed_node = cluster_config.find_node(name)
+    if listed_node is not None:
+        if address not in ("", listed_node.address):
             raise InvalidArgument(
-                "address", f"this pod's address is {address}, but {config} lists {known.address} for {name}: correct the file"
+                "address",
+                f"this pod's address is {address}, but {config} lists {listed_node.address} for {name}: "
+                "correct the file",
             )
         return config
     if not address:
         raise InvalidArgument("address", f"{config} does not list {name}: specify its address (ROCINANTE_ADDRESS)")
-    file = loaded.storage.data_dir / f"{name}.yaml"
+    file = cluster_config.storage.data_dir / f"{name}.yaml"
     file.parent.mkdir(parents=True, exist_ok=True)
-    names = {controller.name for controller in loaded.controllers}
-    file.write_text(with_controllers(config, further_pods(names, stateful_set.name, stateful_set.ordinal, address)))
+    names = {node_config.name for node_config in cluster_config.controllers}
+    file.write_text(
+        add_nodes_to_yaml(config, find_unlisted_pods(names, stateful_set.name, stateful_set.ordinal, address))
+    )
     return file
 
 
-def _renew(config: Path, stateful_set: StatefulSet, address: str) -> None:
+def _refresh_config_file(config: Path, stateful_set: StatefulSetClient, address: str) -> None:
     """Regenerates the pod's copy of the configuration. An invalid file only causes a warning, because the node reports
     it."""
     from rocinante.config import load_config
 
     try:
-        _file(config, load_config(config)[0], stateful_set, address)
+        _prepare_config_file(config, load_config(config)[0], stateful_set, address)
     except (ConfigError, InvalidArgument, OSError) as error:
         logging.getLogger(__name__).warning("could not apply %s: %s", config, error)
 
 
-def _data(config: ClusterConfig, controller: Controller, asked: Path | None) -> Path | None:
+def _find_existing_data(config: ClusterConfig, node_config: NodeConfig, data_dir: Path | None) -> Path | None:
     """Returns the directory that contains the node's data, or None. Unreadable data counts as present, so that the node
     reports the error."""
-    from rocinante.server.node.persistence.data_directory import find
+    from rocinante.server.node.persistence.data_directory import find_data_directory
 
-    if asked is not None:
-        return asked if (asked / "identity.json").exists() else None
+    if data_dir is not None:
+        return data_dir if (data_dir / "identity.json").exists() else None
     try:
-        return find(config, controller, config.storage.data_dir)
+        return find_data_directory(config, node_config, config.storage.data_dir)
     except (DataDirectoryError, StorageError):
-        return config.data_directory(controller)
+        return config.data_directory(node_config)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from rocinante.cli.backup_directory import open_backups
+from rocinante.cli.backup_directory import open_backup_directory
 from rocinante.cli.bounds import (
     BACKUP_KEEP,
     BACKUP_LEADER_POLL_S,
@@ -22,23 +22,31 @@ from rocinante.cli.bounds import (
     LINEAGE_CHARACTERS_MAX,
     RESTORE_SKIP,
 )
-from rocinante.cli.common import ClusterGroup, OutputCommand, Settings, answer, settings, some_path, verb
-from rocinante.cli.diagnostics import first_answer
+from rocinante.cli.common import (
+    CliSettings,
+    ClusterGroup,
+    OutputCommand,
+    get_settings,
+    parse_nonempty_path,
+    print_result,
+    subcommand,
+)
+from rocinante.cli.diagnostics import find_responding_node
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import complain, progress
-from rocinante.cli.param_types import duration, whole
+from rocinante.cli.output import print_error, progress_bar
+from rocinante.cli.param_types import duration_parser, integer_parser
 from rocinante.errors import ConfigError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from rocinante.formats.backup_history import MAX_AGE_S
 from rocinante.formats.snapshot_file import SavedSnapshot, SnapshotWriter, read_content, read_header
 from rocinante.identity import format_id
-from rocinante.limits import CLIENT_TRY_TIMEOUT_S, MIB
+from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, MIB
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from rocinante.client import Client, Status
-    from rocinante.config import ClusterConfig, Controller
-    from rocinante.state.kv.backend import KeySource
+    from rocinante.config import ClusterConfig, NodeConfig
+    from rocinante.state.kv.backend import BackendFactory
     from rocinante.state.machine import StateMachine
 
 
@@ -48,29 +56,30 @@ app = typer.Typer(
     no_args_is_help=True,
 )
 
-_LINEAGE: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:-]{{0,{LINEAGE_CHARACTERS_MAX - 1}}}")
+_LINEAGE_PATTERN: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._:-]{{0,{LINEAGE_CHARACTERS_MAX - 1}}}")
 _SAVE_TIMEOUT_S: Final = 24 * 3600.0
 """Timeout for saving a snapshot. It is long because a node reads its keys from disk twice, at about 10,000 per second.
 A dead node is detected by the connection instead."""
 FileArgument = Annotated[Path, argument("FILE", "Snapshot file written by `snapshot save`.")]
 
 
-@verb(
+@subcommand(
     app,
     "save",
     "rocinante snapshot save backup.snap",
     "rocinante snapshot save -c 127.0.0.1:35002 backup-$(date +%F).snap",
     "rocinante snapshot save last.snap --data-dir /var/lib/rocinante/node2",
 )
-def save(
+def save_snapshot(
     ctx: typer.Context,
     file: Annotated[Path, argument("FILE", "File to write.")],
     data_dir: Annotated[
         Path | None,
         option(
             "--data-dir DIR",
-            "Read the data directory of a stopped node instead of a running cluster. Use this if the cluster has permanently lost its majority.",
-            parser=some_path,
+            "Read the data directory of a stopped node instead of a running cluster. "
+            "Use this if the cluster has permanently lost its majority.",
+            parser=parse_nonempty_path,
         ),
     ] = None,
     force: Annotated[bool, option("--force", "Overwrite FILE if it exists.")] = False,
@@ -83,37 +92,37 @@ def save(
         if data_dir is None:
             state, (cluster, datacenter, lineage) = _save_online(ctx, file, writer)
         else:
-            state, (cluster, datacenter, lineage) = _save_left_behind(data_dir, file, writer)
+            state, (cluster, datacenter, lineage) = _save_offline(data_dir, file, writer)
         saved = writer.finish(cluster, datacenter, *state.position, lineage)
-    _report(ctx, "saved to", file, saved, state)
+    _print_summary(ctx, "saved to", file, saved, state)
 
 
-Names = tuple[str, str, str]
+SnapshotSource = tuple[str, str, str]
 """The cluster name, datacenter and lineage that identify the source of a snapshot."""
 
 
-def _save_online(ctx: typer.Context, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, Names]:
+def _save_online(ctx: typer.Context, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, SnapshotSource]:
     """Downloads the state of a running node to `writer`. Returns the loaded state and its source."""
-    options = settings(ctx)
-    with options.client() as client:
-        node, status = first_answer(client, options.endpoints())
-        state = _download(client, node, file, writer)
+    cli_settings = get_settings(ctx)
+    with cli_settings.connect() as client:
+        node, status = find_responding_node(client, cli_settings.resolve_endpoints())
+        state = _download_snapshot(client, node, file, writer)
     return state, (status.cluster, status.datacenter, status.lineage)
 
 
-def _download(
+def _download_snapshot(
     client: Client, node: str, file: Path, writer: SnapshotWriter, check_space: Callable[[int], None] | None = None
 ) -> StateMachine:
     """Downloads a node's snapshot to `writer` and loads it. `check_space` is called with the number of remaining bytes
     before each write."""
     backup = client.admin.save(endpoint=node, timeout_s=_SAVE_TIMEOUT_S)
-    with progress("saving") as advance:
+    with progress_bar("saving") as advance:
         for chunk in backup:
             if check_space is not None:
                 check_space(max(len(chunk), backup.total_bytes - writer.size_bytes))
             writer.write(chunk)
             advance(writer.size_bytes, backup.total_bytes)
-    state = _checked(writer.content(), writer.size_bytes, str(file))
+    state = _load_and_verify(writer.read_back(), writer.size_bytes, str(file))
     if backup.index and (backup.index, backup.term) != state.position:
         raise FailedPrecondition(
             f"the node announced a snapshot at log index {backup.index} but sent one at index {state.position.index}"
@@ -121,28 +130,30 @@ def _download(
     return state
 
 
-def _save_left_behind(data_dir: Path, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, Names]:
+def _save_offline(data_dir: Path, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, SnapshotSource]:
     """Writes the state of a stopped node to `writer`, built from its snapshot and all subsequent log entries."""
-    from rocinante.server.node.restore import left_behind
+    from rocinante.server.node.restore import open_stopped_node
 
-    with ExitStack() as opened:
-        with progress("reading") as advance:
-            found = opened.enter_context(left_behind(data_dir, advance, file))
-        if not found.caught_up:
-            complain(
-                "this node started without data and stopped before it caught up, so recent writes are missing; save from another node if possible"
+    with ExitStack() as stack:
+        with progress_bar("reading") as advance:
+            stopped_node = stack.enter_context(open_stopped_node(data_dir, advance, file))
+        if not stopped_node.caught_up:
+            print_error(
+                "this node started without data and stopped before it caught up, so recent writes are missing; "
+                "save from another node if possible"
             )
-        if found.unconfirmed:
-            complain(
-                f"this node did not know whether the last {found.unconfirmed} entries were committed; they are included because the lost leader may have acknowledged them"
+        if stopped_node.unconfirmed_entries:
+            print_error(
+                f"this node did not know whether the last {stopped_node.unconfirmed_entries} entries were committed; "
+                "they are included because the lost leader may have acknowledged them"
             )
-        writer.write(found.head)
-        with found.state.freeze() as frozen:
+        writer.write(stopped_node.snapshot_header)
+        with stopped_node.state.freeze() as frozen:
             for chunk in frozen.chunks():
                 writer.write(chunk)
-        identity = found.identity
+        identity = stopped_node.identity
         cluster = identity.cluster or format_id(identity.cluster_id)
-        return found.state, (cluster, identity.datacenter, identity.lineage)
+        return stopped_node.state, (cluster, identity.datacenter, identity.lineage)
 
 
 HistoryOption = Annotated[
@@ -150,7 +161,7 @@ HistoryOption = Annotated[
     option(
         "--history FILE",
         "File that records the backups written by this command (default: history.json in DIRECTORY).",
-        parser=some_path,
+        parser=parse_nonempty_path,
     ),
 ]
 MaxAgeOption = Annotated[
@@ -158,29 +169,30 @@ MaxAgeOption = Annotated[
     option(
         "--max-age DURATION",
         "Age at which the latest backup counts as overdue. It is recorded in the history file for alerting.",
-        parser=duration(above_s=0),
+        parser=duration_parser(above_s=0),
     ),
 ]
 MinFreeOption = Annotated[
     int | None,
     option(
         "--min-free-mib N",
-        f"Minimum free space in MiB. The backup fails if it would leave less (default: twice storage.diskReserveBytes from --config, and at least {BACKUP_MIN_FREE_MIB}).",
-        parser=whole(),
+        "Minimum free space in MiB. The backup fails if it would leave less (default: "
+        f"twice storage.diskReserveBytes from --config, and at least {BACKUP_MIN_FREE_MIB}).",
+        parser=integer_parser(),
     ),
 ]
 
 
-@verb(
+@subcommand(
     app,
     "backup",
     "rocinante snapshot backup /var/backups/rocinante",
     "rocinante snapshot backup /srv/backups --keep 48 --max-age 3h",
 )
-def backup(
+def create_backup(
     ctx: typer.Context,
-    directory: Annotated[Path, argument("DIRECTORY", "Directory that holds the backups.", parser=some_path)],
-    keep: Annotated[int, option("--keep N", "Number of backups to keep.", parser=whole(1))] = BACKUP_KEEP,
+    directory: Annotated[Path, argument("DIRECTORY", "Directory that holds the backups.", parser=parse_nonempty_path)],
+    keep: Annotated[int, option("--keep N", "Number of backups to keep.", parser=integer_parser(1))] = BACKUP_KEEP,
     history: HistoryOption = None,
     max_age: MaxAgeOption = MAX_AGE_S,
     min_free_mib: MinFreeOption = None,
@@ -189,69 +201,69 @@ def backup(
 
     rocinante-backup.timer runs this command. It requires a leader, but reads from a follower if one is up to date. It
     deletes only files that it wrote, and deletes no old backups after a failure."""
-    options = settings(ctx)
-    min_free_bytes = _default_min_free_bytes(options) if min_free_mib is None else min_free_mib * MIB
-    with open_backups(directory, history, max_age, min_free_bytes) as backups:
+    cli_settings = get_settings(ctx)
+    min_free_bytes = _default_min_free_bytes(cli_settings) if min_free_mib is None else min_free_mib * MIB
+    with open_backup_directory(directory, history, max_age, min_free_bytes) as backups:
         backups.check_space(0)
-        with options.client() as client:
-            node, status = _current_node(client, options)
-            file = backups.new_file(status.cluster, status.datacenter)
+        with cli_settings.connect() as client:
+            node, status = _select_up_to_date_node(client, cli_settings)
+            file = backups.new_backup_path(status.cluster, status.datacenter)
             with SnapshotWriter(file) as writer:
-                state = _download(client, node, file, writer, backups.check_space)
+                state = _download_snapshot(client, node, file, writer, backups.check_space)
                 saved = writer.finish(status.cluster, status.datacenter, *state.position, status.lineage)
-        backups.add(file, saved)
+        backups.add_backup(file, saved)
         deleted = backups.prune(saved, keep)
-    counts = _counts(state)
-    lines = [f"saved to {_line(file, saved, counts)}", *(f"deleted {path}" for path in deleted)]
-    answer(ctx, {"path": os.fspath(file), **asdict(saved), **counts, "deleted": deleted}, lines)
+    counts = _count_state_items(state)
+    lines = [f"saved to {_format_summary(file, saved, counts)}", *(f"deleted {path}" for path in deleted)]
+    print_result(ctx, {"path": os.fspath(file), **asdict(saved), **counts, "deleted": deleted}, lines)
 
 
-def _default_min_free_bytes(options: Settings) -> int:
+def _default_min_free_bytes(cli_settings: CliSettings) -> int:
     """Returns the free space that a node on the same disk needs to accept writes and take its own snapshots."""
     from rocinante.config import load_config
 
-    reserve = 0 if options.config is None else load_config(options.config)[0].storage.disk_reserve_bytes
+    reserve = 0 if cli_settings.config is None else load_config(cli_settings.config)[0].storage.disk_reserve_bytes
     return max(2 * reserve, BACKUP_MIN_FREE_MIB * MIB)
 
 
-def _current_node(client: Client, options: Settings) -> tuple[str, Status]:
+def _select_up_to_date_node(client: Client, cli_settings: CliSettings) -> tuple[str, Status]:
     """Selects a node that has applied all committed entries, preferring a follower.
 
     A node that is partitioned or catching up would return stale data. Raises Unavailable if no leader responds in
     time."""
-    endpoints, deadline = options.endpoints(), time.monotonic() + options.patience_s
+    endpoints, deadline = cli_settings.resolve_endpoints(), time.monotonic() + cli_settings.effective_timeout_s
     while True:
-        _, seen = first_answer(client, endpoints)
-        members = [*endpoints, *(peer.endpoint for peer in seen.peers if peer.endpoint not in endpoints)]
-        responses = dict(_statuses(client, members))
+        _, first_status = find_responding_node(client, endpoints)
+        members = [*endpoints, *(peer.endpoint for peer in first_status.peers if peer.endpoint not in endpoints)]
+        responses = dict(_fetch_statuses(client, members))
         if leaders := [(node, status) for node, status in responses.items() if status.role == "leader"]:
             break
         if time.monotonic() >= deadline:
-            raise Unavailable(f"{seen.cluster}/{seen.datacenter} has no leader, so no backup was taken")
+            raise Unavailable(f"{first_status.cluster}/{first_status.datacenter} has no leader, so no backup was taken")
         time.sleep(BACKUP_LEADER_POLL_S)
-    node, leader = max(leaders, key=lambda found: found[1].term)
-    for follower, status in _statuses(client, list(responses)):
+    node, leader = max(leaders, key=lambda candidate: candidate[1].term)
+    for follower, status in _fetch_statuses(client, list(responses)):
         if status.role == "follower" and status.cluster_id == leader.cluster_id and status.applied >= leader.commit:
             return follower, status
     return node, leader
 
 
-def _statuses(client: Client, endpoints: Sequence[str]) -> Iterator[tuple[str, Status]]:
+def _fetch_statuses(client: Client, endpoints: Sequence[str]) -> Iterator[tuple[str, Status]]:
     """Yields the endpoint and status of each node that responds."""
     for endpoint in endpoints:
         with suppress(Unavailable):
-            yield endpoint, client.cluster.status(endpoint, timeout_s=CLIENT_TRY_TIMEOUT_S)
+            yield endpoint, client.cluster.status(endpoint, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S)
 
 
-@verb(app, "verify", "rocinante snapshot verify backup.snap", cls=OutputCommand)
-def verify(ctx: typer.Context, file: FileArgument) -> None:
+@subcommand(app, "verify", "rocinante snapshot verify backup.snap", cls=OutputCommand)
+def verify_snapshot(ctx: typer.Context, file: FileArgument) -> None:
     """Verify that a snapshot file is complete and can be restored. No running cluster is required."""
     saved = read_header(file)
-    state = _checked(read_content(file, saved), saved.bytes, str(file), saved)
-    _report(ctx, "verified", file, saved, state)
+    state = _load_and_verify(read_content(file, saved), saved.bytes, str(file), saved)
+    _print_summary(ctx, "verified", file, saved, state)
 
 
-OnlyOption = Annotated[
+NodeNameOption = Annotated[
     str | None,
     option("--name NAME", "Create only this node's data directory (default: one for every node, all on this host)."),
 ]
@@ -259,40 +271,43 @@ LineageOption = Annotated[
     str | None,
     option(
         "--lineage WORD",
-        "New identifier for this restore, the same on all hosts. It prevents nodes of the old cluster from joining. Required with --name.",
+        "New identifier for this restore, the same on all hosts. It prevents nodes of the old cluster from joining. "
+        "Required with --name.",
     ),
 ]
 NewDirectoryOption = Annotated[
     Path | None,
     option(
         "--data-dir DIR",
-        "With --name, the data directory to create. Otherwise, the parent of all data directories. Default: the location where the nodes look for their data.",
-        parser=some_path,
+        "With --name, the data directory to create. Otherwise, the parent of all data directories. Default: "
+        "the location where the nodes look for their data.",
+        parser=parse_nonempty_path,
     ),
 ]
 SkipOption = Annotated[
     int,
     option(
         "--skip N",
-        "Number of revisions and log indexes to skip. Must exceed the number that the old cluster used after the snapshot was saved, so that none is reused.",
+        "Number of revisions and log indexes to skip. Must exceed the number that the old cluster used after the "
+        "snapshot was saved, so that none is reused.",
         min=0,
         max=2**62,
     ),
 ]
 
 
-@verb(
+@subcommand(
     app,
     "restore",
     "rocinante snapshot restore backup.snap --config cluster.yaml --name node1 --lineage 2026-11-23",
     "rocinante snapshot restore backup.snap --config cluster.yaml",
     cls=OutputCommand,
 )
-def restore(
+def restore_snapshot(
     ctx: typer.Context,
     file: FileArgument,
     config: Annotated[Path, option("--config FILE", "Configuration file of the new cluster.")],
-    name: OnlyOption = None,
+    name: NodeNameOption = None,
     lineage: LineageOption = None,
     data_dir: NewDirectoryOption = None,
     skip: SkipOption = RESTORE_SKIP,
@@ -303,134 +318,157 @@ def restore(
     Run this command with the same --lineage on every host before starting any node. The new cluster has the members
     listed in the configuration file, which may differ from those of the old cluster. It rejects nodes with data from
     the old cluster or from a restore with a different --lineage."""
-    from rocinante.server.node.restore import keys_beside, make_directories
+    from rocinante.server.node.restore import create_data_directories, temporary_key_source
 
     saved = read_header(file)
-    found, chosen = _chosen(config, name)
-    word = _check_lineage(lineage, saved, alone=name is None or len(found.controllers) == 1)
-    if saved.datacenter != found.datacenter:
+    cluster_config, nodes = _select_nodes(config, name)
+    new_lineage = _resolve_lineage(lineage, saved, is_single_host=name is None or len(cluster_config.controllers) == 1)
+    if saved.datacenter != cluster_config.datacenter:
         raise FailedPrecondition(
-            f"{file} belongs to datacenter {saved.datacenter!r}, which owns its flows, but {config} specifies {found.datacenter!r}: set datacenter: {saved.datacenter} in the configuration"
+            f"{file} belongs to datacenter {saved.datacenter!r}, which owns its flows, but {config} specifies "
+            f"{cluster_config.datacenter!r}: set datacenter: {saved.datacenter} in the configuration"
         )
-    directories = {controller: _directory(found, controller, data_dir, name) for controller in chosen}
+    directories = {
+        node_config: _resolve_data_directory(cluster_config, node_config, data_dir, name) for node_config in nodes
+    }
     if not force:
-        _check_free(directories.values())
-    with keys_beside(directories[chosen[0]]) as keys:
-        state = _checked(read_content(file, saved), saved.bytes, str(file), saved, keys)
-        counted = _counts(state)
-        state.skip(skip, skip)
-        moved = make_directories(directories, found, state, word)
-    cluster_id = format_id(found.cluster_id(word))
-    paths, asides = (list(map(os.fspath, some)) for some in (directories.values(), moved))
-    document = {"paths": paths, "moved": asides, **asdict(saved), **counted, "lineage": word, "cluster_id": cluster_id}
+        _check_directories_empty(directories.values())
+    with temporary_key_source(directories[nodes[0]]) as keys:
+        state = _load_and_verify(read_content(file, saved), saved.bytes, str(file), saved, keys)
+        counts = _count_state_items(state)
+        state.skip_ahead(skip, skip)
+        moved = create_data_directories(directories, cluster_config, state, new_lineage)
+    cluster_id = format_id(cluster_config.cluster_id(new_lineage))
+    paths, moved_paths = (list(map(os.fspath, path_group)) for path_group in (directories.values(), moved))
+    document = {
+        "paths": paths,
+        "moved": moved_paths,
+        **asdict(saved),
+        **counts,
+        "lineage": new_lineage,
+        "cluster_id": cluster_id,
+    }
     lines = [f"moved the old directory to {path}" for path in moved]
-    lines += [f"restored to {_line(path, saved, counted)}" for path in directories.values()]
-    lines.append(f"the new cluster has ID {cluster_id} and lineage {word}; it rejects nodes of other clusters")
-    answer(ctx, document, lines)
+    lines += [f"restored to {_format_summary(path, saved, counts)}" for path in directories.values()]
+    lines.append(f"the new cluster has ID {cluster_id} and lineage {new_lineage}; it rejects nodes of other clusters")
+    print_result(ctx, document, lines)
 
 
-def _chosen(config: Path, name: str | None) -> tuple[ClusterConfig, tuple[Controller, ...]]:
+def _select_nodes(config: Path, name: str | None) -> tuple[ClusterConfig, tuple[NodeConfig, ...]]:
     """Loads the cluster configuration and returns it with the nodes whose data directories will be created."""
     from rocinante.config import StorageEngine, load_config
 
-    found, _ = load_config(config)
-    if found.storage.engine is StorageEngine.MEMORY:
+    cluster_config, _ = load_config(config)
+    if cluster_config.storage.engine is StorageEngine.MEMORY:
         raise ConfigError(
             [f"{config}: cluster.storage.engine: cannot restore to the memory engine, which stores nothing on disk"]
         )
     if name is None:
-        return found, found.controllers
-    controller = found.controller(name)
-    if controller is None:
-        known = ", ".join(str(controller.name) for controller in found.controllers)
-        raise NotFound(f"{config} has no node {name!r}; nodes: {known}")
-    return found, (controller,)
+        return cluster_config, cluster_config.controllers
+    node_config = cluster_config.find_node(name)
+    if node_config is None:
+        node_names = ", ".join(str(node_config.name) for node_config in cluster_config.controllers)
+        raise NotFound(f"{config} has no node {name!r}; nodes: {node_names}")
+    return cluster_config, (node_config,)
 
 
-def _check_lineage(lineage: str | None, saved: SavedSnapshot, *, alone: bool) -> str:
+def _resolve_lineage(lineage: str | None, saved: SavedSnapshot, *, is_single_host: bool) -> str:
     """Validates or generates the lineage, which distinguishes the new cluster from earlier ones with the same name.
 
     A lineage is generated only if `is_single_host` is true, because then no other host needs to know it."""
-    today = time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())
+    timestamp = time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())
     if lineage is None:
-        if not alone:
+        if not is_single_host:
             raise InvalidArgument(
                 "--lineage",
-                f"is required: choose a value that this cluster has never used and pass it for every node, such as --lineage {today}",
+                "is required: choose a value that this cluster has never used and pass it for every node, "
+                f"such as --lineage {timestamp}",
             )
-        return f"{today}-{secrets.token_hex(2)}"
-    if not _LINEAGE.fullmatch(lineage):
+        return f"{timestamp}-{secrets.token_hex(2)}"
+    if not _LINEAGE_PATTERN.fullmatch(lineage):
         raise InvalidArgument(
-            "--lineage", f"must be 1 to {LINEAGE_CHARACTERS_MAX} letters, digits or . _ : - characters, got {lineage[:80]!r}"
+            "--lineage",
+            f"must be 1 to {LINEAGE_CHARACTERS_MAX} letters, digits or . _ : - characters, got {lineage[:80]!r}",
         )
     if lineage == saved.lineage:
         raise InvalidArgument(
-            "--lineage", f"{lineage!r} is the lineage of the saved cluster, whose nodes could then join: choose a different value"
+            "--lineage",
+            f"{lineage!r} is the lineage of the saved cluster, whose nodes could then join: choose a different value",
         )
     return lineage
 
 
-def _directory(config: ClusterConfig, controller: Controller, data_dir: Path | None, name: str | None) -> Path:
+def _resolve_data_directory(
+    config: ClusterConfig, node_config: NodeConfig, data_dir: Path | None, name: str | None
+) -> Path:
     """Returns the directory in which a restored node will look for its data."""
-    from rocinante.server.node.persistence.data_directory import place_to_restore
+    from rocinante.server.node.persistence.data_directory import choose_restore_target
 
     if data_dir is not None and name is not None:
         return data_dir.absolute()
-    return place_to_restore(config, controller, data_dir)
+    return choose_restore_target(config, node_config, data_dir)
 
 
-def _check_free(directories: Iterable[Path]) -> None:
-    from rocinante.server.node.restore import is_free
+def _check_directories_empty(directories: Iterable[Path]) -> None:
+    from rocinante.server.node.restore import is_missing_or_empty
 
     for directory in directories:
-        if not is_free(directory):
+        if not is_missing_or_empty(directory):
             raise FailedPrecondition(
                 f"{directory} is not empty, and a restore creates a new directory: use --force to move it aside"
             )
 
 
-def _checked(
-    chunks: Iterable[bytes], total: int, where: str, saved: SavedSnapshot | None = None, keys: KeySource | None = None
+def _load_and_verify(
+    chunks: Iterable[bytes],
+    total: int,
+    source_name: str,
+    saved: SavedSnapshot | None = None,
+    keys: BackendFactory | None = None,
 ) -> StateMachine:
     """Loads a state machine from a snapshot's content, as a node would, and checks it against the header.
 
     `keys` creates the backend that stores the keys. If it is None, the keys are only counted."""
-    from rocinante.server.node.restore import state_of
-    from rocinante.state.kv.backend import PASSING
+    from rocinante.server.node.restore import load_snapshot_state
+    from rocinante.state.kv.backend import COUNT_ONLY
 
-    with progress("checking") as advance:
-        state = state_of(_counted(chunks, total, advance), where, keys or PASSING)
+    with progress_bar("checking") as advance:
+        state = load_snapshot_state(_track_progress(chunks, total, advance), source_name, keys or COUNT_ONLY)
     if saved is not None and (saved.index, saved.term) != state.position:
         raise FailedPrecondition(
-            f"{where}: the header has log index {saved.index}, but the state is at index {state.position.index}; use another copy"
+            f"{source_name}: the header has log index {saved.index}, but the state is at index {state.position.index}; "
+            "use another copy"
         )
     return state
 
 
-def _counted(chunks: Iterable[bytes], total: int, advance: Callable[[int, int], None]) -> Iterator[bytes]:
-    done = 0
+def _track_progress(chunks: Iterable[bytes], total: int, advance: Callable[[int, int], None]) -> Iterator[bytes]:
+    bytes_read = 0
     for chunk in chunks:
-        done += len(chunk)
-        advance(done, total)
+        bytes_read += len(chunk)
+        advance(bytes_read, total)
         yield chunk
 
 
-def _counts(state: StateMachine) -> dict[str, int]:
+def _count_state_items(state: StateMachine) -> dict[str, int]:
     return {
         "keys": state.keys_count(),
-        "flows": state.flows_count(),
-        "sticks": state.sticks_count(),
+        "flows": state.count_flow_records(),
+        "sticks": state.count_stick_entries(),
         "revision": state.revision,
     }
 
 
-def _line(path: Path, saved: SavedSnapshot, counts: dict[str, int]) -> str:
+def _format_summary(path: Path, saved: SavedSnapshot, counts: dict[str, int]) -> str:
     sticks = f" {counts['sticks']} stick table entries," if counts["sticks"] else ""
     return (
-        f"{path}: index {saved.index}, term {saved.term}, {counts['keys']} keys, {counts['flows']} flows,{sticks} {saved.bytes} bytes, digest {saved.digest[:16]}…"
+        f"{path}: index {saved.index}, term {saved.term}, {counts['keys']} keys, "
+        f"{counts['flows']} flows,{sticks} {saved.bytes} bytes, digest {saved.digest[:16]}…"
     )
 
 
-def _report(ctx: typer.Context, done: str, path: Path, saved: SavedSnapshot, state: StateMachine) -> None:
-    counts = _counts(state)
-    answer(ctx, {"path": os.fspath(path), **asdict(saved), **counts}, f"{done} {_line(path, saved, counts)}")
+def _print_summary(ctx: typer.Context, prefix: str, path: Path, saved: SavedSnapshot, state: StateMachine) -> None:
+    counts = _count_state_items(state)
+    print_result(
+        ctx, {"path": os.fspath(path), **asdict(saved), **counts}, f"{prefix} {_format_summary(path, saved, counts)}"
+    )

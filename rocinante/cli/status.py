@@ -18,44 +18,45 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from rocinante.cli.common import AUTHORITY, Settings, answer, limit_option, settings, verb
-from rocinante.cli.diagnostics import first_answer
+from rocinante.cli.common import CACERT_ENV_VAR, CliSettings, get_settings, limit_option, print_result, subcommand
+from rocinante.cli.diagnostics import find_responding_node
 from rocinante.cli.help import option
 from rocinante.cli.output import (
-    INTERVAL_S,
+    REFRESH_INTERVAL_S,
     Columns,
-    Table,
-    again_and_again,
-    amount,
-    complain,
-    duration,
-    refuse_csv,
-    say,
-    say_json,
-    show,
+    OutputTable,
+    format_amount,
+    format_duration,
+    print_error,
+    print_json,
+    print_lines,
+    print_table,
+    refresh_until_interrupted,
+    reject_csv,
 )
-from rocinante.cli.param_types import duration as parse_duration
+from rocinante.cli.param_types import duration_parser as parse_duration
 from rocinante.errors import EXIT_FAILED, EXIT_UNAVAILABLE, RocinanteError
-from rocinante.formats.dataclass_convert import values_of
-from rocinante.formats.health import Level, event_to_json
+from rocinante.formats.dataclass_convert import dataclass_to_dict
+from rocinante.formats.health import HealthLevel, event_to_json
 from rocinante.identity import format_id
-from rocinante.limits import CLIENT_TRY_TIMEOUT_S, LOG_LINES_MAX
+from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, LOG_LINES_MAX
 
 if TYPE_CHECKING:
     from rocinante.client import Client, PeerStatus, Status
-    from rocinante.formats.health import Concern, Event, Incident
+    from rocinante.formats.health import Alert, ClusterEvent, Incident
 
 
 app = typer.Typer()
 
-_ASKED_AT_ONCE_MAX = 16
+_CONCURRENT_REQUESTS_MAX = 16
 _COLUMNS = (
-    "NODE ENDPOINT ROLE TERM COMMIT APPLIED LAG KEYS FLOWS STORAGE VERSION UP".split()  # noqa: SIM905  # mirrors the printed header
+    # Mirrors the printed header.
+    "NODE ENDPOINT ROLE TERM COMMIT APPLIED LAG KEYS FLOWS STORAGE VERSION UP".split()  # noqa: SIM905
 )
-_NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "KEYS", "FLOWS")
+_NUMERIC_COLUMNS = ("TERM", "COMMIT", "APPLIED", "LAG", "KEYS", "FLOWS")
 
 
-@verb(
+@subcommand(
     app,
     "status",
     "rocinante status",
@@ -64,13 +65,13 @@ _NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "KEYS", "FLOWS")
     "rocinante status --config /etc/rocinante/rocinante.yaml",
     "rocinante status -o json -c 127.0.0.1:35001",
 )
-def status(
+def show_status(
     ctx: typer.Context,
     watch: Annotated[bool, option("--watch -w", "Refresh the status until Ctrl-C.")] = False,
     interval_s: Annotated[
         float,
-        option("--interval DURATION", "Refresh interval for --watch.", parser=parse_duration(least_s=0.1)),
-    ] = INTERVAL_S,
+        option("--interval DURATION", "Refresh interval for --watch.", parser=parse_duration(min_s=0.1)),
+    ] = REFRESH_INTERVAL_S,
     check: Annotated[
         bool, option("--check", "Show only problems, and exit with status 1 if there are any. Intended for scripts.")
     ] = False,
@@ -78,271 +79,328 @@ def status(
     """Show problems with nodes, links and agents, each with a suggested fix, followed by the status of each node.
 
     The exit status is 3 if no leader is known or no node responds."""
-    options = settings(ctx)
-    with options.client() as client:
+    cli_settings = get_settings(ctx)
+    with cli_settings.connect() as client:
         if watch:
-            again_and_again(
-                lambda: partial(_tell, *_look(client, options), as_json=options.json, is_one_of_many=True),
+            refresh_until_interrupted(
+                lambda: partial(
+                    _print_status,
+                    *_fetch_cluster_status(client, cli_settings),
+                    as_json=cli_settings.is_json_or_yaml,
+                    is_streaming=True,
+                ),
                 interval_s,
-                for_programs=options.json,
+                is_structured=cli_settings.is_json_or_yaml,
             )
             return
-        seen, nodes = _look(client, options)
-    best = _best(seen, nodes)
-    is_well = best.headline is not None and best.headline.level is Level.GOOD
-    if check and not options.json:
-        if not is_well:
-            say_headline(best)
+        first_status, nodes = _fetch_cluster_status(client, cli_settings)
+    health_source = _select_health_source(first_status, nodes)
+    is_healthy = health_source.headline is not None and health_source.headline.level is HealthLevel.GOOD
+    if check and not cli_settings.is_json_or_yaml:
+        if not is_healthy:
+            print_health_summary(health_source)
     else:
-        _tell(seen, nodes, as_json=options.json)
-    if not (seen.leader or any(node is not None and node.leader for node in nodes.values())):
-        complain(
-            f"no leader is known to {seen.name}: a majority of the {len(nodes)} nodes must be running and able to reach each other"
+        _print_status(first_status, nodes, as_json=cli_settings.is_json_or_yaml)
+    if not (first_status.leader or any(node is not None and node.leader for node in nodes.values())):
+        print_error(
+            f"no leader is known to {first_status.name}: a majority of the {len(nodes)} nodes must be running and able "
+            "to reach each other"
         )
         raise typer.Exit(EXIT_UNAVAILABLE)
-    if check and not is_well:
+    if check and not is_healthy:
         raise typer.Exit(EXIT_FAILED)
 
 
-def _look(client: Client, options: Settings) -> tuple[Status, dict[str, Status | None]]:
-    _, seen = first_answer(client, options.endpoints())
-    return seen, _ask_all(client, seen)
+def _fetch_cluster_status(client: Client, cli_settings: CliSettings) -> tuple[Status, dict[str, Status | None]]:
+    _, first_status = find_responding_node(client, cli_settings.resolve_endpoints())
+    return first_status, _query_all_members(client, first_status)
 
 
-def _tell(seen: Status, nodes: dict[str, Status | None], *, as_json: bool, is_one_of_many: bool = False) -> None:
+def _print_status(
+    first_status: Status, nodes: dict[str, Status | None], *, as_json: bool, is_streaming: bool = False
+) -> None:
     if as_json:
-        say_json(_as_json(seen, nodes), line=is_one_of_many)
+        print_json(_cluster_status_to_json(first_status, nodes), line=is_streaming)
     else:
-        _print(seen, nodes)
+        _print_status_table(first_status, nodes)
 
 
-def _ask_all(client: Client, seen: Status) -> dict[str, Status | None]:
+def _query_all_members(client: Client, first_status: Status) -> dict[str, Status | None]:
     """Queries all members concurrently. Returns each member's status by endpoint, or None if it did not respond."""
 
-    def ask(endpoint: str) -> Status | None:
+    def query_status(endpoint: str) -> Status | None:
         try:
-            return client.cluster.status(endpoint, timeout_s=CLIENT_TRY_TIMEOUT_S / 2)
+            return client.cluster.status(endpoint, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S / 2)
         except RocinanteError:
             return None
 
-    endpoints = [peer.endpoint for peer in seen.peers]
-    with ThreadPoolExecutor(_ASKED_AT_ONCE_MAX, thread_name_prefix="status") as pool:
-        answers = dict(zip(endpoints, pool.map(ask, endpoints), strict=True))
-    return dict(sorted({seen.endpoint: seen, **answers}.items(), key=lambda item: _name(item[0], seen)))
+    endpoints = [peer.endpoint for peer in first_status.peers]
+    with ThreadPoolExecutor(_CONCURRENT_REQUESTS_MAX, thread_name_prefix="status") as pool:
+        responses = dict(zip(endpoints, pool.map(query_status, endpoints), strict=True))
+    return dict(
+        sorted(
+            {first_status.endpoint: first_status, **responses}.items(),
+            key=lambda item: _node_sort_key(item[0], first_status),
+        )
+    )
 
 
-def _name(endpoint: str, seen: Status) -> tuple[int, str]:
-    name = seen.name if endpoint == seen.endpoint else next(p.name for p in seen.peers if p.endpoint == endpoint)
+def _node_sort_key(endpoint: str, first_status: Status) -> tuple[int, str]:
+    name = (
+        first_status.name
+        if endpoint == first_status.endpoint
+        else next(p.name for p in first_status.peers if p.endpoint == endpoint)
+    )
     return len(name), name
 
 
-def _as_json(seen: Status, nodes: dict[str, Status | None]) -> dict[str, Any]:
-    peers = {peer.endpoint: peer for peer in seen.peers}
+def _cluster_status_to_json(first_status: Status, nodes: dict[str, Status | None]) -> dict[str, Any]:
+    peers = {peer.endpoint: peer for peer in first_status.peers}
     return {
-        "cluster": seen.cluster,
-        "datacenter": seen.datacenter,
-        "leader": status_json(seen)["leader"],
-        "leader_endpoint": seen.leader_endpoint or None,
-        "term": seen.term,
-        "asked": seen.endpoint,
-        "headline": headline_json(_best(seen, nodes)),
+        "cluster": first_status.cluster,
+        "datacenter": first_status.datacenter,
+        "leader": status_to_json(first_status)["leader"],
+        "leader_endpoint": first_status.leader_endpoint or None,
+        "term": first_status.term,
+        "asked": first_status.endpoint,
+        "headline": health_summary_to_json(_select_health_source(first_status, nodes)),
         "nodes": [
-            status_json(own) | {"answered": True}
-            if own is not None
-            else peer_json(peers[endpoint]) | {"answered": False}
-            for endpoint, own in nodes.items()
+            status_to_json(node_status) | {"answered": True}
+            if node_status is not None
+            else peer_to_json(peers[endpoint]) | {"answered": False}
+            for endpoint, node_status in nodes.items()
         ],
     }
 
 
-def _print(seen: Status, nodes: dict[str, Status | None]) -> None:
-    answered = sum(own is not None for own in nodes.values())
-    leader = next((n.name for n in nodes.values() if n is not None and n.id == seen.leader), seen.leader_endpoint)
-    leads = f"leader {leader}, term {seen.term}" if seen.leader else "no leader"
-    say(f"Cluster {seen.cluster} in {seen.datacenter}: {leads}, {answered} of {len(nodes)} nodes responded")
-    say_headline(_best(seen, nodes))
-    for own in nodes.values():
-        if own is not None and own.headline is None:  # older versions report no health summary to include these alarms
-            for alarm in own.alarms:
-                say(f"ALARM {own.name}: {alarm}")
-    say("")
-    peers = {peer.endpoint: peer for peer in seen.peers}
-    head = max(own.commit for own in nodes.values() if own is not None)
-    rows = [_own_row(own, head) if own is not None else _silent_row(peers[endpoint]) for endpoint, own in nodes.items()]
-    show(Table(_COLUMNS, rows, _NUMBERS, ("VERSION", "STORAGE", "UP", "KEYS", "FLOWS")))
+def _print_status_table(first_status: Status, nodes: dict[str, Status | None]) -> None:
+    response_count = sum(node_status is not None for node_status in nodes.values())
+    leader = next(
+        (n.name for n in nodes.values() if n is not None and n.id == first_status.leader), first_status.leader_endpoint
+    )
+    leader_text = f"leader {leader}, term {first_status.term}" if first_status.leader else "no leader"
+    print_lines(
+        f"Cluster {first_status.cluster} in {first_status.datacenter}: {leader_text}, "
+        f"{response_count} of {len(nodes)} nodes responded"
+    )
+    print_health_summary(_select_health_source(first_status, nodes))
+    for node_status in nodes.values():
+        # Older versions report no health summary to include these alarms.
+        if node_status is not None and node_status.headline is None:
+            for alarm in node_status.alarms:
+                print_lines(f"ALARM {node_status.name}: {alarm}")
+    print_lines("")
+    peers = {peer.endpoint: peer for peer in first_status.peers}
+    commit_index = max(node_status.commit for node_status in nodes.values() if node_status is not None)
+    rows = [
+        _format_node_row(node_status, commit_index)
+        if node_status is not None
+        else _format_unresponsive_row(peers[endpoint])
+        for endpoint, node_status in nodes.items()
+    ]
+    print_table(OutputTable(_COLUMNS, rows, _NUMERIC_COLUMNS, ("VERSION", "STORAGE", "UP", "KEYS", "FLOWS")))
 
 
-def _best(seen: Status, nodes: dict[str, Status | None]) -> Status:
+def _select_health_source(first_status: Status, nodes: dict[str, Status | None]) -> Status:
     """Returns the status with the most complete health summary. That is the leader's, because it knows the most about
     the other nodes, or else that of the first node that responded."""
-    return next((own for own in nodes.values() if own is not None and own.id == own.leader), seen)
+    return next(
+        (
+            node_status
+            for node_status in nodes.values()
+            if node_status is not None and node_status.id == node_status.leader
+        ),
+        first_status,
+    )
 
 
-def _own_row(own: Status, head: int) -> list[Any]:
-    role = f"not ready: {own.not_ready_reason}" if own.role == "not_ready" else own.role
-    lag = max(0, head - own.applied)
-    counters = [own.term, own.commit, own.applied, lag, own.keys, own.flows]
-    return [own.name, own.endpoint, role, *counters, own.storage, own.version, duration(own.uptime_ms)]
+def _format_node_row(node_status: Status, commit_index: int) -> list[Any]:
+    role = f"not ready: {node_status.not_ready_reason}" if node_status.role == "not_ready" else node_status.role
+    lag = max(0, commit_index - node_status.applied)
+    counters = [node_status.term, node_status.commit, node_status.applied, lag, node_status.keys, node_status.flows]
+    return [
+        node_status.name,
+        node_status.endpoint,
+        role,
+        *counters,
+        node_status.storage,
+        node_status.version,
+        format_duration(node_status.uptime_ms),
+    ]
 
 
-def _silent_row(peer: PeerStatus) -> list[Any]:
-    heard = "seen by peer" if peer.connected else "no response"
-    role = f"{heard}, last contact {duration(peer.heard_ms)} ago" if peer.heard_ms >= 0 else "no response"
-    known = [peer.name, peer.endpoint, role, peer.term, peer.commit, peer.applied, peer.lag]
-    return known + ["-"] * (len(_COLUMNS) - len(known))
+def _format_unresponsive_row(peer: PeerStatus) -> list[Any]:
+    connection_text = "seen by peer" if peer.connected else "no response"
+    role = (
+        f"{connection_text}, last contact {format_duration(peer.heard_ms)} ago" if peer.heard_ms >= 0 else "no response"
+    )
+    cells = [peer.name, peer.endpoint, role, peer.term, peer.commit, peer.applied, peer.lag]
+    return cells + ["-"] * (len(_COLUMNS) - len(cells))
 
 
-def status_json(status: Status) -> dict[str, Any]:
+def status_to_json(status: Status) -> dict[str, Any]:
     """Converts a node's status to the JSON format of GET /v1/status, without the node-internal fields (log_bytes,
     snapshot_index)."""
-    value = asdict(status)
-    value["id"] = format_id(status.id)
-    value["leader"] = format_id(status.leader) if status.leader else None
-    value["leader_endpoint"] = status.leader_endpoint or None
-    value["cluster_id"] = format_id(status.cluster_id)
-    value["ready"] = status.role != "not_ready"
-    value["peers"] = [peer_json(peer) for peer in status.peers]
-    value["figures"] = figures_json(status)
-    return value
+    document = asdict(status)
+    document["id"] = format_id(status.id)
+    document["leader"] = format_id(status.leader) if status.leader else None
+    document["leader_endpoint"] = status.leader_endpoint or None
+    document["cluster_id"] = format_id(status.cluster_id)
+    document["ready"] = status.role != "not_ready"
+    document["peers"] = [peer_to_json(peer) for peer in status.peers]
+    document["figures"] = metrics_to_json(status)
+    return document
 
 
-def figures_json(status: Status) -> dict[str, Any]:
+def metrics_to_json(status: Status) -> dict[str, Any]:
     """Returns the metrics of each node, keyed by node ID in hex."""
     return {format_id(node): dict(values) for node, values in status.figures.items()}
 
 
-def peer_json(peer: PeerStatus) -> dict[str, Any]:
+def peer_to_json(peer: PeerStatus) -> dict[str, Any]:
     return asdict(peer) | {"id": format_id(peer.id)}
 
 
-def say_headline(status: Status) -> None:
+def print_health_summary(status: Status) -> None:
     """Prints the cluster's health summary, followed by its alerts, most severe first, each with a suggested fix."""
     headline = status.headline
     if headline is None:
-        say(f"Health unknown: {status.name} runs version {status.version}, which does not report it.")
+        print_lines(f"Health unknown: {status.name} runs version {status.version}, which does not report it.")
         return
-    say(headline.text)
-    docs = f"{'https' if os.environ.get(AUTHORITY) else 'http'}://{status.endpoint}/docs/operations.md"
+    print_lines(headline.text)
+    docs_url = f"{'https' if os.environ.get(CACERT_ENV_VAR) else 'http'}://{status.endpoint}/docs/operations.md"
     now_ms = status.now_ms or int(time.time() * 1000)
-    for concern in headline.concerns:
-        say(f"ALARM {concern.subject}: {concern.text}{_since(concern, now_ms)}")
-        runbook = f" ({docs}#{concern.runbook})" if concern.runbook else ""
-        if concern.advice:
-            say(f"      {concern.advice}{runbook}")
-        if concern.command:
-            say(f"      $ {concern.command}")
+    for alert in headline.concerns:
+        print_lines(f"ALARM {alert.subject}: {alert.text}{_format_alert_age(alert, now_ms)}")
+        runbook = f" ({docs_url}#{alert.runbook})" if alert.runbook else ""
+        if alert.advice:
+            print_lines(f"      {alert.advice}{runbook}")
+        if alert.command:
+            print_lines(f"      $ {alert.command}")
 
 
-def _since(concern: Concern, now_ms: int) -> str:
-    return f", for {duration(max(0, now_ms - concern.since_ms))}" if concern.since_ms else ""
+def _format_alert_age(alert: Alert, now_ms: int) -> str:
+    return f", for {format_duration(max(0, now_ms - alert.since_ms))}" if alert.since_ms else ""
 
 
-def say_incidents(incidents: Iterable[Incident]) -> None:
+def print_incidents(incidents: Iterable[Incident]) -> None:
     rows = [
-        [_moment(each.from_ms), _end(each), each.times if each.times > 1 else "", each.level, each.text]
-        for each in incidents
+        [
+            _format_timestamp(incident.from_ms),
+            _format_end_time(incident),
+            incident.times if incident.times > 1 else "",
+            incident.level,
+            incident.text,
+        ]
+        for incident in incidents
     ]
     columns = (f"TIME ({time.strftime('%Z')})", "UNTIL", "TIMES", "LEVEL", "WHAT HAPPENED")
-    show(Table(columns, rows, ("TIMES",), ("LEVEL",)))
+    print_table(OutputTable(columns, rows, ("TIMES",), ("LEVEL",)))
 
 
-def _end(incident: Incident) -> str:
+def _format_end_time(incident: Incident) -> str:
     """Formats the end time of an incident: "now" if it is ongoing, or "" for an instantaneous event."""
     if not incident.to_ms:
         return "now"
-    return "" if incident.from_ms == incident.to_ms else _moment(incident.to_ms)
+    return "" if incident.from_ms == incident.to_ms else _format_timestamp(incident.to_ms)
 
 
-def _moment(at_ms: int) -> str:
+def _format_timestamp(at_ms: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / 1000)) if at_ms else "-"
 
 
-def headline_json(status: Status) -> dict[str, Any] | None:
-    return None if status.headline is None else values_of(status.headline)
+def health_summary_to_json(status: Status) -> dict[str, Any] | None:
+    return None if status.headline is None else dataclass_to_dict(status.headline)
 
 
-_LATEST: Final = 5
+_RECENT_INCIDENTS_MAX: Final = 5
 
 
-def _ms(value: float) -> str:
+def _format_ms(value: float) -> str:
     return f"{value:.3g} ms"
 
 
-def _size(value: float) -> str:
-    return amount(value, 1024, ("", " KiB", " MiB", " GiB", " TiB"))
+def _format_size(value: float) -> str:
+    return format_amount(value, 1024, ("", " KiB", " MiB", " GiB", " TiB"))
 
 
-_FIGURES: Final[dict[str, tuple[str, Callable[[float], str]]]] = {
+_METRIC_COLUMNS: Final[dict[str, tuple[str, Callable[[float], str]]]] = {
     "CPU": ("processor", lambda value: f"{100 * value:.0f} %"),
-    "MEMORY": ("memory_bytes", _size),
-    "DISK FREE": ("disk_free_bytes", _size),
-    "KEYS/S": ("keys_per_second", amount),
-    "FLOWS/S": ("flows_per_second", amount),
-    "WRITE": ("commit_ms", _ms),
-    "P99": ("commit_p99_ms", _ms),
-    "SYNC": ("sync_ms", _ms),
+    "MEMORY": ("memory_bytes", _format_size),
+    "DISK FREE": ("disk_free_bytes", _format_size),
+    "KEYS/S": ("keys_per_second", format_amount),
+    "FLOWS/S": ("flows_per_second", format_amount),
+    "WRITE": ("commit_ms", _format_ms),
+    "P99": ("commit_p99_ms", _format_ms),
+    "SYNC": ("sync_ms", _format_ms),
     "BEHIND": ("lag_entries", lambda value: f"{value:.0f}"),
-    "UP": ("uptime_ms", lambda value: duration(int(value))),
+    "UP": ("uptime_ms", lambda value: format_duration(int(value))),
 }
-_SPARE_FIGURES: Final = ("VERSION", "UP", "SYNC", "P99", "DISK FREE")
+_OPTIONAL_METRIC_COLUMNS: Final = ("VERSION", "UP", "SYNC", "P99", "DISK FREE")
 
 
-@verb(app, "top", "rocinante top", "rocinante top --interval 5s", "rocinante top -o json")
-def top(
+@subcommand(app, "top", "rocinante top", "rocinante top --interval 5s", "rocinante top -o json")
+def show_top(
     ctx: typer.Context,
     interval_s: Annotated[
-        float, option("--interval DURATION", "Refresh interval.", parser=parse_duration(least_s=0.1))
-    ] = INTERVAL_S,
+        float, option("--interval DURATION", "Refresh interval.", parser=parse_duration(min_s=0.1))
+    ] = REFRESH_INTERVAL_S,
 ) -> None:
     """Show a live view of the load on all nodes until Ctrl-C. With -o json or without a terminal, print once."""
-    options = settings(ctx)
-    with options.client() as client:
-        if options.json:
+    cli_settings = get_settings(ctx)
+    with cli_settings.connect() as client:
+        if cli_settings.is_json_or_yaml:
             status = client.cluster.status()
-            say_json({"headline": headline_json(status), "figures": figures_json(status)})
-        elif options.csv:
-            _show_load(client.cluster.status(), ())
+            print_json({"headline": health_summary_to_json(status), "figures": metrics_to_json(status)})
+        elif cli_settings.is_csv:
+            _print_load(client.cluster.status(), ())
         elif sys.stdout.isatty():
-            again_and_again(lambda: _look_at_load(client), interval_s)
+            refresh_until_interrupted(lambda: _poll_load(client), interval_s)
         else:
-            _look_at_load(client)()
+            _poll_load(client)()
 
 
-def _look_at_load(client: Client) -> Callable[[], None]:
+def _poll_load(client: Client) -> Callable[[], None]:
     status = client.cluster.status()
     try:
-        incidents = client.cluster.incidents(limit=_LATEST)
+        incidents = client.cluster.incidents(limit=_RECENT_INCIDENTS_MAX)
     except RocinanteError:  # version 0.2.0 nodes do not store events
         incidents = ()
-    return lambda: _show_load(status, incidents)
+    return lambda: _print_load(status, incidents)
 
 
-def _show_load(status: Status, incidents: tuple[Incident, ...]) -> None:
-    say_headline(status)
-    say("")
+def _print_load(status: Status, incidents: tuple[Incident, ...]) -> None:
+    print_health_summary(status)
+    print_lines("")
     nodes = [(status.id, status.name, status.role, status.version)]
-    nodes += [(peer.id, peer.name, peer.role if peer.connected else "no response", peer.version) for peer in status.peers]
-    rows = [
-        [name, role, *_cells(status.figures.get(node, {})), version]
-        for node, name, role, version in sorted(nodes, key=lambda each: (len(each[1]), each[1]))
+    nodes += [
+        (peer.id, peer.name, peer.role if peer.connected else "no response", peer.version) for peer in status.peers
     ]
-    show(Table(("NODE", "ROLE", *_FIGURES, "VERSION"), rows, tuple(_FIGURES), _SPARE_FIGURES))
+    rows = [
+        [name, role, *_format_metric_cells(status.figures.get(node, {})), version]
+        for node, name, role, version in sorted(nodes, key=lambda row: (len(row[1]), row[1]))
+    ]
+    print_table(
+        OutputTable(
+            ("NODE", "ROLE", *_METRIC_COLUMNS, "VERSION"), rows, tuple(_METRIC_COLUMNS), _OPTIONAL_METRIC_COLUMNS
+        )
+    )
     if incidents:
-        say("")
-        say_incidents(incidents)
+        print_lines("")
+        print_incidents(incidents)
 
 
-def _cells(figures: Mapping[str, float | None]) -> list[str]:
-    found = [(figures.get(name), show) for name, show in _FIGURES.values()]
-    return ["-" if value is None else show(value) for value, show in found]
+def _format_metric_cells(metrics: Mapping[str, float | None]) -> list[str]:
+    values = [(metrics.get(name), formatter) for name, formatter in _METRIC_COLUMNS.values()]
+    return ["-" if value is None else formatter(value) for value, formatter in values]
 
 
 _DAY_S: Final = 86_400.0
-_FOLLOWED_S: Final = 600.0
+_FOLLOW_LOOKBACK_S: Final = 600.0
 """How far back `events --follow` looks for delayed events, such as those of a node that was unreachable."""
 
 
-@verb(
+@subcommand(
     app,
     "events",
     "rocinante events",
@@ -350,12 +408,15 @@ _FOLLOWED_S: Final = 600.0
     "rocinante events --since 30d -o json",
     "rocinante events -f",
 )
-def events(
+def show_events(
     ctx: typer.Context,
     since_s: Annotated[
-        float, option("--since DURATION", "Show events from this far back, such as 2h or 30d.", parser=parse_duration(least_s=1))
+        float,
+        option(
+            "--since DURATION", "Show events from this far back, such as 2h or 30d.", parser=parse_duration(min_s=1)
+        ),
     ] = _DAY_S,
-    limit: Annotated[int, limit_option("Maximum number of events to show. The newest are kept.", least=1)] = 1_000,
+    limit: Annotated[int, limit_option("Maximum number of events to show. The newest are kept.", minimum=1)] = 1_000,
     follow: Annotated[bool, option("--follow -f", "Stream new events until Ctrl-C.")] = False,
 ) -> None:
     """Show cluster events: problems with their start and end times, elections, restarts, membership changes and
@@ -363,34 +424,34 @@ def events(
 
     Each node stores the events of all nodes, including removed ones. With --follow, each new event is printed on one
     line."""
-    is_json = settings(ctx).json
+    is_json = get_settings(ctx).is_json_or_yaml
     if follow:
-        refuse_csv()
-    with settings(ctx).client() as client, suppress(KeyboardInterrupt):
-        known: set[Event] = set(client.cluster.events(within_s=_FOLLOWED_S)) if follow else set()
-        found = client.cluster.events(within_s=since_s, limit=limit) if is_json else ()
-        known.difference_update(found)
+        reject_csv()
+    with get_settings(ctx).connect() as client, suppress(KeyboardInterrupt):
+        seen_events: set[ClusterEvent] = set(client.cluster.events(within_s=_FOLLOW_LOOKBACK_S)) if follow else set()
+        fetched = client.cluster.events(within_s=since_s, limit=limit) if is_json else ()
+        seen_events.difference_update(fetched)
         incidents = () if is_json and follow else client.cluster.incidents(within_s=since_s, limit=limit)
         if is_json and not follow:
-            events, joined = map(event_to_json, found), map(values_of, incidents)
-            say_json({"events": [*events], "incidents": [*joined]})
-        elif incidents or settings(ctx).csv:
-            say_incidents(incidents)
+            events, incident_documents = map(event_to_json, fetched), map(dataclass_to_dict, incidents)
+            print_json({"events": [*events], "incidents": [*incident_documents]})
+        elif incidents or get_settings(ctx).is_csv:
+            print_incidents(incidents)
         elif not follow:
-            say("no events in this period")
+            print_lines("no events in this period")
         while follow:
-            for event in [each for each in found if each not in known]:
+            for event in [candidate for candidate in fetched if candidate not in seen_events]:
                 if is_json:
-                    say_json(event_to_json(event), line=True)
+                    print_json(event_to_json(event), line=True)
                 else:
-                    say(f"{_moment(event.at_ms)}  {event.node_name}  {event.text}")
-            known.update(found)
-            time.sleep(INTERVAL_S)
-            found = client.cluster.events(within_s=_FOLLOWED_S)
+                    print_lines(f"{_format_timestamp(event.at_ms)}  {event.node_name}  {event.text}")
+            seen_events.update(fetched)
+            time.sleep(REFRESH_INTERVAL_S)
+            fetched = client.cluster.events(within_s=_FOLLOW_LOOKBACK_S)
 
 
-@verb(app, "log", "rocinante log", "rocinante log -n 50 --committed", "rocinante log -c 127.0.0.1:35002 -o json")
-def log(
+@subcommand(app, "log", "rocinante log", "rocinante log -n 50 --committed", "rocinante log -c 127.0.0.1:35002 -o json")
+def show_log(
     ctx: typer.Context,
     last: Annotated[int, limit_option("Maximum number of entries to show.", "--last", 1, LOG_LINES_MAX)] = 20,
     committed: Annotated[bool, option("--committed", "Show only committed entries.")] = False,
@@ -398,9 +459,9 @@ def log(
     """Show the last entries of a node's Raft log, oldest first.
 
     The log is read from the first node in --cluster that responds."""
-    options = settings(ctx)
-    with options.client() as client:
-        node, _ = first_answer(client, options.endpoints())
+    cli_settings = get_settings(ctx)
+    with cli_settings.connect() as client:
+        node, _ = find_responding_node(client, cli_settings.resolve_endpoints())
         entries = client.admin.log(last, committed=committed, endpoint=node)
     columns: Columns = {
         "INDEX": "index",
@@ -410,4 +471,4 @@ def log(
         "STATE": lambda entry: "committed" if entry.committed else "appended",
         "COMMANDS": lambda entry: "; ".join(entry.commands),
     }
-    answer(ctx, [asdict(entry) for entry in entries], Table.of(entries, columns))
+    print_result(ctx, [asdict(entry) for entry in entries], OutputTable.from_items(entries, columns))

@@ -42,7 +42,7 @@ __all__ = [
     "TimeChange", "Txn", "TxnResult", "WriterCounters",
 ]  # fmt: skip
 
-_FROM: Final = {
+_LAZY_EXPORTS: Final = {
     "formats.agents": "AgentState AgentView",
     "client.affinity.affinity": "FlowAffinity",
     "client.affinity.assignment": "AffinityConflict AffinityStats",
@@ -73,10 +73,10 @@ a key should not pay for either import."""
 
 
 def __getattr__(name: str) -> Any:
-    for module, names in _FROM.items():
+    for module, names in _LAZY_EXPORTS.items():
         if name in names.split():
-            found = globals()[name] = getattr(import_module(f"rocinante.{module}"), name)
-            return found
+            value = globals()[name] = getattr(import_module(f"rocinante.{module}"), name)
+            return value
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -24,12 +24,12 @@ from importlib import import_module
 from typing import Final, Protocol
 from weakref import WeakSet
 
-_QUIET_S_MAX: Final = 1.0
+_FORK_WAIT_S_MAX: Final = 1.0
 """Maximum time that a fork waits for guarded sections and imports to finish."""
-_LOOK_EVERY_S: Final = 0.001
+_IMPORT_POLL_INTERVAL_S: Final = 0.001
 
 
-class Kept(Protocol):
+class ForkAware(Protocol):
     """An object that resets its state in a forked child."""
 
     def after_fork(self) -> None:
@@ -37,50 +37,51 @@ class Kept(Protocol):
         that existed before the fork."""
 
 
-class _Busy:
+class _ForkGuard:
     """A context manager for critical sections that a fork must not interrupt."""
 
     def __init__(self) -> None:
         self.after_fork()
 
     def after_fork(self) -> None:
-        self._changed = threading.Condition(threading.Lock())
-        self._under_way = 0
-        self._forks = 0
+        self._condition = threading.Condition(threading.Lock())
+        self._active_sections = 0
+        self._pending_forks = 0
         """Number of forks that are waiting for the guarded sections to finish."""
-        self._forking: int | None = None
+        self._forking_thread: int | None = None
         """ID of the thread that is forking. It holds the lock."""
 
     def __enter__(self) -> None:
-        with self._changed:
-            while self._forks:
-                self._changed.wait()
-            self._under_way += 1
+        with self._condition:
+            while self._pending_forks:
+                self._condition.wait()
+            self._active_sections += 1
 
-    def __exit__(self, _kind: object, _error: object, _trace: object) -> None:
-        with self._changed:
-            self._under_way = max(0, self._under_way - 1)  # a child may exit a section that its parent entered
-            if self._forks:
-                self._changed.notify_all()
+    def __exit__(self, _exc_type: object, _error: object, _traceback: object) -> None:
+        with self._condition:
+            # A child may exit a section that its parent entered.
+            self._active_sections = max(0, self._active_sections - 1)
+            if self._pending_forks:
+                self._condition.notify_all()
 
     def before_fork(self) -> None:
         """Waits for guarded sections and imports to finish. Returns with the lock held, so that no new section starts
         before the fork is complete."""
-        ends_s = time.monotonic() + _QUIET_S_MAX
-        self._changed.acquire()
-        self._forks += 1
+        deadline_s = time.monotonic() + _FORK_WAIT_S_MAX
+        self._condition.acquire()
+        self._pending_forks += 1
         try:
-            while (self._under_way or _is_importing()) and (remaining_s := ends_s - time.monotonic()) > 0:
-                self._changed.wait(remaining_s if self._under_way else _LOOK_EVERY_S)
+            while (self._active_sections or _is_importing()) and (remaining_s := deadline_s - time.monotonic()) > 0:
+                self._condition.wait(remaining_s if self._active_sections else _IMPORT_POLL_INTERVAL_S)
         finally:  # Python forks even if this hook raises, for example on Ctrl-C
-            self._forking = threading.get_ident()
+            self._forking_thread = threading.get_ident()
 
     def after_fork_in_parent(self) -> None:
-        if self._forking == threading.get_ident():
-            self._forking = None
-            self._forks -= 1
-            self._changed.notify_all()
-            self._changed.release()
+        if self._forking_thread == threading.get_ident():
+            self._forking_thread = None
+            self._pending_forks -= 1
+            self._condition.notify_all()
+            self._condition.release()
 
 
 def _is_importing() -> bool:
@@ -89,43 +90,45 @@ def _is_importing() -> bool:
     del frames[threading.get_ident()]
     return any(
         frame.f_code.co_filename == "<frozen importlib._bootstrap>"
-        for newest in frames.values()
-        for frame, _ in traceback.walk_stack(newest)
+        for top_frame in frames.values()
+        for frame, _ in traceback.walk_stack(top_frame)
     )
 
 
-busy: Final = _Busy()
-_kept: Final[WeakSet[Kept]] = WeakSet()
+fork_guard: Final = _ForkGuard()
+_registered: Final[WeakSet[ForkAware]] = WeakSet()
 
 
-def keep(thing: Kept) -> None:
+def register(instance: ForkAware) -> None:
     """Registers an object to be reset in forked children. Only a weak reference is kept."""
-    _kept.add(thing)
+    _registered.add(instance)
 
 
-def abandon(thing: object) -> None:
+def prevent_finalization(instance: object) -> None:
     """Leaks a reference to an object of the parent process, so that a forked child never finalizes it or anything it
     refers to."""
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(instance))
 
 
-def _begin_anew() -> None:
-    busy.after_fork()
-    for thing in list(_kept):
-        thing.after_fork()
+def _reset_all() -> None:
+    fork_guard.after_fork()
+    for instance in list(_registered):
+        instance.after_fork()
 
 
-def _in_child() -> None:
-    _begin_anew()
+def _after_fork_in_child() -> None:
+    _reset_all()
     if "gevent" in sys.modules:
         subscribers = import_module("gevent.events").subscribers
-        if _told_by_gevent not in subscribers:
-            subscribers.append(_told_by_gevent)
+        if _on_gevent_event not in subscribers:
+            subscribers.append(_on_gevent_event)
 
 
-def _told_by_gevent(event: object) -> None:
+def _on_gevent_event(event: object) -> None:
     if type(event).__name__ == "GeventDidPatchAllEvent":
-        _begin_anew()
+        _reset_all()
 
 
-os.register_at_fork(before=busy.before_fork, after_in_parent=busy.after_fork_in_parent, after_in_child=_in_child)
+os.register_at_fork(
+    before=fork_guard.before_fork, after_in_parent=fork_guard.after_fork_in_parent, after_in_child=_after_fork_in_child
+)

@@ -14,21 +14,21 @@ FLOW_DELETE_KEYS_MAX: Final = 10_000
 # --- client
 CLIENT_ENDPOINTS_MAX: Final = 64
 """Maximum number of configured and discovered endpoints that a client remembers."""
-CLIENT_TRIES_MAX: Final = 1000
+CLIENT_ATTEMPTS_MAX: Final = 1000
 CLIENT_BACKOFF_S: Final = 0.02
 """Initial backoff after all known nodes have been tried. It doubles, with jitter, up to `CLIENT_BACKOFF_S_MAX`."""
 CLIENT_BACKOFF_S_MAX: Final = 1.0
-CLIENT_NODE_REST_S: Final = 0.5
+CLIENT_NODE_COOLDOWN_S: Final = 0.5
 """Time for which an unresponsive node is tried last. It doubles with each failure, up to
 `CLIENT_NODE_COOLDOWN_S_MAX`."""
-CLIENT_NODE_REST_S_MAX: Final = 5.0
+CLIENT_NODE_COOLDOWN_S_MAX: Final = 5.0
 CLIENT_DISCOVERY_INTERVAL_S: Final = 30.0
 CLIENT_CLOSE_TIMEOUT_S: Final = 0.5
 """Timeout for closing the session on the cluster when a client is closed. An idle session eventually expires anyway."""
-CLIENT_CONNECT_S: Final = 1.0
+CLIENT_CONNECT_TIMEOUT_S: Final = 1.0
 """Initial timeout for connecting to a node. It grows if earlier attempts show that connecting takes longer."""
-CLIENT_CONNECT_S_MAX: Final = 4.0
-CLIENT_IDLE_S: Final = 10.0
+CLIENT_CONNECT_TIMEOUT_S_MAX: Final = 4.0
+CLIENT_IDLE_TIMEOUT_S: Final = 10.0
 """Idle time after which a connection is not reused, because the node's pings go unanswered while no call is in
 progress."""
 CLIENT_STREAMS_MAX: Final = 8
@@ -61,7 +61,7 @@ AFFINITY_PROBE_INTERVAL_S: Final = 0.1
 """Interval at which an affinity in fallback mode checks whether the cluster responds in time again."""
 AFFINITY_MIRROR_WAIT_S: Final = 5.0
 """Time to wait for a stale mirror to show whether a flow that has disappeared was released."""
-AFFINITY_CLOSE_S: Final = 2.0
+AFFINITY_CLOSE_TIMEOUT_S: Final = 2.0
 """Time that closing an affinity waits for pending writes while the cluster is available."""
 CLIENT_RANGE_PAGE_KEYS: Final = 500
 LOCK_TTL_S: Final = 30.0
@@ -73,32 +73,32 @@ CLIENT_REST_CONNECTIONS_MAX: Final = 64
 CLIENT_REST_BODY_BYTES_MAX: Final = 64 * MIB
 MIRROR_BYTES_MAX: Final = 1024 * MIB
 """Default memory limit of a mirror."""
-MIRROR_WAKE_S: Final = 2.0
+MIRROR_FORK_CATCH_UP_S: Final = 2.0
 """Time that the first read of a mirror in a forked process waits for the writes made since the fork. After that, it
 reads the stale data."""
-MIRROR_LOOK_INTERVAL_S: Final = 0.5
+MIRROR_POLL_INTERVAL_S: Final = 0.5
 """Interval at which a mirror polls the cluster for its current index. This is also the accuracy of the mirror's
 reported age."""
-MIRROR_LOOKS_MAX: Final = 64
+MIRROR_PENDING_POLLS_MAX: Final = 64
 """Maximum number of remembered poll results that the mirror has not caught up with yet."""
-MIRROR_AGAIN_S: Final = 0.1
+MIRROR_RETRY_DELAY_S: Final = 0.1
 """Initial retry delay after a mirror's stream has failed on all nodes. It doubles up to `MIRROR_RETRY_DELAY_S_MAX`."""
-MIRROR_AGAIN_S_MAX: Final = 5.0
-MIRROR_FULL_PAUSE_S: Final = 30.0
+MIRROR_RETRY_DELAY_S_MAX: Final = 5.0
+MIRROR_OVERFLOW_RETRY_S: Final = 30.0
 """Delay before a mirror that exceeded its memory limit is reloaded, since the table may have shrunk by then."""
-MIRROR_HEIR_INTERVAL_S: Final = 0.25
+MIRROR_TAKEOVER_POLL_S: Final = 0.25
 """Interval at which a process that reads a shared mirror checks whether the process that updates it has exited."""
-MIRROR_QUIET_S_MAX: Final = 0.1
+MIRROR_UPDATE_PAUSE_S_MAX: Final = 0.1
 """Maximum time for which updates to a shared table are paused when it changes faster than a reader can read it. Updates
 are never paused for more than half of the time."""
-MIRROR_TRIES: Final = 2
+MIRROR_READ_ATTEMPTS: Final = 2
 """Number of failed read attempts after which a reader of a shared table requests a pause in updates."""
-TOGETHER_BYTES_MAX: Final = 2 * MIB
+MIRROR_APPLY_BYTES_MAX: Final = 2 * MIB
 """Maximum size of the changes that a mirror applies in one step: at most 23,300 IPv4 flows, which takes about 5 ms."""
 MIRROR_CLOSE_TIMEOUT_S: Final = 5.0
 """Time that closing a mirror waits for its thread to exit."""
-SINGLE_BYTES: Final = 230
+FLOW_DICT_ENTRY_BYTES: Final = 230
 """Measured memory per IPv4 flow in the dict for single lookups, in addition to the table: two bytes objects and their
 dict entry."""
-KEY_BYTES: Final = 500
+KEY_OVERHEAD_BYTES: Final = 500
 """Measured memory overhead per mirrored key, in addition to the bytes of the key and its value."""

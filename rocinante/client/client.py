@@ -20,35 +20,35 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Generic, TypeVar, Unpack
 
 from rocinante.client import atfork
-from rocinante.client.connection import Closing, Connection, Options
-from rocinante.client.kv import Kv
+from rocinante.client.connection import ClosingContext, Connection, Options
+from rocinante.client.kv import KvClient
 
 if TYPE_CHECKING:
-    from rocinante.client.cluster import Admin, ClusterClient
-    from rocinante.client.flows import Flows
-    from rocinante.client.limits import Limits
-    from rocinante.client.sticks import Sticks
+    from rocinante.client.cluster import AdminClient, ClusterClient
+    from rocinante.client.flows import FlowTableClient
+    from rocinante.client.limits import RateLimitClient
+    from rocinante.client.sticks import StickTableClient
     from rocinante.formats.links import KeyConflicts, LinkAction, LinkDone, LinkView
 
 T = TypeVar("T")
 
 
-class _Part(Generic[T]):
+class _LazySubclient(Generic[T]):
     """A descriptor that creates a sub-client on first access. A fork waits for the creation to finish, because a lock
     that another thread holds for an import (or for `cached_property`) would stay locked in the child."""
 
-    def __init__(self, make: Callable[[Client], T]) -> None:
-        self._make, self.__doc__ = make, make.__doc__
+    def __init__(self, factory: Callable[[Client], T]) -> None:
+        self._factory, self.__doc__ = factory, factory.__doc__
 
     def __get__(self, client: Client | None, owner: type[Client]) -> T:
         if client is None:
             return self  # type: ignore[return-value]  # documentation tools access the attribute on the class
-        with atfork.busy:
-            made: T = client.__dict__.setdefault(self._make.__name__, self._make(client))
-        return made
+        with atfork.fork_guard:
+            subclient: T = client.__dict__.setdefault(self._factory.__name__, self._factory(client))
+        return subclient
 
 
-class CommonClient(Closing):
+class CommonClient(ClosingContext):
     """Base class with the methods that `Client` and `RestClient` share."""
 
     _connection: Connection
@@ -125,42 +125,42 @@ class Client(CommonClient):
     def __init__(self, endpoints: str | Iterable[str] | None = None, **options: Unpack[Options]) -> None:
         self._connection = Connection(endpoints, **options)
 
-    @_Part
-    def kv(self) -> Kv:
+    @_LazySubclient
+    def kv(self) -> KvClient:
         """The key-value API: keys, locks and transactions with etcd's semantics."""
-        return Kv(self._connection)
+        return KvClient(self._connection)
 
-    @_Part
+    @_LazySubclient
     def cluster(self) -> ClusterClient:
         """The cluster API: membership, leadership and node status."""
         from rocinante.client.cluster import ClusterClient
 
         return ClusterClient(self._connection)
 
-    @_Part
-    def admin(self) -> Admin:
+    @_LazySubclient
+    def admin(self) -> AdminClient:
         """The admin API: maintenance operations on a single node."""
-        from rocinante.client.cluster import Admin
+        from rocinante.client.cluster import AdminClient
 
-        return Admin(self._connection)
+        return AdminClient(self._connection)
 
-    @_Part
-    def flows(self) -> Flows:
+    @_LazySubclient
+    def flows(self) -> FlowTableClient:
         """The flow table API."""
-        from rocinante.client.flows import Flows
+        from rocinante.client.flows import FlowTableClient
 
-        return Flows(self._connection)
+        return FlowTableClient(self._connection)
 
-    @_Part
-    def sticks(self) -> Sticks:
+    @_LazySubclient
+    def sticks(self) -> StickTableClient:
         """The API for HAProxy stick tables."""
-        from rocinante.client.sticks import Sticks
+        from rocinante.client.sticks import StickTableClient
 
-        return Sticks(self._connection)
+        return StickTableClient(self._connection)
 
-    @_Part
-    def limits(self) -> Limits:
+    @_LazySubclient
+    def limits(self) -> RateLimitClient:
         """The API for rate limits that are enforced across all processes."""
-        from rocinante.client.limits import Limits
+        from rocinante.client.limits import RateLimitClient
 
-        return Limits(self._connection)
+        return RateLimitClient(self._connection)

@@ -10,30 +10,30 @@ from typing import Final, TypeVar
 from rocinante.client.bounds import CLIENT_SAVE_TIMEOUT_S
 from rocinante.client.connection import Connection
 from rocinante.client.methods import (
-    ADD,
+    ADD_MEMBER,
     LIST_AGENTS,
     LIST_EVENTS,
     MEMBERS,
-    PROMOTE,
-    REMOVE,
+    PROMOTE_MEMBER,
+    REMOVE_MEMBER,
+    REPORT_AGENT,
     SET_TIME,
     STATUS,
-    TELL_AGENT,
-    TRANSFER,
-    Method,
+    TRANSFER_LEADER,
+    ClientMethod,
 )
-from rocinante.client.retry import Failed
+from rocinante.client.retry import AttemptFailed
 from rocinante.client.types import LogEntry, Member, Members, SnapshotResult, StateDigest, Status, TimeChange
 from rocinante.errors import InvalidArgument, OutcomeUnknown, RocinanteError, Unauthenticated, Unavailable
-from rocinante.formats.agents import AgentView, newest
-from rocinante.formats.dataclass_convert import message_of, view_of
-from rocinante.formats.health import Event, Incident, moment
+from rocinante.formats.agents import AgentView, latest_agent_reports
+from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
+from rocinante.formats.health import ClusterEvent, Incident, incident_from_event
 from rocinante.formats.links import KeyConflict, KeyConflicts, LinkAction, LinkDone, LinkView
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, link_pb2, monitoring_pb2
 
 Q = TypeVar("Q")
 R = TypeVar("R")
-_NODE_S: Final = 1.0
+_PER_NODE_TIMEOUT_S: Final = 1.0
 """Timeout per node when the same request is sent to every node."""
 
 
@@ -57,7 +57,7 @@ class ClusterClient:
 
     def members(self, *, timeout_s: float | None = None) -> Members:
         """Returns the members of the cluster."""
-        return _members(self._connection.read(MEMBERS, cluster_pb2.MembersRequest(), timeout_s))
+        return _members_from_pb(self._connection.read(MEMBERS, cluster_pb2.MembersRequest(), timeout_s))
 
     def leader(self, *, timeout_s: float | None = None) -> Member | None:
         """Returns the leader according to the node that responds, or None if that node knows no leader."""
@@ -76,24 +76,24 @@ class ClusterClient:
         """Adds a node to the cluster, as a learner unless `voter` is true. Raises InvalidArgument, AlreadyExists, or
         FailedPrecondition if another membership change is in progress."""
         request = cluster_pb2.AddMemberRequest(name=name, address=address, port=port, rest=rest, voter=voter)
-        return _members(self._connection.change(ADD, request, timeout_s))
+        return _members_from_pb(self._connection.change(ADD_MEMBER, request, timeout_s))
 
     def promote(self, identifier: int, *, timeout_s: float | None = None) -> Members:
         """Promotes a learner to a voter. Raises NotFound, or FailedPrecondition if the node has not caught up or is
         already a voter."""
         request = cluster_pb2.PromoteMemberRequest(id=identifier)
-        return _members(self._connection.change(PROMOTE, request, timeout_s))
+        return _members_from_pb(self._connection.change(PROMOTE_MEMBER, request, timeout_s))
 
     def remove(self, identifier: int, *, timeout_s: float | None = None) -> Members:
         """Removes a node from the cluster. Raises NotFound, or FailedPrecondition if it is the last voter."""
         request = cluster_pb2.RemoveMemberRequest(id=identifier)
-        return _members(self._connection.change(REMOVE, request, timeout_s))
+        return _members_from_pb(self._connection.change(REMOVE_MEMBER, request, timeout_s))
 
     def transfer(self, to: int = 0, *, timeout_s: float | None = None) -> int:
         """Transfers leadership to the node with the ID `to`, or to the most up-to-date voter if `to` is 0. Returns the
         ID of the new leader once it has been elected."""
         request = cluster_pb2.TransferLeaderRequest(to=to)
-        return self._connection.change(TRANSFER, request, timeout_s).leader
+        return self._connection.change(TRANSFER_LEADER, request, timeout_s).leader
 
     def set_time(self, *, expected_ms: int = 0, timeout_s: float | None = None) -> TimeChange:
         """Sets the cluster time to the clock of the node that responds. Raises FailedPrecondition if that clock differs
@@ -106,18 +106,20 @@ class ClusterClient:
     def agents(self, *, timeout_s: float | None = None) -> tuple[AgentView, ...]:
         """Returns all agents that have reported to any node of this cluster, ordered by kind, host and location. Raises
         Unavailable if no node responds."""
-        answers = self._ask_each(LIST_AGENTS, cluster_pb2.ListAgentsRequest(), timeout_s)
-        return newest(view_of(AgentView, each) for answer in answers for each in answer.agents)
+        responses = self._call_all_nodes(LIST_AGENTS, cluster_pb2.ListAgentsRequest(), timeout_s)
+        return latest_agent_reports(
+            message_to_dataclass(AgentView, message) for response in responses for message in response.agents
+        )
 
     def events(
         self, *, since_ms: int = 0, within_s: float = 0, limit: int = 0, timeout_s: float | None = None
-    ) -> tuple[Event, ...]:
+    ) -> tuple[ClusterEvent, ...]:
         """Returns the events of all nodes, oldest first.
 
         `since_ms` (Unix time in ms) or `within_s` (the last so many seconds of cluster time) selects the period.
         `limit` keeps only the newest events. Raises Unimplemented if the node's version does not record events."""
-        found = self._events(since_ms, within_s, limit, timeout_s)
-        return tuple(view_of(Event, each) for each in found.events)
+        response = self._list_events(since_ms, within_s, limit, timeout_s)
+        return tuple(message_to_dataclass(ClusterEvent, message) for message in response.events)
 
     def incidents(
         self, *, since_ms: int = 0, within_s: float = 0, limit: int = 0, timeout_s: float | None = None
@@ -127,54 +129,59 @@ class ClusterClient:
 
         The arguments are those of `events`. Incidents are ordered by their last change, with ongoing incidents last. A
         node of version 0.3.0 does not group events, so each of its events is returned as a separate incident."""
-        found = self._events(since_ms, within_s, limit, timeout_s)
-        incidents = tuple(view_of(Incident, each) for each in found.incidents)
-        return incidents or tuple(moment(view_of(Event, each)) for each in found.events)
+        response = self._list_events(since_ms, within_s, limit, timeout_s)
+        incidents = tuple(message_to_dataclass(Incident, message) for message in response.incidents)
+        return incidents or tuple(
+            incident_from_event(message_to_dataclass(ClusterEvent, message)) for message in response.events
+        )
 
-    def _events(
+    def _list_events(
         self, since_ms: int, within_s: float, limit: int, timeout_s: float | None
     ) -> monitoring_pb2.ListEventsResponse:
         request = monitoring_pb2.ListEventsRequest(since_ms=since_ms, within_ms=int(1000 * within_s), limit=limit)
         return self._connection.read(LIST_EVENTS, request, timeout_s)
 
-    def tell_agent(self, view: AgentView, *, ends: bool = False, timeout_s: float | None = None) -> None:
+    def report_agent(self, view: AgentView, *, ends: bool = False, timeout_s: float | None = None) -> None:
         """Reports an agent's status to every node. Agents call this about every 10 s, and with `ends` when they exit.
         Raises Unavailable if no node accepts the report."""
-        request = cluster_pb2.TellAgentRequest(agent=message_of(cluster_pb2.Agent, view), ends=ends)
-        self._ask_each(TELL_AGENT, request, timeout_s)
+        request = cluster_pb2.TellAgentRequest(agent=dataclass_to_message(cluster_pb2.Agent, view), ends=ends)
+        self._call_all_nodes(REPORT_AGENT, request, timeout_s)
 
-    def _ask_each(self, method: Method[Q, R], request: Q, timeout_s: float | None) -> list[R]:
+    tell_agent = report_agent  # alias for compatibility with 0.4.0
+
+    def _call_all_nodes(self, method: ClientMethod[Q, R], request: Q, timeout_s: float | None) -> list[R]:
         """Sends a request to every node and returns the successful responses. If there are none, raises one of the
         errors."""
         deadline = self._connection.caller.deadline(timeout_s)
         self._connection.discover(deadline)
-        answers: list[R] = []
-        problem: RocinanteError | None = None
+        responses: list[R] = []
+        best_error: RocinanteError | None = None
         for endpoint in self._connection.router.endpoints:
             try:
-                node_s = max(0.001, min(deadline.remaining_s(), _NODE_S))
-                answers.append(self._connection.ask(method, request, endpoint, node_s))
+                node_timeout_s = max(0.001, min(deadline.remaining_s(), _PER_NODE_TIMEOUT_S))
+                responses.append(self._connection.ask(method, request, endpoint, node_timeout_s))
             except RocinanteError as error:
-                if problem is None or isinstance(problem, Unavailable):  # an error from a reachable node is more informative
-                    problem = error
-        if not answers and problem is not None:
-            raise problem
-        return answers
+                # An error from a reachable node is more informative.
+                if best_error is None or isinstance(best_error, Unavailable):
+                    best_error = error
+        if not responses and best_error is not None:
+            raise best_error
+        return responses
 
 
-def _members(answer: cluster_pb2.MembersResponse) -> Members:
-    return Members(tuple(map(Member.from_pb, answer.members)), answer.joint, answer.index)
+def _members_from_pb(response: cluster_pb2.MembersResponse) -> Members:
+    return Members(tuple(map(Member.from_pb, response.members)), response.joint, response.index)
 
 
-SET_GRPC: Final = Method("/rocinante.v1.Admin/SetGrpc", admin_pb2.SetGrpcRequest, admin_pb2.SetGrpcResponse)
-STOP: Final = Method("/rocinante.v1.Admin/Stop", admin_pb2.StopRequest, admin_pb2.StopResponse)
-SNAPSHOT: Final = Method("/rocinante.v1.Admin/Snapshot", admin_pb2.SnapshotRequest, admin_pb2.SnapshotResponse)
-LOG: Final = Method("/rocinante.v1.Admin/Log", admin_pb2.LogRequest, admin_pb2.LogResponse)
-DIGEST: Final = Method("/rocinante.v1.Admin/Digest", admin_pb2.DigestRequest, admin_pb2.DigestResponse)
-SAVE: Final = Method("/rocinante.v1.Admin/Save", admin_pb2.SaveRequest, admin_pb2.SaveResponse)
+SET_GRPC: Final = ClientMethod("/rocinante.v1.Admin/SetGrpc", admin_pb2.SetGrpcRequest, admin_pb2.SetGrpcResponse)
+STOP: Final = ClientMethod("/rocinante.v1.Admin/Stop", admin_pb2.StopRequest, admin_pb2.StopResponse)
+SNAPSHOT: Final = ClientMethod("/rocinante.v1.Admin/Snapshot", admin_pb2.SnapshotRequest, admin_pb2.SnapshotResponse)
+LOG: Final = ClientMethod("/rocinante.v1.Admin/Log", admin_pb2.LogRequest, admin_pb2.LogResponse)
+DIGEST: Final = ClientMethod("/rocinante.v1.Admin/Digest", admin_pb2.DigestRequest, admin_pb2.DigestResponse)
+SAVE: Final = ClientMethod("/rocinante.v1.Admin/Save", admin_pb2.SaveRequest, admin_pb2.SaveResponse)
 
 
-class Admin:
+class AdminClient:
     """The admin API (`client.admin`): maintenance operations on a single node.
 
     Each call is sent to one node and is not retried. If the node does not respond, the call raises Unavailable, or
@@ -196,8 +203,8 @@ class Admin:
     def snapshot(self, *, endpoint: str | None = None, timeout_s: float = CLIENT_SAVE_TIMEOUT_S) -> SnapshotResult:
         """Makes a node take a snapshot and compact its log."""
         node = self._connection.only(endpoint)
-        answer = self._connection.act(SNAPSHOT, admin_pb2.SnapshotRequest(), node, timeout_s)
-        return SnapshotResult(answer.index, answer.term, answer.bytes, answer.digest)
+        response = self._connection.act(SNAPSHOT, admin_pb2.SnapshotRequest(), node, timeout_s)
+        return SnapshotResult(response.index, response.term, response.bytes, response.digest)
 
     def log(
         self, last: int = 20, *, committed: bool = False, endpoint: str | None = None, timeout_s: float | None = None
@@ -207,25 +214,25 @@ class Admin:
         if last < 1:
             raise InvalidArgument("last", f"is {last}, must be at least 1")
         request = admin_pb2.LogRequest(last=last, committed=committed)
-        answer = self._connection.ask(LOG, request, self._connection.only(endpoint), timeout_s)
+        response = self._connection.ask(LOG, request, self._connection.only(endpoint), timeout_s)
         return tuple(
             LogEntry(entry.index, entry.term, entry.kind, entry.bytes, tuple(entry.commands), bool(entry.committed))
-            for entry in answer.entries
+            for entry in response.entries
         )
 
     def digest(self, at_index: int = 0, *, endpoint: str | None = None, timeout_s: float | None = None) -> StateDigest:
         """Returns the BLAKE2b-256 digest of a node's entire state as soon as `at_index` is applied, or immediately if
         it is 0. All nodes have the same digest at the same index."""
         request = admin_pb2.DigestRequest(at_index=at_index)
-        answer = self._connection.ask(DIGEST, request, self._connection.only(endpoint), timeout_s)
-        return StateDigest(answer.index, answer.digest, answer.revision)
+        response = self._connection.ask(DIGEST, request, self._connection.only(endpoint), timeout_s)
+        return StateDigest(response.index, response.digest, response.revision)
 
-    def save(self, *, endpoint: str | None = None, timeout_s: float = CLIENT_SAVE_TIMEOUT_S) -> Backup:
+    def save(self, *, endpoint: str | None = None, timeout_s: float = CLIENT_SAVE_TIMEOUT_S) -> BackupStream:
         """Takes an online backup: makes a node take a snapshot and returns an iterable over its chunks."""
-        return Backup(self._connection, self._connection.only(endpoint), timeout_s)
+        return BackupStream(self._connection, self._connection.only(endpoint), timeout_s)
 
 
-class Backup:
+class BackupStream:
     """The chunks of a snapshot that is streamed from a node. It can be iterated only once, and its attributes are set
     when the first chunk arrives.
 
@@ -244,81 +251,91 @@ class Backup:
         """The BLAKE2b-256 digest of the content. Empty if the node did not report it."""
 
     def __iter__(self) -> Iterator[bytes]:
-        found, size = blake2b(digest_size=32), 0
-        for answer in self._answers():
-            if answer.digest:
-                self.index, self.term = answer.index, answer.term
-                self.total_bytes, self.digest = answer.total_bytes, answer.digest
-            if answer.chunk:
-                found.update(answer.chunk)
-                size += len(answer.chunk)
-                yield answer.chunk
-        if self.digest and (size, found.digest()) != (self.total_bytes, self.digest):
+        hasher, size = blake2b(digest_size=32), 0
+        for response in self._stream_responses():
+            if response.digest:
+                self.index, self.term = response.index, response.term
+                self.total_bytes, self.digest = response.total_bytes, response.digest
+            if response.chunk:
+                hasher.update(response.chunk)
+                size += len(response.chunk)
+                yield response.chunk
+        if self.digest and (size, hasher.digest()) != (self.total_bytes, self.digest):
             raise Unavailable(
-                f"{self._node}: the backup was corrupted in transit: received {size} bytes with digest {found.hexdigest()}, expected {self.total_bytes} bytes with digest {self.digest.hex()}; repeat the backup"
+                f"{self._node}: the backup was corrupted in transit: received {size} bytes with digest "
+                f"{hasher.hexdigest()}, expected {self.total_bytes} bytes with digest {self.digest.hex()}; "
+                "repeat the backup"
             )
 
-    def _answers(self) -> Iterator[admin_pb2.SaveResponse]:
+    def _stream_responses(self) -> Iterator[admin_pb2.SaveResponse]:
         transport = self._connection.transport
         try:
-            yield from transport.follow(SAVE, admin_pb2.SaveRequest(), self._node, timeout_s=self._timeout_s)
-        except Failed as failed:
-            raise _broken(failed, self._node) from None
+            yield from transport.open_stream(SAVE, admin_pb2.SaveRequest(), self._node, timeout_s=self._timeout_s)
+        except AttemptFailed as failed:
+            raise _to_backup_error(failed, self._node) from None
 
 
-def _broken(failed: Failed, node: str) -> Exception:
-    down = failed.unknown or (failed.node_down and not isinstance(failed.error, Unauthenticated))
-    return Unavailable(f"{node}: {failed.error.message}") if down else failed.error
+def _to_backup_error(failed: AttemptFailed, node: str) -> Exception:
+    is_down = failed.outcome_unknown or (failed.node_down and not isinstance(failed.error, Unauthenticated))
+    return Unavailable(f"{node}: {failed.error.message}") if is_down else failed.error
 
 
-LIST_LINKS: Final = Method("/rocinante.v1.Link/List", link_pb2.ListLinksRequest, link_pb2.ListLinksResponse)
-CONTROL_LINK: Final = Method("/rocinante.v1.Link/Control", link_pb2.ControlLinkRequest, link_pb2.ControlLinkResponse)
-LIST_CONFLICTS: Final = Method(
+LIST_LINKS: Final = ClientMethod("/rocinante.v1.Link/List", link_pb2.ListLinksRequest, link_pb2.ListLinksResponse)
+CONTROL_LINK: Final = ClientMethod(
+    "/rocinante.v1.Link/Control", link_pb2.ControlLinkRequest, link_pb2.ControlLinkResponse
+)
+LIST_CONFLICTS: Final = ClientMethod(
     "/rocinante.v1.Link/Conflicts", link_pb2.KeyConflictsRequest, link_pb2.KeyConflictsResponse
 )
 
 
-_OnStep = Callable[[LinkDone], None]
+_ProgressCallback = Callable[[LinkDone], None]
 
-_COUNTED: Final = frozenset({LinkAction.TAKEOVER, LinkAction.FORGET})
+_NON_RETRIED_ACTIONS: Final = frozenset({LinkAction.TAKEOVER, LinkAction.FORGET})
 """Actions that are not retried after a lost response. A retry would be harmless, but would report that no flows were
 affected."""
 
 
 def list_links(connection: Connection, timeout_s: float | None) -> tuple[LinkView, ...]:
-    answer = connection.read(LIST_LINKS, link_pb2.ListLinksRequest(), timeout_s)
-    return tuple(view_of(LinkView, each) for each in answer.links)
+    response = connection.read(LIST_LINKS, link_pb2.ListLinksRequest(), timeout_s)
+    return tuple(message_to_dataclass(LinkView, message) for message in response.links)
 
 
 def list_conflicts(connection: Connection, timeout_s: float | None) -> KeyConflicts:
-    answer = connection.read(LIST_CONFLICTS, link_pb2.KeyConflictsRequest(), timeout_s)
-    return KeyConflicts(tuple(view_of(KeyConflict, each) for each in answer.conflicts), answer.total)
+    response = connection.read(LIST_CONFLICTS, link_pb2.KeyConflictsRequest(), timeout_s)
+    return KeyConflicts(
+        tuple(message_to_dataclass(KeyConflict, message) for message in response.conflicts), response.total
+    )
 
 
 def control_link(
-    connection: Connection, datacenter: str, action: LinkAction | str, timeout_s: float | None, on_step: _OnStep | None
+    connection: Connection,
+    datacenter: str,
+    action: LinkAction | str,
+    timeout_s: float | None,
+    on_step: _ProgressCallback | None,
 ) -> LinkDone:
     """Performs an action on a link, repeating the request until no flows remain or the optional timeout expires.
     `on_step` receives the running totals.
 
     Raises InvalidArgument, or OutcomeUnknown with the numbers of processed and remaining flows."""
     try:
-        wanted = LinkAction(action)
+        link_action = LinkAction(action)
     except ValueError:
         raise InvalidArgument("action", f"{action!r} is not one of {', '.join(LinkAction)}") from None
-    request = link_pb2.ControlLinkRequest(datacenter=datacenter, action=wanted.name)
-    call = connection.change if wanted in _COUNTED else connection.read
-    within = None if timeout_s is None else connection.caller.deadline(timeout_s)
+    request = link_pb2.ControlLinkRequest(datacenter=datacenter, action=link_action.name)
+    call = connection.change if link_action in _NON_RETRIED_ACTIONS else connection.read
+    deadline = None if timeout_s is None else connection.caller.deadline(timeout_s)
     done = LinkDone(0, 0)
     while True:
         try:
-            answer = call(CONTROL_LINK, request, within)
+            response = call(CONTROL_LINK, request, deadline)
         except (OutcomeUnknown, Unavailable) as error:
             if not done.left:
                 raise
-            told = f"processed {done.flows} flows, about {done.left} remain: repeat the command to continue"
-            raise OutcomeUnknown(f"{told} ({error.message})") from None
-        done = LinkDone(answer.index, done.flows + answer.flows, answer.left)
+            progress = f"processed {done.flows} flows, about {done.left} remain: repeat the command to continue"
+            raise OutcomeUnknown(f"{progress} ({error.message})") from None
+        done = LinkDone(response.index, done.flows + response.flows, response.left)
         if on_step is not None:
             on_step(done)
         if not done.left:

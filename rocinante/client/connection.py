@@ -17,15 +17,23 @@ from weakref import WeakSet
 
 from rocinante.client import atfork
 from rocinante.client.bounds import CLIENT_CLOSE_TIMEOUT_S
-from rocinante.client.endpoints import Router, parse_endpoint, parse_endpoints
-from rocinante.client.methods import CLOSE_SESSION, MEMBERS, OPEN_SESSION, Method
-from rocinante.client.retry import Attempts, Caller, Deadline, Failed, Timeout, Try, check_timeout
-from rocinante.client.session import Sessions
-from rocinante.client.transport import Transport
+from rocinante.client.endpoints import EndpointSelector, parse_endpoint, parse_endpoints
+from rocinante.client.methods import CLOSE_SESSION, MEMBERS, OPEN_SESSION, ClientMethod
+from rocinante.client.retry import (
+    AttemptFailed,
+    AttemptParams,
+    ClientCallContext,
+    Deadline,
+    RetryingCall,
+    Timeout,
+    check_timeout,
+)
+from rocinante.client.session import SessionTracker
+from rocinante.client.transport import GrpcClientTransport
 from rocinante.errors import RocinanteError
-from rocinante.identity import endpoint as format_endpoint
-from rocinante.limits import CLIENT_TIMEOUT_S, CLIENT_TRY_TIMEOUT_S
-from rocinante.net.tokens import own_token
+from rocinante.identity import format_endpoint as format_endpoint
+from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, CLIENT_TIMEOUT_S
+from rocinante.net.tokens import resolve_client_token
 from rocinante.pb.v1 import cluster_pb2
 
 if TYPE_CHECKING:
@@ -48,7 +56,7 @@ class Options(TypedDict, total=False):
     key: str | Path | None
 
 
-class Closing(ABC):
+class ClosingContext(ABC):
     """Base class for context managers that call `close` on exit. If the `with` block raised, an error from `close` is
     only logged."""
 
@@ -58,22 +66,24 @@ class Closing(ABC):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, _kind: object, error: object, _trace: object) -> None:
+    def __exit__(self, _exc_type: object, error: object, _traceback: object) -> None:
         try:
             self.close()
-        except RocinanteError as lost:
+        except RocinanteError as close_error:
             if error is None:
                 raise
-            logger.warning("failed to close %s while handling another error: %s", type(self).__name__, lost.message)
+            logger.warning(
+                "failed to close %s while handling another error: %s", type(self).__name__, close_error.message
+            )
 
 
-class _Writer(Protocol):
+class _ClosableWriter(Protocol):
     """An object that must flush its writes before its connection closes."""
 
     def close(self) -> None: ...
 
 
-class _Mirror(Protocol):
+class _StoppableMirror(Protocol):
     """An object that stops following the cluster when its connection closes."""
 
     def end(self) -> None: ...
@@ -83,53 +93,53 @@ class Connection:
     """A thread-safe connection to a cluster over gRPC. It takes the same parameters as `Client`. `RestConnection` is
     the REST equivalent."""
 
-    _parse = staticmethod(parse_endpoints)
+    _parse_endpoints = staticmethod(parse_endpoints)
 
     def __init__(
         self,
         endpoints: str | Iterable[str] | None,
         *,
         timeout_s: float = CLIENT_TIMEOUT_S,
-        try_timeout_s: float = CLIENT_TRY_TIMEOUT_S,
+        try_timeout_s: float = CLIENT_ATTEMPT_TIMEOUT_S,
         discover: bool = True,
         token: str | None = None,
         cacert: str | Path | None = None,
         cert: str | Path | None = None,
         key: str | Path | None = None,
     ) -> None:
-        from rocinante.net.tls import own_files
+        from rocinante.net.tls import client_tls_files
 
-        self._seeds, self._discover = self._parse(endpoints), discover
+        self._seeds, self._discover = self._parse_endpoints(endpoints), discover
         self._timeout_s, self._try_timeout_s = check_timeout(timeout_s), check_timeout(try_timeout_s)
-        self._token, self._tls = own_token(token), own_files(cacert, cert, key)
+        self._token, self._tls = resolve_client_token(token), client_tls_files(cacert, cert, key)
         self.reader = token_hex(8)
         """Random ID that identifies this client's watches, so that they receive the client's own writes only once,
         after the commit."""
         self.datacenters: set[str] = set()
         """Names that are known to refer to other datacenters rather than to members."""
-        self.writers: WeakSet[_Writer] = WeakSet()
+        self.writers: WeakSet[_ClosableWriter] = WeakSet()
         """The writers, affinities, rate limiters and locks that use this connection. They are closed before it."""
-        self.mirrors: WeakSet[_Mirror] = WeakSet()
+        self.mirrors: WeakSet[_StoppableMirror] = WeakSet()
         """The mirrors that use this connection. They stop when it closes."""
-        self._begin()
-        atfork.keep(self)
+        self._reset_state()
+        atfork.register(self)
 
-    def _begin(self) -> None:
+    def _reset_state(self) -> None:
         rng = random.Random()
-        self.router = Router(self._seeds, discover=self._discover, clock=time.monotonic, rng=rng)
-        self.caller = Caller(
+        self.router = EndpointSelector(self._seeds, discover=self._discover, clock=time.monotonic, rng=rng)
+        self.caller = ClientCallContext(
             self.router, timeout_s=self._timeout_s, try_timeout_s=self._try_timeout_s, clock=time.monotonic, rng=rng
         )
-        self.transport = self._open()
-        self._sessions = Sessions(self.open_session)
+        self.transport = self._create_transport()
+        self._sessions = SessionTracker(self.open_session)
 
-    def _open(self) -> Transport:
-        return Transport(self.router, self._token, self._tls)
+    def _create_transport(self) -> GrpcClientTransport:
+        return GrpcClientTransport(self.router, self._token, self._tls)
 
     def after_fork(self) -> None:
         """Gives a forked child its own session and channels, without affecting the parent's."""
         was_closed = self.caller.closed
-        self._begin()
+        self._reset_state()
         if was_closed:
             self.caller.close()
             self.transport.close()
@@ -145,60 +155,66 @@ class Connection:
         Idempotent. If a writer could not be flushed, raises its error after everything is closed."""
         if self.caller.closed:
             return
-        lost: RocinanteError | None = None
+        first_error: RocinanteError | None = None
         for writer in list(self.writers):
             try:
                 writer.close()
             except RocinanteError as error:
-                lost = lost or error
-        session = self._sessions.take()
+                first_error = first_error or error
+        session = self._sessions.detach()
         self.caller.close()
         if session:
             self.forget_session(session)
         self.transport.close()
         for mirror in list(self.mirrors):
             mirror.end()
-        if lost is not None:
-            raise lost
+        if first_error is not None:
+            raise first_error
 
     def only(self, endpoint: str | None) -> str:
         """Returns the node for a single-node call: `endpoint` if it is given, otherwise the first configured
         endpoint."""
         return self.router.seeds[0] if endpoint is None else parse_endpoint(endpoint)
 
-    def read(self, method: Method[Q, R], request: Q, timeout_s: Timeout = None, *, is_once: bool = False) -> R:
+    def read(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None, *, is_once: bool = False) -> R:
         """Makes an idempotent call, retrying it on failure. With `is_once`, each node is tried at most once."""
-        return self._run(method, request, Attempts(self.caller, self.caller.deadline(timeout_s), is_once=is_once))
+        return self._run_call(
+            method, request, RetryingCall(self.caller, self.caller.deadline(timeout_s), is_once=is_once)
+        )
 
-    def write(self, method: Method[Q, R], request: Q, timeout_s: Timeout = None) -> R:
+    def write(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
         """Makes a call that must be applied only once. Retries are deduplicated by a request ID in the client's
         session."""
-        call = Attempts(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
-        return self._run(method, request, call)
+        call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
+        return self._run_call(method, request, call)
 
-    def change(self, method: Method[Q, R], request: Q, timeout_s: Timeout = None) -> R:
+    def change(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
         """Makes a non-idempotent call without a session. If the outcome of an attempt is unknown, raises OutcomeUnknown
         instead of retrying."""
         deadline = self.caller.deadline(timeout_s)
-        return self._run(method, request, Attempts(self.caller, deadline, repeat_unknown=False, patience=inf))
+        return self._run_call(
+            method, request, RetryingCall(self.caller, deadline, is_idempotent=False, timeout_factor=inf)
+        )
 
-    def ask(self, method: Method[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
+    def ask(self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
         """Sends a read-only request to one node, without retries. Raises Unavailable if the node does not respond."""
-        return self._ask(method, request, endpoint, timeout_s, repeat_unknown=True)
+        return self._call_node(method, request, endpoint, timeout_s, is_idempotent=True)
 
-    def act(self, method: Method[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
+    def act(self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
         """Sends a request with side effects to one node, without retries. Raises OutcomeUnknown if the response is
         lost."""
-        return self._ask(method, request, endpoint, timeout_s, repeat_unknown=False)
+        return self._call_node(method, request, endpoint, timeout_s, is_idempotent=False)
 
-    def _ask(self, method: Method[Q, R], request: Q, endpoint: str, timeout_s: Timeout, *, repeat_unknown: bool) -> R:
+    def _call_node(
+        self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout, *, is_idempotent: bool
+    ) -> R:
         deadline = self.caller.deadline(timeout_s)
-        call = Attempts(
-            self.caller, deadline, repeat_unknown=repeat_unknown, patience=inf, endpoint=endpoint, is_once=True
+        call = RetryingCall(
+            self.caller, deadline, is_idempotent=is_idempotent, timeout_factor=inf, endpoint=endpoint, is_once=True
         )
-        return self._run(method, request, call, discover=False)
+        return self._run_call(method, request, call, discover=False)
 
-    def _run(self, method: Method[Q, R], request: Q, call: Attempts, *, discover: bool = True) -> R:
+    def _run_call(self, method: ClientMethod[Q, R], request: Q, call: RetryingCall, *, discover: bool = True) -> R:
         if discover:
             self.discover(call.deadline)
         return call.run(partial(self.transport.call, method, request))
@@ -206,29 +222,33 @@ class Connection:
     def discover(self, deadline: Deadline) -> None:
         """Refreshes the member list if a discovery is due. Failures are ignored, so that the caller's request proceeds
         anyway."""
-        if not self.router.discovery_due():
+        if not self.router.claim_discovery():
             return
         try:
-            own = self.caller.deadline(max(0.001, min(deadline.remaining_s() / 2, CLIENT_TRY_TIMEOUT_S)))
-            answer = self._run(MEMBERS, cluster_pb2.MembersRequest(), Attempts(self.caller, own), discover=False)
+            discovery_deadline = self.caller.deadline(
+                max(0.001, min(deadline.remaining_s() / 2, CLIENT_ATTEMPT_TIMEOUT_S))
+            )
+            response = self._run_call(
+                MEMBERS, cluster_pb2.MembersRequest(), RetryingCall(self.caller, discovery_deadline), discover=False
+            )
         except RocinanteError:
             return
-        self.take_members(answer)
+        self.take_members(response)
 
     def take_members(self, answer: cluster_pb2.MembersResponse) -> None:
         """Updates the known endpoints and the leader from a member list, and closes the connections to former
         members."""
-        found = [self.endpoint_of(member) for member in answer.members]
-        self.router.discovered(endpoint for endpoint in found if endpoint)
+        endpoints = [self.endpoint_of(member) for member in answer.members]
+        self.router.set_discovered(endpoint for endpoint in endpoints if endpoint)
         self.transport.keep_only(self.router.endpoints)
         leader = next((self.endpoint_of(member) for member in answer.members if member.leader), "")
         if leader:
-            self.router.saw_leader(leader)
+            self.router.record_leader(leader)
 
     def end_session(self, session: int, deadline: Deadline) -> None:
         """Closes a session on the cluster and waits for the confirmation. Raises Unavailable or OutcomeUnknown."""
         request = cluster_pb2.CloseSessionRequest(session=session)
-        self._run(CLOSE_SESSION, request, Attempts(self.caller, deadline), discover=False)
+        self._run_call(CLOSE_SESSION, request, RetryingCall(self.caller, deadline), discover=False)
 
     def forget_session(self, session: int) -> None:
         """Closes a session on a best-effort basis, with one attempt of at most half a second. An idle session
@@ -236,14 +256,14 @@ class Connection:
         endpoint = self.router.pick() or self.router.seeds[0]
         request = cluster_pb2.CloseSessionRequest(session=session)
         try:
-            self.transport.call(CLOSE_SESSION, request, Try(endpoint, CLIENT_CLOSE_TIMEOUT_S, None))
-        except Failed:
+            self.transport.call(CLOSE_SESSION, request, AttemptParams(endpoint, CLIENT_CLOSE_TIMEOUT_S, None))
+        except AttemptFailed:
             pass
 
     def open_session(self, deadline: Deadline) -> int:
         """Opens a session on the cluster and returns its ID. Raises Unavailable."""
         request = cluster_pb2.OpenSessionRequest()
-        return self._run(OPEN_SESSION, request, Attempts(self.caller, deadline), discover=False).session
+        return self._run_call(OPEN_SESSION, request, RetryingCall(self.caller, deadline), discover=False).session
 
     def endpoint_of(self, member: cluster_pb2.Member | Member) -> str:
         """Returns the endpoint of a member, or "" if its advertised address is invalid."""

@@ -22,8 +22,8 @@ from typing import Final
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FLOW_WAIT_APPLIED
 from rocinante.client.methods import MEMBERS
-from rocinante.client.retry import Attempts, Deadline, Failed, Next, Try
-from rocinante.client.sync import beside, result_of
+from rocinante.client.retry import AttemptFailed, AttemptParams, Deadline, RetryAction, RetryingCall
+from rocinante.client.sync import run_in_background, wait_for_result
 from rocinante.client.types import Member
 from rocinante.errors import InvalidArgument, NotApplied, NotFound, RocinanteError, Unavailable
 from rocinante.identity import format_id
@@ -32,8 +32,8 @@ from rocinante.pb.v1 import cluster_pb2, flow_pb2
 COMMITTED: Final = "committed"
 ALL: Final = "all"
 APPLIED: Final = "applied:"
-_MARGIN_S: Final = 0.2
-_LOOK_S: Final = 0.25
+_RESPONSE_MARGIN_S: Final = 0.2
+_PROBE_TIMEOUT_S: Final = 0.25
 
 
 def check_until(until: str) -> str:
@@ -47,7 +47,7 @@ def check_until(until: str) -> str:
     )
 
 
-def check_place(connection: Connection, until: str, deadline: Deadline) -> None:
+def check_barrier_target(connection: Connection, until: str, deadline: Deadline) -> None:
     """Checks before a write that `until` is valid and that its member or datacenter exists. Raises InvalidArgument.
 
     If no node responds, the check passes, and the wait after the write reports the problem."""
@@ -56,26 +56,26 @@ def check_place(connection: Connection, until: str, deadline: Deadline) -> None:
     if until in (COMMITTED, ALL) or name in connection.datacenters:
         return
     try:
-        answer = connection.read(MEMBERS, cluster_pb2.MembersRequest(), deadline)
-        if _chosen([Member.from_pb(member) for member in answer.members], until):
+        response = connection.read(MEMBERS, cluster_pb2.MembersRequest(), deadline)
+        if _select_members([Member.from_pb(member) for member in response.members], until):
             return
-        _look_for(connection, name, min(deadline.remaining_s() / 4, _LOOK_S))
+        _check_datacenter_exists(connection, name, min(deadline.remaining_s() / 4, _PROBE_TIMEOUT_S))
     except NotFound:
-        there = ", ".join(member.name for member in answer.members)
+        member_names = ", ".join(member.name for member in response.members)
         raise InvalidArgument(
-            "until", f"{name!r:.80} is neither a member ({there}) nor a configured datacenter"
+            "until", f"{name!r:.80} is neither a member ({member_names}) nor a configured datacenter"
         ) from None
     except RocinanteError:
         return
     connection.datacenters.add(name)
 
 
-def _look_for(connection: Connection, name: str, timeout_s: float) -> None:
+def _check_datacenter_exists(connection: Connection, name: str, timeout_s: float) -> None:
     """Raises NotFound if no datacenter with this name is configured."""
     # Waits for log index 1, which every datacenter has. Any result other than NotFound shows that the datacenter
     # exists.
     try:
-        connection.read(FLOW_WAIT_APPLIED, _request(1, max(0.001, timeout_s), name), max(0.001, timeout_s))
+        connection.read(FLOW_WAIT_APPLIED, _build_wait_request(1, max(0.001, timeout_s), name), max(0.001, timeout_s))
     except NotFound:
         raise
     except RocinanteError:
@@ -91,51 +91,57 @@ def wait_applied(connection: Connection, index: int, until: str, deadline: Deadl
         return
     name = until.removeprefix(APPLIED)
     if name in connection.datacenters:
-        _wait_there(connection, index, name, "", deadline)
+        _wait_for_datacenter(connection, index, name, "", deadline)
         return
     try:
-        answer = connection.read(MEMBERS, cluster_pb2.MembersRequest(), deadline)
+        response = connection.read(MEMBERS, cluster_pb2.MembersRequest(), deadline)
     except RocinanteError as error:
         raise NotApplied(index, {"member list": error.message}) from None
-    members = [Member.from_pb(member) for member in answer.members]
-    if not (meant := _chosen(members, until)):
-        _wait_there(connection, index, name, ", ".join(member.name for member in members), deadline)
+    members = [Member.from_pb(member) for member in response.members]
+    if not (targets := _select_members(members, until)):
+        _wait_for_datacenter(connection, index, name, ", ".join(member.name for member in members), deadline)
         return
-    first, *others = (partial(_why_not, connection, index, connection.endpoint_of(each), deadline) for each in meant)
-    asked = [beside(other) for other in others]
-    reasons = [first(), *map(result_of, asked)]
-    if missing := {member.name: reason for member, reason in zip(meant, reasons, strict=True) if reason}:
+    first, *others = (
+        partial(_wait_for_member, connection, index, connection.endpoint_of(member), deadline) for member in targets
+    )
+    futures = [run_in_background(other) for other in others]
+    reasons = [first(), *map(wait_for_result, futures)]
+    if missing := {member.name: reason for member, reason in zip(targets, reasons, strict=True) if reason}:
         raise NotApplied(index, missing)
 
 
-def _wait_there(connection: Connection, index: int, datacenter: str, members: str, deadline: Deadline) -> None:
+def _wait_for_datacenter(connection: Connection, index: int, datacenter: str, members: str, deadline: Deadline) -> None:
     """Waits until another datacenter has applied the log entry `index`. Raises NotApplied."""
 
-    def ask(attempt: Try) -> None:
-        request = _request(index, attempt.timeout_s, datacenter)
+    def send_attempt(attempt: AttemptParams) -> None:
+        request = _build_wait_request(index, attempt.timeout_s, datacenter)
         try:
-            answer = connection.transport.call(FLOW_WAIT_APPLIED, request, attempt)
-        except Failed as failed:
-            if failed.then is not Next.ELSEWHERE or failed.unknown or failed.node_down:
+            response = connection.transport.call(FLOW_WAIT_APPLIED, request, attempt)
+        except AttemptFailed as failed:
+            if failed.action is not RetryAction.TRY_OTHER_NODE or failed.outcome_unknown or failed.node_down:
                 raise
             # The node responded. The link may be down only on this node, so try the others unless the deadline is near.
-            then = Next.ELSEWHERE_OR_STOP if deadline.remaining_s() > _MARGIN_S else Next.STOP
-            raise Failed(failed.error, then) from None
-        if answer.datacenter != datacenter:
-            older = Unavailable("the node runs an older version that does not support links between datacenters")
-            raise Failed(older, Next.ELSEWHERE_OR_STOP)
+            action = RetryAction.TRY_EACH_NODE_ONCE if deadline.remaining_s() > _RESPONSE_MARGIN_S else RetryAction.STOP
+            raise AttemptFailed(failed.error, action) from None
+        if response.datacenter != datacenter:
+            version_error = Unavailable(
+                "the node runs an older version that does not support links between datacenters"
+            )
+            raise AttemptFailed(version_error, RetryAction.TRY_EACH_NODE_ONCE)
 
     try:
-        Attempts(connection.caller, deadline, patience=inf).run(ask)
+        RetryingCall(connection.caller, deadline, timeout_factor=inf).run(send_attempt)
     except NotFound:
         connection.datacenters.discard(datacenter)
-        is_none = f"is neither a member ({members}) nor a configured datacenter"
-        raise NotApplied(index, {datacenter: is_none if members else "is not a configured datacenter"}) from None
+        not_found_reason = f"is neither a member ({members}) nor a configured datacenter"
+        raise NotApplied(
+            index, {datacenter: not_found_reason if members else "is not a configured datacenter"}
+        ) from None
     except RocinanteError as error:
         raise NotApplied(index, {datacenter: error.message}) from None
 
 
-def _chosen(members: Sequence[Member], until: str) -> Sequence[Member]:
+def _select_members(members: Sequence[Member], until: str) -> Sequence[Member]:
     """Returns the members that `until` refers to. The result is empty if it names a datacenter."""
     if until == ALL:
         return members
@@ -143,25 +149,25 @@ def _chosen(members: Sequence[Member], until: str) -> Sequence[Member]:
     return [member for member in members if name in (member.name, format_id(member.id), member.endpoint)][:1]
 
 
-def _request(index: int, remaining_s: float, datacenter: str = "") -> flow_pb2.WaitAppliedRequest:
+def _build_wait_request(index: int, remaining_s: float, datacenter: str = "") -> flow_pb2.WaitAppliedRequest:
     """Builds a WaitApplied request. Its server-side timeout is slightly shorter than the caller's, so that the response
     arrives in time."""
-    wait_ms = max(1, int(1000 * max(remaining_s / 2, remaining_s - _MARGIN_S)))
+    wait_ms = max(1, int(1000 * max(remaining_s / 2, remaining_s - _RESPONSE_MARGIN_S)))
     return flow_pb2.WaitAppliedRequest(index=index, timeout_ms=wait_ms, datacenter=datacenter)
 
 
-def _why_not(connection: Connection, index: int, endpoint: str, deadline: Deadline) -> str:
+def _wait_for_member(connection: Connection, index: int, endpoint: str, deadline: Deadline) -> str:
     """Waits until one member has applied the log entry `index`. Returns "" on success, otherwise the reason for the
     failure."""
     if not endpoint:
         return "has no REST port"
 
-    def ask(attempt: Try) -> None:
-        connection.transport.call(FLOW_WAIT_APPLIED, _request(index, attempt.timeout_s), attempt)
+    def send_attempt(attempt: AttemptParams) -> None:
+        connection.transport.call(FLOW_WAIT_APPLIED, _build_wait_request(index, attempt.timeout_s), attempt)
 
-    call = Attempts(connection.caller, deadline, patience=inf, endpoint=endpoint)
+    call = RetryingCall(connection.caller, deadline, timeout_factor=inf, endpoint=endpoint)
     try:
-        call.run(ask)
+        call.run(send_attempt)
     except RocinanteError as error:
-        return (call.last or error).message
+        return (call.last_error or error).message
     return ""

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.client.flow_messages import Flow, invalid, key_of, keys_of
+from rocinante.client.flow_messages import Flow, keys_of, pack_flow_key, to_invalid_argument
 from rocinante.client.types import FlowEntry
 from rocinante.errors import Internal, InvalidArgument
 from rocinante.flows import (
@@ -24,12 +24,12 @@ from rocinante.flows import (
     unpack_record,
     validate_batch,
 )
-from rocinante.flows.key import KEY_V6_BYTES, twin
+from rocinante.flows.key import KEY_V6_BYTES, alternate_key
 from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
 
 T = TypeVar("T")
-_IN_VARIABLE: Final = 0x80
+_VARIABLE_WIDTH_FLAG: Final = 0x80
 
 
 def pack_keys(flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> bytes:
@@ -41,17 +41,17 @@ def pack_keys(flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> bytes:
         try:
             return encode_keys(flows)
         except FlowError as error:
-            raise invalid(error) from None
+            raise to_invalid_argument(error) from None
     if isinstance(flows, Flow):
-        return key_of(flows, "flows")
-    given = list(flows) if isinstance(flows, Iterable) else flows
-    keys = keys_of(given)
+        return pack_flow_key(flows, "flows")
+    flow_list = list(flows) if isinstance(flows, Iterable) else flows
+    keys = keys_of(flow_list)
     # flows specified with IPv4-mapped addresses may be mixed with IPv6 flows
     if len({len(key) for key in keys}) > 1:
-        keys = [twin(key) if _is_mapped(one) else key for one, key in zip(given, keys, strict=True)]
-    for number, key in enumerate(keys):
+        keys = [alternate_key(key) if _is_mapped(flow) else key for flow, key in zip(flow_list, keys, strict=True)]
+    for position, key in enumerate(keys):
         if len(key) != len(keys[0]):
-            raise InvalidArgument(f"flows[{number}]", "has a different address family than the first flow")
+            raise InvalidArgument(f"flows[{position}]", "has a different address family than the first flow")
     return b"".join(keys)
 
 
@@ -62,7 +62,7 @@ def _is_mapped(flow: Flow) -> bool:
     if isinstance(flow, str):
         flow = bytes.fromhex(flow)
     if isinstance(flow, bytes):
-        return len(flow) == KEY_V6_BYTES and bool(twin(flow))
+        return len(flow) == KEY_V6_BYTES and bool(alternate_key(flow))
     original = flow.original if isinstance(flow, FlowRecord) else flow
     return original.plain() is not original
 
@@ -85,24 +85,24 @@ class FlowsFound:
     @property
     def found(self) -> NDArray[np.bool_]:
         """A boolean array that shows which of the requested flows exist."""
-        found: NDArray[np.bool_] = self._marks != 0
+        found: NDArray[np.bool_] = self._tags != 0
         return found
 
     @property
     def rows(self) -> NDArray[np.intp]:
         """The position in the request of each row of `columns`."""
-        marks = self._marks
-        return np.flatnonzero((marks != 0) & (marks < _IN_VARIABLE))
+        tags = self._tags
+        return np.flatnonzero((tags != 0) & (tags < _VARIABLE_WIDTH_FLAG))
 
     def origin(self, number: int) -> str:
         """Returns the datacenter that owns the flow at a position, or "" if the flow does not exist."""
-        mark = self.packed.found[number] & ~_IN_VARIABLE
-        return self.packed.origins[mark - 1] if mark else ""
+        tag = self.packed.found[number] & ~_VARIABLE_WIDTH_FLAG
+        return self.packed.origins[tag - 1] if tag else ""
 
     def columns(self) -> FlowColumns | None:
         """Returns the fixed-width flows as columns in the order of `rows`, or None if there are none. Flows with names
         or application data are available only through `entries`."""
-        return self._read(lambda: decode_columns(self.packed.batch)) if self.packed.batch else None
+        return self._decode_or_raise(lambda: decode_columns(self.packed.batch)) if self.packed.batch else None
 
     def entries(self, numbers: Container[int] | None = None) -> tuple[FlowEntry | None, ...]:
         """Returns the flows as objects in request order, with None for missing flows. If `numbers` is given, only those
@@ -112,38 +112,40 @@ class FlowsFound:
 
     def decoder(self) -> Callable[[int], FlowEntry | None]:
         """Returns a function that decodes the flow at a given position."""
-        marks, origins = self.packed.found, list(self.packed.origins)
-        pairs = self._read(self._pairs)
+        tags, origins = self.packed.found, list(self.packed.origins)
+        pairs = self._decode_or_raise(self._pairs_by_position)
 
-        def entry(number: int) -> FlowEntry | None:
+        def decode_entry(number: int) -> FlowEntry | None:
             if (pair := pairs[number]) is None:
                 return None
-            return FlowEntry(unpack_record(*pair), origins[(marks[number] & ~_IN_VARIABLE) - 1], pair[0].hex())
+            return FlowEntry(unpack_record(*pair), origins[(tags[number] & ~_VARIABLE_WIDTH_FLAG) - 1], pair[0].hex())
 
-        return lambda number: self._read(lambda: entry(number))
+        return lambda number: self._decode_or_raise(lambda: decode_entry(number))
 
-    def _pairs(self) -> list[tuple[bytes, bytes] | None]:
-        fixed, variable = _pairs(self.packed.batch), _pairs(self.packed.variable)
+    def _pairs_by_position(self) -> list[tuple[bytes, bytes] | None]:
+        fixed, variable = _iter_batch_pairs(self.packed.batch), _iter_batch_pairs(self.packed.variable)
         try:
-            return [next(variable if mark & _IN_VARIABLE else fixed) if mark else None for mark in self.packed.found]
+            return [
+                next(variable if tag & _VARIABLE_WIDTH_FLAG else fixed) if tag else None for tag in self.packed.found
+            ]
         except StopIteration:
             raise FlowError("found", "marks more flows as found than the response contains") from None
 
     @property
-    def _marks(self) -> NDArray[np.uint8]:
+    def _tags(self) -> NDArray[np.uint8]:
         return np.frombuffer(self.packed.found, np.uint8)
 
     @staticmethod
-    def _read(reading: Callable[[], T]) -> T:
+    def _decode_or_raise(decode: Callable[[], T]) -> T:
         try:
-            return reading()
+            return decode()
         except (FlowError, IndexError) as error:
             raise Internal(
                 f"cannot decode the flows in the response ({error}): the client may be older than the node"
             ) from None
 
 
-def _pairs(batch: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _iter_batch_pairs(batch: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Returns an iterator over the (key, value) pairs of an encoded batch. Raises FlowError."""
     if not batch:
         return iter(())

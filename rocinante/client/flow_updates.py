@@ -14,8 +14,16 @@ from numpy.typing import NDArray
 
 from rocinante.client.connection import Connection
 from rocinante.client.flow_lookup import FlowsFound
-from rocinante.client.flow_messages import FLOW_UPDATE, Flow, entry_from_pb, invalid, is_one, keys_of, records_of
-from rocinante.client.key_types import Ttl, exact_seconds_of
+from rocinante.client.flow_messages import (
+    FLOW_UPDATE,
+    Flow,
+    as_records,
+    entry_from_pb,
+    is_single_flow,
+    keys_of,
+    to_invalid_argument,
+)
+from rocinante.client.key_types import Ttl, ttl_to_exact_seconds
 from rocinante.client.retry import Deadline
 from rocinante.client.types import FlowEntry
 from rocinante.errors import InvalidArgument
@@ -31,12 +39,12 @@ from rocinante.flows import (
     unpacked,
     validate_batch,
 )
-from rocinante.flows.batch import PAIRS, claim_of, encode_record, joined, payload, variable_batch
+from rocinante.flows.batch import PAIRS, build_batch, build_variable_batch, encode_record, payload, peek_header
 from rocinante.flows.field_mask import parse_fields
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, FLOW_TTL_MS_MAX, FLOW_UPDATE_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 
-Records = Iterable[FlowRecord] | FlowColumns | bytes
+FlowRecords = Iterable[FlowRecord] | FlowColumns | bytes
 _BATCH_RECORDS: Final = FLOW_UPDATE_RECORDS_MAX
 
 
@@ -78,26 +86,26 @@ class FlowOutcomes:
     @cached_property
     def applied(self) -> NDArray[np.bool_]:
         """A boolean array that shows which records were written."""
-        sent = np.frombuffer(b"".join(response.applied for response in self._responses), np.bool_)
-        return sent if self._order is None else sent[self._sent_at]
+        flags = np.frombuffer(b"".join(response.applied for response in self._responses), np.bool_)
+        return flags if self._order is None else flags[self._send_positions]
 
     @cached_property
-    def _sent_at(self) -> NDArray[np.intp]:
+    def _send_positions(self) -> NDArray[np.intp]:
         return np.arange(len(self)) if self._order is None else np.argsort(self._order)
 
     @cached_property
-    def _starts(self) -> list[int]:
+    def _batch_offsets(self) -> list[int]:
         return np.cumsum([0, *(len(response.applied) for response in self._responses)]).tolist()  # type: ignore[no-any-return]
 
     @cached_property
     def _decoders(self) -> list[Callable[[int], FlowEntry | None]]:
-        return [_decoder(response) for response in self._responses]
+        return [_create_decoder(response) for response in self._responses]
 
     def __iter__(self) -> Iterator[FlowOutcome]:
         return (self[position] for position in range(len(self)))
 
     def __len__(self) -> int:
-        return self._starts[-1]
+        return self._batch_offsets[-1]
 
     @overload
     def __getitem__(self, position: int) -> FlowOutcome: ...
@@ -107,17 +115,17 @@ class FlowOutcomes:
 
     def __getitem__(self, position: int | slice) -> FlowOutcome | list[FlowOutcome]:
         if isinstance(position, slice):
-            return [self[number] for number in range(len(self))[position]]
-        sent_at = int(self._sent_at[position])
-        part = bisect_right(self._starts, sent_at) - 1
-        response, number = self._responses[part], sent_at - self._starts[part]
-        return FlowOutcome(bool(self.applied[position]), self._decoders[part](number), response.index)
+            return [self[offset] for offset in range(len(self))[position]]
+        send_position = int(self._send_positions[position])
+        batch_index = bisect_right(self._batch_offsets, send_position) - 1
+        response, offset = self._responses[batch_index], send_position - self._batch_offsets[batch_index]
+        return FlowOutcome(bool(self.applied[position]), self._decoders[batch_index](offset), response.index)
 
     def __repr__(self) -> str:
         return f"FlowOutcomes({self.records} of {len(self)} applied, index={self.index})"
 
 
-def update_request(
+def build_update_request(
     *,
     origin: str,
     if_absent: bool = False,
@@ -135,10 +143,10 @@ def update_request(
     try:
         parse_fields(names)
     except FlowError as error:
-        raise invalid(error) from None
+        raise to_invalid_argument(error) from None
     if if_backend is not None and not (isinstance(if_backend, Backend | str) and str(if_backend).strip()):
         raise InvalidArgument("if_backend", f'is {if_backend!r}, must be a Backend, "10.0.0.5:8443" or a name')
-    ttl_ms = 0 if ttl is None else math.ceil(exact_seconds_of(ttl) * 1000)
+    ttl_ms = 0 if ttl is None else math.ceil(ttl_to_exact_seconds(ttl) * 1000)
     if ttl_ms > FLOW_TTL_MS_MAX:
         raise InvalidArgument("ttl", f"is {ttl!r}, must be at most 100 years")
     return flow_pb2.UpdateFlowsRequest(
@@ -153,70 +161,75 @@ def update_request(
 
 
 def send_updates(
-    connection: Connection, flows: FlowRecord | Records, request: flow_pb2.UpdateFlowsRequest, deadline: Deadline
+    connection: Connection, flows: FlowRecord | FlowRecords, request: flow_pb2.UpdateFlowsRequest, deadline: Deadline
 ) -> FlowOutcome | FlowOutcomes:
     """Sends the records in as many sequential update requests as needed and returns the outcomes."""
     try:
-        batches, order = _encode(flows)
+        batches, order = _encode_update_batches(flows)
     except FlowError as error:
-        raise invalid(error) from None
+        raise to_invalid_argument(error) from None
     responses: list[flow_pb2.UpdateFlowsResponse] = []
     for batch in batches:
         request.batch = batch
         responses.append(connection.write(FLOW_UPDATE, request, deadline))
     if isinstance(flows, FlowRecord):
         (response,) = responses
-        return FlowOutcome(bool(response.records), _decoder(response)(0), response.index)
+        return FlowOutcome(bool(response.records), _create_decoder(response)(0), response.index)
     return FlowOutcomes(responses, order)
 
 
-def blank_records(flows: Flow | Iterable[Flow] | FlowColumns) -> FlowRecord | Records:
+def build_key_only_records(flows: Flow | Iterable[Flow] | FlowColumns) -> FlowRecord | FlowRecords:
     """Returns empty records that contain only the keys of the given flows."""
     if isinstance(flows, FlowColumns):
         return flows
     records = [FlowRecord(unpack_key(key)) for key in keys_of(flows)]
-    return records[0] if is_one(flows) else records
+    return records[0] if is_single_flow(flows) else records
 
 
-def _encode(flows: FlowRecord | Records) -> tuple[list[bytes], list[int] | None]:
+def _encode_update_batches(flows: FlowRecord | FlowRecords) -> tuple[list[bytes], list[int] | None]:
     """Encodes records into batches. Also returns the position in `flows` of each encoded record, or None if the order
     is unchanged."""
     if isinstance(flows, bytes):
-        return list(_split(flows)), None
+        return list(_split_batch(flows)), None
     if isinstance(flows, FlowColumns):
         batches = encode_columns(flows, records_max=_BATCH_RECORDS)
-        if batches and claim_of(batches[0]).kind != claim_of(batches[-1]).kind:
+        if batches and peek_header(batches[0]).kind != peek_header(batches[-1]).kind:
             raise InvalidArgument("flows", "mixes IPv4 and IPv6 columns: write each address family in a separate call")
         return batches, None
-    kinds: dict[BatchKind, list[tuple[int, bytes]]] = {}
-    for position, record in enumerate(records_of(flows)):
+    records_by_kind: dict[BatchKind, list[tuple[int, bytes]]] = {}
+    for position, record in enumerate(as_records(flows)):
         kind, encoded = encode_record(record, position)
-        kinds.setdefault(kind, []).append((position, encoded))
+        records_by_kind.setdefault(kind, []).append((position, encoded))
     batches = []
-    for kind, records in kinds.items():
-        for first in range(0, len(records), _BATCH_RECORDS):
-            part = [encoded for _, encoded in records[first : first + _BATCH_RECORDS]]
-            batches.append(joined(kind, len(part), part))
-    return batches, [position for records in kinds.values() for position, _ in records] if len(kinds) > 1 else None
+    for kind, records in records_by_kind.items():
+        for start in range(0, len(records), _BATCH_RECORDS):
+            chunk = [encoded for _, encoded in records[start : start + _BATCH_RECORDS]]
+            batches.append(build_batch(kind, len(chunk), chunk))
+    return batches, [position for records in records_by_kind.values() for position, _ in records] if len(
+        records_by_kind
+    ) > 1 else None
 
 
-def _split(encoded: bytes) -> Iterator[bytes]:
-    bounds = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": FLOW_BATCH_BYTES_MAX}
-    batch = unpacked(encoded, **bounds)
-    info = validate_batch(batch, **bounds)
+def _split_batch(encoded: bytes) -> Iterator[bytes]:
+    limits = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": FLOW_BATCH_BYTES_MAX}
+    batch = unpacked(encoded, **limits)
+    info = validate_batch(batch, **limits)
     if info.count <= _BATCH_RECORDS:
         yield encoded
     elif info.kind in PAIRS:
         record_bytes, records = PAIRS[info.kind].size, payload(batch)
-        for first in range(0, len(records), _BATCH_RECORDS * record_bytes):
-            part = records[first : first + _BATCH_RECORDS * record_bytes]
-            yield joined(info.kind, len(part) // record_bytes, (part,))
+        for start in range(0, len(records), _BATCH_RECORDS * record_bytes):
+            chunk = records[start : start + _BATCH_RECORDS * record_bytes]
+            yield build_batch(info.kind, len(chunk) // record_bytes, (chunk,))
     else:
         pairs = list(iter_pairs(batch, info))
-        yield from (variable_batch(pairs[at : at + _BATCH_RECORDS]) for at in range(0, len(pairs), _BATCH_RECORDS))
+        yield from (
+            build_variable_batch(pairs[offset : offset + _BATCH_RECORDS])
+            for offset in range(0, len(pairs), _BATCH_RECORDS)
+        )
 
 
-def _decoder(response: flow_pb2.UpdateFlowsResponse) -> Callable[[int], FlowEntry | None]:
+def _create_decoder(response: flow_pb2.UpdateFlowsResponse) -> Callable[[int], FlowEntry | None]:
     """Returns a function that decodes the live record at a given position of a response."""
     if results := response.results:  # only responses over REST use `results`
         return lambda number: entry_from_pb(results[number].flow) if results[number].HasField("flow") else None

@@ -17,7 +17,7 @@ from rocinante.client import bounds
 from rocinante.client.bounds import MIRROR_BYTES_MAX
 from rocinante.client.cluster import ClusterClient
 from rocinante.client.connection import Connection
-from rocinante.client.flow_barrier import check_place, wait_applied
+from rocinante.client.flow_barrier import check_barrier_target, wait_applied
 from rocinante.client.flow_lookup import FlowsFound, pack_keys
 from rocinante.client.flow_messages import (
     FLOW_COUNT,
@@ -27,30 +27,30 @@ from rocinante.client.flow_messages import (
     FLOW_PUT,
     FLOW_RANK,
     AllConditions,
-    Conditions,
-    Ended,
+    ExpiredRecordCounter,
     Flow,
+    FlowConditions,
     FlowSelection,
+    as_records,
     entry_from_pb,
-    invalid,
-    is_one,
+    is_single_flow,
     keys_of,
-    records_of,
     selected,
     selection_to_pb,
+    to_invalid_argument,
 )
 from rocinante.client.flow_updates import (
     FlowOutcome,
     FlowOutcomes,
-    Records,
-    blank_records,
+    FlowRecords,
+    build_key_only_records,
+    build_update_request,
     send_updates,
-    update_request,
 )
 from rocinante.client.key_types import Ttl
 from rocinante.client.log_watch import FlowWatch
 from rocinante.client.retry import Timeout
-from rocinante.client.sync import beside
+from rocinante.client.sync import run_in_background
 from rocinante.client.types import (
     CutFlowsResult,
     DeleteFlowsResult,
@@ -77,8 +77,8 @@ from rocinante.flows import (
     unpacked,
     validate_batch,
 )
-from rocinante.flows.extensions import cut_batch
-from rocinante.formats.agents import connected_gateways
+from rocinante.flows.extensions import build_cut_batch
+from rocinante.formats.agents import count_connected_gateways
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, FLOW_GET_KEYS_MAX, FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 
@@ -96,15 +96,15 @@ def encode_batches(flows: FlowRecord | Iterable[FlowRecord] | FlowColumns | byte
         if isinstance(flows, FlowColumns):
             return list(encode_columns(flows))
         if isinstance(flows, bytes):
-            most = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": FLOW_BATCH_BYTES_MAX}
-            validate_batch(unpacked(flows, **most), **most)
+            limits = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": FLOW_BATCH_BYTES_MAX}
+            validate_batch(unpacked(flows, **limits), **limits)
             return [flows]
-        return encode_batch(records_of(flows), records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
+        return encode_batch(as_records(flows), records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
     except FlowError as error:
-        raise invalid(error) from None
+        raise to_invalid_argument(error) from None
 
 
-class WriteOptions(TypedDict, total=False):
+class FlowWriteOptions(TypedDict, total=False):
     """The keyword arguments that all flow writes accept."""
 
     origin: str
@@ -115,7 +115,7 @@ class WriteOptions(TypedDict, total=False):
 class CommonFlows:
     """Base class with the flow table methods that the gRPC and REST clients share."""
 
-    _DELETED_KEYS_MAX = bounds.FLOW_DELETE_KEYS_MAX
+    _DELETE_KEYS_MAX = bounds.FLOW_DELETE_KEYS_MAX
     """Maximum number of flows per delete request."""
 
     def __init__(self, connection: Connection) -> None:
@@ -124,12 +124,12 @@ class CommonFlows:
     @overload
     def put(
         self,
-        flows: FlowRecord | Records,
+        flows: FlowRecord | FlowRecords,
         *,
         if_absent: Literal[False] = False,
         if_backend: None = None,
         ttl: Ttl | None = None,
-        **options: Unpack[WriteOptions],
+        **options: Unpack[FlowWriteOptions],
     ) -> PutFlowsResult: ...
 
     @overload
@@ -140,23 +140,23 @@ class CommonFlows:
         if_absent: bool = False,
         if_backend: Backend | str | None = None,
         ttl: Ttl | None = None,
-        **options: Unpack[WriteOptions],
+        **options: Unpack[FlowWriteOptions],
     ) -> FlowOutcome: ...
 
     @overload
     def put(
         self,
-        flows: Records,
+        flows: FlowRecords,
         *,
         if_absent: bool = False,
         if_backend: Backend | str | None = None,
         ttl: Ttl | None = None,
-        **options: Unpack[WriteOptions],
+        **options: Unpack[FlowWriteOptions],
     ) -> FlowOutcomes: ...
 
     def put(
         self,
-        flows: FlowRecord | Records,
+        flows: FlowRecord | FlowRecords,
         *,
         if_absent: bool = False,
         if_backend: Backend | str | None = None,
@@ -184,20 +184,20 @@ class CommonFlows:
         or `ttl` is used while any node runs version 0.4.0."""
         is_conditional = if_absent or if_backend is not None
         if is_conditional or ttl is not None:
-            request = update_request(origin=origin, if_absent=if_absent, if_backend=if_backend, ttl=ttl)
+            request = build_update_request(origin=origin, if_absent=if_absent, if_backend=if_backend, ttl=ttl)
             result = self._update(flows, request, until, timeout_s)
             if is_conditional:
                 return result
             return PutFlowsResult(result.records if isinstance(result, FlowOutcomes) else 1, result.index)
         deadline = self._connection.caller.deadline(timeout_s)
-        check_place(self._connection, until, deadline)
+        check_barrier_target(self._connection, until, deadline)
         records = index = 0
-        ended = Ended()
-        for batch in encode_batches(ended.among(flows)):
+        expired = ExpiredRecordCounter()
+        for batch in encode_batches(expired.wrap(flows)):
             response = self._connection.write(FLOW_PUT, flow_pb2.PutFlowsRequest(batch=batch, origin=origin), deadline)
             records, index = records + response.records, response.index
         wait_applied(self._connection, index, until, deadline)
-        return PutFlowsResult(records, index, ended.count)
+        return PutFlowsResult(records, index, expired.count)
 
     @overload
     def update(
@@ -209,25 +209,25 @@ class CommonFlows:
         if_unassigned: bool = False,
         create: bool = False,
         ttl: Ttl | None = None,
-        **options: Unpack[WriteOptions],
+        **options: Unpack[FlowWriteOptions],
     ) -> FlowOutcome: ...
 
     @overload
     def update(
         self,
-        flows: Records,
+        flows: FlowRecords,
         *,
         fields: Iterable[str] | str,
         if_backend: Backend | str | None = None,
         if_unassigned: bool = False,
         create: bool = False,
         ttl: Ttl | None = None,
-        **options: Unpack[WriteOptions],
+        **options: Unpack[FlowWriteOptions],
     ) -> FlowOutcomes: ...
 
     def update(
         self,
-        flows: FlowRecord | Records,
+        flows: FlowRecord | FlowRecords,
         *,
         fields: Iterable[str] | str,
         if_backend: Backend | str | None = None,
@@ -246,7 +246,7 @@ class CommonFlows:
         - `ttl`: also updates the deadline.
 
         The other arguments and the errors are the same as for `put`."""
-        request = update_request(
+        request = build_update_request(
             origin=origin,
             if_absent=create,
             if_present=if_backend is None and not if_unassigned,
@@ -259,7 +259,7 @@ class CommonFlows:
 
     @overload
     def renew(  # type: ignore[overload-overlap]  # a str is a single ID, although it is iterable
-        self, flows: Flow, ttl: Ttl, *, if_backend: Backend | str | None = None, **options: Unpack[WriteOptions]
+        self, flows: Flow, ttl: Ttl, *, if_backend: Backend | str | None = None, **options: Unpack[FlowWriteOptions]
     ) -> FlowOutcome: ...
 
     @overload
@@ -269,7 +269,7 @@ class CommonFlows:
         ttl: Ttl,
         *,
         if_backend: Backend | str | None = None,
-        **options: Unpack[WriteOptions],
+        **options: Unpack[FlowWriteOptions],
     ) -> FlowOutcomes: ...
 
     def renew(
@@ -284,16 +284,16 @@ class CommonFlows:
     ) -> FlowOutcome | FlowOutcomes:
         """Sets the deadline of live flows to the current cluster time plus `ttl`. The other arguments and the errors
         are the same as for `update`."""
-        request = update_request(
+        request = build_update_request(
             origin=origin, if_present=if_backend is None, if_backend=if_backend, fields="deadline_ms", ttl=ttl or 0
         )
-        return self._update(blank_records(flows), request, until, timeout_s)
+        return self._update(build_key_only_records(flows), request, until, timeout_s)
 
     def _update(
-        self, flows: FlowRecord | Records, request: flow_pb2.UpdateFlowsRequest, until: str, timeout_s: float | None
+        self, flows: FlowRecord | FlowRecords, request: flow_pb2.UpdateFlowsRequest, until: str, timeout_s: float | None
     ) -> FlowOutcome | FlowOutcomes:
         deadline = self._connection.caller.deadline(timeout_s)
-        check_place(self._connection, until, deadline)
+        check_barrier_target(self._connection, until, deadline)
         result = send_updates(self._connection, flows, request, deadline)
         wait_applied(self._connection, result.index, until, deadline)
         return result
@@ -313,13 +313,13 @@ class CommonFlows:
     ) -> FlowEntry | tuple[FlowEntry | None, ...] | None:
         """Returns the entry of a flow, or None if it does not exist. For several flows, returns one result per flow in
         request order. If several datacenters have a flow, the newest record wins."""
-        found = self._get(keys_of(flows), stale, timeout_s)
-        return found[0] if is_one(flows) else found
+        entries = self._get(keys_of(flows), stale, timeout_s)
+        return entries[0] if is_single_flow(flows) else entries
 
     def _get(self, keys: Sequence[bytes], stale: bool, timeout_s: Timeout) -> tuple[FlowEntry | None, ...]:
-        request = flow_pb2.GetFlowsRequest(keys=keys, consistency=_consistency(stale))
-        answer = self._connection.read(FLOW_GET, request, timeout_s)
-        return tuple(entry_from_pb(result.flow) if result.found else None for result in answer.results)
+        request = flow_pb2.GetFlowsRequest(keys=keys, consistency=_consistency_to_pb(stale))
+        response = self._connection.read(FLOW_GET, request, timeout_s)
+        return tuple(entry_from_pb(result.flow) if result.found else None for result in response.results)
 
     def page(
         self,
@@ -336,10 +336,10 @@ class CommonFlows:
             filter=selection_to_pb(selected(selection, conditions)),
             limit=checked_limit(limit),
             cursor=cursor,
-            consistency=_consistency(stale),
+            consistency=_consistency_to_pb(stale),
         )
-        answer = self._connection.read(FLOW_LIST, request, timeout_s)
-        return FlowPage(tuple(map(entry_from_pb, answer.flows)), answer.cursor, answer.index, answer.age_ms)
+        response = self._connection.read(FLOW_LIST, request, timeout_s)
+        return FlowPage(tuple(map(entry_from_pb, response.flows)), response.cursor, response.index, response.age_ms)
 
     def list(
         self,
@@ -352,11 +352,11 @@ class CommonFlows:
     ) -> Iterator[FlowEntry]:
         """Iterates over all selected flows, fetching them page by page. Flows written during the iteration may be
         missed. `timeout_s` applies to each page."""
-        cursor, wanted = b"", selected(selection, conditions)
+        cursor, resolved = b"", selected(selection, conditions)
         while True:
-            found = self.page(wanted, limit=page, cursor=cursor, stale=stale, timeout_s=timeout_s)
-            yield from found.flows
-            cursor = found.cursor
+            result = self.page(resolved, limit=page, cursor=cursor, stale=stale, timeout_s=timeout_s)
+            yield from result.flows
+            cursor = result.cursor
             if not cursor:
                 return
 
@@ -375,19 +375,19 @@ class CommonFlows:
             filter=selection_to_pb(selected(selection, conditions)),
             by_backend=by_backend,
             by_tcp_state=by_tcp_state,
-            consistency=_consistency(stale),
+            consistency=_consistency_to_pb(stale),
         )
-        answer = self._connection.read(FLOW_COUNT, request, timeout_s)
+        response = self._connection.read(FLOW_COUNT, request, timeout_s)
         counts = (
             FlowCount(
-                one.flows,
-                TcpState(one.tcp_state) if by_tcp_state else None,
-                Backend(one.backend.address, one.backend.port) if one.HasField("backend") else None,
-                one.backend_name,
+                group.flows,
+                TcpState(group.tcp_state) if by_tcp_state else None,
+                Backend(group.backend.address, group.backend.port) if group.HasField("backend") else None,
+                group.backend_name,
             )
-            for one in answer.counts
+            for group in response.counts
         )
-        return FlowCounts(answer.flows, tuple(counts))
+        return FlowCounts(response.flows, tuple(counts))
 
     def first(
         self,
@@ -405,7 +405,7 @@ class CommonFlows:
             filter=selection_to_pb(selected(selection, conditions)),
             order=order,
             limit=checked_limit(limit),
-            consistency=_consistency(stale),
+            consistency=_consistency_to_pb(stale),
         )
         return tuple(map(entry_from_pb, self._connection.read(FLOW_RANK, request, timeout_s).flows))
 
@@ -419,10 +419,10 @@ class CommonFlows:
         keys = keys_of(flows)
         deleted = index = 0
         deadline = self._connection.caller.deadline(timeout_s)
-        for at in range(0, len(keys), self._DELETED_KEYS_MAX):
-            request = flow_pb2.DeleteFlowsRequest(keys=keys[at : at + self._DELETED_KEYS_MAX], origin=origin)
-            answer = self._connection.write(FLOW_DELETE, request, deadline)
-            deleted, index = deleted + answer.deleted, answer.index
+        for offset in range(0, len(keys), self._DELETE_KEYS_MAX):
+            request = flow_pb2.DeleteFlowsRequest(keys=keys[offset : offset + self._DELETE_KEYS_MAX], origin=origin)
+            response = self._connection.write(FLOW_DELETE, request, deadline)
+            deleted, index = deleted + response.deleted, response.index
         return DeleteFlowsResult(deleted, index)
 
     def delete_where(
@@ -433,7 +433,7 @@ class CommonFlows:
         everything: bool = False,
         on_progress: Callable[[DeleteProgress], None] | None = None,
         timeout_s: float | None = None,
-        **conditions: Unpack[Conditions],
+        **conditions: Unpack[FlowConditions],
     ) -> DeleteFlowsResult:
         """Deletes all selected flows of one origin: "" for the cluster's own datacenter, or "*" for all origins. The
         flows of a linked datacenter are deleted only if `origin` names it.
@@ -442,26 +442,26 @@ class CommonFlows:
         written during the deletion may remain. If a request is retried, the flows that its earlier attempt deleted are
         not counted again. Without any condition or origin, `everything` must be true. Raises InvalidArgument or
         Unavailable."""
-        wanted = selected(selection, conditions, others="; everything=True deletes all flows")
-        asked = selection_to_pb(wanted) or flow_pb2.FlowFilter()
-        if asked.origin:
+        resolved = selected(selection, conditions, others="; everything=True deletes all flows")
+        flow_filter = selection_to_pb(resolved) or flow_pb2.FlowFilter()
+        if flow_filter.origin:
             raise InvalidArgument("selection.origin", "is not allowed here: use the `origin` argument")
-        if not (everything or origin or asked.ByteSize()):
+        if not (everything or origin or flow_filter.ByteSize()):
             raise InvalidArgument("selection", "is empty: pass everything=True to delete all flows")
-        request = flow_pb2.DeleteFlowsRequest(filter=asked, origin=origin, all=everything)
-        deleted = index = looked_at = 0
+        request = flow_pb2.DeleteFlowsRequest(filter=flow_filter, origin=origin, all=everything)
+        deleted = index = scanned = 0
         while True:
-            answer = self._connection.read(FLOW_DELETE, request, timeout_s)
-            deleted, index = deleted + answer.deleted, max(index, answer.index)
-            looked_at += answer.looked_at
+            response = self._connection.read(FLOW_DELETE, request, timeout_s)
+            deleted, index = deleted + response.deleted, max(index, response.index)
+            scanned += response.looked_at
             if on_progress is not None:
-                on_progress(DeleteProgress(deleted, looked_at, answer.places))
-            if not answer.cursor:
+                on_progress(DeleteProgress(deleted, scanned, response.places))
+            if not response.cursor:
                 return DeleteFlowsResult(deleted, index)
-            request.cursor = answer.cursor
+            request.cursor = response.cursor
 
 
-class Flows(CommonFlows):
+class FlowTableClient(CommonFlows):
     """The flow table API (`client.flows`). Reads are linearizable by default. With `stale`, the node that receives the
     request serves it from its local table."""
 
@@ -492,14 +492,14 @@ class Flows(CommonFlows):
     ) -> FlowsFound:
         if not packed_keys:
             return FlowsFound(flow_pb2.PackedFlows(), 0, 0)
-        request = flow_pb2.GetFlowsRequest(packed_keys=packed_keys, consistency=_consistency(stale))
+        request = flow_pb2.GetFlowsRequest(packed_keys=packed_keys, consistency=_consistency_to_pb(stale))
         if endpoint is None:
-            answer = self._connection.read(FLOW_GET, request, timeout_s, is_once=is_once)
+            response = self._connection.read(FLOW_GET, request, timeout_s, is_once=is_once)
         else:
-            answer = self._connection.ask(FLOW_GET, request, endpoint, timeout_s)
-        return FlowsFound(answer.packed, answer.index, answer.age_ms, answer.now_ms)
+            response = self._connection.ask(FLOW_GET, request, endpoint, timeout_s)
+        return FlowsFound(response.packed, response.index, response.age_ms, response.now_ms)
 
-    def look_up(
+    def lookup(
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], *, timeout_s: float | None = None
     ) -> Future[FlowsFound]:
         """Starts a bulk lookup like `get_many` without blocking, and returns a future for the result.
@@ -507,7 +507,9 @@ class Flows(CommonFlows):
         Each node is tried at most once, starting with the leader. Call the method again to retry. Raises
         InvalidArgument. Other failures are set on the future as a RocinanteError."""
         packed = pack_keys(flows)
-        return beside(lambda: self._get_packed(packed, timeout_s=timeout_s, is_once=True))
+        return run_in_background(lambda: self._get_packed(packed, timeout_s=timeout_s, is_once=True))
+
+    look_up = lookup  # alias for compatibility with 0.4.0
 
     def get_columns(
         self,
@@ -519,8 +521,8 @@ class Flows(CommonFlows):
     ) -> tuple[NDArray[np.intp], FlowColumns | None]:
         """Looks up flows like `get_many`, and returns the positions of the found flows and their columns in that order.
         The columns are None if no flow was found. Flows with a backend name or application data are omitted."""
-        answer = self.get_many(flows, stale=stale, endpoint=endpoint, timeout_s=timeout_s)
-        return answer.rows, answer.columns()
+        response = self.get_many(flows, stale=stale, endpoint=endpoint, timeout_s=timeout_s)
+        return response.rows, response.columns()
 
     def writer(
         self,
@@ -535,7 +537,8 @@ class Flows(CommonFlows):
         when_full: str = "block",
         timeout_s: float | None = None,
         on_batch: Callable[[BatchReport], object] | None = None,
-        early: bool = False,
+        uncommitted: bool = False,
+        early: bool = False,  # alias of `uncommitted`
         when_unavailable: str = "keep",
         fields: Iterable[str] | str | None = None,
     ) -> FlowWriter:
@@ -566,7 +569,7 @@ class Flows(CommonFlows):
             when_full=when_full,
             timeout_s=timeout_s,
             on_batch=on_batch,
-            early=early,
+            early=uncommitted or early,
             when_unavailable=when_unavailable,
             fields=fields,
         )
@@ -590,22 +593,22 @@ class Flows(CommonFlows):
         # agents delete the connection from the kernel. Nodes of every version accept these records.
         cut = index = cut_ms = 0
         seen: set[bytes] = set()
-        found = _found(self, flows, everything, timeout_s)
-        while entries := list(islice(found, bounds.CLIENT_LIST_PAGE_RECORDS)):
-            new = {key: entry for entry in entries if (key := entry.record.original.key()) not in seen}
-            seen |= new.keys()
-            if not new:
+        matches = _find_flows(self, flows, everything, timeout_s)
+        while entries := list(islice(matches, bounds.CLIENT_LIST_PAGE_RECORDS)):
+            unseen = {key: entry for entry in entries if (key := entry.record.original.key()) not in seen}
+            seen |= unseen.keys()
+            if not unseen:
                 continue
             if not cut_ms:  # prefer the cluster time, if the nodes report it
-                first = next(iter(new.values()))
+                first = next(iter(unseen.values()))
                 cut_ms = self.get_many(first, timeout_s=timeout_s).now_ms or int(time.time() * 1000)
-            batch, count = cut_batch(_pairs(new.values()), cut_ms)
+            batch, count = build_cut_batch(_encode_pairs(unseen.values()), cut_ms)
             if count:
                 index = self.put(batch, timeout_s=timeout_s).index
                 cut += count
                 if on_progress is not None:
                     on_progress(cut)
-        return CutFlowsResult(cut, index, _gateways(self, timeout_s))
+        return CutFlowsResult(cut, index, _count_gateways(self, timeout_s))
 
     def watch(
         self,
@@ -614,7 +617,8 @@ class Flows(CommonFlows):
         from_index: int = 0,
         snapshot: bool = False,
         batches: bool = False,
-        early: bool = False,
+        uncommitted: bool = False,
+        early: bool = False,  # alias of `uncommitted`
         timeout_s: float | None = None,
         **conditions: Unpack[AllConditions],
     ) -> FlowWatch:
@@ -628,14 +632,14 @@ class Flows(CommonFlows):
           (`FlowChange.is_uncommitted`).
         - `timeout_s`: the same as for `client.kv.watch`.
         """
-        asked = selection_to_pb(selected(selection, conditions, others="; from_index= resumes a watch"))
+        flow_filter = selection_to_pb(selected(selection, conditions, others="; from_index= resumes a watch"))
         return FlowWatch(
             self._connection,
-            asked,
+            flow_filter,
             from_index=from_index,
             snapshot=snapshot,
             batches=batches,
-            early=early,
+            early=uncommitted or early,
             timeout_s=timeout_s,
         )
 
@@ -666,7 +670,7 @@ class Flows(CommonFlows):
           (client/mirror/shared). The data is stored in /dev/shm or in the given directory.
 
         Raises InvalidArgument, Unavailable, or ResourceExhausted if the table exceeds `bytes_max`."""
-        made: FlowMirror = self._mirror_kind(shared=bool(shared))(
+        mirror: FlowMirror = self._get_mirror_class(shared=bool(shared))(
             self._connection,
             selected(selection, conditions),
             bytes_max=bytes_max,
@@ -674,7 +678,7 @@ class Flows(CommonFlows):
             timeout_s=timeout_s,
             **({"shared": shared} if shared else {"columns_only": columns_only}),
         )
-        return made
+        return mirror
 
     def affinity(
         self,
@@ -712,39 +716,39 @@ class Flows(CommonFlows):
             bytes_max=bytes_max,
         )
 
-    def _mirror_kind(self, *, shared: bool) -> Any:
+    def _get_mirror_class(self, *, shared: bool) -> Any:
         """Returns the class that `mirror` instantiates. The asyncio client overrides this."""
         if shared:
             from rocinante.client.mirror.shared.mirror import SharedFlowMirror
 
             return SharedFlowMirror
-        from rocinante.client.mirror.flow_mirror import FlowCopy
+        from rocinante.client.mirror.flow_mirror import LocalFlowMirror
 
-        return FlowCopy
+        return LocalFlowMirror
 
 
-def _gateways(table: Flows, timeout_s: float | None) -> int | None:
+def _count_gateways(table: FlowTableClient, timeout_s: float | None) -> int | None:
     """Returns the number of connected gateways, or None on failure. Errors are not raised because the records are
     already written."""
     try:
-        return connected_gateways(ClusterClient(table._connection).agents(timeout_s=timeout_s))
+        return count_connected_gateways(ClusterClient(table._connection).agents(timeout_s=timeout_s))
     except RocinanteError:
         return None
 
 
-def _found(
-    table: Flows, flows: FlowSelection | Flow | Iterable[Flow], everything: bool, timeout_s: float | None
+def _find_flows(
+    table: FlowTableClient, flows: FlowSelection | Flow | Iterable[Flow], everything: bool, timeout_s: float | None
 ) -> Iterator[FlowEntry]:
     if isinstance(flows, FlowSelection):
         if flows == FlowSelection() and not everything:
             raise InvalidArgument("flows", "has no condition: pass everything=True to cut all connections")
         return table.list(flows, timeout_s=timeout_s)
     keys = keys_of(flows)
-    pages = (keys[at : at + FLOW_GET_KEYS_MAX] for at in range(0, len(keys), FLOW_GET_KEYS_MAX))
+    pages = (keys[offset : offset + FLOW_GET_KEYS_MAX] for offset in range(0, len(keys), FLOW_GET_KEYS_MAX))
     return (entry for page in pages for entry in table.get(page, timeout_s=timeout_s) if entry is not None)
 
 
-def _pairs(entries: Iterable[FlowEntry]) -> Iterator[tuple[bytes, bytes]]:
+def _encode_pairs(entries: Iterable[FlowEntry]) -> Iterator[tuple[bytes, bytes]]:
     limits = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": FLOW_BATCH_BYTES_MAX}
     for batch in encode_batch([entry.record for entry in entries], **limits):
         yield from iter_pairs(batch, validate_batch(batch, **limits))
@@ -757,5 +761,5 @@ def checked_limit(limit: int) -> int:
     return limit
 
 
-def _consistency(stale: bool) -> flow_pb2.Consistency:
+def _consistency_to_pb(stale: bool) -> flow_pb2.Consistency:
     return flow_pb2.STALE if stale else flow_pb2.LINEARIZABLE

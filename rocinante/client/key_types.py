@@ -10,24 +10,28 @@ from datetime import timedelta
 from typing import Final
 
 from rocinante import protocol_texts
-from rocinante.client.methods import Method
-from rocinante.enums import NamedNumber
+from rocinante.client.methods import ClientMethod
+from rocinante.enums import NamedIntEnum
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.formats.duration import EXAMPLES, parse_duration
 from rocinante.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
 
-KV_RANGE: Final = Method("/etcdserverpb.KV/Range", rpc_pb2.RangeRequest, rpc_pb2.RangeResponse)
-KV_PUT: Final = Method("/etcdserverpb.KV/Put", rpc_pb2.PutRequest, rpc_pb2.PutResponse)
-KV_DELETE: Final = Method("/etcdserverpb.KV/DeleteRange", rpc_pb2.DeleteRangeRequest, rpc_pb2.DeleteRangeResponse)
-KV_TXN: Final = Method("/etcdserverpb.KV/Txn", rpc_pb2.TxnRequest, rpc_pb2.TxnResponse)
-KV_COMPACT: Final = Method("/etcdserverpb.KV/Compact", rpc_pb2.CompactionRequest, rpc_pb2.CompactionResponse)
-KV_GRANT_LEASE: Final = Method("/etcdserverpb.Lease/LeaseGrant", rpc_pb2.LeaseGrantRequest, rpc_pb2.LeaseGrantResponse)
-KV_KEEP_LEASE: Final = Method(
+KV_RANGE: Final = ClientMethod("/etcdserverpb.KV/Range", rpc_pb2.RangeRequest, rpc_pb2.RangeResponse)
+KV_PUT: Final = ClientMethod("/etcdserverpb.KV/Put", rpc_pb2.PutRequest, rpc_pb2.PutResponse)
+KV_DELETE: Final = ClientMethod("/etcdserverpb.KV/DeleteRange", rpc_pb2.DeleteRangeRequest, rpc_pb2.DeleteRangeResponse)
+KV_TXN: Final = ClientMethod("/etcdserverpb.KV/Txn", rpc_pb2.TxnRequest, rpc_pb2.TxnResponse)
+KV_COMPACT: Final = ClientMethod("/etcdserverpb.KV/Compact", rpc_pb2.CompactionRequest, rpc_pb2.CompactionResponse)
+KV_GRANT_LEASE: Final = ClientMethod(
+    "/etcdserverpb.Lease/LeaseGrant", rpc_pb2.LeaseGrantRequest, rpc_pb2.LeaseGrantResponse
+)
+KV_LEASE_KEEPALIVE: Final = ClientMethod(
     "/etcdserverpb.Lease/LeaseKeepAlive", rpc_pb2.LeaseKeepAliveRequest, rpc_pb2.LeaseKeepAliveResponse
 )
-KV_END_LEASE: Final = Method("/etcdserverpb.Lease/LeaseRevoke", rpc_pb2.LeaseRevokeRequest, rpc_pb2.LeaseRevokeResponse)
-KV_WATCH: Final = Method("/etcdserverpb.Watch/Watch", rpc_pb2.WatchRequest, rpc_pb2.WatchResponse)
+KV_END_LEASE: Final = ClientMethod(
+    "/etcdserverpb.Lease/LeaseRevoke", rpc_pb2.LeaseRevokeRequest, rpc_pb2.LeaseRevokeResponse
+)
+KV_WATCH: Final = ClientMethod("/etcdserverpb.Watch/Watch", rpc_pb2.WatchRequest, rpc_pb2.WatchResponse)
 
 
 def to_bytes(value: bytes | str, field: str) -> bytes:
@@ -48,10 +52,10 @@ Ttl = float | timedelta | str
 
 def seconds_of(ttl: Ttl) -> int:
     """Converts a time to live to whole seconds, rounding up, as leases require. Raises InvalidArgument."""
-    return math.ceil(exact_seconds_of(ttl))
+    return math.ceil(ttl_to_exact_seconds(ttl))
 
 
-def exact_seconds_of(ttl: Ttl) -> float:
+def ttl_to_exact_seconds(ttl: Ttl) -> float:
     """Converts a time to live to seconds without rounding. Raises InvalidArgument."""
     seconds = parse_duration(ttl) if isinstance(ttl, str) else ttl
     if isinstance(seconds, timedelta):
@@ -96,12 +100,13 @@ class PutResult:
 
     @classmethod
     def from_pb(cls, answer: rpc_pb2.PutResponse) -> PutResult:
-        return cls(answer.header.revision, _before(answer))
+        return cls(answer.header.revision, _previous_from_pb(answer))
 
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
     """The result of a range read. Iterating over it yields the items."""
+
     items: tuple[KeyValue, ...]
     more: bool
     """Whether the range has more keys than were returned because of `limit`."""
@@ -115,30 +120,33 @@ class RangeResult:
 
     @classmethod
     def from_pb(cls, answer: rpc_pb2.RangeResponse, revision: int = 0) -> RangeResult:
-        return cls(key_values(answer.kvs), answer.more, answer.count, revision or answer.header.revision)
+        return cls(key_values_from_pb(answer.kvs), answer.more, answer.count, revision or answer.header.revision)
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
     """The result of `client.kv.delete`."""
+
     deleted: int
     revision: int
     previous: tuple[KeyValue, ...]
 
     @classmethod
     def from_pb(cls, answer: rpc_pb2.DeleteRangeResponse) -> DeleteResult:
-        return cls(answer.deleted, answer.header.revision, key_values(answer.prev_kvs))
+        return cls(answer.deleted, answer.header.revision, key_values_from_pb(answer.prev_kvs))
 
 
 @dataclass(frozen=True, slots=True)
 class CompactResult:
     """The result of `client.kv.compact`."""
+
     revision: int
 
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
     """The result of a committed transaction."""
+
     succeeded: bool
     """Whether all conditions were met. If so, the `then` operations were executed, otherwise the `otherwise`
     operations."""
@@ -147,7 +155,7 @@ class TxnResult:
     revision: int
 
 
-class EventKind(NamedNumber):
+class EventKind(NamedIntEnum):
     """The type of a watch event for keys or flows. It can be compared with its name: `event.kind == "PUT"`."""
 
     PUT = 0
@@ -167,6 +175,7 @@ class EventKind(NamedNumber):
 @dataclass(frozen=True, slots=True)
 class KvEvent:
     """A change to a key, as delivered by a watch."""
+
     kind: EventKind
     item: KeyValue
     """The changed key. For a deletion, only `key` and `mod_revision` are set."""
@@ -174,28 +183,28 @@ class KvEvent:
 
     @classmethod
     def from_pb(cls, event: kv_pb2.Event) -> KvEvent:
-        return cls(EventKind(int(event.type)), KeyValue.from_pb(event.kv), _before(event))
+        return cls(EventKind(int(event.type)), KeyValue.from_pb(event.kv), _previous_from_pb(event))
 
 
-def _before(message: rpc_pb2.PutResponse | kv_pb2.Event) -> KeyValue | None:
+def _previous_from_pb(message: rpc_pb2.PutResponse | kv_pb2.Event) -> KeyValue | None:
     return KeyValue.from_pb(message.prev_kv) if message.HasField("prev_kv") else None
 
 
-def key_values(kvs: Sequence[kv_pb2.KeyValue]) -> tuple[KeyValue, ...]:
+def key_values_from_pb(kvs: Sequence[kv_pb2.KeyValue]) -> tuple[KeyValue, ...]:
     return tuple(KeyValue.from_pb(kv) for kv in kvs)
 
 
-FROM_KEY = b"\0"
+UNBOUNDED_RANGE_END = b"\0"
 r"""etcd's range end for a range without an upper bound. Together with the key `\0`, it selects all keys."""
 
 
 def prefix_end(prefix: bytes) -> bytes:
     """Returns the smallest key that is greater than all keys with the given prefix, like etcd's
     clientv3.GetPrefixRangeEnd."""
-    for at in range(len(prefix) - 1, -1, -1):
-        if prefix[at] < 0xFF:
-            return prefix[:at] + bytes([prefix[at] + 1])
-    return FROM_KEY
+    for position in range(len(prefix) - 1, -1, -1):
+        if prefix[position] < 0xFF:
+            return prefix[:position] + bytes([prefix[position] + 1])
+    return UNBOUNDED_RANGE_END
 
 
 def smaller_page(page: int, refusal: ResourceExhausted) -> int:
@@ -214,7 +223,7 @@ def key_range(key: bytes | str, *, prefix: bool = False, range_end: bytes | str 
     if prefix and range_end is not None:
         raise InvalidArgument("range_end", "cannot be combined with prefix")
     if prefix:
-        return start or FROM_KEY, prefix_end(start)
+        return start or UNBOUNDED_RANGE_END, prefix_end(start)
     if not start:
         raise InvalidArgument("key", "is empty")
     return start, b"" if range_end is None else to_bytes(range_end, "range_end")
@@ -225,7 +234,7 @@ def put_request(
 ) -> rpc_pb2.PutRequest:
     """Builds the request that writes a key. Raises InvalidArgument."""
     name, content = key_range(key)[0], to_bytes(value, "value")
-    for field, given, most in (("key", name, KEY_BYTES_MAX), ("value", content, VALUE_BYTES_MAX)):
-        if len(given) > most:
-            raise InvalidArgument(field, f"has {len(given)} bytes, the maximum is {most}")
+    for field, data, size_max in (("key", name, KEY_BYTES_MAX), ("value", content, VALUE_BYTES_MAX)):
+        if len(data) > size_max:
+            raise InvalidArgument(field, f"has {len(data)} bytes, the maximum is {size_max}")
     return rpc_pb2.PutRequest(key=name, value=content, prev_kv=previous, ignore_value=keep_value)

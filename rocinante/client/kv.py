@@ -12,12 +12,12 @@ from rocinante.client import atfork
 from rocinante.client.bounds import CLIENT_RANGE_PAGE_KEYS, LOCK_TTL_S, MIRROR_BYTES_MAX
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import (
-    FROM_KEY,
     KV_COMPACT,
     KV_DELETE,
     KV_GRANT_LEASE,
     KV_PUT,
     KV_RANGE,
+    UNBOUNDED_RANGE_END,
     CompactResult,
     DeleteResult,
     KeyValue,
@@ -37,13 +37,14 @@ from rocinante.errors import Internal, InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 
 if TYPE_CHECKING:
-    from rocinante.client.lock import Lock
+    from rocinante.client.lock import DistributedLock
     from rocinante.client.mirror.key_mirror import KeyMirror
     from rocinante.client.txn import Txn
 
 
 class SortTarget(IntEnum):
     """The field by which `client.kv.range` sorts its results."""
+
     KEY = 0
     VERSION = 1
     CREATE = 2
@@ -51,7 +52,7 @@ class SortTarget(IntEnum):
     VALUE = 4
 
 
-class Kv:
+class KvClient:
     """The key-value API (`client.kv`). Reads are linearizable by default. With `serializable`, the node that receives
     the request serves it from its local store. `timeout_s` overrides the client's default timeout."""
 
@@ -82,28 +83,30 @@ class Kv:
         ResourceExhausted."""
         if if_absent:
             if keep_value:
-                raise InvalidArgument("keep_value", "cannot be combined with if_absent, because it requires an existing key")
+                raise InvalidArgument(
+                    "keep_value", "cannot be combined with if_absent, because it requires an existing key"
+                )
             return self._put_if_absent(key, value, ttl, timeout_s)
         request = put_request(key, value, previous=previous, keep_value=keep_value)
         deadline = self._connection.caller.deadline(timeout_s)
         if ttl is not None:
             # If the response is lost, the retry grants a second lease, and the first one simply expires.
-            wanted = rpc_pb2.LeaseGrantRequest(TTL=seconds_of(ttl))
-            request.lease = self._connection.read(KV_GRANT_LEASE, wanted, deadline).ID
+            lease_request = rpc_pb2.LeaseGrantRequest(TTL=seconds_of(ttl))
+            request.lease = self._connection.read(KV_GRANT_LEASE, lease_request, deadline).ID
         return PutResult.from_pb(self._connection.write(KV_PUT, request, deadline))
 
     def _put_if_absent(
         self, key: bytes | str, value: bytes | str, ttl: Ttl | None, timeout_s: float | None
     ) -> PutResult:
-        with atfork.busy:
+        with atfork.fork_guard:
             from rocinante.client import txn
-        wanted = txn.Txn(self._connection).when(txn.version(key) == 0).then(txn.put(key, value, ttl=ttl))
-        done = wanted.otherwise(txn.get(key)).commit(timeout_s=timeout_s)
-        match done.responses[0]:
+        transaction = txn.Txn(self._connection).when(txn.version(key) == 0).then(txn.put(key, value, ttl=ttl))
+        result = transaction.otherwise(txn.get(key)).commit(timeout_s=timeout_s)
+        match result.responses[0]:
             case PutResult() as put:
                 return put
-            case RangeResult() as present:
-                return PutResult(done.revision, present.items[0], written=False)
+            case RangeResult() as existing:
+                return PutResult(result.revision, existing.items[0], written=False)
         raise Internal("the node returned an unexpected response type")
 
     def get(
@@ -118,8 +121,8 @@ class Kv:
         Raises OutOfRange for a compacted or future revision."""
         start, _ = key_range(key)
         request = rpc_pb2.RangeRequest(key=start, revision=revision, serializable=serializable)
-        answer = self._connection.read(KV_RANGE, request, timeout_s)
-        return KeyValue.from_pb(answer.kvs[0]) if answer.kvs else None
+        response = self._connection.read(KV_RANGE, request, timeout_s)
+        return KeyValue.from_pb(response.kvs[0]) if response.kvs else None
 
     def range(
         self,
@@ -180,8 +183,8 @@ class Kv:
         pages = self.pages(
             prefix, revision=revision, keys_only=keys_only, serializable=serializable, page=page, timeout_s=timeout_s
         )
-        for found in pages:
-            yield from found.items
+        for result in pages:
+            yield from result.items
 
     def pages(
         self,
@@ -199,21 +202,26 @@ class Kv:
             raise InvalidArgument("page", f"is {page}, must be at least 1")
         start = to_bytes(prefix, "prefix")
         end = prefix_end(start)
-        at = start or FROM_KEY
+        next_key = start or UNBOUNDED_RANGE_END
         while True:
             request = rpc_pb2.RangeRequest(
-                key=at, range_end=end, limit=page, revision=revision, keys_only=keys_only, serializable=serializable
+                key=next_key,
+                range_end=end,
+                limit=page,
+                revision=revision,
+                keys_only=keys_only,
+                serializable=serializable,
             )
             try:
-                answer = self._connection.read(KV_RANGE, request, timeout_s)
-            except ResourceExhausted as refusal:
-                page = smaller_page(page, refusal)
+                response = self._connection.read(KV_RANGE, request, timeout_s)
+            except ResourceExhausted as error:
+                page = smaller_page(page, error)
                 continue
-            revision = revision or answer.header.revision
-            yield RangeResult.from_pb(answer, revision)
-            if not answer.more or not answer.kvs:
+            revision = revision or response.header.revision
+            yield RangeResult.from_pb(response, revision)
+            if not response.more or not response.kvs:
                 return
-            at = answer.kvs[-1].key + b"\0"
+            next_key = response.kvs[-1].key + b"\0"
 
     def delete(
         self,
@@ -234,7 +242,7 @@ class Kv:
 
     def txn(self) -> Txn:
         """Returns a transaction builder: `kv.txn().when(...).then(...).otherwise(...).commit()` (client/txn.py)."""
-        with atfork.busy:
+        with atfork.fork_guard:
             from rocinante.client.txn import Txn
 
         return Txn(self._connection)
@@ -246,7 +254,7 @@ class Kv:
         ttl: Ttl = LOCK_TTL_S,
         wait_s: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> Lock:
+    ) -> DistributedLock:
         """Returns a distributed lock that one client can hold at a time: `with client.kv.lock("import"):`
         (client/lock.py).
 
@@ -254,17 +262,17 @@ class Kv:
         - `wait_s`: how long `with` waits for the lock before it raises Unavailable. None waits indefinitely.
         - `on_lost`: called in another thread if the holder may have lost the lock.
         """
-        with atfork.busy:
-            from rocinante.client.lock import Lock
+        with atfork.fork_guard:
+            from rocinante.client.lock import DistributedLock
 
-        return Lock(self._connection, self, name, ttl=ttl, wait_s=wait_s, on_lost=on_lost)
+        return DistributedLock(self._connection, self, name, ttl=ttl, wait_s=wait_s, on_lost=on_lost)
 
     def compact(self, revision: int, *, timeout_s: float | None = None) -> CompactResult:
         """Discards the key history before `revision`. Raises OutOfRange if that revision is already compacted or in the
         future."""
         request = rpc_pb2.CompactionRequest(revision=revision)
-        answer = self._connection.write(KV_COMPACT, request, timeout_s)
-        return CompactResult(answer.header.revision)
+        response = self._connection.write(KV_COMPACT, request, timeout_s)
+        return CompactResult(response.header.revision)
 
     def watch(
         self,
@@ -285,10 +293,10 @@ class Kv:
 
         If no node responds after the watch has started, it waits for up to `timeout_s`, or indefinitely if that is
         None. It then raises Unavailable, and the next iteration resumes where it stopped."""
-        selected = key_range(key, prefix=prefix, range_end=range_end)
+        watched_range = key_range(key, prefix=prefix, range_end=range_end)
         return KvWatch(
             self._connection,
-            *selected,
+            *watched_range,
             from_revision=from_revision,
             previous=previous,
             puts=puts,
@@ -311,12 +319,12 @@ class Kv:
         compacted before the mirror received them, it is called only for the last change of each key.
 
         Raises InvalidArgument, Unavailable, or ResourceExhausted if the keys exceed `bytes_max`."""
-        made: KeyMirror = self._mirror_kind()(
+        mirror: KeyMirror = self._get_mirror_class()(
             self._connection, self, prefix, bytes_max=bytes_max, on_change=on_change, timeout_s=timeout_s
         )
-        return made
+        return mirror
 
-    def _mirror_kind(self) -> Any:
+    def _get_mirror_class(self) -> Any:
         """Returns the class that `mirror` instantiates. The asyncio client overrides this."""
         from rocinante.client.mirror.key_mirror import KeyMirror
 

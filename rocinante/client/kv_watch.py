@@ -15,14 +15,14 @@ from typing import Any, Protocol
 
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import KV_WATCH, KvEvent, RangeResult
-from rocinante.client.streams import MOVES, Place, Watch
+from rocinante.client.streams import RESUMABLE_METADATA, ReplayCursor, ResumableWatch
 from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 
-_PROGRESS = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
+_PROGRESS_REQUEST = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
 
 
-class KvWatch(Watch[KvEvent]):
+class KvWatch(ResumableWatch[KvEvent]):
     """An iterator over the events of a key range, in revision order. No event is lost or repeated, even if nodes fail.
 
     Iteration raises:
@@ -49,15 +49,15 @@ class KvWatch(Watch[KvEvent]):
             raise InvalidArgument("from_revision", f"is {from_revision}, must not be negative")
         if not puts and not deletes:
             raise InvalidArgument("puts", "and deletes are both disabled, so the watch would deliver no events")
-        self._create = rpc_pb2.WatchCreateRequest(
+        self._create_request = rpc_pb2.WatchCreateRequest(
             key=key, range_end=range_end, prev_kv=previous, fragment=True, progress_notify=True
         )
         if not puts:
-            self._create.filters.append(rpc_pb2.WatchCreateRequest.FilterType.NOPUT)
+            self._create_request.filters.append(rpc_pb2.WatchCreateRequest.FilterType.NOPUT)
         if not deletes:
-            self._create.filters.append(rpc_pb2.WatchCreateRequest.FilterType.NODELETE)
-        self._next_revision, self._place = from_revision, Place()
-        self._cancelled_at = -1
+            self._create_request.filters.append(rpc_pb2.WatchCreateRequest.FilterType.NODELETE)
+        self._next_revision, self._cursor = from_revision, ReplayCursor()
+        self._canceled_at_revision = -1
         super().__init__(connection, timeout_s)
 
     @property
@@ -66,42 +66,45 @@ class KvWatch(Watch[KvEvent]):
         watch started without a revision, it is 0 until the first response."""
         return self._next_revision
 
-    def _open(self, endpoint: str) -> Any:
-        self._create.start_revision = self._next_revision
-        self._place.opened()
-        request = rpc_pb2.WatchRequest(create_request=self._create)
-        return self._connection.transport.follow(KV_WATCH, request, endpoint, metadata=MOVES, is_open=True)
+    def _open_stream(self, endpoint: str) -> Any:
+        self._create_request.start_revision = self._next_revision
+        self._cursor.reset_stream()
+        request = rpc_pb2.WatchRequest(create_request=self._create_request)
+        return self._connection.transport.open_stream(
+            KV_WATCH, request, endpoint, metadata=RESUMABLE_METADATA, is_open=True
+        )
 
     def ask_progress(self) -> None:
         """Requests a progress notification with the node's current revision, even if no key has changed.
         Thread-safe."""
-        self.stream.send(_PROGRESS)
+        self.stream.send(_PROGRESS_REQUEST)
 
-    def _told(self, answer: rpc_pb2.WatchResponse) -> Iterator[KvEvent]:
-        if answer.canceled:
-            self._cancelled(answer)
+    def _handle_response(self, response: rpc_pb2.WatchResponse) -> Iterator[KvEvent]:
+        if response.canceled:
+            self._handle_cancellation(response)
             return
-        for event in answer.events:
+        for event in response.events:
             revision = event.kv.mod_revision
             self._next_revision = max(self._next_revision, revision)
-            if not self._place.known(revision):
+            if not self._cursor.count_duplicates(revision):
                 yield KvEvent.from_pb(event)
-        if answer.events:
-            if not answer.fragment:
-                self._next_revision = max(self._next_revision, answer.events[-1].kv.mod_revision + 1)
-        elif not answer.created or not self._next_revision:
-            self._next_revision = max(self._next_revision, answer.header.revision + 1)
+        if response.events:
+            if not response.fragment:
+                self._next_revision = max(self._next_revision, response.events[-1].kv.mod_revision + 1)
+        elif not response.created or not self._next_revision:
+            self._next_revision = max(self._next_revision, response.header.revision + 1)
 
-    def _cancelled(self, answer: rpc_pb2.WatchResponse) -> None:
+    def _handle_cancellation(self, response: rpc_pb2.WatchResponse) -> None:
         """Handles the node's cancellation of the watch: reopens the watch if it was only too slow, otherwise raises the
         error."""
-        if answer.compact_revision:
+        if response.compact_revision:
             raise OutOfRange(
-                f"revision {self._next_revision} has been compacted, the oldest available revision is {answer.compact_revision}: read the keys again and watch from the revision of that read"
+                f"revision {self._next_revision} has been compacted, the oldest available revision is "
+                f"{response.compact_revision}: read the keys again and watch from the revision of that read"
             )
-        if self._cancelled_at == self._next_revision:
-            raise FailedPrecondition(answer.cancel_reason or "the node canceled the watch")
-        self._cancelled_at = self._next_revision
+        if self._canceled_at_revision == self._next_revision:
+            raise FailedPrecondition(response.cancel_reason or "the node canceled the watch")
+        self._canceled_at_revision = self._next_revision
         self.stream.restart()
 
 

@@ -27,37 +27,37 @@ from typing import Final, NamedTuple
 from rocinante.client import atfork, shutdown
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import to_bytes
-from rocinante.client.limits_sync import Due, Exchange
+from rocinante.client.limits_sync import CountExchange, PublishUrgency
 from rocinante.errors import InvalidArgument, NotFound, RocinanteError
 from rocinante.ratelimit import (
-    REFUSALS,
+    REJECTIONS_TABLE,
     LimitCounts,
     Limited,
-    Refusals,
+    RejectionTracker,
     WindowClock,
     bounds,
-    digest_of,
-    digests_of_text,
-    ends_ms,
-    limited_of,
-    merged,
+    compute_key_digest,
+    decode_rejection,
+    find_digests_for_text,
+    find_rejected_digests,
+    get_window_end_ms,
+    get_window_id,
+    merge_rejections,
     redact,
-    refused_digests,
-    window_at,
 )
 from rocinante.ratelimit.entries import IDENTITY_BYTES
 
-_NOWHERE: Final = (0, b"")
+_NOT_COUNTED: Final = (0, b"")
 """The value of `Decision.place` for units that were not counted."""
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
-def _passed_ms() -> float:
+def _uptime_ms() -> float:
     """Returns the milliseconds since the host booted, including time spent suspended. This clock cannot be set."""
     return time.clock_gettime(_CLOCK) * 1000
 
 
-def _is_count(number: object) -> bool:
+def _is_valid_count(number: object) -> bool:
     return isinstance(number, int) and 0 <= number <= bounds.LIMIT_MAX
 
 
@@ -72,21 +72,26 @@ class Decision(NamedTuple):
     """Seconds until the window resets."""
     limit: int
     units: int
-    place: tuple[int, bytes] = _NOWHERE
+    place: tuple[int, bytes] = _NOT_COUNTED
     """The window and key digest under which the units were counted. `refund` uses it."""
 
     def __bool__(self) -> bool:
         return self.allowed
 
+    @property
+    def remaining(self) -> int:
+        """The units that remain in this window. Same as `left`."""
+        return self.left
 
-class Usage(NamedTuple):
+
+class WindowUsage(NamedTuple):
     """The units that a key has used in the current window of length `window_s`."""
 
     window_s: int
     used: int
 
 
-class Limits:
+class RateLimitClient:
     """The rate limiting API (`client.limits`). Decisions are local, and counts are exchanged with other processes in
     the background. Thread-safe.
 
@@ -94,34 +99,34 @@ class Limits:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._clock = WindowClock(_passed_ms, lambda: time.time() * 1000)
+        self._clock = WindowClock(_uptime_ms, lambda: time.time() * 1000)
         self._lock = threading.Lock()
         self._counts = LimitCounts(secrets.token_bytes(IDENTITY_BYTES))
-        self._refusals = Refusals(self._counts.identity, socket.gethostname() or "?")
-        self._exchange = Exchange(connection, self._counts, self._refusals, self._clock, self._lock)
-        atfork.keep(self)
-        shutdown.keep(self)
+        self._rejections = RejectionTracker(self._counts.identity, socket.gethostname() or "?")
+        self._exchange = CountExchange(connection, self._counts, self._rejections, self._clock, self._lock)
+        atfork.register(self)
+        shutdown.register(self)
         connection.writers.add(self)
 
     def after_fork(self) -> None:
         """Gives a forked child its own identity. From then on, the parent's counts are treated as those of another
         process."""
         was_closed = self._exchange.is_closed
-        atfork.abandon(self._exchange)
+        atfork.prevent_finalization(self._exchange)
         self._lock = threading.Lock()
-        self._counts = self._counts.reborn(secrets.token_bytes(IDENTITY_BYTES))
-        self._refusals = Refusals(self._counts.identity, self._refusals.front_end)
-        self._exchange = Exchange(self._connection, self._counts, self._refusals, self._clock, self._lock)
+        self._counts = self._counts.copy_for_child(secrets.token_bytes(IDENTITY_BYTES))
+        self._rejections = RejectionTracker(self._counts.identity, self._rejections.front_end)
+        self._exchange = CountExchange(self._connection, self._counts, self._rejections, self._clock, self._lock)
         if was_closed:
             self._exchange.close()
 
     @property
     def front_end(self) -> str:
-        return self._refusals.front_end
+        return self._rejections.front_end
 
     @front_end.setter
     def front_end(self, name: str) -> None:
-        self._refusals.front_end = name
+        self._rejections.front_end = name
 
     def take(
         self,
@@ -141,29 +146,35 @@ class Limits:
 
         Set `already_used` for usage that is known only afterward, such as the tokens or bytes of a response. These
         units are counted in full, even beyond the limit. Raises InvalidArgument."""
-        if not (_is_count(limit) and _is_count(units)):
+        if not (_is_valid_count(limit) and _is_valid_count(units)):
             text = f"{limit!r} with {units!r} units: both must be integers from 0 to {bounds.LIMIT_MAX}"
             raise InvalidArgument("limit", text)
         if not isinstance(window_s, int) or not 1 <= window_s <= bounds.WINDOW_S_MAX:
-            raise InvalidArgument("window_s", f"is {window_s!r}, must be a whole number of seconds from 1 to {bounds.WINDOW_S_MAX}")
-        digest = digest_of(to_bytes(name, "name"), to_bytes(key, "key"))
+            raise InvalidArgument(
+                "window_s", f"is {window_s!r}, must be a whole number of seconds from 1 to {bounds.WINDOW_S_MAX}"
+            )
+        digest = compute_key_digest(to_bytes(name, "name"), to_bytes(key, "key"))
         now_ms = self._clock.now_ms()
-        window = window_at(window_s, now_ms)
+        window = get_window_id(window_s, now_ms)
         allowed, used = self.decide(window, digest, limit, units, already_used)
         if not allowed:
             self.refused(window, digest, name, key, limit, units)
-        left, resets_s = max(0, limit - used), max(0, ends_ms(window) - now_ms) / 1000
-        place = (window, digest) if allowed or already_used else _NOWHERE
-        return Decision(allowed, left, resets_s, limit, units, place)
+        remaining, resets_s = max(0, limit - used), max(0, get_window_end_ms(window) - now_ms) / 1000
+        place = (window, digest) if allowed or already_used else _NOT_COUNTED
+        return Decision(allowed, remaining, resets_s, limit, units, place)
 
-    def give_back(self, taken: Decision, units: int | None = None) -> int:
+    def refund(self, taken: Decision, units: int | None = None) -> int:
         """Refunds `units` of the units that `take` consumed, or all of them by default. Returns the number refunded,
         which is 0 if the window has ended and never exceeds the current count."""
         if units is None:
             units = taken.units
-        if not (_is_count(units) and units <= taken.units):
-            raise InvalidArgument("units", f"is {units!r}, must be an integer from 0 to the {taken.units} units that were taken")
-        return self.credit(*taken.place, units)[0] if taken.place != _NOWHERE and units else 0
+        if not (_is_valid_count(units) and units <= taken.units):
+            raise InvalidArgument(
+                "units", f"is {units!r}, must be an integer from 0 to the {taken.units} units that were taken"
+            )
+        return self.credit(*taken.place, units)[0] if taken.place != _NOT_COUNTED and units else 0
+
+    give_back = refund  # alias for compatibility with 0.4.0
 
     def wait(self, *, timeout_s: float | None = None) -> None:
         """Waits until the current counts of all other processes have been loaded. Without this call, the first
@@ -173,37 +184,39 @@ class Limits:
     def limited(self, *, timeout_s: float | None = None) -> tuple[Limited, ...]:
         """Returns the keys that were rate limited in the last few seconds, with the limit and the front ends that
         rejected them. Keys with the most rejections per second come first."""
-        found = self._exchange.sticks.list(REFUSALS.name, timeout_s=timeout_s)
-        known = [limited_of(each.data, each.written_ms + each.age_ms, each.key) for each in found]
-        return tuple(merged(each for each in known if each is not None))
+        entries = self._exchange.sticks.list(REJECTIONS_TABLE.name, timeout_s=timeout_s)
+        parsed = [decode_rejection(entry.data, entry.written_ms + entry.age_ms, entry.key) for entry in entries]
+        return tuple(merge_rejections(entry for entry in parsed if entry is not None))
 
     def clear(self, name: str, key: str, *, timeout_s: float | None = None) -> int:
         """Resets the count of a key in its current windows and returns the number of units freed.
 
         Pass `name` and `key` as `limited` reports them, for example `shop.user` and `user=ann` for a limit of the rate
         limit agent. Raises Unavailable, or NotFound if the key has no count."""
-        places, is_refused = self._places(name, key, timeout_s)
-        if not (places or is_refused):
+        counters, was_rejected = self._find_counters(name, key, timeout_s)
+        if not (counters or was_rejected):
             raise NotFound(f"no usage is recorded for key {redact(name, key)[1]!r} under limit {name!r}")
-        return sum(self._exchange.clear(window, digest, timeout_s) for window, digest in places)
+        return sum(self._exchange.clear(window, digest, timeout_s) for window, digest in counters)
 
-    def usage(self, name: str, key: str, *, timeout_s: float | None = None) -> tuple[Usage, ...]:
+    def usage(self, name: str, key: str, *, timeout_s: float | None = None) -> tuple[WindowUsage, ...]:
         """Returns the units that a key has used in each of its current windows, across all processes. `name` and `key`
         are the same as for `clear`. Raises Unavailable."""
-        places, _ = self._places(name, key, timeout_s)
+        counters, _ = self._find_counters(name, key, timeout_s)
         used: Counter[int] = Counter()
         with self._lock:
-            for window, digest in places:
+            for window, digest in counters:
                 used[window >> 32] += self._counts.take(window, digest, bounds.LIMIT_MAX, 0)[1]
-        return tuple(Usage(*each) for each in sorted(used.items()))
+        return tuple(WindowUsage(*item) for item in sorted(used.items()))
 
-    def _places(self, name: str, key: str, timeout_s: float | None) -> tuple[list[tuple[int, bytes]], bool]:
+    def _find_counters(self, name: str, key: str, timeout_s: float | None) -> tuple[list[tuple[int, bytes]], bool]:
         """Returns the (window, digest) pairs under which a key is counted, and whether the key was rejected
         recently."""
-        refusals = self._exchange.sticks.list(REFUSALS.name, timeout_s=timeout_s)
-        refused = refused_digests(((each.key, each.data) for each in refusals), name, key)
+        rejections = self._exchange.sticks.list(REJECTIONS_TABLE.name, timeout_s=timeout_s)
+        rejected_digests = find_rejected_digests(((entry.key, entry.data) for entry in rejections), name, key)
         self.wait(timeout_s=timeout_s)
-        return self._counts.places(refused | digests_of_text(name, key), self.now_ms()), bool(refused)
+        return self._counts.find_active_windows(
+            rejected_digests | find_digests_for_text(name, key), self.now_ms()
+        ), bool(rejected_digests)
 
     @property
     def problem(self) -> RocinanteError | None:
@@ -222,7 +235,7 @@ class Limits:
     # --- low-level API for callers with a high decision rate (`rocinante agent ratelimit`)
 
     @property
-    def exchange(self) -> Exchange:
+    def exchange(self) -> CountExchange:
         return self._exchange
 
     def now_ms(self) -> int:
@@ -236,24 +249,27 @@ class Limits:
         the limit, and the resulting count."""
         exchange = self._exchange
         with self._lock:
-            decided = self._counts.take(window, digest, limit, units, already_used)
+            result = self._counts.take(window, digest, limit, units, already_used)
         if self._counts.urgent:
-            if exchange.due is not Due.NOW:
-                exchange.call()
-        elif exchange.due is Due.NOTHING and (units or not exchange.is_started):
-            exchange.call(Due.SOON)
-        return decided
+            if exchange.due is not PublishUrgency.NOW:
+                exchange.schedule_publish()
+        elif exchange.due is PublishUrgency.NOTHING and (units or not exchange.is_started):
+            exchange.schedule_publish(PublishUrgency.SOON)
+        return result
 
     def credit(self, window: int, digest: bytes, units: int) -> tuple[int, int]:
         """Refunds units like `refund`, given a precomputed window and key digest. Returns the number of units refunded
         and the resulting count."""
         with self._lock:
-            done = self._counts.give_back(window, digest, units)
-        if self._exchange.due is not Due.NOW:
-            self._exchange.call()
-        return done
+            result = self._counts.refund(window, digest, units)
+        if self._exchange.due is not PublishUrgency.NOW:
+            self._exchange.schedule_publish()
+        return result
 
     def refused(self, window: int, digest: bytes, name: str | bytes, key: str | bytes, limit: int, units: int) -> None:
         """Records a rejection for reporting to operators. A rejected request for 0 units is recorded too."""
-        if self._refusals.note(window, digest, name, key, limit, max(1, units)) and self._exchange.due is Due.NOTHING:
-            self._exchange.call(Due.SOON)
+        if (
+            self._rejections.record_rejection(window, digest, name, key, limit, max(1, units))
+            and self._exchange.due is PublishUrgency.NOTHING
+        ):
+            self._exchange.schedule_publish(PublishUrgency.SOON)

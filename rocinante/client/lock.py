@@ -27,11 +27,11 @@ from collections.abc import Callable
 from typing import Final, Self
 
 from rocinante.client import atfork
-from rocinante.client.connection import Closing, Connection
+from rocinante.client.connection import ClosingContext, Connection
 from rocinante.client.key_types import (
     KV_END_LEASE,
     KV_GRANT_LEASE,
-    KV_KEEP_LEASE,
+    KV_LEASE_KEEPALIVE,
     KV_PUT,
     KV_RANGE,
     Ttl,
@@ -39,13 +39,13 @@ from rocinante.client.key_types import (
     seconds_of,
 )
 from rocinante.client.kv_watch import KeyReader
-from rocinante.client.sync import Flag
+from rocinante.client.sync import TaskAwareEvent
 from rocinante.errors import FailedPrecondition, NotFound, OutOfRange, RocinanteError, Unavailable
 from rocinante.pb.etcd import rpc_pb2
 
 logger = logging.getLogger(__name__)
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-_RENEWALS: Final = 3
+_RENEWALS_PER_TTL: Final = 3
 """Number of renewals per lease TTL."""
 
 
@@ -54,62 +54,64 @@ def _now_s() -> float:
     return time.clock_gettime(_CLOCK)
 
 
-class _Lease:
+class _LockLease:
     """A lease that a background thread renews until it is revoked or lost. Thread-safe."""
 
-    def __init__(self, connection: Connection, ttl_s: int, ends_s: float, told: Callable[[], None]) -> None:
+    def __init__(self, connection: Connection, ttl_s: int, deadline_s: float, on_event: Callable[[], None]) -> None:
         """Grants the lease and starts renewing it. `on_event` is called in the renewal thread when the lease is lost
         and when `deadline_s` is reached."""
-        began_s = _now_s()
-        made = connection.read(KV_GRANT_LEASE, rpc_pb2.LeaseGrantRequest(TTL=ttl_s))
-        self.id, self._ttl_s = made.ID, made.TTL
-        self._until_s = began_s + made.TTL
-        self._connection, self._alarm_s, self._told = connection, ends_s, told
-        self._ending, self._gone = threading.Event(), Flag()
-        self._is_parents = False
-        atfork.keep(self)
-        threading.Thread(target=self._run, name="lock", daemon=True).start()
+        started_s = _now_s()
+        response = connection.read(KV_GRANT_LEASE, rpc_pb2.LeaseGrantRequest(TTL=ttl_s))
+        self.id, self._ttl_s = response.ID, response.TTL
+        self._valid_until_s = started_s + response.TTL
+        self._connection, self._alarm_s, self._on_event = connection, deadline_s, on_event
+        self._stop, self._revoked = threading.Event(), TaskAwareEvent()
+        self._is_inherited = False
+        atfork.register(self)
+        threading.Thread(target=self._run_keepalive, name="lock", daemon=True).start()
 
     def after_fork(self) -> None:
         """Disowns the lease in a forked child, because it still belongs to the parent."""
-        self._until_s, self._is_parents = -math.inf, True
+        self._valid_until_s, self._is_inherited = -math.inf, True
 
     @property
     def is_alive(self) -> bool:
         """Whether the lease is guaranteed to still exist on the cluster."""
-        return _now_s() < self._until_s
+        return _now_s() < self._valid_until_s
 
-    def end(self, *, waits: bool = False) -> None:
+    def end(self, *, wait: bool = False) -> None:
         """Revokes the lease on the cluster, which deletes its keys. With `wait`, blocks until that is done."""
-        if self._is_parents:
+        if self._is_inherited:
             return
-        self._ending.set()
-        if waits:
-            self._gone.wait()
+        self._stop.set()
+        if wait:
+            self._revoked.wait()
 
-    def _run(self) -> None:
-        while not self._ending.wait(max(0.0, min(self._ttl_s / _RENEWALS, self._alarm_s - _now_s()))):
+    def _run_keepalive(self) -> None:
+        while not self._stop.wait(max(0.0, min(self._ttl_s / _RENEWALS_PER_TTL, self._alarm_s - _now_s()))):
             if _now_s() >= self._alarm_s:
                 self._alarm_s = math.inf
-                self._told()
-            elif not self._renewed():
-                self._until_s = -math.inf
-                self._told()
+                self._on_event()
+            elif not self._renew():
+                self._valid_until_s = -math.inf
+                self._on_event()
                 break
         self._revoke()
-        self._gone.set()
+        self._revoked.set()
 
-    def _renewed(self) -> bool:
-        while (left_s := self._until_s - (began_s := _now_s())) > 0 and not self._ending.is_set():
+    def _renew(self) -> bool:
+        while (remaining_s := self._valid_until_s - (started_s := _now_s())) > 0 and not self._stop.is_set():
             try:
-                answer = self._connection.read(KV_KEEP_LEASE, rpc_pb2.LeaseKeepAliveRequest(ID=self.id), left_s)
+                response = self._connection.read(
+                    KV_LEASE_KEEPALIVE, rpc_pb2.LeaseKeepAliveRequest(ID=self.id), remaining_s
+                )
             except RocinanteError as error:
                 logger.info("failed to renew the lease of a lock: %s", error.message)
-                self._ending.wait(min(1.0, max(0.0, self._until_s - _now_s())))
+                self._stop.wait(min(1.0, max(0.0, self._valid_until_s - _now_s())))
             else:
-                self._until_s = began_s + answer.TTL
-                return answer.TTL > 0
-        return self._ending.is_set()
+                self._valid_until_s = started_s + response.TTL
+                return response.TTL > 0
+        return self._stop.is_set()
 
     def _revoke(self) -> None:
         try:
@@ -120,7 +122,7 @@ class _Lease:
             logger.info("failed to revoke the lease of a lock, it expires in %d s: %s", self._ttl_s, error.message)
 
 
-class Lock(Closing):
+class DistributedLock(ClosingContext):
     """A distributed lock based on a lease, created by `client.kv.lock`. Only one thread or task may use an instance at
     a time, so each contender needs its own."""
 
@@ -137,8 +139,8 @@ class Lock(Closing):
         self._connection, self._kv, self._on_lost = connection, kv, on_lost
         self._name, _ = key_range(name)
         self._ttl_s, self._wait_s = seconds_of(ttl), wait_s
-        self._lease: _Lease | None = None
-        self._before = b""
+        self._lease: _LockLease | None = None
+        self._predecessor_key = b""
         """The key that was ahead of this client in the queue at the last check."""
         self._interrupt: Callable[[], None] | None = None
         """Interrupts the wait for the preceding client in the queue."""
@@ -160,30 +162,33 @@ class Lock(Closing):
         Waits for at most `wait_s`. With 0, the lock is acquired only if it is free. None uses the `wait_s` of
         `client.kv.lock`, or waits indefinitely if that is None too."""
         if self._lease is not None:
-            raise FailedPrecondition(f"{self._shown} is already held through this object: create a separate lock object for each thread")
+            raise FailedPrecondition(
+                f"{self._display_name} is already held through this object: create a separate lock object "
+                "for each thread"
+            )
         wait_s = self._wait_s if wait_s is None else wait_s
-        ends_s = math.inf if wait_s is None else _now_s() + wait_s
+        deadline_s = math.inf if wait_s is None else _now_s() + wait_s
         while True:
-            lease = _Lease(self._connection, self._ttl_s, ends_s, self._is_told)
+            lease = _LockLease(self._connection, self._ttl_s, deadline_s, self._on_lease_event)
             try:
-                if self._joined(lease, ends_s):
+                if self._wait_in_queue(lease, deadline_s):
                     self._lease = lease
                     return True
             except BaseException:
                 lease.end()
                 raise
-            lease.end(waits=True)  # its key would block the clients behind it in the queue
-            if _now_s() >= ends_s:
+            lease.end(wait=True)  # its key would block the clients behind it in the queue
+            if _now_s() >= deadline_s:
                 return False
 
-    def _joined(self, lease: _Lease, ends_s: float) -> bool:
+    def _wait_in_queue(self, lease: _LockLease, deadline_s: float) -> bool:
         """Joins the lock's queue and waits until all earlier keys are deleted. Returns whether the lock was
         acquired."""
         start, end = self._name + b"/", self._name + b"0"
         key, holder = b"%s%x" % (start, lease.id), f"{socket.gethostname()}, process {os.getpid()}".encode()
-        own = rpc_pb2.PutRequest(key=key, value=holder, lease=lease.id)
-        fence = self._connection.write(KV_PUT, own).header.revision
-        last_two = rpc_pb2.RangeRequest(
+        put_request = rpc_pb2.PutRequest(key=key, value=holder, lease=lease.id)
+        fence = self._connection.write(KV_PUT, put_request).header.revision
+        last_two_request = rpc_pb2.RangeRequest(
             key=start,
             range_end=end,
             max_create_revision=fence,
@@ -193,16 +198,16 @@ class Lock(Closing):
             keys_only=True,
         )
         while True:
-            found = self._connection.read(KV_RANGE, last_two)
-            if not found.kvs or found.kvs[0].key != key:
+            response = self._connection.read(KV_RANGE, last_two_request)
+            if not response.kvs or response.kvs[0].key != key:
                 return False  # the key expired with its lease or was deleted
-            if len(found.kvs) == 1:
+            if len(response.kvs) == 1:
                 self.key, self.fence = key, fence
                 return lease.is_alive
-            self._before = found.kvs[1].key
-            with self._kv.watch(self._before, from_revision=found.header.revision + 1, puts=False) as watch:
+            self._predecessor_key = response.kvs[1].key
+            with self._kv.watch(self._predecessor_key, from_revision=response.header.revision + 1, puts=False) as watch:
                 self._interrupt = watch.close
-                if _now_s() >= ends_s or not lease.is_alive:
+                if _now_s() >= deadline_s or not lease.is_alive:
                     return False
                 try:
                     next(watch, None)
@@ -211,13 +216,13 @@ class Lock(Closing):
                 finally:
                     self._interrupt = None
 
-    def _is_told(self) -> None:
+    def _on_lease_event(self) -> None:
         """Interrupts the wait or reports the loss of the lock. Runs in the renewal thread when the wait times out or
         the lease is lost."""
         if (interrupt := self._interrupt) is not None:
             interrupt()
         elif self._lease is not None and not self._lease.is_alive:
-            logger.warning("lost %s: its lease was not renewed in time", self._shown)
+            logger.warning("lost %s: its lease was not renewed in time", self._display_name)
             if self._on_lost is not None:
                 self._on_lost()
 
@@ -229,20 +234,26 @@ class Lock(Closing):
         if lease is None:
             return
         was_held = lease.is_alive
-        lease.end(waits=True)
+        lease.end(wait=True)
         if not was_held:
-            raise FailedPrecondition(f"{self._shown} was lost before it was released: another client may have held it")
+            raise FailedPrecondition(
+                f"{self._display_name} was lost before it was released: another client may have held it"
+            )
 
     def close(self) -> None:
         """Releases the lock. Equivalent to `release`."""
         self.release()
 
     @property
-    def _shown(self) -> str:
+    def _display_name(self) -> str:
         return f"lock {self._name.decode(errors='backslashreplace')!r}"
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            why = f": it is held by the key {self._before.decode(errors='backslashreplace')!r}" if self._before else ""
-            raise Unavailable(f"could not acquire {self._shown} within {self._wait_s:g} s{why}")
+            detail = (
+                f": it is held by the key {self._predecessor_key.decode(errors='backslashreplace')!r}"
+                if self._predecessor_key
+                else ""
+            )
+            raise Unavailable(f"could not acquire {self._display_name} within {self._wait_s:g} s{detail}")
         return self

@@ -20,28 +20,28 @@ from typing import Any, ClassVar, Final, TypeVar
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FLOW_WATCH, entry_from_pb
 from rocinante.client.key_types import EventKind
-from rocinante.client.methods import Method
-from rocinante.client.streams import MOVES, Place, Watch
+from rocinante.client.methods import ClientMethod
+from rocinante.client.streams import RESUMABLE_METADATA, ReplayCursor, ResumableWatch
 from rocinante.client.types import FlowChange
 from rocinante.errors import Internal, InvalidArgument, OutOfRange
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.pb.v1 import flow_pb2
 
 C = TypeVar("C")
-MOVE_S: Final = 5.0
+LEADER_MOVE_INTERVAL_S: Final = 5.0
 """Minimum interval between two moves of a watch to a new leader."""
 
 
-class LogWatch(Watch[C]):
+class LogWatch(ResumableWatch[C]):
     """Base class for watches that deliver table changes in the order of the Raft log.
 
     Iteration raises OutOfRange if `snapshot` is off and no node retains the next entries, because the reader was too
     slow or disconnected for too long. It raises Unavailable if no node is reachable within `timeout_s`."""
 
-    _method: ClassVar[Method[Any, Any]]
-    _tried = ""
+    _method: ClassVar[ClientMethod[Any, Any]]
+    _tried_leader = ""
     """The leader that the watch last tried to move to. It is reset once the watch reads from that node."""
-    _moved_s = float("-inf")
+    _last_move_s = float("-inf")
 
     def __init__(
         self, connection: Connection, request: Any, *, from_index: int, snapshot: bool, timeout_s: float | None
@@ -50,7 +50,9 @@ class LogWatch(Watch[C]):
         if from_index < 0:
             raise InvalidArgument("from_index", f"is {from_index}, must not be negative")
         if snapshot and from_index:
-            raise InvalidArgument("from_index", "cannot be combined with snapshot, which starts from the current state of the table")
+            raise InvalidArgument(
+                "from_index", "cannot be combined with snapshot, which starts from the current state of the table"
+            )
         self._request = request
         self._request.reader = connection.reader if request.early else ""
         self._may_reset = self._needs_snapshot = snapshot
@@ -69,11 +71,13 @@ class LogWatch(Watch[C]):
         """The node that the watch is reading from, or last read from."""
         return self.stream.endpoint
 
-    def _open(self, endpoint: str) -> Any:
+    def _open_stream(self, endpoint: str) -> Any:
         self._in_snapshot = False
         self._request.snapshot = self._needs_snapshot
         self._request.from_index = 0 if self._needs_snapshot else self._index
-        return self._connection.transport.follow(self._method, self._request, endpoint, metadata=MOVES)
+        return self._connection.transport.open_stream(
+            self._method, self._request, endpoint, metadata=RESUMABLE_METADATA
+        )
 
     def answers(self) -> Iterator[Iterator[C]]:
         while True:
@@ -85,23 +89,26 @@ class LogWatch(Watch[C]):
                     raise
                 self._needs_snapshot = True
 
-    def _told(self, answer: Any) -> Iterator[C]:
-        if answer.state == answer.FELL_BEHIND:
-            why = "the reader is too slow, or the index belongs to another cluster"
-            text = f"the changes after log index {self._index} are no longer retained ({why}): restart the watch with a snapshot"
-            self.stream.refuse(OutOfRange(text))
+    def _handle_response(self, response: Any) -> Iterator[C]:
+        if response.state == response.FELL_BEHIND:
+            reason = "the reader is too slow, or the index belongs to another cluster"
+            text = (
+                f"the changes after log index {self._index} are no longer retained ({reason}): "
+                "restart the watch with a snapshot"
+            )
+            self.stream.reject_node(OutOfRange(text))
             return
         # the snapshot of an empty table consists only of SNAPSHOT_DONE
-        if answer.state != answer.EVENTS and not self._in_snapshot:
+        if response.state != response.EVENTS and not self._in_snapshot:
             self._in_snapshot = True
-            yield self._mark(EventKind.RESET, answer.index)
-        yield from self._changes_of(answer)
-        if answer.state == answer.SNAPSHOT_DONE:
+            yield self._create_marker(EventKind.RESET, response.index)
+        yield from self._extract_changes(response)
+        if response.state == response.SNAPSHOT_DONE:
             self._needs_snapshot = self._in_snapshot = False
-            self._index = answer.index
-            yield self._mark(EventKind.SYNCED, answer.index)
-        elif answer.state == answer.EVENTS and answer.index > self._index:
-            self._index = answer.index
+            self._index = response.index
+            yield self._create_marker(EventKind.SYNCED, response.index)
+        elif response.state == response.EVENTS and response.index > self._index:
+            self._index = response.index
             if self._request.early:
                 self._connection.discover(self._connection.caller.deadline())
                 self.go_to_leader()
@@ -111,19 +118,19 @@ class LogWatch(Watch[C]):
         Thread-safe."""
         leader, now_s = self._connection.router.leader, time.monotonic()
         if leader == self.endpoint:
-            self._tried = ""
-        elif leader in ("", self._tried) or not self._index or self._needs_snapshot:
+            self._tried_leader = ""
+        elif leader in ("", self._tried_leader) or not self._index or self._needs_snapshot:
             return
-        elif now_s - self._moved_s >= MOVE_S:
-            self._tried, self._moved_s = leader, now_s
-            self.stream.move()
+        elif now_s - self._last_move_s >= LEADER_MOVE_INTERVAL_S:
+            self._tried_leader, self._last_move_s = leader, now_s
+            self.stream.move_to_preferred_node()
 
     @abstractmethod
-    def _mark(self, kind: EventKind, index: int) -> C:
+    def _create_marker(self, kind: EventKind, index: int) -> C:
         """Returns a RESET or SYNCED marker event."""
 
     @abstractmethod
-    def _changes_of(self, answer: Any) -> Iterator[C]:
+    def _extract_changes(self, response: Any) -> Iterator[C]:
         """Yields the changes in a response that have not been delivered yet."""
 
 
@@ -146,55 +153,58 @@ class FlowWatch(LogWatch[FlowChange]):
         early: bool = False,
         timeout_s: float | None = None,
     ) -> None:
-        self._place = Place()
+        self._cursor = ReplayCursor()
         request = flow_pb2.WatchFlowsRequest(filter=selection, batches=batches, pieces=True, early=early)
         super().__init__(connection, request, from_index=from_index, snapshot=snapshot, timeout_s=timeout_s)
 
-    def _open(self, endpoint: str) -> Any:
-        self._place.opened()
-        return super()._open(endpoint)
+    def _open_stream(self, endpoint: str) -> Any:
+        self._cursor.reset_stream()
+        return super()._open_stream(endpoint)
 
-    def _mark(self, kind: EventKind, index: int) -> FlowChange:
-        self._place = Place()
+    def _create_marker(self, kind: EventKind, index: int) -> FlowChange:
+        self._cursor = ReplayCursor()
         return FlowChange(kind, index)
 
-    def _changes_of(self, answer: flow_pb2.WatchFlowsResponse) -> Iterator[FlowChange]:
-        if answer.state != answer.EVENTS:
-            yield from map(_change, answer.events)
+    def _extract_changes(self, response: flow_pb2.WatchFlowsResponse) -> Iterator[FlowChange]:
+        if response.state != response.EVENTS:
+            yield from map(_change_from_pb, response.events)
             return
-        for event in answer.events:
+        for event in response.events:
             if event.early:
-                yield _change(event)
+                yield _change_from_pb(event)
                 continue
             self._index = max(self._index, event.index - 1)
-            known = self._place.known(event.index, _size(event))
-            if not known:
-                yield _change(event)
-            elif known < _size(event):
-                change = _change(event)
-                yield replace(change, flows=change.flows[known:], keys=change.keys[known:])
+            duplicates = self._cursor.count_duplicates(event.index, _count_changes(event))
+            if not duplicates:
+                yield _change_from_pb(event)
+            elif duplicates < _count_changes(event):
+                change = _change_from_pb(event)
+                yield replace(change, flows=change.flows[duplicates:], keys=change.keys[duplicates:])
 
 
-def _size(event: flow_pb2.FlowEvent) -> int:
+def _count_changes(event: flow_pb2.FlowEvent) -> int:
     """Returns the number of changes in an event. An encoded batch is never split and counts as one."""
     return len(event.flows) or len(event.keys) or 1
 
 
-def _change(event: flow_pb2.FlowEvent) -> FlowChange:
+def _change_from_pb(event: flow_pb2.FlowEvent) -> FlowChange:
     return FlowChange(
         EventKind(int(event.type)),
         event.index,
         event.origin,
         tuple(map(entry_from_pb, event.flows)),
         event.batch,
-        tuple(event.keys) or _unpacked(event.packed_keys, event.key_bytes),
+        tuple(event.keys) or _split_packed_keys(event.packed_keys, event.key_bytes),
         event.early,
     )
 
 
-def _unpacked(packed: bytes, key_bytes: int) -> tuple[bytes, ...]:
+def _split_packed_keys(packed: bytes, key_bytes: int) -> tuple[bytes, ...]:
     if not packed:
         return ()
     if key_bytes not in (KEY_V4_BYTES, KEY_V6_BYTES) or len(packed) % key_bytes:
-        raise Internal(f"the response has {len(packed)} bytes of packed keys with a key size of {key_bytes}, which is invalid: the client may be older than the node")
-    return tuple(packed[at : at + key_bytes] for at in range(0, len(packed), key_bytes))
+        raise Internal(
+            f"the response has {len(packed)} bytes of packed keys with a key size of {key_bytes}, which is invalid: "
+            "the client may be older than the node"
+        )
+    return tuple(packed[offset : offset + key_bytes] for offset in range(0, len(packed), key_bytes))

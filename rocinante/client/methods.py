@@ -17,7 +17,7 @@ R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True)
-class Method(Generic[Q, R]):
+class ClientMethod(Generic[Q, R]):
     """Describes a gRPC method by its path and its request and response types."""
 
     path: str
@@ -29,17 +29,21 @@ class Method(Generic[Q, R]):
         return self.path.rpartition("/")[2]
 
 
-STATUS: Final = Method("/rocinante.v1.Cluster/Status", pb.StatusRequest, pb.StatusResponse)
-MEMBERS: Final = Method("/rocinante.v1.Cluster/Members", pb.MembersRequest, pb.MembersResponse)
-ADD: Final = Method("/rocinante.v1.Cluster/AddMember", pb.AddMemberRequest, pb.MembersResponse)
-PROMOTE: Final = Method("/rocinante.v1.Cluster/PromoteMember", pb.PromoteMemberRequest, pb.MembersResponse)
-REMOVE: Final = Method("/rocinante.v1.Cluster/RemoveMember", pb.RemoveMemberRequest, pb.MembersResponse)
-TRANSFER: Final = Method("/rocinante.v1.Cluster/TransferLeader", pb.TransferLeaderRequest, pb.TransferLeaderResponse)
-SET_TIME: Final = Method("/rocinante.v1.Cluster/SetTime", pb.SetTimeRequest, pb.SetTimeResponse)
-OPEN_SESSION: Final = Method("/rocinante.v1.Cluster/OpenSession", pb.OpenSessionRequest, pb.OpenSessionResponse)
-CLOSE_SESSION: Final = Method("/rocinante.v1.Cluster/CloseSession", pb.CloseSessionRequest, pb.CloseSessionResponse)
-TELL_AGENT: Final = Method("/rocinante.v1.Cluster/TellAgent", pb.TellAgentRequest, pb.TellAgentResponse)
-LIST_AGENTS: Final = Method("/rocinante.v1.Cluster/ListAgents", pb.ListAgentsRequest, pb.ListAgentsResponse)
-LIST_EVENTS: Final = Method(
+STATUS: Final = ClientMethod("/rocinante.v1.Cluster/Status", pb.StatusRequest, pb.StatusResponse)
+MEMBERS: Final = ClientMethod("/rocinante.v1.Cluster/Members", pb.MembersRequest, pb.MembersResponse)
+ADD_MEMBER: Final = ClientMethod("/rocinante.v1.Cluster/AddMember", pb.AddMemberRequest, pb.MembersResponse)
+PROMOTE_MEMBER: Final = ClientMethod("/rocinante.v1.Cluster/PromoteMember", pb.PromoteMemberRequest, pb.MembersResponse)
+REMOVE_MEMBER: Final = ClientMethod("/rocinante.v1.Cluster/RemoveMember", pb.RemoveMemberRequest, pb.MembersResponse)
+TRANSFER_LEADER: Final = ClientMethod(
+    "/rocinante.v1.Cluster/TransferLeader", pb.TransferLeaderRequest, pb.TransferLeaderResponse
+)
+SET_TIME: Final = ClientMethod("/rocinante.v1.Cluster/SetTime", pb.SetTimeRequest, pb.SetTimeResponse)
+OPEN_SESSION: Final = ClientMethod("/rocinante.v1.Cluster/OpenSession", pb.OpenSessionRequest, pb.OpenSessionResponse)
+CLOSE_SESSION: Final = ClientMethod(
+    "/rocinante.v1.Cluster/CloseSession", pb.CloseSessionRequest, pb.CloseSessionResponse
+)
+REPORT_AGENT: Final = ClientMethod("/rocinante.v1.Cluster/TellAgent", pb.TellAgentRequest, pb.TellAgentResponse)
+LIST_AGENTS: Final = ClientMethod("/rocinante.v1.Cluster/ListAgents", pb.ListAgentsRequest, pb.ListAgentsResponse)
+LIST_EVENTS: Final = ClientMethod(
     "/rocinante.v1.Cluster/ListEvents", monitoring_pb2.ListEventsRequest, monitoring_pb2.ListEventsResponse
 )

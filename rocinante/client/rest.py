@@ -73,7 +73,7 @@ __all__ += [
 ]  # fmt: skip
 
 
-def _base_urls(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
+def _parse_base_urls(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
     """Validates the base URLs and returns them without trailing slashes. Raises InvalidArgument."""
     texts = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints or ())
     urls = tuple(dict.fromkeys(text.strip().rstrip("/") for text in texts if text.strip()))
@@ -88,8 +88,9 @@ def _base_urls(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
 class RestConnection(Connection):
     """A `Connection` that sends its requests over REST. It supports only the requests that the REST API offers."""
 
-    transport: RestTransport  # type: ignore[assignment]  # only watches and futures need the gRPC transport's other methods
-    _parse = staticmethod(_base_urls)
+    # Only watches and futures need the gRPC transport's other methods.
+    transport: RestTransport  # type: ignore[assignment]
+    _parse_endpoints = staticmethod(_parse_base_urls)
 
     def __init__(self, base_urls: str | Iterable[str], **options: Unpack[Options]) -> None:
         self._urls: dict[str, str] = {}
@@ -97,16 +98,18 @@ class RestConnection(Connection):
         super().__init__(base_urls, **options)
         self.transport.http()  # fail early if the certificates are invalid
 
-    def _open(self) -> Any:
+    def _create_transport(self) -> Any:
         is_tls = any(url.startswith("https://") for url in self._seeds)
-        return RestTransport(self._saw_leader, self._token, tls=is_tls, files=self._tls)
+        return RestTransport(self._record_leader, self._token, tls=is_tls, files=self._tls)
 
     def after_fork(self) -> None:
         self.transport.after_fork()
         super().after_fork()
 
     def take_members(self, answer: cluster_pb2.MembersResponse) -> None:
-        self._urls = {super(RestConnection, self).endpoint_of(each): self.endpoint_of(each) for each in answer.members}
+        self._urls = {
+            super(RestConnection, self).endpoint_of(member): self.endpoint_of(member) for member in answer.members
+        }
         super().take_members(answer)
 
     def endpoint_of(self, member: cluster_pb2.Member | Member) -> str:
@@ -114,9 +117,9 @@ class RestConnection(Connection):
         host = f"[{member.address}]" if ":" in member.address else member.address
         return f"{self._seeds[0].partition('://')[0]}://{host}:{member.rest}" if member.rest else ""
 
-    def _saw_leader(self, endpoint: str) -> None:
+    def _record_leader(self, endpoint: str) -> None:
         if url := self._urls.get(endpoint):
-            self.router.saw_leader(url)
+            self.router.record_leader(url)
 
 
 class RestKv:
@@ -136,24 +139,24 @@ class RestKv:
         """Writes a key. `ttl` is the same as for `Client.kv.put`. Raises InvalidArgument, OutcomeUnknown, Unavailable
         or ResourceExhausted."""
         query = query_of(ttl=None if ttl is None else seconds_of(ttl))
-        ask = Ask("PUT", _key_path(key), query, body=to_bytes(value, "value"), content_type=BYTES)
-        return PutResult(int(self._connection.write(HTTP, ask, timeout_s)["revision"]), None)
+        request = Ask("PUT", _build_key_path(key), query, body=to_bytes(value, "value"), content_type=BYTES)
+        return PutResult(int(self._connection.write(HTTP, request, timeout_s)["revision"]), None)
 
     def get(
         self, key: bytes | str, *, revision: int = 0, serializable: bool = False, timeout_s: float | None = None
     ) -> KeyValue | None:
         """Returns a key with its current value, or its value at `revision`. Returns None if the key does not exist.
         Raises OutOfRange."""
-        ask = Ask("GET", _key_path(key), query_of(revision=revision, serializable=serializable))
+        request = Ask("GET", _build_key_path(key), query_of(revision=revision, serializable=serializable))
         try:
-            return key_from_json(self._connection.read(HTTP, ask, timeout_s))
+            return key_from_json(self._connection.read(HTTP, request, timeout_s))
         except NotFound:
             return None
 
     def delete(self, key: bytes | str, *, timeout_s: float | None = None) -> DeleteResult:
         """Deletes a key. If it does not exist, the result's `deleted` is 0 and no error is raised."""
-        answer = self._connection.write(HTTP, Ask("DELETE", _key_path(key)), timeout_s)
-        return DeleteResult(int(answer["deleted"]), int(answer["revision"]), ())
+        response = self._connection.write(HTTP, Ask("DELETE", _build_key_path(key)), timeout_s)
+        return DeleteResult(int(response["deleted"]), int(response["revision"]), ())
 
     def prefix(
         self,
@@ -180,13 +183,13 @@ class RestKv:
                 serializable=serializable,
             )
             try:
-                answer = self._connection.read(HTTP, Ask("GET", "/v1/kv", query), timeout_s)
-            except ResourceExhausted as refusal:
-                page = smaller_page(page, refusal)
+                response = self._connection.read(HTTP, Ask("GET", "/v1/kv", query), timeout_s)
+            except ResourceExhausted as error:
+                page = smaller_page(page, error)
                 continue
-            revision = revision or int(answer["revision"])
-            yield from map(key_from_json, answer["keys"])
-            cursor = answer["cursor"]
+            revision = revision or int(response["revision"])
+            yield from map(key_from_json, response["keys"])
+            cursor = response["cursor"]
             if not cursor:
                 return
 
@@ -195,7 +198,7 @@ class RestFlows(CommonFlows):
     """The flow table API over REST. The `index` and `age_ms` of a page are always 0, because REST does not report
     them."""
 
-    _DELETED_KEYS_MAX = 1
+    _DELETE_KEYS_MAX = 1
 
     def _get(self, keys: Sequence[bytes], stale: bool, timeout_s: Timeout) -> tuple[FlowEntry | None, ...]:
         """Looks up flows with one HTTP request per flow."""
@@ -213,18 +216,18 @@ class RestFlows(CommonFlows):
     ) -> CutFlowsResult:
         """Terminates connections on all gateways, like `Client.flows.cut`."""
         if isinstance(flows, FlowSelection):
-            asked = {**conditions_of(selection_to_pb(flows)), "all": everything}
+            params = {**conditions_of(selection_to_pb(flows)), "all": everything}
         else:
-            asked = {"id": [key.hex() for key in keys_of(flows)]}
+            params = {"id": [key.hex() for key in keys_of(flows)]}
         cut = index = 0
         cursor = ""
         while True:
-            ask = Ask("POST", "/v1/flows/cut", query_of(cursor=cursor, **asked), b"{}", JSON)
-            answer = self._connection.read(HTTP, ask, timeout_s)
-            cut, index = cut + int(answer["cut"]), max(index, int(answer["index"]))
-            cursor = str(answer["cursor"])
+            request = Ask("POST", "/v1/flows/cut", query_of(cursor=cursor, **params), b"{}", JSON)
+            response = self._connection.read(HTTP, request, timeout_s)
+            cut, index = cut + int(response["cut"]), max(index, int(response["index"]))
+            cursor = str(response["cursor"])
             if not cursor:
-                return CutFlowsResult(cut, index, answer.get("gateways"))
+                return CutFlowsResult(cut, index, response.get("gateways"))
 
 
 class RestClient(CommonClient):
@@ -243,8 +246,8 @@ class RestClient(CommonClient):
     def status(self, *, timeout_s: float | None = None) -> dict[str, Any]:
         """Returns the status of the node that responds, including its view of its peers (`GET /v1/status`). Works
         without a leader."""
-        answer: dict[str, Any] = self._connection.read(HTTP, Ask("GET", "/v1/status"), timeout_s)
-        return answer
+        response: dict[str, Any] = self._connection.read(HTTP, Ask("GET", "/v1/status"), timeout_s)
+        return response
 
     def members(self, *, timeout_s: float | None = None) -> Members:
         """Returns the members of the cluster."""
@@ -252,11 +255,11 @@ class RestClient(CommonClient):
 
     def agents(self, *, timeout_s: float | None = None) -> tuple[AgentView, ...]:
         """Returns the agents that have reported to the node that responds."""
-        answer = self._connection.read(HTTP, Ask("GET", "/v1/agents"), timeout_s)
-        return tuple(map(agent_from_json, answer["agents"]))
+        response = self._connection.read(HTTP, Ask("GET", "/v1/agents"), timeout_s)
+        return tuple(map(agent_from_json, response["agents"]))
 
 
-def _key_path(key: bytes | str) -> str:
+def _build_key_path(key: bytes | str) -> str:
     name = to_bytes(key, "key")
     if not name:
         raise InvalidArgument("key", "is empty")

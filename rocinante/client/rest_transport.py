@@ -23,8 +23,8 @@ from urllib.parse import quote
 
 from rocinante.client.bounds import CLIENT_REST_BODY_BYTES_MAX, CLIENT_REST_CONNECTIONS_MAX
 from rocinante.client.flow_messages import entry_from_json
-from rocinante.client.methods import Method
-from rocinante.client.retry import Failed, Next, Try, answered
+from rocinante.client.methods import ClientMethod
+from rocinante.client.retry import AttemptFailed, AttemptParams, RetryAction, classify_node_error
 from rocinante.client.session import SessionRef
 from rocinante.errors import (
     Code,
@@ -36,13 +36,13 @@ from rocinante.errors import (
     Unavailable,
 )
 from rocinante.flows import TcpState, parse_address
-from rocinante.formats.dataclass_convert import message_of
+from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.formats.flow_messages import record_to_message
 from rocinante.formats.links import link_from_json
 from rocinante.identity import format_id, parse_id
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
 from rocinante.net.tls import TlsFiles, client_context
-from rocinante.net.tokens import bearer
+from rocinante.net.tokens import bearer_header
 from rocinante.pb.v1 import cluster_pb2, flow_pb2, link_pb2
 from rocinante.protocol_texts import ASKS_FOR_PAGES, NO_SUCH_PATH
 from rocinante.tables.aggregation import ORDERS
@@ -50,7 +50,10 @@ from rocinante.tables.aggregation import ORDERS
 try:
     import httpx
 except ModuleNotFoundError as missing:
-    text = "RestClient requires httpx, which the client package does not install by default: pip install 'rocinante-client[rest]'"
+    text = (
+        "RestClient requires httpx, which the client package does not install by default: "
+        "pip install 'rocinante-client[rest]'"
+    )
     raise ModuleNotFoundError(text, name=missing.name) from None
 
 Q = TypeVar("Q")
@@ -80,11 +83,11 @@ class Ask:
         return headers if ref is None else headers | {name.title(): value for name, value in ref.metadata()}
 
 
-_OWN_PATH: Final = re.compile(r"/v1/(?!v1/)")
+_API_PATH_PATTERN: Final = re.compile(r"/v1/(?!v1/)")
 """Matches the start of the paths that this client requests. It does not match if the configured base URL includes a
 path."""
 
-HTTP: Final[Method[Ask, Any]] = Method("HTTP", Ask, dict)
+HTTP: Final[ClientMethod[Ask, Any]] = ClientMethod("HTTP", Ask, dict)
 """Pseudo-method for plain HTTP requests that have no gRPC equivalent. The response is the decoded JSON."""
 
 
@@ -113,70 +116,83 @@ def conditions_of(filter_: flow_pb2.FlowFilter | None) -> dict[str, Any]:
     }
 
 
-def carried(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
+def translate_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
     """Translates a gRPC request to an HTTP request and a function that converts the JSON response to the gRPC response
     message. A plain HTTP request is passed through. Raises InvalidArgument."""
     match request:
         case Ask():
-            return request, lambda answer: answer
+            return request, lambda body: body
         case cluster_pb2.MembersRequest():
-            return Ask("GET", "/v1/members"), _members
+            return Ask("GET", "/v1/members"), _members_from_json
         case cluster_pb2.OpenSessionRequest():
-            ask = Ask("POST", "/v1/sessions", body=b"{}", content_type=JSON)
-            return ask, lambda answer: cluster_pb2.OpenSessionResponse(session=parse_id(answer["session"]))
+            http_request = Ask("POST", "/v1/sessions", body=b"{}", content_type=JSON)
+            return http_request, lambda body: cluster_pb2.OpenSessionResponse(session=parse_id(body["session"]))
         case cluster_pb2.CloseSessionRequest():
             path = f"/v1/sessions/{format_id(request.session)}"
             return Ask("DELETE", path), lambda _: cluster_pb2.CloseSessionResponse()
         case flow_pb2.WaitAppliedRequest():
-            wait_ms, where = min(request.timeout_ms, int(1000 * REQUEST_TIMEOUT_S_MAX)), request.datacenter
-            query = query_of(index=request.index, timeout_ms=wait_ms, datacenter=where)
+            wait_ms, datacenter = min(request.timeout_ms, int(1000 * REQUEST_TIMEOUT_S_MAX)), request.datacenter
+            query = query_of(index=request.index, timeout_ms=wait_ms, datacenter=datacenter)
             return Ask("GET", "/v1/applied", query), (
-                lambda answer: flow_pb2.WaitAppliedResponse(index=int(answer["index"]), datacenter=where)
+                lambda body: flow_pb2.WaitAppliedResponse(index=int(body["index"]), datacenter=datacenter)
             )
         case flow_pb2.PutFlowsRequest():
-            ask = Ask("POST", "/v1/flows", query_of(origin=request.origin), request.batch, BYTES)
-            return ask, lambda answer: flow_pb2.PutFlowsResponse(records=answer["records"], index=answer["index"])
+            http_request = Ask("POST", "/v1/flows", query_of(origin=request.origin), request.batch, BYTES)
+            return http_request, lambda body: flow_pb2.PutFlowsResponse(records=body["records"], index=body["index"])
         case flow_pb2.UpdateFlowsRequest():
-            return _update_request(request), _update_response
+            return _translate_update_request(request), _update_response_from_json
         case flow_pb2.DeleteFlowsRequest(keys=[key]):
-            ask = Ask("DELETE", f"/v1/flows/{key.hex()}", query_of(origin=request.origin))
-            return ask, lambda answer: flow_pb2.DeleteFlowsResponse(deleted=answer["deleted"], index=answer["index"])
+            http_request = Ask("DELETE", f"/v1/flows/{key.hex()}", query_of(origin=request.origin))
+            return http_request, lambda body: flow_pb2.DeleteFlowsResponse(deleted=body["deleted"], index=body["index"])
         case flow_pb2.DeleteFlowsRequest():
-            asked = conditions_of(request.filter) | {"origin": request.origin, "all": request.all}
-            ask = Ask("DELETE", "/v1/flows", query_of(cursor=request.cursor.decode(), **asked))
-            return ask, lambda answer: flow_pb2.DeleteFlowsResponse(
-                cursor=answer["cursor"].encode(),
-                **{name: answer[name] for name in ("deleted", "index", "looked_at", "places")},
+            params = conditions_of(request.filter) | {"origin": request.origin, "all": request.all}
+            http_request = Ask("DELETE", "/v1/flows", query_of(cursor=request.cursor.decode(), **params))
+            return http_request, lambda body: flow_pb2.DeleteFlowsResponse(
+                cursor=body["cursor"].encode(),
+                **{name: body[name] for name in ("deleted", "index", "looked_at", "places")},
             )
         case flow_pb2.GetFlowsRequest(keys=[key]):
-            ask = Ask("GET", f"/v1/flows/{key.hex()}", _reading(request))
-            return ask, lambda answer: flow_pb2.GetFlowsResponse(results=[{"found": True, "flow": _flow(answer)}])
+            http_request = Ask("GET", f"/v1/flows/{key.hex()}", _build_read_query(request))
+            return http_request, lambda body: flow_pb2.GetFlowsResponse(
+                results=[{"found": True, "flow": _flow_from_json(body)}]
+            )
         case flow_pb2.ListFlowsRequest():
-            cursor, asked = request.cursor.decode("ascii", "replace"), conditions_of(request.filter)
-            return Ask("GET", "/v1/flows", _reading(request, limit=request.limit, cursor=cursor, **asked)), _flows
+            cursor, params = request.cursor.decode("ascii", "replace"), conditions_of(request.filter)
+            return Ask(
+                "GET", "/v1/flows", _build_read_query(request, limit=request.limit, cursor=cursor, **params)
+            ), _flows_from_json
         case flow_pb2.RankFlowsRequest():
             if request.order not in ORDERS:  # without an order, the node would treat this as a list request
                 raise InvalidArgument("order", f"is {request.order!r}, must be one of {', '.join(ORDERS)}")
-            query = _reading(request, limit=request.limit, order=request.order, **conditions_of(request.filter))
-            return Ask("GET", "/v1/flows", query), _flows
+            query = _build_read_query(
+                request, limit=request.limit, order=request.order, **conditions_of(request.filter)
+            )
+            return Ask("GET", "/v1/flows", query), _flows_from_json
         case flow_pb2.CountFlowsRequest():
-            ask = Ask("GET", "/v1/flows/count", _reading(request, **conditions_of(request.filter)))
-            return ask, lambda answer: _counts(answer, by_backend=request.by_backend, by_state=request.by_tcp_state)
+            http_request = Ask("GET", "/v1/flows/count", _build_read_query(request, **conditions_of(request.filter)))
+            return http_request, lambda body: _counts_from_json(
+                body, by_backend=request.by_backend, by_state=request.by_tcp_state
+            )
+    return _translate_link_request(request)
+
+
+def _translate_link_request(request: Any) -> tuple[Ask, Callable[[Any], Any]]:
+    match request:
         case link_pb2.ListLinksRequest():
-            return Ask("GET", "/v1/links"), lambda answer: link_pb2.ListLinksResponse(
-                links=[message_of(link_pb2.LinkStatus, link_from_json(item)) for item in answer["links"]]
+            return Ask("GET", "/v1/links"), lambda body: link_pb2.ListLinksResponse(
+                links=[dataclass_to_message(link_pb2.LinkStatus, link_from_json(item)) for item in body["links"]]
             )
         case link_pb2.KeyConflictsRequest():
-            return Ask("GET", "/v1/links/conflicts"), lambda answer: link_pb2.KeyConflictsResponse(
-                conflicts=map(_conflict, answer["conflicts"]), total=int(answer["total"])
+            return Ask("GET", "/v1/links/conflicts"), lambda body: link_pb2.KeyConflictsResponse(
+                conflicts=map(_conflict_from_json, body["conflicts"]), total=int(body["total"])
             )
         case link_pb2.ControlLinkRequest():
             if not request.datacenter:
                 raise InvalidArgument("datacenter", "is empty")
             action = link_pb2.ControlLinkRequest.Action.Name(request.action).lower()
             path = f"/v1/links/{key_path(request.datacenter)}/{action}"
-            return Ask("POST", path, body=b"{}", content_type=JSON), lambda answer: link_pb2.ControlLinkResponse(
-                index=int(answer["index"]), flows=int(answer["flows"]), left=int(answer["left"])
+            return Ask("POST", path, body=b"{}", content_type=JSON), lambda body: link_pb2.ControlLinkResponse(
+                index=int(body["index"]), flows=int(body["flows"]), left=int(body["left"])
             )
     raise TypeError(f"{type(request).__name__} is not supported over REST")
 
@@ -186,25 +202,27 @@ def bytes_from_json(item: Mapping[str, Any], name: str) -> bytes:
     return base64.b64decode(text) if item.get(f"{name}_encoding") == "base64" else text.encode()
 
 
-def _members(answer: Any) -> cluster_pb2.MembersResponse:
-    known = cluster_pb2.Member.DESCRIPTOR.fields_by_name  # newer nodes may send additional fields
-    found = ({name: item[name] for name in known} | {"id": parse_id(item["id"])} for item in answer["members"])
-    members = [cluster_pb2.Member(**fields) for fields in found]
-    return cluster_pb2.MembersResponse(members=members, joint=bool(answer["changing"]))
+def _members_from_json(body: Any) -> cluster_pb2.MembersResponse:
+    field_names = cluster_pb2.Member.DESCRIPTOR.fields_by_name  # newer nodes may send additional fields
+    member_fields = (
+        {name: item[name] for name in field_names} | {"id": parse_id(item["id"])} for item in body["members"]
+    )
+    members = [cluster_pb2.Member(**fields) for fields in member_fields]
+    return cluster_pb2.MembersResponse(members=members, joint=bool(body["changing"]))
 
 
-def _reading(request: Any, **query: Any) -> dict[str, str | int | list[str]]:
+def _build_read_query(request: Any, **query: Any) -> dict[str, str | int | list[str]]:
     return query_of(consistency="stale" if request.consistency == flow_pb2.STALE else "", **query)
 
 
-def _flow(item: Any) -> flow_pb2.FlowRecord:
+def _flow_from_json(item: Any) -> flow_pb2.FlowRecord:
     entry = entry_from_json(item)
     message = record_to_message(entry.record, entry.origin)
     message.id = entry.id
     return message
 
 
-def _update_request(request: flow_pb2.UpdateFlowsRequest) -> Ask:
+def _translate_update_request(request: flow_pb2.UpdateFlowsRequest) -> Ask:
     ttl = f"{request.ttl_ms}ms" if request.ttl_ms else ""
     query = query_of(origin=request.origin, if_backend=request.if_backend, ttl=ttl)
     if request.fields:
@@ -213,41 +231,49 @@ def _update_request(request: flow_pb2.UpdateFlowsRequest) -> Ask:
     return Ask("POST", "/v1/flows", query | query_of(if_absent=request.if_absent), request.batch, BYTES)
 
 
-def _update_response(body: Any) -> flow_pb2.UpdateFlowsResponse:
+def _update_response_from_json(body: Any) -> flow_pb2.UpdateFlowsResponse:
     response = flow_pb2.UpdateFlowsResponse(index=body["index"], records=body["records"])
     response.applied = bytes(bool(result["applied"]) for result in body["results"])
     for result in body["results"]:
-        response.results.add(applied=result["applied"], flow=_flow(result["flow"]) if "flow" in result else None)
+        response.results.add(
+            applied=result["applied"], flow=_flow_from_json(result["flow"]) if "flow" in result else None
+        )
     return response
 
 
-def _flows(answer: Any) -> flow_pb2.ListFlowsResponse:
-    return flow_pb2.ListFlowsResponse(flows=map(_flow, answer["flows"]), cursor=str(answer.get("cursor", "")).encode())
+def _flows_from_json(body: Any) -> flow_pb2.ListFlowsResponse:
+    return flow_pb2.ListFlowsResponse(
+        flows=map(_flow_from_json, body["flows"]), cursor=str(body.get("cursor", "")).encode()
+    )
 
 
-def _counts(answer: Any, *, by_backend: bool, by_state: bool) -> flow_pb2.CountFlowsResponse:
+def _counts_from_json(body: Any, *, by_backend: bool, by_state: bool) -> flow_pb2.CountFlowsResponse:
     """Converts flow counts from JSON to the gRPC response. REST always groups by both backend and TCP state, so the
     groups are merged as requested."""
     groups: Counter[tuple[int, bytes, int, str]] = Counter()
-    for one in answer["counts"] if by_backend or by_state else ():
-        end = one.get("backend") if by_backend else None
-        backend = (b"", 0) if end is None else (parse_address(end["address"], "backend"), int(end["port"]))
-        state = TcpState[one["tcp_state"]] if by_state else 0
-        groups[state, *backend, str(one.get("backend_name", "")) if by_backend else ""] += int(one["flows"])
-    found = flow_pb2.CountFlowsResponse(flows=int(answer["flows"]))
+    for group in body["counts"] if by_backend or by_state else ():
+        backend_json = group.get("backend") if by_backend else None
+        backend = (
+            (b"", 0)
+            if backend_json is None
+            else (parse_address(backend_json["address"], "backend"), int(backend_json["port"]))
+        )
+        state = TcpState[group["tcp_state"]] if by_state else 0
+        groups[state, *backend, str(group.get("backend_name", "")) if by_backend else ""] += int(group["flows"])
+    response = flow_pb2.CountFlowsResponse(flows=int(body["flows"]))
     for (state, address, port, name), flows in groups.most_common():
-        count = found.counts.add(flows=flows, tcp_state=state, backend_name=name)
+        count = response.counts.add(flows=flows, tcp_state=state, backend_name=name)
         if address:
             count.backend.address, count.backend.port = address, port
-    return found
+    return response
 
 
-def _conflict(item: Mapping[str, Any]) -> link_pb2.KeyConflict:
-    won, lost = _write(item["won"]), _write(item["lost"])
+def _conflict_from_json(item: Mapping[str, Any]) -> link_pb2.KeyConflict:
+    won, lost = _conflicting_write_from_json(item["won"]), _conflicting_write_from_json(item["lost"])
     return link_pb2.KeyConflict(key=bytes_from_json(item, "key"), seen_ms=int(item["seen_ms"]), won=won, lost=lost)
 
 
-def _write(item: Mapping[str, Any]) -> link_pb2.KeyConflict.Write:
+def _conflicting_write_from_json(item: Mapping[str, Any]) -> link_pb2.KeyConflict.Write:
     return link_pb2.KeyConflict.Write(
         datacenter=item["datacenter"],
         written_ms=int(item["written_ms"]),
@@ -257,7 +283,7 @@ def _write(item: Mapping[str, Any]) -> link_pb2.KeyConflict.Write:
     )
 
 
-def classify_answer(status: int, body: bytes) -> Failed:
+def classify_error_response(status: int, body: bytes) -> AttemptFailed:
     """Classifies an HTTP error response for the retry loop."""
     try:
         error = json.loads(body)["error"]
@@ -265,28 +291,35 @@ def classify_answer(status: int, body: bytes) -> Failed:
     except (ValueError, KeyError, TypeError):
         text = f"received HTTP {status} from a server that is not a Rocinante node: check the REST address"
         if status < 500:
-            return Failed(FailedPrecondition(text), Next.STOP)
-        return Failed(Unavailable(text), Next.ELSEWHERE, unknown=True, node_down=True)
+            return AttemptFailed(FailedPrecondition(text), RetryAction.STOP)
+        return AttemptFailed(Unavailable(text), RetryAction.TRY_OTHER_NODE, outcome_unknown=True, node_down=True)
     if code is Code.NOT_FOUND and message.startswith(NO_SUCH_PATH):
         text = f"{message}: the node may be older than this client"
-        if not _OWN_PATH.match(message, len(NO_SUCH_PATH)):
+        if not _API_PATH_PATTERN.match(message, len(NO_SUCH_PATH)):
             text = f"{message}: specify the REST address without a path, such as http://127.0.0.1:8001"
-        return Failed(FailedPrecondition(text), Next.STOP)
-    return answered(code, message)
+        return AttemptFailed(FailedPrecondition(text), RetryAction.STOP)
+    return classify_node_error(code, message)
 
 
-def _broken(error: httpx.HTTPError) -> Failed:
+def _classify_connection_error(error: httpx.HTTPError) -> AttemptFailed:
     """Classifies a connection error for the retry loop. The request was definitely not executed only if the connection
     was never established."""
-    words = str(error) or type(error).__name__
+    detail = str(error) or type(error).__name__
     if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.PoolTimeout):
-        text = "connection refused: is the node running?" if "refused" in words else f"cannot connect ({words})"
-        return Failed(Unavailable(text), Next.ELSEWHERE, node_down=True)
+        text = "connection refused: is the node running?" if "refused" in detail else f"cannot connect ({detail})"
+        return AttemptFailed(Unavailable(text), RetryAction.TRY_OTHER_NODE, node_down=True)
     if isinstance(error, httpx.TimeoutException):
-        return Failed(OutcomeUnknown("timed out waiting for a response"), Next.ELSEWHERE, unknown=True, node_down=True)
+        return AttemptFailed(
+            OutcomeUnknown("timed out waiting for a response"),
+            RetryAction.TRY_OTHER_NODE,
+            outcome_unknown=True,
+            node_down=True,
+        )
     if isinstance(error, httpx.UnsupportedProtocol | httpx.LocalProtocolError):
-        return Failed(InvalidArgument("request", words), Next.STOP)
-    return Failed(Unavailable(f"connection lost ({words})"), Next.ELSEWHERE, unknown=True, node_down=True)
+        return AttemptFailed(InvalidArgument("request", detail), RetryAction.STOP)
+    return AttemptFailed(
+        Unavailable(f"connection lost ({detail})"), RetryAction.TRY_OTHER_NODE, outcome_unknown=True, node_down=True
+    )
 
 
 class RestTransport:
@@ -301,16 +334,16 @@ class RestTransport:
         self._files = files
         self._saw_leader = saw_leader
         self._tls = tls
-        self._headers = bearer(token)
+        self._headers = bearer_header(token)
         self._lock = threading.Lock()
         self._stamps: tuple[object, ...] = ()
-        self._before: httpx.Client | None = None
+        self._previous_pool: httpx.Client | None = None
         """The pool that was in use before the TLS files changed. It stays open so that its in-flight requests can
         finish."""
         self._pool: httpx.Client | None = None
 
-    def _open(self) -> httpx.Client:
-        bounds = httpx.Limits(
+    def _create_pool(self) -> httpx.Client:
+        pool_limits = httpx.Limits(
             max_connections=CLIENT_REST_CONNECTIONS_MAX, max_keepalive_connections=CLIENT_REST_CONNECTIONS_MAX
         )
         verify: ssl.SSLContext | bool = self._tls
@@ -319,13 +352,13 @@ class RestTransport:
             verify = client_context(self._files)
         # Ignore proxy environment variables, which are not meant for cluster connections.
         return httpx.Client(
-            headers=self._headers, limits=bounds, trust_env=False, follow_redirects=False, verify=verify
+            headers=self._headers, limits=pool_limits, trust_env=False, follow_redirects=False, verify=verify
         )
 
     def after_fork(self) -> None:
         """Drops the parent's connection pools in a forked child, which opens its own connections on demand."""
         self._lock = threading.Lock()
-        self._pool = self._before = None
+        self._pool = self._previous_pool = None
 
     def keep_only(self, _endpoints: Sequence[str]) -> None:
         """Does nothing, because idle HTTP connections expire on their own."""
@@ -333,10 +366,10 @@ class RestTransport:
     def http(self) -> httpx.Client:
         with self._lock:
             if self._pool is None:
-                self._pool = self._open()
+                self._pool = self._create_pool()
             return self._pool
 
-    def _renew(self) -> None:
+    def _reload_tls_files(self) -> None:
         """Replaces the connection pool if the TLS files have changed and are valid. Runs after a connection has failed
         or broken."""
         if self._files is None or not self._tls or self._stamps == self._files.stamps():
@@ -345,69 +378,81 @@ class RestTransport:
             if self._pool is None or self._pool.is_closed:
                 return
             try:
-                pool = self._open()
+                pool = self._create_pool()
             except ConfigError:  # a certificate and its key are rarely replaced atomically
                 self._stamps = ()
                 return
-            over, self._before, self._pool = self._before, self._pool, pool
-        if over is not None:
-            over.close()
+            retired_pool, self._previous_pool, self._pool = self._previous_pool, self._pool, pool
+        if retired_pool is not None:
+            retired_pool.close()
 
-    def call(self, method: Method[Q, R], request: Q, attempt: Try) -> R:
+    def call(self, method: ClientMethod[Q, R], request: Q, attempt: AttemptParams) -> R:
         """Makes one attempt of a gRPC method, or of a plain `HTTP` request, over REST. Raises `AttemptFailed`."""
         try:
-            ask, read = carried(request)
+            http_request, parse_response = translate_request(request)
         except InvalidArgument as error:
-            raise Failed(error, Next.STOP) from None
-        body = self._content(ask, attempt)
+            raise AttemptFailed(error, RetryAction.STOP) from None
+        body = self._send_request(http_request, attempt)
         try:
-            answer: R = read(json.loads(body))
+            response: R = parse_response(json.loads(body))
         except (KeyError, TypeError, ValueError):
-            text = f"invalid response to {method.name} ({ask.path}): check the REST address"
-            raise Failed(Unavailable(text), Next.ELSEWHERE, unknown=True, node_down=True) from None
-        return answer
+            text = f"invalid response to {method.name} ({http_request.path}): check the REST address"
+            raise AttemptFailed(
+                Unavailable(text), RetryAction.TRY_OTHER_NODE, outcome_unknown=True, node_down=True
+            ) from None
+        return response
 
-    def _content(self, ask: Ask, attempt: Try) -> bytes:
+    def _send_request(self, http_request: Ask, attempt: AttemptParams) -> bytes:
         """Sends one HTTP request and returns the response body. Raises `AttemptFailed`."""
-        url = attempt.endpoint + ask.path + (f"?{httpx.QueryParams(ask.query)}" if ask.query else "")
-        ends_s = time.monotonic() + attempt.timeout_s
+        url = (
+            attempt.endpoint
+            + http_request.path
+            + (f"?{httpx.QueryParams(http_request.query)}" if http_request.query else "")
+        )
+        deadline_s = time.monotonic() + attempt.timeout_s
         try:
             with self.http().stream(
-                ask.method,
+                http_request.method,
                 url,
-                content=ask.body or None,
-                headers=ask.headers(attempt.timeout_s, attempt.ref),
+                content=http_request.body or None,
+                headers=http_request.headers(attempt.timeout_s, attempt.ref),
                 timeout=attempt.timeout_s,
-            ) as answer:
-                body = self._read(answer, ends_s)
-                status, leader = answer.status_code, answer.headers.get(LEADER_HEADER, "")
+            ) as response:
+                body = self._read_body(response, deadline_s)
+                status, leader = response.status_code, response.headers.get(LEADER_HEADER, "")
         except httpx.HTTPError as error:
-            self._renew()
-            raise _broken(error) from None
+            self._reload_tls_files()
+            raise _classify_connection_error(error) from None
         except RuntimeError as error:  # httpx raises this if another thread has closed the client
-            began = isinstance(error, httpx.StreamError)
-            raise Failed(Unavailable(f"this client is closed ({error})"), Next.STOP, unknown=began) from None
+            has_started = isinstance(error, httpx.StreamError)
+            raise AttemptFailed(
+                Unavailable(f"this client is closed ({error})"), RetryAction.STOP, outcome_unknown=has_started
+            ) from None
         if leader:
             self._saw_leader(leader)
         if status >= 300:
-            raise classify_answer(status, body)
+            raise classify_error_response(status, body)
         return body
 
-    def _read(self, answer: httpx.Response, ends_s: float) -> bytes:
-        parts, size = [], 0
-        for part in answer.iter_bytes():
-            parts.append(part)
-            size += len(part)
+    def _read_body(self, response: httpx.Response, deadline_s: float) -> bytes:
+        chunks, size = [], 0
+        for chunk in response.iter_bytes():
+            chunks.append(chunk)
+            size += len(chunk)
             if size > CLIENT_REST_BODY_BYTES_MAX:
-                text = f"the response exceeds {CLIENT_REST_BODY_BYTES_MAX} bytes: {ASKS_FOR_PAGES} the results with limit"
-                raise Failed(ResourceExhausted(text), Next.STOP, unknown=True)
-            if time.monotonic() > ends_s:
+                text = (
+                    f"the response exceeds {CLIENT_REST_BODY_BYTES_MAX} bytes: {ASKS_FOR_PAGES} the results with limit"
+                )
+                raise AttemptFailed(ResourceExhausted(text), RetryAction.STOP, outcome_unknown=True)
+            if time.monotonic() > deadline_s:
                 text = "timed out while reading the response"
-                raise Failed(OutcomeUnknown(text), Next.ELSEWHERE, unknown=True, node_down=True)
-        return b"".join(parts)
+                raise AttemptFailed(
+                    OutcomeUnknown(text), RetryAction.TRY_OTHER_NODE, outcome_unknown=True, node_down=True
+                )
+        return b"".join(chunks)
 
     def close(self) -> None:
         with self._lock:
-            for pool in (self._pool, self._before):
+            for pool in (self._pool, self._previous_pool):
                 if pool is not None:
                     pool.close()

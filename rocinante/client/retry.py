@@ -30,10 +30,10 @@ from enum import Enum
 from typing import Final, NamedTuple, TypeVar
 
 from rocinante import protocol_texts
-from rocinante.client.bounds import CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX, CLIENT_TRIES_MAX
-from rocinante.client.endpoints import Router
-from rocinante.client.session import SessionRef, Sessions, Ticket
-from rocinante.client.sync import Flag
+from rocinante.client.bounds import CLIENT_ATTEMPTS_MAX, CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX
+from rocinante.client.endpoints import EndpointSelector
+from rocinante.client.session import SessionRef, SessionTracker, WriteTicket
+from rocinante.client.sync import TaskAwareEvent
 from rocinante.errors import (
     Closed,
     Code,
@@ -45,7 +45,7 @@ from rocinante.errors import (
     Unavailable,
     error_of,
 )
-from rocinante.limits import CLIENT_TIMEOUT_S_MAX, CLIENT_TRY_TIMEOUT_S
+from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, CLIENT_TIMEOUT_S_MAX
 
 
 def check_timeout(timeout_s: float) -> float:
@@ -54,9 +54,11 @@ def check_timeout(timeout_s: float) -> float:
         if 0 < timeout_s <= CLIENT_TIMEOUT_S_MAX:
             return timeout_s
     except TypeError:
-        kind = type(timeout_s).__name__
-        raise InvalidArgument("timeout_s", f"is {timeout_s!r} ({kind}), must be a number of seconds") from None
-    raise InvalidArgument("timeout_s", f"is {timeout_s}, must be greater than 0 and at most {CLIENT_TIMEOUT_S_MAX:.0f} seconds")
+        type_name = type(timeout_s).__name__
+        raise InvalidArgument("timeout_s", f"is {timeout_s!r} ({type_name}), must be a number of seconds") from None
+    raise InvalidArgument(
+        "timeout_s", f"is {timeout_s}, must be greater than 0 and at most {CLIENT_TIMEOUT_S_MAX:.0f} seconds"
+    )
 
 
 class Deadline:
@@ -70,7 +72,7 @@ class Deadline:
     def remaining_s(self) -> float:
         return max(0.0, self._end_s - self._clock())
 
-    def passed(self) -> bool:
+    def has_expired(self) -> bool:
         return self.remaining_s() <= 0.0
 
 
@@ -86,83 +88,89 @@ class Backoff:
         self._rng = rng
         self._next_s = CLIENT_BACKOFF_S
 
-    def pause_s(self) -> float:
+    def next_delay_s(self) -> float:
         pause_s = self._next_s * self._rng.uniform(0.5, 1.0)
         self._next_s = min(CLIENT_BACKOFF_S_MAX, self._next_s * 2)
         return pause_s
 
 
 T = TypeVar("T")
-CLOSED: Final = "this client is closed"
-TRY_MIN_S: Final = 0.1
+CLIENT_CLOSED_MESSAGE: Final = "this client is closed"
+ATTEMPT_TIMEOUT_S_MIN: Final = 0.1
 """Minimum remaining time for another attempt. With less, the response would arrive too late and turn a definite
 rejection into an unknown outcome."""
 
 
-class Next(Enum):
+class RetryAction(Enum):
     """The action that the retry loop takes after a failed attempt."""
 
     STOP = "the error is final"
-    ELSEWHERE = "retry on another node"
-    ELSEWHERE_OR_STOP = "another node may accept the client or be newer; the error is final once all have been tried"
-    LATER = "the cluster is busy: back off before retrying"
-    REOPEN = "the session has expired: open a new one"
+    TRY_OTHER_NODE = "retry on another node"
+    TRY_EACH_NODE_ONCE = "another node may accept the client or be newer; the error is final once all have been tried"
+    BACK_OFF = "the cluster is busy: back off before retrying"
+    REOPEN_SESSION = "the session has expired: open a new one"
 
 
-class Failed(Exception):
+class AttemptFailed(Exception):
     """Raised by a transport when a single attempt fails.
 
     `outcome_unknown` means that the request may have been executed. `node_down` means that the node did not respond or
     rejected this client, so it is tried last for a while."""
 
-    def __init__(self, error: RocinanteError, then: Next, *, unknown: bool = False, node_down: bool = False) -> None:
+    def __init__(
+        self, error: RocinanteError, action: RetryAction, *, outcome_unknown: bool = False, node_down: bool = False
+    ) -> None:
         super().__init__(error.message)
         self.error = error
-        self.then = then
-        self.unknown = unknown
+        self.action = action
+        self.outcome_unknown = outcome_unknown
         self.node_down = node_down
 
 
-_THEN: Final = {
-    Code.UNAVAILABLE: Next.ELSEWHERE,
-    Code.UNAUTHENTICATED: Next.ELSEWHERE_OR_STOP,
-    Code.UNIMPLEMENTED: Next.ELSEWHERE_OR_STOP,  # during a rolling upgrade, other nodes may be newer
-    Code.DEADLINE_EXCEEDED: Next.ELSEWHERE,
-    Code.RESOURCE_EXHAUSTED: Next.LATER,
-    Code.ABORTED: Next.REOPEN,
+_ACTION_BY_CODE: Final = {
+    Code.UNAVAILABLE: RetryAction.TRY_OTHER_NODE,
+    Code.UNAUTHENTICATED: RetryAction.TRY_EACH_NODE_ONCE,
+    Code.UNIMPLEMENTED: RetryAction.TRY_EACH_NODE_ONCE,  # during a rolling upgrade, other nodes may be newer
+    Code.DEADLINE_EXCEEDED: RetryAction.TRY_OTHER_NODE,
+    Code.RESOURCE_EXHAUSTED: RetryAction.BACK_OFF,
+    Code.ABORTED: RetryAction.REOPEN_SESSION,
 }
-_TOO_LARGE: Final = (protocol_texts.MESSAGE_TOO_LARGE, protocol_texts.ASKS_FOR_PAGES)
+_TOO_LARGE_MARKERS: Final = (protocol_texts.MESSAGE_TOO_LARGE, protocol_texts.ASKS_FOR_PAGES)
 """Substrings of the errors with which gRPC core (message_size) and the state machine reject an oversized request or
 response. A retry would fail again."""
 
 
-def answered(code: Code, text: str) -> Failed:
+def classify_node_error(code: Code, text: str) -> AttemptFailed:
     """Classifies an error that a node returned, for the retry loop."""
-    is_too_large = code is Code.RESOURCE_EXHAUSTED and any(part in text for part in _TOO_LARGE)
-    then = Next.STOP if is_too_large else _THEN.get(code, Next.STOP)
-    unknown = code in (Code.DEADLINE_EXCEEDED, Code.INTERNAL)
-    return Failed(error_of(code, text), then, unknown=unknown, node_down=code is Code.UNAUTHENTICATED)
+    is_too_large = code is Code.RESOURCE_EXHAUSTED and any(part in text for part in _TOO_LARGE_MARKERS)
+    action = RetryAction.STOP if is_too_large else _ACTION_BY_CODE.get(code, RetryAction.STOP)
+    outcome_unknown = code in (Code.DEADLINE_EXCEEDED, Code.INTERNAL)
+    return AttemptFailed(
+        error_of(code, text), action, outcome_unknown=outcome_unknown, node_down=code is Code.UNAUTHENTICATED
+    )
 
 
-def next_step(failed: Failed, router: Router, tried: Collection[str]) -> Next:
+def resolve_retry_action(failed: AttemptFailed, router: EndpointSelector, tried: Collection[str]) -> RetryAction:
     """Returns the retry action for a failed attempt. `tried` holds all nodes tried so far, including the one that
     failed."""
-    if failed.then is not Next.ELSEWHERE_OR_STOP:
-        return failed.then
-    return Next.STOP if router.pick(tried) is None else Next.ELSEWHERE
+    if failed.action is not RetryAction.TRY_EACH_NODE_ONCE:
+        return failed.action
+    return RetryAction.STOP if router.pick(tried) is None else RetryAction.TRY_OTHER_NODE
 
 
-def final(answer: RocinanteError, *, unknown: bool) -> RocinanteError:
+def resolve_final_error(error: RocinanteError, *, outcome_unknown: bool) -> RocinanteError:
     """Returns the error to raise when a node has definitively rejected a write.
 
     If an earlier attempt may have been executed (`outcome_unknown`), a client that is now rejected or closed cannot
     learn its outcome, so the error becomes OutcomeUnknown."""
-    if unknown and isinstance(answer, Unauthenticated | PermissionDenied | Unavailable):
-        return OutcomeUnknown(f"an earlier attempt may or may not have been applied, and the retry failed: {answer.message}")
-    return answer
+    if outcome_unknown and isinstance(error, Unauthenticated | PermissionDenied | Unavailable):
+        return OutcomeUnknown(
+            f"an earlier attempt may or may not have been applied, and the retry failed: {error.message}"
+        )
+    return error
 
 
-class Try(NamedTuple):
+class AttemptParams(NamedTuple):
     """The parameters that a transport needs for one attempt."""
 
     endpoint: str
@@ -171,17 +179,17 @@ class Try(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Caller:
+class ClientCallContext:
     """The state that all calls of a client share: the endpoint selector, the default timeouts and the closed flag."""
 
-    router: Router
+    router: EndpointSelector
     _: KW_ONLY
     timeout_s: float
-    try_timeout_s: float = CLIENT_TRY_TIMEOUT_S
+    try_timeout_s: float = CLIENT_ATTEMPT_TIMEOUT_S
     """Timeout of one attempt, after which another node is tried."""
     clock: Callable[[], float]
     rng: random.Random
-    _closed: Flag = field(default_factory=Flag, init=False)
+    _closed: TaskAwareEvent = field(default_factory=TaskAwareEvent, init=False)
 
     def close(self) -> None:
         """Rejects new calls, and immediately fails calls that are backing off with Unavailable."""
@@ -196,149 +204,165 @@ class Caller:
             return timeout_s
         return Deadline(self.timeout_s if timeout_s is None else timeout_s, self.clock)
 
-    def pause(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         """Sleeps for `seconds`. Raises Unavailable if the client is closed during the sleep."""
         if self._closed.wait(seconds):
-            raise Unavailable(CLOSED)
+            raise Unavailable(CLIENT_CLOSED_MESSAGE)
 
-    def backoff(self) -> Backoff:
+    def create_backoff(self) -> Backoff:
         return Backoff(self.rng)
 
 
 @dataclass(slots=True, eq=False)
-class Attempts:
+class RetryingCall:
     """The retry policy and retry state of one call."""
 
-    caller: Caller
+    caller: ClientCallContext
     deadline: Deadline
     _: KW_ONLY
-    sessions: Sessions | None = None
+    sessions: SessionTracker | None = None
     """Set for a write with a request ID, which is safe to retry after any failure."""
-    repeat_unknown: bool = True
+    is_idempotent: bool = True
     """Whether a call without a session is safe to execute twice. A read is, but adding a member is not."""
-    patience: float = 1.0
+    timeout_factor: float = 1.0
     """Multiplier for the client's `try_timeout_s` that gives the timeout of one attempt. It doubles whenever a response
     is lost."""
     endpoint: str | None = None
     """If set, only this node is tried."""
     is_once: bool = False
     """Whether each node is tried at most once, for callers to whom an unresponsive node is a meaningful result."""
-    keeps_name: bool = False
+    keeps_request_id: bool = False
     """Whether the write keeps its request ID when `run` fails, so that it can `resume`. The owner must then end the
     `ticket`."""
-    unknown: bool = field(default=False, init=False)
+    outcome_unknown: bool = field(default=False, init=False)
     """Whether any attempt may have been executed."""
-    ticket: Ticket | None = field(default=None, init=False)
-    last: RocinanteError | None = field(default=None, init=False)
+    ticket: WriteTicket | None = field(default=None, init=False)
+    last_error: RocinanteError | None = field(default=None, init=False)
     _tried: set[str] = field(default_factory=set, init=False)
-    _reasons: dict[str, str] = field(default_factory=dict, init=False)
+    _errors_by_node: dict[str, str] = field(default_factory=dict, init=False)
     """The last error message from each node."""
     _backoff: Backoff | None = field(default=None, init=False)
 
-    def run(self, send: Callable[[Try], T]) -> T:
+    def run(self, send: Callable[[AttemptParams], T]) -> T:
         """Calls `send` until an attempt succeeds, an error is final or the deadline expires. Raises a RocinanteError
         according to the table in the module docstring."""
         caller = self.caller
         try:
-            for _ in range(CLIENT_TRIES_MAX):
+            for _ in range(CLIENT_ATTEMPTS_MAX):
                 if caller.closed:
-                    raise self._ended_by_close()
+                    raise self._build_closed_error()
                 endpoint = self.endpoint or caller.router.pick(self._tried)
                 if endpoint is None or endpoint in self._tried:
-                    self._pause()
+                    self._back_off()
                     continue
                 if self.sessions is not None and self.ticket is None:
-                    self.ticket = self.sessions.begin(self.deadline)
-                timeout_s = min(max(0.001, self.deadline.remaining_s()), self.patience * caller.try_timeout_s)
+                    self.ticket = self.sessions.begin_write(self.deadline)
+                timeout_s = min(max(0.001, self.deadline.remaining_s()), self.timeout_factor * caller.try_timeout_s)
                 try:
-                    answer = send(Try(endpoint, timeout_s, None if self.ticket is None else self.ticket.ref()))
-                except Failed as failed:
-                    self._after(endpoint, failed)
+                    response = send(
+                        AttemptParams(endpoint, timeout_s, None if self.ticket is None else self.ticket.ref())
+                    )
+                except AttemptFailed as failed:
+                    self._handle_failure(endpoint, failed)
                 else:
-                    caller.router.worked(endpoint)
-                    self.unknown = False
-                    return answer
-                if self.deadline.remaining_s() < TRY_MIN_S:
+                    caller.router.record_success(endpoint)
+                    self.outcome_unknown = False
+                    return response
+                if self.deadline.remaining_s() < ATTEMPT_TIMEOUT_S_MIN:
                     break
-            raise self._gave_up()
+            raise self._build_timeout_error()
         finally:
-            if self.sessions is not None and self.ticket is not None and not self.keeps_name:
+            if self.sessions is not None and self.ticket is not None and not self.keeps_request_id:
                 self.sessions.end(self.ticket)
 
     def resume(self, deadline: Deadline) -> None:
         """Prepares a timed-out call for another `run` with a new deadline."""
-        self.deadline, self.patience, self._backoff = deadline, 1.0, None
+        self.deadline, self.timeout_factor, self._backoff = deadline, 1.0, None
         self._tried.clear()
 
-    def _pause(self) -> None:
+    def _back_off(self) -> None:
         """Waits for the backoff delay before the next round of attempts on all nodes."""
-        self._backoff = self._backoff or self.caller.backoff()
-        pause_s = self._backoff.pause_s()
+        self._backoff = self._backoff or self.caller.create_backoff()
+        pause_s = self._backoff.next_delay_s()
         if pause_s >= self.deadline.remaining_s():
-            raise self._gave_up()
+            raise self._build_timeout_error()
         if self.caller._closed.wait(pause_s):
-            raise self._ended_by_close()
+            raise self._build_closed_error()
         self._tried.clear()
 
-    def _after(self, endpoint: str, failed: Failed) -> None:
+    def _handle_failure(self, endpoint: str, failed: AttemptFailed) -> None:
         """Records a failed attempt and backs off if necessary. Raises the final error if the call must not be
         retried."""
-        router, is_only = self.caller.router, self.endpoint is not None
-        self.last = failed.error
-        self._reasons[endpoint] = failed.error.message
-        self.unknown |= failed.unknown
+        router, is_pinned = self.caller.router, self.endpoint is not None
+        self.last_error = failed.error
+        self._errors_by_node[endpoint] = failed.error.message
+        self.outcome_unknown |= failed.outcome_unknown
         self._tried.add(endpoint)
-        then = next_step(failed, router, router.endpoints if is_only else self._tried)
-        router.failed(endpoint, failed.__cause__) if failed.node_down else router.worked(endpoint)
-        if then is Next.STOP:
-            raise final(failed.error, unknown=self.unknown and self.ticket is not None)
-        if failed.unknown:
-            self.patience *= 2
-            if self.sessions is None and not self.repeat_unknown:
+        action = resolve_retry_action(failed, router, router.endpoints if is_pinned else self._tried)
+        router.record_failure(endpoint, failed.__cause__) if failed.node_down else router.record_success(endpoint)
+        if action is RetryAction.STOP:
+            raise resolve_final_error(failed.error, outcome_unknown=self.outcome_unknown and self.ticket is not None)
+        if failed.outcome_unknown:
+            self.timeout_factor *= 2
+            if self.sessions is None and not self.is_idempotent:
                 text = "the request may or may not have been applied: check the result before you retry"
                 raise OutcomeUnknown(f"{failed.error.message}; {text}")
-        pauses = then in (Next.REOPEN, Next.LATER)
-        if self.is_once and (is_only or pauses or router.pick(self._tried) is None):
-            text = self._why if is_only else f"no node responded ({self._why}){router.why_these}"
+        needs_backoff = action in (RetryAction.REOPEN_SESSION, RetryAction.BACK_OFF)
+        if self.is_once and (is_pinned or needs_backoff or router.pick(self._tried) is None):
+            text = (
+                self._error_summary
+                if is_pinned
+                else f"no node responded ({self._error_summary}){router.default_endpoints_hint}"
+            )
             raise Unavailable(text) if failed.node_down else failed.error
-        if pauses:
-            self._rename(failed)
-            self._pause()
+        if needs_backoff:
+            self._discard_request_id(failed)
+            self._back_off()
 
-    def _rename(self, failed: Failed) -> None:
+    def _discard_request_id(self, failed: AttemptFailed) -> None:
         """Discards the request ID of a write that the cluster rejected, provided that no attempt is in doubt. Raises
         OutcomeUnknown if the session expired while an attempt was in doubt."""
         if self.sessions is None or self.ticket is None:
-            if failed.then is Next.REOPEN:
+            if failed.action is RetryAction.REOPEN_SESSION:
                 raise failed.error
-        elif failed.then is Next.REOPEN:
-            self.sessions.expired(self.ticket)
-            if self.unknown:
+        elif failed.action is RetryAction.REOPEN_SESSION:
+            self.sessions.mark_expired(self.ticket)
+            if self.outcome_unknown:
                 raise OutcomeUnknown(
-                    "the client session expired while the outcome of an earlier attempt was unknown: the write may or may not have been applied; read the value before you retry"
+                    "the client session expired while the outcome of an earlier attempt was unknown: "
+                    "the write may or may not have been applied; read the value before you retry"
                 )
             self.ticket = None
-        elif not self.unknown:
+        elif not self.outcome_unknown:
             self.sessions.end(self.ticket)
             self.ticket = None
 
     @property
-    def _why(self) -> str:
-        return "; ".join(f"{endpoint}: {reason}" for endpoint, reason in self._reasons.items())
+    def _error_summary(self) -> str:
+        return "; ".join(f"{endpoint}: {reason}" for endpoint, reason in self._errors_by_node.items())
 
-    def _gave_up(self) -> RocinanteError:
+    def _build_timeout_error(self) -> RocinanteError:
         """Returns the error to raise when the deadline has expired."""
         within = f"within {round(self.deadline.timeout_s, 2):g} s"
-        if self.unknown and self.ticket is not None:
-            return OutcomeUnknown(f"no response {within}: the write may or may not have been applied ({self._why})")
-        if self.last is None:
+        if self.outcome_unknown and self.ticket is not None:
+            return OutcomeUnknown(
+                f"no response {within}: the write may or may not have been applied ({self._error_summary})"
+            )
+        if self.last_error is None:
             return Unavailable(f"no attempt could be made {within}: increase the timeout")
-        if isinstance(self.last, Unavailable | OutcomeUnknown):
-            return Unavailable(f"no node could serve the request {within} ({self._why}){self.caller.router.why_these}")
-        return self.last
+        if isinstance(self.last_error, Unavailable | OutcomeUnknown):
+            return Unavailable(
+                f"no node could serve the request {within} "
+                f"({self._error_summary}){self.caller.router.default_endpoints_hint}"
+            )
+        return self.last_error
 
-    def _ended_by_close(self) -> RocinanteError:
-        if self.last is None:
-            return Closed(f"{CLOSED}: create a new client")
-        unknown = self.unknown and self.ticket is not None
-        return OutcomeUnknown("this client was closed during a write") if unknown else Unavailable(CLOSED)
+    def _build_closed_error(self) -> RocinanteError:
+        if self.last_error is None:
+            return Closed(f"{CLIENT_CLOSED_MESSAGE}: create a new client")
+        outcome_unknown = self.outcome_unknown and self.ticket is not None
+        return (
+            OutcomeUnknown("this client was closed during a write")
+            if outcome_unknown
+            else Unavailable(CLIENT_CLOSED_MESSAGE)
+        )

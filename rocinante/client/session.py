@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from rocinante.client.sync import Changed
+from rocinante.client.sync import TaskAwareCondition
 from rocinante.errors import ResourceExhausted
 from rocinante.identity import format_id
 from rocinante.limits import SESSION_WINDOW_MAX
@@ -45,18 +45,18 @@ class SessionRef(NamedTuple):
         )
 
 
-class _Session:
+class _OpenSession:
     """The client-side state of one session. Guarded by the lock of `SessionTracker`."""
 
     def __init__(self, identifier: int) -> None:
         self.id = identifier
         self.next_seq = 1
-        self.open_seqs: dict[int, None] = {}
+        self.in_flight_seqs: dict[int, None] = {}
         """Sequence numbers of the writes in flight, oldest first."""
 
     @property
     def ack(self) -> int:
-        return next(iter(self.open_seqs), self.next_seq)
+        return next(iter(self.in_flight_seqs), self.next_seq)
 
     @property
     def is_full(self) -> bool:
@@ -64,86 +64,86 @@ class _Session:
         return self.next_seq - self.ack >= SESSION_WINDOW_MAX
 
 
-class Ticket:
+class WriteTicket:
     """A write in flight. It keeps the same (session, seq) across all attempts."""
 
-    def __init__(self, sessions: Sessions, session: _Session, seq: int) -> None:
+    def __init__(self, sessions: SessionTracker, session: _OpenSession, seq: int) -> None:
         self._sessions = sessions
         self.session = session
         self.seq = seq
 
     def ref(self) -> SessionRef:
         """Returns the request ID and the current acknowledgment for the next attempt."""
-        with self._sessions._changed:
+        with self._sessions._condition:
             return SessionRef(self.session.id, self.seq, self.session.ack)
 
 
-class Sessions:
+class SessionTracker:
     """Manages the session of one client. It opens the session on the first write, and reopens it after it has expired
     on the cluster."""
 
     def __init__(self, open_session: Callable[[Deadline], int]) -> None:
-        self._open = open_session
-        self._changed = Changed()
-        self._current: _Session | None = None
-        self._opening = False
+        self._open_session = open_session
+        self._condition = TaskAwareCondition()
+        self._current: _OpenSession | None = None
+        self._is_opening = False
 
-    def begin(self, deadline: Deadline) -> Ticket:
+    def begin_write(self, deadline: Deadline) -> WriteTicket:
         """Allocates the request ID of a new write, opening a session if there is none.
 
         Raises the error from opening the session, or ResourceExhausted if so many writes stay in flight until
         `deadline` that the cluster could not retain the outcome of the oldest."""
         while True:
-            with self._changed:
+            with self._condition:
                 session = self._current
                 if session is not None and not session.is_full:
                     seq = session.next_seq
                     session.next_seq += 1
-                    session.open_seqs[seq] = None
-                    return Ticket(self, session, seq)
-                if session is not None or self._opening:
-                    if not self._changed.wait(deadline.remaining_s()) and deadline.passed():
+                    session.in_flight_seqs[seq] = None
+                    return WriteTicket(self, session, seq)
+                if session is not None or self._is_opening:
+                    if not self._condition.wait(deadline.remaining_s()) and deadline.has_expired():
                         raise ResourceExhausted(
                             f"this client already has {SESSION_WINDOW_MAX} writes in flight: wait for some to complete"
                             if session is not None
                             else "another call of this client is still opening a session: try again"
                         )
                     continue
-                self._opening = True
-            self._open_one(deadline)
+                self._is_opening = True
+            self._open_new_session(deadline)
 
-    def _open_one(self, deadline: Deadline) -> None:
-        opened: _Session | None = None
+    def _open_new_session(self, deadline: Deadline) -> None:
+        opened: _OpenSession | None = None
         try:
-            opened = _Session(self._open(deadline))
+            opened = _OpenSession(self._open_session(deadline))
         finally:
-            with self._changed:
-                self._opening = False
+            with self._condition:
+                self._is_opening = False
                 self._current = opened
-                self._changed.notify_all()
+                self._condition.notify_all()
 
-    def end(self, ticket: Ticket) -> None:
+    def end(self, ticket: WriteTicket) -> None:
         """Marks a write as no longer in flight, because it completed or its caller abandoned it."""
-        with self._changed:
-            ticket.session.open_seqs.pop(ticket.seq, None)
-            self._changed.notify_all()
+        with self._condition:
+            ticket.session.in_flight_seqs.pop(ticket.seq, None)
+            self._condition.notify_all()
 
-    def expired(self, ticket: Ticket) -> None:
+    def mark_expired(self, ticket: WriteTicket) -> None:
         """Discards a session that has expired on the cluster, so that the next write opens a new one."""
-        with self._changed:
-            ticket.session.open_seqs.pop(ticket.seq, None)
+        with self._condition:
+            ticket.session.in_flight_seqs.pop(ticket.seq, None)
             if self._current is ticket.session:
                 self._current = None
-            self._changed.notify_all()
+            self._condition.notify_all()
 
-    def passed(self, ticket: Ticket) -> bool:
+    def is_superseded(self, ticket: WriteTicket) -> bool:
         """Returns whether any later write makes the cluster reject this finished write if it still arrives. That is the
         case if its sequence number is below the next `ack`, or if its session is no longer in use."""
-        with self._changed:
+        with self._condition:
             return ticket.session is not self._current or ticket.session.ack > ticket.seq
 
-    def take(self) -> int:
+    def detach(self) -> int:
         """Detaches the current session so that the client can close it. Returns its ID, or 0 if no session is open."""
-        with self._changed:
+        with self._condition:
             session, self._current = self._current, None
             return session.id if session is not None else 0

@@ -19,67 +19,68 @@ import threading
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
-_AT_ONCE_S: Final = 5.0
+_FORCE_EXIT_DELAY_S: Final = 5.0
 """Time after which the process exits by force if its main thread does not handle the re-sent signal."""
 
 
-class Holder(Protocol):
+class ExitHook(Protocol):
     """An object with pending work to finish before the process exits."""
+
     def finish(self) -> None:
         """Finishes the object's pending work at process exit. Must not raise."""
 
 
-_holders: Final[WeakSet[Holder]] = WeakSet()
-_workers: Final[set[int]] = set()
+_hooks: Final[WeakSet[ExitHook]] = WeakSet()
+_worker_pids: Final[set[int]] = set()
 """PIDs of the `multiprocessing` children that have registered `_run_exit_hooks` as a finalizer, because they do not run
 `atexit` functions."""
-_is_ending = False
+_is_exiting = False
 
 
-def keep(holder: Holder) -> None:
+def register(hook: ExitHook) -> None:
     """Registers an object to be finished when the process exits. Only a weak reference is kept."""
-    _holders.add(holder)
-    if multiprocessing.process.parent_process() is not None and os.getpid() not in _workers:
+    _hooks.add(hook)
+    if multiprocessing.process.parent_process() is not None and os.getpid() not in _worker_pids:
         from multiprocessing.util import Finalize
 
-        _workers.add(os.getpid())
-        Finalize(None, _finish, exitpriority=10)
+        _worker_pids.add(os.getpid())
+        Finalize(None, _run_exit_hooks, exitpriority=10)
     if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, _told_to_end)
+        signal.signal(signal.SIGTERM, _handle_sigterm)
 
 
 @atexit.register
-def _finish() -> None:
-    for holder in list(_holders):
-        holder.finish()
+def _run_exit_hooks() -> None:
+    for hook in list(_hooks):
+        hook.finish()
 
 
-def _told_to_end(number: int, _frame: Any) -> None:
+def _handle_sigterm(signum: int, _frame: Any) -> None:
     """Handles SIGTERM in the main thread by starting a thread that runs the exit hooks."""
-    global _is_ending
-    if _is_ending or not _holders:
-        signal.signal(number, signal.SIG_DFL)
-        os.kill(os.getpid(), number)
+    global _is_exiting
+    if _is_exiting or not _hooks:
+        signal.signal(signum, signal.SIG_DFL)
+        os.kill(os.getpid(), signum)
         return
-    _is_ending = True
-    threading.Thread(target=_finish_and_end, args=(number,), name="at-sigterm", daemon=True).start()
+    _is_exiting = True
+    threading.Thread(target=_run_hooks_and_exit, args=(signum,), name="at-sigterm", daemon=True).start()
 
 
-def _finish_and_end(number: int) -> None:
+def _run_hooks_and_exit(signum: int) -> None:
     try:
-        _finish()
+        _run_exit_hooks()
     finally:
         sys.stderr.flush()
-        os.kill(os.getpid(), number)
-        threading.Event().wait(_AT_ONCE_S)
-        os._exit(128 + number)
+        os.kill(os.getpid(), signum)
+        threading.Event().wait(_FORCE_EXIT_DELAY_S)
+        os._exit(128 + signum)
 
 
-def _begin_anew() -> None:
+def _reset_after_fork() -> None:
     """Resets the exit state in a forked child, which has none of the parent's threads and must handle SIGTERM
     itself."""
-    global _is_ending
-    _is_ending = False
+    global _is_exiting
+    _is_exiting = False
 
 
-os.register_at_fork(after_in_child=_begin_anew)
+os.register_at_fork(after_in_child=_reset_after_fork)

@@ -8,29 +8,36 @@ from typing import Final, NamedTuple
 
 from rocinante.client.bounds import CLIENT_LIST_PAGE_RECORDS
 from rocinante.client.connection import Connection
-from rocinante.client.flow_barrier import check_place, wait_applied
+from rocinante.client.flow_barrier import check_barrier_target, wait_applied
 from rocinante.client.key_types import EventKind
 from rocinante.client.log_watch import LogWatch
-from rocinante.client.methods import Method
+from rocinante.client.methods import ClientMethod
 from rocinante.errors import Internal, InvalidArgument
 from rocinante.pb.v1 import stick_pb2
 from rocinante.sticks import StickError, StickTable, Value, bounds, decode_data, read_table, table_bytes
-from rocinante.sticks.batch import GONE, Columns, StickEntry, encode_entries, read_columns
-from rocinante.sticks.keys import typed
-from rocinante.sticks.values import Selection
+from rocinante.sticks.batch import DELETED_LENGTH, StickColumns, StickEntry, decode_stick_columns, encode_entries
+from rocinante.sticks.keys import escape_cli_argument
+from rocinante.sticks.values import StickEntryFilter
 
-STICK_PUT: Final = Method("/rocinante.v1.Stick/Put", stick_pb2.PutSticksRequest, stick_pb2.PutSticksResponse)
-STICK_LIST: Final = Method("/rocinante.v1.Stick/List", stick_pb2.ListSticksRequest, stick_pb2.ListSticksResponse)
-STICK_TABLES: Final = Method("/rocinante.v1.Stick/Tables", stick_pb2.StickTablesRequest, stick_pb2.StickTablesResponse)
-STICK_CLEAR: Final = Method("/rocinante.v1.Stick/Clear", stick_pb2.ClearSticksRequest, stick_pb2.ClearSticksResponse)
-STICK_CLEAR_SERVER: Final = Method(
+STICK_PUT: Final = ClientMethod("/rocinante.v1.Stick/Put", stick_pb2.PutSticksRequest, stick_pb2.PutSticksResponse)
+STICK_LIST: Final = ClientMethod("/rocinante.v1.Stick/List", stick_pb2.ListSticksRequest, stick_pb2.ListSticksResponse)
+STICK_TABLES: Final = ClientMethod(
+    "/rocinante.v1.Stick/Tables", stick_pb2.StickTablesRequest, stick_pb2.StickTablesResponse
+)
+STICK_CLEAR: Final = ClientMethod(
+    "/rocinante.v1.Stick/Clear", stick_pb2.ClearSticksRequest, stick_pb2.ClearSticksResponse
+)
+STICK_CLEAR_SERVER: Final = ClientMethod(
     "/rocinante.v1.Stick/ClearServer", stick_pb2.ClearServerRequest, stick_pb2.ClearServerResponse
 )
-STICK_WATCH: Final = Method("/rocinante.v1.Stick/Watch", stick_pb2.WatchSticksRequest, stick_pb2.WatchSticksResponse)
+STICK_WATCH: Final = ClientMethod(
+    "/rocinante.v1.Stick/Watch", stick_pb2.WatchSticksRequest, stick_pb2.WatchSticksResponse
+)
 
 
 class PutSticksResult(NamedTuple):
     """The result of `client.sticks.put`."""
+
     entries: int
     index: int  # type: ignore[assignment]  # hides tuple.index
     """The log index of the last batch."""
@@ -38,6 +45,7 @@ class PutSticksResult(NamedTuple):
 
 class ClearSticksResult(NamedTuple):
     """The result of `client.sticks.clear`."""
+
     cleared: int
     """Number of existing entries that were cleared."""
     index: int  # type: ignore[assignment]  # hides tuple.index
@@ -78,9 +86,15 @@ class FoundStick(NamedTuple):
         definition."""
         return decode_data(self.table, self.data)
 
+    @property
+    def ttl_ms(self) -> int | None:
+        """The entry's remaining time to live. Same as `left_ms`."""
+        return self.left_ms
+
 
 class StickPage(NamedTuple):
     """One page of stick table entries."""
+
     entries: tuple[FoundStick, ...]
     cursor: bytes
     """The cursor for the next page. Empty on the last page."""
@@ -106,7 +120,7 @@ class StickChange(NamedTuple):
     """The `writer` name that was passed to `put`."""
     datacenter: str = ""
     """The datacenter in which the write originated, or "" for this datacenter."""
-    batch: Columns | None = None
+    batch: StickColumns | None = None
     """The encoded entries of a PUT. It replaces `entries` if the watch uses `batches`."""
     stamp: int = 0
     """The highest stamp in this change. A stamp is the approximate time of an entry's write, in microseconds since
@@ -114,42 +128,53 @@ class StickChange(NamedTuple):
     is_early: bool = False
     """Whether the change is not committed yet. It is delivered again if and when it commits."""
 
+    @property
+    def is_uncommitted(self) -> bool:
+        """Whether the change was delivered before its commit. Same as `is_early`."""
+        return self.is_early
 
-def table_from(definition: bytes) -> StickTable:
+
+def decode_table(definition: bytes) -> StickTable:
     """Decodes a stick table definition from a response. Raises Internal."""
     try:
         table, unknown = read_table(definition)
     except StickError as error:
-        raise Internal(f"cannot decode a stick table definition in the response ({error}): the client may be older than the node") from None
+        raise Internal(
+            f"cannot decode a stick table definition in the response ({error}): the client may be older than the node"
+        ) from None
     if unknown:
-        raise Internal(f"stick table {table.name} has unknown data types {unknown}: the client may be older than the node")
+        raise Internal(
+            f"stick table {table.name} has unknown data types {unknown}: the client may be older than the node"
+        )
     return table
 
 
-def columns_from(batch: bytes) -> Columns:
+def decode_batch(batch: bytes) -> StickColumns:
     """Decodes a batch of stick table entries from a response into columns. Raises Internal."""
     try:
-        return read_columns(batch)
+        return decode_stick_columns(batch)
     except StickError as error:
-        raise Internal(f"cannot decode the stick table entries in the response ({error}): the client may be older than the node") from None
+        raise Internal(
+            f"cannot decode the stick table entries in the response ({error}): the client may be older than the node"
+        ) from None
 
 
-def found_from(answer: stick_pb2.ListSticksResponse) -> Iterator[FoundStick]:
-    for message in answer.batches:
-        table = table_from(message.definition)
-        for entry in columns_from(message.batch).entries():
-            written_ms = entry.written_ms(table, answer.now_ms)
-            age_ms = max(0, answer.now_ms - written_ms)
+def decode_entries(response: stick_pb2.ListSticksResponse) -> Iterator[FoundStick]:
+    for message in response.batches:
+        table = decode_table(message.definition)
+        for entry in decode_batch(message.batch).entries():
+            written_ms = entry.written_ms(table, response.now_ms)
+            age_ms = max(0, response.now_ms - written_ms)
             yield FoundStick(table, message.source, entry.key, entry.data, entry.left_ms, written_ms, age_ms)
 
 
-def changes_from(message: stick_pb2.StickBatch, index: int, *, batches: bool = False) -> Iterator[StickChange]:
+def decode_changes(message: stick_pb2.StickBatch, index: int, *, batches: bool = False) -> Iterator[StickChange]:
     """Decodes one write into stick table changes. With `batches`, written entries stay encoded unless the write also
     cleared entries."""
     change = StickChange(
         EventKind.DELETE,
         index,
-        table_from(message.definition),
+        decode_table(message.definition),
         message.source,
         writer=message.writer,
         datacenter=message.datacenter,
@@ -159,23 +184,23 @@ def changes_from(message: stick_pb2.StickBatch, index: int, *, batches: bool = F
     if not message.batch:
         yield change
         return
-    columns = columns_from(message.batch)
+    columns = decode_batch(message.batch)
     if columns.stamps is not None:
         change = change._replace(stamp=int(columns.stamps.max()))
-    if batches and (columns.stamps is None or not (columns.data_bytes == GONE).any()):
+    if batches and (columns.stamps is None or not (columns.data_bytes == DELETED_LENGTH).any()):
         yield change._replace(kind=EventKind.PUT, batch=columns)
         return
     entries = tuple(columns.entries())
     if columns.stamps is None:
         entries = tuple([entry._replace(stamp=message.stamp) for entry in entries])
     else:
-        gone: dict[int, list[bytes]] = {}
+        cleared_by_stamp: dict[int, list[bytes]] = {}
         for entry in entries:
             if entry.is_gone:
-                gone.setdefault(entry.stamp, []).append(entry.key)
-        for stamp, keys in gone.items():
+                cleared_by_stamp.setdefault(entry.stamp, []).append(entry.key)
+        for stamp, keys in cleared_by_stamp.items():
             yield change._replace(keys=tuple(keys), stamp=stamp)
-        if gone:
+        if cleared_by_stamp:
             entries = tuple([entry for entry in entries if not entry.is_gone])
     if entries:
         yield change._replace(kind=EventKind.PUT, entries=entries)
@@ -202,19 +227,19 @@ class StickWatch(LogWatch[StickChange]):
         request = stick_pb2.WatchSticksRequest(table=table, cleared=cleared, early=early)
         super().__init__(connection, request, from_index=from_index, snapshot=snapshot, timeout_s=timeout_s)
 
-    def _mark(self, kind: EventKind, index: int) -> StickChange:
+    def _create_marker(self, kind: EventKind, index: int) -> StickChange:
         return StickChange(kind, index)
 
-    def _changes_of(self, answer: stick_pb2.WatchSticksResponse) -> Iterator[StickChange]:
-        for batch in answer.batches:
-            yield from changes_from(batch, batch.index or answer.index, batches=self._batches)
+    def _extract_changes(self, response: stick_pb2.WatchSticksResponse) -> Iterator[StickChange]:
+        for batch in response.batches:
+            yield from decode_changes(batch, batch.index or response.index, batches=self._batches)
 
 
-_ENTRY_BYTES_BESIDE: Final = 8
+_ENTRY_OVERHEAD_BYTES: Final = 8
 """Per-entry overhead in an encoded batch, in addition to the key and data."""
 
 
-class Sticks:
+class StickTableClient:
     """The stick table API (`client.sticks`). Reads are linearizable by default. With `stale`, the node that receives
     the request serves it from its local tables."""
 
@@ -229,7 +254,8 @@ class Sticks:
         source: str = "",
         writer: str = "",
         seen: int = 0,
-        early: bool = False,
+        uncommitted: bool = False,
+        early: bool = False,  # alias of `uncommitted`
         until: str = "committed",
         timeout_s: float | None = None,
     ) -> PutSticksResult:
@@ -254,19 +280,20 @@ class Sticks:
         Raises InvalidArgument, Unavailable, OutcomeUnknown, ResourceExhausted, NotApplied, or FailedPrecondition if the
         cluster is only partially upgraded."""
         deadline = self._connection.caller.deadline(timeout_s)
-        check_place(self._connection, until, deadline)
+        check_barrier_target(self._connection, until, deadline)
         try:
             definition = table_bytes(table)
         except UnicodeEncodeError:
             raise InvalidArgument("table", f"has a name that cannot be encoded as UTF-8: {table.name!r:.80}") from None
+        uncommitted = uncommitted or early
         written = index = 0
-        for batch in (entries,) if isinstance(entries, bytes) else _batches(entries):
+        for batch in (entries,) if isinstance(entries, bytes) else _encode_batches(entries):
             request = stick_pb2.PutSticksRequest(
-                batch=batch, definition=definition, source=source, writer=writer, seen=seen, early=early
+                batch=batch, definition=definition, source=source, writer=writer, seen=seen, early=uncommitted
             )
-            request.reader = self._connection.reader if early else ""
-            answer = self._connection.write(STICK_PUT, request, deadline)
-            written, index = written + answer.entries, answer.index
+            request.reader = self._connection.reader if uncommitted else ""
+            response = self._connection.write(STICK_PUT, request, deadline)
+            written, index = written + response.entries, response.index
         wait_applied(self._connection, index, until, deadline)
         return PutSticksResult(written, index)
 
@@ -277,8 +304,8 @@ class Sticks:
 
         `key` is text: an address (`192.0.2.1`, `2001:db8::1`), a number, a string, hex digits, or a
         `FoundStick.key_text`. Raises NotFound if the table does not exist."""
-        request = stick_pb2.ListSticksRequest(table=table, key=typed(key), one_key=True, stale=stale)
-        return tuple(found_from(self._connection.read(STICK_LIST, request, timeout_s)))
+        request = stick_pb2.ListSticksRequest(table=table, key=escape_cli_argument(key), one_key=True, stale=stale)
+        return tuple(decode_entries(self._connection.read(STICK_LIST, request, timeout_s)))
 
     def page(
         self,
@@ -301,13 +328,13 @@ class Sticks:
         request = stick_pb2.ListSticksRequest(
             table=table, source=source or "", one_source=source is not None, limit=limit, cursor=cursor, stale=stale
         )
-        request.server = typed(server or "")
-        answer = self._connection.read(STICK_LIST, request, timeout_s)
-        found = tuple(found_from(answer))
+        request.server = escape_cli_argument(server or "")
+        response = self._connection.read(STICK_LIST, request, timeout_s)
+        entries = tuple(decode_entries(response))
         if server is not None:  # an older node ignores `server` and returns all entries
-            asked = Selection(server)
-            found = tuple([each for each in found if asked.means(each.table, each.data, each.age_ms)])
-        return StickPage(found, answer.cursor, answer.index, answer.age_ms)
+            selection = StickEntryFilter(server)
+            entries = tuple([entry for entry in entries if selection.matches(entry.table, entry.data, entry.age_ms)])
+        return StickPage(entries, response.cursor, response.index, response.age_ms)
 
     def list(
         self,
@@ -325,11 +352,11 @@ class Sticks:
         `timeout_s` applies to each page."""
         cursor = b""
         while True:
-            found = self.page(
+            result = self.page(
                 table, source=source, server=server, limit=page, cursor=cursor, stale=stale, timeout_s=timeout_s
             )
-            yield from found.entries
-            cursor = found.cursor
+            yield from result.entries
+            cursor = result.cursor
             if not cursor:
                 return
 
@@ -337,10 +364,12 @@ class Sticks:
         self, table: str = "", *, stale: bool = False, timeout_s: float | None = None
     ) -> tuple[StickTableInfo, ...]:
         """Returns the stick tables with this name ("" for all tables), one per definition and source."""
-        answer = self._connection.read(STICK_TABLES, stick_pb2.StickTablesRequest(table=table, stale=stale), timeout_s)
+        response = self._connection.read(
+            STICK_TABLES, stick_pb2.StickTablesRequest(table=table, stale=stale), timeout_s
+        )
         return tuple(
-            StickTableInfo(table_from(each.definition), each.source, each.entries, each.size_bytes, each.written_ms)
-            for each in answer.tables
+            StickTableInfo(decode_table(info.definition), info.source, info.entries, info.size_bytes, info.written_ms)
+            for info in response.tables
         )
 
     def clear(
@@ -366,25 +395,25 @@ class Sticks:
             return self._clear_server(table, server, source, timeout_s)
         request = stick_pb2.ClearSticksRequest(
             table=table,
-            key=typed(key or ""),
+            key=escape_cli_argument(key or ""),
             one_key=key is not None,
             source=source or "",
             one_source=source is not None,
         )
-        answer = self._connection.write(STICK_CLEAR, request, timeout_s)
-        return ClearSticksResult(answer.cleared, answer.index)
+        response = self._connection.write(STICK_CLEAR, request, timeout_s)
+        return ClearSticksResult(response.cleared, response.index)
 
     def _clear_server(self, table: str, server: str, source: str | None, timeout_s: float | None) -> ClearSticksResult:
         request = stick_pb2.ClearServerRequest(
-            table=table, server=typed(server), source=source or "", one_source=source is not None
+            table=table, server=escape_cli_argument(server), source=source or "", one_source=source is not None
         )
         cleared = 0
         while True:
-            answer = self._connection.read(STICK_CLEAR_SERVER, request, timeout_s)
-            cleared += answer.cleared
-            if not answer.cursor:
-                return ClearSticksResult(cleared, answer.index)
-            request.cursor = answer.cursor
+            response = self._connection.read(STICK_CLEAR_SERVER, request, timeout_s)
+            cleared += response.cleared
+            if not response.cursor:
+                return ClearSticksResult(cleared, response.index)
+            request.cursor = response.cursor
 
     def watch(
         self,
@@ -394,7 +423,8 @@ class Sticks:
         snapshot: bool = False,
         batches: bool = False,
         cleared: bool = False,
-        early: bool = False,
+        uncommitted: bool = False,
+        early: bool = False,  # alias of `uncommitted`
         timeout_s: float | None = None,
     ) -> StickWatch:
         """Watches the tables with this name ("" for all tables) for writes after the log index `from_index`, or from
@@ -416,27 +446,27 @@ class Sticks:
             snapshot=snapshot,
             batches=batches,
             cleared=cleared,
-            early=early,
+            early=uncommitted or early,
             timeout_s=timeout_s,
         )
 
 
-def _batches(entries: Iterable[StickEntry]) -> Iterator[bytes]:
+def _encode_batches(entries: Iterable[StickEntry]) -> Iterator[bytes]:
     """Encodes stick table entries into batches that respect the size limits. Raises InvalidArgument."""
-    some: list[StickEntry] = []
+    pending: list[StickEntry] = []
     size = 0
     for entry in entries:
-        more = len(entry.key) + len(entry.data) + _ENTRY_BYTES_BESIDE
-        if some and (len(some) == bounds.BATCH_ENTRIES_MAX or size + more > bounds.BATCH_BYTES_MAX - 64):
-            yield _encoded(some)
-            some, size = [], 0
-        some.append(entry)
-        size += more
-    if some:
-        yield _encoded(some)
+        entry_bytes = len(entry.key) + len(entry.data) + _ENTRY_OVERHEAD_BYTES
+        if pending and (len(pending) == bounds.BATCH_ENTRIES_MAX or size + entry_bytes > bounds.BATCH_BYTES_MAX - 64):
+            yield _encode_batch(pending)
+            pending, size = [], 0
+        pending.append(entry)
+        size += entry_bytes
+    if pending:
+        yield _encode_batch(pending)
 
 
-def _encoded(entries: list[StickEntry]) -> bytes:
+def _encode_batch(entries: list[StickEntry]) -> bytes:
     try:
         return encode_entries(entries)
     except StickError as error:

@@ -22,60 +22,71 @@ from google.protobuf.message import Message
 
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
-from rocinante.client.retry import CLOSED, Backoff, Deadline, Failed, Next, check_timeout, next_step
-from rocinante.client.transport import Messages
+from rocinante.client.retry import (
+    CLIENT_CLOSED_MESSAGE,
+    AttemptFailed,
+    Backoff,
+    Deadline,
+    RetryAction,
+    check_timeout,
+    resolve_retry_action,
+)
+from rocinante.client.transport import ClientResponseStream
 from rocinante.errors import Closed, FailedPrecondition, RocinanteError, Unavailable
 
 logger = logging.getLogger(__name__)
 R = TypeVar("R")
 C = TypeVar("C")
 
-MOVES: Final = (("rocinante-moves", "true"),)
+RESUMABLE_METADATA: Final = (("rocinante-moves", "true"),)
 """Stream metadata that asks a node to end the stream after it has had no leader for a while, so that the stream resumes
 on another node. Older nodes ignore it."""
-_HEALTHY_S: Final = 1.0
+_HEALTHY_AFTER_S: Final = 1.0
 """Once a stream has lasted this long, its next failure starts with a fresh backoff and deadline."""
 
 
-class Resumable(Generic[R]):
+class ResumableStream(Generic[R]):
     """A streaming call that is reopened on another node after a failure. `open_call(endpoint)` starts the call on a
     node."""
 
     def __init__(
-        self, connection: Connection, open_call: Callable[[str], Messages[R]], timeout_s: float | None = None
+        self,
+        connection: Connection,
+        open_call: Callable[[str], ClientResponseStream[R]],
+        timeout_s: float | None = None,
     ) -> None:
         self._connection, self._open_call = connection, open_call
         self._timeout_s = None if timeout_s is None else check_timeout(timeout_s)
         self._lock = threading.Lock()
-        self._call: Messages[R] | None = None
+        self._call: ClientResponseStream[R] | None = None
         self.endpoint = ""
         """The node that the stream is reading from, or last read from."""
         self._closed = False
-        self._too_late = connection.caller.closed
-        self._refused: set[str] = set()
+        self._client_was_closed = connection.caller.closed
+        self._rejected_nodes: set[str] = set()
         """Nodes that have rejected this client or could not serve it since the last message."""
-        self._refusal: RocinanteError | None = None
+        self._rejection: RocinanteError | None = None
         """The error with which the reader rejected the last message, from this node or an earlier one."""
-        self._left = ""
+        self._disconnect_reason = ""
         """The reason for leaving the previous node. It is reset when another node delivers a message."""
-        self._has_begun = False
+        self._has_started = False
         """Whether any node has served this stream."""
-        self._waits = False
+        self._is_waiting = False
         """Whether the stream has been without a node for longer than the client's timeout."""
-        self._moves = False
+        self._is_moving = False
         """Whether the call was canceled only to move the stream to another node."""
-        self._inherited = False
-        atfork.keep(self)
+        self._is_inherited = False
+        atfork.register(self)
 
     def after_fork(self) -> None:
         """Closes the stream in a forked child without affecting the parent, where it continues."""
         self._lock = threading.Lock()
         self._call = None
-        self._closed = self._inherited = True
+        self._closed = self._is_inherited = True
 
-    def check_process(self) -> None:
+    def check_not_forked(self) -> None:
         """Raises FailedPrecondition in a forked child, which cannot read its parent's stream."""
-        if self._inherited:
+        if self._is_inherited:
             raise FailedPrecondition("this watch belongs to the parent process: start a new watch after the fork")
 
     def close(self) -> None:
@@ -95,73 +106,73 @@ class Resumable(Generic[R]):
         if (call := self._call) is not None:
             call.send(request)
 
-    def move(self) -> None:
+    def move_to_preferred_node(self) -> None:
         """Moves the stream immediately to the node that the client currently prefers, without marking the current node
         as failed."""
-        self._moves = True
+        self._is_moving = True
         self.restart()
 
-    def refuse(self, error: RocinanteError) -> None:
+    def reject_node(self, error: RocinanteError) -> None:
         """Abandons the current node because its last message shows that it cannot serve the reader. Each other node is
         tried once, and if none can serve it, the stream ends with `error`."""
-        self._refusal = error
+        self._rejection = error
         self.restart()
 
-    def closed(self) -> bool:
+    def is_closed(self) -> bool:
         return self._closed or self._connection.caller.closed
 
     def messages(self) -> Iterator[R]:
         """Yields the stream's messages as they arrive. Raises a RocinanteError if an error is final or no node serves
         the stream in time."""
-        if self._too_late:
-            raise Closed(f"{CLOSED}: create a new client")
-        self._refusal = None
-        self._refused.clear()
+        if self._client_was_closed:
+            raise Closed(f"{CLIENT_CLOSED_MESSAGE}: create a new client")
+        self._rejection = None
+        self._rejected_nodes.clear()
         try:
-            yield from self._messages()
+            yield from self._read_with_retries()
         except RocinanteError:
-            if not self.closed():
+            if not self.is_closed():
                 raise
 
-    def _messages(self) -> Iterator[R]:
+    def _read_with_retries(self) -> Iterator[R]:
         backoff: Backoff | None = None
         deadline: Deadline | None = None
-        while not self.closed():
-            if self._waits:
+        while not self.is_closed():
+            if self._is_waiting:
                 deadline = None
             # discover the other members now, so that they are known if this node fails
             self._connection.discover(deadline or self._connection.caller.deadline())
-            endpoint = self._connection.router.pick(self._refused) or self._connection.router.seeds[0]
-            began_s = math.inf
+            endpoint = self._connection.router.pick(self._rejected_nodes) or self._connection.router.seeds[0]
+            started_s = math.inf
             try:
-                call = self._start(endpoint)
-                began_s = time.monotonic()
+                call = self._start_call(endpoint)
+                started_s = time.monotonic()
                 for message in call:
-                    if self._waits:
+                    if self._is_waiting:
                         logger.info("watch resumed on %s", endpoint)
-                    self._has_begun, self._waits, refusal = True, False, self._refusal
+                    self._has_started, self._is_waiting, rejection = True, False, self._rejection
                     yield message
-                    if self._refusal is not refusal:
+                    if self._rejection is not rejection:
                         break
-                    backoff = deadline = self._refusal = None
-                    self._left = ""
-                    self._refused.clear()
-                failed = Failed(Unavailable("the node closed the stream"), Next.ELSEWHERE)
-            except Failed as error:
+                    backoff = deadline = self._rejection = None
+                    self._disconnect_reason = ""
+                    self._rejected_nodes.clear()
+                failed = AttemptFailed(Unavailable("the node closed the stream"), RetryAction.TRY_OTHER_NODE)
+            except AttemptFailed as error:
                 failed = error
-            if self.closed():
+            if self.is_closed():
                 return
-            if self._moves:
+            if self._is_moving:
                 continue
-            if time.monotonic() - began_s > _HEALTHY_S:
+            if time.monotonic() - started_s > _HEALTHY_AFTER_S:
                 backoff = deadline = None
-                self._has_begun, self._waits = True, False
-            backoff = backoff or self._connection.caller.backoff()
+                self._has_started, self._is_waiting = True, False
+            backoff = backoff or self._connection.caller.create_backoff()
             deadline = deadline or self._connection.caller.deadline(self._timeout_s)
-            self._after(endpoint, failed, backoff, deadline)
+            self._handle_failure(endpoint, failed, backoff, deadline)
 
-    def _start(self, endpoint: str) -> Iterator[R]:
-        self._moves, self.endpoint = False, endpoint
+    def _start_call(self, endpoint: str) -> Iterator[R]:
+        self._is_moving, self.endpoint = False, endpoint
         call = self._open_call(endpoint)
         with self._lock:
             if self._closed:
@@ -170,63 +181,65 @@ class Resumable(Generic[R]):
             self._call = call
         return call
 
-    def _after(self, endpoint: str, failed: Failed, backoff: Backoff, deadline: Deadline) -> None:
+    def _handle_failure(self, endpoint: str, failed: AttemptFailed, backoff: Backoff, deadline: Deadline) -> None:
         """Backs off before the stream is reopened, or raises the final error."""
-        if self._refusal is not None:
-            failed = Failed(self._refusal, Next.ELSEWHERE_OR_STOP, node_down=failed.node_down)
-        if failed.then is Next.ELSEWHERE_OR_STOP:
-            self._refused.add(endpoint)
+        if self._rejection is not None:
+            failed = AttemptFailed(self._rejection, RetryAction.TRY_EACH_NODE_ONCE, node_down=failed.node_down)
+        if failed.action is RetryAction.TRY_EACH_NODE_ONCE:
+            self._rejected_nodes.add(endpoint)
         router = self._connection.router
-        leaves = failed.node_down or failed.then is Next.ELSEWHERE
-        if next_step(failed, router, self._refused) is Next.STOP:
+        is_node_failure = failed.node_down or failed.action is RetryAction.TRY_OTHER_NODE
+        if resolve_retry_action(failed, router, self._rejected_nodes) is RetryAction.STOP:
             raise failed.error
-        if leaves:
-            router.failed(endpoint, failed.__cause__)
-            if self._left != failed.error.message:
-                self._left = failed.error.message
-                logger.info("watch disconnected from %s: %s", endpoint, self._left)
-        pause_s = backoff.pause_s()
+        if is_node_failure:
+            router.record_failure(endpoint, failed.__cause__)
+            if self._disconnect_reason != failed.error.message:
+                self._disconnect_reason = failed.error.message
+                logger.info("watch disconnected from %s: %s", endpoint, self._disconnect_reason)
+        pause_s = backoff.next_delay_s()
         if pause_s >= deadline.remaining_s():
-            long = f"{round(deadline.timeout_s, 2):g} s"
-            if self._refusal is not None or self._timeout_s is not None or not self._has_begun:
-                text = f"could not reopen the stream within {long} ({failed.error.message})"
-                raise self._refusal or Unavailable(text)
-            if not self._waits:
-                self._waits = True
-                logger.warning("no node has served the watch for %s, still waiting: %s", long, failed.error.message)
-        self._connection.caller.pause(pause_s)
+            timeout_text = f"{round(deadline.timeout_s, 2):g} s"
+            if self._rejection is not None or self._timeout_s is not None or not self._has_started:
+                text = f"could not reopen the stream within {timeout_text} ({failed.error.message})"
+                raise self._rejection or Unavailable(text)
+            if not self._is_waiting:
+                self._is_waiting = True
+                logger.warning(
+                    "no node has served the watch for %s, still waiting: %s", timeout_text, failed.error.message
+                )
+        self._connection.caller.sleep(pause_s)
 
 
-class Place:
+class ReplayCursor:
     """Tracks a reader's position within the changes of one log entry or revision, to skip duplicates after a reconnect.
 
     These changes may span several responses. If the stream breaks between two of them, the next stream repeats all of
     the changes in the same order."""
 
     def __init__(self) -> None:
-        self._at = self._read = self._passed = 0
+        self._position = self._delivered = self._received = 0
         """The current log index or revision, how many of its changes were delivered, and how many arrived on the
         current stream."""
 
-    def opened(self) -> None:
+    def reset_stream(self) -> None:
         """Resets the count of received changes when a new stream is opened."""
-        self._passed = 0
+        self._received = 0
 
-    def known(self, at: int, changes: int = 1) -> int:
+    def count_duplicates(self, position: int, changes: int = 1) -> int:
         """Advances past the next `changes` changes of the log index or revision `position`, and returns how many of
         them were already delivered."""
-        if at != self._at:
-            self._at, self._read, self._passed = at, 0, 0
-        before, self._passed = self._passed, self._passed + changes
-        if before >= self._read:
-            self._read = self._passed
+        if position != self._position:
+            self._position, self._delivered, self._received = position, 0, 0
+        received_before, self._received = self._received, self._received + changes
+        if received_before >= self._delivered:
+            self._delivered = self._received
             return 0
-        known = min(self._read, self._passed) - before
-        self._read = max(self._read, self._passed)
-        return known
+        duplicates = min(self._delivered, self._received) - received_before
+        self._delivered = max(self._delivered, self._received)
+        return duplicates
 
 
-class Watch(ABC, Generic[C]):
+class ResumableWatch(ABC, Generic[C]):
     """Base class for iterators over changes that survive node failures.
 
     Only one thread may iterate, but any thread may call `close`. The stream starts on the first iteration and ends when
@@ -234,26 +247,26 @@ class Watch(ABC, Generic[C]):
 
     def __init__(self, connection: Connection, timeout_s: float | None = None) -> None:
         self._connection = connection
-        self.stream: Resumable[Any] = Resumable(connection, self._open, timeout_s)
-        self._changes = self._run()
+        self.stream: ResumableStream[Any] = ResumableStream(connection, self._open_stream, timeout_s)
+        self._changes = self._iter_changes()
 
     @abstractmethod
-    def _open(self, endpoint: str) -> Messages[Any]:
+    def _open_stream(self, endpoint: str) -> ClientResponseStream[Any]:
         """Opens a stream on a node for the changes that have not been delivered yet."""
 
     @abstractmethod
-    def _told(self, answer: Any) -> Iterator[C]:
+    def _handle_response(self, response: Any) -> Iterator[C]:
         """Yields the changes in a response that have not been delivered yet, and advances the position of the watch."""
 
     def answers(self) -> Iterator[Iterator[C]]:
         """Yields one iterator of changes per response, as an alternative to iterating over the watch. The position of
         the watch is accurate once such an iterator is exhausted."""
         try:
-            yield from map(self._told, self.stream.messages())
+            yield from map(self._handle_response, self.stream.messages())
         finally:
             self.stream.restart()
 
-    def _run(self) -> Iterator[C]:
+    def _iter_changes(self) -> Iterator[C]:
         for changes in self.answers():
             yield from changes
 
@@ -261,11 +274,11 @@ class Watch(ABC, Generic[C]):
         return self
 
     def __next__(self) -> C:
-        self.stream.check_process()
+        self.stream.check_not_forked()
         try:
             return next(self._changes)
         except RocinanteError:
-            self._changes = self._run()
+            self._changes = self._iter_changes()
             raise
 
     def __enter__(self) -> Self:

@@ -14,103 +14,103 @@ from typing import Any, Protocol, TypeVar
 T = TypeVar("T")
 
 
-class Task(Protocol):
+class BridgeTask(Protocol):
     """The asyncio task in which client code is running, if it is not running in a plain thread."""
 
-    def until(self, future: Any, timeout_s: float | None) -> bool:
+    def wait_for(self, future: Any, timeout_s: float | None) -> bool:
         """Suspends the task until `future` is done, and returns False on timeout. `future` must have
         `add_done_callback`, like the futures of gRPC and `concurrent.futures`."""
 
-    def aside(self, function: Callable[[], T]) -> T:
+    def run_blocking(self, function: Callable[[], T]) -> T:
         """Runs a blocking function in a worker thread and returns its result."""
 
-    def soon(self, function: Callable[[], object]) -> None:
+    def call_soon(self, function: Callable[[], object]) -> None:
         """Schedules a function to run after the other tasks that are currently ready."""
 
 
-present_task: Callable[[], Task | None] = lambda: None  # noqa: E731
+current_task: Callable[[], BridgeTask | None] = lambda: None  # noqa: E731
 """Returns the task that is running the current code, or None in a plain thread, which may block. `client/aio/bridge.py`
 replaces this function."""
 
 
-class Changed:
+class TaskAwareCondition:
     """A condition variable like `threading.Condition` that asyncio tasks can also wait on."""
 
     def __init__(self, lock: threading.Lock | None = None) -> None:
         self._condition = threading.Condition(lock)
-        self._tasks: list[Future[None]] = []
+        self._task_waiters: list[Future[None]] = []
 
     def __enter__(self) -> bool:
         return self._condition.__enter__()
 
-    def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
-        self._condition.__exit__(kind, error, trace)
+    def __exit__(self, exc_type: Any, error: Any, traceback: Any) -> None:
+        self._condition.__exit__(exc_type, error, traceback)
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Releases the lock, waits for a notification and reacquires the lock. Returns False on timeout."""
-        task = present_task()
+        task = current_task()
         if task is None:
             return self._condition.wait(timeout_s)
-        told: Future[None] = Future()
-        self._tasks.append(told)
+        waiter: Future[None] = Future()
+        self._task_waiters.append(waiter)
         self._condition.release()
         try:
-            return task.until(told, timeout_s)
+            return task.wait_for(waiter, timeout_s)
         finally:
             self._condition.acquire()
-            if told in self._tasks:
-                self._tasks.remove(told)
+            if waiter in self._task_waiters:
+                self._task_waiters.remove(waiter)
 
     def notify(self) -> None:
         """Wakes one waiting thread and all waiting tasks."""
         self._condition.notify()
-        self._tell_tasks()
+        self._wake_tasks()
 
     def notify_all(self) -> None:
         self._condition.notify_all()
-        self._tell_tasks()
+        self._wake_tasks()
 
-    def _tell_tasks(self) -> None:
-        tasks, self._tasks = self._tasks, []
-        for told in tasks:
-            told.set_result(None)
+    def _wake_tasks(self) -> None:
+        waiters, self._task_waiters = self._task_waiters, []
+        for waiter in waiters:
+            waiter.set_result(None)
 
 
-class Flag:
+class TaskAwareEvent:
     """An event like `threading.Event` that asyncio tasks can also wait on. It cannot be cleared."""
 
     def __init__(self) -> None:
-        self._changed = Changed()
+        self._condition = TaskAwareCondition()
         self._is_set = False
 
     def is_set(self) -> bool:
         return self._is_set
 
     def set(self) -> None:
-        with self._changed:
+        with self._condition:
             self._is_set = True
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Waits until the event is set or the timeout expires. Returns whether it is set."""
         if not self._is_set and timeout_s != 0:
-            with self._changed:
+            with self._condition:
                 if not self._is_set:
-                    self._changed.wait(timeout_s)
+                    self._condition.wait(timeout_s)
         return self._is_set
 
 
-def result_of(future: Future[T], timeout_s: float | None = None) -> T:
+def wait_for_result(future: Future[T], timeout_s: float | None = None) -> T:
     """Waits for a future and returns its result. Raises `concurrent.futures.TimeoutError` on timeout."""
-    task = present_task()
+    task = current_task()
     if task is None:
         return future.result(timeout_s)
-    if not task.until(future, timeout_s):
+    if not task.wait_for(future, timeout_s):
         raise FutureTimeoutError
     return future.result()
 
 
-def beside(function: Callable[[], T]) -> Future[T]:
+def run_in_background(function: Callable[[], T]) -> Future[T]:
     """Runs a function in a new thread and returns a future for its result. An executor is not used because it rejects
     work after the main thread has exited, when a program may still be writing."""
     future: Future[T] = Future()
@@ -126,8 +126,8 @@ def beside(function: Callable[[], T]) -> Future[T]:
     return future
 
 
-def aside(function: Callable[[], T]) -> T:
+def run_blocking(function: Callable[[], T]) -> T:
     """Calls a function that blocks outside of these primitives, such as joining a thread. In an asyncio task, it runs
     in a worker thread."""
-    task = present_task()
-    return function() if task is None else task.aside(function)
+    task = current_task()
+    return function() if task is None else task.run_blocking(function)

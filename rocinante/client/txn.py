@@ -43,15 +43,23 @@ __all__ += [
 Operation = rpc_pb2.RequestOp
 Condition = rpc_pb2.Compare
 
-_TARGET: Final = rpc_pb2.Compare.CompareTarget
+_Target = rpc_pb2.Compare.CompareTarget
+_TARGETS: Final[dict[str, _Target]] = {
+    "version": Condition.VERSION,
+    "create_revision": Condition.CREATE,
+    "mod_revision": Condition.MOD,
+    "value": Condition.VALUE,
+    "lease": Condition.LEASE,
+}
+"""The comparison target for each operand field of etcd's `Compare` message."""
 _RESULT: Final = rpc_pb2.Compare.CompareResult
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Term:
+class _CompareOperand:
     """The left operand of a transaction condition. Compare it with ==, !=, < or > to get a `Condition`."""
 
-    target: rpc_pb2.Compare.CompareTarget
+    target: _Target
     field: str
     key: bytes
     range_end: bytes
@@ -74,7 +82,9 @@ class _Term:
         condition = Condition(result=result, target=self.target, key=self.key, range_end=self.range_end)
         if self.field == "value":
             if not isinstance(other, bytes | str):
-                raise InvalidArgument("compare", f"a value must be compared with bytes or str, not {type(other).__name__}")
+                raise InvalidArgument(
+                    "compare", f"a value must be compared with bytes or str, not {type(other).__name__}"
+                )
             condition.value = to_bytes(other, "compare")
             return condition
         if not isinstance(other, int) or isinstance(other, bool):
@@ -83,31 +93,29 @@ class _Term:
         return condition
 
 
-def _term(
-    target: rpc_pb2.Compare.CompareTarget, field: str, key: bytes | str, prefix: bool, range_end: bytes | str | None
-) -> _Term:
-    return _Term(target, field, *key_range(key, prefix=prefix, range_end=range_end))
+def _build_operand(field: str, key: bytes | str, prefix: bool, range_end: bytes | str | None) -> _CompareOperand:
+    return _CompareOperand(_TARGETS[field], field, *key_range(key, prefix=prefix, range_end=range_end))
 
 
-def version(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _Term:
+def version(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _CompareOperand:
     """Returns an operand for comparing a key's version: the number of writes since its creation, or 0 if it does not
     exist. For a range, the condition must hold for every key in it."""
-    return _term(_TARGET.VERSION, "version", key, prefix, range_end)
+    return _build_operand("version", key, prefix, range_end)
 
 
-def create_revision(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _Term:
+def create_revision(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _CompareOperand:
     """Returns an operand for comparing the revision at which a key was created."""
-    return _term(_TARGET.CREATE, "create_revision", key, prefix, range_end)
+    return _build_operand("create_revision", key, prefix, range_end)
 
 
-def mod_revision(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _Term:
+def mod_revision(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _CompareOperand:
     """Returns an operand for comparing the revision at which a key was last modified."""
-    return _term(_TARGET.MOD, "mod_revision", key, prefix, range_end)
+    return _build_operand("mod_revision", key, prefix, range_end)
 
 
-def value(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _Term:
+def value(key: bytes | str, *, prefix: bool = False, range_end: bytes | str | None = None) -> _CompareOperand:
     """Returns an operand for comparing a key's value."""
-    return _term(_TARGET.VALUE, "value", key, prefix, range_end)
+    return _build_operand("value", key, prefix, range_end)
 
 
 def put(key: bytes | str, value: bytes | str, *, previous: bool = False, ttl: Ttl | None = None) -> Operation:
@@ -177,43 +185,45 @@ class Txn:
             raise InvalidArgument("txn", "is not bound to a client: create it with client.kv.txn()")
         deadline = self._connection.caller.deadline(timeout_s)
         request, leases = self.request(), dict[int, int]()
-        for each in _puts_with_ttl((*request.success, *request.failure)):
-            if each.lease not in leases:
-                wanted = rpc_pb2.LeaseGrantRequest(TTL=-each.lease)
-                leases[each.lease] = self._connection.read(KV_GRANT_LEASE, wanted, deadline).ID
-            each.lease = leases[each.lease]
-        call = self._connection.write if _writes(request) else self._connection.read
-        answer = call(KV_TXN, request, deadline)
-        done = self._request.success if answer.succeeded else self._request.failure
-        if not any(_puts_with_ttl(done)):  # no key uses the granted leases
+        for ttl_put in _iter_puts_with_ttl((*request.success, *request.failure)):
+            if ttl_put.lease not in leases:
+                lease_request = rpc_pb2.LeaseGrantRequest(TTL=-ttl_put.lease)
+                leases[ttl_put.lease] = self._connection.read(KV_GRANT_LEASE, lease_request, deadline).ID
+            ttl_put.lease = leases[ttl_put.lease]
+        call = self._connection.write if _has_writes(request) else self._connection.read
+        response = call(KV_TXN, request, deadline)
+        executed = self._request.success if response.succeeded else self._request.failure
+        if not any(_iter_puts_with_ttl(executed)):  # no key uses the granted leases
             for lease in leases.values():
                 with suppress(RocinanteError):  # the lease expires anyway
                     self._connection.read(KV_END_LEASE, rpc_pb2.LeaseRevokeRequest(ID=lease))
-        return _result(answer)
+        return _txn_result_from_pb(response)
 
 
-def _puts_with_ttl(operations: Iterable[Operation]) -> Iterator[rpc_pb2.PutRequest]:
+def _iter_puts_with_ttl(operations: Iterable[Operation]) -> Iterator[rpc_pb2.PutRequest]:
     for operation in operations:
         if operation.HasField("request_put") and operation.request_put.lease < 0:
             yield operation.request_put
         elif operation.HasField("request_txn"):
-            yield from _puts_with_ttl((*operation.request_txn.success, *operation.request_txn.failure))
+            yield from _iter_puts_with_ttl((*operation.request_txn.success, *operation.request_txn.failure))
 
 
-def _writes(request: rpc_pb2.TxnRequest) -> bool:
+def _has_writes(request: rpc_pb2.TxnRequest) -> bool:
     return any(
         operation.HasField("request_put")
         or operation.HasField("request_delete_range")
-        or (operation.HasField("request_txn") and _writes(operation.request_txn))
+        or (operation.HasField("request_txn") and _has_writes(operation.request_txn))
         for operation in (*request.success, *request.failure)
     )
 
 
-def _result(answer: rpc_pb2.TxnResponse) -> TxnResult:
-    return TxnResult(answer.succeeded, tuple(map(_response, answer.responses)), answer.header.revision)
+def _txn_result_from_pb(response: rpc_pb2.TxnResponse) -> TxnResult:
+    return TxnResult(
+        response.succeeded, tuple(map(_operation_result_from_pb, response.responses)), response.header.revision
+    )
 
 
-def _response(response: rpc_pb2.ResponseOp) -> RangeResult | PutResult | DeleteResult | TxnResult:
+def _operation_result_from_pb(response: rpc_pb2.ResponseOp) -> RangeResult | PutResult | DeleteResult | TxnResult:
     match response.WhichOneof("response"):
         case "response_range":
             return RangeResult.from_pb(response.response_range)
@@ -221,4 +231,4 @@ def _response(response: rpc_pb2.ResponseOp) -> RangeResult | PutResult | DeleteR
             return PutResult.from_pb(response.response_put)
         case "response_delete_range":
             return DeleteResult.from_pb(response.response_delete_range)
-    return _result(response.response_txn)
+    return _txn_result_from_pb(response.response_txn)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from rocinante.flows import Backend, FlowRecord, FlowTuple, TcpState
-    from rocinante.formats.health import Headline
+    from rocinante.formats.health import HealthSummary
     from rocinante.pb.v1 import cluster_pb2
 
 __all__ = [
@@ -52,6 +52,7 @@ class FlowEntry:
 @dataclass(frozen=True, slots=True)
 class FlowPage:
     """One page of a flow listing."""
+
     flows: tuple[FlowEntry, ...]
     cursor: bytes
     """The cursor for the next page. Empty on the last page."""
@@ -74,6 +75,7 @@ class FlowCount:
 @dataclass(frozen=True, slots=True)
 class FlowCounts:
     """The result of `client.flows.count`."""
+
     flows: int
     """Total number of selected flows. A flow that several datacenters have is counted once per datacenter."""
     counts: tuple[FlowCount, ...]
@@ -98,22 +100,30 @@ class FlowChange:
     if and when it commits."""
 
     @property
-    def gone(self) -> tuple[FlowTuple, ...]:
+    def deleted(self) -> tuple[FlowTuple, ...]:
         """The tuples of the flows that a DELETE or EXPIRE removed. They do not show which end initiated the
         connection."""
         from rocinante.flows import unpack_key
 
         return tuple(map(unpack_key, self.keys))
 
+    gone = deleted  # alias for compatibility with 0.4.0
+
     def __str__(self) -> str:
-        flows = [entry.record.original for entry in self.flows] or self.gone
-        named = ", ".join(map(str, flows)) or (f"a batch of {len(self.batch)} bytes" if self.batch else "")
-        return f"{self.kind.name} at {self.index}: {named}".removesuffix(": ")
+        flows = [entry.record.original for entry in self.flows] or self.deleted
+        description = ", ".join(map(str, flows)) or (f"a batch of {len(self.batch)} bytes" if self.batch else "")
+        return f"{self.kind.name} at {self.index}: {description}".removesuffix(": ")
+
+    @property
+    def is_uncommitted(self) -> bool:
+        """Whether the change was delivered before its commit. Same as `is_early`."""
+        return self.is_early
 
 
 @dataclass(frozen=True, slots=True)
 class PutFlowsResult:
     """The result of an unconditional `client.flows.put`."""
+
     records: int
     index: int
     """The log index of the last batch."""
@@ -125,6 +135,7 @@ class PutFlowsResult:
 @dataclass(frozen=True, slots=True)
 class DeleteFlowsResult:
     """The result of deleting flows."""
+
     deleted: int
     index: int
 
@@ -132,6 +143,7 @@ class DeleteFlowsResult:
 @dataclass(frozen=True, slots=True)
 class CutFlowsResult:
     """The result of `client.flows.cut`."""
+
     cut: int
     """Number of flow records that were marked as cut."""
     index: int
@@ -149,10 +161,16 @@ class DeleteProgress:
     looked_at: int
     places: int
 
+    @property
+    def scanned(self) -> int:
+        """The number of rows scanned so far. Same as `looked_at`."""
+        return self.looked_at
+
 
 @dataclass(frozen=True, slots=True)
 class Member:
     """A member of the cluster. `port` is its gRPC port, and `rest` is its REST port."""
+
     id: int
     name: str
     address: str
@@ -175,6 +193,7 @@ class Member:
 @dataclass(frozen=True, slots=True)
 class Members:
     """The membership of the cluster."""
+
     members: tuple[Member, ...]
     joint: bool
     """Whether a membership change is in progress."""
@@ -200,6 +219,11 @@ class PeerStatus:
     version: str
     rest: int
     learner: bool
+
+    @property
+    def last_contact_ms(self) -> int:
+        """The time since the last contact with the peer. Same as `heard_ms`."""
+        return self.heard_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +261,7 @@ class Status:
     rules: int = 1
     """The cluster version, which determines how log entries are applied. It is upgraded once all members support a
     newer one."""
-    headline: Headline | None = None
+    headline: HealthSummary | None = None
     """The health summary of the whole cluster with all alerts, or None if the node's version does not report it."""
     figures: Mapping[int, Mapping[str, float | None]] = field(default_factory=dict)
     """Metrics of this node and its peers, by node ID and metric name (see `FIGURES` in formats/health.py). A value that
@@ -247,24 +271,35 @@ class Status:
 
     @classmethod
     def from_pb(cls, status: cluster_pb2.StatusResponse) -> Status:
-        made = ("alarms", "peers", "headline", "figures")
-        own = {name: getattr(status, name) for name in cls.__dataclass_fields__ if name not in made}
+        converted_fields = ("alarms", "peers", "headline", "figures")
+        values = {name: getattr(status, name) for name in cls.__dataclass_fields__ if name not in converted_fields}
         peers = tuple(
             PeerStatus(**{name: getattr(peer, name) for name in PeerStatus.__dataclass_fields__})
             for peer in status.peers
         )
-        own["rules"] = max(1, status.rules)  # the first release does not send this field
-        from rocinante.formats.dataclass_convert import view_of
-        from rocinante.formats.health import Headline, figures_view
+        values["rules"] = max(1, status.rules)  # the first release does not send this field
+        from rocinante.formats.dataclass_convert import message_to_dataclass
+        from rocinante.formats.health import HealthSummary, metrics_by_name
 
-        headline = view_of(Headline, status.headline) if status.HasField("headline") else None
-        figures = {each.node: figures_view(each.figures) for each in status.figures}
-        return cls(**own, alarms=tuple(status.alarms), peers=peers, headline=headline, figures=figures)
+        health_summary = message_to_dataclass(HealthSummary, status.headline) if status.HasField("headline") else None
+        metrics = {item.node: metrics_by_name(item.figures) for item in status.figures}
+        return cls(**values, alarms=tuple(status.alarms), peers=peers, headline=health_summary, figures=metrics)
+
+    @property
+    def health_summary(self) -> HealthSummary | None:
+        """The summary of the cluster's problems, or None if the node reports none. Same as `headline`."""
+        return self.headline
+
+    @property
+    def metrics(self) -> Mapping[int, Mapping[str, float | None]]:
+        """The latest metrics of each node, by node ID. Same as `figures`."""
+        return self.figures
 
 
 @dataclass(frozen=True, slots=True)
 class LogEntry:
     """A summary of one entry in a node's Raft log."""
+
     index: int
     term: int
     kind: str
@@ -276,6 +311,7 @@ class LogEntry:
 @dataclass(frozen=True, slots=True)
 class SnapshotResult:
     """The log position, size and digest of a snapshot that a node has taken."""
+
     index: int
     term: int
     size_bytes: int
@@ -294,6 +330,7 @@ class TimeChange:
 @dataclass(frozen=True, slots=True)
 class StateDigest:
     """The digest of a node's state at a log index."""
+
     index: int
     digest: bytes
     revision: int

@@ -1,47 +1,47 @@
 """The cluster YAML file: its options (`model`), parsing and validation (`load`), and the selection of the node that
 this process runs as (`node_lock`)."""
 
-from rocinante.config.external_checks import check_named_file, check_token_file
+from rocinante.config.external_checks import check_referenced_file, check_token_file
 from rocinante.config.load import load_config
 from rocinante.config.model import (
     NO_FILE,
     AuditTarget,
     AuthOptions,
     ClusterConfig,
-    Controller,
-    Datacenter,
+    DatacenterConfig,
     FlowOptions,
     GrpcTransport,
     IngressLimits,
+    LeaderRotationMode,
     LinkOptions,
-    RotationMode,
+    NodeConfig,
     StorageEngine,
     StorageOptions,
-    Timers,
+    TimerOptions,
     TlsOptions,
 )
-from rocinante.config.node_lock import Claim, ClaimError, claim
+from rocinante.config.node_lock import ClaimError, NodeClaim, claim_node
 
 __all__ = [
     "NO_FILE",
     "AuditTarget",
     "AuthOptions",
-    "Claim",
     "ClaimError",
     "ClusterConfig",
-    "Controller",
-    "Datacenter",
+    "DatacenterConfig",
     "FlowOptions",
     "GrpcTransport",
     "IngressLimits",
+    "LeaderRotationMode",
     "LinkOptions",
-    "RotationMode",
+    "NodeClaim",
+    "NodeConfig",
     "StorageEngine",
     "StorageOptions",
-    "Timers",
+    "TimerOptions",
     "TlsOptions",
-    "check_named_file",
+    "check_referenced_file",
     "check_token_file",
-    "claim",
+    "claim_node",
     "load_config",
 ]

@@ -17,16 +17,16 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.config import bounds
-from rocinante.config.load import place_of
-from rocinante.config.model import NO_FILE, ClusterConfig, Controller
-from rocinante.config.node_lock import addresses_here, is_of_this_host
+from rocinante.config.load import option_location
+from rocinante.config.model import NO_FILE, ClusterConfig, NodeConfig
+from rocinante.config.node_lock import is_local_address, local_node_addresses
 from rocinante.errors import ConfigError
-from rocinante.identity import endpoint, is_ip, is_loopback, split_endpoint
-from rocinante.net.resolver import RESOLVER, Addresses, why_unknown
-from rocinante.net.tls import Tls
+from rocinante.identity import format_endpoint, is_ip, is_loopback, split_endpoint
+from rocinante.net.resolver import RESOLVER, IpAddresses, describe_lookup_error
+from rocinante.net.tls import TlsManager
 from rocinante.net.tokens import read_tokens
 
-NODE_USER: Final = "rocinante"
+SERVICE_USER: Final = "rocinante"
 """The user that the systemd unit runs as."""
 
 
@@ -34,29 +34,29 @@ def check_token_file(path: Path, config: ClusterConfig) -> list[str]:
     """Checks the configured token file, if any, with `check_referenced_file`. Returns warnings."""
     if config.auth.token_file == NO_FILE:
         return []
-    return check_named_file(path, config, "tokenFile", config.auth.token_file, read_tokens)
+    return check_referenced_file(path, config, "tokenFile", config.auth.token_file, read_tokens)
 
 
-def check_named_file(
+def check_referenced_file(
     path: Path, config: ClusterConfig, key: str, file: Path, read: Callable[[Path], object]
 ) -> list[str]:
     """Checks a file that an `auth` option refers to, and returns warnings.
 
     Raises ConfigError if a node on this host would fail to start."""
-    where = place_of(path, "auth", key)
-    error = _opened(file)
+    location = option_location(path, "auth", key)
+    error = _try_open(file)
     if isinstance(error, PermissionError):
-        return [f"{where}: {file} is not readable by the current user, so it was not checked"]
+        return [f"{location}: {file} is not readable by the current user, so it was not checked"]
     if error is not None:
-        said = f"{where}: {file} cannot be read on this host: {error.strerror}"
-        if addresses_here(config):
-            raise ConfigError([said])
-        return [said]
+        message = f"{location}: {file} cannot be read on this host: {error.strerror}"
+        if local_node_addresses(config):
+            raise ConfigError([message])
+        return [message]
     try:
         read(file)
-    except ConfigError as wrong:
-        raise ConfigError([f"{where}: {problem}" for problem in wrong.problems]) from None
-    return _hidden_from_node(where, file)
+    except ConfigError as config_error:
+        raise ConfigError([f"{location}: {problem}" for problem in config_error.problems]) from None
+    return _check_service_user_access(location, file)
 
 
 def check_tls_files(path: Path, config: ClusterConfig) -> list[str]:
@@ -66,57 +66,58 @@ def check_tls_files(path: Path, config: ClusterConfig) -> list[str]:
     path."""
     files = config.tls.files
     if files is None:
-        return _warn_plain(path, config)
-    where = place_of(path, "tls")
-    own = addresses_here(config)
-    for each in (files.authority, files.certificate, files.key):
-        if each is not None and isinstance(_opened(each), PermissionError):
-            return [f"{where}: {each} is not readable by the current user, so it was not checked"]
+        return _check_unencrypted_traffic(path, config)
+    location = option_location(path, "tls")
+    local_addresses = local_node_addresses(config)
+    for file in (files.authority, files.certificate, files.key):
+        if file is not None and isinstance(_try_open(file), PermissionError):
+            return [f"{location}: {file} is not readable by the current user, so it was not checked"]
     try:
-        tls = Tls(files, address=own[0] if own else "")
+        tls = TlsManager(files, address=local_addresses[0] if local_addresses else "")
     except ConfigError as error:
-        said = [f"{where}: {problem}" for problem in error.problems]
-        if own:
-            raise ConfigError(said) from None
-        return said
-    found = dict.fromkeys(tls.alarms)
-    for address in own[1:]:
+        messages = [f"{location}: {problem}" for problem in error.problems]
+        if local_addresses:
+            raise ConfigError(messages) from None
+        return messages
+    alarms = dict.fromkeys(tls.alarms)
+    for address in local_addresses[1:]:
         tls.address = address
-        found |= dict.fromkeys(tls.alarms)
-    hidden = _hidden_from_node(where, files.authority, files.certificate, files.key)
-    return [f"{where}: {alarm}" for alarm in found] + hidden
+        alarms |= dict.fromkeys(tls.alarms)
+    access_warnings = _check_service_user_access(location, files.authority, files.certificate, files.key)
+    return [f"{location}: {alarm}" for alarm in alarms] + access_warnings
 
 
-def _hidden_from_node(where: str, *files: Path | None) -> list[str]:
+def _check_service_user_access(location: str, *files: Path | None) -> list[str]:
     """Returns a warning about files that the service user cannot read. Applies only to root, who can read every
     file."""
     if os.geteuid() != 0:
         return []
     try:
-        user = pwd.getpwnam(NODE_USER)
+        user = pwd.getpwnam(SERVICE_USER)
     except KeyError:
         return []  # the package is not installed on this host
-    hidden = " ".join(str(file) for file in files if file is not None and not _may_read(file, user))
-    if not hidden:
+    unreadable = " ".join(str(file) for file in files if file is not None and not _is_readable_by(file, user))
+    if not unreadable:
         return []
     return [
-        f"{where}: the service user {NODE_USER} cannot read {hidden}: run chgrp {NODE_USER} and chmod g+r, and chmod g+x on the parent directories"
+        f"{location}: the service user {SERVICE_USER} cannot read {unreadable}: "
+        f"run chgrp {SERVICE_USER} and chmod g+r, and chmod g+x on the parent directories"
     ]
 
 
-def _may_read(file: Path, user: pwd.struct_passwd) -> bool:
+def _is_readable_by(file: Path, user: pwd.struct_passwd) -> bool:
     """Returns whether a user can read a file. Runs a test as that user, so that parent directories and ACLs count
     too."""
     groups = os.getgrouplist(user.pw_name, user.pw_gid)
     command = ["test", "-r", str(file.absolute())]
     try:
-        done = subprocess.run(command, user=user.pw_uid, group=user.pw_gid, extra_groups=groups, cwd="/", check=False)
+        result = subprocess.run(command, user=user.pw_uid, group=user.pw_gid, extra_groups=groups, cwd="/", check=False)
     except OSError:
         return True  # root cannot switch users here, as in some containers
-    return done.returncode == 0
+    return result.returncode == 0
 
 
-def _opened(file: Path) -> OSError | None:
+def _try_open(file: Path) -> OSError | None:
     """Tries to open a file for reading. Returns the error, or None on success."""
     try:
         file.open("rb").close()
@@ -125,51 +126,65 @@ def _opened(file: Path) -> OSError | None:
     return None
 
 
-def _warn_plain(path: Path, config: ClusterConfig) -> list[str]:
-    reached = [each.address for each in config.controllers if not is_loopback(each.address)]
-    if not reached:
+def _check_unencrypted_traffic(path: Path, config: ClusterConfig) -> list[str]:
+    external_addresses = [node.address for node in config.controllers if not is_loopback(node.address)]
+    if not external_addresses:
         return []
-    where = place_of(path, "controllers")
-    return [f"{where}: traffic to and from {reached[0]} is not encrypted: configure certificates (tls)"]
+    location = option_location(path, "controllers")
+    return [f"{location}: traffic to and from {external_addresses[0]} is not encrypted: configure certificates (tls)"]
 
 
-def look_names_up(path: Path, config: ClusterConfig) -> tuple[dict[str, Addresses], list[str]]:
+def resolve_host_names(path: Path, config: ClusterConfig) -> tuple[dict[str, IpAddresses], list[str]]:
     """Resolves all host names in the configuration. Returns the addresses by name, and warnings."""
-    own = [controller.address for controller in config.controllers]
-    others = [split_endpoint(place)[0] for each in config.datacenters for place in each.endpoints]
-    looked = RESOLVER.resolve_all((name for name in (*own, *others) if not is_ip(name)), bounds.RESOLVE_S)
-    found = {name: () if isinstance(gives, OSError) else gives for name, gives in looked.items()}
-    said = []
-    for name, gives in looked.items():
-        if isinstance(gives, OSError):
-            where = place_of(path, "controllers" if name in own else "datacenters")
-            said.append(f"{where}: {name} cannot be resolved ({why_unknown(gives)}): the nodes will wait for it")
-    where = place_of(path, "controllers")
-    said += [f"{where}: {text}" for text in (*_twice(config, found), *_unreachable(config, found))]
-    return found, said
+    member_addresses = [node.address for node in config.controllers]
+    remote_addresses = [
+        split_endpoint(address_port)[0] for datacenter in config.datacenters for address_port in datacenter.endpoints
+    ]
+    results = RESOLVER.resolve_all(
+        (name for name in (*member_addresses, *remote_addresses) if not is_ip(name)), bounds.RESOLVE_TIMEOUT_S
+    )
+    addresses_by_name = {name: () if isinstance(resolved, OSError) else resolved for name, resolved in results.items()}
+    warnings = []
+    for name, resolved in results.items():
+        if isinstance(resolved, OSError):
+            location = option_location(path, "controllers" if name in member_addresses else "datacenters")
+            warnings.append(
+                f"{location}: {name} cannot be resolved ({describe_lookup_error(resolved)}): the nodes will wait for it"
+            )
+    location = option_location(path, "controllers")
+    warnings += [
+        f"{location}: {text}"
+        for text in (
+            *_find_duplicate_nodes(config, addresses_by_name),
+            *_find_unreachable_nodes(config, addresses_by_name),
+        )
+    ]
+    return addresses_by_name, warnings
 
 
-def _twice(config: ClusterConfig, found: dict[str, Addresses]) -> list[str]:
+def _find_duplicate_nodes(config: ClusterConfig, addresses_by_name: dict[str, IpAddresses]) -> list[str]:
     """Returns warnings about nodes that resolve to the same endpoint. Both would be members, but only one could run."""
-    places: dict[str, list[Controller]] = defaultdict(list)
-    for controller in config.controllers:
-        for address in found.get(controller.address, (controller.address,)):
-            places[endpoint(address, controller.port)].append(controller)
+    nodes_by_endpoint: dict[str, list[NodeConfig]] = defaultdict(list)
+    for node in config.controllers:
+        for address in addresses_by_name.get(node.address, (node.address,)):
+            nodes_by_endpoint[format_endpoint(address, node.port)].append(node)
     return [
-        f"{' and '.join(each.name for each in same)} both resolve to {place}: each node must be listed only once"
-        for place, same in places.items()
-        if len(same) > 1
+        f"{' and '.join(node.name for node in duplicates)} both resolve to {address_port}: "
+        "each node must be listed only once"
+        for address_port, duplicates in nodes_by_endpoint.items()
+        if len(duplicates) > 1
     ]
 
 
-def _unreachable(config: ClusterConfig, found: dict[str, Addresses]) -> list[str]:
+def _find_unreachable_nodes(config: ClusterConfig, addresses_by_name: dict[str, IpAddresses]) -> list[str]:
     """Returns warnings about local nodes whose host name resolves only to loopback, as with Debian's default
     /etc/hosts."""
     return [
-        f"{each.address} resolves to {' and '.join(gives)} on this host, which other hosts cannot reach: correct /etc/hosts, or set `listen` for {each.name}"
-        for each in config.controllers
-        if (gives := found.get(each.address))
+        f"{node.address} resolves to {' and '.join(resolved)} on this host, which other hosts cannot reach: "
+        f"correct /etc/hosts, or set `listen` for {node.name}"
+        for node in config.controllers
+        if (resolved := addresses_by_name.get(node.address))
         and len(config.controllers) > 1
-        and not (each.listen or is_loopback(each.address))
-        and all(is_loopback(address) and is_of_this_host(address) for address in gives)
+        and not (node.listen or is_loopback(node.address))
+        and all(is_loopback(address) and is_local_address(address) for address in resolved)
     ]

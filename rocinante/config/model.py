@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from rocinante import limits
 from rocinante.config.parsers import option
-from rocinante.identity import cluster_id, endpoint, server_id
+from rocinante.identity import cluster_id, format_endpoint, server_id
 from rocinante.net.tls import TlsFiles
 
 _TEN_YEARS_S: Final = 315_360_000
@@ -21,7 +21,7 @@ NO_FILE: Final = Path()
 """The value of a file option that is not set."""
 
 
-class RotationMode(StrEnum):
+class LeaderRotationMode(StrEnum):
     OFF = "off"
     DELAY_HEARTBEATS = "delay_heartbeats"
     """The leader pauses its messages for longer than the maximum election timeout, so that the followers elect a new
@@ -58,7 +58,7 @@ class LogLevel(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Timers:
+class TimerOptions:
     """Raft timing options.
 
     A follower starts an election after one to two times `election_ms` without a message from the leader (Raft paper,
@@ -74,10 +74,10 @@ class Timers:
 
 
 @dataclass(frozen=True, slots=True)
-class Rotation:
+class RotationOptions:
     """Options for rotating the leader at random intervals between `min_seconds` and `max_seconds`."""
 
-    mode: RotationMode = option("mode", RotationMode.OFF)
+    mode: LeaderRotationMode = option("mode", LeaderRotationMode.OFF)
     min_seconds: int = option("minSeconds", 60, 1, 604_800, "s")
     max_seconds: int = option("maxSeconds", 600, 1, 604_800, "s")
 
@@ -119,7 +119,7 @@ class IngressLimits:
     Above the quota, puts are rejected, but deletes and compactions are allowed."""
 
 
-def _seconds(key: str, default: int) -> Any:
+def _timeout_option(key: str, default: int) -> Any:
     return option(key, default, 1, _TEN_YEARS_S, "s")
 
 
@@ -131,30 +131,30 @@ class FlowTimeouts:
     Documentation/networking/nf_conntrack-sysctl.rst in Linux, and net/netfilter/nf_conntrack_proto_*.c for timeouts
     without a sysctl."""
 
-    tcp_none: int = _seconds("tcpNone", 600)
+    tcp_none: int = _timeout_option("tcpNone", 600)
     """For writers that do not track TCP states. conntrack has no such flows, so the default is its generic timeout."""
-    tcp_syn_sent: int = _seconds("tcpSynSent", 120)
-    tcp_syn_recv: int = _seconds("tcpSynRecv", 60)
-    tcp_established: int = _seconds("tcpEstablished", 432_000)
-    tcp_fin_wait: int = _seconds("tcpFinWait", 120)
-    tcp_close_wait: int = _seconds("tcpCloseWait", 60)
-    tcp_last_ack: int = _seconds("tcpLastAck", 30)
-    tcp_time_wait: int = _seconds("tcpTimeWait", 120)
-    tcp_close: int = _seconds("tcpClose", 10)
-    tcp_syn_sent2: int = _seconds("tcpSynSent2", 120)
-    udp: int = _seconds("udp", 30)
+    tcp_syn_sent: int = _timeout_option("tcpSynSent", 120)
+    tcp_syn_recv: int = _timeout_option("tcpSynRecv", 60)
+    tcp_established: int = _timeout_option("tcpEstablished", 432_000)
+    tcp_fin_wait: int = _timeout_option("tcpFinWait", 120)
+    tcp_close_wait: int = _timeout_option("tcpCloseWait", 60)
+    tcp_last_ack: int = _timeout_option("tcpLastAck", 30)
+    tcp_time_wait: int = _timeout_option("tcpTimeWait", 120)
+    tcp_close: int = _timeout_option("tcpClose", 10)
+    tcp_syn_sent2: int = _timeout_option("tcpSynSent2", 120)
+    udp: int = _timeout_option("udp", 30)
     """Timeout of a UDP or UDP-Lite flow that has seen no reply."""
-    udp_stream: int = _seconds("udpStream", 120)
+    udp_stream: int = _timeout_option("udpStream", 120)
     """Timeout of a UDP flow that has seen replies."""
-    gre: int = _seconds("gre", 30)
-    gre_stream: int = _seconds("greStream", 180)
-    sctp: int = _seconds("sctp", 210)
+    gre: int = _timeout_option("gre", 30)
+    gre_stream: int = _timeout_option("greStream", 180)
+    sctp: int = _timeout_option("sctp", 210)
     """The timeout of an established SCTP association. Records do not track SCTP states."""
-    dccp: int = _seconds("dccp", 43_200)
+    dccp: int = _timeout_option("dccp", 43_200)
     """The timeout of an established DCCP connection. Records do not track DCCP states."""
-    icmp: int = _seconds("icmp", 30)
-    icmpv6: int = _seconds("icmpv6", 30)
-    generic: int = _seconds("generic", 600)
+    icmp: int = _timeout_option("icmp", 30)
+    icmpv6: int = _timeout_option("icmpv6", 30)
+    generic: int = _timeout_option("generic", 600)
     """Timeout for all other protocols."""
 
 
@@ -240,7 +240,7 @@ class LinkOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class Controller:
+class NodeConfig:
     """The configuration of one node: an entry of the `controllers` list."""
 
     name: str
@@ -264,15 +264,15 @@ class Controller:
     @property
     def endpoint(self) -> str:
         """The gRPC endpoint as `ADDRESS:PORT`, with an IPv6 address in brackets."""
-        return endpoint(self.address, self.port)
+        return format_endpoint(self.address, self.port)
 
     @property
     def rest_endpoint(self) -> str:
-        return endpoint(self.address, self.rest)
+        return format_endpoint(self.address, self.rest)
 
 
 @dataclass(frozen=True, slots=True)
-class Datacenter:
+class DatacenterConfig:
     """The configuration of a remote datacenter, which is a separate cluster."""
 
     name: str
@@ -285,14 +285,14 @@ class ClusterConfig:
     """The complete cluster configuration, parsed from the `artifact` section of the YAML file."""
 
     name: str
-    controllers: tuple[Controller, ...]
+    controllers: tuple[NodeConfig, ...]
     datacenter: str = "dc1"
     cleanup_on_failure: bool = False
     """Whether to remove a node's incomplete data directory if its first start fails."""
-    datacenters: tuple[Datacenter, ...] = ()
+    datacenters: tuple[DatacenterConfig, ...] = ()
     """The remote datacenters. The cluster has a link to each one."""
-    timers: Timers = Timers()
-    rotation: Rotation = Rotation()
+    timers: TimerOptions = TimerOptions()
+    rotation: RotationOptions = RotationOptions()
     storage: StorageOptions = StorageOptions()
     limits: IngressLimits = IngressLimits()
     flows: FlowOptions = FlowOptions()
@@ -308,10 +308,10 @@ class ClusterConfig:
         (identity.py)."""
         return cluster_id(self.name, self.datacenter, lineage)
 
-    def data_directory(self, controller: Controller) -> Path:
+    def data_directory(self, node: NodeConfig) -> Path:
         """Returns the data directory that a node uses if it has no data yet
         (server/node/persistence/data_directory.py)."""
-        return self.storage.data_dir / f"{self.name}-{controller.name}"
+        return self.storage.data_dir / f"{self.name}-{node.name}"
 
-    def controller(self, name: str) -> Controller | None:
+    def find_node(self, name: str) -> NodeConfig | None:
         return next((controller for controller in self.controllers if controller.name == name), None)

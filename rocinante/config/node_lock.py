@@ -22,74 +22,74 @@ from typing import Final
 import psutil
 
 from rocinante.config import bounds
-from rocinante.config.model import ClusterConfig, Controller
+from rocinante.config.model import ClusterConfig, NodeConfig
 from rocinante.config.parsers import did_you_mean
-from rocinante.identity import endpoint, is_ip
-from rocinante.net.resolver import RESOLVER, why_unknown
+from rocinante.identity import format_endpoint, is_ip
+from rocinante.net.resolver import RESOLVER, describe_lookup_error
 
-_NAMESPACE: Final = "\0rocinante/claim/"
+_LOCK_NAME_PREFIX: Final = "\0rocinante/claim/"
 
 
 class ClaimError(Exception):
     """No node could be claimed for this process. The one-line message gives the reason for each node that was tried."""
 
-    def __init__(self, message: str, *, may_pass: bool = False) -> None:
+    def __init__(self, message: str, *, is_transient: bool = False) -> None:
         """Creates the error. `is_transient` means that a node's host name merely does not resolve to a local address
         yet."""
         super().__init__(message)
-        self.may_pass = may_pass
+        self.is_transient = is_transient
 
 
-class Claim:
+class NodeClaim:
     """An exclusive claim to run as `node`, held until `close` is called or the process exits.
 
     `listen` holds the addresses to listen on."""
 
     def __init__(
         self,
-        controller: Controller,
-        holds: list[socket.socket],
+        node: NodeConfig,
+        lock_sockets: list[socket.socket],
         listen: tuple[str, ...] = (),
         *,
-        follows_name: bool = False,
+        tracks_dns: bool = False,
     ) -> None:
-        self.controller = controller
-        self.listen = listen or (controller.address,)
-        self.follows_name = follows_name
+        self.node = node
+        self.listen = listen or (node.address,)
+        self.tracks_dns = tracks_dns
         """Whether the node listens on the addresses that its host name resolves to, which may change."""
-        self._holds = holds
+        self._lock_sockets = lock_sockets
 
     def close(self) -> None:
         """Releases the claim, so that another process can run as this node."""
-        for hold in self._holds:
-            hold.close()
+        for lock_socket in self._lock_sockets:
+            lock_socket.close()
 
-    def __enter__(self) -> Claim:
+    def __enter__(self) -> NodeClaim:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
 
-class _TakenError(Exception):
+class _NodeUnavailableError(Exception):
     """A specific node cannot be claimed. The message gives the reason."""
 
 
-class _AwayError(_TakenError):
+class _NonLocalAddressError(_NodeUnavailableError):
     """The node's host name does not currently resolve to an address of this host."""
 
 
-class _UnknownError(_AwayError):
+class _UnresolvedHostError(_NonLocalAddressError):
     """The node's host name does not currently resolve at all."""
 
 
-def claim(
+def claim_node(
     config: ClusterConfig,
     name: str | None = None,
     listen: tuple[str, ...] = (),
     *,
-    free: Callable[[], object] = lambda: None,
-) -> Claim:
+    release_ports: Callable[[], object] = lambda: None,
+) -> NodeClaim:
     """Claims the node `name`, or by default the first node whose address is local and whose ports are free.
 
     `listen` overrides the listen addresses in the file. If listen addresses are set in either place, and the cluster
@@ -98,165 +98,171 @@ def claim(
 
     Raises ClaimError."""
     if name is not None:
-        controller = config.controller(name)
-        if controller is None:
-            names = [known.name for known in config.controllers]
+        node = config.find_node(name)
+        if node is None:
+            names = [candidate.name for candidate in config.controllers]
             raise ClaimError(
                 f"no node is named {name!r}{did_you_mean(name, names)}: the configured nodes are {', '.join(names)}"
             )
         try:
-            return _claim(controller, listen or controller.listen, free)
-        except _TakenError as reason:
-            may_pass = isinstance(reason, _AwayError)
-            raise ClaimError(f"cannot run as {name}: {reason}", may_pass=may_pass) from None
-    reasons, may_pass = [], False
-    for controller in config.controllers:
-        places = listen or controller.listen
+            return _try_claim(node, listen or node.listen, release_ports)
+        except _NodeUnavailableError as reason:
+            is_transient = isinstance(reason, _NonLocalAddressError)
+            raise ClaimError(f"cannot run as {name}: {reason}", is_transient=is_transient) from None
+    reasons, is_transient = [], False
+    for node in config.controllers:
+        listen_addresses = listen or node.listen
         try:
-            if places and len(config.controllers) > 1 and not is_ip(controller.address):
+            if listen_addresses and len(config.controllers) > 1 and not is_ip(node.address):
                 # Addresses change in such setups. A stale DNS record may point to this host, and two processes would
                 # then run as the same node.
-                raise _TakenError("cannot identify this node by its host name, which may resolve to another host: use --name")
-            if places:
-                _own(controller.address)  # skips the nodes of other hosts
-            return _claim(controller, places, free)
-        except _TakenError as reason:
-            reasons.append(f"{controller.name}: {reason}")
-            may_pass = may_pass or isinstance(reason, _UnknownError)
-    said = f"no node of cluster {config.name} is available on this host ({'; '.join(reasons)})"
-    raise ClaimError(said, may_pass=may_pass)
+                raise _NodeUnavailableError(
+                    "cannot identify this node by its host name, which may resolve to another host: use --name"
+                )
+            if listen_addresses:
+                _local(node.address)  # skips the nodes of other hosts
+            return _try_claim(node, listen_addresses, release_ports)
+        except _NodeUnavailableError as reason:
+            reasons.append(f"{node.name}: {reason}")
+            is_transient = is_transient or isinstance(reason, _UnresolvedHostError)
+    message = f"no node of cluster {config.name} is available on this host ({'; '.join(reasons)})"
+    raise ClaimError(message, is_transient=is_transient)
 
 
-def _claim(controller: Controller, listen: tuple[str, ...], free: Callable[[], object]) -> Claim:
+def _try_claim(node: NodeConfig, listen: tuple[str, ...], release_ports: Callable[[], object]) -> NodeClaim:
     """Locks a node's endpoints and tests its ports. `listen` is empty if the node listens on its own address."""
-    holds: list[socket.socket] = []
-    follows_name = not listen and not is_ip(controller.address)
+    lock_sockets: list[socket.socket] = []
+    tracks_dns = not listen and not is_ip(node.address)
     try:
         if listen:
             for address in listen:
-                _test_address(address)
+                _check_local_address(address)
         else:
-            listen = _own(controller.address)
-        free()
-        for port in (controller.port, controller.rest):
-            holds.append(_hold(controller.address, port))
+            listen = _local(node.address)
+        release_ports()
+        for port in (node.port, node.rest):
+            lock_sockets.append(_lock_endpoint(node.address, port))
             for address in listen:
-                _test_port(address, port)
-    except _TakenError:
-        for hold in holds:
-            hold.close()
+                _check_port_free(address, port)
+    except _NodeUnavailableError:
+        for lock_socket in lock_sockets:
+            lock_socket.close()
         raise
-    return Claim(controller, holds, listen, follows_name=follows_name)
+    return NodeClaim(node, lock_sockets, listen, tracks_dns=tracks_dns)
 
 
-def _own(address: str) -> tuple[str, ...]:
+def _local(address: str) -> tuple[str, ...]:
     """Returns the local IP addresses that a node's address resolves to. Raises `_NodeUnavailableError` if there are
     none."""
     if is_ip(address):
-        _test_address(address)
+        _check_local_address(address)
         return (address,)
     try:
-        found = RESOLVER.resolve_now(address, bounds.RESOLVE_S)
+        resolved = RESOLVER.resolve_blocking(address, bounds.RESOLVE_TIMEOUT_S)
     except OSError as error:
-        raise _UnknownError(f"{address} cannot be resolved yet: {why_unknown(error)}") from None
-    own = tuple(each for each in found if is_of_this_host(each))
-    if not own:
-        raise _AwayError(f"{address} resolves to {' and '.join(found)}, which is not an address of this host")
-    return own
+        raise _UnresolvedHostError(f"{address} cannot be resolved yet: {describe_lookup_error(error)}") from None
+    local = tuple(ip for ip in resolved if is_local_address(ip))
+    if not local:
+        raise _NonLocalAddressError(
+            f"{address} resolves to {' and '.join(resolved)}, which is not an address of this host"
+        )
+    return local
 
 
-def _hold(address: str, port: int) -> socket.socket:
-    place = endpoint(address, port)
-    hold = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+def _lock_endpoint(address: str, port: int) -> socket.socket:
+    address_port = format_endpoint(address, port)
+    lock_socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        hold.bind(_NAMESPACE + place)
+        lock_socket.bind(_LOCK_NAME_PREFIX + address_port)
     except OSError as error:
-        hold.close()
+        lock_socket.close()
         if error.errno == errno.EADDRINUSE:
-            raise _TakenError(f"{place} is claimed{_holder(place)}") from None
-        raise _TakenError(f"{place} cannot be claimed: {error.strerror}") from None
-    return hold
+            raise _NodeUnavailableError(f"{address_port} is claimed{_describe_lock_holder(address_port)}") from None
+        raise _NodeUnavailableError(f"{address_port} cannot be claimed: {error.strerror}") from None
+    return lock_socket
 
 
-def _test_address(address: str) -> None:
+def _check_local_address(address: str) -> None:
     try:
-        _bind(address, 0)
+        _try_bind(address, 0)
     except OSError as error:
         if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-            raise _TakenError(f"{address} is not an address of this host") from None
-        raise _TakenError(f"{address} cannot be used: {error.strerror}") from None
+            raise _NodeUnavailableError(f"{address} is not an address of this host") from None
+        raise _NodeUnavailableError(f"{address} cannot be used: {error.strerror}") from None
 
 
-def is_of_this_host(address: str) -> bool:
+def is_local_address(address: str) -> bool:
     """Returns whether an IP address or host name refers to this host, so that a node with that address can run here."""
     try:
-        _own(address)
-    except _TakenError:
+        _local(address)
+    except _NodeUnavailableError:
         return False
     return True
 
 
-def addresses_here(config: ClusterConfig) -> list[str]:
+def local_node_addresses(config: ClusterConfig) -> list[str]:
     """Returns the addresses of the configured nodes that can run on this host.
 
     All host names are resolved concurrently, so that an unresponsive resolver causes only one timeout."""
-    own = [controller.address for controller in config.controllers]
-    looked = RESOLVER.resolve_all((address for address in own if not is_ip(address)), bounds.RESOLVE_S)
-    found = []
-    for address in own:
-        gives = looked.get(address, (address,))
-        if not isinstance(gives, OSError) and any(map(is_of_this_host, gives)):
-            found.append(address)
-    return found
+    addresses = [node.address for node in config.controllers]
+    results = RESOLVER.resolve_all((address for address in addresses if not is_ip(address)), bounds.RESOLVE_TIMEOUT_S)
+    local = []
+    for address in addresses:
+        resolved = results.get(address, (address,))
+        if not isinstance(resolved, OSError) and any(map(is_local_address, resolved)):
+            local.append(address)
+    return local
 
 
-def _test_port(address: str, port: int) -> None:
-    place = endpoint(address, port)
+def _check_port_free(address: str, port: int) -> None:
+    address_port = format_endpoint(address, port)
     try:
-        _bind(address, port)
+        _try_bind(address, port)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            raise _TakenError(f"{place} is in use{_user(address, port)}") from None
+            raise _NodeUnavailableError(f"{address_port} is in use{_describe_port_owner(address, port)}") from None
         if error.errno == errno.EACCES:
-            raise _TakenError(f"{place} is a privileged port (below 1024), which this process may not bind") from None
-        raise _TakenError(f"{place} cannot be used: {error.strerror}") from None
+            raise _NodeUnavailableError(
+                f"{address_port} is a privileged port (below 1024), which this process may not bind"
+            ) from None
+        raise _NodeUnavailableError(f"{address_port} cannot be used: {error.strerror}") from None
 
 
-def _bind(address: str, port: int) -> None:
+def _try_bind(address: str, port: int) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as test:
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
         # As in gRPC and waitress: an earlier process's connections in TIME_WAIT are ignored, but a listener is not.
-        test.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            test.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address != "::"))  # `::` also covers IPv4
-        test.bind((address, port))
+            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address != "::"))  # `::` also covers IPv4
+        probe.bind((address, port))
 
 
-def _holder(place: str) -> str:
+def _describe_lock_holder(address_port: str) -> str:
     """Returns a message suffix that names the process holding an endpoint's lock, as far as /proc reveals it."""
-    name = "@" + _NAMESPACE[1:] + place
-    return _process(next((c.pid for c in _connections("unix") if str(c.laddr) == name), None))
+    name = "@" + _LOCK_NAME_PREFIX[1:] + address_port
+    return _describe_process(next((c.pid for c in _list_connections("unix") if str(c.laddr) == name), None))
 
 
-def _user(address: str, port: int) -> str:
+def _describe_port_owner(address: str, port: int) -> str:
     """Returns a message suffix that names the process using a port, as far as /proc reveals it."""
     wildcards = {"0.0.0.0", "::"}
     pids = (
         c.pid
-        for c in _connections("tcp")
+        for c in _list_connections("tcp")
         if c.laddr and c.laddr.port == port and c.pid and (c.laddr.ip == address or {c.laddr.ip, address} & wildcards)
     )
-    return _process(next(pids, None))
+    return _describe_process(next(pids, None))
 
 
-def _connections(kind: str) -> list[psutil._ntuples.sconn]:
+def _list_connections(kind: str) -> list[psutil._ntuples.sconn]:
     try:
         return psutil.net_connections(kind)
     except (psutil.Error, OSError):
         return []
 
 
-def _process(pid: int | None) -> str:
+def _describe_process(pid: int | None) -> str:
     if pid is None:
         return " by another process"
     if pid == os.getpid():
@@ -267,7 +273,7 @@ def _process(pid: int | None) -> str:
         return f" by process {pid}"
 
 
-_UP: Final = 1
+_RTF_UP: Final = 1
 """The route flag RTF_UP from linux/route.h."""
 
 
@@ -275,23 +281,23 @@ def default_interface(ipv4: str | None = None, ipv6: str | None = None) -> str:
     """Returns the interface of the default route, preferring IPv4, or "" if there is none.
 
     `ipv4` and `ipv6` override the contents of /proc/net/route and /proc/net/ipv6_route."""
-    ipv4 = _read("/proc/net/route") if ipv4 is None else ipv4
+    ipv4 = _read_proc_file("/proc/net/route") if ipv4 is None else ipv4
     best: tuple[int, str] | None = None
     for line in ipv4.splitlines()[1:]:
         name, destination, _, flags, _, _, metric, mask, *_ = line.split()
-        if destination == mask == "00000000" and int(flags, 16) & _UP:
+        if destination == mask == "00000000" and int(flags, 16) & _RTF_UP:
             best = min(best or (int(metric), name), (int(metric), name))
     if best is not None:
         return best[1]
-    ipv6 = _read("/proc/net/ipv6_route") if ipv6 is None else ipv6
+    ipv6 = _read_proc_file("/proc/net/ipv6_route") if ipv6 is None else ipv6
     for line in ipv6.splitlines():
         destination, length, *_, flags, name = line.split()
-        if int(destination, 16) == 0 and length == "00" and int(flags, 16) & _UP and name != "lo":
+        if int(destination, 16) == 0 and length == "00" and int(flags, 16) & _RTF_UP and name != "lo":
             return name
     return ""
 
 
-def _read(path: str) -> str:
+def _read_proc_file(path: str) -> str:
     try:
         return Path(path).read_text()
     except OSError:

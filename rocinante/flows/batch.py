@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from rocinante import native
 from rocinante.flows.errors import FlowError
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, check_key
-from rocinante.flows.record import FlowRecord, understood
+from rocinante.flows.record import FlowRecord, coerce_record
 from rocinante.flows.value import (
     NARROW_BYTES,
     TAIL_BYTES_MIN,
@@ -38,7 +38,7 @@ from rocinante.flows.value import (
     unpack_tail,
 )
 from rocinante.native.fallback import layout
-from rocinante.native.fallback.batches import disorder
+from rocinante.native.fallback.batches import classify_keys
 
 MAGIC: Final = b"RFB1"
 VERSION: Final = 1
@@ -48,9 +48,9 @@ Buffer = bytes | memoryview
 """A batch, possibly a slice of a larger buffer. A memoryview avoids copying megabytes just to read them."""
 _PAIR_V4: Final = struct.Struct(f"{KEY_V4_BYTES}s{NARROW_BYTES}s")
 _PAIR_V6: Final = struct.Struct(f"{KEY_V6_BYTES}s{WIDE_BYTES}s")
-FRAME: Final = struct.Struct(">BH")
+FRAME_HEADER: Final = struct.Struct(">BH")
 """Header of a record in a variable-kind batch: the key length and the value length."""
-_NOT_AS_IT_IS: Final = (FlowError, AttributeError, TypeError, struct.error)
+_ENCODE_ERRORS: Final = (FlowError, AttributeError, TypeError, struct.error)
 """Exceptions raised by encoding a record that has an invalid value or a field of the wrong type."""
 
 
@@ -62,8 +62,8 @@ class BatchKind(IntEnum):
 
 PAIRS: Final[dict[int, struct.Struct]] = {BatchKind.V4: _PAIR_V4, BatchKind.V6: _PAIR_V6}
 """Record layout of each fixed batch kind. `PAIRS[kind].iter_unpack(payload)` yields (key, value) pairs."""
-_VARIABLE_BYTES_MIN: Final = FRAME.size + KEY_V4_BYTES + WIDE_BYTES
-_VARIABLE_BYTES_MAX: Final = FRAME.size + KEY_V6_BYTES + VALUE_BYTES_MAX
+_VARIABLE_BYTES_MIN: Final = FRAME_HEADER.size + KEY_V4_BYTES + WIDE_BYTES
+_VARIABLE_BYTES_MAX: Final = FRAME_HEADER.size + KEY_V6_BYTES + VALUE_BYTES_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class BatchInfo:
 
 
 RECORDS_MAX: Final = 65_536
-_FEW: Final = 2
+_SCALAR_CHECK_RECORDS_MAX: Final = 2
 """Batches with at most this many records are validated record by record, because vectorized validation costs as much as
 validating three records."""
 BYTES_MAX: Final = 8 * 1024 * 1024
@@ -92,69 +92,71 @@ def encode_batch(
     variable) goes into separate batches, so order is preserved only within a kind, even for two records with the same
     key. Raises FlowError with the index of the record that cannot be encoded."""
     parts: dict[BatchKind, list[bytes]] = {kind: [] for kind in BatchKind}
-    for index, given in enumerate(records):
-        kind, encoded = encode_record(given, index)
+    for index, record in enumerate(records):
+        kind, encoded = encode_record(record, index)
         parts[kind].append(encoded)
     return [
-        joined(kind, len(some), some)
+        build_batch(kind, len(chunk), chunk)
         for kind, encoded_records in parts.items()
-        for some in _split(encoded_records, records_max, bytes_max - HEADER_BYTES)
+        for chunk in _chunk_records(encoded_records, records_max, bytes_max - HEADER_BYTES)
     ]
 
 
-def encode_record(given: FlowRecord, index: int = 0) -> tuple[BatchKind, bytes]:
+def encode_record(record: FlowRecord, index: int = 0) -> tuple[BatchKind, bytes]:
     """Encodes one flow record and returns its batch kind and bytes. Raises FlowError with `index` if it is invalid."""
     try:
-        record = given.plain()
-        record.check_values()
-        return _encode(record)
-    except _NOT_AS_IT_IS:
-        return _understand(given, index)
+        normalized = record.plain()
+        normalized.check_values()
+        return _encode_valid_record(normalized)
+    except _ENCODE_ERRORS:
+        return _coerce_and_encode(record, index)
 
 
-def _understand(given: FlowRecord, index: int) -> tuple[BatchKind, bytes]:
+def _coerce_and_encode(record: FlowRecord, index: int) -> tuple[BatchKind, bytes]:
     """Encodes a record after coercing its fields, as the slow path of `encode_record`. Raises FlowError if the record
     is invalid."""
     try:
-        record = understood(given).plain()
-        record.check_values()
-        return _encode(record)
+        normalized = coerce_record(record).plain()
+        normalized.check_values()
+        return _encode_valid_record(normalized)
     except FlowError as error:
         raise error.at(index) from error
 
 
-def encode_together(records: Sequence[FlowRecord]) -> bytes:
+def encode_single_batch(records: Sequence[FlowRecord]) -> bytes:
     """Encodes one or more records, in order, as a single batch with no size limit.
 
     Uses the variable kind if the records are of different kinds. Raises the same errors as `encode_batch`."""
     batches = encode_batch(records, records_max=len(records), bytes_max=len(records) * _VARIABLE_BYTES_MAX)
     if len(batches) == 1:
         return batches[0]
-    return joined(BatchKind.VARIABLE, len(records), [_framed_record(understood(given).plain()) for given in records])
+    return build_batch(
+        BatchKind.VARIABLE, len(records), [_frame_record(coerce_record(record).plain()) for record in records]
+    )
 
 
-def _framed_record(record: FlowRecord) -> bytes:
+def _frame_record(record: FlowRecord) -> bytes:
     """Encodes a valid record for a variable-kind batch."""
-    kind, encoded = _encode(record)
+    kind, encoded = _encode_valid_record(record)
     if kind is BatchKind.VARIABLE:
         return encoded
-    return framed(record.original.key(), pack_value(record, narrow=False, tail=False))
+    return frame_pair(record.original.key(), pack_value(record, narrow=False, tail=False))
 
 
-def _split(encoded: list[bytes], records_max: int, bytes_max: int) -> Iterator[list[bytes]]:
-    some: list[bytes] = []
+def _chunk_records(encoded: list[bytes], records_max: int, bytes_max: int) -> Iterator[list[bytes]]:
+    chunk: list[bytes] = []
     size = 0
     for record in encoded:
-        if some and (len(some) == records_max or size + len(record) > bytes_max):
-            yield some
-            some, size = [], 0
-        some.append(record)
+        if chunk and (len(chunk) == records_max or size + len(record) > bytes_max):
+            yield chunk
+            chunk, size = [], 0
+        chunk.append(record)
         size += len(record)
-    if some:
-        yield some
+    if chunk:
+        yield chunk
 
 
-def _encode(record: FlowRecord) -> tuple[BatchKind, bytes]:
+def _encode_valid_record(record: FlowRecord) -> tuple[BatchKind, bytes]:
     """Encodes a validated record and returns its batch kind and bytes."""
     key = record.original.key()
     has_tail = bool(record.backend_name or record.application_data)
@@ -163,20 +165,20 @@ def _encode(record: FlowRecord) -> tuple[BatchKind, bytes]:
     if not has_tail and is_narrow(record):
         return BatchKind.V4, key + pack_value(record, narrow=True, tail=False)
     value = pack_value(record, narrow=False, tail=has_tail)
-    return BatchKind.VARIABLE, framed(key, value)
+    return BatchKind.VARIABLE, frame_pair(key, value)
 
 
-def framed(key: bytes, value: bytes) -> bytes:
+def frame_pair(key: bytes, value: bytes) -> bytes:
     """Encodes a key and a wide value, with or without a tail, as a record of a variable-kind batch."""
-    return FRAME.pack(len(key), len(value)) + key + value
+    return FRAME_HEADER.pack(len(key), len(value)) + key + value
 
 
-def joined(kind: int, count: int, records: Iterable[Buffer]) -> bytes:
+def build_batch(kind: int, count: int, records: Iterable[Buffer]) -> bytes:
     """Builds a batch from `count` encoded records, which may be split into chunks at any boundary."""
     return b"".join((HEADER.pack(MAGIC, VERSION, kind, 0, count), *records))
 
 
-class Claim(NamedTuple):
+class BatchHeader(NamedTuple):
     """The kind and record count that a batch header declares. The rest of the batch may be invalid."""
 
     kind: int
@@ -184,45 +186,46 @@ class Claim(NamedTuple):
     count: int  # type: ignore[assignment]  # hides tuple.count
 
 
-def claim_of(batch: Buffer) -> Claim:
+def peek_header(batch: Buffer) -> BatchHeader:
     """Reads a batch header without validating it. Raises FlowError if the header is truncated.
 
     Use this for a batch that is already validated, or to estimate the cost of validation."""
     if len(batch) < HEADER_BYTES:
-        raise _cut_off(batch)
+        raise _truncated_header_error(batch)
     _, _, kind, _, count = HEADER.unpack_from(batch)
-    return Claim(kind, count)
+    return BatchHeader(kind, count)
 
 
-def fixed_batch(keys: Raw, values: Raw) -> bytes:
+def build_fixed_batch(keys: RawArray, values: RawArray) -> bytes:
     """Builds a fixed-kind batch from non-empty arrays of packed keys and values, whose widths must match that kind."""
     kind = BatchKind.V6 if keys.dtype.itemsize == KEY_V6_BYTES else BatchKind.V4
-    return joined(kind, len(keys), (join(keys, values),))
+    return build_batch(kind, len(keys), (join_payload(keys, values),))
 
 
-def variable_batch(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
+def build_variable_batch(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
     """Builds a variable-kind batch from (key, wide value) pairs. There must be at least one, and all must fit in one
     batch."""
-    return joined(BatchKind.VARIABLE, len(pairs), [framed(key, value) for key, value in pairs])
+    return build_batch(BatchKind.VARIABLE, len(pairs), [frame_pair(key, value) for key, value in pairs])
 
 
-def variable_batches(pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
+def build_variable_batches(pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
     """Builds variable-kind batches from any number of (key, wide value) pairs. Each batch has at most `RECORDS_MAX`
     records and `BYTES_MAX` bytes."""
-    frames = [framed(key, value) for key, value in pairs]
+    frames = [frame_pair(key, value) for key, value in pairs]
     return [
-        joined(BatchKind.VARIABLE, len(some), some) for some in _split(frames, RECORDS_MAX, BYTES_MAX - HEADER_BYTES)
+        build_batch(BatchKind.VARIABLE, len(chunk), chunk)
+        for chunk in _chunk_records(frames, RECORDS_MAX, BYTES_MAX - HEADER_BYTES)
     ]
 
 
-def _cut_off(batch: Buffer) -> FlowError:
+def _truncated_header_error(batch: Buffer) -> FlowError:
     return FlowError("batch", f"{len(batch)} bytes; the header alone has {HEADER_BYTES}")
 
 
-def check_header(batch: Buffer, records_max: int) -> Claim:
+def check_header(batch: Buffer, records_max: int) -> BatchHeader:
     """Reads a batch header and validates every field except the kind. Raises FlowError."""
     if len(batch) < HEADER_BYTES:
-        raise _cut_off(batch)
+        raise _truncated_header_error(batch)
     magic, version, kind, zero, count = HEADER.unpack_from(batch)
     if magic != MAGIC:
         raise FlowError("batch.magic", f"{magic!r} is not {MAGIC!r}")
@@ -232,7 +235,7 @@ def check_header(batch: Buffer, records_max: int) -> Claim:
         raise FlowError("batch.reserved", f"{zero}; it must be zero")
     if not 1 <= count <= records_max:
         raise FlowError("batch.count", f"{count} is not in 1 to {records_max}")
-    return Claim(kind, count)
+    return BatchHeader(kind, count)
 
 
 def validate_batch(batch: Buffer, *, records_max: int, bytes_max: int) -> BatchInfo:
@@ -249,7 +252,9 @@ def validate_batch(batch: Buffer, *, records_max: int, bytes_max: int) -> BatchI
         if not count * _VARIABLE_BYTES_MIN <= payload <= count * _VARIABLE_BYTES_MAX:
             raise FlowError("batch", f"{payload} bytes of records cannot be {count} of the variable kind")
     else:
-        raise FlowError("batch.kind", f"{kind} is not one of {', '.join(str(int(known)) for known in BatchKind)}")
+        raise FlowError(
+            "batch.kind", f"{kind} is not one of {', '.join(str(int(valid_kind)) for valid_kind in BatchKind)}"
+        )
     return BatchInfo(BatchKind(kind), count)
 
 
@@ -258,35 +263,35 @@ def iter_pairs(batch: Buffer, info: BatchInfo) -> Iterator[tuple[bytes, bytes]]:
     malformed frame."""
     if info.kind in PAIRS:
         return PAIRS[info.kind].iter_unpack(memoryview(batch)[HEADER_BYTES:])
-    return iter(_variable_pairs(bytes(batch), info.count))
+    return iter(_parse_variable_pairs(bytes(batch), info.count))
 
 
-def _variable_pairs(batch: bytes, count: int) -> list[tuple[bytes, bytes]]:
+def _parse_variable_pairs(batch: bytes, count: int) -> list[tuple[bytes, bytes]]:
     pairs: list[tuple[bytes, bytes]] = []
-    at, end = HEADER_BYTES, len(batch)
+    offset, end = HEADER_BYTES, len(batch)
     for index in range(count):
-        if end - at < FRAME.size:
+        if end - offset < FRAME_HEADER.size:
             raise FlowError("batch", "ends within the record", index)
-        key_bytes, value_bytes = FRAME.unpack_from(batch, at)
-        at += FRAME.size
+        key_bytes, value_bytes = FRAME_HEADER.unpack_from(batch, offset)
+        offset += FRAME_HEADER.size
         if key_bytes not in (KEY_V4_BYTES, KEY_V6_BYTES):
             raise FlowError("key", f"{key_bytes} bytes; a key has {KEY_V4_BYTES} or {KEY_V6_BYTES}", index)
         if value_bytes != WIDE_BYTES and value_bytes < WIDE_BYTES + TAIL_BYTES_MIN:
             raise FlowError(
                 "value", f"{value_bytes} bytes; one of the variable kind has {WIDE_BYTES} and a tail", index
             )
-        if end - at < key_bytes + value_bytes:
+        if end - offset < key_bytes + value_bytes:
             raise FlowError("batch", "ends within the record", index)
-        value_at = at + key_bytes
-        value = batch[value_at : value_at + value_bytes]
+        value_offset = offset + key_bytes
+        value = batch[value_offset : value_offset + value_bytes]
         try:
             unpack_tail(value)
         except FlowError as error:
             raise error.at(index) from error
-        pairs.append((batch[at:value_at], value))
-        at = value_at + value_bytes
-    if at != end:
-        raise FlowError("batch", f"{end - at} bytes follow the last record")
+        pairs.append((batch[offset:value_offset], value))
+        offset = value_offset + value_bytes
+    if offset != end:
+        raise FlowError("batch", f"{end - offset} bytes follow the last record")
     return pairs
 
 
@@ -305,12 +310,12 @@ def check_records(
 
     Requires canonical keys, known flags, a known TCP state, zero in reserved and absent fields, UTF-8 names, and sizes
     within the limits."""
-    if info.kind in PAIRS and info.count > _FEW:
-        bad = native.compiled.find_invalid_record(batch)
-        if bad >= 0:
-            keys, values = parts_of(batch, info.kind)
-            _check_pair(keys[bad].tobytes(), values[bad].tobytes(), bad)
-            raise FlowError("record", "is not valid", bad)
+    if info.kind in PAIRS and info.count > _SCALAR_CHECK_RECORDS_MAX:
+        invalid_index = native.compiled.find_invalid_record(batch)
+        if invalid_index >= 0:
+            keys, values = split_batch(batch, info.kind)
+            _check_pair(keys[invalid_index].tobytes(), values[invalid_index].tobytes(), invalid_index)
+            raise FlowError("record", "is not valid", invalid_index)
         return
     for index, (key, value) in enumerate(iter_pairs(batch, info)):
         _check_pair(key, value, index)
@@ -334,9 +339,9 @@ def payload(batch: Buffer) -> memoryview:
     return memoryview(batch)[HEADER_BYTES:]
 
 
-def parts_of(batch: Buffer, kind: BatchKind) -> tuple[Raw, Raw]:
+def split_batch(batch: Buffer, kind: BatchKind) -> tuple[RawArray, RawArray]:
     """Returns the packed keys and packed values of a valid fixed-kind batch, as zero-copy views."""
-    return split(payload(batch), KEY_V6_BYTES if kind is BatchKind.V6 else KEY_V4_BYTES)
+    return split_payload(payload(batch), KEY_V6_BYTES if kind is BatchKind.V6 else KEY_V4_BYTES)
 
 
 def decode_batch(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> list[FlowRecord]:
@@ -351,16 +356,16 @@ def decode_batch(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: in
     return records
 
 
-Raw = NDArray[Any]
+RawArray = NDArray[Any]
 Mask = NDArray[np.bool_]
-KEY_FIELDS: Final = layout.KEY_FIELDS
-VALUE_FIELDS: Final = layout.VALUE_FIELDS
+KEY_DTYPES: Final = layout.KEY_DTYPES
+VALUE_DTYPES: Final = layout.VALUE_DTYPES
 """Maps the width of a packed value to its structured numpy dtype. `KEY_DTYPES` is the equivalent for keys."""
 SLOT_BYTES: Final = layout.SLOT_BYTES
 """Maps key width to value width in fixed-kind batches."""
 
 
-def split(payload: bytes | memoryview, key_bytes: int) -> tuple[Raw, Raw]:
+def split_payload(payload: bytes | memoryview, key_bytes: int) -> tuple[RawArray, RawArray]:
     """Splits the payload of a fixed-kind batch into zero-copy views of its keys and values. The length must be a
     multiple of the record width."""
     width = key_bytes + SLOT_BYTES[key_bytes]
@@ -370,7 +375,7 @@ def split(payload: bytes | memoryview, key_bytes: int) -> tuple[Raw, Raw]:
     return records["key"], records["value"]
 
 
-def join(keys: Raw, values: Raw) -> bytes:
+def join_payload(keys: RawArray, values: RawArray) -> bytes:
     """Interleaves packed keys and values into the payload of a fixed-kind batch. This is the inverse of
     `split_payload`."""
     records = np.empty(len(keys), np.dtype([("key", keys.dtype), ("value", values.dtype)]))
@@ -378,17 +383,17 @@ def join(keys: Raw, values: Raw) -> bytes:
     return records.tobytes()
 
 
-def keys_of(raw: Raw) -> Raw:
+def view_key_fields(raw: RawArray) -> RawArray:
     """Returns a structured view of packed keys, with one named field per key field."""
-    return raw.view(KEY_FIELDS[raw.dtype.itemsize])
+    return raw.view(KEY_DTYPES[raw.dtype.itemsize])
 
 
-def values_of(raw: Raw) -> Raw:
+def view_value_fields(raw: RawArray) -> RawArray:
     """Returns a structured view of packed values, with one named field per value field."""
-    return raw.view(VALUE_FIELDS[raw.dtype.itemsize])
+    return raw.view(VALUE_DTYPES[raw.dtype.itemsize])
 
 
-def suspect_keys(keys: Raw) -> Mask:
+def find_invalid_keys(keys: RawArray) -> Mask:
     """Returns a mask of the keys that `check_key` would reject. All keys must have the same width."""
-    key = keys_of(keys)
-    return disorder({name: key[name] for name in key.dtype.names or ()})[0]
+    key = view_key_fields(keys)
+    return classify_keys({name: key[name] for name in key.dtype.names or ()})[0]

@@ -31,19 +31,19 @@ from rocinante.flows.batch import (
     BatchKind,
     Buffer,
     check_header,
-    claim_of,
+    peek_header,
 )
 from rocinante.flows.errors import FlowError
-from rocinante.native.fallback.batches import RATIO_MAX, Column, columns_in, problem_in
-from rocinante.native.fallback.layout import FIXED_KINDS, PACKED_KINDS, TO_PACKED
+from rocinante.native.fallback.batches import COMPRESSION_RATIO_MAX, PackedColumn, describe_packing_error, iter_columns
+from rocinante.native.fallback.layout import FIXED_KINDS, PACKED_KIND_OFFSET, PACKED_KINDS
 
 PACKED_V4, PACKED_V6 = PACKED_KINDS
-_KIND_AT: Final = 5
+_KIND_OFFSET: Final = 5
 
 
 def is_packed(batch: Buffer) -> bool:
     """Returns whether the batch header declares a packed kind."""
-    return len(batch) >= HEADER_BYTES and batch[:4] == MAGIC and batch[_KIND_AT] in PACKED_KINDS
+    return len(batch) >= HEADER_BYTES and batch[:4] == MAGIC and batch[_KIND_OFFSET] in PACKED_KINDS
 
 
 def packed(batch: Buffer) -> Buffer:
@@ -51,7 +51,7 @@ def packed(batch: Buffer) -> Buffer:
 
     Returns the batch itself if it is of another kind, if packing would not make it smaller, or if the compression ratio
     would exceed `COMPRESSION_RATIO_MAX`."""
-    return (native.compiled.pack(batch) or batch) if batch[_KIND_AT] in FIXED_KINDS else batch
+    return (native.compiled.pack(batch) or batch) if batch[_KIND_OFFSET] in FIXED_KINDS else batch
 
 
 def unpacked(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> Buffer:
@@ -59,11 +59,11 @@ def unpacked(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = 
 
     Raises FlowError if the packed encoding is not canonical, or if the result would exceed `records_max` records or
     `bytes_max` bytes. Does not validate the contents of the records."""
-    columns = columns_of(batch, records_max=records_max, bytes_max=bytes_max)
-    return batch if columns is None else columns.batch()
+    packed_batch = parse_packed(batch, records_max=records_max, bytes_max=bytes_max)
+    return batch if packed_batch is None else packed_batch.unpack()
 
 
-def columns_of(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> Columns | None:
+def parse_packed(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int = BYTES_MAX) -> PackedBatch | None:
     """Validates the encoding of a packed batch and returns it as a `PackedBatch`.
 
     Returns None for any other kind of batch, without validating it. Raises the same errors as `unpacked`."""
@@ -73,64 +73,66 @@ def columns_of(batch: Buffer, *, records_max: int = RECORDS_MAX, bytes_max: int 
     size = unpacked_bytes(batch)
     if size > bytes_max:
         raise FlowError("batch", f"{size} bytes, unpacked; at most {bytes_max}")
-    if len(batch) * RATIO_MAX < size:
-        raise FlowError("batch", f"{len(batch)} bytes for {size}: more than {RATIO_MAX} times is not packed")
+    if len(batch) * COMPRESSION_RATIO_MAX < size:
+        raise FlowError(
+            "batch", f"{len(batch)} bytes for {size}: more than {COMPRESSION_RATIO_MAX} times is not packed"
+        )
     if not native.compiled.is_canonical_packed(batch):
-        raise FlowError("batch", problem_in(batch))
-    return Columns(batch, count)
+        raise FlowError("batch", describe_packing_error(batch))
+    return PackedBatch(batch, count)
 
 
-class Columns:
+class PackedBatch:
     """A packed flow batch whose encoding has been validated by `parse_packed`."""
 
     __slots__ = ("count", "key_bytes", "kind", "packed")
 
     def __init__(self, batch: Buffer, count: int) -> None:
         self.packed, self.count = batch, count
-        self.kind = BatchKind(batch[_KIND_AT] - TO_PACKED)
+        self.kind = BatchKind(batch[_KIND_OFFSET] - PACKED_KIND_OFFSET)
         self.key_bytes = FIXED_KINDS[self.kind]
 
-    def keys(self) -> NDArray[Any]:
+    def unpack_keys(self) -> NDArray[Any]:
         """Returns the keys of all records as an array of packed keys."""
-        made = np.empty(self.count, f"V{self.key_bytes}")
-        native.compiled.unpack_keys(self.packed, made)
-        return made
+        key_array = np.empty(self.count, f"V{self.key_bytes}")
+        native.compiled.unpack_keys(self.packed, key_array)
+        return key_array
 
-    def has_suspects(self) -> bool:
+    def has_invalid_records(self) -> bool:
         """Returns whether any record violates the flow format. To identify it, call `check_records` on the unpacked
         batch."""
         return native.compiled.has_invalid_records(self.packed)
 
-    def batch(self) -> Buffer:
+    def unpack(self) -> Buffer:
         """Returns the equivalent fixed-kind batch."""
         return native.compiled.unpack(self.packed)
 
 
-def least(batch: Buffer, field: str) -> int:
+def column_min(batch: Buffer, field: str) -> int:
     """Returns the minimum value of a field across all records of a valid packed batch."""
-    return _column(batch, field).base
+    return _find_column(batch, field).base
 
 
-def same_in_all(batch: Buffer, field: str) -> int | None:
+def column_constant(batch: Buffer, field: str) -> int | None:
     """Returns the value of a field if it is the same in all records of a valid packed batch, and None otherwise."""
-    column = _column(batch, field)
+    column = _find_column(batch, field)
     return None if column.width else column.base
 
 
-def base_at(batch: Buffer, field: str) -> int:
+def column_base_offset(batch: Buffer, field: str) -> int:
     """Returns the byte offset of a column's base value in a valid packed batch. Changing the base shifts every value in
     the column."""
-    column = _column(batch, field)
-    return column.at - column.field_bytes
+    column = _find_column(batch, field)
+    return column.offset - column.field_bytes
 
 
-def _column(batch: Buffer, field: str) -> Column:
-    return next(column for column in columns_in(batch) if column.name == field)
+def _find_column(batch: Buffer, field: str) -> PackedColumn:
+    return next(column for column in iter_columns(batch) if column.name == field)
 
 
 def unpacked_bytes(batch: Buffer) -> int:
     """Returns the size that a batch has when unpacked, computed from its header alone."""
     if not is_packed(batch):
         return len(batch)
-    key_bytes = PACKED_KINDS[batch[_KIND_AT]]
-    return HEADER_BYTES + claim_of(batch).count * (key_bytes + SLOT_BYTES[key_bytes])
+    key_bytes = PACKED_KINDS[batch[_KIND_OFFSET]]
+    return HEADER_BYTES + peek_header(batch).count * (key_bytes + SLOT_BYTES[key_bytes])

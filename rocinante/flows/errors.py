@@ -22,7 +22,7 @@ class FlowError(InvalidArgument, ValueError):
         return FlowError(self.field, self.problem, index)
 
 
-def check_range(field: str, number: int, most: int) -> None:
+def check_range(field: str, number: int, maximum: int) -> None:
     """Raises FlowError unless `0 <= number <= maximum`."""
-    if not 0 <= number <= most:
-        raise FlowError(field, f"{number} is not in 0 to {most}")
+    if not 0 <= number <= maximum:
+        raise FlowError(field, f"{number} is not in 0 to {maximum}")

@@ -19,23 +19,23 @@ from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Final
 
-from rocinante.flows.batch import variable_batch
+from rocinante.flows.batch import build_variable_batch
 from rocinante.flows.errors import FlowError
 from rocinante.flows.record import HAS_REPLY, REPLY_V4, FlowRecord, TcpState
-from rocinante.flows.value import STATE_OFFSET, WIDE, WIDE_BYTES, times_ms, unpack_tail, widened, with_tail
+from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, WIDE_LAYOUT, append_tail, times_ms, unpack_tail, widen_value
 
 MAGIC: Final = b"RFX1"
 _LENGTH_MAX: Final = 0xFF
-Extras = Mapping[int, bytes]
+Extensions = Mapping[int, bytes]
 """Maps extension kind to extension data, including kinds that this version does not know."""
 
 
-class Extra(IntEnum):
+class ExtensionKind(IntEnum):
     """The type tag of a flow record extension."""
 
-    ADJUSTED = 1
+    SEQ_ADJUST = 1
     """The kernel's TCP sequence number adjustment for each direction."""
-    CUT_OFF = 2
+    CUT = 2
     """An operator cut the connection, so no gateway may reinstall it. The data is the cluster time of the cut (u64)."""
     TIMEOUT = 3
     """The connection's timeout in seconds (u32), if a timeout policy makes it longer than the kernel's default."""
@@ -47,91 +47,95 @@ class Extra(IntEnum):
     """The 128 bits of conntrack labels set by firewall rules (`ct label`)."""
 
 
-def pack_extras(extras: Extras) -> bytes:
+def pack_extensions(extensions: Extensions) -> bytes:
     """Encodes extensions as application data, which is empty if there are none. Raises ValueError if one exceeds 255
     bytes."""
-    if not extras:
+    if not extensions:
         return b""
     parts = [MAGIC]
-    for kind in sorted(extras):
-        if len(extras[kind]) > _LENGTH_MAX:
-            raise ValueError(f"flow extension has {len(extras[kind])} bytes; the maximum is {_LENGTH_MAX}")
-        parts += (bytes((kind, len(extras[kind]))), extras[kind])
+    for kind in sorted(extensions):
+        if len(extensions[kind]) > _LENGTH_MAX:
+            raise ValueError(f"flow extension has {len(extensions[kind])} bytes; the maximum is {_LENGTH_MAX}")
+        parts += (bytes((kind, len(extensions[kind]))), extensions[kind])
     return b"".join(parts)
 
 
-def unpack_extras(data: bytes) -> dict[int, bytes]:
+def unpack_extensions(data: bytes) -> dict[int, bytes]:
     """Decodes the extensions in a record's application data. Returns an empty dict if the data is truncated or belongs
     to another application."""
     if not data.startswith(MAGIC):
         return {}
-    found: dict[int, bytes] = {}
-    at = len(MAGIC)
-    while at < len(data):
-        end = at + 2 + data[at + 1] if at + 2 <= len(data) else len(data) + 1
+    extensions: dict[int, bytes] = {}
+    offset = len(MAGIC)
+    while offset < len(data):
+        end = offset + 2 + data[offset + 1] if offset + 2 <= len(data) else len(data) + 1
         if end > len(data):
             return {}
-        found[data[at]] = data[at + 2 : end]
-        at = end
-    return found
+        extensions[data[offset]] = data[offset + 2 : end]
+        offset = end
+    return extensions
 
 
-def extras_of(value: bytes) -> dict[int, bytes]:
+def read_extensions(value: bytes) -> dict[int, bytes]:
     """Returns the extensions in a packed flow value of any layout."""
     if len(value) <= WIDE_BYTES:
         return {}
     try:
-        return unpack_extras(unpack_tail(value)[1])
+        return unpack_extensions(unpack_tail(value)[1])
     except FlowError:
         return {}
 
 
-CUT_BY_COMMAND_MS: Final = 24 * 3_600_000
+OPERATOR_CUT_RETENTION_MS: Final = 24 * 3_600_000
 """How long the cluster retains the record of a connection that an operator cut. An offline gateway learns of the cut if
 it reconnects within this time."""
-CUT_BY_KERNEL_MS: Final = 3_600_000
+KERNEL_CUT_RETENTION_MS: Final = 3_600_000
 """How long the cluster retains the record of a connection that was deleted from a gateway's kernel. This is shorter
 than for an operator's cut, because a flush may delete the entire conntrack table and the records use capacity."""
-_ENDED: Final = frozenset({int(TcpState.TIME_WAIT), int(TcpState.CLOSE)})
+_CLOSED_STATES: Final = frozenset({int(TcpState.TIME_WAIT), int(TcpState.CLOSE)})
 _TCP: Final = 6
-_PROTOCOL_AT: Final = 3
-_TIME: Final = struct.Struct(">Q")
+_PROTOCOL_OFFSET: Final = 3
+_TIMESTAMP: Final = struct.Struct(">Q")
 
 
-def cut_off(key: bytes, value: bytes, cut_ms: int, updated_ms: int, kept_ms: int) -> bytes:
+def mark_as_cut(key: bytes, value: bytes, cut_ms: int, updated_ms: int, retention_ms: int) -> bytes:
     """Returns a flow's value marked as cut at `cut_ms`, with update time `updated_ms` and a deadline `retention_ms`
     after that."""
-    _, _, mark, flags, state, _, *others = WIDE.unpack(widened(value))
-    if key[_PROTOCOL_AT] == _TCP:
+    _, _, mark, flags, state, _, *other_fields = WIDE_LAYOUT.unpack(widen_value(value))
+    if key[_PROTOCOL_OFFSET] == _TCP:
         state = int(TcpState.CLOSE)
     elif flags & HAS_REPLY:
         flags &= ~(HAS_REPLY | REPLY_V4)
-        others[-4:] = b"", b"", 0, 0
+        other_fields[-4:] = b"", b"", 0, 0
     name, _ = unpack_tail(value)
-    data = pack_extras({Extra.CUT_OFF: _TIME.pack(cut_ms)})
-    wide = WIDE.pack(updated_ms + kept_ms, updated_ms, mark, flags, state, 0, *others)
-    return with_tail(wide, name, data)
+    data = pack_extensions({ExtensionKind.CUT: _TIMESTAMP.pack(cut_ms)})
+    wide = WIDE_LAYOUT.pack(updated_ms + retention_ms, updated_ms, mark, flags, state, 0, *other_fields)
+    return append_tail(wide, name, data)
 
 
-def cut_batch(flows: Iterable[tuple[bytes, bytes]], cut_ms: int) -> tuple[bytes, int]:
+def build_cut_batch(flows: Iterable[tuple[bytes, bytes]], cut_ms: int) -> tuple[bytes, int]:
     """Builds the batch that marks these (key, value) flows as cut by an operator, and returns it with its record count.
     Skips flows that are closed or already cut."""
     pairs: list[tuple[bytes, bytes]] = []
     for key, value in flows:
-        if value[STATE_OFFSET] in _ENDED or cut_ms_of(value) is not None:
+        if value[STATE_OFFSET] in _CLOSED_STATES or read_cut_time_ms(value) is not None:
             continue
         # The new record must be newer than the stored one, even if another datacenter's clock is ahead.
         updated_ms = max(cut_ms, times_ms(value)[1] + 1)
-        pairs.append((key, cut_off(key, value, cut_ms, updated_ms, CUT_BY_COMMAND_MS)))
-    return variable_batch(pairs), len(pairs)
+        pairs.append((key, mark_as_cut(key, value, cut_ms, updated_ms, OPERATOR_CUT_RETENTION_MS)))
+    return build_variable_batch(pairs), len(pairs)
 
 
-def is_cut_off(record: FlowRecord) -> bool:
-    return Extra.CUT_OFF in unpack_extras(record.application_data)
+def is_cut(record: FlowRecord) -> bool:
+    return ExtensionKind.CUT in unpack_extensions(record.application_data)
 
 
-def cut_ms_of(value: bytes) -> int | None:
+def read_cut_time_ms(value: bytes) -> int | None:
     """Returns the time at which a flow was cut, or None if it was not cut."""
-    if len(value) <= WIDE_BYTES or (said := extras_of(value).get(Extra.CUT_OFF)) is None or len(said) != _TIME.size:
+    if (
+        len(value) <= WIDE_BYTES
+        or (data := read_extensions(value).get(ExtensionKind.CUT)) is None
+        or len(data) != _TIMESTAMP.size
+    ):
         return None
-    return int(_TIME.unpack(said)[0])
+    return int(_TIMESTAMP.unpack(data)[0])

@@ -9,10 +9,10 @@ from typing import Final
 
 import numpy as np
 
-from rocinante.flows.batch import VALUE_FIELDS, Raw, values_of
+from rocinante.flows.batch import VALUE_DTYPES, RawArray, view_value_fields
 from rocinante.flows.errors import FlowError
 from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, HAS_REPLY, REPLY_V4, REVERSED, FlowFlag
-from rocinante.flows.value import FLAGS_OFFSET, NARROW_BYTES, WIDE_BYTES, unpack_tail, widened, with_tail
+from rocinante.flows.value import FLAGS_OFFSET, NARROW_BYTES, WIDE_BYTES, append_tail, unpack_tail, widen_value
 
 
 class FieldMask(IntFlag):
@@ -44,24 +44,24 @@ class FieldMask(IntFlag):
 
 WHOLE_RECORD: Final = FieldMask(0)
 ALL_FIELDS: Final = ~WHOLE_RECORD
-_FLAGS: Final = FieldMask.SEEN_REPLY | FieldMask.ASSURED | FieldMask.NAT_SRC | FieldMask.NAT_DST
-_BY_NAME: Final = {
-    **{str(field.name).lower(): field for field in FieldMask if field not in _FLAGS},
-    "flags": _FLAGS,
-    **{f"flags.{str(field.name).lower()}": field for field in _FLAGS},
+_FLAG_FIELDS: Final = FieldMask.SEEN_REPLY | FieldMask.ASSURED | FieldMask.NAT_SRC | FieldMask.NAT_DST
+_FIELDS_BY_NAME: Final = {
+    **{str(field.name).lower(): field for field in FieldMask if field not in _FLAG_FIELDS},
+    "flags": _FLAG_FIELDS,
+    **{f"flags.{str(field.name).lower()}": field for field in _FLAG_FIELDS},
 }
-FIELD_NAMES: Final = tuple(_BY_NAME)
+FIELD_NAMES: Final = tuple(_FIELDS_BY_NAME)
 _FLAG_BITS: Final = {
     FieldMask.BACKEND: HAS_BACKEND | BACKEND_V4,
     FieldMask.REPLY: HAS_REPLY | REPLY_V4,
-    **{field: int(FlowFlag[str(field.name)]) for field in _FLAGS},
+    **{field: int(FlowFlag[str(field.name)]) for field in _FLAG_FIELDS},
 }
 _COUNTER_PAIRS: Final = (
     (FieldMask.PACKETS_ORIGINAL, FieldMask.PACKETS_REPLY),
     (FieldMask.BYTES_ORIGINAL, FieldMask.BYTES_REPLY),
 )
 _ORIGINAL_COUNTERS, _REPLY_COUNTERS = slice(24, 40), slice(40, 56)
-_LOW_FLAGS: Final = FLAGS_OFFSET + 1
+_LOW_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
 """Offset of the flags byte that contains REVERSED, HAS_BACKEND and HAS_REPLY."""
 
 
@@ -69,78 +69,78 @@ def parse_fields(names: Iterable[str]) -> FieldMask:
     """Converts field names to a `FieldMask`. Raises FlowError for an unknown name."""
     mask = 0
     for name in names:
-        if name not in _BY_NAME:
+        if name not in _FIELDS_BY_NAME:
             raise FlowError("fields", f"{name!r:.60} is not one of {', '.join(FIELD_NAMES)}")
-        mask |= _BY_NAME[name].value
+        mask |= _FIELDS_BY_NAME[name].value
     return FieldMask(mask)
 
 
-def merge_slots(fields: FieldMask, stored: Raw, given: Raw) -> Raw:
+def merge_slots(fields: FieldMask, stored: RawArray, update: RawArray) -> RawArray:
     """Returns the fixed-width `stored` values with the selected fields taken from `update`. Corresponding values must
     have the same direction."""
     width = stored.dtype.itemsize
-    mask = np.frombuffer(_byte_mask(fields, width), np.uint8)
-    old, new = (np.ascontiguousarray(slots).view(np.uint8).reshape(-1, width) for slots in (stored, given))
-    merged: Raw = (old ^ ((old ^ new) & mask)).reshape(-1).view(stored.dtype)
+    mask = np.frombuffer(_build_byte_mask(fields, width), np.uint8)
+    old, new = (np.ascontiguousarray(slots).view(np.uint8).reshape(-1, width) for slots in (stored, update))
+    merged: RawArray = (old ^ ((old ^ new) & mask)).reshape(-1).view(stored.dtype)
     return merged
 
 
-def have_same_direction(stored: Raw, given: Raw) -> bool:
+def have_same_direction(stored: RawArray, update: RawArray) -> bool:
     """Returns whether all corresponding values have the same REVERSED flag, as `merge_slots` requires."""
-    return not ((values_of(stored)["flags"] ^ values_of(given)["flags"]) & REVERSED).any()
+    return not ((view_value_fields(stored)["flags"] ^ view_value_fields(update)["flags"]) & REVERSED).any()
 
 
-def merge_value(fields: FieldMask, stored: bytes, given: bytes) -> bytes:
+def merge_value(fields: FieldMask, stored: bytes, update: bytes) -> bytes:
     """Returns a stored value of any layout with the selected fields taken from `update`. Counters are swapped as needed
     to match the direction of the result."""
-    if (stored[_LOW_FLAGS] ^ given[_LOW_FLAGS]) & REVERSED:
+    if (stored[_LOW_FLAGS_OFFSET] ^ update[_LOW_FLAGS_OFFSET]) & REVERSED:
         if _changes_direction(fields, stored):
-            stored = _reversed(stored)
+            stored = _reverse_direction(stored)
         else:
-            given, fields = _reversed(given), _reversed_fields(fields)
-    if len(stored) == len(given) == NARROW_BYTES:
-        return _merge_bytes(fields, stored, given)
-    (name, data), (given_name, given_data) = unpack_tail(stored), unpack_tail(given)
-    name = given_name if FieldMask.BACKEND_NAME in fields else name
-    data = given_data if FieldMask.APPLICATION_DATA in fields else data
-    wide = _merge_bytes(fields, widened(stored), widened(given))
-    return with_tail(wide, name, data) if name or data else wide
+            update, fields = _reverse_direction(update), _swap_counter_fields(fields)
+    if len(stored) == len(update) == NARROW_BYTES:
+        return _merge_bytes(fields, stored, update)
+    (name, data), (update_name, update_data) = unpack_tail(stored), unpack_tail(update)
+    name = update_name if FieldMask.BACKEND_NAME in fields else name
+    data = update_data if FieldMask.APPLICATION_DATA in fields else data
+    wide = _merge_bytes(fields, widen_value(stored), widen_value(update))
+    return append_tail(wide, name, data) if name or data else wide
 
 
 def _changes_direction(fields: FieldMask, stored: bytes) -> bool:
     if FieldMask.REPLY in fields:  # a NAT tuple is valid only for the direction it was written with
         return True
-    has_backend = stored[_LOW_FLAGS] & HAS_BACKEND or (len(stored) > WIDE_BYTES and stored[WIDE_BYTES])
+    has_backend = stored[_LOW_FLAGS_OFFSET] & HAS_BACKEND or (len(stored) > WIDE_BYTES and stored[WIDE_BYTES])
     keeps_backend = has_backend and not fields & (FieldMask.BACKEND | FieldMask.BACKEND_NAME)
-    return FieldMask.ORIGINAL in fields and not keeps_backend and not stored[_LOW_FLAGS] & HAS_REPLY
+    return FieldMask.ORIGINAL in fields and not keeps_backend and not stored[_LOW_FLAGS_OFFSET] & HAS_REPLY
 
 
-def _reversed(value: bytes) -> bytes:
+def _reverse_direction(value: bytes) -> bytes:
     result = bytearray(value)
-    result[_LOW_FLAGS] ^= REVERSED
+    result[_LOW_FLAGS_OFFSET] ^= REVERSED
     result[_ORIGINAL_COUNTERS], result[_REPLY_COUNTERS] = value[_REPLY_COUNTERS], value[_ORIGINAL_COUNTERS]
     return bytes(result)
 
 
-def _reversed_fields(fields: FieldMask) -> FieldMask:
+def _swap_counter_fields(fields: FieldMask) -> FieldMask:
     for original, reply in _COUNTER_PAIRS:
         if (original in fields) != (reply in fields):
             fields ^= original | reply
     return fields
 
 
-def _merge_bytes(fields: FieldMask, stored: bytes, given: bytes) -> bytes:
-    old, mask = int.from_bytes(stored), int.from_bytes(_byte_mask(fields, len(stored)))
-    return (old ^ ((old ^ int.from_bytes(given)) & mask)).to_bytes(len(stored))
+def _merge_bytes(fields: FieldMask, stored: bytes, update: bytes) -> bytes:
+    old, mask = int.from_bytes(stored), int.from_bytes(_build_byte_mask(fields, len(stored)))
+    return (old ^ ((old ^ int.from_bytes(update)) & mask)).to_bytes(len(stored))
 
 
 @lru_cache(maxsize=256)
-def _byte_mask(fields: FieldMask, width: int) -> bytes:
+def _build_byte_mask(fields: FieldMask, width: int) -> bytes:
     """Returns a `width`-byte mask over a packed value, with the bits of the selected fields set."""
-    mask = np.zeros(1, VALUE_FIELDS[width])
+    mask = np.zeros(1, VALUE_DTYPES[width])
     for column in mask.dtype.names or ():
         # The columns of an endpoint have its name as a prefix: backend_port, reply_source_low.
-        field = _BY_NAME.get(column) or _BY_NAME.get(column.partition("_")[0])
+        field = _FIELDS_BY_NAME.get(column) or _FIELDS_BY_NAME.get(column.partition("_")[0])
         if column != "flags" and field is not None and field in fields | FieldMask.UPDATED_MS:
             mask[column] = np.iinfo(mask.dtype[column]).max
     mask["flags"] = sum(bits for field, bits in _FLAG_BITS.items() if field in fields)

@@ -28,20 +28,20 @@ from typing import Final, TypeVar
 
 from rocinante.flows.errors import FlowError
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, format_address, parse_endpoint, parse_protocol
-from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, TcpState, parse_state, parse_u16
+from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, TcpState, parse_tcp_state, parse_u16
 from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, STATE_OFFSET, unpack_tail
 
-CHOICES_MAX: Final = 256
+CONDITION_VALUES_MAX: Final = 256
 """Maximum number of values in one filter condition. It is limited because every record is compared with each value."""
 _C = TypeVar("_C")
 _T = TypeVar("_T")
 _FLAGS: Final = struct.Struct(">H")
-_MAPPED_BITS: Final = 96
-_MAPPED: Final = 0xFFFF << 32
+_MAPPED_PREFIX_BITS: Final = 96
+_MAPPED_PREFIX: Final = 0xFFFF << 32
 """The prefix of IPv4-mapped IPv6 addresses, ::ffff:0:0."""
 _MAPPED_MASK: Final = (1 << 128) - (1 << 32)
 _NAME_BYTES_MAX: Final = 255
-_LIKE_ADDRESS: Final = re.compile(
+_ADDRESS_LIKE: Final = re.compile(
     r"\[.*|\d+(\.\d+){3}([:/].*)?|(?=.*::|([^:]*:){5})[0-9a-f:.]+(/.*)?", re.IGNORECASE | re.ASCII
 )
 """Matches strings that look like an address or a network. These are never treated as backend names, even if they are
@@ -49,7 +49,7 @@ invalid."""
 
 
 @dataclass(frozen=True, slots=True)
-class Network:
+class NetworkPrefix:
     """A CIDR prefix as integers. It contains an address of the same family if `address & mask == base`."""
 
     key_bytes: int
@@ -60,38 +60,42 @@ class Network:
     def address_bytes(self) -> int:
         return 4 if self.key_bytes == KEY_V4_BYTES else 16
 
-    def has(self, address: bytes) -> bool:
+    def contains(self, address: bytes) -> bool:
         return len(address) == self.address_bytes and int.from_bytes(address) & self.mask == self.base
 
+    has = contains  # alias for compatibility with 0.4.0
 
-def networks_of(text: str, field: str) -> tuple[Network, ...]:
+
+def parse_networks(text: str, field: str) -> tuple[NetworkPrefix, ...]:
     """Parses a CIDR or an address, such as `192.0.2.0/24`, `[2001:db8::1]` or `10.0.0.1/24`. Raises FlowError.
 
     For IPv4, also returns the equivalent IPv4-mapped prefix (within `::ffff:0:0/96`), because a flow may be stored with
     mapped addresses."""
-    bare = _without_brackets(text)
+    unbracketed = _strip_brackets(text)
     try:
-        network = ipaddress.ip_network(bare, strict=False)
+        network = ipaddress.ip_network(unbracketed, strict=False)
     except ValueError as error:
-        raise FlowError(field, _no_network(text, field)) from error
+        raise FlowError(field, _invalid_network_message(text, field)) from error
     if isinstance(network, ipaddress.IPv6Network):
         if network.network_address.scope_id is not None:
             raise FlowError(field, f"{text!r} has an IPv6 scope ID, which is not allowed in a flow address")
-        inner = network.network_address.ipv4_mapped
-        if inner is None or network.prefixlen < _MAPPED_BITS:
-            return (Network(KEY_V6_BYTES, int(network.network_address), int(network.netmask)),)
-        network = ipaddress.IPv4Network((inner, network.prefixlen - _MAPPED_BITS))
+        mapped_ipv4 = network.network_address.ipv4_mapped
+        if mapped_ipv4 is None or network.prefixlen < _MAPPED_PREFIX_BITS:
+            return (NetworkPrefix(KEY_V6_BYTES, int(network.network_address), int(network.netmask)),)
+        network = ipaddress.IPv4Network((mapped_ipv4, network.prefixlen - _MAPPED_PREFIX_BITS))
     base, mask = int(network.network_address), int(network.netmask)
-    return Network(KEY_V4_BYTES, base, mask), Network(KEY_V6_BYTES, _MAPPED | base, _MAPPED_MASK | mask)
+    return NetworkPrefix(KEY_V4_BYTES, base, mask), NetworkPrefix(
+        KEY_V6_BYTES, _MAPPED_PREFIX | base, _MAPPED_MASK | mask
+    )
 
 
-def _without_brackets(text: str) -> str:
+def _strip_brackets(text: str) -> str:
     """Removes the brackets from a string such as `[::1]` or `[2001:db8::]/32`. Other strings are returned unchanged."""
     inner, bracket, rest = text[1:].partition("]")
     return inner + rest if text.startswith("[") and bracket and (not rest or rest.startswith("/")) else text
 
 
-def _no_network(text: str, field: str) -> str:
+def _invalid_network_message(text: str, field: str) -> str:
     try:
         address, port = parse_endpoint(text, field)
     except FlowError:
@@ -107,54 +111,56 @@ class BackendMatch:
     address: bytes = b""
     port: int | None = None
     name: bytes = b""
-    networks: tuple[Network, ...] = ()
+    networks: tuple[NetworkPrefix, ...] = ()
 
     @classmethod
     def parse(cls, text: str, field: str = "backend") -> BackendMatch:
         """Parses a backend condition: an address, a network, `address:port` or `[address]:port`. Any other string is a
         backend name. Raises FlowError."""
         try:
-            return cls(networks=networks_of(text, field))
+            return cls(networks=parse_networks(text, field))
         except FlowError:
-            if "/" in text and _LIKE_ADDRESS.fullmatch(text):
+            if "/" in text and _ADDRESS_LIKE.fullmatch(text):
                 raise
         try:
             address, port = parse_endpoint(text, field)
         except FlowError:
-            if _LIKE_ADDRESS.fullmatch(text):
+            if _ADDRESS_LIKE.fullmatch(text):
                 raise
             name = text.encode()
             if len(name) > _NAME_BYTES_MAX:
-                raise FlowError(field, f"a backend name can have at most {_NAME_BYTES_MAX} bytes, got {len(name)}") from None
+                raise FlowError(
+                    field, f"a backend name can have at most {_NAME_BYTES_MAX} bytes, got {len(name)}"
+                ) from None
             return cls(name=name)
-        return cls(port=port, networks=networks_of(format_address(address), field))
+        return cls(port=port, networks=parse_networks(format_address(address), field))
 
     def matches(self, value: bytes) -> bool:
         """Returns whether the backend in a packed flow value matches this condition."""
         if self.name:
             return unpack_tail(value)[0] == self.name
-        backend = backend_of(value)
+        backend = unpack_backend(value)
         if backend is None or (self.port is not None and backend[1] != self.port):
             return False
-        return any(network.has(backend[0]) for network in self.networks) or backend[0] == self.address
+        return any(network.contains(backend[0]) for network in self.networks) or backend[0] == self.address
 
 
-def backend_of(value: bytes) -> tuple[bytes, int] | None:
+def unpack_backend(value: bytes) -> tuple[bytes, int] | None:
     """Returns the backend address and port in a packed flow value, or None if it has no backend."""
     (flags,) = _FLAGS.unpack_from(value, FLAGS_OFFSET)
     if not flags & HAS_BACKEND:
         return None
     field_bytes = 4 if len(value) == NARROW_BYTES else 16
     address_bytes = 4 if field_bytes == 4 or flags & BACKEND_V4 else 16
-    port_at = BACKEND_OFFSET + field_bytes
-    return value[BACKEND_OFFSET : BACKEND_OFFSET + address_bytes], int.from_bytes(value[port_at : port_at + 2])
+    port_offset = BACKEND_OFFSET + field_bytes
+    return value[BACKEND_OFFSET : BACKEND_OFFSET + address_bytes], int.from_bytes(value[port_offset : port_offset + 2])
 
 
 @dataclass(frozen=True, slots=True)
 class FlowFilter:
     """A set of conditions that a flow must all match. Create one with `parse`. An empty filter matches every flow."""
 
-    networks: tuple[Network, ...] = ()
+    networks: tuple[NetworkPrefix, ...] = ()
     ports: frozenset[int] = frozenset()
     protocols: frozenset[int] = frozenset()
     states: frozenset[int] = frozenset()
@@ -178,14 +184,14 @@ class FlowFilter:
 
         Numbers may be strings, and protocols and TCP states may be names. Raises FlowError with the name of the invalid
         field."""
-        for field, choices in (("address", address), ("port", port), ("protocol", protocol), ("tcp_state", tcp_state)):
-            if len(choices) > CHOICES_MAX:
-                raise FlowError(field, f"has {len(choices)} values; the maximum is {CHOICES_MAX}")
+        for field, values in (("address", address), ("port", port), ("protocol", protocol), ("tcp_state", tcp_state)):
+            if len(values) > CONDITION_VALUES_MAX:
+                raise FlowError(field, f"has {len(values)} values; the maximum is {CONDITION_VALUES_MAX}")
         return cls(
-            networks=tuple(dict.fromkeys(chain.from_iterable(_each("address", address, networks_of)))),
-            ports=frozenset(_each("port", port, parse_u16)),
-            protocols=frozenset(_each("protocol", protocol, parse_protocol)),
-            states=frozenset(_each("tcp_state", tcp_state, parse_state)),
+            networks=tuple(dict.fromkeys(chain.from_iterable(_parse_values("address", address, parse_networks)))),
+            ports=frozenset(_parse_values("port", port, parse_u16)),
+            protocols=frozenset(_parse_values("protocol", protocol, parse_protocol)),
+            states=frozenset(_parse_values("tcp_state", tcp_state, parse_tcp_state)),
             backend=BackendMatch.parse(backend) if backend else None,
             zone=None if zone is None else parse_u16(zone, "zone"),
             origin=origin,
@@ -208,11 +214,11 @@ class FlowFilter:
             return False
         if self.ports and int.from_bytes(key[-4:-2]) not in self.ports and int.from_bytes(key[-2:]) not in self.ports:
             return False
-        if self.networks and not self._in_networks(key):
+        if self.networks and not self._matches_networks(key):
             return False
         return self.backend is None or self.backend.matches(value)
 
-    def _in_networks(self, key: bytes) -> bool:
+    def _matches_networks(self, key: bytes) -> bool:
         middle = 8 if len(key) == KEY_V4_BYTES else 20
         first, second = int.from_bytes(key[4:middle]), int.from_bytes(key[middle:-4])
         return any(
@@ -221,102 +227,102 @@ class FlowFilter:
         )
 
 
-def _each(field: str, choices: Sequence[_C], parse: Callable[[_C, str], _T]) -> list[_T]:
-    return [parse(choice, f"{field}[{number}]") for number, choice in enumerate(choices)]
+def _parse_values(field: str, values: Sequence[_C], parse: Callable[[_C, str], _T]) -> list[_T]:
+    return [parse(value, f"{field}[{index}]") for index, value in enumerate(values)]
 
 
 _VERSION: Final = 1
-_HEAD: Final = struct.Struct(">BBH")
+_HEADER: Final = struct.Struct(">BBH")
 _COUNT: Final = struct.Struct(">H")
-_NONE, _ADDRESS, _ENDPOINT, _NAME = range(4)
+_BACKEND_NONE, _BACKEND_ADDRESS, _BACKEND_ENDPOINT, _BACKEND_NAME = range(4)
 _KEY_BYTES: Final = {4: KEY_V4_BYTES, 16: KEY_V6_BYTES}
 _ADDRESS_BYTES: Final = {key: address for address, key in _KEY_BYTES.items()}
 
 
-def encode_filter(asked: FlowFilter) -> bytes:
+def encode_filter(flow_filter: FlowFilter) -> bytes:
     """Encodes a filter for a log command, omitting its origin.
 
     A backend condition must be a single address or a name, because backend networks have no encoding.
     `state/delete_by_filter.py` ensures this."""
-    parts = [_HEAD.pack(_VERSION, asked.zone is not None, asked.zone or 0)]
-    for choices, width in ((asked.protocols, 1), (asked.states, 1), (asked.ports, 2)):
-        parts.append(_COUNT.pack(len(choices)))
-        parts += [choice.to_bytes(width) for choice in sorted(choices)]
-    parts.append(_COUNT.pack(len(asked.networks)))
-    for network in sorted(asked.networks, key=lambda one: (one.key_bytes, one.base, one.mask)):
+    parts = [_HEADER.pack(_VERSION, flow_filter.zone is not None, flow_filter.zone or 0)]
+    for values, width in ((flow_filter.protocols, 1), (flow_filter.states, 1), (flow_filter.ports, 2)):
+        parts.append(_COUNT.pack(len(values)))
+        parts += [value.to_bytes(width) for value in sorted(values)]
+    parts.append(_COUNT.pack(len(flow_filter.networks)))
+    for network in sorted(flow_filter.networks, key=lambda prefix: (prefix.key_bytes, prefix.base, prefix.mask)):
         width = _ADDRESS_BYTES[network.key_bytes]
         parts += (bytes((width,)), network.base.to_bytes(width), network.mask.to_bytes(width))
-    return b"".join(parts) + _encode_backend(asked.backend)
+    return b"".join(parts) + _encode_backend(flow_filter.backend)
 
 
 def _encode_backend(backend: BackendMatch | None) -> bytes:
     if backend is None:
-        return bytes((_NONE,))
+        return bytes((_BACKEND_NONE,))
     if backend.name:
-        return bytes((_NAME, len(backend.name))) + backend.name
+        return bytes((_BACKEND_NAME, len(backend.name))) + backend.name
     if backend.networks:
         raise ValueError("cannot encode a filter that matches backends by network")
-    kind = _ADDRESS if backend.port is None else _ENDPOINT
+    kind = _BACKEND_ADDRESS if backend.port is None else _BACKEND_ENDPOINT
     return bytes((kind, len(backend.address))) + backend.address + (backend.port or 0).to_bytes(2)
 
 
 def decode_filter(data: bytes) -> FlowFilter:
     """Decodes a filter that `encode_filter` produced. Raises FlowError if the data is malformed."""
-    reader = _Reader(data)
-    version, has_zone, zone = _HEAD.unpack(reader.take(_HEAD.size))
+    reader = _FilterReader(data)
+    version, has_zone, zone = _HEADER.unpack(reader.read_bytes(_HEADER.size))
     if version != _VERSION or has_zone > 1:
         raise FlowError("filter", f"version {version} is not one that this node knows")
-    protocols, states, ports = (reader.choices(width) for width in (1, 1, 2))
+    protocols, states, ports = (reader.read_int_set(width) for width in (1, 1, 2))
     if any(state > max(TcpState) for state in states):
         raise FlowError("filter", f"TCP state {max(states)} is not known")
-    networks = tuple(reader.network() for _ in range(reader.count()))
-    made = FlowFilter(networks, ports, protocols, states, reader.backend(), zone if has_zone else None)
-    reader.end()
-    return made
+    networks = tuple(reader.read_network() for _ in range(reader.read_count()))
+    flow_filter = FlowFilter(networks, ports, protocols, states, reader.read_backend(), zone if has_zone else None)
+    reader.expect_end()
+    return flow_filter
 
 
-class _Reader:
+class _FilterReader:
     def __init__(self, data: bytes) -> None:
-        self._data, self._at = data, 0
+        self._data, self._offset = data, 0
 
-    def take(self, count: int) -> bytes:
-        taken = self._data[self._at : self._at + count]
-        if len(taken) != count:
+    def read_bytes(self, count: int) -> bytes:
+        chunk = self._data[self._offset : self._offset + count]
+        if len(chunk) != count:
             raise FlowError("filter", "is cut off")
-        self._at += count
-        return taken
+        self._offset += count
+        return chunk
 
-    def number(self, width: int) -> int:
-        return int.from_bytes(self.take(width))
+    def read_int(self, width: int) -> int:
+        return int.from_bytes(self.read_bytes(width))
 
-    def count(self) -> int:
-        count = self.number(2)
-        if count > CHOICES_MAX:
-            raise FlowError("filter", f"{count} choices; at most {CHOICES_MAX}")
+    def read_count(self) -> int:
+        count = self.read_int(2)
+        if count > CONDITION_VALUES_MAX:
+            raise FlowError("filter", f"{count} choices; at most {CONDITION_VALUES_MAX}")
         return count
 
-    def choices(self, width: int) -> frozenset[int]:
-        return frozenset(self.number(width) for _ in range(self.count()))
+    def read_int_set(self, width: int) -> frozenset[int]:
+        return frozenset(self.read_int(width) for _ in range(self.read_count()))
 
-    def network(self) -> Network:
-        width = self.number(1)
+    def read_network(self) -> NetworkPrefix:
+        width = self.read_int(1)
         if width not in _KEY_BYTES:
             raise FlowError("filter", f"an address has 4 or 16 bytes, not {width}")
-        base, mask = self.number(width), self.number(width)
-        return Network(_KEY_BYTES[width], base, mask)
+        base, mask = self.read_int(width), self.read_int(width)
+        return NetworkPrefix(_KEY_BYTES[width], base, mask)
 
-    def backend(self) -> BackendMatch | None:
-        kind = self.number(1)
-        if kind == _NONE:
+    def read_backend(self) -> BackendMatch | None:
+        kind = self.read_int(1)
+        if kind == _BACKEND_NONE:
             return None
-        content = self.take(self.number(1))
-        if kind == _NAME and content:
+        content = self.read_bytes(self.read_int(1))
+        if kind == _BACKEND_NAME and content:
             return BackendMatch(name=content)
-        if kind in (_ADDRESS, _ENDPOINT) and len(content) in _KEY_BYTES:
-            port = self.number(2)
-            return BackendMatch(address=content, port=port if kind == _ENDPOINT else None)
+        if kind in (_BACKEND_ADDRESS, _BACKEND_ENDPOINT) and len(content) in _KEY_BYTES:
+            port = self.read_int(2)
+            return BackendMatch(address=content, port=port if kind == _BACKEND_ENDPOINT else None)
         raise FlowError("filter", "its backend cannot be read")
 
-    def end(self) -> None:
-        if self._at != len(self._data):
-            raise FlowError("filter", f"{len(self._data) - self._at} bytes follow its end")
+    def expect_end(self) -> None:
+        if self._offset != len(self._data):
+            raise FlowError("filter", f"{len(self._data) - self._offset} bytes follow its end")

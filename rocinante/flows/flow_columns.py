@@ -19,19 +19,28 @@ import numpy as np
 from rocinante.flows.batch import (
     BYTES_MAX,
     HEADER_BYTES,
-    KEY_FIELDS,
+    KEY_DTYPES,
     RECORDS_MAX,
     SLOT_BYTES,
-    VALUE_FIELDS,
+    VALUE_DTYPES,
     BatchKind,
+    build_batch,
     check_records,
-    joined,
-    keys_of,
-    parts_of,
+    split_batch,
     validate_batch,
-    values_of,
+    view_key_fields,
+    view_value_fields,
 )
-from rocinante.flows.column_input import NO_PORT, Addresses, Array, Mask, addresses, mask, numbers, without_gaps
+from rocinante.flows.column_input import (
+    NO_PORT,
+    AddressColumn,
+    Array,
+    Mask,
+    fill_missing_addresses,
+    parse_address_column,
+    parse_bool_column,
+    parse_int_column,
+)
 from rocinante.flows.errors import FlowError
 from rocinante.flows.key import (
     FAMILY_V4,
@@ -40,7 +49,7 @@ from rocinante.flows.key import (
     KEY_V6_BYTES,
     PROTOCOL_ICMP,
     PROTOCOL_ICMPV6,
-    WITH_PORTS,
+    PROTOCOLS_WITH_PORTS,
 )
 from rocinante.flows.record import (
     APPLICATION_DATA_BYTES_MAX,
@@ -59,7 +68,7 @@ from rocinante.flows.record import (
 )
 
 U8_MAX: Final = 0xFF
-_NUMBERS: Final = {
+_INT_COLUMN_MAX: Final = {
     "zone": U16_MAX,
     "protocol": U8_MAX,
     "source_port": U16_MAX,
@@ -79,16 +88,16 @@ _NUMBERS: Final = {
 }
 """The maximum value of each integer column."""
 _STATE_MAX: Final = int(max(TcpState))
-_AS_IT_IS: Final = (
+_VERBATIM_FIELDS: Final = (
     "deadline_ms", "updated_ms", "mark", "tcp_state", "packets_original", "bytes_original", "packets_reply",
     "bytes_reply",
 )  # fmt: skip
-_LAYOUT: Final = int(LAYOUT_FLAGS)
+_LAYOUT_BITS: Final = int(LAYOUT_FLAGS)
 _ZERO: Final = np.uint64(0)
-_ALL, _NONE = np.ones((), np.bool_), np.zeros((), np.bool_)
+_ALL_ROWS, _NO_ROWS = np.ones((), np.bool_), np.zeros((), np.bool_)
 """Scalar masks that broadcast to every row."""
-_RECORD: Final = {
-    key_bytes: np.dtype([("key", KEY_FIELDS[key_bytes]), ("value", VALUE_FIELDS[SLOT_BYTES[key_bytes]])])
+_RECORD_DTYPES: Final = {
+    key_bytes: np.dtype([("key", KEY_DTYPES[key_bytes]), ("value", VALUE_DTYPES[SLOT_BYTES[key_bytes]])])
     for key_bytes in (KEY_V4_BYTES, KEY_V6_BYTES)
 }
 
@@ -143,13 +152,13 @@ class FlowColumns:
         """Returns the number of rows: the length of the first non-scalar column, or 1 if all are scalars. Raises
         FlowError if that column has no length."""
         for field in fields(self):
-            given = getattr(self, field.name)
-            if given is None or isinstance(given, str | int | np.generic):
+            data = getattr(self, field.name)
+            if data is None or isinstance(data, str | int | np.generic):
                 continue
             try:
-                return len(given)
+                return len(data)
             except TypeError:
-                raise FlowError(field.name, f"must be a column or a scalar, not {type(given).__name__}") from None
+                raise FlowError(field.name, f"must be a column or a scalar, not {type(data).__name__}") from None
         return 1
 
 
@@ -161,14 +170,14 @@ def encode_columns(flows: FlowColumns, *, records_max: int = RECORDS_MAX, bytes_
     rows = len(flows)
     if not rows:
         return []
-    taken = _Taken(flows, rows)
-    is_v4 = taken.address["source"].is_v4
-    made: list[bytes] = []
-    for kind, mine in ((BatchKind.V4, is_v4), (BatchKind.V6, ~is_v4)):
-        if mine.any():
-            some = taken if mine.all() else taken.take(np.flatnonzero(mine))
-            made += _cut(some.records(kind), kind, records_max, bytes_max)
-    return made
+    validated = _ValidatedColumns(flows, rows)
+    is_v4 = validated.address_columns["source"].is_v4
+    batches: list[bytes] = []
+    for kind, in_family in ((BatchKind.V4, is_v4), (BatchKind.V6, ~is_v4)):
+        if in_family.any():
+            subset = validated if in_family.all() else validated.select_rows(np.flatnonzero(in_family))
+            batches += _split_into_batches(subset.to_records(kind), kind, records_max, bytes_max)
+    return batches
 
 
 def encode_keys(flows: FlowColumns) -> bytes:
@@ -179,173 +188,187 @@ def encode_keys(flows: FlowColumns) -> bytes:
     rows = len(flows)
     if not rows:
         return b""
-    for plain in (True, False):
-        taken = _Taken(flows, rows, plain=plain)
-        is_v4 = taken.address["source"].is_v4
+    for unmap in (True, False):
+        validated = _ValidatedColumns(flows, rows, unmap=unmap)
+        is_v4 = validated.address_columns["source"].is_v4
         if is_v4.all() or not is_v4.any():
-            packed: bytes = taken.records(BatchKind.V4 if is_v4[0] else BatchKind.V6)["key"].tobytes()
+            packed: bytes = validated.to_records(BatchKind.V4 if is_v4[0] else BatchKind.V6)["key"].tobytes()
             return packed
-    raise FlowError("source", "contains both IPv4 and IPv6 addresses; look up one address family at a time", int(is_v4.argmin()))
+    raise FlowError(
+        "source", "contains both IPv4 and IPv6 addresses; look up one address family at a time", int(is_v4.argmin())
+    )
 
 
-def _cut(records: Array, kind: BatchKind, records_max: int, bytes_max: int) -> Iterator[bytes]:
+def _split_into_batches(records: Array, kind: BatchKind, records_max: int, bytes_max: int) -> Iterator[bytes]:
     width = records.dtype.itemsize
     step = max(1, min(records_max, (bytes_max - HEADER_BYTES) // width))
     packed = records.view(np.uint8).data
     for first in range(0, len(records), step):
         count = min(step, len(records) - first)
-        yield joined(kind, count, (packed[first * width : (first + count) * width],))
+        yield build_batch(kind, count, (packed[first * width : (first + count) * width],))
 
 
-_PARTS: Final = {"backend": "backend", "reply_source": "reply", "reply_destination": "reply"}
+_OPTIONAL_ADDRESS_COLUMNS: Final = {"backend": "backend", "reply_source": "reply", "reply_destination": "reply"}
 """Maps each optional address column to the part of the flow that it belongs to."""
 
 
-class _Taken:
+class _ValidatedColumns:
     """The columns of a `FlowColumns`, validated and converted to numpy arrays."""
 
-    def __init__(self, flows: FlowColumns, count: int, *, plain: bool = True) -> None:
+    def __init__(self, flows: FlowColumns, count: int, *, unmap: bool = True) -> None:
         """Converts and validates the columns. If `unmap` is true, IPv4-mapped addresses are converted to IPv4."""
         self.count = count
-        self.number = {name: numbers(name, getattr(flows, name), count, most) for name, most in _NUMBERS.items()}
-        self.address: dict[str, Addresses] = {}
+        self.integers = {
+            name: parse_int_column(name, getattr(flows, name), count, maximum)
+            for name, maximum in _INT_COLUMN_MAX.items()
+        }
+        self.address_columns: dict[str, AddressColumn] = {}
         for name in ("source", "destination"):
-            self._take_address(name, getattr(flows, name), None)
-        self.has: dict[str, Mask] = dict.fromkeys(self.address, _ALL)
+            self._parse_address(name, getattr(flows, name), None)
+        self.present: dict[str, Mask] = dict.fromkeys(self.address_columns, _ALL_ROWS)
         """For each address column, a mask of the rows that have an address. A mask may be a scalar."""
-        for name, part in _PARTS.items():
-            self._take_optional(name, part, flows)
-        if plain:
-            self._unmap()
-        self._check()
+        for name, part in _OPTIONAL_ADDRESS_COLUMNS.items():
+            self._parse_optional_address(name, part, flows)
+        if unmap:
+            self._unmap_addresses()
+        self._validate()
 
-    def _take_address(self, name: str, given: Any, is_v4: Any) -> None:
-        found = self.address[name] = addresses(name, given, self.count, is_v4)
-        if found.port is not None:
-            if self.number[f"{name}_port"].any():
+    def _parse_address(self, name: str, data: Any, is_v4: Any) -> None:
+        column = self.address_columns[name] = parse_address_column(name, data, self.count, is_v4)
+        if column.port is not None:
+            if self.integers[f"{name}_port"].any():
                 raise FlowError(f"{name}_port", f"is specified twice: the addresses in {name} already include ports")
-            if name not in _PARTS:
-                needs = (found.port == NO_PORT) & np.isin(self.number["protocol"], list(WITH_PORTS))
-                _refuse(name, "has no port, but other rows do", needs)
-            self.number[f"{name}_port"] = np.maximum(found.port, 0).astype(np.uint16)
+            if name not in _OPTIONAL_ADDRESS_COLUMNS:
+                lacks_port = (column.port == NO_PORT) & np.isin(self.integers["protocol"], list(PROTOCOLS_WITH_PORTS))
+                _reject_rows(name, "has no port, but other rows do", lacks_port)
+            self.integers[f"{name}_port"] = np.maximum(column.port, 0).astype(np.uint16)
 
-    def _take_optional(self, name: str, part: str, flows: FlowColumns) -> None:
-        given, has = getattr(flows, name), getattr(flows, f"has_{part}")
-        given, is_there = without_gaps(given)
-        which = _ALL if has is None else mask(f"has_{part}", has, self.count)
-        if given is not None:
-            self._take_address(name, given, getattr(flows, f"{part}_is_v4"))
-            if is_there is not None:
-                is_there = np.broadcast_to(is_there, (self.count,))
-                if has is not None:
-                    _refuse(name, f"is empty, but has_{part} is set", which & ~is_there)
-                which = which & is_there
-            self.has[name] = which
-        elif has is not None and which.any():
+    def _parse_optional_address(self, name: str, part: str, flows: FlowColumns) -> None:
+        data, has_column = getattr(flows, name), getattr(flows, f"has_{part}")
+        data, is_present = fill_missing_addresses(data)
+        row_mask = _ALL_ROWS if has_column is None else parse_bool_column(f"has_{part}", has_column, self.count)
+        if data is not None:
+            self._parse_address(name, data, getattr(flows, f"{part}_is_v4"))
+            if is_present is not None:
+                is_present = np.broadcast_to(is_present, (self.count,))
+                if has_column is not None:
+                    _reject_rows(name, f"is empty, but has_{part} is set", row_mask & ~is_present)
+                row_mask = row_mask & is_present
+            self.present[name] = row_mask
+        elif has_column is not None and row_mask.any():
             raise FlowError(name, f"is missing, but has_{part} is set")
         elif part == "reply" and (flows.reply_source is None) != (flows.reply_destination is None):
             raise FlowError(name, "is missing: a reply tuple requires both a source and a destination address")
 
-    def _unmap(self) -> None:
+    def _unmap_addresses(self) -> None:
         """Converts flows between IPv4-mapped addresses to IPv4 flows, like `FlowRecord.plain`.
 
         A flow with an IPv6 backend or reply tuple is left unchanged, because a fixed-kind IPv4 record cannot represent
         it."""
-        mapped = {name: part.mapped() for name, part in self.address.items() if not part.is_v4.all()}
-        found = mapped.get("source", _NONE) | mapped.get("destination", _NONE)
-        if not found.any():
+        mapped = {name: column.find_mapped() for name, column in self.address_columns.items() if not column.is_v4.all()}
+        convertible = mapped.get("source", _NO_ROWS) | mapped.get("destination", _NO_ROWS)
+        if not convertible.any():
             return
-        for name, which in mapped.items():
-            found = found & (self.address[name].is_v4 | which | ~self.has[name])
-        for name, which in mapped.items():
-            self.address[name] = self.address[name].plain(found & which)
+        for name, row_mask in mapped.items():
+            convertible = convertible & (self.address_columns[name].is_v4 | row_mask | ~self.present[name])
+        for name, row_mask in mapped.items():
+            self.address_columns[name] = self.address_columns[name].unmap(convertible & row_mask)
 
-    def _check(self) -> None:
-        state = np.atleast_1d(self.number["tcp_state"])
+    def _validate(self) -> None:
+        state = np.atleast_1d(self.integers["tcp_state"])
         if state.max() > _STATE_MAX:
             raise FlowError("tcp_state", f"{state.max()} is not in 0 to {_STATE_MAX}", int(state.argmax()))
-        unknown = np.atleast_1d((self.number["flags"] & (U16_MAX ^ KNOWN_FLAGS)) != 0)
+        unknown = np.atleast_1d((self.integers["flags"] & (U16_MAX ^ KNOWN_FLAGS)) != 0)
         if unknown.any():
             row = int(unknown.argmax())
-            bits = int(np.atleast_1d(self.number["flags"])[row])
+            bits = int(np.atleast_1d(self.integers["flags"])[row])
             raise FlowError("flags", f"0x{bits:x} has unknown bits; known are 0x{KNOWN_FLAGS:x}", row)
-        self._check_ends("source", "destination")
-        if "reply_source" in self.address:
-            self._check_ends("reply_source", "reply_destination")
-        is_v4 = self.address["source"].is_v4
+        self._validate_endpoints("source", "destination")
+        if "reply_source" in self.address_columns:
+            self._validate_endpoints("reply_source", "reply_destination")
+        is_v4 = self.address_columns["source"].is_v4
         for name in ("backend", "reply_source"):
-            if name in self.address:
+            if name in self.address_columns:
                 problem = "is IPv6 in an IPv4 flow, which columns do not support; use FlowRecord objects instead"
-                _refuse(name, problem, is_v4 & ~self.address[name].is_v4 & self.has[name])
+                _reject_rows(name, problem, is_v4 & ~self.address_columns[name].is_v4 & self.present[name])
 
-    def _check_ends(self, source: str, destination: str) -> None:
+    def _validate_endpoints(self, source: str, destination: str) -> None:
         """Validates that both endpoints of a tuple have the same address family and, for ICMP, the same port."""
-        differ = self.address[source].is_v4 != self.address[destination].is_v4
-        _refuse(destination, "must have the same address family as the source", differ & self.has[source])
-        protocol = self.number["protocol"]
+        mismatch = self.address_columns[source].is_v4 != self.address_columns[destination].is_v4
+        _reject_rows(destination, "must have the same address family as the source", mismatch & self.present[source])
+        protocol = self.integers["protocol"]
         is_icmp = (protocol == PROTOCOL_ICMP) | (protocol == PROTOCOL_ICMPV6)
-        differ = self.number[f"{source}_port"] != self.number[f"{destination}_port"]
+        mismatch = self.integers[f"{source}_port"] != self.integers[f"{destination}_port"]
         problem = "for ICMP both ports hold the identifier, so they are the same"
-        _refuse(f"{destination}_port", problem, is_icmp & differ & self.has[source])
+        _reject_rows(f"{destination}_port", problem, is_icmp & mismatch & self.present[source])
 
-    def take(self, rows: Array) -> _Taken:
+    def select_rows(self, rows: Array) -> _ValidatedColumns:
         """Returns a copy of the columns with only the selected rows."""
-        made = copy(self)
-        made.count = len(rows)
-        made.number = {name: found[rows] if found.ndim else found for name, found in self.number.items()}
-        made.address = {name: part.take(rows) for name, part in self.address.items()}
-        made.has = {name: which[rows] if which.ndim else which for name, which in self.has.items()}
-        return made
+        subset = copy(self)
+        subset.count = len(rows)
+        subset.integers = {name: column[rows] if column.ndim else column for name, column in self.integers.items()}
+        subset.address_columns = {name: column.select_rows(rows) for name, column in self.address_columns.items()}
+        subset.present = {
+            name: row_mask[rows] if row_mask.ndim else row_mask for name, row_mask in self.present.items()
+        }
+        return subset
 
-    def records(self, kind: BatchKind) -> Array:
+    def to_records(self, kind: BatchKind) -> Array:
         """Returns the flows as a structured array of batch records. All flows must have the same address family."""
-        number, is_wide = self.number, kind is BatchKind.V6
-        records = np.zeros(self.count, _RECORD[KEY_V6_BYTES if is_wide else KEY_V4_BYTES])
+        integers, is_wide = self.integers, kind is BatchKind.V6
+        records = np.zeros(self.count, _RECORD_DTYPES[KEY_V6_BYTES if is_wide else KEY_V4_BYTES])
         key, value = records["key"], records["value"]
-        source, destination = self.address["source"], self.address["destination"]
-        swap = number["source_port"] > number["destination_port"]
+        source, destination = self.address_columns["source"], self.address_columns["destination"]
+        swap = integers["source_port"] > integers["destination_port"]
         if is_wide:
             swap = (source.low > destination.low) | ((source.low == destination.low) & swap)
         swap = (source.high > destination.high) | ((source.high == destination.high) & swap)
-        key["zone"], key["protocol"] = number["zone"], number["protocol"]
+        key["zone"], key["protocol"] = integers["zone"], integers["protocol"]
         key["family"] = FAMILY_V6 if is_wide else FAMILY_V4
-        for name, one, other in (("a", "source", "destination"), ("b", "destination", "source")):
-            key[f"{name}_port"] = np.where(swap, number[f"{other}_port"], number[f"{one}_port"])
-            _write(key, name, *(np.where(swap, *halves) for halves in _halves(self.address[other], self.address[one])))
-        for name in _AS_IT_IS:
-            if number[name].ndim or number[name]:
-                value[name] = number[name]
+        for name, endpoint, other in (("a", "source", "destination"), ("b", "destination", "source")):
+            key[f"{name}_port"] = np.where(swap, integers[f"{other}_port"], integers[f"{endpoint}_port"])
+            _write_address(
+                key,
+                name,
+                *(
+                    np.where(swap, *halves)
+                    for halves in _zip_halves(self.address_columns[other], self.address_columns[endpoint])
+                ),
+            )
+        for name in _VERBATIM_FIELDS:
+            if integers[name].ndim or integers[name]:
+                value[name] = integers[name]
         flags = swap.astype(np.uint16)  # REVERSED is bit 0
-        flags |= number["flags"] & np.uint16(U16_MAX ^ _LAYOUT)
-        for name, part in _PARTS.items():
-            if name not in self.address:
+        flags |= integers["flags"] & np.uint16(U16_MAX ^ _LAYOUT_BITS)
+        for name, part in _OPTIONAL_ADDRESS_COLUMNS.items():
+            if name not in self.address_columns:
                 continue
-            address, which = self.address[name], self.has[name]
-            _write(value, name, np.where(which, address.high, _ZERO), np.where(which, address.low, _ZERO))
-            value[f"{name}_port"] = np.where(which, number[f"{name}_port"], np.uint16(0))
-            has, is_v4 = (HAS_BACKEND, BACKEND_V4) if part == "backend" else (HAS_REPLY, REPLY_V4)
-            flags |= np.where(which, np.uint16(has), np.uint16(0))
+            column, row_mask = self.address_columns[name], self.present[name]
+            _write_address(value, name, np.where(row_mask, column.high, _ZERO), np.where(row_mask, column.low, _ZERO))
+            value[f"{name}_port"] = np.where(row_mask, integers[f"{name}_port"], np.uint16(0))
+            present_flag, v4_flag = (HAS_BACKEND, BACKEND_V4) if part == "backend" else (HAS_REPLY, REPLY_V4)
+            flags |= np.where(row_mask, np.uint16(present_flag), np.uint16(0))
             if is_wide:
-                flags |= np.where(address.is_v4 & which, np.uint16(is_v4), np.uint16(0))
+                flags |= np.where(column.is_v4 & row_mask, np.uint16(v4_flag), np.uint16(0))
         value["flags"] = flags
         return records
 
 
-def _refuse(column: str, problem: str, wrong: Mask) -> None:
-    if wrong.any():
-        raise FlowError(column, problem, int(np.atleast_1d(wrong).argmax()))
+def _reject_rows(column: str, problem: str, invalid: Mask) -> None:
+    if invalid.any():
+        raise FlowError(column, problem, int(np.atleast_1d(invalid).argmax()))
 
 
-def _halves(one: Addresses, other: Addresses) -> Iterator[tuple[Array, Array]]:
-    return zip(one[:2], other[:2], strict=True)
+def _zip_halves(first: AddressColumn, second: AddressColumn) -> Iterator[tuple[Array, Array]]:
+    return zip(first[:2], second[:2], strict=True)
 
 
-def _write(part: Array, name: str, high: Array, low: Array) -> None:
+def _write_address(array: Array, name: str, high: Array, low: Array) -> None:
     """Writes addresses to the field `name` of a structured array of keys or values."""
-    if f"{name}_low" in (part.dtype.names or ()):
-        part[name], part[f"{name}_low"] = high, low
+    if f"{name}_low" in (array.dtype.names or ()):
+        array[name], array[f"{name}_low"] = high, low
     else:
-        part[name] = high >> np.uint64(32)
+        array[name] = high >> np.uint64(32)
 
 
 def decode_columns(
@@ -368,49 +391,49 @@ def decode_columns(
         backend_name_bytes_max=BACKEND_NAME_BYTES_MAX,
         application_data_bytes_max=APPLICATION_DATA_BYTES_MAX,
     )
-    return _columns_of(*parts_of(packed, info.kind))
+    return _build_columns(*split_batch(packed, info.kind))
 
 
-def _columns_of(keys: Array, values: Array) -> FlowColumns:
+def _build_columns(keys: Array, values: Array) -> FlowColumns:
     """Converts arrays of validated keys and values to `FlowColumns`."""
-    key, value = keys_of(keys), values_of(values)
+    key, value = view_key_fields(keys), view_value_fields(values)
     flags = value["flags"].astype(np.uint16)
-    turned = (flags & REVERSED) != 0
+    is_reversed = (flags & REVERSED) != 0
     wide = keys.dtype.itemsize == KEY_V6_BYTES
-    a, b = _read(key, "a", wide), _read(key, "b", wide)
-    a_port, b_port = _plain(key["a_port"]), _plain(key["b_port"])
-    pick = turned[:, None] if wide else turned
+    a, b = _read_address(key, "a", wide), _read_address(key, "b", wide)
+    a_port, b_port = _to_native_order(key["a_port"]), _to_native_order(key["b_port"])
+    swap = is_reversed[:, None] if wide else is_reversed
     return FlowColumns(
-        source=np.where(pick, b, a),
-        destination=np.where(pick, a, b),
-        protocol=_plain(key["protocol"]),
-        source_port=np.where(turned, b_port, a_port),
-        destination_port=np.where(turned, a_port, b_port),
-        zone=_plain(key["zone"]),
-        flags=flags & np.uint16(U16_MAX ^ _LAYOUT),
-        **{name: _plain(value[name]) for name in _AS_IT_IS},
-        backend=_read(value, "backend", wide),
-        backend_port=_plain(value["backend_port"]),
+        source=np.where(swap, b, a),
+        destination=np.where(swap, a, b),
+        protocol=_to_native_order(key["protocol"]),
+        source_port=np.where(is_reversed, b_port, a_port),
+        destination_port=np.where(is_reversed, a_port, b_port),
+        zone=_to_native_order(key["zone"]),
+        flags=flags & np.uint16(U16_MAX ^ _LAYOUT_BITS),
+        **{name: _to_native_order(value[name]) for name in _VERBATIM_FIELDS},
+        backend=_read_address(value, "backend", wide),
+        backend_port=_to_native_order(value["backend_port"]),
         has_backend=(flags & HAS_BACKEND) != 0,
         backend_is_v4=(flags & BACKEND_V4) != 0 if wide else None,
-        reply_source=_read(value, "reply_source", wide),
-        reply_destination=_read(value, "reply_destination", wide),
-        reply_source_port=_plain(value["reply_source_port"]),
-        reply_destination_port=_plain(value["reply_destination_port"]),
+        reply_source=_read_address(value, "reply_source", wide),
+        reply_destination=_read_address(value, "reply_destination", wide),
+        reply_source_port=_to_native_order(value["reply_source_port"]),
+        reply_destination_port=_to_native_order(value["reply_destination_port"]),
         has_reply=(flags & HAS_REPLY) != 0,
         reply_is_v4=(flags & REPLY_V4) != 0 if wide else None,
     )
 
 
-def _plain(found: Array) -> Array:
+def _to_native_order(array: Array) -> Array:
     """Returns a copy of an array in native byte order."""
-    return found.astype(found.dtype.newbyteorder("="))
+    return array.astype(array.dtype.newbyteorder("="))
 
 
-def _read(fields_of: Array, name: str, wide: bool) -> Array:
+def _read_address(array: Array, name: str, wide: bool) -> Array:
     """Reads an address field in the format of `FlowColumns`: 32-bit integers for IPv4, or rows of 16 bytes."""
     if not wide:
-        return _plain(fields_of[name])
-    both = np.empty((len(fields_of), 2), ">u8")
-    both[:, 0], both[:, 1] = fields_of[name], fields_of[f"{name}_low"]
-    return both.view(np.uint8)
+        return _to_native_order(array[name])
+    halves = np.empty((len(array), 2), ">u8")
+    halves[:, 0], halves[:, 1] = array[name], array[f"{name}_low"]
+    return halves.view(np.uint8)

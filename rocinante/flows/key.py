@@ -37,7 +37,7 @@ FAMILY_V6: Final = 6
 
 ADDRESS_BYTES: Final = (4, 16)
 _ARROWS: Final = ("->", "→", ">")
-End: TypeAlias = str | tuple[Any, ...]
+EndpointLike: TypeAlias = str | tuple[Any, ...]
 """A flow endpoint, as a string or an (address, port) tuple."""
 
 BACKEND_NAME_HINT: Final = "for a name, use backend_name"
@@ -59,27 +59,29 @@ class FlowTuple(NamedTuple):
     destination_port: int
 
     @classmethod
-    def from_text(cls, protocol: str | int, source: End = "", destination: End = "", zone: int = 0) -> FlowTuple:
+    def from_text(
+        cls, protocol: str | int, source: EndpointLike = "", destination: EndpointLike = "", zone: int = 0
+    ) -> FlowTuple:
         """Creates a tuple from a protocol and two endpoints (`tcp`, `192.0.2.1:1234`, `[2001:db8::1]:443`), or from a
         single string such as `tcp 192.0.2.1:1234 > 198.51.100.7:443`.
 
         An endpoint may also be a socket address from `getpeername` or `recvfrom`. Raises FlowError for invalid input,
         including a missing port if the protocol has ports."""
         if isinstance(protocol, str) and not source and not destination:
-            protocol, source, destination, zone = _parts_of(protocol, zone)
+            protocol, source, destination, zone = _split_tuple_text(protocol, zone)
         number = parse_protocol(protocol)
-        source_address, source_port = parse_endpoint(_text_of(source), "source", number)
-        destination_address, destination_port = parse_endpoint(_text_of(destination), "destination", number)
-        made = cls(zone, number, source_address, source_port, destination_address, destination_port).plain()
-        made.check()
-        return made
+        source_address, source_port = parse_endpoint(_endpoint_to_str(source), "source", number)
+        destination_address, destination_port = parse_endpoint(_endpoint_to_str(destination), "destination", number)
+        flow = cls(zone, number, source_address, source_port, destination_address, destination_port).plain()
+        flow.check()
+        return flow
 
     def plain(self) -> FlowTuple:
         """Returns the tuple with IPv4-mapped addresses converted to IPv4, provided that both addresses are IPv4 or
         IPv4-mapped."""
         if len(self.source) == 4 == len(self.destination):
             return self
-        source, destination = plain_address(self.source), plain_address(self.destination)
+        source, destination = unmap_address(self.source), unmap_address(self.destination)
         if len(source) == 4 == len(destination):
             return self._replace(source=source, destination=destination)
         return self
@@ -160,16 +162,16 @@ class FlowTuple(NamedTuple):
         return tuple.__hash__(self)
 
 
-def _text_of(end: End) -> str:
-    return end if isinstance(end, str) else f"[{end[0]}]:{end[1]}"
+def _endpoint_to_str(endpoint: EndpointLike) -> str:
+    return endpoint if isinstance(endpoint, str) else f"[{endpoint[0]}]:{endpoint[1]}"
 
 
-def _parts_of(text: str, zone: int) -> tuple[str, str, str, int]:
+def _split_tuple_text(text: str, zone: int) -> tuple[str, str, str, int]:
     """Splits a tuple string into protocol, source, destination and zone. Raises FlowError."""
-    words = text
+    spaced = text
     for arrow in _ARROWS:
-        words = words.replace(arrow, " ")
-    match words.split():
+        spaced = spaced.replace(arrow, " ")
+    match spaced.split():
         case [protocol, source, destination]:
             return protocol, source, destination, zone
         case [protocol, source, destination, "zone", number] if number.isascii() and number.isdigit():
@@ -177,25 +179,27 @@ def _parts_of(text: str, zone: int) -> tuple[str, str, str, int]:
     raise FlowError("", f"{text!r} is not a flow tuple, such as 'tcp 192.0.2.1:41234 > 198.51.100.7:443'")
 
 
-def single_key(flow: object) -> bytes | None:
+def fast_ipv4_key(flow: object) -> bytes | None:
     """Returns the key of a valid IPv4 `FlowTuple`, much faster than `FlowTuple.key`.
 
     Returns None for any other object. Use `FlowTuple.check` to find out whether a tuple is invalid."""
     return native.compiled.flow_key(flow) if type(flow) is FlowTuple else None
 
 
-def plain_key(key: bytes) -> bytes:
+def unmap_key(key: bytes) -> bytes:
     """Converts a key with IPv4-mapped addresses to the equivalent IPv4 key. Other keys are returned unchanged."""
-    return twin(key) or key if len(key) == KEY_V6_BYTES else key
+    return alternate_key(key) or key if len(key) == KEY_V6_BYTES else key
 
 
-def twin(key: bytes) -> bytes:
+def alternate_key(key: bytes) -> bytes:
     """Returns the other key under which an IPv4 flow may be stored: the IPv4-mapped key for an IPv4 key, and vice
     versa. Returns empty bytes for any other flow."""
     if len(key) == KEY_V4_BYTES:
         head, first, second, ports = key[:2], key[4:8], key[8:12], key[12:]
-        return b"".join((head, bytes((FAMILY_V6,)), key[3:4], MAPPED, first, MAPPED, second, ports))
-    if len(key) == KEY_V6_BYTES and key[4:16] == MAPPED == key[20:32]:
+        return b"".join(
+            (head, bytes((FAMILY_V6,)), key[3:4], IPV4_MAPPED_PREFIX, first, IPV4_MAPPED_PREFIX, second, ports)
+        )
+    if len(key) == KEY_V6_BYTES and key[4:16] == IPV4_MAPPED_PREFIX == key[20:32]:
         return b"".join((key[:2], bytes((FAMILY_V4,)), key[3:4], key[16:20], key[32:36], key[36:]))
     return b""
 
@@ -205,7 +209,7 @@ def unpack_key(key: bytes, *, reverse: bool = False) -> FlowTuple:
 
     `reverse` is the record's REVERSED flag. Raises FlowError if the key is not canonical."""
     check_key(key)
-    key = plain_key(key)
+    key = unmap_key(key)
     layout = KEY_V4 if len(key) == KEY_V4_BYTES else KEY_V6
     zone, _, protocol, first, second, first_port, second_port = layout.unpack(key)
     if reverse:
@@ -250,16 +254,16 @@ PROTOCOLS: Final[dict[str, int]] = {
 }
 """Maps the accepted protocol names (lowercase IANA keywords) to protocol numbers."""
 PROTOCOL_NAMES: Final[dict[int, str]] = {number: name for name, number in PROTOCOLS.items()}
-MAPPED: Final = bytes(10) + b"\xff\xff"
+IPV4_MAPPED_PREFIX: Final = bytes(10) + b"\xff\xff"
 """The 12-byte prefix of IPv4-mapped IPv6 addresses such as `::ffff:192.0.2.1`, which dual-stack sockets report for IPv4
 peers."""
-WITH_PORTS: Final = frozenset(PROTOCOLS[name] for name in ("tcp", "udp", "dccp", "sctp", "udplite"))
+PROTOCOLS_WITH_PORTS: Final = frozenset(PROTOCOLS[name] for name in ("tcp", "udp", "dccp", "sctp", "udplite"))
 _PORT_DIGITS_MAX: Final = 5
 
 
 def has_ports(protocol: int) -> bool:
     """Returns whether a protocol uses ports, in which case its endpoints must include one."""
-    return protocol in WITH_PORTS
+    return protocol in PROTOCOLS_WITH_PORTS
 
 
 def parse_protocol(protocol: str | int, field: str = "protocol") -> int:
@@ -278,14 +282,14 @@ def parse_protocol(protocol: str | int, field: str = "protocol") -> int:
 def parse_address(text: str, field: str) -> bytes:
     """Parses an IP address into packed bytes. An IPv6 address may be in brackets but must not have a scope ID. Raises
     FlowError."""
-    bare = text.strip()
-    if bare.startswith("[") and bare.endswith("]") and ":" in bare:
-        bare = bare[1:-1]
+    unbracketed = text.strip()
+    if unbracketed.startswith("[") and unbracketed.endswith("]") and ":" in unbracketed:
+        unbracketed = unbracketed[1:-1]
     try:
-        address = ipaddress.ip_address(bare)
+        address = ipaddress.ip_address(unbracketed)
     except ValueError as error:
-        more = f" ({BACKEND_NAME_HINT})" if field.endswith("backend") else ""
-        raise FlowError(field, f"{text!r} is not an IP address{more}") from error
+        hint = f" ({BACKEND_NAME_HINT})" if field.endswith("backend") else ""
+        raise FlowError(field, f"{text!r} is not an IP address{hint}") from error
     if isinstance(address, ipaddress.IPv6Address) and address.scope_id is not None:
         raise FlowError(field, f"{text!r} has an IPv6 scope ID, which is not allowed in a flow address")
     return address.packed
@@ -299,11 +303,11 @@ def parse_endpoint(text: str, field: str, protocol: int | None = None) -> tuple[
     to 0. A string that could also be an IPv6 address followed by a port is rejected unless the address is in
     brackets."""
     text = text.strip()
-    host, port, has_port = _split(text, field)
+    host, port, has_port = _split_host_port(text, field)
     if not has_port:
-        with_port = _bracketed(host) if not text.startswith("[") else ""
-        if with_port and (protocol is None or has_ports(protocol)):
-            raise FlowError(field, f"{text!r} needs brackets around its address: write {with_port}")
+        suggestion = _suggest_brackets(host) if not text.startswith("[") else ""
+        if suggestion and (protocol is None or has_ports(protocol)):
+            raise FlowError(field, f"{text!r} needs brackets around its address: write {suggestion}")
         address = parse_address(host, field)
         if protocol is not None and has_ports(protocol):
             raise FlowError(field, f"{text!r} has no port: write {format_endpoint(address, 'PORT')}")
@@ -315,7 +319,7 @@ def parse_endpoint(text: str, field: str, protocol: int | None = None) -> tuple[
     return address, int(port)
 
 
-def _split(text: str, field: str) -> tuple[str, str, bool]:
+def _split_host_port(text: str, field: str) -> tuple[str, str, bool]:
     """Splits an endpoint string into its address, its port, and whether it has a port separator."""
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
@@ -328,7 +332,7 @@ def _split(text: str, field: str) -> tuple[str, str, bool]:
     return text, "", False
 
 
-def _bracketed(text: str) -> str:
+def _suggest_brackets(text: str) -> str:
     """Returns `[address]:port` if `text` could be an IPv6 address followed by a port, and an empty string otherwise."""
     host, _, port = text.rpartition(":")
     if not (port.isascii() and port.isdigit() and len(port) <= _PORT_DIGITS_MAX and int(port) <= 0xFFFF):
@@ -339,14 +343,14 @@ def _bracketed(text: str) -> str:
         return ""
 
 
-def plain_address(address: bytes) -> bytes:
+def unmap_address(address: bytes) -> bytes:
     """Converts a packed IPv4-mapped address to IPv4. Other addresses are returned unchanged."""
-    return address[12:] if len(address) == 16 and address.startswith(MAPPED) else address
+    return address[12:] if len(address) == 16 and address.startswith(IPV4_MAPPED_PREFIX) else address
 
 
 def format_address(address: bytes) -> str:
     """Formats a packed IP address of 4 or 16 bytes as a string."""
-    if len(address) == 16 and address.startswith(MAPPED):
+    if len(address) == 16 and address.startswith(IPV4_MAPPED_PREFIX):
         return f"::ffff:{ipaddress.IPv4Address(address[12:])}"
     return str(ipaddress.ip_address(address))
 
@@ -359,12 +363,16 @@ def format_endpoint(address: bytes, port: int | str) -> str:
 
 GROUP_ZONES: Final = range(0xC000, 65_000)
 """The zones reserved for gateway groups. Gateways without a group do not use them."""
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_GROUP_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
-def zone_of(group: str) -> int:
+def zone_for_group(group: str) -> int:
     """Returns the zone in which the cluster stores a gateway group's flows. Raises FlowError if the name is invalid."""
-    if not _NAME.fullmatch(group):
-        raise FlowError("group", f"{group!r} is not a valid group name: use at most 63 letters, digits, '.', '_' and '-', starting with a letter or digit")
-    number = int.from_bytes(blake2s(group.encode(), digest_size=8).digest())
-    return GROUP_ZONES[number % len(GROUP_ZONES)]
+    if not _GROUP_NAME_PATTERN.fullmatch(group):
+        raise FlowError(
+            "group",
+            f"{group!r} is not a valid group name: use at most 63 letters, digits, '.', '_' and '-', "
+            "starting with a letter or digit",
+        )
+    name_hash = int.from_bytes(blake2s(group.encode(), digest_size=8).digest())
+    return GROUP_ZONES[name_hash % len(GROUP_ZONES)]

@@ -14,18 +14,18 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rocinante.enums import NamedNumber
+from rocinante.enums import NamedIntEnum
 from rocinante.flows.errors import FlowError, check_range
 from rocinante.flows.key import (
     ADDRESS_BYTES,
-    MAPPED,
+    IPV4_MAPPED_PREFIX,
     FlowTuple,
+    fast_ipv4_key,
     format_address,
     format_endpoint,
     parse_address,
     parse_endpoint,
-    plain_address,
-    single_key,
+    unmap_address,
 )
 
 U16_MAX: Final = 0xFFFF
@@ -38,7 +38,7 @@ APPLICATION_DATA_BYTES_MAX: Final = 0xFFFF - 4096
 enforces a lower limit."""
 
 
-class TcpState(NamedNumber):
+class TcpState(NamedIntEnum):
     """TCP connection states, with the names and values that conntrack uses (linux/netfilter/nf_conntrack_tcp.h)."""
 
     NONE = 0
@@ -63,7 +63,7 @@ def parse_u16(number: int | str, field: str) -> int:
     return number
 
 
-def parse_state(state: int | str, field: str) -> int:
+def parse_tcp_state(state: int | str, field: str) -> int:
     """Converts a TCP state name or number to its numeric value. Raises FlowError."""
     if isinstance(state, str) and not state.isdigit():
         name = state.upper()
@@ -190,23 +190,28 @@ class FlowRecord:
 
     def __post_init__(self) -> None:
         original, state, backend, reply = self.original, self.tcp_state, self.backend, self.reply
-        if type(original) is _TEXT or type(backend) is _TEXT or type(state) is _TEXT or type(reply) is _TEXT:
-            for name, parse in _PARSERS.items():
-                if isinstance(given := getattr(self, name), str):
+        if (
+            type(original) is _STR_TYPE
+            or type(backend) is _STR_TYPE
+            or type(state) is _STR_TYPE
+            or type(reply) is _STR_TYPE
+        ):
+            for name, parse in _FIELD_PARSERS.items():
+                if isinstance(value := getattr(self, name), str):
                     with suppress(FlowError):
-                        setattr(self, name, parse(given))
+                        setattr(self, name, parse(value))
 
     @property
     def key(self) -> bytes:
         original = self.original
-        return original.key() if type(original) is FlowTuple else meant_tuple(original).key()
+        return original.key() if type(original) is FlowTuple else coerce_tuple(original).key()
 
     def __repr__(self) -> str:
         """Formats the flow tuple and all non-default fields, using strings that the constructor accepts."""
-        named = {field.name: getattr(self, field.name) for field in fields(self)[1:]}
+        values = {field.name: getattr(self, field.name) for field in fields(self)[1:]}
         defaults = {field.name: field.default for field in fields(self)}
-        more = [f"{name}={_shown(value)}" for name, value in named.items() if value != defaults[name]]
-        return f"FlowRecord({', '.join([_shown(self.original), *more])})"
+        arguments = [f"{name}={_format_field(value)}" for name, value in values.items() if value != defaults[name]]
+        return f"FlowRecord({', '.join([_format_field(self.original), *arguments])})"
 
     def plain(self) -> FlowRecord:
         """Returns the record with IPv4-mapped addresses converted to IPv4, or the record itself if it has none."""
@@ -218,13 +223,13 @@ class FlowRecord:
             width += len(reply.source) + len(reply.destination) - 8
         if width == 8:  # all addresses are IPv4
             return self
-        if not any(address.startswith(MAPPED) for address in self._addresses() if len(address) == 16):
+        if not any(address.startswith(IPV4_MAPPED_PREFIX) for address in self._iter_addresses() if len(address) == 16):
             return self
         if backend is not None:
-            backend = Backend(plain_address(backend.address), backend.port)
+            backend = Backend(unmap_address(backend.address), backend.port)
         return replace(self, original=original.plain(), backend=backend, reply=reply and reply.plain())
 
-    def _addresses(self) -> Iterator[bytes]:
+    def _iter_addresses(self) -> Iterator[bytes]:
         yield from (self.original.source, self.original.destination)
         if self.backend is not None:
             yield self.backend.address
@@ -233,7 +238,7 @@ class FlowRecord:
 
     def check(self) -> None:
         """Raises FlowError with the name of the invalid field if the record cannot be encoded."""
-        understood(self).check_values()
+        coerce_record(self).check_values()
 
     def check_values(self) -> None:
         """Validates the field values like `check`, but assumes that their types are correct."""
@@ -247,7 +252,9 @@ class FlowRecord:
             check_range(name, getattr(self, name), U64_MAX)
         if self.backend is not None:
             if len(self.backend.address) not in ADDRESS_BYTES:
-                raise FlowError("backend.address", f"has {len(self.backend.address)} bytes; an address must have 4 or 16")
+                raise FlowError(
+                    "backend.address", f"has {len(self.backend.address)} bytes; an address must have 4 or 16"
+                )
             check_range("backend.port", self.backend.port, U16_MAX)
         if self.reply is not None:
             self._check_reply(self.reply)
@@ -265,21 +272,26 @@ class FlowRecord:
     def _check_reply(self, reply: FlowTuple) -> None:
         reply.check("reply")
         if reply.zone != self.original.zone:
-            raise FlowError("reply.zone", f"is {reply.zone}, but the zone of the original tuple is {self.original.zone}")
+            raise FlowError(
+                "reply.zone", f"is {reply.zone}, but the zone of the original tuple is {self.original.zone}"
+            )
         if reply.protocol != self.original.protocol:
-            raise FlowError("reply.protocol", f"is {reply.protocol}, but the protocol of the original tuple is {self.original.protocol}")
+            raise FlowError(
+                "reply.protocol",
+                f"is {reply.protocol}, but the protocol of the original tuple is {self.original.protocol}",
+            )
 
 
-def _shown(value: object) -> str:
+def _format_field(value: object) -> str:
     try:
         return repr(str(value)) if isinstance(value, tuple | IntEnum | IntFlag) else repr(value)
     except ValueError:  # the tuple has invalid addresses
         return repr(value)
 
 
-_TEXT: Final[Any] = str
-_SHOWN_CHARS: Final = 40
-_NUMBERS: Final = {
+_STR_TYPE: Final[Any] = str
+_REPR_CHARS_MAX: Final = 40
+_INT_FIELD_DESCRIPTIONS: Final = {
     "tcp_state": "a TcpState, such as TcpState.ESTABLISHED",
     "flags": "a FlowFlag, such as FlowFlag.SEEN_REPLY",
     **dict.fromkeys(("mark", "deadline_ms", "updated_ms"), "a whole number"),
@@ -287,103 +299,105 @@ _NUMBERS: Final = {
 }
 
 
-_values_of: Final = operator.attrgetter(*(field.name for field in fields(FlowRecord)))
-_numbers_of: Final = operator.attrgetter(*_NUMBERS)
-_WHOLE: Final = frozenset({int, TcpState, FlowFlag})
+_get_field_values: Final = operator.attrgetter(*(field.name for field in fields(FlowRecord)))
+_get_int_fields: Final = operator.attrgetter(*_INT_FIELD_DESCRIPTIONS)
+_INT_TYPES: Final = frozenset({int, TcpState, FlowFlag})
 
 
-def understood(given: object) -> FlowRecord:
+def coerce_record(value: object) -> FlowRecord:
     """Returns a copy of a record with its string fields parsed and all field types checked.
 
     Encoding calls this only after the fast path fails, so records without strings pay no extra cost. Raises FlowError
     with the field name and the expected type."""
-    if not isinstance(given, FlowRecord):
-        raise _wrong("", given, "a FlowRecord")
-    meant = FlowRecord(*_values_of(given))
-    meant.original = meant_tuple(given.original, "original")
-    if given.reply is not None:
-        meant.reply = meant_tuple(given.reply, "reply")
-    meant.tcp_state = _state(given.tcp_state)
-    if not _WHOLE.issuperset(map(type, _numbers_of(meant))):
-        for name, wanted in _NUMBERS.items():
-            _check_number(getattr(meant, name), name, wanted)
-    if not isinstance(given.backend_name, str):
-        raise _wrong("backend_name", given.backend_name, "text")
-    if not isinstance(given.application_data, bytes):
-        raise _wrong("application_data", given.application_data, "bytes")
-    if given.backend is not None:
-        meant.backend = _backend(given.backend)
-    return meant
+    if not isinstance(value, FlowRecord):
+        raise _wrong_type_error("", value, "a FlowRecord")
+    coerced = FlowRecord(*_get_field_values(value))
+    coerced.original = coerce_tuple(value.original, "original")
+    if value.reply is not None:
+        coerced.reply = coerce_tuple(value.reply, "reply")
+    coerced.tcp_state = _coerce_state(value.tcp_state)
+    if not _INT_TYPES.issuperset(map(type, _get_int_fields(coerced))):
+        for name, expected in _INT_FIELD_DESCRIPTIONS.items():
+            _check_int(getattr(coerced, name), name, expected)
+    if not isinstance(value.backend_name, str):
+        raise _wrong_type_error("backend_name", value.backend_name, "text")
+    if not isinstance(value.application_data, bytes):
+        raise _wrong_type_error("application_data", value.application_data, "bytes")
+    if value.backend is not None:
+        coerced.backend = _coerce_backend(value.backend)
+    return coerced
 
 
-def _wrong(field: str, given: object, wanted: str) -> FlowError:
-    return FlowError(field, f"is {repr(given)[:_SHOWN_CHARS]} ({type(given).__name__}), must be {wanted}")
+def _wrong_type_error(field: str, value: object, expected: str) -> FlowError:
+    return FlowError(field, f"is {repr(value)[:_REPR_CHARS_MAX]} ({type(value).__name__}), must be {expected}")
 
 
-def meant_tuple(given: object, field: str = "") -> FlowTuple:
+def coerce_tuple(value: object, field: str = "") -> FlowTuple:
     """Returns a `FlowTuple` unchanged, or parses a string into one. Raises FlowError for anything else."""
-    if single_key(given) is not None:
-        return given  # type: ignore[return-value]  # only a FlowTuple has such a key
-    if isinstance(given, str):
+    if fast_ipv4_key(value) is not None:
+        return value  # type: ignore[return-value]  # only a FlowTuple has such a key
+    if isinstance(value, str):
         try:
-            return FlowTuple.from_text(given)
+            return FlowTuple.from_text(value)
         except FlowError as error:
             raise FlowError(f"{field}.{error.field}".strip("."), error.problem) from None
-    check_tuple(given, field)
-    assert isinstance(given, FlowTuple)
-    return given
+    check_tuple_types(value, field)
+    assert isinstance(value, FlowTuple)
+    return value
 
 
-def check_tuple(given: object, field: str = "") -> None:
+def check_tuple_types(value: object, field: str = "") -> None:
     """Raises FlowError unless `value` is a `FlowTuple` whose fields have the correct types."""
-    if not isinstance(given, FlowTuple):
-        raise _wrong(field, given, "a FlowTuple (use FlowTuple.from_text to parse a string)")
+    if not isinstance(value, FlowTuple):
+        raise _wrong_type_error(field, value, "a FlowTuple (use FlowTuple.from_text to parse a string)")
     prefix = f"{field}." if field else ""
     for name in ("source", "destination"):
-        address = getattr(given, name)
+        address = getattr(value, name)
         if not isinstance(address, bytes):
-            raise _wrong(f"{prefix}{name}", address, "4 or 16 bytes (use FlowTuple.from_text to create a tuple from strings)")
+            raise _wrong_type_error(
+                f"{prefix}{name}", address, "4 or 16 bytes (use FlowTuple.from_text to create a tuple from strings)"
+            )
     for name in ("zone", "protocol", "source_port", "destination_port"):
-        _check_number(getattr(given, name), f"{prefix}{name}", "a whole number")
+        _check_int(getattr(value, name), f"{prefix}{name}", "a whole number")
 
 
-def _check_number(given: Any, field: str, wanted: str) -> None:
+def _check_int(value: Any, field: str, expected: str) -> None:
     try:
-        operator.index(given)
+        operator.index(value)
     except TypeError:
-        raise _wrong(field, given, wanted) from None
+        raise _wrong_type_error(field, value, expected) from None
 
 
-def _state(given: Any) -> Any:
-    return TcpState(parse_state(given, "tcp_state")) if isinstance(given, str) else given
+def _coerce_state(value: Any) -> Any:
+    return TcpState(parse_tcp_state(value, "tcp_state")) if isinstance(value, str) else value
 
 
 @lru_cache(maxsize=1024)  # many flows share a few backends
-def _read_backend(text: str) -> Backend | None:
+def _parse_backend(text: str) -> Backend | None:
     """Parses a backend string. Returns None for a blank string, which input files use for no backend."""
     return Backend(*parse_endpoint(text, "backend")) if text.strip() else None
 
 
-def _backend(given: object) -> Backend | None:
+def _coerce_backend(value: object) -> Backend | None:
     """Converts a string such as `10.0.0.5:8443` or an (address, port) tuple to a `Backend`. The address may be a
     string, packed bytes or an `ipaddress` object."""
-    if isinstance(given, str):
-        return _read_backend(given)
-    if not isinstance(given, tuple) or len(given) != len(Backend._fields):
-        raise _wrong("backend", given, 'a Backend or a string such as "10.0.0.5:8443"')
-    address, port = given
+    if isinstance(value, str):
+        return _parse_backend(value)
+    if not isinstance(value, tuple) or len(value) != len(Backend._fields):
+        raise _wrong_type_error("backend", value, 'a Backend or a string such as "10.0.0.5:8443"')
+    address, port = value
     if isinstance(address, str | IPv4Address | IPv6Address):
         address = parse_address(str(address), "backend.address")
     if not isinstance(address, bytes):
-        raise _wrong("backend.address", address, "an address")
-    _check_number(port, "backend.port", "a whole number")
+        raise _wrong_type_error("backend.address", address, "an address")
+    _check_int(port, "backend.port", "a whole number")
     return Backend(address, port)
 
 
-_PARSERS: Final[dict[str, Callable[[str], Any]]] = {
+_FIELD_PARSERS: Final[dict[str, Callable[[str], Any]]] = {
     "original": FlowTuple.from_text,
-    "tcp_state": _state,
-    "backend": _read_backend,
+    "tcp_state": _coerce_state,
+    "backend": _parse_backend,
     "reply": FlowTuple.from_text,
 }
 """Parsers for the record fields that may be passed as strings."""

@@ -18,27 +18,27 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.flows.batch import (
-    FRAME,
+    FRAME_HEADER,
     HEADER_BYTES,
     BatchInfo,
     BatchKind,
     Buffer,
-    keys_of,
-    parts_of,
+    split_batch,
     validate_batch,
-    values_of,
+    view_key_fields,
+    view_value_fields,
 )
-from rocinante.flows.columnar import is_packed, least, packed, unpacked
+from rocinante.flows.columnar import column_min, is_packed, packed, unpacked
 from rocinante.flows.key import PROTOCOL_ICMP, PROTOCOL_ICMPV6
 from rocinante.flows.record import U64_MAX, FlowFlag, TcpState
 
 NO_DEADLINE: Final = U64_MAX
 """The `deadline_ms` of a flow that never expires and stays until it is deleted."""
-_STATES: Final = len(TcpState)
-_PLACES: Final = 256 * _STATES * 2
+_STATE_COUNT: Final = len(TcpState)
+_ENTRIES_PER_ZONE: Final = 256 * _STATE_COUNT * 2
 """Number of entries in one zone's timeout table: one per combination of protocol, TCP state and SEEN_REPLY flag."""
 _SEEN_REPLY: Final = int(FlowFlag.SEEN_REPLY)
-_REPLY_BIT: Final = _SEEN_REPLY.bit_length() - 1
+_SEEN_REPLY_BIT: Final = _SEEN_REPLY.bit_length() - 1
 _TIMES: Final = struct.Struct(">QQ")
 _TCP, _UDP, _DCCP, _GRE, _SCTP, _UDPLITE = 6, 17, 33, 47, 132, 136
 
@@ -53,10 +53,10 @@ TIMEOUT_NAMES: Final = (
 applies to all other protocols."""
 
 
-def _milliseconds(seconds: Mapping[str, int]) -> NDArray[np.uint64]:
+def _build_zone_table(seconds: Mapping[str, int]) -> NDArray[np.uint64]:
     """Builds one zone's lookup table of timeouts in milliseconds, indexed by (protocol × states + state) × 2 + seen
     reply."""
-    table = np.full((256, _STATES, 2), seconds["generic"], np.uint64)
+    table = np.full((256, _STATE_COUNT, 2), seconds["generic"], np.uint64)
     for state in TcpState:
         table[_TCP, state] = seconds[f"tcp_{state.name.lower()}"]
     for protocol, name in ((_UDP, "udp"), (_UDPLITE, "udp"), (_GRE, "gre")):
@@ -67,7 +67,7 @@ def _milliseconds(seconds: Mapping[str, int]) -> NDArray[np.uint64]:
     return flat
 
 
-class Timeouts:
+class TimeoutTable:
     """The flow timeouts of all zones, used to fill in missing deadlines. `fill_times` is thread-safe."""
 
     def __init__(self, default: Mapping[str, int] | None, zones: Mapping[int, Mapping[str, int]] | None = None) -> None:
@@ -75,82 +75,94 @@ class Timeouts:
 
         `zones` has per-zone timeouts, and `default` applies to all other zones. If `default` is None, no deadlines are
         assigned."""
-        self._are_on, zones = default is not None, zones or {}
+        self._enabled, zones = default is not None, zones or {}
         default = default or dict.fromkeys(TIMEOUT_NAMES, 0)
-        self._tables: NDArray[np.uint64] = np.concatenate([_milliseconds(one) for one in (default, *zones.values())])
-        self._starts: NDArray[np.int64] = np.zeros(1 << 16, np.int64)
+        self._tables: NDArray[np.uint64] = np.concatenate(
+            [_build_zone_table(seconds) for seconds in (default, *zones.values())]
+        )
+        self._zone_offsets: NDArray[np.int64] = np.zeros(1 << 16, np.int64)
         """For each zone, the offset of its table in `_tables`."""
         for number, zone in enumerate(zones, 1):
-            self._starts[zone] = number * _PLACES
+            self._zone_offsets[zone] = number * _ENTRIES_PER_ZONE
 
     def timeout_ms(self, zone: int, protocol: int, state: int, *, seen_reply: bool) -> int:
         """Returns the timeout of a flow with this zone, protocol, TCP state and reply status."""
-        return int(self._tables[int(self._starts[zone]) + (protocol * _STATES + state) * 2 + seen_reply])
+        return int(self._tables[int(self._zone_offsets[zone]) + (protocol * _STATE_COUNT + state) * 2 + seen_reply])
 
-    def stamp_any(self, batch: Buffer, now_ms: int, *, records_max: int, bytes_max: int, ahead_ms: int = 0) -> Buffer:
+    def fill_times_any_kind(
+        self, batch: Buffer, now_ms: int, *, records_max: int, bytes_max: int, ahead_ms: int = 0
+    ) -> Buffer:
         """Fills in missing update times and deadlines like `fill_times`, but also accepts a packed batch, which stays
         packed.
 
         The batch must be valid and within the given limits. It is returned unchanged if no time is missing."""
-        if is_packed(batch) and least(batch, "updated_ms") and (least(batch, "deadline_ms") or not self._are_on):
+        if (
+            is_packed(batch)
+            and column_min(batch, "updated_ms")
+            and (column_min(batch, "deadline_ms") or not self._enabled)
+        ):
             return batch
         fixed = unpacked(batch, records_max=records_max, bytes_max=bytes_max)
         info = validate_batch(fixed, records_max=records_max, bytes_max=bytes_max)
-        changed = self.stamp(fixed, info, now_ms, ahead_ms)
-        return packed(changed) if is_packed(batch) else changed
+        result = self.fill_times(fixed, info, now_ms, ahead_ms)
+        return packed(result) if is_packed(batch) else result
 
-    def stamp(self, batch: Buffer, info: BatchInfo, now_ms: int, ahead_ms: int = 0) -> Buffer:
+    def fill_times(self, batch: Buffer, info: BatchInfo, now_ms: int, ahead_ms: int = 0) -> Buffer:
         """Fills in the missing update times and deadlines of a batch. Returns the batch itself if none are missing.
 
         Update times are set to `now_ms + ahead_ms`, to keep up with the clock of a linked datacenter. Deadlines do not
         include `ahead_ms`. The batch must have passed `validate_batch` and `check_records`."""
         if info.kind is BatchKind.VARIABLE:
-            return self._stamp_variable(batch, info.count, now_ms, ahead_ms)
-        _, raw = parts_of(batch, info.kind)
-        untimed = np.flatnonzero(values_of(raw)["updated_ms"] == 0)
-        without = np.flatnonzero(values_of(raw)["deadline_ms"] == 0) if self._are_on else untimed[:0]
-        if not (untimed.size or without.size):
+            return self._fill_times_variable(batch, info.count, now_ms, ahead_ms)
+        _, raw = split_batch(batch, info.kind)
+        missing_updated = np.flatnonzero(view_value_fields(raw)["updated_ms"] == 0)
+        missing_deadline = (
+            np.flatnonzero(view_value_fields(raw)["deadline_ms"] == 0) if self._enabled else missing_updated[:0]
+        )
+        if not (missing_updated.size or missing_deadline.size):
             return batch
-        changed = bytearray(batch)
-        raw_keys, raw = parts_of(memoryview(changed), info.kind)
-        key, value = keys_of(raw_keys), values_of(raw)
-        value["updated_ms"][untimed] = now_ms + ahead_ms
-        if without.size < len(raw):
-            key, value_of = key[without], value[without]
+        result = bytearray(batch)
+        raw_keys, raw = split_batch(memoryview(result), info.kind)
+        key, value = view_key_fields(raw_keys), view_value_fields(raw)
+        value["updated_ms"][missing_updated] = now_ms + ahead_ms
+        if missing_deadline.size < len(raw):
+            key, selected = key[missing_deadline], value[missing_deadline]
         else:
-            value_of = value
-        seen_reply = (value_of["flags"] >> _REPLY_BIT) & 1
-        place = (key["protocol"].astype(np.int64) * _STATES + value_of["tcp_state"]) * 2 + seen_reply
-        timeouts = self._tables[self._starts[key["zone"]] + place]
-        value["deadline_ms"][without] = _deadlines(value_of["updated_ms"].astype(np.uint64), timeouts, now_ms)
-        return bytes(changed)
+            selected = value
+        seen_reply = (selected["flags"] >> _SEEN_REPLY_BIT) & 1
+        entry_index = (key["protocol"].astype(np.int64) * _STATE_COUNT + selected["tcp_state"]) * 2 + seen_reply
+        timeouts = self._tables[self._zone_offsets[key["zone"]] + entry_index]
+        value["deadline_ms"][missing_deadline] = _compute_deadlines(
+            selected["updated_ms"].astype(np.uint64), timeouts, now_ms
+        )
+        return bytes(result)
 
-    def _stamp_variable(self, batch: Buffer, count: int, now_ms: int, ahead_ms: int) -> Buffer:
-        changed: bytearray | None = None
-        at = HEADER_BYTES
+    def _fill_times_variable(self, batch: Buffer, count: int, now_ms: int, ahead_ms: int) -> Buffer:
+        result: bytearray | None = None
+        offset = HEADER_BYTES
         for _ in range(count):
-            key_bytes, value_bytes = FRAME.unpack_from(batch, at)
-            key_at = at + FRAME.size
-            at = key_at + key_bytes
-            deadline_ms, updated_ms = _TIMES.unpack_from(batch, at)
-            if not updated_ms or (self._are_on and not deadline_ms):
-                changed = bytearray(batch) if changed is None else changed
-                if self._are_on and not deadline_ms:
+            key_bytes, value_bytes = FRAME_HEADER.unpack_from(batch, offset)
+            key_offset = offset + FRAME_HEADER.size
+            offset = key_offset + key_bytes
+            deadline_ms, updated_ms = _TIMES.unpack_from(batch, offset)
+            if not updated_ms or (self._enabled and not deadline_ms):
+                result = bytearray(batch) if result is None else result
+                if self._enabled and not deadline_ms:
                     timeout_ms = self.timeout_ms(
-                        int.from_bytes(batch[key_at : key_at + 2]),
-                        batch[key_at + 3],
-                        batch[at + 22],
-                        seen_reply=bool(batch[at + 21] & _SEEN_REPLY),
+                        int.from_bytes(batch[key_offset : key_offset + 2]),
+                        batch[key_offset + 3],
+                        batch[offset + 22],
+                        seen_reply=bool(batch[offset + 21] & _SEEN_REPLY),
                     )
                     deadline_ms = timeout_ms + (updated_ms if now_ms - timeout_ms < updated_ms <= now_ms else now_ms)
-                _TIMES.pack_into(changed, at, deadline_ms, updated_ms or now_ms + ahead_ms)
-            at += value_bytes
-        return batch if changed is None else bytes(changed)
+                _TIMES.pack_into(result, offset, deadline_ms, updated_ms or now_ms + ahead_ms)
+            offset += value_bytes
+        return batch if result is None else bytes(result)
 
 
-def _deadlines(updated: NDArray[np.uint64], timeouts: NDArray[np.uint64], now_ms: int) -> NDArray[np.uint64]:
+def _compute_deadlines(updated: NDArray[np.uint64], timeouts: NDArray[np.uint64], now_ms: int) -> NDArray[np.uint64]:
     now = np.uint64(now_ms)
-    believed = (updated <= now) & (updated + timeouts > now)
-    begin = np.where(believed, updated, now)
-    deadlines: NDArray[np.uint64] = begin + timeouts
+    is_recent = (updated <= now) & (updated + timeouts > now)
+    start = np.where(is_recent, updated, now)
+    deadlines: NDArray[np.uint64] = start + timeouts
     return deadlines

@@ -36,21 +36,21 @@ from rocinante.flows.record import (
 FLAGS_OFFSET: Final = 20
 STATE_OFFSET: Final = 22
 BACKEND_OFFSET: Final = 56
-_LAYOUT: Final = int(LAYOUT_FLAGS)
-_FLAGS: Final = tuple(FlowFlag(bits) for bits in range(KNOWN_FLAGS + 1))
-_STATES: Final = tuple(TcpState)
+_LAYOUT_BITS: Final = int(LAYOUT_FLAGS)
+_FLAGS_BY_VALUE: Final = tuple(FlowFlag(bits) for bits in range(KNOWN_FLAGS + 1))
+_STATES_BY_VALUE: Final = tuple(TcpState)
 _STATE_MAX: Final = int(max(TcpState))
 _TIMES = struct.Struct(">QQ")
-_COMMON: Final = ">QQIHBBQQQQ"
-NARROW: Final = struct.Struct(_COMMON + "4sH4s4sHH")
-WIDE: Final = struct.Struct(_COMMON + "16sH16s16sHH")
-NARROW_BYTES: Final = NARROW.size
-WIDE_BYTES: Final = WIDE.size
+_COMMON_FORMAT: Final = ">QQIHBBQQQQ"
+NARROW_LAYOUT: Final = struct.Struct(_COMMON_FORMAT + "4sH4s4sHH")
+WIDE_LAYOUT: Final = struct.Struct(_COMMON_FORMAT + "16sH16s16sHH")
+NARROW_BYTES: Final = NARROW_LAYOUT.size
+WIDE_BYTES: Final = WIDE_LAYOUT.size
 TAIL_BYTES_MIN: Final = 3
 VALUE_BYTES_MAX: Final = 0xFFFF
 """Maximum size of a value, because a variable-kind batch stores its length as a u16."""
-_PADDING: Final = bytes(12)
-_TAIL_DATA: Final = struct.Struct(">H")
+_IPV4_PADDING: Final = bytes(12)
+_DATA_LENGTH: Final = struct.Struct(">H")
 
 
 def pack_value(record: FlowRecord, *, narrow: bool, tail: bool) -> bytes:
@@ -58,7 +58,7 @@ def pack_value(record: FlowRecord, *, narrow: bool, tail: bool) -> bytes:
 
     `narrow` may be true only if the record has no IPv6 addresses. `tail` may be false only if it has no backend name
     and no application data."""
-    flags = int(record.flags) & ~_LAYOUT
+    flags = int(record.flags) & ~_LAYOUT_BITS
     if record.original.reversed:
         flags |= REVERSED
     backend_address, backend_port = b"", 0
@@ -73,7 +73,7 @@ def pack_value(record: FlowRecord, *, narrow: bool, tail: bool) -> bytes:
         flags |= HAS_REPLY
         if not narrow and len(source) == 4:
             flags |= REPLY_V4
-    layout = NARROW if narrow else WIDE
+    layout = NARROW_LAYOUT if narrow else WIDE_LAYOUT
     packed = layout.pack(
         record.deadline_ms,
         record.updated_ms,
@@ -94,21 +94,21 @@ def pack_value(record: FlowRecord, *, narrow: bool, tail: bool) -> bytes:
     )
     if not tail:
         return packed
-    return with_tail(packed, record.backend_name.encode(), record.application_data)
+    return append_tail(packed, record.backend_name.encode(), record.application_data)
 
 
-def with_tail(wide: bytes, name: bytes, data: bytes) -> bytes:
+def append_tail(wide: bytes, name: bytes, data: bytes) -> bytes:
     """Appends a backend name and application data to a wide value, producing a variable-length value."""
-    return b"".join((wide, bytes((len(name),)), name, _TAIL_DATA.pack(len(data)), data))
+    return b"".join((wide, bytes((len(name),)), name, _DATA_LENGTH.pack(len(data)), data))
 
 
-def widened(value: bytes) -> bytes:
+def widen_value(value: bytes) -> bytes:
     """Converts a value of any layout to the wide (IPv6) layout, dropping any backend name and application data."""
     if len(value) != NARROW_BYTES:
         return value[:WIDE_BYTES]
-    fields = list(NARROW.unpack(value))
+    fields = list(NARROW_LAYOUT.unpack(value))
     fields[3] |= (fields[3] & (HAS_BACKEND | HAS_REPLY)) << 2  # each *_V4 flag is two bits above its HAS_* flag
-    return WIDE.pack(*fields)
+    return WIDE_LAYOUT.pack(*fields)
 
 
 def is_narrow(record: FlowRecord) -> bool:
@@ -142,7 +142,7 @@ def unpack_record(key: bytes, value: bytes) -> FlowRecord:
         destination,
         source_port,
         destination_port,
-    ) = (NARROW if narrow else WIDE).unpack_from(value)
+    ) = (NARROW_LAYOUT if narrow else WIDE_LAYOUT).unpack_from(value)
     original = unpack_key(key, reverse=bool(bits & REVERSED))
     backend: Backend | None = None
     if bits & HAS_BACKEND:
@@ -155,8 +155,8 @@ def unpack_record(key: bytes, value: bytes) -> FlowRecord:
     name, data = unpack_tail(value)
     return FlowRecord(
         original=original,
-        tcp_state=_STATES[state],
-        flags=_FLAGS[bits & ~_LAYOUT],
+        tcp_state=_STATES_BY_VALUE[state],
+        flags=_FLAGS_BY_VALUE[bits & ~_LAYOUT_BITS],
         deadline_ms=deadline_ms,
         updated_ms=updated_ms,
         mark=mark,
@@ -179,11 +179,11 @@ def unpack_tail(value: bytes) -> tuple[bytes, bytes]:
     name_end = WIDE_BYTES + 1 + value[WIDE_BYTES]
     if len(value) < name_end + 2:
         raise FlowError("backend_name", "is cut off")
-    data_at = name_end + 2
-    (length,) = _TAIL_DATA.unpack_from(value, name_end)
-    if len(value) != data_at + length:
-        raise FlowError("application_data", f"{len(value) - data_at} bytes; its length says {length}")
-    return value[WIDE_BYTES + 1 : name_end], value[data_at:]
+    data_offset = name_end + 2
+    (length,) = _DATA_LENGTH.unpack_from(value, name_end)
+    if len(value) != data_offset + length:
+        raise FlowError("application_data", f"{len(value) - data_offset} bytes; its length says {length}")
+    return value[WIDE_BYTES + 1 : name_end], value[data_offset:]
 
 
 def times_ms(value: bytes) -> tuple[int, int]:
@@ -205,7 +205,7 @@ def check_value(key: bytes, value: bytes) -> None:
         raise FlowError("value", f"{len(value)} bytes is neither narrow ({NARROW_BYTES}), wide ({WIDE_BYTES}) nor more")
     if narrow and len(key) != KEY_V4_BYTES:
         raise FlowError("value", "a narrow value stands behind an IPv4 key only")
-    fields = (NARROW if narrow else WIDE).unpack_from(value)
+    fields = (NARROW_LAYOUT if narrow else WIDE_LAYOUT).unpack_from(value)
     flags, state, reserved = fields[3:6]
     if flags & ~KNOWN_FLAGS:
         raise FlowError("flags", f"0x{flags:x} has unknown bits; known are 0x{KNOWN_FLAGS:x}")
@@ -215,8 +215,8 @@ def check_value(key: bytes, value: bytes) -> None:
         raise FlowError("reserved", f"byte 23 is {reserved}; it must be zero")
     if flags & REVERSED and unpack_key(key) == unpack_key(key, reverse=True):
         raise FlowError("flags", "REVERSED is set, and both endpoints are the same")
-    _check_optional("backend", flags & HAS_BACKEND, flags & BACKEND_V4, narrow, fields[10:11], fields[11:12])
-    _check_optional("reply", flags & HAS_REPLY, flags & REPLY_V4, narrow, fields[12:14], fields[14:16])
+    _check_optional_field("backend", flags & HAS_BACKEND, flags & BACKEND_V4, narrow, fields[10:11], fields[11:12])
+    _check_optional_field("reply", flags & HAS_REPLY, flags & REPLY_V4, narrow, fields[12:14], fields[14:16])
     if len(value) <= WIDE_BYTES:
         return
     name, _ = unpack_tail(value)
@@ -226,7 +226,7 @@ def check_value(key: bytes, value: bytes) -> None:
         raise FlowError("backend_name", "is not UTF-8") from error
 
 
-def _check_optional(
+def _check_optional_field(
     field: str, present: int, is_v4: int, narrow: bool, addresses: tuple[bytes, ...], ports: tuple[int, ...]
 ) -> None:
     """Checks that an absent backend or reply tuple is all zero, and that an IPv4 address in a wide value is padded with
@@ -236,5 +236,5 @@ def _check_optional(
     if is_v4:
         if narrow or not present:
             raise FlowError("flags", f"{field.upper()}_V4 is set where there is no wide {field}")
-        if any(address[4:] != _PADDING for address in addresses):
+        if any(address[4:] != _IPV4_PADDING for address in addresses):
             raise FlowError(field, f"{field.upper()}_V4 is set, and the last 12 bytes of its address are not zero")

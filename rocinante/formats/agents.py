@@ -8,9 +8,9 @@ from enum import StrEnum
 from typing import Annotated, Any, Final
 
 from rocinante.errors import InvalidArgument
-from rocinante.formats.dataclass_convert import values_of
+from rocinante.formats.dataclass_convert import dataclass_to_dict
 
-SILENT_MS: Final = 35_000
+AGENT_SILENT_MS: Final = 35_000
 """An agent that has not reported for this long is considered silent and may have exited. Agents report every 10 s."""
 _TEXT_BYTES_MAX: Final = {"kind": 32, "host": 255, "place": 255, "version": 64, "problem": 1_000, "about": 1_000}
 
@@ -32,7 +32,9 @@ class AgentView:
     ready: bool = True
     problem: Annotated[str, "Human-readable reason why the agent is not ready"] = ""
     about: Annotated[str, "One-line summary of what the agent is doing"] = ""
-    coverage: Annotated[float | None, "For a gateway, the fraction of its flows that another gateway could take over"] = None
+    coverage: Annotated[
+        float | None, "For a gateway, the fraction of its flows that another gateway could take over"
+    ] = None
     waiting: Annotated[int, "Number of flows or entries that have not been written to the cluster yet"] = 0
     lag_ms: Annotated[
         int, "Write lag: the latency of the last batch, or the time since the cluster stopped accepting batches"
@@ -44,38 +46,47 @@ class AgentView:
 
     @property
     def state(self) -> AgentState:
-        if self.heard_ms > SILENT_MS:
+        if self.heard_ms > AGENT_SILENT_MS:
             return AgentState.SILENT
         return AgentState.READY if self.ready else AgentState.NOT_READY
 
+    @property
+    def last_contact_ms(self) -> int:
+        """The time since the agent's last report. Same as `heard_ms`."""
+        return self.heard_ms
 
-def newest(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
+
+def latest_agent_reports(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
     """Returns the latest report of each agent process, sorted by kind, host and place.
 
     If an agent was killed and restarted, only the new process is included. Two such processes that both keep reporting
     run on different hosts with the same name."""
     views = sorted(views, key=lambda view: -view.heard_ms)
     processes = {view.instance: view for view in views}
-    last = {_who(view): view for view in views}
-    shown = [view for view in processes.values() if view is last[_who(view)] or view.heard_ms < SILENT_MS / 2]
-    return tuple(sorted(shown, key=lambda view: (_who(view), view.instance)))
+    latest = {_agent_identity(view): view for view in views}
+    current = [
+        view
+        for view in processes.values()
+        if view is latest[_agent_identity(view)] or view.heard_ms < AGENT_SILENT_MS / 2
+    ]
+    return tuple(sorted(current, key=lambda view: (_agent_identity(view), view.instance)))
 
 
-def connected_gateways(views: Iterable[AgentView]) -> int:
+def count_connected_gateways(views: Iterable[AgentView]) -> int:
     """Returns the number of conntrack agents that are still reporting. Only these agents can close connections that
     have been cut."""
     return sum(view.kind == "conntrack" and view.state is not AgentState.SILENT for view in views)
 
 
-def _who(view: AgentView) -> tuple[str, str, str]:
+def _agent_identity(view: AgentView) -> tuple[str, str, str]:
     return view.kind, view.host, view.place
 
 
 def check_agent(view: AgentView) -> None:
     """Validates an agent's report before it is stored and displayed. Raises InvalidArgument."""
-    for name, most in _TEXT_BYTES_MAX.items():
-        if (size := len(getattr(view, name).encode())) > most:
-            raise InvalidArgument(f"agent.{name}", f"must be at most {most} bytes, got {size}")
+    for name, size_max in _TEXT_BYTES_MAX.items():
+        if (size := len(getattr(view, name).encode())) > size_max:
+            raise InvalidArgument(f"agent.{name}", f"must be at most {size_max} bytes, got {size}")
     if not view.kind or not view.host or not view.instance:
         raise InvalidArgument("agent", "must include kind, host and instance")
     if view.coverage is not None and not 0 <= view.coverage <= 1:
@@ -84,7 +95,7 @@ def check_agent(view: AgentView) -> None:
 
 def agent_to_json(view: AgentView) -> dict[str, Any]:
     """Converts an agent's status to its REST API representation."""
-    return values_of(view) | {"instance": f"{view.instance:016x}", "state": view.state}
+    return dataclass_to_dict(view) | {"instance": f"{view.instance:016x}", "state": view.state}
 
 
 def agent_from_json(item: dict[str, Any]) -> AgentView:

@@ -34,7 +34,7 @@ class BackupHistory:
     backups: list[BackupRecord] = field(default_factory=list)
     max_age_s: float = MAX_AGE_S
 
-    def of(self, cluster: str, datacenter: str) -> list[BackupRecord]:
+    def for_datacenter(self, cluster: str, datacenter: str) -> list[BackupRecord]:
         """Returns the backups of one datacenter, oldest first."""
         return [record for record in self.backups if (record.cluster, record.datacenter) == (cluster, datacenter)]
 
@@ -44,9 +44,9 @@ def read_history(path: Path) -> BackupHistory:
     and OSError if it cannot be read."""
     try:
         document = json.loads(path.read_bytes())
-        texts = [each.name for each in fields(BackupRecord) if each.name != "taken_ms"]
+        text_fields = [record_field.name for record_field in fields(BackupRecord) if record_field.name != "taken_ms"]
         backups = [
-            BackupRecord(**{name: str(entry[name]) for name in texts}, taken_ms=int(entry["taken_ms"]))
+            BackupRecord(**{name: str(entry[name]) for name in text_fields}, taken_ms=int(entry["taken_ms"]))
             for entry in document["backups"]
         ]
         return BackupHistory(backups, float(document["max_age_s"]))
@@ -54,7 +54,8 @@ def read_history(path: Path) -> BackupHistory:
         return BackupHistory()
     except (ValueError, TypeError, KeyError, OverflowError):
         raise FailedPrecondition(
-            f"{path} is corrupt or not a backup history: move it aside; the existing backups will then never be deleted automatically"
+            f"{path} is corrupt or not a backup history: move it aside; the existing backups will then never be "
+            "deleted automatically"
         ) from None
 
 

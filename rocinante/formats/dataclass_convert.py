@@ -13,36 +13,41 @@ M = TypeVar("M", bound=Message)
 V = TypeVar("V")
 
 
-def values_of(view: Any) -> dict[str, Any]:
+def dataclass_to_dict(instance: Any) -> dict[str, Any]:
     """Converts a dataclass with slots to a dict. Equivalent to `dataclasses.asdict`, but ten times faster."""
-    return {name: _plain(getattr(view, name)) for name in view.__slots__}
+    return {name: _to_builtin(getattr(instance, name)) for name in instance.__slots__}
 
 
-def _plain(value: Any) -> Any:
+def _to_builtin(value: Any) -> Any:
     if isinstance(value, tuple):
-        return [_plain(each) for each in value]
-    return values_of(value) if is_dataclass(value) else value
+        return [_to_builtin(item) for item in value]
+    return dataclass_to_dict(value) if is_dataclass(value) else value
 
 
-def message_of(kind: type[M], view: Any) -> M:
+def dataclass_to_message(message_type: type[M], instance: Any) -> M:
     """Converts a dataclass to a protobuf message with the same field names."""
-    return kind(**values_of(view))
+    return message_type(**dataclass_to_dict(instance))
 
 
-def view_of(kind: type[V], message: Message) -> V:
+def message_to_dataclass(dataclass_type: type[V], message: Message) -> V:
     """Converts a protobuf message to a dataclass with the same field names. Each enum decides how to handle a value
     that only newer releases know."""
-    return kind(**{name: _read(hint, message, name) for name, hint in _hints(kind).items()})
+    return dataclass_type(
+        **{
+            name: _convert_field(field_type, message, name)
+            for name, field_type in _get_field_types(dataclass_type).items()
+        }
+    )
 
 
-_hints: Final[Callable[[Any], dict[str, Any]]] = cache(get_type_hints)
+_get_field_types: Final[Callable[[Any], dict[str, Any]]] = cache(get_type_hints)
 
 
-def _read(hint: Any, message: Message, name: str) -> Any:
+def _convert_field(field_type: Any, message: Message, name: str) -> Any:
     value = getattr(message, name)
-    if type(None) in get_args(hint):
+    if type(None) in get_args(field_type):
         return value if message.HasField(name) else None
-    if get_origin(hint) is tuple:
-        return tuple(view_of(get_args(hint)[0], each) for each in value)
-    is_view = is_dataclass(hint)
-    return view_of(hint, value) if is_view else hint(value)
+    if get_origin(field_type) is tuple:
+        return tuple(message_to_dataclass(get_args(field_type)[0], item) for item in value)
+    is_nested = is_dataclass(field_type)
+    return message_to_dataclass(field_type, value) if is_nested else field_type(value)

@@ -7,7 +7,7 @@ from typing import Final
 
 EXAMPLES: Final = "30s, 500ms, 5m, 1h30m or 2d"
 _UNITS_S: Final = {"ms": 0.001, "s": 1, "sec": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "w": 604_800}
-_PART: Final = re.compile(r"(\d+(?:\.\d+)?|\.\d+) *(ms|sec|s|min|m|h|d|w) *", re.IGNORECASE | re.ASCII)
+_COMPONENT_PATTERN: Final = re.compile(r"(\d+(?:\.\d+)?|\.\d+) *(ms|sec|s|min|m|h|d|w) *", re.IGNORECASE | re.ASCII)
 _CHARS_MAX: Final = 40
 """Maximum length of a duration string. No valid duration is longer, and parsing longer input would waste time."""
 
@@ -21,8 +21,8 @@ def parse_duration(text: str) -> float | None:
         pass
     if not 0 < len(text) <= _CHARS_MAX:
         return None
-    at, seconds = 0, 0.0
-    while part := _PART.match(text, at):
-        seconds += float(part[1]) * _UNITS_S[part[2].lower()]
-        at = part.end()
-    return seconds if at == len(text) else None
+    offset, seconds = 0, 0.0
+    while component := _COMPONENT_PATTERN.match(text, offset):
+        seconds += float(component[1]) * _UNITS_S[component[2].lower()]
+        offset = component.end()
+    return seconds if offset == len(text) else None

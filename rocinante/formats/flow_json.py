@@ -37,20 +37,20 @@ from rocinante.flows import (
 )
 from rocinante.flows.key import PROTOCOL_NAMES, has_ports
 from rocinante.flows.record import LAYOUT_FLAGS
-from rocinante.identity import EXACT_MAX, exact
+from rocinante.identity import JSON_SAFE_INT_MAX, json_safe_int
 
-COUNTERS: Final = ("packets_original", "bytes_original", "packets_reply", "bytes_reply")
-NUMBERS: Final = ("mark", "deadline_ms", "updated_ms", *COUNTERS)
+COUNTER_FIELDS: Final = ("packets_original", "bytes_original", "packets_reply", "bytes_reply")
+NUMERIC_FIELDS: Final = ("mark", "deadline_ms", "updated_ms", *COUNTER_FIELDS)
 FLAG_NAMES: Final = tuple(str(flag.name) for flag in FlowFlag if not flag & LAYOUT_FLAGS)
 _DIGITS_MAX: Final = 20
-_SHOWN_CHARS: Final = 40
-_TEXTS: Final = ("backend_name", "application_data")
-_GIVEN: Final = frozenset({"id", "origin", "bytes_per_second", "packets_per_second"})
+_ERROR_VALUE_CHARS_MAX: Final = 40
+_STRING_FIELDS: Final = ("backend_name", "application_data")
+_OUTPUT_ONLY_FIELDS: Final = frozenset({"id", "origin", "bytes_per_second", "packets_per_second"})
 _FIELDS: Final = frozenset(
-    _GIVEN
+    _OUTPUT_ONLY_FIELDS
     | {"zone", "protocol", "source", "destination", "reply", "tcp_state", "flags", "backend"}
-    | set(_TEXTS)
-    | set(NUMBERS)
+    | set(_STRING_FIELDS)
+    | set(NUMERIC_FIELDS)
 )
 
 
@@ -61,16 +61,16 @@ def record_to_json(record: FlowRecord, origin: str, identifier: str = "") -> dic
         "origin": origin,
         "zone": original.zone,
         "protocol": PROTOCOL_NAMES.get(original.protocol, original.protocol),
-        **_ends_to_json(original),
+        **_endpoints_to_json(original),
         "tcp_state": TcpState(record.tcp_state).name,
         "flags": [str(flag.name) for flag in FlowFlag if flag & record.flags and not flag & LAYOUT_FLAGS],
     }
-    value |= {name: getattr(record, name) for name in NUMBERS}
-    value["deadline_ms"] = exact(record.deadline_ms)  # 2^64 - 1 means no deadline
+    value |= {name: getattr(record, name) for name in NUMERIC_FIELDS}
+    value["deadline_ms"] = json_safe_int(record.deadline_ms)  # 2^64 - 1 means no deadline
     if record.reply is not None:
-        value["reply"] = _ends_to_json(record.reply)
+        value["reply"] = _endpoints_to_json(record.reply)
     if record.backend is not None:
-        value["backend"] = _end_to_json(*record.backend)
+        value["backend"] = _endpoint_to_json(*record.backend)
     if record.backend_name:
         value["backend_name"] = record.backend_name
     if record.application_data:
@@ -84,45 +84,47 @@ def count_to_json(flows: int, tcp_state: int | None, backend: tuple[bytes, int] 
     if tcp_state is not None:
         value["tcp_state"] = TcpState(tcp_state).name
     if backend is not None and backend[0]:
-        value["backend"] = _end_to_json(*backend)
+        value["backend"] = _endpoint_to_json(*backend)
     if name:
         value["backend_name"] = name
     return value
 
 
-def record_from_json(item: Any, where: str, now_ms: int) -> FlowRecord:
+def record_from_json(item: Any, field_path: str, now_ms: int) -> FlowRecord:
     """Parses a flow record from a JSON object. `updated_ms` defaults to `now_ms`. Raises InvalidArgument, naming
     `field_path` and the invalid field."""
     if not isinstance(item, Mapping):
-        raise InvalidArgument(where, "must be an object")
+        raise InvalidArgument(field_path, "must be an object")
     unknown = [name for name in item if name not in _FIELDS]
     if unknown:
-        raise InvalidArgument(f"{where}.{unknown[0]}", "is not a field of a flow")
-    item = _said(item)
+        raise InvalidArgument(f"{field_path}.{unknown[0]}", "is not a field of a flow")
+    item = _drop_nulls(item)
     try:
-        original = _tuple(item, _number(item, "zone", 0), item.get("protocol"), "")
+        original = _parse_tuple(item, _parse_integer(item, "zone", 0), item.get("protocol"), "")
         reply = item.get("reply")
         if reply is not None and not (isinstance(reply, Mapping) and set(reply) <= {"source", "destination"}):
             raise FlowError("reply", "must be an object with source and destination")
         record = FlowRecord(
             original,
-            tcp_state=_state(item.get("tcp_state", "NONE")),
-            flags=_flags(item.get("flags", [])),
-            backend=None if item.get("backend") is None else Backend(*_end(item["backend"], "backend")),
-            backend_name=_text(item, "backend_name"),
-            reply=None if reply is None else _tuple(_said(reply), original.zone, original.protocol, "reply."),
-            application_data=_data(_text(item, "application_data")),
-            **{name: _number(item, name, now_ms if name == "updated_ms" else 0) for name in NUMBERS},
+            tcp_state=_parse_tcp_state(item.get("tcp_state", "NONE")),
+            flags=_parse_flags(item.get("flags", [])),
+            backend=None if item.get("backend") is None else Backend(*_endpoint_from_json(item["backend"], "backend")),
+            backend_name=_parse_string(item, "backend_name"),
+            reply=None
+            if reply is None
+            else _parse_tuple(_drop_nulls(reply), original.zone, original.protocol, "reply."),
+            application_data=_decode_application_data(_parse_string(item, "application_data")),
+            **{name: _parse_integer(item, name, now_ms if name == "updated_ms" else 0) for name in NUMERIC_FIELDS},
         ).plain()
         record.check()
         _check_sizes(record)
     except FlowError as error:
         # The model's `original` field has no counterpart in the JSON field names.
-        raise InvalidArgument(f"{where}.{error.field.removeprefix('original.')}", error.problem) from None
+        raise InvalidArgument(f"{field_path}.{error.field.removeprefix('original.')}", error.problem) from None
     return record
 
 
-def _said(item: Mapping[str, Any]) -> Mapping[str, Any]:
+def _drop_nulls(item: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns the fields of a JSON object that are not null, because null is treated as absent."""
     return {name: value for name, value in item.items() if value is not None}
 
@@ -134,68 +136,70 @@ def _check_sizes(record: FlowRecord) -> None:
         raise FlowError("application_data", f"is longer than {limits.FLOW_APPLICATION_DATA_BYTES_MAX} bytes")
 
 
-def _end_to_json(address: bytes, port: int) -> dict[str, Any]:
+def _endpoint_to_json(address: bytes, port: int) -> dict[str, Any]:
     return {"address": format_address(address), "port": port}
 
 
-def _ends_to_json(ends: FlowTuple) -> dict[str, Any]:
+def _endpoints_to_json(flow_tuple: FlowTuple) -> dict[str, Any]:
     return {
-        "source": _end_to_json(ends.source, ends.source_port),
-        "destination": _end_to_json(ends.destination, ends.destination_port),
+        "source": _endpoint_to_json(flow_tuple.source, flow_tuple.source_port),
+        "destination": _endpoint_to_json(flow_tuple.destination, flow_tuple.destination_port),
     }
 
 
-def _tuple(item: Mapping[str, Any], zone: int, protocol: Any, prefix: str) -> FlowTuple:
+def _parse_tuple(item: Mapping[str, Any], zone: int, protocol: Any, prefix: str) -> FlowTuple:
     if isinstance(protocol, bool) or not isinstance(protocol, str | int):
         raise FlowError("protocol", "is missing" if protocol is None else "must be a name or a number")
     for name in ("source", "destination"):
         if name not in item:
             raise FlowError(f"{prefix}{name}", "is missing")
-    number = parse_protocol(protocol)
-    source, destination = (_end(item[name], f"{prefix}{name}", number) for name in ("source", "destination"))
-    return FlowTuple(zone, number, *source, *destination).plain()
+    protocol_number = parse_protocol(protocol)
+    source, destination = (
+        _endpoint_from_json(item[name], f"{prefix}{name}", protocol_number) for name in ("source", "destination")
+    )
+    return FlowTuple(zone, protocol_number, *source, *destination).plain()
 
 
-def _end(value: Any, field: str, protocol: int | None = None) -> tuple[bytes, int]:
+def _endpoint_from_json(value: Any, field: str, protocol: int | None = None) -> tuple[bytes, int]:
     """Parses an endpoint into (address, port). `protocol` is None for a backend, whose port is optional."""
     if isinstance(value, str):
         return parse_endpoint(value, field, protocol)
     if not isinstance(value, Mapping) or not set(value) <= {"address", "port"}:
         raise FlowError(field, 'must be like {"address": "192.0.2.1", "port": 443} or "192.0.2.1:443"')
-    value = _said(value)
+    value = _drop_nulls(value)
     address = value.get("address")
     if not isinstance(address, str):
         raise FlowError(f"{field}.address", "must be an IP address string")
     if protocol is not None and has_ports(protocol) and "port" not in value:
         raise FlowError(f"{field}.port", "is missing")
-    return parse_address(address, f"{field}.address"), _number(value, "port", 0, f"{field}.port")
+    return parse_address(address, f"{field}.address"), _parse_integer(value, "port", 0, f"{field}.port")
 
 
-def _number(item: Mapping[str, Any], name: str, default: int, field: str = "") -> int:
+def _parse_integer(item: Mapping[str, Any], name: str, default: int, field: str = "") -> int:
     value = item.get(name, default)
-    if isinstance(value, float) and value.is_integer() and abs(value) <= EXACT_MAX:
+    if isinstance(value, float) and value.is_integer() and abs(value) <= JSON_SAFE_INT_MAX:
         return int(value)  # some tools write 443.0 or "443"
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) <= _DIGITS_MAX:
         return int(value)
     if isinstance(value, bool) or not isinstance(value, int):
-        raise FlowError(field or name, f"must be an integer, not {json.dumps(value)[:_SHOWN_CHARS]}")
+        raise FlowError(field or name, f"must be an integer, not {json.dumps(value)[:_ERROR_VALUE_CHARS_MAX]}")
     return value
 
 
-def _text(item: Mapping[str, Any], field: str) -> str:
+def _parse_string(item: Mapping[str, Any], field: str) -> str:
     value = item.get(field, "")
     if not isinstance(value, str):
         raise FlowError(field, "must be a string")
     return value
 
 
-def _state(value: Any) -> TcpState:
+def _parse_tcp_state(value: Any) -> TcpState:
     if isinstance(value, str) and value.upper() in TcpState.__members__:
         return TcpState[value.upper()]
     raise FlowError("tcp_state", f"must be one of {', '.join(TcpState.__members__)}")
 
 
-def _flags(value: Any) -> FlowFlag:
+def _parse_flags(value: Any) -> FlowFlag:
     if not isinstance(value, list):
         raise FlowError("flags", "must be a list of names")
     flags = FlowFlag(0)
@@ -206,7 +210,7 @@ def _flags(value: Any) -> FlowFlag:
     return flags
 
 
-def _data(text: str) -> bytes:
+def _decode_application_data(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except (ValueError, binascii.Error):

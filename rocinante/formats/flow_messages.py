@@ -23,22 +23,22 @@ from rocinante.flows import (
     iter_pairs,
     validate_batch,
 )
-from rocinante.flows.batch import Buffer, encode_together
-from rocinante.flows.columnar import columns_of
-from rocinante.flows.ipv4_mapped import plain_batch
-from rocinante.flows.key import plain_key
+from rocinante.flows.batch import Buffer, encode_single_batch
+from rocinante.flows.columnar import parse_packed
+from rocinante.flows.ipv4_mapped import unmap_batch
+from rocinante.flows.key import unmap_key
 from rocinante.pb.v1 import flow_pb2 as pb
 
 
-def invalid(error: FlowError, where: str = "") -> InvalidArgument:
+def to_invalid_argument(error: FlowError, field_path: str = "") -> InvalidArgument:
     """Converts a FlowError to the InvalidArgument that a client receives. `field_path` is the request field that holds
     the flow, batch or filter."""
     if error.index >= 0:
-        return InvalidArgument(f"{where or 'records'}[{error.index}].{error.field}", error.problem)
-    return InvalidArgument(f"{where}.{error.field}" if where else error.field, error.problem)
+        return InvalidArgument(f"{field_path or 'records'}[{error.index}].{error.field}", error.problem)
+    return InvalidArgument(f"{field_path}.{error.field}" if field_path else error.field, error.problem)
 
 
-def tuple_as_sent(message: pb.Tuple) -> FlowTuple:
+def tuple_from_message_unchecked(message: pb.Tuple) -> FlowTuple:
     """Converts a protobuf tuple to a `FlowTuple` without validating it."""
     source, destination = message.source, message.destination
     return FlowTuple(message.zone, message.protocol, source.address, source.port, destination.address, destination.port)
@@ -47,9 +47,9 @@ def tuple_as_sent(message: pb.Tuple) -> FlowTuple:
 def tuple_from_message(message: pb.Tuple) -> FlowTuple:
     """Converts and validates a protobuf tuple, normalizing its addresses with `FlowTuple.plain`. Raises FlowError with
     an unprefixed field name."""
-    made = tuple_as_sent(message).plain()
-    made.check()
-    return made
+    flow_tuple = tuple_from_message_unchecked(message).plain()
+    flow_tuple.check()
+    return flow_tuple
 
 
 def tuple_to_message(flow_tuple: FlowTuple) -> pb.Tuple:
@@ -62,7 +62,7 @@ def tuple_to_message(flow_tuple: FlowTuple) -> pb.Tuple:
     )
 
 
-def record_as_sent(message: pb.FlowRecord, original: FlowTuple, reply: FlowTuple | None) -> FlowRecord:
+def record_from_message_unchecked(message: pb.FlowRecord, original: FlowTuple, reply: FlowTuple | None) -> FlowRecord:
     """Builds a `FlowRecord` from a protobuf record and its already converted tuples, without validating it. Raises
     ValueError for an unknown TCP state."""
     return FlowRecord(
@@ -90,13 +90,15 @@ def record_from_message(message: pb.FlowRecord) -> FlowRecord:
         raise FlowError("original", "missing")
     if message.tcp_state > max(TcpState):
         raise FlowError("tcp_state", f"must be between 0 and {int(max(TcpState))}, got {message.tcp_state}")
-    original = _prefixed("original", message.original)
-    reply = _prefixed("reply", message.reply) if message.HasField("reply") else None
-    record = record_as_sent(message, original, reply)
+    original = _convert_tuple_field("original", message.original)
+    reply = _convert_tuple_field("reply", message.reply) if message.HasField("reply") else None
+    record = record_from_message_unchecked(message, original, reply)
     record.check()
     if len(record.application_data) > limits.FLOW_APPLICATION_DATA_BYTES_MAX:
         size = len(record.application_data)
-        raise FlowError("application_data", f"must be at most {limits.FLOW_APPLICATION_DATA_BYTES_MAX} bytes, got {size}")
+        raise FlowError(
+            "application_data", f"must be at most {limits.FLOW_APPLICATION_DATA_BYTES_MAX} bytes, got {size}"
+        )
     return record
 
 
@@ -133,53 +135,57 @@ def records_from_messages(messages: Iterable[pb.FlowRecord]) -> list[FlowRecord]
         try:
             records.append(record_from_message(message))
         except FlowError as error:
-            raise invalid(error.at(index), "flows") from None
+            raise to_invalid_argument(error.at(index), "flows") from None
     return records
 
 
-def encode_put(records: Sequence[FlowRecord], where: str = "flows") -> bytes:
+def encode_put(records: Sequence[FlowRecord], field_path: str = "flows") -> bytes:
     """Encodes records, in order, as a single batch. A batch is one command, so its records become visible atomically
     and are retried as one request.
 
     Raises InvalidArgument if a record cannot be encoded, if there are no records, or if they do not fit into one
     batch."""
     if not 1 <= len(records) <= limits.FLOW_BATCH_RECORDS_MAX:
-        raise InvalidArgument(where, f"must contain 1 to {limits.FLOW_BATCH_RECORDS_MAX} flows, got {len(records)}")
+        raise InvalidArgument(
+            field_path, f"must contain 1 to {limits.FLOW_BATCH_RECORDS_MAX} flows, got {len(records)}"
+        )
     try:
-        batch = encode_together(records)
+        batch = encode_single_batch(records)
     except FlowError as error:
-        raise invalid(error, where) from None
+        raise to_invalid_argument(error, field_path) from None
     if len(batch) > limits.FLOW_BATCH_BYTES_MAX:
-        raise InvalidArgument(where, f"must be at most {limits.FLOW_BATCH_BYTES_MAX} bytes when encoded, got {len(batch)}")
+        raise InvalidArgument(
+            field_path, f"must be at most {limits.FLOW_BATCH_BYTES_MAX} bytes when encoded, got {len(batch)}"
+        )
     return batch
 
 
-def checked_batch(batch: Buffer, where: str = "batch") -> Buffer:
+def sanitize_batch(batch: Buffer, field_path: str = "batch") -> Buffer:
     """Validates an encoded batch before it is written to the log. Returns it unchanged, except that flows between
     IPv4-mapped addresses are converted to IPv4 (`flows/ipv4_mapped.py`).
 
     Validation is strict and covers the header, the sizes and every record, including those of a packed batch. Raises
     InvalidArgument, naming the record and the field."""
     try:
-        bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
-        columns = columns_of(batch, **bounds)
-        if columns is not None and not columns.has_suspects():
-            return plain_batch(batch)
-        fixed = batch if columns is None else columns.batch()
-        info = validate_batch(fixed, **bounds)
+        size_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
+        columns = parse_packed(batch, **size_limits)
+        if columns is not None and not columns.has_invalid_records():
+            return unmap_batch(batch)
+        unpacked = batch if columns is None else columns.unpack()
+        info = validate_batch(unpacked, **size_limits)
         check_records(
-            fixed,
+            unpacked,
             info,
             backend_name_bytes_max=limits.FLOW_BACKEND_NAME_BYTES_MAX,
             application_data_bytes_max=limits.FLOW_APPLICATION_DATA_BYTES_MAX,
         )
         if info.kind is not BatchKind.VARIABLE:
-            return plain_batch(batch)
-        if any(plain_key(key) is not key for key, _ in iter_pairs(fixed, info)):
-            return encode_together(decode_batch(fixed, **bounds))
+            return unmap_batch(batch)
+        if any(unmap_key(key) is not key for key, _ in iter_pairs(unpacked, info)):
+            return encode_single_batch(decode_batch(unpacked, **size_limits))
         return batch
     except FlowError as error:
-        raise invalid(error, where if error.index >= 0 else "") from None
+        raise to_invalid_argument(error, field_path if error.index >= 0 else "") from None
 
 
 def filter_from_message(message: pb.FlowFilter) -> FlowFilter:
@@ -195,10 +201,10 @@ def filter_from_message(message: pb.FlowFilter) -> FlowFilter:
             origin=message.origin,
         )
     except FlowError as error:
-        raise invalid(error, "filter") from None
+        raise to_invalid_argument(error, "filter") from None
 
 
-def _prefixed(field: str, message: pb.Tuple) -> FlowTuple:
+def _convert_tuple_field(field: str, message: pb.Tuple) -> FlowTuple:
     try:
         return tuple_from_message(message)
     except FlowError as error:

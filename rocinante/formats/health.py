@@ -9,13 +9,14 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, Final, NamedTuple
 
-from rocinante.formats.dataclass_convert import values_of
+from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.identity import format_id
 from rocinante.pb.v1 import monitoring_pb2 as pb
 
 
-class Level(StrEnum):
+class HealthLevel(StrEnum):
     """The severity of an alert, an event, or the cluster's overall health."""
+
     GOOD = "good"
     INFO = "info"
     """An informational event that neither raises nor resolves an alert."""
@@ -25,22 +26,22 @@ class Level(StrEnum):
     BAD = "bad"
 
     @classmethod
-    def _missing_(cls, _word: object) -> Level:
+    def _missing_(cls, _value: object) -> HealthLevel:
         """Maps a level that only newer releases know to `UNKNOWN`."""
         return cls.UNKNOWN
 
     @property
     def rank(self) -> int:
-        return tuple(Level).index(self)
+        return tuple(HealthLevel).index(self)
 
 
 @dataclass(frozen=True, slots=True)
-class Concern:
+class Alert:
     """A problem that needs an operator's attention. In this module, the annotations also serve as field descriptions in
     the OpenAPI document."""
 
     kind: Annotated[str, "Machine-readable alert type, such as `member-silent` or `disk-full`"]
-    level: Level
+    level: HealthLevel
     subject: Annotated[str, "The affected node, datacenter or agent"]
     text: str
     advice: Annotated[str, "Suggested action"] = ""
@@ -51,17 +52,17 @@ class Concern:
 
 
 @dataclass(frozen=True, slots=True)
-class Headline:
+class HealthSummary:
     """A one-line summary of the cluster's health, with all of its active alerts."""
 
-    level: Level
+    level: HealthLevel
     text: str
-    concerns: Annotated[tuple[Concern, ...], "Active alerts, most severe first"] = ()
+    concerns: Annotated[tuple[Alert, ...], "Active alerts, most severe first"] = ()
     state: Annotated[str, "The last part of `text`: the current leader and the number of connected nodes"] = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class ClusterEvent:
     """An event recorded by a node. It is identified by `node` and `at_ms`, because no two events of a node have the
     same timestamp."""
 
@@ -69,13 +70,13 @@ class Event:
     at_ms: Annotated[int, "Time of the event (Unix ms) on the cluster clock"]
     node_name: Annotated[str, "The node that reported the event"]
     kind: str
-    level: Level
+    level: HealthLevel
     subject: Annotated[str, "The node, datacenter, agent or backend that the event is about"]
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class Episode:
+class IncidentEpisode:
     """An uninterrupted period during which an alert was active."""
 
     from_ms: Annotated[int, "Start time (Unix ms)"]
@@ -87,23 +88,27 @@ class Incident:
     """An alert from its start to its resolution, or a single point-in-time event."""
 
     kind: str
-    level: Level
+    level: HealthLevel
     subject: Annotated[str, "The node, datacenter, agent or backend that the incident is about"]
     text: str
     from_ms: Annotated[int, "Start time (Unix ms); 0 if unknown"]
     to_ms: Annotated[int, "End time (Unix ms); 0 if ongoing"]
-    times: Annotated[int, "Number of occurrences. An alert that recurs within 10 minutes belongs to the same incident"] = 1
-    episodes: Annotated[tuple[Episode, ...], "The period of each occurrence, oldest first; empty if there was only one"] = ()
+    times: Annotated[
+        int, "Number of occurrences. An alert that recurs within 10 minutes belongs to the same incident"
+    ] = 1
+    episodes: Annotated[
+        tuple[IncidentEpisode, ...], "The period of each occurrence, oldest first; empty if there was only one"
+    ] = ()
 
 
-def moment(event: Event) -> Incident:
+def incident_from_event(event: ClusterEvent) -> Incident:
     """Converts an event to an incident of zero duration, making sure that its text names the node it is about."""
     is_named = event.subject != event.node_name or event.subject in event.text
     text = event.text if is_named else f"{event.subject}: {event.text}"
     return Incident(event.kind, event.level, event.subject, text, event.at_ms, event.at_ms)
 
 
-class Series(NamedTuple):
+class MetricSeries(NamedTuple):
     """Time series of node metrics. `values[node][metric]` has one value per step, with NaN where it is unknown."""
 
     first_ms: int
@@ -112,107 +117,112 @@ class Series(NamedTuple):
     values: Mapping[int, Mapping[str, Sequence[float]]]
 
 
-class Figure(NamedTuple):
+class MetricDefinition(NamedTuple):
     """The name of a node metric and how it is aggregated over time."""
+
     name: str
     is_peak: bool = False
     """Whether downsampling keeps the maximum instead of the mean."""
 
 
-FIGURES: Final = (
-    Figure("entries_per_second"),
-    Figure("flows_per_second"),
-    Figure("keys_per_second"),
-    Figure("commit_ms"),
-    Figure("commit_p99_ms", is_peak=True),
-    Figure("flows"),
-    Figure("keys"),
-    Figure("processor"),
-    Figure("memory_bytes"),
-    Figure("disk_free_bytes"),
-    Figure("disk_bytes"),
-    Figure("log_bytes"),
-    Figure("sync_ms"),
-    Figure("lag_entries", is_peak=True),
-    Figure("link_lag_ms", is_peak=True),
-    Figure("uptime_ms"),
+NODE_METRICS: Final = (
+    MetricDefinition("entries_per_second"),
+    MetricDefinition("flows_per_second"),
+    MetricDefinition("keys_per_second"),
+    MetricDefinition("commit_ms"),
+    MetricDefinition("commit_p99_ms", is_peak=True),
+    MetricDefinition("flows"),
+    MetricDefinition("keys"),
+    MetricDefinition("processor"),
+    MetricDefinition("memory_bytes"),
+    MetricDefinition("disk_free_bytes"),
+    MetricDefinition("disk_bytes"),
+    MetricDefinition("log_bytes"),
+    MetricDefinition("sync_ms"),
+    MetricDefinition("lag_entries", is_peak=True),
+    MetricDefinition("link_lag_ms", is_peak=True),
+    MetricDefinition("uptime_ms"),
 )
 """The node metrics, in the order in which nodes exchange their values. New metrics must be appended, and none may be
 removed."""
-FIGURE_NAMES: Final = tuple(figure.name for figure in FIGURES)
+NODE_METRIC_NAMES: Final = tuple(metric.name for metric in NODE_METRICS)
 
 
-def event_to_json(event: Event) -> dict[str, Any]:
+def event_to_json(event: ClusterEvent) -> dict[str, Any]:
     """Converts an event to its REST API representation."""
-    return values_of(event) | {"node": format_id(event.node)}
+    return dataclass_to_dict(event) | {"node": format_id(event.node)}
 
 
-def worst_first(concerns: Iterable[Concern]) -> tuple[Concern, ...]:
+def sort_by_severity(alerts: Iterable[Alert]) -> tuple[Alert, ...]:
     """Sorts alerts by level, most severe first. Alerts of the same level keep their order."""
-    return tuple(sorted(concerns, key=lambda each: -each.level.rank))
+    return tuple(sorted(alerts, key=lambda alert: -alert.level.rank))
 
 
-def figures_view(values: Iterable[float]) -> dict[str, float | None]:
+def metrics_by_name(values: Iterable[float]) -> dict[str, float | None]:
     """Maps a node's metric values to their names, with None for unknown values. An older node sends fewer values; extra
     values from a newer node are ignored."""
-    told = dict(zip(FIGURE_NAMES, values, strict=False))
-    return {name: None if math.isnan(value := told.get(name, math.nan)) else value for name in FIGURE_NAMES}
+    reported = dict(zip(NODE_METRIC_NAMES, values, strict=False))
+    return {name: None if math.isnan(value := reported.get(name, math.nan)) else value for name in NODE_METRIC_NAMES}
 
 
-def figures_message(node: int, values: Mapping[str, float | None]) -> pb.NodeFigures:
-    known = (values[name] for name in FIGURE_NAMES)
-    return pb.NodeFigures(node=node, figures=[math.nan if value is None else value for value in known])
+def metrics_to_message(node: int, values: Mapping[str, float | None]) -> pb.NodeFigures:
+    ordered_values = (values[name] for name in NODE_METRIC_NAMES)
+    return pb.NodeFigures(node=node, figures=[math.nan if value is None else value for value in ordered_values])
 
 
-BUSIEST: Final = "busiest-backend"
+BUSIEST_BACKEND: Final = "busiest-backend"
 """The kind of event that is recorded when a different backend becomes the one with the most flows."""
-GROWN: Final = "backend-grown"
-OF_FLOWS: Final = frozenset({BUSIEST, GROWN})
+BACKEND_GROWN: Final = "backend-grown"
+FLOW_DATA_KINDS: Final = frozenset({BUSIEST_BACKEND, BACKEND_GROWN})
 """Kinds of events and alerts that are visible only to callers with permission to read all flows."""
 
 
-Rate = Annotated[float | None, "Both directions combined; null if not known yet"]
+ByteRate = Annotated[float | None, "Both directions combined; null if not known yet"]
 
 
 @dataclass(frozen=True, slots=True)
-class Client:
+class ClientTraffic:
     """The traffic of one client of a backend or service."""
+
     address: str
     flows: int
-    bytes_per_second: Rate
+    bytes_per_second: ByteRate
 
 
 @dataclass(frozen=True, slots=True)
-class Carrier:
+class TopTalker:
     """The traffic of one backend or service. A service is an address that clients connect to."""
 
     name: str
     address: Annotated[str, "Address and port; empty for a backend that has only a name"]
     flows: int
     share: Annotated[float, "Its fraction of all flows"]
-    bytes_per_second: Rate
+    bytes_per_second: ByteRate
     states: Mapping[str, int]
-    clients: Annotated[tuple[Client, ...], "The busiest clients"]
+    clients: Annotated[tuple[ClientTraffic, ...], "The busiest clients"]
 
 
 @dataclass(frozen=True, slots=True)
 class TrafficView:
     flows: Annotated[int, "Total number of flows in the table"]
     is_exact: Annotated[bool, "False if the numbers are estimated from a sample of a large table"]
-    bytes_per_second: Rate
+    bytes_per_second: ByteRate
     count: Annotated[int, "Total number of backends or services, which may exceed the number listed"]
-    carriers: Annotated[tuple[Carrier, ...], "The busiest backends or services, by descending flow count"]
+    carriers: Annotated[tuple[TopTalker, ...], "The busiest backends or services, by descending flow count"]
 
 
 @dataclass(frozen=True, slots=True)
-class Maker:
+class GrowthContributor:
     """A client or backend that accounts for part of the growth of a traffic anomaly."""
-    name: Annotated[str, "The contributing client or, if the anomaly is about a client, the backend that it connects to"]
+
+    name: Annotated[
+        str, "The contributing client or, if the anomaly is about a client, the backend that it connects to"
+    ]
     share: Annotated[float, "The fraction of the growth that it accounts for"]
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class TrafficAnomaly:
     """A backend, service or client whose flow count differs significantly from the previous hour."""
 
     kind: Annotated[str, "`backend`, `service` or `client`"]
@@ -220,11 +230,11 @@ class Change:
     flows: int
     usual: Annotated[int, "Median flow count over the previous hour"]
     curve: Annotated[tuple[int, ...], "Flow count for each minute, oldest first"]
-    makers: Annotated[tuple[Maker, ...], "The main contributors to the growth"]
+    makers: Annotated[tuple[GrowthContributor, ...], "The main contributors to the growth"]
     unanswered: Annotated[float, "The fraction of its flows that are unanswered TCP connection attempts"]
 
 
 @dataclass(frozen=True, slots=True)
-class ChangesView:
+class AnomaliesView:
     minutes: Annotated[int, "Number of minutes in each curve. No anomalies are reported during the first 10 minutes"]
-    changes: Annotated[tuple[Change, ...], "The anomalies, largest first"]
+    changes: Annotated[tuple[TrafficAnomaly, ...], "The anomalies, largest first"]

@@ -28,11 +28,11 @@ class Histogram:
         """Returns the histogram's samples, keyed by Prometheus series name including labels. `labels` holds additional
         labels, such as `method="Put"`."""
         result: dict[str, float] = {}
-        before_le, of_all = (f"{labels},", f"{{{labels}}}") if labels else ("", "")
+        label_prefix, label_set = (f"{labels},", f"{{{labels}}}") if labels else ("", "")
         total = 0
         # Derive the buckets and the count from one copy, so that a concurrent observation cannot make them
         # inconsistent.
         for bound, count in zip((*self._bounds_s, "+Inf"), list(self._counts), strict=True):
             total += count
-            result[f'{name}_bucket{{{before_le}le="{bound}"}}'] = total
-        return result | {f"{name}_sum{of_all}": self.sum, f"{name}_count{of_all}": total}
+            result[f'{name}_bucket{{{label_prefix}le="{bound}"}}'] = total
+        return result | {f"{name}_sum{label_set}": self.sum, f"{name}_count{label_set}": total}

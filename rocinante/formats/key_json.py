@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from typing import Any
 
-from rocinante.identity import exact
+from rocinante.identity import json_safe_int
 
 
 def bytes_to_json(name: str, content: bytes) -> dict[str, str]:
@@ -22,4 +22,4 @@ def kv_to_json(kv: Any, *, with_value: bool = True) -> dict[str, Any]:
     the same field names."""
     value = bytes_to_json("value", kv.value) if with_value else {}
     numbers = {name: getattr(kv, name) for name in ("create_revision", "mod_revision", "version")}
-    return {**bytes_to_json("key", kv.key), **value, **numbers, "lease": exact(kv.lease)}
+    return {**bytes_to_json("key", kv.key), **value, **numbers, "lease": json_safe_int(kv.lease)}

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, NamedTuple
 
-from rocinante.formats.dataclass_convert import values_of
+from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.formats.key_json import bytes_to_json
 
 
@@ -23,7 +23,7 @@ class LinkState(StrEnum):
     """No connection has been attempted yet, or this node has not heard from its leader."""
 
     @classmethod
-    def _missing_(cls, _word: object) -> LinkState:
+    def _missing_(cls, _value: object) -> LinkState:
         """Maps a state that only newer releases know to `STARTING`."""
         return cls.STARTING
 
@@ -52,7 +52,9 @@ class LinkView:
     lag_ms: Annotated[int, "Replication lag of the local replica, including time spent in buffers and in transit"] = 0
     lag_records: Annotated[int, "Approximate number of records that have not been replicated yet"] = 0
     flows: Annotated[int, "Number of flows in the local replica"] = 0
-    records_total: Annotated[int, "Records received. This counter and the next three restart when a local leader starts replicating"] = 0
+    records_total: Annotated[
+        int, "Records received. This counter and the next three restart when a local leader starts replicating"
+    ] = 0
     bytes_total: int = 0
     full_syncs_total: Annotated[int, "Number of full syncs"] = 0
     refused_total: Annotated[int, "Number of changes that were rejected as malformed"] = 0
@@ -63,18 +65,28 @@ class LinkView:
     out_lag_ms: int = 0
     out_lag_records: int = 0
     version: Annotated[str, "Software version of the remote datacenter; empty if not known yet"] = ""
-    arrived: Annotated[bool, "Whether its flows have been received since the local datacenter started, or no longer need to be waited for"] = False
+    arrived: Annotated[
+        bool,
+        "Whether its flows have been received since the local datacenter started, or no longer need to be waited for",
+    ] = False
     keys_apart: Annotated[
         str,
         "Key prefixes that are not replicated because only one of the two datacenters lists them in `links.keys`",
     ] = ""
-    conflicts_total: Annotated[int, "Number of conflicts between concurrent writes to a key in that datacenter and in another one"] = 0
-    clock_skew_ms: Annotated[int, "How far the remote clock is ahead of this cluster's clock; negative if it is behind"] = 0
+    conflicts_total: Annotated[
+        int, "Number of conflicts between concurrent writes to a key in that datacenter and in another one"
+    ] = 0
+    clock_skew_ms: Annotated[
+        int, "How far the remote clock is ahead of this cluster's clock; negative if it is behind"
+    ] = 0
     verifications_total: Annotated[int, "Number of digest comparisons between the local replica and its source"] = 0
     mismatches_total: Annotated[int, "Number of digest comparisons that found a difference"] = 0
-    diverged: Annotated[bool, "Whether the last digest comparison found a difference that has not been repaired yet"] = False
+    diverged: Annotated[
+        bool, "Whether the last digest comparison found a difference that has not been repaired yet"
+    ] = False
     out_ahead: Annotated[
-        bool, "Whether the remote replica of the local flows has changes that this datacenter has lost and not yet recovered"
+        bool,
+        "Whether the remote replica of the local flows has changes that this datacenter has lost and not yet recovered",
     ] = False
 
 
@@ -112,37 +124,43 @@ class KeyConflicts(NamedTuple):
 
 class LinkDone(NamedTuple):
     """The progress of an administrative action on a link."""
+
     index: int  # type: ignore[assignment]  # hides tuple.index
     flows: int
     """Number of flows that were taken over or deleted."""
     left: int = 0
     """Approximate number of remaining flows. Repeat the call to process them."""
 
+    @property
+    def remaining(self) -> int:
+        """The number of flows that remain to be processed. Same as `left`."""
+        return self.left
+
 
 def link_to_json(view: LinkView) -> dict[str, Any]:
     """Converts a link status to its REST API representation."""
-    values = values_of(view).items()
-    return {camel_case(name): round(value, 1) if isinstance(value, float) else value for name, value in values}
+    values = dataclass_to_dict(view).items()
+    return {to_camel_case(name): round(value, 1) if isinstance(value, float) else value for name, value in values}
 
 
 def link_from_json(item: dict[str, Any]) -> LinkView:
     """Parses a link status from its REST API representation. Fields that an older node does not send get their
     defaults."""
-    values = {name: item[camel_case(name)] for name in LinkView.__slots__ if camel_case(name) in item}
+    values = {name: item[to_camel_case(name)] for name in LinkView.__slots__ if to_camel_case(name) in item}
     return LinkView(**values | {name: LinkState(values[name]) for name in ("state", "out_state")})
 
 
 def conflict_to_json(conflict: KeyConflict) -> dict[str, Any]:
     """Converts a key conflict to its REST API representation."""
-    fixed = {**bytes_to_json("key", conflict.key), "seen_ms": conflict.seen_ms}
-    return {**fixed, "won": _write_to_json(conflict.won), "lost": _write_to_json(conflict.lost)}
+    fields = {**bytes_to_json("key", conflict.key), "seen_ms": conflict.seen_ms}
+    return {**fields, "won": _write_to_json(conflict.won), "lost": _write_to_json(conflict.lost)}
 
 
 def _write_to_json(write: KeyWrite) -> dict[str, Any]:
-    fixed = {"datacenter": write.datacenter, "written_ms": write.written_ms, "deleted": write.deleted}
-    return {**fixed, **bytes_to_json("value", write.value), "size": write.size}
+    fields = {"datacenter": write.datacenter, "written_ms": write.written_ms, "deleted": write.deleted}
+    return {**fields, **bytes_to_json("value", write.value), "size": write.size}
 
 
-def camel_case(name: str) -> str:
-    first, *more = name.split("_")
-    return first + "".join(map(str.title, more))
+def to_camel_case(name: str) -> str:
+    first, *rest = name.split("_")
+    return first + "".join(map(str.title, rest))

@@ -9,12 +9,12 @@ from google.protobuf.message import Message
 _LENGTH_DELIMITED: Final = 2
 
 
-def tag(message: type[Message], name: str) -> bytes:
+def encode_tag(message: type[Message], name: str) -> bytes:
     """Returns the encoded tag of a length-delimited (bytes or message) field. The caller appends the length."""
-    return varint(message.DESCRIPTOR.fields_by_name[name].number << 3 | _LENGTH_DELIMITED)
+    return encode_varint(message.DESCRIPTOR.fields_by_name[name].number << 3 | _LENGTH_DELIMITED)
 
 
-def varint(number: int) -> bytes:
+def encode_varint(number: int) -> bytes:
     """Encodes a non-negative integer as a protobuf varint."""
     if number < 0x80:
         return bytes((number,))

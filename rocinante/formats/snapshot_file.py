@@ -25,10 +25,10 @@ from rocinante.limits import SNAPSHOT_CHUNK_BYTES
 
 MAGIC: Final = b"ROCINANTE-SNAPSHOT 1\n"
 HEADER_BYTES: Final = 4096
-_MODE: Final = 0o600
+_FILE_MODE: Final = 0o600
 """Owner-only permissions, because the file contains the entire state."""
-_NO_UNNAMED: Final = frozenset({errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL})
-_OPEN_FILES: Final = "/proc/self/fd"
+_TMPFILE_UNSUPPORTED_ERRNOS: Final = frozenset({errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL})
+_PROC_FD_DIRECTORY: Final = "/proc/self/fd"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +61,10 @@ class SnapshotWriter:
         """Opens the temporary file. Raises FailedPrecondition if `path` exists and `replace` is false, and OSError on
         I/O errors."""
         if not replace and os.path.lexists(path):
-            raise _is_there(path)
+            raise _file_exists_error(path)
         self._path, self._replace = path, replace
         self._temporary = path.with_name(f".{path.name}.{os.getpid()}.part")
-        self._named = False
+        self._has_temporary_name = False
         self._file: BinaryIO = self._open()
         self._digest = blake2b(digest_size=32)
         self._finished = False
@@ -72,19 +72,19 @@ class SnapshotWriter:
         try:
             self._file.write(bytes(HEADER_BYTES))
         except OSError:
-            self._give_up()
+            self._discard()
             raise
 
     def _open(self) -> BinaryIO:
-        if Path(_OPEN_FILES).is_dir():
+        if Path(_PROC_FD_DIRECTORY).is_dir():
             try:
-                return os.fdopen(os.open(self._path.parent, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, _MODE), "w+b")
+                return os.fdopen(os.open(self._path.parent, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, _FILE_MODE), "w+b")
             except OSError as error:
-                if error.errno not in _NO_UNNAMED:
+                if error.errno not in _TMPFILE_UNSUPPORTED_ERRNOS:
                     raise
         flags = os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC
-        file = os.fdopen(os.open(self._temporary, flags, _MODE), "w+b")
-        self._named = True
+        file = os.fdopen(os.open(self._temporary, flags, _FILE_MODE), "w+b")
+        self._has_temporary_name = True
         return file
 
     def __enter__(self) -> SnapshotWriter:
@@ -92,19 +92,19 @@ class SnapshotWriter:
 
     def __exit__(self, *_: object) -> None:
         if not self._finished:
-            self._give_up()
+            self._discard()
 
     def write(self, chunk: bytes) -> None:
         self._file.write(chunk)
         self._digest.update(chunk)
         self.size_bytes += len(chunk)
 
-    def content(self) -> Iterator[bytes]:
+    def read_back(self) -> Iterator[bytes]:
         """Reads back the content written so far, in chunks."""
         self._file.flush()
-        at = HEADER_BYTES
-        while chunk := os.pread(self._file.fileno(), SNAPSHOT_CHUNK_BYTES, at):
-            at += len(chunk)
+        offset = HEADER_BYTES
+        while chunk := os.pread(self._file.fileno(), SNAPSHOT_CHUNK_BYTES, offset):
+            offset += len(chunk)
             yield chunk
 
     def finish(self, cluster: str, datacenter: str, index: int, term: int, lineage: str = "") -> SavedSnapshot:
@@ -118,7 +118,7 @@ class SnapshotWriter:
         os.fsync(self._file.fileno())
         directory = os.open(self._path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            self._give_name(directory)
+            self._publish(directory)
             os.fsync(directory)
         finally:
             os.close(directory)
@@ -126,34 +126,36 @@ class SnapshotWriter:
         self._finished = True
         return saved
 
-    def _give_name(self, directory: int) -> None:
+    def _publish(self, directory: int) -> None:
         """Links or renames the temporary file to its final path atomically."""
         try:
-            if not self._named:
+            if not self._has_temporary_name:
                 target = self._temporary.name if self._replace else self._path.name
                 # Passing a directory descriptor makes Python call linkat, which follows the /proc symlink to the open
                 # file.
-                os.link(f"{_OPEN_FILES}/{self._file.fileno()}", target, dst_dir_fd=directory, follow_symlinks=True)
-                self._named = self._replace
+                os.link(
+                    f"{_PROC_FD_DIRECTORY}/{self._file.fileno()}", target, dst_dir_fd=directory, follow_symlinks=True
+                )
+                self._has_temporary_name = self._replace
             elif not self._replace:
                 os.link(self._temporary, self._path)
         except FileExistsError:
-            raise _is_there(self._path) from None
+            raise _file_exists_error(self._path) from None
         if self._replace:
             self._temporary.replace(self._path)
         else:
             self._temporary.unlink(missing_ok=True)
 
-    def _give_up(self) -> None:
+    def _discard(self) -> None:
         try:
             self._file.close()
         except OSError:
             pass  # unwritten data is no longer needed
-        if self._named:
+        if self._has_temporary_name:
             self._temporary.unlink(missing_ok=True)
 
 
-def _is_there(path: Path) -> FailedPrecondition:
+def _file_exists_error(path: Path) -> FailedPrecondition:
     return FailedPrecondition(f"{path} already exists: choose another name, or use --force")
 
 

@@ -20,12 +20,12 @@ def table_to_json(table: StickTable) -> dict[str, Any]:
 
 
 def _column_to_json(column: Column) -> dict[str, Any]:
-    made: dict[str, Any] = {"name": column.type.name}
+    result: dict[str, Any] = {"name": column.type.name}
     if column.type.is_array:
-        made["items"] = column.items
+        result["items"] = column.items
     if column.type.shape is Shape.RATE:
-        made["period_ms"] = column.period_ms
-    return made
+        result["period_ms"] = column.period_ms
+    return result
 
 
 def data_to_json(table: StickTable, data: bytes, age_ms: int) -> dict[str, Any]:
@@ -38,20 +38,20 @@ def data_to_json(table: StickTable, data: bytes, age_ms: int) -> dict[str, Any]:
 
 
 def values_to_json(table: StickTable, values: Mapping[str, Value], age_ms: int) -> dict[str, Any]:
-    made: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for column in table.columns:
         value = values[column.type.name]
         if isinstance(value, tuple) and not isinstance(value, Rate):
-            made[column.type.name] = [_item(column, item, age_ms) for item in value]
+            result[column.type.name] = [_value_to_json(column, item, age_ms) for item in value]
         else:
-            made[column.type.name] = _item(column, value, age_ms)
-    return made
+            result[column.type.name] = _value_to_json(column, value, age_ms)
+    return result
 
 
-def _item(column: Column, item: Value, age_ms: int) -> Any:
+def _value_to_json(column: Column, item: Value, age_ms: int) -> Any:
     if isinstance(item, Rate):
-        now = item.per_period(column.period_ms, age_ms)
-        return {"per_period": now, "period_ms": column.period_ms, **item._asdict()}
+        current_rate = item.per_period(column.period_ms, age_ms)
+        return {"per_period": current_rate, "period_ms": column.period_ms, **item._asdict()}
     if isinstance(item, str):  # a server name, which may contain arbitrary bytes
         return item.encode(errors="surrogateescape").decode(errors="backslashreplace")
     return item

@@ -15,11 +15,11 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
-from rocinante.config import Controller
+from rocinante.config import NodeConfig
 from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, RocinanteError, Unauthenticated, Unavailable
 from rocinante.identity import parse_id
 from rocinante.kubernetes import bounds
-from rocinante.kubernetes.stateful_set import StatefulSet, ordinal_of
+from rocinante.kubernetes.stateful_set import StatefulSetClient, parse_pod_ordinal
 
 if TYPE_CHECKING:
     from rocinante.client import Client, Member
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class Standing(StrEnum):
+class MembershipState(StrEnum):
     UNKNOWN = "unknown"
     """No node that knows a leader is reachable."""
     OUTSIDE = "outside"
@@ -35,172 +35,194 @@ class Standing(StrEnum):
     VOTER = "voter"
 
 
-class Seat:
+class PodMembership:
     """Reconciles the cluster membership of this pod's node with the StatefulSet. Not thread-safe.
 
     `seed_endpoints` are the gRPC addresses of other nodes; the remaining nodes are discovered from the cluster."""
 
     def __init__(
         self,
-        controller: Controller,
-        others: Sequence[str],
-        stateful_set: StatefulSet,
+        node_config: NodeConfig,
+        seed_endpoints: Sequence[str],
+        stateful_set: StatefulSetClient,
         connect: Callable[[Sequence[str]], Client],
     ) -> None:
-        self._controller = controller
+        self._node_config = node_config
         self._stateful_set = stateful_set
-        self._others = others
+        self._seed_endpoints = seed_endpoints
         self._connect = connect
         self._client: Client | None = None
-        self._said = ""
-        self.standing = Standing.UNKNOWN
+        self._last_logged = ""
+        self.state = MembershipState.UNKNOWN
 
     def close(self) -> None:
         if self._client is not None:
             self._client.close()
             self._client = None
 
-    def look(self, own: Mapping[str, Any] | None) -> None:
+    def reconcile(self, node_status: Mapping[str, Any] | None) -> None:
         """Performs the next membership step: joins the cluster, promotes this node, or, on the leader, removes the
         members of killed pods. `node_status` is this node's `GET /v1/status` response, or None if it did not
         respond."""
         try:
-            members = self._members()
-            me = self._find(members)
-            self.standing = Standing.OUTSIDE if me is None else Standing.LEARNER if me.learner else Standing.VOTER
-            if me is None:
+            members = self._list_members()
+            own_member = self._find_own_member(members)
+            self.state = (
+                MembershipState.OUTSIDE
+                if own_member is None
+                else MembershipState.LEARNER
+                if own_member.learner
+                else MembershipState.VOTER
+            )
+            if own_member is None:
                 self._join()
-            elif me.learner:
-                self._promote(me)
-            elif own is not None and own["role"] == "leader":
-                self._remove_killed(members, own["peers"])
-            if self.standing is Standing.VOTER:
-                self._said = ""
+            elif own_member.learner:
+                self._promote(own_member)
+            elif node_status is not None and node_status["role"] == "leader":
+                self._remove_dead_members(members, node_status["peers"])
+            if self.state is MembershipState.VOTER:
+                self._last_logged = ""
         except RocinanteError as error:
             if isinstance(error, Unavailable):
-                self.standing = Standing.UNKNOWN
+                self.state = MembershipState.UNKNOWN
             elif isinstance(error, Unauthenticated):
                 self.close()  # reconnect with the current token
-            self._say(error.message)
+            self._log_once(error.message)
 
     def leave(self) -> bool:
         """Removes this node from the cluster if its pod is being scaled down. Returns whether the node was removed."""
         try:
-            replicas = self._stateful_set.replicas()
+            replicas = self._stateful_set.fetch_replicas()
         except Unavailable as error:
-            logger.warning("cannot determine whether this pod is being scaled down, so its node remains a member: %s", error)
+            logger.warning(
+                "cannot determine whether this pod is being scaled down, so its node remains a member: %s", error
+            )
             return False
-        if replicas.keeps(self._stateful_set.ordinal):
+        if replicas.keeps_pod(self._stateful_set.ordinal):
             return False
-        until_s = time.monotonic() + bounds.LEAVE_S
-        logger.info("%s is being scaled down and is leaving the cluster", self._controller.name)
-        while time.monotonic() < until_s:
+        deadline_s = time.monotonic() + bounds.LEAVE_TIMEOUT_S
+        logger.info("%s is being scaled down and is leaving the cluster", self._node_config.name)
+        while time.monotonic() < deadline_s:
             try:
-                members = self._members()
-                me = self._find(members)
-                if me is None:
+                members = self._list_members()
+                own_member = self._find_own_member(members)
+                if own_member is None:
                     return True
-                if me.leader:
-                    self._hand_over(members, replicas.keeps)
-                self._connected.cluster.remove(me.id, timeout_s=bounds.ASK_S)
+                if own_member.leader:
+                    self._transfer_leadership(members, replicas.keeps_pod)
+                self._cluster_client.cluster.remove(own_member.id, timeout_s=bounds.REQUEST_TIMEOUT_S)
             except NotFound:
                 return True
             except RocinanteError as error:
-                self._say(f"failed to leave the cluster, will retry: {error.message}")
-                time.sleep(bounds.LOOK_S)
+                self._log_once(f"failed to leave the cluster, will retry: {error.message}")
+                time.sleep(bounds.POLL_INTERVAL_S)
         logger.warning(
-            "%s failed to leave the cluster within %g s; the leader's pod will remove it", self._controller.name, bounds.LEAVE_S
+            "%s failed to leave the cluster within %g s; the leader's pod will remove it",
+            self._node_config.name,
+            bounds.LEAVE_TIMEOUT_S,
         )
         return False
 
     def has_leader(self) -> bool:
         """Returns whether the cluster currently has a leader."""
         try:
-            self._members()
+            self._list_members()
         except RocinanteError as error:
-            self._say(f"this node has no data and the cluster is already bootstrapped; waiting for its leader: {error.message}")
+            self._log_once(
+                "this node has no data and the cluster is already bootstrapped; waiting for its leader: "
+                f"{error.message}"
+            )
             return False
         return True
 
-    def others_serve(self) -> bool:
+    def peers_have_quorum(self) -> bool:
         """Returns whether the other nodes have a working quorum without this pod's node, which has exited."""
         try:
-            self._connected.kv.get("rocinante", timeout_s=bounds.ASK_S)
+            self._cluster_client.kv.get("rocinante", timeout_s=bounds.REQUEST_TIMEOUT_S)
         except RocinanteError as error:
             logger.warning("the other nodes are not serving requests: %s", error.message)
             return False
         return True
 
     @property
-    def _connected(self) -> Client:
+    def _cluster_client(self) -> Client:
         if self._client is None:
-            self._client = self._connect(self._others)
+            self._client = self._connect(self._seed_endpoints)
         return self._client
 
-    def _members(self) -> Sequence[Member]:
+    def _list_members(self) -> Sequence[Member]:
         """Returns the cluster members. Raises Unavailable if no node knows a leader, because the member list may then
         be stale."""
-        members = self._connected.cluster.members(timeout_s=bounds.ASK_S).members
+        members = self._cluster_client.cluster.members(timeout_s=bounds.REQUEST_TIMEOUT_S).members
         if not any(member.leader for member in members):
             raise Unavailable("no leader is known")
         return members
 
-    def _find(self, members: Sequence[Member]) -> Member | None:
-        return next((member for member in members if member.id == self._controller.id), None)
+    def _find_own_member(self, members: Sequence[Member]) -> Member | None:
+        return next((member for member in members if member.id == self._node_config.id), None)
 
     def _join(self) -> None:
-        if not self._stateful_set.replicas().keeps(self._stateful_set.ordinal):
+        if not self._stateful_set.fetch_replicas().keeps_pod(self._stateful_set.ordinal):
             return
-        own = self._controller
+        node_config = self._node_config
         try:
-            self._connected.cluster.add(own.address, own.port, name=own.name, rest=own.rest, timeout_s=bounds.ASK_S)
+            self._cluster_client.cluster.add(
+                node_config.address,
+                node_config.port,
+                name=node_config.name,
+                rest=node_config.rest,
+                timeout_s=bounds.REQUEST_TIMEOUT_S,
+            )
         except AlreadyExists as error:
-            self._say(error.message)  # the member list was stale, or another member has this name
+            self._log_once(error.message)  # the member list was stale, or another member has this name
             return
-        logger.info("%s was added to the cluster as a learner", own.name)
+        logger.info("%s was added to the cluster as a learner", node_config.name)
 
-    def _promote(self, me: Member) -> None:
+    def _promote(self, own_member: Member) -> None:
         try:
-            self._connected.cluster.promote(me.id, timeout_s=bounds.ASK_S)
+            self._cluster_client.cluster.promote(own_member.id, timeout_s=bounds.REQUEST_TIMEOUT_S)
         except FailedPrecondition:
-            self._say(f"{me.name} remains a learner until it has caught up")
+            self._log_once(f"{own_member.name} remains a learner until it has caught up")
             return
-        self.standing = Standing.VOTER
-        logger.info("%s has caught up and was promoted to voter", me.name)
+        self.state = MembershipState.VOTER
+        logger.info("%s has caught up and was promoted to voter", own_member.name)
 
-    def _hand_over(self, members: Sequence[Member], keeps: Callable[[int], bool]) -> None:
+    def _transfer_leadership(self, members: Sequence[Member], is_kept: Callable[[int], bool]) -> None:
         """Transfers leadership to a voter whose pod is being kept, since other pods with high ordinals may be leaving
         too."""
         for member in members:
-            ordinal = ordinal_of(member.name, self._stateful_set.name)
-            if not member.learner and ordinal is not None and keeps(ordinal):
+            ordinal = parse_pod_ordinal(member.name, self._stateful_set.name)
+            if not member.learner and ordinal is not None and is_kept(ordinal):
                 try:
-                    self._connected.cluster.transfer(member.id, timeout_s=bounds.ASK_S)
+                    self._cluster_client.cluster.transfer(member.id, timeout_s=bounds.REQUEST_TIMEOUT_S)
                 except FailedPrecondition:
                     continue
                 return
 
-    def _remove_killed(self, members: Sequence[Member], peers: Sequence[Mapping[str, Any]]) -> None:
-        silent = {parse_id(peer["id"]) for peer in peers if _is_silent(peer)}
+    def _remove_dead_members(self, members: Sequence[Member], peers: Sequence[Mapping[str, Any]]) -> None:
+        unresponsive_ids = {parse_id(peer["id"]) for peer in peers if _is_unresponsive(peer)}
         suspects = {
             member.id: ordinal
             for member in members
-            if member.id in silent and (ordinal := ordinal_of(member.name, self._stateful_set.name)) is not None
+            if member.id in unresponsive_ids
+            and (ordinal := parse_pod_ordinal(member.name, self._stateful_set.name)) is not None
         }
         if not suspects:
             return
-        keeps = self._stateful_set.replicas().keeps
-        for identifier, ordinal in suspects.items():
-            if not keeps(ordinal):
-                self._connected.cluster.remove(identifier, timeout_s=bounds.ASK_S)
-                logger.info("removed %s-%d, which was scaled down without leaving the cluster", self._stateful_set.name, ordinal)
+        is_kept = self._stateful_set.fetch_replicas().keeps_pod
+        for member_id, ordinal in suspects.items():
+            if not is_kept(ordinal):
+                self._cluster_client.cluster.remove(member_id, timeout_s=bounds.REQUEST_TIMEOUT_S)
+                logger.info(
+                    "removed %s-%d, which was scaled down without leaving the cluster", self._stateful_set.name, ordinal
+                )
 
-    def _say(self, message: str) -> None:
+    def _log_once(self, message: str) -> None:
         """Logs a message unless it repeats the previous one."""
-        if message != self._said:
-            self._said = message
+        if message != self._last_logged:
+            self._last_logged = message
             logger.info("%s", message)
 
 
-def _is_silent(peer: Mapping[str, Any]) -> bool:
-    return not peer["connected"] and not 0 <= peer["heard_ms"] < bounds.SILENT_MS
+def _is_unresponsive(peer: Mapping[str, Any]) -> bool:
+    return not peer["connected"] and not 0 <= peer["heard_ms"] < bounds.MEMBER_DEAD_MS

@@ -20,114 +20,123 @@ from typing import Any, Final, NamedTuple
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.kubernetes import bounds
 
-ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 """The directory in which Kubernetes mounts the pod's namespace, its service account token and the API server's CA
 certificate."""
-HOST: Final = "KUBERNETES_SERVICE_HOST"
-PORT: Final = "KUBERNETES_SERVICE_PORT"
-BEGUN: Final = "begun"
+API_HOST_VARIABLE: Final = "KUBERNETES_SERVICE_HOST"
+API_PORT_VARIABLE: Final = "KUBERNETES_SERVICE_PORT"
+BOOTSTRAPPED_KEY: Final = "begun"
 """The ConfigMap key that marks the cluster as bootstrapped. Its value is the cluster ID."""
-_POD: Final = re.compile(r"(.+)-(\d+)")
+_POD_NAME_PATTERN: Final = re.compile(r"(.+)-(\d+)")
 
 
-class Replicas(NamedTuple):
+class ReplicaRange(NamedTuple):
     """The range of pod ordinals that a StatefulSet should be running."""
 
     first: int
     number: int
 
-    def keeps(self, ordinal: int) -> bool:
+    def keeps_pod(self, ordinal: int) -> bool:
         """Returns whether the pod with this ordinal should remain a cluster member. Scaling to zero replicas only stops
         the cluster and removes no members, because no node would be left to hold the data."""
         return not self.number or self.first <= ordinal < self.first + self.number
 
 
-def ordinal_of(pod: str, of: str) -> int | None:
+def parse_pod_ordinal(pod: str, stateful_set_name: str) -> int | None:
     """Returns the ordinal of a pod of the given StatefulSet, or None if the name does not belong to it."""
-    found = _POD.fullmatch(pod)
-    return int(found[2]) if found and found[1] == of else None
+    match = _POD_NAME_PATTERN.fullmatch(pod)
+    return int(match[2]) if match and match[1] == stateful_set_name else None
 
 
-class StatefulSet:
+class StatefulSetClient:
     """A Kubernetes API client for the StatefulSet of the pod named `pod`. Every method raises Unavailable if the API
     does not respond or rejects the request."""
 
-    def __init__(self, pod: str, *, account: Path | None = None, environment: Mapping[str, str] = os.environ) -> None:
+    def __init__(
+        self, pod: str, *, account_dir: Path | None = None, environment: Mapping[str, str] = os.environ
+    ) -> None:
         """Creates a client. `account_dir` overrides the directory in which the service account is mounted. Raises
         InvalidArgument if this process is not running in a pod of a StatefulSet."""
-        account = account or ACCOUNT
-        found = _POD.fullmatch(pod)
-        if found is None:
+        account_dir = account_dir or SERVICE_ACCOUNT_DIR
+        match = _POD_NAME_PATTERN.fullmatch(pod)
+        if match is None:
             raise InvalidArgument("name", f"{pod!r} is not the name of a StatefulSet pod: expected NAME-0, NAME-1, …")
-        self.pod, self.name, self.ordinal = pod, found[1], int(found[2])
-        self._account = account
+        self.pod, self.name, self.ordinal = pod, match[1], int(match[2])
+        self._account_dir = account_dir
         try:
-            self._host, self._port = environment[HOST], int(environment.get(PORT) or 443)
-            self._namespace = (account / "namespace").read_text().strip()
+            self._host, self._port = environment[API_HOST_VARIABLE], int(environment.get(API_PORT_VARIABLE) or 443)
+            self._namespace = (account_dir / "namespace").read_text().strip()
         except (KeyError, ValueError, OSError):
             raise InvalidArgument(
-                "", f"not running in a Kubernetes pod with a service account ({HOST}, {account}): use `rocinante node` instead"
+                "",
+                f"not running in a Kubernetes pod with a service account ({API_HOST_VARIABLE}, {account_dir}): "
+                "use `rocinante node` instead",
             ) from None
 
-    def replicas(self) -> Replicas:
+    def fetch_replicas(self) -> ReplicaRange:
         """Returns the desired replica range. If the StatefulSet itself is being deleted, every pod counts as kept."""
-        found = self._ask("GET", f"apis/apps/v1/namespaces/{self._namespace}/statefulsets/{self.name}")
-        if found is None or found.get("metadata", {}).get("deletionTimestamp"):
-            return Replicas(0, 0)
-        wanted = found.get("spec", {})
-        return Replicas(int((wanted.get("ordinals") or {}).get("start", 0)), int(wanted.get("replicas", 1)))
+        resource = self._request("GET", f"apis/apps/v1/namespaces/{self._namespace}/statefulsets/{self.name}")
+        if resource is None or resource.get("metadata", {}).get("deletionTimestamp"):
+            return ReplicaRange(0, 0)
+        spec = resource.get("spec", {})
+        return ReplicaRange(int((spec.get("ordinals") or {}).get("start", 0)), int(spec.get("replicas", 1)))
 
-    def has_begun(self) -> bool:
+    def is_bootstrapped(self) -> bool:
         """Returns whether the cluster has ever had a leader, according to the ConfigMap."""
-        found = self._ask("GET", self._record)
-        if found is None:
+        resource = self._request("GET", self._config_map_path)
+        if resource is None:
             raise Unavailable(f"ConfigMap {self.name} not found in namespace {self._namespace}")
-        return bool((found.get("data") or {}).get(BEGUN))
+        return bool((resource.get("data") or {}).get(BOOTSTRAPPED_KEY))
 
-    def note_begun(self, cluster_id: str) -> None:
+    def mark_bootstrapped(self, cluster_id: str) -> None:
         """Records in the ConfigMap that the cluster has had a leader."""
-        if self._ask("PATCH", self._record, {"data": {BEGUN: cluster_id}}) is None:
+        if self._request("PATCH", self._config_map_path, {"data": {BOOTSTRAPPED_KEY: cluster_id}}) is None:
             raise Unavailable(f"ConfigMap {self.name} not found in namespace {self._namespace}")
 
     @property
-    def _record(self) -> str:
+    def _config_map_path(self) -> str:
         return f"api/v1/namespaces/{self._namespace}/configmaps/{self.name}"
 
-    def _ask(self, method: str, path: str, change: Mapping[str, Any] | None = None) -> dict[str, Any] | None:
+    def _request(self, method: str, path: str, patch: Mapping[str, Any] | None = None) -> dict[str, Any] | None:
         """Sends a request to the Kubernetes API and returns the object in the response, or None if it does not
         exist."""
-        body = None if change is None else json.dumps(change)
+        body = None if patch is None else json.dumps(patch)
         try:
             # Reread both for every request: the token is rotated, and the CA may be too.
-            token = (self._account / "token").read_text().strip()
-            context = ssl.create_default_context(cafile=str(self._account / "ca.crt"))
+            token = (self._account_dir / "token").read_text().strip()
+            context = ssl.create_default_context(cafile=str(self._account_dir / "ca.crt"))
             # Python 3.13 rejects the CA certificates of some clusters because they lack extensions.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-            connection = http.client.HTTPSConnection(self._host, self._port, timeout=bounds.ASK_S, context=context)
+            connection = http.client.HTTPSConnection(
+                self._host, self._port, timeout=bounds.REQUEST_TIMEOUT_S, context=context
+            )
             headers = {"Authorization": f"Bearer {token}", "Accept": "application/json"}
             if body is not None:
                 headers["Content-Type"] = "application/merge-patch+json"
             try:
                 connection.request(method, f"/{path}", body, headers)
-                answer = connection.getresponse()
-                said = answer.read(bounds.ANSWER_BYTES_MAX)
+                response = connection.getresponse()
+                response_body = response.read(bounds.RESPONSE_BYTES_MAX)
             finally:
                 connection.close()
-            if answer.status == 404:
+            if response.status == 404:
                 return None
-            if answer.status != 200:
-                raise Unavailable(f"the Kubernetes API rejected {method} /{path}: {answer.status} {_reason(said)}")
-            found = json.loads(said)
+            if response.status != 200:
+                raise Unavailable(
+                    f"the Kubernetes API rejected {method} /{path}: {response.status} "
+                    f"{_extract_error_message(response_body)}"
+                )
+            resource = json.loads(response_body)
         except (OSError, http.client.HTTPException, ValueError) as error:
             raise Unavailable(f"request to the Kubernetes API failed: {error}") from None
-        if not isinstance(found, dict):
+        if not isinstance(resource, dict):
             raise Unavailable(f"the Kubernetes API response for /{path} is not a JSON object")
-        return found
+        return resource
 
 
-def _reason(said: bytes) -> str:
+def _extract_error_message(response_body: bytes) -> str:
     """Extracts the message from a Kubernetes Status object, falling back to the start of the raw body."""
     try:
-        return str(json.loads(said)["message"])
+        return str(json.loads(response_body)["message"])
     except (ValueError, KeyError, TypeError):
-        return said[:200].decode(errors="replace")
+        return response_body[:200].decode(errors="replace")

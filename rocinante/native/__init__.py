@@ -18,32 +18,36 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from rocinante.native.source_hash import version_of
+from rocinante.native.source_hash import hash_sources
 
-__all__ = ["VARIABLE", "compiled", "crc32", "in_use", "why_not"]
+__all__ = ["ENV_VAR", "compiled", "crc32", "fallback_reason", "in_use"]
 
-VARIABLE: Final = "ROCINANTE_COMPILED"
+ENV_VAR: Final = "ROCINANTE_COMPILED"
 
 
-def _problem() -> str:
+def _find_fallback_reason() -> str:
     """Returns the reason why the C extension cannot be used, or an empty string if it can."""
-    if os.environ.get(VARIABLE) == "no":
-        return f"disabled by {VARIABLE}=no"
+    if os.environ.get(ENV_VAR) == "no":
+        return f"disabled by {ENV_VAR}=no"
     try:
         from rocinante.native import _compiled
     except ImportError as error:
         missing = isinstance(error, ModuleNotFoundError) or "cannot import name" in str(error)
-        return "the extension is not built: building it requires a C compiler and the Python header files" if missing else str(error)
-    sources = version_of(Path(__file__).parent)
-    return "" if sources in ("", _compiled.SOURCES) else "the extension is out of date: rebuild it with `make run`"
+        return (
+            "the extension is not built: building it requires a C compiler and the Python header files"
+            if missing
+            else str(error)
+        )
+    source_hash = hash_sources(Path(__file__).parent)
+    return "" if source_hash in ("", _compiled.SOURCES) else "the extension is out of date: rebuild it with `make run`"
 
 
-why_not: Final = _problem()
-in_use: bool = not why_not
+fallback_reason: Final = _find_fallback_reason()
+in_use: bool = not fallback_reason
 if TYPE_CHECKING or in_use:
     from rocinante.native import _compiled as compiled
-elif os.environ.get(VARIABLE) == "yes":
-    raise ImportError(f"rocinante.native: {why_not}")
+elif os.environ.get(ENV_VAR) == "yes":
+    raise ImportError(f"rocinante.native: {fallback_reason}")
 else:
     from rocinante.native import fallback as compiled
 crc32: Callable[..., int] = compiled.crc32 if compiled.supports_crc32() else zlib.crc32

@@ -14,9 +14,9 @@ from typing import Any, TypeAlias
 
 from numpy.typing import NDArray
 
-from rocinante.raft.types import Entry, EntryKind, Message, MessageType
+from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry
 from rocinante.state.kv.single_key import SingleWrite
-from rocinante.state.kv.versions import Change, Version
+from rocinante.state.kv.versions import Version, VersionChange
 
 Buffer: TypeAlias = bytes | bytearray | memoryview | NDArray[Any]
 Counts: TypeAlias = tuple[int, int, int, int, int, int]
@@ -40,7 +40,7 @@ def encode_message(
     term: int,
     log_index: int,
     log_term: int,
-    entries: tuple[Entry, ...],
+    entries: tuple[RaftEntry, ...],
     commit: int,
     reject: int,
     hint_index: int,
@@ -56,7 +56,7 @@ def encode_message(
 
 def decode_batch(
     batch: Buffer,
-    classes: tuple[type[Message], type[Entry], tuple[MessageType | None, ...], tuple[EntryKind | None, ...]],
+    classes: tuple[type[Message], type[RaftEntry], tuple[MessageType | None, ...], tuple[EntryKind | None, ...]],
     /,
 ) -> list[Message] | None:
     """Decode the messages of a PeerBatch.
@@ -181,8 +181,8 @@ class Index:
     def __new__(cls, keys: Buffer, buckets: Buffer, key_bytes: int, secrets: bytes, read_only: bool = False) -> Index:
         """Create an index over `keys`, the table's keys by row, to which the index also writes.
 
-        `buckets` is a zero-filled uint32 array that the index owns; `words_for` in `tables/mmap_array.py` computes its
-        size. `secrets` must be `2 * key_bytes` random bytes."""
+        `buckets` is a zero-filled uint32 array that the index owns; `count_index_words` in `tables/mmap_array.py`
+        computes its size. `secrets` must be `2 * key_bytes` random bytes."""
 
     counts: Counts
     """The state from which another index over the same arrays can resume: (level, split, tombstones, next page to
@@ -224,7 +224,7 @@ class Index:
 # --- write-ahead log
 
 def encode_frame(
-    segment_nonce: int, sequence: int, state: tuple[object, ...], meta: bytes, entries: tuple[Entry, ...], /
+    segment_nonce: int, sequence: int, state: tuple[object, ...], meta: bytes, entries: tuple[RaftEntry, ...], /
 ) -> bytes | None:
     """Encode a WAL frame (`storage/wal_format.py`). Returns None if the frame is large or `crc32` is not supported.
 
@@ -275,7 +275,7 @@ def encode_headers(revision: int, count: int, /) -> list[bytes]:
 
 # --- on-disk keys
 
-def encode_changes(changes: Sequence[Change], latest: dict[bytes, Version], /) -> list[tuple[bytes, bytes]]:
+def encode_changes(changes: Sequence[VersionChange], latest: dict[bytes, Version], /) -> list[tuple[bytes, bytes]]:
     """Encode changes as the records that `state/kv/records.py` describes.
 
     `latest` has the last version of each key that was changed earlier in the same revision, and is updated."""
@@ -296,7 +296,7 @@ def decode_newest_versions(
 def encode_pairs(pairs: Sequence[tuple[bytes, Version]], field: int, keys_only: bool, /) -> bytes:
     """Encode versions, which must not be deletions, as the repeated KeyValue `field` of an etcd message."""
 
-def gc_untrack_changes(changes: list[Change], lists: dict[bytes, list[Version]], /) -> None:
+def gc_untrack_changes(changes: list[VersionChange], lists: dict[bytes, list[Version]], /) -> None:
     """Stop the garbage collector from tracking these changes and the version lists of their keys.
 
     They are long-lived and cannot be part of a reference cycle."""

@@ -25,7 +25,7 @@ class KeyStore(Protocol):
         """The name under which the store can be reopened."""
 
     @property
-    def is_quick(self) -> bool:
+    def has_fast_reads(self) -> bool:
         """Whether reads are currently expected to complete without waiting for disk I/O."""
 
     def get(self, key: bytes) -> bytes | None: ...
@@ -41,7 +41,7 @@ class KeyStore(Protocol):
         items are large."""
 
     @property
-    def walks(self) -> Walks | None:
+    def bulk_scanner(self) -> BulkScanner | None:
         """A scanner for full scans that do not hold the GIL, or None if the store does not use the C extension."""
 
     def write(self, items: list[Item], removed: list[bytes] | None = None) -> None:
@@ -50,54 +50,55 @@ class KeyStore(Protocol):
         The "r" partition is written first, then the other. Each partition is written atomically, but a crash may leave
         only the first write."""
 
-    def settle(self, marks: list[Item]) -> None:
+    def sync(self, marks: list[Item]) -> None:
         """Makes all previous writes durable, then writes and syncs `marks`, starting with those in the "r" partition.
 
         If a mark survives a crash, so does everything that was written to the same partition before it."""
 
-    def damaged(self, what: str) -> StorageError:
+    def corruption_error(self, detail: str) -> StorageError:
         """Returns the error to raise when the contents of the store are inconsistent."""
 
-    def reclaim(self, start: bytes, stop: bytes) -> None:
+    def reclaim_space(self, start: bytes, stop: bytes) -> None:
         """Frees the disk space of the deleted items in a range, without blocking other threads."""
 
     def close(self) -> None:
         """Closes the store. No thread may still be reading from it."""
 
 
-class Guard(Protocol):
+class ScanGuard(Protocol):
     """A wrapper that adds database error handling to a scan iterator."""
-    def __call__(self, found: Iterator[T], /) -> Iterator[T]:
+
+    def __call__(self, items: Iterator[T], /) -> Iterator[T]:
         """Yields the items of a scan and handles any database error that it raises."""
 
 
-class Walks:
+class BulkScanner:
     """Scans all on-disk key versions using the C extension.
 
     A scan may take minutes, but it releases the GIL and so does not block other threads. `_compiled.pyi` describes what
     each scan yields."""
 
     def __init__(
-        self, keys: native.compiled.NativeLevelDb, values: native.compiled.NativeLevelDb, guard: Guard
+        self, keys: native.compiled.NativeLevelDb, values: native.compiled.NativeLevelDb, guard: ScanGuard
     ) -> None:
         self._databases, self._values, self._guard = (keys, values), values, guard
 
-    def sections(self, compacted: int, revision: int, section_bytes: int) -> Iterator[tuple[bytes, int]]:
+    def scan_snapshot_sections(self, compacted: int, revision: int, section_bytes: int) -> Iterator[tuple[bytes, int]]:
         """Iterates over the versions of all keys, encoded as snapshot sections."""
-        found = native.compiled.SnapshotScanner(
+        scanner = native.compiled.SnapshotScanner(
             *self._databases, compacted=compacted, revision=revision, limit=section_bytes
         )
-        return self._guard(found)
+        return self._guard(scanner)
 
-    def places(self, compacted: int, revision: int, places_most: int) -> Iterator[tuple[bytes, bytes, bytes]]:
+    def scan_positions(self, compacted: int, revision: int, positions_max: int) -> Iterator[tuple[bytes, bytes, bytes]]:
         """Iterates over the positions (main and sub revision) of the versions that `scan_snapshot_sections` yields."""
-        found = native.compiled.PositionScanner(
-            *self._databases, compacted=compacted, revision=revision, limit=places_most
+        scanner = native.compiled.PositionScanner(
+            *self._databases, compacted=compacted, revision=revision, limit=positions_max
         )
-        return self._guard(found)
+        return self._guard(scanner)
 
-    def written(
-        self, mains: NDArray[np.int64], subs: NDArray[np.uint32], piece_bytes: int
+    def scan_revisions(
+        self, main_revs: NDArray[np.int64], sub_revs: NDArray[np.uint32], chunk_bytes: int
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterates over the key versions at the given positions, encoded as in etcd's database."""
-        return self._guard(native.compiled.RevisionScanner(self._values, mains, subs, chunk_bytes=piece_bytes))
+        return self._guard(native.compiled.RevisionScanner(self._values, main_revs, sub_revs, chunk_bytes=chunk_bytes))

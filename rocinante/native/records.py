@@ -5,33 +5,42 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-PLACE: Final = struct.Struct(">QI")
-RECORD: Final = struct.Struct(">qqqQIH")
-HEAD: Final = struct.Struct(">qqqI")
-REPLACED: Final = struct.Struct(">QIB")
-NOWHERE: Final = (0, 0)
-_MAINS: Final = (1 << 64) - 1
-_SUBS: Final = (1 << 32) - 1
+POSITION: Final = struct.Struct(">QI")
+VALUE_RECORD_HEADER: Final = struct.Struct(">qqqQIH")
+INDEX_RECORD: Final = struct.Struct(">qqqI")
+REPLACED_RECORD_HEADER: Final = struct.Struct(">QIB")
+NO_POSITION: Final = (0, 0)
+_MAIN_REV_MAX: Final = (1 << 64) - 1
+_SUB_REV_MAX: Final = (1 << 32) - 1
 
 
-def name_of(key: bytes) -> bytes:
+def encode_key_prefix(key: bytes) -> bytes:
     """Returns the prefix shared by all "k" (index) records of a key."""
     return b"k" + key.replace(b"\0", b"\0\xff") + b"\0\0"
 
 
-def key_of(name: bytes) -> bytes:
+def decode_key_prefix(prefix: bytes) -> bytes:
     """Extracts the key from the prefix of a "k" (index) record. This is the inverse of `encode_key_prefix`."""
-    return name[1:-2].replace(b"\0\xff", b"\0")
+    return prefix[1:-2].replace(b"\0\xff", b"\0")
 
 
-def inverse(main: int, sub: int = _SUBS) -> bytes:
+def encode_descending_position(main: int, sub: int = _SUB_REV_MAX) -> bytes:
     """Encodes a position (main and sub revision) so that newer positions sort first. If `sub` is omitted, the result
     sorts before all changes of that revision."""
-    return PLACE.pack(_MAINS - main, _SUBS - sub)
+    return POSITION.pack(_MAIN_REV_MAX - main, _SUB_REV_MAX - sub)
 
 
-def fields_of(entry: bytes, head: bytes, unread: bytes) -> tuple[int, int, int, int, bytes | None, int]:
+def decode_version_fields(
+    record_key: bytes, record_value: bytes, unread: bytes
+) -> tuple[int, int, int, int, bytes | None, int]:
     """Decodes the `Version` fields of a "k" (index) record, with the placeholder `unread` as the value."""
-    main, sub = PLACE.unpack(entry[-PLACE.size :])
-    create, number, lease, _ = HEAD.unpack(head)
-    return _MAINS - main, _SUBS - sub, create, number, unread if number else None, lease
+    main, sub = POSITION.unpack(record_key[-POSITION.size :])
+    create_revision, version_number, lease, _ = INDEX_RECORD.unpack(record_value)
+    return (
+        _MAIN_REV_MAX - main,
+        _SUB_REV_MAX - sub,
+        create_revision,
+        version_number,
+        unread if version_number else None,
+        lease,
+    )

@@ -7,7 +7,7 @@ import hashlib
 from pathlib import Path
 
 
-def version_of(directory: Path) -> str:
+def hash_sources(directory: Path) -> str:
     """Returns a hash of the C files in a directory, or an empty string if there are none, as in an installed
     package."""
     files = sorted(path for path in directory.iterdir() if path.suffix in (".c", ".h"))

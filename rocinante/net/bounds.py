@@ -9,13 +9,13 @@ from rocinante import limits
 CALLS_MAX: Final = 4_096
 """Maximum number of concurrent calls on a server."""
 METADATA_BYTES_MAX: Final = limits.GRPC_METADATA_BYTES_MAX
-LIBRARY_HEADERS_BYTES: Final = METADATA_BYTES_MAX * 5 // 4
+GRPCIO_HEADER_LIST_BYTES: Final = METADATA_BYTES_MAX * 5 // 4
 """The SETTINGS_MAX_HEADER_LIST_SIZE that grpcio advertises when its option `grpc.max_metadata_size` is
 `METADATA_BYTES_MAX`. Without the option, it advertises a different value."""
-WAITING_BYTES_MAX: Final = 64 * limits.KIB
+DEFERRED_CLIENT_BYTES_MAX: Final = 64 * limits.KIB
 """Maximum bytes that a client may send while its connection is deferred during server startup. gRPC clients send fewer
 than 100."""
-KEEPALIVE_AFTER_S: Final = 10.0
+KEEPALIVE_IDLE_S: Final = 10.0
 """Idle time after which the server sends a keepalive ping to a client."""
 KEEPALIVE_TIMEOUT_S: Final = 5.0
 """Time to wait for the response to a keepalive ping before closing the connection."""
@@ -27,22 +27,22 @@ TCP_KEEPALIVE_IDLE_S: Final = 30
 TCP_KEEPALIVE_INTERVAL_S: Final = 10
 TCP_KEEPALIVE_PROBES: Final = 3
 """Number of unanswered TCP keepalive probes after which the kernel closes the connection."""
-PINGED_EVERY_S_MIN: Final = 1.0
+PING_INTERVAL_S_MIN: Final = 1.0
 """Minimum interval between a client's pings. A client that pings more often gets ENHANCE_YOUR_CALM. etcd uses 5 s; peer
 channels ping every `peers.bounds.PEER_KEEPALIVE_S`."""
 STREAM_WINDOW_BYTES: Final = 4 * limits.MIB
 """HTTP/2 flow-control window of one stream: the maximum bytes that a sender may have in flight."""
 CONNECTION_WINDOW_BYTES: Final = 16 * limits.MIB
 """HTTP/2 flow-control window shared by all streams of a connection."""
-UNFINISHED_BYTES_MAX: Final = 64 * limits.MIB
+PARTIAL_MESSAGE_BYTES_MAX: Final = 64 * limits.MIB
 """Maximum bytes of partially received messages across all streams of a connection."""
-UNSENT_BYTES: Final = 64 * limits.KIB
+STREAM_HIGH_WATER_BYTES: Final = 64 * limits.KIB
 """A stream's writer waits while more than this many bytes of the stream are unsent."""
-SOCKET_BYTES: Final = 256 * limits.KIB
+SOCKET_HIGH_WATER_BYTES: Final = 256 * limits.KIB
 """Writers wait while the socket's write buffer holds more than this many bytes."""
-RECEIVED_BYTES: Final = 272 * limits.KIB
+READ_BUFFER_BYTES: Final = 272 * limits.KIB
 """Buffer size for one socket read. With TLS, the event loop delivers up to 256 KB plus the rest of a record."""
-UNREAD_BYTES_MAX: Final = 32 * limits.MIB
+UNREAD_RESPONSE_BYTES_MAX: Final = 32 * limits.MIB
 """Maximum response bytes queued for a client whose socket is full. Above this limit, the server stops reading from the
 client."""
 UNSENT_BYTES_MAX: Final = 256 * limits.MIB
@@ -52,7 +52,7 @@ CONNECTIONS_MAX: Final = 8_192
 FILES_RESERVED: Final = 40
 """File descriptors that client connections may not use. They are reserved for the WAL, snapshots, new LevelDB tables,
 and outgoing connections to other nodes and datacenters."""
-TABLES_SHARE: Final = 5
+LEVELDB_DESCRIPTOR_DIVISOR: Final = 5
 """The open file limit divided by this value is reserved for LevelDB tables, in addition to `FILES_RESERVED`."""
 CONNECTIONS_RESERVED: Final = 32
 """File descriptors reserved for other nodes, Rocinante's own clients (which operators use), and HTTP health and status
@@ -61,9 +61,9 @@ DESCRIPTORS_MIN: Final = 256
 """Minimum open file limit at which a node starts. The reserves and the node's own files use about half of it."""
 DESCRIPTORS_MAX: Final = 1_048_576
 """Open file limit to assume if the system reports it as unlimited."""
-COMPLAIN_EVERY_S: Final = 10.0
+CLIENT_ERROR_LOG_INTERVAL_S: Final = 10.0
 """Minimum interval between log messages about misbehaving clients."""
-CLOSE_S: Final = 0.5
+CLOSE_TIMEOUT_S: Final = 0.5
 """Time that a client gets to read the remaining bytes during server shutdown."""
 LINGER_S: Final = 6.0
 """Time for which an HTTP/1 client may keep sending after its request was rejected. The REST server closes the
@@ -74,8 +74,8 @@ HEADERS_MAX: Final = 256
 RESETS_BURST: Final = 4_096
 RESETS_PER_S: Final = 1_000
 """Rate limit for streams that the peer opens and resets, which costs the peer almost nothing."""
-IDLE_FRAMES_BURST: Final = 200
-IDLE_FRAMES_PER_S: Final = 20
+OVERHEAD_FRAMES_BURST: Final = 200
+OVERHEAD_FRAMES_PER_S: Final = 20
 """Rate limit for SETTINGS and empty frames, which cost CPU time but carry no payload. Standard gRPC clients change
 their settings several times per second when the bandwidth changes."""
 PING_STRIKES_MAX: Final = 2

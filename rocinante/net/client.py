@@ -23,15 +23,15 @@ from typing import Final
 
 from rocinante.net import direct_frames
 from rocinante.net.client_connection import ClientConnection
-from rocinante.net.codes import Status
-from rocinante.net.connection import AnswerBegan, CallEnded, Event, Leaving, MessageCame
-from rocinante.net.http2 import StreamGone
-from rocinante.net.keepalive import next_look
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.connection import CallEnded, ConnectionDraining, ConnectionEvent, MessageReceived, ResponseStarted
+from rocinante.net.http2 import StreamClosed
+from rocinante.net.keepalive import next_check_time
 from rocinante.net.metadata import Metadata
-from rocinante.net.transport import Carrier, Inbox
+from rocinante.net.transport import GrpcProtocol, MessageInbox
 
-_LOOK_EVERY_S: Final = 1.0
-_NOTHING: Final[Metadata] = ()
+_KEEPALIVE_CHECK_INTERVAL_S: Final = 1.0
+_NO_METADATA: Final[Metadata] = ()
 
 
 class CallFailed(Exception):
@@ -39,7 +39,7 @@ class CallFailed(Exception):
 
     `metadata` is the server's trailing metadata. If it is empty, the status may have been generated locally."""
 
-    def __init__(self, status: Status, text: str, metadata: Metadata = _NOTHING) -> None:
+    def __init__(self, status: GrpcStatus, text: str, metadata: Metadata = _NO_METADATA) -> None:
         super().__init__(f"{status.name}: {text}")
         self.status = status
         self.text = text
@@ -49,15 +49,15 @@ class CallFailed(Exception):
 class OutgoingCall:
     """The client side of one gRPC call. One task may write while another reads."""
 
-    __slots__ = ("_carrier", "_inbox", "_stream", "began", "direct_bytes_max", "ended")
+    __slots__ = ("_inbox", "_protocol", "_stream", "direct_bytes_max", "initial_metadata", "outcome")
 
-    def __init__(self, carrier: ClientCarrier, stream: int) -> None:
-        self._carrier = carrier
+    def __init__(self, protocol: GrpcClientProtocol, stream: int) -> None:
+        self._protocol = protocol
         self._stream = stream
-        self._inbox = Inbox(carrier.release)
-        self.began: Metadata = _NOTHING
+        self._inbox = MessageInbox(protocol.release_window)
+        self.initial_metadata: Metadata = _NO_METADATA
         """The server's initial metadata, which arrives before its first message."""
-        self.ended: CallEnded | None = None
+        self.outcome: CallEnded | None = None
         """The call's final status, set after all messages have arrived."""
         self.direct_bytes_max = 0
         """Maximum message size that the server accepts as a direct frame (`direct_frames.py`), or 0 if it accepts
@@ -68,116 +68,116 @@ class OutgoingCall:
 
         Raises CallFailed if the call has ended, even with status OK, because the server then accepts no more
         messages."""
-        carrier = self._carrier
+        protocol = self._protocol
         try:
-            carrier.connection.send(self._stream, *message)
-        except StreamGone as error:
-            raise self._failure(str(error)) from None
-        carrier.flush_soon()
-        await carrier.room(self._stream)
+            protocol.connection.send(self._stream, *message)
+        except StreamClosed as error:
+            raise self._make_error(str(error)) from None
+        protocol.flush_soon()
+        await protocol.wait_writable(self._stream)
 
     @property
-    def has_room(self) -> bool:
+    def is_writable(self) -> bool:
         """Whether `write` would return without waiting."""
-        return self._carrier.has_room(self._stream)
+        return self._protocol.is_writable(self._stream)
 
-    def room(self) -> asyncio.Future[None]:
+    def wait_writable(self) -> asyncio.Future[None]:
         """Returns a future that resolves when `write` would return without waiting."""
-        return self._carrier.room(self._stream)
+        return self._protocol.wait_writable(self._stream)
 
-    def push(self, *message: bytes, last: bool = False) -> None:
+    def write_nowait(self, *message: bytes, last: bool = False) -> None:
         """Sends a message without waiting for flow control. Does nothing if the call has ended.
 
         The caller must check `is_writable` first, unless this is its only message."""
         try:
-            self._carrier.connection.send(self._stream, *message, last=last)
-        except StreamGone:
+            self._protocol.connection.send(self._stream, *message, last=last)
+        except StreamClosed:
             return
-        self._carrier.flush_soon()
+        self._protocol.flush_soon()
 
-    def push_small(self, message: bytes) -> bool:
+    def try_write_direct(self, message: bytes) -> bool:
         """Sends a message as a direct frame, if possible, and returns whether it did.
 
         On False, nothing was sent and the caller must use a regular write. This happens if earlier messages of the call
         may still be queued, the socket is full, or the HTTP/2 library has pending data."""
-        carrier = self._carrier
-        if self.ended is not None or not 0 < len(message) <= self.direct_bytes_max:
+        protocol = self._protocol
+        if self.outcome is not None or not 0 < len(message) <= self.direct_bytes_max:
             return False
-        if carrier.is_full or carrier._is_due or carrier.connection.left_bytes:
+        if protocol.is_write_paused or protocol._is_flush_scheduled or protocol.connection.backlog_bytes:
             return False
-        if carrier.transport is None or carrier._closed_at_s is not None:
+        if protocol.transport is None or protocol._closed_at_s is not None:
             return False
-        (carrier.line or carrier).write(direct_frames.framed(self._stream, message))
+        (protocol.shared_socket or protocol).write(direct_frames.encode_frame(self._stream, message))
         return True
 
-    def prepare_small(self, message: bytes) -> Callable[[], bool] | None:
+    def prepare_direct_write(self, message: bytes) -> Callable[[], bool] | None:
         """Returns a thread-safe function that sends the message as a direct frame and returns whether it succeeded.
 
         Returns None if the message cannot be sent that way on this connection."""
-        line = self._carrier.line
-        if line is None or not 0 < len(message) <= self.direct_bytes_max:
+        shared_socket = self._protocol.shared_socket
+        if shared_socket is None or not 0 < len(message) <= self.direct_bytes_max:
             return None
-        return partial(line.write_frame, direct_frames.framed(self._stream, message))
+        return partial(shared_socket.write_frame, direct_frames.encode_frame(self._stream, message))
 
     def end(self) -> None:
         """Half-closes the call to signal that no more messages follow. Does nothing if the call has ended."""
         try:
-            self._carrier.connection.end(self._stream)
-        except StreamGone:
+            self._protocol.connection.end(self._stream)
+        except StreamClosed:
             return
-        self._carrier.flush_soon()
+        self._protocol.flush_soon()
 
     @property
-    def unfinished_bytes(self) -> int:
+    def partial_message_bytes(self) -> int:
         """Bytes received of the connection's incomplete messages. They distinguish a slow link from an unresponsive
         peer."""
-        return self._carrier.connection.unfinished_bytes
+        return self._protocol.connection.partial_message_bytes
 
     async def read(self) -> bytes | None:
         """Returns the next message, or None if the call has ended with status OK. Raises CallFailed."""
-        message = await self._inbox.next()
-        if message is None and (self.ended is None or self.ended.status is not Status.OK):
-            raise self._failure("the call was cancelled")
+        message = await self._inbox.next_message()
+        if message is None and (self.outcome is None or self.outcome.status is not GrpcStatus.OK):
+            raise self._make_error("the call was cancelled")
         return message
 
     def cancel(self) -> None:
         """Cancels the call. Does nothing if it has already ended."""
-        if self.ended is None:
-            self._carrier.cancel(self._stream)
+        if self.outcome is None:
+            self._protocol.cancel(self._stream)
             self._inbox.end()
 
-    def _failure(self, otherwise: str) -> CallFailed:
-        ended = self.ended
-        if ended is None:
-            return CallFailed(Status.CANCELLED, otherwise)
-        return CallFailed(ended.status, ended.text or "the server ended the call", ended.metadata)
+    def _make_error(self, default_text: str) -> CallFailed:
+        outcome = self.outcome
+        if outcome is None:
+            return CallFailed(GrpcStatus.CANCELLED, default_text)
+        return CallFailed(outcome.status, outcome.text or "the server ended the call", outcome.metadata)
 
     # --- callbacks from the connection
 
-    def take(self, event: MessageCame) -> None:
+    def on_message(self, event: MessageReceived) -> None:
         self._inbox.put(event)
 
-    def finish(self, event: CallEnded) -> None:
-        self.ended = event
+    def on_ended(self, event: CallEnded) -> None:
+        self.outcome = event
         self._inbox.end()
 
 
-class ClientCarrier(Carrier[ClientConnection]):
+class GrpcClientProtocol(GrpcProtocol[ClientConnection]):
     """The asyncio protocol for the client side of a gRPC connection. Tracks the connection's open calls."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connection: ClientConnection) -> None:
         super().__init__(loop, connection)
         self._calls: dict[int, OutgoingCall] = {}
-        self._looking: asyncio.TimerHandle | None = None
-        self._problem = "the connection is closed"
-        self.line: Line | None = None
+        self._keepalive_timer: asyncio.TimerHandle | None = None
+        self._unavailable_reason = "the connection is closed"
+        self.shared_socket: SharedSocket | None = None
         """The socket for direct frames. None until the server allows them, or if the socket cannot be written
         directly."""
 
     @property
     def is_usable(self) -> bool:
         """Whether the connection accepts new calls, as far as the client knows."""
-        return self.transport is not None and self._closed_at_s is None and not self.connection.is_leaving
+        return self.transport is not None and self._closed_at_s is None and not self.connection.is_draining
 
     def call(
         self, path: str, metadata: Iterable[tuple[str, str | bytes]] = (), *, timeout_s: float | None = None
@@ -186,43 +186,43 @@ class ClientCarrier(Carrier[ClientConnection]):
 
         `timeout_s` is only sent to the server. The caller must enforce the deadline itself."""
         if not self.is_usable:
-            raise CallFailed(Status.UNAVAILABLE, self._problem)
+            raise CallFailed(GrpcStatus.UNAVAILABLE, self._unavailable_reason)
         try:
             stream = self.connection.call(path, metadata, timeout_s=timeout_s)
-        except StreamGone as error:
-            raise CallFailed(Status.UNAVAILABLE, str(error)) from None
-        made = self._calls[stream] = OutgoingCall(self, stream)
+        except StreamClosed as error:
+            raise CallFailed(GrpcStatus.UNAVAILABLE, str(error)) from None
+        call = self._calls[stream] = OutgoingCall(self, stream)
         self.flush_soon()
-        return made
+        return call
 
-    async def ask(
+    async def unary_call(
         self, path: str, request: bytes, metadata: Iterable[tuple[str, str | bytes]] = (), *, timeout_s: float
     ) -> bytes:
         """Sends one request and returns its response. Raises CallFailed."""
         call = self.call(path, metadata, timeout_s=timeout_s)
         try:
             async with asyncio.timeout(timeout_s):
-                call.push(request, last=True)
-                answer = await call.read()
-                if answer is None:
-                    raise CallFailed(Status.UNIMPLEMENTED, "expected one response message, received none")
+                call.write_nowait(request, last=True)
+                response = await call.read()
+                if response is None:
+                    raise CallFailed(GrpcStatus.UNIMPLEMENTED, "expected one response message, received none")
                 await call.read()
         except TimeoutError:
-            raise CallFailed(Status.DEADLINE_EXCEEDED, "timed out waiting for the response") from None
+            raise CallFailed(GrpcStatus.DEADLINE_EXCEEDED, "timed out waiting for the response") from None
         finally:
             call.cancel()
-        return answer
+        return response
 
-    def write(self, data: bytes, *, is_cut: bool = False) -> None:
-        if self.line is None:
+    def write(self, data: bytes, *, ends_mid_frame: bool = False) -> None:
+        if self.shared_socket is None:
             super().write(data)
         else:
-            self.line.write(data, is_cut=is_cut)
+            self.shared_socket.write(data, ends_mid_frame=ends_mid_frame)
 
-    def allow_frames(self) -> None:
+    def enable_direct_frames(self) -> None:
         """Sets up the shared socket after the server has allowed direct frames."""
-        if self.line is None and self.transport is not None:
-            self.line = line_of(self.loop, self.transport)
+        if self.shared_socket is None and self.transport is not None:
+            self.shared_socket = create_shared_socket(self.loop, self.transport)
 
     def cancel(self, stream: int) -> None:
         if self._calls.pop(stream, None) is not None:
@@ -234,26 +234,28 @@ class ClientCarrier(Carrier[ClientConnection]):
         for call in list(self._calls.values()):
             call.cancel()
         self.flush()
-        self.shut()
+        self.close_transport()
 
     # --- callbacks from the event loop and the connection
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._look_again()
+        self._run_keepalive_check()
 
-    def _look_again(self) -> None:
-        self._looking = self.loop.call_at(next_look(self.loop.time(), _LOOK_EVERY_S), self._look_again)
-        self.look(self.loop.time())
+    def _run_keepalive_check(self) -> None:
+        self._keepalive_timer = self.loop.call_at(
+            next_check_time(self.loop.time(), _KEEPALIVE_CHECK_INTERVAL_S), self._run_keepalive_check
+        )
+        self.check_timeouts(self.loop.time())
 
     def connection_lost(self, error: Exception | None) -> None:
-        if self._looking is not None:
-            self._looking.cancel()
-        if self.line is not None:
-            self.line.close()
+        if self._keepalive_timer is not None:
+            self._keepalive_timer.cancel()
+        if self.shared_socket is not None:
+            self.shared_socket.close()
         super().connection_lost(error)
 
-    def forsake(self, error: BaseException) -> None:
+    def abandon(self, error: BaseException) -> None:
         """Cleans up after a failed or canceled connection attempt.
 
         If the connection was established at the same moment, uvloop closes its transport without calling
@@ -261,31 +263,31 @@ class ClientCarrier(Carrier[ClientConnection]):
         if self.transport is not None:
             self.connection_lost(error if isinstance(error, Exception) else None)
 
-    def complain(self, problem: str) -> None:
-        self._problem = f"the connection failed: {problem}"
+    def report_error(self, reason: str) -> None:
+        self._unavailable_reason = f"the connection failed: {reason}"
 
-    def tell(self, events: list[Event]) -> None:
+    def dispatch_events(self, events: list[ConnectionEvent]) -> None:
         for event in events:
             kind = type(event)
-            if kind is Leaving:
-                self._problem = f"the server is not accepting new calls: {event.text}"  # type: ignore[union-attr]
+            if kind is ConnectionDraining:
+                self._unavailable_reason = f"the server is not accepting new calls: {event.text}"  # type: ignore[union-attr]
                 continue
             call = self._calls.get(event.stream)  # type: ignore[union-attr]  # all other events belong to a call
             if call is None:
                 continue
-            if kind is MessageCame:
-                call.take(event)  # type: ignore[arg-type]
-            elif kind is AnswerBegan:
-                call.began = event.metadata  # type: ignore[union-attr]
-                call.direct_bytes_max = direct_frames.allowed_bytes(call.began)
+            if kind is MessageReceived:
+                call.on_message(event)  # type: ignore[arg-type]
+            elif kind is ResponseStarted:
+                call.initial_metadata = event.metadata  # type: ignore[union-attr]
+                call.direct_bytes_max = direct_frames.max_payload_bytes(call.initial_metadata)
                 if call.direct_bytes_max:
-                    self.allow_frames()
+                    self.enable_direct_frames()
             elif kind is CallEnded:
                 del self._calls[call._stream]
-                call.finish(event)  # type: ignore[arg-type]
+                call.on_ended(event)  # type: ignore[arg-type]
 
 
-class Line:
+class SharedSocket:
     """A peer connection's socket that both the event loop thread and one other thread can write to.
 
     An asyncio transport may only be used on its loop's thread. A thread that has just synced data to disk would have to
@@ -294,7 +296,7 @@ class Line:
 
     The file descriptor is duplicated, because the event loop may close the transport's descriptor at any time."""
 
-    __slots__ = ("_descriptor", "_is_between", "_lock", "_loop", "_rest", "_transport")
+    __slots__ = ("_at_frame_boundary", "_descriptor", "_lock", "_loop", "_partial_frame", "_transport")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, transport: asyncio.Transport, descriptor: int) -> None:
         """Duplicates `descriptor`. Raises OSError if the process is out of file descriptors."""
@@ -302,24 +304,24 @@ class Line:
         self._transport = transport
         self._descriptor = os.dup(descriptor)
         self._lock = Lock()
-        self._is_between = False
+        self._at_frame_boundary = False
         """Whether all data from the loop has reached the socket and ends at a frame boundary. Only the loop thread can
         know this: the transport's buffer may be briefly empty in the middle of a frame."""
-        self._rest = b""
+        self._partial_frame = b""
         """The remainder of a frame that the other thread wrote only partially."""
 
-    def write(self, data: bytes, *, is_cut: bool = False) -> None:
+    def write(self, data: bytes, *, ends_mid_frame: bool = False) -> None:
         """Writes data from the loop thread, after any remainder of the other thread's frame.
 
         `ends_mid_frame` means that the next write continues the last frame of this one."""
         with self._lock:
-            if not (data or is_cut or self._rest):
+            if not (data or ends_mid_frame or self._partial_frame):
                 return
-            if self._rest:
-                data, self._rest = self._rest + data, b""
+            if self._partial_frame:
+                data, self._partial_frame = self._partial_frame + data, b""
             elif self._descriptor >= 0 and not self._transport.get_write_buffer_size():
-                data = data[self._write(data) :]
-            self._is_between = not (is_cut or data)
+                data = data[self._try_write(data) :]
+            self._at_frame_boundary = not (ends_mid_frame or data)
             if data:
                 self._transport.write(data)
 
@@ -327,15 +329,20 @@ class Line:
         """Writes a frame from any thread. Returns False, without writing, if earlier data is pending or the connection
         is closed."""
         with self._lock:
-            if not self._is_between or self._rest or self._descriptor < 0 or not (written := self._write(frame)):
+            if (
+                not self._at_frame_boundary
+                or self._partial_frame
+                or self._descriptor < 0
+                or not (written := self._try_write(frame))
+            ):
                 return False
             if written < len(frame):
-                self._rest = frame[written:]
+                self._partial_frame = frame[written:]
                 with suppress(RuntimeError):  # the loop has stopped, so the connection is closed
                     self._loop.call_soon_threadsafe(self.write, b"")
         return True
 
-    def _write(self, data: bytes) -> int:
+    def _try_write(self, data: bytes) -> int:
         try:
             return os.write(self._descriptor, data)
         except OSError:
@@ -345,17 +352,17 @@ class Line:
         """Closes the duplicated descriptor. Call this when the transport closes."""
         with self._lock:
             descriptor, self._descriptor = self._descriptor, -1
-            self._rest = b""
+            self._partial_frame = b""
         if descriptor >= 0:
             os.close(descriptor)
 
 
-def line_of(loop: asyncio.AbstractEventLoop, transport: asyncio.Transport) -> Line | None:
+def create_shared_socket(loop: asyncio.AbstractEventLoop, transport: asyncio.Transport) -> SharedSocket | None:
     """Returns a `SharedSocket` for a transport, or None if it uses TLS or the process is out of file descriptors."""
-    own: socket.socket | None = transport.get_extra_info("socket")
-    if own is None or transport.get_extra_info("sslcontext") is not None:
+    sock: socket.socket | None = transport.get_extra_info("socket")
+    if sock is None or transport.get_extra_info("sslcontext") is not None:
         return None
     try:
-        return Line(loop, transport, own.fileno())
+        return SharedSocket(loop, transport, sock.fileno())
     except OSError:
         return None

@@ -7,14 +7,27 @@ from typing import Final
 
 from rocinante import limits
 from rocinante.net import direct_frames
-from rocinante.net.codes import Reset, Status, status_of_http, status_of_number, status_of_reset
-from rocinante.net.connection import AnswerBegan, CallEnded, Connection, Leaving, Stream
-from rocinante.net.keepalive import Keepalive
-from rocinante.net.messages import ENCODINGS, CallFault, framed
-from rocinante.net.metadata import Headers, headers_of, message_of, metadata_of, text_of, timeout_of
+from rocinante.net.codes import (
+    GrpcStatus,
+    Http2ErrorCode,
+    parse_grpc_status,
+    status_from_http2_error,
+    status_from_http_code,
+)
+from rocinante.net.connection import CallEnded, ConnectionDraining, GrpcConnection, ResponseStarted, StreamState
+from rocinante.net.keepalive import KeepaliveOptions
+from rocinante.net.messages import ENCODINGS, CallFault, frame_message
+from rocinante.net.metadata import (
+    Headers,
+    decode_header_value,
+    decode_metadata,
+    decode_status_message,
+    encode_metadata,
+    encode_timeout,
+)
 from rocinante.version import __version__
 
-_ALWAYS: Final = (
+_COMMON_HEADERS: Final = (
     (b"te", b"trailers"),
     (b"content-type", b"application/grpc"),
     (b"user-agent", f"rocinante/{__version__}".encode()),
@@ -22,7 +35,7 @@ _ALWAYS: Final = (
 )
 
 
-class ClientConnection(Connection):
+class ClientConnection(GrpcConnection):
     """The sans-I/O client side of a gRPC connection.
 
     Emits `ResponseStarted`, `MessageReceived`, `CallEnded` and `ConnectionDraining` events.
@@ -37,7 +50,7 @@ class ClientConnection(Connection):
         authority: str,
         *,
         scheme: str = "http",
-        keepalive: Keepalive | None = None,
+        keepalive: KeepaliveOptions | None = None,
         message_bytes_max: int = limits.GRPC_MESSAGE_BYTES_MAX,
         has_direct_frames: bool = False,
     ) -> None:
@@ -47,17 +60,17 @@ class ClientConnection(Connection):
         super().__init__(
             is_client=True,
             now_s=now_s,
-            keepalive=keepalive or Keepalive(),
+            keepalive=keepalive or KeepaliveOptions(),
             streams_max=0,
             message_bytes_max=message_bytes_max,
-            more_settings={direct_frames.SETTING: int(has_direct_frames)},
+            extra_settings={direct_frames.SETTING_ID: int(has_direct_frames)},
         )
-        self._begin: Headers = (
+        self._pseudo_headers: Headers = (
             (b":method", b"POST"),
             (b":scheme", scheme.encode()),
             (b":authority", authority.encode()),
         )
-        self.is_leaving = False
+        self.is_draining = False
         """Whether the server has stopped accepting new calls on this connection."""
 
     def call(
@@ -67,112 +80,125 @@ class ClientConnection(Connection):
 
         `timeout_s` is only sent to the server. The caller must enforce the deadline itself. Raises `StreamClosed`,
         without sending anything, if the connection accepts no new calls."""
-        headers = (*self._begin, (b":path", path.encode()), *_ALWAYS)
+        headers = (*self._pseudo_headers, (b":path", path.encode()), *_COMMON_HEADERS)
         if timeout_s is not None:
-            headers += ((b"grpc-timeout", timeout_of(timeout_s)),)
-        number = self._http2.request(headers + headers_of(metadata))
-        stream = self._streams[number] = Stream()
-        stream.told = stream.said_headers = True
-        return number
+            headers += ((b"grpc-timeout", encode_timeout(timeout_s)),)
+        stream_id = self._http2.send_request(headers + encode_metadata(metadata))
+        stream = self._streams[stream_id] = StreamState()
+        stream.is_active = stream.headers_sent = True
+        return stream_id
 
     def send(self, stream: int, *message: bytes, last: bool = False) -> None:
         """Sends a message, optionally given in chunks."""
-        state = self._stream(stream)  # the HTTP/2 layer would accept data even after a disconnect
-        self._http2.data(stream, *framed(*message), ended=last)
-        self._pulse.sent()
-        state.said_all |= last
+        state = self._get_stream(stream)  # the HTTP/2 layer would accept data even after a disconnect
+        self._http2.send_data(stream, *frame_message(*message), ended=last)
+        self._keepalive.record_data_sent()
+        state.local_closed |= last
 
     def end(self, stream: int) -> None:
         """Half-closes the stream to signal that no more messages follow."""
-        state = self._stream(stream)
-        self._http2.data(stream, b"", ended=True)
-        state.said_all = True
+        state = self._get_stream(stream)
+        self._http2.send_data(stream, b"", ended=True)
+        state.local_closed = True
 
     def cancel(self, stream: int) -> None:
         """Cancels the call. No `CallEnded` event is emitted for it."""
         if (state := self._streams.get(stream)) is not None:
-            state.told = False
-            state.heard_all = True
-            self._http2.reset(stream, Reset.CANCEL)
+            state.is_active = False
+            state.remote_closed = True
+            self._http2.reset_stream(stream, Http2ErrorCode.CANCEL)
 
     # --- HTTP/2 callbacks
 
-    def on_headers(self, number: int, headers: Headers, ended: bool) -> None:
-        stream = self._streams.get(number)
-        if stream is None or not stream.told:
+    def on_headers(self, stream_id: int, headers: Headers, ended: bool) -> None:
+        stream = self._streams.get(stream_id)
+        if stream is None or not stream.is_active:
             return
         fields = dict(headers)
         try:
             if ended or b"grpc-status" in fields:
-                self._finish(number, stream, headers)
+                self._end_with_status(stream_id, stream, headers)
                 return
             if fields.get(b":status") != b"200" or not fields.get(b"content-type", b"").startswith(b"application/grpc"):
-                raise _not_grpc(fields)
-            stream.encoding = text_of(fields.get(b"grpc-encoding", b"identity"))
-            self._events.append(AnswerBegan(number, metadata_of(headers)))
+                raise _non_grpc_response_error(fields)
+            stream.encoding = decode_header_value(fields.get(b"grpc-encoding", b"identity"))
+            self._events.append(ResponseStarted(stream_id, decode_metadata(headers)))
         except CallFault as fault:
-            self._fail(number, stream, fault)
+            self._fail_call(stream_id, stream, fault)
 
-    def on_trailers(self, number: int, headers: Headers) -> None:
-        stream = self._streams.get(number)
-        if stream is None or not stream.told:
+    def on_trailers(self, stream_id: int, headers: Headers) -> None:
+        stream = self._streams.get(stream_id)
+        if stream is None or not stream.is_active:
             return
         try:
-            if stream.reader is not None and not stream.reader.is_between:
-                raise CallFault(Status.INTERNAL, "the last message is truncated")
-            self._finish(number, stream, headers)
+            if stream.reader is not None and not stream.reader.at_message_boundary:
+                raise CallFault(GrpcStatus.INTERNAL, "the last message is truncated")
+            self._end_with_status(stream_id, stream, headers)
         except CallFault as fault:
-            self._fail(number, stream, fault)
+            self._fail_call(stream_id, stream, fault)
 
-    def _finish(self, number: int, stream: Stream, headers: Headers) -> None:
+    def _end_with_status(self, stream_id: int, stream: StreamState, headers: Headers) -> None:
         fields = dict(headers)
         status = fields.get(b"grpc-status")
         if status is None:
-            raise _not_grpc(fields)
-        text = message_of(fields.get(b"grpc-message", b""))
-        self._end(number, stream, CallEnded(number, status_of_number(text_of(status)), text, metadata_of(headers)))
+            raise _non_grpc_response_error(fields)
+        text = decode_status_message(fields.get(b"grpc-message", b""))
+        self._end_call(
+            stream_id,
+            stream,
+            CallEnded(stream_id, parse_grpc_status(decode_header_value(status)), text, decode_metadata(headers)),
+        )
 
-    def _end(self, number: int, stream: Stream, event: CallEnded) -> None:
-        if stream.told:
-            stream.told = False
-            stream.heard_all = True
+    def _end_call(self, stream_id: int, stream: StreamState, event: CallEnded) -> None:
+        if stream.is_active:
+            stream.is_active = False
+            stream.remote_closed = True
             self._events.append(event)
-            if not stream.said_all:
-                self._http2.reset(number, Reset.CANCEL)  # the server has responded and needs no more messages
+            if not stream.local_closed:
+                # The server has responded and needs no more messages.
+                self._http2.reset_stream(stream_id, Http2ErrorCode.CANCEL)
 
-    def _fail(self, number: int, stream: Stream, fault: CallFault) -> None:
-        self._end(number, stream, CallEnded(number, fault.status, fault.text, ()))
-        self._http2.reset(number, Reset.CANCEL)
+    def _fail_call(self, stream_id: int, stream: StreamState, fault: CallFault) -> None:
+        self._end_call(stream_id, stream, CallEnded(stream_id, fault.status, fault.text, ()))
+        self._http2.reset_stream(stream_id, Http2ErrorCode.CANCEL)
 
-    def _ended(self, number: int, stream: Stream) -> None:
-        self._fail(number, stream, CallFault(Status.INTERNAL, "the response has no grpc-status"))
+    def _on_remote_half_close(self, stream_id: int, stream: StreamState) -> None:
+        self._fail_call(stream_id, stream, CallFault(GrpcStatus.INTERNAL, "the response has no grpc-status"))
 
-    def _over(self, number: int, stream: Stream, code: int, text: str, *, lost: bool = False) -> None:
-        if not stream.told:
+    def _on_stream_closed(
+        self, stream_id: int, stream: StreamState, code: int, text: str, *, lost: bool = False
+    ) -> None:
+        if not stream.is_active:
             return
-        stream.told = False
-        unseen = code == Reset.REFUSED_STREAM
-        status = Status.UNAVAILABLE if lost else status_of_reset(code)
+        stream.is_active = False
+        unprocessed = code == Http2ErrorCode.REFUSED_STREAM
+        status = GrpcStatus.UNAVAILABLE if lost else status_from_http2_error(code)
         self._events.append(
-            CallEnded(number, status, text or f"the call was reset (HTTP/2 code {code})", (), unseen=unseen)
+            CallEnded(
+                stream_id, status, text or f"the call was reset (HTTP/2 code {code})", (), unprocessed=unprocessed
+            )
         )
 
     def on_ping(self) -> None:
         """Counts repeated pings toward the flood limit. Some servers ping whenever they receive data, to estimate
         bandwidth."""
-        if self._pulse.is_pinged_again(self._now_s):
-            self._count_idle("pings")
+        if self._keepalive.is_repeated_ping(self._now_s):
+            self._count_overhead_frame("pings")
 
-    def on_pong(self) -> None:
+    def on_ping_ack(self) -> None:
         """Does nothing, because `receive` has already recorded the activity."""
 
     def on_goaway(self, code: int, text: str) -> None:
-        if not self.is_leaving or code != Reset.NO_ERROR:
-            self._events.append(Leaving(text or ("graceful shutdown" if code == Reset.NO_ERROR else f"HTTP/2 code {code}")))
-        self.is_leaving = True
+        if not self.is_draining or code != Http2ErrorCode.NO_ERROR:
+            self._events.append(
+                ConnectionDraining(
+                    text or ("graceful shutdown" if code == Http2ErrorCode.NO_ERROR else f"HTTP/2 code {code}")
+                )
+            )
+        self.is_draining = True
 
 
-def _not_grpc(fields: dict[bytes, bytes]) -> CallFault:
-    status = text_of(fields.get(b":status", b""))
-    known = status_of_http(int(status)) if status.isdigit() else Status.UNKNOWN
-    return CallFault(known, f"received a non-gRPC response: HTTP status {status or 'missing'}, no grpc-status")
+def _non_grpc_response_error(fields: dict[bytes, bytes]) -> CallFault:
+    status = decode_header_value(fields.get(b":status", b""))
+    grpc_status = status_from_http_code(int(status)) if status.isdigit() else GrpcStatus.UNKNOWN
+    return CallFault(grpc_status, f"received a non-gRPC response: HTTP status {status or 'missing'}, no grpc-status")

@@ -8,7 +8,7 @@ from enum import IntEnum
 from typing import Final
 
 
-class Status(IntEnum):
+class GrpcStatus(IntEnum):
     """The values of the `grpc-status` header. The names match `grpc.StatusCode` and `rocinante.errors.Code`."""
 
     OK = 0
@@ -30,7 +30,7 @@ class Status(IntEnum):
     UNAUTHENTICATED = 16
 
 
-class Reset(IntEnum):
+class Http2ErrorCode(IntEnum):
     """HTTP/2 error codes, which give the reason for closing a stream or connection."""
 
     NO_ERROR = 0
@@ -43,37 +43,37 @@ class Reset(IntEnum):
     HTTP_1_1_REQUIRED = 13
 
 
-_OF_RESET: Final = {
-    Reset.REFUSED_STREAM: Status.UNAVAILABLE,
-    Reset.CANCEL: Status.CANCELLED,
-    Reset.ENHANCE_YOUR_CALM: Status.RESOURCE_EXHAUSTED,
-    Reset.INADEQUATE_SECURITY: Status.PERMISSION_DENIED,
+_STATUS_BY_HTTP2_ERROR: Final = {
+    Http2ErrorCode.REFUSED_STREAM: GrpcStatus.UNAVAILABLE,
+    Http2ErrorCode.CANCEL: GrpcStatus.CANCELLED,
+    Http2ErrorCode.ENHANCE_YOUR_CALM: GrpcStatus.RESOURCE_EXHAUSTED,
+    Http2ErrorCode.INADEQUATE_SECURITY: GrpcStatus.PERMISSION_DENIED,
 }
-_OF_HTTP: Final = {
-    400: Status.INTERNAL,
-    401: Status.UNAUTHENTICATED,
-    403: Status.PERMISSION_DENIED,
-    404: Status.UNIMPLEMENTED,
-    429: Status.UNAVAILABLE,
-    502: Status.UNAVAILABLE,
-    503: Status.UNAVAILABLE,
-    504: Status.UNAVAILABLE,
+_STATUS_BY_HTTP_CODE: Final = {
+    400: GrpcStatus.INTERNAL,
+    401: GrpcStatus.UNAUTHENTICATED,
+    403: GrpcStatus.PERMISSION_DENIED,
+    404: GrpcStatus.UNIMPLEMENTED,
+    429: GrpcStatus.UNAVAILABLE,
+    502: GrpcStatus.UNAVAILABLE,
+    503: GrpcStatus.UNAVAILABLE,
+    504: GrpcStatus.UNAVAILABLE,
 }
 
 
-def status_of_reset(code: int) -> Status:
+def status_from_http2_error(code: int) -> GrpcStatus:
     """Returns the gRPC status for a stream that was reset before a status arrived."""
-    return _OF_RESET.get(code, Status.INTERNAL)  # type: ignore[call-overload, no-any-return]  # the keys are IntEnums
+    return _STATUS_BY_HTTP2_ERROR.get(code, GrpcStatus.INTERNAL)  # type: ignore[call-overload, no-any-return]  # the keys are IntEnums
 
 
-def status_of_http(code: int) -> Status:
+def status_from_http_code(code: int) -> GrpcStatus:
     """Returns the gRPC status for an HTTP response without `grpc-status`, which did not come from a gRPC server."""
-    return _OF_HTTP.get(code, Status.UNKNOWN)
+    return _STATUS_BY_HTTP_CODE.get(code, GrpcStatus.UNKNOWN)
 
 
-def status_of_number(text: str) -> Status:
+def parse_grpc_status(text: str) -> GrpcStatus:
     """Parses a `grpc-status` header. Returns UNKNOWN for anything other than a defined status code."""
     try:
-        return Status(int(text))
+        return GrpcStatus(int(text))
     except ValueError:
-        return Status.UNKNOWN
+        return GrpcStatus.UNKNOWN

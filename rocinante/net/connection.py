@@ -10,37 +10,47 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from rocinante.net import bounds, http2
-from rocinante.net.codes import Reset, Status
-from rocinante.net.http2 import Broken, Listener, StreamGone
-from rocinante.net.keepalive import Keepalive, Pulse, Sign
-from rocinante.net.messages import CallFault, MessageReader, only_message
+from rocinante.net.codes import GrpcStatus, Http2ErrorCode
+from rocinante.net.http2 import FatalConnectionError, Http2Listener, StreamClosed
+from rocinante.net.keepalive import KeepaliveAction, KeepaliveMonitor, KeepaliveOptions
+from rocinante.net.messages import CallFault, MessageReader, try_parse_single_message
 from rocinante.net.metadata import Metadata
 
 
-class Stream:
+class StreamState:
     """The state of one call, kept while its stream is open in either direction."""
 
-    __slots__ = ("encoding", "heard_all", "held", "owed", "reader", "said_all", "said_headers", "told", "unread")
+    __slots__ = (
+        "encoding",
+        "headers_sent",
+        "held_bytes",
+        "is_active",
+        "local_closed",
+        "reader",
+        "remote_closed",
+        "undelivered_bytes",
+        "unreleased_batches",
+    )
 
     def __init__(self) -> None:
         self.encoding = "identity"
         """The compression algorithm of incoming messages."""
         self.reader: MessageReader | None = None
         """Buffers a partially received message until it is complete."""
-        self.told = False
+        self.is_active = False
         """Whether the local application knows about the call and has not been notified of its end."""
-        self.heard_all = False
-        self.said_headers = False
-        self.said_all = False
-        self.unread = 0
+        self.remote_closed = False
+        self.headers_sent = False
+        self.local_closed = False
+        self.unreleased_batches = 0
         """Number of message batches that were delivered to the application and not yet released."""
-        self.held = 0
+        self.held_bytes = 0
         """Received bytes for which the sender has not yet been granted new flow-control credit."""
-        self.owed = 0
+        self.undelivered_bytes = 0
         """The part of `held_bytes` that does not belong to a delivered message."""
 
 
-class Connection(Listener):
+class GrpcConnection(Http2Listener):
     """Base class for a sans-I/O gRPC connection. Not thread-safe.
 
     The owner passes incoming data to `receive`, handles the result of `pop_events`, sends messages, and writes the
@@ -54,26 +64,28 @@ class Connection(Listener):
         *,
         is_client: bool,
         now_s: float,
-        keepalive: Keepalive,
+        keepalive: KeepaliveOptions,
         streams_max: int,
         message_bytes_max: int,
-        more_settings: Mapping[int, int] | None = None,
+        extra_settings: Mapping[int, int] | None = None,
     ) -> None:
-        self._http2 = http2.connect(self, is_client=is_client, streams_max=streams_max, more_settings=more_settings)
+        self._http2 = http2.create_connection(
+            self, is_client=is_client, streams_max=streams_max, extra_settings=extra_settings
+        )
         self._message_bytes_max = message_bytes_max
         self._now_s = now_s
-        self._pulse = Pulse(keepalive, now_s)
-        self.moved = self._pulse.heard
+        self._keepalive = KeepaliveMonitor(keepalive, now_s)
+        self.record_activity = self._keepalive.record_activity
         """Call this with the current time when the peer consumes data. It proves that the peer is alive, even if
         nothing arrives from it for a long time over a slow link."""
-        self._streams: dict[int, Stream] = {}
-        self._events: list[Event] = []
-        self.unfinished_bytes = 0
+        self._streams: dict[int, StreamState] = {}
+        self._events: list[ConnectionEvent] = []
+        self.partial_message_bytes = 0
         """Bytes of partially received messages."""
-        self._broken = ""
-        self._has_said = False
+        self._fatal_error = ""
+        self._has_sent = False
         """Whether any data was sent since the last `check_keepalive`."""
-        self.left_bytes = 0
+        self.backlog_bytes = 0
         """Message bytes that remained unsent after the last `data_to_send`."""
 
     # --- byte stream
@@ -81,203 +93,206 @@ class Connection(Listener):
     def receive(self, data: bytes | memoryview, now_s: float) -> None:
         """Processes data received from the peer. Raises `FatalConnectionError`."""
         self._now_s = now_s
-        self._pulse.heard(now_s)
+        self._keepalive.record_activity(now_s)
         self._http2.receive(data)
-        if self._broken:
-            raise Broken(self._broken)
+        if self._fatal_error:
+            raise FatalConnectionError(self._fatal_error)
 
-    def events(self) -> list[Event]:
+    def pop_events(self) -> list[ConnectionEvent]:
         """Returns and clears the pending events. Call this after `receive`, `data_to_send` and `handle_disconnect`."""
         events, self._events = self._events, []
         return events
 
-    def take(self) -> bytes:
+    def data_to_send(self) -> bytes:
         """Returns the next chunk of outgoing data, up to about `bounds.SOCKET_HIGH_WATER_BYTES`, or b"" if there is
         none.
 
         Call this only while the transport is writable. Otherwise its buffer would grow without limit and delay
         pings."""
-        data = self._http2.take()
+        data = self._http2.data_to_send()
         if data:
-            self._has_said = True
-        left_bytes = self._http2.unsent_bytes
-        if left_bytes < self.left_bytes:
-            self._pulse.sent()  # a large message spans many frames, and some clients ping after each one
-        self.left_bytes = left_bytes
+            self._has_sent = True
+        backlog_bytes = self._http2.unsent_bytes
+        if backlog_bytes < self.backlog_bytes:
+            # A large message spans many frames, and some clients ping after each one.
+            self._keepalive.record_data_sent()
+        self.backlog_bytes = backlog_bytes
         return data
 
     @property
-    def wants_take(self) -> bool:
+    def needs_flush(self) -> bool:
         """Whether `data_to_send` should be called."""
-        return self._http2.wants_write or self.is_over
+        return self._http2.wants_write or self.is_finished
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether `data_to_send` has returned the final data, so that the transport should be closed.
 
         This happens after an error, or after a GOAWAY when all calls have ended."""
-        return self._http2.is_over
+        return self._http2.is_finished
 
-    def look(self, now_s: float) -> None:
+    def check_keepalive(self, now_s: float) -> None:
         """Sends a keepalive ping if the connection is idle. Raises `FatalConnectionError` if a ping has timed out."""
-        sign, self._has_said = self._pulse.look(now_s, has_said=self._has_said), False
-        if sign is Sign.ASK:
+        action, self._has_sent = self._keepalive.next_action(now_s, has_sent=self._has_sent), False
+        if action is KeepaliveAction.SEND_PING:
             self._http2.ping()
-        elif sign is Sign.DEAD:
-            raise Broken("keepalive ping timed out")
+        elif action is KeepaliveAction.CLOSE:
+            raise FatalConnectionError("keepalive ping timed out")
 
     # --- calls
 
     @property
-    def calls(self) -> int:
+    def open_call_count(self) -> int:
         """The number of open calls."""
         return len(self._streams)
 
-    def release(self, stream: int, held: int) -> None:
+    def release_window(self, stream: int, held_bytes: int) -> None:
         """Grants the sender flow-control credit after a message was processed (`MessageReceived.held_bytes`).
 
         Bytes that a call still holds when it ends are released automatically."""
         state = self._streams.get(stream)
-        if not held or state is None:
+        if not held_bytes or state is None:
             return
-        state.unread -= 1
-        if not state.unread:
-            held += state.owed
-            state.owed = 0
-        state.held -= held
-        self._http2.release(stream, held)
+        state.unreleased_batches -= 1
+        if not state.unreleased_batches:
+            held_bytes += state.undelivered_bytes
+            state.undelivered_bytes = 0
+        state.held_bytes -= held_bytes
+        self._http2.release_window(stream, held_bytes)
 
-    def unsent(self, stream: int) -> int:
+    def stream_unsent_bytes(self, stream: int) -> int:
         """Returns the bytes of a call that are blocked by flow control. A bulk sender should wait while this is
         high."""
-        return self._http2.unsent(stream)
+        return self._http2.stream_unsent_bytes(stream)
 
     @property
     def unsent_bytes(self) -> int:
         """Bytes of all calls that are blocked by flow control."""
         return self._http2.unsent_bytes
 
-    def lose(self, text: str) -> None:
+    def handle_disconnect(self, reason: str) -> None:
         """Ends all open calls after the transport has closed."""
-        for number, stream in list(self._streams.items()):
-            self._forget(number)
-            self._over(number, stream, Reset.INTERNAL_ERROR, text, lost=True)
-        self._http2.let_go()
+        for stream_id, stream in list(self._streams.items()):
+            self._remove_stream(stream_id)
+            self._on_stream_closed(stream_id, stream, Http2ErrorCode.INTERNAL_ERROR, reason, lost=True)
+        self._http2.detach_listener()
 
     @abstractmethod
-    def _fail(self, number: int, stream: Stream, fault: CallFault) -> None:
+    def _fail_call(self, stream_id: int, stream: StreamState, fault: CallFault) -> None:
         """Fails a call whose incoming data is invalid."""
 
     @abstractmethod
-    def _ended(self, number: int, stream: Stream) -> None:
+    def _on_remote_half_close(self, stream_id: int, stream: StreamState) -> None:
         """Handles a half-close by the peer that arrived separately from its last message."""
 
     @abstractmethod
-    def _over(self, number: int, stream: Stream, code: int, text: str, *, lost: bool = False) -> None:
+    def _on_stream_closed(
+        self, stream_id: int, stream: StreamState, code: int, text: str, *, lost: bool = False
+    ) -> None:
         """Handles the closing of a stream. `lost` means that the connection was lost too."""
 
-    def _stream(self, number: int) -> Stream:
+    def _get_stream(self, stream_id: int) -> StreamState:
         try:
-            return self._streams[number]
+            return self._streams[stream_id]
         except KeyError:
-            raise StreamGone("the call has ended") from None
+            raise StreamClosed("the call has ended") from None
 
-    def _forget(self, number: int) -> Stream | None:
-        stream = self._streams.pop(number, None)
+    def _remove_stream(self, stream_id: int) -> StreamState | None:
+        stream = self._streams.pop(stream_id, None)
         if stream is not None:
             if stream.reader is not None:
-                self.unfinished_bytes -= stream.reader.unfinished
-            if stream.held:
-                self._http2.release(number, stream.held)
+                self.partial_message_bytes -= stream.reader.buffered_bytes
+            if stream.held_bytes:
+                self._http2.release_window(stream_id, stream.held_bytes)
         return stream
 
     # --- HTTP/2 callbacks (`Http2Listener`)
 
-    def on_data(self, number: int, parts: Sequence[bytes], ended: bool) -> None:
-        stream = self._streams.get(number)
+    def on_data(self, stream_id: int, parts: Sequence[bytes], ended: bool) -> None:
+        stream = self._streams.get(stream_id)
         size = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
-        if stream is None or not stream.told:  # the call has ended for the local application
-            self._http2.release(number, size)
+        if stream is None or not stream.is_active:  # the call has ended for the local application
+            self._http2.release_window(stream_id, size)
             if stream is not None:
-                stream.heard_all |= ended
+                stream.remote_closed |= ended
             return
         if not size and not ended:
-            self._count_idle("empty frames")
-        only = only_message(parts, self._message_bytes_max) if stream.reader is None else None
-        if only is not None:
-            messages = [only]
+            self._count_overhead_frame("empty frames")
+        single_message = try_parse_single_message(parts, self._message_bytes_max) if stream.reader is None else None
+        if single_message is not None:
+            messages = [single_message]
         else:
             try:
-                messages = self._read(stream, parts, ended)
+                messages = self._read_messages(stream, parts, ended)
             except CallFault as fault:
-                self._http2.release(number, size)
-                stream.heard_all = ended
-                self._fail(number, stream, fault)
+                self._http2.release_window(stream_id, size)
+                stream.remote_closed = ended
+                self._fail_call(stream_id, stream, fault)
                 return
-        stream.heard_all = ended
-        held = self._hold(number, stream, size, has_messages=bool(messages))
+        stream.remote_closed = ended
+        held_bytes = self._account_received_bytes(stream_id, stream, size, has_messages=bool(messages))
         if messages:
-            final = messages.pop()
+            last_message = messages.pop()
             for message in messages:
-                self._events.append(MessageCame(number, message, 0, False))
-            self._events.append(MessageCame(number, final, held, ended))
+                self._events.append(MessageReceived(stream_id, message, 0, False))
+            self._events.append(MessageReceived(stream_id, last_message, held_bytes, ended))
         elif ended:
-            self._ended(number, stream)
+            self._on_remote_half_close(stream_id, stream)
 
-    def _read(self, stream: Stream, parts: Sequence[bytes], ended: bool) -> list[bytes]:
+    def _read_messages(self, stream: StreamState, parts: Sequence[bytes], ended: bool) -> list[bytes]:
         """Buffers received data and returns the messages that it completes. Raises `CallFault`."""
         reader = stream.reader
         if reader is None:
             reader = stream.reader = MessageReader(self._message_bytes_max, stream.encoding)
-        self.unfinished_bytes -= reader.unfinished
+        self.partial_message_bytes -= reader.buffered_bytes
         try:
             messages = reader.feed(*parts)
-            if self.unfinished_bytes + reader.unfinished > bounds.UNFINISHED_BYTES_MAX:
-                raise CallFault(Status.RESOURCE_EXHAUSTED, "too much data in partially received messages")
-            if ended and not reader.is_between:
-                raise CallFault(Status.INTERNAL, "the last message is truncated")
+            if self.partial_message_bytes + reader.buffered_bytes > bounds.PARTIAL_MESSAGE_BYTES_MAX:
+                raise CallFault(GrpcStatus.RESOURCE_EXHAUSTED, "too much data in partially received messages")
+            if ended and not reader.at_message_boundary:
+                raise CallFault(GrpcStatus.INTERNAL, "the last message is truncated")
         except CallFault:
             stream.reader = None  # the rest of the stream is discarded
             raise
-        self.unfinished_bytes += reader.unfinished
-        if reader.is_between:
+        self.partial_message_bytes += reader.buffered_bytes
+        if reader.at_message_boundary:
             stream.reader = None  # re-enables the fast path for unfragmented messages
         return messages
 
-    def _hold(self, number: int, stream: Stream, size: int, *, has_messages: bool) -> int:
+    def _account_received_bytes(self, stream_id: int, stream: StreamState, size: int, *, has_messages: bool) -> int:
         """Accounts for received data in flow control. Returns the bytes that are held until the new messages are
         released."""
-        if stream.heard_all or not (has_messages or stream.unread):
+        if stream.remote_closed or not (has_messages or stream.unreleased_batches):
             # Backpressure is pointless after the last message. Also, a message may be larger than the window, so it
             # must be received in full if no earlier message is pending.
-            self._http2.release(number, size)
+            self._http2.release_window(stream_id, size)
             return 0
-        stream.held += size
+        stream.held_bytes += size
         if has_messages:
-            stream.unread += 1
+            stream.unreleased_batches += 1
             return size
-        stream.owed += size
+        stream.undelivered_bytes += size
         return 0
 
-    def on_closed(self, number: int, code: int, text: str) -> None:
-        if (stream := self._forget(number)) is not None:
-            self._over(number, stream, code, text)
+    def on_closed(self, stream_id: int, code: int, text: str) -> None:
+        if (stream := self._remove_stream(stream_id)) is not None:
+            self._on_stream_closed(stream_id, stream, code, text)
 
     def on_settings(self) -> None:
-        self._count_idle("settings")
+        self._count_overhead_frame("settings")
 
-    def _count_idle(self, what: str) -> None:
-        if self._pulse.is_flooded(self._now_s):
-            self._break(Reset.ENHANCE_YOUR_CALM, f"too many {what}")
+    def _count_overhead_frame(self, frame_kind: str) -> None:
+        if self._keepalive.is_frame_flood(self._now_s):
+            self._fail_connection(Http2ErrorCode.ENHANCE_YOUR_CALM, f"too many {frame_kind}")
 
-    def _break(self, code: Reset, text: str) -> None:
-        if not self._broken:
-            self._broken = text
-            self._http2.leave(code, text)
+    def _fail_connection(self, code: Http2ErrorCode, text: str) -> None:
+        if not self._fatal_error:
+            self._fatal_error = text
+            self._http2.send_goaway(code, text)
 
 
 @dataclass(slots=True)
-class MessageCame:
+class MessageReceived:
     """Client or server event: a message was received.
 
     Pass `held_bytes` to `release_window` after processing the message. Only then does the sender get new flow-control
@@ -285,12 +300,12 @@ class MessageCame:
 
     stream: int
     message: bytes
-    held: int
+    held_bytes: int
     last: bool
 
 
 @dataclass(slots=True)
-class CallBegan:
+class CallStarted:
     """Server event: a client started a call.
 
     `path` is `/package.Service/Method`. `timeout_s` is the client's timeout, or None if it set none."""
@@ -302,14 +317,14 @@ class CallBegan:
 
 
 @dataclass(slots=True)
-class MessagesEnded:
+class ClientHalfClosed:
     """Server event: the client half-closed the stream separately from its last message."""
 
     stream: int
 
 
 @dataclass(slots=True)
-class CallGone:
+class CallCanceled:
     """Server event: the client canceled the call. Emitted only after `CallStarted` and before the server sends a
     status."""
 
@@ -317,7 +332,7 @@ class CallGone:
 
 
 @dataclass(slots=True)
-class AnswerBegan:
+class ResponseStarted:
     """Client event: the initial metadata arrived. Not emitted if the call ends without a message."""
 
     stream: int
@@ -332,14 +347,14 @@ class CallEnded:
     idempotent."""
 
     stream: int
-    status: Status
+    status: GrpcStatus
     text: str
     metadata: Metadata
-    unseen: bool = False
+    unprocessed: bool = False
 
 
 @dataclass(slots=True)
-class Leaving:
+class ConnectionDraining:
     """Event: no new calls will start on this connection. Calls that the server has already received continue.
 
     On a client, it means that the server sent GOAWAY. On a draining server, it means that the client has received
@@ -348,4 +363,6 @@ class Leaving:
     text: str
 
 
-Event = MessageCame | CallBegan | MessagesEnded | CallGone | AnswerBegan | CallEnded | Leaving
+ConnectionEvent = (
+    MessageReceived | CallStarted | ClientHalfClosed | CallCanceled | ResponseStarted | CallEnded | ConnectionDraining
+)

@@ -17,29 +17,37 @@ from typing import Any, Final, Generic, TypeVar
 
 from rocinante import limits
 from rocinante.identity import is_ip, split_endpoint
-from rocinante.net.client import CallFailed, ClientCarrier
+from rocinante.net.client import CallFailed, GrpcClientProtocol
 from rocinante.net.client_connection import ClientConnection
-from rocinante.net.keepalive import Keepalive
-from rocinante.net.resolver import RESOLVER, Addresses, Resolver, why_unknown
-from rocinante.net.tls import Tls, problem_of
+from rocinante.net.keepalive import KeepaliveOptions
+from rocinante.net.resolver import RESOLVER, HostResolver, IpAddresses, describe_lookup_error
+from rocinante.net.tls import TlsManager, describe_tls_error
 
-__all__ = ["SILENT", "CallFailed", "Dial", "address_of", "dial", "of_it", "why"]
+__all__ = [
+    "UNREACHABLE",
+    "CallFailed",
+    "DialFunction",
+    "describe_dial_error",
+    "dial",
+    "dial_error_clause",
+    "peer_address",
+]
 
-Dial = Callable[..., Awaitable[ClientCarrier]]
+DialFunction = Callable[..., Awaitable[GrpcClientProtocol]]
 """The type of `dial` or a replacement for it, with the TLS settings already bound. Takes the endpoint."""
-_KEEPALIVE = Keepalive()
-SILENT: Final = "cannot be reached"
+_DEFAULT_KEEPALIVE = KeepaliveOptions()
+UNREACHABLE: Final = "cannot be reached"
 """The result of `describe_dial_error` if no specific cause is known."""
 
 
 async def dial(
     endpoint: str,
     *,
-    keepalive: Keepalive = _KEEPALIVE,
+    keepalive: KeepaliveOptions = _DEFAULT_KEEPALIVE,
     message_bytes_max: int = limits.GRPC_MESSAGE_BYTES_MAX,
-    tls: Tls | None = None,
-    resolver: Resolver = RESOLVER,
-) -> ClientCarrier:
+    tls: TlsManager | None = None,
+    resolver: HostResolver = RESOLVER,
+) -> GrpcClientProtocol:
     """Connects to `ADDRESS:PORT`. A host name is resolved, and all of its addresses are tried.
 
     Raises OSError, also for TLS errors. Use `describe_dial_error` to format it."""
@@ -47,16 +55,16 @@ async def dial(
     connect = partial(_connect, endpoint, port, keepalive, message_bytes_max, tls)
     if is_ip(host):
         return await connect(host)
-    return await Race(host, resolver, connect, lambda late: late.close()).run()
+    return await AddressRace(host, resolver, connect, lambda loser: loser.close()).run()
 
 
 async def _connect(
-    endpoint: str, port: int, keepalive: Keepalive, message_bytes_max: int, tls: Tls | None, address: str
-) -> ClientCarrier:
+    endpoint: str, port: int, keepalive: KeepaliveOptions, message_bytes_max: int, tls: TlsManager | None, address: str
+) -> GrpcClientProtocol:
     """Connects to one IP address of the endpoint."""
     loop = asyncio.get_running_loop()
 
-    async def connect(scheme: str, **options: Any) -> ClientCarrier:
+    async def connect(scheme: str, **options: Any) -> GrpcClientProtocol:
         connection = ClientConnection(
             loop.time(),
             endpoint,
@@ -65,157 +73,157 @@ async def _connect(
             message_bytes_max=message_bytes_max,
             has_direct_frames=True,
         )
-        made = ClientCarrier(loop, connection)
+        channel = GrpcClientProtocol(loop, connection)
         try:
-            await loop.create_connection(lambda: made, address, port, **options)
+            await loop.create_connection(lambda: channel, address, port, **options)
         except BaseException as error:
-            made.forsake(error)
+            channel.abandon(error)
             raise
-        leave_port_to_servers(made)
-        return made
+        allow_local_port_reuse(channel)
+        return channel
 
     if tls is None:
         return await connect("http")
     try:
         return await connect("https", ssl=tls.client, server_hostname=split_endpoint(endpoint)[0])
     except (ssl.SSLError, ConnectionResetError, ConnectionAbortedError) as error:
-        if not tls.plain or isinstance(error, ssl.SSLCertVerificationError):
+        if not tls.allow_plaintext or isinstance(error, ssl.SSLCertVerificationError):
             raise
     return await connect("http")  # the peer has not enabled TLS yet
 
 
-def address_of(channel: ClientCarrier) -> str:
+def peer_address(channel: GrpcClientProtocol) -> str:
     """Returns the remote IP address of a new channel, or "" if it is already closed."""
-    place = channel.transport.get_extra_info("peername") if channel.transport is not None else None
-    return str(place[0]) if place else ""
+    peername = channel.transport.get_extra_info("peername") if channel.transport is not None else None
+    return str(peername[0]) if peername else ""
 
 
-def leave_port_to_servers(made: ClientCarrier) -> None:
+def allow_local_port_reuse(channel: GrpcClientProtocol) -> None:
     """Sets SO_REUSEADDR so that a node on this host can listen on the connection's ephemeral port.
 
     Otherwise, that node could not start until the kernel has dropped the connection's state. Raises
     ConnectionRefusedError after a TCP self-connect, which means that nothing was listening on the port."""
-    transport = made.transport
+    transport = channel.transport
     if transport is None:
         return  # already closed
-    own = transport.get_extra_info("socket")
-    own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock = transport.get_extra_info("socket")
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if transport.get_extra_info("sockname") == transport.get_extra_info("peername"):
         transport.abort()
         raise ConnectionRefusedError(errno.ECONNREFUSED, "no process is listening on the port")
 
 
-def why(error: OSError, endpoint: str = "", resolver: Resolver = RESOLVER) -> str:
+def describe_dial_error(error: OSError, endpoint: str = "", resolver: HostResolver = RESOLVER) -> str:
     """Returns a human-readable reason why `dial` failed for the endpoint."""
     if isinstance(error, socket.gaierror):
-        return f"cannot be resolved yet ({why_unknown(error)})"
-    if isinstance(error, TimeoutError) and endpoint and resolver.is_asking(split_endpoint(endpoint)[0]):
+        return f"cannot be resolved yet ({describe_lookup_error(error)})"
+    if isinstance(error, TimeoutError) and endpoint and resolver.is_resolving(split_endpoint(endpoint)[0]):
         return "cannot be resolved yet (the DNS resolver is not responding)"
-    return problem_of(error) or SILENT
+    return describe_tls_error(error) or UNREACHABLE
 
 
-def of_it(error: OSError, said: str) -> str:
+def dial_error_clause(error: OSError, description: str) -> str:
     """Turns the result of `describe_dial_error` into a full clause, such as `it cannot be reached`."""
-    return said if problem_of(error) else f"it {said}"
+    return description if describe_tls_error(error) else f"it {description}"
 
 
 C = TypeVar("C")
 
-NEXT_S: Final = 0.25
+ATTEMPT_DELAY_S: Final = 0.25
 """Time to wait for a connection attempt before also trying the next address."""
-AGAIN_S: Final = 0.5
+RESOLVE_RETRY_S: Final = 0.5
 """Time without a response from any address after which the host name is resolved again."""
 
 
-class Race(Generic[C]):
+class AddressRace(Generic[C]):
     """Connects to a host name by racing its IP addresses (Happy Eyeballs). Each instance is used once.
 
     `connect` connects to an IP address. `close` closes a connection that lost the race."""
 
     def __init__(
-        self, host: str, resolver: Resolver, connect: Callable[[str], Awaitable[C]], close: Callable[[C], object]
+        self, host: str, resolver: HostResolver, connect: Callable[[str], Awaitable[C]], close: Callable[[C], object]
     ) -> None:
         self._host, self._resolver = host, resolver
         self._connect, self._close = connect, close
-        self._tries: set[asyncio.Task[C]] = set()
-        self._looking: asyncio.Task[Addresses] | None = None
-        self._waiting: list[str] = []
+        self._attempts: set[asyncio.Task[C]] = set()
+        self._lookup: asyncio.Task[IpAddresses] | None = None
+        self._untried: list[str] = []
         """Addresses that have not been tried yet."""
-        self._known: set[str] = set()
-        self._problem: OSError | None = None
+        self._known_addresses: set[str] = set()
+        self._last_error: OSError | None = None
 
     async def run(self) -> C:
         """Returns the first connection that succeeds. Raises OSError if all addresses fail."""
         try:
-            self._look()
+            self._start_lookup()
             while True:
-                if self._waiting:
-                    self._tries.add(asyncio.ensure_future(self._try(self._waiting.pop())))
-                won = await self._wait()
-                if won is not None:
-                    return won
+                if self._untried:
+                    self._attempts.add(asyncio.ensure_future(self._attempt_connection(self._untried.pop())))
+                winner = await self._wait_for_progress()
+                if winner is not None:
+                    return winner
         finally:
-            self._end()
+            self._cancel_pending()
 
-    async def _try(self, address: str) -> C:
+    async def _attempt_connection(self, address: str) -> C:
         return await self._connect(address)
 
-    def _look(self) -> None:
-        self._looking = asyncio.ensure_future(self._resolver.resolve(self._host))
+    def _start_lookup(self) -> None:
+        self._lookup = asyncio.ensure_future(self._resolver.resolve(self._host))
 
-    async def _wait(self) -> C | None:
+    async def _wait_for_progress(self) -> C | None:
         """Waits until an attempt or lookup completes or the next step is due. Returns the connection if one
         succeeded."""
-        running: set[asyncio.Task[C] | asyncio.Task[Addresses]] = {*self._tries}
-        if self._looking is not None:
-            running.add(self._looking)
+        running: set[asyncio.Task[C] | asyncio.Task[IpAddresses]] = {*self._attempts}
+        if self._lookup is not None:
+            running.add(self._lookup)
         if not running:
-            if self._waiting:
+            if self._untried:
                 return None
-            raise self._problem or OSError(f"host name {self._host} has no IP address")
-        pause_s = NEXT_S if self._waiting else AGAIN_S
-        done, _ = await asyncio.wait(running, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
-        if self._looking in done:
-            self._learn()
-        for each in self._tries & done:
-            self._tries.discard(each)
+            raise self._last_error or OSError(f"host name {self._host} has no IP address")
+        timeout_s = ATTEMPT_DELAY_S if self._untried else RESOLVE_RETRY_S
+        done, _ = await asyncio.wait(running, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        if self._lookup in done:
+            self._handle_lookup_result()
+        for attempt in self._attempts & done:
+            self._attempts.discard(attempt)
             try:
-                return each.result()
+                return attempt.result()
             except OSError as error:
-                self._problem = error
-        if not done and self._looking is None and not self._waiting:
-            self._look()
+                self._last_error = error
+        if not done and self._lookup is None and not self._untried:
+            self._start_lookup()
         return None
 
-    def _learn(self) -> None:
+    def _handle_lookup_result(self) -> None:
         """Queues the new addresses from a completed DNS lookup."""
-        assert self._looking is not None
-        looked, self._looking = self._looking, None
+        assert self._lookup is not None
+        lookup, self._lookup = self._lookup, None
         try:
-            found = looked.result()
+            addresses = lookup.result()
         except OSError as error:
-            self._problem = self._problem or error
+            self._last_error = self._last_error or error
             return
-        new = [address for address in found if address not in self._known]
-        self._known.update(new)
+        new_addresses = [address for address in addresses if address not in self._known_addresses]
+        self._known_addresses.update(new_addresses)
         # Shuffle, so that a stale address that accepts connections is not tried first on every dial.
-        self._waiting += random.sample(new, len(new))
+        self._untried += random.sample(new_addresses, len(new_addresses))
 
-    def _end(self) -> None:
+    def _cancel_pending(self) -> None:
         """Cancels the pending lookup and attempts, and closes connections that completed together with the winner."""
-        if self._looking is not None:
-            self._looking.cancel()
-            self._looking.add_done_callback(_seen)
-        for each in self._tries:
-            each.cancel()
-            each.add_done_callback(self._let_go)
+        if self._lookup is not None:
+            self._lookup.cancel()
+            self._lookup.add_done_callback(_consume_exception)
+        for attempt in self._attempts:
+            attempt.cancel()
+            attempt.add_done_callback(self._close_unused_connection)
 
-    def _let_go(self, late: asyncio.Task[C]) -> None:
-        if not late.cancelled() and late.exception() is None:
-            self._close(late.result())
+    def _close_unused_connection(self, loser: asyncio.Task[C]) -> None:
+        if not loser.cancelled() and loser.exception() is None:
+            self._close(loser.result())
 
 
-def _seen(looked: asyncio.Task[Addresses]) -> None:
+def _consume_exception(lookup: asyncio.Task[IpAddresses]) -> None:
     """Retrieves a lookup's exception so that asyncio does not log it as never retrieved."""
-    if not looked.cancelled():
-        looked.exception()
+    if not lookup.cancelled():
+        lookup.exception()

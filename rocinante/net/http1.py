@@ -19,23 +19,32 @@ from typing import IO, Final, NamedTuple, cast
 
 from rocinante.limits import KIB
 
-__all__ = ["Body", "HttpReply", "HttpRequest", "HttpServer", "HttpSession", "Refused", "Requests", "split_head"]
+__all__ = [
+    "HttpBodyReader",
+    "HttpReply",
+    "HttpRequest",
+    "HttpRequestError",
+    "HttpRequestParser",
+    "HttpServer",
+    "HttpSession",
+    "split_head",
+]
 
 HEAD_BYTES_MAX: Final = 64 * KIB
 """Maximum size of a request head. By default, nginx forwards up to 33 KiB of client headers."""
 BODY_BYTES_MAX: Final = 256 * KIB
 SESSIONS_MAX: Final = 4_096
 """Maximum number of open connections."""
-IDLE_S: Final = 75.0
+IDLE_TIMEOUT_S: Final = 75.0
 """A connection is closed after this time without a request."""
 LINGER_S: Final = 5.0
 """Time that a client gets to read the response if it is still sending its request."""
-TEXT: Final = "text/plain; charset=utf-8"
-METRICS: Final = "text/plain; version=0.0.4; charset=utf-8"
+TEXT_CONTENT_TYPE: Final = "text/plain; charset=utf-8"
+METRICS_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 """Content type of the Prometheus text format."""
-JSON: Final = "application/json"
-CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
-_REASONS: Final = {
+JSON_CONTENT_TYPE: Final = "application/json"
+CONTINUE_RESPONSE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+_REASON_PHRASES: Final = {
     200: "OK",
     400: "Bad Request",
     403: "Forbidden",
@@ -52,12 +61,12 @@ _DIGITS_MAX: Final = 18
 """Maximum digits in a body or chunk length. Python refuses to parse integers with several thousand digits."""
 
 
-class Refused(Exception):
+class HttpRequestError(Exception):
     """An HTTP request is invalid or unsupported, and parsing has stopped. `status` is the HTTP status to respond
     with."""
 
-    def __init__(self, status: int, why: str) -> None:
-        super().__init__(why)
+    def __init__(self, status: int, reason: str) -> None:
+        super().__init__(reason)
         self.status = status
 
 
@@ -73,7 +82,7 @@ class HttpRequest(NamedTuple):
     is_http10: bool = False
     """Whether the request is treated as HTTP/1.0, because its version is missing or is not 1.1."""
 
-    def values(self, name: bytes) -> Sequence[bytes]:
+    def header_values(self, name: bytes) -> Sequence[bytes]:
         """Returns the value of each occurrence of a header. `name` is in lower case."""
         return self.repeated.get(name) or ([self.headers[name]] if name in self.headers else [])
 
@@ -81,18 +90,20 @@ class HttpRequest(NamedTuple):
 class HttpReply(NamedTuple):
     status: int
     body: str = ""
-    kind: str = TEXT
+    content_type: str = TEXT_CONTENT_TYPE
     headers: Iterable[tuple[str, object]] = ()
 
-    def encoded(self, request: HttpRequest, *, ends: bool) -> bytes:
+    def serialize(self, request: HttpRequest, *, closes: bool) -> bytes:
         """Serializes the response to `request`. Set `closes` if the connection is closed afterward."""
         body = self.body.encode()
-        head = f"HTTP/1.1 {self.status} {_REASONS[self.status]}\r\nDate: {_date(int(time.time()))}\r\n"
+        head = (
+            f"HTTP/1.1 {self.status} {_REASON_PHRASES[self.status]}\r\nDate: {_format_http_date(int(time.time()))}\r\n"
+        )
         head += f"Content-Length: {len(body)}\r\n"
         head += "".join([f"{name}: {value}\r\n" for name, value in self.headers])
         if body:
-            head += f"Content-Type: {self.kind}\r\n"
-        if ends:
+            head += f"Content-Type: {self.content_type}\r\n"
+        if closes:
             head += "Connection: close\r\n"
         elif b"keep-alive" in request.headers.get(b"connection", b"").lower():
             head += "Connection: keep-alive\r\n"  # without it, an HTTP/1.0 client waits for EOF
@@ -101,52 +112,54 @@ class HttpReply(NamedTuple):
 
 
 @lru_cache(1)
-def _date(now_s: int) -> str:
+def _format_http_date(now_s: int) -> str:
     return formatdate(now_s, usegmt=True)
 
 
 # --- requests
 
 
-class Requests:
+class HttpRequestParser:
     """An incremental parser for the HTTP requests of one connection.
 
     With `heads_only`, a request is complete as soon as its head has arrived."""
 
     def __init__(self, *, heads_only: bool = False) -> None:
         self._heads_only = heads_only
-        self._came = b""
-        self._begun: tuple[HttpRequest, Body] | None = None
+        self._received = b""
+        self._current: tuple[HttpRequest, HttpBodyReader] | None = None
         """The request whose body is still being received."""
-        self.must_continue = False
+        self.expects_continue = False
         """Whether the client is waiting for `100 Continue` before it sends the body."""
 
     def feed(self, data: bytes) -> None:
-        self._came += data
+        self._received += data
 
-    def next(self) -> HttpRequest | None:
+    def next_request(self) -> HttpRequest | None:
         """Returns the next request, or None if it is incomplete. Raises `HttpRequestError`."""
-        if self._begun is None:
-            request, self._came = split_head(self._came, HEAD_BYTES_MAX)
+        if self._current is None:
+            request, self._received = split_head(self._received, HEAD_BYTES_MAX)
             if request is None:
                 return None
-            if self._heads_only or not _BODY.intersection(request.headers):
+            if self._heads_only or not _BODY_HEADERS.intersection(request.headers):
                 return request
-            self._begun = request, Body(request.headers, BODY_BYTES_MAX, BytesIO())
-            self.must_continue = not self._came and request.headers.get(b"expect", b"").lower() == b"100-continue"
-        request, body = self._begun
-        self._came, is_complete = body.take(self._came)
+            self._current = request, HttpBodyReader(request.headers, BODY_BYTES_MAX, BytesIO())
+            self.expects_continue = (
+                not self._received and request.headers.get(b"expect", b"").lower() == b"100-continue"
+            )
+        request, body = self._current
+        self._received, is_complete = body.feed(self._received)
         if not is_complete:
             return None
-        self._begun, self.must_continue = None, False
+        self._current, self.expects_continue = None, False
         body.data.seek(0)
         return request._replace(body=body.data.read())
 
 
-_BODY: Final = frozenset((b"content-length", b"transfer-encoding"))
+_BODY_HEADERS: Final = frozenset((b"content-length", b"transfer-encoding"))
 
 
-_HEAD: Final = re.compile(
+_HEAD_PATTERN: Final = re.compile(
     rb"(?P<method>[-!#$%&'*+.^_`|~0-9A-Z]+) (?i:https?://(?P<host>[^\0- /?#@]+))?+(?P<target>\*|[/?][^\0\r\n ]*+|)"
     rb"(?: HTTP/(?P<version>\d\.\d))? *(?P<fields>(?:\r\n[-!#$%&'*+.^`|~\w]++:(?:[^\0\r\n]++|\r\n[ \t])*+)*+)"
 )
@@ -161,22 +174,22 @@ def split_head(data: bytes, bytes_max: int) -> tuple[HttpRequest | None, bytes]:
     Returns the request, or None if its head is incomplete, and the remaining bytes. Raises `HttpRequestError`."""
     head, end, rest = data.lstrip(b"\r\n").partition(b"\r\n\r\n")
     if len(head) >= bytes_max:
-        raise Refused(431, f"exceeds max_header of {bytes_max}")
-    if end and (found := _HEAD.fullmatch(head)):
-        return _parse_head(found), rest
+        raise HttpRequestError(431, f"exceeds max_header of {bytes_max}")
+    if end and (match := _HEAD_PATTERN.fullmatch(head)):
+        return _parse_head(match), rest
     # In these two cases, the client would wait for a response without ever completing the head.
     if head.startswith(_TLS_HANDSHAKE):
-        raise Refused(400, "this port does not use TLS: use http://")
+        raise HttpRequestError(400, "this port does not use TLS: use http://")
     if head.count(b"\n") != head.count(b"\r\n"):
-        raise Refused(400, "a line ends with LF instead of CR LF")
+        raise HttpRequestError(400, "a line ends with LF instead of CR LF")
     if end:
-        raise Refused(400, "malformed HTTP/1 request")
+        raise HttpRequestError(400, "malformed HTTP/1 request")
     return None, head
 
 
-def _parse_head(found: re.Match[bytes]) -> HttpRequest:
+def _parse_head(match: re.Match[bytes]) -> HttpRequest:
     """Builds a request from a match of `_HEAD_PATTERN`. Raises `HttpRequestError`."""
-    method, host, target, version, fields = found.groups()
+    method, host, target, version, fields = match.groups()
     headers: dict[bytes, bytes] = {}
     repeated: dict[bytes, list[bytes]] = {}
     for field in fields.replace(b"\r\n ", b" ").replace(b"\r\n\t", b" ").split(b"\r\n")[1:]:
@@ -188,7 +201,7 @@ def _parse_head(found: re.Match[bytes]) -> HttpRequest:
             headers[name] = value
     for name, values in repeated.items():
         if name == b"host":
-            raise Refused(400, "the request has more than one Host header")
+            raise HttpRequestError(400, "the request has more than one Host header")
         headers[name] = b", ".join(values)
     if host:
         headers[b"host"] = host  # an absolute target overrides the header (RFC 9112, 3.2.2)
@@ -199,70 +212,70 @@ def _parse_head(found: re.Match[bytes]) -> HttpRequest:
     return HttpRequest(method.decode(), path.decode("latin-1") or "/", query, headers, b"", repeated, is_http10)
 
 
-class Body:
+class HttpBodyReader:
     """An incremental reader for a fixed-length or chunked request body. Writes the decoded bytes to `data`."""
 
     def __init__(self, headers: Mapping[bytes, bytes], bytes_max: int, data: IO[bytes]) -> None:
         """Determines the body's framing from the headers. Raises `HttpRequestError` if it is invalid."""
         length, coding = headers.get(b"content-length"), headers.get(b"transfer-encoding")
         if coding is not None and coding.lower() != b"chunked":
-            raise Refused(501, "unsupported Transfer-Encoding: only `chunked` is supported")
+            raise HttpRequestError(501, "unsupported Transfer-Encoding: only `chunked` is supported")
         if length is not None and coding is not None:
-            raise Refused(400, "a request cannot have both Content-Length and Transfer-Encoding")
+            raise HttpRequestError(400, "a request cannot have both Content-Length and Transfer-Encoding")
         self.data, self._bytes_max = data, bytes_max
         self._is_chunked = coding is not None
-        self._left = 0
+        self._remaining_bytes = 0
         """Bytes of the body or the current chunk that have not arrived yet."""
-        self._ends_chunk = self._is_last = False
+        self._expects_chunk_end = self._saw_last_chunk = False
         """Whether the next line terminates a chunk, and whether the last chunk has been read."""
         if length is not None:
-            self._expect(length, 10)
+            self._set_expected_length(length, 10)
 
-    def _expect(self, size: bytes, base: int) -> None:
+    def _set_expected_length(self, size: bytes, base: int) -> None:
         if not size or size.strip(_DIGITS[base]):
-            raise Refused(400, f"invalid body or chunk length {size[:_DIGITS_MAX]!r}")
+            raise HttpRequestError(400, f"invalid body or chunk length {size[:_DIGITS_MAX]!r}")
         if len(size) > _DIGITS_MAX or self.data.tell() + int(size, base) > self._bytes_max:
-            raise Refused(413, f"the request body exceeds {self._bytes_max} bytes")
-        self._left = int(size, base)
+            raise HttpRequestError(413, f"the request body exceeds {self._bytes_max} bytes")
+        self._remaining_bytes = int(size, base)
 
-    def take(self, came: bytes) -> tuple[bytes, bool]:
+    def feed(self, received: bytes) -> tuple[bytes, bool]:
         """Consumes the bytes that belong to the body. Returns the remaining bytes and whether the body is complete.
 
         Raises `HttpRequestError`."""
-        at = 0
+        offset = 0
         while True:
-            if self._left:
-                part = came[at : at + self._left]
+            if self._remaining_bytes:
+                part = received[offset : offset + self._remaining_bytes]
                 self.data.write(part)
-                self._left -= len(part)
-                at += len(part)
-                if self._left:
+                self._remaining_bytes -= len(part)
+                offset += len(part)
+                if self._remaining_bytes:
                     return b"", False
-                self._ends_chunk = True
+                self._expects_chunk_end = True
             if not self._is_chunked:
-                return came[at:], True
-            end = came.find(b"\r\n", at)
+                return received[offset:], True
+            end = received.find(b"\r\n", offset)
             if end < 0:
-                if len(came) - at > HEAD_BYTES_MAX:
-                    raise Refused(413, "a line in the chunked body is too long")
-                return came[at:], False
-            line, at = came[at:end], end + 2
+                if len(received) - offset > HEAD_BYTES_MAX:
+                    raise HttpRequestError(413, "a line in the chunked body is too long")
+                return received[offset:], False
+            line, offset = received[offset:end], end + 2
             if b"\n" in line or b"\r" in line:
-                raise Refused(400, "a line in the chunked body does not end with CR LF")
-            if self._is_last:
+                raise HttpRequestError(400, "a line in the chunked body does not end with CR LF")
+            if self._saw_last_chunk:
                 if not line:
-                    return came[at:], True
+                    return received[offset:], True
             else:
-                self._next_chunk(line)
+                self._parse_chunk_line(line)
 
-    def _next_chunk(self, line: bytes) -> None:
-        if self._ends_chunk:
+    def _parse_chunk_line(self, line: bytes) -> None:
+        if self._expects_chunk_end:
             if line:
-                raise Refused(400, "a chunk is longer than its declared size")
-            self._ends_chunk = False
+                raise HttpRequestError(400, "a chunk is longer than its declared size")
+            self._expects_chunk_end = False
             return
-        self._expect(line.partition(b";")[0].strip(), 16)
-        self._is_last = not self._left
+        self._set_expected_length(line.partition(b";")[0].strip(), 16)
+        self._saw_last_chunk = not self._remaining_bytes
 
 
 # --- connections
@@ -276,16 +289,16 @@ class HttpServer:
 
     def __init__(
         self,
-        answer: Callable[[HttpRequest], HttpReply | asyncio.Future[HttpReply]],
+        handler: Callable[[HttpRequest], HttpReply | asyncio.Future[HttpReply]],
         *,
-        idle_s: float = IDLE_S,
+        idle_timeout_s: float = IDLE_TIMEOUT_S,
         heads_only: bool = False,
     ) -> None:
-        self.answer, self.idle_s, self.heads_only = answer, idle_s, heads_only
+        self.handler, self.idle_timeout_s, self.heads_only = handler, idle_timeout_s, heads_only
         self.sessions: set[HttpSession] = set()
         """The open connections."""
 
-    def session(self) -> HttpSession:
+    def create_session(self) -> HttpSession:
         """Creates the asyncio protocol for a new connection."""
         return HttpSession(self)
 
@@ -294,7 +307,7 @@ class HttpServer:
             session.close()
 
 
-UNREAD: Final = HttpRequest("GET", "", b"", {b"connection": b"close"})
+UNPARSED_REQUEST: Final = HttpRequest("GET", "", b"", {b"connection": b"close"})
 """Placeholder for a request that could not be parsed."""
 
 
@@ -303,84 +316,86 @@ class HttpSession(asyncio.Protocol):
 
     def __init__(self, server: HttpServer) -> None:
         self._server = server
-        self._requests = Requests(heads_only=server.heads_only)
+        self._parser = HttpRequestParser(heads_only=server.heads_only)
         self._transport: asyncio.Transport | None = None
-        self._holds = 0
+        self._pause_count = 0
         """Number of reasons to pause request processing: the client is not reading responses, or a response is
         pending."""
-        self._has_ended = False
+        self._is_closing = False
         """Whether the final response was sent. Further data from the client is ignored."""
-        self._idle: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         if len(self._server.sessions) >= SESSIONS_MAX:
             self._transport.close()
         self._server.sessions.add(self)
-        self._wait(self._server.idle_s)
+        self._reset_idle_timer(self._server.idle_timeout_s)
 
     def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002  (asyncio's interface)
         self._server.sessions.discard(self)
         self._transport = None
-        if self._idle is not None:
-            self._idle.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
 
-    def _wait(self, idle_s: float) -> None:
-        if self._idle is not None:
-            self._idle.cancel()
-        self._idle = asyncio.get_running_loop().call_later(idle_s, self.close)
+    def _reset_idle_timer(self, idle_timeout_s: float) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = asyncio.get_running_loop().call_later(idle_timeout_s, self.close)
 
     def close(self) -> None:
         if self._transport is not None:
             self._transport.close()
 
     def pause_writing(self) -> None:
-        self._holds += 1
+        self._pause_count += 1
         if self._transport is not None:
             self._transport.pause_reading()
 
     def resume_writing(self) -> None:
-        self._holds -= 1
-        if self._transport is not None and not self._holds:
+        self._pause_count -= 1
+        if self._transport is not None and not self._pause_count:
             self._transport.resume_reading()
-            self._go_on()
+            self._process_requests()
 
     def data_received(self, data: bytes) -> None:
-        if not self._has_ended:
-            self._requests.feed(data)
-            self._go_on()
+        if not self._is_closing:
+            self._parser.feed(data)
+            self._process_requests()
 
-    def _go_on(self) -> None:
+    def _process_requests(self) -> None:
         """Handles the buffered requests until none is complete or processing is paused."""
         try:
-            while self._transport is not None and not (self._holds or self._has_ended or self._transport.is_closing()):
-                if (request := self._requests.next()) is None:
-                    if self._requests.must_continue:
-                        self._requests.must_continue = False
-                        self._transport.write(CONTINUE)
+            while self._transport is not None and not (
+                self._pause_count or self._is_closing or self._transport.is_closing()
+            ):
+                if (request := self._parser.next_request()) is None:
+                    if self._parser.expects_continue:
+                        self._parser.expects_continue = False
+                        self._transport.write(CONTINUE_RESPONSE)
                     return
-                self._wait(self._server.idle_s)
-                reply = self._server.answer(request)
+                self._reset_idle_timer(self._server.idle_timeout_s)
+                reply = self._server.handler(request)
                 if isinstance(reply, HttpReply):
-                    self._send(request, reply)
+                    self._send_reply(request, reply)
                 else:
                     self.pause_writing()
-                    reply.add_done_callback(partial(self._answered, request))
-        except Refused as refused:
-            self._send(UNREAD, HttpReply(refused.status, f"{refused}\n"))
+                    reply.add_done_callback(partial(self._on_reply_ready, request))
+        except HttpRequestError as error:
+            self._send_reply(UNPARSED_REQUEST, HttpReply(error.status, f"{error}\n"))
 
-    def _answered(self, request: HttpRequest, reply: asyncio.Future[HttpReply]) -> None:
-        self._send(request, reply.result())
+    def _on_reply_ready(self, request: HttpRequest, reply: asyncio.Future[HttpReply]) -> None:
+        self._send_reply(request, reply.result())
         self.resume_writing()
 
-    def _send(self, request: HttpRequest, reply: HttpReply) -> None:
+    def _send_reply(self, request: HttpRequest, reply: HttpReply) -> None:
         if (transport := self._transport) is None:
             return
-        self._has_ended = self._server.heads_only or b"close" in request.headers.get(b"connection", b"").lower()
-        transport.write(reply.encoded(request, ends=self._has_ended))
-        if not self._has_ended:
+        self._is_closing = self._server.heads_only or b"close" in request.headers.get(b"connection", b"").lower()
+        transport.write(reply.serialize(request, closes=self._is_closing))
+        if not self._is_closing:
             return
         if self._server.heads_only and request.method not in ("GET", "HEAD"):
-            self._wait(LINGER_S)  # closing now could make the client miss the response (RFC 9112, 9.6)
+            self._reset_idle_timer(LINGER_S)  # closing now could make the client miss the response (RFC 9112, 9.6)
         else:
             transport.close()

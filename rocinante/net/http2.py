@@ -12,34 +12,42 @@ from importlib import import_module
 from typing import Any, Final, Protocol
 
 from rocinante.net import bounds
-from rocinante.net.codes import Reset
-from rocinante.net.direct_frames import Broken
+from rocinante.net.codes import Http2ErrorCode
+from rocinante.net.direct_frames import FatalConnectionError
 from rocinante.net.metadata import Headers
 
-__all__ = ["PLAIN", "QUICK", "Broken", "Http2", "Listener", "StreamGone", "connect"]
+__all__ = [
+    "H2_LIBRARY",
+    "NGH2_LIBRARY",
+    "FatalConnectionError",
+    "Http2Connection",
+    "Http2Listener",
+    "StreamClosed",
+    "create_connection",
+]
 
-QUICK: Final = "ngh2"
-PLAIN: Final = "h2"
-ENABLE_PUSH: Final = 2
-STREAMS_MAX: Final = 3
-WINDOW_BYTES: Final = 4
-HEADER_LIST_BYTES: Final = 6
+NGH2_LIBRARY: Final = "ngh2"
+H2_LIBRARY: Final = "h2"
+SETTINGS_ENABLE_PUSH: Final = 2
+SETTINGS_MAX_CONCURRENT_STREAMS: Final = 3
+SETTINGS_INITIAL_WINDOW_SIZE: Final = 4
+SETTINGS_MAX_HEADER_LIST_SIZE: Final = 6
 """HTTP/2 setting identifiers (RFC 9113, section 6.5.2)."""
 
 try:
-    from ngh2 import NGH2Error as StreamGone
+    from ngh2 import NGH2Error as StreamClosed
 except ImportError:
 
-    class StreamGone(Exception):  # type: ignore[no-redef]
+    class StreamClosed(Exception):  # type: ignore[no-redef]
         """The stream or its connection is closed, so nothing was sent."""
 
-    library = PLAIN
+    library = H2_LIBRARY
 else:
-    library = PLAIN if os.environ.get("ROCINANTE_HTTP2") == PLAIN else QUICK
+    library = H2_LIBRARY if os.environ.get("ROCINANTE_HTTP2") == H2_LIBRARY else NGH2_LIBRARY
 """The HTTP/2 library that this process uses for new connections."""
 
 
-class Listener(Protocol):
+class Http2Listener(Protocol):
     """Callbacks for the incoming frames of an `Http2Connection`. They must not raise."""
 
     def on_headers(self, stream: int, headers: Headers, ended: bool) -> None:
@@ -63,7 +71,7 @@ class Listener(Protocol):
     def on_ping(self) -> None:
         """Handles a PING from the peer, which has already been acknowledged."""
 
-    def on_pong(self) -> None:
+    def on_ping_ack(self) -> None:
         """Handles the acknowledgment of a PING that was sent with `ping`."""
 
     def on_goaway(self, code: int, text: str) -> None:
@@ -71,11 +79,11 @@ class Listener(Protocol):
         REFUSED_STREAM."""
 
 
-class Http2(Protocol):
+class Http2Connection(Protocol):
     """A sans-I/O HTTP/2 connection. Not thread-safe."""
 
-    _listener: Listener | None
-    is_over: bool = False
+    _listener: Http2Listener | None
+    is_finished: bool = False
     """Whether the connection is finished: `data_to_send` has returned the final data, and nothing more is received."""
 
     def receive(self, data: bytes | memoryview) -> None:
@@ -83,7 +91,7 @@ class Http2(Protocol):
 
         Raises `FatalConnectionError`, after which `data_to_send` returns the final data for the peer."""
 
-    def take(self) -> bytes:
+    def data_to_send(self) -> bytes:
         """Returns the next chunk of outgoing data that the peer's flow-control windows allow, or b"" if there is
         none."""
 
@@ -91,74 +99,75 @@ class Http2(Protocol):
     def wants_write(self) -> bool:
         """Whether `data_to_send` would return any data."""
 
-    def let_go(self) -> None:
+    def detach_listener(self) -> None:
         """Drops the reference to the listener after the transport has closed.
 
         This breaks a reference cycle that the garbage collector might never free (`gc.freeze`)."""
         self._listener = None
 
-    def release(self, stream: int, size: int) -> None:
+    def release_window(self, stream: int, size: int) -> None:
         """Returns flow-control credit to the sender for `size` bytes from `on_data` that have been processed."""
 
-    def unsent(self, stream: int) -> int:
+    def stream_unsent_bytes(self, stream: int) -> int:
         """Returns the number of bytes of a stream that are blocked by the peer's flow-control windows."""
 
     @property
     def unsent_bytes(self) -> int:
         """Bytes of all streams that are blocked by the peer's flow-control windows."""
 
-    def request(self, headers: Headers) -> int:
+    def send_request(self, headers: Headers) -> int:
         """Starts a request and returns its stream ID. Raises `StreamClosed` if the connection accepts no new
         streams."""
 
-    def answer(self, stream: int, headers: Headers, *, ended: bool = False) -> None:
+    def send_response_headers(self, stream: int, headers: Headers, *, ended: bool = False) -> None:
         """Sends the headers of a response.
 
         Like the methods that send data or trailers, this raises `StreamClosed` if the stream is closed."""
 
-    def whole_answer(self, stream: int, headers: Headers, parts: Sequence[bytes], trailers: Headers) -> None:
+    def send_full_response(self, stream: int, headers: Headers, parts: Sequence[bytes], trailers: Headers) -> None:
         """Sends the headers, body and trailers of a response. Pass empty `headers` if they were already sent."""
         if headers:
-            self.answer(stream, headers)
-        self.data(stream, *parts)
-        self.trailers(stream, trailers)
+            self.send_response_headers(stream, headers)
+        self.send_data(stream, *parts)
+        self.send_trailers(stream, trailers)
 
-    def data(self, stream: int, *parts: bytes, ended: bool = False) -> None:
+    def send_data(self, stream: int, *parts: bytes, ended: bool = False) -> None:
         """Queues the given chunks, in order, as DATA frames on a stream."""
 
-    def trailers(self, stream: int, headers: Headers) -> None:
+    def send_trailers(self, stream: int, headers: Headers) -> None:
         """Sends the trailers, which end the stream."""
 
-    def reset(self, stream: int, code: Reset) -> None:
+    def reset_stream(self, stream: int, code: Http2ErrorCode) -> None:
         """Resets a stream and discards its unsent data. Does nothing if the stream is closed."""
 
     def ping(self) -> None:
         """Sends a PING. Its acknowledgment is reported to `Http2Listener.on_ping_ack`."""
 
-    def announce_end(self) -> None:
+    def send_shutdown_notice(self) -> None:
         """Sends a graceful GOAWAY that asks the client to open no new streams. Streams in flight are still accepted."""
 
-    def refuse_more(self) -> None:
+    def refuse_new_streams(self) -> None:
         """Sends the final GOAWAY. Streams that have not arrived yet are ignored."""
-        self.leave(Reset.NO_ERROR, "")
+        self.send_goaway(Http2ErrorCode.NO_ERROR, "")
 
-    def leave(self, code: Reset, text: str) -> None:
+    def send_goaway(self, code: Http2ErrorCode, text: str) -> None:
         """Sends a GOAWAY with the reason for closing the connection. The caller then closes the transport."""
 
 
-def connect(
-    listener: Listener, *, is_client: bool, streams_max: int, more_settings: Mapping[int, int] | None = None
-) -> Http2:
+def create_connection(
+    listener: Http2Listener, *, is_client: bool, streams_max: int, extra_settings: Mapping[int, int] | None = None
+) -> Http2Connection:
     """Creates an HTTP/2 connection with the selected library. `extra_settings` maps extension setting IDs to values."""
     settings = {
-        **(more_settings or {}),
-        HEADER_LIST_BYTES: bounds.METADATA_BYTES_MAX,
-        WINDOW_BYTES: bounds.STREAM_WINDOW_BYTES,
-        **({ENABLE_PUSH: 0} if is_client else {STREAMS_MAX: streams_max}),
+        **(extra_settings or {}),
+        SETTINGS_MAX_HEADER_LIST_SIZE: bounds.METADATA_BYTES_MAX,
+        SETTINGS_INITIAL_WINDOW_SIZE: bounds.STREAM_WINDOW_BYTES,
+        **({SETTINGS_ENABLE_PUSH: 0} if is_client else {SETTINGS_MAX_CONCURRENT_STREAMS: streams_max}),
     }
-    kind: Any = import_module(f"rocinante.net.http2_{library}").BACKEND_CLASS
-    made: Http2 = kind(listener, settings, is_client=is_client)
-    return made
+    backend_class: Any = import_module(f"rocinante.net.http2_{library}").BACKEND_CLASS
+    connection: Http2Connection = backend_class(listener, settings, is_client=is_client)
+    return connection
 
 
-import_module(f"rocinante.net.http2_{library}")  # import eagerly: a fork during a lazy import would leave the module locked
+# Import eagerly: a fork during a lazy import would leave the module locked.
+import_module(f"rocinante.net.http2_{library}")

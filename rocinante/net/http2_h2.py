@@ -20,71 +20,72 @@ from hyperframe.exceptions import HyperframeError
 from hyperframe.frame import Frame, GoAwayFrame
 
 from rocinante.net import bounds
-from rocinante.net.codes import Reset
-from rocinante.net.direct_frames import HEADER_BYTES, Cutter
-from rocinante.net.http2 import Broken, Http2, Listener, StreamGone
-from rocinante.net.keepalive import Bucket
+from rocinante.net.codes import Http2ErrorCode
+from rocinante.net.direct_frames import HEADER_BYTES, FrameSplitter
+from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2Listener, StreamClosed
+from rocinante.net.keepalive import FrameRateLimiter
 from rocinante.net.metadata import Headers
 
-_ANSWERS_WAITING_MAX: Final = 1_000
+_PENDING_ACKS_MAX: Final = 1_000
 """Maximum number of PING and SETTINGS acknowledgments that may queue up while the transport is not writable."""
-_GOAWAY: Final = 7
-_SETTINGS: Final = b"\4\0\0\0\0\0"
+_GOAWAY_FRAME_TYPE: Final = 7
+_SETTINGS_FRAME_HEADER: Final = b"\4\0\0\0\0\0"
 """The header of a SETTINGS frame, without the length field."""
-_SETTING: Final = Struct(">HI")
-_KNOWN_MAX: Final = 255
+_SETTING_STRUCT: Final = Struct(">HI")
+_H2_SETTING_ID_MAX: Final = 255
 """The highest setting ID that h2 can send."""
-_LAST_STREAM: Final = 2**31 - 1
-_GONE: Final = (h2.exceptions.ProtocolError, KeyError)
-_NOT_SEEN: Final = Reset.REFUSED_STREAM
+_STREAM_ID_MAX: Final = 2**31 - 1
+_CLOSED_STREAM_ERRORS: Final = (h2.exceptions.ProtocolError, KeyError)
+_UNPROCESSED_ERROR_CODE: Final = Http2ErrorCode.REFUSED_STREAM
 
 
-class _Outgoing:
+class _H2Stream:
     """The outgoing queue and half-close state of one stream."""
 
-    __slots__ = ("has_ended", "heard_all", "parts", "request", "size", "trailers")
+    __slots__ = ("local_closed", "parts", "remote_closed", "request_headers", "size", "trailers")
 
-    def __init__(self, request: Headers = ()) -> None:
-        self.request = request
+    def __init__(self, request_headers: Headers = ()) -> None:
+        self.request_headers = request_headers
         """The request headers that open the stream. Empty once they have been sent."""
         self.parts: deque[memoryview] = deque()
         self.size = 0
         self.trailers: Headers | None = None
         """The trailers to send after the data. Empty if the last DATA frame ends the stream, and None if more data
         follows."""
-        self.has_ended = False
+        self.local_closed = False
         """Whether END_STREAM has been sent."""
-        self.heard_all = False
+        self.remote_closed = False
         """Whether END_STREAM has been received."""
 
 
-def _with_settings(begun: bytes, more: Mapping[int, int]) -> bytearray:
+def _append_settings(initial_data: bytes, extra_settings: Mapping[int, int]) -> bytearray:
     """Returns a connection's initial bytes with extra settings appended to the SETTINGS frame."""
-    at = begun.index(_SETTINGS)
-    size = int.from_bytes(begun[at - 3 : at]) + _SETTING.size * len(more)
-    settings = b"".join(_SETTING.pack(*each) for each in more.items())
-    return bytearray(begun[: at - 3] + size.to_bytes(3) + begun[at:] + settings)
+    offset = initial_data.index(_SETTINGS_FRAME_HEADER)
+    size = int.from_bytes(initial_data[offset - 3 : offset]) + _SETTING_STRUCT.size * len(extra_settings)
+    settings = b"".join(_SETTING_STRUCT.pack(*setting) for setting in extra_settings.items())
+    return bytearray(initial_data[: offset - 3] + size.to_bytes(3) + initial_data[offset:] + settings)
 
 
-class Connection(Http2):
+class H2Backend(Http2Connection):
     """An HTTP/2 connection implemented with the pure Python h2 library."""
-    def __init__(self, listener: Listener, settings: Mapping[int, int], *, is_client: bool) -> None:
+
+    def __init__(self, listener: Http2Listener, settings: Mapping[int, int], *, is_client: bool) -> None:
         self._listener = listener
         self._is_client = is_client
-        self._goaways = Cutter(_GOAWAY, from_client=not is_client)
+        self._goaway_splitter = FrameSplitter(_GOAWAY_FRAME_TYPE, from_client=not is_client)
         """Intercepts GOAWAY frames. h2 would close the connection immediately, but calls that the peer has already
         received must continue."""
-        self._streams: dict[int, _Outgoing] = {}
-        self._answers = 0
+        self._streams: dict[int, _H2Stream] = {}
+        self._pending_acks = 0
         """Number of PING and SETTINGS frames received since the last `data_to_send`."""
-        self._resets = Bucket(bounds.RESETS_BURST, bounds.RESETS_PER_S, time.monotonic())
-        self._closed: list[tuple[int, int]] = []
+        self._reset_limiter = FrameRateLimiter(bounds.RESETS_BURST, bounds.RESETS_PER_S, time.monotonic())
+        self._closed_streams: list[tuple[int, int]] = []
         """IDs and error codes of locally closed streams. They are reported to the listener with the next events."""
-        self._last_stream = _LAST_STREAM
+        self._last_stream_id = _STREAM_ID_MAX
         """Streams that the peer opens with a higher ID are ignored."""
-        self._next_stream = 1
+        self._next_stream_id = 1
         """The stream ID for the next request."""
-        self._takes_more = True
+        self._accepts_streams = True
         """Whether new streams may still be opened."""
         self._h2: Any = h2.connection.H2Connection(
             h2.config.H2Configuration(
@@ -95,32 +96,39 @@ class Connection(Http2):
                 split_outbound_cookies=False,
             )
         )
-        known = {h2.settings.SettingCodes(each): value for each, value in settings.items() if each <= _KNOWN_MAX}
-        self._h2.local_settings = h2.settings.Settings(client=is_client, initial_values=known)
+        standard_settings = {
+            h2.settings.SettingCodes(setting_id): value
+            for setting_id, value in settings.items()
+            if setting_id <= _H2_SETTING_ID_MAX
+        }
+        self._h2.local_settings = h2.settings.Settings(client=is_client, initial_values=standard_settings)
         self._h2.decoder.max_header_list_size = bounds.HEADERS_BYTES_MAX
         self._h2.initiate_connection()
-        self._out = _with_settings(self._h2.data_to_send(), {each: settings[each] for each in settings.keys() - known})
+        self._send_buffer = _append_settings(
+            self._h2.data_to_send(),
+            {setting_id: settings[setting_id] for setting_id in settings.keys() - standard_settings},
+        )
         self._h2.increment_flow_control_window(bounds.CONNECTION_WINDOW_BYTES - self._h2.inbound_flow_control_window)
 
     # --- receiving
 
     def receive(self, data: bytes | memoryview) -> None:
         try:
-            for is_goaway, part in self._goaways.cut(bytes(data)):
+            for is_goaway, part in self._goaway_splitter.split(bytes(data)):
                 if is_goaway:
                     self._on_goaway(memoryview(part))
                     continue
                 for event in self._h2.receive_data(part):
-                    self._tell(event)
+                    self._dispatch_event(event)
         except (h2.exceptions.ProtocolError, HyperframeError) as error:
-            self._collect()
-            raise Broken(str(error) or type(error).__name__) from None
-        self._collect()
-        self._tell_closed()
-        if self._answers > _ANSWERS_WAITING_MAX:
-            raise Broken("too many unacknowledged PING and SETTINGS frames")
+            self._buffer_output()
+            raise FatalConnectionError(str(error) or type(error).__name__) from None
+        self._buffer_output()
+        self._report_closed_streams()
+        if self._pending_acks > _PENDING_ACKS_MAX:
+            raise FatalConnectionError("too many unacknowledged PING and SETTINGS frames")
 
-    def _tell(self, event: Any) -> None:
+    def _dispatch_event(self, event: Any) -> None:
         listener = self._listener
         kind = type(event)
         if listener is None:
@@ -128,85 +136,89 @@ class Connection(Http2):
         if kind is h2.events.DataReceived:
             self._on_data(listener, event)
         elif kind is h2.events.RequestReceived or kind is h2.events.ResponseReceived:
-            number, ended = event.stream_id, event.stream_ended is not None
+            stream_id, ended = event.stream_id, event.stream_ended is not None
             if kind is h2.events.RequestReceived:
-                if number > self._last_stream:
+                if stream_id > self._last_stream_id:
                     return
-                self._streams[number] = _Outgoing()
+                self._streams[stream_id] = _H2Stream()
             if len(event.headers) > bounds.HEADERS_MAX:
-                raise Broken(f"received {len(event.headers)} headers, but the limit is {bounds.HEADERS_MAX}")
-            if number in self._streams:
-                listener.on_headers(number, tuple(tuple(each) for each in event.headers), ended)
-                self._heard(number, ended)
+                raise FatalConnectionError(
+                    f"received {len(event.headers)} headers, but the limit is {bounds.HEADERS_MAX}"
+                )
+            if stream_id in self._streams:
+                listener.on_headers(stream_id, tuple(tuple(header) for header in event.headers), ended)
+                self._record_remote_end(stream_id, ended)
         elif kind is h2.events.TrailersReceived:
             if event.stream_id in self._streams:
-                listener.on_trailers(event.stream_id, tuple(tuple(each) for each in event.headers))
-                self._heard(event.stream_id, ended=True)
+                listener.on_trailers(event.stream_id, tuple(tuple(header) for header in event.headers))
+                self._record_remote_end(event.stream_id, ended=True)
         elif kind is h2.events.StreamReset:
-            if event.remote_reset and not self._resets.take(time.monotonic()):
-                raise Broken("too many stream resets")
+            if event.remote_reset and not self._reset_limiter.try_acquire(time.monotonic()):
+                raise FatalConnectionError("too many stream resets")
             if self._streams.pop(event.stream_id, None) is not None:
                 listener.on_closed(event.stream_id, int(event.error_code), "")
         elif kind is h2.events.RemoteSettingsChanged:
-            self._answers += 1
+            self._pending_acks += 1
             listener.on_settings()
         elif kind is h2.events.PingReceived:
-            self._answers += 1
+            self._pending_acks += 1
             listener.on_ping()
         elif kind is h2.events.PingAckReceived:
-            listener.on_pong()
+            listener.on_ping_ack()
 
-    def _on_data(self, listener: Listener, event: Any) -> None:
-        number, ended = event.stream_id, event.stream_ended is not None
+    def _on_data(self, listener: Http2Listener, event: Any) -> None:
+        stream_id, ended = event.stream_id, event.stream_ended is not None
         size = len(event.data)
-        if number not in self._streams:
-            self.release(number, event.flow_controlled_length)
+        if stream_id not in self._streams:
+            self.release_window(stream_id, event.flow_controlled_length)
             return
         if event.flow_controlled_length > size:
-            self.release(number, event.flow_controlled_length - size)
-        listener.on_data(number, (bytes(event.data),), ended)
-        self._heard(number, ended)
+            self.release_window(stream_id, event.flow_controlled_length - size)
+        listener.on_data(stream_id, (bytes(event.data),), ended)
+        self._record_remote_end(stream_id, ended)
 
-    def _heard(self, number: int, ended: bool) -> None:
+    def _record_remote_end(self, stream_id: int, ended: bool) -> None:
         """Marks a stream as half-closed by the peer if `ended` is set."""
-        stream = self._streams.get(number)
+        stream = self._streams.get(stream_id)
         if ended and stream is not None:
-            stream.heard_all = True
-            self._close_ended(number, stream)
+            stream.remote_closed = True
+            self._close_if_finished(stream_id, stream)
 
-    def _close_ended(self, number: int, stream: _Outgoing) -> None:
-        if stream.heard_all and stream.has_ended and self._streams.pop(number, None) is not None:
-            self._closed.append((number, Reset.NO_ERROR))
+    def _close_if_finished(self, stream_id: int, stream: _H2Stream) -> None:
+        if stream.remote_closed and stream.local_closed and self._streams.pop(stream_id, None) is not None:
+            self._closed_streams.append((stream_id, Http2ErrorCode.NO_ERROR))
 
-    def _tell_closed(self) -> None:
-        while self._closed:
-            number, code = self._closed.pop(0)
+    def _report_closed_streams(self) -> None:
+        while self._closed_streams:
+            stream_id, code = self._closed_streams.pop(0)
             if self._listener is not None:
-                self._listener.on_closed(number, code, "")
+                self._listener.on_closed(stream_id, code, "")
 
     def _on_goaway(self, received: memoryview) -> None:
         frame, _ = Frame.parse_frame_header(received[:HEADER_BYTES])
         assert isinstance(frame, GoAwayFrame)
         frame.parse_body(received[HEADER_BYTES:])
-        self._takes_more = False
+        self._accepts_streams = False
         if self._is_client:
-            for number in [n for n, each in self._streams.items() if n > frame.last_stream_id or each.request]:
-                del self._streams[number]
-                self._closed.append((number, _NOT_SEEN))
+            for stream_id in [
+                n for n, stream in self._streams.items() if n > frame.last_stream_id or stream.request_headers
+            ]:
+                del self._streams[stream_id]
+                self._closed_streams.append((stream_id, _UNPROCESSED_ERROR_CODE))
         if self._listener is not None:
             self._listener.on_goaway(frame.error_code, frame.additional_data.decode("latin-1"))
-        self._tell_closed()
+        self._report_closed_streams()
 
     # --- flow control
 
-    def release(self, stream: int, size: int) -> None:
-        with suppress(*_GONE):
+    def release_window(self, stream: int, size: int) -> None:
+        with suppress(*_CLOSED_STREAM_ERRORS):
             self._h2.acknowledge_received_data(size, stream)
-        self._collect()
+        self._buffer_output()
 
-    def unsent(self, stream: int) -> int:
-        found = self._streams.get(stream)
-        return found.size if found is not None else 0
+    def stream_unsent_bytes(self, stream: int) -> int:
+        state = self._streams.get(stream)
+        return state.size if state is not None else 0
 
     @property
     def unsent_bytes(self) -> int:
@@ -214,123 +226,123 @@ class Connection(Http2):
 
     # --- sending
 
-    def _collect(self) -> None:
-        self._out += self._h2.data_to_send()
+    def _buffer_output(self) -> None:
+        self._send_buffer += self._h2.data_to_send()
 
-    def take(self) -> bytes:
-        self._answers = 0
-        self._collect()
-        for number, stream in list(self._streams.items()):
-            while len(self._out) < bounds.SOCKET_BYTES and self._send(number, stream):
-                self._collect()
-        data, self._out = bytes(self._out), bytearray()
-        self._tell_closed()
-        if not self._streams and not self._takes_more and not self._out:
-            self.is_over = True
+    def data_to_send(self) -> bytes:
+        self._pending_acks = 0
+        self._buffer_output()
+        for stream_id, stream in list(self._streams.items()):
+            while len(self._send_buffer) < bounds.SOCKET_HIGH_WATER_BYTES and self._send_frame(stream_id, stream):
+                self._buffer_output()
+        data, self._send_buffer = bytes(self._send_buffer), bytearray()
+        self._report_closed_streams()
+        if not self._streams and not self._accepts_streams and not self._send_buffer:
+            self.is_finished = True
         return data
 
     @property
     def wants_write(self) -> bool:
-        return bool(self._out) or any(self._room(*each) for each in self._streams.items())
+        return bool(self._send_buffer) or any(self._sendable_bytes(*entry) for entry in self._streams.items())
 
-    def _room(self, number: int, stream: _Outgoing) -> int:
+    def _sendable_bytes(self, stream_id: int, stream: _H2Stream) -> int:
         """Returns how many bytes the stream can send now. Headers and END_STREAM are exempt from flow control and count
         as 1."""
-        if stream.request:
+        if stream.request_headers:
             return int(self._h2.open_outbound_streams < self._h2.remote_settings.max_concurrent_streams)
         if not stream.parts:
-            return int(stream.trailers is not None and not stream.has_ended)
-        with suppress(*_GONE):
-            return int(min(self._h2.local_flow_control_window(number), self._h2.max_outbound_frame_size))
+            return int(stream.trailers is not None and not stream.local_closed)
+        with suppress(*_CLOSED_STREAM_ERRORS):
+            return int(min(self._h2.local_flow_control_window(stream_id), self._h2.max_outbound_frame_size))
         return 0
 
-    def _send(self, number: int, stream: _Outgoing) -> bool:
+    def _send_frame(self, stream_id: int, stream: _H2Stream) -> bool:
         """Sends one frame of a stream. Returns False if nothing is queued or the stream is blocked."""
-        room = self._room(number, stream)
-        if room <= 0:
+        sendable_bytes = self._sendable_bytes(stream_id, stream)
+        if sendable_bytes <= 0:
             return False
-        if stream.request:
-            self._h2.send_headers(number, stream.request)
-            stream.request = ()
+        if stream.request_headers:
+            self._h2.send_headers(stream_id, stream.request_headers)
+            stream.request_headers = ()
             return True
         if stream.parts:
             part = stream.parts.popleft()
-            if len(part) > room:
-                stream.parts.appendleft(part[room:])
-                part = part[:room]
+            if len(part) > sendable_bytes:
+                stream.parts.appendleft(part[sendable_bytes:])
+                part = part[:sendable_bytes]
             stream.size -= len(part)
-            ends = not stream.parts and stream.trailers == ()
-            self._h2.send_data(number, part, end_stream=ends)
+            ends_stream = not stream.parts and stream.trailers == ()
+            self._h2.send_data(stream_id, part, end_stream=ends_stream)
         else:
-            ends = True
+            ends_stream = True
             if stream.trailers:
-                self._h2.send_headers(number, stream.trailers, end_stream=True)
+                self._h2.send_headers(stream_id, stream.trailers, end_stream=True)
             else:
-                self._h2.end_stream(number)
-        if ends:
-            stream.has_ended = True
-            self._close_ended(number, stream)
+                self._h2.end_stream(stream_id)
+        if ends_stream:
+            stream.local_closed = True
+            self._close_if_finished(stream_id, stream)
         return True
 
-    def _open(self, number: int) -> _Outgoing:
-        stream = self._streams.get(number)
-        if stream is None or stream.trailers is not None or stream.has_ended:
-            raise StreamGone("the stream is closed")
+    def _get_open_stream(self, stream_id: int) -> _H2Stream:
+        stream = self._streams.get(stream_id)
+        if stream is None or stream.trailers is not None or stream.local_closed:
+            raise StreamClosed("the stream is closed")
         return stream
 
-    def request(self, headers: Headers) -> int:
-        if not self._takes_more:
-            raise StreamGone("the connection is not accepting new streams")
-        number, self._next_stream = self._next_stream, self._next_stream + 2
-        self._streams[number] = _Outgoing(headers)
-        return number
+    def send_request(self, headers: Headers) -> int:
+        if not self._accepts_streams:
+            raise StreamClosed("the connection is not accepting new streams")
+        stream_id, self._next_stream_id = self._next_stream_id, self._next_stream_id + 2
+        self._streams[stream_id] = _H2Stream(headers)
+        return stream_id
 
-    def answer(self, stream: int, headers: Headers, *, ended: bool = False) -> None:
-        found = self._open(stream)
+    def send_response_headers(self, stream: int, headers: Headers, *, ended: bool = False) -> None:
+        state = self._get_open_stream(stream)
         try:
             self._h2.send_headers(stream, headers, end_stream=ended)
         except h2.exceptions.StreamClosedError as error:  # the peer reset it; the listener is notified next
-            raise StreamGone(str(error)) from None
-        self._collect()
+            raise StreamClosed(str(error)) from None
+        self._buffer_output()
         if ended:
-            found.has_ended = True
-            self._close_ended(stream, found)
+            state.local_closed = True
+            self._close_if_finished(stream, state)
 
-    def data(self, stream: int, *parts: bytes, ended: bool = False) -> None:
-        found = self._open(stream)
-        found.parts.extend(memoryview(part) for part in parts if part)
-        found.size += sum(map(len, parts))
+    def send_data(self, stream: int, *parts: bytes, ended: bool = False) -> None:
+        state = self._get_open_stream(stream)
+        state.parts.extend(memoryview(part) for part in parts if part)
+        state.size += sum(map(len, parts))
         if ended:
-            found.trailers = ()
+            state.trailers = ()
 
-    def trailers(self, stream: int, headers: Headers) -> None:
-        self._open(stream).trailers = headers
+    def send_trailers(self, stream: int, headers: Headers) -> None:
+        self._get_open_stream(stream).trailers = headers
 
-    def reset(self, stream: int, code: Reset) -> None:
-        if (found := self._streams.pop(stream, None)) is not None:
-            if not found.request:
-                with suppress(*_GONE):
+    def reset_stream(self, stream: int, code: Http2ErrorCode) -> None:
+        if (state := self._streams.pop(stream, None)) is not None:
+            if not state.request_headers:
+                with suppress(*_CLOSED_STREAM_ERRORS):
                     self._h2.reset_stream(stream, code)
-            self._closed.append((stream, code))
-            self._collect()
+            self._closed_streams.append((stream, code))
+            self._buffer_output()
 
     def ping(self) -> None:
-        with suppress(*_GONE):
+        with suppress(*_CLOSED_STREAM_ERRORS):
             self._h2.ping(bytes(8))
-            self._collect()
+            self._buffer_output()
 
-    def announce_end(self) -> None:
-        self._go_away(_LAST_STREAM, Reset.NO_ERROR, "")
+    def send_shutdown_notice(self) -> None:
+        self._queue_goaway(_STREAM_ID_MAX, Http2ErrorCode.NO_ERROR, "")
 
-    def leave(self, code: Reset, text: str) -> None:
-        self._takes_more = False
-        self._last_stream = max(self._streams, default=0)
-        self._go_away(self._last_stream, code, text)
+    def send_goaway(self, code: Http2ErrorCode, text: str) -> None:
+        self._accepts_streams = False
+        self._last_stream_id = max(self._streams, default=0)
+        self._queue_goaway(self._last_stream_id, code, text)
 
-    def _go_away(self, last_stream: int, code: Reset, text: str) -> None:
+    def _queue_goaway(self, last_stream: int, code: Http2ErrorCode, text: str) -> None:
         """Queues a GOAWAY frame directly, because h2 would close the connection immediately."""
         frame = GoAwayFrame(0, last_stream_id=last_stream, error_code=code, additional_data=text.encode())
-        self._out += frame.serialize()
+        self._send_buffer += frame.serialize()
 
 
-BACKEND_CLASS: Final = Connection
+BACKEND_CLASS: Final = H2Backend

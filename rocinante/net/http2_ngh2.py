@@ -15,22 +15,22 @@ import ngh2
 
 from rocinante.limits import KIB
 from rocinante.net import bounds
-from rocinante.net.codes import Reset
-from rocinante.net.direct_frames import HEADER_BYTES, PREFACE, Cutter
-from rocinante.net.http2 import Broken, Http2, Listener, StreamGone
+from rocinante.net.codes import Http2ErrorCode
+from rocinante.net.direct_frames import HEADER_BYTES, PREFACE, FrameSplitter
+from rocinante.net.http2 import FatalConnectionError, Http2Connection, Http2Listener, StreamClosed
 from rocinante.net.metadata import Headers
 
 _SETTINGS_MAX: Final = 32
-_ACKS_WAITING_MAX: Final = 1_000
-_FULL_FRAME_BYTES: Final = 8 * KIB
-_GATHERED_BYTES_MIN: Final = 4 * _FULL_FRAME_BYTES
+_PENDING_ACKS_MAX: Final = 1_000
+_LARGE_FRAME_BYTES: Final = 8 * KIB
+_COALESCE_BYTES_MIN: Final = 4 * _LARGE_FRAME_BYTES
 """DATA frames are coalesced only if at least this many bytes arrived in one read."""
-_NO_SETTINGS: Final = b"\0\0\0\4\0\0\0\0\0"
-_ANY_REQUEST: Final = b"\x83\x86\x84\x01\1x\0\1v"
+_EMPTY_SETTINGS_FRAME: Final = b"\0\0\0\4\0\0\0\0\0"
+_DUMMY_REQUEST_PREFIX: Final = b"\x83\x86\x84\x01\1x\0\1v"
 """An HPACK block for a dummy request (POST, http, /, x) that ends just before the value of a header named `v`."""
 
 
-class _Run(NamedTuple):
+class _CoalescedData(NamedTuple):
     """Consecutive DATA frames of one stream."""
 
     stream_id: int
@@ -38,46 +38,47 @@ class _Run(NamedTuple):
     end_stream: bool
 
 
-def _gathered(events: Sequence[Any]) -> Sequence[Any]:
+def _coalesce_data_events(events: Sequence[Any]) -> Sequence[Any]:
     """Coalesces consecutive large DATA frames of the same stream into one event.
 
     A message of several megabytes spans hundreds of frames, and reporting each one costs more than merging them. Small
     frames stay separate, because flood protection counts them."""
-    told: list[Any] = []
+    merged: list[Any] = []
     parts: list[bytes] = []
-    for event, following in pairwise([*events, None]):
-        if not _is_full(event):
-            told.append(event)
+    for event, next_event in pairwise([*events, None]):
+        if not _is_large_data_frame(event):
+            merged.append(event)
             continue
         parts.append(event.data)
-        if event.end_stream or not _is_full(following) or following.stream_id != event.stream_id:
-            told.append(_Run(event.stream_id, parts, event.end_stream))
+        if event.end_stream or not _is_large_data_frame(next_event) or next_event.stream_id != event.stream_id:
+            merged.append(_CoalescedData(event.stream_id, parts, event.end_stream))
             parts = []
-    return told
+    return merged
 
 
-def _is_full(event: Any) -> bool:
-    return type(event) is ngh2.DataReceived and len(event.data) >= _FULL_FRAME_BYTES
+def _is_large_data_frame(event: Any) -> bool:
+    return type(event) is ngh2.DataReceived and len(event.data) >= _LARGE_FRAME_BYTES
 
 
 @lru_cache(maxsize=256)
-def _decoded(text: bytes) -> bytes:
+def _decode_huffman(text: bytes) -> bytes:
     """Decodes an HPACK Huffman string. Returns b"" if it is invalid.
 
     The library only decodes complete header blocks, so the string is wrapped in a dummy request."""
     scratch: Any = ngh2.Connection(ngh2.Role.SERVER, ngh2.Configuration())
     scratch.initiate_connection({})
-    block = _ANY_REQUEST + length_of(len(text), flag=0x80) + text
+    block = _DUMMY_REQUEST_PREFIX + encode_hpack_length(len(text), flag=0x80) + text
     headers = len(block).to_bytes(3) + b"\x01\x05" + (1).to_bytes(4) + block
     with suppress(ngh2.NGH2Error):
-        scratch.receive_data(PREFACE + _NO_SETTINGS + headers)
+        scratch.receive_data(PREFACE + _EMPTY_SETTINGS_FRAME + headers)
     request = next((event for event in scratch.events() if type(event) is ngh2.RequestReceived), None)
     return request.headers[-1][1] if request is not None else b""
 
 
-class Connection(Http2):
+class Ngh2Backend(Http2Connection):
     """An HTTP/2 connection implemented with ngh2 (libnghttp2)."""
-    def __init__(self, listener: Listener, settings: Mapping[int, int], *, is_client: bool) -> None:
+
+    def __init__(self, listener: Http2Listener, settings: Mapping[int, int], *, is_client: bool) -> None:
         self._listener = listener
         self._h2: Any = ngh2.Connection(
             ngh2.Role.CLIENT if is_client else ngh2.Role.SERVER,
@@ -85,35 +86,35 @@ class Connection(Http2):
                 auto_window_update=False,
                 max_inbound_header_list_size=bounds.HEADERS_BYTES_MAX,
                 max_inbound_header_count=bounds.HEADERS_MAX,
-                max_outbound_ack=_ACKS_WAITING_MAX,
+                max_outbound_ack=_PENDING_ACKS_MAX,
                 max_settings=_SETTINGS_MAX,
                 stream_reset_rate_limit=(bounds.RESETS_BURST, bounds.RESETS_PER_S),
             ),
         )
-        self._mender = None if is_client else AuthorityMender(_decoded)
+        self._sanitizer = None if is_client else AuthoritySanitizer(_decode_huffman)
         self._window = bounds.CONNECTION_WINDOW_BYTES
-        self._held = 0
+        self._unreleased_bytes = 0
         self._h2.initiate_connection(settings)
         self._h2.set_local_window_size(self._window)
 
     def receive(self, data: bytes | memoryview) -> None:
-        if self._mender is not None:
-            data = self._mender.mend(data)
-            if self._mender.is_over:
-                self._mender = None
+        if self._sanitizer is not None:
+            data = self._sanitizer.sanitize(data)
+            if self._sanitizer.is_done:
+                self._sanitizer = None
         try:
             self._h2.receive_data(data)
         except ngh2.NGH2Error as error:
-            raise Broken(str(error)) from None
+            raise FatalConnectionError(str(error)) from None
         events = self._h2.events()
-        self._tell(_gathered(events) if len(data) >= _GATHERED_BYTES_MIN else events)
+        self._dispatch_events(_coalesce_data_events(events) if len(data) >= _COALESCE_BYTES_MIN else events)
 
-    def take(self) -> bytes:
+    def data_to_send(self) -> bytes:
         try:
-            data: bytes = self._h2.data_to_send(bounds.SOCKET_BYTES)
+            data: bytes = self._h2.data_to_send(bounds.SOCKET_HIGH_WATER_BYTES)
         except ngh2.NGH2Error:
             return b""
-        self._tell(self._h2.events())
+        self._dispatch_events(self._h2.events())
         return data
 
     @property
@@ -123,49 +124,49 @@ class Connection(Http2):
         except ngh2.NGH2Error:
             return False
 
-    def _tell(self, events: Sequence[Any]) -> None:
+    def _dispatch_events(self, events: Sequence[Any]) -> None:
         if (listener := self._listener) is None:
             return
         for event in events:
             kind = type(event)
             if kind is ngh2.DataReceived:
-                self._held += len(event.data)
+                self._unreleased_bytes += len(event.data)
                 listener.on_data(event.stream_id, (event.data,), event.end_stream)
-            elif kind is _Run:
-                self._held += sum(map(len, event.parts))
+            elif kind is _CoalescedData:
+                self._unreleased_bytes += sum(map(len, event.parts))
                 listener.on_data(event.stream_id, event.parts, event.end_stream)
             elif kind is ngh2.RequestReceived or kind is ngh2.ResponseReceived:
                 listener.on_headers(event.stream_id, event.headers, event.end_stream)
             elif kind is ngh2.StreamClosed:
-                problem = event.local_error
-                listener.on_closed(event.stream_id, event.error_code, str(problem) if problem else "")
+                error = event.local_error
+                listener.on_closed(event.stream_id, event.error_code, str(error) if error else "")
             elif kind is ngh2.TrailersReceived:
                 listener.on_trailers(event.stream_id, event.headers)
             else:
-                self._tell_of_connection(listener, event, kind)
+                self._dispatch_connection_event(listener, event, kind)
 
-    def _tell_of_connection(self, listener: Listener, event: Any, kind: type) -> None:
+    def _dispatch_connection_event(self, listener: Http2Listener, event: Any, kind: type) -> None:
         if kind is ngh2.PingReceived:
             listener.on_ping()
         elif kind is ngh2.PingAcknowledged:
-            listener.on_pong()
+            listener.on_ping_ack()
         elif kind is ngh2.SettingsReceived:
             listener.on_settings()
         elif kind is ngh2.GoAwayReceived:
             listener.on_goaway(event.error_code, event.debug_data.decode("latin-1"))
         elif kind is ngh2.ConnectionClosed:
-            self.is_over = True
+            self.is_finished = True
 
     # --- flow control
 
-    def release(self, stream: int, size: int) -> None:
-        self._held -= size
+    def release_window(self, stream: int, size: int) -> None:
+        self._unreleased_bytes -= size
         try:
             self._h2.acknowledge_received_data(size, stream)
         except ngh2.NGH2Error:
             return  # the connection is closed
 
-    def unsent(self, stream: int) -> int:
+    def stream_unsent_bytes(self, stream: int) -> int:
         size: int = self._h2.queued_body_size(stream)
         return size
 
@@ -174,77 +175,77 @@ class Connection(Http2):
         size: int = self._h2.queued_body_size()
         return size
 
-    def _mend_window(self) -> None:
+    def _restore_window(self) -> None:
         """Enlarges the connection's flow-control window if it has leaked.
 
         When a stream is reset in the middle of a frame, the library discards the partial frame without reporting it, so
         those bytes are never acknowledged. A few thousand such resets would exhaust the window."""
-        if self._h2.local_window_size + self._held < self._window // 2:
+        if self._h2.local_window_size + self._unreleased_bytes < self._window // 2:
             self._window += bounds.CONNECTION_WINDOW_BYTES // 2
             self._h2.set_local_window_size(self._window)
 
     # --- sending
 
-    def request(self, headers: Headers) -> int:
+    def send_request(self, headers: Headers) -> int:
         stream: int = self._h2.send_request(headers)
         return stream
 
-    def answer(self, stream: int, headers: Headers, *, ended: bool = False) -> None:
+    def send_response_headers(self, stream: int, headers: Headers, *, ended: bool = False) -> None:
         self._h2.send_response(stream, headers, end_stream=ended)
 
-    def whole_answer(self, stream: int, headers: Headers, parts: Sequence[bytes], trailers: Headers) -> None:
+    def send_full_response(self, stream: int, headers: Headers, parts: Sequence[bytes], trailers: Headers) -> None:
         if headers:
             self._h2.send_response(stream, headers)
         for part in parts:
             self._h2.send_data(stream, part)
         self._h2.send_trailers(stream, trailers)
 
-    def data(self, stream: int, *parts: bytes, ended: bool = False) -> None:
-        *before, last = parts
-        for part in before:
+    def send_data(self, stream: int, *parts: bytes, ended: bool = False) -> None:
+        *leading, last = parts
+        for part in leading:
             self._h2.send_data(stream, part)
         self._h2.send_data(stream, last, end_stream=ended)
 
-    def trailers(self, stream: int, headers: Headers) -> None:
+    def send_trailers(self, stream: int, headers: Headers) -> None:
         self._h2.send_trailers(stream, headers)
 
-    def reset(self, stream: int, code: Reset) -> None:
-        with suppress(StreamGone):
+    def reset_stream(self, stream: int, code: Http2ErrorCode) -> None:
+        with suppress(StreamClosed):
             self._h2.reset_stream(stream, code)
-            self._mend_window()
+            self._restore_window()
 
     def ping(self) -> None:
-        with suppress(StreamGone):
+        with suppress(StreamClosed):
             self._h2.ping()
 
-    def announce_end(self) -> None:
-        with suppress(StreamGone):
+    def send_shutdown_notice(self) -> None:
+        with suppress(StreamClosed):
             self._h2.send_shutdown_notice()
 
-    def leave(self, code: Reset, text: str) -> None:
-        with suppress(StreamGone):
+    def send_goaway(self, code: Http2ErrorCode, text: str) -> None:
+        with suppress(StreamClosed):
             self._h2.send_goaway(code, debug_data=text.encode())
 
 
-BACKEND_CLASS: Final = Connection
+BACKEND_CLASS: Final = Ngh2Backend
 
 
-_HEADERS: Final = 1
-_PADDED: Final = 0x08
-_HAS_PRIORITY: Final = 0x20
+_HEADERS_FRAME_TYPE: Final = 1
+_PADDED_FLAG: Final = 0x08
+_PRIORITY_FLAG: Final = 0x20
 _PRIORITY_BYTES: Final = 5
-_AUTHORITY: Final = 1
+_AUTHORITY_INDEX: Final = 1
 """Index of `:authority` in the HPACK static table."""
 _FIELDS_MAX: Final = 8
 """Number of header fields to scan for `:authority`. Pseudo-headers always come first."""
-_HUFFMAN: Final = 0x80
-_REFUSED: Final = re.compile(rb"[^A-Za-z0-9!$%&'()*+,\-.:;=@\[\]_~]")
+_HUFFMAN_FLAG: Final = 0x80
+_INVALID_AUTHORITY_CHARS: Final = re.compile(rb"[^A-Za-z0-9!$%&'()*+,\-.:;=@\[\]_~]")
 
-Decode = Callable[[bytes], bytes]
+HuffmanDecoder = Callable[[bytes], bytes]
 """A function that decodes an HPACK Huffman string."""
 
 
-class AuthorityMender:
+class AuthoritySanitizer:
     """Replaces invalid characters in the `:authority` header of a client's requests. It must see all data from the
     client.
 
@@ -253,85 +254,85 @@ class AuthorityMender:
     index in the dynamic table. Table eviction depends on entry sizes, so the replacement has the same length, which
     keeps all indexes in sync with the client."""
 
-    def __init__(self, decode: Decode) -> None:
+    def __init__(self, decode: HuffmanDecoder) -> None:
         self._decode = decode
-        self._headers = Cutter(_HEADERS)
-        self._has_mended = False
-        self.is_over = False
+        self._splitter = FrameSplitter(_HEADERS_FRAME_TYPE)
+        self._has_rewritten = False
+        self.is_done = False
         """Whether the first request had a valid authority. Later requests use the same one, so they need no checks."""
 
-    def mend(self, data: bytes | memoryview) -> bytes | memoryview:
+    def sanitize(self, data: bytes | memoryview) -> bytes | memoryview:
         """Returns the received data with sanitized `:authority` headers, to be passed to the library."""
-        parts = self._headers.cut(data)
-        for number, (is_frame, part) in enumerate(parts):
+        parts = self._splitter.split(data)
+        for index, (is_frame, part) in enumerate(parts):
             if is_frame:
-                mended = _mended(bytes(part), self._decode)
-                self._has_mended |= mended != part
-                self.is_over = not self._has_mended
-                parts[number] = True, mended
-        if self.is_over:
-            parts.append((False, self._headers.begun))
+                sanitized = _sanitize_headers_frame(bytes(part), self._decode)
+                self._has_rewritten |= sanitized != part
+                self.is_done = not self._has_rewritten
+                parts[index] = True, sanitized
+        if self.is_done:
+            parts.append((False, self._splitter.buffered))
         return parts[0][1] if len(parts) == 1 else b"".join([part for _, part in parts])
 
 
-def _mended(frame: bytes, decode: Decode) -> bytes:
+def _sanitize_headers_frame(frame: bytes, decode: HuffmanDecoder) -> bytes:
     """Returns a HEADERS frame with its `:authority` rewritten so that libnghttp2 accepts it."""
-    at = HEADER_BYTES + bool(frame[4] & _PADDED) + _PRIORITY_BYTES * bool(frame[4] & _HAS_PRIORITY)
+    offset = HEADER_BYTES + bool(frame[4] & _PADDED_FLAG) + _PRIORITY_BYTES * bool(frame[4] & _PRIORITY_FLAG)
     try:
         for _ in range(_FIELDS_MAX):
-            kind = frame[at]
+            kind = frame[offset]
             if kind & 0x80:  # indexed header field
-                _, at = _number(frame, at, 7)
+                _, offset = _decode_hpack_integer(frame, offset, 7)
             elif kind & 0xE0 == 0x20:  # dynamic table size update
-                _, at = _number(frame, at, 5)
+                _, offset = _decode_hpack_integer(frame, offset, 5)
             else:
-                name, at = _number(frame, at, 6 if kind & 0x40 else 4)
+                name, offset = _decode_hpack_integer(frame, offset, 6 if kind & 0x40 else 4)
                 if not name:
-                    size, at = _number(frame, at, 7)
-                    at += size
-                size, start = _number(frame, at, 7)
-                if name == _AUTHORITY:
-                    return _with_text(frame, at, start, start + size, decode)
-                at = start + size
+                    size, offset = _decode_hpack_integer(frame, offset, 7)
+                    offset += size
+                size, start = _decode_hpack_integer(frame, offset, 7)
+                if name == _AUTHORITY_INDEX:
+                    return _sanitize_string(frame, offset, start, start + size, decode)
+                offset = start + size
     except IndexError:
         return frame  # let the library report the malformed frame
     return frame
 
 
-def _with_text(frame: bytes, at: int, start: int, stop: int, decode: Decode) -> bytes:
+def _sanitize_string(frame: bytes, offset: int, start: int, stop: int, decode: HuffmanDecoder) -> bytes:
     """Returns the frame with invalid characters replaced in the string between `start` and `stop`.
 
     `offset` is the position of the string's length prefix."""
-    text = decode(frame[start:stop]) if frame[at] & _HUFFMAN else frame[start:stop]
-    mended = _REFUSED.sub(b"-", text)
-    if mended == text:
+    text = decode(frame[start:stop]) if frame[offset] & _HUFFMAN_FLAG else frame[start:stop]
+    sanitized = _INVALID_AUTHORITY_CHARS.sub(b"-", text)
+    if sanitized == text:
         return frame
-    rest = frame[3:at] + length_of(len(mended)) + mended + frame[stop:]
+    rest = frame[3:offset] + encode_hpack_length(len(sanitized)) + sanitized + frame[stop:]
     return (len(rest) - HEADER_BYTES + 3).to_bytes(3) + rest
 
 
-def _number(data: bytes, at: int, bits: int) -> tuple[int, int]:
+def _decode_hpack_integer(data: bytes, offset: int, bits: int) -> tuple[int, int]:
     """Decodes an HPACK integer with a prefix of `bits` bits. Returns its value and the next offset. Raises
     IndexError."""
-    most = (1 << bits) - 1
-    number, at, shift = data[at] & most, at + 1, 0
-    if number == most:
+    prefix_max = (1 << bits) - 1
+    number, offset, shift = data[offset] & prefix_max, offset + 1, 0
+    if number == prefix_max:
         while True:
-            more, at = data[at], at + 1
-            number += (more & 0x7F) << shift
+            byte, offset = data[offset], offset + 1
+            number += (byte & 0x7F) << shift
             shift += 7
-            if not more & 0x80:
+            if not byte & 0x80:
                 break
-    return number, at
+    return number, offset
 
 
-def length_of(size: int, flag: int = 0) -> bytes:
+def encode_hpack_length(size: int, flag: int = 0) -> bytes:
     """Encodes the length prefix of an HPACK string."""
     if size < 0x7F:
         return bytes((flag | size,))
     size -= 0x7F
-    made = bytearray((flag | 0x7F,))
+    encoded = bytearray((flag | 0x7F,))
     while size > 0x7F:
-        made.append(0x80 | size & 0x7F)
+        encoded.append(0x80 | size & 0x7F)
         size >>= 7
-    return bytes((*made, size))
+    return bytes((*encoded, size))

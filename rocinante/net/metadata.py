@@ -13,14 +13,14 @@ from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from rocinante.net import bounds
-from rocinante.net.codes import Status
+from rocinante.net.codes import GrpcStatus
 from rocinante.net.messages import ENCODINGS, CallFault
 
 Headers = tuple[tuple[bytes, bytes], ...]
 Metadata = tuple[tuple[str, str | bytes], ...]
 """gRPC metadata in the format of `grpcio`: values are bytes if the key ends in `-bin`, otherwise strings."""
 
-_NOT_METADATA: Final = frozenset(
+_RESERVED_HEADERS: Final = frozenset(
     (
         b"te",
         b"content-type",
@@ -31,32 +31,35 @@ _NOT_METADATA: Final = frozenset(
         b"grpc-message",
     )
 )
-_KEY: Final = re.compile(r"[0-9a-z_.-]+")
-_SECONDS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_KEY_PATTERN: Final = re.compile(r"[0-9a-z_.-]+")
+_SECONDS_BY_UNIT: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _TIMEOUT_DIGITS_MAX: Final = 8
 _TIMEOUT_MAX: Final = 10**_TIMEOUT_DIGITS_MAX
-_TEXT_AS_IT_IS: Final = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
+_UNESCAPED_CHARS: Final = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
 
 
-def text_of(value: bytes) -> str:
+def decode_header_value(value: bytes) -> str:
     try:
         return value.decode()
     except UnicodeDecodeError:
         return value.decode("latin-1")
 
 
-def metadata_of(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
+def decode_metadata(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
     """Extracts the custom metadata from HTTP/2 headers. Raises `CallFault`."""
     return tuple(
         [
-            (key.decode("latin-1"), _bytes_of(key, value) if key.endswith(b"-bin") else text_of(value))
+            (
+                key.decode("latin-1"),
+                _decode_binary_value(key, value) if key.endswith(b"-bin") else decode_header_value(value),
+            )
             for key, value in headers
-            if key not in _NOT_METADATA and not key.startswith(b":")
+            if key not in _RESERVED_HEADERS and not key.startswith(b":")
         ]
     )
 
 
-def _bytes_of(key: bytes, value: bytes) -> bytes:
+def _decode_binary_value(key: bytes, value: bytes) -> bytes:
     """Decodes a base64 metadata value, with or without padding. Multiple values may be joined with commas."""
     try:
         return b",".join(
@@ -66,42 +69,44 @@ def _bytes_of(key: bytes, value: bytes) -> bytes:
             for part in value.split(b",")
         )
     except binascii.Error:
-        raise CallFault(Status.INTERNAL, f"metadata: {text_of(key)}: invalid base64 value") from None
+        raise CallFault(GrpcStatus.INTERNAL, f"metadata: {decode_header_value(key)}: invalid base64 value") from None
 
 
-def headers_of(metadata: Iterable[tuple[str, str | bytes]]) -> Headers:
+def encode_metadata(metadata: Iterable[tuple[str, str | bytes]]) -> Headers:
     """Encodes metadata as HTTP/2 headers. Raises ValueError if it is not valid gRPC metadata."""
-    return _encoded(tuple(metadata))
+    return _encode_metadata_cached(tuple(metadata))
 
 
 @lru_cache(maxsize=256)  # nearly all responses have the same metadata
-def _encoded(metadata: Metadata) -> Headers:
-    return tuple(_header(key, value) for key, value in metadata)
+def _encode_metadata_cached(metadata: Metadata) -> Headers:
+    return tuple(_encode_header(key, value) for key, value in metadata)
 
 
-def _header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
-    if not _KEY.fullmatch(key) or key.startswith("grpc-") or key.encode() in _NOT_METADATA:
-        raise ValueError(f"metadata: {key!r}: expected lowercase letters, digits, '_', '-' or '.', and no 'grpc-' prefix")
+def _encode_header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
+    if not _KEY_PATTERN.fullmatch(key) or key.startswith("grpc-") or key.encode() in _RESERVED_HEADERS:
+        raise ValueError(
+            f"metadata: {key!r}: expected lowercase letters, digits, '_', '-' or '.', and no 'grpc-' prefix"
+        )
     if key.endswith("-bin"):
         return key.encode(), binascii.b2a_base64(value if isinstance(value, bytes) else value.encode(), newline=False)
-    text = value if isinstance(value, str) else text_of(value)
+    text = value if isinstance(value, str) else decode_header_value(value)
     if not text.isascii() or not text.isprintable():
         raise ValueError(f"metadata: {key}: expected printable ASCII; use a key that ends in '-bin' for binary values")
     return key.encode(), text.encode()
 
 
-def seconds_of(timeout: bytes) -> float:
+def parse_timeout(timeout: bytes) -> float:
     """Parses a `grpc-timeout` header into seconds. Raises `CallFault`."""
-    unit, digits = _SECONDS.get(timeout[-1:]), timeout[:-1]
+    unit, digits = _SECONDS_BY_UNIT.get(timeout[-1:]), timeout[:-1]
     if unit is None or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
-        raise CallFault(Status.INTERNAL, "grpc-timeout: expected 1 to 8 digits followed by H, M, S, m, u or n")
+        raise CallFault(GrpcStatus.INTERNAL, "grpc-timeout: expected 1 to 8 digits followed by H, M, S, m, u or n")
     return int(digits) * unit
 
 
-def timeout_of(seconds: float) -> bytes:
+def encode_timeout(seconds: float) -> bytes:
     """Encodes seconds as a `grpc-timeout` header. Rounds up, so that the client times out before the server."""
     for unit in (b"n", b"u", b"m", b"S", b"M", b"H"):
-        count = math.ceil(max(0.0, seconds) / _SECONDS[unit])
+        count = math.ceil(max(0.0, seconds) / _SECONDS_BY_UNIT[unit])
         if count < _TIMEOUT_MAX:
             return b"%d%s" % (count, unit)
     return b"%dH" % (_TIMEOUT_MAX - 1)
@@ -109,27 +114,28 @@ def timeout_of(seconds: float) -> bytes:
 
 _MESSAGE_BYTES_MAX: Final = 4_096
 """Maximum size of `grpc-message`. Many clients reject a response, including its status, if the headers exceed 8 KiB."""
-_CUT_OFF: Final = re.compile(rb"%[0-9A-F]?\Z")
+_TRUNCATED_ESCAPE: Final = re.compile(rb"%[0-9A-F]?\Z")
 
 
-def message_header(text: str) -> bytes:
+def encode_status_message(text: str) -> bytes:
     """Percent-encodes a status message for the `grpc-message` header, and truncates it if it is too long."""
-    header = quote(text, safe=_TEXT_AS_IT_IS, errors="replace").encode()
-    return header if len(header) <= _MESSAGE_BYTES_MAX else _CUT_OFF.sub(b"", header[:_MESSAGE_BYTES_MAX])
+    header = quote(text, safe=_UNESCAPED_CHARS, errors="replace").encode()
+    return header if len(header) <= _MESSAGE_BYTES_MAX else _TRUNCATED_ESCAPE.sub(b"", header[:_MESSAGE_BYTES_MAX])
 
 
-def message_of(header: bytes) -> str:
+def decode_status_message(header: bytes) -> str:
     return unquote(header.decode("latin-1"), errors="replace")
 
 
 _HEADER_OVERHEAD_BYTES: Final = 32
 """The overhead that HTTP/2 adds to the size of each header's name and value."""
-_REQUESTS_MAX: Final = 512
-_REQUEST_BYTES_MAX: Final = 1024
+_CACHED_REQUESTS_MAX: Final = 512
+_CACHED_REQUEST_BYTES_MAX: Final = 1024
 
 
-class Request(NamedTuple):
+class GrpcRequestHeaders(NamedTuple):
     """The parsed headers of a gRPC request."""
+
     path: str
     metadata: Metadata
     timeout_s: float | None
@@ -144,14 +150,14 @@ class NotGrpcError(Exception):
         self.status = status
 
 
-_read: dict[Headers, Request] = {}
+_request_cache: dict[Headers, GrpcRequestHeaders] = {}
 """Cache of parsed request headers. A client sends identical headers for nearly all calls of a method."""
 
 
-def read_request(headers: Headers) -> Request:
+def parse_request_headers(headers: Headers) -> GrpcRequestHeaders:
     """Parses the request headers of a call. Raises `CallFault` or `NotGrpcError`."""
-    if (found := _read.get(headers)) is not None:
-        return found
+    if (cached := _request_cache.get(headers)) is not None:
+        return cached
     fields = dict(headers)
     if fields.get(b":method") != b"POST":
         raise NotGrpcError(b"405")
@@ -160,15 +166,15 @@ def read_request(headers: Headers) -> Request:
     size = sum([len(name) + len(value) for name, value in headers]) + _HEADER_OVERHEAD_BYTES * len(headers)
     if size > bounds.METADATA_BYTES_MAX:
         text = f"metadata: size of {size} bytes exceeds the limit of {bounds.METADATA_BYTES_MAX}"
-        raise CallFault(Status.RESOURCE_EXHAUSTED, text)
-    encoding = text_of(fields.get(b"grpc-encoding", b"identity"))
+        raise CallFault(GrpcStatus.RESOURCE_EXHAUSTED, text)
+    encoding = decode_header_value(fields.get(b"grpc-encoding", b"identity"))
     if encoding not in ENCODINGS:
-        raise CallFault(Status.UNIMPLEMENTED, f"grpc-encoding: {encoding}: expected one of {', '.join(ENCODINGS)}")
+        raise CallFault(GrpcStatus.UNIMPLEMENTED, f"grpc-encoding: {encoding}: expected one of {', '.join(ENCODINGS)}")
     timeout = fields.get(b"grpc-timeout")
-    timeout_s = None if timeout is None else seconds_of(timeout)
-    request = Request(text_of(fields[b":path"]), metadata_of(headers), timeout_s, encoding)
-    if size <= _REQUEST_BYTES_MAX:
-        if len(_read) >= _REQUESTS_MAX:
-            _read.clear()
-        _read[headers] = request
+    timeout_s = None if timeout is None else parse_timeout(timeout)
+    request = GrpcRequestHeaders(decode_header_value(fields[b":path"]), decode_metadata(headers), timeout_s, encoding)
+    if size <= _CACHED_REQUEST_BYTES_MAX:
+        if len(_request_cache) >= _CACHED_REQUESTS_MAX:
+            _request_cache.clear()
+        _request_cache[headers] = request
     return request

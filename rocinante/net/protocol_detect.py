@@ -18,58 +18,58 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final, cast
 
 from rocinante.net import bounds, direct_frames
-from rocinante.net.http2 import ENABLE_PUSH, HEADER_LIST_BYTES, WINDOW_BYTES
-from rocinante.net.listen import DESCRIPTORS
-from rocinante.net.transport import Receiver
+from rocinante.net.http2 import SETTINGS_ENABLE_PUSH, SETTINGS_INITIAL_WINDOW_SIZE, SETTINGS_MAX_HEADER_LIST_SIZE
+from rocinante.net.listen import DESCRIPTOR_BUDGET
+from rocinante.net.transport import SharedBufferProtocol
 
 if TYPE_CHECKING:
-    from rocinante.net.server import Server
+    from rocinante.net.server import AsyncGrpcServer
 
-_METHOD: Final = re.compile(rb"(?!PRI )[A-Z]{1,20} ")
+_HTTP1_METHOD: Final = re.compile(rb"(?!PRI )[A-Z]{1,20} ")
 """Matches the method at the start of an HTTP/1 request. HTTP/2 starts with `PRI * HTTP/2.0` instead."""
-_PART_OF_METHOD: Final = re.compile(rb"[A-Z]{0,20}\Z")
-_OLDER: Final = {
-    ENABLE_PUSH: 0,
-    WINDOW_BYTES: bounds.STREAM_WINDOW_BYTES,
-    HEADER_LIST_BYTES: bounds.METADATA_BYTES_MAX,
+_PARTIAL_HTTP1_METHOD: Final = re.compile(rb"[A-Z]{0,20}\Z")
+_LEGACY_CLIENT_SETTINGS: Final = {
+    SETTINGS_ENABLE_PUSH: 0,
+    SETTINGS_INITIAL_WINDOW_SIZE: bounds.STREAM_WINDOW_BYTES,
+    SETTINGS_MAX_HEADER_LIST_SIZE: bounds.METADATA_BYTES_MAX,
 }
 """The exact settings sent by nodes of version 0.2.0, and by Python clients up to version 0.3.0."""
 
 
-class Door(Enum):
+class AcceptPolicy(Enum):
     """How the server treats new gRPC connections from third-party clients."""
 
-    OPEN = "accept connections"
-    WAITS = "defer connections until the policy changes"
-    SHUT = "close connections immediately"
+    ACCEPT = "accept connections"
+    DEFER = "defer connections until the policy changes"
+    REJECT = "close connections immediately"
 
 
-def is_of_rocinante(settings: Mapping[int, int]) -> bool:
+def is_native_client(settings: Mapping[int, int]) -> bool:
     """Returns whether HTTP/2 settings identify a Rocinante node or Rocinante's Python client.
 
     grpcio cannot send custom settings, so clients that use it are identified by their maximum header list size."""
-    by_library = settings.get(HEADER_LIST_BYTES) == bounds.LIBRARY_HEADERS_BYTES
-    return direct_frames.SETTING in settings or by_library or settings == _OLDER
+    is_native_grpcio = settings.get(SETTINGS_MAX_HEADER_LIST_SIZE) == bounds.GRPCIO_HEADER_LIST_BYTES
+    return direct_frames.SETTING_ID in settings or is_native_grpcio or settings == _LEGACY_CLIENT_SETTINGS
 
 
-class Opening(Receiver):
+class ProtocolDetector(SharedBufferProtocol):
     """Handles a new connection until its protocol is known.
 
     It then calls the server's `on_protocol_detected` once, and another asyncio protocol takes over the transport."""
 
-    def __init__(self, server: Server, refusal: str = "") -> None:
+    def __init__(self, server: AsyncGrpcServer, rejection_reason: str = "") -> None:
         """Creates the detector. If `rejection_reason` is not empty, every request on the connection is rejected with
         it."""
         super().__init__(server.loop)
-        self.refusal = refusal
-        self.began_s = server.loop.time()
-        self.begun = b""
+        self.rejection_reason = rejection_reason
+        self.accepted_at_s = server.loop.time()
+        self.initial_data = b""
         """The bytes received so far."""
-        self.is_crowded = self.is_last = False
+        self.has_reserved_fd = self.has_node_reserved_fd = False
         """Whether the file descriptor is in the reserved range, and in the part for nodes and HTTP only
         (`listen.py`)."""
-        self.has_direct_frames = self.is_of_rocinante = False
-        self.waits = False
+        self.has_direct_frames = self.is_native_client = False
+        self.is_deferred = False
         """Whether this is a gRPC client that is waiting for the accept policy to change."""
         self.transport: asyncio.Transport
         self.protocol: asyncio.BaseProtocol = self
@@ -80,46 +80,52 @@ class Opening(Receiver):
         self.transport = cast(asyncio.Transport, transport)  # uvloop transports do not subclass it
         server = self._server
         if not server.is_full:
-            number = transport.get_extra_info("socket").fileno()
-            self.is_crowded, self.is_last = DESCRIPTORS.is_crowded(number), DESCRIPTORS.is_last(number)
-            server.openings.add(self)
+            fd = transport.get_extra_info("socket").fileno()
+            self.has_reserved_fd, self.has_node_reserved_fd = (
+                DESCRIPTOR_BUDGET.is_reserved(fd),
+                DESCRIPTOR_BUDGET.is_node_reserved(fd),
+            )
+            server.detectors.add(self)
             return
-        server.complain(transport.get_extra_info("peername"), f"the limit of {bounds.CONNECTIONS_MAX} connections was reached")
+        server.log_connection_error(
+            transport.get_extra_info("peername"), f"the limit of {bounds.CONNECTIONS_MAX} connections was reached"
+        )
         self.transport.abort()
 
-    def received(self, data: bytes | memoryview) -> None:
-        self.begun += data
-        if _METHOD.match(self.begun):
-            self.pass_on(is_http1=True)
-        elif _PART_OF_METHOD.match(self.begun):
+    def handle_data(self, data: bytes | memoryview) -> None:
+        self.initial_data += data
+        if _HTTP1_METHOD.match(self.initial_data):
+            self.hand_off(is_http1=True)
+        elif _PARTIAL_HTTP1_METHOD.match(self.initial_data):
             return
-        elif (settings := direct_frames.settings_of(self.begun)) is not None:
-            self.has_direct_frames, self.is_of_rocinante = (
-                bool(settings.get(direct_frames.SETTING)),
-                is_of_rocinante(settings),
+        elif (settings := direct_frames.parse_client_settings(self.initial_data)) is not None:
+            self.has_direct_frames, self.is_native_client = (
+                bool(settings.get(direct_frames.SETTING_ID)),
+                is_native_client(settings),
             )
-            self.look_at_door()
+            self.apply_accept_policy()
 
-    def look_at_door(self) -> None:
+    def apply_accept_policy(self) -> None:
         """Accepts, defers or closes a gRPC connection according to the server's accept policy.
 
         A client that is disconnected before it receives a frame fails over to another node and retries this one after a
         backoff."""
-        door = Door.OPEN if self.is_of_rocinante else self._server.door
-        is_of_operator = self.is_of_rocinante and not self.is_last  # or any application that uses Rocinante's client
-        if self.is_crowded and not (self.has_direct_frames or is_of_operator):
-            DESCRIPTORS.refuse()
+        policy = AcceptPolicy.ACCEPT if self.is_native_client else self._server.accept_policy
+        # Or any application that uses Rocinante's client.
+        is_operator_allowed = self.is_native_client and not self.has_node_reserved_fd
+        if self.has_reserved_fd and not (self.has_direct_frames or is_operator_allowed):
+            DESCRIPTOR_BUDGET.record_rejection()
             self.transport.abort()
-        elif door is Door.OPEN:
-            self.pass_on(is_http1=False)
-        elif door is Door.SHUT or len(self.begun) > bounds.WAITING_BYTES_MAX:
+        elif policy is AcceptPolicy.ACCEPT:
+            self.hand_off(is_http1=False)
+        elif policy is AcceptPolicy.REJECT or len(self.initial_data) > bounds.DEFERRED_CLIENT_BYTES_MAX:
             self.transport.abort()
         else:
-            self.waits = True
+            self.is_deferred = True
 
-    def pass_on(self, *, is_http1: bool) -> None:
-        self._server.openings.discard(self)
-        self._server.opened(self, is_http1=is_http1)
+    def hand_off(self, *, is_http1: bool) -> None:
+        self._server.detectors.discard(self)
+        self._server.on_protocol_detected(self, is_http1=is_http1)
 
     def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002  (asyncio's interface)
-        self._server.openings.discard(self)
+        self._server.detectors.discard(self)

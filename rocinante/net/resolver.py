@@ -17,119 +17,119 @@ from typing import Final
 
 LOOKUPS_MAX: Final = 128
 """Maximum number of host names that are resolved concurrently."""
-FRESH_S: Final = 0.4
+CACHE_TTL_S: Final = 0.4
 """Time for which a lookup result is cached."""
-LATE_S: Final = 5.0
+UNUSED_RESULT_TTL_S: Final = 5.0
 """Time for which a result is cached if all its callers timed out before it arrived. Otherwise, a host whose lookup
 takes longer than the dial timeout could never be reached."""
 
-Addresses = tuple[str, ...]
+IpAddresses = tuple[str, ...]
 """IP addresses as strings, in the system's order of preference."""
-LookUp = Callable[[str], Addresses]
+LookupFunction = Callable[[str], IpAddresses]
 
 
-def look_up(host: str) -> Addresses:
+def system_lookup(host: str) -> IpAddresses:
     """Resolves a host name with the system resolver (/etc/hosts, DNS, …). Raises OSError."""
-    found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    return tuple(dict.fromkeys(str(address[0]) for *_, address in found))
+    address_infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    return tuple(dict.fromkeys(str(address[0]) for *_, address in address_infos))
 
 
-class _Lookup:
+class _DnsLookup:
     def __init__(self) -> None:
-        self.answer: Future[Addresses] = Future()
-        self.answer.set_running_or_notify_cancel()  # so that one caller cannot cancel it for the others
-        self.ended_s = 0.0
+        self.future: Future[IpAddresses] = Future()
+        self.future.set_running_or_notify_cancel()  # so that one caller cannot cancel it for the others
+        self.completed_at_s = 0.0
         self.is_used = False
 
 
-class Resolver:
+class HostResolver:
     """A thread-safe host name resolver that runs lookups in background threads and caches results briefly.
 
     Tests and simulations can replace `lookup_function`."""
 
-    def __init__(self, look_up: LookUp = look_up, *, fresh_s: float = FRESH_S) -> None:
-        self._look_up = look_up
-        self._fresh_s = fresh_s
+    def __init__(self, lookup_function: LookupFunction = system_lookup, *, cache_ttl_s: float = CACHE_TTL_S) -> None:
+        self._lookup_function = lookup_function
+        self._cache_ttl_s = cache_ttl_s
         self._lock = threading.Lock()
-        self._lookups: dict[str, _Lookup] = {}
+        self._lookups: dict[str, _DnsLookup] = {}
         """Pending and recently completed lookups, by host name."""
 
-    async def resolve(self, host: str) -> Addresses:
+    async def resolve(self, host: str) -> IpAddresses:
         """Returns the current IP addresses of a host name. Raises OSError."""
-        lookup = self._ask(host)
+        lookup = self._get_or_start_lookup(host)
         try:
-            return await asyncio.wrap_future(lookup.answer)
+            return await asyncio.wrap_future(lookup.future)
         finally:
-            lookup.is_used = lookup.answer.done()
+            lookup.is_used = lookup.future.done()
 
-    def resolve_now(self, host: str, timeout_s: float) -> Addresses:
+    def resolve_blocking(self, host: str, timeout_s: float) -> IpAddresses:
         """Resolves a host name, blocking the calling thread for up to `timeout_s`. Raises OSError, including
         TimeoutError."""
-        lookup = self._ask(host)
+        lookup = self._get_or_start_lookup(host)
         try:
-            return lookup.answer.result(timeout_s)
+            return lookup.future.result(timeout_s)
         except TimeoutError:
             raise TimeoutError(f"DNS lookup timed out after {timeout_s:g} s") from None
         finally:
-            lookup.is_used = lookup.answer.done()
+            lookup.is_used = lookup.future.done()
 
-    def resolve_all(self, hosts: Iterable[str], timeout_s: float) -> dict[str, Addresses | OSError]:
+    def resolve_all(self, hosts: Iterable[str], timeout_s: float) -> dict[str, IpAddresses | OSError]:
         """Resolves host names concurrently, and returns the addresses or the error for each one."""
-        until_s, found = time.monotonic() + timeout_s, dict[str, Addresses | OSError]()
-        asked = list(dict.fromkeys(hosts))
-        for host in asked[:LOOKUPS_MAX]:
-            self._ask(host)
-        for host in asked:
+        deadline_s, results = time.monotonic() + timeout_s, dict[str, IpAddresses | OSError]()
+        unique_hosts = list(dict.fromkeys(hosts))
+        for host in unique_hosts[:LOOKUPS_MAX]:
+            self._get_or_start_lookup(host)
+        for host in unique_hosts:
             try:
-                found[host] = self.resolve_now(host, max(0.001, until_s - time.monotonic()))
+                results[host] = self.resolve_blocking(host, max(0.001, deadline_s - time.monotonic()))
             except OSError as error:
-                found[host] = error
-        return found
+                results[host] = error
+        return results
 
-    def is_asking(self, host: str) -> bool:
+    def is_resolving(self, host: str) -> bool:
         """Returns whether a lookup of the host name is in progress."""
         lookup = self._lookups.get(host)
-        return lookup is not None and not lookup.answer.done()
+        return lookup is not None and not lookup.future.done()
 
-    def _ask(self, host: str) -> _Lookup:
+    def _get_or_start_lookup(self, host: str) -> _DnsLookup:
         with self._lock:
-            known = self._lookups.get(host)
-            if known is not None and (not known.answer.done() or self._is_fresh(known)):
-                return known
-            if known is None and len(self._lookups) >= LOOKUPS_MAX:
-                self._forget_old()
-            made = self._lookups[host] = _Lookup()
-        thread = threading.Thread(target=self._run, args=(host, made), name=f"resolve-{host}", daemon=True)
+            existing = self._lookups.get(host)
+            if existing is not None and (not existing.future.done() or self._is_fresh(existing)):
+                return existing
+            if existing is None and len(self._lookups) >= LOOKUPS_MAX:
+                self._evict_completed()
+            lookup = self._lookups[host] = _DnsLookup()
+        thread = threading.Thread(target=self._run_lookup, args=(host, lookup), name=f"resolve-{host}", daemon=True)
         try:
             thread.start()
         except RuntimeError:
-            made.answer.set_exception(OSError("cannot start a thread for the DNS lookup"))
-        return made
+            lookup.future.set_exception(OSError("cannot start a thread for the DNS lookup"))
+        return lookup
 
-    def _forget_old(self) -> None:
+    def _evict_completed(self) -> None:
         """Evicts completed lookups to free capacity. Raises OSError if all lookups are still in progress."""
-        self._lookups = {host: lookup for host, lookup in self._lookups.items() if not lookup.answer.done()}
+        self._lookups = {host: lookup for host, lookup in self._lookups.items() if not lookup.future.done()}
         if len(self._lookups) >= LOOKUPS_MAX:
             raise OSError(f"too many concurrent DNS lookups (the limit is {LOOKUPS_MAX})")
 
-    def _is_fresh(self, lookup: _Lookup) -> bool:
-        return time.monotonic() - lookup.ended_s < (self._fresh_s if lookup.is_used else LATE_S)
+    def _is_fresh(self, lookup: _DnsLookup) -> bool:
+        return time.monotonic() - lookup.completed_at_s < (self._cache_ttl_s if lookup.is_used else UNUSED_RESULT_TTL_S)
 
-    def _run(self, host: str, lookup: _Lookup) -> None:
+    def _run_lookup(self, host: str, lookup: _DnsLookup) -> None:
         try:
-            found = self._look_up(host)
+            addresses = self._lookup_function(host)
         except (OSError, ValueError, MemoryError) as error:  # some strings cannot be encoded as a host name
-            lookup.ended_s = time.monotonic()
-            lookup.answer.set_exception(error if isinstance(error, OSError) else OSError(str(error)))
+            lookup.completed_at_s = time.monotonic()
+            lookup.future.set_exception(error if isinstance(error, OSError) else OSError(str(error)))
         else:
-            lookup.ended_s = time.monotonic()
-            lookup.answer.set_result(found)
+            lookup.completed_at_s = time.monotonic()
+            lookup.future.set_result(addresses)
 
 
-RESOLVER: Final = Resolver()
+RESOLVER: Final = HostResolver()
 """The process-wide resolver."""
 
 
-def why_unknown(error: OSError) -> str:
+def describe_lookup_error(error: OSError) -> str:
     """Returns a human-readable reason why a DNS lookup failed."""
     return (error.strerror or str(error) or "no response").rstrip(".")

@@ -19,107 +19,108 @@ from collections.abc import Callable
 from typing import Final
 from weakref import WeakKeyDictionary, ref
 
-ACTS_MAX: Final = 1_000
+CALLBACKS_PER_ITERATION_MAX: Final = 1_000
 """Maximum number of callbacks per loop iteration. The rest run after the event loop has polled its sockets."""
 
 
-class Turn:
+class LoopScheduler:
     """Runs callbacks in priority order within one event loop iteration.
 
     Get the instance for a loop with `get_scheduler`. Use it only on the loop's thread."""
 
-    __slots__ = ("_acts", "_ends", "_is_due", "_loop", "_rest")
+    __slots__ = ("_callbacks", "_flush_callbacks", "_idle_callbacks", "_is_scheduled", "_loop")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = ref(loop)
-        self._acts: deque[Callable[[], object]] = deque()
-        self._ends: deque[Callable[[], object]] = deque()
-        self._rest: deque[Callable[[], object]] = deque()
-        self._is_due = False
+        self._callbacks: deque[Callable[[], object]] = deque()
+        self._flush_callbacks: deque[Callable[[], object]] = deque()
+        self._idle_callbacks: deque[Callable[[], object]] = deque()
+        self._is_scheduled = False
 
-    def soon(self, act: Callable[[], object]) -> None:
+    def call_soon(self, callback: Callable[[], object]) -> None:
         """Schedules a callback with the highest priority. If the caller is itself a callback, both run in the same
         iteration."""
-        self._acts.append(act)
-        if not self._is_due:
+        self._callbacks.append(callback)
+        if not self._is_scheduled:
             self._schedule()
 
-    def last(self, act: Callable[[], object]) -> None:
+    def call_at_flush(self, callback: Callable[[], object]) -> None:
         """Schedules a callback to run after all regular callbacks. Use this for batched work, such as a socket
         write."""
-        self._ends.append(act)
-        if not self._is_due:
+        self._flush_callbacks.append(callback)
+        if not self._is_scheduled:
             self._schedule()
 
-    def after(self, act: Callable[[], object]) -> None:
+    def call_after_flush(self, callback: Callable[[], object]) -> None:
         """Schedules a callback to run after all batched writes. Use this for work that no other process is waiting
         for."""
-        self._rest.append(act)
-        if not self._is_due:
+        self._idle_callbacks.append(callback)
+        if not self._is_scheduled:
             self._schedule()
 
-    def now(self, act: Callable[[], object]) -> None:
+    def call_now(self, callback: Callable[[], object]) -> None:
         """Runs a callback and all work that it schedules without polling the sockets again.
 
         Use this only in functions that the event loop calls directly."""
-        self._acts.append(act)
-        if not self._is_due:
-            self._is_due = True
-            self._run()
+        self._callbacks.append(callback)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._run_callbacks()
 
     def _schedule(self) -> None:
         loop = self._loop()
         if loop is not None:
-            self._is_due = True
-            loop.call_soon(self._run)
+            self._is_scheduled = True
+            loop.call_soon(self._run_callbacks)
 
-    def _run(self) -> None:
-        acts, ends, rest = self._acts, self._ends, self._rest
+    def _run_callbacks(self) -> None:
+        callbacks, flush_callbacks, idle_callbacks = self._callbacks, self._flush_callbacks, self._idle_callbacks
         try:
-            for _ in range(ACTS_MAX):
-                if acts:
-                    acts.popleft()()
-                elif ends:
-                    ends.popleft()()
-                elif rest:
-                    rest.popleft()()
+            for _ in range(CALLBACKS_PER_ITERATION_MAX):
+                if callbacks:
+                    callbacks.popleft()()
+                elif flush_callbacks:
+                    flush_callbacks.popleft()()
+                elif idle_callbacks:
+                    idle_callbacks.popleft()()
                 else:
                     break
         finally:
-            self._is_due = False
-            if acts or ends or rest:  # the limit was reached, or a callback raised; the others must still run
+            self._is_scheduled = False
+            # The limit was reached, or a callback raised; the others must still run.
+            if callbacks or flush_callbacks or idle_callbacks:
                 self._schedule()
 
 
-_turns: WeakKeyDictionary[asyncio.AbstractEventLoop, Turn] = WeakKeyDictionary()
+_schedulers: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopScheduler] = WeakKeyDictionary()
 
 
-def turn_of(loop: asyncio.AbstractEventLoop) -> Turn:
+def get_scheduler(loop: asyncio.AbstractEventLoop) -> LoopScheduler:
     """Returns the scheduler of an event loop, which all users of that loop share."""
-    found = _turns.get(loop)
-    if found is None:
-        found = _turns[loop] = Turn(loop)
-    return found
+    scheduler = _schedulers.get(loop)
+    if scheduler is None:
+        scheduler = _schedulers[loop] = LoopScheduler(loop)
+    return scheduler
 
 
-_LONG_S: Final = 0.001
-_PAUSE_S: Final = 1.0
+_SLOW_YIELD_S: Final = 0.001
+_YIELD_BACKOFF_S: Final = 1.0
 
 
-class _GivingWay:
+class _CpuYielder:
     """Yields the CPU to other threads, unless a recent yield was slow. Thread-safe."""
 
     def __init__(self) -> None:
         self._not_before_s = 0.0
 
     def __call__(self) -> None:
-        began_s = time.monotonic()
-        if began_s < self._not_before_s:
+        started_s = time.monotonic()
+        if started_s < self._not_before_s:
             return
         os.sched_yield()
         ended_s = time.monotonic()
-        if ended_s - began_s > _LONG_S:
-            self._not_before_s = ended_s + _PAUSE_S
+        if ended_s - started_s > _SLOW_YIELD_S:
+            self._not_before_s = ended_s + _YIELD_BACKOFF_S
 
 
-give_way: Final = _GivingWay()
+yield_cpu: Final = _CpuYielder()

@@ -14,101 +14,103 @@ from typing import Any, Final
 
 from rocinante import protocol_texts
 from rocinante.net import bounds
-from rocinante.net.codes import Status
-from rocinante.net.connection import CallBegan, CallGone, Event, Leaving, MessageCame
-from rocinante.net.direct_frames import LONG_BYTES_MAX, TYPE, Cutter, message_of
-from rocinante.net.http2 import Broken
-from rocinante.net.keepalive import Keepalive, next_look
-from rocinante.net.listen import Port, bound_socket
-from rocinante.net.protocol_detect import Door, Opening
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.connection import CallCanceled, CallStarted, ConnectionDraining, ConnectionEvent, MessageReceived
+from rocinante.net.direct_frames import FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX, FrameSplitter, decode_frame
+from rocinante.net.http2 import FatalConnectionError
+from rocinante.net.keepalive import KeepaliveOptions, next_check_time
+from rocinante.net.listen import SocketAcceptor, create_listening_socket
+from rocinante.net.protocol_detect import AcceptPolicy, ProtocolDetector
 from rocinante.net.server_call import IncomingCall
-from rocinante.net.server_connection import QuickConnection, QuickMethods, ServerConnection
-from rocinante.net.tls import Tls, names_in, problem_of
-from rocinante.net.tls_mux import End, TlsPort, join
-from rocinante.net.transport import Carrier
+from rocinante.net.server_connection import FastMethods, FastPathConnection, ServerConnection
+from rocinante.net.tls import TlsManager, describe_tls_error, names_from_certificate
+from rocinante.net.tls_mux import RelayEndpoint, TlsDetectingAcceptor, start_relay
+from rocinante.net.transport import GrpcProtocol
 
 logger = logging.getLogger(__name__)
 
 Application = Callable[[IncomingCall], None]
-Http = Callable[[socket.socket, tuple[Any, ...], Sequence[str] | None], None]
+Http1Handler = Callable[[socket.socket, tuple[Any, ...], Sequence[str] | None], None]
 """A callback that receives an HTTP/1 socket, the client's address, and the names in the client's certificate (None for
 a plaintext connection)."""
 
-PLAIN_REFUSED: Final = (
+TLS_REQUIRED_MESSAGE: Final = (
     f"this port speaks TLS, but the call used plaintext: specify the CA certificate ({protocol_texts.CACERT_OPTION})"
 )
-_HTTP_REFUSED: Final = (
+_TLS_REQUIRED_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: 35\r\n\r\n"
     b"this port speaks TLS: use https://\n"
 )
-HANDSHAKE_S: Final = 5.0
+TLS_HANDSHAKE_TIMEOUT_S: Final = 5.0
 
-_LOOK_EVERY_S: Final = 1.0
+_CHECK_INTERVAL_S: Final = 1.0
 
 
-class ServerCarrier(Carrier[ServerConnection]):
+class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
     """The asyncio protocol for the server side of one gRPC connection."""
 
-    def __init__(self, server: Server, opening: Opening, *, has_http1: bool) -> None:
+    def __init__(self, server: AsyncGrpcServer, detector: ProtocolDetector, *, has_http1: bool) -> None:
         """Takes over a connection from `detector`. Set `has_http1` if the port also serves non-gRPC requests over
         HTTP/1."""
         now_s = server.loop.time()
-        is_prompt = opening.is_of_rocinante or opening.refusal
-        keepalive = None if is_prompt else Keepalive(timeout_s=bounds.THIRD_PARTY_KEEPALIVE_TIMEOUT_S)
+        uses_default_keepalive = detector.is_native_client or detector.rejection_reason
+        keepalive = (
+            None if uses_default_keepalive else KeepaliveOptions(timeout_s=bounds.THIRD_PARTY_KEEPALIVE_TIMEOUT_S)
+        )
         connection: ServerConnection
-        if server.quick and not opening.refusal:
-            connection = QuickConnection(now_s, server.quick, keepalive=keepalive, has_http1=has_http1)
+        if server.fast_methods and not detector.rejection_reason:
+            connection = FastPathConnection(now_s, server.fast_methods, keepalive=keepalive, has_http1=has_http1)
         else:
             connection = ServerConnection(now_s, keepalive=keepalive, has_http1=has_http1)
         super().__init__(server.loop, connection)
         self._server = server
-        self._refusal = opening.refusal
-        self.names: tuple[str, ...] = ()
+        self._rejection_reason = detector.rejection_reason
+        self.certificate_names: tuple[str, ...] = ()
         """The names in the client's TLS certificate."""
         self.calls: dict[int, IncomingCall] = {}
-        self.cutter = Cutter(TYPE, LONG_BYTES_MAX) if opening.has_direct_frames else None
-        self.is_of_rocinante = opening.is_of_rocinante
-        self.left = asyncio.Event()
+        self.frame_splitter = FrameSplitter(FRAME_TYPE, LARGE_MESSAGE_BYTES_MAX) if detector.has_direct_frames else None
+        self.is_native_client = detector.is_native_client
+        self.drained = asyncio.Event()
         """Set when no new calls can start on this connection."""
-        self.gone = asyncio.Event()
+        self.closed = asyncio.Event()
         """Set when the connection has closed."""
-        self._why_away = ""
+        self._eviction_reason = ""
 
     # --- event loop callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._server.connections.add(self)
-        self.names = names_in(transport.get_extra_info("peercert"))
+        self.certificate_names = names_from_certificate(transport.get_extra_info("peercert"))
         super().connection_made(transport)
 
-    def received(self, data: bytes | memoryview) -> None:
-        if self.cutter is None:
-            self._receive(data)
+    def handle_data(self, data: bytes | memoryview) -> None:
+        if self.frame_splitter is None:
+            self._receive_http2(data)
             return
-        self.connection.moved(self.loop.time())  # a partial direct frame also counts as activity
+        self.connection.record_activity(self.loop.time())  # a partial direct frame also counts as activity
         try:
-            for is_direct, part in self.cutter.cut(data):
+            for is_direct, part in self.frame_splitter.split(data):
                 if self._closed_at_s is not None:
                     return
                 if is_direct:
-                    self._take_frame(*message_of(part))  # type: ignore[arg-type]  # frames are always bytes
+                    self._on_direct_frame(*decode_frame(part))  # type: ignore[arg-type]  # frames are always bytes
                 else:
-                    self._receive(part)
-        except Broken as error:
-            self._give_up(str(error))
+                    self._receive_http2(part)
+        except FatalConnectionError as error:
+            self._close_with_error(str(error))
 
-    def _take_frame(self, stream: int, message: bytes) -> None:
+    def _on_direct_frame(self, stream: int, message: bytes) -> None:
         """Delivers a message that arrived as a direct frame. Raises `FatalConnectionError`."""
         call = self.calls.get(stream)
         if call is None:
             return  # the call has just ended
         if call.requests is None or not call.requests.has_direct_frames:
-            raise Broken(f"received a direct frame for {call.path}, which does not allow them")
-        call.requests.pass_on(message)
+            raise FatalConnectionError(f"received a direct frame for {call.path}, which does not allow them")
+        call.requests.deliver_direct(message)
 
-    def _receive(self, data: bytes | memoryview) -> None:
-        super().received(data)
-        if self.is_full and self.connection.unsent_bytes > bounds.UNREAD_BYTES_MAX and self.transport:
+    def _receive_http2(self, data: bytes | memoryview) -> None:
+        super().handle_data(data)
+        if self.is_write_paused and self.connection.unsent_bytes > bounds.UNREAD_RESPONSE_BYTES_MAX and self.transport:
             # The client keeps sending requests but does not read the responses. If only its flow-control windows are
             # full, the server must keep reading in order to receive WINDOW_UPDATE frames.
             self.transport.pause_reading()
@@ -121,123 +123,125 @@ class ServerCarrier(Carrier[ServerConnection]):
     def connection_lost(self, error: Exception | None) -> None:
         self._server.connections.discard(self)
         super().connection_lost(error)
-        self.left.set()
-        self.gone.set()
+        self.drained.set()
+        self.closed.set()
 
     # --- calls
 
-    def tell(self, events: list[Event]) -> None:
+    def dispatch_events(self, events: list[ConnectionEvent]) -> None:
         calls = self.calls
         for event in events:
             kind = type(event)
-            if kind is CallBegan:
-                self._begin(event)  # type: ignore[arg-type]  # narrowed by `kind`
+            if kind is CallStarted:
+                self._start_call(event)  # type: ignore[arg-type]  # narrowed by `kind`
                 continue
-            if kind is Leaving:
-                self.left.set()
-                self._end_streams()
+            if kind is ConnectionDraining:
+                self.drained.set()
+                self._end_streaming_calls()
                 continue
             call = calls.get(event.stream)  # type: ignore[union-attr]  # all other events belong to a call
             if call is None:
                 continue
-            if kind is MessageCame:
-                self._take_message(call, event)  # type: ignore[arg-type]
-            elif kind is CallGone:
+            if kind is MessageReceived:
+                self._on_message(call, event)  # type: ignore[arg-type]
+            elif kind is CallCanceled:
                 del calls[call.stream]
-                self._server.calls -= 1
-                call.gone()
+                self._server.open_call_count -= 1
+                call.notify_canceled()
             else:
-                self._end_messages(call)
+                self._on_half_close(call)
 
-    def _begin(self, event: CallBegan) -> None:
+    def _start_call(self, event: CallStarted) -> None:
         server = self._server
         call = self.calls[event.stream] = IncomingCall(self, event, self.loop.time())
-        server.calls += 1
-        if server.calls > server.calls_max:
-            call.finish(Status.RESOURCE_EXHAUSTED, f"too many concurrent calls (the limit is {server.calls_max})")
-        elif (self.is_full or self.connection.left_bytes) and self.connection.unsent_bytes > bounds.UNSENT_BYTES_MAX:
-            call.finish(Status.RESOURCE_EXHAUSTED, "too many unread responses on this connection")
-        elif self._refusal:
-            call.finish(Status.UNAUTHENTICATED, self._refusal)
+        server.open_call_count += 1
+        if server.open_call_count > server.calls_max:
+            call.finish(GrpcStatus.RESOURCE_EXHAUSTED, f"too many concurrent calls (the limit is {server.calls_max})")
+        elif (
+            self.is_write_paused or self.connection.backlog_bytes
+        ) and self.connection.unsent_bytes > bounds.UNSENT_BYTES_MAX:
+            call.finish(GrpcStatus.RESOURCE_EXHAUSTED, "too many unread responses on this connection")
+        elif self._rejection_reason:
+            call.finish(GrpcStatus.UNAUTHENTICATED, self._rejection_reason)
         else:
             server.application(call)
 
-    def _take_message(self, call: IncomingCall, event: MessageCame) -> None:
+    def _on_message(self, call: IncomingCall, event: MessageReceived) -> None:
         if call.requests is not None:
             call.requests.put(event)
             return
-        if event.held:
+        if event.held_bytes:
             # The call may run for a long time, and its request must not use up the flow-control window of other calls.
-            self.release(event)
-        if call.only is not None:
-            call.finish(Status.UNIMPLEMENTED, "expected one request message, received several")
+            self.release_window(event)
+        if call.pending_request is not None:
+            call.finish(GrpcStatus.UNIMPLEMENTED, "expected one request message, received several")
         elif not event.last:
-            call.only = event.message
+            call.pending_request = event.message
         elif call.on_message is not None:
             call.on_message(call, event.message)
 
-    def _end_messages(self, call: IncomingCall) -> None:
+    def _on_half_close(self, call: IncomingCall) -> None:
         if call.requests is not None:
             call.requests.end()
-        elif call.only is None:
-            call.finish(Status.UNIMPLEMENTED, "expected one request message, received none")
+        elif call.pending_request is None:
+            call.finish(GrpcStatus.UNIMPLEMENTED, "expected one request message, received none")
         elif call.on_message is not None:
-            call.on_message(call, call.only)
+            call.on_message(call, call.pending_request)
 
-    def finished(self, call: IncomingCall) -> None:
+    def remove_call(self, call: IncomingCall) -> None:
         """Removes a call after its status has been sent."""
         if self.calls.pop(call.stream, None) is not None:
-            self._server.calls -= 1
+            self._server.open_call_count -= 1
         self.flush_soon()
 
     # --- shutdown
 
-    def complain(self, problem: str) -> None:
+    def report_error(self, reason: str) -> None:
         if self.transport is not None:
-            self._server.complain(self.transport.get_extra_info("peername"), problem)
+            self._server.log_connection_error(self.transport.get_extra_info("peername"), reason)
 
-    def look(self, now_s: float) -> None:
+    def check_timeouts(self, now_s: float) -> None:
         for call in [call for call in self.calls.values() if call.deadline_s is not None and call.deadline_s < now_s]:
             # A client normally cancels the call at its deadline. This handles clients that have disappeared.
-            self._end(call, Status.DEADLINE_EXCEEDED, "deadline exceeded")
-        super().look(now_s)
+            self._abort_call(call, GrpcStatus.DEADLINE_EXCEEDED, "deadline exceeded")
+        super().check_timeouts(now_s)
 
-    def _end(self, call: IncomingCall, status: Status, text: str) -> None:
+    def _abort_call(self, call: IncomingCall, status: GrpcStatus, text: str) -> None:
         call.finish(status, text)
-        call.gone()
+        call.notify_canceled()
 
-    def leave(self) -> None:
+    def drain(self) -> None:
         """Stops accepting calls, and closes the connection once the open calls have ended."""
-        self.connection.leave()
+        self.connection.drain()
         self.flush_soon()
 
-    def send_away(self, why: str) -> None:
+    def evict(self, reason: str) -> None:
         """Drains the connection like `drain`, and also ends its streaming calls with `reason`.
 
         The streams end after the client has stopped starting calls here, so that it reopens them on another server."""
-        self._why_away = why
-        self.leave()
+        self._eviction_reason = reason
+        self.drain()
 
-    def _end_streams(self) -> None:
-        if self._why_away:
-            for call in [call for call in self.calls.values() if call.requests is not None or call.has_begun]:
-                self._end(call, Status.UNAVAILABLE, self._why_away)
+    def _end_streaming_calls(self) -> None:
+        if self._eviction_reason:
+            for call in [call for call in self.calls.values() if call.requests is not None or call.has_sent_headers]:
+                self._abort_call(call, GrpcStatus.UNAVAILABLE, self._eviction_reason)
 
-    def refuse_more(self) -> None:
+    def refuse_new_calls(self) -> None:
         """Ignores new calls, even if the client has not yet processed the GOAWAY."""
-        self.connection.refuse_more()
+        self.connection.refuse_new_calls()
         self.flush()
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Ends all open calls with UNAVAILABLE and closes the connection."""
         for call in list(self.calls.values()):
-            self._end(call, Status.UNAVAILABLE, "the server is shutting down")
-        self.is_full = False
+            self._abort_call(call, GrpcStatus.UNAVAILABLE, "the server is shutting down")
+        self.is_write_paused = False
         self.flush()
-        self.shut()
+        self.close_transport()
 
 
-class Server:
+class AsyncGrpcServer:
     """An asyncio gRPC server that can share its ports with an HTTP/1 handler.
 
     Call `listen`, `start` and `stop`, in that order. Use it only on its event loop."""
@@ -247,171 +251,178 @@ class Server:
         application: Application,
         *,
         calls_max: int = bounds.CALLS_MAX,
-        tls: Tls | None = None,
-        http: Http | None = None,
-        quick: QuickMethods | None = None,
+        tls: TlsManager | None = None,
+        http: Http1Handler | None = None,
+        fast_methods: FastMethods | None = None,
     ) -> None:
         """Creates a server that passes calls to `application` and HTTP/1 connections to `http`.
 
         `fast_methods` handles some methods on a fast path. Calls that it cannot handle go to the application."""
         self.application = application
-        self.quick = quick
+        self.fast_methods = fast_methods
         self._http = http
-        self.door = Door.OPEN
-        self.openings: set[Opening] = set()
-        self._joined: set[asyncio.Task[None]] = set()
+        self.accept_policy = AcceptPolicy.ACCEPT
+        self.detectors: set[ProtocolDetector] = set()
+        self._relay_tasks: set[asyncio.Task[None]] = set()
         """One task for each HTTP/1 connection that is relayed to the REST server."""
         self.calls_max = calls_max
-        self.calls = 0
+        self.open_call_count = 0
         """Number of open calls across all connections."""
         self.loop = asyncio.get_running_loop()
-        self.connections: set[ServerCarrier] = set()
+        self.connections: set[GrpcServerProtocol] = set()
         self._sockets: list[socket.socket] = []
         self._tls = tls
-        self._listening: list[Port] = []
-        self._look: asyncio.TimerHandle | None = None
-        self._complained_at_s = float("-inf")
-        self._unsaid = 0
+        self._acceptors: list[SocketAcceptor] = []
+        self._check_timer: asyncio.TimerHandle | None = None
+        self._logged_at_s = float("-inf")
+        self._suppressed_log_count = 0
 
     @property
     def is_full(self) -> bool:
-        return len(self.openings) + len(self.connections) + len(self._joined) >= bounds.CONNECTIONS_MAX
+        return len(self.detectors) + len(self.connections) + len(self._relay_tasks) >= bounds.CONNECTIONS_MAX
 
-    def complain(self, peer: tuple[str, int] | None, problem: str) -> None:
+    def log_connection_error(self, peer: tuple[str, int] | None, reason: str) -> None:
         """Logs why a client's connection is being closed.
 
         The messages are rate-limited, because anyone who can reach the port can trigger them."""
         now_s = self.loop.time()
-        if now_s - self._complained_at_s < bounds.COMPLAIN_EVERY_S:
-            self._unsaid += 1
+        if now_s - self._logged_at_s < bounds.CLIENT_ERROR_LOG_INTERVAL_S:
+            self._suppressed_log_count += 1
             return
-        more = f" ({self._unsaid} similar messages suppressed)" if self._unsaid else ""
-        logger.info("closing the connection from %s: %s%s", peer[0] if peer else "a client", problem, more)
-        self._complained_at_s, self._unsaid = now_s, 0
+        suffix = f" ({self._suppressed_log_count} similar messages suppressed)" if self._suppressed_log_count else ""
+        logger.info("closing the connection from %s: %s%s", peer[0] if peer else "a client", reason, suffix)
+        self._logged_at_s, self._suppressed_log_count = now_s, 0
 
     def listen(self, host: str, port: int) -> int:
         """Binds a listening socket and returns its port, which the kernel selects if `port` is 0.
 
         May be called for several addresses. Raises OSError with a one-line message that names the endpoint."""
-        made = bound_socket(host, port)
-        self._sockets.append(made)
-        bound: int = made.getsockname()[1]
-        return bound
+        listener = create_listening_socket(host, port)
+        self._sockets.append(listener)
+        bound_port: int = listener.getsockname()[1]
+        return bound_port
 
     async def start(self) -> None:
-        for made in self._sockets:
-            self._open(made)
-        self._look_again()
+        for listener in self._sockets:
+            self._start_acceptor(listener)
+        self._run_periodic_check()
 
-    async def listen_also(self, host: str, port: int) -> None:
+    async def add_listener(self, host: str, port: int) -> None:
         """Starts listening on an additional address after `start`. Raises OSError."""
-        self._open(bound_socket(host, port))
+        self._start_acceptor(create_listening_socket(host, port))
 
-    def _open(self, made: socket.socket) -> None:
-        self._listening.append((Port if self._tls is None else TlsPort)(made, self._take))
+    def _start_acceptor(self, listener: socket.socket) -> None:
+        self._acceptors.append(
+            (SocketAcceptor if self._tls is None else TlsDetectingAcceptor)(listener, self._on_accepted)
+        )
 
-    async def _take(self, connection: socket.socket, peer: Any, is_tls: bool) -> None:
+    async def _on_accepted(self, connection: socket.socket, peer: Any, is_tls: bool) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         tls = self._tls
-        opening = Opening(self, "" if tls is None or is_tls or tls.plain else PLAIN_REFUSED)
-        options: dict[str, Any] = {"ssl": tls.server, "ssl_handshake_timeout": HANDSHAKE_S} if tls and is_tls else {}
+        detector = ProtocolDetector(self, "" if tls is None or is_tls or tls.allow_plaintext else TLS_REQUIRED_MESSAGE)
+        options: dict[str, Any] = (
+            {"ssl": tls.server, "ssl_handshake_timeout": TLS_HANDSHAKE_TIMEOUT_S} if tls and is_tls else {}
+        )
         try:
-            await self.loop.connect_accepted_socket(lambda: opening, connection, **options)
+            await self.loop.connect_accepted_socket(lambda: detector, connection, **options)
         except ssl.SSLError as error:
-            self.complain(peer, problem_of(error))
+            self.log_connection_error(peer, describe_tls_error(error))
             raise
         except asyncio.CancelledError:  # on shutdown, uvloop closes the transport without notifying its protocol
-            opening.protocol.connection_lost(None)
+            detector.protocol.connection_lost(None)
             raise
 
-    def opened(self, opening: Opening, *, is_http1: bool) -> None:
+    def on_protocol_detected(self, detector: ProtocolDetector, *, is_http1: bool) -> None:
         """Hands a connection to the gRPC or HTTP/1 handler after its protocol has been detected."""
-        transport = opening.transport
+        transport = detector.transport
         if not is_http1 or self._http is None:
             # A TLS client negotiates the protocol with ALPN, so it can retry with HTTP/1.
             has_http1 = self._http is not None and transport.get_extra_info("sslcontext") is not None
-            carrier = opening.protocol = ServerCarrier(self, opening, has_http1=has_http1)
-            transport.set_protocol(carrier)
-            carrier.connection_made(transport)
-            carrier.received(opening.begun)
-        elif opening.refusal:
-            transport.write(_HTTP_REFUSED)
+            protocol = detector.protocol = GrpcServerProtocol(self, detector, has_http1=has_http1)
+            transport.set_protocol(protocol)
+            protocol.connection_made(transport)
+            protocol.handle_data(detector.initial_data)
+        elif detector.rejection_reason:
+            transport.write(_TLS_REQUIRED_RESPONSE)
             transport.close()
         else:
-            end = opening.protocol = End()
-            transport.set_protocol(end)
-            end.connection_made(transport)
-            task = self.loop.create_task(self._hand_on(self._http, end, opening.begun))
-            self._joined.add(task)
-            task.add_done_callback(self._joined.discard)
+            relay = detector.protocol = RelayEndpoint()
+            transport.set_protocol(relay)
+            relay.connection_made(transport)
+            task = self.loop.create_task(self._relay_http1(self._http, relay, detector.initial_data))
+            self._relay_tasks.add(task)
+            task.add_done_callback(self._relay_tasks.discard)
 
-    async def _hand_on(self, http: Http, end: End, begun: bytes) -> None:
+    async def _relay_http1(self, http: Http1Handler, relay: RelayEndpoint, initial_data: bytes) -> None:
         """Relays an HTTP/1 connection to `http`, and waits until it closes."""
-        told = end.transport.get_extra_info
-        peer, names = told("peername"), names_in(told("peercert")) if told("sslcontext") else None
+        get_info = relay.transport.get_extra_info
+        peer, certificate_names = (
+            get_info("peername"),
+            names_from_certificate(get_info("peercert")) if get_info("sslcontext") else None,
+        )
         try:
-            await join(end, lambda plain: http(plain, peer, names), begun)
-            await end.gone.wait()
+            await start_relay(relay, lambda relay_socket: http(relay_socket, peer, certificate_names), initial_data)
+            await relay.closed.wait()
         except OSError as error:
-            self.complain(peer, f"cannot pass it to the HTTP server: {error.strerror}")
+            self.log_connection_error(peer, f"cannot pass it to the HTTP server: {error.strerror}")
         finally:
-            end.transport.close()
+            relay.transport.close()
 
-    def _look_again(self) -> None:
+    def _run_periodic_check(self) -> None:
         now_s = self.loop.time()
-        for opening in list(self.openings):
-            if now_s - opening.began_s > bounds.KEEPALIVE_AFTER_S and not opening.waits:
-                opening.transport.abort()
+        for detector in list(self.detectors):
+            if now_s - detector.accepted_at_s > bounds.KEEPALIVE_IDLE_S and not detector.is_deferred:
+                detector.transport.abort()
         for connection in list(self.connections):
-            connection.look(now_s)
-        self._look = self.loop.call_at(next_look(now_s, _LOOK_EVERY_S), self._look_again)
+            connection.check_timeouts(now_s)
+        self._check_timer = self.loop.call_at(next_check_time(now_s, _CHECK_INTERVAL_S), self._run_periodic_check)
 
-    def set_door(self, door: Door) -> None:
+    def set_accept_policy(self, accept_policy: AcceptPolicy) -> None:
         """Sets the accept policy for third-party gRPC clients, and applies it to deferred connections."""
-        self.door = door
-        for opening in [opening for opening in self.openings if opening.waits]:
-            opening.look_at_door()
+        self.accept_policy = accept_policy
+        for detector in [detector for detector in self.detectors if detector.is_deferred]:
+            detector.apply_accept_policy()
 
-    async def send_away(self, why: str, *, notice_s: float, finish_s: float) -> None:
+    async def evict_third_party_clients(self, reason: str, *, notice_s: float, finish_s: float) -> None:
         """Moves third-party gRPC clients to other servers and rejects new ones. Returns when their calls have
         completed.
 
         Clients get `notice_s` seconds to acknowledge the GOAWAY, and their calls get another `finish_s` seconds to
         complete."""
-        self.set_door(Door.SHUT)
-        leaving = [connection for connection in self.connections if not connection.is_of_rocinante]
-        for connection in leaving:
-            connection.send_away(why)
-        if not await _all_set(notice_s, [connection.left for connection in leaving]):
-            for connection in leaving:
-                connection.refuse_more()
-        await _all_set(finish_s, [connection.gone for connection in leaving])
+        self.set_accept_policy(AcceptPolicy.REJECT)
+        evicted = [connection for connection in self.connections if not connection.is_native_client]
+        for connection in evicted:
+            connection.evict(reason)
+        if not await _wait_for_events(notice_s, [connection.drained for connection in evicted]):
+            for connection in evicted:
+                connection.refuse_new_calls()
+        await _wait_for_events(finish_s, [connection.closed for connection in evicted])
 
     async def stop(self, grace_s: float) -> None:
         """Stops accepting calls, waits up to `grace_s` seconds for open calls, ends the rest, and closes all
         connections."""
-        for port in self._listening:
+        for port in self._acceptors:
             port.close()
-        for opening in list(self.openings):
-            opening.transport.abort()
+        for detector in list(self.detectors):
+            detector.transport.abort()
         for connection in list(self.connections):
-            connection.leave()
-        gone = [connection.gone for connection in self.connections]
-        if not await _all_set(grace_s, gone):
+            connection.drain()
+        closed_events = [connection.closed for connection in self.connections]
+        if not await _wait_for_events(grace_s, closed_events):
             for connection in list(self.connections):
-                connection.end()
-            if not await _all_set(bounds.CLOSE_S, gone):
+                connection.terminate()
+            if not await _wait_for_events(bounds.CLOSE_TIMEOUT_S, closed_events):
                 for connection in list(self.connections):
                     connection.abort()
-                await _all_set(bounds.CLOSE_S, gone)
-        if self._look is not None:
-            self._look.cancel()
-        for task in self._joined:
+                await _wait_for_events(bounds.CLOSE_TIMEOUT_S, closed_events)
+        if self._check_timer is not None:
+            self._check_timer.cancel()
+        for task in self._relay_tasks:
             task.cancel()
-        await asyncio.gather(*self._joined, return_exceptions=True)
+        await asyncio.gather(*self._relay_tasks, return_exceptions=True)
 
 
-async def _all_set(timeout_s: float, events: Iterable[asyncio.Event]) -> bool:
+async def _wait_for_events(timeout_s: float, events: Iterable[asyncio.Event]) -> bool:
     """Waits until all events are set. Returns False if the timeout expires first."""
     try:
         async with asyncio.timeout(timeout_s):

@@ -6,42 +6,42 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from rocinante.identity import endpoint
+from rocinante.identity import format_endpoint
 from rocinante.net import bounds, direct_frames
-from rocinante.net.codes import Status
-from rocinante.net.connection import CallBegan
-from rocinante.net.http2 import StreamGone
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.connection import CallStarted
+from rocinante.net.http2 import StreamClosed
 from rocinante.net.metadata import Metadata
-from rocinante.net.transport import Inbox
+from rocinante.net.transport import MessageInbox
 
 if TYPE_CHECKING:
-    from rocinante.net.server import ServerCarrier
+    from rocinante.net.server import GrpcServerProtocol
 
-Sent = Iterable[tuple[str, str | bytes]]
+OutgoingMetadata = Iterable[tuple[str, str | bytes]]
 
 
-class Requests(Inbox):
+class RequestStream(MessageInbox):
     """An async iterator over a call's request messages. Consuming a message grants the client flow-control credit."""
 
     __slots__ = ("_call", "has_direct_frames")
 
     def __init__(self, call: IncomingCall) -> None:
-        super().__init__(call.protocol.release)
+        super().__init__(call.protocol.release_window)
         self._call = call
         self.has_direct_frames = False
 
     def allow_direct_frames(self) -> None:
         """Allows the client to send direct frames (`direct_frames.py`), if it supports them. Call this only within
         `for_each`."""
-        if self._call.protocol.cutter is not None:
+        if self._call.protocol.frame_splitter is not None:
             self.has_direct_frames = True
-            self._call.begin((direct_frames.ALLOWED, direct_frames.LONG))
+            self._call.send_initial_metadata((direct_frames.ALLOWED_METADATA, direct_frames.LARGE_FRAMES_METADATA))
 
-    def __aiter__(self) -> Requests:
+    def __aiter__(self) -> RequestStream:
         return self
 
     async def __anext__(self) -> bytes:
-        message = await self.next()
+        message = await self.next_message()
         if message is None:
             raise StopAsyncIteration
         return message
@@ -51,54 +51,64 @@ class IncomingCall:
     """The server side of one gRPC call.
 
     The application sets either `on_message` (for a single request) or `requests` (for a request stream). It may also
-    set `on_gone`, which is called when the client no longer waits for the status.
+    set `on_disconnect`, which is called when the client no longer waits for the status.
 
     After the client has canceled or disconnected, `write` raises CancelledError and the other methods do nothing."""
 
-    takes_parts = True
-    __slots__ = ("deadline_s", "metadata", "on_gone", "on_message", "only", "path", "protocol", "requests", "stream")
+    supports_chunks = True
+    __slots__ = (
+        "deadline_s",
+        "metadata",
+        "on_disconnect",
+        "on_message",
+        "path",
+        "pending_request",
+        "protocol",
+        "requests",
+        "stream",
+    )
 
-    def __init__(self, protocol: ServerCarrier, began: CallBegan, now_s: float) -> None:
+    def __init__(self, protocol: GrpcServerProtocol, started: CallStarted, now_s: float) -> None:
         self.protocol = protocol
-        self.stream = began.stream
-        self.path = began.path
-        self.metadata: Metadata = began.metadata
-        self.deadline_s = None if began.timeout_s is None else now_s + began.timeout_s
+        self.stream = started.stream
+        self.path = started.path
+        self.metadata: Metadata = started.metadata
+        self.deadline_s = None if started.timeout_s is None else now_s + started.timeout_s
         """The client's deadline, in event loop time."""
         self.on_message: Callable[[IncomingCall, bytes], None] | None = None
-        self.only: bytes | None = None
+        self.pending_request: bytes | None = None
         """The single request message, held until the client half-closes the stream."""
-        self.requests: Requests | None = None
-        self.on_gone: Callable[[], object] | None = None
+        self.requests: RequestStream | None = None
+        self.on_disconnect: Callable[[], object] | None = None
 
     @property
     def names(self) -> Sequence[str]:
         """The names in the client's TLS certificate."""
-        return self.protocol.names
+        return self.protocol.certificate_names
 
     @property
     def address(self) -> str:
         """The client's address and port, such as `10.1.0.7:40000`."""
         transport = self.protocol.transport
-        place = transport.get_extra_info("peername") if transport is not None else None
-        return endpoint(place[0], place[1]) if place else ""
+        peername = transport.get_extra_info("peername") if transport is not None else None
+        return format_endpoint(peername[0], peername[1]) if peername else ""
 
     @property
-    def has_begun(self) -> bool:
+    def has_sent_headers(self) -> bool:
         """Whether the initial metadata or a message has been sent, but not yet the status."""
-        return self.protocol.connection.has_begun(self.stream)
+        return self.protocol.connection.has_sent_headers(self.stream)
 
-    def gone(self) -> None:
+    def notify_canceled(self) -> None:
         """Notifies the application, at most once, that the call was canceled."""
-        tell, self.on_gone = self.on_gone, None
-        if tell is not None:
-            tell()
+        callback, self.on_disconnect = self.on_disconnect, None
+        if callback is not None:
+            callback()
 
-    def begin(self, metadata: Sent = ()) -> None:
+    def send_initial_metadata(self, metadata: OutgoingMetadata = ()) -> None:
         """Sends the initial metadata, unless it has already been sent."""
         try:
-            self.protocol.connection.begin(self.stream, metadata)
-        except StreamGone:
+            self.protocol.connection.send_initial_metadata(self.stream, metadata)
+        except StreamClosed:
             return
         self.protocol.flush_soon()
 
@@ -106,56 +116,59 @@ class IncomingCall:
         """Sends one message of a streaming response, and waits for flow control."""
         await self._write(self.protocol.connection.send, message)
 
-    def announce(self, size: int) -> None:
+    def start_message(self, size: int) -> None:
         """Starts a single response message of `size` bytes. Send its content with `write_part`, and then call
         `finish`."""
         try:
-            self.protocol.connection.announce(self.stream, size)
-        except StreamGone:
+            self.protocol.connection.start_message(self.stream, size)
+        except StreamClosed:
             raise asyncio.CancelledError from None
 
     async def write_part(self, part: bytes) -> None:
         """Sends the next chunk of the response message, and waits for flow control."""
-        await self._write(self.protocol.connection.send_part, part)
+        await self._write(self.protocol.connection.send_chunk, part)
 
     async def _write(self, send: Callable[[int, bytes], None], data: bytes) -> None:
         protocol = self.protocol
         try:
             send(self.stream, data)
-        except StreamGone:
+        except StreamClosed:
             raise asyncio.CancelledError from None
         protocol.flush_soon()
-        if protocol.is_full or protocol.connection.unsent(self.stream) > bounds.UNSENT_BYTES:
-            await protocol.room(self.stream)
+        if (
+            protocol.is_write_paused
+            or protocol.connection.stream_unsent_bytes(self.stream) > bounds.STREAM_HIGH_WATER_BYTES
+        ):
+            await protocol.wait_writable(self.stream)
 
     def write_now(self, message: bytes) -> bool:
         """Sends and flushes one message of a streaming response before the event loop runs anything else.
 
         Returns False, without sending, if the stream is not writable or the call has ended."""
         protocol = self.protocol
-        if not protocol.has_room(self.stream):
+        if not protocol.is_writable(self.stream):
             return False
         try:
             protocol.connection.send(self.stream, message)
-        except StreamGone:
+        except StreamClosed:
             return False
         protocol.flush_now()
         return True
 
-    def answer(self, message: bytes, metadata: Sent = ()) -> None:
+    def respond(self, message: bytes, metadata: OutgoingMetadata = ()) -> None:
         """Sends a single response message and the status OK."""
         protocol = self.protocol
         try:
-            protocol.connection.answer(self.stream, message, metadata)
-        except StreamGone:
+            protocol.connection.respond(self.stream, message, metadata)
+        except StreamClosed:
             return
-        protocol.finished(self)
+        protocol.remove_call(self)
 
-    def finish(self, status: Status, text: str = "", metadata: Sent = ()) -> None:
+    def finish(self, status: GrpcStatus, text: str = "", metadata: OutgoingMetadata = ()) -> None:
         """Ends the call with the given status. Nothing can be sent afterward."""
         protocol = self.protocol
         try:
             protocol.connection.finish(self.stream, status, text, metadata)
-        except StreamGone:
+        except StreamClosed:
             return
-        protocol.finished(self)
+        protocol.remove_call(self)

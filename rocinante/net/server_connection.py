@@ -8,19 +8,26 @@ from typing import Any, Final
 
 from rocinante import limits
 from rocinante.net import bounds
-from rocinante.net.codes import Reset, Status
-from rocinante.net.connection import CallBegan, CallGone, Connection, Leaving, MessagesEnded, Stream
-from rocinante.net.http2 import StreamGone
-from rocinante.net.keepalive import Keepalive
-from rocinante.net.messages import ENCODINGS, CallFault, framed, only_message, prefix_of
-from rocinante.net.metadata import Headers, NotGrpcError, headers_of, message_header, read_request
+from rocinante.net.codes import GrpcStatus, Http2ErrorCode
+from rocinante.net.connection import (
+    CallCanceled,
+    CallStarted,
+    ClientHalfClosed,
+    ConnectionDraining,
+    GrpcConnection,
+    StreamState,
+)
+from rocinante.net.http2 import StreamClosed
+from rocinante.net.keepalive import KeepaliveOptions
+from rocinante.net.messages import ENCODINGS, CallFault, encode_length_prefix, frame_message, try_parse_single_message
+from rocinante.net.metadata import Headers, NotGrpcError, encode_metadata, encode_status_message, parse_request_headers
 
-_ACCEPTED: Final = (b"grpc-accept-encoding", ",".join(ENCODINGS).encode())
-BEGIN: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"), _ACCEPTED)
-OK: Final = ((b"grpc-status", b"0"),)
+_ACCEPT_ENCODING_HEADER: Final = (b"grpc-accept-encoding", ",".join(ENCODINGS).encode())
+RESPONSE_HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"), _ACCEPT_ENCODING_HEADER)
+OK_TRAILERS: Final = ((b"grpc-status", b"0"),)
 
 
-class ServerConnection(Connection):
+class ServerConnection(GrpcConnection):
     """The sans-I/O server side of a gRPC connection.
 
     Emits `CallStarted`, `MessageReceived`, `ClientHalfClosed`, `CallCanceled` and `ConnectionDraining` events. It
@@ -33,7 +40,7 @@ class ServerConnection(Connection):
         self,
         now_s: float,
         *,
-        keepalive: Keepalive | None = None,
+        keepalive: KeepaliveOptions | None = None,
         calls_max: int = bounds.CALLS_MAX,
         message_bytes_max: int = limits.GRPC_MESSAGE_BYTES_MAX,
         has_http1: bool = False,
@@ -42,226 +49,249 @@ class ServerConnection(Connection):
         super().__init__(
             is_client=False,
             now_s=now_s,
-            keepalive=keepalive or Keepalive(),
+            keepalive=keepalive or KeepaliveOptions(),
             streams_max=calls_max,
             message_bytes_max=message_bytes_max,
         )
         self._has_http1 = has_http1
-        self._early: set[int] = set()
+        self._finished_early: set[int] = set()
         """Streams whose status was sent before the client half-closed them."""
-        self._is_leaving = self._has_refused = False
+        self._is_draining = self._is_refusing_calls = False
 
-    def begin(self, stream: int, metadata: Iterable[tuple[str, str | bytes]] = ()) -> None:
+    def send_initial_metadata(self, stream: int, metadata: Iterable[tuple[str, str | bytes]] = ()) -> None:
         """Sends the initial metadata of a call."""
-        self._http2.answer(stream, BEGIN + headers_of(metadata))
-        self._stream(stream).said_headers = True
-        self._pulse.sent()
+        self._http2.send_response_headers(stream, RESPONSE_HEADERS + encode_metadata(metadata))
+        self._get_stream(stream).headers_sent = True
+        self._keepalive.record_data_sent()
 
-    def has_begun(self, stream: int) -> bool:
+    def has_sent_headers(self, stream: int) -> bool:
         """Returns whether a call's initial metadata has been sent, but not yet its status."""
-        return (state := self._streams.get(stream)) is not None and state.said_headers and not state.said_all
+        return (state := self._streams.get(stream)) is not None and state.headers_sent and not state.local_closed
 
     def send(self, stream: int, message: bytes) -> None:
-        self._put(stream, *framed(message))
+        self._send_data(stream, *frame_message(message))
 
-    def announce(self, stream: int, size: int) -> None:
+    def start_message(self, stream: int, size: int) -> None:
         """Starts a message of `size` bytes, whose content follows with `send_chunk`."""
-        self._put(stream, prefix_of(size))
+        self._send_data(stream, encode_length_prefix(size))
 
-    def send_part(self, stream: int, part: bytes) -> None:
-        self._put(stream, part)
+    def send_chunk(self, stream: int, part: bytes) -> None:
+        self._send_data(stream, part)
 
-    def _put(self, stream: int, *data: bytes) -> None:
-        if not self._stream(stream).said_headers:
-            self.begin(stream)
-        self._http2.data(stream, *data)
-        self._pulse.sent()
+    def _send_data(self, stream: int, *data: bytes) -> None:
+        if not self._get_stream(stream).headers_sent:
+            self.send_initial_metadata(stream)
+        self._http2.send_data(stream, *data)
+        self._keepalive.record_data_sent()
 
-    def answer(self, stream: int, message: bytes, metadata: Iterable[tuple[str, str | bytes]] = ()) -> None:
+    def respond(self, stream: int, message: bytes, metadata: Iterable[tuple[str, str | bytes]] = ()) -> None:
         """Sends a single response message and the status OK."""
-        state = self._stream(stream)
-        begin = () if state.said_headers else BEGIN
-        self._http2.whole_answer(stream, begin, framed(message), OK + headers_of(metadata) if metadata else OK)
-        self._finished(stream, state)
+        state = self._get_stream(stream)
+        headers = () if state.headers_sent else RESPONSE_HEADERS
+        self._http2.send_full_response(
+            stream,
+            headers,
+            frame_message(message),
+            OK_TRAILERS + encode_metadata(metadata) if metadata else OK_TRAILERS,
+        )
+        self._mark_finished(stream, state)
 
     def finish(
-        self, stream: int, status: Status, text: str = "", metadata: Iterable[tuple[str, str | bytes]] = ()
+        self, stream: int, status: GrpcStatus, text: str = "", metadata: Iterable[tuple[str, str | bytes]] = ()
     ) -> None:
         """Ends a call with the given status. Nothing can be sent afterward."""
-        state = self._stream(stream)
+        state = self._get_stream(stream)
         headers: Headers = ((b"grpc-status", b"%d" % status),)
         if text:
-            headers += ((b"grpc-message", message_header(text)),)
-        headers += headers_of(metadata)
-        if state.said_headers:
-            self._http2.trailers(stream, headers)
+            headers += ((b"grpc-message", encode_status_message(text)),)
+        headers += encode_metadata(metadata)
+        if state.headers_sent:
+            self._http2.send_trailers(stream, headers)
         else:
-            self._http2.answer(stream, BEGIN + headers, ended=True)
-        self._finished(stream, state)
+            self._http2.send_response_headers(stream, RESPONSE_HEADERS + headers, ended=True)
+        self._mark_finished(stream, state)
 
-    def _finished(self, number: int, stream: Stream) -> None:
-        stream.said_all = True
-        stream.told = False
-        self._pulse.sent()
-        if not stream.heard_all:
-            self._early.add(number)
+    def _mark_finished(self, stream_id: int, stream: StreamState) -> None:
+        stream.local_closed = True
+        stream.is_active = False
+        self._keepalive.record_data_sent()
+        if not stream.remote_closed:
+            self._finished_early.add(stream_id)
 
-    def take(self) -> bytes:
-        data = super().take()
+    def data_to_send(self) -> bytes:
+        data = super().data_to_send()
         # A full-size chunk from the library may end between a call's last message and its status.
-        is_all = len(data) < bounds.SOCKET_BYTES
-        if self._early and is_all and (sent := [each for each in self._early if not self._http2.unsent(each)]):
+        is_flushed = len(data) < bounds.SOCKET_HIGH_WATER_BYTES
+        if (
+            self._finished_early
+            and is_flushed
+            and (
+                flushed_ids := [
+                    stream_id for stream_id in self._finished_early if not self._http2.stream_unsent_bytes(stream_id)
+                ]
+            )
+        ):
             # The status has been sent, so the client's remaining messages are not needed.
-            self._early.difference_update(sent)
-            for number in sent:
-                self._http2.reset(number, Reset.NO_ERROR)
-            data += super().take()
+            self._finished_early.difference_update(flushed_ids)
+            for stream_id in flushed_ids:
+                self._http2.reset_stream(stream_id, Http2ErrorCode.NO_ERROR)
+            data += super().data_to_send()
         return data
 
-    def leave(self) -> None:
+    def drain(self) -> None:
         """Starts a graceful shutdown by asking the client to start no new calls.
 
         Calls in flight are still accepted. Later calls are not processed, so the client can retry them on another
         server."""
-        self._is_leaving = True
-        self._http2.announce_end()
+        self._is_draining = True
+        self._http2.send_shutdown_notice()
         self._http2.ping()
 
     # --- HTTP/2 callbacks
 
-    def on_headers(self, number: int, headers: Headers, ended: bool) -> None:
-        stream = self._streams[number] = Stream()
-        stream.heard_all = ended
+    def on_headers(self, stream_id: int, headers: Headers, ended: bool) -> None:
+        stream = self._streams[stream_id] = StreamState()
+        stream.remote_closed = ended
         try:
-            path, metadata, timeout_s, stream.encoding = read_request(headers)
+            path, metadata, timeout_s, stream.encoding = parse_request_headers(headers)
         except CallFault as fault:
-            self._fail(number, stream, fault)
+            self._fail_call(stream_id, stream, fault)
             return
         except NotGrpcError as error:
-            self._refuse_http(number, error.status)
+            self._reject_non_grpc(stream_id, error.status)
             return
-        stream.told = True
-        self._events.append(CallBegan(number, path, metadata, timeout_s))
+        stream.is_active = True
+        self._events.append(CallStarted(stream_id, path, metadata, timeout_s))
         if ended:
-            self._events.append(MessagesEnded(number))
+            self._events.append(ClientHalfClosed(stream_id))
 
-    def _refuse_http(self, number: int, status: bytes) -> None:
+    def _reject_non_grpc(self, stream_id: int, status: bytes) -> None:
         """Rejects a non-gRPC request, such as one from a browser or a load balancer's health check."""
         if self._has_http1:
-            self._http2.reset(number, Reset.HTTP_1_1_REQUIRED)
+            self._http2.reset_stream(stream_id, Http2ErrorCode.HTTP_1_1_REQUIRED)
             return
-        with suppress(StreamGone):
-            self._http2.answer(number, ((b":status", status),), ended=True)
-            self._finished(number, self._stream(number))
+        with suppress(StreamClosed):
+            self._http2.send_response_headers(stream_id, ((b":status", status),), ended=True)
+            self._mark_finished(stream_id, self._get_stream(stream_id))
 
-    def _fail(self, number: int, stream: Stream, fault: CallFault) -> None:
-        if stream.said_all:
+    def _fail_call(self, stream_id: int, stream: StreamState, fault: CallFault) -> None:
+        if stream.local_closed:
             return
-        if stream.told:
-            self._events.append(CallGone(number))
-        with suppress(StreamGone):
-            self.finish(number, fault.status, fault.text)
+        if stream.is_active:
+            self._events.append(CallCanceled(stream_id))
+        with suppress(StreamClosed):
+            self.finish(stream_id, fault.status, fault.text)
 
-    def _ended(self, number: int, stream: Stream) -> None:
-        if stream.told:
-            self._events.append(MessagesEnded(number))
+    def _on_remote_half_close(self, stream_id: int, stream: StreamState) -> None:
+        if stream.is_active:
+            self._events.append(ClientHalfClosed(stream_id))
 
-    def _over(self, number: int, stream: Stream, code: int, text: str, *, lost: bool = False) -> None:  # noqa: ARG002
-        self._early.discard(number)
-        if stream.told:
-            self._events.append(CallGone(number))
+    def _on_stream_closed(
+        self,
+        stream_id: int,
+        stream: StreamState,
+        code: int,  # noqa: ARG002
+        text: str,  # noqa: ARG002
+        *,
+        lost: bool = False,  # noqa: ARG002
+    ) -> None:
+        self._finished_early.discard(stream_id)
+        if stream.is_active:
+            self._events.append(CallCanceled(stream_id))
 
-    def on_trailers(self, number: int, headers: Headers) -> None:  # noqa: ARG002  # noqa: ARG002 (gRPC clients send no trailers)
-        stream = self._streams.get(number)
-        if stream is not None and not stream.heard_all:
-            stream.heard_all = True
-            self._ended(number, stream)
+    # (gRPC clients send no trailers).
+    def on_trailers(self, stream_id: int, headers: Headers) -> None:  # noqa: ARG002  # noqa: ARG002
+        stream = self._streams.get(stream_id)
+        if stream is not None and not stream.remote_closed:
+            stream.remote_closed = True
+            self._on_remote_half_close(stream_id, stream)
 
     def on_ping(self) -> None:
-        if self._pulse.is_pinged_too_often(self._now_s):
-            self._break(Reset.ENHANCE_YOUR_CALM, "too_many_pings")  # gRPC clients react to this text by pinging less often
+        if self._keepalive.is_ping_flood(self._now_s):
+            # gRPC clients react to this text by pinging less often.
+            self._fail_connection(Http2ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
 
-    def on_pong(self) -> None:
-        if self._is_leaving:
-            self.refuse_more()
+    def on_ping_ack(self) -> None:
+        if self._is_draining:
+            self.refuse_new_calls()
 
-    def refuse_more(self) -> None:
+    def refuse_new_calls(self) -> None:
         """Ignores new calls, so that the client can retry them on another server."""
-        if not self._has_refused:
-            self._has_refused = True
-            self._http2.refuse_more()
-            self._events.append(Leaving(""))
+        if not self._is_refusing_calls:
+            self._is_refusing_calls = True
+            self._http2.refuse_new_streams()
+            self._events.append(ConnectionDraining(""))
 
     def on_goaway(self, code: int, text: str) -> None:
         """Ignores a client's GOAWAY, because the client closes the connection itself."""
 
 
-Answer = Callable[[bytes], bytes | None]
-QuickMethods = Mapping[str, Answer]
+FastHandler = Callable[[bytes], bytes | None]
+FastMethods = Mapping[str, FastHandler]
 """Maps a method path to a function that returns the response to a request. If the function returns None, the call takes
 the regular path, which produces the error."""
 
-_KNOWN_MAX: Final = 64
+_HANDLER_CACHE_MAX: Final = 64
 
 
-class QuickConnection(ServerConnection):
+class FastPathConnection(ServerConnection):
     """A server connection that responds to selected unary methods as soon as the request arrives.
 
     These calls cost a fraction of regular ones, because no events and no call or stream objects are created. Requests
     that arrive in several chunks take the regular path."""
 
-    def __init__(self, now_s: float, methods: QuickMethods, **options: Any) -> None:
+    def __init__(self, now_s: float, methods: FastMethods, **options: Any) -> None:
         super().__init__(now_s, **options)
         self._methods = methods
-        self._known: dict[Headers, Answer] = {}
+        self._handler_cache: dict[Headers, FastHandler] = {}
         """Cache of handlers by request headers. A client sends identical headers for all calls of a method."""
-        self._waiting: dict[int, tuple[Headers, Answer]] = {}
+        self._pending_calls: dict[int, tuple[Headers, FastHandler]] = {}
         """Calls whose request message has not arrived yet."""
 
-    def on_headers(self, number: int, headers: Headers, ended: bool) -> None:
-        answer = self._known.get(headers) or self._learn(headers)
-        if answer is None or ended:
-            super().on_headers(number, headers, ended)
+    def on_headers(self, stream_id: int, headers: Headers, ended: bool) -> None:
+        handler = self._handler_cache.get(headers) or self._resolve_handler(headers)
+        if handler is None or ended:
+            super().on_headers(stream_id, headers, ended)
         else:
-            self._waiting[number] = headers, answer
+            self._pending_calls[stream_id] = headers, handler
 
-    def _learn(self, headers: Headers) -> Answer | None:
+    def _resolve_handler(self, headers: Headers) -> FastHandler | None:
         """Returns and caches the fast path handler for the request headers, or None if the method has none."""
         try:
-            method = self._methods.get(read_request(headers).path)
+            method = self._methods.get(parse_request_headers(headers).path)
         except (CallFault, NotGrpcError):
             return None
         if method is not None:
-            if len(self._known) >= _KNOWN_MAX:
-                self._known.clear()
-            self._known[headers] = method
+            if len(self._handler_cache) >= _HANDLER_CACHE_MAX:
+                self._handler_cache.clear()
+            self._handler_cache[headers] = method
         return method
 
-    def on_data(self, number: int, parts: Sequence[bytes], ended: bool) -> None:
-        if (waiting := self._waiting.pop(number, None)) is not None:
+    def on_data(self, stream_id: int, parts: Sequence[bytes], ended: bool) -> None:
+        if (waiting := self._pending_calls.pop(stream_id, None)) is not None:
             headers, method = waiting
-            request = only_message(parts, self._message_bytes_max) if ended else None
-            if request is not None and self.left_bytes <= bounds.UNSENT_BYTES_MAX:
-                answer = method(request)
-                if answer is not None:
-                    self._send(number, len(parts[0]), answer)
+            request = try_parse_single_message(parts, self._message_bytes_max) if ended else None
+            if request is not None and self.backlog_bytes <= bounds.UNSENT_BYTES_MAX:
+                response = method(request)
+                if response is not None:
+                    self._send_response(stream_id, len(parts[0]), response)
                     return
-            super().on_headers(number, headers, False)
-        super().on_data(number, parts, ended)
+            super().on_headers(stream_id, headers, False)
+        super().on_data(stream_id, parts, ended)
 
-    def _send(self, number: int, held: int, answer: bytes) -> None:
-        self._http2.release(number, held)
+    def _send_response(self, stream_id: int, request_bytes: int, response: bytes) -> None:
+        self._http2.release_window(stream_id, request_bytes)
         try:
-            self._http2.whole_answer(number, BEGIN, framed(answer), OK)
-        except StreamGone:  # the client may have canceled the call in the same read
+            self._http2.send_full_response(stream_id, RESPONSE_HEADERS, frame_message(response), OK_TRAILERS)
+        except StreamClosed:  # the client may have canceled the call in the same read
             return
-        self._pulse.sent()
+        self._keepalive.record_data_sent()
 
-    def on_trailers(self, number: int, headers: Headers) -> None:
-        if (waiting := self._waiting.pop(number, None)) is not None:
-            super().on_headers(number, waiting[0], False)
-        super().on_trailers(number, headers)
+    def on_trailers(self, stream_id: int, headers: Headers) -> None:
+        if (waiting := self._pending_calls.pop(stream_id, None)) is not None:
+            super().on_headers(stream_id, waiting[0], False)
+        super().on_trailers(stream_id, headers)
 
-    def on_closed(self, number: int, code: int, text: str) -> None:
-        self._waiting.pop(number, None)
-        super().on_closed(number, code, text)
+    def on_closed(self, stream_id: int, code: int, text: str) -> None:
+        self._pending_calls.pop(stream_id, None)
+        super().on_closed(stream_id, code, text)

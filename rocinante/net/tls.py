@@ -30,14 +30,14 @@ if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
 
-AUTHORITY: Final = "ROCINANTE_CACERT"
-CERTIFICATE: Final = "ROCINANTE_CERT"
-KEY: Final = "ROCINANTE_KEY"
+CA_CERT_ENV_VAR: Final = "ROCINANTE_CACERT"
+CERT_ENV_VAR: Final = "ROCINANTE_CERT"
+KEY_ENV_VAR: Final = "ROCINANTE_KEY"
 """Environment variables that hold the paths of a client's TLS files."""
-ENDS_SOON_DAYS: Final = 14
-_BEGIN: Final = b"-----BEGIN CERTIFICATE-----"
-_WHOLE: Final = re.compile(_BEGIN + rb"[\sA-Za-z0-9+/=]+-----END CERTIFICATE-----")
-_TURNS_MAX: Final = 10
+EXPIRY_WARNING_DAYS: Final = 14
+_PEM_BEGIN: Final = b"-----BEGIN CERTIFICATE-----"
+_PEM_CERTIFICATE: Final = re.compile(_PEM_BEGIN + rb"[\sA-Za-z0-9+/=]+-----END CERTIFICATE-----")
+_HANDSHAKE_ROUNDS_MAX: Final = 10
 """Maximum round trips of the in-memory handshake, which normally needs three."""
 _DAY_S: Final = 86_400.0
 _FILE_BYTES_MAX: Final = 1 << 20
@@ -46,14 +46,15 @@ _FILE_BYTES_MAX: Final = 1 << 20
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
     """The paths of the CA certificate, the process's own certificate, and its private key."""
+
     authority: Path
     certificate: Path | None = None
     """Optional for a client."""
     key: Path | None = None
 
-    def found(self) -> TlsParts:
+    def read_contents(self) -> TlsFileContents:
         """Reads the TLS files. Raises ConfigError with the problems of each file."""
-        found: dict[str, bytes] = {}
+        contents: dict[str, bytes] = {}
         problems = []
         for path in (self.authority, self.certificate, self.key):
             if path is None:
@@ -61,7 +62,7 @@ class TlsFiles:
             try:
                 with path.open("rb") as file:
                     mode = os.fstat(file.fileno()).st_mode
-                    found[str(path)] = file.read(_FILE_BYTES_MAX)
+                    contents[str(path)] = file.read(_FILE_BYTES_MAX)
             except OSError as error:
                 problems.append(f"{path}: cannot be read: {error.strerror}")
             else:
@@ -69,42 +70,43 @@ class TlsFiles:
                     problems.append(f"{path}: is accessible to all users on this host: run chmod o= {path}")
         if problems:
             raise ConfigError(problems)
-        for each in (self.authority, self.certificate):
-            if each is not None:
-                check_whole(found[str(each)], each)
-        return TlsParts(
-            found[str(self.authority)],
-            found[str(self.certificate)] if self.certificate else b"",
-            found[str(self.key)] if self.key else b"",
+        for pem_path in (self.authority, self.certificate):
+            if pem_path is not None:
+                check_pem_complete(contents[str(pem_path)], pem_path)
+        return TlsFileContents(
+            contents[str(self.authority)],
+            contents[str(self.certificate)] if self.certificate else b"",
+            contents[str(self.key)] if self.key else b"",
         )
 
     def stamps(self) -> tuple[object, ...]:
         """Returns the inode, size and modification time of each file, for change detection."""
-        return tuple(map(_stamp, (self.authority, self.certificate, self.key)))
+        return tuple(map(_file_stamp, (self.authority, self.certificate, self.key)))
 
 
 @dataclass(frozen=True, slots=True)
-class TlsParts:
+class TlsFileContents:
     """The PEM contents of the CA certificate, certificate and key files."""
+
     authority: bytes
     certificate: bytes
     key: bytes
 
 
-def _stamp(path: Path | None) -> object:
+def _file_stamp(path: Path | None) -> object:
     try:
-        found = path.stat() if path else None
+        file_stat = path.stat() if path else None
     except OSError:
         return None
-    return (found.st_ino, found.st_size, found.st_mtime_ns) if found else None
+    return (file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns) if file_stat else None
 
 
 @dataclass(frozen=True, slots=True)
-class _Contexts:
+class _TlsContexts:
     """The TLS contexts built from one version of the certificate files."""
 
     stamps: tuple[object, ...]
-    parts: TlsParts
+    parts: TlsFileContents
     client: ssl.SSLContext
     web_client: ssl.SSLContext
     server: ssl.SSLContext | None = None
@@ -114,25 +116,29 @@ class _Contexts:
     authority_ends_s: float = 0.0
 
 
-def _contexts(files: TlsFiles) -> _Contexts:
+def _load_contexts(files: TlsFiles) -> _TlsContexts:
     """Builds the TLS contexts from the current files. Raises ConfigError."""
-    stamps, parts = files.stamps(), files.found()
-    client, web_client = (_context(ssl.PROTOCOL_TLS_CLIENT, files, [spoken]) for spoken in ("h2", "http/1.1"))
+    stamps, parts = files.stamps(), files.read_contents()
+    client, web_client = (
+        _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, files, [alpn_protocol]) for alpn_protocol in ("h2", "http/1.1")
+    )
     if files.certificate is None:
-        return _Contexts(stamps, parts, client, web_client)
-    server, web = (_context(ssl.PROTOCOL_TLS_SERVER, files, [spoken]) for spoken in ("h2", "http/1.1"))
-    shown = read_certificates(parts.certificate, files.certificate)
+        return _TlsContexts(stamps, parts, client, web_client)
+    server, web = (
+        _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, files, [alpn_protocol]) for alpn_protocol in ("h2", "http/1.1")
+    )
+    chain = read_certificates(parts.certificate, files.certificate)
     trusted = read_certificates(parts.authority, files.authority)
-    ends_s = shown[0].not_valid_after_utc.timestamp()
+    ends_s = chain[0].not_valid_after_utc.timestamp()
     if files.stamps() != stamps:
         raise ConfigError([f"{files.certificate}: changed while it was being read"])
-    return _Contexts(stamps, parts, client, web_client, server, web, ends_s, authority_ends(shown, trusted))
+    return _TlsContexts(stamps, parts, client, web_client, server, web, ends_s, ca_expiry_time(chain, trusted))
 
 
-class Tls:
+class TlsManager:
     """The reloadable TLS contexts of a process. Thread-safe, because all contexts are replaced atomically."""
 
-    parts: TlsParts
+    parts: TlsFileContents
     client: ssl.SSLContext
     web_client: ssl.SSLContext
     server: ssl.SSLContext
@@ -143,16 +149,16 @@ class Tls:
     authority_ends_s: float
     """Expiry of the CA that signed the certificate, or 0 if that CA is not trusted."""
 
-    def __init__(self, files: TlsFiles, *, plain: bool = False, address: str = "") -> None:
+    def __init__(self, files: TlsFiles, *, allow_plaintext: bool = False, address: str = "") -> None:
         """Loads the TLS files. Raises ConfigError.
 
         With `allow_plaintext`, plaintext is also accepted and used for outgoing connections. `address` is the node's
         own address, for which the certificate must be valid; "" skips that check."""
         self.files = files
-        self.plain = plain
-        self._now = _contexts(files)
-        self._refused = ""
-        self._problem = ""
+        self.allow_plaintext = allow_plaintext
+        self._current = _load_contexts(files)
+        self._reload_error = ""
+        self._verification_error = ""
         self.address = address
 
     @property
@@ -162,114 +168,116 @@ class Tls:
     @address.setter
     def address(self, address: str) -> None:
         self._address = address
-        self._problem = self._problem_of(self._now)
+        self._verification_error = self._describe_tls_error(self._current)
 
     def __getattr__(self, name: str) -> Any:
         """Delegates the attributes declared on the class to the current contexts."""
-        return getattr(self._now, name)
+        return getattr(self._current, name)
 
-    def _problem_of(self, made: _Contexts) -> str:
-        if not self._address or made.server is None:
+    def _describe_tls_error(self, contexts: _TlsContexts) -> str:
+        if not self._address or contexts.server is None:
             return ""
-        why = refusal(made.server, made.client, self._address)
-        return f"{self.files.certificate} fails verification for {self._address}: {why}" if why else ""
+        reason = handshake_error(contexts.server, contexts.client, self._address)
+        return f"{self.files.certificate} fails verification for {self._address}: {reason}" if reason else ""
 
-    def renew(self) -> bool:
+    def reload(self) -> bool:
         """Reloads the TLS files if they have changed and are valid. Returns whether new content was loaded.
 
         Raises ConfigError if the new files are invalid and the old ones are still valid. The old ones then stay in use,
         an alarm reports the reason, and the next call tries again."""
-        self._problem = self._problem_of(self._now)
-        if self.files.stamps() == self._now.stamps:
-            self._refused = ""
+        self._verification_error = self._describe_tls_error(self._current)
+        if self.files.stamps() == self._current.stamps:
+            self._reload_error = ""
             return False
         try:
-            made = _contexts(self.files)
-            problem = self._problem_of(made)
-            if problem and not self._problem:
+            contexts = _load_contexts(self.files)
+            problem = self._describe_tls_error(contexts)
+            if problem and not self._verification_error:
                 raise ConfigError([problem])
         except ConfigError as error:
-            self._refused = "; ".join(error.problems)
+            self._reload_error = "; ".join(error.problems)
             raise
-        is_new = made.parts != self._now.parts
-        self._now, self._problem, self._refused = made, problem, ""
+        is_new = contexts.parts != self._current.parts
+        self._current, self._verification_error, self._reload_error = contexts, problem, ""
         return is_new
 
     @property
     def alarms(self) -> tuple[str, ...]:
         """Alarm messages about rejected, untrusted, expired or expiring certificates."""
-        found = (
-            [f"{Alarm.CERTIFICATE_REFUSED}, the previous certificates stay in use: {self._refused}"] if self._refused else []
+        messages = (
+            [f"{Alarm.CERTIFICATE_REFUSED}, the previous certificates stay in use: {self._reload_error}"]
+            if self._reload_error
+            else []
         )
-        endings = self.endings(time.time())
-        if self._problem and self.ends_s > time.time():
-            found.append(f"{Alarm.CERTIFICATE_UNTRUSTED}: {self._problem}")
-        return (*found, *endings)
+        expiry_alarms = self.expiry_alarms(time.time())
+        if self._verification_error and self.ends_s > time.time():
+            messages.append(f"{Alarm.CERTIFICATE_UNTRUSTED}: {self._verification_error}")
+        return (*messages, *expiry_alarms)
 
-    def endings(self, now_s: float) -> tuple[str, ...]:
+    def expiry_alarms(self, now_s: float) -> tuple[str, ...]:
         """Returns an alarm message each for the certificate and its CA if it has expired or expires soon."""
-        ends = (
+        expiries = (
             (Alarm.CERTIFICATE_EXPIRED, Alarm.CERTIFICATE_EXPIRING, self.files.certificate, self.ends_s),
             (Alarm.AUTHORITY_EXPIRED, Alarm.AUTHORITY_EXPIRING, self.files.authority, self.authority_ends_s),
         )
-        soon_s = now_s + ENDS_SOON_DAYS * _DAY_S
+        warning_threshold_s = now_s + EXPIRY_WARNING_DAYS * _DAY_S
         return tuple(
-            _ending(expired, expiring, path, ends_s, now_s)
-            for expired, expiring, path, ends_s in ends
-            if 0 < ends_s <= soon_s
+            _format_expiry_alarm(expired, expiring, path, ends_s, now_s)
+            for expired, expiring, path, ends_s in expiries
+            if 0 < ends_s <= warning_threshold_s
         )
 
 
-def _ending(expired: Alarm, expiring: Alarm, path: Path | None, ends_s: float, now_s: float) -> str:
-    left_s = ends_s - now_s
-    if left_s <= 0:
-        return f"{expired}: {path} was valid until {shown_day(ends_s)}"
-    return f"{expiring} {int(left_s / _DAY_S)} days: {path} is valid until {shown_day(ends_s)}"
+def _format_expiry_alarm(expired: Alarm, expiring: Alarm, path: Path | None, ends_s: float, now_s: float) -> str:
+    remaining_s = ends_s - now_s
+    if remaining_s <= 0:
+        return f"{expired}: {path} was valid until {format_utc_time(ends_s)}"
+    return f"{expiring} {int(remaining_s / _DAY_S)} days: {path} is valid until {format_utc_time(ends_s)}"
 
 
-def _context(protocol: int, files: TlsFiles, protocols: list[str]) -> ssl.SSLContext:
-    made = ssl.SSLContext(protocol)
-    made.minimum_version = ssl.TLSVersion.TLSv1_2
-    made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may contain only an intermediate CA
-    made.set_alpn_protocols(protocols)
+def _create_ssl_context(protocol: int, files: TlsFiles, alpn_protocols: list[str]) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may contain only an intermediate CA
+    context.set_alpn_protocols(alpn_protocols)
     try:
-        made.load_verify_locations(files.authority)
+        context.load_verify_locations(files.authority)
     except ssl.SSLError:
         raise ConfigError([f"{files.authority}: contains no CA certificate in PEM format"]) from None
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        made.verify_mode = ssl.CERT_OPTIONAL  # a client may present a token instead
+        context.verify_mode = ssl.CERT_OPTIONAL  # a client may present a token instead
     if files.certificate is not None:
         try:
-            made.load_cert_chain(files.certificate, files.key, password=bytes)  # prevents OpenSSL's password prompt
+            context.load_cert_chain(files.certificate, files.key, password=bytes)  # prevents OpenSSL's password prompt
         except ssl.SSLError as error:
-            raise ConfigError([f"{files.certificate}: {_problem(error, files)}"]) from None
-    return made
+            raise ConfigError([f"{files.certificate}: {_describe_key_error(error, files)}"]) from None
+    return context
 
 
 def client_context(files: TlsFiles) -> ssl.SSLContext:
     """Returns a client TLS context for HTTP/1. Raises ConfigError if the files are invalid."""
-    parts = files.found()
+    parts = files.read_contents()
     if files.certificate is not None:
         check_valid_now(parts.certificate, files.certificate)
-    return _context(ssl.PROTOCOL_TLS_CLIENT, files, ["http/1.1"])
+    return _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, files, ["http/1.1"])
 
 
-def _problem(error: ssl.SSLError, files: TlsFiles) -> str:
+def _describe_key_error(error: ssl.SSLError, files: TlsFiles) -> str:
     if "KEY_VALUES_MISMATCH" in str(error):
         return f"does not match the key {files.key}"
     return f"cannot be used with the key {files.key}: both must be in PEM format, and the key must not be encrypted"
 
 
-def names_in(certificate: Any) -> tuple[str, ...]:
+def names_from_certificate(certificate: Any) -> tuple[str, ...]:
     """Returns the common name and then the subject alternative names from the result of `SSLSocket.getpeercert`."""
     if not certificate:
         return ()
-    common = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
-    others = [value for _, value in certificate.get("subjectAltName", ())]
-    return tuple(dict.fromkeys((*common, *others)))
+    common_names = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
+    alt_names = [value for _, value in certificate.get("subjectAltName", ())]
+    return tuple(dict.fromkeys((*common_names, *alt_names)))
 
 
-def problem_of(error: BaseException) -> str:
+def describe_tls_error(error: BaseException) -> str:
     """Returns a human-readable reason why a TLS connection failed, or "" if the error is not a TLS error."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate failed verification: {error.verify_message}"
@@ -281,33 +289,37 @@ def problem_of(error: BaseException) -> str:
     return ""
 
 
-def own_files(authority: Any = None, certificate: Any = None, key: Any = None) -> TlsFiles | None:
+def client_tls_files(authority: Any = None, certificate: Any = None, key: Any = None) -> TlsFiles | None:
     """Returns a client's TLS files from the arguments or else the environment, or None for plaintext.
 
     The certificate and its key always come from the same source. Raises InvalidArgument."""
     if authority is None:
-        authority = os.environ.get(AUTHORITY)
+        authority = os.environ.get(CA_CERT_ENV_VAR)
     if certificate is None and key is None:
-        certificate, key = os.environ.get(CERTIFICATE), os.environ.get(KEY)
-    trusted, shown, secret = (Path(each) if each else None for each in (authority, certificate, key))
-    if not any((trusted, shown, secret)):
+        certificate, key = os.environ.get(CERT_ENV_VAR), os.environ.get(KEY_ENV_VAR)
+    ca_path, cert_path, key_path = (Path(value) if value else None for value in (authority, certificate, key))
+    if not any((ca_path, cert_path, key_path)):
         return None
-    if trusted is None:
-        raise InvalidArgument("cacert", "a CA certificate is required to verify the nodes when a client certificate is set")
-    if (shown is None) != (secret is None):
+    if ca_path is None:
+        raise InvalidArgument(
+            "cacert", "a CA certificate is required to verify the nodes when a client certificate is set"
+        )
+    if (cert_path is None) != (key_path is None):
         raise InvalidArgument("cert", "the certificate and its key must be specified together")
-    return TlsFiles(trusted, shown, secret)
+    return TlsFiles(ca_path, cert_path, key_path)
 
 
 # --- certificate validation before use: truncated files, expiry, and mutual trust between two processes
 
 
-def check_whole(content: bytes, path: Path) -> None:
+def check_pem_complete(content: bytes, path: Path) -> None:
     """Raises ConfigError if a PEM file ends in the middle of a certificate. OpenSSL would silently use the preceding
     ones."""
-    begun, whole = content.count(_BEGIN), len(_WHOLE.findall(content))
-    if begun != whole:
-        raise ConfigError([f"{path}: is truncated or corrupt: only {whole} of {begun} certificates are complete"])
+    begin_count, complete_count = content.count(_PEM_BEGIN), len(_PEM_CERTIFICATE.findall(content))
+    if begin_count != complete_count:
+        raise ConfigError(
+            [f"{path}: is truncated or corrupt: only {complete_count} of {begin_count} certificates are complete"]
+        )
 
 
 def read_certificates(content: bytes, path: Path | None) -> list[Certificate]:
@@ -328,43 +340,43 @@ def check_valid_now(content: bytes, path: Path) -> None:
         import cryptography  # noqa: F401
     except ImportError:
         return
-    own = read_certificates(content, path)[0]
-    if why := _not_valid(own):
-        raise ConfigError([f"{path}: {why}"])
+    leaf = read_certificates(content, path)[0]
+    if reason := _validity_error(leaf):
+        raise ConfigError([f"{path}: {reason}"])
 
 
-def _not_valid(certificate: Certificate) -> str:
+def _validity_error(certificate: Certificate) -> str:
     now = datetime.now(UTC)
     if certificate.not_valid_before_utc > now:
-        return f"is not valid before {shown_day(certificate.not_valid_before_utc.timestamp())}"
+        return f"is not valid before {format_utc_time(certificate.not_valid_before_utc.timestamp())}"
     if certificate.not_valid_after_utc < now:
-        return f"has expired: it was valid until {shown_day(certificate.not_valid_after_utc.timestamp())}"
+        return f"has expired: it was valid until {format_utc_time(certificate.not_valid_after_utc.timestamp())}"
     return ""
 
 
-def shown_day(at_s: float) -> str:
+def format_utc_time(at_s: float) -> str:
     return datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
-def authority_ends(shown: Sequence[Certificate], trusted: Sequence[Certificate]) -> float:
+def ca_expiry_time(chain: Sequence[Certificate], trusted: Sequence[Certificate]) -> float:
     """Returns the Unix time at which `chain[0]` stops being trusted because a CA expires, or 0 if it is not trusted.
 
     This is the earliest CA expiry on the path to one of the `trusted` certificates. If there are several paths, the one
     that is valid longest counts."""
-    own, between = shown[0], list(shown[1:])
-    best = max((_end(each) for each in trusted if _is_of(own, each)), default=0.0)
-    for number, each in enumerate(between):
-        if _is_of(own, each):
-            further = authority_ends([each, *between[:number], *between[number + 1 :]], trusted)
-            best = max(best, min(_end(each), further))
-    return best
+    leaf, intermediates = chain[0], list(chain[1:])
+    latest_s = max((_expiry_time(issuer) for issuer in trusted if _is_issued_by(leaf, issuer)), default=0.0)
+    for index, issuer in enumerate(intermediates):
+        if _is_issued_by(leaf, issuer):
+            issuer_expiry_s = ca_expiry_time([issuer, *intermediates[:index], *intermediates[index + 1 :]], trusted)
+            latest_s = max(latest_s, min(_expiry_time(issuer), issuer_expiry_s))
+    return latest_s
 
 
-def _end(certificate: Certificate) -> float:
+def _expiry_time(certificate: Certificate) -> float:
     return certificate.not_valid_after_utc.timestamp()
 
 
-def _is_of(certificate: Certificate, issuer: Certificate) -> bool:
+def _is_issued_by(certificate: Certificate, issuer: Certificate) -> bool:
     from cryptography.exceptions import InvalidSignature
 
     try:
@@ -374,19 +386,19 @@ def _is_of(certificate: Certificate, issuer: Certificate) -> bool:
     return True
 
 
-def refusal(server: ssl.SSLContext, client: ssl.SSLContext, address: str) -> str:
+def handshake_error(server: ssl.SSLContext, client: ssl.SSLContext, address: str) -> str:
     """Returns why a TLS handshake between the client and a server at `address` fails, or "" if it succeeds.
 
     The handshake runs in memory, as it would between two nodes. OpenSSL therefore checks validity, address, key usage
     and CA exactly as it would for any peer."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    asking = client.wrap_bio(to_client, to_server, server_hostname=address)
-    asked = server.wrap_bio(to_server, to_client, server_side=True)
-    for _ in range(_TURNS_MAX):
+    client_side = client.wrap_bio(to_client, to_server, server_hostname=address)
+    server_side = server.wrap_bio(to_server, to_client, server_side=True)
+    for _ in range(_HANDSHAKE_ROUNDS_MAX):
         waiting = False
-        for end in (asking, asked):
+        for side in (client_side, server_side):
             try:
-                end.do_handshake()
+                side.do_handshake()
             except ssl.SSLWantReadError:
                 waiting = True
             except ssl.SSLCertVerificationError as error:

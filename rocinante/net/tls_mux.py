@@ -16,16 +16,16 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from rocinante.net import bounds
-from rocinante.net.listen import DESCRIPTORS, Port, Take
+from rocinante.net.listen import DESCRIPTOR_BUDGET, ConnectionHandler, SocketAcceptor
 
 
-class End(asyncio.Protocol):
+class RelayEndpoint(asyncio.Protocol):
     """One endpoint of a relayed connection. Forwards incoming data to the other endpoint, with backpressure."""
 
     def __init__(self) -> None:
-        self.other: End
+        self.other: RelayEndpoint
         self.transport: asyncio.Transport
-        self.gone = asyncio.Event()
+        self.closed = asyncio.Event()
         self.has_eof = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -50,12 +50,12 @@ class End(asyncio.Protocol):
         self.other.transport.resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002  (asyncio's interface)
-        self.gone.set()
+        self.closed.set()
         if hasattr(self, "other"):
             self.other.transport.close()
 
 
-class _Inner(End):
+class _BackendRelayEndpoint(RelayEndpoint):
     """The relay endpoint that faces the in-process server."""
 
     def eof_received(self) -> bool:
@@ -73,75 +73,79 @@ class _Inner(End):
         return True
 
 
-async def join(outer: End, give: Callable[[socket.socket], None], begun: bytes = b"") -> None:
+async def start_relay(
+    outer: RelayEndpoint, hand_off: Callable[[socket.socket], None], initial_data: bytes = b""
+) -> None:
     """Relays a connection to an in-process server through a socket pair. `hand_off` receives the server's socket.
 
     `initial_data` is the data that has already been received. Raises OSError, for example if file descriptors are
     exhausted."""
-    inner = _Inner()
-    ours, theirs = socket.socketpair()
-    if not all(DESCRIPTORS.has_room(each.fileno()) for each in (ours, theirs)):
-        ours.close()
-        theirs.close()
-        DESCRIPTORS.refuse()
+    inner = _BackendRelayEndpoint()
+    relay_socket, server_socket = socket.socketpair()
+    if not all(DESCRIPTOR_BUDGET.allows_connection(sock.fileno()) for sock in (relay_socket, server_socket)):
+        relay_socket.close()
+        server_socket.close()
+        DESCRIPTOR_BUDGET.record_rejection()
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-    ours.setblocking(False)
-    await asyncio.get_running_loop().create_unix_connection(lambda: inner, sock=ours)
+    relay_socket.setblocking(False)
+    await asyncio.get_running_loop().create_unix_connection(lambda: inner, sock=relay_socket)
     outer.other, inner.other = inner, outer
     if outer.transport.is_closing():
         inner.transport.close()
-        theirs.close()
+        server_socket.close()
         return
-    if begun:
-        inner.transport.write(begun)
-    give(theirs)
+    if initial_data:
+        inner.transport.write(initial_data)
+    hand_off(server_socket)
     outer.transport.resume_reading()
     inner.transport.resume_reading()
 
 
-_HANDSHAKE: Final = b"\x16"
+_TLS_HANDSHAKE_BYTE: Final = b"\x16"
 
 
-class TlsPort(Port):
+class TlsDetectingAcceptor(SocketAcceptor):
     """An acceptor that peeks at the first byte of each connection to distinguish TLS from plaintext."""
 
-    def __init__(self, made: socket.socket, take: Take) -> None:
-        self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
-        super().__init__(made, take)
+    def __init__(self, listener: socket.socket, handler: ConnectionHandler) -> None:
+        self._awaiting_first_byte: dict[socket.socket, asyncio.TimerHandle] = {}
+        super().__init__(listener, handler)
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._silent) or super().is_busy
+        return bool(self._awaiting_first_byte) or super().is_busy
 
     def close(self) -> None:
-        for connection in list(self._silent):
-            self._let_go(connection)
+        for connection in list(self._awaiting_first_byte):
+            self._drop_connection(connection)
         super().close()
 
-    def _begin(self, connection: socket.socket, peer: Any) -> None:
-        if len(self._silent) >= bounds.CONNECTIONS_MAX:
+    def _on_accepted(self, connection: socket.socket, peer: Any) -> None:
+        if len(self._awaiting_first_byte) >= bounds.CONNECTIONS_MAX:
             connection.close()
             return
-        self._silent[connection] = self._loop.call_later(bounds.KEEPALIVE_TIMEOUT_S, self._let_go, connection)
-        self._loop.add_reader(connection, self._look, connection, peer)
+        self._awaiting_first_byte[connection] = self._loop.call_later(
+            bounds.KEEPALIVE_TIMEOUT_S, self._drop_connection, connection
+        )
+        self._loop.add_reader(connection, self._peek_first_byte, connection, peer)
 
-    def _let_go(self, connection: socket.socket) -> None:
-        self._heard(connection)
+    def _drop_connection(self, connection: socket.socket) -> None:
+        self._stop_watching(connection)
         connection.close()
 
-    def _heard(self, connection: socket.socket) -> None:
-        self._silent.pop(connection).cancel()
+    def _stop_watching(self, connection: socket.socket) -> None:
+        self._awaiting_first_byte.pop(connection).cancel()
         self._loop.remove_reader(connection)
 
-    def _look(self, connection: socket.socket, peer: Any) -> None:
+    def _peek_first_byte(self, connection: socket.socket, peer: Any) -> None:
         try:
-            first = connection.recv(1, socket.MSG_PEEK)
+            first_byte = connection.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
-            first = b""
-        if not first:
-            self._let_go(connection)
+            first_byte = b""
+        if not first_byte:
+            self._drop_connection(connection)
             return
-        self._heard(connection)
-        self._hand_over(connection, peer, is_tls=first == _HANDSHAKE)
+        self._stop_watching(connection)
+        self._dispatch_connection(connection, peer, is_tls=first_byte == _TLS_HANDSHAKE_BYTE)

@@ -25,26 +25,26 @@ from rocinante.errors import ConfigError, InvalidArgument
 from rocinante.formats.encoding import decode_text
 
 ANONYMOUS: Final = "anonymous"
-VARIABLE: Final = "ROCINANTE_TOKEN"
+TOKEN_ENV_VAR: Final = "ROCINANTE_TOKEN"
 """The environment variable that holds a client's token."""
-REFUSAL: Final = "the access token is missing, invalid or no longer accepted"
-METADATA: Final = "authorization"
-ETCD_METADATA: Final = "token"
+INVALID_TOKEN_MESSAGE: Final = "the access token is missing, invalid or no longer accepted"
+AUTHORIZATION_KEY: Final = "authorization"
+ETCD_TOKEN_KEY: Final = "token"
 """The metadata key in which etcd clients send the token from Auth/Authenticate."""
-_CHARACTERS_MIN: Final = 16
-_CHARACTERS_MAX: Final = 128
+_TOKEN_LENGTH_MIN: Final = 16
+_TOKEN_LENGTH_MAX: Final = 128
 _TOKENS_MAX: Final = 8
 """Maximum tokens per file. Allows several clients to have their own token, and two each during a rotation."""
 _FILE_BYTES_MAX: Final = 16 * 1024
-_TOKEN: Final = re.compile(rf"[A-Za-z0-9._~+/-]{{{_CHARACTERS_MIN},{_CHARACTERS_MAX}}}=*")
+_TOKEN_PATTERN: Final = re.compile(rf"[A-Za-z0-9._~+/-]{{{_TOKEN_LENGTH_MIN},{_TOKEN_LENGTH_MAX}}}=*")
 """The b64token syntax of RFC 6750, with a minimum length that prevents guessing."""
-_EXPECTED: Final = (
-    f"{_CHARACTERS_MIN} to {_CHARACTERS_MAX} letters, digits and -._~+/ (generate one with openssl rand -base64 32)"
+_TOKEN_FORMAT: Final = (
+    f"{_TOKEN_LENGTH_MIN} to {_TOKEN_LENGTH_MAX} letters, digits and -._~+/ (generate one with openssl rand -base64 32)"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Tokens:
+class TokenSet:
     """The tokens that a node accepts, and the one that it presents to peers.
 
     The default admits every caller, which is the behavior without a token file."""
@@ -55,13 +55,16 @@ class Tokens:
     anonymous: bool = True
 
     @property
-    def described(self) -> str:
+    def summary(self) -> str:
         """A human-readable summary that does not reveal the tokens."""
-        presents = "sends the first token to peers" if self.presented else "sends no token to peers"
-        return f"{len(self.accepted)} accepted{', anonymous access allowed' if self.anonymous else ''}; {presents}"
+        peer_token_summary = "sends the first token to peers" if self.presented else "sends no token to peers"
+        return (
+            f"{len(self.accepted)} accepted{', anonymous access allowed' if self.anonymous else ''}; "
+            f"{peer_token_summary}"
+        )
 
 
-def read_tokens(path: Path) -> Tokens:
+def read_tokens(path: Path) -> TokenSet:
     """Reads a token file.
 
     Raises ConfigError if it is invalid or accessible to users other than its owner and group. The error never includes
@@ -77,26 +80,26 @@ def read_tokens(path: Path) -> Tokens:
         problems.append(f"{path}: is accessible to all users on this host: run chmod o= {path}")
     if len(content) > _FILE_BYTES_MAX:
         raise ConfigError([*problems, f"{path}: is larger than {_FILE_BYTES_MAX} bytes"])
-    found: list[str] = []
-    for number, line in enumerate(decode_text(content, "replace").splitlines(), 1):
-        word = line.strip()
-        if not word or word.startswith("#"):
+    entries: list[str] = []
+    for line_number, line in enumerate(decode_text(content, "replace").splitlines(), 1):
+        entry = line.strip()
+        if not entry or entry.startswith("#"):
             continue
-        if word != ANONYMOUS and not _TOKEN.fullmatch(word):
-            problems.append(f"{path}:{number}: invalid token: expected {_EXPECTED}, or {ANONYMOUS}")
-        elif word in found:
-            problems.append(f"{path}:{number}: duplicate token")
+        if entry != ANONYMOUS and not _TOKEN_PATTERN.fullmatch(entry):
+            problems.append(f"{path}:{line_number}: invalid token: expected {_TOKEN_FORMAT}, or {ANONYMOUS}")
+        elif entry in entries:
+            problems.append(f"{path}:{line_number}: duplicate token")
         else:
-            found.append(word)
-    if not problems and not 1 <= len(found) <= _TOKENS_MAX:
-        problems.append(f"{path}: has {len(found)} tokens, expected 1 to {_TOKENS_MAX}")
+            entries.append(entry)
+    if not problems and not 1 <= len(entries) <= _TOKENS_MAX:
+        problems.append(f"{path}: has {len(entries)} tokens, expected 1 to {_TOKENS_MAX}")
     if problems:
         raise ConfigError(problems)
-    accepted = tuple(token for token in found if token != ANONYMOUS)
-    return Tokens("" if found[0] == ANONYMOUS else found[0], accepted, anonymous=ANONYMOUS in found)
+    accepted = tuple(token for token in entries if token != ANONYMOUS)
+    return TokenSet("" if entries[0] == ANONYMOUS else entries[0], accepted, anonymous=ANONYMOUS in entries)
 
 
-def client_token(path: Path) -> str:
+def read_client_token(path: Path) -> str:
     """Returns the first token in a node's token file, or "", for use by a client on the same host. Raises
     ConfigError."""
     return next(iter(read_tokens(path).accepted), "")
@@ -104,31 +107,31 @@ def client_token(path: Path) -> str:
 
 def check_token(token: str) -> str:
     """Validates a token's format and returns the token. Raises InvalidArgument, which does not include the token."""
-    if token and not _TOKEN.fullmatch(token):
-        raise InvalidArgument("token", f"expected {_EXPECTED}")
+    if token and not _TOKEN_PATTERN.fullmatch(token):
+        raise InvalidArgument("token", f"expected {_TOKEN_FORMAT}")
     return token
 
 
-def own_token(given: str | None) -> str:
+def resolve_client_token(token: str | None) -> str:
     """Returns the given client token, or the one from the environment if it is None. Raises InvalidArgument."""
-    return check_token(os.environ.get(VARIABLE, "") if given is None else given)
+    return check_token(os.environ.get(TOKEN_ENV_VAR, "") if token is None else token)
 
 
-def bearer(token: str) -> dict[str, str]:
+def bearer_header(token: str) -> dict[str, str]:
     """Returns the authorization header or metadata for a token, or an empty dict if the token is empty."""
-    return {METADATA: f"Bearer {token}"} if token else {}
+    return {AUTHORIZATION_KEY: f"Bearer {token}"} if token else {}
 
 
 def bearer_metadata(token: str) -> tuple[tuple[str, str], ...]:
-    return tuple(bearer(token).items())
+    return tuple(bearer_header(token).items())
 
 
-def own_metadata() -> tuple[tuple[str, str], ...]:
+def env_token_metadata() -> tuple[tuple[str, str], ...]:
     """Returns gRPC metadata with the token from the environment."""
-    return bearer_metadata(own_token(None))
+    return bearer_metadata(resolve_client_token(None))
 
 
-def offered_in_header(value: str) -> str:
+def token_from_header(value: str) -> str:
     """Extracts the token from an Authorization header, or returns "".
 
     Accepts `Bearer TOKEN`, the password of `Basic` (RFC 7617) with any user name, which a browser prompts for, and a
@@ -146,20 +149,20 @@ def offered_in_header(value: str) -> str:
     return ""
 
 
-def offered_in_metadata(metadata: Iterable[tuple[str, str | bytes]]) -> str:
+def token_from_metadata(metadata: Iterable[tuple[str, str | bytes]]) -> str:
     """Extracts the token from a gRPC call's metadata, or returns ""."""
     for key, value in metadata:
-        if key == METADATA:
-            return offered_in_header(value if isinstance(value, str) else value.decode("ascii", "replace"))
-        if key == ETCD_METADATA:
+        if key == AUTHORIZATION_KEY:
+            return token_from_header(value if isinstance(value, str) else value.decode("ascii", "replace"))
+        if key == ETCD_TOKEN_KEY:
             return value if isinstance(value, str) else value.decode("ascii", "replace")
     return ""
 
 
-class Keyring:
+class TokenStore:
     """Holds a node's current tokens. Thread-safe, because the token set is replaced atomically."""
 
-    def __init__(self, tokens: Tokens | None = None) -> None:
-        self.tokens = tokens or Tokens()
-        self.refused = 0
+    def __init__(self, tokens: TokenSet | None = None) -> None:
+        self.tokens = tokens or TokenSet()
+        self.rejected_count = 0
         """Number of rejected gRPC and REST requests."""

@@ -10,64 +10,64 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from .node_state import Behaviour, Server
-from .quorum import Vote, joint_vote
-from .types import NONE, Message, MessageType, Role
-from .voting import answer_vote, learn_commit
+from .node_state import NodeState, RoleState
+from .quorum import VoteResult, tally_joint_votes
+from .types import NONE, Message, MessageType, RaftRole
+from .voting import handle_vote_request, learn_commit_index
 
 
-class _Running(Behaviour):
+class _CampaignState(RoleState):
     """Base class for the pre-candidate and candidate roles, which request and count votes."""
 
     __slots__ = ("votes",)
 
-    request: ClassVar[MessageType]
+    request_type: ClassVar[MessageType]
     handlers: ClassVar[dict[MessageType, Callable[[Any, Message], None]]]
 
-    def __init__(self, server: Server) -> None:
-        super().__init__(server)
+    def __init__(self, node: NodeState) -> None:
+        super().__init__(node)
         self.votes: dict[int, bool] = {}
 
     def step(self, message: Message) -> None:
         handler = self.handlers.get(message.type)
         if handler is None:
-            self.server.ignored += 1
+            self.node.ignored_messages += 1
         else:
             handler(self, message)
 
-    def _on_leader(self, message: Message) -> None:
+    def _on_leader_message(self, message: Message) -> None:
         """Becomes a follower of the current term's leader and passes its message to the new role."""
-        self.server.become_follower(message.term, message.sender)
-        self.server.behaviour.step(message)
+        self.node.become_follower(message.term, message.sender)
+        self.node.role_state.step(message)
 
     def _on_vote_request(self, message: Message) -> None:
-        answer_vote(self.server, message)
-        self._yield_to_change()
+        handle_vote_request(self.node, message)
+        self._abort_on_config_change()
 
-    def _learn(self, message: Message) -> None:
+    def _learn_commit_index(self, message: Message) -> None:
         """Adopts the commit index from a vote response, unless that response has just won the election."""
-        if self.server.behaviour is self or self.server.behaviour.role is Role.FOLLOWER:
-            learn_commit(self.server, message)
-            self._yield_to_change()
+        if self.node.role_state is self or self.node.role_state.role is RaftRole.FOLLOWER:
+            learn_commit_index(self.node, message)
+            self._abort_on_config_change()
 
-    def _yield_to_change(self) -> None:
+    def _abort_on_config_change(self) -> None:
         """Aborts the election if a membership change is committed but not yet applied.
 
         The set of voters has changed, and the next election will use the new one."""
-        server = self.server
-        if server.behaviour is self and server.log.has_config_between(server.log.applied, server.log.commit):
-            server.become_follower(server.term, NONE)
+        node = self.node
+        if node.role_state is self and node.log.has_config_between(node.log.applied, node.log.commit):
+            node.become_follower(node.term, NONE)
 
-    def _ask(self, term: int, *, force: bool) -> None:
-        server = self.server
-        log, config = server.log, server.config
+    def _request_votes(self, term: int, *, force: bool) -> None:
+        node = self.node
+        log, config = node.log, node.config
         for voter in sorted(config.voters | config.voters_outgoing):
-            if voter != server.id:
-                server.send(
+            if voter != node.id:
+                node.send(
                     Message(
-                        self.request,
+                        self.request_type,
                         voter,
-                        server.id,
+                        node.id,
                         term,
                         log_index=log.last_index,
                         log_term=log.last_term,
@@ -77,69 +77,69 @@ class _Running(Behaviour):
                     )
                 )
 
-    def _record(self, voter: int, granted: bool) -> Vote:
+    def _record_vote(self, voter: int, granted: bool) -> VoteResult:
         self.votes.setdefault(voter, granted)
-        return joint_vote(self.server.config, self.votes)
+        return tally_joint_votes(self.node.config, self.votes)
 
 
-class PreCandidate(_Running):
+class PreCandidateState(_CampaignState):
     __slots__ = ()
 
-    role = Role.PRE_CANDIDATE
-    request = MessageType.PRE_VOTE
+    role = RaftRole.PRE_CANDIDATE
+    request_type = MessageType.PRE_VOTE
 
     def start(self) -> None:
-        self._ask(self.server.term + 1, force=False)
-        self._count(self.server.id, granted=True)
+        self._request_votes(self.node.term + 1, force=False)
+        self._tally_vote(self.node.id, granted=True)
 
     def on_pre_vote_response(self, message: Message) -> None:
-        if message.reject or message.term == self.server.term + 1:
-            self._count(message.sender, granted=not message.reject)
+        if message.reject or message.term == self.node.term + 1:
+            self._tally_vote(message.sender, granted=not message.reject)
         else:
-            self.server.ignored += 1  # stale grant from an earlier term
-        self._learn(message)
+            self.node.ignored_messages += 1  # stale grant from an earlier term
+        self._learn_commit_index(message)
 
-    def _count(self, voter: int, *, granted: bool) -> None:
-        outcome = self._record(voter, granted)
-        if outcome is Vote.WON:
-            self.server.become_candidate(force=False)
-        elif outcome is Vote.LOST:
-            self.server.become_follower(self.server.term, NONE)
+    def _tally_vote(self, voter: int, *, granted: bool) -> None:
+        outcome = self._record_vote(voter, granted)
+        if outcome is VoteResult.WON:
+            self.node.become_candidate(force=False)
+        elif outcome is VoteResult.LOST:
+            self.node.become_follower(self.node.term, NONE)
 
 
-class Candidate(_Running):
+class CandidateState(_CampaignState):
     __slots__ = ()
 
-    role = Role.CANDIDATE
-    request = MessageType.VOTE
+    role = RaftRole.CANDIDATE
+    request_type = MessageType.VOTE
 
     def start(self, *, force: bool) -> None:
-        self._ask(self.server.term, force=force)
+        self._request_votes(self.node.term, force=force)
 
     def on_persisted(self) -> None:
-        server = self.server
-        if server.durable.term == server.term and server.durable.vote == server.id and server.id not in self.votes:
-            self._count(server.id, granted=True)
+        node = self.node
+        if node.durable_state.term == node.term and node.durable_state.vote == node.id and node.id not in self.votes:
+            self._tally_vote(node.id, granted=True)
 
     def on_vote_response(self, message: Message) -> None:
-        self._count(message.sender, granted=not message.reject)
-        self._learn(message)
+        self._tally_vote(message.sender, granted=not message.reject)
+        self._learn_commit_index(message)
 
-    def _count(self, voter: int, *, granted: bool) -> None:
-        outcome = self._record(voter, granted)
-        if outcome is Vote.WON:
-            self.server.become_leader()
-        elif outcome is Vote.LOST:
+    def _tally_vote(self, voter: int, *, granted: bool) -> None:
+        outcome = self._record_vote(voter, granted)
+        if outcome is VoteResult.WON:
+            self.node.become_leader()
+        elif outcome is VoteResult.LOST:
             # Stay in the same term to keep the vote. Clearing it would allow voting twice.
-            self.server.become_follower(self.server.term, NONE)
+            self.node.become_follower(self.node.term, NONE)
 
 
-_COMMON: dict[MessageType, Callable[[Any, Message], None]] = {
-    MessageType.APPEND: _Running._on_leader,
-    MessageType.HEARTBEAT: _Running._on_leader,
-    MessageType.SNAPSHOT: _Running._on_leader,
-    MessageType.VOTE: _Running._on_vote_request,
-    MessageType.PRE_VOTE: _Running._on_vote_request,
+_COMMON_HANDLERS: dict[MessageType, Callable[[Any, Message], None]] = {
+    MessageType.APPEND: _CampaignState._on_leader_message,
+    MessageType.HEARTBEAT: _CampaignState._on_leader_message,
+    MessageType.SNAPSHOT: _CampaignState._on_leader_message,
+    MessageType.VOTE: _CampaignState._on_vote_request,
+    MessageType.PRE_VOTE: _CampaignState._on_vote_request,
 }
-PreCandidate.handlers = {**_COMMON, MessageType.PRE_VOTE_RESPONSE: PreCandidate.on_pre_vote_response}
-Candidate.handlers = {**_COMMON, MessageType.VOTE_RESPONSE: Candidate.on_vote_response}
+PreCandidateState.handlers = {**_COMMON_HANDLERS, MessageType.PRE_VOTE_RESPONSE: PreCandidateState.on_pre_vote_response}
+CandidateState.handlers = {**_COMMON_HANDLERS, MessageType.VOTE_RESPONSE: CandidateState.on_vote_response}

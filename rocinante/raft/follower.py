@@ -11,113 +11,113 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from .node_state import Behaviour, Server
-from .quorum import joint_commit
-from .types import NONE, Entry, FatalInconsistency, Message, MessageType, Role
-from .voting import answer_vote
+from .node_state import NodeState, RoleState
+from .quorum import joint_commit_index
+from .types import NONE, FatalInconsistency, Message, MessageType, RaftEntry, RaftRole
+from .voting import handle_vote_request
 
 
-class Follower(Behaviour):
-    __slots__ = ("_leader_has",)
+class FollowerState(RoleState):
+    __slots__ = ("_leader_persisted",)
 
-    role = Role.FOLLOWER
+    role = RaftRole.FOLLOWER
 
-    def __init__(self, server: Server) -> None:
-        super().__init__(server)
-        self._leader_has = 0
+    def __init__(self, node: NodeState) -> None:
+        super().__init__(node)
+        self._leader_persisted = 0
         """The last index that the leader has reported as persisted."""
 
     def step(self, message: Message) -> None:
-        if message.type is MessageType.APPEND_RESPONSE and message.sender == self.server.leader:
-            self._leader_has = max(self._leader_has, message.log_index)
+        if message.type is MessageType.APPEND_RESPONSE and message.sender == self.node.leader:
+            self._leader_persisted = max(self._leader_persisted, message.log_index)
             self.on_persisted()
             return
         handler = _HANDLERS.get(message.type)
         if handler is None:
-            self.server.ignored += 1  # a response to a request that this node sent in a previous role
+            self.node.ignored_messages += 1  # a response to a request that this node sent in a previous role
         else:
-            handler(self.server, message)
+            handler(self.node, message)
 
     def on_persisted(self) -> None:
         """Commits the entries that both this node and the leader have persisted, if the two form a quorum.
 
         The leader's commit rule applies: the last entry must be from the current term (paper, section 5.4.2). Both logs
         are then identical up to that entry."""
-        server = self.server
-        log = server.log
-        if self._leader_has <= log.commit:
+        node = self.node
+        log = node.log
+        if self._leader_persisted <= log.commit:
             return
-        index = joint_commit(server.config, {server.leader: self._leader_has, server.id: log.persisted})
+        index = joint_commit_index(node.config, {node.leader: self._leader_persisted, node.id: log.persisted})
         # The current configuration must be the one in effect at that entry.
-        if log.commit < index and log.term(index) == server.term and not log.has_config_between(log.applied, index):
+        if log.commit < index and log.term(index) == node.term and not log.has_config_between(log.applied, index):
             log.commit_to(index)
 
     @property
-    def awaits_disk(self) -> bool:
-        return self._leader_has > self.server.log.commit
+    def commit_waits_for_disk(self) -> bool:
+        return self._leader_persisted > self.node.log.commit
 
 
-def _follow(server: Server, message: Message) -> None:
-    if server.leader not in (NONE, message.sender):
+def _accept_leader(node: NodeState, message: Message) -> None:
+    if node.leader not in (NONE, message.sender):
         raise FatalInconsistency(
-            f"two leaders in term {server.term}: {server.leader:016x} and {message.sender:016x}; a node voted twice"
+            f"two leaders in term {node.term}: {node.leader:016x} and {message.sender:016x}; a node voted twice"
         )
-    server.heard_leader(message.sender)
+    node.record_leader_contact(message.sender)
 
 
-def on_append(server: Server, message: Message) -> None:
-    _follow(server, message)
-    log, entries = server.log, message.entries
-    if entries and not _well_formed(message, entries):
-        server.ignored += 1
+def on_append(node: NodeState, message: Message) -> None:
+    _accept_leader(node, message)
+    log, entries = node.log, message.entries
+    if entries and not _is_well_formed(message, entries):
+        node.ignored_messages += 1
         return
-    if message.log_index <= log.commit and _halts(server, message.log_index, message.log_term):
+    if message.log_index <= log.commit and _halt_on_conflict(node, message.log_index, message.log_term):
         return
     if message.log_index < log.commit:
-        if any(_halts(server, entry.index, entry.term) for entry in entries[: log.commit - message.log_index]):
+        if any(_halt_on_conflict(node, entry.index, entry.term) for entry in entries[: log.commit - message.log_index]):
             return
         # Stale append: its entries are already in the log or compacted. The logs are known to match up to the commit
         # index.
-        _acknowledge(server, message.sender, log.commit)
+        _send_append_ack(node, message.sender, log.commit)
         return
     if not log.matches(message.log_index, message.log_term):
-        _reject(server, message)
+        _reject_append(node, message)
         return
-    last = message.log_index
+    last_new_index = message.log_index
     if entries:
-        log.accept(entries)
-        last = entries[-1].index
+        log.append_from_leader(entries)
+        last_new_index = entries[-1].index
     # Do not use `last_index`, because entries after this append may still conflict (figure 2: "index of last new
     # entry").
-    has_moved = log.commit_to(min(message.commit, last))
-    if entries or not (has_moved and server.options.lazy_commit):
-        _acknowledge(server, message.sender, last)
+    commit_advanced = log.commit_to(min(message.commit, last_new_index))
+    if entries or not (commit_advanced and node.options.lazy_commit):
+        _send_append_ack(node, message.sender, last_new_index)
     # An append that only advances the commit index needs no response. The leader already knows this node's match index,
     # or learns it after the next heartbeat.
 
 
-def _halts(server: Server, index: int, term: int) -> bool:
+def _halt_on_conflict(node: NodeState, index: int, term: int) -> bool:
     """Halts the node if the leader's entry at `index` with `term` contradicts the committed log. Returns whether it
     halted."""
-    if not server.log.contradicts(index, term):
+    if not node.log.contradicts(index, term):
         return False
-    server.halt(f"local entry {index} does not have term {term}")
+    node.halt(f"local entry {index} does not have term {term}")
     return True
 
 
-def check_term_start(server: Server, term: int, start: int) -> None:
+def check_term_start(node: NodeState, term: int, start: int) -> None:
     """Halts the node if its committed log conflicts with a leader whose term starts at index `start`.
 
     This detects two conflicts that appends do not reveal: the leader has compacted the conflicting entries and sends a
     snapshot, or a voter that lost its vote has elected a second leader in the same term."""
-    if term < server.term or server.conflict or _halts(server, start, term):
+    if term < node.term or node.log_conflict or _halt_on_conflict(node, start, term):
         return
-    before = min(start - 1, server.log.commit)
-    if server.log.term(before) >= term:
-        server.halt(f"term {term} starts before entry {start} in the local log")
+    previous_index = min(start - 1, node.log.commit)
+    if node.log.term(previous_index) >= term:
+        node.halt(f"term {term} starts before entry {start} in the local log")
 
 
-def _well_formed(message: Message, entries: tuple[Entry, ...]) -> bool:
+def _is_well_formed(message: Message, entries: tuple[RaftEntry, ...]) -> bool:
     return (
         entries[0].index == message.log_index + 1
         and entries[-1].index == message.log_index + len(entries)
@@ -125,23 +125,21 @@ def _well_formed(message: Message, entries: tuple[Entry, ...]) -> bool:
     )
 
 
-def _acknowledge(server: Server, leader: int, index: int) -> None:
-    server.outbox_after_persist.append(
-        Message(MessageType.APPEND_RESPONSE, leader, server.id, server.term, log_index=index)
-    )
+def _send_append_ack(node: NodeState, leader: int, index: int) -> None:
+    node.outbox_after_persist.append(Message(MessageType.APPEND_RESPONSE, leader, node.id, node.term, log_index=index))
 
 
-def _reject(server: Server, message: Message) -> None:
+def _reject_append(node: NodeState, message: Message) -> None:
     """Rejects an append, with a hint of the last index at which the logs may match.
 
     The hinted entry's term is not higher than the term of the leader's entry (paper, end of section 5.3)."""
-    hint_index, hint_term = server.log.find_conflict_by_term(message.log_index, message.log_term)
-    server.outbox_after_persist.append(
+    hint_index, hint_term = node.log.find_conflict_by_term(message.log_index, message.log_term)
+    node.outbox_after_persist.append(
         Message(
             MessageType.APPEND_RESPONSE,
             message.sender,
-            server.id,
-            server.term,
+            node.id,
+            node.term,
             log_index=message.log_index,
             reject=True,
             hint_index=hint_index,
@@ -150,48 +148,48 @@ def _reject(server: Server, message: Message) -> None:
     )
 
 
-def on_heartbeat(server: Server, message: Message) -> None:
-    _follow(server, message)
-    server.log.commit_to(message.commit)
-    server.outbox.append(
-        Message(MessageType.HEARTBEAT_RESPONSE, message.sender, server.id, server.term, context=message.context)
+def on_heartbeat(node: NodeState, message: Message) -> None:
+    _accept_leader(node, message)
+    node.log.commit_to(message.commit)
+    node.outbox.append(
+        Message(MessageType.HEARTBEAT_RESPONSE, message.sender, node.id, node.term, context=message.context)
     )
 
 
-def on_snapshot(server: Server, message: Message) -> None:
+def on_snapshot(node: NodeState, message: Message) -> None:
     """Handles a snapshot from the leader. Restores it if it is ahead of the log, keeps the log if it matches, and
     ignores a stale snapshot (paper, section 7).
 
     A node accepts the snapshot even if it is not in the snapshot's configuration. It may have been added after the
     snapshot was taken, and has no other way to reach the later entries. It does not campaign until it appears in a
     configuration."""
-    _follow(server, message)
-    log, snapshot = server.log, message.snapshot
+    _accept_leader(node, message)
+    log, snapshot = node.log, message.snapshot
     if snapshot is None or snapshot.index < 1 or not 1 <= snapshot.term <= message.term:
-        server.ignored += 1
+        node.ignored_messages += 1
         return
-    if _halts(server, snapshot.index, snapshot.term):
+    if _halt_on_conflict(node, snapshot.index, snapshot.term):
         return
     if snapshot.index > log.commit:
         if log.matches(snapshot.index, snapshot.term):
             log.commit_to(snapshot.index)
         else:
             log.restore(snapshot)
-            server.apply_snapshot_config(snapshot.config)
-    _acknowledge(server, message.sender, log.commit)
+            node.apply_snapshot_config(snapshot.config)
+    _send_append_ack(node, message.sender, log.commit)
 
 
-def on_timeout_now(server: Server, _message: Message) -> None:
+def on_timeout_now(node: NodeState, _message: Message) -> None:
     """Handles a leadership transfer by campaigning immediately, without pre-vote and regardless of leases
     (dissertation, section 3.10)."""
-    server.start_election(force=True)
+    node.start_election(force=True)
 
 
-_HANDLERS: dict[MessageType, Callable[[Server, Message], None]] = {
+_HANDLERS: dict[MessageType, Callable[[NodeState, Message], None]] = {
     MessageType.APPEND: on_append,
     MessageType.HEARTBEAT: on_heartbeat,
     MessageType.SNAPSHOT: on_snapshot,
     MessageType.TIMEOUT_NOW: on_timeout_now,
-    MessageType.VOTE: answer_vote,
-    MessageType.PRE_VOTE: answer_vote,
+    MessageType.VOTE: handle_vote_request,
+    MessageType.PRE_VOTE: handle_vote_request,
 }

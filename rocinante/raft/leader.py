@@ -15,165 +15,170 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from .membership import decode_config, encode_change, leave_joint, next_config
-from .node_state import Behaviour, Server
-from .progress import Progress, ProgressState
-from .quorum import joint_commit
-from .read_index import Reads
-from .replication import Replication
-from .rotation import Act, Rotation
+from .node_state import NodeState, RoleState
+from .progress import PeerProgress, ProgressState
+from .quorum import joint_commit_index
+from .read_index import ReadIndexQueue
+from .replication import ReplicationTracker
+from .rotation import LeaderRotation, RotationAction
 from .types import (
     NONE,
-    Config,
     ConfigChange,
+    ConfigTransition,
     EntryKind,
     FatalInconsistency,
     InvalidChange,
+    MembershipConfig,
     Message,
     MessageType,
     ProposalDropped,
+    RaftRole,
     ReadNotPossible,
     ReadState,
-    Role,
-    TransferRefused,
-    Transition,
+    TransferRejected,
 )
-from .voting import answer_vote
+from .voting import handle_vote_request
 
 
-class Leader(Behaviour):
+class LeaderState(RoleState):
     __slots__ = (
-        "disk_wait",
+        "disk_wait_ticks",
         "heartbeat_due",
         "heartbeat_elapsed",
-        "pending_change",
+        "pending_change_index",
+        "pending_removal_index",
         "reads",
-        "removal",
         "replication",
         "rotation",
         "transferee",
     )
 
-    role = Role.LEADER
+    role = RaftRole.LEADER
 
-    def __init__(self, server: Server) -> None:
-        super().__init__(server)
-        self.replication = Replication(server)
-        self.reads = Reads(server.id)
-        self.rotation = Rotation(server.options, server.random)
+    def __init__(self, node: NodeState) -> None:
+        super().__init__(node)
+        self.replication = ReplicationTracker(node)
+        self.reads = ReadIndexQueue(node.id)
+        self.rotation = LeaderRotation(node.options, node.random)
         self.transferee = NONE
         self.heartbeat_elapsed = 0
         self.heartbeat_due = False
-        self.disk_wait = 0
+        self.disk_wait_ticks = 0
         """Ticks for which committed entries have waited for the local disk while it made no progress."""
-        self.pending_change = server.log.last_index
+        self.pending_change_index = node.log.last_index
         """The index of the last entry that may be an unapplied membership change. Only one change may be pending at a
         time."""
-        self.removal = self._inherited_removal()
+        self.pending_removal_index = self._find_inherited_removal()
         """The index of an unapplied membership change that removes or demotes a voter, or 0. It blocks proposals (see
         `_check_accepts_proposals`)."""
 
     def start(self) -> None:
         """Appends the empty entry that starts the leader's term. Size limits do not apply to it."""
-        self.server.log.append(self.server.term, EntryKind.NORMAL, b"")
-        self.replication.due = True
+        self.node.log.append(self.node.term, EntryKind.NORMAL, b"")
+        self.replication.flush_due = True
 
     # --- time ---------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        server = self.server
-        server.elapsed += 1
+        node = self.node
+        node.election_elapsed += 1
         self.heartbeat_elapsed += 1
-        if server.options.lazy_commit:
-            self.replication.tell_all()
-        self._turn()
-        if not self._check_disk():
+        if node.options.lazy_commit:
+            self.replication.schedule_broadcast()
+        self._tick_rotation()
+        if not self._check_disk_stall():
             return
-        if server.elapsed >= server.options.election_ticks:
-            server.elapsed = 0
+        if node.election_elapsed >= node.options.election_ticks:
+            node.election_elapsed = 0
             if not self._check_quorum():
                 return
             self._abort_transfer()
-        if self.heartbeat_elapsed >= self._heartbeat_ticks and not self.rotation.holding:
+        if self.heartbeat_elapsed >= self._heartbeat_interval_ticks and not self.rotation.holding:
             self.heartbeat_elapsed = 0
             self.heartbeat_due = True
 
     @property
-    def _heartbeat_ticks(self) -> int:
+    def _heartbeat_interval_ticks(self) -> int:
         """The current heartbeat interval in ticks. With `spare_heartbeats`, it doubles while the cluster is idle."""
-        options = self.server.options
-        rests = options.spare_heartbeats and self.is_level and self.settled and not self.replication.has_news
-        return options.heartbeat_ticks * (2 if rests else 1)
+        options = self.node.options
+        is_idle = (
+            options.spare_heartbeats
+            and self.all_caught_up
+            and self.deferrable_ack_index
+            and not self.replication.has_unsent_updates
+        )
+        return options.heartbeat_ticks * (2 if is_idle else 1)
 
-    def rest(self, ticks: int) -> None:
-        self.server.elapsed += ticks
+    def advance_idle_ticks(self, ticks: int) -> None:
+        self.node.election_elapsed += ticks
         self.heartbeat_elapsed += ticks
 
     def _check_quorum(self) -> bool:
         """Steps down, keeping the term, if no quorum has responded within an election timeout. Returns whether this
         node is still the leader."""
-        server = self.server
+        node = self.node
         if self.rotation.holding:
             return True
-        if server.options.check_quorum and not self.replication.quorum_active():
-            server.become_follower(server.term, NONE)
+        if node.options.check_quorum and not self.replication.quorum_active():
+            node.become_follower(node.term, NONE)
             return False
         self.replication.set_active(False)
         return True
 
-    def _check_disk(self) -> bool:
+    def _check_disk_stall(self) -> bool:
         """Counts a tick spent waiting for the disk, and steps down if no voter has taken over one election timeout
         after the disk stalled. Returns whether this node is still the leader."""
-        server = self.server
-        if server.log.persisted >= server.log.commit:
+        node = self.node
+        if node.log.persisted >= node.log.commit:
             return True
-        self.disk_wait += 1
-        if self.disk_wait < 2 * server.options.election_ticks:
+        self.disk_wait_ticks += 1
+        if self.disk_wait_ticks < 2 * node.options.election_ticks:
             return True
-        server.disk_stalled = True
-        server.become_follower(server.term, NONE)
+        node.disk_stalled = True
+        node.become_follower(node.term, NONE)
         return False
 
-    def _yield_to(self, peer: int) -> None:
+    def _transfer_on_disk_stall(self, peer: int) -> None:
         """Transfers leadership to a peer that has just responded, because the local disk has stalled.
 
         A response triggers the transfer, not a tick. After a pause of the whole process, ticks are counted before the
         disk can report progress."""
-        if self.transferee == NONE and not self.rotation.closed and peer in self._up_to_date_voters():
-            self.server.disk_stalled = True
-            self.transfer(peer)
+        if self.transferee == NONE and not self.rotation.in_progress and peer in self._find_up_to_date_voters():
+            self.node.disk_stalled = True
+            self.transfer_leadership(peer)
 
-    def _turn(self) -> None:
-        log = self.server.log
-        act = self.rotation.tick(settled=log.commit == log.last_index)
-        if act is Act.DRAIN:
+    def _tick_rotation(self) -> None:
+        log = self.node.log
+        action = self.rotation.tick(all_committed=log.commit == log.last_index)
+        if action is RotationAction.DRAIN:
             if self._may_rotate():
-                self.rotation.drain()
-        elif act is Act.HOLD:
-            self.server.reads_failed.extend(self.reads.fail_unsent())
+                self.rotation.start_drain()
+        elif action is RotationAction.HOLD:
+            self.node.failed_reads.extend(self.reads.fail_unsent())
             self.heartbeat_due = False
-        elif act is Act.RESUME:
+        elif action is RotationAction.RESUME:
             # The peers had nothing to respond to during the hold, so give them a full election timeout.
             self.replication.set_active(True)
-            self.replication.due = self.heartbeat_due = True
-            self.server.elapsed = self.heartbeat_elapsed = 0
+            self.replication.flush_due = self.heartbeat_due = True
+            self.node.election_elapsed = self.heartbeat_elapsed = 0
             self._leave_joint_if_due()
-        elif act is Act.TRANSFER and self._may_rotate():
-            up_to_date = self._up_to_date_voters()
+        elif action is RotationAction.TRANSFER and self._may_rotate():
+            up_to_date = self._find_up_to_date_voters()
             if up_to_date:
-                self.transfer(self.server.random.choice(up_to_date))
+                self.transfer_leadership(self.node.random.choice(up_to_date))
 
     def _may_rotate(self) -> bool:
-        config = self.server.config
+        config = self.node.config
         return (
             self.transferee == NONE
             and self.replication.committed_in_term
             and len(config.voters | config.voters_outgoing) > 1
         )
 
-    def _up_to_date_voters(self) -> list[int]:
+    def _find_up_to_date_voters(self) -> list[int]:
         """Returns the responsive voters that have all committed entries. They need the least time to catch up in a
         leadership transfer."""
-        config, commit = self.server.config, self.server.log.commit
+        config, commit = self.node.config, self.node.log.commit
         return [
             peer.id
             for peer in self.replication.peers.values()
@@ -183,42 +188,45 @@ class Leader(Behaviour):
     # --- requests -----------------------------------------------------------------------------------------------
 
     def propose(self, data: bytes, kind: EntryKind) -> tuple[int, int]:
-        server = self.server
-        log = server.log
-        self._check_open()
+        node = self.node
+        log = node.log
+        self._check_accepts_proposals()
         if log.last_index > log.commit:
             uncommitted = log.uncommitted_bytes
-            if uncommitted + len(data) > server.options.max_uncommitted_bytes:
-                raise ProposalDropped(f"uncommitted entries exceed the size limit ({uncommitted} bytes pending)", server.id, over_limit=True)
-        index = log.append(server.term, kind, data)
-        self.replication.due = True
-        return index, server.term
+            if uncommitted + len(data) > node.options.max_uncommitted_bytes:
+                raise ProposalDropped(
+                    f"uncommitted entries exceed the size limit ({uncommitted} bytes pending)", node.id, over_limit=True
+                )
+        index = log.append(node.term, kind, data)
+        self.replication.flush_due = True
+        return index, node.term
 
-    def _check_open(self) -> None:
+    def _check_accepts_proposals(self) -> None:
         """Raises `ProposalDropped` during a leadership transfer, a leader rotation or the removal of a voter."""
         if self.transferee != NONE:
             raise ProposalDropped("leadership transfer in progress", self.transferee)
-        if self.rotation.closed:
+        if self.rotation.in_progress:
             raise ProposalDropped("leader rotation in progress")
-        if self.removal:
+        if self.pending_removal_index:
             # A voter that is being removed must not receive entries after its removal. With a longer log, it would
             # reject vote requests from nodes that do not yet know that the removal is committed. Those nodes need its
             # vote and could never be elected.
-            raise ProposalDropped("a voter is being removed", self.server.id)
+            raise ProposalDropped("a voter is being removed", self.node.id)
 
     def propose_change(self, change: ConfigChange) -> tuple[int, int]:
-        server = self.server
-        self._check_open()
+        node = self.node
+        self._check_accepts_proposals()
         if not self.replication.committed_in_term:
             raise InvalidChange("the leader has not committed an entry in its term yet")
-        if self.pending_change > server.log.applied:
+        if self.pending_change_index > node.log.applied:
             raise InvalidChange(
-                f"an earlier membership change may still be pending at or before index {self.pending_change} (applied index: {server.log.applied})"
+                f"an earlier membership change may still be pending at or before index {self.pending_change_index} "
+                f"(applied index: {node.log.applied})"
             )
-        result = next_config(server.config, change)
-        index, term = self.propose(encode_change(change, result), EntryKind.CONFIG)
-        self.pending_change = index
-        self.removal = index if _takes_vote(server.config, result) else 0
+        new_config = next_config(node.config, change)
+        index, term = self.propose(encode_change(change, new_config), EntryKind.CONFIG)
+        self.pending_change_index = index
+        self.pending_removal_index = index if _removes_voter(node.config, new_config) else 0
         return index, term
 
     def read_index(self, context: int, follower: int) -> None:
@@ -226,47 +234,47 @@ class Leader(Behaviour):
 
         `follower` is a node that has acknowledged this leader since it received the read, or `NONE`. In a three-node
         cluster the two form a quorum, so no heartbeat round is needed."""
-        if self.rotation.closed:
+        if self.rotation.in_progress:
             raise ReadNotPossible("leader rotation in progress")
         if not self.replication.committed_in_term:
             raise ReadNotPossible("the leader has not committed an entry in its term yet")
-        if self.reads.count >= self.server.options.max_pending_reads:
+        if self.reads.count >= self.node.options.max_pending_reads:
             raise ReadNotPossible(f"too many pending reads ({self.reads.count})")
-        if joint_commit(self.server.config, {self.server.id: 1, follower: 1}):
-            self.server.reads_done.append(ReadState(context, self._read_point))
+        if joint_commit_index(self.node.config, {self.node.id: 1, follower: 1}):
+            self.node.confirmed_reads.append(ReadState(context, self._safe_read_index))
         else:
             self.reads.add(context)
 
     @property
-    def _read_point(self) -> int:
+    def _safe_read_index(self) -> int:
         """The index that a linearizable read must wait for: the highest index at which any node may have acknowledged a
         write."""
-        return max(self.server.log.commit, self.replication.stored_told)
+        return max(self.node.log.commit, self.replication.announced_persisted)
 
-    def transfer(self, to: int) -> None:
+    def transfer_leadership(self, to: int) -> None:
         """Brings node `to` up to date and then tells it to campaign (dissertation, section 3.10). The transfer is
         aborted after one election timeout."""
-        server = self.server
-        config = server.config
-        if to == server.id:
-            raise TransferRefused("to: this node is already the leader")
+        node = self.node
+        config = node.config
+        if to == node.id:
+            raise TransferRejected("to: this node is already the leader")
         if to not in config.voters and to not in config.voters_outgoing:
-            raise TransferRefused(f"to: {to:016x} is not a voter")
-        if self.rotation.closed:
-            raise TransferRefused("leader rotation in progress")
+            raise TransferRejected(f"to: {to:016x} is not a voter")
+        if self.rotation.in_progress:
+            raise TransferRejected("leader rotation in progress")
         if to == self.transferee:
             return
         self.transferee = to
-        server.elapsed = 0
+        node.election_elapsed = 0
         peer = self.replication.peers[to]
-        if peer.match == server.log.last_index:
+        if peer.match == node.log.last_index:
             self._send_timeout_now()
         else:
-            self.replication.want(peer)
+            self.replication.schedule_append(peer)
 
     def _send_timeout_now(self) -> None:
-        server = self.server
-        server.send(Message(MessageType.TIMEOUT_NOW, self.transferee, server.id, server.term))
+        node = self.node
+        node.send(Message(MessageType.TIMEOUT_NOW, self.transferee, node.id, node.term))
 
     def _abort_transfer(self) -> None:
         if self.transferee != NONE:
@@ -278,61 +286,61 @@ class Leader(Behaviour):
     def step(self, message: Message) -> None:
         handler = _HANDLERS.get(message.type)
         if handler is None:
-            self.server.ignored += 1
+            self.node.ignored_messages += 1
             return
         handler(self, message)
 
     def on_append_response(self, message: Message) -> None:
         peer = self.replication.peers.get(message.sender)
-        log = self.server.log
+        log = self.node.log
         if peer is None or message.log_index > log.last_index:
-            self.server.ignored += 1
+            self.node.ignored_messages += 1
             return
         peer.recent_active = True
         if message.reject:
-            self.replication.on_rejected(peer, message)
+            self.replication.on_append_rejected(peer, message)
             return
-        self.replication.on_accepted(peer, message.log_index)
+        self.replication.on_append_accepted(peer, message.log_index)
         if peer.id == self.transferee and peer.match == log.last_index:
             self._send_timeout_now()
 
     def on_heartbeat_response(self, message: Message) -> None:
         peer = self.replication.peers.get(message.sender)
         if peer is None:
-            self.server.ignored += 1
+            self.node.ignored_messages += 1
             return
-        self.replication.on_heartbeat_answer(peer)
+        self.replication.on_heartbeat_response(peer)
         if message.context:
-            self.reads.confirm(peer.id, message.context)
-            self._answer_reads()
-        if self.disk_wait >= self.server.options.election_ticks:
-            self._yield_to(peer.id)
+            self.reads.record_ack(peer.id, message.context)
+            self._release_confirmed_reads()
+        if self.disk_wait_ticks >= self.node.options.election_ticks:
+            self._transfer_on_disk_stall(peer.id)
 
     def on_vote_request(self, message: Message) -> None:
-        answer_vote(self.server, message)
+        handle_vote_request(self.node, message)
 
-    def on_rival(self, message: Message) -> None:
+    def on_conflicting_leader(self, message: Message) -> None:
         raise FatalInconsistency(
-            f"two leaders in term {self.server.term}: this node and {message.sender:016x}; a node voted twice"
+            f"two leaders in term {self.node.term}: this node and {message.sender:016x}; a node voted twice"
         )
 
     def report_unreachable(self, peer: int) -> None:
         """Returns a peer to the probe state, because messages to it were probably lost."""
-        progress = self._peer(peer)
+        progress = self._get_progress(peer)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
 
     def report_snapshot(self, peer: int, ok: bool) -> None:
         """Records the result of a snapshot transfer to a peer. Probing resumes when the peer next responds."""
-        progress = self._peer(peer)
+        progress = self._get_progress(peer)
         if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
         if not ok:
             progress.pending_snapshot = 0
         progress.become_probe()
-        progress.held = True
+        progress.awaiting_response = True
 
-    def _peer(self, peer: int) -> Progress | None:
+    def _get_progress(self, peer: int) -> PeerProgress | None:
         return self.replication.peers.get(peer)
 
     # --- output -------------------------------------------------------------------------------------------------
@@ -342,138 +350,142 @@ class Leader(Behaviour):
         return not self.rotation.holding
 
     @property
-    def followed(self) -> int:
-        return self.replication.followed
+    def compactable_index(self) -> int:
+        return self.replication.compactable_index
 
     @property
-    def quiet_ticks(self) -> int:
+    def idle_ticks(self) -> int:
         """The number of upcoming ticks that will have no effect. They end at the next heartbeat at the latest."""
-        server = self.server
-        if self.rotation.turn_left or self.rotation.closed or self.replication.has_news:
+        node = self.node
+        if self.rotation.ticks_until_rotation or self.rotation.in_progress or self.replication.has_unsent_updates:
             return 0
-        if server.log.persisted < server.log.commit:
+        if node.log.persisted < node.log.commit:
             return 0
-        options = server.options
-        return min(self._heartbeat_ticks - self.heartbeat_elapsed, options.election_ticks - server.elapsed) - 1
+        options = node.options
+        return (
+            min(self._heartbeat_interval_ticks - self.heartbeat_elapsed, options.election_ticks - node.election_elapsed)
+            - 1
+        )
 
     @property
-    def spares_peers(self) -> bool:
-        return self.replication.late and self.server.log.commit < self.server.log.last_index
+    def has_deferred_peers(self) -> bool:
+        return self.replication.has_deferred_peers and self.node.log.commit < self.node.log.last_index
 
     @property
-    def settled(self) -> int:
-        log = self.server.log
+    def deferrable_ack_index(self) -> int:
+        log = self.node.log
         return log.commit if log.commit == log.last_index and self.transferee == NONE else 0
 
     @property
-    def is_level(self) -> bool:
-        last = self.server.log.last_index
+    def all_caught_up(self) -> bool:
+        last_index = self.node.log.last_index
         return all(
-            peer.match == last and peer.state is ProgressState.REPLICATE for peer in self.replication.peers.values()
+            peer.match == last_index and peer.state is ProgressState.REPLICATE
+            for peer in self.replication.peers.values()
         )
 
     @property
     def has_output(self) -> bool:
         if self.rotation.holding:
             return False
-        return self.replication.due or self.heartbeat_due or bool(self.reads.unsent)
+        return self.replication.flush_due or self.heartbeat_due or bool(self.reads.unsent)
 
     def flush(self) -> None:
         if self.rotation.holding:
             return
         reads = self.reads
-        asked = bool(reads.unsent)
-        if asked:
-            reads.start_round(self._read_point)
-        if asked or self.heartbeat_due:
-            self.replication.broadcast_heartbeat(reads.current, timer=self.heartbeat_due)
+        has_new_reads = bool(reads.unsent)
+        if has_new_reads:
+            reads.start_round(self._safe_read_index)
+        if has_new_reads or self.heartbeat_due:
+            self.replication.broadcast_heartbeat(reads.current_round, is_periodic=self.heartbeat_due)
             self.heartbeat_due = False
-            if asked:
-                self._answer_reads()  # a single-node cluster is its own quorum
-        if self.replication.due:
+            if has_new_reads:
+                self._release_confirmed_reads()  # a single-node cluster is its own quorum
+        if self.replication.flush_due:
             self.replication.flush()
 
-    def _answer_reads(self) -> None:
-        self.server.reads_done.extend(self.reads.take_confirmed(self.server.config))
+    def _release_confirmed_reads(self) -> None:
+        self.node.confirmed_reads.extend(self.reads.take_confirmed(self.node.config))
 
     @property
-    def awaits_disk(self) -> bool:
+    def commit_waits_for_disk(self) -> bool:
         """Whether a commit needs only the local disk write, because a peer has persisted more entries or this node is
         the only voter."""
         matches = self.replication.matches
-        return max(matches.values()) > matches[self.server.id] or len(self.server.config.voters) == 1
+        return max(matches.values()) > matches[self.node.id] or len(self.node.config.voters) == 1
 
     def on_disk_progress(self) -> None:
-        self.disk_wait = 0
+        self.disk_wait_ticks = 0
 
     def on_persisted(self) -> None:
-        replication, log = self.replication, self.server.log
-        self.disk_wait = 0
-        if replication.matches[self.server.id] < log.persisted:
-            replication.matches[self.server.id] = log.persisted
+        replication, log = self.replication, self.node.log
+        self.disk_wait_ticks = 0
+        if replication.matches[self.node.id] < log.persisted:
+            replication.matches[self.node.id] = log.persisted
             replication.maybe_commit()
 
     # --- membership ---------------------------------------------------------------------------------------------
 
     def on_applied(self) -> None:
-        if self.server.config.voters_outgoing:
+        if self.node.config.voters_outgoing:
             self._leave_joint_if_due()
 
     def _leave_joint_if_due(self) -> None:
         """Proposes to leave a joint configuration that has `auto_leave` set, unless a change is already pending
         (dissertation, section 4.3)."""
-        server = self.server
-        if not (server.config.joint and server.config.auto_leave) or self.pending_change > server.log.applied:
+        node = self.node
+        if not (node.config.joint and node.config.auto_leave) or self.pending_change_index > node.log.applied:
             return
-        if self.transferee != NONE or self.rotation.closed:
+        if self.transferee != NONE or self.rotation.in_progress:
             return  # the next leader will propose it, or this one if the transfer fails
-        result = leave_joint(server.config)
-        leave = encode_change(ConfigChange(transition=Transition.LEAVE), result)
-        self.pending_change = server.log.append(server.term, EntryKind.CONFIG, leave)
-        self.removal = self.pending_change if _takes_vote(server.config, result) else 0
-        self.replication.due = True
+        new_config = leave_joint(node.config)
+        change_data = encode_change(ConfigChange(transition=ConfigTransition.LEAVE), new_config)
+        self.pending_change_index = node.log.append(node.term, EntryKind.CONFIG, change_data)
+        self.pending_removal_index = self.pending_change_index if _removes_voter(node.config, new_config) else 0
+        self.replication.flush_due = True
 
-    def _inherited_removal(self) -> int:
+    def _find_inherited_removal(self) -> int:
         """Returns the index of an unapplied entry from an earlier term that removes or demotes a voter, or 0. At most
         one such entry exists."""
-        log, config = self.server.log, self.server.config
+        log, config = self.node.log, self.node.config
         for index in reversed(log.config_indexes):
             if index <= log.applied:
                 break
-            result = decode_config(log.entry(index).data)
-            if result is not None and _takes_vote(config, result):
+            new_config = decode_config(log.entry(index).data)
+            if new_config is not None and _removes_voter(config, new_config):
                 return index
         return 0
 
-    def on_config(self) -> None:
-        server = self.server
-        self.removal = 0
-        config = server.config
-        if server.id not in config.voters and server.id not in config.voters_outgoing:
+    def on_config_change(self) -> None:
+        node = self.node
+        self.pending_removal_index = 0
+        config = node.config
+        if node.id not in config.voters and node.id not in config.voters_outgoing:
             # A committed change has removed or demoted this node. The remaining voters continue without it
             # (dissertation, section 4.2.2).
-            server.become_follower(server.term, NONE)
+            node.become_follower(node.term, NONE)
             return
         self.replication.reconfigure(config)
         self.replication.maybe_commit()
         if self.transferee not in config.voters and self.transferee not in config.voters_outgoing:
             self._abort_transfer()
-        self._answer_reads()
+        self._release_confirmed_reads()
 
-    def leave(self) -> None:
-        self.server.reads_failed.extend(self.reads.fail_all())
-
-
-def _takes_vote(before: Config, after: Config) -> bool:
-    return bool((before.voters | before.voters_outgoing) - (after.voters | after.voters_outgoing))
+    def on_exit(self) -> None:
+        self.node.failed_reads.extend(self.reads.fail_all())
 
 
-_HANDLERS: dict[MessageType, Callable[[Leader, Message], None]] = {
-    MessageType.APPEND_RESPONSE: Leader.on_append_response,
-    MessageType.HEARTBEAT_RESPONSE: Leader.on_heartbeat_response,
-    MessageType.VOTE: Leader.on_vote_request,
-    MessageType.PRE_VOTE: Leader.on_vote_request,
-    MessageType.APPEND: Leader.on_rival,
-    MessageType.HEARTBEAT: Leader.on_rival,
-    MessageType.SNAPSHOT: Leader.on_rival,
+def _removes_voter(old_config: MembershipConfig, new_config: MembershipConfig) -> bool:
+    return bool((old_config.voters | old_config.voters_outgoing) - (new_config.voters | new_config.voters_outgoing))
+
+
+_HANDLERS: dict[MessageType, Callable[[LeaderState, Message], None]] = {
+    MessageType.APPEND_RESPONSE: LeaderState.on_append_response,
+    MessageType.HEARTBEAT_RESPONSE: LeaderState.on_heartbeat_response,
+    MessageType.VOTE: LeaderState.on_vote_request,
+    MessageType.PRE_VOTE: LeaderState.on_vote_request,
+    MessageType.APPEND: LeaderState.on_conflicting_leader,
+    MessageType.HEARTBEAT: LeaderState.on_conflicting_leader,
+    MessageType.SNAPSHOT: LeaderState.on_conflicting_leader,
 }

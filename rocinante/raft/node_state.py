@@ -15,18 +15,18 @@ from .log import RaftLog
 from .options import RaftOptions
 from .types import (
     NONE,
-    Config,
     FatalInconsistency,
     HardState,
+    MembershipConfig,
     Message,
     MessageType,
     NotLeader,
     ProposalDropped,
+    RaftRole,
     ReadState,
-    Role,
 )
 
-AFTER_PERSIST: Final = frozenset(
+SEND_AFTER_PERSIST: Final = frozenset(
     {
         MessageType.VOTE,
         MessageType.VOTE_RESPONSE,
@@ -37,33 +37,33 @@ AFTER_PERSIST: Final = frozenset(
 """Message types that may be sent only after the state that they report is durable (dissertation, section 3.8)."""
 
 
-class Behaviour(ABC):
+class RoleState(ABC):
     """Base class for Raft roles. Defines how a role handles ticks, messages and requests. The defaults suit a
     non-leader."""
 
-    __slots__ = ("server",)
+    __slots__ = ("node",)
 
-    role: ClassVar[Role]
-    listening: ClassVar[bool] = True
+    role: ClassVar[RaftRole]
+    accepts_messages: ClassVar[bool] = True
     """Whether this role processes Raft messages."""
 
-    def __init__(self, server: Server) -> None:
-        self.server = server
+    def __init__(self, node: NodeState) -> None:
+        self.node = node
 
     def tick(self) -> None:
         """Advances the timers by one tick, and starts an election if the election timeout has expired."""
-        server = self.server
-        server.elapsed += 1
-        server.silence += 1
-        if server.elapsed >= server.timeout:
-            server.reset_election_timer()
-            server.leader = NONE  # cleared even if this node is not allowed to campaign
-            server.start_election()
+        node = self.node
+        node.election_elapsed += 1
+        node.ticks_since_leader += 1
+        if node.election_elapsed >= node.election_timeout_ticks:
+            node.reset_election_timer()
+            node.leader = NONE  # cleared even if this node is not allowed to campaign
+            node.start_election()
 
-    def rest(self, ticks: int) -> None:
+    def advance_idle_ticks(self, ticks: int) -> None:
         """Advances the timers by several ticks that are known to have no effect (see `idle_ticks`)."""
-        self.server.elapsed += ticks
-        self.server.silence += ticks
+        self.node.election_elapsed += ticks
+        self.node.ticks_since_leader += ticks
 
     @abstractmethod
     def step(self, message: Message) -> None:
@@ -75,36 +75,36 @@ class Behaviour(ABC):
         return True
 
     @property
-    def followed(self) -> int:
+    def compactable_index(self) -> int:
         """The index up to which the log can be compacted without affecting any active peer."""
-        return self.server.log.last_index
+        return self.node.log.last_index
 
     @property
-    def quiet_ticks(self) -> int:
+    def idle_ticks(self) -> int:
         """The number of upcoming ticks that will have no effect. By default, these are the ticks before the election
         timeout."""
-        return self.server.timeout - self.server.elapsed - 1
+        return self.node.election_timeout_ticks - self.node.election_elapsed - 1
 
     @property
-    def spares_peers(self) -> bool:
+    def has_deferred_peers(self) -> bool:
         """Whether uncommitted entries were sent to only some peers and deferred for the others (see `max_late_bytes`).
 
         If the acknowledgments are slow, the caller should call `core.Raft.replicate_to_all`."""
         return False
 
     @property
-    def awaits_disk(self) -> bool:
+    def commit_waits_for_disk(self) -> bool:
         """Whether an entry needs only the local disk write to be committed."""
         return False
 
     @property
-    def settled(self) -> int:
+    def deferrable_ack_index(self) -> int:
         """An index whose acknowledgment changes nothing, so that append responses for it can wait until the next tick.
         0 means that every response must be processed immediately."""
         return 0
 
     @property
-    def is_level(self) -> bool:
+    def all_caught_up(self) -> bool:
         """Whether this node is the leader and every peer has its complete log.
 
         Heartbeat responses can then be processed later, unless they confirm a ReadIndex round."""
@@ -131,20 +131,20 @@ class Behaviour(ABC):
         """Handles an advance of the applied index."""
         return
 
-    def on_config(self) -> None:
+    def on_config_change(self) -> None:
         """Handles a change of the cluster configuration."""
         return
 
-    def leave(self) -> None:
+    def on_exit(self) -> None:
         """Cleans up before the node switches to another role."""
         return
 
-    def refusal(self) -> ProposalDropped:
+    def build_rejection(self) -> ProposalDropped:
         """Returns the error with which this role rejects requests that need a leader."""
-        return NotLeader("not the leader", self.server.leader)
+        return NotLeader("not the leader", self.node.leader)
 
 
-class NotReady(Behaviour):
+class NotReadyState(RoleState):
     """The role of a node that is replaying its log, is disabled or was removed. It is an extension to Raft.
 
     The node rejects all messages and requests, and its timers are stopped. It keeps its term, vote and log. In-flight
@@ -153,11 +153,11 @@ class NotReady(Behaviour):
 
     __slots__ = ()
 
-    role = Role.NOT_READY
-    listening = False
+    role = RaftRole.NOT_READY
+    accepts_messages = False
 
     @property
-    def quiet_ticks(self) -> int:
+    def idle_ticks(self) -> int:
         """Always 0, because the caller must run on every tick while a node is starting or stopping."""
         return 0
 
@@ -168,41 +168,47 @@ class NotReady(Behaviour):
         """Raises `FatalInconsistency`, because `core.Raft.step` must drop all messages while the node is not ready."""
         raise FatalInconsistency(f"unexpected message of type {message.type} while the node is not ready")
 
-    def refusal(self) -> ProposalDropped:
+    def build_rejection(self) -> ProposalDropped:
         return ProposalDropped("not ready")
 
 
-class Server(ABC):
+class NodeState(ABC):
     """The role-independent Raft state of one node."""
 
     __slots__ = (
-        "abstains",
-        "behaviour",
+        "campaign_disabled",
         "config",
-        "conflict",
+        "confirmed_reads",
         "disk_stalled",
-        "durable",
-        "elapsed",
+        "durable_state",
+        "election_elapsed",
+        "election_timeout_ticks",
+        "failed_reads",
         "id",
-        "ignored",
+        "ignored_messages",
         "leader",
         "log",
+        "log_conflict",
         "options",
         "outbox",
         "outbox_after_persist",
         "random",
-        "reads_done",
-        "reads_failed",
-        "silence",
+        "role_state",
         "term",
-        "timeout",
+        "ticks_since_leader",
         "vote",
     )
 
-    behaviour: Behaviour
+    role_state: RoleState
 
     def __init__(
-        self, node_id: int, options: RaftOptions, hard_state: HardState, log: RaftLog, config: Config, random: Random
+        self,
+        node_id: int,
+        options: RaftOptions,
+        hard_state: HardState,
+        log: RaftLog,
+        config: MembershipConfig,
+        random: Random,
     ) -> None:
         self.id = node_id
         self.options = options
@@ -212,33 +218,33 @@ class Server(ABC):
         self.term = hard_state.term
         self.vote = hard_state.vote
         self.leader = NONE
-        self.abstains = False
+        self.campaign_disabled = False
         """Whether the caller has forbidden this node to campaign."""
-        self.conflict = ""
+        self.log_conflict = ""
         """A description of the conflict between the committed log and the leader's log, or "". Once it is set, the node
         stays not ready."""
         self.disk_stalled = False
         """Whether this node gave up leadership because its disk stalled, and no write has completed since."""
-        self.durable = hard_state
+        self.durable_state = hard_state
         """The latest hard state that is known to be on disk."""
-        self.elapsed = 0
+        self.election_elapsed = 0
         """Ticks since the election timer was reset. On a leader, it times the next quorum check."""
-        self.silence = 0
+        self.ticks_since_leader = 0
         """Ticks since the last message from a leader."""
-        self.timeout = 0
+        self.election_timeout_ticks = 0
         """The current randomized election timeout, in ticks."""
         self.outbox: list[Message] = []
         self.outbox_after_persist: list[Message] = []
-        self.reads_done: list[ReadState] = []
-        self.reads_failed: list[int] = []
-        self.ignored = 0
+        self.confirmed_reads: list[ReadState] = []
+        self.failed_reads: list[int] = []
+        self.ignored_messages = 0
         """The number of messages dropped because they were misaddressed, from a non-member, stale, malformed or
         received while not ready."""
 
     # --- transitions, see core.py -------------------------------------------------------------------------------
 
     @abstractmethod
-    def halt(self, conflict: str) -> None: ...
+    def halt(self, log_conflict: str) -> None: ...
 
     @abstractmethod
     def become_follower(self, term: int, leader: int) -> None: ...
@@ -253,12 +259,12 @@ class Server(ABC):
     def start_election(self, *, force: bool = False) -> None: ...
 
     @abstractmethod
-    def apply_snapshot_config(self, config: Config) -> None: ...
+    def apply_snapshot_config(self, config: MembershipConfig) -> None: ...
 
     # --- shared helpers -----------------------------------------------------------------------------------------
 
     def send(self, message: Message) -> None:
-        if message.type in AFTER_PERSIST:
+        if message.type in SEND_AFTER_PERSIST:
             self.outbox_after_persist.append(message)
         else:
             self.outbox.append(message)
@@ -268,13 +274,13 @@ class Server(ABC):
 
         Randomization resolves split votes (paper, section 5.2)."""
         ticks = self.options.election_ticks
-        self.elapsed = 0
-        self.timeout = ticks + self.random.randrange(ticks)
+        self.election_elapsed = 0
+        self.election_timeout_ticks = ticks + self.random.randrange(ticks)
 
-    def heard_leader(self, leader: int) -> None:
+    def record_leader_contact(self, leader: int) -> None:
         self.leader = leader
-        self.elapsed = 0
-        self.silence = 0
+        self.election_elapsed = 0
+        self.ticks_since_leader = 0
 
     @property
     def in_lease(self) -> bool:
@@ -283,15 +289,15 @@ class Server(ABC):
         return (
             self.options.check_quorum
             and self.leader != NONE
-            and self.elapsed < self.options.election_ticks
-            and self.behaviour.claims_lease
+            and self.election_elapsed < self.options.election_ticks
+            and self.role_state.claims_lease
         )
 
     @property
     def promotable(self) -> bool:
         """Whether this node may become leader: it is a voter in its own configuration, campaigning is enabled, its disk
         has not stalled, and it is not restoring a snapshot."""
-        if self.abstains or self.disk_stalled:
+        if self.campaign_disabled or self.disk_stalled:
             return False
         config = self.config
         return (self.id in config.voters or self.id in config.voters_outgoing) and not self.log.pending_snapshot

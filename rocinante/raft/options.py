@@ -10,7 +10,7 @@ from dataclasses import dataclass, fields
 from enum import StrEnum
 
 
-class RotationMode(StrEnum):
+class RaftRotationMode(StrEnum):
     """The method that a leader uses to rotate leadership to another node (see `rotation.py`)."""
 
     OFF = "off"
@@ -72,7 +72,7 @@ class RaftOptions:
     spare_heartbeats: bool = False
     """Whether to skip every second heartbeat while all peers are caught up. Peers may then go two heartbeat intervals
     without contact from the leader."""
-    rotation: RotationMode = RotationMode.OFF
+    rotation: RaftRotationMode = RaftRotationMode.OFF
     rotation_min_ticks: int = 600
     """The minimum time that a node stays leader before it rotates leadership."""
     rotation_max_ticks: int = 1200
@@ -81,10 +81,10 @@ class RaftOptions:
     """How long a rotating leader withholds heartbeats beyond the maximum election timeout of 2 * election_ticks."""
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "rotation", _rotation_mode(self.rotation))  # also accepts a string
+        object.__setattr__(self, "rotation", _parse_rotation_mode(self.rotation))  # also accepts a string
         for field in fields(self):
             value = getattr(self, field.name)
-            if field.name in _FLAGS:
+            if field.name in _BOOL_FIELDS:
                 if not isinstance(value, bool):
                     raise ValueError(f"{field.name}: expected true or false, got {value!r}")
             elif field.name != "rotation" and (type(value) is not int or value < 1):
@@ -101,12 +101,12 @@ class RaftOptions:
             )
 
 
-_FLAGS = frozenset({"pre_vote", "check_quorum", "lazy_commit", "frugal_reads", "spare_heartbeats"})
+_BOOL_FIELDS = frozenset({"pre_vote", "check_quorum", "lazy_commit", "frugal_reads", "spare_heartbeats"})
 
 
-def _rotation_mode(value: object) -> RotationMode:
+def _parse_rotation_mode(value: object) -> RaftRotationMode:
     try:
-        return RotationMode(str(value))
+        return RaftRotationMode(str(value))
     except ValueError:
-        allowed = ", ".join(mode.value for mode in RotationMode)
+        allowed = ", ".join(mode.value for mode in RaftRotationMode)
         raise ValueError(f"rotation: expected one of {allowed}, got {value!r}") from None

@@ -17,7 +17,7 @@ from collections import deque
 from enum import StrEnum
 from typing import Final
 
-NO_NUDGE: Final = -1
+NO_PENDING_HEARTBEAT: Final = -1
 
 
 class ProgressState(StrEnum):
@@ -49,17 +49,17 @@ class Inflights:
     def full(self) -> bool:
         return len(self._appends) >= self._limit or self.bytes >= self.max_bytes
 
-    def narrow(self) -> None:
+    def shrink(self) -> None:
         self._limit = max(1, self._limit // 2)
 
-    def widen(self) -> None:
+    def grow(self) -> None:
         self._limit = min(self.max_appends, self._limit + 1)
 
     def add(self, last_index: int, size: int) -> None:
         self._appends.append((last_index, size))
         self.bytes += size
 
-    def free_to(self, index: int) -> None:
+    def free_up_to(self, index: int) -> None:
         """Removes the acknowledged appends up to `index` from the window."""
         appends = self._appends
         while appends and appends[0][0] <= index:
@@ -70,26 +70,26 @@ class Inflights:
         self.bytes = 0
 
 
-class Progress:
+class PeerProgress:
     """The leader's replication state for one peer: match index, next index, flow control and activity."""
 
     __slots__ = (
-        "attended",
-        "counts",
-        "held",
-        "helped",
-        "hurry_to",
+        "ack_rank",
+        "awaiting_response",
+        "commit_notice_index",
+        "commit_subscribed",
+        "force_append",
+        "heartbeat_match",
         "id",
+        "infers_commit",
         "inflights",
         "match",
         "next",
-        "nudge_match",
         "pending_snapshot",
+        "previously_active",
         "recent_active",
         "sent_commit",
         "state",
-        "wants_append",
-        "was_active",
     )
 
     def __init__(self, peer: int, next_index: int, inflights: Inflights, *, recent_active: bool = False) -> None:
@@ -98,76 +98,76 @@ class Progress:
         self.match = 0
         self.next = next_index
         self.inflights = inflights
-        self.held = False
+        self.awaiting_response = False
         """Whether sending is paused until the peer responds."""
-        self.helped = (0, 0)
+        self.ack_rank = (0, 0)
         """A sort key that is highest for the fastest peer: the last index that the peer acknowledged before it was
         committed, and the negated sequence number of that acknowledgment."""
         self.pending_snapshot = 0
         self.recent_active = recent_active
         """Whether the peer has responded since the last quorum check."""
-        self.was_active = recent_active
+        self.previously_active = recent_active
         """Whether the peer responded between the last two quorum checks."""
         self.sent_commit = 0
         """The highest commit index that the peer was sent or can infer."""
-        self.hurry_to = 0
+        self.commit_notice_index = 0
         """Commits up to this index are sent to the peer immediately, even with `lazy_commit`."""
-        self.attended = False
+        self.commit_subscribed = False
         """Whether a client of the peer watches committed entries. If so, every new commit index is sent immediately."""
-        self.counts = False
+        self.infers_commit = False
         """Whether the peer can infer that an entry is committed once it knows that the leader has persisted it."""
-        self.wants_append = False
+        self.force_append = False
         """Whether the next flush must send an append, even an empty one."""
-        self.nudge_match = NO_NUDGE
+        self.heartbeat_match = NO_PENDING_HEARTBEAT
         """The value of `match` when the last regular heartbeat was sent, or `NO_PENDING_HEARTBEAT` once the peer has
         responded."""
 
     @property
     def paused(self) -> bool:
-        return self.held or self.state is ProgressState.SNAPSHOT
+        return self.awaiting_response or self.state is ProgressState.SNAPSHOT
 
     @property
-    def is_here(self) -> bool:
+    def is_active(self) -> bool:
         """Whether the peer has responded during the current or the previous quorum check interval. Unlike
         `recent_active`, this stays true across a check."""
-        return self.recent_active or self.was_active
+        return self.recent_active or self.previously_active
 
     @property
-    def hurried(self) -> bool:
+    def needs_commit_notice(self) -> bool:
         """Whether a client of the peer is waiting for entries or a commit index that the peer has not been sent."""
-        return self.attended or self.sent_commit < self.hurry_to
+        return self.commit_subscribed or self.sent_commit < self.commit_notice_index
 
     def become_probe(self) -> None:
         """Enters the probe state, starting after the match index or after the pending snapshot."""
-        after = self.match
+        base_index = self.match
         if self.state is ProgressState.SNAPSHOT:
-            after = max(after, self.pending_snapshot)
-        self._enter(ProgressState.PROBE, after + 1)
-        self.sent_commit = min(self.sent_commit, after)
+            base_index = max(base_index, self.pending_snapshot)
+        self._reset_state(ProgressState.PROBE, base_index + 1)
+        self.sent_commit = min(self.sent_commit, base_index)
 
-    def start_over(self, last_index: int) -> None:
+    def reset_after_log_loss(self, last_index: int) -> None:
         """Restarts probing after the peer lost all entries after `last_index`, and discards its earlier
         acknowledgments."""
         self.match = 0
-        self.hurry_to = self.sent_commit = 0
-        self._enter(ProgressState.PROBE, last_index + 1)
+        self.commit_notice_index = self.sent_commit = 0
+        self._reset_state(ProgressState.PROBE, last_index + 1)
 
     def become_replicate(self) -> None:
-        self._enter(ProgressState.REPLICATE, self.match + 1)
+        self._reset_state(ProgressState.REPLICATE, self.match + 1)
 
     def become_snapshot(self, index: int) -> None:
-        self._enter(ProgressState.SNAPSHOT, index + 1)
+        self._reset_state(ProgressState.SNAPSHOT, index + 1)
         self.pending_snapshot = index
         self.sent_commit = index
 
-    def _enter(self, state: ProgressState, next_index: int) -> None:
+    def _reset_state(self, state: ProgressState, next_index: int) -> None:
         self.state = state
         self.next = next_index
-        self.held = False
+        self.awaiting_response = False
         self.pending_snapshot = 0
         self.inflights.clear()
 
-    def sent(self, last_index: int, size: int) -> None:
+    def record_append(self, last_index: int, size: int) -> None:
         """Records that an append up to `last_index` with `size` bytes of entries was sent. A size of 0 means an empty
         append."""
         if self.state is ProgressState.REPLICATE:
@@ -175,24 +175,24 @@ class Progress:
             if size:
                 self.next = last_index + 1
                 inflights.add(last_index, size)
-            self.held = inflights.full
+            self.awaiting_response = inflights.full
         elif size:
-            self.held = True
+            self.awaiting_response = True
 
     def can_bump_commit(self, commit: int) -> bool:
         """Returns whether an empty append could advance the peer's commit index."""
         return commit > self.sent_commit and self.sent_commit < self.next - 1
 
-    def update(self, index: int) -> bool:
+    def maybe_update(self, index: int) -> bool:
         """Records that the peer has acknowledged all entries up to `index`. Returns False for a stale
         acknowledgment."""
         if index <= self.match:
             return False
         self.match = index
-        self.inflights.widen()
+        self.inflights.grow()
         if self.next <= index:
             self.next = index + 1
-        self.held = False
+        self.awaiting_response = False
         return True
 
     def back_off(self, rejected: int, hint: int) -> bool:
@@ -203,18 +203,18 @@ class Progress:
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
                 return False
-            self.inflights.narrow()
+            self.inflights.shrink()
             self.next = self.match + 1
         else:
             if rejected != self.next - 1:
                 return False
-            following = max(min(rejected, hint + 1), self.match + 1)
-            if following == self.next:
+            new_next = max(min(rejected, hint + 1), self.match + 1)
+            if new_next == self.next:
                 # The peer rejects entries that it had acknowledged, so it has lost its log and will report that.
                 # Retrying immediately would cause a message storm, so wait for the next heartbeat response.
-                self.held = True
+                self.awaiting_response = True
                 return False
-            self.next = following
-            self.held = False
+            self.next = new_next
+            self.awaiting_response = False
         self.sent_commit = min(self.sent_commit, self.next - 1)
         return True

@@ -10,13 +10,13 @@ from enum import IntEnum
 from itertools import repeat
 from typing import Final
 
-from .types import Config
+from .types import MembershipConfig
 
-EVERYTHING: Final = (1 << 64) - 1
+INDEX_MAX: Final = (1 << 64) - 1
 """The highest possible log index. An empty set of voters is treated as having committed it."""
 
 
-class Vote(IntEnum):
+class VoteResult(IntEnum):
     """The result of an election. The values are ordered so that the result of a joint vote is the minimum over both
     halves."""
 
@@ -25,50 +25,50 @@ class Vote(IntEnum):
     WON = 2
 
 
-def majority(size: int) -> int:
+def majority_size(size: int) -> int:
     """Returns the number of votes that form a majority of `size` voters."""
     return size // 2 + 1
 
 
-def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> Vote:
+def tally_majority_votes(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
     """Returns the election result among `voters`. Missing votes are pending, and votes from other nodes are ignored."""
     size = len(voters)
     if not size:
-        return Vote.WON
-    yes = no = 0
+        return VoteResult.WON
+    granted = rejected = 0
     for voter in voters:
         vote = votes.get(voter)
         if vote is True:
-            yes += 1
+            granted += 1
         elif vote is False:
-            no += 1
-    needed = size // 2 + 1
-    if yes >= needed:
-        return Vote.WON
-    return Vote.LOST if size - no < needed else Vote.PENDING
+            rejected += 1
+    quorum_size = size // 2 + 1
+    if granted >= quorum_size:
+        return VoteResult.WON
+    return VoteResult.LOST if size - rejected < quorum_size else VoteResult.PENDING
 
 
-def majority_commit(voters: Collection[int], matches: Mapping[int, int]) -> int:
+def majority_commit_index(voters: Collection[int], matches: Mapping[int, int]) -> int:
     """Returns the highest index stored by a majority of `voters` (figure 2: "a majority of matchIndex[i] >= N")."""
     size = len(voters)
     if not size:
-        return EVERYTHING
-    held = sorted(map(matches.get, voters, repeat(0)))
-    return held[size - size // 2 - 1]
+        return INDEX_MAX
+    sorted_matches = sorted(map(matches.get, voters, repeat(0)))
+    return sorted_matches[size - size // 2 - 1]
 
 
-def joint_vote(config: Config, votes: Mapping[int, bool]) -> Vote:
+def tally_joint_votes(config: MembershipConfig, votes: Mapping[int, bool]) -> VoteResult:
     """Returns the election result under `config`. Winning requires a majority in both halves, and losing either half
     loses the election."""
-    incoming = majority_vote(config.voters, votes)
+    incoming = tally_majority_votes(config.voters, votes)
     if not config.voters_outgoing:
         return incoming
-    return min(incoming, majority_vote(config.voters_outgoing, votes))
+    return min(incoming, tally_majority_votes(config.voters_outgoing, votes))
 
 
-def joint_commit(config: Config, matches: Mapping[int, int]) -> int:
+def joint_commit_index(config: MembershipConfig, matches: Mapping[int, int]) -> int:
     """Returns the highest index stored by a majority in both halves of `config`."""
-    incoming = majority_commit(config.voters, matches)
+    incoming = majority_commit_index(config.voters, matches)
     if not config.voters_outgoing:
         return incoming
-    return min(incoming, majority_commit(config.voters_outgoing, matches))
+    return min(incoming, majority_commit_index(config.voters_outgoing, matches))

@@ -11,18 +11,18 @@ from __future__ import annotations
 
 from collections import deque
 
-from .quorum import joint_commit
-from .types import Config, ReadState
+from .quorum import joint_commit_index
+from .types import MembershipConfig, ReadState
 
 
-class Reads:
+class ReadIndexQueue:
     """The pending ReadIndex requests of one leader in one term."""
 
-    __slots__ = ("_acks", "_id", "_last", "_rounds", "count", "unsent")
+    __slots__ = ("_acks", "_last_round", "_node_id", "_rounds", "count", "unsent")
 
     def __init__(self, node_id: int) -> None:
-        self._id = node_id
-        self._last = 0
+        self._node_id = node_id
+        self._last_round = 0
         self._acks: dict[int, int] = {}
         self._rounds: deque[tuple[int, int, list[int]]] = deque()
         self.unsent: list[int] = []
@@ -36,31 +36,31 @@ class Reads:
 
     def start_round(self, commit: int) -> None:
         """Starts a heartbeat round for all unsent reads, with `commit` as their read index."""
-        self._last += 1
-        self._acks[self._id] = self._last
-        self._rounds.append((self._last, commit, self.unsent))
+        self._last_round += 1
+        self._acks[self._node_id] = self._last_round
+        self._rounds.append((self._last_round, commit, self.unsent))
         self.unsent = []
 
     @property
-    def current(self) -> int:
+    def current_round(self) -> int:
         """The number of the round that the next heartbeat should confirm, or 0 if none is pending."""
         return self._rounds[-1][0] if self._rounds else 0
 
-    def confirm(self, peer: int, number: int) -> None:
+    def record_ack(self, peer: int, round_number: int) -> None:
         """Records that `peer` has acknowledged a heartbeat round, and with it all earlier rounds."""
-        if self._acks.get(peer, 0) < number <= self._last:
-            self._acks[peer] = number
+        if self._acks.get(peer, 0) < round_number <= self._last_round:
+            self._acks[peer] = round_number
 
-    def take_confirmed(self, config: Config) -> list[ReadState]:
+    def take_confirmed(self, config: MembershipConfig) -> list[ReadState]:
         """Removes and returns the reads from all rounds that a quorum of `config` has confirmed."""
-        answered: list[ReadState] = []
+        read_states: list[ReadState] = []
         if self._rounds:
-            confirmed = joint_commit(config, self._acks)
-            while self._rounds and self._rounds[0][0] <= confirmed:
+            confirmed_round = joint_commit_index(config, self._acks)
+            while self._rounds and self._rounds[0][0] <= confirmed_round:
                 _, index, contexts = self._rounds.popleft()
-                answered.extend(ReadState(context, index) for context in contexts)
-            self.count -= len(answered)
-        return answered
+                read_states.extend(ReadState(context, index) for context in contexts)
+            self.count -= len(read_states)
+        return read_states
 
     def fail_unsent(self) -> list[int]:
         """Removes the reads whose round has not started, and returns their contexts."""

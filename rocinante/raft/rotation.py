@@ -18,10 +18,10 @@ from __future__ import annotations
 from enum import Enum, auto
 from random import Random
 
-from .options import RaftOptions, RotationMode
+from .options import RaftOptions, RaftRotationMode
 
 
-class Act(Enum):
+class RotationAction(Enum):
     """The rotation step that the leader must take after a tick."""
 
     NOTHING = auto()
@@ -31,68 +31,85 @@ class Act(Enum):
     TRANSFER = auto()
 
 
-class Rotation:
+class LeaderRotation:
     """The timer and state machine that decide when a leader rotates leadership."""
 
-    __slots__ = ("_drain_left", "_options", "_random", "draining", "hold_left", "holding", "turn_left")
+    __slots__ = (
+        "_drain_ticks_remaining",
+        "_options",
+        "_random",
+        "draining",
+        "hold_ticks_remaining",
+        "holding",
+        "ticks_until_rotation",
+    )
 
     def __init__(self, options: RaftOptions, random: Random) -> None:
         self._options = options
         self._random = random
         self.draining = False
         self.holding = False
-        self._drain_left = 0
-        self.hold_left = 0
+        self._drain_ticks_remaining = 0
+        self.hold_ticks_remaining = 0
         """Ticks until a holding leader resumes sending."""
-        self.turn_left = 0
+        self.ticks_until_rotation = 0
         """Ticks until the next rotation, or 0 if rotation is disabled."""
-        self._draw()
+        self._schedule_rotation()
 
-    def _draw(self) -> None:
-        if self._options.rotation is not RotationMode.OFF:
-            self.turn_left = self._random.randint(self._options.rotation_min_ticks, self._options.rotation_max_ticks)
+    def _schedule_rotation(self) -> None:
+        if self._options.rotation is not RaftRotationMode.OFF:
+            self.ticks_until_rotation = self._random.randint(
+                self._options.rotation_min_ticks, self._options.rotation_max_ticks
+            )
 
-    def adopt(self, options: RaftOptions) -> None:
+    def update_options(self, options: RaftOptions) -> None:
         """Replaces the options, and reschedules the next rotation if its settings changed and no rotation is in
         progress."""
-        before, self._options = self._options, options
-        turn = (options.rotation, options.rotation_min_ticks, options.rotation_max_ticks)
-        if turn != (before.rotation, before.rotation_min_ticks, before.rotation_max_ticks) and not self.closed:
-            self.turn_left = 0
-            self._draw()
+        old_options, self._options = self._options, options
+        settings = (options.rotation, options.rotation_min_ticks, options.rotation_max_ticks)
+        if (
+            settings != (old_options.rotation, old_options.rotation_min_ticks, old_options.rotation_max_ticks)
+            and not self.in_progress
+        ):
+            self.ticks_until_rotation = 0
+            self._schedule_rotation()
 
     @property
-    def closed(self) -> bool:
+    def in_progress(self) -> bool:
         """Whether the leader is draining or holding, and therefore rejects requests."""
         return self.draining or self.holding
 
-    def tick(self, *, settled: bool) -> Act:
+    def tick(self, *, all_committed: bool) -> RotationAction:
         """Advances the rotation by one tick and returns the action to take. `all_committed` is true if the leader's
         entire log is committed."""
         if self.holding:
-            self.hold_left -= 1
-            if self.hold_left > 0:
-                return Act.NOTHING
+            self.hold_ticks_remaining -= 1
+            if self.hold_ticks_remaining > 0:
+                return RotationAction.NOTHING
             self.holding = False
-            self._draw()
-            return Act.RESUME
+            self._schedule_rotation()
+            return RotationAction.RESUME
         if self.draining:
-            self._drain_left -= 1
-            if not settled and self._drain_left > 0:
-                return Act.NOTHING
+            self._drain_ticks_remaining -= 1
+            if not all_committed and self._drain_ticks_remaining > 0:
+                return RotationAction.NOTHING
             self.draining = False
             self.holding = True
-            self.hold_left = 2 * self._options.election_ticks + self._options.rotation_margin_ticks
-            return Act.HOLD
-        if self.turn_left == 0:
-            return Act.NOTHING
-        self.turn_left -= 1
-        if self.turn_left > 0:
-            return Act.NOTHING
-        self._draw()  # takes effect if the leader cannot rotate now
-        return Act.DRAIN if self._options.rotation is RotationMode.DELAY_HEARTBEATS else Act.TRANSFER
+            self.hold_ticks_remaining = 2 * self._options.election_ticks + self._options.rotation_margin_ticks
+            return RotationAction.HOLD
+        if self.ticks_until_rotation == 0:
+            return RotationAction.NOTHING
+        self.ticks_until_rotation -= 1
+        if self.ticks_until_rotation > 0:
+            return RotationAction.NOTHING
+        self._schedule_rotation()  # takes effect if the leader cannot rotate now
+        return (
+            RotationAction.DRAIN
+            if self._options.rotation is RaftRotationMode.DELAY_HEARTBEATS
+            else RotationAction.TRANSFER
+        )
 
-    def drain(self) -> None:
+    def start_drain(self) -> None:
         """Starts the drain phase, in which requests are rejected. The hold phase follows."""
         self.draining = True
-        self._drain_left = self._options.election_ticks
+        self._drain_ticks_remaining = self._options.election_ticks

@@ -5,28 +5,28 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from .leader import Leader
-from .node_state import Server
+from .leader import LeaderState
+from .node_state import NodeState
 from .progress import ProgressState
-from .types import Config, Role
+from .types import MembershipConfig, RaftRole
 
 
-class PeerStatus(NamedTuple):
+class RaftPeerStatus(NamedTuple):
     """The leader's view of one peer's replication status."""
 
     match: int
     state: ProgressState
     learner: bool
-    is_here: bool
+    is_active: bool
     """Whether the peer has responded during the current or the previous quorum check interval."""
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class RaftStatus:
     """The Raft status of one node at one point in time."""
 
     id: int
-    role: Role
+    role: RaftRole
     term: int
     leader: int
     commit: int
@@ -35,33 +35,36 @@ class Status:
     first_index: int
     last_index: int
     snapshot_index: int
-    config: Config
-    peers: dict[int, PeerStatus]
+    config: MembershipConfig
+    peers: dict[int, RaftPeerStatus]
     """The replication status of each peer. Empty unless this node is the leader."""
     uncommitted_bytes: int
     leader_silent_ticks: int
     """Ticks since the last message from a leader, or 0 on the leader."""
-    ignored: int
+    ignored_messages: int
     """The number of messages dropped since startup."""
 
 
-def status_of(server: Server) -> Status:
+def build_status(node: NodeState) -> RaftStatus:
     """Returns the current Raft status of a node."""
-    log, leader, learners = server.log, server.behaviour, server.config.learners
-    known = leader.replication.peers.values() if isinstance(leader, Leader) else ()
-    return Status(
-        id=server.id,
+    log, leader, learners = node.log, node.role_state, node.config.learners
+    peer_progress = leader.replication.peers.values() if isinstance(leader, LeaderState) else ()
+    return RaftStatus(
+        id=node.id,
         role=leader.role,
-        term=server.term,
-        leader=server.leader,
+        term=node.term,
+        leader=node.leader,
         commit=log.commit,
         persisted=log.persisted,
         first_index=log.first_index,
         last_index=log.last_index,
         snapshot_index=log.snapshot.index,
-        config=server.config,
-        peers={peer.id: PeerStatus(peer.match, peer.state, peer.id in learners, peer.is_here) for peer in known},
+        config=node.config,
+        peers={
+            peer.id: RaftPeerStatus(peer.match, peer.state, peer.id in learners, peer.is_active)
+            for peer in peer_progress
+        },
         uncommitted_bytes=log.uncommitted_bytes,
-        leader_silent_ticks=server.silence,
-        ignored=server.ignored,
+        leader_silent_ticks=node.ticks_since_leader,
+        ignored_messages=node.ignored_messages,
     )

@@ -16,7 +16,7 @@ NONE = 0
 """The null node ID, and the index that precedes the first log entry."""
 
 
-class Role(StrEnum):
+class RaftRole(StrEnum):
     """The Raft role of a node. The values appear in the REST API, metrics and the web UI."""
 
     NOT_READY = "not_ready"
@@ -26,9 +26,9 @@ class Role(StrEnum):
     LEADER = "leader"
 
     @property
-    def public(self) -> str:
+    def public_name(self) -> str:
         """The stable role name used in public interfaces. A pre-candidate is reported as `candidate`."""
-        return "candidate" if self is Role.PRE_CANDIDATE else self.value
+        return "candidate" if self is RaftRole.PRE_CANDIDATE else self.value
 
 
 class EntryKind(IntEnum):
@@ -43,22 +43,22 @@ class EntryKind(IntEnum):
     from disk."""
 
 
-class Entry(NamedTuple):
+class RaftEntry(NamedTuple):
     """An immutable Raft log entry. `data` is never copied or re-encoded between the proposer and the state machine."""
 
     index: int  # type: ignore[assignment]  # intentionally shadows tuple.index
     term: int
     kind: EntryKind
     data: bytes
-    left_bytes: int = 0
+    evicted_bytes: int = 0
     """The size of the data if `RaftLog.evict_data` has evicted it from memory and `data` is empty. Otherwise 0."""
 
-    def left(self) -> Entry:
+    def without_data(self) -> RaftEntry:
         """Returns a copy of the entry with its data evicted. `CONFIG` entries are returned unchanged, because they are
         read again."""
         if not self.data or self.kind is EntryKind.CONFIG:
             return self
-        return Entry(self.index, self.term, self.kind, b"", len(self.data))
+        return RaftEntry(self.index, self.term, self.kind, b"", len(self.data))
 
 
 class HardState(NamedTuple):
@@ -71,7 +71,7 @@ class HardState(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Config:
+class MembershipConfig:
     """The voters and learners of a cluster. The configuration is joint if `voters_outgoing` is not empty (dissertation,
     section 4.3)."""
 
@@ -96,7 +96,7 @@ class SnapshotMeta(NamedTuple):
 
     index: int = 0  # type: ignore[assignment]  # intentionally shadows tuple.index
     term: int = 0
-    config: Config = Config()
+    config: MembershipConfig = MembershipConfig()
 
 
 class ChangeKind(IntEnum):
@@ -105,13 +105,14 @@ class ChangeKind(IntEnum):
     REMOVE = 2
 
 
-class Change(NamedTuple):
+class SingleConfigChange(NamedTuple):
     """One membership operation: adding a voter, adding a learner or removing a node."""
+
     kind: ChangeKind
     node: int
 
 
-class Transition(IntEnum):
+class ConfigTransition(IntEnum):
     """Specifies whether a membership change uses a joint configuration, and how the cluster leaves it."""
 
     AUTO = 0
@@ -124,8 +125,8 @@ class Transition(IntEnum):
 
 
 class ConfigChange(NamedTuple):
-    changes: tuple[Change, ...] = ()
-    transition: Transition = Transition.AUTO
+    changes: tuple[SingleConfigChange, ...] = ()
+    transition: ConfigTransition = ConfigTransition.AUTO
     context: bytes = b""
     """The caller's description of the members, such as addresses and names. It is opaque to the core."""
 
@@ -167,7 +168,7 @@ class Message:
     term: int
     log_index: int = 0
     log_term: int = 0
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[RaftEntry, ...] = ()
     commit: int = 0
     reject: bool = False
     hint_index: int = 0
@@ -209,11 +210,11 @@ class Ready:
 
     number: int
     hard_state: HardState | None = None
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[RaftEntry, ...] = ()
     snapshot: SnapshotMeta | None = None
     messages: list[Message] = field(default_factory=list)
     messages_after_persist: list[Message] = field(default_factory=list)
-    committed: tuple[Entry, ...] = ()
+    committed: tuple[RaftEntry, ...] = ()
     reads: tuple[ReadState, ...] = ()
     failed_reads: tuple[int, ...] = ()
     """The contexts of `read_index` calls that failed because leadership was lost before they were confirmed."""
@@ -253,7 +254,7 @@ class InvalidChange(RaftError):  # more descriptive without an Error suffix
     voter."""
 
 
-class TransferRefused(RaftError):  # more descriptive without an Error suffix
+class TransferRejected(RaftError):  # more descriptive without an Error suffix
     """Leadership cannot be transferred to the requested node, for example a learner, a non-member or the leader
     itself."""
 

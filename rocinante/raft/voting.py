@@ -16,50 +16,50 @@ could be elected."""
 
 from __future__ import annotations
 
-from .node_state import Server
+from .node_state import NodeState
 from .types import NONE, Message, MessageType
 
-_RESPONSE = {MessageType.PRE_VOTE: MessageType.PRE_VOTE_RESPONSE, MessageType.VOTE: MessageType.VOTE_RESPONSE}
+_RESPONSE_TYPES = {MessageType.PRE_VOTE: MessageType.PRE_VOTE_RESPONSE, MessageType.VOTE: MessageType.VOTE_RESPONSE}
 
 
-def answer_vote(server: Server, message: Message) -> None:
+def handle_vote_request(node: NodeState, message: Message) -> None:
     """Grants or rejects a vote or pre-vote request. A grant carries the requested term, and a rejection carries this
     node's term."""
-    learn_commit(server, message)
+    learn_commit_index(node, message)
     pre_vote = message.type is MessageType.PRE_VOTE
     may_vote = (
-        server.vote == message.sender  # a duplicate request gets the same response
-        or (server.vote == NONE and server.leader == NONE)
-        or (pre_vote and message.term > server.term)
+        node.vote == message.sender  # a duplicate request gets the same response
+        or (node.vote == NONE and node.leader == NONE)
+        or (pre_vote and message.term > node.term)
     )
-    granted = may_vote and server.log.is_up_to_date(message.log_index, message.log_term)
+    granted = may_vote and node.log.is_up_to_date(message.log_index, message.log_term)
     if granted and not pre_vote:
-        server.vote = message.sender
-        server.elapsed = 0
-    server.send(
+        node.vote = message.sender
+        node.election_elapsed = 0
+    node.send(
         Message(
-            _RESPONSE[message.type],
+            _RESPONSE_TYPES[message.type],
             message.sender,
-            server.id,
-            message.term if granted else server.term,
-            commit=server.log.commit,
-            hint_term=server.log.term(server.log.commit),
+            node.id,
+            message.term if granted else node.term,
+            commit=node.log.commit,
+            hint_term=node.log.term(node.log.commit),
             reject=not granted,
         )
     )
 
 
-def learn_commit(server: Server, message: Message) -> None:
+def learn_commit_index(node: NodeState, message: Message) -> None:
     """Adopts the sender's commit index if the local log has the same entry at that index.
 
     By the Log Matching property, all earlier entries are then identical too. A leader skips this, because its commit
     index must not run ahead of its own quorum calculation."""
-    log, commit = server.log, message.commit
-    if commit > log.commit and log.matches(commit, message.hint_term) and server.leader != server.id:
+    log, commit = node.log, message.commit
+    if commit > log.commit and log.matches(commit, message.hint_term) and node.leader != node.id:
         log.commit_to(commit)
 
 
-def refuse_stale_pre_vote(server: Server, message: Message) -> None:
+def reject_stale_pre_vote(node: NodeState, message: Message) -> None:
     """Rejects a pre-vote with a lower term, so that the sender learns the current term. Otherwise it would retry
     indefinitely (etcd #8501)."""
-    server.send(Message(MessageType.PRE_VOTE_RESPONSE, message.sender, server.id, server.term, reject=True))
+    node.send(Message(MessageType.PRE_VOTE_RESPONSE, message.sender, node.id, node.term, reject=True))

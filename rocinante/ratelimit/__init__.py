@@ -12,27 +12,42 @@ use the cluster's time (`clock.py`). Rejected requests are published in a second
 from __future__ import annotations
 
 from rocinante.ratelimit.clock import WindowClock
-from rocinante.ratelimit.counters import LimitCounts, OtherCounts
-from rocinante.ratelimit.entries import COUNTS, REFUSALS, clear_entry, digest_of, digests_of_text, ends_ms, window_at
+from rocinante.ratelimit.counters import LimitCounts, RemoteCounts
+from rocinante.ratelimit.entries import (
+    COUNTS_TABLE,
+    REJECTIONS_TABLE,
+    compute_key_digest,
+    find_digests_for_text,
+    get_window_end_ms,
+    get_window_id,
+    make_clear_entry,
+)
 from rocinante.ratelimit.redaction import redact
-from rocinante.ratelimit.rejections import Limited, Refusals, limited_json, limited_of, merged, refused_digests
+from rocinante.ratelimit.rejections import (
+    Limited,
+    RejectionTracker,
+    decode_rejection,
+    find_rejected_digests,
+    limited_to_json,
+    merge_rejections,
+)
 
 __all__ = [
-    "COUNTS",
-    "REFUSALS",
+    "COUNTS_TABLE",
+    "REJECTIONS_TABLE",
     "LimitCounts",
     "Limited",
-    "OtherCounts",
-    "Refusals",
+    "RejectionTracker",
+    "RemoteCounts",
     "WindowClock",
-    "clear_entry",
-    "digest_of",
-    "digests_of_text",
-    "ends_ms",
-    "limited_json",
-    "limited_of",
-    "merged",
+    "compute_key_digest",
+    "decode_rejection",
+    "find_digests_for_text",
+    "find_rejected_digests",
+    "get_window_end_ms",
+    "get_window_id",
+    "limited_to_json",
+    "make_clear_entry",
+    "merge_rejections",
     "redact",
-    "refused_digests",
-    "window_at",
 ]

@@ -17,9 +17,9 @@ from typing import Final
 
 from rocinante.ratelimit import bounds
 
-_TICK_MS: Final = 1.0
+_RESOLUTION_MS: Final = 1.0
 """Resolution of the timestamps that nodes send."""
-_CLEAR_US: Final = 1 << 20
+_CLEAR_STAMP_ALIGNMENT_US: Final = 1 << 20
 """Alignment of the stamps that are not timestamps. A stamp is normally the write time in microseconds, but a recently
 cleared entry gets a stamp slightly above a multiple of this value (`state/sticks/rows.py`)."""
 
@@ -30,61 +30,62 @@ class WindowClock:
     `monotonic_ms` is a monotonic clock. `wall_ms` is the host's wall clock, which is used until the cluster first
     responds."""
 
-    def __init__(self, passed_ms: Callable[[], float], wall_ms: Callable[[], float]) -> None:
-        self.passed_ms = passed_ms
-        self._cluster_ms = wall_ms() - passed_ms()
+    def __init__(self, monotonic_ms: Callable[[], float], wall_ms: Callable[[], float]) -> None:
+        self.monotonic_ms = monotonic_ms
+        self._cluster_offset_ms = wall_ms() - monotonic_ms()
         """Estimated cluster time minus the monotonic clock."""
         self._error_ms = math.inf
-        self._answered_ms = 0.0
-        self._heard_ms = (-math.inf, -math.inf)
+        self._last_sample_ms = 0.0
+        self._remote_offsets_ms = (-math.inf, -math.inf)
         """Largest offset of another datacenter's time from the monotonic clock, in the previous and in the current
         period."""
-        self._period_ms = passed_ms()
-        self._offset_ms = self._cluster_ms
+        self._period_start_ms = monotonic_ms()
+        self._offset_ms = self._cluster_offset_ms
 
     def now_ms(self) -> int:
         """Returns the shared time as Unix time in milliseconds."""
-        return int(self.passed_ms() + self._offset_ms)
+        return int(self.monotonic_ms() + self._offset_ms)
 
     @property
     def error_ms(self) -> float:
         """Upper bound on the error of the estimated cluster time. Infinite before the first response."""
-        return self._error_now(self.passed_ms())
+        return self._compute_error_ms(self.monotonic_ms())
 
-    def answered(self, cluster_ms: int, asked_ms: float, answered_ms: float) -> None:
+    def observe_cluster_time(self, cluster_ms: int, sent_ms: float, received_ms: float) -> None:
         """Updates the estimate from a node's time `cluster_ms`, which it read between the monotonic times `sent_ms` and
         `received_ms`. A `cluster_ms` of 0 means that the node did not report its time."""
         if not cluster_ms:
             return
-        self._begin_period(answered_ms)
-        error_ms = (answered_ms - asked_ms) / 2 + _TICK_MS
-        found_ms = cluster_ms + _TICK_MS / 2 - (asked_ms + answered_ms) / 2
-        known_ms = self._error_now(answered_ms)
-        has_moved = abs(found_ms - self._cluster_ms) > error_ms + known_ms  # the cluster's clock was stepped
-        if error_ms <= known_ms or has_moved:
-            self._cluster_ms, self._error_ms, self._answered_ms = found_ms, error_ms, answered_ms
-        self._set()
+        self._rotate_period(received_ms)
+        error_ms = (received_ms - sent_ms) / 2 + _RESOLUTION_MS
+        sample_offset_ms = cluster_ms + _RESOLUTION_MS / 2 - (sent_ms + received_ms) / 2
+        current_error_ms = self._compute_error_ms(received_ms)
+        # The cluster's clock was stepped.
+        has_stepped = abs(sample_offset_ms - self._cluster_offset_ms) > error_ms + current_error_ms
+        if error_ms <= current_error_ms or has_stepped:
+            self._cluster_offset_ms, self._error_ms, self._last_sample_ms = sample_offset_ms, error_ms, received_ms
+        self._update_offset()
 
-    def heard(self, stamp: int) -> None:
+    def observe_remote_stamp(self, stamp: int) -> None:
         """Adopts another datacenter's time, taken from the stamp of one of its writes, if it is ahead."""
-        if stamp % _CLEAR_US < _CLEAR_US // 8:
+        if stamp % _CLEAR_STAMP_ALIGNMENT_US < _CLEAR_STAMP_ALIGNMENT_US // 8:
             return
-        now_ms = self.passed_ms()
-        heard_ms = stamp / 1000 - now_ms
-        self._begin_period(now_ms)
-        if heard_ms <= self._cluster_ms + bounds.AHEAD_MS_MAX:
-            self._heard_ms = self._heard_ms[0], max(self._heard_ms[1], heard_ms)
-        self._set()
+        now_ms = self.monotonic_ms()
+        remote_offset_ms = stamp / 1000 - now_ms
+        self._rotate_period(now_ms)
+        if remote_offset_ms <= self._cluster_offset_ms + bounds.REMOTE_CLOCK_AHEAD_MS_MAX:
+            self._remote_offsets_ms = self._remote_offsets_ms[0], max(self._remote_offsets_ms[1], remote_offset_ms)
+        self._update_offset()
 
-    def _begin_period(self, now_ms: float) -> None:
+    def _rotate_period(self, now_ms: float) -> None:
         """Starts a new observation period for remote clocks if the current one has ended."""
-        if now_ms - self._period_ms > bounds.AHEAD_PERIOD_MS:
-            self._heard_ms, self._period_ms = (self._heard_ms[1], -math.inf), now_ms
+        if now_ms - self._period_start_ms > bounds.REMOTE_CLOCK_PERIOD_MS:
+            self._remote_offsets_ms, self._period_start_ms = (self._remote_offsets_ms[1], -math.inf), now_ms
 
-    def _set(self) -> None:
-        heard_ms = max(self._heard_ms)
-        is_clock = heard_ms <= self._cluster_ms + bounds.AHEAD_MS_MAX
-        self._offset_ms = max(self._cluster_ms, heard_ms) if is_clock else self._cluster_ms
+    def _update_offset(self) -> None:
+        remote_offset_ms = max(self._remote_offsets_ms)
+        is_plausible = remote_offset_ms <= self._cluster_offset_ms + bounds.REMOTE_CLOCK_AHEAD_MS_MAX
+        self._offset_ms = max(self._cluster_offset_ms, remote_offset_ms) if is_plausible else self._cluster_offset_ms
 
-    def _error_now(self, now_ms: float) -> float:
-        return self._error_ms + (now_ms - self._answered_ms) * bounds.DRIFT_PER_MILLE / 1000
+    def _compute_error_ms(self, now_ms: float) -> float:
+        return self._error_ms + (now_ms - self._last_sample_ms) * bounds.DRIFT_PER_MILLE / 1000

@@ -28,20 +28,20 @@ from itertools import islice
 from typing import Final, NamedTuple, TypeVar
 
 from rocinante.ratelimit import bounds
-from rocinante.ratelimit.entries import encode_count, ends_ms, entry_key, read_count, split_key
+from rocinante.ratelimit.entries import decode_count, encode_count, get_window_end_ms, make_entry_key, split_entry_key
 from rocinante.sticks import StickError
 
 T = TypeVar("T", bound=Sized)
-_SHARDS: Final = 64
-_MASK: Final = _SHARDS - 1
-_FREED_KEYS: Final = 10_000
+_SHARD_COUNT: Final = 64
+_SHARD_MASK: Final = _SHARD_COUNT - 1
+_KEYS_FREED_PER_STEP: Final = 10_000
 """Number of keys freed in one step, which takes about a millisecond."""
 
-Changed = dict[int, dict[bytes, int]]
+DirtyCounts = dict[int, dict[bytes, int]]
 """Maps a window to the digests of its changed keys, and each digest to its previous count."""
 
 
-class Echo(NamedTuple):
+class PublishedCount(NamedTuple):
     """One of this process's own counts, as stored in the cluster."""
 
     window: int
@@ -54,11 +54,11 @@ class EncodedCounts(NamedTuple):
 
     keys: list[bytes]
     data: list[bytes]
-    left_ms: list[int | None]
+    ttl_ms: list[int | None]
 
 
 @dataclass(slots=True, eq=False)
-class _Shard:
+class _RemoteShard:
     """The counts of other processes for one shard of a window's keys."""
 
     sums: dict[bytes, int] = field(default_factory=dict)
@@ -72,28 +72,28 @@ class _Shard:
         return len(self.sums)
 
 
-class OtherCounts:
+class RemoteCounts:
     """The latest rate limit counts of all other processes. One thread modifies them, and any thread may read the
     sums."""
 
-    def __init__(self, identity: bytes, room: int | None = None) -> None:
+    def __init__(self, identity: bytes, keys_max: int | None = None) -> None:
         self._identity = identity
-        self.windows: dict[int, list[_Shard]] = {}
+        self.windows: dict[int, list[_RemoteShard]] = {}
         self.is_full = False
         """Whether counts for new keys are ignored because the key limit has been reached."""
-        self.room = room
+        self.keys_max = keys_max
         """Maximum number of keys to accept during a full load. None afterward, when `LimitCounts.expire_windows`
         enforces the limit."""
-        self.cleared: list[tuple[int, bytes, int]] = []
+        self.pending_clears: list[tuple[int, bytes, int]] = []
         """Received clears as (window, digest, clear count), to be processed by `LimitCounts.reconcile`."""
 
-    def heard(self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int) -> list[Echo]:
+    def apply_entries(self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int) -> list[PublishedCount]:
         """Applies published counter entries, ignoring invalid ones. Returns this process's own entries, plus one entry
         for each cleared key."""
-        if self.room is not None:
-            self.is_full = self.keys >= self.room
-        echoes: list[Echo] = []
-        for window, shard, digest, identity, published, clears in self._counts_in(keys, data, now_ms):
+        if self.keys_max is not None:
+            self.is_full = self.key_count >= self.keys_max
+        published_counts: list[PublishedCount] = []
+        for window, shard, digest, identity, published, clears in self._decode_entries(keys, data, now_ms):
             count = published
             if (clears or shard.clears) and clears != (known_clears := shard.clears.get(digest, 0)):
                 if clears < known_clears:
@@ -103,133 +103,137 @@ class OtherCounts:
                     for counts in shard.counts.values():
                         counts.pop(digest, None)
                     shard.sums.pop(digest, None)
-                    self.cleared.append((window, digest, clears))
-                    echoes.append(Echo(window, digest, 0))
+                    self.pending_clears.append((window, digest, clears))
+                    published_counts.append(PublishedCount(window, digest, 0))
             if identity == self._identity:
-                echoes.append(Echo(window, digest, count))
+                published_counts.append(PublishedCount(window, digest, count))
             else:
-                self._put(shard, digest, identity, count)
-        return echoes
+                self._set_count(shard, digest, identity, count)
+        return published_counts
 
-    def heard_early(self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int) -> None:
+    def apply_uncommitted_entries(self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int) -> None:
         """Applies counter entries that are not committed yet. They can only increase a count; refunds take effect when
         the entry is committed."""
-        for _, shard, digest, identity, count, clears in self._counts_in(keys, data, now_ms):
-            known = shard.counts.get(identity, {}).get(digest, 0)
-            if identity != self._identity and clears == shard.clears.get(digest, 0) and count > known:
-                self._put(shard, digest, identity, count)
+        for _, shard, digest, identity, count, clears in self._decode_entries(keys, data, now_ms):
+            known_count = shard.counts.get(identity, {}).get(digest, 0)
+            if identity != self._identity and clears == shard.clears.get(digest, 0) and count > known_count:
+                self._set_count(shard, digest, identity, count)
 
-    def _counts_in(
+    def _decode_entries(
         self, keys: Sequence[bytes], data: Sequence[bytes], now_ms: int
-    ) -> Iterator[tuple[int, _Shard, bytes, bytes, int, int]]:
+    ) -> Iterator[tuple[int, _RemoteShard, bytes, bytes, int, int]]:
         """Yields (window, shard, digest, identity, count, clear count) for each valid entry whose window has not
         ended."""
-        known, shards = -1, None
-        for key, each in zip(keys, data, strict=True):
-            window, digest, identity = split_key(key)
-            if window != known:
-                known, shards = window, self._shards(window, now_ms)
+        current_window, shards = -1, None
+        for key, entry_data in zip(keys, data, strict=True):
+            window, digest, identity = split_entry_key(key)
+            if window != current_window:
+                current_window, shards = window, self._get_shards(window, now_ms)
             if shards is None:
                 continue
             try:
-                count, clears = read_count(each)
+                count, clears = decode_count(entry_data)
             except StickError:
                 continue
-            yield window, shards[digest[0] & _MASK], digest, identity, count, clears
+            yield window, shards[digest[0] & _SHARD_MASK], digest, identity, count, clears
 
-    def _shards(self, window: int, now_ms: int) -> list[_Shard] | None:
+    def _get_shards(self, window: int, now_ms: int) -> list[_RemoteShard] | None:
         """Returns the shards of a window, creating them if necessary, or None if the window has ended."""
-        if not window >> 32 or ends_ms(window) + bounds.KEPT_MS <= now_ms:
+        if not window >> 32 or get_window_end_ms(window) + bounds.WINDOW_RETENTION_MS <= now_ms:
             return None
-        found = self.windows.get(window)
-        if found is None:
-            found = self.windows[window] = [_Shard() for _ in range(_SHARDS)]
-        return found
+        shards = self.windows.get(window)
+        if shards is None:
+            shards = self.windows[window] = [_RemoteShard() for _ in range(_SHARD_COUNT)]
+        return shards
 
-    def _put(self, shard: _Shard, digest: bytes, identity: bytes, count: int) -> None:
+    def _set_count(self, shard: _RemoteShard, digest: bytes, identity: bytes, count: int) -> None:
         counts = shard.counts.get(identity)
         if counts is None:
             counts = shard.counts[identity] = {}
-        before = counts.get(digest)
-        if before is None:
+        previous = counts.get(digest)
+        if previous is None:
             if self.is_full and digest not in shard.sums:
                 return
-            before = 0
-        if count != before:
+            previous = 0
+        if count != previous:
             counts[digest] = count
-            shard.sums[digest] = shard.sums.get(digest, 0) + count - before
+            shard.sums[digest] = shard.sums.get(digest, 0) + count - previous
 
-    def inherit(self, identity: bytes, window: int, digest: bytes, count: int) -> None:
+    def add_parent_count(self, identity: bytes, window: int, digest: bytes, count: int) -> None:
         """Adds a count that the parent process made under its own identity before a fork."""
-        shards = self._shards(window, 0)
+        shards = self._get_shards(window, 0)
         if shards is not None:
-            self._put(shards[digest[0] & _MASK], digest, identity, count)
+            self._set_count(shards[digest[0] & _SHARD_MASK], digest, identity, count)
 
     def clear(self, keys: Iterable[bytes]) -> None:
         """Resets the counts of other processes for the given cleared entry keys."""
-        for window, digest, identity in map(split_key, keys):
+        for window, digest, identity in map(split_entry_key, keys):
             if (shards := self.windows.get(window)) is not None and identity != self._identity:
-                self._put(shards[digest[0] & _MASK], digest, identity, 0)
+                self._set_count(shards[digest[0] & _SHARD_MASK], digest, identity, 0)
 
-    def sum_of(self, window: int, digest: bytes) -> int:
+    def get_sum(self, window: int, digest: bytes) -> int:
         """Returns the sum of a key's counts in all other processes."""
         shards = self.windows.get(window)
-        return 0 if shards is None else shards[digest[0] & _MASK].sums.get(digest, 0)
+        return 0 if shards is None else shards[digest[0] & _SHARD_MASK].sums.get(digest, 0)
 
-    def clears_of(self, window: int, digest: bytes) -> int:
+    def get_clear_count(self, window: int, digest: bytes) -> int:
         """Returns the number of times that a key has been cleared in a window."""
         shards = self.windows.get(window)
-        return 0 if shards is None else shards[digest[0] & _MASK].clears.get(digest, 0)
+        return 0 if shards is None else shards[digest[0] & _SHARD_MASK].clears.get(digest, 0)
 
-    def places(self, digests: Collection[bytes], now_ms: int) -> list[tuple[int, bytes]]:
+    def find_active_windows(self, digests: Collection[bytes], now_ms: int) -> list[tuple[int, bytes]]:
         """Returns (window, digest) for each current window in which other processes have counts for these keys."""
-        windows = [window for window in list(self.windows) if ends_ms(window) > now_ms]
-        return [(window, digest) for digest in digests for window in windows if self.sum_of(window, digest)]
+        windows = [window for window in list(self.windows) if get_window_end_ms(window) > now_ms]
+        return [(window, digest) for digest in digests for window in windows if self.get_sum(window, digest)]
 
     @property
-    def keys(self) -> int:
+    def key_count(self) -> int:
         return sum(len(shard.sums) for shards in list(self.windows.values()) for shard in shards)
 
 
-def _replace_shards(shards: list[T], make: Callable[[], T]) -> Iterator[int]:
+def _replace_shards(shards: list[T], factory: Callable[[], T]) -> Iterator[int]:
     """Replaces the shards with empty ones, one per step, while other threads may be reading them. Yields the key count
     of each replaced shard."""
-    for number in range(len(shards)):
-        size = len(shards[number])
-        shards[number] = make()
+    for shard_index in range(len(shards)):
+        size = len(shards[shard_index])
+        shards[shard_index] = factory()
         yield size
 
 
 @dataclass(slots=True, eq=False)
-class _Window:
+class _LocalWindow:
     """This process's own counts in one rate limit window."""
 
-    counts: list[dict[bytes, int]] = field(default_factory=lambda: [{} for _ in range(_SHARDS)])
+    counts: list[dict[bytes, int]] = field(default_factory=lambda: [{} for _ in range(_SHARD_COUNT)])
     clears: dict[bytes, int] = field(default_factory=dict)
     """Maps a key digest to the key's clear count at the time its units were counted."""
-    changed: dict[bytes, int] = field(default_factory=dict)
-    new: dict[bytes, int] = field(default_factory=dict)
+    dirty: dict[bytes, int] = field(default_factory=dict)
+    dirty_new: dict[bytes, int] = field(default_factory=dict)
     """Dirty counts that have no entry in the cluster yet. They are written separately, because a cluster that is full
     rejects new entries."""
 
-    def note(self, digest: bytes, own: int | None) -> int:
+    def mark_dirty(self, digest: bytes, own_count: int | None) -> int:
         """Marks a key's count as dirty and returns its last published value. `own_count` is the count before the
         change."""
-        return (self.new if own is None or digest in self.new else self.changed).setdefault(digest, own or 0)
+        return (self.dirty_new if own_count is None or digest in self.dirty_new else self.dirty).setdefault(
+            digest, own_count or 0
+        )
 
-    def forget(self, digest: bytes) -> None:
-        for some in (self.counts[digest[0] & _MASK], self.changed, self.new):
-            some.pop(digest, None)
+    def remove_key(self, digest: bytes) -> None:
+        for mapping in (self.counts[digest[0] & _SHARD_MASK], self.dirty, self.dirty_new):
+            mapping.pop(digest, None)
 
 
-def _split(noted: dict[bytes, int], wanted: Iterable[bytes] | None) -> tuple[dict[bytes, int], dict[bytes, int]]:
+def _split_dirty_counts(
+    dirty: dict[bytes, int], selected: Iterable[bytes] | None
+) -> tuple[dict[bytes, int], dict[bytes, int]]:
     """Splits dirty counts into those in `selected` (all of them if it is None) and the rest."""
-    if wanted is None:
-        return noted, {}
-    return {digest: noted.pop(digest) for digest in wanted if digest in noted}, noted
+    if selected is None:
+        return dirty, {}
+    return {digest: dirty.pop(digest) for digest in selected if digest in dirty}, dirty
 
 
-def _merged(older: dict[bytes, int], newer: dict[bytes, int]) -> dict[bytes, int]:
+def _merge_dirty_counts(older: dict[bytes, int], newer: dict[bytes, int]) -> dict[bytes, int]:
     """Merges two sets of dirty counts. For a key in both, keeps the older count, because that is the last published
     one."""
     for digest, count in newer.items():
@@ -243,18 +247,18 @@ class LimitCounts:
 
     def __init__(self, identity: bytes, keys_max: int = bounds.KEYS_MAX) -> None:
         self.identity, self._keys_max = identity, keys_max
-        self.others = OtherCounts(identity)
-        self._windows: dict[int, _Window] = {}
-        self._flying: Changed = {}
-        self._flying_new: Changed = {}
+        self.remote_counts = RemoteCounts(identity)
+        self._windows: dict[int, _LocalWindow] = {}
+        self._in_flight: DirtyCounts = {}
+        self._in_flight_new: DirtyCounts = {}
         """Counts of new keys that are being written to the cluster."""
         self.urgent: dict[int, dict[bytes, None]] = {}
         """Maps a window to the digests of the keys whose counts must be published immediately."""
-        self._parts = bounds.UNTOLD_PARTS_MIN
+        self._urgency_divisor = bounds.URGENCY_DIVISOR_MIN
         """A count is urgent if its unpublished units exceed the remaining quota divided by this value."""
-        self._over: deque[Iterator[int]] = deque()
+        self._pending_frees: deque[Iterator[int]] = deque()
         """Iterators that free ended windows incrementally, one shard per step."""
-        self.uncounted = 0
+        self.uncounted_units = 0
         """Number of units that were allowed without being counted because the key limit was reached."""
 
     # --- decisions
@@ -264,230 +268,248 @@ class LimitCounts:
         they fit, and the new total count across all processes.
 
         If `already_used` is set, the units are counted even if they exceed the limit."""
-        mine = self._windows.get(window)
-        if mine is None:
-            mine = self._windows[window] = _Window()
-        number = digest[0] & _MASK
-        counts = mine.counts[number]
-        own = counts.get(digest)
-        used = own or 0
-        shards = self.others.windows.get(window)
+        local_window = self._windows.get(window)
+        if local_window is None:
+            local_window = self._windows[window] = _LocalWindow()
+        shard_index = digest[0] & _SHARD_MASK
+        counts = local_window.counts[shard_index]
+        own_count = counts.get(digest)
+        used = own_count or 0
+        shards = self.remote_counts.windows.get(window)
         if shards is not None:
-            used += shards[number].sums.get(digest, 0)
+            used += shards[shard_index].sums.get(digest, 0)
         if used < 0:
             used = 0
-        is_within = used + units <= limit
-        if not is_within:
+        is_allowed = used + units <= limit
+        if not is_allowed:
             if not already_used or used > bounds.LIMIT_MAX:
                 return False, used
             units = min(units, bounds.LIMIT_MAX)  # an entry stores a 63-bit count
         if units:
-            if own is None and self.others.is_full and not used:
-                self.uncounted += units
-                return is_within, used + units
+            if own_count is None and self.remote_counts.is_full and not used:
+                self.uncounted_units += units
+                return is_allowed, used + units
             used += units
-            count = counts[digest] = (own or 0) + units
-            untold = count - mine.note(digest, own)
+            count = counts[digest] = (own_count or 0) + units
+            unpublished = count - local_window.mark_dirty(digest, own_count)
             if (
-                -untold <= limit - used < untold * self._parts
+                -unpublished <= limit - used < unpublished * self._urgency_divisor
             ):  # no longer urgent once other processes know that the limit is exceeded
                 self.urgent.setdefault(window, {})[digest] = None
-        return is_within, used
+        return is_allowed, used
 
-    def give_back(self, window: int, digest: bytes, units: int) -> tuple[int, int]:
+    def refund(self, window: int, digest: bytes, units: int) -> tuple[int, int]:
         """Refunds units to a key's quota, but never more than its total count across all processes. Returns the number
         of refunded units and the new total count."""
-        mine, own = self._windows.get(window), self._own(window, digest)
-        used = max(0, (own or 0) + self.others.sum_of(window, digest))
+        local_window, own_count = self._windows.get(window), self._get_own_count(window, digest)
+        used = max(0, (own_count or 0) + self.remote_counts.get_sum(window, digest))
         units = min(units, used)
         if units:
-            if mine is None:
-                mine = self._windows[window] = _Window()
-            mine.note(digest, own)
-            mine.counts[digest[0] & _MASK][digest] = (own or 0) - units
+            if local_window is None:
+                local_window = self._windows[window] = _LocalWindow()
+            local_window.mark_dirty(digest, own_count)
+            local_window.counts[digest[0] & _SHARD_MASK][digest] = (own_count or 0) - units
             self.urgent.setdefault(window, {})[digest] = None
         return units, used - units
 
-    def places(self, digests: Collection[bytes], now_ms: int) -> list[tuple[int, bytes]]:
+    def find_active_windows(self, digests: Collection[bytes], now_ms: int) -> list[tuple[int, bytes]]:
         """Returns (window, digest) for each current window in which any process has counts for these keys."""
-        windows = [window for window in list(self._windows) if ends_ms(window) > now_ms]
-        own = [(window, digest) for digest in digests for window in windows if self._own(window, digest)]
-        return list(dict.fromkeys(own + self.others.places(digests, now_ms)))
+        windows = [window for window in list(self._windows) if get_window_end_ms(window) > now_ms]
+        own_windows = [
+            (window, digest) for digest in digests for window in windows if self._get_own_count(window, digest)
+        ]
+        return list(dict.fromkeys(own_windows + self.remote_counts.find_active_windows(digests, now_ms)))
 
-    def _own(self, window: int, digest: bytes) -> int | None:
+    def _get_own_count(self, window: int, digest: bytes) -> int | None:
         """Returns this process's count for a key, or None if it has none."""
-        mine = self._windows.get(window)
-        return None if mine is None else mine.counts[digest[0] & _MASK].get(digest)
+        local_window = self._windows.get(window)
+        return None if local_window is None else local_window.counts[digest[0] & _SHARD_MASK].get(digest)
 
     # --- publishing
 
-    def changed(self, *, with_new: bool = True, only_urgent: bool = False) -> tuple[Changed, Changed]:
+    def begin_publish(self, *, with_new: bool = True, only_urgent: bool = False) -> tuple[DirtyCounts, DirtyCounts]:
         """Returns the counts that have changed since the last call, as two sets: keys that already have an entry in the
         cluster, and new keys.
 
         The caller writes them and then calls `finish_publish`. New keys are deferred to a later call unless `with_new`
         is set, and non-urgent keys are deferred if `only_urgent` is set."""
         urgent, self.urgent = self.urgent, {}
-        self._flying, self._flying_new = {}, {}
-        for window, mine in self._windows.items():
-            wanted = urgent.get(window, ()) if only_urgent else None
-            flying, mine.changed = _split(mine.changed, wanted)
-            new, mine.new = _split(mine.new, wanted if with_new else ())
-            if flying:
-                self._flying[window] = flying
+        self._in_flight, self._in_flight_new = {}, {}
+        for window, local_window in self._windows.items():
+            selected = urgent.get(window, ()) if only_urgent else None
+            existing, local_window.dirty = _split_dirty_counts(local_window.dirty, selected)
+            new, local_window.dirty_new = _split_dirty_counts(local_window.dirty_new, selected if with_new else ())
+            if existing:
+                self._in_flight[window] = existing
             if new:
-                self._flying_new[window] = new
-        return self._flying, self._flying_new
+                self._in_flight_new[window] = new
+        return self._in_flight, self._in_flight_new
 
-    def encoded(self, changed: Changed, now_ms: int, most: int) -> Iterator[EncodedCounts]:
+    def encode_batches(self, dirty: DirtyCounts, now_ms: int, entries_max: int) -> Iterator[EncodedCounts]:
         """Yields the current counts of these keys as encoded batches of at most `entries_max` entries. Needs no lock,
         because a count that changes during the call is marked dirty again."""
-        made = EncodedCounts([], [], [])
-        for window, digests in changed.items():
-            mine, left_ms = self._windows.get(window), ends_ms(window) + bounds.KEPT_MS - now_ms
-            if mine is None or left_ms <= 0:
+        batch = EncodedCounts([], [], [])
+        for window, digests in dirty.items():
+            local_window, ttl_ms = (
+                self._windows.get(window),
+                get_window_end_ms(window) + bounds.WINDOW_RETENTION_MS - now_ms,
+            )
+            if local_window is None or ttl_ms <= 0:
                 continue
-            left_ms, waiting = min(left_ms, bounds.LIFE_MS_MAX), iter(digests)
-            while some := list(islice(waiting, most - len(made.keys))):
-                for digest in some:
-                    clears = mine.clears.get(digest, 0)  # read before the count, because `reconcile` updates it last
-                    made.keys.append(entry_key(window, digest, self.identity))
-                    made.data.append(encode_count(mine.counts[digest[0] & _MASK].get(digest, 0), clears))
-                made.left_ms.extend([left_ms] * len(some))
-                if len(made.keys) == most:
-                    yield made
-                    made = EncodedCounts([], [], [])
-        if made.keys:
-            yield made
+            ttl_ms, remaining_digests = min(ttl_ms, bounds.ENTRY_TTL_MS_MAX), iter(digests)
+            while chunk := list(islice(remaining_digests, entries_max - len(batch.keys))):
+                for digest in chunk:
+                    # Read before the count, because `reconcile` updates it last.
+                    clears = local_window.clears.get(digest, 0)
+                    batch.keys.append(make_entry_key(window, digest, self.identity))
+                    batch.data.append(encode_count(local_window.counts[digest[0] & _SHARD_MASK].get(digest, 0), clears))
+                batch.ttl_ms.extend([ttl_ms] * len(chunk))
+                if len(batch.keys) == entries_max:
+                    yield batch
+                    batch = EncodedCounts([], [], [])
+        if batch.keys:
+            yield batch
 
-    def published(self, *, is_written: bool, are_new_written: bool) -> None:
+    def finish_publish(self, *, is_written: bool, are_new_written: bool) -> None:
         """Completes the publication started by `begin_publish`. Keys whose write failed, or may have failed, are marked
         dirty again."""
-        flying, self._flying = self._flying, {}
-        new, self._flying_new = self._flying_new, {}
-        for window, mine in self._windows.items():  # iterate over windows, not digests: there may be a million
-            if not is_written and (digests := flying.get(window)):
-                mine.changed = _merged(digests, mine.changed)
+        existing, self._in_flight = self._in_flight, {}
+        new, self._in_flight_new = self._in_flight_new, {}
+        for window, local_window in self._windows.items():  # iterate over windows, not digests: there may be a million
+            if not is_written and (digests := existing.get(window)):
+                local_window.dirty = _merge_dirty_counts(digests, local_window.dirty)
             if not are_new_written and (digests := new.get(window)):
-                mine.new = _merged(digests, mine.new)
-                for digest in [each for each in mine.changed if each in digests]:
-                    del mine.changed[digest]
+                local_window.dirty_new = _merge_dirty_counts(digests, local_window.dirty_new)
+                for digest in [candidate for candidate in local_window.dirty if candidate in digests]:
+                    del local_window.dirty[digest]
 
-    def check(self, echoes: Iterable[Echo]) -> bool:
+    def reconcile(self, published_counts: Iterable[PublishedCount]) -> bool:
         """Reconciles this process's counts with the cluster's entries, and returns whether any must be published again.
 
         Resets cleared counts to zero, and marks counts that differ from the cluster's as dirty. A count also differs if
         it was cleared while it was being written."""
-        found = False
-        cleared, self.others.cleared = self.others.cleared, []
+        has_mismatch = False
+        cleared, self.remote_counts.pending_clears = self.remote_counts.pending_clears, []
         for window, digest, clears in cleared:
-            own = self._windows.setdefault(window, _Window())
-            if own.clears.get(digest, 0) < clears:
-                own.forget(digest)
-                own.clears[digest] = clears
-        for window, digest, count in echoes:
-            mine = self._windows.get(window)
-            if mine is None:
+            cleared_window = self._windows.setdefault(window, _LocalWindow())
+            if cleared_window.clears.get(digest, 0) < clears:
+                cleared_window.remove_key(digest)
+                cleared_window.clears[digest] = clears
+        for window, digest, count in published_counts:
+            local_window = self._windows.get(window)
+            if local_window is None:
                 if not count:
                     continue
-                mine = self._windows[window] = _Window()
-            if any(digest in some.get(window, ()) for some in (self._flying, self._flying_new)):
+                local_window = self._windows[window] = _LocalWindow()
+            if any(digest in in_flight.get(window, ()) for in_flight in (self._in_flight, self._in_flight_new)):
                 continue
-            if digest in mine.changed or digest in mine.new:
+            if digest in local_window.dirty or digest in local_window.dirty_new:
                 continue
-            if mine.counts[digest[0] & _MASK].get(digest, 0) != count:
-                (mine.changed if count else mine.new)[digest] = count
-                found = True
-        return found
+            if local_window.counts[digest[0] & _SHARD_MASK].get(digest, 0) != count:
+                (local_window.dirty if count else local_window.dirty_new)[digest] = count
+                has_mismatch = True
+        return has_mismatch
 
-    def missing(self, known: Mapping[tuple[int, bytes], int]) -> list[Echo]:
+    def find_mismatches(self, cluster_counts: Mapping[tuple[int, bytes], int]) -> list[PublishedCount]:
         """Returns this process's counts that are missing or different in `cluster_counts`, as input for `reconcile`.
         Needs no lock."""
-        found = [
-            Echo(window, digest, known.get((window, digest), 0))
-            for window, mine in list(self._windows.items())
-            for counts in mine.counts
+        mismatches = [
+            PublishedCount(window, digest, cluster_counts.get((window, digest), 0))
+            for window, local_window in list(self._windows.items())
+            for counts in local_window.counts
             for digest, count in list(counts.items())
-            if known.get((window, digest), 0) != count
+            if cluster_counts.get((window, digest), 0) != count
         ]
-        for (window, digest), count in known.items():
-            mine = self._windows.get(window)
-            if count and (mine is None or digest not in mine.counts[digest[0] & _MASK]):
-                found.append(Echo(window, digest, count))  # the count was cleared locally
-        return found
+        for (window, digest), count in cluster_counts.items():
+            local_window = self._windows.get(window)
+            if count and (local_window is None or digest not in local_window.counts[digest[0] & _SHARD_MASK]):
+                mismatches.append(PublishedCount(window, digest, count))  # the count was cleared locally
+        return mismatches
 
-    def others_anew(self) -> OtherCounts:
+    def create_remote_counts(self) -> RemoteCounts:
         """Returns an empty `RemoteCounts` for a full reload. Pass it to `replace_remote_counts` once it is loaded."""
-        return OtherCounts(self.identity, self._keys_max - self._own_keys)
+        return RemoteCounts(self.identity, self._keys_max - self._own_key_count)
 
-    def use(self, others: OtherCounts) -> None:
-        others.room = None
-        before, self.others = self.others, others
-        self._over.extend(_replace_shards(shards, _Shard) for shards in before.windows.values())
+    def replace_remote_counts(self, remote_counts: RemoteCounts) -> None:
+        remote_counts.keys_max = None
+        previous, self.remote_counts = self.remote_counts, remote_counts
+        self._pending_frees.extend(_replace_shards(shards, _RemoteShard) for shards in previous.windows.values())
 
     # --- cleanup
 
     def clear(self, keys: Iterable[bytes] | None) -> None:
         """Resets the local counts of the given cleared entry keys, or all counts if `keys` is None."""
         if keys is None:
-            self._over.extend(_replace_shards(mine.counts, dict) for mine in self._windows.values())
-            self._windows, self._flying, self._flying_new = {}, {}, {}
+            self._pending_frees.extend(
+                _replace_shards(local_window.counts, dict) for local_window in self._windows.values()
+            )
+            self._windows, self._in_flight, self._in_flight_new = {}, {}, {}
             return
-        for window, digest, identity in map(split_key, keys):
-            if identity == self.identity and (mine := self._windows.get(window)) is not None:
-                mine.forget(digest)
+        for window, digest, identity in map(split_entry_key, keys):
+            if identity == self.identity and (local_window := self._windows.get(window)) is not None:
+                local_window.remove_key(digest)
 
-    def tidy(self, now_ms: int) -> None:
+    def expire_windows(self, now_ms: int) -> None:
         """Removes ended windows and updates the number of known processes. Call it about once per second.
         `free_expired_shards` then releases the memory."""
-        for window in [each for each in list(self._windows) if ends_ms(each) + bounds.KEPT_MS <= now_ms]:
-            self._over.append(_replace_shards(self._windows.pop(window).counts, dict))
-        windows = self.others.windows
-        for window in [each for each in list(windows) if ends_ms(each) + bounds.KEPT_MS <= now_ms]:
-            self._over.append(_replace_shards(windows.pop(window), _Shard))
-        self.others.is_full = self.keys >= self._keys_max
+        for window in [
+            candidate
+            for candidate in list(self._windows)
+            if get_window_end_ms(candidate) + bounds.WINDOW_RETENTION_MS <= now_ms
+        ]:
+            self._pending_frees.append(_replace_shards(self._windows.pop(window).counts, dict))
+        windows = self.remote_counts.windows
+        for window in [
+            candidate
+            for candidate in list(windows)
+            if get_window_end_ms(candidate) + bounds.WINDOW_RETENTION_MS <= now_ms
+        ]:
+            self._pending_frees.append(_replace_shards(windows.pop(window), _RemoteShard))
+        self.remote_counts.is_full = self.key_count >= self._keys_max
         processes = max((len(shard.counts) for shards in windows.values() for shard in shards), default=0)
-        self._parts = max(bounds.UNTOLD_PARTS_MIN, 2 * processes)
+        self._urgency_divisor = max(bounds.URGENCY_DIVISOR_MIN, 2 * processes)
 
-    def free(self) -> bool:
+    def free_expired_shards(self) -> bool:
         """Frees a small chunk of the ended windows, and returns whether more may remain.
 
         Freeing a million keys at once would stall all other work. Needs no lock, but must be called from only one
         thread."""
         freed = 0
-        while self._over:
-            size = next(self._over[0], None)
+        while self._pending_frees:
+            size = next(self._pending_frees[0], None)
             if size is None:
-                self._over.popleft()
+                self._pending_frees.popleft()
             else:
                 freed += size
-            if freed >= _FREED_KEYS:
+            if freed >= _KEYS_FREED_PER_STEP:
                 return True
         return False
 
     @property
-    def keys(self) -> int:
+    def key_count(self) -> int:
         """The number of keys that are counted by this and all other processes."""
-        return self._own_keys + self.others.keys
+        return self._own_key_count + self.remote_counts.key_count
 
     @property
-    def _own_keys(self) -> int:
-        return sum(len(counts) for mine in list(self._windows.values()) for counts in mine.counts)
+    def _own_key_count(self) -> int:
+        return sum(len(counts) for local_window in list(self._windows.values()) for counts in local_window.counts)
 
     @property
-    def waiting(self) -> int:
+    def unpublished_key_count(self) -> int:
         """The number of keys whose counts have not been published yet."""
-        flying = [*self._flying.values(), *self._flying_new.values()]
-        return sum(len(mine.changed) + len(mine.new) for mine in list(self._windows.values())) + sum(map(len, flying))
+        in_flight = [*self._in_flight.values(), *self._in_flight_new.values()]
+        return sum(
+            len(local_window.dirty) + len(local_window.dirty_new) for local_window in list(self._windows.values())
+        ) + sum(map(len, in_flight))
 
-    def reborn(self, identity: bytes) -> LimitCounts:
+    def copy_for_child(self, identity: bytes) -> LimitCounts:
         """Returns new counters for a forked child, which treats its parent's counts as those of another process."""
         child = LimitCounts(identity, self._keys_max)
-        child.others.windows = self.others.windows
-        for window, mine in self._windows.items():
-            if mine.clears:
-                child._windows.setdefault(window, _Window()).clears = mine.clears.copy()
-            for counts in mine.counts:
+        child.remote_counts.windows = self.remote_counts.windows
+        for window, local_window in self._windows.items():
+            if local_window.clears:
+                child._windows.setdefault(window, _LocalWindow()).clears = local_window.clears.copy()
+            for counts in local_window.counts:
                 for digest, count in counts.items():
-                    child.others.inherit(self.identity, window, digest, count)
+                    child.remote_counts.add_parent_count(self.identity, window, digest, count)
         return child

@@ -18,8 +18,8 @@ from typing import Final
 
 from rocinante.ratelimit import bounds
 
-_HIDDEN: Final = "hidden"
-_PLACEHOLDER: Final = re.compile(rf"{_HIDDEN}:([0-9a-f]{{32}})")
+_PLACEHOLDER_PREFIX: Final = "hidden"
+_PLACEHOLDER: Final = re.compile(rf"{_PLACEHOLDER_PREFIX}:([0-9a-f]{{32}})")
 _SECRET_WORDS: Final = (
     rb"(?:authorization|cookie|token|secret|passw(?:or)?d|sess(?:ion)?|jwt|bearer|credentials?|signature"
     rb"|(?:api|access|app|auth|client|license|private|secret|session|subscription)[-_]?key|(?<![a-z])(?:auth|sid))"
@@ -32,40 +32,43 @@ _SECRET_PARAMETER: Final = re.compile(_SECRET_WORDS + rb"=.", re.IGNORECASE)
 """Matches a secret in a cookie header or a query string."""
 _UUID: Final = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _LONG_WORD: Final = re.compile(rb"[\w+/-]{20,}")
-_CLASS_CHANGE: Final = re.compile(rb"[a-z](?=[A-Z0-9])|[A-Z](?=[0-9])|[0-9](?=[A-Za-z])")
-_RANDOM_CHANGES_MIN: Final = 5
+_CHARACTER_CLASS_TRANSITION: Final = re.compile(rb"[a-z](?=[A-Z0-9])|[A-Z](?=[0-9])|[0-9](?=[A-Za-z])")
+_RANDOM_TRANSITIONS_MIN: Final = 5
 """A long word with at least this many transitions between digits, lowercase and uppercase letters is treated as a
 random token."""
 
 
 @lru_cache(1_024)
-def _is_secret_name(name: bytes) -> bool:
+def _matches_secret_name(name: bytes) -> bool:
     return _SECRET_NAME.search(name) is not None
 
 
 def is_secret_name(name: bytes) -> bool:
     """Returns whether a header, a descriptor key or a limit with this name holds credentials."""
-    return _is_secret_name(name[-bounds.TEXT_CHARACTERS_MAX :])
+    return _matches_secret_name(name[-bounds.DISPLAY_CHARACTERS_MAX :])
 
 
 def is_secret(name: bytes, value: bytes) -> bool:
     """Returns whether a value must be redacted. A UUID usually identifies a user, so it is redacted only if its name
     indicates a secret."""
-    value = value[: bounds.SCANNED_BYTES_MAX]
+    value = value[: bounds.SECRET_SCAN_BYTES_MAX]
     if is_secret_name(name):
-        return bool(value) and not _is_address(value)
+        return bool(value) and not _is_ip_address(value)
     if _CREDENTIAL.search(value) or (b"=" in value and _SECRET_PARAMETER.search(value)):
         return True
     if value.startswith(b"/"):  # slashes separate words in a path, but not in base64
         value = value.replace(b"/", b" ")
-    return any(map(_is_random, _LONG_WORD.findall(_UUID.sub(b" ", value))))
+    return any(map(_looks_random, _LONG_WORD.findall(_UUID.sub(b" ", value))))
 
 
-def _is_random(word: bytes) -> bool:
-    return len(list(islice(_CLASS_CHANGE.finditer(word), _RANDOM_CHANGES_MIN))) == _RANDOM_CHANGES_MIN
+def _looks_random(word: bytes) -> bool:
+    return (
+        len(list(islice(_CHARACTER_CLASS_TRANSITION.finditer(word), _RANDOM_TRANSITIONS_MIN)))
+        == _RANDOM_TRANSITIONS_MIN
+    )
 
 
-def _is_address(value: bytes) -> bool:
+def _is_ip_address(value: bytes) -> bool:
     try:
         ip_address(value.decode())
     except ValueError:
@@ -73,14 +76,14 @@ def _is_address(value: bytes) -> bool:
     return True
 
 
-def placeholder(digest: bytes) -> str:
+def make_placeholder(digest: bytes) -> str:
     """Returns the placeholder that is displayed instead of a secret."""
-    return f"{_HIDDEN}:{digest.hex()}" if digest else _HIDDEN
+    return f"{_PLACEHOLDER_PREFIX}:{digest.hex()}" if digest else _PLACEHOLDER_PREFIX
 
 
-def placeholder_digests(key: str) -> set[bytes]:
+def extract_placeholder_digests(key: str) -> set[bytes]:
     """Returns the digests of the placeholders in a displayed key."""
-    return {bytes.fromhex(found) for found in _PLACEHOLDER.findall(key)}
+    return {bytes.fromhex(hex_digest) for hex_digest in _PLACEHOLDER.findall(key)}
 
 
 def redact_entries(
@@ -89,7 +92,7 @@ def redact_entries(
     """Replaces the secret values of a descriptor that is counted under `digest` with placeholders. `secret_keys` lists
     descriptor keys whose values are known to be secret."""
     return [
-        (key, placeholder(digest).encode() if key in secret_keys or is_secret(key, value) else value)
+        (key, make_placeholder(digest).encode() if key in secret_keys or is_secret(key, value) else value)
         for key, value in entries
     ]
 
@@ -99,21 +102,21 @@ def redact(name: str, key: str, digest: bytes = b"") -> tuple[str, str]:
 
     Everything after the start of a secret is dropped, because a value may contain commas. Without `digest`, the result
     is suitable only for messages."""
-    hidden = placeholder(digest)
+    replacement = make_placeholder(digest)
     if _is_redacted(key, digest):
         return name, key
     parts = key.split(", ")
     if "=" not in parts[0] or f".{parts[0].partition('=')[0]}" not in name:  # a `client.limits.take` key
-        return name, hidden if is_secret(_encoded(name), _encoded(key)) else key
+        return name, replacement if is_secret(_encode_text(name), _encode_text(key)) else key
     for index, part in enumerate(parts):
         entry_key, _, value = part.partition("=")
-        if is_secret(b"", _encoded(entry_key)):
-            return name, ", ".join([*parts[:index], hidden])
-        if is_secret(_encoded(entry_key), _encoded(value)):
+        if is_secret(b"", _encode_text(entry_key)):
+            return name, ", ".join([*parts[:index], replacement])
+        if is_secret(_encode_text(entry_key), _encode_text(value)):
             # With Envoy's `detailed_metric`, the limit name also contains the value.
-            before, found, _ = name.partition(f".{entry_key}_{value[:8]}")
-            shown = f"{before}.{entry_key}_{_HIDDEN}" if found else name
-            return shown, ", ".join([*parts[:index], f"{entry_key}={hidden}"])
+            name_prefix, separator, _ = name.partition(f".{entry_key}_{value[:8]}")
+            redacted_name = f"{name_prefix}.{entry_key}_{_PLACEHOLDER_PREFIX}" if separator else name
+            return redacted_name, ", ".join([*parts[:index], f"{entry_key}={replacement}"])
     return name, key
 
 
@@ -122,8 +125,8 @@ def _is_redacted(key: str, digest: bytes) -> bool:
     digest depends on the key."""
     if not digest:
         return _PLACEHOLDER.search(key) is not None
-    return placeholder(digest) in key
+    return make_placeholder(digest) in key
 
 
-def _encoded(text: str) -> bytes:
+def _encode_text(text: str) -> bytes:
     return text.encode(errors="replace")

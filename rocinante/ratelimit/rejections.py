@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from rocinante.ratelimit import bounds
-from rocinante.ratelimit.entries import DIGEST_BYTES, REFUSALS, ends_ms
+from rocinante.ratelimit.entries import DIGEST_BYTES, REJECTIONS_TABLE, get_window_end_ms
 from rocinante.ratelimit.redaction import redact
 from rocinante.sticks import StickError, decode_data, encode_data
 
-_MILLE: Final = 1_000
-_KEPT: Final = 4 * (bounds.TEXT_CHARACTERS_MAX + 1)
+_RATE_SCALE: Final = 1_000
+_RETAINED_LENGTH: Final = 4 * (bounds.DISPLAY_CHARACTERS_MAX + 1)
 """Number of bytes or characters retained from a key, whose length the client controls. This is more than is
 displayed."""
 
@@ -40,22 +40,22 @@ class Limited(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Refused:
+class _KeyRejections:
     name: str | bytes
     key: str | bytes
     limit: int
     window: int
     units: int = 0
-    before: int = 0
+    published_units: int = 0
     """The value of `units` at the last call of `collect_entries`."""
-    is_lost: bool = False
+    needs_retry: bool = False
     """Whether the last publication failed and must be retried."""
-    was_repeated: bool = False
-    texts: tuple[str, str] | None = None
+    was_retried: bool = False
+    display_texts: tuple[str, str] | None = None
     """The redacted limit name and key, as published."""
 
 
-class Refusals:
+class RejectionTracker:
     """Tracks the requests that one process has rejected, by window and key. `front_end` is the display name of the
     process.
 
@@ -63,131 +63,145 @@ class Refusals:
 
     def __init__(self, identity: bytes, front_end: str) -> None:
         self._identity, self.front_end = identity, front_end
-        self._refused: dict[tuple[int, bytes], _Refused] = {}
-        self._told: list[_Refused] = []
+        self._rejections: dict[tuple[int, bytes], _KeyRejections] = {}
+        self._last_published: list[_KeyRejections] = []
         """The rejections returned by the last call of `collect_entries`."""
 
     def __len__(self) -> int:
-        return len(self._refused)
+        return len(self._rejections)
 
-    def note(self, window: int, digest: bytes, name: str | bytes, key: str | bytes, limit: int, units: int) -> bool:
+    def record_rejection(
+        self, window: int, digest: bytes, name: str | bytes, key: str | bytes, limit: int, units: int
+    ) -> bool:
         """Records the units of a rejected request. Returns whether this is the key's first rejection in the window."""
-        found = self._refused.get((window, digest))
-        if found is None:
-            if len(self._refused) >= bounds.REFUSED_KEYS_MAX:
+        rejections = self._rejections.get((window, digest))
+        if rejections is None:
+            if len(self._rejections) >= bounds.REJECTED_KEYS_MAX:
                 return False
-            found = self._refused[window, digest] = _Refused(name[:_KEPT], key[:_KEPT], limit, window)
-        found.units += units
-        return found.units == units
+            rejections = self._rejections[window, digest] = _KeyRejections(
+                name[:_RETAINED_LENGTH], key[:_RETAINED_LENGTH], limit, window
+            )
+        rejections.units += units
+        return rejections.units == units
 
-    def entries(self, now_ms: int, passed_s: float) -> tuple[list[bytes], list[bytes]]:
+    def collect_entries(self, now_ms: int, elapsed_s: float) -> tuple[list[bytes], list[bytes]]:
         """Returns the stick table keys and data for the keys that were rejected since the last call, `elapsed_s`
         seconds ago. If the tracker is full, drops the keys without new rejections."""
-        is_full = len(self._refused) >= bounds.REFUSED_KEYS_MAX
-        news: list[tuple[int, bytes, _Refused]] = []
-        for (window, digest), refused in list(self._refused.items()):
-            is_lost, refused.is_lost = refused.is_lost, False
-            if refused.units > refused.before:
-                news.append((refused.units - refused.before, digest, refused))
-                refused.before, refused.was_repeated = refused.units, False
-            elif is_lost and ends_ms(window) > now_ms:
-                news.append((0, digest, refused))
-                refused.was_repeated = True
-            elif is_full or ends_ms(window) <= now_ms:
-                del self._refused[window, digest]
-        news.sort(key=lambda each: -each[0])
-        news = news[: bounds.REFUSED_SHOWN_MAX]
-        rows = [self._encoded(refused, digest, units / max(passed_s, 0.1)) for units, digest, refused in news]
-        self._told = [refused for _, _, refused in news]
-        return [digest + self._identity for _, digest, _ in news], rows
+        is_full = len(self._rejections) >= bounds.REJECTED_KEYS_MAX
+        updates: list[tuple[int, bytes, _KeyRejections]] = []
+        for (window, digest), rejections in list(self._rejections.items()):
+            needs_retry, rejections.needs_retry = rejections.needs_retry, False
+            if rejections.units > rejections.published_units:
+                updates.append((rejections.units - rejections.published_units, digest, rejections))
+                rejections.published_units, rejections.was_retried = rejections.units, False
+            elif needs_retry and get_window_end_ms(window) > now_ms:
+                updates.append((0, digest, rejections))
+                rejections.was_retried = True
+            elif is_full or get_window_end_ms(window) <= now_ms:
+                del self._rejections[window, digest]
+        updates.sort(key=lambda update: -update[0])
+        updates = updates[: bounds.REJECTED_KEYS_PUBLISHED_MAX]
+        rows = [
+            self._encode_entry(rejections, digest, units / max(elapsed_s, 0.1)) for units, digest, rejections in updates
+        ]
+        self._last_published = [rejections for _, _, rejections in updates]
+        return [digest + self._identity for _, digest, _ in updates], rows
 
-    def lost(self) -> None:
+    def mark_publish_failed(self) -> None:
         """Records that the result of the last `collect_entries` call may not have reached the cluster, so that the next
         call returns it again. Entries are retried only once, because readers treat them as new rejections."""
-        for refused in self._told:
-            refused.is_lost = not refused.was_repeated
+        for rejections in self._last_published:
+            rejections.needs_retry = not rejections.was_retried
 
-    def _encoded(self, refused: _Refused, digest: bytes, per_second: float) -> bytes:
-        if refused.texts is None:
-            name, key = redact(_decoded(refused.name), _decoded(refused.key), digest)
-            refused.texts = _text(name), _text(key)
-        texts = [*refused.texts, _text(self.front_end)]
-        window = refused.window
-        numbers = (refused.units, refused.limit, window >> 32, window & 0xFFFF_FFFF, int(per_second * _MILLE))
+    def _encode_entry(self, rejections: _KeyRejections, digest: bytes, per_second: float) -> bytes:
+        if rejections.display_texts is None:
+            name, key = redact(_decode_text(rejections.name), _decode_text(rejections.key), digest)
+            rejections.display_texts = _truncate_for_display(name), _truncate_for_display(key)
+        texts = [*rejections.display_texts, _truncate_for_display(self.front_end)]
+        window = rejections.window
+        numbers = (
+            rejections.units,
+            rejections.limit,
+            window >> 32,
+            window & 0xFFFF_FFFF,
+            int(per_second * _RATE_SCALE),
+        )
         gpc = tuple(min(number, bounds.LIMIT_MAX) for number in numbers)
-        return encode_data(REFUSALS, {"server_key": json.dumps(texts, ensure_ascii=False), "gpc": gpc})
+        return encode_data(REJECTIONS_TABLE, {"server_key": json.dumps(texts, ensure_ascii=False), "gpc": gpc})
 
 
-def limited_of(data: bytes, now_ms: int, entry_key: bytes = b"") -> Limited | None:
+def decode_rejection(data: bytes, now_ms: int, entry_key: bytes = b"") -> Limited | None:
     """Decodes the data of a rejection entry, or returns None if its format is unknown.
 
     `now_ms` is the cluster's time. If `entry_key` is given, secrets published by older releases are redacted."""
     try:
-        values: Mapping[str, Any] = decode_data(REFUSALS, data)
+        values: Mapping[str, Any] = decode_data(REJECTIONS_TABLE, data)
         name, key, front_end = json.loads(values["server_key"])
-        refused, limit, length_s, number, per_mille = values["gpc"]
+        refused, limit, length_s, window_number, scaled_rate = values["gpc"]
     except (StickError, ValueError, TypeError):
         return None
     if not length_s:
         return None
-    ends = ends_ms(length_s << 32 | number & 0xFFFF_FFFF)
-    left_ms, per_second = max(0, ends - now_ms), per_mille / _MILLE
+    window_end_ms = get_window_end_ms(length_s << 32 | window_number & 0xFFFF_FFFF)
+    remaining_ms, per_second = max(0, window_end_ms - now_ms), scaled_rate / _RATE_SCALE
     name, key = redact(str(name), str(key), entry_key[:DIGEST_BYTES]) if entry_key else (str(name), str(key))
-    return Limited(name, key, limit, length_s, ends, left_ms, refused, per_second, {str(front_end): refused})
+    return Limited(
+        name, key, limit, length_s, window_end_ms, remaining_ms, refused, per_second, {str(front_end): refused}
+    )
 
 
-def refused_digests(entries: Iterable[tuple[bytes, bytes]], name: str, key: str) -> set[bytes]:
+def find_rejected_digests(entries: Iterable[tuple[bytes, bytes]], name: str, key: str) -> set[bytes]:
     """Returns the digests of the rejected keys that are displayed with this limit name and key. `entries` holds the
     keys and data of the rejection table."""
-    found = set()
-    for digest, data in entries:
-        refused = limited_of(data, 0)
-        if refused is not None and (refused.name, refused.key) == (name, key):
-            found.add(digest[:DIGEST_BYTES])
-    return found
+    digests = set()
+    for entry_key, data in entries:
+        rejection = decode_rejection(data, 0)
+        if rejection is not None and (rejection.name, rejection.key) == (name, key):
+            digests.add(entry_key[:DIGEST_BYTES])
+    return digests
 
 
 @dataclass(slots=True)
-class _Sum:
-    one: Limited
-    refused: int = 0
+class _RejectionTotal:
+    latest: Limited
+    rejected_units: int = 0
     per_second: float = 0.0
     front_ends: dict[str, int] = field(default_factory=dict)
 
 
-def merged(found: Iterable[Limited]) -> list[Limited]:
+def merge_rejections(rejections: Iterable[Limited]) -> list[Limited]:
     """Sums the rejections of each key across front ends. The result is sorted by rejection rate, highest first."""
-    sums: dict[tuple[str, str, int], _Sum] = {}
-    for each in found:
-        known = sums.get((each.name, each.key, each.window_s))
-        if known is None or each.ends_ms > known.one.ends_ms:
-            known = sums[each.name, each.key, each.window_s] = _Sum(each)
-        elif each.ends_ms < known.one.ends_ms:
+    totals: dict[tuple[str, str, int], _RejectionTotal] = {}
+    for item in rejections:
+        total = totals.get((item.name, item.key, item.window_s))
+        if total is None or item.ends_ms > total.latest.ends_ms:
+            total = totals[item.name, item.key, item.window_s] = _RejectionTotal(item)
+        elif item.ends_ms < total.latest.ends_ms:
             continue  # rejected in an earlier window
-        known.refused += each.refused
-        known.per_second += each.per_second
-        for name, refused in each.front_ends.items():
-            known.front_ends[name] = known.front_ends.get(name, 0) + refused
-    made = [
-        each.one._replace(refused=each.refused, per_second=each.per_second, front_ends=each.front_ends)
-        for each in sums.values()
+        total.rejected_units += item.refused
+        total.per_second += item.per_second
+        for name, units in item.front_ends.items():
+            total.front_ends[name] = total.front_ends.get(name, 0) + units
+    merged_keys = [
+        item.latest._replace(refused=item.rejected_units, per_second=item.per_second, front_ends=item.front_ends)
+        for item in totals.values()
     ]
-    return sorted(made, key=lambda each: (-each.per_second, -each.refused, each.name, each.key))
+    return sorted(merged_keys, key=lambda item: (-item.per_second, -item.refused, item.name, item.key))
 
 
-def limited_json(each: Limited) -> dict[str, Any]:
+def limited_to_json(limited: Limited) -> dict[str, Any]:
     """Converts a rate-limited key to its JSON representation in the REST API."""
-    front_ends = [{"name": name, "refused": refused} for name, refused in sorted(each.front_ends.items())]
-    shown = {name: getattr(each, name) for name in ("name", "key", "limit", "window_s", "resets_ms", "refused")}
-    return shown | {"per_second": round(each.per_second, 1), "front_ends": front_ends}
+    front_ends = [{"name": name, "refused": refused} for name, refused in sorted(limited.front_ends.items())]
+    fields = {name: getattr(limited, name) for name in ("name", "key", "limit", "window_s", "resets_ms", "refused")}
+    return fields | {"per_second": round(limited.per_second, 1), "front_ends": front_ends}
 
 
-def _decoded(given: str | bytes) -> str:
-    return given.decode(errors="backslashreplace") if isinstance(given, bytes) else given
+def _decode_text(value: str | bytes) -> str:
+    return value.decode(errors="backslashreplace") if isinstance(value, bytes) else value
 
 
-def _text(text: str) -> str:
+def _truncate_for_display(text: str) -> str:
     text = text.encode(errors="backslashreplace").decode()
-    if len(text) > bounds.TEXT_CHARACTERS_MAX:
-        text = text[: bounds.TEXT_CHARACTERS_MAX] + "…"
+    if len(text) > bounds.DISPLAY_CHARACTERS_MAX:
+        text = text[: bounds.DISPLAY_CHARACTERS_MAX] + "…"
     return text

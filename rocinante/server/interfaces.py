@@ -15,22 +15,22 @@ from typing import Any, NamedTuple, Protocol
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.formats.agents import AgentView
-from rocinante.formats.health import ChangesView, Headline, Series, TrafficView
-from rocinante.formats.health import Event as Event
+from rocinante.formats.health import AnomaliesView, HealthSummary, MetricSeries, TrafficView
+from rocinante.formats.health import ClusterEvent as ClusterEvent
 from rocinante.formats.health import Incident as Incident
 from rocinante.formats.links import KeyConflicts as KeyConflicts
 from rocinante.formats.links import LinkAction as LinkAction
 from rocinante.formats.links import LinkDone as LinkDone
 from rocinante.formats.links import LinkState as LinkState
 from rocinante.formats.links import LinkView as LinkView
-from rocinante.identity import endpoint, one_spelling, server_id
-from rocinante.state.command import Kind
+from rocinante.identity import format_endpoint, normalize_address, server_id
+from rocinante.state.command import CommandKind
 from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
 from rocinante.state.time_correction import TimeCorrection
 
 
-class SessionRef(NamedTuple):
+class SessionRequestId(NamedTuple):
     """Identifies one request of a client session, for deduplication (Raft dissertation, section 6.3)."""
 
     session: int
@@ -38,7 +38,7 @@ class SessionRef(NamedTuple):
     ack: int = 0
 
 
-class Outcome(NamedTuple):
+class ProposalOutcome(NamedTuple):
     """The outcome of a command that was committed and applied on this node. `result` is what the state machine
     returned: a `rocinante.pb` message, or None.
 
@@ -59,7 +59,7 @@ class ReadPoint(NamedTuple):
     leader, or -1 if it never had any."""
 
 
-class LogLine(NamedTuple):
+class LogEntrySummary(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index
     term: int
     kind: str
@@ -69,7 +69,7 @@ class LogLine(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class ClusterMember:
     """A cluster member as recorded in the cluster configuration."""
 
     id: int
@@ -84,11 +84,11 @@ class Member:
         return f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
 
 
-def described_member(address: str, port: int, *, name: str, rest: int) -> Member:
+def build_member(address: str, port: int, *, name: str, rest: int) -> ClusterMember:
     """Validates and builds a member that a client wants to add. Its ID, and its name if none is given, are derived from
     its address (an IP address or a host name). Raises InvalidArgument."""
     try:
-        address = one_spelling(address)
+        address = normalize_address(address)
     except ValueError as error:
         raise InvalidArgument("address", str(error)) from None
     if not 1 <= port <= 65535:
@@ -96,11 +96,11 @@ def described_member(address: str, port: int, *, name: str, rest: int) -> Member
     if not 0 <= rest <= 65535:
         raise InvalidArgument("rest", f"must be a port from 0 to 65535, not {rest}")
     if not name:
-        place = endpoint(address, port)
-        name = place if len(place) <= limits.NAME_BYTES_MAX else address.partition(".")[0]
+        default_name = format_endpoint(address, port)
+        name = default_name if len(default_name) <= limits.NAME_BYTES_MAX else address.partition(".")[0]
     if len(name.encode(errors="surrogatepass")) > limits.NAME_BYTES_MAX or not name.isprintable():
         raise InvalidArgument("name", f"must be printable and at most {limits.NAME_BYTES_MAX} bytes long")
-    return Member(server_id(address, port), name, address, port, rest)
+    return ClusterMember(server_id(address, port), name, address, port, rest)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +108,7 @@ class PeerView:
     """The status of a peer as seen from this node. Only the leader knows `state`, `match` and `lag`. On other nodes
     they are "" and 0."""
 
-    member: Member
+    member: ClusterMember
     connected: bool
     heard_ms: int
     """The time since the last message from the peer, or -1 if none was received."""
@@ -186,10 +186,10 @@ class NodeStatus:
             return self.stall or "no leader is known"
         return "starting: no linearizable read has completed yet" if self.awaits_first_read else ""
 
-    def leader_member(self) -> Member | None:
+    def leader_member(self) -> ClusterMember | None:
         """Returns the member that is the leader, which is this node or one of its peers, or None if it is unknown."""
         if self.leader == self.id:
-            return Member(self.id, self.name, self.address, self.port, self.rest)
+            return ClusterMember(self.id, self.name, self.address, self.port, self.rest)
         return next((peer.member for peer in self.peers if peer.member.id == self.leader), None)
 
 
@@ -200,7 +200,7 @@ class SnapshotInfo(NamedTuple):
     digest: bytes
 
 
-class Watch(Protocol):
+class NodeWatch(Protocol):
     """One consumer's subscription to the events of applied entries, in log order. The node keeps a single bounded
     history for all watches."""
 
@@ -228,18 +228,18 @@ class Watch(Protocol):
     def close(self) -> None: ...
 
 
-class LinkReader(Protocol):
+class LinkSubscriber(Protocol):
     """Tracks the progress of another datacenter that replicates this datacenter's flows from this node. Used on the
     event loop."""
 
-    def told(self, index: int) -> None:
+    def record_sent(self, index: int) -> None:
         """Records that all entries up to `index` were sent to the subscriber. 0 means that a full sync is in
         progress."""
 
-    def reached(self, index: int) -> None:
+    def record_applied(self, index: int) -> None:
         """Records that the subscriber has applied all entries up to `index`."""
 
-    def ahead(self) -> None:
+    def report_replica_ahead(self) -> None:
         """Reports that the subscriber's replica has changes that this cluster has lost. The leader then recovers
         them."""
 
@@ -261,15 +261,15 @@ class LinksPort(Protocol):
     """The interface to the links with other datacenters, available on every node. It has the same threading rules as
     `NodePort`."""
 
-    def reader(self, datacenter: str) -> LinkReader:
+    def register_subscriber(self, datacenter: str) -> LinkSubscriber:
         """Registers a datacenter that replicates from this node. The registration lasts until `close` is called on the
         result."""
 
-    def wait_handed_on(self, hub: str, origin: str, point: LinkPoint, *, timeout_s: float) -> Future[LinkPoint]:
+    def wait_relayed(self, hub: str, origin: str, point: LinkPoint, *, timeout_s: float) -> Future[LinkPoint]:
         """Finds the position in the hub's log that includes everything that the origin wrote up to `point` in its own
         log. The future fails with Unavailable."""
 
-    def written_since(self, index: int) -> int:
+    def first_write_after_ms(self, index: int) -> int:
         """Returns the approximate time (Unix ms) at which the first entry after `index` was applied on this node, or 0
         if there is none."""
 
@@ -295,9 +295,9 @@ class LinksPort(Protocol):
 class AgentsPort(Protocol):
     """The registry of the agents that have reported to a node."""
 
-    def heard(self, view: AgentView) -> None: ...
+    def record_report(self, view: AgentView) -> None: ...
 
-    def ended(self, instance: int) -> None: ...
+    def record_exit(self, instance: int) -> None: ...
 
     def views(self) -> tuple[AgentView, ...]: ...
 
@@ -305,26 +305,26 @@ class AgentsPort(Protocol):
 class MonitorPort(Protocol):
     """The interface to this node's view of the cluster's health. No method requires consensus or waits."""
 
-    def headline(self, *, with_flows: bool = True) -> Headline:
+    def health_summary(self, *, with_flows: bool = True) -> HealthSummary:
         """Returns all problems of nodes, links and agents, with a one-line summary. `with_flows` includes problems that
         reveal information about flows."""
 
-    def growth(self) -> float:
+    def max_backend_growth(self) -> float:
         """Returns the growth factor of the backend whose flow count has grown most compared with the previous hour.
         Returns 0 if none has grown tenfold or if this node is not the leader."""
 
-    def figures(self) -> Mapping[int, Mapping[str, float | None]]:
+    def node_metrics(self) -> Mapping[int, Mapping[str, float | None]]:
         """Returns the metrics of this node and of each peer that reports them, keyed by node ID and metric name.
         Unknown values are None."""
 
-    def events(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[Event]:
+    def events(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[ClusterEvent]:
         """Returns the newest `limit` events of all nodes since `since_ms` (Unix ms), oldest first. 0 selects all
         retained events. `with_flows` includes events that reveal information about flows."""
 
     def incidents(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[Incident]:
         """Returns the events grouped into incidents, ordered by their last change. Ongoing incidents come last."""
 
-    def history(self, span_ms: int, names: Sequence[str], points_max: int) -> Series:
+    def history(self, span_ms: int, names: Sequence[str], points_max: int) -> MetricSeries:
         """Returns the time series of the named metrics for all nodes over the last `span_ms`. Raises
         InvalidArgument."""
 
@@ -336,7 +336,7 @@ class MonitorPort(Protocol):
         """Returns the traffic grouped by `backend` or `service`. Takes about 0.2 s unless it was requested just
         before."""
 
-    def changes(self) -> ChangesView:
+    def changes(self) -> AnomaliesView:
         """Returns the backends, services and clients whose flows differ most from those of the previous hour."""
 
     def busiest_since(self, backend: str) -> int:
@@ -344,7 +344,7 @@ class MonitorPort(Protocol):
         most, or if this one has led for less than a minute."""
 
 
-class Asker(NamedTuple):
+class LocalCaller(NamedTuple):
     """The credentials and address of the caller of an in-process gRPC call."""
 
     token: str = ""
@@ -354,15 +354,17 @@ class Asker(NamedTuple):
     """The caller's network address."""
 
 
-class MethodsPort(Protocol):
+class LocalRpcPort(Protocol):
     """The interface for calling gRPC methods from any thread of the same process. Requests and responses are serialized
     messages."""
 
-    def ask(self, path: str, request: bytes, asker: Asker, *, timeout_s: float) -> Future[bytes]:
+    def call_unary(self, path: str, request: bytes, caller: LocalCaller, *, timeout_s: float) -> Future[bytes]:
         """Calls a unary method. The future fails with the RocinanteError that corresponds to the status. An infinite
         `timeout_s` sets no deadline."""
 
-    def stream(self, path: str, requests: Sequence[bytes], asker: Asker, answers: Queue[Any]) -> Future[None]:
+    def call_streaming(
+        self, path: str, requests: Sequence[bytes], caller: LocalCaller, responses: Queue[Any]
+    ) -> Future[None]:
         """Calls a streaming method and puts each response into `responses`, followed by None or a RocinanteError at the
         end. Waits while the queue is full, and runs until it is canceled."""
 
@@ -389,8 +391,8 @@ class NodePort(Protocol):
         """The default timeout for requests whose caller sets none."""
 
     def propose(
-        self, kind: Kind, body: bytes, *, session: SessionRef | None = None, timeout_s: float | None = None
-    ) -> Future[Outcome]:
+        self, kind: CommandKind, body: bytes, *, session: SessionRequestId | None = None, timeout_s: float | None = None
+    ) -> Future[ProposalOutcome]:
         """Proposes a command and returns a future that completes once it is committed and applied on this node. A
         follower forwards the command to the leader.
 
@@ -398,9 +400,9 @@ class NodePort(Protocol):
         executed), ResourceExhausted (the ingress buffer is full), OutcomeUnknown (timed out, but may still be
         executed), or the state machine's error."""
 
-    def propose_together(
-        self, kind: Kind, requests: Sequence[bytes], *, timeout_s: float | None = None
-    ) -> Future[Outcome]:
+    def propose_batch(
+        self, kind: CommandKind, requests: Sequence[bytes], *, timeout_s: float | None = None
+    ) -> Future[ProposalOutcome]:
         """Proposes a batch of etcd requests that arrived together, as `propose` does for one. The result of the outcome
         is a list with an encoded response or an error for each request."""
 
@@ -422,22 +424,22 @@ class NodePort(Protocol):
         """Returns a future that completes when this node has applied the log index. Raises or fails with Unavailable
         (not ready, or timed out) or ResourceExhausted (too many waiting requests)."""
 
-    def watch(self, from_index: int = 0) -> Watch:
+    def watch(self, from_index: int = 0) -> NodeWatch:
         """Opens a watch on the events of all entries after `from_index`, or from now on if it is 0. Raises OutOfRange
         or ResourceExhausted."""
 
     def status(self) -> NodeStatus: ...
 
-    def members(self) -> tuple[tuple[Member, ...], bool]:
+    def members(self) -> tuple[tuple[ClusterMember, ...], bool]:
         """Returns all members, and whether a membership change is in progress."""
 
-    def add_member(self, member: Member, *, voter: bool) -> Future[int]:
+    def add_member(self, member: ClusterMember, *, voter: bool) -> Future[int]:
         """Adds a member to the cluster. The future's result is the log index of the committed change. Raises
         InvalidArgument, AlreadyExists, FailedPrecondition or Unavailable."""
 
-    def promote_member(self, identifier: int) -> Future[int]: ...
+    def promote_member(self, member_id: int) -> Future[int]: ...
 
-    def remove_member(self, identifier: int) -> Future[int]: ...
+    def remove_member(self, member_id: int) -> Future[int]: ...
 
     def transfer_leader(self, to: int = 0) -> Future[int]:
         """Transfers leadership to the member `to`, or to the most up-to-date voter if it is 0. The future completes
@@ -456,7 +458,7 @@ class NodePort(Protocol):
     def save(self) -> tuple[SnapshotInfo, Iterator[bytes]]:
         """Takes a snapshot immediately and returns it in chunks, as an online backup."""
 
-    def log(self, last: int, *, committed: bool = False) -> Sequence[LogLine]:
+    def log(self, last: int, *, committed: bool = False) -> Sequence[LogEntrySummary]:
         """Returns the last entries of this node's log, oldest first."""
 
     def digest(self, at_index: int = 0) -> Future[tuple[int, bytes, int]]:

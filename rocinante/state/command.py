@@ -37,13 +37,13 @@ from rocinante.state.events import AppliedEvents
 
 _HEADER: Final = struct.Struct(">BQQQ")
 _LENGTH: Final = struct.Struct(">I")
-_AS_OF: Final = struct.Struct(">QB")
+_AUTH_REVISION_LAYOUT: Final = struct.Struct(">QB")
 HEADER_BYTES: Final = _HEADER.size
-FRAME_BYTES: Final = _LENGTH.size + HEADER_BYTES
+FRAME_OVERHEAD_BYTES: Final = _LENGTH.size + HEADER_BYTES
 """Size of the length prefix and header that precede a command's body."""
 
 
-class Kind(IntEnum):
+class CommandKind(IntEnum):
     """The types of state machine commands. Each member's docstring gives the layout of the command body or its
     effect."""
 
@@ -139,13 +139,22 @@ class Kind(IntEnum):
     Requires cluster version 5."""
 
 
-_OF_USERS: Final = frozenset(
-    {Kind.KV_PUT, Kind.KV_DELETE, Kind.KV_TXN, Kind.KV_COMPACT, Kind.LEASE_GRANT, Kind.LEASE_REVOKE, Kind.AUTH}
+_USER_COMMAND_KINDS: Final = frozenset(
+    {
+        CommandKind.KV_PUT,
+        CommandKind.KV_DELETE,
+        CommandKind.KV_TXN,
+        CommandKind.KV_COMPACT,
+        CommandKind.LEASE_GRANT,
+        CommandKind.LEASE_REVOKE,
+        CommandKind.AUTH,
+    }
 )
 
 
-class Command(NamedTuple):
+class LogCommand(NamedTuple):
     """A state machine command decoded from a log entry."""
+
     kind: int
     session: int
     seq: int
@@ -159,29 +168,29 @@ class CommandError(ValueError):
     """Raised when bytes cannot be decoded as a command."""
 
 
-def encode(kind: Kind, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
+def encode_command(kind: CommandKind, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
     return b"".join((_HEADER.pack(kind, session, seq, ack), body))
 
 
-def framed(kind: Kind, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
+def encode_framed(kind: CommandKind, session: int, seq: int, ack: int, body: bytes | memoryview) -> bytes:
     """Encodes a command with its length prefix. The data of a log entry is a sequence of such frames."""
     return b"".join((_LENGTH.pack(HEADER_BYTES + len(body)), _HEADER.pack(kind, session, seq, ack), body))
 
 
-def unframed(frame: bytes) -> memoryview:
+def strip_length_prefix(frame: bytes) -> memoryview:
     """Returns the encoded command in a frame, without the length prefix."""
     return memoryview(frame)[_LENGTH.size :]
 
 
-def decode(data: bytes) -> Command:
+def decode_command(data: bytes) -> LogCommand:
     """Decodes a command without a length prefix. Raises `CommandError` if `data` is shorter than the header."""
     if len(data) < HEADER_BYTES:
         raise CommandError(f"a command has at least {HEADER_BYTES} bytes, this one {len(data)}")
     kind, session, seq, ack = _HEADER.unpack_from(data)
-    return Command(kind, session, seq, ack, memoryview(data)[HEADER_BYTES:])
+    return LogCommand(kind, session, seq, ack, memoryview(data)[HEADER_BYTES:])
 
 
-def pack(commands: Iterable[bytes]) -> bytes:
+def pack_commands(commands: Iterable[bytes]) -> bytes:
     """Frames and concatenates encoded commands into the data of one log entry."""
     parts: list[bytes] = []
     for command in commands:
@@ -190,47 +199,51 @@ def pack(commands: Iterable[bytes]) -> bytes:
     return b"".join(parts)
 
 
-def as_of(revision: int, kind: Kind, body: bytes) -> tuple[Kind, bytes]:
+def wrap_with_auth_revision(revision: int, kind: CommandKind, body: bytes) -> tuple[CommandKind, bytes]:
     """Wraps a user's command in an AS_OF command with the auth revision at which its permissions were checked. Revision
     0 means that the permissions do not depend on users and roles, and leaves the command unwrapped."""
-    return (Kind.AS_OF, _AS_OF.pack(revision, kind) + body) if revision and kind in _OF_USERS else (kind, body)
+    return (
+        (CommandKind.AS_OF, _AUTH_REVISION_LAYOUT.pack(revision, kind) + body)
+        if revision and kind in _USER_COMMAND_KINDS
+        else (kind, body)
+    )
 
 
-def read_as_of(body: bytes | memoryview) -> tuple[int, int, memoryview]:
+def unwrap_auth_revision(body: bytes | memoryview) -> tuple[int, int, memoryview]:
     """Decodes an AS_OF body into (auth revision, inner kind, inner body). Raises `CommandError`."""
-    if len(body) < _AS_OF.size:
+    if len(body) < _AUTH_REVISION_LAYOUT.size:
         raise CommandError("a command of a user is cut off")
-    revision, kind = _AS_OF.unpack_from(body)
-    return revision, kind, memoryview(body)[_AS_OF.size :]
+    revision, kind = _AUTH_REVISION_LAYOUT.unpack_from(body)
+    return revision, kind, memoryview(body)[_AUTH_REVISION_LAYOUT.size :]
 
 
-def kinds(data: bytes, at: int = 0) -> Iterator[int]:
+def iter_command_kinds(data: bytes, offset: int = 0) -> Iterator[int]:
     """Yields the kind of each command in a log entry, starting at `offset` and stopping when no further frame can be
     read."""
     end = len(data) - _LENGTH.size
-    while at < end:
-        yield data[at + _LENGTH.size]
-        at += _LENGTH.size + _LENGTH.unpack_from(data, at)[0]
+    while offset < end:
+        yield data[offset + _LENGTH.size]
+        offset += _LENGTH.size + _LENGTH.unpack_from(data, offset)[0]
 
 
-def unpack(data: bytes, at: int = 0) -> Iterator[Command]:
+def unpack_commands(data: bytes, offset: int = 0) -> Iterator[LogCommand]:
     """Yields the commands of a log entry in order, starting at `offset`. Raises `CommandError` if the frames do not
     fill `data` exactly."""
     end = len(data)
     view = memoryview(data)
-    while at < end:
-        if at + 4 > end:
+    while offset < end:
+        if offset + 4 > end:
             raise CommandError("a frame's length is cut off")
-        (length,) = _LENGTH.unpack_from(data, at)
-        at += 4
-        if length < HEADER_BYTES or at + length > end:
+        (length,) = _LENGTH.unpack_from(data, offset)
+        offset += 4
+        if length < HEADER_BYTES or offset + length > end:
             raise CommandError(f"a frame of {length} bytes does not fit the entry")
-        kind, session, seq, ack = _HEADER.unpack_from(data, at)
-        yield Command(kind, session, seq, ack, view[at + HEADER_BYTES : at + length])
-        at += length
+        kind, session, seq, ack = _HEADER.unpack_from(data, offset)
+        yield LogCommand(kind, session, seq, ack, view[offset + HEADER_BYTES : offset + length])
+        offset += length
 
 
-Result = (
+CommandValue = (
     rpc_pb2.PutResponse
     | rpc_pb2.DeleteRangeResponse
     | rpc_pb2.TxnResponse
@@ -248,11 +261,11 @@ Result = (
 - All others: None.
 """
 
-Made = Result | RocinanteError | bytes
+CommandResult = CommandValue | RocinanteError | bytes
 """The outcome of a command: its value, its error, or the encoded form of either."""
 
-_NONE: Final = b"\x00"
-_INT: Final = struct.Struct(">BQ")
+_ENCODED_NONE: Final = b"\x00"
+_INT_LAYOUT: Final = struct.Struct(">BQ")
 _INT_TAG: Final = 1
 _MESSAGE_TAGS: Final[dict[type[Message], bytes]] = {
     rpc_pb2.PutResponse: b"\x02",
@@ -261,7 +274,7 @@ _MESSAGE_TAGS: Final[dict[type[Message], bytes]] = {
     rpc_pb2.CompactionResponse: b"\x05",
     flow_pb2.UpdateFlowsResponse: b"\x06",
 }
-_MESSAGES: Final = {tag[0]: message for message, tag in _MESSAGE_TAGS.items()}
+_MESSAGES_BY_TAG: Final = {tag[0]: message for message, tag in _MESSAGE_TAGS.items()}
 _ERROR_TAGS: Final[dict[type[RocinanteError], int]] = {
     errors.InvalidArgument: 64,
     errors.OutOfRange: 65,
@@ -273,54 +286,55 @@ _ERROR_TAGS: Final[dict[type[RocinanteError], int]] = {
     errors.Internal: 71,
     errors.DataLoss: 72,
 }
-_ERRORS: Final = {tag: error for error, tag in _ERROR_TAGS.items()}
-_FIELD: Final = struct.Struct(">H")
+_ERRORS_BY_TAG: Final = {tag: error for error, tag in _ERROR_TAGS.items()}
+_FIELD_LENGTH: Final = struct.Struct(">H")
 
 
-def encode_outcome(outcome: Result | RocinanteError) -> bytes:
+def encode_outcome(outcome: CommandValue | RocinanteError) -> bytes:
     """Encodes a command's result or error for the session cache."""
     if isinstance(outcome, Message):
         return _MESSAGE_TAGS[type(outcome)] + outcome.SerializeToString()
     if outcome is None:
-        return _NONE
+        return _ENCODED_NONE
     if isinstance(outcome, int):
-        return _INT.pack(_INT_TAG, outcome)
+        return _INT_LAYOUT.pack(_INT_TAG, outcome)
     tag = _ERROR_TAGS.get(type(outcome), _ERROR_TAGS[errors.Internal])
     field = outcome.field.encode() if isinstance(outcome, InvalidArgument) else b""
     text = outcome.message.encode(errors="replace")
     if field:
         text = text[len(field) + 2 :]
-    return bytes((tag,)) + _FIELD.pack(len(field)) + field + text
+    return bytes((tag,)) + _FIELD_LENGTH.pack(len(field)) + field + text
 
 
-def decoded(made: Made) -> Result | RocinanteError:
+def decode_if_encoded(outcome: CommandResult) -> CommandValue | RocinanteError:
     """Returns a command's result or error, decoding it first if it is encoded."""
-    return decode_outcome(made) if isinstance(made, bytes) else made
+    return decode_outcome(outcome) if isinstance(outcome, bytes) else outcome
 
 
-def encoded_answer(made: Made) -> Made:
+def serialize_kv_response(outcome: CommandResult) -> CommandResult:
     """Converts the outcome of a key-value command to a serialized etcd response, or returns its error."""
-    if isinstance(made, bytes) and made[0] in _MESSAGES:
-        return made[1:]
-    return made.SerializeToString() if isinstance(made, Message) else decoded(made)
+    if isinstance(outcome, bytes) and outcome[0] in _MESSAGES_BY_TAG:
+        return outcome[1:]
+    return outcome.SerializeToString() if isinstance(outcome, Message) else decode_if_encoded(outcome)
 
 
-def decode_outcome(data: bytes) -> Result | RocinanteError:
+def decode_outcome(data: bytes) -> CommandValue | RocinanteError:
     """Decodes a cached result or error. Raises ValueError if the data is invalid."""
     if not data:
         raise ValueError("the encoded outcome is empty")
     tag, content = data[0], data[1:]
-    if data == _NONE:
+    if data == _ENCODED_NONE:
         return None
-    if tag == _INT_TAG and len(data) == _INT.size:
-        number: int = _INT.unpack(data)[1]
+    if tag == _INT_TAG and len(data) == _INT_LAYOUT.size:
+        number: int = _INT_LAYOUT.unpack(data)[1]
         return number
-    if tag in _MESSAGES:
-        return _MESSAGES[tag].FromString(content)  # type: ignore[return-value]  # the tag table contains only `CommandValue` types
-    if tag in _ERRORS and len(content) >= _FIELD.size:
-        (length,) = _FIELD.unpack_from(content)
+    if tag in _MESSAGES_BY_TAG:
+        # The tag table contains only `CommandValue` types.
+        return _MESSAGES_BY_TAG[tag].FromString(content)  # type: ignore[return-value]
+    if tag in _ERRORS_BY_TAG and len(content) >= _FIELD_LENGTH.size:
+        (length,) = _FIELD_LENGTH.unpack_from(content)
         field, text = content[2 : 2 + length].decode(), content[2 + length :].decode()
-        error = _ERRORS[tag]
+        error = _ERRORS_BY_TAG[tag]
         return InvalidArgument(field, text) if error is InvalidArgument else error(text)
     raise ValueError(f"invalid encoded outcome: tag {tag}, {len(data)} bytes")
 
@@ -331,15 +345,15 @@ class CommandOutcome(NamedTuple):
 
     session: int
     seq: int
-    made: Made
+    raw_result: CommandResult
     """The outcome, possibly still encoded (`encode_outcome`), because most nodes never read it."""
 
     @property
-    def result(self) -> Result | RocinanteError:
-        return decoded(self.made)
+    def result(self) -> CommandValue | RocinanteError:
+        return decode_if_encoded(self.raw_result)
 
 
-class Applied(NamedTuple):
+class AppliedEntry(NamedTuple):
     """The result of applying one log entry: the outcomes of its commands in order, and its change events (None if
     nothing changed)."""
 

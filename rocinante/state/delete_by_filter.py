@@ -14,72 +14,72 @@ from typing import Final
 from rocinante.flows import FlowFilter
 from rocinante.flows.filter import BackendMatch
 from rocinante.state.machine import StateMachine
-from rocinante.tables.flow_commands import Rows, encode_delete_where
+from rocinante.tables.flow_commands import RowRange, encode_delete_where
 
-PAGES_MAX: Final = 16
+PAGES_PER_STEP_MAX: Final = 16
 """Maximum number of row ranges scanned per step. Each has `FLOW_EXPIRE_ROWS_MAX` rows and takes about 2 ms with a
 filter."""
 
 
 @dataclass(slots=True)
-class Deletion:
+class FilteredFlowDeletion:
     """The progress of deleting all flows that match `flow_filter`, in the filter's origin or in all origins if that is
     empty. `cursor` is the start position, and advances with the deletion."""
 
     state: StateMachine
-    asked: FlowFilter
+    flow_filter: FlowFilter
     cursor: bytes = b""
     complete: bool = False
     """Whether the scan has reached the end of the table."""
     deleted: int = 0
     index: int = 0
     """Log index of the most recently applied delete command."""
-    looked_at: int = 0
-    _behind: bytes = field(default=b"", init=False)
-    _bodies: deque[bytes] = field(default_factory=deque, init=False)
+    rows_scanned: int = 0
+    _next_cursor: bytes = field(default=b"", init=False)
+    _pending_bodies: deque[bytes] = field(default_factory=deque, init=False)
     """Bodies of the commands for the current row range that have not been proposed yet."""
 
-    def step(self) -> bytes | None:
+    def next_command(self) -> bytes | None:
         """Scans for matching flows and returns the body of the next delete command, or None if this step found no
         match. The caller proposes the command and then calls `record_applied`.
 
         Raises InvalidArgument for an invalid cursor."""
-        if self._bodies:
-            return self._bodies.popleft()
-        for _ in range(PAGES_MAX):
-            page = self.state.flows_matching(self.asked, self.cursor)
+        if self._pending_bodies:
+            return self._pending_bodies.popleft()
+        for _ in range(PAGES_PER_STEP_MAX):
+            page = self.state.scan_matching_flows(self.flow_filter, self.cursor)
             if page.rows is not None:
-                self.looked_at += page.rows.stop - page.rows.first
-            self._behind = page.cursor
-            if page.rows is not None and page.due:
-                self._bodies.extend(self._commands(page.rows))
-                if self._bodies:
-                    return self._bodies.popleft()
-            self._advance()
+                self.rows_scanned += page.rows.stop - page.rows.first
+            self._next_cursor = page.cursor
+            if page.rows is not None and page.flow_count:
+                self._pending_bodies.extend(self._build_commands(page.rows))
+                if self._pending_bodies:
+                    return self._pending_bodies.popleft()
+            self._advance_cursor()
             if self.complete:
                 break
         return None
 
-    def took(self, index: int, deleted: int) -> None:
+    def record_applied(self, index: int, deleted: int) -> None:
         """Records that the most recent delete command was applied, and advances the cursor once its row range is
         done."""
         self.index, self.deleted = index, self.deleted + deleted
-        if not self._bodies:
-            self._advance()
+        if not self._pending_bodies:
+            self._advance_cursor()
 
-    def _commands(self, rows: Rows) -> Iterator[bytes]:
+    def _build_commands(self, rows: RowRange) -> Iterator[bytes]:
         """Yields the bodies of the commands that delete the matching flows in a row range."""
-        asked = self.asked
-        if asked.networks:  # networks of the other address family cannot match these rows
-            networks = tuple(network for network in asked.networks if network.key_bytes == rows.key_bytes)
-            asked = replace(asked, networks=networks)
-        if asked.backend is None or not asked.backend.networks:
-            yield encode_delete_where(rows, asked)
+        flow_filter = self.flow_filter
+        if flow_filter.networks:  # networks of the other address family cannot match these rows
+            networks = tuple(network for network in flow_filter.networks if network.key_bytes == rows.key_bytes)
+            flow_filter = replace(flow_filter, networks=networks)
+        if flow_filter.backend is None or not flow_filter.backend.networks:
+            yield encode_delete_where(rows, flow_filter)
             return
-        port = asked.backend.port
-        for address in sorted({group.address for group in self.state.flows_tally(asked, rows)}):
-            yield encode_delete_where(rows, replace(asked, backend=BackendMatch(address, port)))
+        port = flow_filter.backend.port
+        for address in sorted({group.address for group in self.state.count_flow_groups_in_range(flow_filter, rows)}):
+            yield encode_delete_where(rows, replace(flow_filter, backend=BackendMatch(address, port)))
 
-    def _advance(self) -> None:
-        self.cursor = self._behind
+    def _advance_cursor(self) -> None:
+        self.cursor = self._next_cursor
         self.complete = not self.cursor

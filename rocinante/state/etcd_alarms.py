@@ -13,52 +13,54 @@ from google.protobuf.message import DecodeError
 
 from rocinante.errors import DataLoss, InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state.command import Kind
-from rocinante.state.state import Alarms, State
+from rocinante.state.command import CommandKind
+from rocinante.state.state import Alarms, ReplicatedState
 
-RULES: Final = 5
+ALARMS_CLUSTER_VERSION: Final = 5
 ALARMS_MAX: Final = 256
 ALARM_LAYOUT: Final = struct.Struct(">QB")
-NO_SPACE: Final = "etcdserver: mvcc: database space exceeded"
+NO_SPACE_ERROR: Final = "etcdserver: mvcc: database space exceeded"
 """etcd's error message for the NOSPACE alarm. It must match exactly, because etcd clients identify the error by its
 text."""
-_CHANGE: Final = struct.Struct(">?QB")
-_ADDING: Final = frozenset({Kind.KV_PUT, Kind.LEASE_GRANT})
-_WRITING: Final = frozenset({*_ADDING, Kind.KV_TXN, Kind.KV_DELETE, Kind.KV_COMPACT, Kind.LEASE_REVOKE})
+_CHANGE_LAYOUT: Final = struct.Struct(">?QB")
+_BLOCKED_BY_NOSPACE: Final = frozenset({CommandKind.KV_PUT, CommandKind.LEASE_GRANT})
+_BLOCKED_BY_CORRUPT: Final = frozenset(
+    {*_BLOCKED_BY_NOSPACE, CommandKind.KV_TXN, CommandKind.KV_DELETE, CommandKind.KV_COMPACT, CommandKind.LEASE_REVOKE}
+)
 
 
-def encode_change(member: int, alarm: int, *, activate: bool) -> bytes:
+def encode_alarm_change(member: int, alarm: int, *, activate: bool) -> bytes:
     """Encodes the body of an ETCD_ALARM command."""
-    return _CHANGE.pack(activate, member, alarm)
+    return _CHANGE_LAYOUT.pack(activate, member, alarm)
 
 
-def read_change(body: bytes | memoryview) -> tuple[bool, int, int]:
+def decode_alarm_change(body: bytes | memoryview) -> tuple[bool, int, int]:
     """Decodes the body of an ETCD_ALARM command into (activate, member ID, alarm type). Raises InvalidArgument."""
-    if len(body) != _CHANGE.size or body[-1] not in (rpc_pb2.NOSPACE, rpc_pb2.CORRUPT):
+    if len(body) != _CHANGE_LAYOUT.size or body[-1] not in (rpc_pb2.NOSPACE, rpc_pb2.CORRUPT):
         raise InvalidArgument("alarm", "expected NOSPACE or CORRUPT")
-    activate, member, alarm = _CHANGE.unpack(body)
+    activate, member, alarm = _CHANGE_LAYOUT.unpack(body)
     return activate, member, alarm
 
 
-def change(state: State, body: memoryview) -> int:
+def apply_alarm_change(state: ReplicatedState, body: memoryview) -> int:
     """Activates or deactivates an alarm. Returns 0 if the alarm to deactivate was not active, otherwise 1."""
-    activate, member, alarm = read_change(body)
-    before, one = state.alarms, {(member, alarm)}
-    if activate and len(before | one) > ALARMS_MAX:
+    activate, member, alarm = decode_alarm_change(body)
+    previous, target = state.alarms, {(member, alarm)}
+    if activate and len(previous | target) > ALARMS_MAX:
         raise ResourceExhausted(f"{ALARMS_MAX} alarms are active already")
-    state.alarms = before | one if activate else before - one
-    return int(activate or one <= before)
+    state.alarms = previous | target if activate else previous - target
+    return int(activate or target <= previous)
 
 
-def check(alarms: Alarms, kind: int, body: memoryview) -> None:
+def check_command_allowed(alarms: Alarms, kind: int, body: memoryview) -> None:
     """Raises the corresponding etcd error if an active alarm blocks the command. `alarms` must not be empty."""
-    if kind in _WRITING and any(alarm == rpc_pb2.CORRUPT for _, alarm in alarms):
+    if kind in _BLOCKED_BY_CORRUPT and any(alarm == rpc_pb2.CORRUPT for _, alarm in alarms):
         raise DataLoss("etcdserver: corrupt cluster")
-    if kind in _ADDING or (kind == Kind.KV_TXN and _may_put(body)):
-        raise ResourceExhausted(NO_SPACE)
+    if kind in _BLOCKED_BY_NOSPACE or (kind == CommandKind.KV_TXN and _txn_contains_put(body)):
+        raise ResourceExhausted(NO_SPACE_ERROR)
 
 
-def _may_put(body: memoryview) -> bool:
+def _txn_contains_put(body: memoryview) -> bool:
     try:
         pending = [rpc_pb2.TxnRequest.FromString(bytes(body))]
     except DecodeError:

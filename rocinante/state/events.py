@@ -7,16 +7,17 @@ from typing import Final, NamedTuple
 
 from rocinante.pb.etcd import kv_pb2
 from rocinante.state.replicated_keys.writes import KeyWrites
-from rocinante.state.sticks.commands import StickChange
+from rocinante.state.sticks.commands import StickTableChange
 from rocinante.tables.events import FlowChanges
 
-_KEPT_VALUES_BYTES: Final = 1024
+_CACHED_VALUE_BYTES_MAX: Final = 1024
 """Maximum size of values read from disk for which the built events are cached. A node retains thousands of changes, and
 their accounted size excludes these values."""
 
 
-class Made(NamedTuple):
+class BuiltEvents(NamedTuple):
     """The etcd events built for one revision."""
+
     events: tuple[kv_pb2.Event, ...]
     read_bytes: int
     """Size of the values that were read from disk to build the events."""
@@ -30,22 +31,24 @@ class KvChanges:
 
     __slots__ = ("_build", "_events", "count", "revision")
 
-    def __init__(self, revision: int, events: tuple[kv_pb2.Event, ...] | Callable[[], Made], count: int = 0) -> None:
+    def __init__(
+        self, revision: int, events: tuple[kv_pb2.Event, ...] | Callable[[], BuiltEvents], count: int = 0
+    ) -> None:
         """Stores a revision's events, or a callable that builds them lazily. With a callable, `count` is the number of
         events."""
         self.revision = revision
         self.count = count if callable(events) else len(events)
         self._events: tuple[kv_pb2.Event, ...] | None
-        self._make: Callable[[], Made] | None
-        self._events, self._make = (None, events) if callable(events) else (events, None)
+        self._build: Callable[[], BuiltEvents] | None
+        self._events, self._build = (None, events) if callable(events) else (events, None)
 
     @property
     def events(self) -> tuple[kv_pb2.Event, ...]:
         # Two threads may build the messages concurrently. The results are equal, so either one can be cached.
-        events, make = self._events, self._make
+        events, build = self._events, self._build
         if events is None:
-            events, read_bytes = make() if make is not None else Made((), 0)
-            if read_bytes <= _KEPT_VALUES_BYTES:
+            events, read_bytes = build() if build is not None else BuiltEvents((), 0)
+            if read_bytes <= _CACHED_VALUE_BYTES_MAX:
                 self._events = events
         return events
 
@@ -58,24 +61,24 @@ class KvChanges:
         return f"KvChanges(revision={self.revision}, events={self.events!r})"
 
 
-class KvRun:
+class KvChangeRun:
     """The key changes of `count` consecutive revisions. The `KvChanges` objects are built on first access."""
 
     __slots__ = ("_build", "_revisions", "count")
 
-    def __init__(self, make: Callable[[], Sequence[KvChanges]], count: int) -> None:
-        self._make, self.count = make, count
-        self._made: Sequence[KvChanges] = ()
+    def __init__(self, build: Callable[[], Sequence[KvChanges]], count: int) -> None:
+        self._build, self.count = build, count
+        self._revisions: Sequence[KvChanges] = ()
 
     @classmethod
-    def of(cls, revisions: Sequence[KvChanges]) -> KvRun:
+    def from_revisions(cls, revisions: Sequence[KvChanges]) -> KvChangeRun:
         return cls(lambda: revisions, len(revisions))
 
     @property
     def revisions(self) -> Sequence[KvChanges]:
-        if not self._made:
-            self._made = self._make()
-        return self._made
+        if not self._revisions:
+            self._revisions = self._build()
+        return self._revisions
 
 
 class AppliedEvents(NamedTuple):
@@ -83,12 +86,12 @@ class AppliedEvents(NamedTuple):
     limits."""
 
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
-    kv_runs: tuple[KvRun, ...]
+    kv_runs: tuple[KvChangeRun, ...]
     flows: tuple[FlowChanges, ...]
     size_bytes: int
     keys: tuple[KeyWrites, ...] = ()
     """Changes to replicated keys, to be sent to other datacenters."""
-    sticks: tuple[StickChange, ...] = ()
+    sticks: tuple[StickTableChange, ...] = ()
 
     @property
     def kv(self) -> list[KvChanges]:

@@ -6,14 +6,15 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
-from rocinante.state.state import State
+from rocinante.state.state import ReplicatedState
 
 
 class LeaseView(NamedTuple):
     """The TTL, remaining time and attached keys of a lease, as returned to readers."""
+
     ttl_s: int
     """The granted TTL in seconds."""
-    left_ms: int
+    remaining_ms: int
     """Time until the lease expires, relative to the uptime that the leader last proposed."""
     keys: tuple[bytes, ...]
 
@@ -22,54 +23,54 @@ class LeaseReads:
     """Mixin that provides the lease queries of `StateMachine`."""
 
     lock: AbstractContextManager[object]
-    prepare_keys: Callable[[Sequence[bytes]], None]
-    _state: State
+    prefetch_keys: Callable[[Sequence[bytes]], None]
+    _state: ReplicatedState
 
     def leases_count(self) -> int:
         return len(self._state.leases)
 
-    def lease(self, identifier: int, *, keys: bool = False) -> LeaseView | None:
+    def get_lease(self, lease_id: int, *, keys: bool = False) -> LeaseView | None:
         """Returns a lease, or None if it does not exist. The attached keys are included if `keys` is true."""
-        is_left = keys
-        while is_left:
-            self._prepare(identifier)
+        has_unverified = keys
+        while has_unverified:
+            self._prefetch_unverified_keys(lease_id)
             with self.lock:
-                is_left = self._state.leases.look_up(identifier)
+                has_unverified = self._state.leases.verify_keys(lease_id)
         with self.lock:
-            found = self._state.leases.all.get(identifier)
-            if found is None:
+            lease = self._state.leases.all.get(lease_id)
+            if lease is None:
                 return None
             state, leases = self._state, self._state.leases
-            left_ms = leases.left_ms(found, state.idle_ms)
-            names = leases.keys_of(identifier) if keys else []
-        return LeaseView(found.ttl_s, left_ms, tuple(sorted(names)))
+            remaining_ms = leases.remaining_ms(lease, state.session_clock_ms)
+            attached_keys = leases.attached_keys(lease_id) if keys else []
+        return LeaseView(lease.ttl_s, remaining_ms, tuple(sorted(attached_keys)))
 
-    def look_up_leased(self) -> bool:
+    def verify_lease_keys(self) -> bool:
         """Verifies that a batch of keys restored from a snapshot is still attached to its lease. Returns whether
         unverified keys remain. Doing this in advance speeds up revoking a lease with many keys."""
-        self._prepare()
+        self._prefetch_unverified_keys()
         with self.lock:
-            return self._state.leases.look_up_some()
+            return self._state.leases.verify_next_batch()
 
-    def _prepare(self, identifier: int = 0) -> None:
+    def _prefetch_unverified_keys(self, lease_id: int = 0) -> None:
         with self.lock:
-            keys = self._state.leases.unsure(identifier)
-        self.prepare_keys(keys)
+            keys = self._state.leases.next_unverified_keys(lease_id)
+        self.prefetch_keys(keys)
 
-    def leases_renewed(self) -> int:
+    def count_pending_renewals(self) -> int:
         """Returns the number of leases granted or renewed since the leader last proposed the uptime."""
-        return len(self._state.leases.renewed)
+        return len(self._state.leases.pending_renewals)
 
-    def leases(self) -> list[int]:
+    def list_leases(self) -> list[int]:
         """Returns the IDs of all leases in ascending order."""
         with self.lock:
-            found = list(self._state.leases.all)
-        return sorted(found)
+            lease_ids = list(self._state.leases.all)
+        return sorted(lease_ids)
 
-    def leases_due(self, now_ms: int, most: int) -> list[int]:
+    def find_expired_leases(self, now_ms: int, limit: int) -> list[int]:
         """Returns the IDs of up to `limit` leases that have expired at `now_ms`.
 
         `now_ms` is the uptime, or the cluster time in cluster version 2. In that version every node must call this
         method periodically, because it also removes stale entries from the expiry queue."""
         with self.lock:
-            return self._state.leases.due(now_ms, most)
+            return self._state.leases.find_expired(now_ms, limit)

@@ -3,8 +3,8 @@ no I/O and is deterministic: the same log entries produce the same state on ever
 
 A single thread calls `apply`, in log order. All other methods can be called from any thread, and hold `lock` only for a
 bounded time. A large read proceeds in chunks at a fixed revision, and `apply` can run between the chunks. The caller
-owns the results of a read. No code in `state/` reads a clock. Disk access goes only through `KeySource`, and the only
-randomness is the secrets of the hash index. Neither affects a result."""
+owns the results of a read. No code in `state/` reads a clock. Disk access goes only through `BackendFactory`, and the
+only randomness is the secrets of the hash index. Neither affects a result."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from weakref import WeakSet
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
-from rocinante.state.applier import Applier
-from rocinante.state.auth_store import Accounts
-from rocinante.state.command import Applied
+from rocinante.state.applier import CommandApplier
+from rocinante.state.auth_store import AuthStore
+from rocinante.state.command import AppliedEntry
 from rocinante.state.events import KvChanges
 from rocinante.state.kv import errors
-from rocinante.state.kv.backend import IN_MEMORY, KeySource
-from rocinante.state.kv.disk import DiskKeys
-from rocinante.state.kv.prev_kv import DeletedValues, Write, deletes_many
+from rocinante.state.kv.backend import IN_MEMORY, BackendFactory
+from rocinante.state.kv.disk import DiskBackend
+from rocinante.state.kv.prev_kv import DeletingRequest, PrevKvReader, should_defer_prev_kv
 from rocinante.state.kv.validation import check_range, check_txn, txn_is_readonly
 from rocinante.state.kv.versions import Version
-from rocinante.state.kv.view import LargeRange, PinnedView, View, changes_since, read_range
-from rocinante.state.kv.writer import check_chosen, choose, run
+from rocinante.state.kv.view import KvView, LargeRangeReader, PinnedView, read_events_since, read_range
+from rocinante.state.kv.writer import check_branch, execute_branch, select_branch
 from rocinante.state.lease_reads import LeaseReads
 from rocinante.state.links.digest import FlowDigest
 from rocinante.state.links.reads import LinkReads
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.state.snapshot.restore import restore_state
-from rocinante.state.state import Alarms, State
+from rocinante.state.state import Alarms, ReplicatedState
 from rocinante.state.sticks.reads import StickReads
-from rocinante.state.versions import Rules
+from rocinante.state.versions import ClusterVersion
 from rocinante.tables import bounds as table_bounds
-from rocinante.tables.flow_reads import FlowReads, Position
+from rocinante.tables.flow_reads import AppliedPosition, FlowReadMixin
 
 
 class EventPage(NamedTuple):
@@ -50,10 +50,10 @@ class EventPage(NamedTuple):
     revision: int
 
 
-_MANY_OBJECTS: Final = 200_000
+_GC_FREEZE_OBJECTS_MIN: Final = 200_000
 
 
-class _Aside:
+class _UnlockedSection:
     """Context manager that temporarily releases the state lock for readers and disables the garbage collector. It is
     used while many objects are allocated, because repeated collections would take longer than the allocations."""
 
@@ -66,72 +66,74 @@ class _Aside:
 
     def __exit__(self, *_: object) -> None:
         self._lock.acquire()
-        if gc.get_count()[0] > _MANY_OBJECTS:
+        if gc.get_count()[0] > _GC_FREEZE_OBJECTS_MIN:
             gc.freeze()  # the objects are long-lived, and scanning them now would pause the process for 0.1 s
         gc.enable()
 
 
-class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
+class StateMachine(FlowReadMixin, LeaseReads, LinkReads, StickReads):
     """Applies committed log entries to the replicated state, and serves reads and snapshots of it."""
-    def __init__(self, keys: KeySource | None = None) -> None:
+
+    def __init__(self, keys: BackendFactory | None = None) -> None:
         """Creates an empty state machine, whose keys are in memory. `keys` creates the key stores for restored
         snapshots, which by default are also in memory."""
         self.lock: Lock = Lock()
-        self._source = keys or IN_MEMORY
-        self._between = Lock()
+        self._key_source = keys or IN_MEMORY
+        self._apply_lock = Lock()
         """Held for the entire application of an entry, because `lock` may be released partway through."""
-        self._aside = _Aside(self.lock)
-        self.on_deferred: Callable[[], None] = lambda: None
+        self._unlocked = _UnlockedSection(self.lock)
+        self.on_deferred_deletion: Callable[[], None] = lambda: None
         """Callback invoked when a large deletion has been deferred and must be completed with `run_deletion_step`."""
-        self.write_keys: Callable[[int], object] = lambda _revision: None
+        self.flush_keys: Callable[[int], object] = lambda _revision: None
         """Callback that blocks until all key changes up to a revision are on disk, if keys are stored on disk. Call it
         before a long scan of all keys, so that the scan does not block other threads. Raises StorageError."""
-        self._begin(State())
-        self._position = Position(0, 0)
-        self._frozen: WeakSet[FrozenState] = WeakSet()
+        self._install_state(ReplicatedState())
+        self._position = AppliedPosition(0, 0)
+        self._frozen_states: WeakSet[FrozenState] = WeakSet()
 
-    def _begin(self, state: State) -> None:
-        state.store.locks = self.lock, self._between
-        state.store.on_deferred = lambda: self.on_deferred()  # noqa: PLW0108  # (the callback is assigned later)
-        self._state, self._applier = state, Applier(state, self._aside)
+    def _install_state(self, state: ReplicatedState) -> None:
+        state.store.locks = self.lock, self._apply_lock
+        # (the callback is assigned later).
+        state.store.on_deferred = lambda: self.on_deferred_deletion()  # noqa: PLW0108
+        self._state, self._applier = state, CommandApplier(state, self._unlocked)
         self._tables = state.tables
 
-    def apply(self, index: int, term: int, data: bytes) -> Applied:
+    def apply(self, index: int, term: int, data: bytes) -> AppliedEntry:
         """Applies one committed log entry. Empty data only advances the position. Invalid data changes nothing and
         produces an error outcome, never an exception.
 
         Raises ValueError if `index` is not greater than the last applied index, which is a bug in the caller."""
-        with self._between, self.lock:
+        with self._apply_lock, self.lock:
             if index <= self._state.index:
                 raise ValueError(f"entry {index} cannot be applied after entry {self._state.index}")
             applied = self._applier.apply(index, term, data)
-            self._position = Position(index, term)
+            self._position = AppliedPosition(index, term)
             return applied
 
-    def move_on(self, index: int, term: int, data: bytes) -> None:
+    def upgrade_cluster_version(self, index: int, term: int, data: bytes) -> None:
         """Applies a RULES log entry, which upgrades the cluster version. Raises ValueError if this release does not
         support the version or the entry is out of order, in which case the node must stop."""
         with self.lock:
             if index <= self._state.index:
                 raise ValueError(f"entry {index} cannot be applied after entry {self._state.index}")
-            self._applier.move_on(index, term, data)
-            self._position = Position(index, term)
+            self._applier.upgrade_cluster_version(index, term, data)
+            self._position = AppliedPosition(index, term)
 
     # --- Values that are read without the lock
 
     @property
-    def position(self) -> Position:
+    def position(self) -> AppliedPosition:
         return self._position
 
     @property
-    def rules(self) -> Rules:
+    def cluster_version(self) -> ClusterVersion:
         """The cluster version under which commands are currently applied."""
-        return self._state.rules
+        return self._state.cluster_version
 
     @property
-    def accounts(self) -> Accounts:
+    def auth_store(self) -> AuthStore:
         """The etcd users and roles. The object is immutable and is replaced on every change."""
-        return self._state.accounts
+        return self._state.auth_store
 
     @property
     def etcd_alarms(self) -> Alarms:
@@ -164,57 +166,60 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
         return self._state.uptime_ms
 
     @property
-    def stored_keys(self) -> DiskKeys | None:
+    def disk_keys(self) -> DiskBackend | None:
         """The on-disk key store, or None if keys are in memory. Every `restore` replaces the object."""
-        keys = self._state.store.stored
-        return keys if isinstance(keys, DiskKeys) else None
+        keys = self._state.store.base_backend
+        return keys if isinstance(keys, DiskBackend) else None
 
-    def keys_saved(self, name: str, compacted: int, *, is_named: bool = True) -> None:
+    def mark_keys_saved(self, name: str, compacted: int, *, is_referenced: bool = True) -> None:
         """Records that a snapshot of the state with the key store `name` is durable, so that a restart begins from it.
         `compacted` is the snapshot's compacted revision. `is_referenced` is False if the snapshot contains the keys
         instead of referring to the store."""
         with self.lock:
-            store, keys = self._state.store, self.stored_keys
+            store, keys = self._state.store, self.disk_keys
             if keys is not None and keys.name == name:
-                store.saved, keys.is_saved = max(store.saved, compacted), keys.is_saved or is_named
-                keys.allow(store.removable)
+                store.snapshot_compacted, keys.is_in_snapshot = (
+                    max(store.snapshot_compacted, compacted),
+                    keys.is_in_snapshot or is_referenced,
+                )
+                keys.allow_compaction(store.safe_compact_revision)
 
     @property
     def is_deleting(self) -> bool:
         """Whether a deferred deletion still has work for `run_deletion_step`. `freeze` completes that work first."""
         store = self._state.store
-        return store.keys is not store.stored
+        return store.keys is not store.base_backend
 
     @property
-    def deletions(self) -> int:
+    def pending_deletions(self) -> int:
         """The number of deferred large deletions that have not completed yet."""
-        return len(self._state.store.deferred)
+        return len(self._state.store.deferred_deletions)
 
-    def delete_some(self) -> bool:
+    def run_deletion_step(self) -> bool:
         """Executes one step of a large deletion that has already been acknowledged. Returns whether there was any work.
         It does not affect read results, so it can be called at any time."""
-        return self._state.store.delete_some()
+        return self._state.store.run_deletion_step()
 
-    def keys_refilled(self) -> None:
-        """Switches reads to memory after all keys on disk have been loaded (`DiskKeys.take_refilled`)."""
-        with self._between, self.lock:
-            if (keys := self.stored_keys) is not None:
-                keys.take_refilled()
+    def finish_key_preload(self) -> None:
+        """Switches reads to memory after all keys on disk have been loaded (`DiskBackend.finish_reload`)."""
+        with self._apply_lock, self.lock:
+            if (keys := self.disk_keys) is not None:
+                keys.finish_reload()
 
-    def recall_keys(self) -> bool:
+    def warm_version_cache(self) -> bool:
         """Loads the next batch of key versions that writes need from disk into the version cache. Returns False if
         nothing was left to load."""
-        if (keys := self.stored_keys) is None or (found := keys.recall_some()) is None:
+        if (keys := self.disk_keys) is None or (versions := keys.read_warmup_batch()) is None:
             return False
-        with self._between, self.lock:
-            keys.recalled(found)
+        with self._apply_lock, self.lock:
+            keys.apply_warmup_batch(versions)
         return True
 
     @property
-    def keys_await_snapshot(self) -> bool:
+    def compaction_awaits_snapshot(self) -> bool:
         """Whether a compaction must wait for the next snapshot before it can free disk space."""
         store = self._state.store
-        return self.stored_keys is not None and store.compacted > store.saved
+        return self.disk_keys is not None and store.compacted > store.snapshot_compacted
 
     def pin_keys(self) -> Callable[[], None]:
         """Prevents the removal of key versions from disk until the returned function is called."""
@@ -238,7 +243,7 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
     def stick_entries_written(self) -> int:
         """The number of stick table entries applied since the process started or last installed a snapshot from the
         leader."""
-        return self._state.sticks.written
+        return self._state.sticks.entries_written
 
     def sizes(self) -> dict[str, int]:
         """Returns the object counts and memory sizes of the state, for metrics. `kv_history` is the number of retained
@@ -266,75 +271,77 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
         and yields the bytes released per step. Stores that a snapshot is still reading are left for the next call."""
         with self.lock:
             tables, sticks = self._state.tables, self._state.sticks
-            dropped, sticks.dropped = [*tables.dropped, *sticks.dropped], []
-            stores = [store for store in dropped if not store.frozen]
-            tables.dropped = [store for store in dropped if store.frozen]
+            dropped, sticks.retired_rows = [*tables.retired_stores, *sticks.retired_rows], []
+            stores = [store for store in dropped if not store.frozen_views]
+            tables.retired_stores = [store for store in dropped if store.frozen_views]
         while stores:
-            yield from stores.pop().give_back(table_bounds.FLOW_RELEASE_STEP_BYTES)
+            yield from stores.pop().release_memory(table_bounds.FLOW_RELEASE_STEP_BYTES)
 
     # --- Keys. No method holds the lock while it waits for disk I/O.
 
-    def keys_may_wait(self) -> bool:
+    def key_reads_may_block(self) -> bool:
         """Returns whether reading keys may currently block on disk I/O."""
-        return self._state.store.stored.may_wait
+        return self._state.store.base_backend.may_block
 
-    def prepare_keys(self, keys: Sequence[bytes]) -> None:
+    def prefetch_keys(self, keys: Sequence[bytes]) -> None:
         """Prefetches the disk data for these keys, so that a later lookup under the lock does not block."""
-        if (stored := self.stored_keys) is not None:
-            stored.prepare(keys)
+        if (stored := self.disk_keys) is not None:
+            stored.prefetch(keys)
 
-    def kv_range(self, request: rpc_pb2.RangeRequest, *, may_cut: bool = False) -> rpc_pb2.RangeResponse:
+    def kv_range(self, request: rpc_pb2.RangeRequest, *, may_truncate: bool = False) -> rpc_pb2.RangeResponse:
         """Executes an etcd range request.
 
         Raises InvalidArgument, OutOfRange for a compacted or future revision, or ResourceExhausted if the response
         exceeds `RANGE_RESPONSE_BYTES_MAX`. With `may_truncate`, an oversized response is truncated and has `more` set
         instead."""
         check_range(request)
-        if not request.range_end and not self.keys_may_wait():
+        if not request.range_end and not self.key_reads_may_block():
             with self.lock:
-                return read_range(View(self._state.store), request)
+                return read_range(KvView(self._state.store), request)
         view = PinnedView(self._state.store, self.lock)
         try:
-            return read_range(view, request, may_cut=may_cut)
+            return read_range(view, request, allow_truncation=may_truncate)
         finally:
             view.close()
 
-    def kv_large_range(self, request: rpc_pb2.RangeRequest) -> LargeRange:
+    def kv_large_range(self, request: rpc_pb2.RangeRequest) -> LargeRangeReader:
         """Returns a reader that produces the response to a range request of any size in chunks."""
         check_range(request)
-        return LargeRange(self._state.store, self.lock, request)
+        return LargeRangeReader(self._state.store, self.lock, request)
 
-    def kv_newest(self, keys: Sequence[bytes]) -> tuple[int, list[Version | None]]:
+    def kv_latest_versions(self, keys: Sequence[bytes]) -> tuple[int, list[Version | None]]:
         """Returns the current revision and the latest version of each of these keys."""
-        self.prepare_keys(keys)
+        self.prefetch_keys(keys)
         with self.lock:
             store = self._state.store
             revision, stored = store.read_revision, store.keys
-            found = stored.newest_all(keys, heads=True)
-        read = stored.read(list(zip(keys, found, strict=True)))
-        if read.count(None) > found.count(None):  # a key changed and a compaction removed its old version
-            return self.kv_newest(keys)
-        return revision, read
+            latest = stored.get_latest_many(keys, skip_values=True)
+        versions = stored.load_values(list(zip(keys, latest, strict=True)))
+        if versions.count(None) > latest.count(None):  # a key changed and a compaction removed its old version
+            return self.kv_latest_versions(keys)
+        return revision, versions
 
-    def kv_deletes_many(self, request: Write) -> bool:
+    def kv_deletes_many(self, request: DeletingRequest) -> bool:
         """Returns whether a write requests so many previous values that they must be read with `kv_deleted_values`."""
         with self.lock:
-            return deletes_many(self._state.store, request)
+            return should_defer_prev_kv(self._state.store, request)
 
-    def kv_deleted(self, request: Write) -> DeletedValues:
+    def kv_deleted_values(self, request: DeletingRequest) -> PrevKvReader:
         """Returns a reader for the values that a write deletes. The caller must close it."""
-        return DeletedValues(self._state.store, self.lock, request)
+        return PrevKvReader(self._state.store, self.lock, request)
 
     def kv_txn_read(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
         """Executes a read-only transaction (see `txn_is_readonly`). Raises the same errors as `kv_range`."""
-        check_txn(request, self.rules)
+        check_txn(request, self.cluster_version)
         if not txn_is_readonly(request):
-            raise InvalidArgument("request_txn", "contains writes, so it must be proposed instead of executed as a read")
+            raise InvalidArgument(
+                "request_txn", "contains writes, so it must be proposed instead of executed as a read"
+            )
         view = PinnedView(self._state.store, self.lock)
         try:
-            chosen = choose(view, request)
-            check_chosen(view, chosen)
-            response = run(view, chosen, None, None)
+            branch = select_branch(view, request)
+            check_branch(view, branch)
+            response = execute_branch(view, branch, None, None)
             response.header.revision = view.revision
             return response
         finally:
@@ -357,8 +364,8 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
         if limit < 1:
             raise InvalidArgument("limit", f"must be positive, got {limit}")
         limit = min(limit, bounds.KV_EVENTS_PAGE_CHANGES_MAX)
-        while (page := changes_since(self._state.store, start_revision, key, range_end, limit)) is None:
-            while self.delete_some():
+        while (page := read_events_since(self._state.store, start_revision, key, range_end, limit)) is None:
+            while self.run_deletion_step():
                 pass
         return EventPage(*page)
 
@@ -370,23 +377,25 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
 
         It waits for the entry that is being applied and then takes at most a few milliseconds. Close the view as soon
         as it is no longer needed."""
-        while self.delete_some():  # in small steps, in case this is not the apply thread
+        while self.run_deletion_step():  # in small steps, in case this is not the apply thread
             pass
-        with self._between, self.lock:
-            self._state.store.finish()
-            if sum([not held.closed for held in self._frozen]) >= bounds.STATE_FREEZES_MAX:
-                raise ResourceExhausted(f"cannot snapshot the state: {bounds.STATE_FREEZES_MAX} snapshots are already in progress")
+        with self._apply_lock, self.lock:
+            self._state.store.finish_deletions()
+            if sum([not existing.closed for existing in self._frozen_states]) >= bounds.FROZEN_STATES_MAX:
+                raise ResourceExhausted(
+                    f"cannot snapshot the state: {bounds.FROZEN_STATES_MAX} snapshots are already in progress"
+                )
             frozen = FrozenState(self._state, self.lock)
-            self._frozen.add(frozen)
+            self._frozen_states.add(frozen)
             return frozen
 
     def flows_digest(self, origin: str, after_ms: int) -> FlowDigest:
         """Freezes the flows of an origin between two log entries, and returns a digest to compute over them. The caller
         must close it."""
-        with self._between, self.lock:
-            return FlowDigest(self._state.tables.stores(origin), self._state.index, after_ms, self.lock)
+        with self._apply_lock, self.lock:
+            return FlowDigest(self._state.tables.get_stores(origin), self._state.index, after_ms, self.lock)
 
-    def skip(self, entries: int, revisions: int) -> Position:
+    def skip_ahead(self, entries: int, revisions: int) -> AppliedPosition:
         """Advances the log index and revision to start a new cluster from this state, so that no number that the
         original cluster has used since is reused.
 
@@ -395,31 +404,31 @@ class StateMachine(FlowReads, LeaseReads, LinkReads, StickReads):
         recent replica may replace its flows."""
         with self.lock:
             state = self._state
-            state.store.skip(revisions)
-            state.keys.leave()
+            state.store.skip_revisions(revisions)
+            state.replicated_keys.retire_writer()
             links = state.tables.links
             if links.tracks_changes:
-                links.history = links.history.restored(links.incarnation, state.index)
+                links.history = links.history.for_restored_cluster(links.incarnation, state.index)
                 for origin in state.tables.tables.keys() - links.imports.keys():
-                    state.tables.mark(origin)
+                    state.tables.mark_origin(origin)
             state.index += entries
             links.incarnation = 0
-            state.forget_changes()
-            self._position = Position(state.index, state.term)
+            state.reset_change_tracking()
+            self._position = AppliedPosition(state.index, state.term)
             return self._position
 
-    def restore(self, chunks: Iterable[bytes]) -> Position:
+    def restore(self, chunks: Iterable[bytes]) -> AppliedPosition:
         """Replaces the entire state with the content of a snapshot. If the snapshot is invalid, raises `SnapshotError`
         (a ValueError) and leaves the state unchanged.
 
         Frozen states are not affected."""
-        state, replaced = restore_state(chunks, self._source), self._state.store.stored
+        state, old_keys = restore_state(chunks, self._key_source), self._state.store.base_backend
         with self.lock:
-            before, links = self._state.tables, state.tables.links
-            links.hold_ms, links.began_ms = before.links.hold_ms, before.links.began_ms
-            state.tables.dropped = [*before.all_rows(), *self._state.sticks.all_rows()]
-            self._applier.end()
-            self._begin(state)
-            self._position = Position(state.index, state.term)
-        self._source.forget(replaced)
+            old_tables, links = self._state.tables, state.tables.links
+            links.hold_ms, links.started_ms = old_tables.links.hold_ms, old_tables.links.started_ms
+            state.tables.retired_stores = [*old_tables.get_all_stores(), *self._state.sticks.all_row_stores()]
+            self._applier.close()
+            self._install_state(state)
+            self._position = AppliedPosition(state.index, state.term)
+        self._key_source.release(old_keys)
         return self._position

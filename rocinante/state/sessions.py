@@ -27,7 +27,7 @@ from rocinante.state import bounds
 from rocinante.state.command import encode_outcome
 
 
-class KeptSession(NamedTuple):
+class SavedSession(NamedTuple):
     """A client session as stored in a snapshot."""
 
     session: int
@@ -35,14 +35,15 @@ class KeptSession(NamedTuple):
     floor: int
 
 
-class KeptOutcome(NamedTuple):
+class SavedOutcome(NamedTuple):
     """A cached command outcome as stored in a snapshot."""
+
     session: int
     seq: int
     outcome: bytes
 
 
-class _Session:
+class _SessionEntry:
     __slots__ = ("floor", "seqs", "used_ms")
 
     def __init__(self, used_ms: int, floor: int = 1) -> None:
@@ -52,14 +53,14 @@ class _Session:
         """Sequence numbers that have a cached outcome, in ascending order."""
 
 
-class Sessions:
+class SessionTable:
     """The replicated table of client sessions and their cached outcomes. Sessions are in least recently used order, and
     outcomes in the order in which they were applied."""
 
     def __init__(self) -> None:
-        self._sessions: OrderedDict[int, _Session] = OrderedDict()
+        self._sessions: OrderedDict[int, _SessionEntry] = OrderedDict()
         self._outcomes: OrderedDict[tuple[int, int], bytes] = OrderedDict()
-        self._bytes = 0
+        self._cached_bytes = 0
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -74,90 +75,93 @@ class Sessions:
     @property
     def outcome_bytes(self) -> int:
         """Total size of the cached outcomes, including `SESSION_OUTCOME_OVERHEAD_BYTES` for each."""
-        return self._bytes
+        return self._cached_bytes
 
     def open(self, session: int, now_ms: int) -> None:
         """Opens a session, or marks it as used if it is already open. Raises InvalidArgument for session 0, which is
         reserved for internal commands."""
         if session == 0:
             raise InvalidArgument("session", "0 is not a client session")
-        known = self._sessions.get(session)
-        if known is not None:
-            self._use(session, known, now_ms)
+        entry = self._sessions.get(session)
+        if entry is not None:
+            self._mark_used(session, entry, now_ms)
             return
         while len(self._sessions) >= bounds.SESSIONS_MAX:
             self.close(next(iter(self._sessions)))
-        self._sessions[session] = _Session(now_ms)
+        self._sessions[session] = _SessionEntry(now_ms)
 
     def close(self, session: int) -> None:
         """Closes a session and discards its cached outcomes. Does nothing if the session is unknown."""
-        ended = self._sessions.pop(session, None)
-        if ended is not None:
-            self._drop(session, ended.seqs)
+        entry = self._sessions.pop(session, None)
+        if entry is not None:
+            self._discard_outcomes(session, entry.seqs)
 
-    def begin(self, session: int, seq: int, ack: int, now_ms: int) -> bytes | None:
+    def begin_command(self, session: int, seq: int, ack: int, now_ms: int) -> bytes | None:
         """Checks a command against its session before execution. Returns the cached outcome (see `decode_outcome`) for
         a retry, or None for a new command.
 
         Raises InvalidArgument for sequence number 0, and SessionExpired for an unknown session or a sequence number
         below its floor."""
-        known = self._sessions.get(session)
-        if known is None:
+        entry = self._sessions.get(session)
+        if entry is None:
             raise SessionExpired(f"session {session:016x} is not known (any more): open a new one")
         if seq == 0:
             raise InvalidArgument("seq", "must be greater than 0")
-        self._use(session, known, now_ms)
-        self._forget_below(session, known, ack)
-        if seq < known.floor:
+        self._mark_used(session, entry, now_ms)
+        self._raise_floor(session, entry, ack)
+        if seq < entry.floor:
             raise SessionExpired(
                 f"session {session:016x}: the result of seq {seq} is no longer kept, as it was acknowledged or too old"
             )
         return self._outcomes.get((session, seq))
 
-    def finish(self, session: int, seq: int, outcome: bytes) -> None:
+    def cache_outcome(self, session: int, seq: int, outcome: bytes) -> None:
         """Caches the outcome of a command that `begin_command` reported as new."""
-        known = self._sessions.get(session)
-        if known is None:
+        entry = self._sessions.get(session)
+        if entry is None:
             return  # The command itself closed the session.
-        if len(outcome) > bounds.SESSION_RESULT_BYTES_ONE_MAX:
+        if len(outcome) > bounds.SESSION_SINGLE_RESULT_BYTES_MAX:
             outcome = encode_outcome(
                 SessionExpired(f"seq {seq} was carried out; its result of {len(outcome)} bytes is too large to be kept")
             )
         self._outcomes[(session, seq)] = outcome
-        insort(known.seqs, seq)
-        self._bytes += len(outcome) + bounds.SESSION_OUTCOME_OVERHEAD_BYTES
-        if len(known.seqs) > limits.SESSION_WINDOW_MAX:
-            self._forget_below(session, known, known.seqs[0] + 1)
-        while self._bytes > bounds.SESSION_RESULT_BYTES_MAX:
+        insort(entry.seqs, seq)
+        self._cached_bytes += len(outcome) + bounds.SESSION_OUTCOME_OVERHEAD_BYTES
+        if len(entry.seqs) > limits.SESSION_WINDOW_MAX:
+            self._raise_floor(session, entry, entry.seqs[0] + 1)
+        while self._cached_bytes > bounds.SESSION_RESULT_BYTES_MAX:
             oldest, oldest_seq = next(iter(self._outcomes))
-            self._forget_below(oldest, self._sessions[oldest], oldest_seq + 1)
+            self._raise_floor(oldest, self._sessions[oldest], oldest_seq + 1)
 
-    def are_new(self, session: int, seq: int, ack: int) -> bool:
+    def are_commands_new(self, session: int, seq: int, ack: int) -> bool:
         """Returns True if all of a session's commands from `seq` onward are guaranteed to be new rather than
         retries."""
-        known = self._sessions.get(session)
-        if known is None or seq < max(known.floor, ack):
+        entry = self._sessions.get(session)
+        if entry is None or seq < max(entry.floor, ack):
             return False
-        return not known.seqs or seq > known.seqs[-1]
+        return not entry.seqs or seq > entry.seqs[-1]
 
-    def keep_all(self, session: int, seq: int, ack: int, now_ms: int, outcomes: Sequence[bytes]) -> None:
+    def cache_outcomes(self, session: int, seq: int, ack: int, now_ms: int, outcomes: Sequence[bytes]) -> None:
         """Caches the outcomes of new commands with consecutive sequence numbers starting at `seq`. Equivalent to
         calling `begin_command` and `cache_outcome` for each."""
         size = sum(map(len, outcomes))
-        known, kept_bytes = self._sessions[session], size + len(outcomes) * bounds.SESSION_OUTCOME_OVERHEAD_BYTES
-        if size > bounds.SESSION_RESULT_BYTES_ONE_MAX or self._bytes + kept_bytes > bounds.SESSION_RESULT_BYTES_MAX:
+        entry, added_bytes = self._sessions[session], size + len(outcomes) * bounds.SESSION_OUTCOME_OVERHEAD_BYTES
+        if (
+            size > bounds.SESSION_SINGLE_RESULT_BYTES_MAX
+            or self._cached_bytes + added_bytes > bounds.SESSION_RESULT_BYTES_MAX
+        ):
             for number, outcome in enumerate(outcomes, seq):
-                self.begin(session, number, ack, now_ms)
-                self.finish(session, number, outcome)
+                self.begin_command(session, number, ack, now_ms)
+                self.cache_outcome(session, number, outcome)
             return
-        self._use(session, known, now_ms)
-        self._forget_below(session, known, ack)
+        self._mark_used(session, entry, now_ms)
+        self._raise_floor(session, entry, ack)
         seqs = range(seq, seq + len(outcomes))
         self._outcomes.update(zip(zip(repeat(session), seqs), outcomes, strict=False))
-        known.seqs += seqs
-        self._bytes += kept_bytes
-        if len(known.seqs) > limits.SESSION_WINDOW_MAX:
-            self._forget_below(session, known, known.seqs[-limits.SESSION_WINDOW_MAX - 1] + 1)
+        entry.seqs += seqs
+        self._cached_bytes += added_bytes
+        if len(entry.seqs) > limits.SESSION_WINDOW_MAX:
+            self._raise_floor(session, entry, entry.seqs[-limits.SESSION_WINDOW_MAX - 1] + 1)
 
     def expire(self, before_ms: int, now_ms: int) -> int:
         """Closes the sessions that have been idle for more than `SESSION_IDLE_MS_MAX`, and returns their number. Call
@@ -167,55 +171,58 @@ class Sessions:
         was down. The exact time of any use since the previous update is then unknown, so those sessions count as used
         now."""
         if now_ms - before_ms > limits.SESSION_IDLE_MS_MAX:
-            for known in reversed(self._sessions.values()):
-                if known.used_ms < before_ms:
+            for entry in reversed(self._sessions.values()):
+                if entry.used_ms < before_ms:
                     break
-                known.used_ms = now_ms
-        ended = 0
+                entry.used_ms = now_ms
+        expired_count = 0
         while self._sessions:
             session, oldest = next(iter(self._sessions.items()))
             if now_ms - oldest.used_ms <= limits.SESSION_IDLE_MS_MAX:
                 break
             self.close(session)
-            ended += 1
-        return ended
+            expired_count += 1
+        return expired_count
 
-    def keep(self) -> tuple[list[KeptSession], list[KeptOutcome]]:
+    def export(self) -> tuple[list[SavedSession], list[SavedOutcome]]:
         """Returns copies of all sessions and cached outcomes for a snapshot. Their order is part of the replicated
         state."""
-        sessions = [KeptSession(session, known.used_ms, known.floor) for session, known in self._sessions.items()]
-        outcomes = [KeptOutcome(session, seq, outcome) for (session, seq), outcome in self._outcomes.items()]
+        sessions = [SavedSession(session, entry.used_ms, entry.floor) for session, entry in self._sessions.items()]
+        outcomes = [SavedOutcome(session, seq, outcome) for (session, seq), outcome in self._outcomes.items()]
         return sessions, outcomes
 
     @classmethod
-    def load(cls, sessions: Iterable[KeptSession], outcomes: Iterable[KeptOutcome]) -> Sessions:
+    def load(cls, sessions: Iterable[SavedSession], outcomes: Iterable[SavedOutcome]) -> SessionTable:
         """Rebuilds the session table from the result of `export`. Raises ValueError if an outcome has no session or is
         duplicated."""
-        made = cls()
+        table = cls()
         for session, used_ms, floor in sessions:
-            made._sessions[session] = _Session(used_ms, floor)
+            table._sessions[session] = _SessionEntry(used_ms, floor)
         for session, seq, outcome in outcomes:
-            known = made._sessions.get(session)
-            if known is None or seq < known.floor or (session, seq) in made._outcomes:
-                raise ValueError(f"the outcome of session {session:016x}, seq {seq} is a duplicate, is below the session's floor, or has no session")
-            made._outcomes[(session, seq)] = outcome
-            insort(known.seqs, seq)
-            made._bytes += len(outcome) + bounds.SESSION_OUTCOME_OVERHEAD_BYTES
-        return made
+            entry = table._sessions.get(session)
+            if entry is None or seq < entry.floor or (session, seq) in table._outcomes:
+                raise ValueError(
+                    f"the outcome of session {session:016x}, seq {seq} is a duplicate, is below the session's floor, "
+                    "or has no session"
+                )
+            table._outcomes[(session, seq)] = outcome
+            insort(entry.seqs, seq)
+            table._cached_bytes += len(outcome) + bounds.SESSION_OUTCOME_OVERHEAD_BYTES
+        return table
 
-    def _use(self, session: int, known: _Session, now_ms: int) -> None:
-        known.used_ms = now_ms
+    def _mark_used(self, session: int, entry: _SessionEntry, now_ms: int) -> None:
+        entry.used_ms = now_ms
         self._sessions.move_to_end(session)
 
-    def _forget_below(self, session: int, known: _Session, floor: int) -> None:
-        if floor <= known.floor:
+    def _raise_floor(self, session: int, entry: _SessionEntry, floor: int) -> None:
+        if floor <= entry.floor:
             return
-        known.floor = floor
-        if gone := known.seqs[: bisect_left(known.seqs, floor)]:
-            del known.seqs[: len(gone)]
-            self._drop(session, gone)
+        entry.floor = floor
+        if evicted := entry.seqs[: bisect_left(entry.seqs, floor)]:
+            del entry.seqs[: len(evicted)]
+            self._discard_outcomes(session, evicted)
 
-    def _drop(self, session: int, seqs: list[int]) -> None:
+    def _discard_outcomes(self, session: int, seqs: list[int]) -> None:
         pop = self._outcomes.pop
-        self._bytes -= sum([len(pop((session, seq))) for seq in seqs])
-        self._bytes -= len(seqs) * bounds.SESSION_OUTCOME_OVERHEAD_BYTES
+        self._cached_bytes -= sum([len(pop((session, seq))) for seq in seqs])
+        self._cached_bytes -= len(seqs) * bounds.SESSION_OUTCOME_OVERHEAD_BYTES

@@ -13,26 +13,27 @@ from typing import Final, NamedTuple
 
 from rocinante import limits
 
-_NUMBER: Final = struct.Struct(">I")
+_VERSION_LAYOUT: Final = struct.Struct(">I")
 
 
-class Rules(NamedTuple):
+class ClusterVersion(NamedTuple):
     """The limits and feature flags that determine how commands are applied in one cluster version."""
+
     number: int
     value_bytes_max: int
     """Maximum size of a key's value."""
-    by_uptime: bool = False
+    expires_by_uptime: bool = False
     """Whether leases and client sessions expire by the cluster uptime (`leases.py`) instead of the cluster time."""
-    clears_as_seen: bool = False
+    conditional_stick_clears: bool = False
     """Whether a STICK_CLEAR command can carry the stamps of its target entries, so that it clears only entries that
     have not changed since."""
-    clears_stay: bool = False
+    future_stamped_clears: bool = False
     """Whether clearing stick entries assigns a future stamp, and a STICK_PUT command reports which clears its writer
     had seen (`sticks/rows.py`)."""
-    stamps_in_steps: bool = False
+    incremental_stamps: bool = False
     """Whether the tombstones of a revision with more than `LINK_BULK_KEYS` changes are stored and purged as a group,
     and stamped incrementally (`replicated_keys/prefix.py`)."""
-    leases_end_late: bool = False
+    backdates_lease_expiry: bool = False
     """Whether the deletion of an expired lease's replicated keys is dated at the time they were written, so that a
     later write in another datacenter wins. This does not apply to a lease with more than `LINK_BULK_KEYS` keys."""
     causal_links: bool = False
@@ -40,37 +41,40 @@ class Rules(NamedTuple):
     (`tables/link_history.py`), and a flow table at capacity skips only the new flows of a link."""
 
 
-FIRST: Final = Rules(1, value_bytes_max=512 * limits.KIB)
-_SECOND: Final = FIRST._replace(number=2, value_bytes_max=limits.VALUE_BYTES_MAX)
-_THIRD: Final = _SECOND._replace(number=3, by_uptime=True, clears_as_seen=True, clears_stay=True, stamps_in_steps=True)
-_ALL: Final = (
-    FIRST,
-    _SECOND,
-    _THIRD,
-    _THIRD._replace(number=4, leases_end_late=True),
-    _THIRD._replace(number=5, leases_end_late=True, causal_links=True),
+FIRST_CLUSTER_VERSION: Final = ClusterVersion(1, value_bytes_max=512 * limits.KIB)
+_VERSION_2: Final = FIRST_CLUSTER_VERSION._replace(number=2, value_bytes_max=limits.VALUE_BYTES_MAX)
+_VERSION_3: Final = _VERSION_2._replace(
+    number=3, expires_by_uptime=True, conditional_stick_clears=True, future_stamped_clears=True, incremental_stamps=True
 )
-NEWEST: Final = _ALL[-1]
+_ALL_VERSIONS: Final = (
+    FIRST_CLUSTER_VERSION,
+    _VERSION_2,
+    _VERSION_3,
+    _VERSION_3._replace(number=4, backdates_lease_expiry=True),
+    _VERSION_3._replace(number=5, backdates_lease_expiry=True, causal_links=True),
+)
+LATEST_CLUSTER_VERSION: Final = _ALL_VERSIONS[-1]
 
 
-def rules_of(number: int) -> Rules:
+def get_cluster_version(number: int) -> ClusterVersion:
     """Returns the cluster version with this number. Raises ValueError if this release does not support it, because a
     node that continued with another version would diverge from the cluster."""
-    if not 1 <= number <= len(_ALL):
+    if not 1 <= number <= len(_ALL_VERSIONS):
         raise ValueError(
-            f"cluster version {number} is not supported (this release supports 1 to {len(_ALL)}): install a newer release"
+            f"cluster version {number} is not supported (this release supports 1 to {len(_ALL_VERSIONS)}): "
+            "install a newer release"
         )
-    return _ALL[number - 1]
+    return _ALL_VERSIONS[number - 1]
 
 
-def encode_rules(number: int) -> bytes:
+def encode_cluster_version(number: int) -> bytes:
     """Encodes a cluster version number as the data of a RULES log entry."""
-    return _NUMBER.pack(number)
+    return _VERSION_LAYOUT.pack(number)
 
 
-def decode_rules(data: bytes) -> int:
+def decode_cluster_version(data: bytes) -> int:
     """Decodes the cluster version number from a RULES log entry. Raises ValueError."""
-    if len(data) != _NUMBER.size:
-        raise ValueError(f"the encoded cluster version has {len(data)} bytes, expected {_NUMBER.size}")
-    number: int = _NUMBER.unpack(data)[0]
+    if len(data) != _VERSION_LAYOUT.size:
+        raise ValueError(f"the encoded cluster version has {len(data)} bytes, expected {_VERSION_LAYOUT.size}")
+    number: int = _VERSION_LAYOUT.unpack(data)[0]
     return number

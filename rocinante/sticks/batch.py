@@ -21,17 +21,18 @@ from rocinante.sticks.table import StickTable
 
 Buffer = bytes | memoryview
 
-_START: Final = struct.Struct(">BI")
-_PLAIN: Final = 1
-_STAMPED: Final = 2
-GONE: Final = 0xFFFF
+_BATCH_HEADER: Final = struct.Struct(">BI")
+_FORMAT_UNSTAMPED: Final = 1
+_FORMAT_STAMPED: Final = 2
+DELETED_LENGTH: Final = 0xFFFF
 """Sentinel data length that marks a cleared entry."""
-AS_TABLE: Final = 0xFFFF_FFFF
+USE_TABLE_TTL: Final = 0xFFFF_FFFF
 """Sentinel TTL that selects the table's own TTL."""
 
 
 class StickEntry(NamedTuple):
     """One entry of a stick table: its key, encoded columns, TTL and write stamp."""
+
     key: bytes
     """The key in HAProxy's binary encoding. `StickTable.key` converts a string to it."""
     data: bytes
@@ -54,13 +55,23 @@ class StickEntry(NamedTuple):
             return stamped_ms
         return now_ms - max(table.expire_ms - (table.expire_ms if self.left_ms is None else self.left_ms), 0)
 
+    @property
+    def ttl_ms(self) -> int | None:
+        """The entry's remaining time to live. Same as `left_ms`."""
+        return self.left_ms
 
-class Columns(NamedTuple):
+    @property
+    def is_deleted(self) -> bool:
+        """Whether the entry was cleared. Same as `is_gone`."""
+        return self.is_gone
+
+
+class StickColumns(NamedTuple):
     """A batch of stick table entries in columnar form. Keys and data are concatenated, and the length arrays delimit
     them."""
 
     stamps: NDArray[np.uint64] | None
-    left_ms: NDArray[np.uint32]
+    ttl_ms: NDArray[np.uint32]
     key_bytes: NDArray[np.uint16]
     data_bytes: NDArray[np.uint16]
     """Data length of each entry, or `DELETED_LENGTH` for a cleared entry."""
@@ -70,77 +81,94 @@ class Columns(NamedTuple):
     @property
     def size(self) -> int:
         """The number of entries."""
-        return len(self.left_ms)
+        return len(self.ttl_ms)
 
-    def lengths(self) -> NDArray[np.int64]:
+    def get_data_lengths(self) -> NDArray[np.int64]:
         """Returns the data length of each entry, with 0 for cleared entries."""
         lengths = self.data_bytes.astype(np.int64)
         if self.stamps is not None:
-            lengths[lengths == GONE] = 0
+            lengths[lengths == DELETED_LENGTH] = 0
         return lengths
 
     def pairs(self) -> tuple[list[bytes], list[bytes]]:
         """Returns the keys and the data as two lists, for bulk processing. Cleared entries have empty data."""
-        return _cut(bytes(self.keys), self.key_bytes), _cut(bytes(self.data), self.lengths())
+        return _split_by_lengths(bytes(self.keys), self.key_bytes), _split_by_lengths(
+            bytes(self.data), self.get_data_lengths()
+        )
 
     def entries(self) -> Iterator[StickEntry]:
         stamps = [0] * self.size if self.stamps is None else self.stamps.tolist()
-        key_at = data_at = 0
+        key_offset = data_offset = 0
         keys, data = bytes(self.keys), bytes(self.data)
-        each = zip(stamps, self.left_ms.tolist(), self.key_bytes.tolist(), self.data_bytes.tolist(), strict=True)
-        for stamp, left_ms, key_bytes, length in each:
-            is_gone = length == GONE
-            key_stop, data_stop = key_at + key_bytes, data_at + (0 if is_gone else length)
-            left = None if left_ms == AS_TABLE else left_ms
-            yield StickEntry(keys[key_at:key_stop], data[data_at:data_stop], left, stamp, is_gone)
-            key_at, data_at = key_stop, data_stop
+        rows = zip(stamps, self.ttl_ms.tolist(), self.key_bytes.tolist(), self.data_bytes.tolist(), strict=True)
+        for stamp, ttl_ms, key_bytes, length in rows:
+            is_deleted = length == DELETED_LENGTH
+            key_stop, data_stop = key_offset + key_bytes, data_offset + (0 if is_deleted else length)
+            entry_ttl_ms = None if ttl_ms == USE_TABLE_TTL else ttl_ms
+            yield StickEntry(keys[key_offset:key_stop], data[data_offset:data_stop], entry_ttl_ms, stamp, is_deleted)
+            key_offset, data_offset = key_stop, data_stop
+
+    @property
+    def left_ms(self) -> NDArray[np.uint32]:
+        """Alias of `ttl_ms`, for compatibility with 0.4.0."""
+        return self.ttl_ms
+
+    def lengths(self) -> NDArray[np.int64]:
+        """Alias of `get_data_lengths`, for compatibility with 0.4.0."""
+        return self.get_data_lengths()
 
 
-def _cut(flat: bytes, lengths: NDArray[Any]) -> list[bytes]:
+def _split_by_lengths(concatenated: bytes, lengths: NDArray[Any]) -> list[bytes]:
     stops = np.cumsum(lengths, dtype=np.int64).tolist()
-    return [flat[start:stop] for start, stop in zip([0, *stops], stops, strict=False)]
+    return [concatenated[start:stop] for start, stop in zip([0, *stops], stops, strict=False)]
 
 
 def encode_entries(entries: Iterable[StickEntry]) -> bytes:
     """Validates entries and encodes them as a batch without stamps. Raises StickError."""
-    some = list(entries)
-    if not 0 < len(some) <= bounds.BATCH_ENTRIES_MAX:
-        raise StickError("entries", f"{len(some)} in a batch, 1 to {bounds.BATCH_ENTRIES_MAX} are expected")
-    keys, data = [entry.key for entry in some], [entry.data for entry in some]
-    for number, entry in enumerate(some):
+    entry_list = list(entries)
+    if not 0 < len(entry_list) <= bounds.BATCH_ENTRIES_MAX:
+        raise StickError("entries", f"{len(entry_list)} in a batch, 1 to {bounds.BATCH_ENTRIES_MAX} are expected")
+    keys, data = [entry.key for entry in entry_list], [entry.data for entry in entry_list]
+    for position, entry in enumerate(entry_list):
         if len(entry.key) > bounds.KEY_BYTES_MAX or len(entry.data) > bounds.DATA_BYTES_MAX:
-            raise StickError(f"entries[{number}]", f"a key of {len(entry.key)} and data of {len(entry.data)} bytes")
+            raise StickError(f"entries[{position}]", f"a key of {len(entry.key)} and data of {len(entry.data)} bytes")
         if entry.left_ms is not None and entry.left_ms < 0:
-            raise StickError(f"entries[{number}].left_ms", f"{entry.left_ms} is negative")
-    return encode_pairs(keys, data, [entry.left_ms for entry in some])
+            raise StickError(f"entries[{position}].left_ms", f"{entry.left_ms} is negative")
+    return encode_pairs(keys, data, [entry.left_ms for entry in entry_list])
 
 
-def encode_pairs(keys: Sequence[bytes], data: Sequence[bytes], left_ms: Sequence[int | None] | None = None) -> bytes:
+def encode_pairs(keys: Sequence[bytes], data: Sequence[bytes], ttl_ms: Sequence[int | None] | None = None) -> bytes:
     """Encodes lists of keys and data as a batch without stamps, for bulk writers. They must already be valid for the
     table. `ttl_ms` holds each entry's TTL, where None selects the table's TTL."""
     count = len(keys)
-    if left_ms is None:
-        left = np.full(count, AS_TABLE, np.uint32)
+    if ttl_ms is None:
+        ttl_array = np.full(count, USE_TABLE_TTL, np.uint32)
     else:
-        left = np.array([AS_TABLE if each is None else min(each, AS_TABLE - 1) for each in left_ms], np.uint32)
-    made = Columns(
+        ttl_array = np.array(
+            [
+                USE_TABLE_TTL if entry_ttl_ms is None else min(entry_ttl_ms, USE_TABLE_TTL - 1)
+                for entry_ttl_ms in ttl_ms
+            ],
+            np.uint32,
+        )
+    columns = StickColumns(
         None,
-        left,
+        ttl_array,
         np.fromiter(map(len, keys), np.uint16, count),
         np.fromiter(map(len, data), np.uint16, count),
         b"".join(keys),
         b"".join(data),
     )
-    return write_columns(made)
+    return encode_stick_columns(columns)
 
 
-def write_columns(columns: Columns) -> bytes:
-    form = _PLAIN if columns.stamps is None else _STAMPED
-    parts: list[Any] = [_START.pack(form, columns.size)]
+def encode_stick_columns(columns: StickColumns) -> bytes:
+    batch_format = _FORMAT_UNSTAMPED if columns.stamps is None else _FORMAT_STAMPED
+    parts: list[Any] = [_BATCH_HEADER.pack(batch_format, columns.size)]
     if columns.stamps is not None:
         parts.append(columns.stamps.astype(">u8").tobytes())
     parts += (
-        columns.left_ms.astype(">u4").tobytes(),
+        columns.ttl_ms.astype(">u4").tobytes(),
         columns.key_bytes.astype(">u2").tobytes(),
         columns.data_bytes.astype(">u2").tobytes(),
         columns.keys,
@@ -149,33 +177,33 @@ def write_columns(columns: Columns) -> bytes:
     return b"".join(parts)
 
 
-def read_columns(batch: Buffer) -> Columns:
+def decode_stick_columns(batch: Buffer) -> StickColumns:
     """Decodes a batch into columns. Validates its structure and length, but not the keys or data. Raises StickError."""
-    if len(batch) < _START.size:
+    if len(batch) < _BATCH_HEADER.size:
         raise StickError("batch", "is cut off")
-    form, count = _START.unpack_from(batch)
-    if form not in (_PLAIN, _STAMPED):
-        raise StickError("batch", f"its form {form} is not known")
+    batch_format, count = _BATCH_HEADER.unpack_from(batch)
+    if batch_format not in (_FORMAT_UNSTAMPED, _FORMAT_STAMPED):
+        raise StickError("batch", f"its form {batch_format} is not known")
     if not 0 < count <= bounds.BATCH_ENTRIES_MAX:
         raise StickError("batch", f"has {count} entries, 1 to {bounds.BATCH_ENTRIES_MAX} are expected")
-    at = _START.size
-    columns_bytes = count * (8 + 8 * (form == _STAMPED))
-    if len(batch) < at + columns_bytes:
+    offset = _BATCH_HEADER.size
+    columns_bytes = count * (8 + 8 * (batch_format == _FORMAT_STAMPED))
+    if len(batch) < offset + columns_bytes:
         raise StickError("batch", "is cut off")
     stamps = None
-    if form == _STAMPED:
-        stamps = np.frombuffer(batch, ">u8", count, at).astype(np.uint64)
-        at += 8 * count
-    left_ms = np.frombuffer(batch, ">u4", count, at).astype(np.uint32)
-    at += 4 * count
-    key_bytes = np.frombuffer(batch, ">u2", count, at).astype(np.uint16)
-    at += 2 * count
-    data_bytes = np.frombuffer(batch, ">u2", count, at).astype(np.uint16)
-    at += 2 * count
-    keys_stop = at + int(key_bytes.sum(dtype=np.int64))
+    if batch_format == _FORMAT_STAMPED:
+        stamps = np.frombuffer(batch, ">u8", count, offset).astype(np.uint64)
+        offset += 8 * count
+    ttl_ms = np.frombuffer(batch, ">u4", count, offset).astype(np.uint32)
+    offset += 4 * count
+    key_bytes = np.frombuffer(batch, ">u2", count, offset).astype(np.uint16)
+    offset += 2 * count
+    data_bytes = np.frombuffer(batch, ">u2", count, offset).astype(np.uint16)
+    offset += 2 * count
+    keys_stop = offset + int(key_bytes.sum(dtype=np.int64))
     view = memoryview(batch)
-    columns = Columns(stamps, left_ms, key_bytes, data_bytes, view[at:keys_stop], view[keys_stop:])
-    lengths = columns.lengths()
+    columns = StickColumns(stamps, ttl_ms, key_bytes, data_bytes, view[offset:keys_stop], view[keys_stop:])
+    lengths = columns.get_data_lengths()
     if int(lengths.max()) > bounds.DATA_BYTES_MAX:
         raise StickError("batch", f"data of {lengths.max()} bytes; at most {bounds.DATA_BYTES_MAX}")
     expected = keys_stop + int(lengths.sum())
@@ -184,7 +212,7 @@ def read_columns(batch: Buffer) -> Columns:
     return columns
 
 
-def batch_count(batch: Buffer) -> int:
+def get_batch_entry_count(batch: Buffer) -> int:
     """Returns the number of entries in a valid batch."""
-    count: int = _START.unpack_from(batch)[1]
+    count: int = _BATCH_HEADER.unpack_from(batch)[1]
     return count

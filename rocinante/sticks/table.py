@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 
 from rocinante.sticks import bounds
 from rocinante.sticks.errors import StickError
-from rocinante.sticks.keys import EXPECTED, KeyType, read_keys, show_key
+from rocinante.sticks.keys import EXPECTED_KEY_FORMATS, KeyType, format_stick_key, parse_key_candidates
 from rocinante.sticks.varint import read_varint, varint
 
-KEY_BYTES: Final = {KeyType.INT: 4, KeyType.IPV4: 4, KeyType.IPV6: 16}
+FIXED_KEY_BYTES: Final = {KeyType.INT: 4, KeyType.IPV4: 4, KeyType.IPV6: 16}
 """Key length in bytes for each fixed-length key type."""
 
 
@@ -28,6 +28,7 @@ class Shape(Enum):
 
 class DataType(NamedTuple):
     """An HAProxy stick table data type, such as `gpc0` or `http_req_rate`."""
+
     number: int
     """The data type's bit in a table definition. It also determines the column's position in an entry's data."""
     name: str
@@ -36,8 +37,8 @@ class DataType(NamedTuple):
 
 
 TYPES: Final = {
-    each.number: each
-    for each in (
+    data_type.number: data_type
+    for data_type in (
         DataType(0, "server_id"),
         DataType(1, "gpt0"),
         DataType(2, "gpc0"),
@@ -68,14 +69,15 @@ TYPES: Final = {
     )
 }
 
-SERVERS: Final = frozenset(("server_id", "server_key"))
+SERVER_COLUMNS: Final = frozenset(("server_id", "server_key"))
 """Names of the columns that identify the server that a client sticks to."""
-MARKS: Final = frozenset(("gpt0", "gpt"))
+TAG_COLUMNS: Final = frozenset(("gpt0", "gpt"))
 """Names of the columns that hold tags rather than counters."""
 
 
 class Column(NamedTuple):
     """A stick table column: a data type with its array length and rate period."""
+
     type: DataType
     items: int = 1
     """Number of items if the column is an array."""
@@ -113,17 +115,17 @@ class StickTable(NamedTuple):
         """Returns all keys that `key_text`, a terminal or HAProxy could display as this string. The first, and usually
         the only one, is the literal interpretation. Raises StickError."""
         try:
-            found = read_keys(self.key_type, text)
+            candidates = parse_key_candidates(self.key_type, text)
         except (OverflowError, ValueError):
-            raise StickError("key", f"{text!r}: expected {EXPECTED[self.key_type]}") from None
-        if len(found) > 1:
-            found = [key for key in found if self.has(key)] or found[:1]
-        self.check_key(found[0])
-        return found
+            raise StickError("key", f"{text!r}: expected {EXPECTED_KEY_FORMATS[self.key_type]}") from None
+        if len(candidates) > 1:
+            candidates = [key for key in candidates if self.has(key)] or candidates[:1]
+        self.check_key(candidates[0])
+        return candidates
 
     def key_text(self, key: bytes) -> str:
         """Formats a binary key as a string. This is the inverse of `key`."""
-        return show_key(self.key_type, key)
+        return format_stick_key(self.key_type, key)
 
     def has(self, key: bytes) -> bool:
         """Returns whether a key is valid for this table."""
@@ -148,17 +150,17 @@ def table_bytes(table: StickTable) -> bytes:
     """Encodes a table definition as in the HAProxy peers protocol, without the per-connection table ID that precedes
     it."""
     name = table.name.encode()
-    bits = sum([1 << column.type.number for column in table.columns])
-    made = [varint(len(name)), name]
-    made += map(varint, (table.key_type, table.key_bytes, bits, table.expire_ms))
+    type_mask = sum([1 << column.type.number for column in table.columns])
+    parts = [varint(len(name)), name]
+    parts += map(varint, (table.key_type, table.key_bytes, type_mask, table.expire_ms))
     for column in table.columns:
         if column.type.is_array or column.type.shape is Shape.RATE:
-            made.append(varint(column.type.number))
+            parts.append(varint(column.type.number))
             if column.type.is_array:
-                made.append(varint(column.items))
+                parts.append(varint(column.items))
             if column.type.shape is Shape.RATE:
-                made.append(varint(column.period_ms))
-    return b"".join(made)
+                parts.append(varint(column.period_ms))
+    return b"".join(parts)
 
 
 def read_table(data: bytes | memoryview, at: int = 0) -> tuple[StickTable, tuple[int, ...]]:
@@ -175,41 +177,45 @@ def read_table(data: bytes | memoryview, at: int = 0) -> tuple[StickTable, tuple
         name = bytes(data[at : at + length]).decode()
     except UnicodeDecodeError:
         raise StickError("name", f"{bytes(data[at : at + length])!r} is not UTF-8") from None
-    kind, at = read_varint(data, at + length)
+    type_code, at = read_varint(data, at + length)
     key_bytes, at = read_varint(data, at)
-    key_type = _key_type(kind, key_bytes)
-    bits, at = read_varint(data, at)
+    key_type = _parse_key_type(type_code, key_bytes)
+    type_mask, at = read_varint(data, at)
     expire_ms, at = read_varint(data, at)
-    numbers = [number for number in range(64) if bits >> number & 1]
-    known = [TYPES[number] for number in numbers if number in TYPES]
-    if known and (unknown := [number for number in numbers if number not in TYPES]) and unknown[0] < known[-1].number:
+    numbers = [number for number in range(64) if type_mask >> number & 1]
+    known_types = [TYPES[number] for number in numbers if number in TYPES]
+    if (
+        known_types
+        and (unknown := [number for number in numbers if number not in TYPES])
+        and unknown[0] < known_types[-1].number
+    ):
         raise StickError("data types", f"{unknown[0]} is not known, and others stand behind it")
-    columns = tuple(_columns(data, at, known))
-    return StickTable(name, key_type, key_bytes, expire_ms, columns), tuple(numbers[len(known) :])
+    columns = tuple(_decode_columns(data, at, known_types))
+    return StickTable(name, key_type, key_bytes, expire_ms, columns), tuple(numbers[len(known_types) :])
 
 
-def _key_type(kind: int, key_bytes: int) -> KeyType:
+def _parse_key_type(type_code: int, key_bytes: int) -> KeyType:
     try:
-        key_type = KeyType(kind)
+        key_type = KeyType(type_code)
     except ValueError:
-        raise StickError("key type", f"{kind} is not known") from None
-    least = KEY_BYTES.get(key_type, 1)
-    if not least <= key_bytes <= KEY_BYTES.get(key_type, bounds.KEY_BYTES_MAX):
+        raise StickError("key type", f"{type_code} is not known") from None
+    key_bytes_min = FIXED_KEY_BYTES.get(key_type, 1)
+    if not key_bytes_min <= key_bytes <= FIXED_KEY_BYTES.get(key_type, bounds.KEY_BYTES_MAX):
         raise StickError("key", f"a key of the type {key_type.name.lower()} cannot have {key_bytes} bytes")
     return key_type
 
 
-def _columns(data: bytes | memoryview, at: int, types: list[DataType]) -> Iterator[Column]:
-    for each in types:
+def _decode_columns(data: bytes | memoryview, offset: int, types: list[DataType]) -> Iterator[Column]:
+    for data_type in types:
         items, period_ms = 1, 0
-        if each.is_array or each.shape is Shape.RATE:
-            number, at = read_varint(data, at)
-            if number != each.number:
-                raise StickError(each.name, f"its description is of the type {number}")
-            if each.is_array:
-                items, at = read_varint(data, at)
+        if data_type.is_array or data_type.shape is Shape.RATE:
+            number, offset = read_varint(data, offset)
+            if number != data_type.number:
+                raise StickError(data_type.name, f"its description is of the type {number}")
+            if data_type.is_array:
+                items, offset = read_varint(data, offset)
                 if not 0 < items <= bounds.ARRAY_ITEMS_MAX:
-                    raise StickError(each.name, f"has {items} items, 1 to {bounds.ARRAY_ITEMS_MAX} are expected")
-            if each.shape is Shape.RATE:
-                period_ms, at = read_varint(data, at)
-        yield Column(each, items, period_ms)
+                    raise StickError(data_type.name, f"has {items} items, 1 to {bounds.ARRAY_ITEMS_MAX} are expected")
+            if data_type.shape is Shape.RATE:
+                period_ms, offset = read_varint(data, offset)
+        yield Column(data_type, items, period_ms)

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 from rocinante.sticks import bounds
 from rocinante.sticks.errors import StickError
-from rocinante.sticks.keys import KeyType, read_keys
-from rocinante.sticks.table import MARKS, SERVERS, TYPES, Column, Shape, StickTable
+from rocinante.sticks.keys import KeyType, parse_key_candidates
+from rocinante.sticks.table import SERVER_COLUMNS, TAG_COLUMNS, TYPES, Column, Shape, StickTable
 from rocinante.sticks.varint import read_varint, varint
 
 _U32: Final = 1 << 32
@@ -30,8 +30,8 @@ class Rate(NamedTuple):
     def passed_ms(self, later_ms: int = 0) -> int:
         """Returns the time since the current period started, as of `later_ms` after HAProxy wrote this value. Handles
         HAProxy's 32-bit wraparound, where a new period may start a millisecond in the future."""
-        ahead = _U32 if self.age_ms > _U32 // 2 else 0
-        return max(self.age_ms - ahead + later_ms, 0)
+        wraparound = _U32 if self.age_ms > _U32 // 2 else 0
+        return max(self.age_ms - wraparound + later_ms, 0)
 
     def per_period(self, period_ms: int, later_ms: int = 0) -> int:
         """Returns the rate per period that HAProxy would report `later_ms` after it wrote this value."""
@@ -44,40 +44,40 @@ class Rate(NamedTuple):
         return current + previous * (period_ms - age) // period_ms
 
 
-Item = int | Rate | str
-Value = Item | tuple[Item, ...]
-_NOTHING: Final[dict[Shape, Item]] = {Shape.NUMBER: 0, Shape.RATE: Rate(0, 0, 0), Shape.TEXT: ""}
+ScalarValue = int | Rate | str
+Value = ScalarValue | tuple[ScalarValue, ...]
+_DEFAULT_VALUES: Final[dict[Shape, ScalarValue]] = {Shape.NUMBER: 0, Shape.RATE: Rate(0, 0, 0), Shape.TEXT: ""}
 
 
 def decode_data(table: StickTable, data: bytes | memoryview) -> dict[str, Value]:
     """Decodes an entry's data into a dict of values by column name. Raises StickError."""
     values: dict[str, Value] = {}
-    at = 0
+    offset = 0
     for column in table.columns:
         if column.type.is_array:
-            items: list[Item] = []
+            items: list[ScalarValue] = []
             for _ in range(column.items):
-                item, at = _read(column, data, at)
+                item, offset = _decode_item(column, data, offset)
                 items.append(item)
             values[column.type.name] = tuple(items)
         else:
-            values[column.type.name], at = _read(column, data, at)
-    if at != len(data):
-        raise StickError("data", f"{len(data) - at} bytes stand behind the last column")
+            values[column.type.name], offset = _decode_item(column, data, offset)
+    if offset != len(data):
+        raise StickError("data", f"{len(data) - offset} bytes stand behind the last column")
     return values
 
 
-def _read(column: Column, data: bytes | memoryview, at: int) -> tuple[Item, int]:
-    first, at = read_varint(data, at)
+def _decode_item(column: Column, data: bytes | memoryview, offset: int) -> tuple[ScalarValue, int]:
+    first, offset = read_varint(data, offset)
     if column.type.shape is Shape.NUMBER:
-        return first, at
+        return first, offset
     if column.type.shape is Shape.TEXT:
-        if at + first > len(data):
+        if offset + first > len(data):
             raise StickError(column.type.name, "is cut off")
-        return bytes(data[at : at + first]).decode(errors="surrogateescape"), at + first
-    current, at = read_varint(data, at)
-    previous, at = read_varint(data, at)
-    return Rate(first, current, previous), at
+        return bytes(data[offset : offset + first]).decode(errors="surrogateescape"), offset + first
+    current, offset = read_varint(data, offset)
+    previous, offset = read_varint(data, offset)
+    return Rate(first, current, previous), offset
 
 
 def encode_data(table: StickTable, values: Mapping[str, Value]) -> bytes:
@@ -86,72 +86,72 @@ def encode_data(table: StickTable, values: Mapping[str, Value]) -> bytes:
     unknown = set(values) - {column.type.name for column in table.columns}
     if unknown:
         raise StickError(min(unknown), f"is no column of {table.name}")
-    made = []
+    parts = []
     for column in table.columns:
-        value = values.get(column.type.name, _nothing(column))
+        value = values.get(column.type.name, _get_default_value(column))
         items = value if column.type.is_array and isinstance(value, tuple) else (value,)
         if len(items) != column.items:
             raise StickError(column.type.name, f"has {len(items)} items, {column.items} are expected")
-        made += [_encoded(column, item) for item in items]
-    data = b"".join(made)
+        parts += [_encode_item(column, item) for item in items]
+    data = b"".join(parts)
     if len(data) > bounds.DATA_BYTES_MAX:
         raise StickError("data", f"has {len(data)} bytes, more than {bounds.DATA_BYTES_MAX}")
     return data
 
 
-def _nothing(column: Column) -> Value:
-    nothing = _NOTHING[column.type.shape]
-    return (nothing,) * column.items if column.type.is_array else nothing
+def _get_default_value(column: Column) -> Value:
+    default = _DEFAULT_VALUES[column.type.shape]
+    return (default,) * column.items if column.type.is_array else default
 
 
-def _encoded(column: Column, item: object) -> bytes:
+def _encode_item(column: Column, item: object) -> bytes:
     if column.type.shape is Shape.TEXT and isinstance(item, str):
         text = item.encode(errors="surrogateescape")
         return varint(len(text)) + text
     numbers = item if column.type.shape is Shape.RATE and isinstance(item, Rate) else (item,)
     if len(numbers) != (3 if column.type.shape is Shape.RATE else 1) or column.type.shape is Shape.TEXT:
         raise StickError(column.type.name, f"{item!r}: expected a {column.type.shape.value}")
-    made = b""
+    encoded = b""
     for number in numbers:
         if not isinstance(number, int) or not 0 <= number < _U64:
             raise StickError(column.type.name, f"{number!r}: expected a number from 0 to 2**64 - 1")
-        made += varint(number)
-    return made
+        encoded += varint(number)
+    return encoded
 
 
-_NAMES: Final = frozenset(each.name for each in TYPES.values())
+_COLUMN_NAMES: Final = frozenset(data_type.name for data_type in TYPES.values())
 _DIGITS_MAX: Final = 20
 
 
-class Server(NamedTuple):
+class ServerMatcher(NamedTuple):
     """Matches stick table entries against a server that the user specified by name or ID."""
 
     names: tuple[bytes, ...]
     """All server names that would be displayed as the given text (`sticks/keys.py`)."""
-    number: int | None
+    server_id: int | None
     """The server ID from the `#2` syntax, used for entries that have no server name."""
 
-    def has(self, values: Mapping[str, Value]) -> bool:
+    def matches(self, values: Mapping[str, Value]) -> bool:
         """Returns whether an entry with these values sticks to this server."""
         name = values.get("server_key")
-        if name or self.number is None:
+        if name or self.server_id is None:
             return isinstance(name, str) and name.encode(errors="surrogateescape") in self.names
-        return values.get("server_id") == self.number
+        return values.get("server_id") == self.server_id
 
 
 @lru_cache(maxsize=64)
-def read_server(text: str) -> Server:
+def parse_server(text: str) -> ServerMatcher:
     """Parses a server name, or `#` followed by a server ID. Raises StickError."""
     try:
-        names = read_keys(KeyType.STRING, text)
+        names = parse_key_candidates(KeyType.STRING, text)
     except ValueError:
         raise StickError("server", f"{text!r:.80} is no valid text") from None
     number = text[1:] if text.startswith("#") else ""
     is_number = number.isascii() and number.isdigit() and len(number) <= _DIGITS_MAX
-    return Server(tuple(names), int(number) if is_number else None)
+    return ServerMatcher(tuple(names), int(number) if is_number else None)
 
 
-class Selection(NamedTuple):
+class StickEntryFilter(NamedTuple):
     """A filter on stick table entries. An entry matches if it meets all conditions."""
 
     server: str | None = None
@@ -159,51 +159,53 @@ class Selection(NamedTuple):
     """Maps a column name to a threshold that its value must exceed. A rate is compared by its events per period, and an
     array by its largest item."""
 
-    def means(self, table: StickTable, data: bytes, age_ms: int) -> bool:
+    def matches(self, table: StickTable, data: bytes, age_ms: int) -> bool:
         """Returns whether an entry that was written `age_ms` ago matches the filter. Undecodable data matches only an
         empty filter."""
         if self.server is None and not self.above:
             return True
         try:
-            return self.means_values(table, decode_data(table, data), age_ms)
+            return self.matches_values(table, decode_data(table, data), age_ms)
         except StickError:
             return False
 
-    def means_values(self, table: StickTable, values: Mapping[str, Value], age_ms: int) -> bool:
-        if self.server is not None and not read_server(self.server).has(values):
+    def matches_values(self, table: StickTable, values: Mapping[str, Value], age_ms: int) -> bool:
+        if self.server is not None and not parse_server(self.server).matches(values):
             return False
         periods = {column.type.name: column.period_ms for column in table.columns}
-        figures = {name: _figure(values.get(name), periods.get(name, 0), age_ms) for name in self.above}
-        return all(figures[name] > least for name, least in self.above.items())
+        column_values = {
+            name: _get_comparable_value(values.get(name), periods.get(name, 0), age_ms) for name in self.above
+        }
+        return all(column_values[name] > threshold for name, threshold in self.above.items())
 
 
-def read_above(texts: Iterable[str]) -> dict[str, int]:
+def parse_thresholds(texts: Iterable[str]) -> dict[str, int]:
     """Parses threshold conditions such as `http_req_rate:100`. Raises StickError."""
-    above: dict[str, int] = {}
+    thresholds: dict[str, int] = {}
     for text in texts:
         name, _, number = text.rpartition(":")
-        if name not in _NAMES or not number.isascii() or not number.isdigit() or len(number) > _DIGITS_MAX:
+        if name not in _COLUMN_NAMES or not number.isascii() or not number.isdigit() or len(number) > _DIGITS_MAX:
             raise StickError("above", f"{text[:80]!r}: expected a column and a number, such as http_req_rate:100")
-        above[name] = int(number)
-    return above
+        thresholds[name] = int(number)
+    return thresholds
 
 
-def _figure(value: Value | None, period_ms: int, age_ms: int) -> int:
+def _get_comparable_value(value: Value | None, period_ms: int, age_ms: int) -> int:
     """Returns the number that is compared with a column's threshold, or -1 if the value is not numeric."""
     if isinstance(value, Rate):
         return value.per_period(period_ms, age_ms)
     if isinstance(value, tuple):
-        return max((_figure(item, period_ms, age_ms) for item in value), default=-1)
+        return max((_get_comparable_value(item, period_ms, age_ms) for item in value), default=-1)
     return value if isinstance(value, int) else -1
 
 
-_MOST_32: Final = (1 << 32) - 1
-_MOST_64: Final = (1 << 64) - 1
-_WIDE: Final = frozenset(("bytes_in_cnt", "bytes_out_cnt"))
+_U32_MAX: Final = (1 << 32) - 1
+_U64_MAX: Final = (1 << 64) - 1
+_64_BIT_COUNTERS: Final = frozenset(("bytes_in_cnt", "bytes_out_cnt"))
 """Counters that HAProxy stores in 64 bits. All others use 32 bits."""
 
 
-class Counted(NamedTuple):
+class SourceValues(NamedTuple):
     """The column values that one load balancer holds for a key, and their age."""
 
     values: Mapping[str, Value]
@@ -211,40 +213,46 @@ class Counted(NamedTuple):
     """Time since the entry was written."""
 
 
-def add_up(table: StickTable, counted: Iterable[Counted], *, for_haproxy: bool = False) -> dict[str, Value]:
+def aggregate_entries(
+    table: StickTable, sources: Iterable[SourceValues], *, for_haproxy: bool = False
+) -> dict[str, Value]:
     """Aggregates the entries of several load balancers into the values of one entry of this table.
 
     Counters are summed, server columns take the latest value, and tags take the largest. An entry from a table with a
     different definition contributes only the columns that both tables have. If `for_haproxy` is set, counters are
     capped at HAProxy's maximum."""
-    latest_first = sorted(counted, key=lambda one: one.age_ms)
-    most = _MOST_32 if for_haproxy else _MOST_64
-    return {column.type.name: _column(column, latest_first, most) for column in table.columns}
+    latest_first = sorted(sources, key=lambda source: source.age_ms)
+    counter_max = _U32_MAX if for_haproxy else _U64_MAX
+    return {column.type.name: _aggregate_column(column, latest_first, counter_max) for column in table.columns}
 
 
-def _column(column: Column, latest_first: Sequence[Counted], most: int) -> Value:
+def _aggregate_column(column: Column, latest_first: Sequence[SourceValues], counter_max: int) -> Value:
     name = column.type.name
-    there = [(value, one.age_ms) for one in latest_first if (value := one.values.get(name)) is not None]
+    aged_values = [(value, source.age_ms) for source in latest_first if (value := source.values.get(name)) is not None]
     if not column.type.is_array:
-        return _item(column, there, most)
-    rows = [(value, age_ms) for value, age_ms in there if isinstance(value, tuple)]
+        return _aggregate_item(column, aged_values, counter_max)
+    arrays = [(value, age_ms) for value, age_ms in aged_values if isinstance(value, tuple)]
     return tuple(
-        _item(column, [(value[at], age_ms) for value, age_ms in rows if at < len(value)], most)
-        for at in range(column.items)
+        _aggregate_item(
+            column, [(value[item_index], age_ms) for value, age_ms in arrays if item_index < len(value)], counter_max
+        )
+        for item_index in range(column.items)
     )
 
 
-def _item(column: Column, there: Sequence[tuple[Value, int]], most: int) -> Item:
+def _aggregate_item(column: Column, aged_values: Sequence[tuple[Value, int]], counter_max: int) -> ScalarValue:
     name = column.type.name
     if column.type.shape is Shape.RATE:
-        return sum_rates([(value, age_ms) for value, age_ms in there if isinstance(value, Rate)], column.period_ms)
-    if name in SERVERS:
-        nothing = "" if column.type.shape is Shape.TEXT else 0
-        return next((value for value, _ in there if isinstance(value, int | str)), nothing)
-    numbers = [value for value, _ in there if isinstance(value, int)]
-    if name in MARKS:
+        return sum_rates(
+            [(value, age_ms) for value, age_ms in aged_values if isinstance(value, Rate)], column.period_ms
+        )
+    if name in SERVER_COLUMNS:
+        default = "" if column.type.shape is Shape.TEXT else 0
+        return next((value for value, _ in aged_values if isinstance(value, int | str)), default)
+    numbers = [value for value, _ in aged_values if isinstance(value, int)]
+    if name in TAG_COLUMNS:
         return max(numbers, default=0)
-    return min(sum(numbers), _MOST_64 if name in _WIDE else most)
+    return min(sum(numbers), _U64_MAX if name in _64_BIT_COUNTERS else counter_max)
 
 
 def sum_rates(rates: Iterable[tuple[Rate, int]], period_ms: int) -> Rate:
@@ -255,16 +263,16 @@ def sum_rates(rates: Iterable[tuple[Rate, int]], period_ms: int) -> Rate:
     counts."""
     total = current = weighted_ms = 0.0
     for rate, later_ms in rates:
-        age_ms, now, before = rate.passed_ms(later_ms), rate.current, rate.previous
+        age_ms, current_count, previous_count = rate.passed_ms(later_ms), rate.current, rate.previous
         if age_ms >= period_ms:
-            age_ms, now, before = age_ms - period_ms, 0, now
+            age_ms, current_count, previous_count = age_ms - period_ms, 0, current_count
         if age_ms >= period_ms:
             continue
-        total += now + before * (period_ms - age_ms) / period_ms
-        current += now
-        weighted_ms += now * age_ms
+        total += current_count + previous_count * (period_ms - age_ms) / period_ms
+        current += current_count
+        weighted_ms += current_count * age_ms
     if not total:
         return Rate(0, 0, 0)
     age = int(weighted_ms / current) if current else 0
     previous = (total - current) * period_ms / (period_ms - age)
-    return Rate(age, min(int(current), _MOST_32), min(round(previous), _MOST_32))
+    return Rate(age, min(int(current), _U32_MAX), min(round(previous), _U32_MAX))

@@ -7,23 +7,23 @@ from typing import Final
 
 from rocinante.sticks.errors import StickError
 
-ONE_BYTE: Final = 0xF0
+SINGLE_BYTE_LIMIT: Final = 0xF0
 """Integers below this value are encoded in a single byte."""
-BYTES_MAX: Final = 10
+VARINT_BYTES_MAX: Final = 10
 """Encoded size of the largest (64-bit) integer."""
 
 
 def varint(number: int) -> bytes:
     """Encodes an integer from 0 to 2**64 - 1 in HAProxy's variable-length format."""
-    if number < ONE_BYTE:
+    if number < SINGLE_BYTE_LIMIT:
         return bytes((number,))
-    made = bytearray((number & 0xFF | ONE_BYTE,))
-    number = (number - ONE_BYTE) >> 4
+    encoded = bytearray((number & 0xFF | SINGLE_BYTE_LIMIT,))
+    number = (number - SINGLE_BYTE_LIMIT) >> 4
     while number >= 0x80:
-        made.append(number & 0xFF | 0x80)
+        encoded.append(number & 0xFF | 0x80)
         number = (number - 0x80) >> 7
-    made.append(number)
-    return bytes(made)
+    encoded.append(number)
+    return bytes(encoded)
 
 
 def read_varint(data: bytes | memoryview, at: int) -> tuple[int, int]:
@@ -32,7 +32,7 @@ def read_varint(data: bytes | memoryview, at: int) -> tuple[int, int]:
     try:
         number = data[at]
         at += 1
-        if number < ONE_BYTE:
+        if number < SINGLE_BYTE_LIMIT:
             return number, at
         shift = 4
         while True:

@@ -4,31 +4,31 @@ in memory."""
 from rocinante.errors import DirectoryUnavailableError
 from rocinante.storage.directory import (
     DiskFailedError,
-    check_unused,
-    found_identity,
-    is_full,
-    is_passing,
-    is_scarce,
-    unusable,
+    check_not_in_use,
+    classify_startup_error,
+    is_disk_full,
+    is_resource_exhausted,
+    is_transient_error,
+    read_identity,
 )
-from rocinante.storage.engine import Engine, open_disk, open_memory, whole
-from rocinante.storage.types import Identity, Loaded, SnapshotFile, Write
+from rocinante.storage.engine import NodeStorage, load_payloads, open_disk, open_memory
+from rocinante.storage.types import LoadedLog, LogWrite, NodeIdentity, SnapshotFile
 
 __all__ = [
     "DirectoryUnavailableError",
     "DiskFailedError",
-    "Engine",
-    "Identity",
-    "Loaded",
+    "LoadedLog",
+    "LogWrite",
+    "NodeIdentity",
+    "NodeStorage",
     "SnapshotFile",
-    "Write",
-    "check_unused",
-    "found_identity",
-    "is_full",
-    "is_passing",
-    "is_scarce",
+    "check_not_in_use",
+    "classify_startup_error",
+    "is_disk_full",
+    "is_resource_exhausted",
+    "is_transient_error",
+    "load_payloads",
     "open_disk",
     "open_memory",
-    "unusable",
-    "whole",
+    "read_identity",
 ]

@@ -31,38 +31,39 @@ from typing import Any, Final
 
 from rocinante.errors import DataDirectoryError, DirectoryUnavailableError, StorageError
 from rocinante.identity import format_id, parse_id
-from rocinante.storage.snapshots import sync_directory, write_whole
-from rocinante.storage.types import Identity
+from rocinante.storage.snapshots import sync_directory, write_file_atomically
+from rocinante.storage.types import NodeIdentity
 from rocinante.version import DATA_FORMAT, DATA_FORMAT_OLDEST
 
-LOCK: Final = "LOCK"
-IDENTITY: Final = "identity.json"
-LOG: Final = "log"
-KEYS: Final = "keys"
-MARK: Final = "mark"
-RENEWED: Final = "log.new"
-SNAPSHOTS: Final = "snapshots"
+LOCK_FILE: Final = "LOCK"
+IDENTITY_FILE: Final = "identity.json"
+LOG_DIR: Final = "log"
+KEYS_DIR: Final = "keys"
+MARK_FILE: Final = "mark"
+MIGRATED_LOG: Final = "log.new"
+SNAPSHOTS_DIR: Final = "snapshots"
 SEGMENTS_FORMAT: Final = 4
 """First data format that stores the log in WAL segments."""
 KEYS_FORMAT: Final = 5
 """First data format that stores the keys separately from the snapshots. New directories use this format."""
-RESTORING: Final = "RESTORING"
-RESTORE_NEW: Final = ".restoring"
-RESTORE_KEYS: Final = ".loading"
-ASIDE_PREFIX: Final = "before-"
-_IGNORED: Final = {LOCK, "lost+found", RESTORE_NEW, RESTORE_KEYS}
-_UNFINISHED: Final = f".{IDENTITY}"
+RESTORE_MARKER: Final = "RESTORING"
+RESTORE_STAGING: Final = ".restoring"
+RESTORE_KEYS_DIR: Final = ".loading"
+OLD_CONTENTS_PREFIX: Final = "before-"
+_IGNORED_NAMES: Final = {LOCK_FILE, "lost+found", RESTORE_STAGING, RESTORE_KEYS_DIR}
+_IDENTITY_TEMP: Final = f".{IDENTITY_FILE}"
 """Temporary identity file, left behind if initialization is interrupted before the directory is claimed."""
-_MODE: Final = 0o700
+_DIRECTORY_MODE: Final = 0o700
 _IDENTITY_BYTES_MAX: Final = 64 * 1024
 _READ_BYTES: Final = 1024 * 1024
 
-ADVICE: Final = (
-    "a damaged node must not vote: move its directory away and start it again; it will join again and receive all data from the other nodes. Never restore a file-level copy of a data directory"
+CORRUPTION_ADVICE: Final = (
+    "a damaged node must not vote: move its directory away and start it again; "
+    "it will join again and receive all data from the other nodes. Never restore a file-level copy of a data directory"
 )
 
 
-_NOT_NOW: Final = frozenset(
+_TRANSIENT_ERRNOS: Final = frozenset(
     {
         errno.EACCES,
         errno.EAGAIN,
@@ -78,123 +79,125 @@ _NOT_NOW: Final = frozenset(
     }
 )
 """Errors that do not indicate corruption. The directory is usable again once the cause is fixed."""
-_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
-_SCARCE: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+_DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+_EXHAUSTION_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 
 
-class DataDirectory:
+class LockedDataDirectory:
     """An open data directory whose lock this process holds. `is_new` is True if this open initialized it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.log = path / LOG
-        self.mark = path / MARK
+        self.log = path / LOG_DIR
+        self.mark = path / MARK_FILE
         """Path of the high-water mark file of a legacy LevelDB log."""
         self.format = KEYS_FORMAT
-        self.snapshots = path / SNAPSHOTS
-        self.keys = path / KEYS
-        self.fresh = False
-        self._made: list[Path] = []
+        self.snapshots = path / SNAPSHOTS_DIR
+        self.keys = path / KEYS_DIR
+        self.is_new = False
+        self._created_paths: list[Path] = []
         self._lock: int | None = None
 
     @classmethod
-    def open(cls, path: Path, identity: Identity) -> DataDirectory:
+    def open(cls, path: Path, identity: NodeIdentity) -> LockedDataDirectory:
         """Creates or opens the directory, locks it and verifies its identity. On failure, raises DataDirectoryError and
         leaves the directory unchanged."""
         directory = cls(path.absolute())
         try:
-            directory._make_path()
-            directory._take_lock()
-            directory._check(identity)
+            directory._create_directories()
+            directory._acquire_lock()
+            directory._verify_or_initialize(identity)
         except OSError as error:
-            directory._undo()
-            raise unusable(path, error) from error
+            directory._remove_created_paths()
+            raise classify_startup_error(path, error) from error
         except DataDirectoryError:
-            directory._undo()
+            directory._remove_created_paths()
             raise
         return directory
 
-    def _make_path(self) -> None:
+    def _create_directories(self) -> None:
         missing = [self.path]
         while not missing[-1].parent.exists():
             missing.append(missing[-1].parent)
         for path in reversed(missing):
             try:
-                path.mkdir(_MODE)
+                path.mkdir(_DIRECTORY_MODE)
             except FileExistsError:
                 continue
-            self._made.append(path)
+            self._created_paths.append(path)
             sync_directory(path.parent)
 
-    def _take_lock(self) -> None:
-        path = self.path / LOCK
+    def _acquire_lock(self) -> None:
+        path = self.path / LOCK_FILE
         existed = path.exists()
         lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        _hold(lock, self.path, fcntl.LOCK_EX)
+        _lock_or_close(lock, self.path, fcntl.LOCK_EX)
         self._lock = lock
         if not os.path.samestat(os.fstat(lock), path.stat()):
             # The process that created the lock file failed and deleted it between our open and flock calls.
             raise DirectoryUnavailableError(f"the data directory {self.path} was being removed by another process")
         if not existed:
-            self._made.append(path)
+            self._created_paths.append(path)
         os.ftruncate(lock, 0)
         os.write(lock, f"pid {os.getpid()}\n".encode())
 
-    def _check(self, identity: Identity) -> None:
+    def _verify_or_initialize(self, identity: NodeIdentity) -> None:
         """Verifies the directory's identity, or initializes the directory if it is new. If an earlier initialization
         was interrupted, empties the directory first."""
-        if (self.path / RESTORING).exists():
+        if (self.path / RESTORE_MARKER).exists():
             raise DataDirectoryError(
                 f"a restore into {self.path} was interrupted: run `rocinante snapshot restore` again, with --force"
             )
-        found = self._read_identity()
-        if found is None:
-            strangers = [entry.name for entry in contents(self.path) if entry.name != _UNFINISHED]
-            if strangers:
+        stored = self._read_identity()
+        if stored is None:
+            unknown_names = [entry.name for entry in list_contents(self.path) if entry.name != _IDENTITY_TEMP]
+            if unknown_names:
                 raise DataDirectoryError(
-                    f"{self.path} is not empty and is not a Rocinante data directory (it contains {strangers[0]!r} but no {IDENTITY}): choose an empty directory. If it was this node's data directory, {ADVICE}"
+                    f"{self.path} is not empty and is not a Rocinante data directory (it contains {unknown_names[0]!r} "
+                    f"but no {IDENTITY_FILE}): choose an empty directory. If it was this node's data directory, "
+                    f"{CORRUPTION_ADVICE}"
                 )
         else:
-            check_format(self.path, found["format"])
-            compare_identity(self.path, found["identity"], identity)
-            if found["complete"]:
-                self.format = found["format"]
+            check_format(self.path, stored["format"])
+            check_identity(self.path, stored["identity"], identity)
+            if stored["complete"]:
+                self.format = stored["format"]
                 if self.format >= SEGMENTS_FORMAT:  # complete or roll back an interrupted log migration
-                    self._take_renewed()
+                    self._install_migrated_log()
                 else:
-                    self.drop_renewal()
-                self._need_parts()
+                    self.abort_log_migration()
+                self._check_required_paths()
                 return
             self._remove_contents()
         self._write_identity(identity, complete=False)
-        self.fresh = True
+        self.is_new = True
         for path in (self.log, self.snapshots):
-            path.mkdir(_MODE)
+            path.mkdir(_DIRECTORY_MODE)
 
-    def _need_parts(self) -> None:
-        mark = self.mark if self.format < SEGMENTS_FORMAT else self.log / MARK
+    def _check_required_paths(self) -> None:
+        mark = self.mark if self.format < SEGMENTS_FORMAT else self.log / MARK_FILE
         for path in (self.log, mark, self.snapshots):
             if not path.exists():
-                raise DataDirectoryError(f"damaged data directory: {path} is missing; {ADVICE}")
+                raise DataDirectoryError(f"damaged data directory: {path} is missing; {CORRUPTION_ADVICE}")
 
     def _read_identity(self) -> dict[str, Any] | None:
-        path = self.path / IDENTITY
+        path = self.path / IDENTITY_FILE
         try:
             with path.open("rb") as file:
                 content = file.read(_IDENTITY_BYTES_MAX)
         except FileNotFoundError:
             return None
         try:
-            found = json.loads(content)
+            stored = json.loads(content)
             return {
-                "format": int(found["format"]),
-                "identity": _identity_of(found),
-                "complete": found["complete"] is True,
+                "format": int(stored["format"]),
+                "identity": _parse_identity(stored),
+                "complete": stored["complete"] is True,
             }
         except (ValueError, KeyError, TypeError):
-            raise DataDirectoryError(f"damaged data directory: cannot parse {path}; {ADVICE}") from None
+            raise DataDirectoryError(f"damaged data directory: cannot parse {path}; {CORRUPTION_ADVICE}") from None
 
-    def _write_identity(self, identity: Identity, *, complete: bool) -> None:
+    def _write_identity(self, identity: NodeIdentity, *, complete: bool) -> None:
         content = {
             "format": self.format,
             "cluster": format_id(identity.cluster_id),
@@ -204,69 +207,69 @@ class DataDirectory:
             "lineage": identity.lineage,
             "complete": complete,
         }
-        write_whole(self.path / IDENTITY, f"{json.dumps(content, indent=2)}\n".encode())
+        write_file_atomically(self.path / IDENTITY_FILE, f"{json.dumps(content, indent=2)}\n".encode())
 
-    def complete(self, identity: Identity) -> None:
+    def mark_initialized(self, identity: NodeIdentity) -> None:
         """Marks the directory as initialized, after which it is never removed. Call it once all files are created and
         synced. Raises OSError."""
         sync_directory(self.path)
         self._write_identity(identity, complete=True)
 
-    def begin_renewal(self) -> Path:
+    def begin_log_migration(self) -> Path:
         """Creates and returns an empty directory for the migrated log. Raises OSError."""
-        self.drop_renewal()
-        building = self.path / RENEWED
-        building.mkdir(_MODE)
-        return building
+        self.abort_log_migration()
+        migrated_log = self.path / MIGRATED_LOG
+        migrated_log.mkdir(_DIRECTORY_MODE)
+        return migrated_log
 
-    def drop_renewal(self) -> None:
+    def abort_log_migration(self) -> None:
         """Removes the partially migrated log and keeps the current one. Files that cannot be removed are harmless."""
-        shutil.rmtree(self.path / RENEWED, ignore_errors=True)
+        shutil.rmtree(self.path / MIGRATED_LOG, ignore_errors=True)
 
-    def end_renewal(self, identity: Identity) -> None:
+    def commit_log_migration(self, identity: NodeIdentity) -> None:
         """Replaces the current log, which must be closed, with the migrated log. Raises OSError."""
         sync_directory(self.path)
         self.format = SEGMENTS_FORMAT
         self._write_identity(identity, complete=True)
-        self._take_renewed()
+        self._install_migrated_log()
 
-    def move_keys(self, identity: Identity) -> None:
+    def enable_key_store(self, identity: NodeIdentity) -> None:
         """Upgrades the directory to the data format in which snapshots need not contain the keys. Raises OSError."""
         self.format = KEYS_FORMAT
         self._write_identity(identity, complete=True)
 
-    def _take_renewed(self) -> None:
-        building = self.path / RENEWED
-        if building.exists():
+    def _install_migrated_log(self) -> None:
+        migrated_log = self.path / MIGRATED_LOG
+        if migrated_log.exists():
             self.mark.unlink(missing_ok=True)
             if self.log.exists():
                 shutil.rmtree(self.log)
-            building.rename(self.log)
+            migrated_log.rename(self.log)
             sync_directory(self.path)
 
     def _remove_contents(self) -> None:
         """Removes all contents except the lock file. The directory was empty when this node claimed it, so it contains
         only this node's files."""
-        for path in contents(self.path):
+        for path in list_contents(self.path):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
             else:
                 path.unlink(missing_ok=True)
 
-    def give_up(self, *, cleanup: bool) -> None:
+    def abort_open(self, *, cleanup: bool) -> None:
         """Releases the directory after a failed open. With `cleanup`, first removes the contents if this open
         initialized them, ignoring errors."""
-        if cleanup and self.fresh:
+        if cleanup and self.is_new:
             try:
                 self._remove_contents()
             except OSError:
                 pass
-            self._undo()
+            self._remove_created_paths()
         self.close()
 
-    def _undo(self) -> None:
+    def _remove_created_paths(self) -> None:
         """Removes the lock file and any empty directories that this open created, and releases the lock."""
-        for path in reversed(self._made):
+        for path in reversed(self._created_paths):
             try:
                 if path.is_dir():
                     path.rmdir()
@@ -274,7 +277,7 @@ class DataDirectory:
                     path.unlink(missing_ok=True)
             except OSError:
                 break
-        self._made = []
+        self._created_paths = []
         self.close()
 
     def close(self) -> None:
@@ -285,69 +288,69 @@ class DataDirectory:
 
     def free_bytes(self) -> int:
         """Returns the free disk space available to this process. Raises OSError."""
-        state = os.statvfs(self.path)
-        return state.f_bavail * state.f_frsize
+        stats = os.statvfs(self.path)
+        return stats.f_bavail * stats.f_frsize
 
-    def inodes(self) -> tuple[int, int] | None:
+    def count_inodes(self) -> tuple[int, int] | None:
         """Returns the (available, total) inode counts, or None if the file system does not report them. Raises
         OSError."""
-        state = os.statvfs(self.path)
-        return (state.f_favail, state.f_files) if state.f_files else None
+        stats = os.statvfs(self.path)
+        return (stats.f_favail, stats.f_files) if stats.f_files else None
 
 
-def is_content(name: str) -> bool:
+def is_data_entry(name: str) -> bool:
     """Returns whether a directory entry is part of the node's data. A restore leaves all other entries in place."""
-    return name not in _IGNORED and not name.startswith(ASIDE_PREFIX)
+    return name not in _IGNORED_NAMES and not name.startswith(OLD_CONTENTS_PREFIX)
 
 
-def contents(path: Path) -> list[Path]:
+def list_contents(path: Path) -> list[Path]:
     """Lists the contents of a data directory, sorted by name. Raises OSError."""
-    return sorted(entry for entry in path.iterdir() if is_content(entry.name))
+    return sorted(entry for entry in path.iterdir() if is_data_entry(entry.name))
 
 
 @contextmanager
-def locked(path: Path) -> Iterator[None]:
+def lock_exclusive(path: Path) -> Iterator[None]:
     """Context manager that creates the data directory if needed and locks it exclusively, as a node does.
 
     On error, removes whatever it created. Raises DirectoryUnavailableError if another process is using the directory,
     or OSError."""
-    directory = DataDirectory(path)
+    directory = LockedDataDirectory(path)
     try:
-        directory._make_path()
-        directory._take_lock()
+        directory._create_directories()
+        directory._acquire_lock()
         yield
     except BaseException:
-        directory._undo()
+        directory._remove_created_paths()
         raise
     directory.close()
 
 
-def _identity_of(found: Mapping[str, Any]) -> Identity:
+def _parse_identity(stored: Mapping[str, Any]) -> NodeIdentity:
     """Extracts the node identity from the parsed identity.json. Raises ValueError, KeyError or TypeError."""
-    return Identity(
-        parse_id(found["cluster"]),
-        parse_id(found["node"]),
-        str(found["datacenter"]),
-        str(found.get("name", "")),
-        str(found.get("lineage", "")),
+    return NodeIdentity(
+        parse_id(stored["cluster"]),
+        parse_id(stored["node"]),
+        str(stored["datacenter"]),
+        str(stored.get("name", "")),
+        str(stored.get("lineage", "")),
     )
 
 
-def found_identity(path: Path) -> Identity | None:
+def read_identity(path: Path) -> NodeIdentity | None:
     """Returns the identity stored in a data directory, or None if the directory was never fully initialized. Raises
     DataDirectoryError."""
     try:
-        found = DataDirectory(path)._read_identity()
+        stored = LockedDataDirectory(path)._read_identity()
     except OSError as error:
-        raise unusable(path, error) from error
-    return found["identity"] if found is not None and found["complete"] else None
+        raise classify_startup_error(path, error) from error
+    return stored["identity"] if stored is not None and stored["complete"] else None
 
 
-def _hold(lock: int, path: Path, how: int) -> None:
+def _lock_or_close(lock: int, path: Path, operation: int) -> None:
     """Locks a directory's open lock file without blocking, and closes the file on failure. Raises
     DirectoryUnavailableError if another process holds the lock, or OSError."""
     try:
-        fcntl.flock(lock, how | fcntl.LOCK_NB)
+        fcntl.flock(lock, operation | fcntl.LOCK_NB)
     except OSError as error:
         holder = os.read(lock, 32).decode(errors="replace").strip()
         os.close(lock)
@@ -359,116 +362,125 @@ def _hold(lock: int, path: Path, how: int) -> None:
 
 
 @contextmanager
-def unused(path: Path) -> Iterator[None]:
+def lock_shared(path: Path) -> Iterator[None]:
     """Context manager that holds a shared lock on a data directory, so that no node can open it.
 
     Several processes may hold the lock concurrently, and nothing is written. Raises DirectoryUnavailableError if a node
     has the directory open, or OSError."""
     try:
-        lock = os.open(path / LOCK, os.O_RDONLY | os.O_CLOEXEC)
+        lock = os.open(path / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
         yield  # a copy of a data directory may have no lock file
         return
-    _hold(lock, path, fcntl.LOCK_SH)
+    _lock_or_close(lock, path, fcntl.LOCK_SH)
     try:
         yield
     finally:
         os.close(lock)
 
 
-def check_unused(path: Path) -> None:
+def check_not_in_use(path: Path) -> None:
     """Raises DirectoryUnavailableError if a process has the data directory open. May also raise OSError."""
-    if not (path / LOCK).exists():
+    if not (path / LOCK_FILE).exists():
         return
-    directory = DataDirectory(path)
-    directory._take_lock()
+    directory = LockedDataDirectory(path)
+    directory._acquire_lock()
     directory.close()
 
 
-def check_format(path: Path, number: int) -> None:
+def check_format(path: Path, data_format: int) -> None:
     """Raises DataDirectoryError if this version does not support the data format."""
-    if number > DATA_FORMAT:
+    if data_format > DATA_FORMAT:
         raise DataDirectoryError(
-            f"{path} is of data format {number}, but this version supports only formats up to {DATA_FORMAT}: start the newer version again"
+            f"{path} is of data format {data_format}, but this version supports only formats up to {DATA_FORMAT}: "
+            "start the newer version again"
         )
-    if number < DATA_FORMAT_OLDEST:
+    if data_format < DATA_FORMAT_OLDEST:
         raise DataDirectoryError(
-            f"{path} is of data format {number}, which this version no longer supports: start the older version again, or wipe the nodes one at a time and let each join again"
+            f"{path} is of data format {data_format}, which this version no longer supports: "
+            "start the older version again, or wipe the nodes one at a time and let each join again"
         )
 
 
-def compare_identity(path: Path, found: Identity, identity: Identity) -> None:
+def check_identity(path: Path, stored: NodeIdentity, identity: NodeIdentity) -> None:
     """Raises DataDirectoryError if the data belongs to another node or cluster."""
-    for what, theirs, ours in (
-        ("cluster", format_id(found.cluster_id), format_id(identity.cluster_id)),
-        ("datacenter", found.datacenter, identity.datacenter),
-        ("node", format_id(found.node_id), format_id(identity.node_id)),
+    for field_name, actual, expected in (
+        ("cluster", format_id(stored.cluster_id), format_id(identity.cluster_id)),
+        ("datacenter", stored.datacenter, identity.datacenter),
+        ("node", format_id(stored.node_id), format_id(identity.node_id)),
     ):
-        if theirs != ours:
+        if actual != expected:
             raise DataDirectoryError(
-                f"{path} belongs to {what} {theirs}, but this is {what} {ours}: check dataDir, the cluster name and the node's address and port, or choose an empty directory"
+                f"{path} belongs to {field_name} {actual}, but this is {field_name} {expected}: check dataDir, "
+                "the cluster name and the node's address and port, or choose an empty directory"
             )
 
 
-def reason(error: Exception) -> str:
+def format_os_error(error: Exception) -> str:
     """Returns the message of an OS or LevelDB error without Python's formatting. Decodes plyvel's messages, which are
     bytes."""
     if not isinstance(error, OSError) or not error.errno:
-        said = error.args[0] if error.args else error
-        return " ".join((said.decode("utf-8", "replace") if isinstance(said, bytes) else str(said)).split())
+        message = error.args[0] if error.args else error
+        return " ".join((message.decode("utf-8", "replace") if isinstance(message, bytes) else str(message)).split())
     return f"{error.strerror or error}" + (f" ({error.filename})" if error.filename else "")
 
 
-def _is(error: Exception, numbers: frozenset[int]) -> bool:
+def _matches_errno(error: Exception, errnos: frozenset[int]) -> bool:
     """Returns whether an error has one of the errno values. LevelDB errors carry no errno, so they are matched by
     message."""
     if isinstance(error, OSError) and error.errno:
-        return error.errno in numbers
-    return any(reason(error).endswith(os.strerror(number)) for number in numbers)
+        return error.errno in errnos
+    return any(format_os_error(error).endswith(os.strerror(number)) for number in errnos)
 
 
-def _means(error: Exception, numbers: frozenset[int]) -> bool:
+def _is_caused_by(error: Exception, errnos: frozenset[int]) -> bool:
     """Returns whether an error or any error in its chain of causes has one of the errno values."""
-    return _is(error, numbers) or (isinstance(error.__cause__, Exception) and _means(error.__cause__, numbers))
+    return _matches_errno(error, errnos) or (
+        isinstance(error.__cause__, Exception) and _is_caused_by(error.__cause__, errnos)
+    )
 
 
-def is_full(error: Exception) -> bool:
+def is_disk_full(error: Exception) -> bool:
     """Returns whether an error was caused by a full disk."""
-    return _means(error, _FULL)
+    return _is_caused_by(error, _DISK_FULL_ERRNOS)
 
 
-def is_scarce(error: Exception) -> bool:
+def is_resource_exhausted(error: Exception) -> bool:
     """Returns whether an error was caused by the process or system running out of file descriptors or memory."""
-    return _means(error, _SCARCE)
+    return _is_caused_by(error, _EXHAUSTION_ERRNOS)
 
 
-def is_passing(error: Exception) -> bool:
+def is_transient_error(error: Exception) -> bool:
     """Returns whether an error is unrelated to data integrity, so that the directory is usable again once the cause is
     fixed."""
-    return _means(error, _NOT_NOW)
+    return _is_caused_by(error, _TRANSIENT_ERRNOS)
 
 
 class DiskFailedError(StorageError):
     """A disk I/O error during startup. The message includes recovery instructions."""
 
 
-def unusable(place: Path, error: Exception) -> DataDirectoryError | StorageError:
+def classify_startup_error(path: Path, error: Exception) -> DataDirectoryError | StorageError:
     """Returns the exception to raise for a system call that failed under `path` during startup.
 
     An I/O error becomes a StorageError. A failure unrelated to the data becomes a DirectoryUnavailableError, and a
     restart may succeed. Anything else may be corruption and becomes a DataDirectoryError."""
-    text = reason(error)
+    text = format_os_error(error)
     if isinstance(error, StorageError) and isinstance(error.__cause__, OSError):
         error = error.__cause__
-    if is_full(error):
-        return DirectoryUnavailableError(f"cannot use {place} as data directory: {text}; free up disk space and restart the node")
-    if _is(error, _NOT_NOW):
-        return DirectoryUnavailableError(f"cannot use {place} as data directory: {text}")
-    if _is(error, frozenset({errno.EIO})):
-        return DiskFailedError(f"the disk that contains {place} is failing: {text}; replace it. If data was lost, {ADVICE}")
+    if is_disk_full(error):
+        return DirectoryUnavailableError(
+            f"cannot use {path} as data directory: {text}; free up disk space and restart the node"
+        )
+    if _matches_errno(error, _TRANSIENT_ERRNOS):
+        return DirectoryUnavailableError(f"cannot use {path} as data directory: {text}")
+    if _matches_errno(error, frozenset({errno.EIO})):
+        return DiskFailedError(
+            f"the disk that contains {path} is failing: {text}; replace it. If data was lost, {CORRUPTION_ADVICE}"
+        )
     if isinstance(error, OSError) and error.errno:
-        return DirectoryUnavailableError(f"cannot use {place} as data directory: {text}")
-    return DataDirectoryError(f"damaged data directory: {place} cannot be opened: {text}; {ADVICE}")
+        return DirectoryUnavailableError(f"cannot use {path} as data directory: {text}")
+    return DataDirectoryError(f"damaged data directory: {path} cannot be opened: {text}; {CORRUPTION_ADVICE}")
 
 
 def check_readable(directory: Path) -> None:

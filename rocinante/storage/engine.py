@@ -10,71 +10,79 @@ from hashlib import blake2b
 from pathlib import Path
 
 from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.raft.types import Entry, SnapshotMeta
+from rocinante.raft.types import RaftEntry, SnapshotMeta
 from rocinante.storage import bounds
-from rocinante.storage.directory import KEYS_FORMAT, SEGMENTS_FORMAT, DataDirectory, check_readable, reason, unusable
-from rocinante.storage.leveldb import OrderedStores
-from rocinante.storage.migrate_v3 import move_log
-from rocinante.storage.snapshots import DIGEST_BYTES, FileSink, FileSnapshots
-from rocinante.storage.types import Identity, Loaded, Progress, SnapshotFile, Write
-from rocinante.storage.wal import SegmentLog, open_segments
+from rocinante.storage.directory import (
+    KEYS_FORMAT,
+    SEGMENTS_FORMAT,
+    LockedDataDirectory,
+    check_readable,
+    classify_startup_error,
+    format_os_error,
+)
+from rocinante.storage.leveldb import KeyStoreManager
+from rocinante.storage.migrate_v3 import migrate_log
+from rocinante.storage.snapshots import DIGEST_BYTES, FileSnapshotStore, FileSnapshotWriter
+from rocinante.storage.types import LoadedLog, LogWrite, NodeIdentity, ProgressCallback, SnapshotFile
+from rocinante.storage.wal import SegmentLog, open_wal
 
 
 class MemoryLog:
     """A volatile Raft log with a single writer thread. It shares its entries with the Raft core, so they take no extra
     memory."""
 
-    held_bytes = None
+    entry_cache_bytes = None
 
     def __init__(self) -> None:
-        self._held = Loaded()
-        self._bytes = 0
+        self._state = LoadedLog()
+        self._payload_bytes = 0
 
-    def load(self, progress: Progress | None = None) -> Loaded:
+    def load(self, progress: ProgressCallback | None = None) -> LoadedLog:
         """Returns the state persisted since the process started, which is empty for a new node."""
-        entries = [entry for entry in self._held.entries if entry.index > self._held.snapshot.index]
+        entries = [entry for entry in self._state.entries if entry.index > self._state.snapshot.index]
         if progress is not None:
             progress(len(entries), len(entries))
-        return replace(self._held, entries=entries)
+        return replace(self._state, entries=entries)
 
-    def read(self, first: int, last: int) -> Sequence[Entry]:
-        return [entry for entry in self._held.entries if first <= entry.index <= last]
+    def read(self, first: int, last: int) -> Sequence[RaftEntry]:
+        return [entry for entry in self._state.entries if first <= entry.index <= last]
 
-    def persist(self, writes: Sequence[Write]) -> None:
-        held = self._held
+    def persist(self, writes: Sequence[LogWrite]) -> None:
+        state = self._state
         for write in writes:
-            held.fresh = False
+            state.is_new = False
             if write.snapshot is not None:
-                held.snapshot, held.entries, self._bytes = write.snapshot, [], 0
+                state.snapshot, state.entries, self._payload_bytes = write.snapshot, [], 0
             if write.entries:
-                at = write.entries[0].index - (held.entries or write.entries)[0].index
-                self._bytes -= sum(len(entry.data) for entry in held.entries[at:])
-                held.entries[at:] = write.entries
-                self._bytes += sum(len(entry.data) for entry in write.entries)
-            held.hard_state = write.hard_state or held.hard_state
+                position = write.entries[0].index - (state.entries or write.entries)[0].index
+                self._payload_bytes -= sum(len(entry.data) for entry in state.entries[position:])
+                state.entries[position:] = write.entries
+                self._payload_bytes += sum(len(entry.data) for entry in write.entries)
+            state.hard_state = write.hard_state or state.hard_state
 
-    def place(self, write: Write) -> None:
+    def prepare_write(self, write: LogWrite) -> None:
         """Returns None, because an in-memory log has no disk write to prepare."""
 
     def compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
         """Records the snapshot and discards the entries before `keep_from`. Ignores a snapshot older than the recorded
         one."""
-        held = self._held
-        if snapshot.index >= held.snapshot.index:
-            held.snapshot, held.entries = snapshot, [entry for entry in held.entries if entry.index >= keep_from]
-            self._bytes = sum(len(entry.data) for entry in held.entries)
+        state = self._state
+        if snapshot.index >= state.snapshot.index:
+            state.snapshot, state.entries = snapshot, [entry for entry in state.entries if entry.index >= keep_from]
+            self._payload_bytes = sum(len(entry.data) for entry in state.entries)
 
     def size_bytes(self) -> int:
         """Returns the total payload size of the entries."""
-        return self._bytes
+        return self._payload_bytes
 
     def close(self) -> None:
         """Does nothing, because an in-memory log has no open files."""
 
 
-class MemorySink:
+class MemorySnapshotWriter:
     """Writer for an in-memory snapshot."""
-    def __init__(self, store: MemorySnapshots, meta: SnapshotMeta) -> None:
+
+    def __init__(self, store: MemorySnapshotStore, meta: SnapshotMeta) -> None:
         self._store = store
         self._meta = meta
         self._chunks: list[bytes] | None = []
@@ -105,50 +113,53 @@ class MemorySink:
         self._chunks = None
 
 
-class MemorySnapshots:
+class MemorySnapshotStore:
     """In-memory snapshot store. Every update replaces the dict (copy-on-write), so any thread may read."""
 
     def __init__(self) -> None:
-        self._held: dict[tuple[int, int], tuple[SnapshotFile, bytes]] = {}
+        self._snapshots: dict[tuple[int, int], tuple[SnapshotFile, bytes]] = {}
 
-    def create(self, meta: SnapshotMeta, *, digested: bool = True) -> MemorySink:  # noqa: ARG002  (it always is)
-        return MemorySink(self, meta)
+    # (it always is).
+    def create(self, meta: SnapshotMeta, *, compute_digest: bool = True) -> MemorySnapshotWriter:  # noqa: ARG002
+        return MemorySnapshotWriter(self, meta)
 
-    def digested(self, snapshot: SnapshotFile) -> SnapshotFile:
+    def ensure_digest(self, snapshot: SnapshotFile) -> SnapshotFile:
         return snapshot
 
     def add(self, snapshot: SnapshotFile, content: bytes) -> None:
-        self._held = {**self._held, (snapshot.meta.index, snapshot.meta.term): (snapshot, content)}
+        self._snapshots = {**self._snapshots, (snapshot.meta.index, snapshot.meta.term): (snapshot, content)}
 
     def list(self) -> Sequence[SnapshotFile]:
         """Returns the snapshots, oldest first."""
-        held = self._held
-        return [held[key][0] for key in sorted(held)]
+        snapshots = self._snapshots
+        return [snapshots[key][0] for key in sorted(snapshots)]
 
     def read(self, snapshot: SnapshotFile, chunk_bytes: int) -> Iterator[bytes]:
         """Yields the snapshot's content in chunks. Raises StorageError if the snapshot was pruned."""
-        held = self._held.get((snapshot.meta.index, snapshot.meta.term))
-        if held is None or held[0].digest != snapshot.digest:
-            raise StorageError(f"the snapshot at index {snapshot.meta.index} with the requested digest no longer exists")
-        content = held[1]
-        for at in range(0, len(content), chunk_bytes):
-            yield content[at : at + chunk_bytes]
+        stored = self._snapshots.get((snapshot.meta.index, snapshot.meta.term))
+        if stored is None or stored[0].digest != snapshot.digest:
+            raise StorageError(
+                f"the snapshot at index {snapshot.meta.index} with the requested digest no longer exists"
+            )
+        content = stored[1]
+        for offset in range(0, len(content), chunk_bytes):
+            yield content[offset : offset + chunk_bytes]
 
     def prune(self, keep: int) -> None:
         """Deletes all but the newest `keep` snapshots."""
-        held = self._held
-        self._held = {key: held[key] for key in sorted(held)[max(len(held) - keep, 0) :]}
+        snapshots = self._snapshots
+        self._snapshots = {key: snapshots[key] for key in sorted(snapshots)[max(len(snapshots) - keep, 0) :]}
 
     def size_bytes(self) -> int:
-        return sum(snapshot.size_bytes for snapshot, _ in self._held.values())
+        return sum(snapshot.size_bytes for snapshot, _ in self._snapshots.values())
 
 
 LogStore = SegmentLog | MemoryLog
-SnapshotSink = FileSink | MemorySink
-SnapshotStore = FileSnapshots | MemorySnapshots
+SnapshotWriter = FileSnapshotWriter | MemorySnapshotWriter
+SnapshotStore = FileSnapshotStore | MemorySnapshotStore
 
 
-class Engine:
+class NodeStorage:
     """A node's log, snapshots and keys. This base class stores them in memory, for tests and disposable clusters.
     `DiskEngine` persists them.
 
@@ -156,13 +167,13 @@ class Engine:
     with a new ID, or if the entire cluster is discarded."""
 
     name = "memory"
-    keys: OrderedStores | None = None
+    keys: KeyStoreManager | None = None
     """The on-disk key stores, or None if the keys are kept in memory and in the snapshots."""
 
     def __init__(self, log: LogStore, snapshots: SnapshotStore) -> None:
         self.log, self.snapshots = log, snapshots
 
-    def move_keys(self) -> None:
+    def enable_key_store(self) -> None:
         """Switches to separate on-disk key stores, if the engine has a disk. Call it once no node can be downgraded to
         a version that expects the keys in the snapshots. Raises StorageError."""
 
@@ -188,112 +199,115 @@ class Engine:
         self.close()
 
 
-class DiskEngine(Engine):
+class DiskEngine(NodeStorage):
     """Storage engine that persists the log, snapshots and keys in a data directory."""
+
     name = "leveldb"
     """Engine name in the configuration and in the node status. All releases use the same name."""
 
     def __init__(
         self,
-        directory: DataDirectory,
-        identity: Identity,
+        directory: LockedDataDirectory,
+        identity: NodeIdentity,
         log: SegmentLog,
-        snapshots: FileSnapshots,
+        snapshots: FileSnapshotStore,
         *,
         cleanup: bool,
     ) -> None:
         super().__init__(log, snapshots)
         self._directory, self._identity, self._cleanup = directory, identity, cleanup
-        self._log, self._files = log, snapshots
-        self._stores = OrderedStores(directory.keys)
-        self.keys = self._stores if directory.format >= KEYS_FORMAT else None
+        self._log, self._snapshot_files = log, snapshots
+        self._key_stores = KeyStoreManager(directory.keys)
+        self.keys = self._key_stores if directory.format >= KEYS_FORMAT else None
 
-    def move_keys(self) -> None:
+    def enable_key_store(self) -> None:
         if self.keys is None and self._directory.format == SEGMENTS_FORMAT:
             try:
-                self._directory.move_keys(self._identity)
+                self._directory.enable_key_store(self._identity)
             except OSError as error:
-                raise StorageError(f"cannot update the data format of {self._directory.path}: {reason(error)}") from error
-            self.keys = self._stores
+                raise StorageError(
+                    f"cannot update the data format of {self._directory.path}: {format_os_error(error)}"
+                ) from error
+            self.keys = self._key_stores
 
     def disk_free_bytes(self) -> int | None:
         try:
-            return self._directory.free_bytes() + self._log.spare_bytes() + self._files.spare_bytes
+            return self._directory.free_bytes() + self._log.recyclable_bytes() + self._snapshot_files.recyclable_bytes
         except OSError as error:
-            raise self._silent(error) from error
+            raise self._make_statvfs_error(error) from error
 
     def disk_inodes(self) -> tuple[int, int] | None:
         try:
-            return self._directory.inodes()
+            return self._directory.count_inodes()
         except OSError as error:
-            raise self._silent(error) from error
+            raise self._make_statvfs_error(error) from error
 
-    def _silent(self, error: OSError) -> StorageError:
-        return StorageError(f"cannot determine the free space in {self._directory.path}: {reason(error)}")
+    def _make_statvfs_error(self, error: OSError) -> StorageError:
+        return StorageError(f"cannot determine the free space in {self._directory.path}: {format_os_error(error)}")
 
     def close(self) -> None:
-        self._stores.close()
+        self._key_stores.close()
         self.log.close()
         self._directory.close()
 
     def abandon(self) -> None:
-        self._stores.close()
+        self._key_stores.close()
         self.log.close()
-        self._directory.give_up(cleanup=self._cleanup)
+        self._directory.abort_open(cleanup=self._cleanup)
 
 
-def open_disk(directory: str | Path, identity: Identity, *, cleanup_on_failure: bool = False) -> Engine:
+def open_disk(directory: str | Path, identity: NodeIdentity, *, cleanup_on_failure: bool = False) -> NodeStorage:
     """Opens or creates the node's data directory and returns a disk engine for it.
 
     Raises DataDirectoryError, with a one-line message that includes the remedy, if the directory belongs to another
     node, has a newer format or is corrupt. Raises DirectoryUnavailableError if it is temporarily unusable (in use, not
     writable or full), and StorageError on a disk failure. With `cleanup_on_failure`, a failed first open leaves no
     files behind. Otherwise the next open reinitializes the directory."""
-    place = DataDirectory.open(Path(directory), identity)
+    data_dir = LockedDataDirectory.open(Path(directory), identity)
     try:
-        return _open(place, identity, cleanup_on_failure)
+        return _open_engine(data_dir, identity, cleanup_on_failure)
     except (DataDirectoryError, StorageError, OSError) as error:
-        place.give_up(cleanup=cleanup_on_failure)
+        data_dir.abort_open(cleanup=cleanup_on_failure)
         if isinstance(error, OSError):
-            raise unusable(place.path, error) from error
+            raise classify_startup_error(data_dir.path, error) from error
         raise
 
 
-def _open(place: DataDirectory, identity: Identity, cleanup: bool) -> DiskEngine:
-    snapshots = FileSnapshots(place.snapshots)
-    if not place.fresh:
-        check_readable(place.snapshots)
+def _open_engine(data_dir: LockedDataDirectory, identity: NodeIdentity, cleanup: bool) -> DiskEngine:
+    snapshots = FileSnapshotStore(data_dir.snapshots)
+    if not data_dir.is_new:
+        check_readable(data_dir.snapshots)
 
-    if place.format < SEGMENTS_FORMAT:
-        move_log(place, identity)
-    log = open_segments(place.log, identity, snapshots, create=place.fresh)
+    if data_dir.format < SEGMENTS_FORMAT:
+        migrate_log(data_dir, identity)
+    log = open_wal(data_dir.log, identity, snapshots, create=data_dir.is_new)
     try:
-        snapshots.remove_leftovers()
-        if place.fresh:
-            place.complete(identity)
+        snapshots.remove_temp_files()
+        if data_dir.is_new:
+            data_dir.mark_initialized(identity)
     except BaseException:
         log.close()
         raise
-    return DiskEngine(place, identity, log, snapshots, cleanup=cleanup)
+    return DiskEngine(data_dir, identity, log, snapshots, cleanup=cleanup)
 
 
-def open_memory() -> Engine:
+def open_memory() -> NodeStorage:
     """Returns an empty in-memory storage engine."""
-    return Engine(MemoryLog(), MemorySnapshots())
+    return NodeStorage(MemoryLog(), MemorySnapshotStore())
 
 
-def whole(log: LogStore, entries: Sequence[Entry]) -> Iterator[Entry]:
+def load_payloads(log: LogStore, entries: Sequence[RaftEntry]) -> Iterator[RaftEntry]:
     """Yields the entries with their payloads, reading from the log any payloads that are not in memory. Raises
     StorageError."""
-    at = 0
-    while at < len(entries):
-        stop, size = at, 0
-        while stop < len(entries) and entries[stop].left_bytes and size < bounds.LOG_COPY_BYTES:
-            size += entries[stop].left_bytes
+    position = 0
+    while position < len(entries):
+        stop, size = position, 0
+        while stop < len(entries) and entries[stop].evicted_bytes and size < bounds.LOG_COPY_BYTES:
+            size += entries[stop].evicted_bytes
             stop += 1
-        if stop > at:
-            yield from log.read(entries[at].index, entries[stop - 1].index)
+        if stop > position:
+            yield from log.read(entries[position].index, entries[stop - 1].index)
         else:
-            yield entries[at]
+            yield entries[position]
             stop += 1
-        at = stop
+        position = stop

@@ -28,34 +28,34 @@ import plyvel
 
 from rocinante import native
 from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.native.ordered_store import Item, KeyStore, T, Walks
+from rocinante.native.ordered_store import BulkScanner, Item, KeyStore, T
 from rocinante.storage import bounds
-from rocinante.storage.directory import ADVICE, reason
-from rocinante.storage.mmap_prefetch import MappedFiles
+from rocinante.storage.directory import CORRUPTION_ADVICE, format_os_error
+from rocinante.storage.mmap_prefetch import SstablePrefetcher
 from rocinante.storage.snapshots import sync_directory
-from rocinante.storage.types import KeysError
+from rocinante.storage.types import KeyStoreError
 
-FAILURES: Final = (plyvel.Error, OSError)
+DATABASE_ERRORS: Final = (plyvel.Error, OSError)
 """Exception types that a database operation may raise."""
-_BEHIND_ALL: Final = (b"\xff\xfe", b"\xff\xff")
+_EMPTY_RANGE: Final = (b"\xff\xfe", b"\xff\xff")
 """A key range that is always empty."""
-_EVERYTHING: Final = (b"", b"\xff\xff\xff")
+_FULL_RANGE: Final = (b"", b"\xff\xff\xff")
 """A key range that covers all keys."""
 _VALUES_NAME: Final = "values"
-_FILES_TOGETHER: Final = 4
+_FLUSH_FILES_MAX: Final = 4
 """Maximum number of new files that LevelDB has open during a memtable flush."""
-_IN_ORDER: Final = ord("r")
-_TRUST_S: Final = 1.0
+_VALUE_PREFIX: Final = ord("r")
+_LATENCY_WINDOW_S: Final = 1.0
 """How long the latency of a lookup is used to predict that of later lookups."""
-_FIRST_ITEMS: Final = 16
+_INITIAL_SCAN_ITEMS: Final = 16
 """Number of items in the first batch of a scan, which is read before the item sizes are known."""
-_WAIT_S: Final = 0.0003
+_SLOW_LOOKUP_S: Final = 0.0003
 """Latency above which a lookup is assumed to have waited for disk I/O."""
-Database: TypeAlias = "native.compiled.NativeLevelDb | ByPlyvel"
+Database: TypeAlias = "native.compiled.NativeLevelDb | PlyvelDatabase"
 """A LevelDB database, usable from any thread until `close`. Every method may raise one of `DATABASE_ERRORS`."""
 
 
-class Tables(NamedTuple):
+class SstableOptions(NamedTuple):
     """SSTable settings of a LevelDB database. `bounds.py` explains the values."""
 
     file_bytes: int
@@ -64,89 +64,89 @@ class Tables(NamedTuple):
     """Bloom filter bits per key, or 0 for no filter."""
 
 
-_KEYS: Final = Tables(bounds.KEYS_FILE_BYTES, bounds.KEYS_FILES_OPEN, bounds.KEYS_BLOOM_BITS)
-_VALUES: Final = Tables(bounds.VALUES_FILE_BYTES, bounds.VALUES_FILES_OPEN, bloom_bits=0)
+_KEYS_OPTIONS: Final = SstableOptions(bounds.KEYS_FILE_BYTES, bounds.KEYS_OPEN_FILES_MAX, bounds.KEYS_BLOOM_BITS)
+_VALUES_OPTIONS: Final = SstableOptions(bounds.VALUES_FILE_BYTES, bounds.VALUES_OPEN_FILES_MAX, bloom_bits=0)
 
 
-class OrderedStores:
+class KeyStoreManager:
     """Creates, opens and removes the key stores in a node's `keys/` directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.on_failure: Callable[[StorageError], None] = lambda _error: None
         """Callback for every key store error. It runs on the thread that hit the error."""
-        self._opened: WeakSet[OrderedStore] = WeakSet()
+        self._open_stores: WeakSet[LevelDbKeyStore] = WeakSet()
         self.cache_bytes = bounds.KEYS_CACHE_BYTES
         """Maximum size of each store's read cache."""
 
-    def make(self) -> KeyStore:
+    def create_store(self) -> KeyStore:
         """Creates an empty store with a previously unused name. Raises StorageError."""
         try:
             self.path.mkdir(mode=0o700, exist_ok=True)
-            last = max((int(name) for name in self._names() if name.isdecimal()), default=0)
+            last = max((int(name) for name in self._list_store_names() if name.isdecimal()), default=0)
             path = self.path / str(last + 1)
             (path / _VALUES_NAME).mkdir(mode=0o700, parents=True)  # LevelDB would not report why mkdir failed
             store = self._open(path, create=True)
             sync_directory(self.path)
             sync_directory(self.path.parent)
         except OSError as error:
-            raise KeysError(f"cannot create a key store in {self.path}: {reason(error)}") from error
+            raise KeyStoreError(f"cannot create a key store in {self.path}: {format_os_error(error)}") from error
         return store
 
-    def find(self, name: str) -> KeyStore:
+    def open_store(self, name: str) -> KeyStore:
         """Opens an existing store by name. Raises DataDirectoryError if it does not exist, or StorageError."""
         path = self.path / name
         if not path.is_dir():
-            raise DataDirectoryError(f"damaged data directory: {path} is missing; {ADVICE}")
+            raise DataDirectoryError(f"damaged data directory: {path} is missing; {CORRUPTION_ADVICE}")
         return self._open(path, create=False)
 
-    def _tell(self, error: StorageError) -> None:
+    def _report_failure(self, error: StorageError) -> None:
         self.on_failure(error)  # resolved on each call, because the callback is assigned later
 
-    def _open(self, path: Path, *, create: bool) -> OrderedStore:
-        store = OrderedStore(path, self.cache_bytes, create=create, on_failure=self._tell)
-        self._opened.add(store)
+    def _open(self, path: Path, *, create: bool) -> LevelDbKeyStore:
+        store = LevelDbKeyStore(path, self.cache_bytes, create=create, on_failure=self._report_failure)
+        self._open_stores.add(store)
         return store
 
     def remove(self, name: str) -> None:
         """Removes a store. Files that cannot be deleted now are deleted at the next startup."""
         shutil.rmtree(self.path / name, ignore_errors=True)
 
-    def keep_only(self, name: str) -> None:
+    def remove_all_except(self, name: str) -> None:
         """Removes all stores except `name`. The others are left over from superseded or partially received
         snapshots."""
-        for each in self._names():
-            if each != name:
-                self.remove(each)
+        for store_name in self._list_store_names():
+            if store_name != name:
+                self.remove(store_name)
 
-    def takes_files(self) -> bool:
+    def can_create_files(self) -> bool:
         """Returns whether a file can be created in the `keys/` directory."""
-        trial = self.path / "trial"
+        probe_file = self.path / "trial"
         try:
-            trial.touch(0o600)
-            trial.unlink()
+            probe_file.touch(0o600)
+            probe_file.unlink()
         except OSError:
             return False
         return True
 
-    def leave_open(self) -> None:
+    def leak_open_stores(self) -> None:
         """Leaks the open stores at process exit, so that neither `close` nor the interpreter closes them.
 
         Other threads may still be reading any store, including one that a snapshot from the leader has replaced, and
         closing LevelDB during a read would crash the process. No data is lost, because the WAL contains every write."""
-        for store in self._opened:
+        for store in self._open_stores:
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(store))
-        self._opened.clear()
+        self._open_stores.clear()
 
     def close(self) -> None:
-        for store in self._opened:
+        for store in self._open_stores:
             store.close()
 
-    def _names(self) -> list[str]:
+    def _list_store_names(self) -> list[str]:
         return [path.name for path in self.path.iterdir()] if self.path.exists() else []
 
 
-class OrderedStore:
+class LevelDbKeyStore:
     """A `KeyStore` backed by two LevelDB databases: one for the values and one for all other records."""
 
     def __init__(
@@ -161,14 +161,14 @@ class OrderedStore:
         self._on_failure = on_failure
         try:
             if not create:
-                self._drop_unsettled()
-            self._db = open_database(path, cache_bytes // 2, _KEYS, create=create)
-            self._values = open_database(path / _VALUES_NAME, cache_bytes // 2, _VALUES, create=create)
-        except FAILURES as error:
-            raise self._failed("open", error) from error
-        self._files = MappedFiles(path)
+                self._delete_leveldb_logs()
+            self._db = open_database(path, cache_bytes // 2, _KEYS_OPTIONS, create=create)
+            self._values = open_database(path / _VALUES_NAME, cache_bytes // 2, _VALUES_OPTIONS, create=create)
+        except DATABASE_ERRORS as error:
+            raise self._report_error("open", error) from error
+        self._prefetcher = SstablePrefetcher(path)
 
-    def _drop_unsettled(self) -> None:
+    def _delete_leveldb_logs(self) -> None:
         """Deletes LevelDB's own log files. Raises OSError.
 
         Everything that `settle` flushed is in SSTables, and the node's WAL contains the rest. After a power failure,
@@ -177,74 +177,74 @@ class OrderedStore:
         for path in self._path.rglob("*.log"):
             path.unlink()
 
-    def _of(self, key: bytes) -> Database:
-        return self._values if key[0] == _IN_ORDER else self._db
+    def _select_database(self, key: bytes) -> Database:
+        return self._values if key[0] == _VALUE_PREFIX else self._db
 
     @property
     def name(self) -> str:
         return self._path.name
 
     @property
-    def is_quick(self) -> bool:
+    def has_fast_reads(self) -> bool:
         """Whether the store was read recently and no recent read waited for disk I/O."""
-        looked_s, waited_s = self._pace()
+        last_lookup_s, last_io_wait_s = self._get_lookup_times()
         now_s = monotonic()
-        return now_s - looked_s < _TRUST_S <= now_s - waited_s
+        return now_s - last_lookup_s < _LATENCY_WINDOW_S <= now_s - last_io_wait_s
 
-    def _pace(self) -> tuple[float, float]:
+    def _get_lookup_times(self) -> tuple[float, float]:
         """Returns the times of the last lookup and of the last lookup that waited for disk I/O, across both
         databases."""
         db, values = self._db.lookup_times(), self._values.lookup_times()
         return max(db[0], values[0]), max(db[1], values[1])
 
-    def _has_read(self) -> None:
-        self._files.has_read(self._pace()[1])
+    def _maybe_prefetch(self) -> None:
+        self._prefetcher.maybe_prefetch(self._get_lookup_times()[1])
 
     def _read(self, read: Callable[..., T], *arguments: object) -> T:
         try:
-            found = read(*arguments)
-        except FAILURES as error:
-            raise self._failed("read", error) from error
-        self._has_read()
-        return found
+            result = read(*arguments)
+        except DATABASE_ERRORS as error:
+            raise self._report_error("read", error) from error
+        self._maybe_prefetch()
+        return result
 
     def get(self, key: bytes) -> bytes | None:
-        return self._read(self._of(key).get, key)
+        return self._read(self._select_database(key).get, key)
 
     def get_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        return self._read(self._of(keys[0]).get_all, keys) if keys else []
+        return self._read(self._select_database(keys[0]).get_all, keys) if keys else []
 
     def seek_all(self, starts: Sequence[bytes], stops: Sequence[bytes]) -> list[Item | None]:
-        return self._read(self._of(starts[0]).seek_all, starts, stops) if starts else []
+        return self._read(self._select_database(starts[0]).seek_all, starts, stops) if starts else []
 
     def scan(self, start: bytes, stop: bytes, items_max: int) -> tuple[list[Item], bool]:
-        return self._read(self._of(start).scan, start, stop, items_max, bounds.KEYS_SCAN_BYTES)
+        return self._read(self._select_database(start).scan, start, stop, items_max, bounds.KEYS_SCAN_BYTES)
 
     @property
-    def walks(self) -> Walks | None:
-        if isinstance(self._db, ByPlyvel) or isinstance(self._values, ByPlyvel):
+    def bulk_scanner(self) -> BulkScanner | None:
+        if isinstance(self._db, PlyvelDatabase) or isinstance(self._values, PlyvelDatabase):
             return None
-        return Walks(self._db, self._values, self._guarded)
+        return BulkScanner(self._db, self._values, self._guard_iterator)
 
-    def _guarded(self, found: Iterator[T]) -> Iterator[T]:
+    def _guard_iterator(self, iterator: Iterator[T]) -> Iterator[T]:
         try:
-            for part in found:
-                self._has_read()
+            for part in iterator:
+                self._maybe_prefetch()
                 yield part
-        except FAILURES as error:
-            raise self._failed("read", error) from error
+        except DATABASE_ERRORS as error:
+            raise self._report_error("read", error) from error
 
     def write(self, items: list[Item], removed: list[bytes] | None = None) -> None:
         try:
-            for db, is_in_order in ((self._values, True), (self._db, False)):
-                some = [item for item in items if (item[0][0] == _IN_ORDER) == is_in_order]
-                gone = [key for key in removed if (key[0] == _IN_ORDER) == is_in_order] if removed else []
-                if some or gone:
-                    db.write(some, gone, False)
-        except FAILURES as error:
-            raise self._failed("write", error) from error
+            for db, is_values_db in ((self._values, True), (self._db, False)):
+                puts = [item for item in items if (item[0][0] == _VALUE_PREFIX) == is_values_db]
+                deletes = [key for key in removed if (key[0] == _VALUE_PREFIX) == is_values_db] if removed else []
+                if puts or deletes:
+                    db.write(puts, deletes, False)
+        except DATABASE_ERRORS as error:
+            raise self._report_error("write", error) from error
 
-    def settle(self, marks: list[Item]) -> None:
+    def sync(self, marks: list[Item]) -> None:
         """Flushes all previous writes to synced SSTables, then writes and flushes the marks.
 
         A synced write to LevelDB's own log is not sufficient, because a power failure may drop earlier writes from the
@@ -252,35 +252,36 @@ class OrderedStore:
         try:
             # Flush the values first so that the marks get their own SSTable. A shared SSTable's key range would overlap
             # all later values and trigger compactions.
-            _flush(self._values, self._path / _VALUES_NAME)
+            _flush_memtable(self._values, self._path / _VALUES_NAME)
             for db, path in ((self._values, self._path / _VALUES_NAME), (self._db, self._path)):
-                db.write([mark for mark in marks if self._of(mark[0]) is db], [], False)
-                _flush(db, path)
-        except FAILURES as error:
-            raise self._failed("sync", error) from error
+                db.write([mark for mark in marks if self._select_database(mark[0]) is db], [], False)
+                _flush_memtable(db, path)
+        except DATABASE_ERRORS as error:
+            raise self._report_error("sync", error) from error
 
-    def damaged(self, what: str) -> StorageError:
-        return self._failed("use", OSError(what))
+    def corruption_error(self, detail: str) -> StorageError:
+        return self._report_error("use", OSError(detail))
 
-    def reclaim(self, start: bytes, stop: bytes) -> None:
+    def reclaim_space(self, start: bytes, stop: bytes) -> None:
         try:
-            if self._of(start).size(start, stop):  # LevelDB would flush its memtable even for an empty range
-                self._of(start).compact(start, stop)
-        except FAILURES as error:
-            raise self._failed("compact", error) from error
+            # LevelDB would flush its memtable even for an empty range.
+            if self._select_database(start).size(start, stop):
+                self._select_database(start).compact(start, stop)
+        except DATABASE_ERRORS as error:
+            raise self._report_error("compact", error) from error
 
     def close(self) -> None:
         self._db.close()
         self._values.close()
 
-    def _failed(self, what: str, error: Exception) -> KeysError:
-        failure = KeysError(f"cannot {what} the keys in {self._path}: {reason(error)}")
+    def _report_error(self, operation: str, error: Exception) -> KeyStoreError:
+        failure = KeyStoreError(f"cannot {operation} the keys in {self._path}: {format_os_error(error)}")
         failure.__cause__ = error
         self._on_failure(failure)
         return failure
 
 
-def _flush(db: Database, path: Path) -> None:
+def _flush_memtable(db: Database, path: Path) -> None:
     """Flushes LevelDB's memtable to synced SSTables. Raises one of `DATABASE_ERRORS`.
 
     `compact` triggers the flush but does not report failures. If LevelDB cannot create its next log file, it silently
@@ -290,30 +291,30 @@ def _flush(db: Database, path: Path) -> None:
     If LevelDB cannot create any other file, it records the error and rejects all further writes. This function
     therefore checks first that files can be created. If that check fails, nothing has changed and the call can be
     retried."""
-    with ExitStack() as opened:
-        for _ in range(_FILES_TOGETHER):
-            opened.enter_context(TemporaryFile(dir=path))
-    before = set(path.glob("*.log"))
-    db.compact(*_BEHIND_ALL)
-    now = set(path.glob("*.log"))
-    if not now or now & before:
+    with ExitStack() as stack:
+        for _ in range(_FLUSH_FILES_MAX):
+            stack.enter_context(TemporaryFile(dir=path))
+    logs_before = set(path.glob("*.log"))
+    db.compact(*_EMPTY_RANGE)
+    logs_after = set(path.glob("*.log"))
+    if not logs_after or logs_after & logs_before:
         db.write([], [], True)  # raises LevelDB's background error, if any
         raise OSError(errno.EAGAIN, "LevelDB could not create a file", str(path))
 
 
-def _address_of(name: str) -> int:
+def _resolve_symbol(name: str) -> int:
     """Returns the address of a function in the LevelDB library that plyvel is linked against. Raises AttributeError."""
     library = ctypes.CDLL(str(sys.modules["plyvel._plyvel"].__file__))
     return ctypes.cast(getattr(library, name), ctypes.c_void_p).value or 0
 
 
-def open_database(path: Path, cache_bytes: int, tables: Tables, *, create: bool) -> Database:
+def open_database(path: Path, cache_bytes: int, options: SstableOptions, *, create: bool) -> Database:
     """Opens or creates a LevelDB database. Raises one of `DATABASE_ERRORS` on failure, including a truncated
     SSTable."""
-    _keep_quiet(path)
-    db = _opened(path, cache_bytes, tables, create=create)
+    _disable_info_log(path)
+    db = _open_leveldb(path, cache_bytes, options, create=create)
     try:
-        _check_tables(db, path)
+        _check_sstable_sizes(db, path)
     except BaseException:
         db.close()
         raise
@@ -326,89 +327,92 @@ def start_background_thread() -> None:
     Otherwise LevelDB starts the thread at the first snapshot, and aborts the process if it has reached its thread limit
     by then. Does nothing if there is no writable temporary directory."""
     with (
-        suppress(*FAILURES),
+        suppress(*DATABASE_ERRORS),
         TemporaryDirectory(prefix="rocinante-") as directory,
-        closing(_opened(Path(directory), bounds.KEYS_BUFFER_BYTES, _VALUES, create=True)) as db,
+        closing(_open_leveldb(Path(directory), bounds.KEYS_WRITE_BUFFER_BYTES, _VALUES_OPTIONS, create=True)) as db,
     ):
-        db.compact(*_BEHIND_ALL)
+        db.compact(*_EMPTY_RANGE)
 
 
-def _keep_quiet(path: Path) -> None:
+def _disable_info_log(path: Path) -> None:
     """Disables LevelDB's info log, the file `LOG`, which would grow for the lifetime of the process.
 
     LevelDB runs without that file if it can neither rename nor open it, so `LOG` is created as a directory and
     `LOG.old` as a file."""
     path.mkdir(mode=0o700, exist_ok=True)
-    text = path / "LOG"
-    if text.is_file():
-        text.replace(path / "LOG.old")
+    info_log = path / "LOG"
+    if info_log.is_file():
+        info_log.replace(path / "LOG.old")
     (path / "LOG.old").touch(0o600)
-    text.mkdir(mode=0o700, exist_ok=True)
+    info_log.mkdir(mode=0o700, exist_ok=True)
 
 
-def _check_tables(db: Database, path: Path) -> None:
+def _check_sstable_sizes(db: Database, path: Path) -> None:
     """Raises OSError if any SSTable is truncated, as can happen in a copy taken while the node was running. LevelDB
     itself would detect this only on reading the missing part."""
-    written = db.size(*_EVERYTHING)
-    found = 0
+    expected_bytes = db.size(*_FULL_RANGE)
+    actual_bytes = 0
     for table in path.glob("*.ldb"):
         with suppress(FileNotFoundError):  # removed by a concurrent compaction
-            found += table.stat().st_size
-    if found < written == db.size(*_EVERYTHING):
-        raise OSError(f"the SSTables in {path} are truncated: they have {found} bytes instead of {written}")
+            actual_bytes += table.stat().st_size
+    if actual_bytes < expected_bytes == db.size(*_FULL_RANGE):
+        raise OSError(
+            f"the SSTables in {path} are truncated: they have {actual_bytes} bytes instead of {expected_bytes}"
+        )
 
 
-def _opened(path: Path, cache_bytes: int, tables: Tables, *, create: bool) -> Database:
+def _open_leveldb(path: Path, cache_bytes: int, options: SstableOptions, *, create: bool) -> Database:
     try:
         return native.compiled.NativeLevelDb(
-            _address_of,
+            _resolve_symbol,
             os.fsencode(path),
             create,
             cache_bytes=cache_bytes,
-            write_buffer_bytes=bounds.KEYS_BUFFER_BYTES,
-            **tables._asdict(),
+            write_buffer_bytes=bounds.KEYS_WRITE_BUFFER_BYTES,
+            **options._asdict(),
         )
-    except AttributeError:  # the C extension is not built, or this plyvel links LevelDB statically and hides its symbols
-        return ByPlyvel(path, cache_bytes, tables, create=create)
+    # The C extension is not built, or this plyvel links LevelDB statically and hides its symbols.
+    except AttributeError:
+        return PlyvelDatabase(path, cache_bytes, options, create=create)
 
 
-class ByPlyvel:
+class PlyvelDatabase:
     """A plyvel-based fallback with the interface of `native.compiled.NativeLevelDb`. It may also raise plyvel.Error.
 
     plyvel releases the GIL for each item. In a busy process every release causes a thread switch, so a batch of a
     thousand items takes longer than the requests that produced it. The C extension calls the same library without this
     overhead."""
 
-    def __init__(self, path: Path, cache_bytes: int, tables: Tables, *, create: bool) -> None:
+    def __init__(self, path: Path, cache_bytes: int, options: SstableOptions, *, create: bool) -> None:
         self._db: Any = plyvel.DB(
             str(path),
             create_if_missing=create,
             error_if_exists=create,
             paranoid_checks=True,  # otherwise a compaction gives corrupt values a valid checksum
-            write_buffer_size=bounds.KEYS_BUFFER_BYTES,
-            max_file_size=tables.file_bytes,
-            max_open_files=tables.files_open,
+            write_buffer_size=bounds.KEYS_WRITE_BUFFER_BYTES,
+            max_file_size=options.file_bytes,
+            max_open_files=options.files_open,
             lru_cache_size=cache_bytes,
-            bloom_filter_bits=tables.bloom_bits,
+            bloom_filter_bits=options.bloom_bits,
         )
-        self._looked_s = self._waited_s = 0.0
+        self._last_lookup_s = self._last_io_wait_s = 0.0
 
     def lookup_times(self) -> tuple[float, float]:
-        return self._looked_s, self._waited_s
+        return self._last_lookup_s, self._last_io_wait_s
 
-    def _note_pace(self, began_s: float) -> None:
-        self._looked_s = monotonic()
-        if self._looked_s - began_s > _WAIT_S:
-            self._waited_s = self._looked_s
+    def _record_latency(self, started_s: float) -> None:
+        self._last_lookup_s = monotonic()
+        if self._last_lookup_s - started_s > _SLOW_LOOKUP_S:
+            self._last_io_wait_s = self._last_lookup_s
 
     def close(self) -> None:
         self._db.close()
 
     def get(self, key: bytes, /) -> bytes | None:
-        began_s = monotonic()
-        found: bytes | None = self._db.get(key, verify_checksums=True)
-        self._note_pace(began_s)
-        return found
+        started_s = monotonic()
+        value: bytes | None = self._db.get(key, verify_checksums=True)
+        self._record_latency(started_s)
+        return value
 
     def get_all(self, keys: Sequence[bytes], /) -> list[bytes | None]:
         return [self.get(key) for key in keys]
@@ -418,19 +422,19 @@ class ByPlyvel:
 
     def scan(self, start: bytes, stop: bytes, items_max: int, bytes_max: int, /) -> tuple[list[Item], bool]:
         items: list[Item] = []
-        wanted, began_s = _FIRST_ITEMS, monotonic()
-        with self._db.iterator(start=start, stop=stop, verify_checksums=True) as found:
+        batch_size, started_s = _INITIAL_SCAN_ITEMS, monotonic()
+        with self._db.iterator(start=start, stop=stop, verify_checksums=True) as iterator:
             while len(items) < items_max:
-                wanted = min(wanted, items_max - len(items))
-                some = list(islice(found, wanted))
+                batch_size = min(batch_size, items_max - len(items))
+                batch = list(islice(iterator, batch_size))
                 if not items:
-                    self._note_pace(began_s)
-                items += some
-                if len(some) < wanted:
+                    self._record_latency(started_s)
+                items += batch
+                if len(batch) < batch_size:
                     return items, True
-                if sum([len(value) for _, value in some]) > bytes_max:
+                if sum([len(value) for _, value in batch]) > bytes_max:
                     break
-                wanted *= 4
+                batch_size *= 4
         return items, False
 
     def write(self, items: list[Item], removed: list[bytes], synced: bool, /) -> None:
@@ -441,8 +445,8 @@ class ByPlyvel:
                 batch.delete(key)
 
     def size(self, start: bytes, stop: bytes, /) -> int:
-        found: int = self._db.approximate_size(start, stop)
-        return found
+        size_bytes: int = self._db.approximate_size(start, stop)
+        return size_bytes
 
     def compact(self, start: bytes, stop: bytes, /) -> None:
         self._db.compact_range(start=start, stop=stop)

@@ -23,16 +23,16 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from rocinante.raft.types import Config, Entry, EntryKind, HardState, SnapshotMeta
-from rocinante.storage.types import Identity
+from rocinante.raft.types import EntryKind, HardState, MembershipConfig, RaftEntry, SnapshotMeta
+from rocinante.storage.types import NodeIdentity
 
 KEY_FORMAT: Final = b"m/format"
 KEY_IDENTITY: Final = b"m/identity"
 KEY_BOUNDS: Final = b"m/bounds"
-KEY_HARD: Final = b"m/hard"
+KEY_HARD_STATE: Final = b"m/hard"
 KEY_SNAPSHOT: Final = b"m/snapshot"
 ENTRY_PREFIX: Final = b"e"
-ENTRY_END: Final = b"f"
+ENTRY_KEY_END: Final = b"f"
 """Exclusive upper bound of the entry keys."""
 
 _CRC: Final = struct.Struct(">I")
@@ -41,17 +41,17 @@ _ENTRY: Final = struct.Struct(">QQB")
 _ENTRY_START: Final = _CRC.size + _ENTRY.size
 _FORMAT: Final = struct.Struct(">I")
 _IDENTITY: Final = struct.Struct(">QQ")
-_THREE: Final = struct.Struct(">QQQ")
+_THREE_U64: Final = struct.Struct(">QQQ")
 _META: Final = struct.Struct(">QQ?")
 _COUNT: Final = struct.Struct(">I")
 _KINDS: Final = {int(kind): kind for kind in EntryKind}
 
 
-class DamagedError(ValueError):
+class CorruptionError(ValueError):
     """Data read from disk is corrupt."""
 
 
-class Bounds(NamedTuple):
+class LegacyLogBounds(NamedTuple):
     """The first and last entry index that the legacy log must contain, and the number of batches written."""
 
     first: int = 1
@@ -59,105 +59,105 @@ class Bounds(NamedTuple):
     sequence: int = 0
 
 
-def entry_key(index: int) -> bytes:
+def encode_entry_key(index: int) -> bytes:
     return _KEY.pack(ENTRY_PREFIX, index)
 
 
-def key_index(key: bytes) -> int:
+def decode_entry_key(key: bytes) -> int:
     """Returns the log index encoded in an entry key. Raises CorruptionError."""
     if len(key) != _KEY.size:
-        raise DamagedError(f"an entry key has the invalid length of {len(key)} bytes")
+        raise CorruptionError(f"an entry key has the invalid length of {len(key)} bytes")
     index: int = _KEY.unpack(key)[1]
     return index
 
 
-def decode_entry(value: bytes) -> Entry:
+def decode_entry(value: bytes) -> RaftEntry:
     """Decodes a log entry and verifies its checksum. Raises CorruptionError."""
     if len(value) < _ENTRY_START:
-        raise DamagedError(f"the entry is truncated to {len(value)} bytes")
+        raise CorruptionError(f"the entry is truncated to {len(value)} bytes")
     if _CRC.unpack_from(value)[0] != crc32(memoryview(value)[_CRC.size :]):
-        raise DamagedError("entry checksum mismatch")
+        raise CorruptionError("entry checksum mismatch")
     index, term, kind = _ENTRY.unpack_from(value, _CRC.size)
     if kind not in _KINDS:
-        raise DamagedError(f"unknown entry kind {kind}")
-    return Entry(index, term, _KINDS[kind], value[_ENTRY_START:])
+        raise CorruptionError(f"unknown entry kind {kind}")
+    return RaftEntry(index, term, _KINDS[kind], value[_ENTRY_START:])
 
 
-def seal(content: bytes) -> bytes:
+def add_checksum(content: bytes) -> bytes:
     """Returns `content` prefixed with its CRC-32."""
     return _CRC.pack(crc32(content)) + content
 
 
-def unseal(value: bytes) -> bytes:
+def verify_checksum(value: bytes) -> bytes:
     """Verifies a value's CRC-32 prefix and returns the content after it. Raises CorruptionError."""
     if len(value) < _CRC.size or _CRC.unpack_from(value)[0] != crc32(memoryview(value)[_CRC.size :]):
-        raise DamagedError("record checksum mismatch")
+        raise CorruptionError("record checksum mismatch")
     return value[_CRC.size :]
 
 
-def _unpack(layout: struct.Struct, value: bytes) -> tuple[int, ...]:
-    content = unseal(value)
+def _unpack_record(layout: struct.Struct, value: bytes) -> tuple[int, ...]:
+    content = verify_checksum(value)
     if len(content) != layout.size:
-        raise DamagedError(f"a metadata record has {len(content)} bytes, expected {layout.size}")
+        raise CorruptionError(f"a metadata record has {len(content)} bytes, expected {layout.size}")
     return layout.unpack(content)
 
 
 def decode_format(value: bytes) -> int:
-    return _unpack(_FORMAT, value)[0]
+    return _unpack_record(_FORMAT, value)[0]
 
 
-def encode_identity(identity: Identity) -> bytes:
-    return seal(_IDENTITY.pack(identity.cluster_id, identity.node_id) + identity.datacenter.encode())
+def encode_identity(identity: NodeIdentity) -> bytes:
+    return add_checksum(_IDENTITY.pack(identity.cluster_id, identity.node_id) + identity.datacenter.encode())
 
 
-def decode_identity(value: bytes) -> Identity:
-    content = unseal(value)
+def decode_identity(value: bytes) -> NodeIdentity:
+    content = verify_checksum(value)
     if len(content) < _IDENTITY.size:
-        raise DamagedError(f"the identity record is truncated to {len(content)} bytes")
+        raise CorruptionError(f"the identity record is truncated to {len(content)} bytes")
     cluster, node = _IDENTITY.unpack_from(content)
     try:
-        return Identity(cluster, node, content[_IDENTITY.size :].decode())
+        return NodeIdentity(cluster, node, content[_IDENTITY.size :].decode())
     except UnicodeDecodeError:
-        raise DamagedError("the datacenter name is not valid UTF-8") from None
+        raise CorruptionError("the datacenter name is not valid UTF-8") from None
 
 
-def decode_bounds(value: bytes) -> Bounds:
-    bounds = Bounds(*_unpack(_THREE, value))
+def decode_bounds(value: bytes) -> LegacyLogBounds:
+    bounds = LegacyLogBounds(*_unpack_record(_THREE_U64, value))
     if bounds.first < 1 or bounds.last < bounds.first - 1:
-        raise DamagedError(f"invalid log bounds {bounds.first} to {bounds.last}")
+        raise CorruptionError(f"invalid log bounds {bounds.first} to {bounds.last}")
     return bounds
 
 
-def decode_hard(value: bytes) -> HardState:
-    return HardState(*_unpack(_THREE, value))
+def decode_hard_state(value: bytes) -> HardState:
+    return HardState(*_unpack_record(_THREE_U64, value))
 
 
-def encode_meta(meta: SnapshotMeta) -> bytes:
+def encode_snapshot_meta(meta: SnapshotMeta) -> bytes:
     """Encodes snapshot metadata, including the cluster configuration. Adds no CRC, because snapshot file headers embed
     the same encoding."""
     config = meta.config
     head = _META.pack(meta.index, meta.term, config.auto_leave)
-    sets = (config.voters, config.voters_outgoing, config.learners, config.learners_next)
-    return head + b"".join(struct.pack(f">I{len(ids)}Q", len(ids), *sorted(ids)) for ids in sets)
+    id_sets = (config.voters, config.voters_outgoing, config.learners, config.learners_next)
+    return head + b"".join(struct.pack(f">I{len(ids)}Q", len(ids), *sorted(ids)) for ids in id_sets)
 
 
 @lru_cache(maxsize=16)
-def decode_meta(content: bytes) -> SnapshotMeta:
+def decode_snapshot_meta(content: bytes) -> SnapshotMeta:
     """Decodes snapshot metadata. Results are cached, because every WAL frame repeats the metadata. Raises
     CorruptionError."""
     try:
         index, term, auto_leave = _META.unpack_from(content)
         offset = _META.size
-        sets = []
+        id_sets = []
         for _ in range(4):
             (count,) = _COUNT.unpack_from(content, offset)
             offset += _COUNT.size
             if count * 8 > len(content) - offset:
-                raise DamagedError(f"snapshot metadata is too short for {count} node IDs")
-            sets.append(frozenset(struct.unpack_from(f">{count}Q", content, offset)))
+                raise CorruptionError(f"snapshot metadata is too short for {count} node IDs")
+            id_sets.append(frozenset(struct.unpack_from(f">{count}Q", content, offset)))
             offset += 8 * count
     except struct.error:
-        raise DamagedError("snapshot metadata is truncated") from None
+        raise CorruptionError("snapshot metadata is truncated") from None
     if offset != len(content):
-        raise DamagedError(f"snapshot metadata has {len(content) - offset} trailing bytes")
-    return SnapshotMeta(index, term, Config(sets[0], sets[1], sets[2], sets[3], auto_leave))
+        raise CorruptionError(f"snapshot metadata has {len(content) - offset} trailing bytes")
+    return SnapshotMeta(index, term, MembershipConfig(id_sets[0], id_sets[1], id_sets[2], id_sets[3], auto_leave))

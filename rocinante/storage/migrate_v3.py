@@ -17,121 +17,137 @@ from typing import Any
 import plyvel
 
 from rocinante.errors import StorageError
-from rocinante.raft.types import Entry, HardState, SnapshotMeta
+from rocinante.raft.types import HardState, RaftEntry, SnapshotMeta
 from rocinante.storage import bounds, leveldb_log_format
 from rocinante.storage.directory import (
-    DataDirectory,
+    LockedDataDirectory,
     check_format,
+    check_identity,
     check_readable,
-    compare_identity,
-    reason,
-    unusable,
+    classify_startup_error,
+    format_os_error,
 )
-from rocinante.storage.leveldb_log_format import Bounds, DamagedError
-from rocinante.storage.snapshots import FileSnapshots
-from rocinante.storage.types import Identity, Write
-from rocinante.storage.wal import SegmentLog, damaged, open_segments
-from rocinante.storage.wal_files import Mark
+from rocinante.storage.leveldb_log_format import CorruptionError, LegacyLogBounds
+from rocinante.storage.snapshots import FileSnapshotStore
+from rocinante.storage.types import LogWrite, NodeIdentity
+from rocinante.storage.wal import SegmentLog, make_corruption_error, open_wal
+from rocinante.storage.wal_files import HighWaterMark
 
 _LOG = logging.getLogger(__name__)
 
 
-def move_log(place: DataDirectory, identity: Identity) -> None:
+def migrate_log(data_dir: LockedDataDirectory, identity: NodeIdentity) -> None:
     """Replaces the directory's LevelDB log with WAL segments. On failure, keeps the old log and raises
     DataDirectoryError, StorageError or OSError."""
-    check_readable(place.log)
-    mark = Mark(place.mark, create=False)
+    check_readable(data_dir.log)
+    mark = HighWaterMark(data_dir.mark, create=False)
     try:
-        _move(place, identity, mark.read())
-    except DamagedError as error:
-        raise damaged(place.log, str(error)) from error
+        _build_new_log(data_dir, identity, mark.read())
+    except CorruptionError as error:
+        raise make_corruption_error(data_dir.log, str(error)) from error
     except plyvel.CorruptionError as error:
-        raise damaged(place.log, reason(error)) from error
+        raise make_corruption_error(data_dir.log, format_os_error(error)) from error
     except (plyvel.Error, StorageError) as error:
-        raise unusable(place.path, error) from error
+        raise classify_startup_error(data_dir.path, error) from error
     finally:
         mark.close()
-    place.end_renewal(identity)
+    data_dir.commit_log_migration(identity)
     _LOG.info("migrated the log from LevelDB to WAL segments")
 
 
-def _move(place: DataDirectory, identity: Identity, acknowledged: int) -> None:
-    path = place.begin_renewal()
+def _build_new_log(data_dir: LockedDataDirectory, identity: NodeIdentity, acknowledged: int) -> None:
+    path = data_dir.begin_log_migration()
     try:
         # The new directory contains no snapshots. The existing ones are not moved.
-        newer = open_segments(path, identity, FileSnapshots(path), create=True)
-        db = plyvel.DB(str(place.log), paranoid_checks=True, lru_cache_size=bounds.LOG_CACHE_BYTES, compression=None)
+        new_log = open_wal(path, identity, FileSnapshotStore(path), create=True)
+        db = plyvel.DB(
+            str(data_dir.log), paranoid_checks=True, lru_cache_size=bounds.LEGACY_LOG_CACHE_BYTES, compression=None
+        )
         try:
-            newer.load()
-            older = OlderLog(place.log, db, identity, acknowledged)
-            if older.extent.sequence:
-                _copy(older, newer)
+            new_log.load()
+            legacy_log = LegacyLogReader(data_dir.log, db, identity, acknowledged)
+            if legacy_log.log_bounds.sequence:
+                _copy_entries(legacy_log, new_log)
         finally:
             db.close()
-            newer.close()
+            new_log.close()
     except BaseException:
-        place.drop_renewal()
+        data_dir.abort_log_migration()
         raise
 
 
-def _copy(older: OlderLog, newer: SegmentLog) -> None:
-    first, last, _ = older.extent
-    newer.persist([Write(older.hard, (), SnapshotMeta(first - 1) if first > 1 else None)])
-    entries: list[Entry] = []
+def _copy_entries(legacy_log: LegacyLogReader, new_log: SegmentLog) -> None:
+    first, last, _ = legacy_log.log_bounds
+    new_log.persist([LogWrite(legacy_log.hard_state, (), SnapshotMeta(first - 1) if first > 1 else None)])
+    entries: list[RaftEntry] = []
     size = 0
-    for entry in older.entries():
+    for entry in legacy_log.read_entries():
         entries.append(entry)
         size += len(entry.data)
         if size >= bounds.LOG_COPY_BYTES or len(entries) >= bounds.LOG_PROGRESS_ENTRIES or entry.index == last:
-            newer.persist([Write(None, entries)])
+            new_log.persist([LogWrite(None, entries)])
             entries, size = [], 0
-    newer.compact(older.snapshot, first)
+    new_log.compact(legacy_log.snapshot, first)
 
 
-class OlderLog:
+class LegacyLogReader:
     """Reader that validates the legacy LevelDB log. Raises CorruptionError, DataDirectoryError or plyvel.Error."""
 
-    def __init__(self, path: Path, db: Any, identity: Identity, acknowledged: int) -> None:
+    def __init__(self, path: Path, db: Any, identity: NodeIdentity, acknowledged: int) -> None:
         self._db = db
-        check_format(path, leveldb_log_format.decode_format(self._record(leveldb_log_format.KEY_FORMAT)))
-        compare_identity(
-            path, leveldb_log_format.decode_identity(self._record(leveldb_log_format.KEY_IDENTITY)), identity
+        check_format(path, leveldb_log_format.decode_format(self._read_record(leveldb_log_format.KEY_FORMAT)))
+        check_identity(
+            path, leveldb_log_format.decode_identity(self._read_record(leveldb_log_format.KEY_IDENTITY)), identity
         )
-        self.extent: Bounds = leveldb_log_format.decode_bounds(self._record(leveldb_log_format.KEY_BOUNDS))
-        self.hard: HardState = leveldb_log_format.decode_hard(self._record(leveldb_log_format.KEY_HARD))
-        self.snapshot: SnapshotMeta = leveldb_log_format.decode_meta(
-            leveldb_log_format.unseal(self._record(leveldb_log_format.KEY_SNAPSHOT))
+        self.log_bounds: LegacyLogBounds = leveldb_log_format.decode_bounds(
+            self._read_record(leveldb_log_format.KEY_BOUNDS)
         )
-        if self.extent.sequence < acknowledged:
-            raise DamagedError(f"the log ends at write {self.extent.sequence}, but write {acknowledged} was acknowledged")
+        self.hard_state: HardState = leveldb_log_format.decode_hard_state(
+            self._read_record(leveldb_log_format.KEY_HARD_STATE)
+        )
+        self.snapshot: SnapshotMeta = leveldb_log_format.decode_snapshot_meta(
+            leveldb_log_format.verify_checksum(self._read_record(leveldb_log_format.KEY_SNAPSHOT))
+        )
+        if self.log_bounds.sequence < acknowledged:
+            raise CorruptionError(
+                f"the log ends at write {self.log_bounds.sequence}, but write {acknowledged} was acknowledged"
+            )
 
-    def _record(self, key: bytes) -> bytes:
+    def _read_record(self, key: bytes) -> bytes:
         value: bytes | None = self._db.get(key, verify_checksums=True)
         if value is None:
-            raise DamagedError(f"metadata record {key.decode()} is missing")
+            raise CorruptionError(f"metadata record {key.decode()} is missing")
         return value
 
-    def entries(self) -> Iterator[Entry]:
+    def read_entries(self) -> Iterator[RaftEntry]:
         """Yields all entries in order, skipping compacted entries that have not been deleted yet."""
-        extent, due, term = self.extent, self.extent.first, 0
+        log_bounds, next_index, term = self.log_bounds, self.log_bounds.first, 0
         with self._db.iterator(
-            start=leveldb_log_format.entry_key(extent.first),
-            stop=leveldb_log_format.ENTRY_END,
+            start=leveldb_log_format.encode_entry_key(log_bounds.first),
+            stop=leveldb_log_format.ENTRY_KEY_END,
             verify_checksums=True,
             fill_cache=False,
-        ) as stored:
-            for key, value in stored:
-                index = leveldb_log_format.key_index(key)
-                if index != due or index > extent.last:
-                    raise DamagedError(f"found entry {index}, expected entry {due} (log bounds: {extent.first} to {extent.last})")
+        ) as iterator:
+            for key, value in iterator:
+                index = leveldb_log_format.decode_entry_key(key)
+                if index != next_index or index > log_bounds.last:
+                    raise CorruptionError(
+                        f"found entry {index}, expected entry {next_index} (log bounds: "
+                        f"{log_bounds.first} to {log_bounds.last})"
+                    )
                 try:
                     entry = leveldb_log_format.decode_entry(value)
-                except DamagedError as error:
-                    raise DamagedError(f"entry {index}: {error}") from error
-                if entry.index != index or not term <= entry.term <= self.hard.term:
-                    raise DamagedError(f"entry {index} has an invalid index or term: index {entry.index}, term {entry.term}, previous term {term}")
+                except CorruptionError as error:
+                    raise CorruptionError(f"entry {index}: {error}") from error
+                if entry.index != index or not term <= entry.term <= self.hard_state.term:
+                    raise CorruptionError(
+                        f"entry {index} has an invalid index or term: index {entry.index}, term {entry.term}, "
+                        f"previous term {term}"
+                    )
                 term = entry.term
-                due += 1
+                next_index += 1
                 yield entry
-        if due != extent.last + 1:
-            raise DamagedError(f"the log ends at entry {due - 1}, but entry {extent.last} was acknowledged")
+        if next_index != log_bounds.last + 1:
+            raise CorruptionError(
+                f"the log ends at entry {next_index - 1}, but entry {log_bounds.last} was acknowledged"
+            )

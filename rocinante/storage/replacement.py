@@ -24,100 +24,112 @@ from tempfile import mkdtemp
 from typing import Final
 
 from rocinante.errors import FailedPrecondition
-from rocinante.storage.directory import ASIDE_PREFIX, IDENTITY, LOCK, RESTORE_NEW, RESTORING, contents, locked, reason
-from rocinante.storage.snapshots import sync_directory, write_whole
+from rocinante.storage.directory import (
+    IDENTITY_FILE,
+    LOCK_FILE,
+    OLD_CONTENTS_PREFIX,
+    RESTORE_MARKER,
+    RESTORE_STAGING,
+    format_os_error,
+    list_contents,
+    lock_exclusive,
+)
+from rocinante.storage.snapshots import sync_directory, write_file_atomically
 
-_MOVING: Final = "moving the old contents to"
-_MOVED: Final = "the old contents are in"
+_STEP_MOVING: Final = "moving the old contents to"
+_STEP_MOVED: Final = "the old contents are in"
 
 
-class Replacement:
+class DirectoryReplacement:
     """Replaces the contents of a locked data directory. Write the new contents to `staging_dir`, then call `commit`."""
 
     def __init__(self, directory: Path, label: str, owner: os.stat_result) -> None:
         """Prepares the replacement. `label` becomes part of the name of the archive directory for the old contents.
         Raises FailedPrecondition if that name is in use."""
-        self.new = directory / RESTORE_NEW
-        self._directory, self._owner, self._marker = directory, owner, directory / RESTORING
-        self._inside = directory / f"{ASIDE_PREFIX}{label}"
-        self._sibling = directory.with_name(f"{directory.name}.{self._inside.name}")
-        if self._old() and not self._marker.exists():
-            for aside in (self._sibling, self._inside):
-                if aside.exists() and (not aside.is_dir() or any(aside.iterdir())):
-                    raise FailedPrecondition(f"{aside} already exists: move it elsewhere first")
+        self.staging_dir = directory / RESTORE_STAGING
+        self._directory, self._owner, self._marker = directory, owner, directory / RESTORE_MARKER
+        self._inner_archive = directory / f"{OLD_CONTENTS_PREFIX}{label}"
+        self._sibling_archive = directory.with_name(f"{directory.name}.{self._inner_archive.name}")
+        if self._list_old_contents() and not self._marker.exists():
+            for archive in (self._sibling_archive, self._inner_archive):
+                if archive.exists() and (not archive.is_dir() or any(archive.iterdir())):
+                    raise FailedPrecondition(f"{archive} already exists: move it elsewhere first")
 
-    def _old(self) -> list[Path]:
-        found = [path for path in contents(self._directory) if path.name not in (RESTORING, f".{RESTORING}")]
-        return sorted(found, key=lambda path: path.name != IDENTITY)
+    def _list_old_contents(self) -> list[Path]:
+        paths = [
+            path for path in list_contents(self._directory) if path.name not in (RESTORE_MARKER, f".{RESTORE_MARKER}")
+        ]
+        return sorted(paths, key=lambda path: path.name != IDENTITY_FILE)
 
     def commit(self) -> Path | None:
         """Moves the new contents into place and returns the directory with the old contents, or None if there were
         none. Raises FailedPrecondition if the move fails partway, or OSError."""
-        for path in (self._directory, self._directory / LOCK, *self.new.rglob("*")):
+        for path in (self._directory, self._directory / LOCK_FILE, *self.staging_dir.rglob("*")):
             _set_owner(path, self._owner)
         try:
-            aside = self._move_aside()
-            for path in sorted(contents(self.new), key=lambda path: path.name == IDENTITY):
+            archive = self._archive_old_contents()
+            for path in sorted(list_contents(self.staging_dir), key=lambda path: path.name == IDENTITY_FILE):
                 path.rename(self._directory / path.name)
             sync_directory(self._directory)
             self._marker.unlink()
             sync_directory(self._directory)
         except OSError as error:
             raise FailedPrecondition(
-                f"could not replace the contents of {self._directory}: {reason(error)}. No data was deleted; fix the cause and run the restore again with --force"
+                f"could not replace the contents of {self._directory}: {format_os_error(error)}. No data was deleted; "
+                "fix the cause and run the restore again with --force"
             ) from error
-        return aside
+        return archive
 
-    def _move_aside(self) -> Path | None:
+    def _archive_old_contents(self) -> Path | None:
         if self._marker.exists():
             step, _, name = os.fsdecode(self._marker.read_bytes()).partition("\n")
-            aside = Path(os.path.normpath(self._directory / name)) if name else None
+            archive = Path(os.path.normpath(self._directory / name)) if name else None
         else:
-            step, aside = _MOVING, self._make_aside() if self._old() else None
-            self._record(step, aside)
-        if old := self._old():
-            target = aside
-            if step != _MOVING or target is None or not target.is_dir():  # left by an interrupted step 4
-                target = Path(mkdtemp(prefix=f"{self._inside.name}.partial-", dir=self._directory))
-            for path in old:
-                _move(path, target / path.name)
+            step, archive = _STEP_MOVING, self._create_archive_dir() if self._list_old_contents() else None
+            self._write_marker(step, archive)
+        if old_paths := self._list_old_contents():
+            target = archive
+            if step != _STEP_MOVING or target is None or not target.is_dir():  # left by an interrupted step 4
+                target = Path(mkdtemp(prefix=f"{self._inner_archive.name}.partial-", dir=self._directory))
+            for path in old_paths:
+                _move_path(path, target / path.name)
             sync_directory(target)
             sync_directory(self._directory)
-        self._record(_MOVED, aside)
-        return aside
+        self._write_marker(_STEP_MOVED, archive)
+        return archive
 
-    def _record(self, step: str, aside: Path | None) -> None:
-        name = "" if aside is None else os.path.relpath(aside, self._directory)
-        write_whole(self._marker, os.fsencode(f"{step}\n{name}"))
+    def _write_marker(self, step: str, archive: Path | None) -> None:
+        name = "" if archive is None else os.path.relpath(archive, self._directory)
+        write_file_atomically(self._marker, os.fsencode(f"{step}\n{name}"))
 
-    def _make_aside(self) -> Path:
+    def _create_archive_dir(self) -> Path:
         """Creates the archive directory for the old contents: next to the data directory if files can be renamed there,
         otherwise inside it."""
-        self._inside.mkdir(exist_ok=True)
-        _set_owner(self._inside, self._owner)
+        self._inner_archive.mkdir(exist_ok=True)
+        _set_owner(self._inner_archive, self._owner)
         try:
-            self._inside.rename(self._sibling)
+            self._inner_archive.rename(self._sibling_archive)
         except OSError:
-            return self._inside
-        sync_directory(self._sibling.parent)
-        return self._sibling
+            return self._inner_archive
+        sync_directory(self._sibling_archive.parent)
+        return self._sibling_archive
 
 
 @contextmanager
-def replacing(directory: Path, label: str) -> Iterator[Replacement]:
+def replace_directory(directory: Path, label: str) -> Iterator[DirectoryReplacement]:
     """Context manager that locks a data directory, creating it if needed, and yields a `DirectoryReplacement`. Raises
     DirectoryUnavailableError if a node is using the directory, FailedPrecondition or OSError."""
     owner = next(path for path in (directory, *directory.parents) if path.exists()).stat()
-    with locked(directory):
-        replacement = Replacement(directory, label, owner)
-        shutil.rmtree(replacement.new, ignore_errors=True)  # left over from a killed process
+    with lock_exclusive(directory):
+        replacement = DirectoryReplacement(directory, label, owner)
+        shutil.rmtree(replacement.staging_dir, ignore_errors=True)  # left over from a killed process
         try:
             yield replacement
         finally:
-            shutil.rmtree(replacement.new, ignore_errors=True)
+            shutil.rmtree(replacement.staging_dir, ignore_errors=True)
 
 
-def _move(source: Path, target: Path) -> None:
+def _move_path(source: Path, target: Path) -> None:
     """Renames a file or directory. If overlayfs cannot rename a directory, moves its entries individually."""
     if not target.is_dir():
         try:
@@ -130,7 +142,7 @@ def _move(source: Path, target: Path) -> None:
         target.mkdir()
         _set_owner(target, source.stat())
     for path in list(source.iterdir()):
-        _move(path, target / path.name)
+        _move_path(path, target / path.name)
     sync_directory(target)
     source.rmdir()
 

@@ -34,22 +34,22 @@ from rocinante.errors import StorageError
 from rocinante.native import crc32
 from rocinante.raft.types import SnapshotMeta
 from rocinante.storage import bounds
-from rocinante.storage.leveldb_log_format import DamagedError, decode_meta, encode_meta
+from rocinante.storage.leveldb_log_format import CorruptionError, decode_snapshot_meta, encode_snapshot_meta
 from rocinante.storage.types import SnapshotFile
 
 VERSION: Final = 2
 VERSION_OLDEST: Final = 1
 DIGEST_BYTES: Final = 32
-_UNKNOWN: Final = bytes(DIGEST_BYTES)
+_NO_DIGEST: Final = bytes(DIGEST_BYTES)
 _MAGIC: Final = b"ROCISNAP"
-_START: Final = struct.Struct(">8sII")
-_END: Final = struct.Struct(">QI")
+_HEADER_PREFIX: Final = struct.Struct(">8sII")
+_HEADER_SUFFIX: Final = struct.Struct(">QI")
 _LENGTH: Final = struct.Struct(">Q")
 _CRC: Final = struct.Struct(">I")
-_NAME: Final = re.compile(r"(\d{20})-(\d{20})\.snap")
-_TEMPORARY: Final = ".writing-"
-_DIRECT: Final[int] = getattr(os, "O_DIRECT", 0)
-_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_DSYNC
+_FILE_NAME_PATTERN: Final = re.compile(r"(\d{20})-(\d{20})\.snap")
+_TEMP_PREFIX: Final = ".writing-"
+_O_DIRECT: Final[int] = getattr(os, "O_DIRECT", 0)
+_OPEN_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_DSYNC
 
 
 def sync_directory(directory: Path) -> None:
@@ -61,7 +61,7 @@ def sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
-def write_whole(path: Path, content: bytes) -> None:
+def write_file_atomically(path: Path, content: bytes) -> None:
     """Atomically and durably creates or replaces a small file. A crash leaves either the old or the new file. Raises
     OSError."""
     temporary = path.with_name(f".{path.name}")
@@ -77,7 +77,7 @@ def write_whole(path: Path, content: bytes) -> None:
     sync_directory(path.parent)
 
 
-def directory_bytes(directory: Path) -> int:
+def get_directory_size(directory: Path) -> int:
     """Returns the total size of the files in a directory, or 0 if it cannot be read. Tolerates concurrent file creation
     and deletion."""
     total = 0
@@ -93,7 +93,7 @@ def directory_bytes(directory: Path) -> int:
     return total
 
 
-class BlockFile:
+class SyncedBlockWriter:
     """Sequential file writer that writes and syncs one block per system call.
 
     Large files bypass the page cache if the file system supports it. Copying a gigabyte into the cache would take as
@@ -102,73 +102,73 @@ class BlockFile:
     Not thread-safe. Methods raise OSError."""
 
     def __init__(self, path: Path, block_bytes: int) -> None:
-        self._file = os.open(path, _FLAGS, 0o666)
+        self._fd = os.open(path, _OPEN_FLAGS, 0o666)
         self._block = mmap.mmap(-1, block_bytes)
-        self._filled = 0
+        self._buffered_bytes = 0
         """Number of bytes buffered in the current block."""
-        self._end = 0
+        self._written_bytes = 0
         """Number of bytes written to the file so far."""
 
-    def put(self, part: bytes | memoryview) -> None:
+    def append(self, part: bytes | memoryview) -> None:
         """Appends data to the file, writing each block as it fills up."""
-        left = memoryview(part)
-        while left:
-            some = left[: len(self._block) - self._filled]
-            stop = self._filled + len(some)
-            self._block[self._filled : stop] = some
-            self._filled, left = stop, left[len(some) :]
+        remaining = memoryview(part)
+        while remaining:
+            chunk = remaining[: len(self._block) - self._buffered_bytes]
+            stop = self._buffered_bytes + len(chunk)
+            self._block[self._buffered_bytes : stop] = chunk
+            self._buffered_bytes, remaining = stop, remaining[len(chunk) :]
             if stop == len(self._block):
                 self._write_block()
 
-    def finish(self, beginning: bytes) -> None:
+    def finish(self, header: bytes) -> None:
         """Writes the last block, overwrites the start of the file with `header`, and syncs the file."""
-        if self._end:
-            self._go_past_the_cache(False)
+        if self._written_bytes:
+            self._set_direct_io(False)
             self._write_block()
-            os.pwrite(self._file, beginning, 0)
+            os.pwrite(self._fd, header, 0)
         else:
-            self._block[: len(beginning)] = beginning  # a small file needs only one write
+            self._block[: len(header)] = header  # a small file needs only one write
             self._write_block()
-        os.ftruncate(self._file, self._end)  # a recycled file may be longer
-        os.fsync(self._file)
+        os.ftruncate(self._fd, self._written_bytes)  # a recycled file may be longer
+        os.fsync(self._fd)
 
     def close(self) -> None:
         with suppress(OSError):  # the data is already synced, so errors are irrelevant
-            os.close(self._file)
+            os.close(self._fd)
 
     def _write_block(self) -> None:
-        if not self._end and self._filled == len(self._block):
-            self._go_past_the_cache(True)
+        if not self._written_bytes and self._buffered_bytes == len(self._block):
+            self._set_direct_io(True)
         with memoryview(self._block) as block:
-            left = block[: self._filled]
-            while left:
-                written = self._write(left)
-                self._end, left = self._end + written, left[written:]
-                if left:  # short write, probably a full disk; the next write then raises the error
-                    self._go_past_the_cache(False)
-            left.release()
-        self._filled = 0
+            remaining = block[: self._buffered_bytes]
+            while remaining:
+                written = self._write(remaining)
+                self._written_bytes, remaining = self._written_bytes + written, remaining[written:]
+                if remaining:  # short write, probably a full disk; the next write then raises the error
+                    self._set_direct_io(False)
+            remaining.release()
+        self._buffered_bytes = 0
 
     def _write(self, part: memoryview) -> int:
         try:
-            return os.write(self._file, part)
+            return os.write(self._fd, part)
         except OSError as error:
-            if error.errno != errno.EINVAL or not fcntl.fcntl(self._file, fcntl.F_GETFL) & _DIRECT:
+            if error.errno != errno.EINVAL or not fcntl.fcntl(self._fd, fcntl.F_GETFL) & _O_DIRECT:
                 raise
-            self._go_past_the_cache(False)  # some file systems reject O_DIRECT only on the first write
-            return os.write(self._file, part)
+            self._set_direct_io(False)  # some file systems reject O_DIRECT only on the first write
+            return os.write(self._fd, part)
 
-    def _go_past_the_cache(self, whether: bool) -> None:
+    def _set_direct_io(self, enabled: bool) -> None:
         """Enables or disables direct I/O (O_DIRECT), which bypasses the page cache. It works only for full blocks and
         not on every file system."""
-        if not _DIRECT or len(self._block) % mmap.PAGESIZE:
+        if not _O_DIRECT or len(self._block) % mmap.PAGESIZE:
             return
         with suppress(OSError):
-            flags = fcntl.fcntl(self._file, fcntl.F_GETFL)
-            fcntl.fcntl(self._file, fcntl.F_SETFL, flags | _DIRECT if whether else flags & ~_DIRECT)
+            flags = fcntl.fcntl(self._fd, fcntl.F_GETFL)
+            fcntl.fcntl(self._fd, fcntl.F_SETFL, flags | _O_DIRECT if enabled else flags & ~_O_DIRECT)
 
 
-class Spares:
+class SnapshotRecycler:
     """Retains one obsolete snapshot file for the next snapshot to overwrite. Thread-safe.
 
     Deleting a large file delays other syncs on the file system: ext4 frees all its blocks at once, and also discards
@@ -178,54 +178,54 @@ class Spares:
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._spare: Path | None = None
+        self._recycled_path: Path | None = None
         self.size_bytes = 0
         """Size of the file retained for recycling, or 0 if there is none."""
-        self._read: Counter[Path] = Counter()
+        self._readers: Counter[Path] = Counter()
         """Number of active readers of each file."""
 
     @contextmanager
-    def reading(self, path: Path) -> Iterator[BinaryIO]:
+    def open_for_reading(self, path: Path) -> Iterator[BinaryIO]:
         """Context manager that opens a file for reading and prevents it from being recycled while it is open. Raises
         OSError."""
         with self._lock:
             file = path.open("rb")
-            self._read[path] += 1
+            self._readers[path] += 1
         try:
             with file:
                 yield file
         finally:
             with self._lock:
-                self._read[path] -= 1
-                self._read += Counter()  # drops files that have no readers
+                self._readers[path] -= 1
+                self._readers += Counter()  # drops files that have no readers
 
-    def retire(self, path: Path, temporary: Path) -> None:
+    def recycle_or_delete(self, path: Path, temporary: Path) -> None:
         """Renames an obsolete snapshot file to `temporary` for recycling, or deletes it. Raises OSError."""
         with self._lock:
             try:
-                found = path.stat()
+                file_stat = path.stat()
             except FileNotFoundError:
                 return
-            is_free = found.st_nlink == 1 and not self._read[path]
-            if self._spare is None and is_free and found.st_size >= bounds.SNAPSHOT_SPARE_BYTES_MIN:
+            is_free = file_stat.st_nlink == 1 and not self._readers[path]
+            if self._recycled_path is None and is_free and file_stat.st_size >= bounds.SNAPSHOT_RECYCLE_BYTES_MIN:
                 path.rename(temporary)
-                self._spare, self.size_bytes = temporary, found.st_size
+                self._recycled_path, self.size_bytes = temporary, file_stat.st_size
             else:
                 path.unlink()
 
-    def take(self) -> Path | None:
+    def take_recycled_file(self) -> Path | None:
         """Returns the retained file for the caller to overwrite, or None if there is none."""
         with self._lock:
-            spare, self._spare, self.size_bytes = self._spare, None, 0
-            return spare
+            recycled_path, self._recycled_path, self.size_bytes = self._recycled_path, None, 0
+            return recycled_path
 
 
-def _header(meta: bytes, content_bytes: int) -> bytes:
-    head = _START.pack(_MAGIC, VERSION, len(meta)) + meta + _LENGTH.pack(content_bytes)
+def _encode_header(meta: bytes, content_bytes: int) -> bytes:
+    head = _HEADER_PREFIX.pack(_MAGIC, VERSION, len(meta)) + meta + _LENGTH.pack(content_bytes)
     return head + _CRC.pack(crc32(head))
 
 
-class _Found(NamedTuple):
+class _SnapshotHeader(NamedTuple):
     """The decoded header and trailer of a snapshot file."""
 
     snapshot: SnapshotFile
@@ -237,39 +237,43 @@ def _trailer_bytes(version: int) -> int:
     return DIGEST_BYTES if version == VERSION_OLDEST else DIGEST_BYTES + _CRC.size
 
 
-def _read_header(file: BinaryIO, path: Path) -> _Found:
+def _read_header(file: BinaryIO, path: Path) -> _SnapshotHeader:
     """Reads a snapshot file's header and trailer and positions the file at the start of the content. Raises
     CorruptionError or OSError."""
-    start = file.read(_START.size)
-    if len(start) < _START.size:
-        raise DamagedError(f"{path.name} has a truncated header")
-    magic, version, meta_bytes = _START.unpack(start)
+    start = file.read(_HEADER_PREFIX.size)
+    if len(start) < _HEADER_PREFIX.size:
+        raise CorruptionError(f"{path.name} has a truncated header")
+    magic, version, meta_bytes = _HEADER_PREFIX.unpack(start)
     if magic != _MAGIC:
-        raise DamagedError(f"{path.name} is not a snapshot file")
+        raise CorruptionError(f"{path.name} is not a snapshot file")
     if not VERSION_OLDEST <= version <= VERSION:
-        raise DamagedError(f"{path.name} has snapshot format {version}, but this version supports only formats up to {VERSION}")
+        raise CorruptionError(
+            f"{path.name} has snapshot format {version}, but this version supports only formats up to {VERSION}"
+        )
     if meta_bytes > bounds.SNAPSHOT_HEADER_BYTES_MAX:
-        raise DamagedError(f"{path.name} has a corrupt header")
-    rest = file.read(meta_bytes + _END.size)
-    if len(rest) < meta_bytes + _END.size:
-        raise DamagedError(f"{path.name} has a truncated header")
-    content_bytes, crc = _END.unpack_from(rest, meta_bytes)
+        raise CorruptionError(f"{path.name} has a corrupt header")
+    rest = file.read(meta_bytes + _HEADER_SUFFIX.size)
+    if len(rest) < meta_bytes + _HEADER_SUFFIX.size:
+        raise CorruptionError(f"{path.name} has a truncated header")
+    content_bytes, crc = _HEADER_SUFFIX.unpack_from(rest, meta_bytes)
     if crc32(start + rest[: meta_bytes + _LENGTH.size]) != crc:
-        raise DamagedError(f"{path.name} has a corrupt header")
-    expected = _START.size + len(rest) + content_bytes + _trailer_bytes(version)
+        raise CorruptionError(f"{path.name} has a corrupt header")
+    expected = _HEADER_PREFIX.size + len(rest) + content_bytes + _trailer_bytes(version)
     actual = os.fstat(file.fileno()).st_size
     if actual != expected:
-        raise DamagedError(f"{path.name} has {actual} bytes, expected {expected}")
+        raise CorruptionError(f"{path.name} has {actual} bytes, expected {expected}")
     position = file.tell()
     file.seek(position + content_bytes)
     trailer = file.read(_trailer_bytes(version))
     file.seek(position)
     digest = trailer[:DIGEST_BYTES]
-    snapshot = SnapshotFile(decode_meta(rest[:meta_bytes]), content_bytes, b"" if digest == _UNKNOWN else digest)
-    return _Found(snapshot, None if version == VERSION_OLDEST else _CRC.unpack_from(trailer, DIGEST_BYTES)[0])
+    snapshot = SnapshotFile(
+        decode_snapshot_meta(rest[:meta_bytes]), content_bytes, b"" if digest == _NO_DIGEST else digest
+    )
+    return _SnapshotHeader(snapshot, None if version == VERSION_OLDEST else _CRC.unpack_from(trailer, DIGEST_BYTES)[0])
 
 
-class FileSink:
+class FileSnapshotWriter:
     """Writer for a snapshot file. Not thread-safe. Call `finish` or `abort` when done."""
 
     def __init__(
@@ -277,33 +281,33 @@ class FileSink:
         directory: Path,
         meta: SnapshotMeta,
         *,
-        digested: bool = True,
-        spare: Path | None = None,
+        compute_digest: bool = True,
+        recycled_path: Path | None = None,
     ) -> None:
         """Opens a temporary file and writes the header. If `recycled_path` is set, overwrites that file instead of
         creating one."""
         self._directory = directory
         self._meta = meta
-        self._encoded = encode_meta(meta)
-        self._digest = blake2b(digest_size=DIGEST_BYTES) if digested else None
+        self._encoded_meta = encode_snapshot_meta(meta)
+        self._digest = blake2b(digest_size=DIGEST_BYTES) if compute_digest else None
         self._crc = 0
         self._content_bytes = 0
-        self._temporary = spare or _temporary(directory)
+        self._temporary = recycled_path or _make_temp_path(directory)
         try:
-            self._file: BlockFile | None = BlockFile(self._temporary, bounds.SNAPSHOT_SYNC_BYTES)
+            self._file: SyncedBlockWriter | None = SyncedBlockWriter(self._temporary, bounds.SNAPSHOT_SYNC_BYTES)
         except OSError as error:
-            raise self._failed(error) from error
-        self._put(_header(self._encoded, 0))
+            raise self._make_write_error(error) from error
+        self._append(_encode_header(self._encoded_meta, 0))
 
     def write(self, chunk: bytes) -> None:
         """Appends a chunk to the snapshot's content. Raises StorageError."""
-        self._put(chunk)
+        self._append(chunk)
         if self._digest is not None:
             self._digest.update(chunk)
         self._crc = crc32(chunk, self._crc)
         self._content_bytes += len(chunk)
 
-    def _put(self, part: bytes) -> None:
+    def _append(self, part: bytes) -> None:
         """Appends bytes to the snapshot file, syncing each full block.
 
         Unsynced data is kept small because a WAL sync waits for other I/O on the device and, in ext4's ordered mode,
@@ -312,12 +316,12 @@ class FileSink:
         if self._file is None:
             raise StorageError("the snapshot is already finished or aborted")
         try:
-            self._file.put(part)
+            self._file.append(part)
         except OSError as error:
             self.abort()
-            raise self._failed(error) from error
+            raise self._make_write_error(error) from error
 
-    def _failed(self, error: OSError) -> StorageError:
+    def _make_write_error(self, error: OSError) -> StorageError:
         return StorageError(f"cannot write the snapshot {self._temporary}: {error.strerror}")
 
     def finish(self, expected_digest: bytes | None = None) -> SnapshotFile:
@@ -333,16 +337,16 @@ class FileSink:
                 f"expected {expected_digest.hex()}"
             )
         try:
-            trailer = digest or _UNKNOWN
-            self._file.put(trailer + _CRC.pack(crc32(trailer, self._crc)))
-            self._file.finish(_header(self._encoded, self._content_bytes))
+            trailer = digest or _NO_DIGEST
+            self._file.append(trailer + _CRC.pack(crc32(trailer, self._crc)))
+            self._file.finish(_encode_header(self._encoded_meta, self._content_bytes))
             # If the directory sync fails, `abort` removes the renamed file so that it is not mistaken for a durable
             # one.
-            self._temporary = self._temporary.rename(self._directory / file_name(self._meta))
+            self._temporary = self._temporary.rename(self._directory / format_file_name(self._meta))
             sync_directory(self._directory)
         except OSError as error:
             self.abort()
-            raise self._failed(error) from error
+            raise self._make_write_error(error) from error
         self._close()
         return SnapshotFile(self._meta, self._content_bytes, digest)
 
@@ -362,15 +366,15 @@ class FileSink:
             pass  # The next open removes it.
 
 
-def _temporary(directory: Path) -> Path:
-    return directory / f"{_TEMPORARY}{os.urandom(8).hex()}"
+def _make_temp_path(directory: Path) -> Path:
+    return directory / f"{_TEMP_PREFIX}{os.urandom(8).hex()}"
 
 
-def file_name(meta: SnapshotMeta) -> str:
+def format_file_name(meta: SnapshotMeta) -> str:
     return f"{meta.index:020d}-{meta.term:020d}.snap"
 
 
-class FileSnapshots:
+class FileSnapshotStore:
     """The snapshot files in a directory. Any thread may read them, but the caller must serialize calls to `create` and
     `prune`."""
 
@@ -378,58 +382,60 @@ class FileSnapshots:
         self._directory = directory
         self.recorded_index = 0
         """Index of the snapshot at which the log starts. Set by the thread that writes the log."""
-        self._spares = Spares()
+        self._recycler = SnapshotRecycler()
 
-    def remove_leftovers(self) -> None:
+    def remove_temp_files(self) -> None:
         """Deletes temporary snapshot files left behind by a crash. Raises OSError."""
         for path in self._directory.iterdir():
-            if path.name.startswith(_TEMPORARY):
+            if path.name.startswith(_TEMP_PREFIX):
                 path.unlink()
 
-    def create(self, meta: SnapshotMeta, *, digested: bool = True) -> FileSink:
+    def create(self, meta: SnapshotMeta, *, compute_digest: bool = True) -> FileSnapshotWriter:
         """Returns a writer for a new snapshot. Raises StorageError."""
-        return FileSink(self._directory, meta, digested=digested, spare=self._spares.take())
+        return FileSnapshotWriter(
+            self._directory, meta, compute_digest=compute_digest, recycled_path=self._recycler.take_recycled_file()
+        )
 
-    def _paths(self) -> list[tuple[int, int, Path]]:
+    def _list_files(self) -> list[tuple[int, int, Path]]:
         """Returns (index, term, path) for each snapshot file, oldest first, based only on the file names. Raises
         StorageError."""
         try:
-            named = [(_NAME.fullmatch(path.name), path) for path in self._directory.iterdir()]
+            matches = [(_FILE_NAME_PATTERN.fullmatch(path.name), path) for path in self._directory.iterdir()]
         except OSError as error:
-            raise self._unreadable(error) from error
-        return sorted((int(match[1]), int(match[2]), path) for match, path in named if match)
+            raise self._make_read_error(error) from error
+        return sorted((int(match[1]), int(match[2]), path) for match, path in matches if match)
 
-    def _unreadable(self, error: OSError) -> StorageError:
+    def _make_read_error(self, error: OSError) -> StorageError:
         return StorageError(f"cannot read the snapshot directory {self._directory}: {error.strerror}")
 
     def list(self) -> Sequence[SnapshotFile]:
         """Returns the snapshots that have a valid header, oldest first. Raises StorageError."""
-        found = []
+        snapshots = []
         try:
-            for _, _, path in self._paths():
+            for _, _, path in self._list_files():
                 try:
                     with path.open("rb") as file:
-                        found.append(_read_header(file, path).snapshot)
-                except (DamagedError, FileNotFoundError):
+                        snapshots.append(_read_header(file, path).snapshot)
+                except (CorruptionError, FileNotFoundError):
                     continue  # Skip corrupt files and files that were pruned concurrently.
         except OSError as error:
-            raise self._unreadable(error) from error
-        return found
+            raise self._make_read_error(error) from error
+        return snapshots
 
-    def problem(self, meta: SnapshotMeta) -> str | None:
+    def check_integrity(self, meta: SnapshotMeta) -> str | None:
         """Reads the entire snapshot with the given index and term, and returns why it is unusable, or None if it is
         intact. Raises OSError or StorageError on a read error, which does not imply corruption."""
-        path = self._directory / file_name(meta)
+        path = self._directory / format_file_name(meta)
         try:
             with path.open("rb") as file:
                 snapshot = _read_header(file, path).snapshot
-            if file_name(snapshot.meta) != path.name:
+            if format_file_name(snapshot.meta) != path.name:
                 return f"{path.name}: the header belongs to a different snapshot"
             for _ in self.read(snapshot, bounds.SNAPSHOT_READ_BYTES):
                 pass
         except FileNotFoundError as error:
             return f"{path.name}: {error.strerror}"
-        except (DamagedError, StorageError) as error:
+        except (CorruptionError, StorageError) as error:
             if isinstance(error.__cause__, OSError):
                 raise
             return str(error)
@@ -438,28 +444,34 @@ class FileSnapshots:
     def read(self, snapshot: SnapshotFile, chunk_bytes: int) -> Iterator[bytes]:
         """Yields the snapshot's content in chunks of `chunk_bytes`; the last may be shorter. Raises StorageError if the
         file is corrupt."""
-        path = self._directory / file_name(snapshot.meta)
+        path = self._directory / format_file_name(snapshot.meta)
         try:
-            with self._spares.reading(path) as file:
-                found, expected = _read_header(file, path)
-                left, crc, digest = found.size_bytes, 0, blake2b(digest_size=DIGEST_BYTES)
-                while left and (chunk := file.read(min(chunk_bytes, left))):
-                    left -= len(chunk)
-                    if expected is None:
+            with self._recycler.open_for_reading(path) as file:
+                stored_snapshot, expected_crc = _read_header(file, path)
+                remaining, crc, digest = stored_snapshot.size_bytes, 0, blake2b(digest_size=DIGEST_BYTES)
+                while remaining and (chunk := file.read(min(chunk_bytes, remaining))):
+                    remaining -= len(chunk)
+                    if expected_crc is None:
                         digest.update(chunk)
                     else:
                         crc = crc32(chunk, crc)
                     yield chunk
-                stored = file.read(DIGEST_BYTES)
+                stored_digest = file.read(DIGEST_BYTES)
         except OSError as error:
             raise StorageError(f"cannot read the snapshot {path}: {error.strerror}") from error
-        except DamagedError as error:
+        except CorruptionError as error:
             raise StorageError(f"damaged snapshot in {self._directory}: {error}") from error
-        whole = digest.digest() == stored if expected is None else crc32(stored, crc) == expected
-        if left or not whole or (found.digest and snapshot.digest not in (b"", found.digest)):
+        is_intact = (
+            digest.digest() == stored_digest if expected_crc is None else crc32(stored_digest, crc) == expected_crc
+        )
+        if (
+            remaining
+            or not is_intact
+            or (stored_snapshot.digest and snapshot.digest not in (b"", stored_snapshot.digest))
+        ):
             raise StorageError(f"damaged snapshot: checksum mismatch in {path}")
 
-    def digested(self, snapshot: SnapshotFile) -> SnapshotFile:
+    def ensure_digest(self, snapshot: SnapshotFile) -> SnapshotFile:
         """Returns the snapshot with its digest set, reading the entire file if the digest is not known yet. Raises
         StorageError."""
         if snapshot.digest:
@@ -474,30 +486,30 @@ class FileSnapshots:
 
         The snapshot recorded in the log is always retained, because a restart needs it as the start of the log. So are
         newer snapshots, which the log may be about to record."""
-        paths = self._paths()
+        paths = self._list_files()
         surplus = paths[: max(len(paths) - keep, 0)]
         self._remove([path for index, _, path in surplus if index < self.recorded_index])
 
     def remove_newer(self, index: int) -> None:
         """Deletes the snapshots newer than `index`. They exist if the node crashed after writing a snapshot file but
         before recording it in the log. Raises StorageError."""
-        self._remove([path for at, _, path in self._paths() if at > index])
+        self._remove([path for file_index, _, path in self._list_files() if file_index > index])
 
     def _remove(self, paths: Sequence[Path]) -> None:
         if not paths:
             return
         try:
             for path in paths:
-                self._spares.retire(path, _temporary(self._directory))
+                self._recycler.recycle_or_delete(path, _make_temp_path(self._directory))
             sync_directory(self._directory)
         except OSError as error:
             raise StorageError(f"cannot delete old snapshots in {self._directory}: {error.strerror}") from error
 
     @property
-    def spare_bytes(self) -> int:
+    def recyclable_bytes(self) -> int:
         """Size of the file retained for the next snapshot to overwrite."""
-        return self._spares.size_bytes
+        return self._recycler.size_bytes
 
     def size_bytes(self) -> int:
         """Returns the total size of the files in the snapshot directory."""
-        return directory_bytes(self._directory)
+        return get_directory_size(self._directory)

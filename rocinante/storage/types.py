@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from rocinante.errors import StorageError
-from rocinante.raft.types import Entry, HardState, SnapshotMeta
+from rocinante.raft.types import HardState, RaftEntry, SnapshotMeta
 
 
-class Identity(NamedTuple):
+class NodeIdentity(NamedTuple):
     """The cluster, node and datacenter that own a data directory. It is stored in the directory and verified on every
     open."""
 
@@ -23,35 +23,36 @@ class Identity(NamedTuple):
     """Label that the operator specified when restoring the cluster, or "" if the cluster was not restored."""
 
 
-class Write(NamedTuple):
+class LogWrite(NamedTuple):
     """The data that one Raft `Ready` requires to be persisted. `entries` replace all entries from `entries[0].index`
     onward."""
 
     hard_state: HardState | None = None
-    entries: Sequence[Entry] = ()
+    entries: Sequence[RaftEntry] = ()
     snapshot: SnapshotMeta | None = None
     """A snapshot received from the leader, which replaces the entire log. Its content is already durable."""
 
 
 @dataclass(slots=True)
-class Loaded:
+class LoadedLog:
     """The log as recovered at startup: hard state, snapshot, and the contiguous, verified entries after the
     snapshot."""
 
     hard_state: HardState = field(default_factory=HardState)
     snapshot: SnapshotMeta = field(default_factory=SnapshotMeta)
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[RaftEntry] = field(default_factory=list)
     """Payloads that exceed `SegmentLog.entry_cache_bytes` are not in memory. `load_payloads` reads them from disk."""
-    fresh: bool = True
+    is_new: bool = True
     """Whether the directory was empty, which means that the node is new."""
 
 
-Progress = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 """Callback invoked periodically while the log is loaded, with the number of entries read and the total number."""
 
 
 class SnapshotFile(NamedTuple):
     """Metadata, size and digest of a stored snapshot."""
+
     meta: SnapshotMeta
     size_bytes: int
     """Size of the content, excluding the file's header and trailer."""
@@ -64,9 +65,9 @@ class SnapshotReader(Protocol):
         """Yields the snapshot's content in chunks. Raises StorageError after the last chunk if the content does not
         match its digest."""
 
-    def digested(self, snapshot: SnapshotFile) -> SnapshotFile:
+    def ensure_digest(self, snapshot: SnapshotFile) -> SnapshotFile:
         """Returns the snapshot with its digest set, which may require reading all of it. Raises StorageError."""
 
 
-class KeysError(StorageError):
+class KeyStoreError(StorageError):
     """An operation on the on-disk key store failed."""

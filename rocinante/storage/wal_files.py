@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from rocinante.storage.directory import ASIDE_PREFIX, LOCK, MARK, unused
-from rocinante.storage.leveldb_log_format import DamagedError
-from rocinante.storage.snapshots import directory_bytes, sync_directory
+from rocinante.storage.directory import LOCK_FILE, MARK_FILE, OLD_CONTENTS_PREFIX, lock_shared
+from rocinante.storage.leveldb_log_format import CorruptionError
+from rocinante.storage.snapshots import get_directory_size, sync_directory
 
-_NO_SUCH_CALL: Final = {errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL}
+_UNSUPPORTED_ERRNOS: Final = {errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL}
 """Errors returned by file systems that do not support preallocation."""
 
 
-class File:
+class SegmentFile:
     """A WAL segment file that is open for writing. Every method may raise OSError."""
 
     def __init__(self, path: Path, *, create: bool) -> None:
@@ -30,7 +30,7 @@ class File:
         self.size_bytes = os.fstat(self.descriptor).st_size
         """File size, including preallocated space."""
 
-    def reserve(self, size_bytes: int) -> None:
+    def preallocate(self, size_bytes: int) -> None:
         """Preallocates the file up to `size_bytes`, so that later syncs need not wait for block allocation or a file
         size update."""
         if size_bytes <= self.size_bytes:
@@ -38,20 +38,20 @@ class File:
         try:
             os.posix_fallocate(self.descriptor, self.size_bytes, size_bytes - self.size_bytes)
         except OSError as error:
-            if error.errno in _NO_SUCH_CALL:
+            if error.errno in _UNSUPPORTED_ERRNOS:
                 return
             raise
         self.size_bytes = size_bytes
 
-    def write(self, pieces: Iterable[bytes], at: int) -> None:
-        for piece in pieces:
-            written = os.pwrite(self.descriptor, piece, at)
-            at += written
-            while written < len(piece):  # short write, probably a full disk; the next write then raises the error
-                more = os.pwrite(self.descriptor, memoryview(piece)[written:], at)
-                written += more
-                at += more
-        self.size_bytes = max(self.size_bytes, at)
+    def write(self, buffers: Iterable[bytes], offset: int) -> None:
+        for buffer in buffers:
+            written = os.pwrite(self.descriptor, buffer, offset)
+            offset += written
+            while written < len(buffer):  # short write, probably a full disk; the next write then raises the error
+                count = os.pwrite(self.descriptor, memoryview(buffer)[written:], offset)
+                written += count
+                offset += count
+        self.size_bytes = max(self.size_bytes, offset)
 
     def sync(self) -> None:
         os.fdatasync(self.descriptor)
@@ -64,28 +64,28 @@ class File:
         os.close(self.descriptor)
 
 
-class Folder:
+class WalDirectory:
     """The directory that contains the WAL segments. Every method may raise an OSError that includes the file name."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def names(self) -> Sequence[str]:
+    def list_files(self) -> Sequence[str]:
         return sorted(path.name for path in self.path.iterdir())
 
-    def read(self, name: str, bytes_max: int = -1, at: int = 0) -> bytes:
+    def read(self, name: str, bytes_max: int = -1, offset: int = 0) -> bytes:
         path = self.path / name
         try:
             with path.open("rb", buffering=0) as file:
-                file.seek(at)
+                file.seek(offset)
                 return file.read(bytes_max) or b""
         except OSError as error:
             error.filename = error.filename or str(path)
             raise
 
-    def open(self, name: str, *, create: bool = False) -> File:
-        make_own(self.path / name)
-        return File(self.path / name, create=create)
+    def open(self, name: str, *, create: bool = False) -> SegmentFile:
+        replace_symlink_with_copy(self.path / name)
+        return SegmentFile(self.path / name, create=create)
 
     def remove(self, name: str) -> None:
         (self.path / name).unlink(missing_ok=True)
@@ -95,7 +95,7 @@ class Folder:
         sync_directory(self.path)
 
     def size_bytes(self) -> int:
-        return directory_bytes(self.path)
+        return get_directory_size(self.path)
 
 
 SLOT_BYTES: Final = 512
@@ -105,7 +105,7 @@ _SLOT: Final = struct.Struct(">8sQI")
 _CRC: Final = struct.Struct(">I")
 
 
-class Mark:
+class HighWaterMark:
     """A file next to the WAL segments that stores the sequence number of the last acknowledged write. Every method may
     raise OSError.
 
@@ -132,10 +132,10 @@ class Mark:
 
     def advance(self, sequence: int) -> None:
         """Records that the write with this sequence number is durable."""
-        at, slot = self.slot(sequence)
-        os.pwrite(self.descriptor, slot, at)
+        offset, slot = self.encode_slot(sequence)
+        os.pwrite(self.descriptor, slot, offset)
 
-    def slot(self, sequence: int) -> tuple[int, bytes]:
+    def encode_slot(self, sequence: int) -> tuple[int, bytes]:
         """Returns the file offset and the encoded slot for a sequence number."""
         body = _BODY.pack(_MAGIC, sequence)
         return SLOT_BYTES * (sequence & 1), body + _CRC.pack(crc32(body))
@@ -146,8 +146,8 @@ class Mark:
         size = os.fstat(self.descriptor).st_size
         if size != 2 * SLOT_BYTES:
             # The entire file was synced at creation, so a power failure cannot truncate it.
-            raise DamagedError(f"the high-water mark file has {size} bytes, expected {2 * SLOT_BYTES}")
-        found = []
+            raise CorruptionError(f"the high-water mark file has {size} bytes, expected {2 * SLOT_BYTES}")
+        sequences = []
         for slot in range(2):
             try:
                 content = os.pread(self.descriptor, _SLOT.size, SLOT_BYTES * slot)
@@ -156,21 +156,23 @@ class Mark:
                 raise
             magic, sequence, crc = _SLOT.unpack(content)
             if magic == _MAGIC and crc == crc32(content[: _BODY.size]):
-                found.append(sequence)
-        if not found:
-            raise DamagedError("the high-water mark file is corrupt")
-        return int(max(found))
+                sequences.append(sequence)
+        if not sequences:
+            raise CorruptionError("the high-water mark file is corrupt")
+        return int(max(sequences))
 
     def close(self) -> None:
         os.close(self.descriptor)
 
 
-_LEFT_OUT: Final = shutil.ignore_patterns(LOCK, "LOG", "LOG.old", "monitoring", "lost+found", f"{ASIDE_PREFIX}*")
+_SHADOW_IGNORE: Final = shutil.ignore_patterns(
+    LOCK_FILE, "LOG", "LOG.old", "monitoring", "lost+found", f"{OLD_CONTENTS_PREFIX}*"
+)
 """Files omitted from a shadow directory, because opening it recreates them or does not need them."""
 
 
 @contextmanager
-def linked(directory: Path, place: Path) -> Iterator[None]:
+def shadow_directory(directory: Path, shadow_path: Path) -> Iterator[None]:
     """Context manager that creates a temporary, writable shadow of a data directory at `shadow_path`.
 
     No node can use `directory` until the block exits. Raises DirectoryUnavailableError if a node is using it, or
@@ -179,23 +181,23 @@ def linked(directory: Path, place: Path) -> Iterator[None]:
     Opening a WAL or a LevelDB store writes new files, the tail of the log and marks. These would be owned by the
     caller, and the disk may be read-only, so the shadow consists of symlinks to the original files. LevelDB never
     modifies existing files. The WAL does, so it gets copies of the files that it writes."""
-    with unused(directory):
+    with lock_shared(directory):
         try:
-            shutil.rmtree(place, ignore_errors=True)  # left over from a killed process
-            shutil.copytree(directory.resolve(), place, ignore=_LEFT_OUT, copy_function=_link)
+            shutil.rmtree(shadow_path, ignore_errors=True)  # left over from a killed process
+            shutil.copytree(directory.resolve(), shadow_path, ignore=_SHADOW_IGNORE, copy_function=_link_or_copy)
             yield
         finally:
-            shutil.rmtree(place, ignore_errors=True)
+            shutil.rmtree(shadow_path, ignore_errors=True)
 
 
-def _link(file: str, link: str) -> None:
-    if Path(file).name == MARK:
+def _link_or_copy(file: str, link: str) -> None:
+    if Path(file).name == MARK_FILE:
         shutil.copyfile(file, link)
     else:
         Path(link).symlink_to(file)
 
 
-def make_own(path: Path) -> None:
+def replace_symlink_with_copy(path: Path) -> None:
     """Replaces a symlink with a copy of its target, so that writes do not modify the original. Raises OSError."""
     if path.is_symlink():
         target = path.resolve()

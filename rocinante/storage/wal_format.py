@@ -30,10 +30,10 @@ from typing import Final, NamedTuple
 
 from rocinante import native
 from rocinante.native import crc32
-from rocinante.raft.types import Entry, EntryKind, HardState, SnapshotMeta
+from rocinante.raft.types import EntryKind, HardState, RaftEntry, SnapshotMeta
 from rocinante.storage import bounds
-from rocinante.storage.leveldb_log_format import DamagedError, decode_identity, decode_meta, encode_identity
-from rocinante.storage.types import Identity
+from rocinante.storage.leveldb_log_format import CorruptionError, decode_identity, decode_snapshot_meta, encode_identity
+from rocinante.storage.types import NodeIdentity
 
 HEADER_BYTES: Final = 4096
 _CRC: Final = struct.Struct(">I")
@@ -41,162 +41,168 @@ _MAGIC: Final = b"ROCISEGM"
 _HEADER: Final = struct.Struct(">8sIQQQH")
 _FRAME_MAGIC: Final = b"FRAM"
 _FRAME: Final = struct.Struct(">4sQQQI")
-_USE: Final = struct.Struct(">Q")
+_SALT: Final = struct.Struct(">Q")
 _STATE: Final = struct.Struct(">IQQQQQQI")
 _COUNT: Final = struct.Struct(">I")
 _ENTRY: Final = struct.Struct(">QBQ")
 _KINDS: Final = {int(kind): kind for kind in EntryKind}
-_BODY_AT: Final = _CRC.size + _FRAME.size
+_BODY_OFFSET: Final = _CRC.size + _FRAME.size
 
 
-class Header(NamedTuple):
+class SegmentHeader(NamedTuple):
     """Header of a WAL segment: its position in the log and the identity of the node that owns it."""
 
     format: int
     number: int
-    use: int
+    salt: int
     sequence: int
-    identity: Identity
+    identity: NodeIdentity
 
 
-class State(NamedTuple):
+class WalState(NamedTuple):
     """State of the log after a write, excluding the entries."""
 
     format: int
-    oldest: int = 1
+    oldest_segment: int = 1
     first: int = 1
     last: int = 0
-    hard: HardState = HardState()
+    hard_state: HardState = HardState()
     snapshot: SnapshotMeta = SnapshotMeta()
 
 
-class Frame(NamedTuple):
+class WalFrame(NamedTuple):
     """A decoded WAL frame whose checksums are valid."""
 
-    state: State
+    state: WalState
     entry_count: int
-    entries_at: int
+    entries_offset: int
     end: int
 
 
-def encode_header(header: Header) -> bytes:
+def encode_header(header: SegmentHeader) -> bytes:
     identity = encode_identity(header.identity)
-    head = _HEADER.pack(_MAGIC, header.format, header.number, header.use, header.sequence, len(identity)) + identity
+    head = _HEADER.pack(_MAGIC, header.format, header.number, header.salt, header.sequence, len(identity)) + identity
     return (_CRC.pack(crc32(head)) + head).ljust(HEADER_BYTES, b"\0")
 
 
-def decode_header(content: bytes) -> Header:
+def decode_header(content: bytes) -> SegmentHeader:
     """Decodes a segment header. Raises CorruptionError if the header is corrupt or has not been written yet."""
     if len(content) < HEADER_BYTES:
-        raise DamagedError(f"the segment header is truncated to {len(content)} bytes")
-    magic, form, number, use, sequence, length = _HEADER.unpack_from(content, _CRC.size)
-    at = _CRC.size + _HEADER.size
-    if magic != _MAGIC or _CRC.unpack_from(content)[0] != crc32(content[_CRC.size : at + length]):
-        raise DamagedError("the segment header is corrupt")
-    return Header(form, number, use, sequence, decode_identity(content[at : at + length]))
+        raise CorruptionError(f"the segment header is truncated to {len(content)} bytes")
+    magic, data_format, number, salt, sequence, length = _HEADER.unpack_from(content, _CRC.size)
+    offset = _CRC.size + _HEADER.size
+    if magic != _MAGIC or _CRC.unpack_from(content)[0] != crc32(content[_CRC.size : offset + length]):
+        raise CorruptionError("the segment header is corrupt")
+    return SegmentHeader(data_format, number, salt, sequence, decode_identity(content[offset : offset + length]))
 
 
-def frame_bytes(meta: bytes, entries: Sequence[Entry]) -> int:
+def get_frame_size(meta: bytes, entries: Sequence[RaftEntry]) -> int:
     """Returns the encoded size of a frame that contains the entries."""
-    fixed = _BODY_AT + _STATE.size + len(meta) + _COUNT.size
+    fixed = _BODY_OFFSET + _STATE.size + len(meta) + _COUNT.size
     return fixed + _ENTRY.size * len(entries) + sum([len(entry.data) for entry in entries])
 
 
-def encode_frame(use: int, sequence: int, state: State, meta: bytes, entries: tuple[Entry, ...]) -> list[bytes]:
+def encode_frame(salt: int, sequence: int, state: WalState, meta: bytes, entries: tuple[RaftEntry, ...]) -> list[bytes]:
     """Encodes a frame as a list of buffers, to avoid copying large payloads. `meta` is the encoded snapshot metadata of
     `state`."""
-    if (whole := native.compiled.encode_frame(use, sequence, state, meta, entries)) is not None:
-        return [whole]
+    if (encoded := native.compiled.encode_frame(salt, sequence, state, meta, entries)) is not None:
+        return [encoded]
     head = [
-        _STATE.pack(state.format, state.oldest, state.first, state.last, *state.hard, len(meta)),
+        _STATE.pack(state.format, state.oldest_segment, state.first, state.last, *state.hard_state, len(meta)),
         meta,
         _COUNT.pack(len(entries)),
     ]
     head += [_ENTRY.pack(entry.term, entry.kind, len(entry.data)) for entry in entries]
-    pieces = list(_joined([b"".join(head), *[entry.data for entry in entries]]))
+    buffers = list(_coalesce_buffers([b"".join(head), *[entry.data for entry in entries]]))
     length = crc = 0
-    for piece in pieces:
-        length += len(piece)
-        crc = crc32(piece, crc)
-    fixed = _FRAME.pack(_FRAME_MAGIC, use, sequence, length, crc)
-    start = _CRC.pack(crc32(fixed)) + fixed
-    if len(pieces[0]) < bounds.LOG_PIECE_BYTES:
-        pieces[0] = start + pieces[0]
-        return pieces
-    return [start, *pieces]
+    for buffer in buffers:
+        length += len(buffer)
+        crc = crc32(buffer, crc)
+    header_fields = _FRAME.pack(_FRAME_MAGIC, salt, sequence, length, crc)
+    frame_header = _CRC.pack(crc32(header_fields)) + header_fields
+    if len(buffers[0]) < bounds.LOG_COALESCE_BYTES:
+        buffers[0] = frame_header + buffers[0]
+        return buffers
+    return [frame_header, *buffers]
 
 
-def _joined(pieces: Sequence[bytes]) -> Iterator[bytes]:
+def _coalesce_buffers(buffers: Sequence[bytes]) -> Iterator[bytes]:
     """Coalesces adjacent small buffers, because copying them is cheaper than one system call each."""
-    held: list[bytes] = []
-    for piece in pieces:
-        if len(piece) < bounds.LOG_PIECE_BYTES:
-            held.append(piece)
+    pending: list[bytes] = []
+    for buffer in buffers:
+        if len(buffer) < bounds.LOG_COALESCE_BYTES:
+            pending.append(buffer)
             continue
-        if held:
-            yield b"".join(held)
-            held = []
-        yield piece
-    if held:
-        yield b"".join(held)
+        if pending:
+            yield b"".join(pending)
+            pending = []
+        yield buffer
+    if pending:
+        yield b"".join(pending)
 
 
-def frame_at(content: bytes, at: int, use: int, sequence: int) -> Frame | None:
+def decode_frame(content: bytes, offset: int, salt: int, sequence: int) -> WalFrame | None:
     """Decodes the frame at `offset` with the expected salt and sequence number. Returns None if it is missing or torn.
     Raises CorruptionError if its checksum is valid but its content is malformed."""
-    found = _begun(content, at)
-    if found is None or found[:2] != (use, sequence):
+    frame_header = _decode_frame_header(content, offset)
+    if frame_header is None or frame_header[:2] != (salt, sequence):
         return None
-    length, crc = found[2:]
-    body, end = at + _BODY_AT, at + _BODY_AT + length
-    if end > len(content) or crc32(memoryview(content)[body:end]) != crc:
+    length, crc = frame_header[2:]
+    body_offset, end = offset + _BODY_OFFSET, offset + _BODY_OFFSET + length
+    if end > len(content) or crc32(memoryview(content)[body_offset:end]) != crc:
         return None
     try:
-        form, oldest, first, last, term, vote, commit, meta_bytes = _STATE.unpack_from(content, body)
-        meta_at = body + _STATE.size
-        (count,) = _COUNT.unpack_from(content, meta_at + meta_bytes)
+        data_format, oldest_segment, first, last, term, vote, commit, meta_bytes = _STATE.unpack_from(
+            content, body_offset
+        )
+        meta_offset = body_offset + _STATE.size
+        (count,) = _COUNT.unpack_from(content, meta_offset + meta_bytes)
     except struct.error:
-        raise DamagedError(f"the frame of write {sequence} is truncated") from None
-    meta = decode_meta(content[meta_at : meta_at + meta_bytes])
-    entries_at = meta_at + meta_bytes + _COUNT.size
-    if not 1 <= first <= last + 1 or count > last or entries_at + count * _ENTRY.size > end:
-        raise DamagedError(f"write {sequence} has invalid log bounds: entries {first} to {last}, with {count} entries in the frame")
-    state = State(form, oldest, first, last, HardState(term, vote, commit), meta)
-    return Frame(state, count, entries_at, end)
+        raise CorruptionError(f"the frame of write {sequence} is truncated") from None
+    meta = decode_snapshot_meta(content[meta_offset : meta_offset + meta_bytes])
+    entries_offset = meta_offset + meta_bytes + _COUNT.size
+    if not 1 <= first <= last + 1 or count > last or entries_offset + count * _ENTRY.size > end:
+        raise CorruptionError(
+            f"write {sequence} has invalid log bounds: entries {first} to {last}, with {count} entries in the frame"
+        )
+    state = WalState(data_format, oldest_segment, first, last, HardState(term, vote, commit), meta)
+    return WalFrame(state, count, entries_offset, end)
 
 
-def _begun(content: bytes, at: int) -> tuple[int, int, int, int] | None:
+def _decode_frame_header(content: bytes, offset: int) -> tuple[int, int, int, int] | None:
     """Returns (salt, sequence, length, crc) from the frame header at `offset`, or None if there is no valid header."""
-    if at + _BODY_AT > len(content):
+    if offset + _BODY_OFFSET > len(content):
         return None
-    magic, use, sequence, length, crc = _FRAME.unpack_from(content, at + _CRC.size)
-    if magic != _FRAME_MAGIC or _CRC.unpack_from(content, at)[0] != crc32(content[at + _CRC.size : at + _BODY_AT]):
+    magic, salt, sequence, length, crc = _FRAME.unpack_from(content, offset + _CRC.size)
+    if magic != _FRAME_MAGIC or _CRC.unpack_from(content, offset)[0] != crc32(
+        content[offset + _CRC.size : offset + _BODY_OFFSET]
+    ):
         return None
-    return use, sequence, length, crc
+    return salt, sequence, length, crc
 
 
-def entries_of(content: bytes, frame: Frame) -> Iterator[Entry]:
+def decode_entries(content: bytes, frame: WalFrame) -> Iterator[RaftEntry]:
     """Yields the log entries in a frame. Raises CorruptionError."""
-    at = frame.entries_at + frame.entry_count * _ENTRY.size
-    table = memoryview(content)[frame.entries_at : at]
+    offset = frame.entries_offset + frame.entry_count * _ENTRY.size
+    table = memoryview(content)[frame.entries_offset : offset]
     for index, (term, kind, length) in enumerate(_ENTRY.iter_unpack(table), frame.state.last - frame.entry_count + 1):
         if kind not in _KINDS:
-            raise DamagedError(f"entry {index} has unknown kind {kind}")
-        end = at + length
+            raise CorruptionError(f"entry {index} has unknown kind {kind}")
+        end = offset + length
         if end > frame.end:
-            raise DamagedError(f"entry {index} is truncated")
-        yield Entry(index, term, _KINDS[kind], content[at:end])
-        at = end
+            raise CorruptionError(f"entry {index} is truncated")
+        yield RaftEntry(index, term, _KINDS[kind], content[offset:end])
+        offset = end
 
 
-def begun_behind(content: bytes, at: int, sequence: int, use: int | None = None) -> int | None:
+def find_later_frame(content: bytes, offset: int, sequence: int, salt: int | None = None) -> int | None:
     """Searches after `offset` for a frame header with a sequence number of at least `sequence`. Returns that number, or
     None. If `salt` is set, only frames with that salt match."""
-    wanted = _FRAME_MAGIC + (b"" if use is None else _USE.pack(use))
-    found = content.find(wanted, at + _CRC.size + 1)
-    while found >= 0:
-        begun = _begun(content, found - _CRC.size)
-        if begun is not None and begun[1] >= sequence:
-            return begun[1]
-        found = content.find(wanted, found + 1)
+    marker = _FRAME_MAGIC + (b"" if salt is None else _SALT.pack(salt))
+    match_offset = content.find(marker, offset + _CRC.size + 1)
+    while match_offset >= 0:
+        frame_header = _decode_frame_header(content, match_offset - _CRC.size)
+        if frame_header is not None and frame_header[1] >= sequence:
+            return frame_header[1]
+        match_offset = content.find(marker, match_offset + 1)
     return None

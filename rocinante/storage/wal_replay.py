@@ -19,29 +19,29 @@ from threading import Lock
 from typing import Final
 
 from rocinante.errors import StorageError
-from rocinante.raft.types import Entry
+from rocinante.raft.types import RaftEntry
 from rocinante.storage import bounds, wal_format
-from rocinante.storage.leveldb_log_format import DamagedError
-from rocinante.storage.types import Identity, Progress
-from rocinante.storage.wal_files import Folder
-from rocinante.storage.wal_format import HEADER_BYTES, Frame, Header, State
+from rocinante.storage.leveldb_log_format import CorruptionError
+from rocinante.storage.types import NodeIdentity, ProgressCallback
+from rocinante.storage.wal_files import WalDirectory
+from rocinante.storage.wal_format import HEADER_BYTES, SegmentHeader, WalFrame, WalState
 
-NAME: Final = re.compile(r"\d{6,}\.seg")
-_first_of = attrgetter("first")
+SEGMENT_NAME_PATTERN: Final = re.compile(r"\d{6,}\.seg")
+_get_first_index = attrgetter("first")
 
 
 @dataclass(slots=True)
-class Segment:
+class WalSegment:
     """A segment file that stores part of the WAL."""
 
     name: str
-    header: Header
+    header: SegmentHeader
     last: int = 0
     """Index of the last entry in this or an earlier segment that has not been overwritten."""
     size_bytes: int = 0
 
 
-def note_entries(segments: deque[Segment], start: int, last: int) -> None:
+def update_segment_bounds(segments: deque[WalSegment], start: int, last: int) -> None:
     """Records that the last segment now contains entries `start` to `last`, which supersede those in earlier
     segments."""
     current = segments.pop()
@@ -54,7 +54,7 @@ def note_entries(segments: deque[Segment], start: int, last: int) -> None:
 
 
 @dataclass(slots=True)
-class Run:
+class WalExtent:
     """A byte range of a segment, about `bounds.LOG_EXTENT_BYTES` long, that contains consecutive entries."""
 
     first: int
@@ -62,101 +62,105 @@ class Run:
     """Index of the last valid entry. Any later entries in this extent have been superseded."""
     name: str
     """File name of the segment."""
-    use: int
+    salt: int
     sequence: int
     """Sequence number of the first write in the extent."""
-    at: int
+    offset: int
     end: int
-    clipped: bool = False
+    is_truncated: bool = False
 
 
-class Runs:
+class ExtentIndex:
     """Maps log indexes to extents in the WAL segments. The thread that writes the log updates it, and any thread may
     read."""
 
     def __init__(self) -> None:
-        self._runs: list[Run] = []
+        self._extents: list[WalExtent] = []
         self._lock = Lock()
 
-    def note(self, segment: Segment, sequence: int, span: tuple[int, int], entries: tuple[int, int]) -> None:
+    def add_write(self, segment: WalSegment, sequence: int, span: tuple[int, int], entries: tuple[int, int]) -> None:
         """Adds a write to the index, given its byte range in the segment (`span`) and its first and last entry index.
         Ignores a write without entries."""
-        (at, end), (first, last) = span, entries
+        (offset, end), (first, last) = span, entries
         if first > last:
             return
-        use = segment.header.use
+        salt = segment.header.salt
         with self._lock:
-            runs = self._runs
-            while runs and runs[-1].first >= first:
-                runs.pop()
-            current = runs[-1] if runs else None
+            extents = self._extents
+            while extents and extents[-1].first >= first:
+                extents.pop()
+            current = extents[-1] if extents else None
             if current is not None and current.last >= first:
-                current.last, current.clipped = first - 1, True
+                current.last, current.is_truncated = first - 1, True
             if (
                 current is None
-                or current.clipped
-                or current.use != use
+                or current.is_truncated
+                or current.salt != salt
                 or current.last != first - 1
-                or current.end - current.at >= bounds.LOG_RUN_BYTES
+                or current.end - current.offset >= bounds.LOG_EXTENT_BYTES
             ):
-                runs.append(Run(first, last, segment.name, use, sequence, at, end))
+                extents.append(WalExtent(first, last, segment.name, salt, sequence, offset, end))
             else:
                 current.last, current.end = last, end
 
-    def forget(self, first: int) -> None:
+    def discard_before(self, first: int) -> None:
         """Removes the extents that end before entry `first`."""
         with self._lock:
-            runs = self._runs
-            drop = 0
-            while drop < len(runs) and runs[drop].last < first:
-                drop += 1
-            del runs[:drop]
+            extents = self._extents
+            obsolete_count = 0
+            while obsolete_count < len(extents) and extents[obsolete_count].last < first:
+                obsolete_count += 1
+            del extents[:obsolete_count]
 
-    def read(self, folder: Folder, first: int, last: int) -> list[Entry]:
+    def read(self, directory: WalDirectory, first: int, last: int) -> list[RaftEntry]:
         """Reads the entries `first` to `last` inclusive from disk. Raises StorageError."""
-        found: list[Entry] = []
+        entries: list[RaftEntry] = []
         while first <= last:
-            run = self._of(first)
-            wanted = [entry for entry in _entries(folder, run) if first <= entry.index <= min(last, run.last)]
-            if [entry.index for entry in wanted] != list(range(first, min(last, run.last) + 1)):
-                raise StorageError(f"cannot read entry {first}: WAL segment {run.name} in {folder.path} is corrupt")
-            found += wanted
-            first = run.last + 1
-        return found
+            extent = self._find_extent(first)
+            selected = [
+                entry for entry in _read_extent(directory, extent) if first <= entry.index <= min(last, extent.last)
+            ]
+            if [entry.index for entry in selected] != list(range(first, min(last, extent.last) + 1)):
+                raise StorageError(
+                    f"cannot read entry {first}: WAL segment {extent.name} in {directory.path} is corrupt"
+                )
+            entries += selected
+            first = extent.last + 1
+        return entries
 
-    def _of(self, index: int) -> Run:
+    def _find_extent(self, index: int) -> WalExtent:
         with self._lock:
-            place = bisect_right(self._runs, index, key=_first_of) - 1
-            if place < 0 or self._runs[place].last < index:
+            position = bisect_right(self._extents, index, key=_get_first_index) - 1
+            if position < 0 or self._extents[position].last < index:
                 raise StorageError(f"entry {index} is no longer in the log")
-            return replace(self._runs[place])
+            return replace(self._extents[position])
 
 
-def _entries(folder: Folder, run: Run) -> list[Entry]:
+def _read_extent(directory: WalDirectory, extent: WalExtent) -> list[RaftEntry]:
     """Reads the entries of an extent up to the first corrupt frame."""
     try:
-        content = folder.read(run.name, run.end - run.at, run.at)
+        content = directory.read(extent.name, extent.end - extent.offset, extent.offset)
     except OSError as error:
-        raise StorageError(f"cannot read {folder.path / run.name}: {error.strerror}") from error
-    found: list[Entry] = []
-    at, sequence = 0, run.sequence
+        raise StorageError(f"cannot read {directory.path / extent.name}: {error.strerror}") from error
+    entries: list[RaftEntry] = []
+    offset, sequence = 0, extent.sequence
     try:
-        while (frame := wal_format.frame_at(content, at, run.use, sequence)) is not None:
-            found += wal_format.entries_of(content, frame)
-            at, sequence = frame.end, sequence + 1
-    except DamagedError:
+        while (frame := wal_format.decode_frame(content, offset, extent.salt, sequence)) is not None:
+            entries += wal_format.decode_entries(content, frame)
+            offset, sequence = frame.end, sequence + 1
+    except CorruptionError:
         pass  # `ExtentIndex.read` reports the missing entry
-    return found
+    return entries
 
 
 @dataclass(slots=True)
-class Replayed:
+class ReplayResult:
     """Result of WAL replay: the recovered log and the position of the next write."""
 
-    state: State
+    state: WalState
     sequence: int
     """Sequence number of the last write, which equals the number of writes."""
-    segments: deque[Segment]
+    segments: deque[WalSegment]
     """Segments that are still needed, oldest first. The last one is the active segment."""
     free: list[str]
     """Names of the segment files that can be recycled."""
@@ -164,162 +168,182 @@ class Replayed:
     """End offset of the last write in the active segment."""
     last_write: bytes = b""
     """Bytes of the last write in the active segment, or of its header if it contains no frames."""
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[RaftEntry] = field(default_factory=list)
     """Log entries from `state.first` onward."""
-    runs: Runs = field(default_factory=Runs)
+    extents: ExtentIndex = field(default_factory=ExtentIndex)
     """Locations of the entries in the segment files."""
 
 
-def headers(folder: Folder) -> tuple[dict[str, Header], list[str]]:
+def read_segment_headers(directory: WalDirectory) -> tuple[dict[str, SegmentHeader], list[str]]:
     """Returns the segment headers by file name, and the names of files with an invalid header. Raises CorruptionError
     or OSError."""
-    found: dict[str, Header] = {}
-    others = []
-    for name in folder.names():
-        if NAME.fullmatch(name):
+    valid_headers: dict[str, SegmentHeader] = {}
+    invalid_names = []
+    for name in directory.list_files():
+        if SEGMENT_NAME_PATTERN.fullmatch(name):
             try:
-                found[name] = wal_format.decode_header(folder.read(name, HEADER_BYTES))
-            except DamagedError:
-                others.append(name)
-    if not found:
-        raise DamagedError("no valid WAL segment found")
-    return found, others
+                valid_headers[name] = wal_format.decode_header(directory.read(name, HEADER_BYTES))
+            except CorruptionError:
+                invalid_names.append(name)
+    if not valid_headers:
+        raise CorruptionError("no valid WAL segment found")
+    return valid_headers, invalid_names
 
 
-def replay(
-    folder: Folder, check: Callable[[int, Identity], None], progress: Progress, held_bytes: int | None = None
-) -> Replayed:
+def replay_wal(
+    directory: WalDirectory,
+    check: Callable[[int, NodeIdentity], None],
+    progress: ProgressCallback,
+    entry_cache_bytes: int | None = None,
+) -> ReplayResult:
     """Replays all needed WAL segments and returns the recovered log.
 
     Calls `check` with the data format and identity of each part before decoding it. Of the committed entries, only the
     last `entry_cache_bytes` or so of payload stay in memory. Raises CorruptionError, OSError and any error from
     `check`."""
-    found, torn = headers(folder)
-    by_number = {header.number: Segment(name, header) for name, header in found.items()}
-    if len(by_number) < len(found):
-        raise DamagedError("two WAL files have the same segment number")
+    valid_headers, invalid_names = read_segment_headers(directory)
+    by_number = {header.number: WalSegment(name, header) for name, header in valid_headers.items()}
+    if len(by_number) < len(valid_headers):
+        raise CorruptionError("two WAL files have the same segment number")
     newest = max(by_number)
-    state = _last_state(folder, by_number, newest, check)
-    needed = deque(by_number[number] for number in range(state.oldest, newest + 1) if number in by_number)
-    if len(needed) != newest + 1 - state.oldest:
-        raise DamagedError(f"one of the WAL segments {state.oldest} to {newest} is missing or has a corrupt header")
-    reading = _Reading(state, progress, held_bytes)
-    sequence, at, content, last_at = needed[0].header.sequence, 0, b"", 0
+    state = _read_last_state(directory, by_number, newest, check)
+    needed = deque(by_number[number] for number in range(state.oldest_segment, newest + 1) if number in by_number)
+    if len(needed) != newest + 1 - state.oldest_segment:
+        raise CorruptionError(
+            f"one of the WAL segments {state.oldest_segment} to {newest} is missing or has a corrupt header"
+        )
+    replayer = _WalReplayer(state, progress, entry_cache_bytes)
+    sequence, offset, content, last_frame_offset = needed[0].header.sequence, 0, b"", 0
     for segment in needed:
         if segment.header.sequence != sequence:
-            raise DamagedError(f"write {sequence} is corrupt or missing, but the log continues in segment {segment.name}")
-        content = folder.read(segment.name)
+            raise CorruptionError(
+                f"write {sequence} is corrupt or missing, but the log continues in segment {segment.name}"
+            )
+        content = directory.read(segment.name)
         segment.size_bytes = len(content)
-        at, last_at = HEADER_BYTES, 0
-        reading.begin(segment)
-        while (frame := wal_format.frame_at(content, at, segment.header.use, sequence)) is not None:
-            reading.take(content, frame, at, sequence)
-            last_at, at, sequence = at, frame.end, sequence + 1
-    later = wal_format.begun_behind(content, at, sequence, needed[-1].header.use)
-    for name in torn:
-        later = later or wal_format.begun_behind(folder.read(name), 0, sequence)
-    if later is not None:
-        raise DamagedError(f"write {sequence} is corrupt or missing, but the later write {later} exists")
+        offset, last_frame_offset = HEADER_BYTES, 0
+        replayer.start_segment(segment)
+        while (frame := wal_format.decode_frame(content, offset, segment.header.salt, sequence)) is not None:
+            replayer.apply_frame(content, frame, offset, sequence)
+            last_frame_offset, offset, sequence = offset, frame.end, sequence + 1
+    later_sequence = wal_format.find_later_frame(content, offset, sequence, needed[-1].header.salt)
+    for name in invalid_names:
+        later_sequence = later_sequence or wal_format.find_later_frame(directory.read(name), 0, sequence)
+    if later_sequence is not None:
+        raise CorruptionError(f"write {sequence} is corrupt or missing, but the later write {later_sequence} exists")
     used = {segment.name for segment in needed}
-    free = [name for name in [*found, *torn] if name not in used]
-    end = reading.finish()
-    return Replayed(end, sequence - 1, needed, free, at, content[last_at:at], reading.entries, reading.runs)
+    free = [name for name in [*valid_headers, *invalid_names] if name not in used]
+    final_state = replayer.finish()
+    return ReplayResult(
+        final_state,
+        sequence - 1,
+        needed,
+        free,
+        offset,
+        content[last_frame_offset:offset],
+        replayer.entries,
+        replayer.extents,
+    )
 
 
-def _last_state(
-    folder: Folder, by_number: dict[int, Segment], newest: int, check: Callable[[int, Identity], None]
-) -> State:
+def _read_last_state(
+    directory: WalDirectory, by_number: dict[int, WalSegment], newest: int, check: Callable[[int, NodeIdentity], None]
+) -> WalState:
     """Returns the log state after the last write, which is in the previous segment if the newest one has no frames
     yet."""
     for number in (newest, newest - 1):
         if number == 0:
             break
         if number not in by_number:
-            raise DamagedError(f"WAL segment {number} is missing or has a corrupt header")
+            raise CorruptionError(f"WAL segment {number} is missing or has a corrupt header")
         header = by_number[number].header
         check(header.format, header.identity)
-        content = folder.read(by_number[number].name)
-        at, sequence, state = HEADER_BYTES, header.sequence, None
-        while (frame := wal_format.frame_at(content, at, header.use, sequence)) is not None:
+        content = directory.read(by_number[number].name)
+        offset, sequence, state = HEADER_BYTES, header.sequence, None
+        while (frame := wal_format.decode_frame(content, offset, header.salt, sequence)) is not None:
             check(frame.state.format, header.identity)
-            at, sequence, state = frame.end, sequence + 1, frame.state
+            offset, sequence, state = frame.end, sequence + 1, frame.state
         if state is not None:
             return state
     if newest > 1:
-        raise DamagedError(f"WAL segments {newest - 1} and {newest} contain no complete write")
-    return State(by_number[1].header.format)
+        raise CorruptionError(f"WAL segments {newest - 1} and {newest} contain no complete write")
+    return WalState(by_number[1].header.format)
 
 
-class _Reading:
+class _WalReplayer:
     """Applies WAL frames in order and accumulates the resulting log in `entries`."""
 
-    def __init__(self, end: State, progress: Progress, held_bytes: int | None) -> None:
-        self._state = State(end.format)
-        self._first = end.first
-        self._total = end.last - end.first + 1
+    def __init__(self, final_state: WalState, progress: ProgressCallback, entry_cache_bytes: int | None) -> None:
+        self._state = WalState(final_state.format)
+        self._first = final_state.first
+        self._total = final_state.last - final_state.first + 1
         self._progress = progress
         self._start = 0
         """Log index of the first item in `entries`."""
-        self._segments: deque[Segment] = deque()
-        self.entries: list[Entry] = []
-        self.runs = Runs()
-        self._committed = end.hard.commit
-        self._held_bytes_max = held_bytes
-        self._held: deque[Entry] = deque()
+        self._segments: deque[WalSegment] = deque()
+        self.entries: list[RaftEntry] = []
+        self.extents = ExtentIndex()
+        self._committed = final_state.hard_state.commit
+        self._cached_bytes_max = entry_cache_bytes
+        self._cached_entries: deque[RaftEntry] = deque()
         """Entries whose payload is in memory."""
-        self._held_bytes = 0
+        self._cached_bytes = 0
         progress(0, self._total)
 
-    def begin(self, segment: Segment) -> None:
+    def start_segment(self, segment: WalSegment) -> None:
         if self._segments:
             segment.last = self._segments[-1].last
         self._segments.append(segment)
 
-    def take(self, content: bytes, frame: Frame, at: int, sequence: int) -> None:
+    def apply_frame(self, content: bytes, frame: WalFrame, offset: int, sequence: int) -> None:
         """Applies the next frame, which starts at `offset`."""
         state = frame.state
         start = state.last - frame.entry_count + 1
-        kept = start - self._start
-        if self._start and 0 <= kept <= len(self.entries):
-            del self.entries[kept:]
-        elif self._start and kept > 0 and start > state.first:
-            raise DamagedError(f"gap in the log: found entry {start}, expected entry {self._start + len(self.entries)}")
+        retained_count = start - self._start
+        if self._start and 0 <= retained_count <= len(self.entries):
+            del self.entries[retained_count:]
+        elif self._start and retained_count > 0 and start > state.first:
+            raise CorruptionError(
+                f"gap in the log: found entry {start}, expected entry {self._start + len(self.entries)}"
+            )
         else:  # this is the first write, or the log restarts after a snapshot
             self.entries = []
             self._start = start
-        while self._held and self._held[-1].index >= start:
-            self._held_bytes -= len(self._held.pop().data)
-        for entry in wal_format.entries_of(content, frame):
+        while self._cached_entries and self._cached_entries[-1].index >= start:
+            self._cached_bytes -= len(self._cached_entries.pop().data)
+        for entry in wal_format.decode_entries(content, frame):
             self.entries.append(entry)
-            self._hold(entry)
+            self._cache_entry(entry)
             if len(self.entries) % bounds.LOG_PROGRESS_ENTRIES == 0:
                 self._progress(max(0, min(entry.index - self._first + 1, self._total)), self._total)
-        note_entries(self._segments, start, state.last)
-        self.runs.note(self._segments[-1], sequence, (at, frame.end), (start, state.last))
+        update_segment_bounds(self._segments, start, state.last)
+        self.extents.add_write(self._segments[-1], sequence, (offset, frame.end), (start, state.last))
         self._state = state
 
-    def _hold(self, entry: Entry) -> None:
+    def _cache_entry(self, entry: RaftEntry) -> None:
         """Adds an entry to the cache and evicts the payloads of the oldest committed entries if the cache is over its
         limit."""
-        if self._held_bytes_max is None:
+        if self._cached_bytes_max is None:
             return
-        self._held.append(entry)
-        self._held_bytes += len(entry.data)
-        while self._held_bytes > self._held_bytes_max and self._held[0].index <= self._committed:
-            oldest = self._held.popleft()
-            self._held_bytes -= len(oldest.data)
-            place = oldest.index - self._start
-            if place >= 0:  # otherwise the entry precedes the current start of the log
-                self.entries[place] = oldest.left()
+        self._cached_entries.append(entry)
+        self._cached_bytes += len(entry.data)
+        while self._cached_bytes > self._cached_bytes_max and self._cached_entries[0].index <= self._committed:
+            oldest = self._cached_entries.popleft()
+            self._cached_bytes -= len(oldest.data)
+            position = oldest.index - self._start
+            if position >= 0:  # otherwise the entry precedes the current start of the log
+                self.entries[position] = oldest.without_data()
 
-    def finish(self) -> State:
+    def finish(self) -> WalState:
         """Completes the replay and returns the final log state. Raises CorruptionError if entries are missing."""
         state = self._state
         if self._start > state.first and self._total:
-            raise DamagedError(f"the log starts at entry {self._start}, expected {state.first}")
+            raise CorruptionError(f"the log starts at entry {self._start}, expected {state.first}")
         del self.entries[: max(state.first - self._start, 0)]
-        self.runs.forget(state.first)
+        self.extents.discard_before(state.first)
         if self._start and len(self.entries) != self._total:
-            raise DamagedError(f"the log contains {len(self.entries)} entries starting at index {state.first}, expected {self._total}")
+            raise CorruptionError(
+                f"the log contains {len(self.entries)} entries starting at index {state.first}, expected {self._total}"
+            )
         self._progress(self._total, self._total)
         return state

@@ -16,16 +16,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.flows import FlowFilter
-from rocinante.flows.batch import values_of
-from rocinante.flows.filter import backend_of
-from rocinante.flows.key import plain_address
+from rocinante.flows.batch import view_value_fields
+from rocinante.flows.filter import unpack_backend
+from rocinante.flows.key import unmap_address
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import NARROW_BYTES, STATE_OFFSET, unpack_tail
-from rocinante.tables.flow_commands import Rows
-from rocinante.tables.flow_rows import held_rows, matching
+from rocinante.tables.flow_commands import RowRange
+from rocinante.tables.flow_rows import find_live_rows, find_matching_rows
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.rows import HELD, OUTSIDE, Raw, RowStore
+from rocinante.tables.rows import INLINE, OVERFLOW, RawArray, RowStore
 
 _HAS_BACKEND: Final = int(FlowFlag.HAS_BACKEND)
 _BACKEND_V4: Final = int(FlowFlag.BACKEND_V4)
@@ -38,7 +38,7 @@ ORDERS: Final = ("bytes", "packets", "updated", "expires")
 deadline."""
 
 
-class Group(NamedTuple):
+class FlowGroup(NamedTuple):
     """Grouping key for flows: TCP state and backend. `address` is empty if the flows have no backend or the backend has
     only a name."""
 
@@ -48,175 +48,204 @@ class Group(NamedTuple):
     port: int
 
 
-def grouped(found: Counter[Group], *, by_backend: bool, by_tcp_state: bool) -> Counter[Group]:
+def merge_groups(group_counts: Counter[FlowGroup], *, by_backend: bool, by_tcp_state: bool) -> Counter[FlowGroup]:
     """Re-aggregates flow counts by the requested fields and clears the other fields. Returns no groups if neither field
     is requested."""
-    groups: Counter[Group] = Counter()
-    for (state, name, address, port), count in found.items() if by_backend or by_tcp_state else ():
-        backend = (name, plain_address(address), port) if by_backend else (b"", b"", 0)
-        groups[Group(state if by_tcp_state else 0, *backend)] += count
+    groups: Counter[FlowGroup] = Counter()
+    for (state, name, address, port), count in group_counts.items() if by_backend or by_tcp_state else ():
+        backend = (name, unmap_address(address), port) if by_backend else (b"", b"", 0)
+        groups[FlowGroup(state if by_tcp_state else 0, *backend)] += count
     return groups
 
 
-def tally(tables: FlowTables, place: Rows, asked: FlowFilter, now_ms: int) -> Counter[Group]:
+def count_by_group(tables: FlowTables, row_range: RowRange, flow_filter: FlowFilter, now_ms: int) -> Counter[FlowGroup]:
     """Counts the matching flows in a row range by TCP state and backend. The caller must hold the state machine's
     lock."""
-    store = tables.store(place.origin, place.key_bytes)
+    store = tables.get_store(row_range.origin, row_range.key_bytes)
     if store is None:
         return Counter()
-    rows = _rows(tables, store, place, asked, now_ms)
-    found: Counter[Group] = Counter()
-    if store.outside:
-        outside = store.states[rows] == OUTSIDE
-        for row in rows[outside].tolist():
-            found[_group(store.outside[row])] += 1
-        rows = rows[~outside]
-    return found + _of_slots(store, rows)
+    rows = _find_matching_rows(tables, store, row_range, flow_filter, now_ms)
+    group_counts: Counter[FlowGroup] = Counter()
+    if store.overflow:
+        is_overflow = store.states[rows] == OVERFLOW
+        for row in rows[is_overflow].tolist():
+            group_counts[_decode_group(store.overflow[row])] += 1
+        rows = rows[~is_overflow]
+    return group_counts + _count_inline_groups(store, rows)
 
 
-def count(tables: FlowTables, place: Rows, asked: FlowFilter, now_ms: int) -> int:
+def count_matching(tables: FlowTables, row_range: RowRange, flow_filter: FlowFilter, now_ms: int) -> int:
     """Counts the matching flows in a row range. The caller must hold the state machine's lock."""
-    store = tables.store(place.origin, place.key_bytes)
-    return 0 if store is None else len(_rows(tables, store, place, asked, now_ms))
+    store = tables.get_store(row_range.origin, row_range.key_bytes)
+    return 0 if store is None else len(_find_matching_rows(tables, store, row_range, flow_filter, now_ms))
 
 
-def _rows(tables: FlowTables, store: RowStore, place: Rows, asked: FlowFilter, now_ms: int) -> I64:
+def _find_matching_rows(
+    tables: FlowTables, store: RowStore, row_range: RowRange, flow_filter: FlowFilter, now_ms: int
+) -> I64:
     """Returns the rows in a range that match the filter.
 
     As in a listing, records superseded by a linked origin are omitted unless the filter specifies an origin. If
     `now_ms` is 0, superseded and expired records are included."""
-    rows = matching(store, place.first, place.stop, asked, tables.links.now_ms(place.origin, now_ms))
-    if asked.origin or not (now_ms and tables.links.imports and tables.duplicates and tables.duplicates.count):
+    rows = find_matching_rows(
+        store, row_range.first, row_range.stop, flow_filter, tables.links.get_origin_time_ms(row_range.origin, now_ms)
+    )
+    if flow_filter.origin or not (now_ms and tables.links.imports and tables.duplicates and tables.duplicates.count):
         return rows
-    for table in tables.of(""):
-        if table.origin != place.origin and (other := table.stores.get(place.key_bytes)) is not None:
-            found, there = held_rows(other, store.keys[rows])
-            wins = np.greater_equal if table.origin < place.origin else np.greater
-            rows = np.delete(rows, found[wins(other.updated_ms(there), store.updated_ms(rows[found]))])
+    for table in tables.select_tables(""):
+        if table.origin != row_range.origin and (other := table.stores.get(row_range.key_bytes)) is not None:
+            positions, other_rows = find_live_rows(other, store.keys[rows])
+            is_newer = np.greater_equal if table.origin < row_range.origin else np.greater
+            rows = np.delete(
+                rows, positions[is_newer(other.get_updated_ms(other_rows), store.get_updated_ms(rows[positions]))]
+            )
     return rows
 
 
-class Ranked(NamedTuple):
+class RankedFlow(NamedTuple):
     """A candidate in a top-N query: a flow's sort value, origin and key. The record is read only once the final top N
     are known."""
 
-    figure: float
+    sort_value: float
     origin: str
     key: bytes
 
 
-def ranked(
-    tables: FlowTables, place: Rows, asked: FlowFilter, now_ms: int, order: str, *, above: float, most: int
-) -> list[Ranked]:
+def find_top_flows(
+    tables: FlowTables,
+    row_range: RowRange,
+    flow_filter: FlowFilter,
+    now_ms: int,
+    order: str,
+    *,
+    threshold: float,
+    limit: int,
+) -> list[RankedFlow]:
     """Returns the `limit` matching flows in a row range with the highest sort values above `threshold`. The caller must
     hold the state machine's lock."""
-    store = tables.store(place.origin, place.key_bytes)
+    store = tables.get_store(row_range.origin, row_range.key_bytes)
     if store is None:
         return []
-    rows = _rows(tables, store, place, asked, now_ms)
-    figures = _figures(store, rows, order)
-    chosen = np.flatnonzero(figures > above)
-    if len(chosen) > most:
-        chosen = chosen[np.argpartition(figures[chosen], -most)[-most:]]
+    rows = _find_matching_rows(tables, store, row_range, flow_filter, now_ms)
+    sort_values = _sort_values(store, rows, order)
+    chosen = np.flatnonzero(sort_values > threshold)
+    if len(chosen) > limit:
+        chosen = chosen[np.argpartition(sort_values[chosen], -limit)[-limit:]]
     keys = struct.iter_unpack(f"{store.key_bytes}s", store.keys[rows[chosen]].tobytes())
-    return [Ranked(figure, place.origin, key) for figure, (key,) in zip(figures[chosen].tolist(), keys, strict=True)]
+    return [
+        RankedFlow(sort_value, row_range.origin, key)
+        for sort_value, (key,) in zip(sort_values[chosen].tolist(), keys, strict=True)
+    ]
 
 
-def _figures(store: RowStore, rows: I64, order: str) -> NDArray[np.float64]:
+def _sort_values(store: RowStore, rows: I64, order: str) -> NDArray[np.float64]:
     if order == "expires":
-        return -store.deadlines(rows).astype(np.float64)
-    value = values_of(store.slots[rows])
+        return -store.get_deadlines(rows).astype(np.float64)
+    value = view_value_fields(store.slots[rows])
     if order == "updated":
         return np.asarray(value["updated_ms"], np.float64)
-    figures: NDArray[np.float64] = value[f"{order}_original"].astype(np.float64) + value[f"{order}_reply"]
-    return figures
+    sort_values: NDArray[np.float64] = value[f"{order}_original"].astype(np.float64) + value[f"{order}_reply"]
+    return sort_values
 
 
-def _group(value: bytes) -> Group:
-    address, port = backend_of(value) or (b"", 0)
-    return Group(value[STATE_OFFSET], unpack_tail(value)[0], address, port)
+def _decode_group(value: bytes) -> FlowGroup:
+    address, port = unpack_backend(value) or (b"", 0)
+    return FlowGroup(value[STATE_OFFSET], unpack_tail(value)[0], address, port)
 
 
-def _of_slots(store: RowStore, rows: I64) -> Counter[Group]:
+def _count_inline_groups(store: RowStore, rows: I64) -> Counter[FlowGroup]:
     """Counts flows with inline values by TCP state and backend. The grouping fields are packed into one integer (IPv4)
     or three, which are sorted together."""
-    slots: Raw = store.slots[rows]
-    value = values_of(slots)
+    slots: RawArray = store.slots[rows]
+    value = view_value_fields(slots)
     flags = value["flags"].astype(np.uint64)
-    rest = (value["backend_port"].astype(np.uint64) << np.uint64(_STATE_BITS)) | value["tcp_state"]
-    has = (flags & np.uint64(_HAS_BACKEND)) != 0
+    port_and_state = (value["backend_port"].astype(np.uint64) << np.uint64(_STATE_BITS)) | value["tcp_state"]
+    has_backend = (flags & np.uint64(_HAS_BACKEND)) != 0
     if slots.dtype.itemsize == NARROW_BYTES:
         shift = np.uint64(_STATE_BITS + _PORT_BITS)
-        numbers = rest | (value["backend"].astype(np.uint64) << shift) | (has.astype(np.uint64) << np.uint64(56))
-        groups, counts = np.unique(numbers, return_counts=True)
-        return Counter(
-            {_narrow(int(number)): int(count) for number, count in zip(groups.tolist(), counts.tolist(), strict=True)}
+        packed_groups = (
+            port_and_state
+            | (value["backend"].astype(np.uint64) << shift)
+            | (has_backend.astype(np.uint64) << np.uint64(56))
         )
-    wide = np.empty(len(rows), [("high", "u8"), ("low", "u8"), ("rest", "u8")])
-    wide["high"], wide["low"] = value["backend"], value["backend_low"]
-    kind = has.astype(np.uint64) + ((flags & np.uint64(_BACKEND_V4)) != 0)
-    wide["rest"] = rest | (kind << np.uint64(_STATE_BITS + _PORT_BITS))
-    groups, counts = np.unique(wide, return_counts=True)
-    return Counter({_wide(*group): int(count) for group, count in zip(groups.tolist(), counts.tolist(), strict=True)})
+        groups, counts = np.unique(packed_groups, return_counts=True)
+        return Counter(
+            {
+                _unpack_narrow_group(int(number)): int(count)
+                for number, count in zip(groups.tolist(), counts.tolist(), strict=True)
+            }
+        )
+    packed = np.empty(len(rows), [("high", "u8"), ("low", "u8"), ("rest", "u8")])
+    packed["high"], packed["low"] = value["backend"], value["backend_low"]
+    kind = has_backend.astype(np.uint64) + ((flags & np.uint64(_BACKEND_V4)) != 0)
+    packed["rest"] = port_and_state | (kind << np.uint64(_STATE_BITS + _PORT_BITS))
+    groups, counts = np.unique(packed, return_counts=True)
+    return Counter(
+        {_unpack_wide_group(*group): int(count) for group, count in zip(groups.tolist(), counts.tolist(), strict=True)}
+    )
 
 
-def _narrow(number: int) -> Group:
+def _unpack_narrow_group(number: int) -> FlowGroup:
     address = (number >> 24 & 0xFFFF_FFFF).to_bytes(4) if number >> 56 else b""
-    return Group(number & 0xFF, b"", address, number >> _STATE_BITS & 0xFFFF)
+    return FlowGroup(number & 0xFF, b"", address, number >> _STATE_BITS & 0xFFFF)
 
 
-def _wide(high: int, low: int, rest: int) -> Group:
-    kind = rest >> (_STATE_BITS + _PORT_BITS)
+def _unpack_wide_group(high: int, low: int, port_and_state: int) -> FlowGroup:
+    kind = port_and_state >> (_STATE_BITS + _PORT_BITS)
     address = high.to_bytes(8) + low.to_bytes(8)
-    return Group(rest & 0xFF, b"", (b"", address, address[:4])[kind], rest >> _STATE_BITS & 0xFFFF)
+    return FlowGroup(
+        port_and_state & 0xFF, b"", (b"", address, address[:4])[kind], port_and_state >> _STATE_BITS & 0xFFFF
+    )
 
 
-PIECE_ROWS: Final = 2_048
+SAMPLE_CHUNK_ROWS: Final = 2_048
 """Number of strata sampled per chunk. A chunk takes about a millisecond, even if the table is not in the CPU cache."""
-_MIX: Final = np.uint64(0x9E37_79B9_7F4A_7C15)
+_HASH_MULTIPLIER: Final = np.uint64(0x9E37_79B9_7F4A_7C15)
 
 
-class Drawn(NamedTuple):
+class FlowSample(NamedTuple):
     """Sampled flows that have the same origin and key length."""
 
     origin: str
     rows: I64
     """Row numbers of the sampled flows in their store."""
-    keys: Raw
-    slots: Raw
+    keys: RawArray
+    slots: RawArray
     values: Mapping[int, bytes]
     """Values too large for their slot, keyed by the flow's position in this sample."""
 
 
-def stretch(tables: FlowTables, most: int) -> int:
+def get_stratum_rows(tables: FlowTables, size_max: int) -> int:
     """Returns the number of rows per stratum that limits the sample to `size_max` rows."""
-    return max(1, -(-tables.rows_used("") // most))
+    return max(1, -(-tables.count_used_rows("") // size_max))
 
 
-def places(tables: FlowTables, length: int) -> list[tuple[str, int, int, int]]:
+def plan_sample_chunks(tables: FlowTables, stratum_rows: int) -> list[tuple[str, int, int, int]]:
     """Splits a sample into chunks and returns (origin, key length, first stratum, exclusive last stratum) for each."""
     return [
-        (origin, key_bytes, first, min(first + PIECE_ROWS, -(-store.used // length)))
+        (origin, key_bytes, first, min(first + SAMPLE_CHUNK_ROWS, -(-store.used // stratum_rows)))
         for origin, table in tables.tables.items()
         for key_bytes, store in table.stores.items()
-        for first in range(0, -(-store.used // length), PIECE_ROWS)
+        for first in range(0, -(-store.used // stratum_rows), SAMPLE_CHUNK_ROWS)
     ]
 
 
-def draw(tables: FlowTables, place: tuple[str, int, int, int], length: int, now_ms: int) -> Drawn | None:
+def sample_chunk(
+    tables: FlowTables, chunk: tuple[str, int, int, int], stratum_rows: int, now_ms: int
+) -> FlowSample | None:
     """Returns the sampled flows of one chunk, or None if its store has been deleted. The caller must hold the state
     machine's lock."""
-    origin, key_bytes, first, stop = place
-    store = tables.store(origin, key_bytes)
+    origin, key_bytes, first, stop = chunk
+    store = tables.get_store(origin, key_bytes)
     if store is None:
         return None
-    stretches = np.arange(first, stop, dtype=np.uint64)
-    shift = ((stretches * _MIX) >> np.uint64(33)) % np.uint64(length)
-    rows: I64 = (stretches * np.uint64(length) + shift).astype(np.int64)
+    strata = np.arange(first, stop, dtype=np.uint64)
+    shift = ((strata * _HASH_MULTIPLIER) >> np.uint64(33)) % np.uint64(stratum_rows)
+    rows: I64 = (strata * np.uint64(stratum_rows) + shift).astype(np.int64)
     rows = rows[rows < store.used]
     states = store.states[rows]
-    rows = rows[(states == HELD) | (states == OUTSIDE)]
-    rows = rows[store.deadlines(rows) > np.uint64(tables.links.now_ms(origin, now_ms))]
-    outside = np.flatnonzero(store.states[rows] == OUTSIDE).tolist() if store.outside else []
-    values = {place: store.outside[int(rows[place])] for place in outside}
-    return Drawn(origin, rows, store.keys[rows], store.slots[rows], values)
+    rows = rows[(states == INLINE) | (states == OVERFLOW)]
+    rows = rows[store.get_deadlines(rows) > np.uint64(tables.links.get_origin_time_ms(origin, now_ms))]
+    overflow_positions = np.flatnonzero(store.states[rows] == OVERFLOW).tolist() if store.overflow else []
+    values = {chunk: store.overflow[int(rows[chunk])] for chunk in overflow_positions}
+    return FlowSample(origin, rows, store.keys[rows], store.slots[rows], values)

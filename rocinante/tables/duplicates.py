@@ -12,38 +12,39 @@ import numpy as np
 
 from rocinante import limits
 from rocinante.flows.batch import SLOT_BYTES
-from rocinante.tables.flow_rows import are_held
+from rocinante.tables.flow_rows import contains_keys
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.rows import Raw, RowStore
+from rocinante.tables.rows import RawArray, RowStore
 
 
-class Duplicates:
+class DuplicateCounter:
     """Tracks the number of flow records that duplicate a record of another origin."""
+
     def __init__(self, stores: Sequence[RowStore] = ()) -> None:
         """Counts the duplicates in the stores of all origins."""
-        self.by_width = dict.fromkeys(SLOT_BYTES, 0)
+        self.by_key_bytes = dict.fromkeys(SLOT_BYTES, 0)
         """Number of duplicate records (all but one per flow), by key length."""
         largest_first = sorted(stores, key=lambda store: -store.live)
         for number, store in enumerate(largest_first[1:], 1):
             for first in range(0, store.used, limits.FLOW_BATCH_RECORDS_MAX):
-                keys = store.keys[store.held(first, first + limits.FLOW_BATCH_RECORDS_MAX)]
-                self.by_width[store.key_bytes] += int(np.count_nonzero(are_held(largest_first[:number], keys)))
+                keys = store.keys[store.find_live(first, first + limits.FLOW_BATCH_RECORDS_MAX)]
+                self.by_key_bytes[store.key_bytes] += int(np.count_nonzero(contains_keys(largest_first[:number], keys)))
 
     @property
     def count(self) -> int:
-        return sum(self.by_width.values())
+        return sum(self.by_key_bytes.values())
 
-    def add(self, keys: Raw, store: RowStore | None, stores: Sequence[RowStore]) -> None:
+    def add(self, keys: RawArray, store: RowStore | None, stores: Sequence[RowStore]) -> None:
         """Updates the duplicate count for keys that are about to be written to `store`, which is None if it does not
         exist yet."""
-        shared = keys[are_held((other for other in stores if other is not store), keys)]
+        shared = keys[contains_keys((other for other in stores if other is not store), keys)]
         if shared.size and store is not None:
-            shared = shared[~are_held([store], shared)]
-        self.by_width[keys.dtype.itemsize] += len(set(shared.tolist()))
+            shared = shared[~contains_keys([store], shared)]
+        self.by_key_bytes[keys.dtype.itemsize] += len(set(shared.tolist()))
 
     def remove(self, store: RowStore, rows: I64, stores: Sequence[RowStore]) -> I64:
         """Updates the duplicate count for rows that are about to be removed from `store`. Returns the rows that were
         duplicates."""
-        shared: I64 = rows[are_held((other for other in stores if other is not store), store.keys[rows])]
-        self.by_width[store.key_bytes] -= len(shared)
+        shared: I64 = rows[contains_keys((other for other in stores if other is not store), store.keys[rows])]
+        self.by_key_bytes[store.key_bytes] -= len(shared)
         return shared

@@ -11,7 +11,7 @@ from rocinante.flows import unpacked
 from rocinante.flows.batch import Buffer
 
 
-class FlowChange(IntEnum):
+class FlowChangeKind(IntEnum):
     PUT = 0
     DELETE = 1
     EXPIRE = 2
@@ -31,16 +31,16 @@ class PackedKeys(Sequence[bytes]):
         return len(self.packed) // self.key_bytes
 
     @overload
-    def __getitem__(self, number: int) -> bytes: ...
+    def __getitem__(self, index: int) -> bytes: ...
     @overload
-    def __getitem__(self, number: slice) -> tuple[bytes, ...]: ...
-    def __getitem__(self, number: int | slice) -> bytes | tuple[bytes, ...]:
-        if isinstance(number, slice):
-            return tuple(self)[number]
-        if not -len(self) <= number < len(self):
-            raise IndexError(number)
-        at = number % len(self) * self.key_bytes
-        return self.packed[at : at + self.key_bytes]
+    def __getitem__(self, index: slice) -> tuple[bytes, ...]: ...
+    def __getitem__(self, index: int | slice) -> bytes | tuple[bytes, ...]:
+        if isinstance(index, slice):
+            return tuple(self)[index]
+        if not -len(self) <= index < len(self):
+            raise IndexError(index)
+        offset = index % len(self) * self.key_bytes
+        return self.packed[offset : offset + self.key_bytes]
 
     def __iter__(self) -> Iterator[bytes]:
         return (key for (key,) in struct.iter_unpack(f"{self.key_bytes}s", self.packed))
@@ -60,15 +60,15 @@ NO_KEYS: Final = PackedKeys()
 class FlowChanges(NamedTuple):
     """A change event for one origin: a written batch (PUT) or the keys of removed flows."""
 
-    kind: FlowChange
+    kind: FlowChangeKind
     origin: str
-    written: Buffer = b""
+    raw_batch: Buffer = b""
     """The batch as written. A packed batch is a view into its log entry, not a copy."""
     keys: PackedKeys = NO_KEYS
-    updated: bytes = b""
+    removal_times: bytes = b""
     """Timestamp of each removal as a big-endian u64, at least the record's `updated_ms`. For EXPIRE events it is set
     only if datacenters are linked."""
-    over: bytes = b""
+    superseded_times: bytes = b""
     """For flows of a linked origin that ended or were taken over in another datacenter: one big-endian u64 timestamp
     per flow. Older records of the flow are superseded in all datacenters."""
     is_recovered: bool = False
@@ -79,4 +79,4 @@ class FlowChanges(NamedTuple):
     def batch(self) -> bytes:
         """The batch in the form sent to watchers. A packed batch is converted to fixed-size records on access, because
         most batches have no watcher."""
-        return bytes(unpacked(self.written))
+        return bytes(unpacked(self.raw_batch))

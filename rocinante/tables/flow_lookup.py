@@ -15,16 +15,22 @@ from numpy.typing import NDArray
 from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, check_key
-from rocinante.flows.batch import SLOT_BYTES, fixed_batch, suspect_keys, values_of, variable_batch
-from rocinante.flows.ipv4_mapped import are_mapped, narrowed, widened, with_mapped, without_mapped
+from rocinante.flows.batch import (
+    SLOT_BYTES,
+    build_fixed_batch,
+    build_variable_batch,
+    find_invalid_keys,
+    view_value_fields,
+)
+from rocinante.flows.ipv4_mapped import find_mapped_keys, narrow_values, to_ipv4_keys, to_mapped_keys, widen_values
 from rocinante.flows.key import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.tables import bounds
-from rocinante.tables.flow_rows import FlowEntry, FlowTable
-from rocinante.tables.links import Links
+from rocinante.tables.flow_rows import FlowTable, StoredFlow
+from rocinante.tables.links import LinkRegistry
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.rows import OUTSIDE, OVER, Raw, RowStore, deadlines_of
+from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore, get_slot_deadlines
 
-IN_VARIABLE: Final = 0x80
+VARIABLE_RECORD_FLAG: Final = 0x80
 """Flag in a byte of `PackedFlows.found` that marks a variable-length record."""
 
 
@@ -41,31 +47,35 @@ class PackedFlows(NamedTuple):
     variable: bytes
 
 
-def packed_keys_array(packed: bytes) -> Raw:
+def parse_packed_keys(packed: bytes) -> RawArray:
     """Validates packed keys of one address family and returns them as an array. Raises InvalidArgument that identifies
     the invalid key."""
     family = packed[2] if len(packed) > 2 else 0
     key_bytes = {FAMILY_V4: KEY_V4_BYTES, FAMILY_V6: KEY_V6_BYTES}.get(family)
     if key_bytes is None or len(packed) % key_bytes:
         raise InvalidArgument(
-            "packed_keys", f"the {len(packed)} bytes are not a sequence of IPv4 keys ({KEY_V4_BYTES} bytes each) or IPv6 keys ({KEY_V6_BYTES} bytes each)"
+            "packed_keys",
+            f"the {len(packed)} bytes are not a sequence of IPv4 keys ({KEY_V4_BYTES} bytes each) or IPv6 keys "
+            f"({KEY_V6_BYTES} bytes each)",
         )
     count = len(packed) // key_bytes
     if count > limits.FLOW_LOOKUP_KEYS_MAX:
-        raise InvalidArgument("packed_keys", f"has {count} keys, but a lookup accepts at most {limits.FLOW_LOOKUP_KEYS_MAX}")
+        raise InvalidArgument(
+            "packed_keys", f"has {count} keys, but a lookup accepts at most {limits.FLOW_LOOKUP_KEYS_MAX}"
+        )
     keys = np.frombuffer(packed, f"V{key_bytes}")
-    wrong = suspect_keys(keys)
-    if wrong.any():
-        number = int(wrong.argmax())
+    is_invalid = find_invalid_keys(keys)
+    if is_invalid.any():
+        index = int(is_invalid.argmax())
         try:
-            check_key(keys[number].tobytes())
+            check_key(keys[index].tobytes())
         except FlowError as error:
-            raise InvalidArgument(f"packed_keys[{number}]", error.problem) from None
-        raise InvalidArgument(f"packed_keys[{number}]", "is not a valid flow key")
+            raise InvalidArgument(f"packed_keys[{index}]", error.problem) from None
+        raise InvalidArgument(f"packed_keys[{index}]", "is not a valid flow key")
     return keys
 
 
-class _Newest:
+class _NewestRecords:
     """The update time of the newest record found so far for each key."""
 
     def __init__(self, count: int) -> None:
@@ -73,34 +83,41 @@ class _Newest:
         self.updated_ms: NDArray[np.uint64] = np.zeros(count, np.uint64)
 
 
-class LookUp:
+class BulkLookup:
     """A lookup of many flow keys, executed in chunks. `lookup_chunk` requires the state machine's lock; `build_result`
     does not."""
 
-    def __init__(self, keys: Raw, now_ms: int, links: Links) -> None:
+    def __init__(self, keys: RawArray, now_ms: int, links: LinkRegistry) -> None:
         """Prepares a lookup of `keys`, which must all have the same length."""
         self._keys = keys
         self._now_ms, self._links = now_ms, links
-        self._found: NDArray[np.uint8] = np.zeros(len(keys), np.uint8)
-        self._slots: Raw = np.empty(len(keys), f"V{SLOT_BYTES[keys.dtype.itemsize]}")
-        self._outside: dict[int, bytes] = {}
+        self._statuses: NDArray[np.uint8] = np.zeros(len(keys), np.uint8)
+        self._slots: RawArray = np.empty(len(keys), f"V{SLOT_BYTES[keys.dtype.itemsize]}")
+        self._overflow: dict[int, bytes] = {}
         self._origins: dict[str, int] = {}
 
-    def piece(self, tables: Sequence[FlowTable], first: int, stop: int) -> None:
+    def lookup_chunk(self, tables: Sequence[FlowTable], first: int, stop: int) -> None:
         """Looks up the keys `first` to `stop` - 1 in `tables`, which must be sorted by origin. A chunk may be repeated
         until a later one has been looked up."""
         keys = self._keys[first:stop]
-        self._found[first:stop] = 0
-        if self._outside:
-            self._outside = {place: value for place, value in self._outside.items() if place < first}
+        self._statuses[first:stop] = 0
+        if self._overflow:
+            self._overflow = {position: value for position, value in self._overflow.items() if position < first}
         stores = [(table.origin, table.stores.get(keys.dtype.itemsize)) for table in tables]
-        newest = None if len(stores) < 2 else _Newest(len(keys))
+        newest = None if len(stores) < 2 else _NewestRecords(len(keys))
         for origin, store in stores:
             if store is not None:
-                number = self._origins.setdefault(origin, len(self._origins) + 1)
-                self._in_store(store, number, first, keys, np.uint64(self._links.now_ms(origin, self._now_ms)), newest)
+                origin_number = self._origins.setdefault(origin, len(self._origins) + 1)
+                self._lookup_in_store(
+                    store,
+                    origin_number,
+                    first,
+                    keys,
+                    np.uint64(self._links.get_origin_time_ms(origin, self._now_ms)),
+                    newest,
+                )
 
-    def twins(self, tables: Sequence[FlowTable]) -> tuple[I64, Raw] | None:
+    def get_alternate_keys(self, tables: Sequence[FlowTable]) -> tuple[I64, RawArray] | None:
         """Returns (positions, alternate keys) for flows that may be stored under the other address family, or None if
         there are none.
 
@@ -110,108 +127,123 @@ class LookUp:
         if not any(width in table.stores for table in tables):
             return None
         if width == KEY_V6_BYTES:
-            places = np.flatnonzero(self._found == 0)
-            return (places, with_mapped(self._keys[places])) if places.size else None
-        places = np.flatnonzero(are_mapped(self._keys))
-        return (places, without_mapped(self._keys[places])) if places.size else None
+            positions = np.flatnonzero(self._statuses == 0)
+            return (positions, to_mapped_keys(self._keys[positions])) if positions.size else None
+        positions = np.flatnonzero(find_mapped_keys(self._keys))
+        return (positions, to_ipv4_keys(self._keys[positions])) if positions.size else None
 
-    def adopt(self, other: LookUp, places: I64) -> None:
+    def merge_alternate_results(self, other: BulkLookup, positions: I64) -> None:
         """Merges the records found under the keys from `get_alternate_keys`, as if they were stored under the requested
         keys."""
-        found = np.flatnonzero(other._found)
-        if not found.size:
+        hits = np.flatnonzero(other._statuses)
+        if not hits.size:
             return
-        self._forget(places[found])
+        self._discard_overflow(positions[hits])
         if self._keys.dtype.itemsize == KEY_V4_BYTES:
-            fits, slots = narrowed(other._slots[found])
+            fits, slots = narrow_values(other._slots[hits])
         else:
-            fits, slots = np.ones(len(found), np.bool_), widened(other._slots[found])
+            fits, slots = np.ones(len(hits), np.bool_), widen_values(other._slots[hits])
         names = list(other._origins)
-        for at, place, fit in zip(found.tolist(), places[found].tolist(), fits.tolist(), strict=True):
-            mark = int(other._found[at])
-            number = self._origins.setdefault(names[(mark & ~IN_VARIABLE) - 1], len(self._origins) + 1)
-            outside = other._outside.get(at) if mark & IN_VARIABLE else None if fit else other._slots[at].tobytes()
-            if outside is not None:
-                self._outside[place] = outside
-            self._found[place] = number | (IN_VARIABLE if outside is not None else 0)
-        self._slots[places[found]] = slots
+        for other_position, position, fit in zip(hits.tolist(), positions[hits].tolist(), fits.tolist(), strict=True):
+            status = int(other._statuses[other_position])
+            origin_number = self._origins.setdefault(
+                names[(status & ~VARIABLE_RECORD_FLAG) - 1], len(self._origins) + 1
+            )
+            overflow = (
+                other._overflow.get(other_position)
+                if status & VARIABLE_RECORD_FLAG
+                else None
+                if fit
+                else other._slots[other_position].tobytes()
+            )
+            if overflow is not None:
+                self._overflow[position] = overflow
+            self._statuses[position] = origin_number | (VARIABLE_RECORD_FLAG if overflow is not None else 0)
+        self._slots[positions[hits]] = slots
 
-    def _in_store(
-        self, store: RowStore, number: int, first: int, keys: Raw, now_ms: np.uint64, newest: _Newest | None
+    def _lookup_in_store(
+        self,
+        store: RowStore,
+        origin_number: int,
+        first: int,
+        keys: RawArray,
+        now_ms: np.uint64,
+        newest: _NewestRecords | None,
     ) -> None:
         rows = store.find(keys)
-        there = rows >= 0
+        is_present = rows >= 0
         # With linked datacenters, the newest record wins even if it has expired (`FlowTables.get`).
-        least = np.uint64(0) if newest is not None and self._links.imports else now_ms
+        cutoff_ms = np.uint64(0) if newest is not None and self._links.imports else now_ms
         if newest is None:
             # A missing key gets an arbitrary row's value, which is never read. That is cheaper than filtering it out.
             slots = self._slots[first : first + len(keys)]
             store.slots.take(rows, out=slots, mode="clip")
-            there &= deadlines_of(slots) > least
-            if store.over:
-                there &= store.states.take(rows, mode="clip") != OVER
-            np.multiply(there, number, out=self._found[first : first + len(keys)], casting="unsafe")
-            if store.outside:
-                alive = np.flatnonzero(there)
-                self._take_outside(store, rows[alive], alive + first)
+            is_present &= get_slot_deadlines(slots) > cutoff_ms
+            if store.superseded_count:
+                is_present &= store.states.take(rows, mode="clip") != SUPERSEDED
+            np.multiply(is_present, origin_number, out=self._statuses[first : first + len(keys)], casting="unsafe")
+            if store.overflow:
+                hits = np.flatnonzero(is_present)
+                self._collect_overflow(store, rows[hits], hits + first)
             return
-        alive = np.flatnonzero(there)
-        deadlines = store.deadlines(rows[alive])
-        counts = deadlines > least
-        alive, deadlines = alive[counts], deadlines[counts]
-        rows = rows[alive]
+        hits = np.flatnonzero(is_present)
+        deadlines = store.get_deadlines(rows[hits])
+        is_eligible = deadlines > cutoff_ms
+        hits, deadlines = hits[is_eligible], deadlines[is_eligible]
+        rows = rows[hits]
         slots = store.slots[rows]
-        places = alive + first
-        updated = values_of(slots)["updated_ms"].astype(np.uint64)
-        better = np.flatnonzero(~newest.seen[alive] | (updated > newest.updated_ms[alive]))
-        alive, rows, slots, places = alive[better], rows[better], slots[better], places[better]
-        lives = deadlines[better] > now_ms
-        newest.seen[alive], newest.updated_ms[alive] = True, updated[better]
-        if self._outside:
-            self._forget(places)
-        self._slots[places] = slots
-        self._found[places] = np.where(lives, number, 0)
-        if store.outside:
-            self._take_outside(store, rows[lives], places[lives])
+        positions = hits + first
+        updated = view_value_fields(slots)["updated_ms"].astype(np.uint64)
+        newer = np.flatnonzero(~newest.seen[hits] | (updated > newest.updated_ms[hits]))
+        hits, rows, slots, positions = hits[newer], rows[newer], slots[newer], positions[newer]
+        is_live = deadlines[newer] > now_ms
+        newest.seen[hits], newest.updated_ms[hits] = True, updated[newer]
+        if self._overflow:
+            self._discard_overflow(positions)
+        self._slots[positions] = slots
+        self._statuses[positions] = np.where(is_live, origin_number, 0)
+        if store.overflow:
+            self._collect_overflow(store, rows[is_live], positions[is_live])
 
-    def _forget(self, places: I64) -> None:
+    def _discard_overflow(self, positions: I64) -> None:
         """Discards the variable-length records at these positions, because another origin has newer records."""
-        for place in places[(self._found[places] & IN_VARIABLE) != 0].tolist():
-            del self._outside[place]
+        for position in positions[(self._statuses[positions] & VARIABLE_RECORD_FLAG) != 0].tolist():
+            del self._overflow[position]
 
-    def _take_outside(self, store: RowStore, rows: I64, places: I64) -> None:
-        wide = np.flatnonzero(store.states[rows] == OUTSIDE)
-        self._found[places[wide]] |= IN_VARIABLE
-        for place, row in zip(places[wide].tolist(), rows[wide].tolist(), strict=True):
-            self._outside[place] = store.outside[row]
+    def _collect_overflow(self, store: RowStore, rows: I64, positions: I64) -> None:
+        overflow_hits = np.flatnonzero(store.states[rows] == OVERFLOW)
+        self._statuses[positions[overflow_hits]] |= VARIABLE_RECORD_FLAG
+        for position, row in zip(positions[overflow_hits].tolist(), rows[overflow_hits].tolist(), strict=True):
+            self._overflow[position] = store.overflow[row]
 
-    def check_size(self) -> None:
+    def check_response_size(self) -> None:
         """Raises ResourceExhausted if the variable-length records found are too large for one response."""
-        most = bounds.FLOW_LOOKUP_VARIABLE_BYTES_MAX
-        if sum(map(len, self._outside.values())) > most:
+        limit_bytes = bounds.FLOW_LOOKUP_VARIABLE_BYTES_MAX
+        if sum(map(len, self._overflow.values())) > limit_bytes:
             raise ResourceExhausted(
-                f"packed_keys: the matching records with names or application data exceed {most} bytes: page through fewer keys per request"
+                f"packed_keys: the matching records with names or application data exceed {limit_bytes} bytes: "
+                "page through fewer keys per request"
             )
 
-    def slots(self) -> tuple[NDArray[np.uint8], Raw]:
+    def get_slots(self) -> tuple[NDArray[np.uint8], RawArray]:
         """Returns the status bytes (as in `PackedFlows.found`) and one value slot per key. Only the slots of keys that
         were found are valid."""
-        return self._found, self._slots
+        return self._statuses, self._slots
 
-    def entries(self) -> Iterator[tuple[bytes, FlowEntry]]:
+    def iter_flows(self) -> Iterator[tuple[bytes, StoredFlow]]:
         """Yields (key, flow) for each flow that was found."""
         origins = list(self._origins)
-        for place in np.flatnonzero(self._found).tolist():
-            key, mark = self._keys[place].tobytes(), int(self._found[place])
-            value = self._outside[place] if mark & IN_VARIABLE else self._slots[place].tobytes()
-            yield key, FlowEntry(origins[(mark & ~IN_VARIABLE) - 1], key, value)
+        for position in np.flatnonzero(self._statuses).tolist():
+            key, status = self._keys[position].tobytes(), int(self._statuses[position])
+            value = self._overflow[position] if status & VARIABLE_RECORD_FLAG else self._slots[position].tobytes()
+            yield key, StoredFlow(origins[(status & ~VARIABLE_RECORD_FLAG) - 1], key, value)
 
-    def answer(self) -> PackedFlows:
-        fixed = np.flatnonzero((self._found != 0) & (self._found < IN_VARIABLE))
+    def build_result(self) -> PackedFlows:
+        fixed = np.flatnonzero((self._statuses != 0) & (self._statuses < VARIABLE_RECORD_FLAG))
         if len(fixed) == len(self._keys):
-            batch = fixed_batch(self._keys, self._slots)
+            batch = build_fixed_batch(self._keys, self._slots)
         else:
-            batch = fixed_batch(self._keys[fixed], self._slots[fixed]) if fixed.size else b""
-        pairs = [(self._keys[place].tobytes(), self._outside[place]) for place in sorted(self._outside)]
-        variable = variable_batch(pairs) if pairs else b""
-        return PackedFlows(self._found.tobytes(), tuple(self._origins), batch, variable)
+            batch = build_fixed_batch(self._keys[fixed], self._slots[fixed]) if fixed.size else b""
+        pairs = [(self._keys[position].tobytes(), self._overflow[position]) for position in sorted(self._overflow)]
+        variable = build_variable_batch(pairs) if pairs else b""
+        return PackedFlows(self._statuses.tobytes(), tuple(self._origins), batch, variable)

@@ -16,18 +16,29 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowFilter
 from rocinante.flows.batch import SLOT_BYTES
-from rocinante.flows.key import plain_key, twin
+from rocinante.flows.key import alternate_key, unmap_key
 from rocinante.tables import bounds
-from rocinante.tables.aggregation import ORDERS, Drawn, Group, Ranked, count, draw, places, ranked, stretch, tally
-from rocinante.tables.flow_commands import Rows
-from rocinante.tables.flow_lookup import LookUp, PackedFlows, packed_keys_array
-from rocinante.tables.flow_rows import FlowEntry, by_width, is_search
-from rocinante.tables.flows import FlowTables, place_behind
-from rocinante.tables.rows import ROW_BYTES_BESIDE, Raw
+from rocinante.tables.aggregation import (
+    ORDERS,
+    FlowGroup,
+    FlowSample,
+    RankedFlow,
+    count_by_group,
+    count_matching,
+    find_top_flows,
+    get_stratum_rows,
+    plan_sample_chunks,
+    sample_chunk,
+)
+from rocinante.tables.flow_commands import RowRange
+from rocinante.tables.flow_lookup import BulkLookup, PackedFlows, parse_packed_keys
+from rocinante.tables.flow_rows import StoredFlow, can_use_key_search, group_by_key_length
+from rocinante.tables.flows import FlowTables, encode_cursor_after
+from rocinante.tables.rows import ROW_OVERHEAD_BYTES, RawArray
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_TOGETHER_MIN: Final = 8
+_BULK_LOOKUP_KEYS_MIN: Final = 8
 """Minimum number of keys for a vectorized lookup. Fewer keys are faster to look up individually."""
 
 
@@ -35,232 +46,261 @@ FLOW_GROUPS_MAX: Final = 10_000
 """Maximum number of distinct (backend, TCP state) groups in one flow aggregation."""
 
 
-def _look_up(tables: FlowTables, asked: LookUp, origin: str, first: int) -> None:
-    asked.piece(tables.of(origin), first, first + bounds.FLOW_PIECE_RECORDS)
+def _lookup_chunk(tables: FlowTables, lookup: BulkLookup, origin: str, first: int) -> None:
+    lookup.lookup_chunk(tables.select_tables(origin), first, first + bounds.FLOW_CHUNK_RECORDS)
 
 
-def _first(found: list[Ranked], limit: int) -> list[Ranked]:
-    return sorted(found, key=lambda one: one.figure, reverse=True)[:limit]
+def _select_top(candidates: list[RankedFlow], limit: int) -> list[RankedFlow]:
+    return sorted(candidates, key=lambda candidate: candidate.sort_value, reverse=True)[:limit]
 
 
-class Position(NamedTuple):
+class AppliedPosition(NamedTuple):
     """Index and term of the last applied log entry."""
 
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
     term: int
 
 
-class FlowPage(NamedTuple):
+class StoredFlowPage(NamedTuple):
     """One page of a flow listing. An empty `cursor` marks the last page. Otherwise continue with the cursor, even if
     the page is short or empty."""
 
-    flows: list[FlowEntry]
+    flows: list[StoredFlow]
     cursor: bytes
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
     """The applied log index when the scan for this page started."""
 
 
-class DuePage(NamedTuple):
+class RemovalScanPage(NamedTuple):
     """Result of one step of a scan for flows to remove: the scanned row range (None if no rows remain) and the number
     of flows to remove from it. An empty `cursor` means that all tables have been scanned."""
 
-    rows: Rows | None
-    due: int
+    rows: RowRange | None
+    flow_count: int
     cursor: bytes
 
 
-class FlowReads:
+class FlowReadMixin:
     """Mixin that provides flow lookups, listings, counts and samples over `FlowTables`."""
 
     lock: AbstractContextManager[object]
     _tables: FlowTables
-    _position: Position
+    _position: AppliedPosition
 
-    def _piece(self, look: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs) -> T:
+    def _call_locked(self, func: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs) -> T:
         """Calls `func` with the flow tables while holding the state machine's lock."""
         with self.lock:
-            return look(self._tables, *args, **options)
+            return func(self._tables, *args, **options)
 
-    def flows_get(self, keys: Iterable[bytes], now_ms: int, origin: str = "") -> list[FlowEntry | None]:
+    def get_flows(self, keys: Iterable[bytes], now_ms: int, origin: str = "") -> list[StoredFlow | None]:
         """Returns each key's newest record across all origins, or its record in `origin`; None if it is missing or
         expired. Also finds IPv4 flows that were stored with IPv4-mapped addresses."""
-        wanted = [plain_key(key) for key in keys]
-        found = self._flows_get(wanted, now_ms, origin)
-        twins = {number: twin(wanted[number]) for number, entry in enumerate(found) if entry is None}
-        twins = {number: key for number, key in twins.items() if key}
-        if twins:
-            for number, entry in zip(twins, self._flows_get(list(twins.values()), now_ms, origin), strict=True):
-                found[number] = entry
-        return found
+        plain_keys = [unmap_key(key) for key in keys]
+        entries = self._get_flows(plain_keys, now_ms, origin)
+        alternates = {
+            position: alternate_key(plain_keys[position]) for position, entry in enumerate(entries) if entry is None
+        }
+        alternates = {position: key for position, key in alternates.items() if key}
+        if alternates:
+            for position, entry in zip(
+                alternates, self._get_flows(list(alternates.values()), now_ms, origin), strict=True
+            ):
+                entries[position] = entry
+        return entries
 
-    def flows_stored(self, keys: Iterable[bytes], origin: str = "") -> list[bytes]:
+    def resolve_stored_flow_keys(self, keys: Iterable[bytes], origin: str = "") -> list[bytes]:
         """Returns the keys needed to delete these flows, including the IPv4-mapped key of any flow that was stored
         under one."""
-        plain = [plain_key(key) for key in keys]
-        twins = [key for key in map(twin, plain) if key]
-        return plain + [entry.key for entry in self._flows_get(twins, 0, origin) if entry is not None]
+        plain = [unmap_key(key) for key in keys]
+        alternates = [key for key in map(alternate_key, plain) if key]
+        return plain + [entry.key for entry in self._get_flows(alternates, 0, origin) if entry is not None]
 
-    def _flows_get(self, wanted: Sequence[bytes], now_ms: int, origin: str) -> list[FlowEntry | None]:
-        if len(wanted) < _TOGETHER_MIN:
-            return self._piece(lambda tables: [tables.get(key, now_ms, origin) for key in wanted])
-        found: dict[bytes, FlowEntry] = {}
-        for key_bytes, keys in by_width(dict.fromkeys(wanted)).items():
+    def _get_flows(self, plain_keys: Sequence[bytes], now_ms: int, origin: str) -> list[StoredFlow | None]:
+        if len(plain_keys) < _BULK_LOOKUP_KEYS_MIN:
+            return self._call_locked(lambda tables: [tables.get(key, now_ms, origin) for key in plain_keys])
+        by_key: dict[bytes, StoredFlow] = {}
+        for key_bytes, keys in group_by_key_length(dict.fromkeys(plain_keys)).items():
             packed = np.frombuffer(b"".join(keys), f"V{key_bytes}")
-            found.update(self._look_up(packed, now_ms, origin, is_answer=False).entries())
-        return list(map(found.get, wanted))
+            by_key.update(self._run_bulk_lookup(packed, now_ms, origin, enforce_size_limit=False).iter_flows())
+        return list(map(by_key.get, plain_keys))
 
-    def flows_lookup(self, packed_keys: bytes, now_ms: int, origin: str = "") -> PackedFlows:
+    def lookup_packed_flows(self, packed_keys: bytes, now_ms: int, origin: str = "") -> PackedFlows:
         """Looks up flows like `get_flows`, but for concatenated keys of one address family (all 16 or all 40 bytes
         long).
 
         Raises InvalidArgument that identifies the invalid key, or ResourceExhausted if the variable-length records
         exceed `FLOW_LOOKUP_VARIABLE_BYTES_MAX`."""
-        asked = self._look_up(packed_keys_array(packed_keys), now_ms, origin)
-        twins = self._piece(lambda tables: asked.twins(tables.of(origin)))
-        if twins is not None:
-            places, keys = twins
-            asked.adopt(self._look_up(keys, now_ms, origin), places)
-            asked.check_size()
-        return asked.answer()
+        lookup = self._run_bulk_lookup(parse_packed_keys(packed_keys), now_ms, origin)
+        alternates = self._call_locked(lambda tables: lookup.get_alternate_keys(tables.select_tables(origin)))
+        if alternates is not None:
+            positions, keys = alternates
+            lookup.merge_alternate_results(self._run_bulk_lookup(keys, now_ms, origin), positions)
+            lookup.check_response_size()
+        return lookup.build_result()
 
-    def _look_up(self, keys: Raw, now_ms: int, origin: str, *, is_answer: bool = True) -> LookUp:
+    def _run_bulk_lookup(
+        self, keys: RawArray, now_ms: int, origin: str, *, enforce_size_limit: bool = True
+    ) -> BulkLookup:
         """Runs a bulk lookup in chunks. With `enforce_size_limit`, the records must fit in one response."""
-        asked = LookUp(keys, now_ms, self._tables.links)
-        for first in range(0, len(keys), bounds.FLOW_PIECE_RECORDS):
-            self._piece(_look_up, asked, origin, first)
-            if is_answer:
-                asked.check_size()
-        return asked
+        lookup = BulkLookup(keys, now_ms, self._tables.links)
+        for first in range(0, len(keys), bounds.FLOW_CHUNK_RECORDS):
+            self._call_locked(_lookup_chunk, lookup, origin, first)
+            if enforce_size_limit:
+                lookup.check_response_size()
+        return lookup
 
-    def flows_list(self, flow_filter: FlowFilter, limit: int, cursor: bytes, now_ms: int) -> FlowPage:
+    def list_flows(self, flow_filter: FlowFilter, limit: int, cursor: bytes, now_ms: int) -> StoredFlowPage:
         """Returns a page of flows, ordered by origin and row. `flows.py` describes the consistency guarantees.
 
         Raises InvalidArgument if the cursor is invalid or `limit` is not between 1 and `FLOW_LIST_RECORDS_MAX`."""
         if not 1 <= limit <= limits.FLOW_LIST_RECORDS_MAX:
             raise InvalidArgument("limit", f"{limit} is not in 1 to {limits.FLOW_LIST_RECORDS_MAX}")
-        found: list[FlowEntry] = []
-        looked_at = 0
+        flows: list[StoredFlow] = []
+        scanned = 0
         index = self._position.index
         while True:
-            some, cursor, count = self._piece(FlowTables.list_piece, flow_filter, limit - len(found), cursor, now_ms)
-            found += some
-            looked_at += count
-            if not cursor or len(found) >= limit or looked_at >= bounds.FLOW_SCAN_RECORDS_MAX:
-                return FlowPage(found, cursor, index)
+            chunk, cursor, count = self._call_locked(
+                FlowTables.list_chunk, flow_filter, limit - len(flows), cursor, now_ms
+            )
+            flows += chunk
+            scanned += count
+            if not cursor or len(flows) >= limit or scanned >= bounds.FLOW_SCAN_RECORDS_MAX:
+                return StoredFlowPage(flows, cursor, index)
 
-    def flows_due(
+    def scan_expired_flows(
         self, now_ms: int, cursor: bytes = b"", *, rows_max: int = bounds.FLOW_EXPIRE_ROWS_MAX, origin: str = ""
-    ) -> DuePage:
+    ) -> RemovalScanPage:
         """Scans up to `rows_max` rows for expired flows, to prepare a FLOW_EXPIRE command.
 
         An empty `origin` scans all origins in turn. Raises InvalidArgument."""
         if not 1 <= rows_max <= bounds.FLOW_EXPIRE_ROWS_MAX:
             raise InvalidArgument("rows_max", f"{rows_max} is not in 1 to {bounds.FLOW_EXPIRE_ROWS_MAX}")
-        return DuePage(*self._piece(FlowTables.due_piece, now_ms, cursor, origin, rows_max))
+        return RemovalScanPage(*self._call_locked(FlowTables.scan_expired_chunk, now_ms, cursor, origin, rows_max))
 
-    def flows_matching(self, asked: FlowFilter, cursor: bytes = b"") -> DuePage:
+    def scan_matching_flows(self, flow_filter: FlowFilter, cursor: bytes = b"") -> RemovalScanPage:
         """Scans up to `FLOW_EXPIRE_ROWS_MAX` rows for flows that match a filter, to prepare a FLOW_DELETE_WHERE
         command. Raises InvalidArgument if the cursor is invalid."""
-        return DuePage(*self._piece(FlowTables.matching_piece, asked, cursor, bounds.FLOW_EXPIRE_ROWS_MAX))
+        return RemovalScanPage(
+            *self._call_locked(FlowTables.scan_matching_chunk, flow_filter, cursor, bounds.FLOW_EXPIRE_ROWS_MAX)
+        )
 
-    def flows_tally(self, asked: FlowFilter, rows: Rows, now_ms: int = 0) -> Counter[Group]:
+    def count_flow_groups_in_range(
+        self, flow_filter: FlowFilter, rows: RowRange, now_ms: int = 0
+    ) -> Counter[FlowGroup]:
         """Counts the matching flows in a row range by backend and TCP state."""
-        return self._piece(tally, rows, asked, now_ms)
+        return self._call_locked(count_by_group, rows, flow_filter, now_ms)
 
-    def flows_survey(self, asked: FlowFilter, now_ms: int) -> Counter[Group]:
+    def count_flows_by_group(self, flow_filter: FlowFilter, now_ms: int) -> Counter[FlowGroup]:
         """Counts all matching flows by backend and TCP state. A flow stored under several linked origins counts once.
         Raises ResourceExhausted if there are more than `FLOW_GROUPS_MAX` groups."""
-        found: Counter[Group] = Counter()
-        for place in self._places(asked):
-            found.update(self.flows_tally(asked, place, now_ms))
-            if len(found) > FLOW_GROUPS_MAX:
-                raise ResourceExhausted(f"filter: the matching flows have more than {FLOW_GROUPS_MAX} distinct combinations of backend and TCP state")
-        return found
+        group_counts: Counter[FlowGroup] = Counter()
+        for row_range in self._iter_row_ranges(flow_filter):
+            group_counts.update(self.count_flow_groups_in_range(flow_filter, row_range, now_ms))
+            if len(group_counts) > FLOW_GROUPS_MAX:
+                raise ResourceExhausted(
+                    f"filter: the matching flows have more than {FLOW_GROUPS_MAX} distinct combinations of "
+                    "backend and TCP state"
+                )
+        return group_counts
 
-    def flows_first(self, asked: FlowFilter, order: str, limit: int, now_ms: int) -> list[FlowEntry]:
+    def get_top_flows(self, flow_filter: FlowFilter, order: str, limit: int, now_ms: int) -> list[StoredFlow]:
         """Returns the top `limit` matching flows (at most `FLOW_LIST_RECORDS_MAX`), sorted by one of `ORDERS`. Raises
         InvalidArgument."""
         if order not in ORDERS:
             raise InvalidArgument("order", f"{order!r} is not one of {', '.join(ORDERS)}")
         if not 1 <= limit <= limits.FLOW_LIST_RECORDS_MAX:
             raise InvalidArgument("limit", f"{limit} is not in 1 to {limits.FLOW_LIST_RECORDS_MAX}")
-        found: list[Ranked] = []
-        above = -math.inf
-        for place in self._places(asked):
-            found += self._piece(ranked, place, asked, now_ms, order, above=above, most=limit)
-            if len(found) >= 2 * limit:
-                found = _first(found, limit)
-                above = found[-1].figure
-        found = _first(found, limit)
-        entries = self._flows_get([one.key for one in found], now_ms, asked.origin)
+        candidates: list[RankedFlow] = []
+        threshold = -math.inf
+        for row_range in self._iter_row_ranges(flow_filter):
+            candidates += self._call_locked(
+                find_top_flows, row_range, flow_filter, now_ms, order, threshold=threshold, limit=limit
+            )
+            if len(candidates) >= 2 * limit:
+                candidates = _select_top(candidates, limit)
+                threshold = candidates[-1].sort_value
+        candidates = _select_top(candidates, limit)
+        entries = self._get_flows([candidate.key for candidate in candidates], now_ms, flow_filter.origin)
         # As in a listing, omit a record if another origin has a newer one.
-        return [entry for one, entry in zip(found, entries, strict=True) if entry and entry.origin == one.origin]
+        return [
+            entry
+            for candidate, entry in zip(candidates, entries, strict=True)
+            if entry and entry.origin == candidate.origin
+        ]
 
-    def flows_number(self, asked: FlowFilter, now_ms: int) -> int:
+    def count_matching_flows(self, flow_filter: FlowFilter, now_ms: int) -> int:
         """Counts the flows that match a filter. A flow stored under several linked origins counts once."""
-        return sum(self._piece(count, rows, asked, now_ms) for rows in self._places(asked))
+        return sum(
+            self._call_locked(count_matching, rows, flow_filter, now_ms) for rows in self._iter_row_ranges(flow_filter)
+        )
 
-    def flows_sample(self, most: int, now_ms: int) -> tuple[int, list[Drawn]]:
+    def sample_flows(self, size_max: int, now_ms: int) -> tuple[int, list[FlowSample]]:
         """Samples at most `size_max` flows. Returns the number of table rows that each sampled row represents, and the
         samples."""
-        length = self._piece(stretch, most)
-        drawn = [self._piece(draw, place, length, now_ms) for place in self._piece(places, length)]
-        return length, [each for each in drawn if each is not None and len(each.rows)]
+        stratum_rows = self._call_locked(get_stratum_rows, size_max)
+        samples = [
+            self._call_locked(sample_chunk, chunk, stratum_rows, now_ms)
+            for chunk in self._call_locked(plan_sample_chunks, stratum_rows)
+        ]
+        return stratum_rows, [sample for sample in samples if sample is not None and len(sample.rows)]
 
-    def _places(self, asked: FlowFilter) -> Iterator[Rows]:
+    def _iter_row_ranges(self, flow_filter: FlowFilter) -> Iterator[RowRange]:
         """Yields the row ranges that may contain matching flows, sized to take about a millisecond each."""
-        rows_max = bounds.FLOW_SEARCH_ROWS if is_search(asked) else limits.FLOW_BATCH_ROWS
+        rows_max = bounds.FLOW_SEARCH_ROWS if can_use_key_search(flow_filter) else limits.FLOW_BATCH_ROWS
         cursor = b""
-        while (rows := self._piece(FlowTables.resume, cursor, asked.origin, rows_max)) is not None:
+        while (rows := self._call_locked(FlowTables.get_next_range, cursor, flow_filter.origin, rows_max)) is not None:
             yield rows
-            cursor = place_behind(rows)
+            cursor = encode_cursor_after(rows)
 
-    def flows_batches(self, asked: FlowFilter, cursor: bytes, now_ms: int) -> tuple[str, list[bytes], bytes]:
+    def export_flow_batches(
+        self, flow_filter: FlowFilter, cursor: bytes, now_ms: int
+    ) -> tuple[str, list[bytes], bytes]:
         """Returns (origin, batches, next cursor) for the matching flows in up to `FLOW_BATCH_ROWS` rows of one origin.
 
         An empty cursor marks the end. Unlike a listing, the export includes every origin's record of a flow. Raises
         InvalidArgument if the cursor is invalid."""
-        return self._piece(FlowTables.batch_piece, asked, cursor, now_ms, limits.FLOW_BATCH_ROWS)
+        return self._call_locked(FlowTables.export_chunk, flow_filter, cursor, now_ms, limits.FLOW_BATCH_ROWS)
 
-    def flows_rows(self, origin: str = "") -> int:
+    def count_flow_rows(self, origin: str = "") -> int:
         """Returns the number of rows that a full scan of an origin reads. An empty `origin` means all origins."""
-        return self._tables.rows_used(origin)
+        return self._tables.count_used_rows(origin)
 
-    def flows_new(self, batch: bytes) -> int:
+    def count_new_flows(self, batch: bytes) -> int:
         """Returns the number of flows that writing a valid batch would add."""
         with self.lock:
             return self._tables.count_new(batch)
 
-    def flows_usage(self) -> tuple[int, int]:
+    def get_flow_usage(self) -> tuple[int, int]:
         """Returns the flow count and size that count toward `flows.max` and `flows.maxBytes`. Excludes superseded and
         duplicate records. Takes no lock."""
         tables = self._tables
-        spare = [(store.key_bytes, store.over) for store in tables.stores()]
-        spare += tables.duplicates.by_width.items() if tables.duplicates else ()
-        spare_bytes = sum(records * (width + SLOT_BYTES[width] + ROW_BYTES_BESIDE) for width, records in spare)
-        return tables.count_distinct(), tables.size_bytes() - spare_bytes
+        excluded = [(store.key_bytes, store.superseded_count) for store in tables.get_stores()]
+        excluded += tables.duplicates.by_key_bytes.items() if tables.duplicates else ()
+        excluded_bytes = sum(records * (width + SLOT_BYTES[width] + ROW_OVERHEAD_BYTES) for width, records in excluded)
+        return tables.count_distinct(), tables.size_bytes() - excluded_bytes
 
-    def flows_duplicates(self) -> int:
+    def count_duplicate_flows(self) -> int:
         """Returns the number of duplicate records (all but one per flow). Takes no lock."""
         return self._tables.duplicates.count if self._tables.duplicates else 0
 
-    def flows_count(self) -> int:
+    def count_flow_records(self) -> int:
         """Returns the number of records across all origins, including expired ones. Takes no lock."""
         return self._tables.count()
 
-    def flows_shown(self) -> int:
+    def count_visible_flows(self) -> int:
         """Returns the number of records, excluding those that ended or were superseded in another datacenter. Count
         queries return this number minus the expired records. Takes no lock."""
         return self._tables.count_distinct() if self._tables.links.imports else self._tables.count()
 
-    def flows_bytes(self) -> int:
+    def get_flow_size_bytes(self) -> int:
         """Returns the total size of all flows, as defined in docs/internals/flow-format.md. Takes no lock."""
         return self._tables.size_bytes()
 
-    def flows_counts(self) -> dict[str, int]:
+    def count_flows_by_origin(self) -> dict[str, int]:
         """Returns the number of records per origin, excluding flows known to have ended in another datacenter."""
         with self.lock:
             tables = self._tables
             return {
-                name: sum([store.live - store.over for store in tables.stores(name)]) for name in sorted(tables.tables)
+                name: sum([store.live - store.superseded_count for store in tables.get_stores(name)])
+                for name in sorted(tables.tables)
             }

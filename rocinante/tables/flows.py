@@ -18,31 +18,38 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowError, FlowFilter, TcpState, iter_pairs, payload, times_ms
-from rocinante.flows.batch import split, values_of
+from rocinante.flows.batch import split_payload, view_value_fields
 from rocinante.native.fallback.layout import FIXED_KINDS
 from rocinante.tables import bounds
-from rocinante.tables.duplicates import Duplicates
-from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys
-from rocinante.tables.flow_commands import WIDTHS, Rows, read_delete, read_delete_where, read_expire, read_put
-from rocinante.tables.flow_rows import (
-    FlowEntry,
-    FlowRows,
-    FlowTable,
-    ReadBatch,
-    are_held,
-    by_width,
-    candidates,
-    is_search,
-    keys_in,
-    later,
-    matching,
-    meant,
-    read_batch,
+from rocinante.tables.duplicates import DuplicateCounter
+from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
+from rocinante.tables.flow_commands import (
+    KEY_LENGTHS,
+    RowRange,
+    decode_delete,
+    decode_delete_where,
+    decode_expire,
+    decode_put,
 )
-from rocinante.tables.links import Links, is_copy
-from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, Entry
-from rocinante.tables.rows import OVER, Raw, RowStore
-from rocinante.tables.tombstones import Traces
+from rocinante.tables.flow_rows import (
+    FlowRowStore,
+    FlowTable,
+    ParsedBatch,
+    StoredFlow,
+    add_saturating,
+    can_use_key_search,
+    contains_keys,
+    filter_rows,
+    find_candidate_rows,
+    find_matching_rows,
+    group_by_key_length,
+    iter_batch_keys,
+    parse_batch,
+)
+from rocinante.tables.links import LinkRegistry, is_recovery_origin
+from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentEntry
+from rocinante.tables.rows import SUPERSEDED, RawArray, RowStore
+from rocinante.tables.tombstones import Tombstones
 
 _CURSOR: Final = struct.Struct(">BBQ")
 _CURSOR_VERSION: Final = 2
@@ -52,31 +59,33 @@ class FlowTables:
     """The flow tables of all origins. Applies the bodies of the FLOW_* commands; invalid input raises an error and
     changes nothing."""
 
-    def __init__(self, rows: Callable[[int], FlowRows] = FlowRows, entry: Entry = NO_ENTRY) -> None:
+    def __init__(
+        self, store_factory: Callable[[int], FlowRowStore] = FlowRowStore, entry: CurrentEntry = NO_ENTRY
+    ) -> None:
         """Creates empty tables. `store_factory` creates the row store for a key length, and `entry` tracks the log
         entry being applied."""
-        self._rows, self.entry = rows, entry
+        self._store_factory, self.entry = store_factory, entry
         self.tables: dict[str, FlowTable] = {}
-        self.links = Links()
-        self.traces = Traces()
+        self.links = LinkRegistry()
+        self.tombstones = Tombstones()
         self.causal_links = False
         """Value of `ClusterVersion.causal_links` (`state/versions.py`) for the entry being applied."""
-        self.duplicates: Duplicates | None = None
+        self.duplicates: DuplicateCounter | None = None
         """Counter of duplicate records. Set only on nodes, which need it to enforce quotas."""
-        self.dropped: list[RowStore] = []
+        self.retired_stores: list[RowStore] = []
         """Emptied stores whose memory has not been released yet (`StateMachine.release_memory`)."""
 
-    def add(self, origin: str) -> FlowTable:
+    def add_table(self, origin: str) -> FlowTable:
         """Creates the flow table for a new origin."""
-        table = self.tables[origin] = FlowTable(origin, self._rows)
+        table = self.tables[origin] = FlowTable(origin, self._store_factory)
         return table
 
-    def store(self, origin: str, key_bytes: int) -> FlowRows | None:
+    def get_store(self, origin: str, key_bytes: int) -> FlowRowStore | None:
         """Returns the row store for an origin and key length, or None if there are no such flows."""
         table = self.tables.get(origin)
         return None if table is None else table.stores.get(key_bytes)
 
-    def stores(self, origin: str = "") -> list[FlowRows]:
+    def get_stores(self, origin: str = "") -> list[FlowRowStore]:
         """Returns the row stores of an origin, or of all origins if `origin` is empty. Safe on any thread, because it
         copies each dict's values atomically."""
         tables = [table for table in list(self.tables.values()) if not origin or table.origin == origin]
@@ -85,118 +94,122 @@ class FlowTables:
     # The following methods may also be called without the state machine's lock.
 
     def count(self) -> int:
-        return sum([store.live for store in self.stores()])
+        return sum([store.live for store in self.get_stores()])
 
-    def count_over(self) -> int:
+    def count_superseded(self) -> int:
         """Returns the number of flows known to have ended in another datacenter (`SUPERSEDED`). `count` includes
         them."""
-        return sum([store.over for store in self.stores()])
+        return sum([store.superseded_count for store in self.get_stores()])
 
     def count_distinct(self) -> int:
         """Returns the number of flows that count toward `flows.max`. A flow counts once, regardless of how many origins
         have a record of it."""
-        return self.count() - self.count_over() - (self.duplicates.count if self.duplicates else 0)
+        return self.count() - self.count_superseded() - (self.duplicates.count if self.duplicates else 0)
 
     def size_bytes(self) -> int:
         """Returns the total size of all flows, as defined in docs/internals/flow-format.md."""
-        return sum([store.live_bytes for store in self.stores()])
+        return sum([store.live_bytes for store in self.get_stores()])
 
-    def rows_used(self, origin: str) -> int:
+    def count_used_rows(self, origin: str) -> int:
         """Returns the number of rows that a full scan of an origin reads. An empty `origin` means all origins."""
-        return sum([store.used for store in self.stores(origin)])
+        return sum([store.used for store in self.get_stores(origin)])
 
-    def all_rows(self) -> list[RowStore]:
-        return [*self.dropped, *self.stores()]
+    def get_all_stores(self) -> list[RowStore]:
+        return [*self.retired_stores, *self.get_stores()]
 
     # --- commands
 
-    def checked(self, body: bytes | memoryview) -> tuple[str, ReadBatch]:
+    def parse_put(self, body: bytes | memoryview) -> tuple[str, ParsedBatch]:
         """Decodes and validates a FLOW_PUT body for `write`. Raises InvalidArgument, ResourceExhausted (too many
         origins or flows) or FailedPrecondition (linked origin)."""
-        origin, written = read_put(body)
+        origin, raw_batch = decode_put(body)
         if not origin:
             raise InvalidArgument("origin", "is empty")
         try:
-            batch = read_batch(written)
+            batch = parse_batch(raw_batch)
         except FlowError as error:
             raise InvalidArgument("batch", str(error)) from error
-        self.check_own(origin)
-        self.check_room(origin, [batch])
+        self.check_origin_writable(origin)
+        self.check_capacity(origin, [batch])
         return origin, batch
 
-    def check_own(self, origin: str) -> None:
+    def check_origin_writable(self, origin: str) -> None:
         """Raises FailedPrecondition for a linked origin, whose flows only its own datacenter may write."""
         if origin in self.links.imports:
             raise FailedPrecondition(f"origin: the flows of {origin} are written in that datacenter alone")
 
-    def check_room(self, origin: str, batches: Sequence[ReadBatch]) -> None:
+    def check_capacity(self, origin: str, batches: Sequence[ParsedBatch]) -> None:
         """Raises ResourceExhausted if writing the batches could exceed a table limit."""
         if self.count() + sum(batch.info.count for batch in batches) > limits.FLOW_RECORDS_MAX:
             raise ResourceExhausted(f"batch: the tables hold at most {limits.FLOW_RECORDS_MAX} flows")
-        outside = sum(len(batch.written) for batch in batches if batch.pairs is not None)
-        if outside and sum([store.outside_bytes for store in self.stores()]) + outside > bounds.FLOW_OUTSIDE_BYTES_MAX:
+        overflow_bytes = sum(len(batch.raw_batch) for batch in batches if batch.pairs is not None)
+        if (
+            overflow_bytes
+            and sum([store.overflow_bytes for store in self.get_stores()]) + overflow_bytes
+            > bounds.FLOW_OVERFLOW_BYTES_MAX
+        ):
             raise ResourceExhausted(
-                f"batch: names and application data of flows take at most {bounds.FLOW_OUTSIDE_BYTES_MAX} bytes"
+                f"batch: names and application data of flows take at most {bounds.FLOW_OVERFLOW_BYTES_MAX} bytes"
             )
         if batches and origin not in self.tables and len(self.tables) >= bounds.FLOW_ORIGINS_MAX:
             raise ResourceExhausted(f"origin: there are flows of {bounds.FLOW_ORIGINS_MAX} origins already")
 
-    def write(self, origin: str, batch: ReadBatch) -> FlowChanges:
+    def write(self, origin: str, batch: ParsedBatch) -> FlowChanges:
         """Writes a batch that passed `check_capacity` and returns the change event."""
         table = self.tables.get(origin)
         if table is None:
-            table = self.add(origin)
+            table = self.add_table(origin)
         if self.duplicates is not None and len(self.tables) > 1:
-            for keys in keys_in(batch):
-                self.duplicates.add(keys, self.store(origin, keys.dtype.itemsize), self.stores())
-        written, info, packed, pairs = batch
+            for keys in iter_batch_keys(batch):
+                self.duplicates.add(keys, self.get_store(origin, keys.dtype.itemsize), self.get_stores())
+        raw_batch, info, packed, pairs = batch
         if pairs is not None:
             table.put_variable(pairs)
         elif packed is not None:
-            table.store(packed.key_bytes).put_columns(packed)
+            table.get_or_create_store(packed.key_bytes).put_columns(packed)
         elif info.count == 1:
-            ((key, slot),) = iter_pairs(written, info)
-            table.store(len(key)).put_one(key, slot, times_ms(slot)[0])
+            ((key, slot),) = iter_pairs(raw_batch, info)
+            table.get_or_create_store(len(key)).put_one(key, slot, times_ms(slot)[0])
         else:
             key_bytes = FIXED_KINDS[info.kind]
-            keys, slots = split(payload(written), key_bytes)
-            table.store(key_bytes).put(keys, slots)
+            keys, slots = split_payload(payload(raw_batch), key_bytes)
+            table.get_or_create_store(key_bytes).put(keys, slots)
         for store in table.stores.values():
-            if store.sooner:
-                self.traces.add(origin, store, np.unique(np.concatenate(store.sooner)), self.entry)
-                store.sooner = []
-        return FlowChanges(FlowChange.PUT, origin, written)
+            if store.shortened_rows:
+                self.tombstones.add_rows(origin, store, np.unique(np.concatenate(store.shortened_rows)), self.entry)
+                store.shortened_rows = []
+        return FlowChanges(FlowChangeKind.PUT, origin, raw_batch)
 
     def delete(self, body: bytes) -> tuple[int, list[FlowChanges]]:
         """Applies a FLOW_DELETE body and returns (number of deleted records, change events). If the body has no origin,
         deletes the keys from every origin that is not linked."""
-        origin, given = read_delete(body)
-        keys = by_width(dict.fromkeys(given))
-        self.check_own(origin)
+        origin, requested_keys = decode_delete(body)
+        keys = group_by_key_length(dict.fromkeys(requested_keys))
+        self.check_origin_writable(origin)
         changes: list[FlowChanges] = []
         deleted = 0
-        for table in self.of(origin):
-            for key_bytes, some in keys.items() if table.origin not in self.links.imports else ():
+        for table in self.select_tables(origin):
+            for key_bytes, key_group in keys.items() if table.origin not in self.links.imports else ():
                 store = table.stores.get(key_bytes)
                 if store is not None:
-                    rows = store.find(np.frombuffer(b"".join(some), store.keys.dtype))
-                    deleted += self._end(table.origin, store, rows[rows >= 0], FlowChange.DELETE, changes)
+                    rows = store.find(np.frombuffer(b"".join(key_group), store.keys.dtype))
+                    deleted += self._end_flows(table.origin, store, rows[rows >= 0], FlowChangeKind.DELETE, changes)
         return deleted, changes
 
     def expire(self, body: bytes) -> tuple[int, list[FlowChanges]]:
         """Applies a FLOW_EXPIRE body: deletes the flows in its row range that have expired at its timestamp. Returns
         (number of deleted records, change events)."""
-        now_ms, rows = read_expire(body)
-        store, changes = self.store(rows.origin, rows.key_bytes), list[FlowChanges]()
+        now_ms, rows = decode_expire(body)
+        store, changes = self.get_store(rows.origin, rows.key_bytes), list[FlowChanges]()
         if store is None:
             return 0, changes
-        due = store.due(rows.first, rows.stop, now_ms)
-        if self.causal_links and self.links.may_lack_old_records(rows.origin, now_ms):
+        expired = store.find_expired(rows.first, rows.stop, now_ms)
+        if self.causal_links and self.links.may_receive_old_records(rows.origin, now_ms):
             # Another datacenter may have an older record of a closed connection, with a much later deadline.
-            states = values_of(store.slots[due])["tcp_state"]
-            if (closed := due[(states >= TcpState.FIN_WAIT) & (states <= TcpState.CLOSE)]).size:
-                self._trace(rows.origin, store, closed)
-        return self._end(rows.origin, store, due, FlowChange.EXPIRE, changes), changes
+            states = view_value_fields(store.slots[expired])["tcp_state"]
+            if (closed := expired[(states >= TcpState.FIN_WAIT) & (states <= TcpState.CLOSE)]).size:
+                self._add_tombstones(rows.origin, store, closed)
+        return self._end_flows(rows.origin, store, expired, FlowChangeKind.EXPIRE, changes), changes
 
     def delete_where(self, body: bytes) -> tuple[int, list[FlowChanges]]:
         """Applies a FLOW_DELETE_WHERE body: deletes the flows in its row range that match its filter. Returns (number
@@ -204,47 +217,55 @@ class FlowTables:
 
         For a linked origin whose link is paused, only the local replica is deleted and the flows do not end. Otherwise
         they end in all datacenters, which requires cluster version 5."""
-        rows, asked = read_delete_where(body)
-        imported = self.links.imports.get(rows.origin)
-        if imported is not None and not imported.paused and not self.causal_links:
-            self.check_own(rows.origin)
-        store, changes = self.store(rows.origin, rows.key_bytes), list[FlowChanges]()
+        rows, flow_filter = decode_delete_where(body)
+        import_state = self.links.imports.get(rows.origin)
+        if import_state is not None and not import_state.paused and not self.causal_links:
+            self.check_origin_writable(rows.origin)
+        store, changes = self.get_store(rows.origin, rows.key_bytes), list[FlowChanges]()
         if store is None:
             return 0, changes
-        if imported is not None and not imported.paused:
-            ended = matching(store, rows.first, rows.stop, asked, 0)
-            self.end_older("", store.keys[ended], later(store.updated_ms(ended), 1), changes)
+        if import_state is not None and not import_state.paused:
+            ended = find_matching_rows(store, rows.first, rows.stop, flow_filter, 0)
+            self.end_older_records("", store.keys[ended], add_saturating(store.get_updated_ms(ended), 1), changes)
             return len(ended), changes
-        over = store.ended_over(rows.first, rows.stop)  # only needed while the link exists
-        wanted = np.concatenate((matching(store, rows.first, rows.stop, asked, 0), over))
-        end = self._end if imported is None else self.drop
-        deleted = end(rows.origin, store, wanted, FlowChange.DELETE, changes)
-        if imported is not None and deleted:  # a resumed link must do a full sync
-            self.links.set(rows.origin, imported.discarded())
+        superseded = store.find_superseded(rows.first, rows.stop)  # only needed while the link exists
+        target_rows = np.concatenate((find_matching_rows(store, rows.first, rows.stop, flow_filter, 0), superseded))
+        remove = self._end_flows if import_state is None else self.delete_rows
+        deleted = remove(rows.origin, store, target_rows, FlowChangeKind.DELETE, changes)
+        if import_state is not None and deleted:  # a resumed link must do a full sync
+            self.links.set(rows.origin, import_state.without_replica())
         return deleted, changes
 
     def count_new(self, batch: bytes) -> int:
         """Returns the number of flows in a valid batch that exist under no origin. A key that occurs twice in the batch
         may count twice."""
-        return sum(int(np.count_nonzero(~are_held(self.stores(), keys))) for keys in keys_in(read_batch(batch)))
+        return sum(
+            int(np.count_nonzero(~contains_keys(self.get_stores(), keys)))
+            for keys in iter_batch_keys(parse_batch(batch))
+        )
 
-    def of(self, origin: str) -> list[FlowTable]:
+    def select_tables(self, origin: str) -> list[FlowTable]:
         """Returns the table of `origin` as a list, or all tables sorted by origin if `origin` is empty."""
         if not origin:
             return [self.tables[name] for name in sorted(self.tables)]
         table = self.tables.get(origin)
         return [] if table is None else [table]
 
-    def _end(self, origin: str, store: RowStore, rows: I64, kind: FlowChange, changes: list[FlowChanges]) -> int:
+    def _end_flows(
+        self, origin: str, store: RowStore, rows: I64, kind: FlowChangeKind, changes: list[FlowChanges]
+    ) -> int:
         """Deletes ended flows and also ends their older records under other origins."""
-        count = self.drop(origin, store, rows, kind, changes)
+        count = self.delete_rows(origin, store, rows, kind, changes)
         if count and self.links.imports:
-            gone = changes[-1]
-            keys, updated = np.frombuffer(gone.keys.packed, store.keys.dtype), np.frombuffer(gone.updated, ">u8")
-            self.end_older(origin, keys, updated.astype(np.uint64), changes)
+            event = changes[-1]
+            keys, updated = (
+                np.frombuffer(event.keys.packed, store.keys.dtype),
+                np.frombuffer(event.removal_times, ">u8"),
+            )
+            self.end_older_records(origin, keys, updated.astype(np.uint64), changes)
         return count
 
-    def end_older(self, origin: str, keys: Raw, updated_ms: U64, changes: list[FlowChanges]) -> None:
+    def end_older_records(self, origin: str, keys: RawArray, updated_ms: U64, changes: list[FlowChanges]) -> None:
         """Ends the older records that other origins have for flows that ended under `origin`.
 
         Such a flow had moved to or through that origin, so other origins may still have records from before
@@ -253,66 +274,72 @@ class FlowTables:
         In a table owned by this cluster, the record is deleted and the deletion is replicated to other datacenters. In
         a linked origin's table, the row is marked `SUPERSEDED` and kept until that datacenter also deletes the record,
         because it may resend the record until then."""
-        for table in self.of(""):
+        for table in self.select_tables(""):
             store = table.stores.get(keys.dtype.itemsize)
             if store is None or table.origin == origin:
                 continue
             rows = store.find(keys)
-            there = np.flatnonzero(rows >= 0)
-            there = there[store.updated_ms(rows[there]) < updated_ms[there]]
-            rows, numbers = np.unique(rows[there], return_index=True)
+            positions = np.flatnonzero(rows >= 0)
+            positions = positions[store.get_updated_ms(rows[positions]) < updated_ms[positions]]
+            rows, first_indexes = np.unique(rows[positions], return_index=True)
             if not rows.size:
                 continue
             if table.origin in self.links.imports:
-                self.end_over(table.origin, store, rows, updated_ms[there[numbers]], changes)
+                self.supersede_rows(table.origin, store, rows, updated_ms[positions[first_indexes]], changes)
             else:
-                self.drop(table.origin, store, rows, FlowChange.DELETE, changes, updated_ms[there[numbers]])
+                self.delete_rows(
+                    table.origin, store, rows, FlowChangeKind.DELETE, changes, updated_ms[positions[first_indexes]]
+                )
 
-    def end_over(self, origin: str, store: RowStore, rows: I64, updated_ms: U64, changes: list[FlowChanges]) -> None:
+    def supersede_rows(
+        self, origin: str, store: RowStore, rows: I64, updated_ms: U64, changes: list[FlowChanges]
+    ) -> None:
         """Marks rows as `SUPERSEDED`, which hides them from lookups. `rows` must not contain duplicates."""
-        is_found = store.states[rows] != OVER
-        if (there := rows[is_found]).size:
-            self._release(store, there)
-            self._trace(origin, store, there, updated_ms[is_found])
-            gone = _gone(FlowChange.DELETE, origin, store, there, store.updated_ms(there))
-            changes.append(gone._replace(over=updated_ms[is_found].astype(">u8").tobytes()))
-        store.end_over(rows, updated_ms)
+        is_live = store.states[rows] != SUPERSEDED
+        if (live_rows := rows[is_live]).size:
+            self._uncount_duplicates(store, live_rows)
+            self._add_tombstones(origin, store, live_rows, updated_ms[is_live])
+            event = _make_removal_event(
+                FlowChangeKind.DELETE, origin, store, live_rows, store.get_updated_ms(live_rows)
+            )
+            changes.append(event._replace(superseded_times=updated_ms[is_live].astype(">u8").tobytes()))
+        store.mark_superseded(rows, updated_ms)
 
-    def _trace(self, origin: str, store: RowStore, rows: I64, ended_ms: U64 | None = None) -> None:
-        if self.entry.change is None:
+    def _add_tombstones(self, origin: str, store: RowStore, rows: I64, ended_ms: U64 | None = None) -> None:
+        if self.entry.change_index is None:
             return
         if not self.causal_links:
-            self.traces.add(origin, store, rows, self.entry)
-        elif not is_copy(origin):
-            times = store.updated_ms(rows) if ended_ms is None else ended_ms
-            self.traces.add_tombstones(origin, store.keys[rows], times, self.entry, store.live)
+            self.tombstones.add_rows(origin, store, rows, self.entry)
+        elif not is_recovery_origin(origin):
+            times = store.get_updated_ms(rows) if ended_ms is None else ended_ms
+            self.tombstones.add_deletions(origin, store.keys[rows], times, self.entry, store.live)
 
-    def _release(self, store: RowStore, rows: I64) -> I64:
+    def _uncount_duplicates(self, store: RowStore, rows: I64) -> I64:
         """Updates the duplicate count for rows that are about to be removed. Returns the rows whose flow also exists
         under another origin."""
         if self.duplicates is None or len(self.tables) == 1:
             return rows[:0]
-        return self.duplicates.remove(store, rows, self.stores())
+        return self.duplicates.remove(store, rows, self.get_stores())
 
-    def mark(self, origin: str) -> None:
+    def mark_origin(self, origin: str) -> None:
         """Marks all rows of an origin for mark-and-sweep (`RowStore.mark_all`)."""
-        for store in self.stores(origin):
-            store.mark()
+        for store in self.get_stores(origin):
+            store.mark_all()
 
-    def is_marked(self, origin: str) -> bool:
+    def has_marked_rows(self, origin: str) -> bool:
         """Returns whether any row of an origin is still marked."""
-        return any(store.marks is not None and bool(store.marks.any()) for store in self.stores(origin))
+        return any(store.marks is not None and bool(store.marks.any()) for store in self.get_stores(origin))
 
-    def forget_marks(self, origin: str) -> None:
-        for store in self.stores(origin):
+    def clear_marks(self, origin: str) -> None:
+        for store in self.get_stores(origin):
             store.marks = None
 
-    def drop(
+    def delete_rows(
         self,
         origin: str,
         store: RowStore,
         rows: I64,
-        kind: FlowChange,
+        kind: FlowChangeKind,
         changes: list[FlowChanges],
         ended_ms: U64 | None = None,
     ) -> int:
@@ -322,157 +349,169 @@ class FlowTables:
         from cluster version 5 onward."""
         if not rows.size:
             return 0
-        is_found = store.states[rows] != OVER if store.over else slice(None)
-        there = rows[is_found]
-        if there.size:
-            ended_ms = ended_ms[is_found] if ended_ms is not None and self.causal_links else None
-            shared = self._release(store, there)
-            if kind is FlowChange.DELETE:
-                self._trace(origin, store, there, ended_ms)
+        is_live = store.states[rows] != SUPERSEDED if store.superseded_count else slice(None)
+        live_rows = rows[is_live]
+        if live_rows.size:
+            ended_ms = ended_ms[is_live] if ended_ms is not None and self.causal_links else None
+            shared = self._uncount_duplicates(store, live_rows)
+            if kind is FlowChangeKind.DELETE:
+                self._add_tombstones(origin, store, live_rows, ended_ms)
             elif shared.size and self.causal_links:
-                self._trace(origin, store, shared)  # a lagging datacenter still has the expired records
-            is_timed = kind is not FlowChange.EXPIRE or bool(self.links.imports)
-            times = store.updated_ms(there) if is_timed and ended_ms is None else ended_ms
-            changes.append(_gone(kind, origin, store, there, times))
+                self._add_tombstones(origin, store, shared)  # a lagging datacenter still has the expired records
+            needs_timestamps = kind is not FlowChangeKind.EXPIRE or bool(self.links.imports)
+            times = store.get_updated_ms(live_rows) if needs_timestamps and ended_ms is None else ended_ms
+            changes.append(_make_removal_event(kind, origin, store, live_rows, times))
         store.delete(rows)
         if not store.live:
-            self.dropped.append(self.tables[origin].stores.pop(store.key_bytes))
+            self.retired_stores.append(self.tables[origin].stores.pop(store.key_bytes))
         if not self.tables[origin].stores:
             del self.tables[origin]
-        return len(there)
+        return len(live_rows)
 
     # --- reads
 
-    def get(self, key: bytes, now_ms: int, origin: str, links: Links | None = None) -> FlowEntry | None:
+    def get(self, key: bytes, now_ms: int, origin: str, links: LinkRegistry | None = None) -> StoredFlow | None:
         """Returns a flow's newest record across all origins, or its record in `origin`.
 
         Ties go to the origin whose name sorts first. `links` overrides this node's clocks for linked origins. If the
         newest record has expired, the flow has ended if datacenters are linked; otherwise an older record may be
         returned."""
-        found: FlowEntry | None = None
+        newest: StoredFlow | None = None
         newest_ms = -1
-        for table in self.of(origin):
-            entry = table.entry(key)
+        for table in self.select_tables(origin):
+            entry = table.get_flow(key)
             if entry is None:
                 continue
             deadline_ms, updated_ms = times_ms(entry.value)
-            is_past = 0 < deadline_ms <= (links or self.links).now_ms(table.origin, now_ms)
-            if updated_ms <= newest_ms or (is_past and not self.links.imports):
+            is_expired = 0 < deadline_ms <= (links or self.links).get_origin_time_ms(table.origin, now_ms)
+            if updated_ms <= newest_ms or (is_expired and not self.links.imports):
                 continue
-            newest_ms, found = updated_ms, None if is_past else entry
-        return found
+            newest_ms, newest = updated_ms, None if is_expired else entry
+        return newest
 
-    def list_piece(
+    def list_chunk(
         self, flow_filter: FlowFilter, limit: int, cursor: bytes, now_ms: int
-    ) -> tuple[list[FlowEntry], bytes, int]:
+    ) -> tuple[list[StoredFlow], bytes, int]:
         """Scans one chunk of a listing and returns (matching records, next cursor, rows scanned).
 
         Examines at most `FLOW_CHUNK_RECORDS` rows, although an address or port search may skip over more. If the filter
         has no origin, a record is omitted when another origin has a newer one, consistent with `get`."""
-        quick = is_search(flow_filter)
-        rows_max = bounds.FLOW_SEARCH_ROWS if quick else bounds.FLOW_PIECE_RECORDS
-        place = self.resume(cursor, flow_filter.origin, rows_max)
-        if place is None:
+        uses_search = can_use_key_search(flow_filter)
+        rows_max = bounds.FLOW_SEARCH_ROWS if uses_search else bounds.FLOW_CHUNK_RECORDS
+        row_range = self.get_next_range(cursor, flow_filter.origin, rows_max)
+        if row_range is None:
             return [], b"", 0
-        origin, key_bytes, first, stop = place
+        origin, key_bytes, first, stop = row_range
         store = self.tables[origin].stores[key_bytes]
-        rows = candidates(store, first, stop, flow_filter)
-        if len(rows) > bounds.FLOW_PIECE_RECORDS:
-            rows = rows[: bounds.FLOW_PIECE_RECORDS]
-            place = place._replace(stop=int(rows[-1]) + 1)
-        looked_at = len(rows) + (stop - first) // bounds.FLOW_SEARCH_SHARE if quick else stop - first
-        alone = len(self.tables) == 1 or bool(flow_filter.origin)
-        found: list[FlowEntry] = []
-        for row in meant(store, rows, flow_filter, self.links.now_ms(origin, now_ms)).tolist():
-            entry = FlowEntry(origin, store.keys[row].tobytes(), store.value(row))
-            if alone or self.get(entry.key, now_ms, "") == entry:
-                found.append(entry)
-                if len(found) >= limit:
-                    return found, self.after(place._replace(stop=row + 1), flow_filter.origin), looked_at
-        return found, self.after(place, flow_filter.origin), looked_at
+        rows = find_candidate_rows(store, first, stop, flow_filter)
+        if len(rows) > bounds.FLOW_CHUNK_RECORDS:
+            rows = rows[: bounds.FLOW_CHUNK_RECORDS]
+            row_range = row_range._replace(stop=int(rows[-1]) + 1)
+        scanned = len(rows) + (stop - first) // bounds.FLOW_SEARCH_ROWS_PER_RECORD if uses_search else stop - first
+        is_single_origin = len(self.tables) == 1 or bool(flow_filter.origin)
+        flows: list[StoredFlow] = []
+        for row in filter_rows(store, rows, flow_filter, self.links.get_origin_time_ms(origin, now_ms)).tolist():
+            entry = StoredFlow(origin, store.keys[row].tobytes(), store.get_value(row))
+            if is_single_origin or self.get(entry.key, now_ms, "") == entry:
+                flows.append(entry)
+                if len(flows) >= limit:
+                    return flows, self.get_next_cursor(row_range._replace(stop=row + 1), flow_filter.origin), scanned
+        return flows, self.get_next_cursor(row_range, flow_filter.origin), scanned
 
-    def due_piece(self, now_ms: int, cursor: bytes, origin: str, rows_max: int) -> tuple[Rows | None, int, bytes]:
+    def scan_expired_chunk(
+        self, now_ms: int, cursor: bytes, origin: str, rows_max: int
+    ) -> tuple[RowRange | None, int, bytes]:
         """Scans at most `rows_max` rows of one store for expired flows. Returns (row range, number of expired flows,
         next cursor). The range is None if no rows remain."""
-        place = self.resume(cursor, origin, rows_max)
-        if place is None:
+        row_range = self.get_next_range(cursor, origin, rows_max)
+        if row_range is None:
             return None, 0, b""
-        store = self.tables[place.origin].stores[place.key_bytes]
-        due = len(store.due(place.first, place.stop, self.links.now_ms(place.origin, now_ms)))
-        return place, due, self.after(place, origin)
+        store = self.tables[row_range.origin].stores[row_range.key_bytes]
+        expired_count = len(
+            store.find_expired(row_range.first, row_range.stop, self.links.get_origin_time_ms(row_range.origin, now_ms))
+        )
+        return row_range, expired_count, self.get_next_cursor(row_range, origin)
 
-    def marked_piece(self, cursor: bytes, origin: str, rows_max: int) -> tuple[Rows | None, int, bytes]:
+    def scan_marked_chunk(self, cursor: bytes, origin: str, rows_max: int) -> tuple[RowRange | None, int, bytes]:
         """Finds the next marked row and returns (row range that starts there, number of marked rows in it, next
         cursor). The range is None if no marked rows remain."""
-        while (place := self.resume(cursor, origin, rows_max)) is not None:
-            store = self.tables[place.origin].stores[place.key_bytes]
-            if store.marks is not None and store.marks[place.first :].any():
-                first = place.first + int(store.marks[place.first :].argmax())
-                place = place._replace(first=first, stop=min(first + rows_max, store.used))
-                return place, len(store.marked(first, place.stop)), self.after(place, origin)
-            cursor = self.after(place._replace(stop=store.used), origin)
+        while (row_range := self.get_next_range(cursor, origin, rows_max)) is not None:
+            store = self.tables[row_range.origin].stores[row_range.key_bytes]
+            if store.marks is not None and store.marks[row_range.first :].any():
+                first = row_range.first + int(store.marks[row_range.first :].argmax())
+                row_range = row_range._replace(first=first, stop=min(first + rows_max, store.used))
+                return row_range, len(store.find_marked(first, row_range.stop)), self.get_next_cursor(row_range, origin)
+            cursor = self.get_next_cursor(row_range._replace(stop=store.used), origin)
             if not cursor:
                 break
         return None, 0, b""
 
-    def matching_piece(self, asked: FlowFilter, cursor: bytes, rows_max: int) -> tuple[Rows | None, int, bytes]:
+    def scan_matching_chunk(
+        self, flow_filter: FlowFilter, cursor: bytes, rows_max: int
+    ) -> tuple[RowRange | None, int, bytes]:
         """Scans at most `rows_max` rows of one store for matching flows, including expired ones. Returns (row range,
         number of matches, next cursor).
 
         The range is None if no rows remain. Linked origins are skipped unless the filter specifies one."""
-        without = () if asked.origin else self.links.imports
-        place = self.resume(cursor, asked.origin, rows_max, without)
-        if place is None:
+        excluded_origins = () if flow_filter.origin else self.links.imports
+        row_range = self.get_next_range(cursor, flow_filter.origin, rows_max, excluded_origins)
+        if row_range is None:
             return None, 0, b""
-        store = self.tables[place.origin].stores[place.key_bytes]
-        wanted = len(matching(store, place.first, place.stop, asked, 0))
-        wanted += len(store.ended_over(place.first, place.stop)) if store.over else 0
-        return place, wanted, self.after(place, asked.origin, without)
+        store = self.tables[row_range.origin].stores[row_range.key_bytes]
+        match_count = len(find_matching_rows(store, row_range.first, row_range.stop, flow_filter, 0))
+        match_count += len(store.find_superseded(row_range.first, row_range.stop)) if store.superseded_count else 0
+        return row_range, match_count, self.get_next_cursor(row_range, flow_filter.origin, excluded_origins)
 
-    def batch_piece(
-        self, asked: FlowFilter, cursor: bytes, now_ms: int, rows_max: int
+    def export_chunk(
+        self, flow_filter: FlowFilter, cursor: bytes, now_ms: int, rows_max: int
     ) -> tuple[str, list[bytes], bytes]:
         """Encodes the matching flows in at most `rows_max` rows of one store. Returns (origin, batches, next
         cursor)."""
-        place = self.resume(cursor, asked.origin, rows_max)
-        if place is None:
+        row_range = self.get_next_range(cursor, flow_filter.origin, rows_max)
+        if row_range is None:
             return "", [], b""
-        store = self.tables[place.origin].stores[place.key_bytes]
-        rows = matching(store, place.first, place.stop, asked, self.links.now_ms(place.origin, now_ms))
-        return place.origin, store.batches(rows), self.after(place, asked.origin)
+        store = self.tables[row_range.origin].stores[row_range.key_bytes]
+        rows = find_matching_rows(
+            store, row_range.first, row_range.stop, flow_filter, self.links.get_origin_time_ms(row_range.origin, now_ms)
+        )
+        return row_range.origin, store.encode_batches(rows), self.get_next_cursor(row_range, flow_filter.origin)
 
-    def resume(self, cursor: bytes, only: str, rows_max: int, without: Container[str] = ()) -> Rows | None:
+    def get_next_range(
+        self, cursor: bytes, only_origin: str, rows_max: int, excluded_origins: Container[str] = ()
+    ) -> RowRange | None:
         """Returns the next row range to scan from a cursor, or None if no rows remain. Tables are scanned in order of
         origin name, and a table deleted since the last chunk is skipped."""
-        origin, key_bytes, row = _read_cursor(cursor)
+        origin, key_bytes, row = _decode_cursor(cursor)
         for name in sorted(self.tables):
-            if name < origin or (only and name != only) or name in without:
+            if name < origin or (only_origin and name != only_origin) or name in excluded_origins:
                 continue
-            for width in WIDTHS:
+            for width in KEY_LENGTHS:
                 store = self.tables[name].stores.get(width)
                 first = row if (name, width) == (origin, key_bytes) else 0
                 if store is None or (name == origin and width < key_bytes) or first >= store.used:
                     continue
-                return Rows(name, width, first, min(first + rows_max, store.used))
+                return RowRange(name, width, first, min(first + rows_max, store.used))
         return None
 
-    def after(self, place: Rows, only: str, without: Container[str] = ()) -> bytes:
+    def get_next_cursor(self, row_range: RowRange, only_origin: str, excluded_origins: Container[str] = ()) -> bytes:
         """Returns the cursor that follows a row range, or an empty cursor if no rows remain."""
-        cursor = place_behind(place)
-        return cursor if self.resume(cursor, only, 1, without) is not None else b""
+        cursor = encode_cursor_after(row_range)
+        return cursor if self.get_next_range(cursor, only_origin, 1, excluded_origins) is not None else b""
 
 
-def _gone(kind: FlowChange, origin: str, store: RowStore, rows: I64, times: Raw | None) -> FlowChanges:
+def _make_removal_event(
+    kind: FlowChangeKind, origin: str, store: RowStore, rows: I64, times: RawArray | None
+) -> FlowChanges:
     keys = PackedKeys(store.keys[rows].tobytes(), store.key_bytes)
-    return FlowChanges(kind, origin, keys=keys, updated=b"" if times is None else times.astype(">u8").tobytes())
+    return FlowChanges(kind, origin, keys=keys, removal_times=b"" if times is None else times.astype(">u8").tobytes())
 
 
-def place_behind(rows: Rows) -> bytes:
+def encode_cursor_after(rows: RowRange) -> bytes:
     """Encodes the cursor that follows a row range, even if no rows remain."""
     return _CURSOR.pack(_CURSOR_VERSION, rows.key_bytes, rows.stop) + rows.origin.encode()
 
 
-def _read_cursor(cursor: bytes) -> tuple[str, int, int]:
+def _decode_cursor(cursor: bytes) -> tuple[str, int, int]:
     """Decodes a cursor into (origin, key length, row)."""
     if not cursor:
         return "", 0, 0

@@ -28,6 +28,7 @@ _ID: Final = struct.Struct(">Q")
 
 class EpochPosition(NamedTuple):
     """A position in a datacenter's replication history: an epoch ID and a log index."""
+
     epoch: int = 0
     last: int = 0
     """Last log index that the position includes."""
@@ -46,7 +47,7 @@ class Epoch(NamedTuple):
     """Whether the epoch is part of this cluster's own log, as opposed to inherited from a backup or a replica."""
 
 
-class Copy(NamedTuple):
+class ReplicaInfo(NamedTuple):
     """Metadata of one datacenter's replica of another datacenter's flows."""
 
     history: tuple[EpochPosition, ...] = ()
@@ -54,23 +55,23 @@ class Copy(NamedTuple):
     unknown."""
     incomplete: bool = False
     """Whether new flows were skipped because the table was full. If so, a missing flow has not necessarily ended."""
-    holder: str = ""
+    datacenter: str = ""
     """Name of the datacenter that stores the replica."""
 
     def covers(self, position: EpochPosition) -> bool:
         return any(epoch == position.epoch and last >= position.last for epoch, last in self.history)
 
     @property
-    def recovered_as(self) -> tuple[EpochPosition, ...]:
+    def recovered_positions(self) -> tuple[EpochPosition, ...]:
         """The positions that a source covers after recovering from this replica. An incomplete replica gets a distinct
         epoch ID, so that other replicas at the same position are still recovered."""
         if self.incomplete and self.history:
             epoch, last = self.history[-1]
-            return (EpochPosition(epoch ^ (crc32(self.holder.encode()) | 1), last),)
+            return (EpochPosition(epoch ^ (crc32(self.datacenter.encode()) | 1), last),)
         return self.history
 
 
-class History(NamedTuple):
+class EpochHistory(NamedTuple):
     """The epoch history of this datacenter's own flows."""
 
     current: int = 0
@@ -93,53 +94,55 @@ class History(NamedTuple):
             return True  # its epoch has been pruned from the history
         return any(epoch.id == position.epoch and epoch.last >= position.last for epoch in self.past)
 
-    def fork(self, copy: Copy) -> Epoch | None:
+    def find_fork_point(self, replica: ReplicaInfo) -> Epoch | None:
         """Returns the last epoch of this cluster's log that a replica shares, truncated to the last shared index, or
         None."""
         known: dict[int, int] = {}
-        for epoch_id, last in copy.history:
+        for epoch_id, last in replica.history:
             known[epoch_id] = max(last, known.get(epoch_id, 0))
         shared = next((epoch for epoch in reversed(self.past) if epoch.is_local and epoch.id in known), None)
         return None if shared is None else shared._replace(last=min(shared.last, known[shared.id]))
 
-    def extended(self, epochs: Iterable[Epoch]) -> History:
+    def with_epochs(self, epochs: Iterable[Epoch]) -> EpochHistory:
         return self._replace(past=(*self.past, *epochs)[-EPOCHS_MAX:])
 
-    def merged(self, copy: Copy) -> History:
+    def merge_replica(self, replica: ReplicaInfo) -> EpochHistory:
         """Returns the history that results from recovering from a replica."""
         known = set(self.positions)
-        merged = self.extended(Epoch(*each) for each in copy.recovered_as if each not in known)
-        kept = [each for each in self.inherited if copy.incomplete or not copy.covers(each)]
-        return merged._replace(inherited=(*kept, *copy.history[-1:])[-EPOCHS_MAX:])
+        merged = self.with_epochs(Epoch(*position) for position in replica.recovered_positions if position not in known)
+        retained = [position for position in self.inherited if replica.incomplete or not replica.covers(position)]
+        return merged._replace(inherited=(*retained, *replica.history[-1:])[-EPOCHS_MAX:])
 
-    def restored(self, incarnation: int, applied: int) -> History:
+    def for_restored_cluster(self, incarnation: int, applied: int) -> EpochHistory:
         """Returns the history of a new cluster that is restored from a backup of this state."""
         ends = [Epoch(epoch_id, applied) for epoch_id in (incarnation, self.current) if epoch_id]
-        history = History(0, tuple(Epoch(epoch.id, epoch.last) for epoch in self.past)).extended(ends)
+        history = EpochHistory(0, tuple(Epoch(epoch.id, epoch.last) for epoch in self.past)).with_epochs(ends)
         return history._replace(inherited=history.positions[-1:])
 
 
 def encode_positions(positions: Iterable[EpochPosition]) -> bytes:
     """Encodes epoch positions as `u16 count | (u64 epoch | u64 last)…`."""
-    parts = [_POSITION.pack(*each) for each in positions]
+    parts = [_POSITION.pack(*position) for position in positions]
     return _COUNT.pack(len(parts)) + b"".join(parts)
 
 
-def read_positions(body: bytes | memoryview, at: int) -> tuple[tuple[EpochPosition, ...], int]:
+def decode_positions(body: bytes | memoryview, offset: int) -> tuple[tuple[EpochPosition, ...], int]:
     """Decodes the epoch positions at `offset` and returns them with the next offset. Raises InvalidArgument."""
-    begin = at + _COUNT.size
-    end = begin + int.from_bytes(body[at:begin]) * _POSITION.size
+    start = offset + _COUNT.size
+    end = start + int.from_bytes(body[offset:start]) * _POSITION.size
     if end > len(body):
         raise InvalidArgument("history", "is truncated")
-    return tuple(map(EpochPosition._make, _POSITION.iter_unpack(body[begin:end]))), end
+    return tuple(map(EpochPosition._make, _POSITION.iter_unpack(body[start:end]))), end
 
 
-def encode_history(history: History) -> bytes:
+def encode_history(history: EpochHistory) -> bytes:
     past = [_EPOCH.pack(*epoch) for epoch in history.past]
     return b"".join((_ID.pack(history.current), encode_positions(history.inherited), *past))
 
 
-def read_history(payload: bytes) -> History:
+def decode_history(payload: bytes) -> EpochHistory:
     """Decodes an epoch history. Raises InvalidArgument or struct.error."""
-    inherited, at = read_positions(payload, _ID.size)
-    return History(_ID.unpack_from(payload)[0], tuple(map(Epoch._make, _EPOCH.iter_unpack(payload[at:]))), inherited)
+    inherited, offset = decode_positions(payload, _ID.size)
+    return EpochHistory(
+        _ID.unpack_from(payload)[0], tuple(map(Epoch._make, _EPOCH.iter_unpack(payload[offset:]))), inherited
+    )

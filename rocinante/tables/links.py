@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from rocinante.tables.link_history import Copy, EpochPosition, History
+from rocinante.tables.link_history import EpochHistory, EpochPosition, ReplicaInfo
 
-_SILENT_MS: Final = 7_000
+_UNRESPONSIVE_MS: Final = 7_000
 SKEW_MS_MAX: Final = 3_600_000
 """Maximum accepted clock skew. A clock that is further ahead is considered faulty, and timestamps do not follow it."""
-CHANGES_PART: Final = 1 << 31
+FULL_SYNC_PART_MAX: Final = 1 << 31
 """Highest `LinkPosition.part` of a full sync. Incremental transfers use higher numbers."""
 
 
-class LinkPlace(NamedTuple):
+class LinkPosition(NamedTuple):
     """How far the changes of a linked origin have been imported. (0, 0, 0) means that nothing has been imported."""
 
     incarnation: int = 0
@@ -33,25 +33,25 @@ class LinkPlace(NamedTuple):
     resumes from the same position."""
 
     @property
-    def is_in_table(self) -> bool:
+    def is_full_sync(self) -> bool:
         """Whether a full sync is in progress, in which case this is not a position in the source's log."""
-        return 0 < self.part <= CHANGES_PART
+        return 0 < self.part <= FULL_SYNC_PART_MAX
 
 
-class Imported(NamedTuple):
+class ImportState(NamedTuple):
     """Replicated import state of one linked origin."""
 
     source: str = ""
     """Datacenter that sent the most recent changes."""
-    place: LinkPlace = LinkPlace()
+    link_position: LinkPosition = LinkPosition()
     source_ms: int = 0
     """The source's time at the last import."""
-    here_ms: int = 0
+    local_ms: int = 0
     """This cluster's time at the last import."""
     paused: bool = False
     sweeping: bool = False
     """Whether a full sync has finished and the rows that are still marked have yet to be deleted."""
-    refused: int = 0
+    rejected: int = 0
     """Number of changes rejected as invalid."""
     epochs: tuple[EpochPosition, ...] = ()
     """The source's epoch history before `position`. This and the following fields are set from cluster version 5
@@ -66,69 +66,70 @@ class Imported(NamedTuple):
     """Whether flows before `position` were skipped and no full sync has completed since."""
 
     @property
-    def copy(self) -> Copy:
-        return Copy((*self.epochs, self.position) if self.position.epoch else (), self.incomplete)
+    def replica_info(self) -> ReplicaInfo:
+        return ReplicaInfo((*self.epochs, self.position) if self.position.epoch else (), self.incomplete)
 
-    def discarded(self) -> Imported:
+    def without_replica(self) -> ImportState:
         """Returns the import state with its positions reset, for use after the replica has been deleted."""
-        return self._replace(place=LinkPlace(), epochs=(), position=EpochPosition())
+        return self._replace(link_position=LinkPosition(), epochs=(), position=EpochPosition())
 
 
-def copy_of(own: str, source: str = "") -> str:
+def format_recovery_origin(own_origin: str, source: str = "") -> str:
     """Returns the temporary origin name under which a datacenter recovers its own flows from the replica in `source`.
     Without a source, returns the prefix of all such names."""
-    return f"{own}@{source}"
+    return f"{own_origin}@{source}"
 
 
-def is_copy(origin: str) -> bool:
+def is_recovery_origin(origin: str) -> bool:
     """Returns whether an origin name is a temporary one from `format_recovery_origin`."""
     return "@" in origin
 
 
-class Links:
+class LinkRegistry:
     """Replicated state of all datacenter links. Every update replaces the `imports` mapping (copy-on-write), so it can
     be read without a lock."""
 
     def __init__(self) -> None:
         self.incarnation = 0
-        self.history = History()
-        self.ahead_ms = 0
+        self.history = EpochHistory()
+        self.max_skew_ms = 0
         """How far the fastest clock among the linked datacenters is ahead of this cluster's. Timestamps follow that
         clock."""
-        self.imports: Mapping[str, Imported] = {}
+        self.imports: Mapping[str, ImportState] = {}
         self.hold_ms = 0
         """How long a source's clock is held after the source stops responding. This is a per-node setting and is not
         replicated."""
-        self.began_ms = 0
+        self.started_ms = 0
         """Cluster time at which this node started; not replicated. No source counts as unresponsive before this time,
         because the cluster received nothing while it was down and its clock may be wrong afterward."""
-        self.changed: dict[str, int] = {}
+        self.last_change_indexes: dict[str, int] = {}
         """Per origin, the log index of the last write or deletion of its flows or replicated keys since this node
         loaded the state."""
-        self.over_changed = 0
+        self.last_superseded_index = 0
         """Log index at which an imported record was last marked `SUPERSEDED`. Every origin's stream carries these
         changes."""
-        self.sticks_changed = 0
+        self.last_stick_change_index = 0
         """Log index of the last write to any stick table since this node loaded the state."""
-        self.keys_changed = 0
+        self.last_key_change_index = 0
         """Log index of the last change to a replicated key, or the index at which this node loaded the state."""
 
-    def set(self, origin: str, imported: Imported | None) -> None:
+    def set(self, origin: str, import_state: ImportState | None) -> None:
         """Sets the import state of a linked origin, or removes the link if `import_state` is None."""
         others = {name: other for name, other in self.imports.items() if name != origin}
-        if imported is not None:
-            others[origin] = imported
+        if import_state is not None:
+            others[origin] = import_state
         self.imports = others
-        self.ahead_ms = max([0, *(other.skew_ms for other in others.values() if other.skew_ms <= SKEW_MS_MAX)])
+        self.max_skew_ms = max([0, *(other.skew_ms for other in others.values() if other.skew_ms <= SKEW_MS_MAX)])
 
-    def may_lack_old_records(self, origin: str, now_ms: int) -> bool:
+    def may_receive_old_records(self, origin: str, now_ms: int) -> bool:
         """Returns whether old records may still arrive over a link. That is the case if a replica is incomplete or
         being transferred, or if its datacenter has sent nothing for longer than an idle link would. `now_ms` is on the
         clock of `origin`."""
-        if (imported := self.imports.get(origin)) is not None and imported.source_ms:
-            now_ms += imported.here_ms - imported.source_ms
+        if (import_state := self.imports.get(origin)) is not None and import_state.source_ms:
+            now_ms += import_state.local_ms - import_state.source_ms
         return not self.incarnation or any(
-            each.incomplete or each.place.part or now_ms - each.here_ms > _SILENT_MS for each in self.imports.values()
+            link.incomplete or link.link_position.part or now_ms - link.local_ms > _UNRESPONSIVE_MS
+            for link in self.imports.values()
         )
 
     @property
@@ -136,12 +137,12 @@ class Links:
         """Whether rows record the log index of their last change and deletions create tombstones."""
         return bool(self.incarnation or self.history.current or self.history.past)
 
-    def now_ms(self, origin: str, now_ms: int) -> int:
+    def get_origin_time_ms(self, origin: str, now_ms: int) -> int:
         """Returns the time used to expire an origin's flows, given this cluster's time `now_ms`.
 
         For a linked origin, this is the source's time at the last import. It stays fixed until the source has been
         unresponsive for `hold_ms`, and then advances. Returns 0 if `now_ms` is 0."""
-        imported = self.imports.get(origin)
-        if imported is None or not now_ms or not imported.source_ms:
+        import_state = self.imports.get(origin)
+        if import_state is None or not now_ms or not import_state.source_ms:
             return now_ms
-        return imported.source_ms + max(0, now_ms - max(imported.here_ms, self.began_ms) - self.hold_ms)
+        return import_state.source_ms + max(0, now_ms - max(import_state.local_ms, self.started_ms) - self.hold_ms)

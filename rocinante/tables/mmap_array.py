@@ -29,7 +29,7 @@ from rocinante import native
 from rocinante.errors import ResourceExhausted
 from rocinante.limits import MIB
 
-Reserve: TypeAlias = Callable[[int, DTypeLike], NDArray[Any]]
+ArrayAllocator: TypeAlias = Callable[[int, DTypeLike], NDArray[Any]]
 """Allocator for a table's arrays, called with an item count and a dtype: either `reserve_array` or a function that
 allocates memory shared between processes."""
 
@@ -51,180 +51,182 @@ _POPULATE_WRITE: Final[int] = getattr(mmap, "MADV_POPULATE_WRITE", 23)
 """MADV_POPULATE_WRITE, with the Linux value as a fallback because `mmap` lacks the constant."""
 
 
-def reserve(items: int, dtype: DTypeLike) -> NDArray[Any]:
+def reserve_array(items: int, dtype: DTypeLike) -> NDArray[Any]:
     """Returns a zero-filled array of `items` elements that uses memory only where it is written.
 
     Raises ResourceExhausted if the address space cannot be reserved."""
-    kind = np.dtype(dtype)
+    item_dtype = np.dtype(dtype)
     try:
-        space = mmap.mmap(-1, max(1, items * kind.itemsize), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _NORESERVE)
+        mapping = mmap.mmap(-1, max(1, items * item_dtype.itemsize), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _NORESERVE)
     except (OSError, ValueError) as error:
         raise ResourceExhausted(
             f"the kernel does not reserve address space for {items} flows ({error}): allow overcommit "
             "(vm.overcommit_memory=0 or 1)"
         ) from error
-    return np.frombuffer(space, kind, items)
+    return np.frombuffer(mapping, item_dtype, items)
 
 
-OWN: Final[Reserve] = reserve
+PRIVATE_ALLOCATOR: Final[ArrayAllocator] = reserve_array
 """The allocator for process-private memory. Functions that take an allocator compare it with this value."""
 
 
-def give_back(array: NDArray[Any], first: int, stop: int) -> None:
+def release_pages(array: NDArray[Any], first: int, stop: int) -> None:
     """Releases the pages in a byte range of the array to the kernel, after which they read as zeros. The array must not
     be used concurrently.
 
     `array` must come from `reserve_array` or be a view of such an array. Only full pages are released."""
-    space = _space_of(array)
+    mapping = _get_mapping(array)
     first = -(-first // mmap.PAGESIZE) * mmap.PAGESIZE
-    stop = min(stop, len(space))
+    stop = min(stop, len(mapping))
     if stop > first:
-        space.madvise(mmap.MADV_DONTNEED, first, stop - first)
+        mapping.madvise(mmap.MADV_DONTNEED, first, stop - first)
 
 
-def populate(array: NDArray[Any], first: int, stop: int) -> None:
+def prefault_pages(array: NDArray[Any], first: int, stop: int) -> None:
     """Prefaults the pages in a byte range of the array, without changing their content.
 
     This is only a hint. It has no effect before Linux 5.14 or if the kernel is out of memory."""
-    space = _space_of(array)
+    mapping = _get_mapping(array)
     first = first // mmap.PAGESIZE * mmap.PAGESIZE
-    stop = min(stop, len(space))
+    stop = min(stop, len(mapping))
     if stop > first and _IS_LINUX:
         try:
-            space.madvise(_POPULATE_WRITE, first, stop - first)
+            mapping.madvise(_POPULATE_WRITE, first, stop - first)
         except OSError:
             return
 
 
-def large_pages(array: NDArray[Any], first: int) -> None:
+def advise_huge_pages(array: NDArray[Any], first: int) -> None:
     """Advises the kernel to use huge pages for the array from byte offset `first` onward. This is only a hint."""
-    space = _space_of(array)
-    if first < len(space) and _IS_LINUX:
+    mapping = _get_mapping(array)
+    if first < len(mapping) and _IS_LINUX:
         with suppress(OSError):
-            space.madvise(_HUGEPAGE, first, len(space) - first)
+            mapping.madvise(_HUGEPAGE, first, len(mapping) - first)
 
 
-def _space_of(array: NDArray[Any]) -> mmap.mmap:
+def _get_mapping(array: NDArray[Any]) -> mmap.mmap:
     """Returns the memory mapping that backs an array from `reserve_array`, or a view of one."""
     base: object = array
     while isinstance(base, np.ndarray):
         base = base.base
-    space = base.obj if isinstance(base, memoryview) else base
-    if not isinstance(space, mmap.mmap):
+    mapping = base.obj if isinstance(base, memoryview) else base
+    if not isinstance(mapping, mmap.mmap):
         raise TypeError("the array is not backed by a memory mapping")
-    return space
+    return mapping
 
 
 BLOCK_ROWS: Final = 64
 
 
-def blocks_of(rows: int) -> int:
+def count_blocks(rows: int) -> int:
     """Returns the number of blocks needed for `rows` rows."""
     return -(-rows // BLOCK_ROWS)
 
 
-_KEPT_ROWS: Final = 262_144
+_UNUSED_ITEMS_MAX: Final = 262_144
 """Maximum number of unused items (1 MiB) at the end of the free list whose memory is not released."""
 
 
-class FreeRows:
+class RowFreeList:
     """LIFO free list of row numbers for new records. Releases its unused pages to the kernel after it shrinks
     substantially."""
 
-    __slots__ = ("_is_own", "_most", "count", "places")
+    __slots__ = ("_high_water_mark", "_is_private", "buffer", "count")
 
-    def __init__(self, capacity: int, reserve: Reserve) -> None:
-        self.places: U32 = reserve(capacity, np.uint32)
+    def __init__(self, capacity: int, allocate: ArrayAllocator) -> None:
+        self.buffer: U32 = allocate(capacity, np.uint32)
         """Backing array. The first `count` items are the free rows, with the most recently freed row last."""
         self.count = 0
-        self._most = 0
+        self._high_water_mark = 0
         """Number of items that are backed by memory."""
-        self._is_own = reserve is OWN
+        self._is_private = allocate is PRIVATE_ALLOCATOR
 
     @property
-    def all(self) -> U32:
-        return self.places[: self.count]
+    def rows(self) -> U32:
+        return self.buffer[: self.count]
 
-    def last(self, count: int) -> U32:
+    def peek(self, count: int) -> U32:
         """Returns up to `count` of the most recently freed rows, in the order in which they were freed."""
-        return self.places[max(0, self.count - count) : self.count]
+        return self.buffer[max(0, self.count - count) : self.count]
 
-    def put(self, rows: I64 | U32) -> None:
-        self.places[self.count : self.count + len(rows)] = rows
+    def push(self, rows: I64 | U32) -> None:
+        self.buffer[self.count : self.count + len(rows)] = rows
         self.count += len(rows)
-        self._most = max(self._most, self.count)
+        self._high_water_mark = max(self._high_water_mark, self.count)
 
-    def drop(self, count: int) -> None:
+    def pop(self, count: int) -> None:
         """Removes the last `count` rows from the free list."""
         self.count -= count
-        if self._most - self.count > _KEPT_ROWS and self._is_own:
-            size = self.places.itemsize
-            give_back(self.places, self.count * size, self._most * size)
-            self._most = self.count
+        if self._high_water_mark - self.count > _UNUSED_ITEMS_MAX and self._is_private:
+            size = self.buffer.itemsize
+            release_pages(self.buffer, self.count * size, self._high_water_mark * size)
+            self._high_water_mark = self.count
 
 
-_LOW: Final = 0xFFFF_FFFF
-ENTRIES_MAX: Final = _LOW
+_LOW_32_BITS: Final = 0xFFFF_FFFF
+CHANGE_WINDOW_ENTRIES: Final = _LOW_32_BITS
 """Maximum distance in log entries over which the 32-bit change indexes are unambiguous."""
 
 
-class Entry:
+class CurrentEntry:
     """The log entry that is currently being applied. All row stores of a state machine share one instance."""
 
-    __slots__ = ("change", "index")
+    __slots__ = ("change_index", "index")
 
     def __init__(self) -> None:
         self.index = 0
-        self.change: int | None = None
+        self.change_index: int | None = None
         """Change index to store in modified rows. None disables change tracking, because the cluster has no links."""
 
-    def begin(self, index: int, *, asked: bool) -> None:
+    def begin(self, index: int, *, track_changes: bool) -> None:
         self.index = index
-        self.change = index & _LOW if asked else None
+        self.change_index = index & _LOW_32_BITS if track_changes else None
 
 
-NO_ENTRY: Final = Entry()
+NO_ENTRY: Final = CurrentEntry()
 """Placeholder log entry for row stores that are not part of the replicated state."""
 
 
-def changed_since(changed: U32, place: int, index: int) -> NDArray[np.bool_]:
+def changed_since(change_indexes: U32, since_index: int, index: int) -> NDArray[np.bool_]:
     """Returns a mask of the rows that changed after log index `since_index`. `index` is the last applied index."""
-    entries_ago = np.uint32(index & _LOW) - changed  # wraps around, like the stored indexes
-    since: NDArray[np.bool_] = entries_ago < np.uint32(min(index - place, _LOW))
-    return since
+    entries_ago = np.uint32(index & _LOW_32_BITS) - change_indexes  # wraps around, like the stored indexes
+    is_changed: NDArray[np.bool_] = entries_ago < np.uint32(min(index - since_index, _LOW_32_BITS))
+    return is_changed
 
 
-_SMALL_BYTES: Final = 8 * MIB
+_HUGE_PAGE_START_BYTES: Final = 8 * MIB
 """Size of the initial part of the hash index that uses normal pages, so that a table of up to 400,000 rows needs no 2
 MiB huge page."""
 
 
-PAGE_ROWS: Final = 552
+INDEX_PAGE_ROWS: Final = 552
 """Average number of rows per hash index page. The fullest pages average 1 / ln 2 times as many, which fills 78% of
 their slots."""
-PAGE_WORDS: Final = 2048
-_PAGES_MIN: Final = 64
+INDEX_PAGE_WORDS: Final = 2048
+_INDEX_PAGES_MIN: Final = 64
 """Minimum page capacity of a hash index, which matters for small tables."""
 
 
-def words_for(capacity: int) -> int:
+def count_index_words(capacity: int) -> int:
     """Returns the size in words of the hash index array for `capacity` rows. It is twice the expected size, in case
     pages must be split early."""
-    return 2 * (capacity // PAGE_ROWS + _PAGES_MIN) * PAGE_WORDS
+    return 2 * (capacity // INDEX_PAGE_ROWS + _INDEX_PAGES_MIN) * INDEX_PAGE_WORDS
 
 
-def make_index(keys: U64, capacity: int, reserve: Reserve, scalars: Sequence[int]) -> tuple[U32, native.compiled.Index]:
+def create_hash_index(
+    keys: U64, capacity: int, allocate: ArrayAllocator, hash_secrets: Sequence[int]
+) -> tuple[U32, native.compiled.Index]:
     """Creates a hash index and returns (bucket array, index). `keys` has the shape (capacity, words). Pass
     `hash_secrets` if another index shares the same arrays."""
-    buckets: U32 = reserve(words_for(capacity), np.uint32)
-    if reserve is OWN:
-        large_pages(buckets, _SMALL_BYTES)
+    buckets: U32 = allocate(count_index_words(capacity), np.uint32)
+    if allocate is PRIVATE_ALLOCATOR:
+        advise_huge_pages(buckets, _HUGE_PAGE_START_BYTES)
     key_bytes = keys.shape[1] * keys.itemsize
-    secret = np.array(scalars, np.uint64).tobytes() if scalars else secrets.token_bytes(2 * key_bytes)
+    secret = np.array(hash_secrets, np.uint64).tobytes() if hash_secrets else secrets.token_bytes(2 * key_bytes)
     return buckets, native.compiled.Index(keys, buckets, key_bytes, secret, read_only=not keys.flags.writeable)
 
 
-def index_over(
+def attach_hash_index(
     arrays: tuple[NDArray[Any], NDArray[Any]], secret: bytes, counts: Sequence[int]
 ) -> native.compiled.Index:
     """Returns a read-only hash index over the (keys, buckets) arrays of another index, given that index's secret and

@@ -24,63 +24,63 @@ from rocinante import native
 from rocinante.tables.mmap_array import (
     BLOCK_ROWS,
     I64,
+    INDEX_PAGE_WORDS,
     NO_ENTRY,
-    PAGE_WORDS,
     U32,
     U64,
-    Entry,
-    FreeRows,
-    Reserve,
-    blocks_of,
-    give_back,
-    large_pages,
-    make_index,
-    populate,
-    reserve,
+    ArrayAllocator,
+    CurrentEntry,
+    RowFreeList,
+    advise_huge_pages,
+    count_blocks,
+    create_hash_index,
+    prefault_pages,
+    release_pages,
+    reserve_array,
 )
 
 FREE: Final = 0
-HELD: Final = 1
-OUTSIDE: Final = 2
+INLINE: Final = 1
+OVERFLOW: Final = 2
 """Row state: the flow's value is larger than the slot and is stored out of line."""
-OVER: Final = 3
+SUPERSEDED: Final = 3
 """Row state: the flow moved to another origin or ended there, so lookups skip the row. The row is kept as long as its
 datacenter may resend the record. A resent record is ignored unless it is newer than the `updated_ms` in the slot."""
 
 NEVER: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
 """Deadline of a flow that never expires, and of an empty row."""
-_PAST: Final = np.uint64(0)
+_EXPIRED_DEADLINE: Final = np.uint64(0)
 """Deadline reported for a `SUPERSEDED` row. Its slot stores a different deadline, until which the row is kept."""
-_AHEAD_SHARE: Final = 16
+_PREFAULT_DIVISOR: Final = 16
 """Limits the number of rows that are prefaulted to the number of used rows divided by this value."""
-_AHEAD_ROWS_MIN: Final = 1024
+_PREFAULT_ROWS_MIN: Final = 1024
 """Minimum number of rows for which prefaulting is worthwhile."""
-_AHEAD_ROWS_MAX: Final = 8192
+_PREFAULT_ROWS_MAX: Final = 8192
 """Maximum number of rows prefaulted at a time (0.8 MB for IPv4, 0.3 ms)."""
-_SMALL_ROWS: Final = 256
-_SMALL_BYTES: Final = 2 << 20
+_SMALL_ARRAY_ROWS: Final = 256
+_HUGE_PAGE_START_BYTES: Final = 2 << 20
 """Size of the initial part of each copy-on-write array that uses normal pages. The rest uses huge pages."""
 
-ROW_BYTES_BESIDE: Final = 16
+ROW_OVERHEAD_BYTES: Final = 16
 """Per-row overhead in addition to the key and slot: 15 bytes for the hash index and 1 for the state."""
-OUTSIDE_BYTES_BESIDE: Final = 150
+OVERFLOW_OVERHEAD_BYTES: Final = 150
 """Measured overhead of each overflow value: the bytes object and its dict entry."""
 
-Raw = NDArray[Any]
+RawArray = NDArray[Any]
 """A NumPy array of opaque keys or values, with a dtype such as `V16` or `V74`."""
-States = NDArray[np.uint8]
+RowStateArray = NDArray[np.uint8]
 
 
-class Piece(NamedTuple):
+class RowChunk(NamedTuple):
     """The contents of rows `first` to `first + len(states)` - 1, as stored in a snapshot."""
 
     first: int
-    states: States
-    keys: Raw
-    slots: Raw
-    outside: dict[int, bytes]
+    states: RowStateArray
+    keys: RawArray
+    slots: RawArray
+    overflow: dict[int, bytes]
     """Values too large for their slot, by row number."""
-    changed: U32 | None = None
+    change_indexes: U32 | None = None
     """Log index of each row's last change, or None if unknown."""
 
 
@@ -89,26 +89,26 @@ class RowStore:
     cannot fail partway."""
 
     __slots__ = (
+        "_block_deadlines",
         "_buckets",
-        "_earliest",
         "_entry",
         "_free",
-        "_grown",
         "_index",
-        "_paged",
-        "changed",
-        "frozen",
+        "_last_appended_rows",
+        "_prefaulted_rows",
+        "change_indexes",
+        "frozen_views",
         "key_bytes",
         "keys",
         "live",
         "marks",
-        "outside",
-        "outside_bytes",
-        "over",
+        "overflow",
+        "overflow_bytes",
+        "shortened_rows",
         "slot_bytes",
         "slots",
-        "sooner",
         "states",
+        "superseded_count",
         "used",
     )
 
@@ -117,60 +117,60 @@ class RowStore:
         key_bytes: int,
         slot_bytes: int,
         capacity: int,
-        reserve: Reserve = reserve,
-        scalars: Sequence[int] = (),
-        entry: Entry = NO_ENTRY,
+        allocate: ArrayAllocator = reserve_array,
+        hash_secrets: Sequence[int] = (),
+        entry: CurrentEntry = NO_ENTRY,
     ) -> None:
         """Reserves address space for `capacity` rows. `key_bytes` must be a multiple of 8. For `hash_secrets`, see
         `create_hash_index`."""
         self.key_bytes, self.slot_bytes = key_bytes, slot_bytes
         words = key_bytes // 8
-        numbers: U64 = reserve(capacity * words, np.uint64).reshape(capacity, words)
-        self.keys: Raw = numbers.reshape(-1).view(f"V{key_bytes}")
-        self.slots: Raw = reserve(capacity, f"V{slot_bytes}")
-        self._earliest: U64 = reserve(blocks_of(capacity), np.uint64)
+        key_words: U64 = allocate(capacity * words, np.uint64).reshape(capacity, words)
+        self.keys: RawArray = key_words.reshape(-1).view(f"V{key_bytes}")
+        self.slots: RawArray = allocate(capacity, f"V{slot_bytes}")
+        self._block_deadlines: U64 = allocate(count_blocks(capacity), np.uint64)
         """Lower bound of the deadlines in each block of 64 rows. A write with an earlier deadline lowers it
         immediately, and `find_expired` raises it when it scans the block."""
-        self.states: States = reserve(capacity, np.uint8)
+        self.states: RowStateArray = allocate(capacity, np.uint8)
         self._entry = entry
-        self.changed: U32 = reserve(capacity, np.uint32)
+        self.change_indexes: U32 = allocate(capacity, np.uint32)
         """Low 32 bits of the log index of each row's last change (`mmap_array.py`). Maintained only while datacenters
         are linked."""
-        self._free = FreeRows(capacity, reserve)
+        self._free = RowFreeList(capacity, allocate)
         self.used = 0
         """High-water mark: rows from this number onward have never been used."""
-        self._paged = 0
+        self._prefaulted_rows = 0
         """Number of rows whose memory has been prefaulted."""
-        self._grown = 0
+        self._last_appended_rows = 0
         """Number of rows that the last batch appended, used as an estimate for the next batch."""
         self.live = 0
-        self.outside: MutableMapping[int, bytes] = {}
-        self.outside_bytes = 0
+        self.overflow: MutableMapping[int, bytes] = {}
+        self.overflow_bytes = 0
         """Total size of the values in `overflow`."""
-        self._buckets, self._index = make_index(numbers, capacity, reserve, scalars)
-        self.frozen: list[FrozenRows] = []
+        self._buckets, self._index = create_hash_index(key_words, capacity, allocate, hash_secrets)
+        self.frozen_views: list[FrozenRowView] = []
         self.marks: NDArray[np.bool_] | None = None
         """Mark flag of each row. During a full sync from another datacenter, marks the rows that the sync has not sent
         yet (`mark_all`). In this datacenter's own table, marks the rows that came from a backup or a replica. Rows
         beyond the end of the array are unmarked."""
-        self.over = 0
+        self.superseded_count = 0
         """Number of `SUPERSEDED` rows."""
-        self.sooner: list[I64] | None = None
+        self.shortened_rows: list[I64] | None = None
         """Rows whose deadline was moved earlier. Collected only if this is not None and change tracking is enabled."""
 
     @property
     def counts(self) -> tuple[int, ...]:
         """The counters that are not stored in the arrays. Another store needs them to attach to the same arrays."""
-        return self.used, self.live, self._free.count, self.outside_bytes, *self._index.counts
+        return self.used, self.live, self._free.count, self.overflow_bytes, *self._index.counts
 
     @counts.setter
     def counts(self, counts: Sequence[int]) -> None:
-        self.used, self.live, self._free.count, self.outside_bytes, *index = counts
+        self.used, self.live, self._free.count, self.overflow_bytes, *index = counts
         self._index.counts = tuple(index)  # type: ignore[assignment]  # a tuple of six integers
 
     # --- lookups
 
-    def find(self, keys: Raw) -> I64:
+    def find(self, keys: RawArray) -> I64:
         """Returns the row number of each key, or -1 for a missing key."""
         rows: I64 = np.empty(len(keys), np.int64)
         self._index.find(keys, rows)
@@ -179,82 +179,86 @@ class RowStore:
     def find_one(self, key: bytes) -> int:
         return self._index.find_one(key)
 
-    def value(self, row: int) -> bytes:
-        if self.states[row] == OUTSIDE:
-            return self.outside[row]
+    def get_value(self, row: int) -> bytes:
+        if self.states[row] == OVERFLOW:
+            return self.overflow[row]
         value: bytes = self.slots[row].tobytes()
         return value
 
-    def values(self, rows: I64) -> list[bytes]:
-        taken: list[bytes] = self.slots[rows].tolist()
-        if self.outside:
-            for number in np.flatnonzero(self.states[rows] == OUTSIDE).tolist():
-                taken[number] = self.outside[int(rows[number])]
-        return taken
+    def get_values(self, rows: I64) -> list[bytes]:
+        values: list[bytes] = self.slots[rows].tolist()
+        if self.overflow:
+            for position in np.flatnonzero(self.states[rows] == OVERFLOW).tolist():
+                values[position] = self.overflow[int(rows[position])]
+        return values
 
-    def updated_ms(self, rows: I64) -> Raw:
+    def get_updated_ms(self, rows: I64) -> RawArray:
         """Returns the update timestamps of the rows as a big-endian array."""
-        times: Raw = _times_of(self.slots)["updated_ms"][rows]
+        times: RawArray = _view_timestamps(self.slots)["updated_ms"][rows]
         return times
 
-    def deadlines(self, rows: I64) -> U64:
+    def get_deadlines(self, rows: I64) -> U64:
         """Returns the deadline of each row in Unix ms, or `NEVER`. Every row must contain a flow."""
-        deadlines = _deadlines(_times_of(self.slots)["deadline_ms"][rows])
-        if self.over:
-            deadlines[self.states[rows] == OVER] = _PAST
+        deadlines = _normalize_deadlines(_view_timestamps(self.slots)["deadline_ms"][rows])
+        if self.superseded_count:
+            deadlines[self.states[rows] == SUPERSEDED] = _EXPIRED_DEADLINE
         return deadlines
 
-    def held(self, first: int, stop: int) -> I64:
+    def find_live(self, first: int, stop: int) -> I64:
         """Returns the rows from `first` to `stop` - 1 that contain a flow and are not superseded."""
         states = self.states[first : min(stop, self.used)]
-        return np.flatnonzero((states != FREE) & (states != OVER) if self.over else states) + first
+        return np.flatnonzero((states != FREE) & (states != SUPERSEDED) if self.superseded_count else states) + first
 
     def search(self, first: int, stop: int, patterns: bytes) -> I64:
         """Returns the live rows from `first` to `stop` - 1 whose key matches one of the patterns
         (`native.compiled.search`)."""
         stop = max(first, min(stop, self.used))
-        room: I64 = np.empty(stop - first, np.int64)
-        found = room[: native.compiled.search(self.keys, self.key_bytes, first, stop, patterns, room)]
-        states = self.states[found]
-        held: I64 = found[(states != FREE) & (states != OVER)]
-        return held
+        buffer: I64 = np.empty(stop - first, np.int64)
+        matches = buffer[: native.compiled.search(self.keys, self.key_bytes, first, stop, patterns, buffer)]
+        states = self.states[matches]
+        live_rows: I64 = matches[(states != FREE) & (states != SUPERSEDED)]
+        return live_rows
 
-    def ended_over(self, first: int, stop: int) -> I64:
+    def find_superseded(self, first: int, stop: int) -> I64:
         """Returns the `SUPERSEDED` rows from `first` to `stop` - 1."""
-        return np.flatnonzero(self.states[first : min(stop, self.used)] == OVER) + first
+        return np.flatnonzero(self.states[first : min(stop, self.used)] == SUPERSEDED) + first
 
-    def due(self, first: int, stop: int, now_ms: int) -> I64:
+    def find_expired(self, first: int, stop: int, now_ms: int) -> I64:
         """Returns the rows from `first` to `stop` - 1 whose deadline has passed at `now_ms`, including superseded rows
         that are no longer needed."""
         stop = min(stop, self.used)
-        begin = first // BLOCK_ROWS
-        blocks = np.flatnonzero(self._earliest[begin : blocks_of(stop)] <= np.uint64(now_ms)) + begin
+        first_block = first // BLOCK_ROWS
+        blocks = (
+            np.flatnonzero(self._block_deadlines[first_block : count_blocks(stop)] <= np.uint64(now_ms)) + first_block
+        )
         rows: I64 = blocks[:, None] * BLOCK_ROWS + np.arange(BLOCK_ROWS)
         if not rows.size:
             return rows.reshape(-1)
-        there = np.minimum(rows, len(self.states) - 1)
-        deadlines = _deadlines(_times_of(self.slots)["deadline_ms"][there])
-        deadlines[(self.states[there] == FREE) | (rows >= self.used)] = NEVER
-        self._earliest[blocks] = deadlines.min(axis=1)
-        due = rows[deadlines <= np.uint64(now_ms)]
-        return due[(due >= first) & (due < stop)]
+        clamped_rows = np.minimum(rows, len(self.states) - 1)
+        deadlines = _normalize_deadlines(_view_timestamps(self.slots)["deadline_ms"][clamped_rows])
+        deadlines[(self.states[clamped_rows] == FREE) | (rows >= self.used)] = NEVER
+        self._block_deadlines[blocks] = deadlines.min(axis=1)
+        expired = rows[deadlines <= np.uint64(now_ms)]
+        return expired[(expired >= first) & (expired < stop)]
 
     # --- modifications
 
-    def put(self, keys: Raw, slots: Raw) -> None:
+    def put(self, keys: RawArray, slots: RawArray) -> None:
         """Writes flows whose values fit in their slots. If a key occurs more than once, the last value wins."""
         self._write(native.compiled.write_values, keys, slots)
 
-    def _write(self, write: Callable[..., bytes], keys: Raw, values: object) -> I64:
+    def _write(self, write: Callable[..., bytes], keys: RawArray, values: object) -> I64:
         """Allocates rows for the keys, writes the values with a function from `native.compiled`, and returns the
         rows."""
-        rows = self._rows_for(keys)
-        if self.outside or self.over or self.marks is not None:
-            self._leave(rows)
-        change = self._entry.change
-        sooner = write(rows, values, self.slots, self._earliest, self.states, self.changed, change)
-        if sooner and self.sooner is not None:
-            self.sooner.append(np.frombuffer(sooner, np.int64))
+        rows = self._find_or_allocate_rows(keys)
+        if self.overflow or self.superseded_count or self.marks is not None:
+            self._clear_row_metadata(rows)
+        change_index = self._entry.change_index
+        shortened_rows = write(
+            rows, values, self.slots, self._block_deadlines, self.states, self.change_indexes, change_index
+        )
+        if shortened_rows and self.shortened_rows is not None:
+            self.shortened_rows.append(np.frombuffer(shortened_rows, np.int64))
         return rows
 
     def put_one(self, key: bytes, slot: bytes, deadline_ms: int) -> None:
@@ -264,108 +268,108 @@ class RowStore:
         the row numbers would diverge from those on other nodes."""
         row = self._index.find_one(key)
         if row >= 0:
-            if self.frozen:
-                self._remember(np.array([row]))
+            if self.frozen_views:
+                self._copy_on_write(np.array([row]))
         else:
-            row = self._new_row()
+            row = self._allocate_row()
             self._index.insert_one(row, key)
             self.live += 1
-        if (change := self._entry.change) is not None:
-            self.changed[row] = change
-            if self.sooner is not None and (deadline_ms or NEVER) < self._deadline(row):
-                self.sooner.append(np.array([row]))
+        if (change_index := self._entry.change_index) is not None:
+            self.change_indexes[row] = change_index
+            if self.shortened_rows is not None and (deadline_ms or NEVER) < self._get_deadline(row):
+                self.shortened_rows.append(np.array([row]))
         self.slots[row] = slot
-        if (deadline_ms or NEVER) < self._earliest[row // BLOCK_ROWS]:
-            self._earliest[row // BLOCK_ROWS] = deadline_ms or NEVER
-        if self.outside or self.over or self.marks is not None:
-            self._leave(np.array([row]))
-        self.states[row] = HELD
+        if (deadline_ms or NEVER) < self._block_deadlines[row // BLOCK_ROWS]:
+            self._block_deadlines[row // BLOCK_ROWS] = deadline_ms or NEVER
+        if self.overflow or self.superseded_count or self.marks is not None:
+            self._clear_row_metadata(np.array([row]))
+        self.states[row] = INLINE
 
-    def _deadline(self, row: int) -> int:
+    def _get_deadline(self, row: int) -> int:
         """Returns the deadline of a row, or 0 if it contains no live flow."""
-        if self.states[row] in {FREE, OVER}:
+        if self.states[row] in {FREE, SUPERSEDED}:
             return 0
         return int.from_bytes(self.slots[row].tobytes()[:8]) or int(NEVER)
 
-    def _new_row(self) -> int:
+    def _allocate_row(self) -> int:
         """Allocates the most recently freed row, or a new row at the end."""
         if not self._free.count:
             self.used += 1
-            self._ahead(self.used)
+            self._prefault(self.used)
             return self.used - 1
-        row = int(self._free.last(1)[0])
-        self._free.drop(1)
-        if self.frozen:
-            self._remember(np.array([row]))
+        row = int(self._free.peek(1)[0])
+        self._free.pop(1)
+        if self.frozen_views:
+            self._copy_on_write(np.array([row]))
         return row
 
-    def put_outside(self, values: Mapping[bytes, bytes]) -> None:
+    def put_overflow(self, values: Mapping[bytes, bytes]) -> None:
         """Writes flows whose values are too large for their slots. `values` maps keys to values."""
-        starts = b"".join(value[: self.slot_bytes] for value in values.values())
+        prefixes = b"".join(value[: self.slot_bytes] for value in values.values())
         keys = np.frombuffer(b"".join(values), f"V{self.key_bytes}")
-        rows = self._write(native.compiled.write_values, keys, np.frombuffer(starts, f"V{self.slot_bytes}"))
-        self.states[rows] = OUTSIDE
-        self.outside.update(zip(rows.tolist(), values.values(), strict=True))
-        self.outside_bytes += sum(map(len, values.values()))
+        rows = self._write(native.compiled.write_values, keys, np.frombuffer(prefixes, f"V{self.slot_bytes}"))
+        self.states[rows] = OVERFLOW
+        self.overflow.update(zip(rows.tolist(), values.values(), strict=True))
+        self.overflow_bytes += sum(map(len, values.values()))
 
     def delete(self, rows: I64) -> None:
         """Deletes rows, which must contain a flow and must not be repeated."""
-        if self.frozen:
-            self._remember(rows)
-        self._leave(rows)
+        if self.frozen_views:
+            self._copy_on_write(rows)
+        self._clear_row_metadata(rows)
         self.states[rows] = FREE
         self._index.remove(rows)
-        self._free.put(rows)
+        self._free.push(rows)
         self.live -= len(rows)
 
-    def _rows_for(self, keys: Raw) -> I64:
+    def _find_or_allocate_rows(self, keys: RawArray) -> I64:
         """Returns the row of each key, inserting missing keys first into the most recently freed rows and then into new
         rows at the end."""
         rows: I64 = np.empty(len(keys), np.int64)
-        free = self._free.last(len(keys))
-        if self.frozen and free.size:
-            self._remember(free.astype(np.int64))
-        self._ahead(self.used + min(self._grown, len(keys)))
-        taken, given_back = self._index.find_or_add(keys, rows, free, self.used, self.states)
-        if self.frozen:
-            self._remember(rows)
-        reused = min(taken, len(free))
-        self._grown = taken - reused
-        if taken:
-            self._free.drop(reused)
-            self.used += self._grown
-            self.live += taken - len(given_back) // 8
-            if given_back:
-                self._free.put(np.frombuffer(given_back, np.int64))
+        free = self._free.peek(len(keys))
+        if self.frozen_views and free.size:
+            self._copy_on_write(free.astype(np.int64))
+        self._prefault(self.used + min(self._last_appended_rows, len(keys)))
+        allocated, unused_rows = self._index.find_or_add(keys, rows, free, self.used, self.states)
+        if self.frozen_views:
+            self._copy_on_write(rows)
+        reused = min(allocated, len(free))
+        self._last_appended_rows = allocated - reused
+        if allocated:
+            self._free.pop(reused)
+            self.used += self._last_appended_rows
+            self.live += allocated - len(unused_rows) // 8
+            if unused_rows:
+                self._free.push(np.frombuffer(unused_rows, np.int64))
         return rows
 
-    def end_over(self, rows: I64, updated_ms: U64) -> None:
+    def mark_superseded(self, rows: I64, updated_ms: U64) -> None:
         """Marks rows as `SUPERSEDED`, after which only records newer than `updated_ms` may overwrite them. The rows
         must contain a flow and must not be repeated."""
-        if self.frozen:
-            self._remember(rows)
-        self._forget_outside(rows)
-        if self._entry.change is not None:
-            self.changed[rows] = self._entry.change
-        self.over += int(np.count_nonzero(self.states[rows] != OVER))
-        self.states[rows] = OVER
-        _times_of(self.slots)["updated_ms"][rows] = updated_ms
+        if self.frozen_views:
+            self._copy_on_write(rows)
+        self._delete_overflow(rows)
+        if self._entry.change_index is not None:
+            self.change_indexes[rows] = self._entry.change_index
+        self.superseded_count += int(np.count_nonzero(self.states[rows] != SUPERSEDED))
+        self.states[rows] = SUPERSEDED
+        _view_timestamps(self.slots)["updated_ms"][rows] = updated_ms
 
-    def map_times(self, rows: I64, deadlines: Callable[[U64], U64], updated: Callable[[U64], U64]) -> None:
+    def transform_timestamps(self, rows: I64, deadlines: Callable[[U64], U64], updated: Callable[[U64], U64]) -> None:
         """Transforms the deadlines and update timestamps of the rows with the two functions."""
-        self._remember(rows)
-        times = _times_of(self.slots)
-        for name, change in (("deadline_ms", deadlines), ("updated_ms", updated)):
-            times[name][rows] = change(times[name][rows].astype(np.uint64))
-        self._earliest[rows // BLOCK_ROWS] = 0
-        for row in rows[self.states[rows] == OUTSIDE].tolist():
-            self.outside[row] = self.slots[row].tobytes()[:16] + self.outside[row][16:]
+        self._copy_on_write(rows)
+        times = _view_timestamps(self.slots)
+        for name, transform in (("deadline_ms", deadlines), ("updated_ms", updated)):
+            times[name][rows] = transform(times[name][rows].astype(np.uint64))
+        self._block_deadlines[rows // BLOCK_ROWS] = 0
+        for row in rows[self.states[rows] == OVERFLOW].tolist():
+            self.overflow[row] = self.slots[row].tobytes()[:16] + self.overflow[row][16:]
 
-    def mark(self) -> None:
+    def mark_all(self) -> None:
         """Marks all occupied rows for mark-and-sweep. Writing or deleting a row clears its mark."""
         self.marks = self.states[: self.used] != FREE
 
-    def marked(self, first: int, stop: int) -> I64:
+    def find_marked(self, first: int, stop: int) -> I64:
         return np.flatnonzero(() if self.marks is None else self.marks[first:stop]) + first
 
     def mark_rows(self, rows: I64) -> None:
@@ -378,124 +382,132 @@ class RowStore:
         self.marks[rows] = True
 
     def are_marked(self, rows: I64) -> NDArray[np.bool_]:
-        marked = np.zeros(len(rows), np.bool_)
+        is_marked = np.zeros(len(rows), np.bool_)
         if self.marks is not None:
-            inside = rows < len(self.marks)
-            marked[inside] = self.marks[rows[inside]]
-        return marked
+            in_range = rows < len(self.marks)
+            is_marked[in_range] = self.marks[rows[in_range]]
+        return is_marked
 
     def _unmark(self, rows: I64) -> None:
         if self.marks is not None:
             self.marks[rows[rows < len(self.marks)]] = False
 
-    def _leave(self, rows: I64) -> None:
+    def _clear_row_metadata(self, rows: I64) -> None:
         """Clears the overflow values, marks and superseded count of rows that are being overwritten or deleted. Rows
         may be repeated."""
-        self._forget_outside(rows)
+        self._delete_overflow(rows)
         self._unmark(rows)
-        if self.over:
-            self.over -= len(np.unique(rows[self.states[rows] == OVER]))
+        if self.superseded_count:
+            self.superseded_count -= len(np.unique(rows[self.states[rows] == SUPERSEDED]))
 
-    def _forget_outside(self, rows: I64) -> None:
-        if self.outside:
-            for row in rows[self.states[rows] == OUTSIDE].tolist():
-                self.outside_bytes -= len(self.outside.pop(row, b""))  # a row may be repeated
+    def _delete_overflow(self, rows: I64) -> None:
+        if self.overflow:
+            for row in rows[self.states[rows] == OVERFLOW].tolist():
+                self.overflow_bytes -= len(self.overflow.pop(row, b""))  # a row may be repeated
 
-    def _ahead(self, stop: int) -> None:
+    def _prefault(self, stop: int) -> None:
         """Prefaults memory for upcoming rows of a large table in one call, because faulting page by page takes 50%
         longer. The rows before `stop` are about to be written."""
-        if stop <= self._paged or stop < _AHEAD_SHARE * _AHEAD_ROWS_MIN:
+        if stop <= self._prefaulted_rows or stop < _PREFAULT_DIVISOR * _PREFAULT_ROWS_MIN:
             return
-        stop = min(stop + min(stop // _AHEAD_SHARE, _AHEAD_ROWS_MAX), len(self.states))
-        arrays: list[Raw] = [self.keys, self.slots, self.states]
-        for array in arrays if self._entry.change is None else [*arrays, self.changed]:
-            populate(array, max(self._paged, 0) * array.itemsize, stop * array.itemsize)
-        self._paged = stop
+        stop = min(stop + min(stop // _PREFAULT_DIVISOR, _PREFAULT_ROWS_MAX), len(self.states))
+        arrays: list[RawArray] = [self.keys, self.slots, self.states]
+        for array in arrays if self._entry.change_index is None else [*arrays, self.change_indexes]:
+            prefault_pages(array, max(self._prefaulted_rows, 0) * array.itemsize, stop * array.itemsize)
+        self._prefaulted_rows = stop
 
-    def _remember(self, rows: I64) -> None:
-        for frozen in self.frozen:
-            frozen.remember(rows)
+    def _copy_on_write(self, rows: I64) -> None:
+        for view in self.frozen_views:
+            view.save_rows(rows)
 
     # --- memory
 
     @property
     def live_bytes(self) -> int:
         """Size of the stored flows, computed identically on every node (docs/internals/flow-format.md)."""
-        row_bytes = self.key_bytes + self.slot_bytes + ROW_BYTES_BESIDE
-        return self.live * row_bytes + len(self.outside) * OUTSIDE_BYTES_BESIDE + self.outside_bytes
+        row_bytes = self.key_bytes + self.slot_bytes + ROW_OVERHEAD_BYTES
+        return self.live * row_bytes + len(self.overflow) * OVERFLOW_OVERHEAD_BYTES + self.overflow_bytes
 
-    def regions(self) -> list[tuple[Raw, int]]:
+    def get_memory_regions(self) -> list[tuple[RawArray, int]]:
         """Returns every array with the number of bytes that may have been written to it."""
-        return [*self.regions_of(self.used), (self._buckets, self._index.pages * PAGE_WORDS * self._buckets.itemsize)]
+        return [
+            *self.get_row_regions(self.used),
+            (self._buckets, self._index.pages * INDEX_PAGE_WORDS * self._buckets.itemsize),
+        ]
 
-    def regions_of(self, rows: int) -> list[tuple[Raw, int]]:
+    def get_row_regions(self, rows: int) -> list[tuple[RawArray, int]]:
         """Returns every array except the hash index, with the number of bytes that `rows` rows occupy in it."""
-        blocks = self._earliest, blocks_of(rows) * self._earliest.itemsize
-        arrays: list[Raw] = [self.keys, self.slots, self.states, self.changed, self._free.places]
+        blocks = self._block_deadlines, count_blocks(rows) * self._block_deadlines.itemsize
+        arrays: list[RawArray] = [self.keys, self.slots, self.states, self.change_indexes, self._free.buffer]
         return [*((array, rows * array.itemsize) for array in arrays), blocks]
 
-    def give_back(self, step_bytes: int) -> Iterator[int]:
+    def release_memory(self, step_bytes: int) -> Iterator[int]:
         """Incrementally releases the memory of an unused store to the kernel, yielding the bytes released in each step.
         Freeing a gigabyte at once would block all threads for 0.2 s."""
-        self.outside = {}
-        for array, written in self.regions():
+        self.overflow = {}
+        for array, written in self.get_memory_regions():
             for first in range(0, written, step_bytes):
                 stop = min(first + step_bytes, written)
-                give_back(array, first, stop)
+                release_pages(array, first, stop)
                 yield stop - first
 
     # --- snapshots
 
-    def freeze(self) -> FrozenRows:
-        frozen = FrozenRows(self, self._free.all.copy())
-        self.frozen.append(frozen)
-        return frozen
+    def freeze(self) -> FrozenRowView:
+        view = FrozenRowView(self, self._free.rows.copy())
+        self.frozen_views.append(view)
+        return view
 
-    def load(self, piece: Piece) -> None:
+    def load(self, chunk: RowChunk) -> None:
         """Appends a chunk of rows from a snapshot to a store that is not in use yet. Chunks must be loaded in order.
         Raises ValueError if the rows are invalid."""
-        count = len(piece.states)
-        stop = piece.first + count
-        if piece.first != self.used or stop > len(self.states):
-            raise ValueError(f"rows {piece.first} to {stop} are out of order or exceed the capacity: expected a chunk that starts at row {self.used}")
-        rows = np.flatnonzero(piece.states) + piece.first
+        count = len(chunk.states)
+        stop = chunk.first + count
+        if chunk.first != self.used or stop > len(self.states):
+            raise ValueError(
+                f"rows {chunk.first} to {stop} are out of order or exceed the capacity: "
+                f"expected a chunk that starts at row {self.used}"
+            )
+        rows = np.flatnonzero(chunk.states) + chunk.first
         self.used = stop
-        self.states[piece.first : stop] = piece.states
-        self.slots[rows] = piece.slots
-        if piece.changed is not None:
-            self.changed[rows] = piece.changed
-        self.over += int(np.count_nonzero(piece.states == OVER))
-        self.outside.update(piece.outside)
-        self.outside_bytes += sum(map(len, piece.outside.values()))
-        found: I64 = np.empty(len(rows), np.int64)
-        if self._index.find(piece.keys, found) or self._index.add(piece.keys, found, rows, stop):
+        self.states[chunk.first : stop] = chunk.states
+        self.slots[rows] = chunk.slots
+        if chunk.change_indexes is not None:
+            self.change_indexes[rows] = chunk.change_indexes
+        self.superseded_count += int(np.count_nonzero(chunk.states == SUPERSEDED))
+        self.overflow.update(chunk.overflow)
+        self.overflow_bytes += sum(map(len, chunk.overflow.values()))
+        found_rows: I64 = np.empty(len(rows), np.int64)
+        if self._index.find(chunk.keys, found_rows) or self._index.add(chunk.keys, found_rows, rows, stop):
             raise ValueError("duplicate key in the loaded rows")
         self.live += len(rows)
 
-    def load_free(self, rows: NDArray[np.uint32]) -> None:
+    def load_free_list(self, rows: NDArray[np.uint32]) -> None:
         """Loads the free list from a snapshot, with the most recently freed row last. Raises ValueError if it is
         invalid."""
         if (rows >= self.used).any() or self.states[rows].any():
             raise ValueError("the free list contains a row that is in use or out of range")
-        self._free.put(rows)
+        self._free.push(rows)
 
     def load_marks(self, first: int, marks: NDArray[np.bool_]) -> None:
         """Loads row marks from a snapshot, starting at row `first`. Raises ValueError if they are invalid."""
         if self.marks is None:
             self.marks = np.zeros(self.used, np.bool_)
-        marked = np.flatnonzero(marks) + first
-        if not marked.size or marked[-1] >= self.used or not self.states[marked].all():
+        marked_rows = np.flatnonzero(marks) + first
+        if not marked_rows.size or marked_rows[-1] >= self.used or not self.states[marked_rows].all():
             raise ValueError("the row marks are empty or refer to a row without a flow")
-        self.marks[marked] = True
+        self.marks[marked_rows] = True
 
     def check_loaded(self) -> None:
         """Raises ValueError if the occupied and free rows of a loaded store do not add up to its row count."""
-        free = self._free.all
+        free = self._free.rows
         if self.live + len(free) != self.used or len(np.unique(free)) != len(free):
-            raise ValueError(f"row count mismatch: {self.live} occupied and {len(free)} free rows, expected {self.used} in total")
+            raise ValueError(
+                f"row count mismatch: {self.live} occupied and {len(free)} free rows, expected {self.used} in total"
+            )
 
 
-class FrozenRows:
+class FrozenRowView:
     """A copy-on-write, point-in-time view of a row store, used for snapshots and digests. Callers must hold the state
     machine's lock.
 
@@ -504,20 +516,20 @@ class FrozenRows:
     view requires no merge."""
 
     __slots__ = (
-        "_changed",
-        "_kept",
+        "_change_indexes",
+        "_copy_positions",
         "_keys",
-        "_marked",
         "_marks",
-        "_outside",
-        "_places",
+        "_overflow",
+        "_saved_count",
+        "_saved_marks",
         "_slots",
         "_states",
         "_store",
         "free",
         "key_bytes",
         "live",
-        "passed",
+        "read_position",
         "slot_bytes",
         "used",
     )
@@ -526,121 +538,128 @@ class FrozenRows:
         self.key_bytes, self.slot_bytes = store.key_bytes, store.slot_bytes
         self.used, self.live, self.free = store.used, store.live, free
         self._store = store
-        self._places: U32 = _room(store.used, np.uint32)
+        self._copy_positions: U32 = _allocate_zeros(store.used, np.uint32)
         """For each row, the 1-based position of its saved copy in the arrays below, or 0 if the row is unchanged."""
-        self._kept = 0
+        self._saved_count = 0
         """Number of saved row copies."""
-        self._states: States = _room(store.used, np.uint8)
-        self._keys: Raw = _room(store.used, store.keys.dtype)
-        self._slots: Raw = _room(store.used, store.slots.dtype)
-        self._changed: U32 = _room(store.used, np.uint32)
-        self._outside: dict[int, bytes] = {}
+        self._states: RowStateArray = _allocate_zeros(store.used, np.uint8)
+        self._keys: RawArray = _allocate_zeros(store.used, store.keys.dtype)
+        self._slots: RawArray = _allocate_zeros(store.used, store.slots.dtype)
+        self._change_indexes: U32 = _allocate_zeros(store.used, np.uint32)
+        self._overflow: dict[int, bytes] = {}
         self._marks = store.marks
         """The store's live marks, which change along with its rows."""
-        self._marked: NDArray[np.bool_] = _room(0 if store.marks is None else store.used, np.bool_)
+        self._saved_marks: NDArray[np.bool_] = _allocate_zeros(0 if store.marks is None else store.used, np.bool_)
         """Original marks of the saved rows."""
-        self.passed = 0
+        self.read_position = 0
         """Rows before this one will not be read again."""
 
     @property
-    def _copies(self) -> tuple[Raw, ...]:
-        return self._states, self._keys, self._slots, self._changed
+    def _copies(self) -> tuple[RawArray, ...]:
+        return self._states, self._keys, self._slots, self._change_indexes
 
-    def remember(self, rows: I64) -> None:
+    def save_rows(self, rows: I64) -> None:
         """Saves copies of rows that are about to be modified."""
         store = self._store
-        if self._marks is not None or store.outside:
-            self._remember_beside(rows[(rows < self.used) & (rows >= self.passed)])
-        arrays: tuple[Raw, ...] = (store.states, store.keys, store.slots, store.changed)
-        self._kept = native.compiled.save_rows(rows, self._places, self.passed, self._kept, arrays, self._copies)
+        if self._marks is not None or store.overflow:
+            self._save_marks_and_overflow(rows[(rows < self.used) & (rows >= self.read_position)])
+        arrays: tuple[RawArray, ...] = (store.states, store.keys, store.slots, store.change_indexes)
+        self._saved_count = native.compiled.save_rows(
+            rows, self._copy_positions, self.read_position, self._saved_count, arrays, self._copies
+        )
 
-    def _remember_beside(self, rows: I64) -> None:
+    def _save_marks_and_overflow(self, rows: I64) -> None:
         """Saves the marks and overflow values of rows that have not been saved yet."""
-        store, rows = self._store, rows[self._places[rows] == 0]
+        store, rows = self._store, rows[self._copy_positions[rows] == 0]
         if self._marks is not None:
-            inside = rows[rows < len(self._marks)]
-            self._marked[inside] = self._marks[inside]
-        if store.outside:
-            for row in rows[store.states[rows] == OUTSIDE].tolist():
-                self._outside[row] = store.outside[row]
+            in_range = rows[rows < len(self._marks)]
+            self._saved_marks[in_range] = self._marks[in_range]
+        if store.overflow:
+            for row in rows[store.states[rows] == OVERFLOW].tolist():
+                self._overflow[row] = store.overflow[row]
 
-    def _recall(self, places: U32, arrays: tuple[Raw, ...]) -> None:
+    def _restore_rows(self, positions: U32, arrays: tuple[RawArray, ...]) -> None:
         """Overwrites the current content in `arrays` with the saved copies at `positions`."""
-        native.compiled.restore_rows(places, self._kept, self._copies, arrays)
+        native.compiled.restore_rows(positions, self._saved_count, self._copies, arrays)
 
-    def piece(self, first: int, stop: int) -> Piece:
+    def read_chunk(self, first: int, stop: int) -> RowChunk:
         """Returns the frozen rows `first` to `stop` - 1, with keys and slots only for rows that contained a flow. The
         arrays may alias the store's, so copy them before releasing the lock."""
         store, span = self._store, slice(first, min(stop, self.used))
-        states, keys, slots, indexes = store.states[span], store.keys[span], store.slots[span], store.changed[span]
-        places = self._places[span]
-        if places.any():
+        states, keys, slots, indexes = (
+            store.states[span],
+            store.keys[span],
+            store.slots[span],
+            store.change_indexes[span],
+        )
+        positions = self._copy_positions[span]
+        if positions.any():
             states, keys, slots, indexes = states.copy(), keys.copy(), slots.copy(), indexes.copy()
-            self._recall(places, (states, keys, slots, indexes))
-        outside: dict[int, bytes] = {}
-        if store.outside or self._outside:
-            for row in (np.flatnonzero(states == OUTSIDE) + first).tolist():
-                outside[row] = self._outside[row] if self._places[row] else store.outside[row]
+            self._restore_rows(positions, (states, keys, slots, indexes))
+        overflow: dict[int, bytes] = {}
+        if store.overflow or self._overflow:
+            for row in (np.flatnonzero(states == OVERFLOW) + first).tolist():
+                overflow[row] = self._overflow[row] if self._copy_positions[row] else store.overflow[row]
         if not states.all():
-            there = np.flatnonzero(states)
-            keys, slots, indexes = keys.take(there), slots.take(there), indexes.take(there)
-        return Piece(first, states, keys, slots, outside, indexes)
+            occupied = np.flatnonzero(states)
+            keys, slots, indexes = keys.take(occupied), slots.take(occupied), indexes.take(occupied)
+        return RowChunk(first, states, keys, slots, overflow, indexes)
 
-    def leave(self, stop: int) -> None:
+    def advance_to(self, stop: int) -> None:
         """Declares that the rows before `stop` will not be read again, so they no longer need to be copied on write."""
         if self._marks is None:  # otherwise their marks have yet to be read
-            self.passed = stop
+            self.read_position = stop
 
-    def marks(self, first: int, stop: int) -> NDArray[np.bool_]:
+    def read_marks(self, first: int, stop: int) -> NDArray[np.bool_]:
         """Returns a mask of the rows `first` to `stop` - 1 that were marked when the view was created."""
         marks = np.zeros(min(stop, self.used) - first, np.bool_)
         if self._marks is not None:
-            now = self._marks[first:stop]
-            marks[: len(now)] = now
-            changed = np.flatnonzero(self._places[first : first + len(marks)])
-            marks[changed] = self._marked[changed + first]
+            current = self._marks[first:stop]
+            marks[: len(current)] = current
+            saved_rows = np.flatnonzero(self._copy_positions[first : first + len(marks)])
+            marks[saved_rows] = self._saved_marks[saved_rows + first]
         return marks
 
     def close(self) -> None:
         """Detaches the view from its store. The saved copies are freed with the last reference to the view."""
-        self._store.frozen = [held for held in self._store.frozen if held is not self]
+        self._store.frozen_views = [view for view in self._store.frozen_views if view is not self]
 
 
-def _room(rows: int, dtype: DTypeLike) -> NDArray[Any]:
+def _allocate_zeros(rows: int, dtype: DTypeLike) -> NDArray[Any]:
     """Allocates a zero-filled array. Small arrays use NumPy's allocator, because there may be a thousand small tables
     and mapping memory would take longer than writing them."""
-    if rows <= _SMALL_ROWS:
+    if rows <= _SMALL_ARRAY_ROWS:
         return np.zeros(rows, dtype)
-    room = reserve(rows, dtype)
-    large_pages(room, _SMALL_BYTES)
-    return room
+    array = reserve_array(rows, dtype)
+    advise_huge_pages(array, _HUGE_PAGE_START_BYTES)
+    return array
 
 
 @cache
-def _beginning(slot_bytes: int) -> np.dtype[Any]:
+def _get_timestamps_dtype(slot_bytes: int) -> np.dtype[Any]:
     """Returns a dtype that exposes the two timestamps at the start of a slot of this size."""
     names = ["deadline_ms", "updated_ms"]
     return np.dtype({"names": names, "formats": [">u8", ">u8"], "offsets": [0, 8], "itemsize": slot_bytes})
 
 
-def _times_of(slots: Raw) -> Raw:
-    return slots.view(_beginning(slots.dtype.itemsize))
+def _view_timestamps(slots: RawArray) -> RawArray:
+    return slots.view(_get_timestamps_dtype(slots.dtype.itemsize))
 
 
-def last_of(keys: Raw) -> I64:
+def find_last_occurrences(keys: RawArray) -> I64:
     """Returns the index of the last occurrence of each distinct key."""
     # A dict keeps the last of equal keys and is faster here than any sort.
     return np.fromiter(dict(zip(keys.tolist(), range(len(keys)), strict=True)).values(), np.int64)
 
 
-def deadlines_of(slots: Raw) -> U64:
+def get_slot_deadlines(slots: RawArray) -> U64:
     """Returns the deadlines stored at the start of the slots, with 0 converted to `NEVER`."""
-    return _deadlines(_times_of(slots)["deadline_ms"])
+    return _normalize_deadlines(_view_timestamps(slots)["deadline_ms"])
 
 
-def _deadlines(stated: NDArray[Any]) -> U64:
-    deadlines: U64 = stated.astype(np.uint64)
+def _normalize_deadlines(stored: NDArray[Any]) -> U64:
+    deadlines: U64 = stored.astype(np.uint64)
     deadlines -= np.uint64(1)  # 0 (no deadline) wraps around to the maximum
-    ended = deadlines != NEVER
-    np.add(deadlines, np.uint64(1), out=deadlines, where=ended)
+    has_deadline = deadlines != NEVER
+    np.add(deadlines, np.uint64(1), out=deadlines, where=has_deadline)
     return deadlines

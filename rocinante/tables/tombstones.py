@@ -22,24 +22,24 @@ import numpy as np
 
 from rocinante import limits
 from rocinante.tables import bounds
-from rocinante.tables.mmap_array import ENTRIES_MAX, I64, U64, Entry, changed_since
-from rocinante.tables.rows import Raw, RowStore
+from rocinante.tables.mmap_array import CHANGE_WINDOW_ENTRIES, I64, U64, CurrentEntry, changed_since
+from rocinante.tables.rows import RawArray, RowStore
 
-Name = tuple[str, int]
+TombstoneLogId = tuple[str, int]
 """Identifier of a tombstone log: (origin, key length)."""
 
 
 @cache
-def _layout(key_bytes: int) -> np.dtype[Any]:
+def _get_record_dtype(key_bytes: int) -> np.dtype[Any]:
     return np.dtype([("key", f"V{key_bytes}"), ("updated_ms", ">u8"), ("changed", ">u4")])
 
 
-_INDEXED: Final = np.dtype([("last_piece", ">u8"), ("updated_ms", ">u8")])
+_INDEX_SLOT_DTYPE: Final = np.dtype([("last_piece", ">u8"), ("updated_ms", ">u8")])
 """Value layout in a tombstone log's index: the number of the chunk with the key's last tombstone, and that tombstone's
 timestamp."""
 
 
-class _Piece:
+class _TombstoneChunk:
     """A chunk of a tombstone log. Only the last chunk of a log is appended to."""
 
     __slots__ = ("last", "records")
@@ -50,69 +50,72 @@ class _Piece:
         self.records = bytearray(records)
 
 
-class _Trail:
+class _TombstoneLog:
     """The tombstones for one origin and key length, in log order."""
 
-    __slots__ = ("_index", "_indexed", "count", "dropped", "newest_ms", "pieces", "since")
+    __slots__ = ("_index", "_indexed_position", "chunks", "count", "discarded_chunks", "newest_ms", "since")
 
     def __init__(self, since: int) -> None:
         self.since = since
         """Raft log index after which this tombstone log is complete."""
         self.count = 0
-        self.dropped = 0
+        self.discarded_chunks = 0
         """Number of chunks discarded since this process created or loaded the tombstone log."""
-        self.pieces: deque[_Piece] = deque()
+        self.chunks: deque[_TombstoneChunk] = deque()
         self.newest_ms = 0
         """Upper bound of the tombstones' timestamps."""
         self._index: RowStore | None = None
         """Index of the tombstones by key. It is derived from the chunks and updated lazily on lookup."""
-        self._indexed = (0, 0)
+        self._indexed_position = (0, 0)
         """The (chunk number, offset) up to which the index is up to date."""
 
-    def find(self, keys: Raw) -> tuple[I64, U64]:
+    def find(self, keys: RawArray) -> tuple[I64, U64]:
         """Returns the positions of the keys that have a tombstone, and the timestamp of each key's last tombstone."""
-        index = self._updated_index(keys.dtype.itemsize)
+        index = self._refresh_index(keys.dtype.itemsize)
         rows = index.find(keys)
-        found = np.flatnonzero(rows >= 0)
-        slots = index.slots[rows[found]].view(_INDEXED)
-        is_kept = slots["last_piece"] >= self.dropped
-        return found[is_kept], slots["updated_ms"][is_kept].astype(np.uint64)
+        positions = np.flatnonzero(rows >= 0)
+        slots = index.slots[rows[positions]].view(_INDEX_SLOT_DTYPE)
+        is_retained = slots["last_piece"] >= self.discarded_chunks
+        return positions[is_retained], slots["updated_ms"][is_retained].astype(np.uint64)
 
-    def _updated_index(self, key_bytes: int) -> RowStore:
-        if self._index is None or self._index.live > 2 * max(self.count, bounds.TRACES_MIN):
-            self._index, self._indexed = RowStore(key_bytes, _INDEXED.itemsize, limits.FLOW_RECORDS_MAX), (0, 0)
-        number, offset = max(self._indexed, (self.dropped, 0))
-        for at in range(number - self.dropped, len(self.pieces)):
-            piece = self.pieces[at].records
-            records = np.frombuffer(bytes(piece[offset:]), _layout(key_bytes))
+    def _refresh_index(self, key_bytes: int) -> RowStore:
+        if self._index is None or self._index.live > 2 * max(self.count, bounds.TOMBSTONES_MIN):
+            self._index, self._indexed_position = (
+                RowStore(key_bytes, _INDEX_SLOT_DTYPE.itemsize, limits.FLOW_RECORDS_MAX),
+                (0, 0),
+            )
+        chunk_number, offset = max(self._indexed_position, (self.discarded_chunks, 0))
+        for position in range(chunk_number - self.discarded_chunks, len(self.chunks)):
+            chunk = self.chunks[position].records
+            records = np.frombuffer(bytes(chunk[offset:]), _get_record_dtype(key_bytes))
             if records.size:
-                slots = np.empty(len(records), _INDEXED)
-                slots["last_piece"], slots["updated_ms"] = self.dropped + at, records["updated_ms"]
-                self._index.put(np.ascontiguousarray(records["key"]), slots.view(f"V{_INDEXED.itemsize}"))
-            self._indexed, offset = (self.dropped + at, len(piece)), 0
+                slots = np.empty(len(records), _INDEX_SLOT_DTYPE)
+                slots["last_piece"], slots["updated_ms"] = self.discarded_chunks + position, records["updated_ms"]
+                self._index.put(np.ascontiguousarray(records["key"]), slots.view(f"V{_INDEX_SLOT_DTYPE.itemsize}"))
+            self._indexed_position, offset = (self.discarded_chunks + position, len(chunk)), 0
         return self._index
 
 
-class TracePage(NamedTuple):
+class TombstonePage(NamedTuple):
     """One page of tombstones. `next_chunk` is the number of the next chunk, or 0 on the last page."""
 
-    keys: Raw
-    updated_ms: Raw
-    following: int
+    keys: RawArray
+    updated_ms: RawArray
+    next_chunk: int
 
 
-class FrozenTrail(NamedTuple):
+class FrozenTombstoneLog(NamedTuple):
     """A point-in-time copy of a tombstone log. Each chunk is (last log index, records)."""
 
-    name: Name
+    name: TombstoneLogId
     since: int
-    pieces: tuple[tuple[int, bytes | bytearray], ...]
+    chunks: tuple[tuple[int, bytes | bytearray], ...]
 
 
-class Traces:
+class Tombstones:
     """The flow tombstones of all origins."""
 
-    __slots__ = ("_trails", "ended_ms", "since")
+    __slots__ = ("_logs", "ended_ms", "since")
 
     def __init__(self) -> None:
         self.since = 0
@@ -120,109 +123,114 @@ class Traces:
         self.ended_ms = 0
         """Latest deletion timestamp. A tombstone with a later timestamp only records that a deadline was moved
         earlier."""
-        self._trails: dict[Name, _Trail] = {}
+        self._logs: dict[TombstoneLogId, _TombstoneLog] = {}
 
     def clear(self) -> None:
         """Discards all tombstones. Used when a new cluster starts from this state, because no datacenter has a position
         in the new cluster's log."""
         self.since = self.ended_ms = 0
-        self._trails = {}
+        self._logs = {}
 
-    def reach(self, origin: str, place: int, index: int) -> bool:
+    def is_complete_since(self, origin: str, since_index: int, index: int) -> bool:
         """Returns whether all of an origin's tombstones after log index `since_index` are still retained. `index` is
         the last applied index."""
-        trails = [trail for name, trail in self._trails.items() if name[0] == origin]
-        since = max(self.since, *(trail.since for trail in trails), 0)
-        return since <= place and index - place <= ENTRIES_MAX
+        logs = [log for name, log in self._logs.items() if name[0] == origin]
+        since = max(self.since, *(log.since for log in logs), 0)
+        return since <= since_index and index - since_index <= CHANGE_WINDOW_ENTRIES
 
-    def add(self, origin: str, store: RowStore, rows: Raw, entry: Entry) -> None:
+    def add_rows(self, origin: str, store: RowStore, rows: RawArray, entry: CurrentEntry) -> None:
         """Adds tombstones for rows whose deadline was moved earlier or, before cluster version 5, for rows that are
         being deleted."""
-        self._append(origin, store.keys[rows], store.updated_ms(rows), entry, store.live)
+        self._append(origin, store.keys[rows], store.get_updated_ms(rows), entry, store.live)
 
-    def add_tombstones(self, origin: str, keys: Raw, ended_ms: Raw, entry: Entry, flows: int) -> None:
+    def add_deletions(
+        self, origin: str, keys: RawArray, ended_ms: RawArray, entry: CurrentEntry, flow_count: int
+    ) -> None:
         """Adds tombstones for deleted flows. `flow_count` is the number of the origin's flows with this key length."""
         self.ended_ms = max(self.ended_ms, int(ended_ms.max(initial=0)))
-        self._append(origin, keys, ended_ms, entry, flows)
+        self._append(origin, keys, ended_ms, entry, flow_count)
 
-    def _append(self, origin: str, keys: Raw, times: Raw, entry: Entry, flows: int) -> None:
+    def _append(self, origin: str, keys: RawArray, times: RawArray, entry: CurrentEntry, flow_count: int) -> None:
         name = origin, keys.dtype.itemsize
-        trail = self._trails.get(name)
-        if trail is None:
-            if len(self._trails) >= bounds.TRAILS_MAX:  # discard all logs rather than guess which are obsolete
-                self._trails, self.since = {}, entry.index
-            trail = self._trails[name] = _Trail(0)
-        records = np.empty(len(keys), _layout(keys.dtype.itemsize))
-        records["key"], records["updated_ms"], records["changed"] = keys, times, entry.change
-        trail.newest_ms = max(trail.newest_ms, int(records["updated_ms"].max(initial=0)))
-        if not trail.pieces or len(trail.pieces[-1].records) >= bounds.TRACE_PIECE_BYTES:
-            trail.pieces.append(_Piece(entry.index))
-        piece = trail.pieces[-1]
-        piece.records += records.tobytes()
-        piece.last = entry.index
-        trail.count += len(keys)
-        most = max(bounds.TRACES_MIN, flows // bounds.TRACES_SHARE)
-        while trail.count > most:
-            gone = trail.pieces.popleft()
-            trail.dropped += 1
-            trail.count -= len(gone.records) // records.itemsize
-            trail.since = gone.last
+        log = self._logs.get(name)
+        if log is None:
+            if len(self._logs) >= bounds.TOMBSTONE_LOGS_MAX:  # discard all logs rather than guess which are obsolete
+                self._logs, self.since = {}, entry.index
+            log = self._logs[name] = _TombstoneLog(0)
+        records = np.empty(len(keys), _get_record_dtype(keys.dtype.itemsize))
+        records["key"], records["updated_ms"], records["changed"] = keys, times, entry.change_index
+        log.newest_ms = max(log.newest_ms, int(records["updated_ms"].max(initial=0)))
+        if not log.chunks or len(log.chunks[-1].records) >= bounds.TOMBSTONE_CHUNK_BYTES:
+            log.chunks.append(_TombstoneChunk(entry.index))
+        chunk = log.chunks[-1]
+        chunk.records += records.tobytes()
+        chunk.last = entry.index
+        log.count += len(keys)
+        count_max = max(bounds.TOMBSTONES_MIN, flow_count // bounds.FLOWS_PER_TOMBSTONE)
+        while log.count > count_max:
+            oldest = log.chunks.popleft()
+            log.discarded_chunks += 1
+            log.count -= len(oldest.records) // records.itemsize
+            log.since = oldest.last
 
-    def has(self, origin: str) -> bool:
-        return any(name[0] == origin for name in self._trails)
+    def has_origin(self, origin: str) -> bool:
+        return any(name[0] == origin for name in self._logs)
 
-    def newest_ms(self, besides: str) -> int:
+    def get_newest_ms(self, excluded_origin: str) -> int:
         """Returns an upper bound of the tombstone timestamps of all origins except `excluded_origin`, or 0 if there are
         no tombstones."""
-        return max((trail.newest_ms for (origin, _), trail in self._trails.items() if origin != besides), default=0)
+        return max((log.newest_ms for (origin, _), log in self._logs.items() if origin != excluded_origin), default=0)
 
-    def find(self, keys: Raw, after_ms: int, includes: Callable[[str], bool]) -> list[tuple[str, I64, U64]]:
+    def find(self, keys: RawArray, after_ms: int, includes: Callable[[str], bool]) -> list[tuple[str, I64, U64]]:
         """Looks up keys in the tombstones of the origins selected by `includes`. Returns (origin, key positions,
         timestamps) for tombstones later than `after_ms`."""
         result = []
-        for (origin, key_bytes), trail in sorted(self._trails.items()):
-            if key_bytes == keys.dtype.itemsize and trail.newest_ms > after_ms and includes(origin):
-                found, times = trail.find(keys)
+        for (origin, key_bytes), log in sorted(self._logs.items()):
+            if key_bytes == keys.dtype.itemsize and log.newest_ms > after_ms and includes(origin):
+                positions, times = log.find(keys)
                 if (is_later := times > np.uint64(after_ms)).any():
-                    result.append((origin, found[is_later], times[is_later]))
+                    result.append((origin, positions[is_later], times[is_later]))
         return result
 
-    def page(self, name: Name, place: int, index: int, number: int) -> TracePage:
+    def read_page(self, name: TombstoneLogId, since_index: int, index: int, first_chunk: int) -> TombstonePage:
         """Returns the tombstones after `since_index` from the first chunk that has any, starting at chunk
         `first_chunk`. The caller must check with `is_complete_since` that none have been discarded."""
-        layout = _layout(name[1])
-        trail = self._trails.get(name)
-        if trail is not None:
-            for at in range(max(0, number - trail.dropped), len(trail.pieces)):
-                piece = trail.pieces[at]
-                if piece.last > place:
-                    records = np.frombuffer(bytes(piece.records), layout)
-                    found = records[changed_since(records["changed"].astype(np.uint32), place, index)]
-                    following = trail.dropped + at + 1 if at + 1 < len(trail.pieces) else 0
-                    return TracePage(found["key"], found["updated_ms"], following)
-        nothing = np.zeros(0, layout)
-        return TracePage(nothing["key"], nothing["updated_ms"], 0)
+        layout = _get_record_dtype(name[1])
+        log = self._logs.get(name)
+        if log is not None:
+            for position in range(max(0, first_chunk - log.discarded_chunks), len(log.chunks)):
+                chunk = log.chunks[position]
+                if chunk.last > since_index:
+                    records = np.frombuffer(bytes(chunk.records), layout)
+                    selected = records[changed_since(records["changed"].astype(np.uint32), since_index, index)]
+                    next_chunk = log.discarded_chunks + position + 1 if position + 1 < len(log.chunks) else 0
+                    return TombstonePage(selected["key"], selected["updated_ms"], next_chunk)
+        empty = np.zeros(0, layout)
+        return TombstonePage(empty["key"], empty["updated_ms"], 0)
 
     # --- snapshots
 
-    def freeze(self) -> list[FrozenTrail]:
+    def freeze(self) -> list[FrozenTombstoneLog]:
         """Returns point-in-time copies of all tombstone logs. Only the last chunk of each is actually copied."""
         return [
-            FrozenTrail(name, trail.since, tuple(_kept(trail.pieces))) for name, trail in sorted(self._trails.items())
+            FrozenTombstoneLog(name, log.since, tuple(_freeze_chunks(log.chunks)))
+            for name, log in sorted(self._logs.items())
         ]
 
-    def load(self, name: Name, since: int, pieces: Iterable[tuple[int, bytes]]) -> None:
+    def load(self, name: TombstoneLogId, since: int, chunks: Iterable[tuple[int, bytes]]) -> None:
         """Appends chunks from a snapshot to a tombstone log, after those already loaded. Raises ValueError."""
-        trail = self._trails.setdefault(name, _Trail(since))
-        for last, records in pieces:
-            count, rest = divmod(len(records), _layout(name[1]).itemsize)
-            if rest or not count or trail.since != since or last < (trail.pieces[-1].last if trail.pieces else since):
+        log = self._logs.setdefault(name, _TombstoneLog(since))
+        for last, records in chunks:
+            count, remainder = divmod(len(records), _get_record_dtype(name[1]).itemsize)
+            if remainder or not count or log.since != since or last < (log.chunks[-1].last if log.chunks else since):
                 raise ValueError(f"the tombstones of origin {name[0]!r} are malformed or out of order")
-            trail.pieces.append(_Piece(last, records))
-            trail.count += count
-            trail.newest_ms = max(trail.newest_ms, int(np.frombuffer(records, _layout(name[1]))["updated_ms"].max()))
+            log.chunks.append(_TombstoneChunk(last, records))
+            log.count += count
+            log.newest_ms = max(
+                log.newest_ms, int(np.frombuffer(records, _get_record_dtype(name[1]))["updated_ms"].max())
+            )
 
 
-def _kept(pieces: deque[_Piece]) -> Iterator[tuple[int, bytes | bytearray]]:
-    for piece in pieces:
-        yield piece.last, bytes(piece.records) if piece is pieces[-1] else piece.records
+def _freeze_chunks(chunks: deque[_TombstoneChunk]) -> Iterator[tuple[int, bytes | bytearray]]:
+    for chunk in chunks:
+        yield chunk.last, bytes(chunk.records) if chunk is chunks[-1] else chunk.records

@@ -17,7 +17,7 @@ GENERATED: Final = PACKAGE / "pb"
 
 
 @dataclass(frozen=True)
-class Import:
+class ImportedName:
     """One imported name. `name` is the name that is imported from `module`, or empty for a plain `import`."""
 
     module: str
@@ -27,18 +27,18 @@ class Import:
     """Whether the import is inside `if TYPE_CHECKING:`."""
 
     @property
-    def full(self) -> str:
+    def qualified_name(self) -> str:
         return f"{self.module}.{self.name}" if self.name else self.module
 
 
 @dataclass(frozen=True)
-class Source:
+class SourceFile:
     path: Path
     text: str
     tree: ast.Module
 
     @property
-    def relative(self) -> str:
+    def relative_path(self) -> str:
         return str(self.path.relative_to(ROOT))
 
     @property
@@ -53,53 +53,53 @@ class Source:
         return parts[1] if len(parts) > 1 else ""
 
     @cached_property
-    def imports(self) -> list[Import]:
+    def imports(self) -> list[ImportedName]:
         nodes = list(ast.walk(self.tree))
-        below_typing = {
+        type_checking_nodes = {
             id(child)
             for node in nodes
             if isinstance(node, ast.If) and getattr(node.test, "id", getattr(node.test, "attr", "")) == "TYPE_CHECKING"
             for statement in node.body
             for child in ast.walk(statement)
         }
-        found: list[Import] = []
+        imports: list[ImportedName] = []
         for node in nodes:
             if isinstance(node, ast.Import):
-                only = id(node) in below_typing
-                found += [Import(alias.name, "", node.lineno, only) for alias in node.names]
+                typing_only = id(node) in type_checking_nodes
+                imports += [ImportedName(alias.name, "", node.lineno, typing_only) for alias in node.names]
             elif isinstance(node, ast.ImportFrom):
-                only = id(node) in below_typing
+                typing_only = id(node) in type_checking_nodes
                 module = node.module or ""
                 if node.level:  # resolve a relative import
                     base = self.module.split(".") if self.path.name == "__init__.py" else self.module.split(".")[:-1]
                     module = ".".join([*base[: len(base) - node.level + 1], *([module] if module else [])])
-                found += [Import(module, alias.name, node.lineno, only) for alias in node.names]
-        return found
+                imports += [ImportedName(module, alias.name, node.lineno, typing_only) for alias in node.names]
+        return imports
 
 
-def _read(paths: Iterable[Path]) -> list[Source]:
+def _parse_files(paths: Iterable[Path]) -> list[SourceFile]:
     """Reads and parses source files. Garbage collection is disabled while parsing and the trees are then frozen,
     because scanning them would take longer than all checks."""
     gc.disable()
     try:
         texts = [(path, path.read_text()) for path in paths]
-        return [Source(path, text, ast.parse(text, str(path))) for path, text in texts]
+        return [SourceFile(path, text, ast.parse(text, str(path))) for path, text in texts]
     finally:
         gc.freeze()
         gc.enable()
 
 
 @cache
-def sources() -> list[Source]:
+def package_sources() -> list[SourceFile]:
     """Returns all source files of the package, except generated ones."""
-    return _read(path for path in sorted(PACKAGE.rglob("*.py")) if not path.is_relative_to(GENERATED))
+    return _parse_files(path for path in sorted(PACKAGE.rglob("*.py")) if not path.is_relative_to(GENERATED))
 
 
 @cache
-def sources_of_tests() -> list[Source]:
+def sources_of_tests() -> list[SourceFile]:
     """Returns all test source files, except programs that run in their own environments."""
     paths = sorted((ROOT / "tests").rglob("*.py"))
-    return _read(path for path in paths if "programs" not in path.relative_to(ROOT).parts)
+    return _parse_files(path for path in paths if "programs" not in path.relative_to(ROOT).parts)
 
 
 @cache

@@ -13,14 +13,16 @@ from tests.architecture.source import ROOT
 from tests.faults.registry import all_faults
 from tests.support.markdown import anchors
 
-LINK: Final = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
-NAMED: Final = re.compile(r"\b((?:docs/[\w/-]+|ARCHITECTURE|DESIGN|CHANGELOG|CONTRIBUTING)\.md)(?:#([\w-]+))?")
-PYTHON: Final = re.compile(r"(?<![\w/.])(?:\w+/)+\w+\.py\b")
-BARE_PYTHON: Final = re.compile(r"(?<![\w/.])\w+\.py\b")
-CODE: Final = re.compile(r"^(```|~~~).*?^\1|`[^`\n]*`", re.M | re.S)
+LINK_PATTERN: Final = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
+DOC_REFERENCE_PATTERN: Final = re.compile(
+    r"\b((?:docs/[\w/-]+|ARCHITECTURE|DESIGN|CHANGELOG|CONTRIBUTING)\.md)(?:#([\w-]+))?"
+)
+PYTHON_PATH_PATTERN: Final = re.compile(r"(?<![\w/.])(?:\w+/)+\w+\.py\b")
+PYTHON_FILE_NAME_PATTERN: Final = re.compile(r"(?<![\w/.])\w+\.py\b")
+CODE_SPAN_PATTERN: Final = re.compile(r"^(```|~~~).*?^\1|`[^`\n]*`", re.M | re.S)
 
 
-def tracked(*patterns: str) -> list[Path]:
+def list_tracked_files(*patterns: str) -> list[Path]:
     listed = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard", "--", *patterns],
         cwd=ROOT,
@@ -31,116 +33,126 @@ def tracked(*patterns: str) -> list[Path]:
     return [ROOT / name for name in listed.stdout.splitlines() if (ROOT / name).is_file()]
 
 
-def wrong(page: Path, target: str) -> str:
+def check_link(page: Path, target: str) -> str:
     """Returns the reason why a link is broken, or an empty string if it is valid."""
     path, _, anchor = target.partition("#")
-    there = (page.parent / path).resolve() if path else page
-    if not there.exists():
+    target_path = (page.parent / path).resolve() if path else page
+    if not target_path.exists():
         return f"{page.relative_to(ROOT)}: {target}: no such file"
-    if anchor and anchor not in anchors(there):
+    if anchor and anchor not in anchors(target_path):
         return f"{page.relative_to(ROOT)}: {target}: no such heading"
     return ""
 
 
-def test_each_link_of_a_page_leads_somewhere() -> None:
-    pages = tracked("*.md")
+def test_markdown_links_resolve() -> None:
+    pages = list_tracked_files("*.md")
     assert ROOT / "README.md" in pages
-    links = [(page, link) for page in pages for link in LINK.findall(CODE.sub("", page.read_text()))]
-    assert not [why for page, link in links if "://" not in link and (why := wrong(page, link))]
+    links = [
+        (page, link) for page in pages for link in LINK_PATTERN.findall(CODE_SPAN_PATTERN.sub("", page.read_text()))
+    ]
+    assert not [problem for page, link in links if "://" not in link and (problem := check_link(page, link))]
 
 
-def test_each_page_that_a_source_names_is_there() -> None:
-    sources = tracked(
+def test_pages_referenced_in_sources_exist() -> None:
+    sources = list_tracked_files(
         "*.py", "*.proto", "*.yaml", "*.yml", "*.[ch]", "*.pyi", "*.js", "*.json", "*.service", "*.txt", "Makefile"
     )
-    named = [(path, found) for path in sources for found in NAMED.findall(path.read_text(errors="replace"))]
-    assert named
+    references = [
+        (path, reference)
+        for path in sources
+        for reference in DOC_REFERENCE_PATTERN.findall(path.read_text(errors="replace"))
+    ]
+    assert references
     missing = []
-    for path, (page, anchor) in named:
-        if path != Path(__file__) and (why := wrong(ROOT / "README.md", f"{page}#{anchor}" if anchor else page)):
-            missing.append(f"{path.relative_to(ROOT)} refers to {why.partition(': ')[2]}")
+    for path, (page, anchor) in references:
+        if path != Path(__file__) and (
+            problem := check_link(ROOT / "README.md", f"{page}#{anchor}" if anchor else page)
+        ):
+            missing.append(f"{path.relative_to(ROOT)} refers to {problem.partition(': ')[2]}")
     assert not missing
 
 
-def test_the_daemon_says_what_its_files_are() -> None:
+def test_node_package_docstring_lists_all_modules() -> None:
     package = ROOT / "rocinante" / "node"
-    named = re.findall(r"^    (\w+)  ", (package / "__init__.py").read_text(), re.M)
-    there = [path.stem for path in package.glob("*.py") if path.stem != "__init__"]
-    assert sorted(named) == sorted(there), "rocinante/server/node/__init__.py must list each module of the package"
+    listed = re.findall(r"^    (\w+)  ", (package / "__init__.py").read_text(), re.M)
+    modules = [path.stem for path in package.glob("*.py") if path.stem != "__init__"]
+    assert sorted(listed) == sorted(modules), "rocinante/server/node/__init__.py must list each module of the package"
 
 
-def test_the_faults_that_the_promises_name_exist() -> None:
+def test_faults_listed_in_testing_page_exist() -> None:
     text = " ".join((ROOT / "docs" / "internals" / "testing.md").read_text().split())
     lists = re.findall(r"faults ((?:`[\w*-]+`(?:, )?)+)", text)
-    named = {name for each in lists for name in re.findall(r"`([\w*-]+)`", each)}
-    there = all_faults()
-    assert named
-    assert not {name for name in named if not fnmatch.filter(there, name)}
+    references = {name for fault_list in lists for name in re.findall(r"`([\w*-]+)`", fault_list)}
+    known_faults = all_faults()
+    assert references
+    assert not {name for name in references if not fnmatch.filter(known_faults, name)}
 
 
-def test_what_the_guided_tour_names_exists() -> None:
-    """Checks each reference such as `server/node/consensus/driver.py: Driver._ready`, which names a file under
+def test_definitions_referenced_in_architecture_page_exist() -> None:
+    """Checks each reference such as `server/node/consensus/driver.py: Driver._process_ready`, which names a file under
     rocinante/ and a definition in it."""
-    stops = re.findall(r"`([\w/]+\.py): ([\w.]+)`", (ROOT / "ARCHITECTURE.md").read_text())
-    assert stops
+    references = re.findall(r"`([\w/]+\.py): ([\w.]+)`", (ROOT / "ARCHITECTURE.md").read_text())
+    assert references
     sources = {
-        path: (ROOT / "rocinante" / path).read_text() for path, _ in stops if (ROOT / "rocinante" / path).exists()
+        path: (ROOT / "rocinante" / path).read_text() for path, _ in references if (ROOT / "rocinante" / path).exists()
     }
-    gone = [
+    missing = [
         f"{path}: {name}"
-        for path, name in stops
+        for path, name in references
         for part in name.split(".")
         if not re.search(rf"^ *(?:class|def|async def) {part}\b", sources.get(path, ""), re.M)
     ]
-    assert not gone, f"ARCHITECTURE.md refers to definitions that do not exist: {gone}"
+    assert not missing, f"ARCHITECTURE.md refers to definitions that do not exist: {missing}"
 
 
-def test_the_files_that_the_decisions_name_exist() -> None:
+def test_files_referenced_in_decisions_page_exist() -> None:
     """A path is relative to rocinante/ (`tables/rows.py`) or to the repository root (`tests/...`). A bare file name
     must be in agents/ or pods/."""
-    named = set(re.findall(r"`([\w/]+\.(?:py|c))`", (ROOT / "docs" / "internals" / "decisions.md").read_text()))
-    assert named
-    alone = {path.name for room in ("agents", "pods") for path in (ROOT / "rocinante" / room).rglob("*.py")}
+    references = set(re.findall(r"`([\w/]+\.(?:py|c))`", (ROOT / "docs" / "internals" / "decisions.md").read_text()))
+    assert references
+    bare_names = {path.name for package in ("agents", "pods") for path in (ROOT / "rocinante" / package).rglob("*.py")}
     assert not {
-        name for name in named if not ((ROOT / "rocinante" / name).exists() or (ROOT / name).exists() or name in alone)
+        name
+        for name in references
+        if not ((ROOT / "rocinante" / name).exists() or (ROOT / name).exists() or name in bare_names)
     }
 
 
-def test_the_files_that_comments_name_exist() -> None:
+def test_file_paths_in_comments_exist() -> None:
     """A path such as `tables/rows.py` is relative to the repository root, to rocinante/, or to the directory of the
     file that mentions it."""
-    sources = tracked("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.c", "rocinante/*.h")
-    named = [(path, name) for path in sources for name in PYTHON.findall(path.read_text())]
-    assert named
+    sources = list_tracked_files("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.c", "rocinante/*.h")
+    references = [(path, name) for path in sources for name in PYTHON_PATH_PATTERN.findall(path.read_text())]
+    assert references
     assert not [
         f"{path.relative_to(ROOT)}: {name}"
-        for path, name in named
+        for path, name in references
         if not any((root / name).exists() for root in (ROOT, ROOT / "rocinante", path.parent))
     ]
 
 
 def test_bare_file_names_in_comments_exist() -> None:
     """A file name without a directory must match a file in the package or in the repository root."""
-    sources = tracked("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.c", "rocinante/*.h")
+    sources = list_tracked_files("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.c", "rocinante/*.h")
     existing = {path.name for path in (*sources, *ROOT.glob("*.py"))}
-    named = [(path, name) for path in sources for name in BARE_PYTHON.findall(path.read_text())]
-    assert named
-    assert not [f"{path.relative_to(ROOT)}: {name}" for path, name in named if name not in existing]
+    references = [(path, name) for path in sources for name in PYTHON_FILE_NAME_PATTERN.findall(path.read_text())]
+    assert references
+    assert not [f"{path.relative_to(ROOT)}: {name}" for path, name in references if name not in existing]
 
 
-def test_each_message_of_the_troubleshooting_page_exists() -> None:
+def test_troubleshooting_messages_exist_in_source() -> None:
     """`…` stands for the variable part of a message. The rows must be sorted, so that readers can find a message
     without searching."""
     page = (ROOT / "docs" / "troubleshooting.md").read_text()
     cells = [line.split(" | ")[0] for line in page.splitlines() if line.startswith("| ") and "`" in line]
     rows = [re.findall(r"`([^`]+)`", cell) for cell in cells if not cell.endswith("(a link)")]
     assert len(rows) > 50
-    texts = [re.sub(r'"\s*\n\s*f?"', "", path.read_text()) for path in tracked("rocinante/*.py")]
-    gone = [
+    texts = [re.sub(r'"\s*\n\s*f?"', "", path.read_text()) for path in list_tracked_files("rocinante/*.py")]
+    missing = [
         message
-        for message in (each for row in rows for each in row)
+        for message in (text_pattern for row in rows for text_pattern in row)
         if not any(all(part.strip() in text for part in message.split("…")) for text in texts)
     ]
-    assert not gone, f"docs/troubleshooting.md lists messages that are not in the source: {gone}"
-    first = [re.sub(r"[^a-z0-9 ]", "", re.findall(r"`([^`]+)`", cell)[0].lower()).split() for cell in cells]
-    assert first == sorted(first)
+    assert not missing, f"docs/troubleshooting.md lists messages that are not in the source: {missing}"
+    sort_keys = [re.sub(r"[^a-z0-9 ]", "", re.findall(r"`([^`]+)`", cell)[0].lower()).split() for cell in cells]
+    assert sort_keys == sorted(sort_keys)

@@ -14,7 +14,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.architecture.source import PACKAGE, ROOT, Import, Source, sources, sources_of_tests
+from tests.architecture.source import PACKAGE, ROOT, ImportedName, SourceFile, package_sources, sources_of_tests
 
 COMMON = {
     "enums", "errors", "formats", "gc_tuning", "identity", "limits", "log_queue", "net.resolver", "net.tls",
@@ -114,76 +114,81 @@ def is_within(name: str, package: str) -> bool:
     return f"{name}.".startswith(f"{package}.")
 
 
-def layer_of(name: str) -> str:
+def get_layer(name: str) -> str:
     """Returns the layer of a dotted name in `rocinante`, or its top-level package if `ALLOWED` has no row for it."""
     parts = name.split(".")[1:]
     prefixes = (".".join(parts[:length]) for length in range(len(parts), 0, -1))
     return next((prefix for prefix in prefixes if prefix in ALLOWED), ".".join(parts[:1]))
 
 
-def sources_in(layers: set[str]) -> list[Source]:
+def sources_in_layers(layers: set[str]) -> list[SourceFile]:
     assert layers <= ALLOWED.keys()
-    return [source for source in sources() if layer_of(source.module) in layers]
+    return [source for source in package_sources() if get_layer(source.module) in layers]
 
 
-def internal_imports(source: Source) -> list[Import]:
+def internal_imports(source: SourceFile) -> list[ImportedName]:
     """Returns the imports from `rocinante`, without attributes of the root package such as `__version__`."""
     return [
-        each
-        for each in source.imports
-        if is_within(each.module, "rocinante") and not (each.module == "rocinante" and each.name.startswith("__"))
+        imported_name
+        for imported_name in source.imports
+        if is_within(imported_name.module, "rocinante")
+        and not (imported_name.module == "rocinante" and imported_name.name.startswith("__"))
     ]
 
 
-def describe(source: Source, each: Import) -> str:
-    return f"{source.relative}:{each.line}: {each.full}"
+def format_import(source: SourceFile, imported_name: ImportedName) -> str:
+    return f"{source.relative_path}:{imported_name.line}: {imported_name.qualified_name}"
 
 
-def exception_for(source: Source, each: Import) -> tuple[str, str] | None:
+def find_exception(source: SourceFile, imported_name: ImportedName) -> tuple[str, str] | None:
     for importer, imported in EXCEPTIONS:
-        if is_within(source.module, importer) and is_within(each.full, imported):
+        if is_within(source.module, importer) and is_within(imported_name.qualified_name, imported):
             return importer, imported
     return None
 
 
-def violations(source: Source) -> list[str]:
-    layer = layer_of(source.module)
+def find_violations(source: SourceFile) -> list[str]:
+    layer = get_layer(source.module)
     if layer not in ALLOWED:
-        return [f"{source.relative}: layer '{layer}' has no row in ALLOWED"]
+        return [f"{source.relative_path}: layer '{layer}' has no row in ALLOWED"]
     allowed = {layer, *ALLOWED[layer].split()} | (set() if layer in SELF_CONTAINED else COMMON)
     return [
-        f"{describe(source, each)}: {layer} may not import {layer_of(each.full)}"
-        for each in internal_imports(source)
-        if layer_of(each.full) not in allowed and exception_for(source, each) is None
+        f"{format_import(source, imported_name)}: {layer} may not import {get_layer(imported_name.qualified_name)}"
+        for imported_name in internal_imports(source)
+        if get_layer(imported_name.qualified_name) not in allowed and find_exception(source, imported_name) is None
     ]
 
 
 def test_imports_follow_layering() -> None:
-    found = [line for source in sources() for line in violations(source)]
-    assert not found, "\n".join(found)
+    problems = [line for source in package_sources() for line in find_violations(source)]
+    assert not problems, "\n".join(problems)
 
 
 def test_layer_table_names_only_existing_layers() -> None:
-    named = {*ALLOWED, *" ".join(ALLOWED.values()).split()}
-    assert named == {"pb", *(layer_of(source.module) for source in sources())}
+    listed = {*ALLOWED, *" ".join(ALLOWED.values()).split()}
+    assert listed == {"pb", *(get_layer(source.module) for source in package_sources())}
 
 
 def test_layering_exceptions_are_all_used() -> None:
-    used = {exception_for(source, each) for source in sources() for each in internal_imports(source)}
+    used = {
+        find_exception(source, imported_name)
+        for source in package_sources()
+        for imported_name in internal_imports(source)
+    }
     assert not EXCEPTIONS.keys() - used
 
 
 def test_modules_have_no_runtime_import_cycle() -> None:
     """Imports inside functions count. Imports under `if TYPE_CHECKING:` do not."""
-    modules = {source.module for source in sources()}
+    modules = {source.module for source in package_sources()}
     graph = {
         source.module: {
-            each.full if each.full in modules else each.module
-            for each in internal_imports(source)
-            if not each.typing_only
+            imported_name.qualified_name if imported_name.qualified_name in modules else imported_name.module
+            for imported_name in internal_imports(source)
+            if not imported_name.typing_only
         }
         - {source.module}
-        for source in sources()
+        for source in package_sources()
     }
     try:
         TopologicalSorter(graph).prepare()
@@ -206,68 +211,72 @@ def test_client_distribution_imports_neither_state_nor_server() -> None:
     included = client_packages()
     omitted = {path.parent.name for path in PACKAGE.glob("*/__init__.py")} - included
     assert {"server", "state"} <= omitted
-    found = [
-        describe(source, each)
-        for source in sources()
+    problems = [
+        format_import(source, imported_name)
+        for source in package_sources()
         if source.package in included
-        for each in internal_imports(source)
-        if any(is_within(each.full, f"rocinante.{package}") for package in omitted)
+        for imported_name in internal_imports(source)
+        if any(is_within(imported_name.qualified_name, f"rocinante.{package}") for package in omitted)
     ]
-    assert not found, "\n".join(found)
+    assert not problems, "\n".join(problems)
 
 
-def test_pure_layers_use_no_clock_thread_socket_or_file() -> None:
-    found = [
-        describe(source, each)
-        for source in sources_in(PURE)
-        for each in source.imports
-        if (top := each.module.split(".")[0]) in IMPURE_MODULES
-        and not each.typing_only
+def test_pure_layers_import_no_io_modules() -> None:
+    problems = [
+        format_import(source, imported_name)
+        for source in sources_in_layers(PURE)
+        for imported_name in source.imports
+        if (top := imported_name.module.split(".")[0]) in IMPURE_MODULES
+        and not imported_name.typing_only
         and (source.module, top) not in PURE_EXCEPTIONS
     ]
-    assert not found, "\n".join(found)
+    assert not problems, "\n".join(problems)
 
 
 def test_pure_layers_use_only_injected_randomness() -> None:
     """The type `random.Random` is allowed. The module-level functions are not, because they share a global generator,
     and neither is `Random()`, which seeds itself."""
-    found = [
-        describe(source, each)
-        for source in sources_in(PURE)
-        for each in source.imports
-        if each.module == "random" and each.name != "Random"
+    problems = [
+        format_import(source, imported_name)
+        for source in sources_in_layers(PURE)
+        for imported_name in source.imports
+        if imported_name.module == "random" and imported_name.name != "Random"
     ]
-    found += [f"{source.relative}: Random() without a seed" for source in sources_in(PURE) if "Random()" in source.text]
-    assert not found, "\n".join(found)
+    problems += [
+        f"{source.relative_path}: Random() without a seed"
+        for source in sources_in_layers(PURE)
+        if "Random()" in source.text
+    ]
+    assert not problems, "\n".join(problems)
 
 
 def test_simulated_layers_use_only_injected_clocks_and_randomness() -> None:
-    found = {
-        source.module: describe(source, each)
-        for source in sources_in(SIMULATED)
-        for each in source.imports
-        if each.module in ("time", "random", "secrets") and each.name != "Random"
+    problems = {
+        source.module: format_import(source, imported_name)
+        for source in sources_in_layers(SIMULATED)
+        for imported_name in source.imports
+        if imported_name.module in ("time", "random", "secrets") and imported_name.name != "Random"
     }
-    assert found.keys() == SIMULATED_EXCEPTIONS.keys(), "\n".join(found.values())
+    assert problems.keys() == SIMULATED_EXCEPTIONS.keys(), "\n".join(problems.values())
 
 
 def test_third_party_imports_are_declared() -> None:
     """The package may import only its dependencies. Tests may also import those of the dependency groups."""
-    found = undeclared(sources(), declared())
-    assert not found, f"not in pyproject.toml's dependencies: {found}"
-    found = undeclared(sources_of_tests(), declared("build", "dev", "fuzz"))
-    assert not found, f"not in pyproject.toml's dependency groups build, dev and fuzz: {found}"
+    problems = find_undeclared_imports(package_sources(), declared_dependencies())
+    assert not problems, f"not in pyproject.toml's dependencies: {problems}"
+    problems = find_undeclared_imports(sources_of_tests(), declared_dependencies("build", "dev", "fuzz"))
+    assert not problems, f"not in pyproject.toml's dependency groups build, dev and fuzz: {problems}"
 
 
 def test_declared_dependencies_are_imported() -> None:
-    modules = {each.module.split(".")[0] for source in sources() for each in source.imports}
+    modules = {imported_name.module.split(".")[0] for source in package_sources() for imported_name in source.imports}
     modules |= {"google"}  # imported by the generated code
-    provided = {canonicalize_name(name) for top in modules for name in providers().get(top, [])}
-    unused = {name for name in declared() - provided if is_installed(name)}
+    provided = {canonicalize_name(name) for top in modules for name in module_providers().get(top, [])}
+    unused = {name for name in declared_dependencies() - provided if is_installed(name)}
     assert not unused, "these dependencies are never imported"
 
 
-def declared(*groups: str) -> set[str]:
+def declared_dependencies(*groups: str) -> set[str]:
     """Returns the distributions in pyproject.toml's dependencies, its extras and the given dependency groups."""
     document = tomllib.loads((ROOT / "pyproject.toml").read_text())
     lines = [*document["project"]["dependencies"]]
@@ -277,23 +286,23 @@ def declared(*groups: str) -> set[str]:
 
 
 @cache
-def providers() -> Mapping[str, list[str]]:
+def module_providers() -> Mapping[str, list[str]]:
     """Maps each top-level module to the distributions that provide it."""
     return packages_distributions()
 
 
-def undeclared(files: list[Source], names: set[str]) -> list[str]:
-    found = []
+def find_undeclared_imports(files: list[SourceFile], names: set[str]) -> list[str]:
+    problems = []
     for source in files:
-        for each in source.imports:
-            top = each.module.split(".")[0]
+        for imported_name in source.imports:
+            top = imported_name.module.split(".")[0]
             if top in sys.stdlib_module_names or top in {"rocinante", "tests"}:
                 continue
-            provided = {canonicalize_name(name) for name in providers().get(top, [])}
+            provided = {canonicalize_name(name) for name in module_providers().get(top, [])}
             # A dependency for another CPU architecture is not installed, so match it by its name.
             if not provided & names and canonicalize_name(top) not in names:
-                found.append(f"{source.relative}:{each.line}: {top}")
-    return found
+                problems.append(f"{source.relative_path}:{imported_name.line}: {top}")
+    return problems
 
 
 def is_installed(name: str) -> bool:

@@ -4,29 +4,29 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.architecture.source import ROOT, Import, sources_of_tests
+from tests.architecture.source import ROOT, ImportedName, sources_of_tests
 
-RERUNS_OTHER_TESTS: Final = "tests/integration/client/test_aio_parity.py"
+EXEMPT_MODULE: Final = "tests/integration/client/test_aio_parity.py"
 """The only exempt module. It imports the test modules of the blocking client to rerun them with the asyncio client."""
 
 
-def is_from_test_module(imported: Import) -> bool:
+def is_from_test_module(imported: ImportedName) -> bool:
     """Returns whether the import names a `test_*.py` or `conftest.py` module, or something in one."""
-    paths = (ROOT / f"{name.replace('.', '/')}.py" for name in (imported.module, imported.full))
+    paths = (ROOT / f"{name.replace('.', '/')}.py" for name in (imported.module, imported.qualified_name))
     return any((path.name.startswith("test_") or path.name == "conftest.py") and path.is_file() for path in paths)
 
 
-def test_no_module_imports_from_a_test_module_or_conftest() -> None:
+def test_nothing_imports_test_modules_or_conftest() -> None:
     violations = [
-        f"{source.relative}:{imported.line}: move {imported.full} to a helper module"
+        f"{source.relative_path}:{imported.line}: move {imported.qualified_name} to a helper module"
         for source in sources_of_tests()
-        if source.relative != RERUNS_OTHER_TESTS
+        if source.relative_path != EXEMPT_MODULE
         for imported in source.imports
         if is_from_test_module(imported)
     ]
     assert violations == []
 
 
-def test_the_exempt_module_imports_test_modules() -> None:
-    (source,) = (source for source in sources_of_tests() if source.relative == RERUNS_OTHER_TESTS)
+def test_import_exemption_is_still_needed() -> None:
+    (source,) = (source for source in sources_of_tests() if source.relative_path == EXEMPT_MODULE)
     assert any(is_from_test_module(imported) for imported in source.imports)

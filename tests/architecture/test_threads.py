@@ -5,40 +5,42 @@ from __future__ import annotations
 import ast
 import re
 
-from tests.architecture.source import ROOT, Source, sources
+from tests.architecture.source import ROOT, SourceFile, package_sources
 
 DOCUMENT = ROOT / "docs" / "internals" / "threads.md"
 
 
-def names_in_code(source: Source) -> set[str]:
+def find_thread_names(source: SourceFile) -> set[str]:
     """Returns the names of all threads and named tasks that a source file creates. Parts that are filled in at run time
     appear as `<>`."""
-    found = set()
+    names = set()
     for node in ast.walk(source.tree):
         if not isinstance(node, ast.Call):
             continue
-        given = {keyword.arg: keyword.value for keyword in node.keywords}
+        keywords = {keyword.arg: keyword.value for keyword in node.keywords}
         function = ast.unparse(node.func)
-        name = given.get("thread_name") or given.get("thread_name_prefix")
+        name = keywords.get("thread_name") or keywords.get("thread_name_prefix")
         if function in {"Thread", "threading.Thread"}:
-            name = given.get("name")
-            assert name is not None, f"{source.relative}:{node.lineno}: thread has no name"
+            name = keywords.get("name")
+            assert name is not None, f"{source.relative_path}:{node.lineno}: thread has no name"
         elif function.endswith(".create_task"):
-            name = given.get("name")
+            name = keywords.get("name")
         if name is not None and not isinstance(name, ast.Attribute):  # an attribute is named where it is set
-            found.add(_pattern(name))
-    return found
+            names.add(_to_name_pattern(name))
+    return names
 
 
-def _pattern(name: ast.expr) -> str:
+def _to_name_pattern(name: ast.expr) -> str:
     if isinstance(name, ast.Constant):
         return str(name.value)
-    assert isinstance(name, ast.JoinedStr), f"a thread name must be a string literal or an f-string, got {ast.unparse(name)}"
+    assert isinstance(name, ast.JoinedStr), (
+        f"a thread name must be a string literal or an f-string, got {ast.unparse(name)}"
+    )
     parts = [str(part.value) if isinstance(part, ast.Constant) else "<>" for part in name.values]
     return "".join(parts)
 
 
-def names_in_document() -> set[str]:
+def read_documented_thread_names() -> set[str]:
     """Returns the names in the first column of the table under the "Threads" heading, such as `driver` and
     `append-<peer>`."""
     text = DOCUMENT.read_text()
@@ -48,13 +50,13 @@ def names_in_document() -> set[str]:
     return {name for cell in cells for name in re.findall(r"`([^`]+)`", cell)}
 
 
-def test_the_table_of_threads_is_true() -> None:
-    documented = {re.sub(r"<[^>]*>", "<>", name) for name in names_in_document()}
-    in_code = {name for source in sources() for name in names_in_code(source)}
+def test_documented_thread_names_match_code() -> None:
+    documented = {re.sub(r"<[^>]*>", "<>", name) for name in read_documented_thread_names()}
+    in_code = {name for source in package_sources() for name in find_thread_names(source)}
     expanded = set()
     for name in in_code:  # expand f"{kind}-{peer.name}" to append-… and heartbeat-…
         if name == "<>-<>":
-            expanded |= {each for each in documented if each in {"append-<>", "heartbeat-<>"}}
+            expanded |= {candidate for candidate in documented if candidate in {"append-<>", "heartbeat-<>"}}
         else:
             expanded.add(name)
     assert documented == expanded

@@ -27,56 +27,68 @@ from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tools.bench.bounds import BENCH_TABLE_MAX
-from rocinante.tools.bench.payloads import Encoding
-from rocinante.tools.bench.worker_pool import until
+from rocinante.tools.bench.payloads import BatchEncoding
+from rocinante.tools.bench.worker_pool import wait_until
 from tests.benchmarks.compare import (
-    CANDIDATES,
-    KEY,
+    CANDIDATE_SETTINGS,
+    KEY_PLACEHOLDER,
+    REDIS_WAIT_COMMAND,
     TIMEOUT_S,
-    VALUE,
-    WAIT,
-    Flows,
-    Keys,
-    Scenario,
-    Sets,
-    Setting,
-    best_setting,
-    filled,
+    VALUE_PLACEHOLDER,
+    EtcdTarget,
+    LoadSetting,
+    RedisTarget,
+    RocinanteTarget,
+    WriteWorkload,
+    find_best_setting,
+    template_filler,
 )
-from tests.benchmarks.harness import FIGURES, Row, Turn, arguments, finish, take_turns
-from tests.benchmarks.systems import Etcd, Redis, Rocinante
+from tests.benchmarks.harness import (
+    METRIC_FORMATS,
+    ResultRow,
+    RunMetrics,
+    create_parser,
+    report_results,
+    run_interleaved,
+)
+from tests.benchmarks.systems import EtcdCluster, RedisCluster, RocinanteCluster
 
-SETTINGS: Final = {**CANDIDATES, "rocinante": (Setting(1_000, 8), Setting(4_096, 4), Setting(4_096, 8))}
+CLAIM_CANDIDATES: Final = {
+    **CANDIDATE_SETTINGS,
+    "rocinante": (LoadSetting(1_000, 8), LoadSetting(4_096, 4), LoadSetting(4_096, 8)),
+}
 LOOKUP_FLOWS: Final = 100_000
 _IF_ABSENT: Final = flow_pb2.UpdateFlowsRequest(if_absent=True).SerializeToString()
 
 
-class FlowClaims(Flows):
-    def maker(self, batch: int) -> Callable[[int], Sequence[bytes]]:
-        put = super().maker(batch)  # Both request types carry the batch in field 1.
-        return lambda first: [put(first)[0] + _IF_ABSENT]
+class RocinanteClaimTarget(RocinanteTarget):
+    def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
+        build_put = super().request_builder(batch)  # Both request types carry the batch in field 1.
+        return lambda first: [build_put(first)[0] + _IF_ABSENT]
 
     async def send(self, channel: Any, requests: Sequence[bytes], batch: int) -> bool:
-        response = await channel.ask(FLOW_UPDATE.path, requests[0], flow_pb2.UpdateFlowsResponse.FromString, TIMEOUT_S)
+        response = await channel.unary_call(FLOW_UPDATE.path, requests[0], flow_pb2.UpdateFlowsResponse.FromString, TIMEOUT_S)
         return bool(response.records == batch)
 
 
-class RedisClaims(Sets):
+class RedisClaimTarget(RedisTarget):
     reply = b"$-1\r\n"
 
-    def maker(self, batch: int) -> Callable[[int], Sequence[bytes]]:
-        words = (b"SET", KEY, VALUE, b"NX", b"GET")
-        make = filled(b"*5\r\n" + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words), batch)
-        return lambda first: [make(first).tobytes() + WAIT]
+    def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
+        command_args = (b"SET", KEY_PLACEHOLDER, VALUE_PLACEHOLDER, b"NX", b"GET")
+        build_rows = template_filler(
+            b"*5\r\n" + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in command_args), batch
+        )
+        return lambda first: [build_rows(first).tobytes() + REDIS_WAIT_COMMAND]
 
 
-class EtcdClaims(Keys):
-    def maker(self, batch: int) -> Callable[[int], Sequence[bytes]]:
-        make = filled(KEY + VALUE, 1)
+class EtcdClaimTarget(EtcdTarget):
+    def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
+        build_rows = template_filler(KEY_PLACEHOLDER + VALUE_PLACEHOLDER, 1)
 
-        def requests(first: int) -> Sequence[bytes]:
-            record = make(first).tobytes()
-            key, value = record[: len(KEY)], record[len(KEY) :]
+        def build_requests(first: int) -> Sequence[bytes]:
+            record = build_rows(first).tobytes()
+            key, value = record[: len(KEY_PLACEHOLDER)], record[len(KEY_PLACEHOLDER) :]
             request = rpc_pb2.TxnRequest(
                 compare=[rpc_pb2.Compare(key=key, version=0)],
                 success=[rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value))],
@@ -84,11 +96,11 @@ class EtcdClaims(Keys):
             )
             return [request.SerializeToString()]
 
-        return requests
+        return build_requests
 
 
 @dataclass(frozen=True)
-class Lookup:
+class LookupMethod:
     """A named method of looking up the backends of a list of flows."""
 
     name: str
@@ -96,40 +108,45 @@ class Lookup:
 
 
 @dataclass(frozen=True)
-class Lookups:
+class LookupWorkload:
     flows: Sequence[FlowTuple]
     name: str = "lookup"
 
-    def turn(self, lookup: Lookup) -> Turn:
-        began_s = time.thread_time()
+    def run_once(self, lookup: LookupMethod) -> RunMetrics:
+        started_s = time.thread_time()
         lookup.run(self.flows)
-        each_s = (time.thread_time() - began_s) / len(self.flows)
-        return dict.fromkeys(FIGURES, 1e3 * each_s) | {"per_second": 1 / each_s, "cpu_us": 1e6 * each_s}
+        per_lookup_s = (time.thread_time() - started_s) / len(self.flows)
+        return dict.fromkeys(METRIC_FORMATS, 1e3 * per_lookup_s) | {
+            "per_second": 1 / per_lookup_s,
+            "cpu_us": 1e6 * per_lookup_s,
+        }
 
 
-def compare_lookups(system: Rocinante, rounds: int) -> list[Row]:
+def compare_lookups(system: RocinanteCluster, rounds: int) -> list[ResultRow]:
     """Measures lookups of known flows in random order. All latency columns report the mean."""
     flows = [FlowTuple(0, 6, number.to_bytes(4), 1024, bytes([192, 0, 2, 1]), 80) for number in range(LOOKUP_FLOWS)]
 
-    def choose() -> str:
+    def choose_backend() -> str:
         raise SystemExit("a known flow was claimed again")
 
     with Client(system.endpoints(), timeout_s=TIMEOUT_S) as client:
         client.flows.put([FlowRecord(flow, backend="10.0.0.1:80") for flow in flows], ttl="1h")
         with client.flows.mirror(zone=0) as mirror, client.flows.affinity(ttl="1h", zone=0) as affinity:
-            until(lambda: affinity.get(flows[-1]) is not None, "the affinity has loaded the table")
+            wait_until(lambda: affinity.get(flows[-1]) is not None, "the affinity has loaded the table")
             lookups = [
-                Lookup("mirror", lambda some: [mirror.get(flow) for flow in some]),
-                Lookup("affinity", lambda some: [affinity.get_or_assign(flow, choose=choose) for flow in some]),
+                LookupMethod("mirror", lambda batch: [mirror.get(flow) for flow in batch]),
+                LookupMethod(
+                    "affinity", lambda batch: [affinity.get_or_assign(flow, choose=choose_backend) for flow in batch]
+                ),
             ]
             random.Random(1).shuffle(flows)
-            rows = take_turns(lookups, [Lookups(flows)], 3 * rounds)
+            rows = run_interleaved(lookups, [LookupWorkload(flows)], 3 * rounds)
         client.flows.delete_where(zone=0)
     return rows
 
 
 def main() -> int:
-    parser = arguments(__doc__, 3)
+    parser = create_parser(__doc__, 3)
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each run (default: 3)")
     names = ["lookup", "batched", "single"]
     parser.add_argument("--scenarios", nargs="+", choices=names, default=names)
@@ -140,20 +157,22 @@ def main() -> int:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-claims-")))
         limits = {"max": BENCH_TABLE_MAX, "maxBytes": 16 << 30}
-        redis = RedisClaims(stack.enter_context(Redis(directory / "redis")))
-        etcd = EtcdClaims(stack.enter_context(Etcd(directory / "etcd")))
-        ours = FlowClaims(stack.enter_context(Rocinante(directory / "rocinante", flows=limits)), Encoding.PACKED)
-        scenario = Scenario("batched", {}, options.seconds, options.seconds / 3)
+        redis = RedisClaimTarget(stack.enter_context(RedisCluster(directory / "redis")))
+        etcd = EtcdClaimTarget(stack.enter_context(EtcdCluster(directory / "etcd")))
+        rocinante = RocinanteClaimTarget(
+            stack.enter_context(RocinanteCluster(directory / "rocinante", flows=limits)), BatchEncoding.PACKED
+        )
+        scenario = WriteWorkload("batched", {}, options.seconds, options.seconds / 3)
         if "lookup" in options.scenarios:
-            rows += compare_lookups(ours.system, options.rounds)
+            rows += compare_lookups(rocinante.system, options.rounds)
         if "batched" in options.scenarios:
-            best = {each.name: best_setting(each, scenario, SETTINGS) for each in (redis, ours)}
-            rows += take_turns([redis, ours], [replace(scenario, settings=best)], options.rounds)
+            best = {target.name: find_best_setting(target, scenario, CLAIM_CANDIDATES) for target in (redis, rocinante)}
+            rows += run_interleaved([redis, rocinante], [replace(scenario, settings=best)], options.rounds)
             settings = {name: asdict(setting) for name, setting in best.items()}
         if "single" in options.scenarios:
-            single = replace(scenario, name="single", settings=dict.fromkeys(SETTINGS, Setting(1, 1)))
-            rows += take_turns([redis, etcd, ours], [single], options.rounds)
-    finish(options, rows, settings=settings)
+            single = replace(scenario, name="single", settings=dict.fromkeys(CLAIM_CANDIDATES, LoadSetting(1, 1)))
+            rows += run_interleaved([redis, etcd, rocinante], [single], options.rounds)
+    report_results(options, rows, settings=settings)
     return 0
 
 

@@ -21,57 +21,61 @@ import redis
 
 from rocinante.client import Client, aio
 from rocinante.tools.dev.layout import ADDRESS
-from tests.benchmarks.systems import Redis, Rocinante
+from tests.benchmarks.systems import RedisCluster, RocinanteCluster
 
-AT_ONCE: Final = 1_000
+CONCURRENT_CALLS: Final = 1_000
 TIMEOUT_S: Final = 120.0
 """Timeout long enough for all concurrent calls to complete on a busy host."""
 VALUE: Final = b"x" * 100
 
 
-def each_us(call: Callable[[], object], calls: int) -> float:
-    began_s = time.perf_counter()
+def time_sequential_us(call: Callable[[], object], calls: int) -> float:
+    started_s = time.perf_counter()
     for _ in range(calls):
         call()
-    return 1e6 * (time.perf_counter() - began_s) / calls
+    return 1e6 * (time.perf_counter() - started_s) / calls
 
 
-async def at_once_us(call: Callable[[], Awaitable[object]]) -> float:
-    began_s = time.perf_counter()
-    await asyncio.gather(*(call() for _ in range(AT_ONCE)))
-    return 1e6 * (time.perf_counter() - began_s) / AT_ONCE
+async def time_concurrent_us(call: Callable[[], Awaitable[object]]) -> float:
+    started_s = time.perf_counter()
+    await asyncio.gather(*(call() for _ in range(CONCURRENT_CALLS)))
+    return 1e6 * (time.perf_counter() - started_s) / CONCURRENT_CALLS
 
 
-async def measure(endpoints: list[str], port: int, rounds: int, calls: int) -> dict[str, tuple[float, float]]:
+async def measure_clients(endpoints: list[str], port: int, rounds: int, calls: int) -> dict[str, tuple[float, float]]:
     """Returns the median microseconds per call as (Rocinante, redis-py) for each type of call."""
-    found: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
-    theirs: Any = redis.Redis(ADDRESS, port)
-    pool = redis.asyncio.BlockingConnectionPool(host=ADDRESS, port=port, timeout=TIMEOUT_S)  # The pool has 50 connections.
-    with Client(endpoints, timeout_s=TIMEOUT_S) as ours, theirs:
+    samples: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
+    redis_client: Any = redis.Redis(ADDRESS, port)
+    # The pool has 50 connections.
+    pool = redis.asyncio.BlockingConnectionPool(host=ADDRESS, port=port, timeout=TIMEOUT_S)
+    with Client(endpoints, timeout_s=TIMEOUT_S) as client, redis_client:
         async with (
-            aio.Client(endpoints, timeout_s=TIMEOUT_S) as our_tasks,
-            redis.asyncio.Redis(connection_pool=pool) as their_tasks,
+            aio.Client(endpoints, timeout_s=TIMEOUT_S) as async_client,
+            redis.asyncio.Redis(connection_pool=pool) as async_redis,
         ):
-            for number in range(rounds + 1):
-                now = {
+            for round_number in range(rounds + 1):
+                round_times = {
                     "put": (
-                        each_us(lambda: ours.kv.put("key", VALUE), calls),
-                        each_us(lambda: theirs.set("key", VALUE), calls),
+                        time_sequential_us(lambda: client.kv.put("key", VALUE), calls),
+                        time_sequential_us(lambda: redis_client.set("key", VALUE), calls),
                     ),
-                    "get": (each_us(lambda: ours.kv.get("key"), calls), each_us(lambda: theirs.get("key"), calls)),
+                    "get": (
+                        time_sequential_us(lambda: client.kv.get("key"), calls),
+                        time_sequential_us(lambda: redis_client.get("key"), calls),
+                    ),
                     "put, asyncio": (
-                        await at_once_us(lambda: our_tasks.kv.put("key", VALUE)),
-                        await at_once_us(lambda: their_tasks.set("key", VALUE)),
+                        await time_concurrent_us(lambda: async_client.kv.put("key", VALUE)),
+                        await time_concurrent_us(lambda: async_redis.set("key", VALUE)),
                     ),
                     "get, asyncio": (
-                        await at_once_us(lambda: our_tasks.kv.get("key")),
-                        await at_once_us(lambda: their_tasks.get("key")),
+                        await time_concurrent_us(lambda: async_client.kv.get("key")),
+                        await time_concurrent_us(lambda: async_redis.get("key")),
                     ),
                 }
-                for name, times in now.items():
-                    if number:  # Skip the first round, which opens the connections.
-                        found[name].append(times)
-    return {name: (median(us for us, _ in times), median(us for _, us in times)) for name, times in found.items()}
+                for name, times in round_times.items():
+                    if round_number:  # Skip the first round, which opens the connections.
+                        samples[name].append(times)
+    return {name: (median(us for us, _ in times), median(us for _, us in times)) for name, times in samples.items()}
 
 
 def main() -> int:
@@ -81,13 +85,13 @@ def main() -> int:
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as directory,
-        Rocinante(Path(directory, "nodes")) as nodes,
-        Redis(Path(directory), nodes=1) as server,
+        RocinanteCluster(Path(directory, "nodes")) as nodes,
+        RedisCluster(Path(directory), nodes=1) as server,
     ):
-        found = asyncio.run(measure(nodes.endpoints(), server.ports[0], options.rounds, options.calls))
+        results = asyncio.run(measure_clients(nodes.endpoints(), server.ports[0], options.rounds, options.calls))
     print(f"{'us per call':<16}{'rocinante':>10}{'redis-py':>10}{'ratio':>7}")
-    for name, (ours, theirs) in found.items():
-        print(f"{name:<16}{ours:>10.0f}{theirs:>10.0f}{ours / theirs:>7.1f}")
+    for name, (rocinante_us, redis_us) in results.items():
+        print(f"{name:<16}{rocinante_us:>10.0f}{redis_us:>10.0f}{rocinante_us / redis_us:>7.1f}")
     return 0
 
 

@@ -37,23 +37,23 @@ from rocinante.client import Client, FlowSelection
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tools.bench.bounds import BENCH_TABLE_MAX, BENCH_ZONE
-from rocinante.tools.bench.flows import PUT as FLOW_PUT
-from rocinante.tools.bench.load import Calls, closed_loop, numbers_for, open_channels
-from rocinante.tools.bench.payloads import HEADER_BYTES, Encoding, FlowKind, Pattern
-from rocinante.tools.bench.stats import Stretch
-from rocinante.tools.bench.worker_pool import until
-from tests.benchmarks.harness import Turn, arguments, finish, take_turns, turn_of
-from tests.benchmarks.systems import Etcd, Redis, Rocinante, processor_s
+from rocinante.tools.bench.flows import PUT_METHOD as FLOW_PUT
+from rocinante.tools.bench.load import CallStats, call_numbers, open_channels, run_closed_loop
+from rocinante.tools.bench.payloads import HEADER_BYTES, BatchEncoding, BatchGenerator, FlowKind
+from rocinante.tools.bench.stats import MeasuredInterval
+from rocinante.tools.bench.worker_pool import wait_until
+from tests.benchmarks.harness import RunMetrics, create_parser, report_results, run_interleaved, summarize_run
+from tests.benchmarks.systems import EtcdCluster, RedisCluster, RocinanteCluster, process_cpu_s
 from tests.support.ports import HOST
-from tests.support.rpc import Rpc
+from tests.support.rpc import RawRpcClient
 
-KEY: Final = b"K" * 16
-VALUE: Final = b"V" * 74
+KEY_PLACEHOLDER: Final = b"K" * 16
+VALUE_PLACEHOLDER: Final = b"V" * 74
 """Placeholders in a request template for the key and value of a record, as a node stores them."""
 TXN_PUTS_MAX: Final = 128
 """etcd's limit on operations per transaction (--max-txn-ops)."""
 TIMEOUT_S: Final = 60.0
-LIFE_MS: Final = 24 * 3_600_000
+FLOW_TTL_MS: Final = 24 * 3_600_000
 PREPARED_PER_S: Final[Mapping[str, int]] = {"rocinante": 1_500_000, "redis": 600_000, "etcd": 100_000}
 """Number of records to build in advance for each second of a run, by system."""
 PREPARED_BATCHES_PER_S: Final = 2_000
@@ -62,14 +62,14 @@ PREPARED_BYTES_MAX: Final = 512 << 20
 """Maximum size of the requests built in advance. Further requests are built during the run."""
 SETTLE_S: Final = 0.5
 """Pause after clearing a system, so that its remaining writes do not slow down the next run."""
-TRIES: Final = 2
+TRIALS: Final = 2
 """Number of trials per setting in the search for the fastest one."""
-WAIT: Final = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$5\r\n60000\r\n"
+REDIS_WAIT_COMMAND: Final = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$5\r\n60000\r\n"
 _REDIS_BUFFER_BYTES: Final = 1 << 22
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class LoadSetting:
     """The batch size and concurrency with which a system is loaded."""
 
     batch: int
@@ -79,39 +79,57 @@ class Setting:
     connections: int = 1
 
 
-FIXED: Final = {"writer": Setting(1_000, 8), "waits": Setting(1_000, 1), "single": Setting(1, 1)}
-CANDIDATES: Final[Mapping[str, Sequence[Setting]]] = {
-    "redis": (Setting(1_000, 4), Setting(500, 4, 4), Setting(2_000, 2, 4), Setting(5_000, 2, 2), Setting(10_000, 2)),
-    "etcd": (Setting(128, 16), Setting(128, 64), Setting(128, 128)),
-    "rocinante": (Setting(4_096, 8), Setting(8_192, 4), Setting(16_384, 4), Setting(32_768, 4), Setting(65_536, 3)),
+FIXED_SETTINGS: Final = {"writer": LoadSetting(1_000, 8), "waits": LoadSetting(1_000, 1), "single": LoadSetting(1, 1)}
+CANDIDATE_SETTINGS: Final[Mapping[str, Sequence[LoadSetting]]] = {
+    "redis": (
+        LoadSetting(1_000, 4),
+        LoadSetting(500, 4, 4),
+        LoadSetting(2_000, 2, 4),
+        LoadSetting(5_000, 2, 2),
+        LoadSetting(10_000, 2),
+    ),
+    "etcd": (LoadSetting(128, 16), LoadSetting(128, 64), LoadSetting(128, 128)),
+    "rocinante": (
+        LoadSetting(4_096, 8),
+        LoadSetting(8_192, 4),
+        LoadSetting(16_384, 4),
+        LoadSetting(32_768, 4),
+        LoadSetting(65_536, 3),
+    ),
 }
 BASELINE: Final = "baseline"
 """Name of the cluster that runs another version of Rocinante."""
 
 
-def pattern(records: int, encoding: Encoding = Encoding.PLAIN) -> Pattern:
+def create_generator(records: int, encoding: BatchEncoding = BatchEncoding.PLAIN) -> BatchGenerator:
     now_ms = time.time_ns() // 1_000_000
-    return Pattern(FlowKind.IPV4, records, deadline_ms=now_ms + LIFE_MS, updated_ms=now_ms, encoding=encoding)
+    return BatchGenerator(
+        FlowKind.IPV4, records, deadline_ms=now_ms + FLOW_TTL_MS, updated_ms=now_ms, encoding=encoding
+    )
 
 
-def filled(request: bytes, batch: int) -> Callable[[int], NDArray[np.uint8]]:
+def template_filler(request: bytes, batch: int) -> Callable[[int], NDArray[np.uint8]]:
     """Returns a function that fills the `request` template with each record of a batch.
 
     The function takes the first flow number and returns one request per row, with the key and value placeholders
     replaced."""
-    made, key_at, value_at = pattern(batch), request.index(KEY), request.index(VALUE)
+    generator, key_offset, value_offset = (
+        create_generator(batch),
+        request.index(KEY_PLACEHOLDER),
+        request.index(VALUE_PLACEHOLDER),
+    )
     rows = np.tile(np.frombuffer(request, np.uint8), (batch, 1))
 
-    def make(first: int) -> NDArray[np.uint8]:
-        records = np.frombuffer(made.batch(first, 1), np.uint8, offset=HEADER_BYTES).reshape(batch, -1)
-        rows[:, key_at : key_at + len(KEY)] = records[:, : len(KEY)]
-        rows[:, value_at : value_at + len(VALUE)] = records[:, len(KEY) :]
+    def fill_rows(first: int) -> NDArray[np.uint8]:
+        records = np.frombuffer(generator.build_batch(first, 1), np.uint8, offset=HEADER_BYTES).reshape(batch, -1)
+        rows[:, key_offset : key_offset + len(KEY_PLACEHOLDER)] = records[:, : len(KEY_PLACEHOLDER)]
+        rows[:, value_offset : value_offset + len(VALUE_PLACEHOLDER)] = records[:, len(KEY_PLACEHOLDER) :]
         return rows
 
-    return make
+    return fill_rows
 
 
-class Target(ABC):
+class WriteTarget(ABC):
     """Adapter that writes flow records to one system under test."""
 
     def __init__(self, system: Any) -> None:
@@ -123,7 +141,7 @@ class Target(ABC):
         return (await open_channels([self.system.endpoint("leader")], TIMEOUT_S))[0]
 
     @abstractmethod
-    def maker(self, batch: int) -> Callable[[int], Sequence[bytes]]:
+    def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
         """Returns a function that builds the requests for one batch, given its first flow number."""
 
     @abstractmethod
@@ -131,29 +149,29 @@ class Target(ABC):
         """Sends the requests of one batch and returns whether all its records were acknowledged."""
 
     @abstractmethod
-    def records(self) -> list[int]:
+    def record_counts(self) -> list[int]:
         """Returns the number of records on each node."""
 
     @abstractmethod
     def clear(self) -> None: ...
 
 
-class Flows(Target):
+class RocinanteTarget(WriteTarget):
     """Writes flow batches to Rocinante with Flow/Put."""
 
-    def __init__(self, system: Rocinante, encoding: Encoding) -> None:
+    def __init__(self, system: RocinanteCluster, encoding: BatchEncoding) -> None:
         super().__init__(system)
         self._encoding = encoding
 
-    def maker(self, batch: int) -> Callable[[int], Sequence[bytes]]:
-        made = pattern(batch, self._encoding)
-        return lambda first: [made.request(first, 1)]
+    def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
+        generator = create_generator(batch, self._encoding)
+        return lambda first: [generator.build_request(first, 1)]
 
     async def send(self, channel: Any, requests: Sequence[bytes], batch: int) -> bool:
-        answer = await channel.ask(FLOW_PUT, requests[0], flow_pb2.PutFlowsResponse.FromString, TIMEOUT_S)
-        return bool(answer.records == batch)
+        response = await channel.unary_call(FLOW_PUT, requests[0], flow_pb2.PutFlowsResponse.FromString, TIMEOUT_S)
+        return bool(response.records == batch)
 
-    def records(self) -> list[int]:
+    def record_counts(self) -> list[int]:
         cluster = self.system.cluster
         cluster.wait_applied(timeout_s=TIMEOUT_S)
         return [int(str(cluster.status(number)["flows"])) for number in cluster.nodes]
@@ -164,55 +182,55 @@ class Flows(Target):
         self.system.cluster.wait_applied(timeout_s=TIMEOUT_S)
 
 
-class Keys(Target):
+class EtcdTarget(WriteTarget):
     """Writes flow records to etcd, splitting each batch into concurrent transactions of at most 128 puts."""
 
-    def __init__(self, system: Etcd) -> None:
+    def __init__(self, system: EtcdCluster) -> None:
         super().__init__(system)
-        self._rpc = Rpc()
+        self._rpc = RawRpcClient()
 
-    def maker(self, batch: int) -> Callable[[int], Sequence[bytes]]:
-        puts = -(-batch // -(-batch // TXN_PUTS_MAX))
-        put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=KEY, value=VALUE))
-        make = filled(rpc_pb2.TxnRequest(success=[put]).SerializeToString(), batch)
+    def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
+        puts_per_txn = -(-batch // -(-batch // TXN_PUTS_MAX))
+        put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=KEY_PLACEHOLDER, value=VALUE_PLACEHOLDER))
+        fill_rows = template_filler(rpc_pb2.TxnRequest(success=[put]).SerializeToString(), batch)
 
-        def requests(first: int) -> Sequence[bytes]:
-            rows = make(first)
-            return [rows[at : at + puts].tobytes() for at in range(0, batch, puts)]
+        def build_requests(first: int) -> Sequence[bytes]:
+            rows = fill_rows(first)
+            return [rows[offset : offset + puts_per_txn].tobytes() for offset in range(0, batch, puts_per_txn)]
 
-        return requests
+        return build_requests
 
     async def send(self, channel: Any, requests: Sequence[bytes], batch: int) -> bool:
         parse = rpc_pb2.TxnResponse.FromString
-        asked = (channel.ask("/etcdserverpb.KV/Txn", each, parse, TIMEOUT_S) for each in requests)
-        return sum(len(answer.responses) for answer in await asyncio.gather(*asked)) == batch
+        pending = (channel.unary_call("/etcdserverpb.KV/Txn", request, parse, TIMEOUT_S) for request in requests)
+        return sum(len(response.responses) for response in await asyncio.gather(*pending)) == batch
 
-    def records(self) -> list[int]:
-        everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
+    def record_counts(self) -> list[int]:
+        all_keys = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
         return [
-            self._rpc.call(each, "/etcdserverpb.KV/Range", everything, rpc_pb2.RangeResponse, TIMEOUT_S).count
-            for each in self.system.endpoints()
+            self._rpc.call(endpoint, "/etcdserverpb.KV/Range", all_keys, rpc_pb2.RangeResponse, TIMEOUT_S).count
+            for endpoint in self.system.endpoints()
         ]
 
     def clear(self) -> None:
-        leader, everything = self.system.endpoint("leader"), rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
+        leader, all_keys = self.system.endpoint("leader"), rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
         method = "/etcdserverpb.KV/DeleteRange"
-        answer = self._rpc.call(leader, method, everything, rpc_pb2.DeleteRangeResponse, TIMEOUT_S)
-        compaction = rpc_pb2.CompactionRequest(revision=answer.header.revision)
+        response = self._rpc.call(leader, method, all_keys, rpc_pb2.DeleteRangeResponse, TIMEOUT_S)
+        compaction = rpc_pb2.CompactionRequest(revision=response.header.revision)
         self._rpc.call(leader, "/etcdserverpb.KV/Compact", compaction, rpc_pb2.CompactionResponse, TIMEOUT_S)
 
 
-class _Pipeline:
+class _RedisPipeline:
     """A pipelined connection to Redis. Responses arrive in request order."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer, self.order = reader, writer, asyncio.Lock()
+        self.reader, self.writer, self.read_lock = reader, writer, asyncio.Lock()
 
     def close(self) -> None:
         self.writer.close()
 
 
-class Sets(Target):
+class RedisTarget(WriteTarget):
     """Writes flow records to Redis as a pipeline of SET commands followed by `WAIT 1`.
 
     An acknowledged batch is therefore synced to disk on the primary and on one replica."""
@@ -220,22 +238,28 @@ class Sets(Target):
     reply = b"+OK\r\n"
 
     async def connect(self) -> Any:
-        return _Pipeline(*await asyncio.open_connection(HOST, self.system.ports[0], limit=_REDIS_BUFFER_BYTES))
+        return _RedisPipeline(*await asyncio.open_connection(HOST, self.system.ports[0], limit=_REDIS_BUFFER_BYTES))
 
-    def maker(self, batch: int) -> Callable[[int], Sequence[bytes]]:
-        make = filled(b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(KEY), KEY, len(VALUE), VALUE), batch)
-        return lambda first: [make(first).tobytes() + WAIT]
+    def request_builder(self, batch: int) -> Callable[[int], Sequence[bytes]]:
+        fill_rows = template_filler(
+            b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n"
+            % (len(KEY_PLACEHOLDER), KEY_PLACEHOLDER, len(VALUE_PLACEHOLDER), VALUE_PLACEHOLDER),
+            batch,
+        )
+        return lambda first: [fill_rows(first).tobytes() + REDIS_WAIT_COMMAND]
 
     async def send(self, channel: Any, requests: Sequence[bytes], batch: int) -> bool:
         channel.writer.write(requests[0])
         expected = self.reply * batch
         async with channel.read_lock:  # An asyncio lock wakes its waiters in FIFO order.
-            answers = await channel.reader.readexactly(len(expected))
+            replies = await channel.reader.readexactly(len(expected))
             replicas = await channel.reader.readline()
-        return answers == expected and int(replicas.strip().removeprefix(b":")) >= 1
+        return replies == expected and int(replicas.strip().removeprefix(b":")) >= 1
 
-    def records(self) -> list[int]:
-        until(lambda: len(set(self.system.key_counts())) == 1, "all nodes of Redis have the same number of records")
+    def record_counts(self) -> list[int]:
+        wait_until(
+            lambda: len(set(self.system.key_counts())) == 1, "all nodes of Redis have the same number of records"
+        )
         return self.system.key_counts()
 
     def clear(self) -> None:
@@ -243,93 +267,107 @@ class Sets(Target):
 
 
 @dataclass(frozen=True, slots=True)
-class Scenario:
+class WriteWorkload:
     """A workload that writes new flow records in a closed loop."""
 
     name: str
-    settings: Mapping[str, Setting]
+    settings: Mapping[str, LoadSetting]
     """Load settings by system name."""
     seconds: float
     warm_up: float
 
-    def turn(self, target: Target) -> Turn:
+    def run_once(self, target: WriteTarget) -> RunMetrics:
         """Clears `target`, loads it and returns the metrics. Raises `SystemExit` if a node is missing acknowledged
         records."""
         target.clear()
         time.sleep(SETTLE_S)
         setting = self.settings[target.name]
-        calls, measured, cpu_s = uvloop.run(self._load(target, setting))
+        calls, measured, cpu_s = uvloop.run(self._run_load(target, setting))
         acknowledged = len(calls.ended_s) * setting.batch
-        if calls.errors or target.records() != [acknowledged] * len(target.system.pids()):
-            raise SystemExit(f"{target.name}: {acknowledged} records were acknowledged, but the nodes have {target.records()}")
-        return turn_of(measured, cpu_s, setting.batch)
+        if calls.errors or target.record_counts() != [acknowledged] * len(target.system.pids()):
+            raise SystemExit(
+                f"{target.name}: {acknowledged} records were acknowledged, but the nodes have {target.record_counts()}"
+            )
+        return summarize_run(measured, cpu_s, setting.batch)
 
-    async def _load(self, target: Target, setting: Setting) -> tuple[Calls, Calls, float]:
+    async def _run_load(self, target: WriteTarget, setting: LoadSetting) -> tuple[CallStats, CallStats, float]:
         """Runs the load and returns all calls, the calls completed in the measured interval, and the nodes' CPU time in
         that interval."""
         channels = [await target.connect() for _ in range(setting.connections)]
-        make, calls = target.maker(setting.batch), Calls()
-        made = deque(self._prepared(make, setting.batch, PREPARED_PER_S[target.kind]))
+        build_requests, calls = target.request_builder(setting.batch), CallStats()
+        prebuilt = deque(self._prebuild_requests(build_requests, setting.batch, PREPARED_PER_S[target.kind]))
 
         async def send(channel: Any, number: int, _due_s: float) -> bool:
-            requests = made.popleft() if made else make(number * setting.batch)  # The prebuilt requests are in call order.
+            # The prebuilt requests are in call order.
+            requests = prebuilt.popleft() if prebuilt else build_requests(number * setting.batch)
             return await target.send(channel, requests, setting.batch)
 
-        async def watch() -> tuple[Stretch, float]:
+        async def measure_interval() -> tuple[MeasuredInterval, float]:
             await asyncio.sleep(self.warm_up)
-            began_s, busy_s = time.monotonic(), sum(map(processor_s, target.system.pids()))
+            started_s, cpu_before_s = time.monotonic(), sum(map(process_cpu_s, target.system.pids()))
             await asyncio.sleep(self.seconds)
-            return Stretch(began_s, time.monotonic(), []), sum(map(processor_s, target.system.pids())) - busy_s
+            return MeasuredInterval(started_s, time.monotonic(), []), sum(
+                map(process_cpu_s, target.system.pids())
+            ) - cpu_before_s
 
-        numbers, clients = numbers_for(self.warm_up + self.seconds), setting.connections * setting.in_flight
-        (during, cpu_s), _ = await asyncio.gather(watch(), closed_loop(calls, send, numbers, channels, clients))
+        numbers, clients = call_numbers(self.warm_up + self.seconds), setting.connections * setting.in_flight
+        (interval, cpu_s), _ = await asyncio.gather(
+            measure_interval(), run_closed_loop(calls, send, numbers, channels, clients)
+        )
         for channel in channels:
             channel.close()
-        measured = calls.answered_in(during)
-        return calls, measured if measured.ended_s else calls, cpu_s  # A slow system may complete no call in the interval.
+        measured = calls.completed_in(interval)
+        # A slow system may complete no call in the interval.
+        return calls, measured if measured.ended_s else calls, cpu_s
 
-    def _prepared(self, make: Callable[[int], Sequence[bytes]], batch: int, per_s: int) -> Iterator[Sequence[bytes]]:
+    def _prebuild_requests(
+        self, build_requests: Callable[[int], Sequence[bytes]], batch: int, per_s: int
+    ) -> Iterator[Sequence[bytes]]:
         """Yields the requests to build before a run, up to the batch and memory limits."""
         records, size = int(min(per_s, PREPARED_BATCHES_PER_S * batch) * (self.seconds + self.warm_up)), 0
         for first in range(0, records, batch):
-            made = make(first)
-            size += sum(map(len, made))
+            requests = build_requests(first)
+            size += sum(map(len, requests))
             if size > PREPARED_BYTES_MAX:
                 return
-            yield made
+            yield requests
 
 
-def best_setting(
-    target: Target, scenario: Scenario, candidates: Mapping[str, Sequence[Setting]] = CANDIDATES
-) -> Setting:
+def find_best_setting(
+    target: WriteTarget, scenario: WriteWorkload, candidates: Mapping[str, Sequence[LoadSetting]] = CANDIDATE_SETTINGS
+) -> LoadSetting:
     """Returns the candidate setting with the highest throughput in short trials.
 
     The trials are interleaved because the speed of the host varies over time."""
-    tried = dict.fromkeys(candidates[target.kind], 0.0)
-    for setting in [*tried] * TRIES:
+    best_rates = dict.fromkeys(candidates[target.kind], 0.0)
+    for setting in [*best_rates] * TRIALS:
         seconds = scenario.seconds / 3
-        short = replace(scenario, settings={target.name: setting}, seconds=seconds, warm_up=seconds / 2)
-        tried[setting] = max(tried[setting], short.turn(target)["per_second"])
-        print(f"  {target.name}: {setting}: {tried[setting]:,.0f} records/s", file=sys.stderr, flush=True)
-    return max(tried, key=lambda setting: tried[setting])
+        trial = replace(scenario, settings={target.name: setting}, seconds=seconds, warm_up=seconds / 2)
+        best_rates[setting] = max(best_rates[setting], trial.run_once(target)["per_second"])
+        print(f"  {target.name}: {setting}: {best_rates[setting]:,.0f} records/s", file=sys.stderr, flush=True)
+    return max(best_rates, key=lambda setting: best_rates[setting])
 
 
-def start(name: str, directory: Path, stack: ExitStack, encoding: Encoding, tree: Path | None = None) -> Target:
+def start_target(
+    name: str, directory: Path, stack: ExitStack, encoding: BatchEncoding, tree: Path | None = None
+) -> WriteTarget:
     if name == "redis":
-        return Sets(stack.enter_context(Redis(directory)))
+        return RedisTarget(stack.enter_context(RedisCluster(directory)))
     if name == "etcd":
-        return Keys(stack.enter_context(Etcd(directory)))
+        return EtcdTarget(stack.enter_context(EtcdCluster(directory)))
     flows = {"max": BENCH_TABLE_MAX, "maxBytes": 16 << 30}
-    return Flows(stack.enter_context(Rocinante(directory, name=name, tree=tree, flows=flows)), encoding)
+    return RocinanteTarget(
+        stack.enter_context(RocinanteCluster(directory, name=name, tree=tree, flows=flows)), encoding
+    )
 
 
 def main() -> int:
-    parser = arguments(__doc__, 3)
+    parser = create_parser(__doc__, 3)
     parser.add_argument("--seconds", type=float, default=3.0, help="duration of each run (default: 3)")
     parser.add_argument("--warm-up", type=float, default=1.0, help="warm-up before each run, in seconds (default: 1)")
-    parser.add_argument("--systems", nargs="+", choices=[*CANDIDATES], default=[*CANDIDATES])
-    parser.add_argument("--scenarios", nargs="+", choices=["best", *FIXED], default=["best", *FIXED])
-    parser.add_argument("--encoding", choices=list(Encoding), type=Encoding, default=Encoding.PACKED,
+    parser.add_argument("--systems", nargs="+", choices=[*CANDIDATE_SETTINGS], default=[*CANDIDATE_SETTINGS])
+    parser.add_argument("--scenarios", nargs="+", choices=["best", *FIXED_SETTINGS], default=["best", *FIXED_SETTINGS])
+    parser.add_argument("--encoding", choices=list(BatchEncoding), type=BatchEncoding, default=BatchEncoding.PACKED,
                         help="encoding of the batches sent to Rocinante")  # fmt: skip
     parser.add_argument("--baseline", type=Path, help="another built source tree to include in the comparison")
     options = parser.parse_args()
@@ -338,16 +376,18 @@ def main() -> int:
     rows, settings = [], {}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rocinante-compare-")))
-        names = [name for name in CANDIDATES if name in options.systems]
-        targets = [start(name, directory / name, stack, options.encoding) for name in names]
+        names = [name for name in CANDIDATE_SETTINGS if name in options.systems]
+        targets = [start_target(name, directory / name, stack, options.encoding) for name in names]
         if options.baseline:
-            targets.insert(0, start(BASELINE, directory / BASELINE, stack, options.encoding, options.baseline))
+            targets.insert(0, start_target(BASELINE, directory / BASELINE, stack, options.encoding, options.baseline))
         for name in options.scenarios:
-            scenario = Scenario(name, {}, options.seconds, options.warm_up)
-            chosen = {each.name: FIXED.get(name) or best_setting(each, scenario) for each in targets}
-            rows += take_turns(targets, [replace(scenario, settings=chosen)], options.rounds)
+            scenario = WriteWorkload(name, {}, options.seconds, options.warm_up)
+            chosen = {
+                target.name: FIXED_SETTINGS.get(name) or find_best_setting(target, scenario) for target in targets
+            }
+            rows += run_interleaved(targets, [replace(scenario, settings=chosen)], options.rounds)
             settings[name] = {system: asdict(setting) for system, setting in chosen.items()}
-    finish(options, rows, settings=settings, encoding=options.encoding.value)
+    report_results(options, rows, settings=settings, encoding=options.encoding.value)
     return 0
 
 

@@ -24,123 +24,125 @@ import psutil
 
 from rocinante import native
 from rocinante.flows import packed
-from rocinante.formats.flow_messages import checked_batch
-from rocinante.tables.flow_rows import FlowRows, read_batch
-from rocinante.tables.mmap_array import Entry
-from rocinante.tools.bench.payloads import HEADER_BYTES, FlowKind, Pattern
-from rocinante.tools.bench.stats import machine
-from tests.support.native_backends import WAYS, way
+from rocinante.formats.flow_messages import sanitize_batch
+from rocinante.tables.flow_rows import FlowRowStore, parse_batch
+from rocinante.tables.mmap_array import CurrentEntry
+from rocinante.tools.bench.payloads import HEADER_BYTES, BatchGenerator, FlowKind
+from rocinante.tools.bench.stats import describe_host
+from tests.support.native_backends import BACKENDS, use_backend
 from tests.support.seeds import SEED
 
-LARGEST: Final = 32_768
-RECORDS_A_TURN: Final = 65_536
+BATCH_RECORDS_MAX: Final = 32_768
+RECORDS_PER_ROUND: Final = 65_536
 _KEY_BYTES: Final = 16
 _RANDOM: Final = random.Random(SEED)
 
 
-class Batches:
+class PackedBatches:
     """Generates packed batches of benchmark flows."""
 
     def __init__(self, records: int) -> None:
         now_ms = time.time_ns() // 10**6
-        self.pattern = Pattern(FlowKind.IPV4, records, zone=1, deadline_ms=now_ms + 10**7, updated_ms=now_ms)
-        self.count = max(1, RECORDS_A_TURN // records)
+        self.pattern = BatchGenerator(FlowKind.IPV4, records, zone=1, deadline_ms=now_ms + 10**7, updated_ms=now_ms)
+        self.count = max(1, RECORDS_PER_ROUND // records)
 
-    def one(self, first: int) -> bytes:
-        return bytes(packed(self.pattern.batch(first, 1)))
+    def build_batch(self, first: int) -> bytes:
+        return bytes(packed(self.pattern.build_batch(first, 1)))
 
-    def following(self, first: int) -> list[bytes]:
-        return [self.one(first + number * self.pattern.records) for number in range(self.count)]
+    def build_sequential(self, first: int) -> list[bytes]:
+        return [self.build_batch(first + number * self.pattern.records) for number in range(self.count)]
 
-    def scattered(self, most: int) -> list[bytes]:
+    def build_random(self, table_size: int) -> list[bytes]:
         """Returns batches of flows drawn at random from the first `table_size` flows."""
-        made = []
+        batches = []
         for _ in range(self.count):
-            batch = bytearray(self.pattern.batch(0, 1))
+            batch = bytearray(self.pattern.build_batch(0, 1))
             rows = np.frombuffer(batch, np.uint8, offset=HEADER_BYTES).reshape(self.pattern.records, -1)
-            keys = self.pattern.keys(_RANDOM.sample(range(most), self.pattern.records))
+            keys = self.pattern.pack_keys(_RANDOM.sample(range(table_size), self.pattern.records))
             rows[:, :_KEY_BYTES] = np.frombuffer(keys, np.uint8).reshape(-1, _KEY_BYTES)
-            made.append(bytes(packed(batch)))
-        return made
+            batches.append(bytes(packed(batch)))
+        return batches
 
 
-def apply(store: FlowRows, batch: bytes) -> None:
-    columns = read_batch(batch).packed
+def apply_batch(store: FlowRowStore, batch: bytes) -> None:
+    columns = parse_batch(batch).packed
     assert columns is not None
     store.put_columns(columns)
 
 
-def _timed_us(work: Callable[[bytes], object], batches: Sequence[bytes], records: int) -> float:
-    began_s = time.thread_time()
+def _time_per_record_us(operation: Callable[[bytes], object], batches: Sequence[bytes], records: int) -> float:
+    started_s = time.thread_time()
     for batch in batches:
-        work(batch)
-    return (time.thread_time() - began_s) * 1e6 / (len(batches) * records)
+        operation(batch)
+    return (time.thread_time() - started_s) * 1e6 / (len(batches) * records)
 
 
-def tables(options: argparse.Namespace) -> dict[str, float]:
-    if native.why_not:
-        raise SystemExit(f"cannot compare with the C extension: {native.why_not}")
-    found = {}
+def measure_cpu(options: argparse.Namespace) -> dict[str, float]:
+    if native.fallback_reason:
+        raise SystemExit(f"cannot compare with the C extension: {native.fallback_reason}")
+    results = {}
     for rows in options.rows:
         for records in options.batch:
-            for (name, by), value in _tables(rows, records, options.rounds).items():
-                found[f"{name}, {rows:,} rows, batches of {records:,}, {by}, µs"] = value
-    return found
+            for (name, backend), value in _measure_cpu(rows, records, options.rounds).items():
+                results[f"{name}, {rows:,} rows, batches of {records:,}, {backend}, µs"] = value
+    return results
 
 
-def _tables(rows: int, records: int, rounds: int) -> dict[tuple[str, str], float]:
-    stores, batches, large = {}, Batches(records), Batches(LARGEST)
-    for name in WAYS:
-        with way(name):
-            stores[name] = FlowRows(_KEY_BYTES)
-            for first in range(0, rows, LARGEST):
-                apply(stores[name], large.one(first))
+def _measure_cpu(rows: int, records: int, rounds: int) -> dict[tuple[str, str], float]:
+    stores, batches, large_batches = {}, PackedBatches(records), PackedBatches(BATCH_RECORDS_MAX)
+    for name in BACKENDS:
+        with use_backend(name):
+            stores[name] = FlowRowStore(_KEY_BYTES)
+            for first in range(0, rows, BATCH_RECORDS_MAX):
+                apply_batch(stores[name], large_batches.build_batch(first))
     used = stores["plain"].used
-    figures: dict[tuple[str, str], list[float]] = defaultdict(list)
-    for turn in range(rounds):
-        what = {
-            "new": batches.following(used + turn * RECORDS_A_TURN),
-            "updated, in order": batches.following(_RANDOM.randrange(rows // 2)),
-            "updated, from all over": batches.scattered(rows),
+    samples: dict[tuple[str, str], list[float]] = defaultdict(list)
+    for round_number in range(rounds):
+        workloads = {
+            "new": batches.build_sequential(used + round_number * RECORDS_PER_ROUND),
+            "updated, in order": batches.build_sequential(_RANDOM.randrange(rows // 2)),
+            "updated, from all over": batches.build_random(rows),
         }
-        for name in WAYS if turn % 2 else reversed(WAYS):
-            with way(name):
-                figures["checked", name].append(_timed_us(checked_batch, what["new"], records))
-                for which, some in what.items():
+        for name in BACKENDS if round_number % 2 else reversed(BACKENDS):
+            with use_backend(name):
+                samples["checked", name].append(_time_per_record_us(sanitize_batch, workloads["new"], records))
+                for workload, values in workloads.items():
                     store = stores[name]
-                    took_us = _timed_us(lambda batch, store=store: apply(store, batch), some, records)
-                    figures[which, name].append(took_us)
-    one, other = stores.values()
-    assert one.keys[: one.used].tobytes() == other.keys[: other.used].tobytes()
-    return {name: median(some) for name, some in figures.items()}
+                    per_record_us = _time_per_record_us(
+                        lambda batch, store=store: apply_batch(store, batch), values, records
+                    )
+                    samples[workload, name].append(per_record_us)
+    first_store, second_store = stores.values()
+    assert first_store.keys[: first_store.used].tobytes() == second_store.keys[: second_store.used].tobytes()
+    return {name: median(values) for name, values in samples.items()}
 
 
-def memory(options: argparse.Namespace) -> dict[str, float]:
-    entry, batches = Entry(), Batches(LARGEST)
-    entry.begin(1, asked=True)
-    store = FlowRows(_KEY_BYTES, entry=entry)
-    apply(store, batches.one(0))
+def measure_memory(options: argparse.Namespace) -> dict[str, float]:
+    entry, batches = CurrentEntry(), PackedBatches(BATCH_RECORDS_MAX)
+    entry.begin(1, track_changes=True)
+    store = FlowRowStore(_KEY_BYTES, entry=entry)
+    apply_batch(store, batches.build_batch(0))
     process = psutil.Process()
-    before, there = process.memory_info().rss, store.live
+    initial_rss, initial_flows = process.memory_info().rss, store.live
     while store.live < options.flows:
-        apply(store, batches.one(store.used))
-        if store.sooner:
-            store.sooner.clear()
-    per_flow = (process.memory_info().rss - before) / max(1, store.live - there)
+        apply_batch(store, batches.build_batch(store.used))
+        if store.shortened_rows:
+            store.shortened_rows.clear()
+    per_flow = (process.memory_info().rss - initial_rss) / max(1, store.live - initial_flows)
     return {"flows": store.live, "table_bytes_per_flow": per_flow}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parts = {"tables": tables, "memory": memory}
-    parser.add_argument("part", choices=parts)
+    benchmarks = {"tables": measure_cpu, "memory": measure_memory}
+    parser.add_argument("part", choices=benchmarks)
     parser.add_argument("--rows", type=int, nargs="+", default=[100_000, 5_000_000], help="table sizes (`tables` only)")
     parser.add_argument("--batch", type=int, nargs="+", default=[1_000, 32_768], help="batch sizes (`tables` only)")
     parser.add_argument("--rounds", type=int, default=5, help="number of rounds (`tables` only)")
     parser.add_argument("--flows", type=int, default=1_000_000, help="number of flows (`memory` only)")
     options = parser.parse_args()
-    figures = {name: round(value, 4) for name, value in parts[options.part](options).items()}
-    print(json.dumps({**machine(), "measured": figures}, indent=2, ensure_ascii=False))
+    results = {name: round(value, 4) for name, value in benchmarks[options.part](options).items()}
+    print(json.dumps({**describe_host(), "measured": results}, indent=2, ensure_ascii=False))
     return 0
 
 

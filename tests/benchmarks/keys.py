@@ -30,29 +30,41 @@ import grpc
 from google.protobuf.message import Message
 
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.tools.bench.kv import PUT, RANGE
-from rocinante.tools.bench.load import Calls
-from rocinante.tools.bench.worker_pool import share, together, until
-from tests.benchmarks.harness import Turn, arguments, finish, several, take_turns, turn_of
-from tests.benchmarks.systems import Etcd, Rocinante, System
-from tests.support.rpc import Rpc
+from rocinante.tools.bench.kv import PUT_METHOD, RANGE_METHOD
+from rocinante.tools.bench.load import CallStats
+from rocinante.tools.bench.worker_pool import merge_results, split_evenly, wait_until
+from tests.benchmarks.harness import (
+    RunMetrics,
+    comma_separated,
+    create_parser,
+    report_results,
+    run_interleaved,
+    summarize_run,
+)
+from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RocinanteCluster
+from tests.support.rpc import RawRpcClient
 
 KEY: Final = b"bench/key"
-TXN: Final = "/etcdserverpb.KV/Txn"
-GRANT: Final = "/etcdserverpb.Lease/LeaseGrant"
-WATCH: Final = "/etcdserverpb.Watch/Watch"
+TXN_METHOD: Final = "/etcdserverpb.KV/Txn"
+LEASE_GRANT_METHOD: Final = "/etcdserverpb.Lease/LeaseGrant"
+WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
 LEASE_S: Final = 3600
 VALUE_BYTES: Final = {"put": 100, "get": 100, "txn": 1500, "lease": 1500}
-TARGETS: Final = {"put": ("leader", "follower"), "get": ("leader", "follower"), "txn": ("all",), "lease": ("all",)}
+DEFAULT_TARGETS: Final = {
+    "put": ("leader", "follower"),
+    "get": ("leader", "follower"),
+    "txn": ("all",),
+    "lease": ("all",),
+}
 """Default target nodes by operation. Each Kubernetes API server uses its own node."""
 TIMEOUT_S: Final = 120.0
-REQUESTS: Final = range(100, 200_000)
+REQUEST_COUNT_RANGE: Final = range(100, 200_000)
 WARM_UP_REQUESTS: Final = 100
 """Base number of warm-up requests; more are added per in-flight call. The warm-up rate determines the size of a
 round."""
 
 
-def h2load(endpoint: str, method: str, request: Message, count: int, in_flight: int) -> tuple[Calls, int]:
+def run_h2load(endpoint: str, method: str, request: Message, count: int, in_flight: int) -> tuple[CallStats, int]:
     """Sends `count` calls with h2load, `in_flight` at a time.
 
     Returns their timings (first request byte to last response byte) and the total size of the responses. Raises
@@ -64,43 +76,46 @@ def h2load(endpoint: str, method: str, request: Message, count: int, in_flight: 
         command = ["h2load", "-t", "1", "-c", "1", "-m", str(in_flight), "-n", str(count), "-d", str(data)]
         command += ["-H", "te: trailers", "-H", "content-type: application/grpc"]
         command += [f"--log-file={log}", f"http://{endpoint}{method}"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+        process = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
         # One line per request: start time (µs since the epoch), HTTP status, response time (µs).
         rows = [tuple(map(int, line.split())) for line in log.read_text().splitlines()] if log.exists() else []
-    if done.returncode or [row[1] for row in rows] != [200] * count:
+    if process.returncode or [row[1] for row in rows] != [200] * count:
         raise SystemExit(
-            f"h2load: {endpoint} responded to {len(rows)} of {count} requests\n{(done.stderr or done.stdout)[-800:]}"
+            f"h2load: {endpoint} responded to {len(rows)} of {count} "
+            f"requests\n{(process.stderr or process.stdout)[-800:]}"
         )
-    began, ended = (
-        array("d", (us / 1e6 for us in some)) for some in ([r[0] for r in rows], [r[0] + r[2] for r in rows])
+    started, ended = (
+        array("d", (us / 1e6 for us in times_us)) for times_us in ([r[0] for r in rows], [r[0] + r[2] for r in rows])
     )
     # `traffic: 1.2MB (1234567) total, … headers …, 250KB (256000) data`
-    traffic = next(line for line in done.stdout.splitlines() if line.startswith("traffic:"))
+    traffic = next(line for line in process.stdout.splitlines() if line.startswith("traffic:"))
     size = int(traffic.rpartition("(")[2].partition(")")[0])
-    return Calls(began, ended, seconds=max(ended) - min(began)), size
+    return CallStats(started, ended, seconds=max(ended) - min(started)), size
 
 
-def spread(endpoints: Sequence[str], method: str, request: Message, count: int, in_flight: int) -> tuple[Calls, int]:
+def run_h2load_across(
+    endpoints: Sequence[str], method: str, request: Message, count: int, in_flight: int
+) -> tuple[CallStats, int]:
     """Runs h2load with the calls split evenly across `endpoints`, and merges the results.
 
     If fewer calls are in flight than there are nodes, the nodes are loaded sequentially."""
     nodes = len(endpoints)
-    at_once = min(nodes, in_flight)
+    concurrency = min(nodes, in_flight)
 
-    def ask(node: int) -> tuple[Calls, int]:
-        shares = share(count, node, nodes), max(1, share(in_flight, node, nodes))
-        return h2load(endpoints[node], method, request, *shares)
+    def load_node(node: int) -> tuple[CallStats, int]:
+        shares = split_evenly(count, node, nodes), max(1, split_evenly(in_flight, node, nodes))
+        return run_h2load(endpoints[node], method, request, *shares)
 
-    with ThreadPoolExecutor(at_once) as pool:
-        done = list(pool.map(ask, range(nodes)))
-    seconds = sum(calls.seconds for calls, _ in done) / at_once
-    calls = together([calls for calls, _ in done])
-    if at_once < nodes:
+    with ThreadPoolExecutor(concurrency) as pool:
+        results = list(pool.map(load_node, range(nodes)))
+    seconds = sum(calls.seconds for calls, _ in results) / concurrency
+    calls = merge_results([calls for calls, _ in results])
+    if concurrency < nodes:
         calls.seconds = seconds
-    return calls, sum(size for _, size in done)
+    return calls, sum(size for _, size in results)
 
 
-def update(value: bytes, lease: int = 0) -> rpc_pb2.TxnRequest:
+def build_update_txn(value: bytes, lease: int = 0) -> rpc_pb2.TxnRequest:
     """Builds a Kubernetes-style update transaction whose comparison succeeds as long as the key exists."""
     return rpc_pb2.TxnRequest(
         compare=[rpc_pb2.Compare(key=KEY, target="VERSION", result="GREATER", version=0)],
@@ -110,25 +125,27 @@ def update(value: bytes, lease: int = 0) -> rpc_pb2.TxnRequest:
 
 
 @contextmanager
-def watching(endpoint: str) -> Iterator[Callable[[], int]]:
+def watch_all_keys(endpoint: str) -> Iterator[Callable[[], int]]:
     """Watches all keys on one node, and yields a function that returns the number of events received so far."""
     request = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0"))
     counts: list[int] = []
     options = [("grpc.max_receive_message_length", -1)]
     with grpc.insecure_channel(endpoint, options) as channel, ThreadPoolExecutor(1) as reader:
-        watch = channel.stream_stream(WATCH, rpc_pb2.WatchRequest.SerializeToString, rpc_pb2.WatchResponse.FromString)
-        answers = watch(iter([request]))
-        if not next(answers).created:
+        watch = channel.stream_stream(
+            WATCH_METHOD, rpc_pb2.WatchRequest.SerializeToString, rpc_pb2.WatchResponse.FromString
+        )
+        responses = watch(iter([request]))
+        if not next(responses).created:
             raise SystemExit(f"{endpoint} rejected the watch")
-        reader.submit(counts.extend, (len(answer.events) for answer in answers))
+        reader.submit(counts.extend, (len(response.events) for response in responses))
         try:
             yield lambda: sum(counts)
         finally:
-            answers.cancel()
+            responses.cancel()
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class KeyWorkload:
     """A workload of `put`, linearizable `get` or transaction (`txn`, `lease`) calls on one key, sent to the `leader`, a
     `follower` or `all` nodes."""
 
@@ -138,76 +155,97 @@ class Call:
     seconds: float
     value: bytes
     is_watched: bool = False
-    rpc: Rpc = field(default_factory=Rpc, compare=False)
+    rpc: RawRpcClient = field(default_factory=RawRpcClient, compare=False)
 
     @property
     def name(self) -> str:
         target = "all nodes" if self.target == "all" else f"the {self.target}"
         return f"{self.operation} to {target}, {self.in_flight} in flight{', watched' * self.is_watched}"
 
-    def turn(self, system: System) -> Turn:
+    def run_once(self, system: BenchmarkCluster) -> RunMetrics:
         """Runs the workload for about `seconds`, and repeats it if the leader has changed.
 
         Raises `SystemExit` if calls were rejected or puts were lost."""
         leader = system.wait_leader()
-        found = self._measured(system)
-        return found if system.wait_leader() == leader else self.turn(system)
+        metrics = self._measure(system)
+        return metrics if system.wait_leader() == leader else self.run_once(system)
 
-    def _measured(self, system: System) -> Turn:
+    def _measure(self, system: BenchmarkCluster) -> RunMetrics:
         put = rpc_pb2.PutRequest(key=KEY, value=self.value)
-        if not self._versions(system)[0]:
-            self.rpc.call(system.endpoint("leader"), PUT, put, rpc_pb2.PutResponse)
+        if not self._key_versions(system)[0]:
+            self.rpc.call(system.endpoint("leader"), PUT_METHOD, put, rpc_pb2.PutResponse)
         lease = 0
         if self.operation == "lease":
             grant = rpc_pb2.LeaseGrantRequest(TTL=LEASE_S)
-            lease = self.rpc.call(system.endpoint("leader"), GRANT, grant, rpc_pb2.LeaseGrantResponse).ID
-        method, request = {"put": (PUT, put), "get": (RANGE, rpc_pb2.RangeRequest(key=KEY))}.get(
-            self.operation, (TXN, update(self.value, lease))
+            lease = self.rpc.call(system.endpoint("leader"), LEASE_GRANT_METHOD, grant, rpc_pb2.LeaseGrantResponse).ID
+        method, request = {"put": (PUT_METHOD, put), "get": (RANGE_METHOD, rpc_pb2.RangeRequest(key=KEY))}.get(
+            self.operation, (TXN_METHOD, build_update_txn(self.value, lease))
         )
         endpoints = system.endpoints() if self.target == "all" else [system.endpoint(self.target)]
-        until(lambda: len(set(self._versions(system))) == 1, f"all nodes of {system.name} have the last put")
-        before = self._versions(system)[0]
+        wait_until(lambda: len(set(self._key_versions(system))) == 1, f"all nodes of {system.name} have the last put")
+        initial_version = self._key_versions(system)[0]
         warm_up = WARM_UP_REQUESTS + 20 * self.in_flight
-        with watching(system.endpoint("follower")) if self.is_watched else nullcontext() as events:
-            short, _ = spread(endpoints, method, request, warm_up, self.in_flight)
-            count = min(max(int(short.per_second * self.seconds), REQUESTS.start, self.in_flight), REQUESTS.stop)
+        with watch_all_keys(system.endpoint("follower")) if self.is_watched else nullcontext() as events:
+            warm_up_calls, _ = run_h2load_across(endpoints, method, request, warm_up, self.in_flight)
+            count = min(
+                max(int(warm_up_calls.per_second * self.seconds), REQUEST_COUNT_RANGE.start, self.in_flight),
+                REQUEST_COUNT_RANGE.stop,
+            )
             written = 0 if self.operation == "get" else warm_up + count
-            busy_s = system.busy_s()
-            calls, size = spread(endpoints, method, request, count, self.in_flight)
-            until(lambda: events is None or events() == written, f"the watch on {system.name} has received {written} events")
-            busy_s = system.busy_s() - busy_s
+            cpu_s = system.total_cpu_s()
+            calls, size = run_h2load_across(endpoints, method, request, count, self.in_flight)
+            wait_until(
+                lambda: events is None or events() == written,
+                f"the watch on {system.name} has received {written} events",
+            )
+            cpu_s = system.total_cpu_s() - cpu_s
         if size < count * (5 + len(self.value) if self.operation == "get" else 6):
-            raise SystemExit(f"{system.name}: {self.name}: some gRPC calls were rejected ({size} bytes in {count} responses)")
-        puts = before + written
-        until(lambda: min(self._versions(system)) >= puts, f"{system.name} has all {puts} puts on every node")
-        if max(self._versions(system)) != puts:
-            raise SystemExit(f"{system.name}: {puts} puts were acknowledged, but the nodes have {self._versions(system)}")
-        return turn_of(calls, busy_s)
+            raise SystemExit(
+                f"{system.name}: {self.name}: some gRPC calls were rejected ({size} bytes in {count} responses)"
+            )
+        puts = initial_version + written
+        wait_until(lambda: min(self._key_versions(system)) >= puts, f"{system.name} has all {puts} puts on every node")
+        if max(self._key_versions(system)) != puts:
+            raise SystemExit(
+                f"{system.name}: {puts} puts were acknowledged, but the nodes have {self._key_versions(system)}"
+            )
+        return summarize_run(calls, cpu_s)
 
-    def _versions(self, system: System) -> Sequence[int]:
+    def _key_versions(self, system: BenchmarkCluster) -> Sequence[int]:
         """Returns the version of the key, which is its number of puts, on each node."""
         request = rpc_pb2.RangeRequest(key=KEY, serializable=True)
-        found = [self.rpc.call(each, RANGE, request, rpc_pb2.RangeResponse).kvs for each in system.endpoints()]
-        return [kvs[0].version if kvs else 0 for kvs in found]
+        kvs_by_node = [
+            self.rpc.call(endpoint, RANGE_METHOD, request, rpc_pb2.RangeResponse).kvs for endpoint in system.endpoints()
+        ]
+        return [kvs[0].version if kvs else 0 for kvs in kvs_by_node]
 
 
 def main() -> int:
-    parser = arguments(__doc__, 3)
-    parser.add_argument("--in-flight", type=several(int), default=[1, 10, 100], help="numbers of concurrent calls (default: 1,10,100)")
-    parser.add_argument("--operations", type=several(), default=list(TARGETS), help="put,get,txn,lease")
+    parser = create_parser(__doc__, 3)
     parser.add_argument(
-        "--targets", type=several(), help="leader,follower,all (default: leader,follower for put and get, otherwise all)"
+        "--in-flight",
+        type=comma_separated(int),
+        default=[1, 10, 100],
+        help="numbers of concurrent calls (default: 1,10,100)",
+    )
+    parser.add_argument("--operations", type=comma_separated(), default=list(DEFAULT_TARGETS), help="put,get,txn,lease")
+    parser.add_argument(
+        "--targets",
+        type=comma_separated(),
+        help="leader,follower,all (default: leader,follower for put and get, otherwise all)",
     )
     parser.add_argument("--watch", action="store_true", help="watch all keys during the benchmark")
-    parser.add_argument("--systems", type=several(), default=["etcd", "rocinante"],
+    parser.add_argument("--systems", type=comma_separated(), default=["etcd", "rocinante"],
                         help="etcd, rocinante, or NAME=DIRECTORY for another built clone")  # fmt: skip
     parser.add_argument("--seconds", type=float, default=3.0, help="approximate duration of each run (default: 3)")
     parser.add_argument("--value-bytes", type=int, help="value size (default: 100 for put and get, otherwise 1500)")
-    parser.add_argument("--storage", choices=["leveldb", "memory"], default="leveldb", help="Rocinante's storage engine")
+    parser.add_argument(
+        "--storage", choices=["leveldb", "memory"], default="leveldb", help="Rocinante's storage engine"
+    )
     parser.add_argument("--dir", type=Path, help="parent of the temporary data directory, which is removed afterwards")
     options = parser.parse_args()
-    known = {"operations": set(TARGETS), "targets": {"leader", "follower", "all"}}
-    for option, allowed in known.items():
+    allowed_values = {"operations": set(DEFAULT_TARGETS), "targets": {"leader", "follower", "all"}}
+    for option, allowed in allowed_values.items():
         if unknown := set(getattr(options, option) or ()) - allowed:
             parser.error(f"--{option}: {', '.join(sorted(unknown))} is not one of {', '.join(sorted(allowed))}")
     if options.rounds < 1 or options.seconds <= 0 or min(options.in_flight) < 1 or (options.value_bytes or 1) < 1:
@@ -215,25 +253,25 @@ def main() -> int:
     for tool in {"h2load"} | {"etcd"} & set(options.systems):
         if shutil.which(tool) is None:
             parser.error(f"{tool} is not installed; see packaging/apt-test.txt for its package")
-    value_bytes = {each: options.value_bytes or VALUE_BYTES[each] for each in options.operations}
-    loads = [
-        Call(operation, target, count, options.seconds, os.urandom(value_bytes[operation]), options.watch)
+    value_bytes = {name: options.value_bytes or VALUE_BYTES[name] for name in options.operations}
+    workloads = [
+        KeyWorkload(operation, target, count, options.seconds, os.urandom(value_bytes[operation]), options.watch)
         for operation in options.operations
-        for target, count in product(options.targets or TARGETS[operation], options.in_flight)
+        for target, count in product(options.targets or DEFAULT_TARGETS[operation], options.in_flight)
     ]
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keys-", dir=options.dir)))
-        systems = [stack.enter_context(_system(each, directory, options.storage)) for each in options.systems]
-        finish(options, take_turns(systems, loads, options.rounds), value_bytes=value_bytes)
+        systems = [stack.enter_context(_create_system(name, directory, options.storage)) for name in options.systems]
+        report_results(options, run_interleaved(systems, workloads, options.rounds), value_bytes=value_bytes)
     return 0
 
 
-def _system(what: str, directory: Path, engine: str) -> System:
+def _create_system(spec: str, directory: Path, engine: str) -> BenchmarkCluster:
     """Creates the system described by `spec`, one element of `--systems`."""
-    name, _, tree = what.partition("=")
+    name, _, tree = spec.partition("=")
     if name == "etcd":
-        return Etcd(directory / name)
-    return Rocinante(directory / name, name=name, tree=Path(tree) if tree else None, storage={"engine": engine})
+        return EtcdCluster(directory / name)
+    return RocinanteCluster(directory / name, name=name, tree=Path(tree) if tree else None, storage={"engine": engine})
 
 
 if __name__ == "__main__":

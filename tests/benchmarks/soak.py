@@ -23,15 +23,15 @@ from rocinante.client import Client
 from rocinante.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
 from tests.support.cluster import Cluster
-from tests.support.resource_usage import MIB, sizes
+from tests.support.resource_usage import MIB, measure_max_usage
 from tests.support.seeds import SEED
 
 ENTRIES: Final = 180_000
 """Number of log entries in one hour at 50 unbatched writes per second."""
 KEYS: Final = 1_000
 FLOWS: Final = 20_000
-FLOWS_A_BATCH: Final = 100
-FLOW_LIFE_MS: Final = 5_000
+FLOWS_PER_BATCH: Final = 100
+FLOW_TTL_MS: Final = 5_000
 REVISIONS_KEPT: Final = 1_000
 STALL_S: Final = 60.0
 """The cluster is considered stuck if it applies no entry for this long."""
@@ -45,50 +45,54 @@ def put_key(client: Client) -> None:
 
 def put_flows(client: Client) -> None:
     now_ms, first = int(time.time() * 1000), _RANDOM.randrange(FLOWS)
-    client.flows.put(_flow(number % FLOWS, now_ms) for number in range(first, first + FLOWS_A_BATCH))
+    client.flows.put(_build_flow(number % FLOWS, now_ms) for number in range(first, first + FLOWS_PER_BATCH))
     time.sleep(0.01)
 
 
-def _flow(number: int, now_ms: int) -> FlowRecord:
+def _build_flow(number: int, now_ms: int) -> FlowRecord:
     source = f"10.{number >> 8}.0.{number & 255}:{1024 + number}"
     original = FlowTuple.from_text("tcp", source, "10.255.0.1:443")
-    return FlowRecord(original, TcpState.ESTABLISHED, updated_ms=now_ms, deadline_ms=now_ms + FLOW_LIFE_MS)
+    return FlowRecord(original, TcpState.ESTABLISHED, updated_ms=now_ms, deadline_ms=now_ms + FLOW_TTL_MS)
 
 
-def compact(client: Client) -> None:
+def compact_history(client: Client) -> None:
     time.sleep(1)
     revision = client.kv.put("soak/compaction", b"").revision
     if revision > 2 * REVISIONS_KEPT:
         client.kv.compact(revision - REVISIONS_KEPT)
 
 
-def watch(cluster: Cluster, entries: int) -> list[tuple[int, ...]]:
+def track_peak_usage(cluster: Cluster, entries: int) -> list[tuple[int, ...]]:
     """Returns the peak memory and disk usage of any node during each third of the next `entries` entries.
 
     Raises `ClusterFailure` if the cluster stops applying entries."""
 
-    def applied() -> int:
+    def applied_index() -> int:
         return max(int(str(status["applied"])) for status in cluster.statuses().values())
 
-    first, highest = applied(), [(0, 0)] * 3
-    while (done := applied() - first) < entries:
-        third = 3 * done // entries
-        highest[third] = tuple(map(max, highest[third], sizes(cluster)))  # type: ignore[assignment]
-        cluster.wait_until(lambda before=done: applied() - first > before, "the next entry", STALL_S)  # type: ignore[misc]
+    first, peaks = applied_index(), [(0, 0)] * 3
+    while (applied_count := applied_index() - first) < entries:
+        third = 3 * applied_count // entries
+        peaks[third] = tuple(map(max, peaks[third], measure_max_usage(cluster)))  # type: ignore[assignment]
+        cluster.wait_until(lambda before=applied_count: applied_index() - first > before, "the next entry", STALL_S)  # type: ignore[misc]
         time.sleep(1)
-    return [*highest]
+    return [*peaks]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="soak", description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--entries", type=int, default=ENTRIES, help=f"number of log entries to write (default: {ENTRIES:,})")
+    parser.add_argument(
+        "--entries", type=int, default=ENTRIES, help=f"number of log entries to write (default: {ENTRIES:,})"
+    )
     parser.add_argument("--writers", type=int, default=4, help="number of threads that put keys (default: 4)")
     parser.add_argument("--compact-entries", type=int, default=20_000, help="storage.compactEntries (default: 20,000)")
     options = parser.parse_args()
     if options.entries < 3 * options.compact_entries:
-        parser.error("--entries must be at least three times --compact-entries, so that each third includes a compaction")
+        parser.error(
+            "--entries must be at least three times --compact-entries, so that each third includes a compaction"
+        )
     storage = {"compactEntries": options.compact_entries, "keepEntries": options.compact_entries // 4}
-    steps: list[Callable[[Client], None]] = [*[put_key] * options.writers, put_flows, compact]
+    steps: list[Callable[[Client], None]] = [*[put_key] * options.writers, put_flows, compact_history]
     stop = threading.Event()
     with (
         tempfile.TemporaryDirectory(prefix="soak-") as scratch,
@@ -106,20 +110,20 @@ def main() -> int:
                     except (ResourceExhausted, Unavailable, OutcomeUnknown):
                         stop.wait(0.1)  # Back off and retry, for example if the cluster is full.
 
-            running = [pool.submit(repeat, step) for step in steps]
+            futures = [pool.submit(repeat, step) for step in steps]
             try:
-                highest = watch(cluster, options.entries)
+                peaks = track_peak_usage(cluster, options.entries)
             finally:
                 stop.set()
-            for each in running:
-                each.result()
+            for future in futures:
+                future.result()
         cluster.wait_equal_digests()
     is_flat = True
-    for (what, (factor, slack)), found in zip(TOLERANCES.items(), zip(*highest, strict=True), strict=True):
-        has_grown = found[2] > found[1] * factor + slack
+    for (resource, (factor, slack)), resource_peaks in zip(TOLERANCES.items(), zip(*peaks, strict=True), strict=True):
+        has_grown = resource_peaks[2] > resource_peaks[1] * factor + slack
         is_flat &= not has_grown
-        shown = ", ".join(f"{size / MIB:.0f}" for size in found)
-        print(f"{what}: peak usage per node in each third: {shown} MiB: {'GROWN' if has_grown else 'flat'}")
+        formatted = ", ".join(f"{size / MIB:.0f}" for size in resource_peaks)
+        print(f"{resource}: peak usage per node in each third: {formatted} MiB: {'GROWN' if has_grown else 'flat'}")
     return 0 if is_flat else 1
 
 

@@ -14,21 +14,21 @@ from typing import Any, Final
 import httpx
 import redis
 
-from rocinante.tools.bench.clusters import check_alive, end
-from rocinante.tools.bench.worker_pool import Began, until
-from rocinante.tools.dev.process import Child
+from rocinante.tools.bench.clusters import check_alive, kill_processes
+from rocinante.tools.bench.worker_pool import ProcessOwner, wait_until
+from rocinante.tools.dev.process import ChildProcess
 from tests.support.cluster import Cluster
 from tests.support.ports import HOST, free_ports
 
-STOP_S: Final = 600.0
+STOP_TIMEOUT_S: Final = 600.0
 
 
-def processor_s(pid: int) -> float:
+def process_cpu_s(pid: int) -> float:
     """Returns the CPU time used by a process, read from the kernel's per-process CPU clock."""
     return time.clock_gettime((~pid << 3) | 2)
 
 
-class System(Began):
+class BenchmarkCluster(ProcessOwner):
     """A cluster under test. The context manager starts the nodes, waits until they agree on a leader, and kills them on
     exit."""
 
@@ -50,7 +50,7 @@ class System(Began):
     def kill(self, node: int) -> None: ...
 
     @abstractmethod
-    def stop(self, node: int) -> None:
+    def stop_node(self, node: int) -> None:
         """Stops a node gracefully, as a service manager would, and waits for it to exit."""
 
     @abstractmethod
@@ -58,37 +58,37 @@ class System(Began):
         """Starts a node without waiting for it to become ready."""
 
     def wait_leader(self) -> int:
-        found: list[int | None] = [None]
+        leader: list[int | None] = [None]
 
-        def agreed() -> bool:
-            found[:] = [self.leader()]
-            return found[0] is not None
+        def has_leader() -> bool:
+            leader[:] = [self.leader()]
+            return leader[0] is not None
 
-        until(agreed, f"{self.name} has a leader")
-        assert found[0] is not None
-        return found[0]
+        wait_until(has_leader, f"{self.name} has a leader")
+        assert leader[0] is not None
+        return leader[0]
 
     def endpoint(self, target: str) -> str:
         """Returns the IP:PORT of the `leader` or of a `follower`."""
         leader = self.wait_leader()
         return self.endpoints()[leader if target == "leader" else leader - 1]
 
-    def busy_s(self) -> float:
+    def total_cpu_s(self) -> float:
         """Returns the total CPU time used by all nodes."""
-        return sum(map(processor_s, self.pids()))
+        return sum(map(process_cpu_s, self.pids()))
 
 
-class Rocinante(System):
+class RocinanteCluster(BenchmarkCluster):
     """A Rocinante cluster. `options` are cluster YAML settings, and `tree` is the source tree to run (default: this
     one)."""
 
     def __init__(
         self, directory: Path, nodes: int = 3, name: str = "rocinante", tree: Path | None = None, **options: object
     ) -> None:
-        place = {"PYTHONPATH": str(tree.resolve()), "PYTHONSAFEPATH": "1"} if tree else {}
-        self.name, self.cluster = name, Cluster(directory, nodes, environment=place, **options)
+        environment = {"PYTHONPATH": str(tree.resolve()), "PYTHONSAFEPATH": "1"} if tree else {}
+        self.name, self.cluster = name, Cluster(directory, nodes, environment=environment, **options)
 
-    def begin(self) -> None:
+    def start_processes(self) -> None:
         self.cluster.start()
         self.wait_leader()
 
@@ -99,9 +99,11 @@ class Rocinante(System):
         return self.cluster.endpoints()
 
     def leader(self) -> int | None:
-        found = self.cluster.statuses()
-        is_whole = len(found) == len(self.cluster.nodes) and all(each["leader"] for each in found.values())
-        leader = self.cluster.leader() if is_whole else None
+        statuses = self.cluster.statuses()
+        all_have_leader = len(statuses) == len(self.cluster.nodes) and all(
+            status["leader"] for status in statuses.values()
+        )
+        leader = self.cluster.leader() if all_have_leader else None
         return None if leader is None else leader - 1
 
     def pids(self) -> list[int]:
@@ -110,15 +112,15 @@ class Rocinante(System):
     def kill(self, node: int) -> None:
         self.cluster.kill(node + 1)
 
-    def stop(self, node: int) -> None:
-        if status := self.cluster.stop(node + 1, STOP_S):
+    def stop_node(self, node: int) -> None:
+        if status := self.cluster.stop(node + 1, STOP_TIMEOUT_S):
             raise RuntimeError(f"node{node + 1} exited with status {status}")
 
     def start(self, node: int) -> None:
         self.cluster.start(node + 1, wait=False)
 
 
-class Etcd(System):
+class EtcdCluster(BenchmarkCluster):
     """An etcd cluster. `options` are passed to each member on the command line."""
 
     name = "etcd"
@@ -128,18 +130,18 @@ class Etcd(System):
         ports = free_ports(2 * nodes)
         urls = [f"http://{HOST}:{port}" for port in ports]
         names = [f"etcd{number}" for number in range(1, nodes + 1)]
-        initial = ",".join(f"{name}={url}" for name, url in zip(names, urls[nodes:], strict=True))
+        initial_cluster = ",".join(f"{name}={url}" for name, url in zip(names, urls[nodes:], strict=True))
         self._endpoints = [f"{HOST}:{port}" for port in ports[:nodes]]
         self._http = httpx.Client(timeout=2, trust_env=False)
         self._children = [
-            Child(
+            ChildProcess(
                 name,
                 [
-                    "-i", f"ETCD_UNSUPPORTED_ARCH={_architecture()}", shutil.which("etcd") or "etcd",
+                    "-i", f"ETCD_UNSUPPORTED_ARCH={_go_architecture()}", shutil.which("etcd") or "etcd",
                     f"--name={name}", f"--data-dir={directory / name}", "--logger=zap", "--log-level=warn",
                     f"--listen-client-urls={client}", f"--advertise-client-urls={client}",
                     f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}",
-                    f"--initial-cluster={initial}", "--initial-cluster-state=new", *options,
+                    f"--initial-cluster={initial_cluster}", "--initial-cluster-state=new", *options,
                 ],
                 directory / f"{name}.log",
                 shutil.which("env") or "env",
@@ -147,33 +149,33 @@ class Etcd(System):
             for name, client, peer in zip(names, urls, urls[nodes:], strict=False)
         ]  # fmt: skip
 
-    def begin(self) -> None:
+    def start_processes(self) -> None:
         for child in self._children:
             child.start()
         self.wait_leader()
 
     def close(self) -> None:
-        end(*self._children)
+        kill_processes(*self._children)
         self._http.close()
 
     def endpoints(self) -> list[str]:
         return self._endpoints
 
     def leader(self) -> int | None:
-        found = list(map(self._status, self._endpoints))
-        identities = [status.get("header", {}).get("member_id") for status in found]
-        leaders = {status.get("leader") for status in found}
+        statuses = list(map(self._fetch_status, self._endpoints))
+        member_ids = [status.get("header", {}).get("member_id") for status in statuses]
+        leaders = {status.get("leader") for status in statuses}
         leader = leaders.pop()
-        return identities.index(leader) if not leaders and leader in identities and leader else None
+        return member_ids.index(leader) if not leaders and leader in member_ids and leader else None
 
-    def _status(self, endpoint: str) -> dict[str, Any]:
+    def _fetch_status(self, endpoint: str) -> dict[str, Any]:
         """Returns a member's status from etcd's JSON gateway, or an empty dict if it does not respond."""
         try:
-            answer = self._http.post(f"http://{endpoint}/v3/maintenance/status", json={})
-            found: dict[str, Any] = answer.json() if answer.is_success else {}
+            response = self._http.post(f"http://{endpoint}/v3/maintenance/status", json={})
+            status: dict[str, Any] = response.json() if response.is_success else {}
         except (httpx.HTTPError, ValueError):
             return {}
-        return found
+        return status
 
     def pids(self) -> list[int]:
         return [child.pid for child in self._children if child.alive]
@@ -181,16 +183,16 @@ class Etcd(System):
     def kill(self, node: int) -> None:
         self._children[node].kill()
 
-    def stop(self, node: int) -> None:
+    def stop_node(self, node: int) -> None:
         self._children[node].terminate()
-        if not self._children[node].wait(STOP_S):
-            raise RuntimeError(f"etcd did not exit within {STOP_S:.0f} s")
+        if not self._children[node].wait(STOP_TIMEOUT_S):
+            raise RuntimeError(f"etcd did not exit within {STOP_TIMEOUT_S:.0f} s")
 
     def start(self, node: int) -> None:
         self._children[node].start()
 
 
-class Redis(Began):
+class RedisCluster(ProcessOwner):
     """A Redis primary and its replicas. Each syncs every change before responding, as Rocinante nodes do with their
     log."""
 
@@ -199,48 +201,48 @@ class Redis(Began):
     def __init__(self, directory: Path, nodes: int = 3) -> None:
         self.ports = free_ports(nodes)
         self._clients = [redis.Redis(HOST, port) for port in self.ports]
-        self._children = [self._child(directory / f"redis{number}", number) for number in range(nodes)]
+        self._children = [self._create_process(directory / f"redis{number}", number) for number in range(nodes)]
 
-    def _child(self, directory: Path, number: int) -> Child:
+    def _create_process(self, directory: Path, number: int) -> ChildProcess:
         directory.mkdir(parents=True)
         command = ["--port", str(self.ports[number]), "--bind", HOST, "--dir", str(directory), "--save", ""]
         command += ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0"]
         if number:
             command += ["--replicaof", HOST, str(self.ports[0])]
-        return Child(directory.name, command, directory / "log", shutil.which("redis-server") or "redis-server")
+        return ChildProcess(directory.name, command, directory / "log", shutil.which("redis-server") or "redis-server")
 
-    def begin(self) -> None:
+    def start_processes(self) -> None:
         for child in self._children:
             child.start()
-        until(self._is_followed, "all Redis replicas are online")
+        wait_until(self._replicas_online, "all Redis replicas are online")
 
-    def _is_followed(self) -> bool:
+    def _replicas_online(self) -> bool:
         for child in self._children:
             check_alive(child)
         try:
-            found: Any = self._clients[0].info("replication")
+            info: Any = self._clients[0].info("replication")
         except redis.ConnectionError:
             return False
-        return all(found.get(f"slave{at}", {}).get("state") == "online" for at in range(len(self.ports) - 1))
+        return all(info.get(f"slave{index}", {}).get("state") == "online" for index in range(len(self.ports) - 1))
 
     def close(self) -> None:
         for client in self._clients:
             client.close()
-        end(*self._children)
+        kill_processes(*self._children)
 
     def pids(self) -> list[int]:
         return [child.pid for child in self._children]
 
-    def sizes(self) -> list[Any]:
+    def key_counts(self) -> list[Any]:
         """Returns the number of keys on each node."""
         return [client.dbsize() for client in self._clients]
 
     def clear(self) -> None:
         """Deletes all keys and waits until the replicas are empty too."""
         self._clients[0].flushall()
-        until(lambda: not any(self.sizes()), "Redis is empty")
+        wait_until(lambda: not any(self.key_counts()), "Redis is empty")
 
 
-def _architecture() -> str:
+def _go_architecture() -> str:
     """Returns Go's name for the CPU architecture of this host."""
     return {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())

@@ -18,67 +18,69 @@ from typing import Final
 import yaml
 
 from rocinante.net.tls import client_context
-from rocinante.server.auth.policy import hash_of
-from tests.benchmarks.harness import Turn, arguments, finish, take_turns
-from tests.benchmarks.systems import Rocinante
-from tests.support.ca import Authority
+from rocinante.server.auth.policy import hash_token
+from tests.benchmarks.harness import RunMetrics, create_parser, report_results, run_interleaved
+from tests.benchmarks.systems import RocinanteCluster
+from tests.support.ca import CertificateAuthority
 
 TOKEN: Final = "a-token-that-only-this-measurement-has"
-LOADS: Final = {
+WORKLOADS: Final = {
     "flows, batches of 4,096": ("flows", "--updates", "--table", "50000"),
     "keys, single puts by 32 clients": ("kv", "--clients", "32", "--operation", "put"),
 }
 
 
-class Secured(Rocinante):
+class SecuredCluster(RocinanteCluster):
     """A cluster with TLS and token authentication. `client_args` holds the options that its clients need."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
-        authority = Authority(directory)
-        files = authority.files("node")
+        ca = CertificateAuthority(directory)
+        files = ca.files("node")
         tokens, access = directory / "token", directory / "access.yaml"
         tokens.touch(mode=0o600)
         tokens.write_text(TOKEN)
-        access.write_text(yaml.safe_dump({"callers": [{"name": "writer", "token": hash_of(TOKEN), "may": "admin"}]}))
+        access.write_text(yaml.safe_dump({"callers": [{"name": "writer", "token": hash_token(TOKEN), "may": "admin"}]}))
         tls = {"authority": str(files.authority), "certificate": str(files.certificate), "key": str(files.key)}
         auth = {"tokenFile": str(tokens), "accessFile": str(access)}
         super().__init__(directory / "nodes", name="with TLS and auth", tls=tls, auth=auth)
         for node in self.cluster.nodes.values():
-            node.tls = client_context(authority.files("me", addresses=()))
+            node.tls = client_context(ca.files("me", addresses=()))
             node.headers = {"Authorization": f"Bearer {TOKEN}"}
-        self.words = ("--cacert", str(authority.path), "--token-file", str(tokens))
+        self.client_args = ("--cacert", str(ca.path), "--token-file", str(tokens))
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class BenchCommand:
     """A workload that runs `rocinante bench` with the given arguments."""
 
     name: str
-    words: Sequence[str]
+    args: Sequence[str]
 
-    def turn(self, system: Rocinante) -> Turn:
-        words = [*self.words, "--cluster", ",".join(system.endpoints()), *getattr(system, "client_args", ())]
-        command, busy_s = [sys.executable, "-m", "rocinante", "bench", *words, "-o", "json"], system.busy_s()
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise SystemExit(done.stderr)
-        (stage,) = json.loads(done.stdout)["stages"]
+    def run_once(self, system: RocinanteCluster) -> RunMetrics:
+        args = [*self.args, "--cluster", ",".join(system.endpoints()), *getattr(system, "client_args", ())]
+        command, cpu_before_s = [sys.executable, "-m", "rocinante", "bench", *args, "-o", "json"], system.total_cpu_s()
+        process = subprocess.run(command, capture_output=True, text=True, check=False)
+        if process.returncode:
+            raise SystemExit(process.stderr)
+        (stage,) = json.loads(process.stdout)["stages"]
         latency = stage.get("latency") or {**stage, "p50_ms": stage["median_ms"]}
         times = {name: latency[name] for name in ("p50_ms", "p99_ms", "max_ms")}
-        cpu_us = 1e6 * (system.busy_s() - busy_s) / (stage["per_second"] * stage["seconds"])
+        cpu_us = 1e6 * (system.total_cpu_s() - cpu_before_s) / (stage["per_second"] * stage["seconds"])
         return {"per_second": stage["per_second"], **times, "cpu_us": cpu_us}
 
 
 def main() -> int:
-    parser = arguments(__doc__, 3)
+    parser = create_parser(__doc__, 3)
     parser.add_argument("--seconds", type=float, default=5.0)
     options = parser.parse_args()
-    loads = [Command(name, (*words, "--seconds", str(options.seconds))) for name, words in LOADS.items()]
+    workloads = [BenchCommand(name, (*args, "--seconds", str(options.seconds))) for name, args in WORKLOADS.items()]
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        made = (Rocinante(directory / "plain", name="plain"), Secured(directory / "secured"))
-        finish(options, take_turns([stack.enter_context(system) for system in made], loads, options.rounds))
+        systems = (RocinanteCluster(directory / "plain", name="plain"), SecuredCluster(directory / "secured"))
+        report_results(
+            options, run_interleaved([stack.enter_context(system) for system in systems], workloads, options.rounds)
+        )
     return 0
 
 

@@ -22,24 +22,24 @@ from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
 from rocinante.version import __version__
-from tests.compatibility.surface import surface, written
+from tests.compatibility.surface import collect_surface, format_surface
 from tests.support.cluster import Cluster
 from tests.support.tools import ROOT
 
 RELEASES: Final = Path(__file__).with_name("releases")
 TOKENS: Final = ("the-first-token-of-a-release", "the/second+token.of-a_release==")
-FACTS: Final = ("index", "keys", "flows", "revision", "digest")
+SUMMARY_FIELDS: Final = ("index", "keys", "flows", "revision", "digest")
 """The state summary fields that `snapshot save` prints and `state.json` stores."""
 
 
-def flows_of(many: int) -> list[FlowRecord]:
+def make_flows(count: int) -> list[FlowRecord]:
     """Builds `count` varied flow records: IPv4 and IPv6, some with backend names and application data."""
-    found = []
-    for number in range(many):
-        ends = [("192.0.2.1:{}", "198.51.100.7:443"), ("[2001:db8::1]:{}", "[2001:db8::7]:443")][number % 2]
-        found.append(
+    records = []
+    for number in range(count):
+        endpoints = [("192.0.2.1:{}", "198.51.100.7:443"), ("[2001:db8::1]:{}", "[2001:db8::7]:443")][number % 2]
+        records.append(
             FlowRecord(
-                FlowTuple.from_text("tcp", ends[0].format(1000 + number), ends[1]),
+                FlowTuple.from_text("tcp", endpoints[0].format(1000 + number), endpoints[1]),
                 TcpState.ESTABLISHED,
                 FlowFlag.SEEN_REPLY,
                 updated_ms=1_700_000_000_000 + number,
@@ -49,21 +49,21 @@ def flows_of(many: int) -> list[FlowRecord]:
                 packets_original=number,
             )
         )
-    return found
+    return records
 
 
-def fill(client: Client) -> None:
+def write_keys_and_flows(client: Client) -> None:
     for number in range(30):
         client.kv.put(f"key/{number % 20}", f"value {number}")
     client.kv.put(b"\0\xff", bytes(range(256)))
     client.kv.txn().then(put("a", "1"), delete("key/7")).commit()
     client.kv.delete("key/1", prefix=True)
-    client.flows.put(flows_of(500))
-    client.flows.put(flows_of(10), origin="dc2")
-    client.flows.delete([record.original for record in flows_of(20)])
+    client.flows.put(make_flows(500))
+    client.flows.put(make_flows(10), origin="dc2")
+    client.flows.delete([record.original for record in make_flows(20)])
 
 
-def fill_more(cluster: Cluster, client: Client) -> None:
+def write_sticks_leases_and_users(cluster: Cluster, client: Client) -> None:
     """Writes a stick table, a lease with an attached key, a user and a role."""
     table = StickTable("web", KeyType.IPV4, 4, 0, (Column(TYPES[0]), Column(TYPES[19])))
     data = encode_data(table, {"server_id": 1, "server_key": "s1"})
@@ -77,7 +77,7 @@ def fill_more(cluster: Cluster, client: Client) -> None:
     cluster.call(1, "/etcdserverpb.Auth/RoleAdd", pb.AuthRoleAddRequest(name="reader"), pb.AuthRoleAddResponse)
 
 
-def leave_behind(place: Path) -> dict[str, Any]:
+def generate_node_files(target_dir: Path) -> dict[str, Any]:
     """Runs a node, copies its files to `target_dir`, and returns the summary of the state that they contain."""
     with TemporaryDirectory() as directory:
         options: dict[str, Any] = {"name": "release", "flows": {"timeouts": "off"}}
@@ -85,31 +85,42 @@ def leave_behind(place: Path) -> dict[str, Any]:
             cluster.start()
             cluster.wait_leader()
             with Client(cluster.endpoint(1)) as client:
-                fill(client)
-                fill_more(cluster, client)
-                cluster.wait_until((cluster.nodes[1].data / "log" / "mark").exists, "the log is in this version's format")
+                write_keys_and_flows(client)
+                write_sticks_leases_and_users(cluster, client)
+                cluster.wait_until(
+                    (cluster.nodes[1].data / "log" / "mark").exists, "the log is in this version's format"
+                )
                 client.admin.snapshot()
-                fill(client)
+                write_keys_and_flows(client)
             cluster.kill(1)
-            shutil.copytree(cluster.nodes[1].data, place / "node", ignore=shutil.ignore_patterns("LOG*", "LOCK"))
-            shutil.copy(cluster.config, place / "cluster.yaml")
-            command = [sys.executable, "-m", "rocinante", "-o", "json", "snapshot", "save", str(place / "backup.snap")]
+            shutil.copytree(cluster.nodes[1].data, target_dir / "node", ignore=shutil.ignore_patterns("LOG*", "LOCK"))
+            shutil.copy(cluster.config, target_dir / "cluster.yaml")
+            command = [
+                sys.executable,
+                "-m",
+                "rocinante",
+                "-o",
+                "json",
+                "snapshot",
+                "save",
+                str(target_dir / "backup.snap"),
+            ]
             command += ["--data-dir", str(cluster.nodes[1].data)]
             saved = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
-    (place / "tokens").write_text("".join(f"{token}\n" for token in TOKENS))
-    return {name: saved[name] for name in FACTS}
+    (target_dir / "tokens").write_text("".join(f"{token}\n" for token in TOKENS))
+    return {name: saved[name] for name in SUMMARY_FIELDS}
 
 
 def record_files(release: Path) -> None:
     with TemporaryDirectory() as directory:
-        place = Path(directory)
-        (release / "state.json").write_text(json.dumps(leave_behind(place), indent=2) + "\n")
+        target_dir = Path(directory)
+        (release / "state.json").write_text(json.dumps(generate_node_files(target_dir), indent=2) + "\n")
         with tarfile.open(release / "files.tar.xz", "w:xz") as archive:
-            for path in sorted(place.iterdir()):
-                archive.add(path, path.name, filter=_nobodys)
+            for path in sorted(target_dir.iterdir()):
+                archive.add(path, path.name, filter=_normalize_member)
 
 
-def _nobodys(member: tarfile.TarInfo) -> tarfile.TarInfo:
+def _normalize_member(member: tarfile.TarInfo) -> tarfile.TarInfo:
     member.uid = member.gid = member.mtime = 0
     member.mode = 0o700 if member.isdir() else 0o600  # a world-readable token file would be rejected
     member.uname = member.gname = ""
@@ -119,7 +130,9 @@ def _nobodys(member: tarfile.TarInfo) -> tarfile.TarInfo:
 if __name__ == "__main__":
     release = RELEASES / __version__
     if release.exists():
-        sys.exit(f"{release} already exists: each release is recorded only once; change the version in version.py first")
+        sys.exit(
+            f"{release} already exists: each release is recorded only once; change the version in version.py first"
+        )
     release.mkdir()
-    (release / "surface.json").write_text(written(surface(ROOT)))
+    (release / "surface.json").write_text(format_surface(collect_surface(ROOT)))
     record_files(release)

@@ -24,34 +24,34 @@ COMMITS: Final = {
     "0.4.0": "e69f55db7f79980084dd273019ee216af633fe86",
 }
 """Maps each release to the commit that it was built from, oldest first."""
-_KEPT: Final = ROOT / ".pytest_cache" / "d" / "releases"
+_CACHE_DIR: Final = ROOT / ".pytest_cache" / "d" / "releases"
 
 
-def released(version: str) -> Path:
+def extract_release(version: str) -> Path:
     """Returns the directory that contains a release's `rocinante` package. Skips the test if the Git history is
     unavailable."""
-    place = _KEPT / COMMITS[version]
-    if place.exists():
-        return place
+    target_dir = _CACHE_DIR / COMMITS[version]
+    if target_dir.exists():
+        return target_dir
     archive = ["git", "-C", str(ROOT), "archive", COMMITS[version], "rocinante", "www"]
-    done = subprocess.run(archive, capture_output=True, check=False)
-    if done.returncode:
+    result = subprocess.run(archive, capture_output=True, check=False)
+    if result.returncode:
         pytest.skip(f"release {version} is not in the Git history (shallow clone, or not a Git repository)")
-    _KEPT.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(dir=_KEPT) as directory:
-        made = Path(directory, "software")
-        with tarfile.open(fileobj=BytesIO(done.stdout)) as files:
-            unpack(files, made)
-        compileall.compile_dir(made, quiet=1)
+    _CACHE_DIR.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=_CACHE_DIR) as directory:
+        staging_dir = Path(directory, "software")
+        with tarfile.open(fileobj=BytesIO(result.stdout)) as files:
+            extract_archive(files, staging_dir)
+        compileall.compile_dir(staging_dir, quiet=1)
         try:
-            made.rename(place)
+            staging_dir.rename(target_dir)
         except OSError:  # another process extracted it first
-            assert place.exists()
-    return place
+            assert target_dir.exists()
+    return target_dir
 
 
-def unpack(files: tarfile.TarFile, place: Path) -> None:
+def extract_archive(files: tarfile.TarFile, target_dir: Path) -> None:
     """Extracts a tar archive with the data filter if available. Debian 12's Python has no extraction filters, and later
     versions warn if none is set."""
     files.extraction_filter = getattr(tarfile, "data_filter", None)
-    files.extractall(place)
+    files.extractall(target_dir)

@@ -10,22 +10,22 @@ from rocinante.agents.sniffer.cluster import SnifferCluster
 from rocinante.client import Client, RestClient
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowRecord
-from rocinante.state.versions import NEWEST
-from tests.compatibility.released import released
-from tests.integration.node.helpers import FAST
+from rocinante.state.versions import LATEST_CLUSTER_VERSION
+from tests.compatibility.released import extract_release
+from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
-from tests.support.node_versions import use
+from tests.support.node_versions import select_version
 
 OLD, NEW = 1, 2
 FLOW = "tcp 192.0.2.1:1000 > 198.51.100.7:443"
 FIRST, SECOND = FlowRecord(FLOW, backend="10.0.0.1:80"), FlowRecord(FLOW, backend="10.0.0.2:80")
 
 
-def test_claim_fails_and_writes_nothing_until_all_nodes_are_upgraded(tmp_path):
-    with Cluster(tmp_path, nodes=2, timers=FAST) as cluster:
-        use(cluster, OLD, released("0.4.0"))
+def test_claim_is_rejected_until_all_nodes_upgrade(tmp_path):
+    with Cluster(tmp_path, nodes=2, timers=FAST_TIMERS) as cluster:
+        select_version(cluster, OLD, extract_release("0.4.0"))
         cluster.start()
-        cluster.wait_rules(4)
+        cluster.wait_cluster_version(4)
         with Client(cluster.endpoint(NEW), discover=False) as client:
             client.flows.put(FIRST)
             with pytest.raises(FailedPrecondition, match="conditional and partial flow writes only when all"):
@@ -45,8 +45,8 @@ def test_claim_fails_and_writes_nothing_until_all_nodes_are_upgraded(tmp_path):
             assert client.flows.get(FLOW).backend == FIRST.backend
 
             cluster.stop(OLD)
-            use(cluster, OLD, None)
+            select_version(cluster, OLD, None)
             cluster.start(OLD)
-            cluster.wait_rules(NEWEST.number)
+            cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
             assert client.flows.put(SECOND, if_absent=True).backend == FIRST.backend
         cluster.wait_equal_digests()

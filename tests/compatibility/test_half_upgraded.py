@@ -6,16 +6,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from rocinante.agents.conntrack.remote_flows import Others
+from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.client import Client, EventKind, FlowSelection, RestClient
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, encode_data
 from rocinante.sticks.batch import StickEntry
-from tests.compatibility.released import released
-from tests.integration.node.helpers import FAST
+from tests.compatibility.released import extract_release
+from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
-from tests.support.node_versions import use
+from tests.support.node_versions import select_version
 
 OLD, NEW = 1, 3
 """Numbers of a node that runs 0.2.0 and of the node that runs this version."""
@@ -24,65 +24,66 @@ WEB = StickTable("web", KeyType.INT, 4, 3_600_000, (Column(TYPES[4]), Column(TYP
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    older = released("0.2.0")
-    with Cluster(tmp_path_factory.mktemp("cluster"), nodes=3, timers=FAST) as cluster:
+    old_release = extract_release("0.2.0")
+    with Cluster(tmp_path_factory.mktemp("cluster"), nodes=3, timers=FAST_TIMERS) as cluster:
         for number in (1, 2):
-            use(cluster, number, older)
+            select_version(cluster, number, old_release)
         cluster.start()
-        cluster.wait_rules(2)
+        cluster.wait_cluster_version(2)
         yield cluster
 
 
-def test_a_server_is_drained(cluster: Cluster) -> None:
+def test_stick_clear_drains_server_in_mixed_cluster(cluster: Cluster) -> None:
     data = [encode_data(WEB, {"conn_cnt": 300, "server_key": f"s{number}"}) for number in range(2)]
     with Client(cluster.endpoint(NEW), discover=False) as client:
         client.sticks.put(WEB, [StickEntry(number.to_bytes(4), data[number % 2]) for number in range(1_500)])
         assert client.sticks.clear("web", server="s1").cleared == 750
         assert client.sticks.clear("web", "2").cleared == 1
     with Client(cluster.endpoint(OLD), discover=False) as client:
-        assert {found.key[3] % 2 for found in client.sticks.list("web", server="s0")} == {0}
+        assert {entry.key[3] % 2 for entry in client.sticks.list("web", server="s0")} == {0}
         assert len(list(client.sticks.list("web"))) == 749
     cluster.wait_equal_digests()
 
 
-def test_a_member_with_a_host_name_waits_until_all_nodes_are_upgraded(cluster: Cluster) -> None:
+def test_hostname_member_is_rejected_in_mixed_cluster(cluster: Cluster) -> None:
     """0.2.0 rejects log entries that contain a hostname, so such a node would be disconnected from its leader."""
-    identities = {number: int(str(status["id"]), 16) for number, status in cluster.statuses().items()}
-    for number, error, said in (
+    node_ids = {number: int(str(status["id"]), 16) for number, status in cluster.statuses().items()}
+    for number, error, message in (
         (
             NEW,
             FailedPrecondition,
-            r"cannot use the hostname node4\.example, because node\d runs version [\d.]+, which supports only IP addresses",
+            r"cannot use the hostname node4\.example, because node\d runs version [\d.]+, "
+            r"which supports only IP addresses",
         ),
         (OLD, InvalidArgument, r"'node4\.example' is not an IP address"),
     ):
         with Client(cluster.endpoint(number), discover=False) as client:
-            client.cluster.transfer(identities[number])
-            with pytest.raises(error, match=said):
+            client.cluster.transfer(node_ids[number])
+            with pytest.raises(error, match=message):
                 client.cluster.add("node4.example", 35001)
             assert len(client.cluster.members().members) == 3
 
 
-def connection(port: int) -> FlowRecord:
+def make_connection(port: int) -> FlowRecord:
     """Builds the flow record that a gateway writes for an established connection from this port."""
     flow = FlowTuple(0, 6, bytes((192, 0, 2, 7)), port, bytes((198, 51, 100, 7)), 443)
     return FlowRecord(flow, reply=flow.turned(), tcp_state=TcpState.ESTABLISHED)
 
 
-def told(client: Client) -> set[int]:
+def watch_cut_ports(client: Client) -> set[int]:
     """Returns the source ports of the connections that a gateway must cut if it watches this client's node."""
-    others = Others()
+    remote_flows = RemoteFlows()
     with client.flows.watch(snapshot=True, batches=True) as changes:
         for change in changes:
             if change.kind is EventKind.PUT:
-                others.put(change.origin, change.batch, 0)
+                remote_flows.apply_batch(change.origin, change.batch, 0)
             elif change.kind is EventKind.SYNCED:
                 break
-    found = client.flows.get(others.cut())
-    return {entry.record.original.source_port for entry in found if entry is not None}
+    entries = client.flows.get(remote_flows.get_cut_keys())
+    return {entry.record.original.source_port for entry in entries if entry is not None}
 
 
-def test_connections_are_cut_off_whichever_node_is_asked_and_each_tells_its_gateways(cluster: Cluster) -> None:
+def test_flow_cut_reaches_gateways_on_both_versions(cluster: Cluster) -> None:
     with (
         Client(cluster.endpoint(OLD), discover=False) as old,
         Client(cluster.endpoint(NEW), discover=False) as new,
@@ -90,34 +91,32 @@ def test_connections_are_cut_off_whichever_node_is_asked_and_each_tells_its_gate
         RestClient(cluster.url(NEW), discover=False) as new_rest,
         RestClient([cluster.url(OLD), cluster.url(NEW)], discover=False) as both_rest,
     ):
-        old.flows.put([connection(port) for port in range(1_001, 1_008)])
+        old.flows.put([make_connection(port) for port in range(1_001, 1_008)])
         assert old.flows.cut(FlowSelection(port=[1_001, 1_002])).cut == 2
         assert new.flows.cut(FlowSelection(port=1_003)).cut == 1
-        assert new_rest.flows.cut([connection(1_004)]).cut == 1
+        assert new_rest.flows.cut([make_connection(1_004)]).cut == 1
         with pytest.raises(FailedPrecondition, match="POST is not a method of /v1/flows/cut"):
-            old_rest.flows.cut([connection(1_005)])
-        assert both_rest.flows.cut([connection(1_005)]).cut == 1, "the client falls back to the new node"
+            old_rest.flows.cut([make_connection(1_005)])
+        assert both_rest.flows.cut([make_connection(1_005)]).cut == 1, "the client falls back to the new node"
         cluster.wait_equal_digests()  # a watch starts from the state that its node has applied
-        assert told(old) == told(new) == {1_001, 1_002, 1_003, 1_004, 1_005}
+        assert watch_cut_ports(old) == watch_cut_ports(new) == {1_001, 1_002, 1_003, 1_004, 1_005}
 
 
-@pytest.mark.parametrize(("writes", "watches"), [(OLD, NEW), (NEW, OLD), (OLD, OLD), (NEW, NEW)])
-def test_flows_that_are_passed_on_early_reach_each_watch_once_they_are_committed(
-    cluster: Cluster, writes: int, watches: int
-) -> None:
+@pytest.mark.parametrize(("writer_node", "watcher_node"), [(OLD, NEW), (NEW, OLD), (OLD, OLD), (NEW, NEW)])
+def test_early_flows_reach_watchers_on_both_versions(cluster: Cluster, writer_node: int, watcher_node: int) -> None:
     """The old release does not support uncommitted flows and ignores the related fields."""
-    port = 2_000 + 10 * writes + watches
+    port = 2_000 + 10 * writer_node + watcher_node
     with (
-        Client(cluster.endpoint(writes), discover=False) as here,
-        Client(cluster.endpoint(watches), discover=False) as there,
-        here.flows.writer(early=True) as writer,
-        there.flows.watch(FlowSelection(port=port), snapshot=True, early=True) as changes,
+        Client(cluster.endpoint(writer_node), discover=False) as writer_client,
+        Client(cluster.endpoint(watcher_node), discover=False) as watcher_client,
+        writer_client.flows.writer(early=True) as writer,
+        watcher_client.flows.watch(FlowSelection(port=port), snapshot=True, early=True) as changes,
     ):
         while next(changes).kind is not EventKind.SYNCED:
             pass
-        index = writer.submit(connection(port)).result().index
-        told = [next(changes)]
-        while told[-1].is_early:
-            told.append(next(changes))
-        assert (told[-1].index, told[-1].kind) == (index, EventKind.PUT)
-        assert len(told) == 1 or (writes, watches) == (NEW, NEW)
+        index = writer.submit(make_connection(port)).result().index
+        events = [next(changes)]
+        while events[-1].is_early:
+            events.append(next(changes))
+        assert (events[-1].index, events[-1].kind) == (index, EventKind.PUT)
+        assert len(events) == 1 or (writer_node, watcher_node) == (NEW, NEW)

@@ -12,29 +12,29 @@ import pytest
 
 from rocinante import protocol_texts
 from rocinante.client.key_types import smaller_page
-from rocinante.client.rest_transport import classify_answer
-from rocinante.client.retry import Next, answered
-from rocinante.client.transport import classify
-from rocinante.config import ClusterConfig, Controller
+from rocinante.client.rest_transport import classify_error_response
+from rocinante.client.retry import RetryAction, classify_node_error
+from rocinante.client.transport import classify_grpc_status
+from rocinante.config import ClusterConfig, NodeConfig
 from rocinante.errors import Code, FailedPrecondition, OutcomeUnknown, ResourceExhausted, Unavailable
 from rocinante.net.messages import CallFault, MessageReader
-from rocinante.net.server import PLAIN_REFUSED
+from rocinante.net.server import TLS_REQUIRED_MESSAGE
 from rocinante.protocol_texts import Alarm
-from rocinante.server.api.grpc.etcd.service import LEADER_FAILED, of_write
-from rocinante.server.auth.policy import BY_CERTIFICATE, BY_TOKEN, NO_TOKEN, UNKNOWN_TOKEN, Listed, Policy
-from rocinante.server.auth.principal import ANYBODY
-from rocinante.server.monitoring.alert_catalog import alarm_concern
-from rocinante.server.node.consensus.recovery import Marker
-from rocinante.server.node.requests.admission import Admission
+from rocinante.server.api.grpc.etcd.service import LEADER_FAILED, translate_write_error
+from rocinante.server.auth.policy import BY_CERTIFICATE, BY_TOKEN, NO_TOKEN, UNKNOWN_TOKEN, AccessPolicy, CallerEntry
+from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
+from rocinante.server.monitoring.alert_catalog import alert_from_alarm
+from rocinante.server.node.consensus.recovery import CatchUpMarker
+from rocinante.server.node.requests.admission import AdmissionControl
 from rocinante.state.kv.errors import response_too_large
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.format import MAGIC, SnapshotError
 from rocinante.state.sticks import bounds as stick_bounds
 from rocinante.sticks import StickEntry
 from tests.support.tools import ROOT
-from tests.unit.state.stick_helpers import TABLES, driver, put
+from tests.unit.state.stick_helpers import TABLES, new_driver, put
 
-CONFIG = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
+CONFIG = ClusterConfig("test", (NodeConfig("node1", "127.0.0.1", 35001, 8001),))
 
 FRAGMENTS = {
     "NOT_READY": "not ready",
@@ -128,21 +128,21 @@ ETCD_ERRORS = {
 """etcd's clients identify these errors by their full text."""
 
 
-def test_fragments_are_unchanged() -> None:
+def test_protocol_fragments_are_unchanged() -> None:
     assert {name: value for name, value in vars(protocol_texts).items() if name.isupper()} == FRAGMENTS
 
 
 def test_alarm_prefixes_are_unchanged() -> None:
     assert set(Alarm) == set(ALARM_KINDS)
     for prefix, kind in ALARM_KINDS.items():
-        assert Alarm.of(f"{prefix}: details") == prefix
-        assert alarm_concern("node1", f"{prefix}: details").kind == kind
+        assert Alarm.from_message(f"{prefix}: details") == prefix
+        assert alert_from_alarm("node1", f"{prefix}: details").kind == kind
 
 
 def test_etcd_errors_are_unchanged() -> None:
     literal = re.compile(r'"((?:etcdserver|mvcc|mutex|election): [^"]+)"')
-    found = {text for path in (ROOT / "rocinante").rglob("*.py") for text in literal.findall(path.read_text())}
-    assert found >= ETCD_ERRORS
+    source_errors = {text for path in (ROOT / "rocinante").rglob("*.py") for text in literal.findall(path.read_text())}
+    assert source_errors >= ETCD_ERRORS
     assert LEADER_FAILED == "etcdserver: request timed out, possibly due to previous leader failure"
 
 
@@ -160,37 +160,37 @@ def test_etcd_errors_are_unchanged() -> None:
         ("www/js/session.js", '"not asked"'),
     ],
 )
-def test_roles_and_web_page_use_the_pinned_text(path: str, text: str) -> None:
+def test_roles_and_web_ui_use_pinned_text(path: str, text: str) -> None:
     assert text in (ROOT / path).read_text()
 
 
-def test_unready_node_rejects_requests_with_a_known_outcome() -> None:
+def test_unready_node_rejection_has_known_outcome() -> None:
     with pytest.raises(Unavailable, match=r"^not ready") as caught:
-        Admission(CONFIG).admit()
-    assert not classify("UNAVAILABLE", caught.value.message, (), "Put").unknown
-    assert not classify("UNAVAILABLE", "no leader for 3 s", (), "Put").unknown
-    assert classify("UNAVAILABLE", "any other text", (), "Put").unknown
+        AdmissionControl(CONFIG).admit()
+    assert not classify_grpc_status("UNAVAILABLE", caught.value.message, (), "Put").outcome_unknown
+    assert not classify_grpc_status("UNAVAILABLE", "no leader for 3 s", (), "Put").outcome_unknown
+    assert classify_grpc_status("UNAVAILABLE", "any other text", (), "Put").outcome_unknown
 
 
-def test_not_ready_reasons_contain_their_fragments() -> None:
-    admission = Admission(CONFIG)
-    assert admission.refusal.startswith("starting")
+def test_not_ready_reasons_contain_pinned_fragments() -> None:
+    admission = AdmissionControl(CONFIG)
+    assert admission.rejection_reason.startswith("starting")
     admission.replayed.set()
     admission.enabled = False
-    assert admission.refusal == "gRPC is switched off"
+    assert admission.rejection_reason == "gRPC is switched off"
     admission.removed = True
-    assert "removed from the cluster" in admission.refusal
+    assert "removed from the cluster" in admission.rejection_reason
 
 
-def test_write_timeout_without_session_has_an_unknown_outcome() -> None:
-    error = of_write((), OutcomeUnknown("timeout"))
+def test_sessionless_write_timeout_has_unknown_outcome() -> None:
+    error = translate_write_error((), OutcomeUnknown("timeout"))
     assert error.message == "etcdserver: request timed out"
-    assert classify(error.code, error.message, (("rocinante-leader", ""),), "Put").unknown
+    assert classify_grpc_status(error.code, error.message, (("rocinante-leader", ""),), "Put").outcome_unknown
 
 
-def test_unknown_route_is_not_a_missing_key() -> None:
+def test_unknown_route_differs_from_missing_key() -> None:
     body = b'{"error": {"code": "NOT_FOUND", "message": "there is nothing at /v1/new"}}'
-    assert isinstance(classify_answer(404, body).error, FailedPrecondition)
+    assert isinstance(classify_error_response(404, body).error, FailedPrecondition)
 
 
 @pytest.mark.parametrize(
@@ -205,35 +205,35 @@ def test_stick_quota_errors_are_unchanged(bound: str, message: str, monkeypatch:
     """The full text is pinned, because client sessions store it in the replicated state."""
     monkeypatch.setattr(stick_bounds, bound, 0)
     with pytest.raises(ResourceExhausted) as caught:
-        put(driver(), TABLES[0], StickEntry(b"\0\0\0\1", b""))
+        put(new_driver(), TABLES[0], StickEntry(b"\0\0\0\1", b""))
     assert caught.value.message == message
     assert message.startswith(protocol_texts.STICK_QUOTA)
 
 
-def test_oversized_response_asks_for_pages() -> None:
+def test_oversized_response_triggers_pagination() -> None:
     error = response_too_large()
     assert "page through" in error.message
-    assert answered(error.code, error.message).then is Next.STOP
+    assert classify_node_error(error.code, error.message).action is RetryAction.STOP
     assert smaller_page(100, error) < 100
 
 
 def test_oversized_message_is_not_retried() -> None:
     with pytest.raises(CallFault, match="larger than max") as caught:
         MessageReader(100).feed(b"\0" + (101).to_bytes(4, "big"))
-    assert answered(Code.RESOURCE_EXHAUSTED, str(caught.value)).then is Next.STOP
+    assert classify_node_error(Code.RESOURCE_EXHAUSTED, str(caught.value)).action is RetryAction.STOP
 
 
-def test_authentication_errors_contain_only_their_own_fragment() -> None:
-    policy = Policy(listed=[Listed("app", certificates=("app",), expires_s=1.0, expires="1970-01-01")])
-    assert "expired" in policy.holder("", ["app"]).refusal
-    assert "--cacert" in PLAIN_REFUSED
+def test_auth_errors_contain_only_own_fragment() -> None:
+    policy = AccessPolicy(callers=[CallerEntry("app", certificates=("app",), expires_s=1.0, expires="1970-01-01")])
+    assert "expired" in policy.authenticate("", ["app"]).auth_failure
+    assert "--cacert" in TLS_REQUIRED_MESSAGE
     for message in (NO_TOKEN, UNKNOWN_TOKEN):
         assert "expired" not in message
         assert "--cacert" not in message
 
 
 def test_login_methods_are_unchanged() -> None:
-    assert (BY_TOKEN, BY_CERTIFICATE, ANYBODY.how) == ("token", "certificate", "not asked")
+    assert (BY_TOKEN, BY_CERTIFICATE, UNRESTRICTED_PRINCIPAL.auth_method) == ("token", "certificate", "not asked")
 
 
 def test_unsupported_snapshot_version_is_recognizable() -> None:
@@ -243,6 +243,6 @@ def test_unsupported_snapshot_version_is_recognizable() -> None:
 
 def test_recovery_marker_format_is_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "marker"
-    Marker(path).set((7, 3))
+    CatchUpMarker(path).write((7, 3))
     assert "begun from 7 of term 3" in path.read_text().splitlines()
-    assert Marker(path).base() == (7, 3)
+    assert CatchUpMarker(path).read_base() == (7, 3)

@@ -10,10 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.released import COMMITS, released
-from tests.unit.storage.helpers import append, entries, meta, opened, reloaded, snapshot
+from tests.compatibility.released import COMMITS, extract_release
+from tests.unit.storage.helpers import (
+    append_entries,
+    make_entries,
+    make_snapshot_meta,
+    open_and_load,
+    reload_log,
+    write_snapshot,
+)
 
-RELEASE = """
+APPEND_SCRIPT = """
 import sys
 from pathlib import Path
 from rocinante.errors import DataDirectoryError
@@ -38,26 +45,28 @@ print(last)
 
 
 @pytest.mark.parametrize("version", COMMITS)
-def test_a_release_and_this_version_write_in_turns(tmp_path: Path, version: str) -> None:
+def test_release_and_current_version_alternate_writes(tmp_path: Path, version: str) -> None:
     """0.1.0 does not support the current log format, so it rejects the directory once this version has opened it."""
-    place = released(version)
+    release_dir = extract_release(version)
     data = tmp_path / "data"
 
-    def release(more: int) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-c", RELEASE, str(data), str(more)]
-        environment = {**os.environ, "PYTHONPATH": str(place), "PYTHONSAFEPATH": "1"}
+    def append_with_release(entry_count: int) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-c", APPEND_SCRIPT, str(data), str(entry_count)]
+        environment = {**os.environ, "PYTHONPATH": str(release_dir), "PYTHONSAFEPATH": "1"}
         return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
-    assert release(100).stdout == "0\n"
-    engine, found = opened(data)
-    assert found.entries == list(entries(1, 100))
-    append(engine, 101, 150)
-    snapshot(engine, 50)
-    engine.log.compact(meta(50), 51)
+    assert append_with_release(100).stdout == "0\n"
+    engine, loaded = open_and_load(data)
+    assert loaded.entries == list(make_entries(1, 100))
+    append_entries(engine, 101, 150)
+    write_snapshot(engine, 50)
+    engine.log.compact(make_snapshot_meta(50), 51)
     engine.close()
     if version == "0.1.0":
-        assert "is of data format 4, this software knows 2: start the newer version again" in release(1).stderr
-        assert reloaded(data).entries == list(entries(51, 150))
+        assert (
+            "is of data format 4, this software knows 2: start the newer version again" in append_with_release(1).stderr
+        )
+        assert reload_log(data).entries == list(make_entries(51, 150))
     else:
-        assert release(10).stdout == "150\n"
-        assert reloaded(data).entries == list(entries(51, 160))
+        assert append_with_release(10).stdout == "150\n"
+        assert reload_log(data).entries == list(make_entries(51, 160))

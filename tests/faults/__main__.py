@@ -26,23 +26,23 @@ import psutil
 from rich.console import Console
 from rich.table import Table
 
-from tests.faults.disk import sweep
-from tests.faults.namespaces import Lab, cannot_run, left_by
-from tests.faults.plan import Round, Stint, plan, plan_of
+from tests.faults.disk import remove_stale_volumes
+from tests.faults.namespaces import NetworkLab, lab_unavailable_reason, list_namespaces
+from tests.faults.plan import Round, RoundGroup, generate_plan, group_rounds
 from tests.faults.registry import Fault, all_faults
-from tests.faults.rounds import QUICK, Pace, Result, run_stint
+from tests.faults.rounds import QUICK_SETTINGS, RoundResult, RoundSettings, run_group
 from tests.support import forkserver, seeds
 from tests.support.tools import ROOT
 
-OTHERS: Final = ("tests/faults/test_syscall_faults.py", "tests/integration/links/test_partitions.py")
+FOLLOW_UP_TESTS: Final = ("tests/faults/test_syscall_faults.py", "tests/integration/links/test_partitions.py")
 COLUMNS: Final = ("fault", "rounds", "writes", "reads", "unknown", "median gap", "max gap", "violations")
 
 
-class BugSeen(Exception):
+class MutantDetected(Exception):
     """Stops the run early because a round has detected the injected mutant."""
 
 
-def parse(arguments: list[str] | None = None) -> argparse.Namespace:
+def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
     parser.add_argument("--rounds", type=int, default=100, help="number of rounds (default: 100)")
     parser.add_argument("--seed", default="1", help="seed for the random plan (default: 1)")
@@ -50,19 +50,25 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--nodes", type=int, action="append", help="cluster size; may be repeated (default: 3 and 5)")
     parser.add_argument("--draw", help="seed of a single round to reproduce, as printed on failure")
     parser.add_argument("--each", action="store_true", help="run only one long round of each fault")
-    parser.add_argument("--long", action="store_true", help="with --only: make the first round of each fault a long one")
+    parser.add_argument(
+        "--long", action="store_true", help="with --only: make the first round of each fault a long one"
+    )
     parser.add_argument("--quick", action="store_true", help="run each quick fault once, with short timers")
     parser.add_argument(
-        "--bug", default="", help="inject this mutant from tests/mutation into all nodes, to check that the rounds detect it"
+        "--bug",
+        default="",
+        help="inject this mutant from tests/mutation into all nodes, to check that the rounds detect it",
     )
     parser.add_argument("--json", type=Path, help="write the results to this file as JSON")
-    parser.add_argument("--directory", type=Path, help="directory for node data and logs (default: a temporary directory)")
+    parser.add_argument(
+        "--directory", type=Path, help="directory for node data and logs (default: a temporary directory)"
+    )
     parser.add_argument("--keep", action="store_true", help="also keep the logs and histories of rounds that pass")
     parser.add_argument("--list", action="store_true", help="list the available faults")
     return parser.parse_args(arguments)
 
 
-def chosen(options: argparse.Namespace, faults: dict[str, Fault]) -> list[Stint]:
+def plan_from_options(options: argparse.Namespace, faults: dict[str, Fault]) -> list[RoundGroup]:
     """Builds the plan of rounds from the command-line options. Raises ValueError if they are invalid."""
     names = options.only or [name for name, fault in faults.items() if fault.quick or not options.quick]
     unknown = [name for name in names if name not in faults]
@@ -70,27 +76,30 @@ def chosen(options: argparse.Namespace, faults: dict[str, Fault]) -> list[Stint]
         raise ValueError(f"--only: unknown fault {', '.join(unknown)} (see --list)")
     if options.rounds < 1:
         raise ValueError(f"--rounds: must be at least 1, got {options.rounds}")
-    wanted = [faults[name] for name in names]
+    selected = [faults[name] for name in names]
     if options.draw is not None:
-        if len(wanted) != 1 or len(options.nodes or []) != 1:
+        if len(selected) != 1 or len(options.nodes or []) != 1:
             raise ValueError("--draw: requires exactly one --only and one --nodes")
-        return [Stint(options.nodes[0], (Round(1, wanted[0], options.nodes[0], options.draw, options.long),))]
-    sizes = options.nodes or sorted({size for fault in wanted for size in fault.sizes})
+        return [RoundGroup(options.nodes[0], (Round(1, selected[0], options.nodes[0], options.draw, options.long),))]
+    sizes = options.nodes or sorted({size for fault in selected for size in fault.sizes})
     if options.quick:
         # Use the smallest cluster size of each fault, so that most faults share a cluster.
-        rounds = [Round(at, one, min(one.sizes), f"{options.seed}/{at}") for at, one in enumerate(wanted, 1)]
-        return plan_of(rounds)
-    count = sum(bool(set(fault.sizes) & set(sizes)) for fault in wanted) if options.each else options.rounds
-    return plan(options.seed, count, wanted, sizes, long=options.long or options.each or not options.only)
+        rounds = [
+            Round(number, fault, min(fault.sizes), f"{options.seed}/{number}")
+            for number, fault in enumerate(selected, 1)
+        ]
+        return group_rounds(rounds)
+    count = sum(bool(set(fault.sizes) & set(sizes)) for fault in selected) if options.each else options.rounds
+    return generate_plan(options.seed, count, selected, sizes, long=options.long or options.each or not options.only)
 
 
-def left_behind() -> list[str]:
+def find_leaks() -> list[str]:
     """Returns descriptions of the child processes and network namespaces that this run has leaked."""
     processes = [f"process {child.pid}: {child.name()}" for child in psutil.Process().children(recursive=True)]
-    return processes + [f"network namespace {name}" for name in left_by(os.getpid())]
+    return processes + [f"network namespace {name}" for name in list_namespaces(os.getpid())]
 
 
-def say(result: Result) -> None:
+def print_result(result: RoundResult) -> None:
     """Prints a one-line summary of a round, followed by its violations and the command that reproduces it."""
     print(
         f"{result.number:4} {result.fault:24} {result.nodes} nodes  {result.writes:5} writes  "
@@ -100,72 +109,75 @@ def say(result: Result) -> None:
         flush=True,
     )
     if result.violations:
-        again = f"python -m tests.faults --only {result.fault} --nodes {result.nodes} --draw {result.draw}"
-        again += " --long" * result.is_long
-        print("", *result.violations, f"artifacts: {result.kept}", f"reproduce: {again}", sep="\n       ", flush=True)
+        command = f"python -m tests.faults --only {result.fault} --nodes {result.nodes} --draw {result.draw}"
+        command += " --long" * result.is_long
+        print("", *result.violations, f"artifacts: {result.kept}", f"reproduce: {command}", sep="\n       ", flush=True)
 
 
-def run(options: argparse.Namespace, stints: list[Stint], directory: Path) -> list[Result]:
+def run_all(options: argparse.Namespace, groups: list[RoundGroup], directory: Path) -> list[RoundResult]:
     """Runs all rounds, prints each result as it arrives, and returns the results."""
-    results: list[Result] = []
+    results: list[RoundResult] = []
 
-    def done(result: Result) -> None:
+    def on_result(result: RoundResult) -> None:
         results.append(result)
-        say(result)
+        print_result(result)
         if options.bug and result.violations:
-            raise BugSeen
+            raise MutantDetected
 
-    sweep()
+    remove_stale_volumes()
     forkserver.enabled = bool(options.quick or options.bug)  # timing is not checked in these modes
-    pace = replace(QUICK if options.quick else Pace(), keep=options.keep, bug=options.bug)
-    with Lab() as lab:
+    settings = replace(QUICK_SETTINGS if options.quick else RoundSettings(), keep=options.keep, mutant=options.bug)
+    with NetworkLab() as lab:
         try:
-            for stint in stints:
-                run_stint(lab, stint, directory, pace, done)
-        except BugSeen:
+            for group in groups:
+                run_group(lab, group, directory, settings, on_result)
+        except MutantDetected:
             pass
         finally:
             forkserver.close()
     return results
 
 
-def table(results: Sequence[Result], order: Sequence[str]) -> Table:
+def build_summary_table(results: Sequence[RoundResult], order: Sequence[str]) -> Table:
     """Builds the summary table, with one row per fault and a row of totals."""
-    made = Table(*COLUMNS, box=None, header_style="bold", pad_edge=False)
-    for column in made.columns[1:]:
+    summary = Table(*COLUMNS, box=None, header_style="bold", pad_edge=False)
+    for column in summary.columns[1:]:
         column.justify = "right"
     for name in (*order, "all"):
-        if some := [result for result in results if name in (result.fault, "all")]:
-            gaps = [result.gap_s for result in some]
-            sums = (sum(getattr(result, what) for result in some) for what in ("writes", "reads", "unknown"))
-            figures = [str(len(some)), *(f"{each:,}" for each in sums)]
-            figures += [f"{statistics.median(gaps):.2f} s", f"{max(gaps):.2f} s"]
-            made.add_row(name, *figures, str(sum(bool(result.violations) for result in some)))
-    return made
+        if matching := [result for result in results if name in (result.fault, "all")]:
+            gaps = [result.gap_s for result in matching]
+            sums = (
+                sum(getattr(result, column_name) for result in matching)
+                for column_name in ("writes", "reads", "unknown")
+            )
+            cells = [str(len(matching)), *(f"{total:,}" for total in sums)]
+            cells += [f"{statistics.median(gaps):.2f} s", f"{max(gaps):.2f} s"]
+            summary.add_row(name, *cells, str(sum(bool(result.violations) for result in matching)))
+    return summary
 
 
 def main(arguments: list[str] | None = None) -> int:
-    options = parse(arguments)
+    options = parse_arguments(arguments)
     faults = all_faults()
     if options.list:
-        print(*(f"{fault.name:24} {fault.about}" for fault in faults.values()), sep="\n")
+        print(*(f"{fault.name:24} {fault.description}" for fault in faults.values()), sep="\n")
         return 0
     try:
-        stints = chosen(options, faults)
+        groups = plan_from_options(options, faults)
     except ValueError as error:
         print(error, file=sys.stderr)
         return 2
-    if reason := cannot_run():
+    if reason := lab_unavailable_reason():
         print(reason, file=sys.stderr)
         return 3
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     directory = options.directory or Path(tempfile.mkdtemp(prefix="rocinante-faults-"))
-    results = run(options, stints, directory)
-    Console().print(table(results, list(faults)))
+    results = run_all(options, groups, directory)
+    Console().print(build_summary_table(results, list(faults)))
     if options.json:
         options.json.write_text(json.dumps([asdict(result) for result in results], indent=1))
-    if left := left_behind():
-        print("leaked resources:", *left, sep="\n  ")
+    if leaks := find_leaks():
+        print("leaked resources:", *leaks, sep="\n  ")
         return 1
     if failed := any(result.violations for result in results):
         print("VIOLATIONS")
@@ -175,11 +187,22 @@ def main(arguments: list[str] | None = None) -> int:
         shutil.rmtree(directory, ignore_errors=True)
     if failed or options.only or options.quick or options.each:
         return int(failed)
-    others = [sys.executable, "-m", "pytest", "-n", "2", "--dist", "load", "-p", "no:cacheprovider", *OTHERS]
+    pytest_command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-n",
+        "2",
+        "--dist",
+        "load",
+        "-p",
+        "no:cacheprovider",
+        *FOLLOW_UP_TESTS,
+    ]
     seed = seeds.exploration_seed()
-    print(f"seed of the disk fault tests: {seeds.VARIABLE}={seed}", flush=True)
-    environment = {**os.environ, "ROCINANTE_LIVES": "all", seeds.VARIABLE: str(seed)}
-    return subprocess.run(others, cwd=ROOT, env=environment, check=False).returncode
+    print(f"seed of the disk fault tests: {seeds.SEED_VARIABLE}={seed}", flush=True)
+    environment = {**os.environ, "ROCINANTE_LIVES": "all", seeds.SEED_VARIABLE: str(seed)}
+    return subprocess.run(pytest_command, cwd=ROOT, env=environment, check=False).returncode
 
 
 if __name__ == "__main__":

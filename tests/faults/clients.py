@@ -16,18 +16,18 @@ from google.protobuf.message import Message
 
 from rocinante.client import Client
 from rocinante.client.rest import RestClient
-from rocinante.client.transport import classify
+from rocinante.client.transport import classify_grpc_status
 from rocinante.client.txn import Txn, put, value, version
 from rocinante.errors import Code, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
 from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.pb.etcd import rpc_pb2
-from tests.faults.history import FLOW_READ, FLOW_WRITE, Asked
-from tests.support.rpc import Rpc
+from tests.faults.history import FLOW_READ, FLOW_WRITE, RecordedCall
+from tests.support.rpc import RawRpcClient
 
 TIMEOUT_S: Final = 1.0
 TRY_TIMEOUT_S: Final = 0.4
-FLOWS_OF_A_CLIENT: Final = 20
+FLOWS_PER_CLIENT: Final = 20
 _EXPECTED_CODES: Final = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
 
 _NOT_SENT: Final = ("failed to connect to all addresses", "connections to all backends failing")
@@ -35,26 +35,26 @@ _NOT_SENT: Final = ("failed to connect to all addresses", "connections to all ba
 _R = TypeVar("_R", bound=Message)
 
 
-class Asking(ABC):
+class KeyClient(ABC):
     """Base class of key-value load clients. Subclasses define one method per operation, which returns the call's output
     and revision."""
 
-    verbs: tuple[str, ...] = ("get", "put", "delete", "cas")
+    supported_ops: tuple[str, ...] = ("get", "put", "delete", "cas")
     key_prefix = ""
     """Clients with the same prefix operate on the same registers."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
-    def do(self, one: Asked) -> None:
+    def execute(self, call: RecordedCall) -> None:
         """Executes a call and stores its outcome in it."""
-        _finish(one, lambda: getattr(self, f"_{one.verb}")(one))
+        _record_outcome(call, lambda: getattr(self, f"_{call.op}")(call))
 
     @abstractmethod
     def close(self) -> None: ...
 
 
-class _Unanswered(Exception):
+class _CallFailed(Exception):
     """A raw gRPC call failed. The `unknown` flag is set if it may have been applied anyway."""
 
     def __init__(self, unknown: bool, error: RocinanteError) -> None:
@@ -63,115 +63,115 @@ class _Unanswered(Exception):
         self.error = error
 
 
-def _finish(one: Asked, carry_out: Callable[[], tuple[object, int]]) -> None:
+def _record_outcome(call: RecordedCall, execute: Callable[[], tuple[object, int]]) -> None:
     """Runs `execute` and stores the timing, result, outcome and failure reason in `call`."""
-    one.called = time.monotonic()
+    call.start_s = time.monotonic()
     try:
-        one.output, one.revision = carry_out()
-        one.how = "ok"
-    except _Unanswered as failed:
-        one.how, one.why = "unknown" if failed.unknown else "refused", str(failed)
-        if failed.error.code not in (*_EXPECTED_CODES, Code.DEADLINE_EXCEEDED):
-            one.how = "error"
+        call.output, call.revision = execute()
+        call.outcome = "ok"
+    except _CallFailed as failure:
+        call.outcome, call.reason = "unknown" if failure.unknown else "refused", str(failure)
+        if failure.error.code not in (*_EXPECTED_CODES, Code.DEADLINE_EXCEEDED):
+            call.outcome = "error"
     except OutcomeUnknown as error:
-        one.how, one.why = "unknown", error.message
+        call.outcome, call.reason = "unknown", error.message
     except (Unavailable, ResourceExhausted) as error:
-        one.how, one.why = "refused", error.message
+        call.outcome, call.reason = "refused", error.message
     except RocinanteError as error:
-        one.how, one.why = "error", f"{error.code}: {error.message}"
-    one.returned = time.monotonic()
+        call.outcome, call.reason = "error", f"{error.code}: {error.message}"
+    call.end_s = time.monotonic()
 
 
-def _cas(txn: Txn, one: Asked) -> Txn:
-    same = version(one.key) == 0 if one.expected is None else value(one.key) == one.expected
-    return txn.when(same).then(put(one.key, one.value or ""))
+def _build_cas_txn(txn: Txn, call: RecordedCall) -> Txn:
+    condition = version(call.key) == 0 if call.expected is None else value(call.key) == call.expected
+    return txn.when(condition).then(put(call.key, call.value or ""))
 
 
-class Plain(Asking):
+class SingleNodeClient(KeyClient):
     """A load client that sends etcd gRPC requests to one node, without a session or retries."""
 
     def __init__(self, name: str, endpoint: str) -> None:
         super().__init__(name)
         self._endpoint = endpoint
-        self._rpc = Rpc()
+        self._rpc = RawRpcClient()
 
     def _call(self, method: str, request: Message, response: type[_R]) -> _R:
         try:
             return self._rpc.call(self._endpoint, f"/etcdserverpb.KV/{method}", request, response, TIMEOUT_S)
         except grpc.RpcError as error:
             text = error.details() or ""
-            failed = classify(error.code().name, text, error.trailing_metadata() or (), method)
-            raise _Unanswered(failed.unknown and not text.startswith(_NOT_SENT), failed.error) from None
+            failure = classify_grpc_status(error.code().name, text, error.trailing_metadata() or (), method)
+            raise _CallFailed(failure.outcome_unknown and not text.startswith(_NOT_SENT), failure.error) from None
 
-    def _get(self, one: Asked) -> tuple[object, int]:
-        answer = self._call("Range", rpc_pb2.RangeRequest(key=one.key.encode()), rpc_pb2.RangeResponse)
-        return answer.kvs[0].value.decode() if answer.kvs else None, answer.header.revision
+    def _get(self, call: RecordedCall) -> tuple[object, int]:
+        response = self._call("Range", rpc_pb2.RangeRequest(key=call.key.encode()), rpc_pb2.RangeResponse)
+        return response.kvs[0].value.decode() if response.kvs else None, response.header.revision
 
-    def _put(self, one: Asked) -> tuple[object, int]:
-        request = rpc_pb2.PutRequest(key=one.key.encode(), value=(one.value or "").encode())
+    def _put(self, call: RecordedCall) -> tuple[object, int]:
+        request = rpc_pb2.PutRequest(key=call.key.encode(), value=(call.value or "").encode())
         return None, self._call("Put", request, rpc_pb2.PutResponse).header.revision
 
-    def _delete(self, one: Asked) -> tuple[object, int]:
-        request = rpc_pb2.DeleteRangeRequest(key=one.key.encode())
+    def _delete(self, call: RecordedCall) -> tuple[object, int]:
+        request = rpc_pb2.DeleteRangeRequest(key=call.key.encode())
         return None, self._call("DeleteRange", request, rpc_pb2.DeleteRangeResponse).header.revision
 
-    def _cas(self, one: Asked) -> tuple[object, int]:
-        answer = self._call("Txn", _cas(Txn(), one).request(), rpc_pb2.TxnResponse)
-        return bool(answer.succeeded), answer.header.revision
+    def _cas(self, call: RecordedCall) -> tuple[object, int]:
+        response = self._call("Txn", _build_cas_txn(Txn(), call).request(), rpc_pb2.TxnResponse)
+        return bool(response.succeeded), response.header.revision
 
     def close(self) -> None:
         self._rpc.close()
 
 
-class Following(Asking):
+class RetryingClient(KeyClient):
     """A load client that uses the Python gRPC client, which follows the leader and retries."""
 
     def __init__(self, name: str, endpoints: list[str]) -> None:
         super().__init__(name)
         self.client = Client(endpoints, timeout_s=TIMEOUT_S, try_timeout_s=TRY_TIMEOUT_S)
 
-    def _get(self, one: Asked) -> tuple[object, int]:
-        answer = self.client.kv.range(one.key)
-        return answer.items[0].value.decode() if answer.items else None, answer.revision
+    def _get(self, call: RecordedCall) -> tuple[object, int]:
+        response = self.client.kv.range(call.key)
+        return response.items[0].value.decode() if response.items else None, response.revision
 
-    def _put(self, one: Asked) -> tuple[object, int]:
-        return None, self.client.kv.put(one.key, one.value or "").revision
+    def _put(self, call: RecordedCall) -> tuple[object, int]:
+        return None, self.client.kv.put(call.key, call.value or "").revision
 
-    def _delete(self, one: Asked) -> tuple[object, int]:
-        return None, self.client.kv.delete(one.key).revision
+    def _delete(self, call: RecordedCall) -> tuple[object, int]:
+        return None, self.client.kv.delete(call.key).revision
 
-    def _cas(self, one: Asked) -> tuple[object, int]:
-        answer = _cas(self.client.kv.txn(), one).commit()
-        return answer.succeeded, answer.revision
+    def _cas(self, call: RecordedCall) -> tuple[object, int]:
+        response = _build_cas_txn(self.client.kv.txn(), call).commit()
+        return response.succeeded, response.revision
 
     def close(self) -> None:
         self.client.close()
 
 
-class OverRest(Asking):
+class RestKeyClient(KeyClient):
     """A load client that uses the Python REST client, which does not support transactions."""
 
-    verbs = ("get", "put", "delete")
+    supported_ops = ("get", "put", "delete")
 
     def __init__(self, name: str, urls: list[str]) -> None:
         super().__init__(name)
         self._client = RestClient(urls, timeout_s=TIMEOUT_S, try_timeout_s=TRY_TIMEOUT_S)
 
-    def _get(self, one: Asked) -> tuple[object, int]:
-        found = self._client.kv.get(one.key)
-        return found.value.decode() if found is not None else None, 0
+    def _get(self, call: RecordedCall) -> tuple[object, int]:
+        item = self._client.kv.get(call.key)
+        return item.value.decode() if item is not None else None, 0
 
-    def _put(self, one: Asked) -> tuple[object, int]:
-        return None, self._client.kv.put(one.key, one.value or "").revision
+    def _put(self, call: RecordedCall) -> tuple[object, int]:
+        return None, self._client.kv.put(call.key, call.value or "").revision
 
-    def _delete(self, one: Asked) -> tuple[object, int]:
-        return None, self._client.kv.delete(one.key).revision
+    def _delete(self, call: RecordedCall) -> tuple[object, int]:
+        return None, self._client.kv.delete(call.key).revision
 
     def close(self) -> None:
         self._client.close()
 
 
-class Claiming(Asking):
+class FlowClaimClient(KeyClient):
     """A load client that uses flows as registers whose value is the backend name. `cas` claims a flow or moves it to
     another backend."""
 
@@ -181,25 +181,27 @@ class Claiming(Asking):
         super().__init__(name)
         self._client = Client(endpoints, timeout_s=TIMEOUT_S, try_timeout_s=TRY_TIMEOUT_S)
 
-    def _record(self, one: Asked) -> FlowRecord:
-        _, round_, number = one.key.split("/")
+    def _build_record(self, call: RecordedCall) -> FlowRecord:
+        _, round_, number = call.key.split("/")
         flow = FlowTuple(0, 6, bytes([203, 0, 113, int(number)]), int(round_) % 0xFFFF, bytes([198, 51, 100, 7]), 443)
-        return FlowRecord(flow, backend_name=one.value or "", deadline_ms=NO_DEADLINE)
+        return FlowRecord(flow, backend_name=call.value or "", deadline_ms=NO_DEADLINE)
 
-    def _get(self, one: Asked) -> tuple[object, int]:
-        entry = self._client.flows.get(self._record(one))
+    def _get(self, call: RecordedCall) -> tuple[object, int]:
+        entry = self._client.flows.get(self._build_record(call))
         return entry and entry.record.backend_name, 0
 
-    def _put(self, one: Asked) -> tuple[object, int]:
-        self._client.flows.put(self._record(one))
+    def _put(self, call: RecordedCall) -> tuple[object, int]:
+        self._client.flows.put(self._build_record(call))
         return None, 0
 
-    def _delete(self, one: Asked) -> tuple[object, int]:
-        self._client.flows.delete(self._record(one))
+    def _delete(self, call: RecordedCall) -> tuple[object, int]:
+        self._client.flows.delete(self._build_record(call))
         return None, 0
 
-    def _cas(self, one: Asked) -> tuple[object, int]:
-        outcome = self._client.flows.put(self._record(one), if_absent=one.expected is None, if_backend=one.expected)
+    def _cas(self, call: RecordedCall) -> tuple[object, int]:
+        outcome = self._client.flows.put(
+            self._build_record(call), if_absent=call.expected is None, if_backend=call.expected
+        )
         return outcome.applied, 0
 
     def close(self) -> None:
@@ -214,20 +216,20 @@ class FlowWriter:
         self._number = number
         self._client = Client(endpoints, timeout_s=TIMEOUT_S, try_timeout_s=TRY_TIMEOUT_S)
 
-    def do(self, one: Asked, zone: int) -> None:
+    def execute(self, call: RecordedCall, zone: int) -> None:
         """Executes a call: `flow-put` writes the counter `call.value`, and `flow-get` reads the counters of all
         records."""
-        records = self._records(zone, int(one.value or 0))
-        if one.verb == FLOW_WRITE:
-            _finish(one, lambda: (self._client.flows.put(records).records, 0))
-        elif one.verb == FLOW_READ:
-            _finish(one, lambda: (self._read(records), 0))
+        records = self._build_records(zone, int(call.value or 0))
+        if call.op == FLOW_WRITE:
+            _record_outcome(call, lambda: (self._client.flows.put(records).records, 0))
+        elif call.op == FLOW_READ:
+            _record_outcome(call, lambda: (self._read_counters(records), 0))
 
-    def _read(self, records: list[FlowRecord]) -> Any:
-        found = self._client.flows.get([record.original for record in records])
-        return [0 if entry is None else _counter(entry.record) for entry in found]
+    def _read_counters(self, records: list[FlowRecord]) -> Any:
+        entries = self._client.flows.get([record.original for record in records])
+        return [0 if entry is None else _decode_counter(entry.record) for entry in entries]
 
-    def _records(self, zone: int, counter: int) -> list[FlowRecord]:
+    def _build_records(self, zone: int, counter: int) -> list[FlowRecord]:
         return [
             FlowRecord(
                 FlowTuple(zone, 6, bytes([192, 0, 2, self._number]), 1024 + port, bytes([198, 51, 100, 7]), 443),
@@ -237,15 +239,19 @@ class FlowWriter:
                 packets_reply=counter,
                 bytes_reply=counter * 1000,
             )
-            for port in range(FLOWS_OF_A_CLIENT)
+            for port in range(FLOWS_PER_CLIENT)
         ]
 
     def close(self) -> None:
         self._client.close()
 
 
-def _counter(record: FlowRecord) -> int:
+def _decode_counter(record: FlowRecord) -> int:
     """Returns the counter encoded in a record's four traffic counters, or -1 if they disagree."""
     counter = record.packets_original
-    same = (record.bytes_original, record.packets_reply, record.bytes_reply) == (counter * 100, counter, counter * 1000)
-    return counter if same else -1
+    is_consistent = (record.bytes_original, record.packets_reply, record.bytes_reply) == (
+        counter * 100,
+        counter,
+        counter * 1000,
+    )
+    return counter if is_consistent else -1

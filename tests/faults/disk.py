@@ -20,71 +20,73 @@ from typing import Final, Self
 
 MIB: Final = 1024 * 1024
 _PREFIX: Final = "rocf-"
-_OWNER: Final = re.compile(rf"{_PREFIX}(\d+)-\d+")
+_OWNER_PATTERN: Final = re.compile(rf"{_PREFIX}(\d+)-\d+")
 _EXT4_SHUTDOWN: Final = 0x8004587D
 """EXT4_IOC_SHUTDOWN, defined as _IOR('X', 125, __u32) in fs/ext4/ext4.h."""
 _NO_LOG_FLUSH: Final = 2
 """Shutdown flag that skips flushing the journal, as in a power failure."""
-BALLAST: Final = "ballast"
-COMMAND_S: Final = 60.0
+BALLAST_FILE: Final = "ballast"
+COMMAND_TIMEOUT_S: Final = 60.0
 
 
-class DiskFailure(Exception):
+class VolumeError(Exception):
     """A system command for managing a volume failed. The message contains its output."""
 
 
-def _run(*command: str | Path) -> str:
-    done = subprocess.run(
-        [str(part) for part in command], capture_output=True, text=True, timeout=COMMAND_S, check=False
+def _run_command(*command: str | Path) -> str:
+    result = subprocess.run(
+        [str(part) for part in command], capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
     )
-    if done.returncode:
-        raise DiskFailure(f"{' '.join(str(part) for part in command)}: {done.stderr.strip() or done.stdout.strip()}")
-    return done.stdout.strip()
+    if result.returncode:
+        raise VolumeError(
+            f"{' '.join(str(part) for part in command)}: {result.stderr.strip() or result.stdout.strip()}"
+        )
+    return result.stdout.strip()
 
 
-class Disk:
+class ScratchVolume:
     """A temporary tmpfs or ext4 file system, mounted at `path`, that a test can fill up or cut off from power."""
 
-    _number = 0
+    _name_counter = 0
 
-    def __init__(self, path: Path, device: str, *, kind: str, image: int = -1) -> None:
+    def __init__(self, path: Path, device: str, *, kind: str, image_fd: int = -1) -> None:
         self.path = path
         self.kind = kind
         self._device = device
-        self._image = image
+        self._image_fd = image_fd
         """File descriptor of the unlinked disk image (ext4 only)."""
         self._mounted = False
         self._closed = False
 
     @classmethod
-    def _name(cls) -> str:
-        Disk._number += 1
-        return f"{_PREFIX}{os.getpid()}-{Disk._number}"
+    def _next_name(cls) -> str:
+        ScratchVolume._name_counter += 1
+        return f"{_PREFIX}{os.getpid()}-{ScratchVolume._name_counter}"
 
     @classmethod
-    def tmpfs(cls, path: Path, size_bytes: int) -> Disk:
+    def tmpfs(cls, path: Path, size_bytes: int) -> ScratchVolume:
         path.mkdir(parents=True, exist_ok=True)
-        disk = cls(path, cls._name(), kind="tmpfs")
-        _run("mount", "-t", "tmpfs", "-o", f"size={size_bytes},mode=0700", disk._device, path)
+        disk = cls(path, cls._next_name(), kind="tmpfs")
+        _run_command("mount", "-t", "tmpfs", "-o", f"size={size_bytes},mode=0700", disk._device, path)
         disk._mounted = True
         return disk
 
     @classmethod
-    def ext4(cls, path: Path, size_bytes: int) -> Disk:
+    def ext4(cls, path: Path, size_bytes: int) -> ScratchVolume:
         """Creates and mounts an ext4 volume. Its sparse image is created next to `path` and unlinked as soon as it is
         open."""
         path.mkdir(parents=True, exist_ok=True)
-        image = path.parent / f"{cls._name()}.img"
+        image = path.parent / f"{cls._next_name()}.img"
         try:
             with image.open("xb") as file:
                 file.truncate(size_bytes)
-            _run("mkfs.ext4", "-q", "-m", "0", "-E", "nodiscard,lazy_itable_init=1", "-J", "size=4", image)
-            disk = cls(path, "", kind="ext4", image=os.open(image, os.O_RDWR | os.O_CLOEXEC))
+            _run_command("mkfs.ext4", "-q", "-m", "0", "-E", "nodiscard,lazy_itable_init=1", "-J", "size=4", image)
+            disk = cls(path, "", kind="ext4", image_fd=os.open(image, os.O_RDWR | os.O_CLOEXEC))
         finally:
             image.unlink(missing_ok=True)
         try:
             disk.restore_power()
-        except DiskFailure:
+        except VolumeError:
             disk.close()
             raise
         return disk
@@ -93,15 +95,15 @@ class Disk:
 
     def fill(self) -> None:
         """Grows the ballast file until the file system has no free blocks."""
-        with (self.path / BALLAST).open("ab") as file:
-            for piece in (16 * MIB, MIB, 64 * 1024, 4096):
+        with (self.path / BALLAST_FILE).open("ab") as file:
+            for chunk_bytes in (16 * MIB, MIB, 64 * 1024, 4096):
                 with suppress(OSError):
                     while True:
-                        os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, piece)
+                        os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, chunk_bytes)
 
     def free(self) -> None:
         """Removes the ballast file to free the space again."""
-        (self.path / BALLAST).unlink(missing_ok=True)
+        (self.path / BALLAST_FILE).unlink(missing_ok=True)
 
     # --- power
 
@@ -121,14 +123,14 @@ class Disk:
         if self._mounted:
             self._unmount()
         self._detach()
-        self._device = _run("losetup", "--find", "--show", f"/proc/{os.getpid()}/fd/{self._image}")
-        _run("mount", "-t", "ext4", self._device, self.path)
+        self._device = _run_command("losetup", "--find", "--show", f"/proc/{os.getpid()}/fd/{self._image_fd}")
+        _run_command("mount", "-t", "ext4", self._device, self.path)
         self._mounted = True
 
     # --- cleanup
 
     def _unmount(self) -> None:
-        _run("umount", self.path)
+        _run_command("umount", self.path)
         self._mounted = False
 
     def close(self) -> None:
@@ -139,16 +141,16 @@ class Disk:
         if self._mounted:
             try:
                 self._unmount()
-            except DiskFailure:
-                _run("umount", "--lazy", self.path)
+            except VolumeError:
+                _run_command("umount", "--lazy", self.path)
         if self.kind == "ext4":
             self._detach()
-            os.close(self._image)
+            os.close(self._image_fd)
 
     def _detach(self) -> None:
         """Detaches the loop device. The kernel removes it once it is no longer mounted in any namespace."""
         if self._device:
-            _run("losetup", "--detach", self._device)
+            _run_command("losetup", "--detach", self._device)
             self._device = ""
 
     def __enter__(self) -> Self:
@@ -158,15 +160,15 @@ class Disk:
         self.close()
 
 
-def _gone(text: str) -> bool:
+def _is_stale(text: str) -> bool:
     """Returns whether `text` contains the name of a volume whose owning process has exited."""
-    match = _OWNER.search(text)
+    match = _OWNER_PATTERN.search(text)
     return match is not None and not Path(f"/proc/{match[1]}").exists()
 
 
-def sweep() -> list[str]:
+def remove_stale_volumes() -> list[str]:
     """Unmounts and detaches volumes left over from earlier runs. Returns one line for each action."""
-    said = []
+    actions = []
     loops = {}
     for backing in Path("/sys/block").glob("loop*/loop/backing_file"):
         try:
@@ -174,18 +176,18 @@ def sweep() -> list[str]:
         except OSError:
             continue
     for line in Path("/proc/mounts").read_text().splitlines():
-        device, where, *_ = line.split()
-        if _gone(device) or _gone(loops.get(device, "")):
-            _run("umount", "--lazy", where.encode().decode("unicode_escape"))
-            said.append(f"unmounted {where}")
+        device, mount_point, *_ = line.split()
+        if _is_stale(device) or _is_stale(loops.get(device, "")):
+            _run_command("umount", "--lazy", mount_point.encode().decode("unicode_escape"))
+            actions.append(f"unmounted {mount_point}")
     for device, image in loops.items():
-        if _gone(image) and Path(f"/sys/block/{Path(device).name}/loop/backing_file").exists():
-            _run("losetup", "--detach", device)
-            said.append(f"detached {device}")
-    return said
+        if _is_stale(image) and Path(f"/sys/block/{Path(device).name}/loop/backing_file").exists():
+            _run_command("losetup", "--detach", device)
+            actions.append(f"detached {device}")
+    return actions
 
 
-def unusable() -> str:
+def ext4_unavailable_reason() -> str:
     """Returns the reason why ext4 volumes are unavailable on this host, or "" if they are available."""
     if os.geteuid() != 0:
         return "mounting file systems requires root"

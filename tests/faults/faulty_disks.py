@@ -24,133 +24,134 @@ from weakref import WeakKeyDictionary
 
 from rocinante.errors import RocinanteError
 from tests.faults.cluster import NetworkCluster
-from tests.faults.disk import MIB, Disk, sweep, unusable
+from tests.faults.disk import MIB, ScratchVolume, ext4_unavailable_reason, remove_stale_volumes
 from tests.faults.preload import FaultyDisk
-from tests.faults.registry import Scene
+from tests.faults.registry import FaultContext
 from tests.support.cluster import NodeProcess, Status
 
 DISK_BYTES: Final = 128 * MIB
 RESERVE_BYTES: Final = 8 * MIB
-OPTIONS: Final[Mapping[str, object]] = {
+DISK_OPTIONS: Final[Mapping[str, object]] = {
     "storage": {"compactEntries": 300, "keepEntries": 50, "diskReserveBytes": RESERVE_BYTES}
 }
 """Cluster options that trigger a snapshot every second or two, so that each fault overlaps with some, and set a disk
 reserve that suits the small volumes."""
 REST_TIMEOUT_S: Final = 30.0
-EXIT_S: Final = 90.0
+EXIT_TIMEOUT_S: Final = 90.0
 
 
 @dataclass(frozen=True, slots=True)
 class NodeDisk:
-    volume: Disk
-    calls: FaultyDisk
+    volume: ScratchVolume
+    injector: FaultyDisk
 
 
 _DISKS: Final[WeakKeyDictionary[NetworkCluster, dict[int, NodeDisk]]] = WeakKeyDictionary()
 
 
-def disks_of(scene: Scene) -> dict[int, NodeDisk]:
+def node_disks(ctx: FaultContext) -> dict[int, NodeDisk]:
     """Returns the disk of each node, keyed by node number."""
-    return _DISKS[scene.cluster]
+    return _DISKS[ctx.cluster]
 
 
 @contextlib.contextmanager
-def own_disks(cluster: NetworkCluster) -> Iterator[None]:
+def faulty_disk_rig(cluster: NetworkCluster) -> Iterator[None]:
     """Test rig that gives each node its own disk for as long as its process may run."""
-    sweep()
+    remove_stale_volumes()
     with contextlib.ExitStack() as stack:
-        _DISKS[cluster] = {number: _equip(node, stack) for number, node in cluster.nodes.items()}
+        _DISKS[cluster] = {number: _attach_disk(node, stack) for number, node in cluster.nodes.items()}
         yield
 
 
-def _equip(node: NodeProcess, stack: contextlib.ExitStack) -> NodeDisk:
-    place = node.data.with_name(f"{node.name}-disk")
+def _attach_disk(node: NodeProcess, stack: contextlib.ExitStack) -> NodeDisk:
+    mount_point = node.data.with_name(f"{node.name}-disk")
     # Without loop devices, the fault injection library simulates the faults that need a real file system.
-    make = Disk.tmpfs if unusable() else Disk.ext4
-    volume = stack.enter_context(make(place, DISK_BYTES))
-    node.data = place / "data"
-    calls = FaultyDisk(node.data, node.log.with_suffix(".control"))
-    stack.callback(calls.close)
-    node.environment.update(calls.environment())
-    return NodeDisk(volume, calls)
+    create_volume = ScratchVolume.tmpfs if ext4_unavailable_reason() else ScratchVolume.ext4
+    volume = stack.enter_context(create_volume(mount_point, DISK_BYTES))
+    node.data = mount_point / "data"
+    injector = FaultyDisk(node.data, node.log.with_suffix(".control"))
+    stack.callback(injector.close)
+    node.environment.update(injector.environment())
+    return NodeDisk(volume, injector)
 
 
 # --- helpers shared by several faults
 
 
-def cut_power(scene: Scene, *numbers: int) -> bool:
+def cut_power(ctx: FaultContext, *numbers: int) -> bool:
     """Cuts the power of these nodes simultaneously.
 
     Returns True if their file systems were shut down. Returns False if the processes were only killed, in which case
     `restore_power` discards their unsynced data."""
-    disks = disks_of(scene)
-    real = all(disks[number].volume.kind == "ext4" for number in numbers) and scene.random.random() < 0.5
+    disks = node_disks(ctx)
+    is_fs_shutdown = all(disks[number].volume.kind == "ext4" for number in numbers) and ctx.random.random() < 0.5
     for number in numbers:
-        scene.cluster.may_die(number)
-    if real:
+        ctx.cluster.expect_exit(number)
+    if is_fs_shutdown:
         for number in numbers:
             disks[number].volume.cut_power()
-    scene.cluster.kill_at_once(numbers)
-    return real
+    ctx.cluster.kill_simultaneously(numbers)
+    return is_fs_shutdown
 
 
-def restore_power(scene: Scene, *numbers: int, real: bool) -> None:
+def restore_power(ctx: FaultContext, *numbers: int, is_fs_shutdown: bool) -> None:
     """Puts the disks of these nodes into the state after a power failure, without starting the nodes."""
     for number in numbers:
-        disk = disks_of(scene)[number]
-        if real:
+        disk = node_disks(ctx)[number]
+        if is_fs_shutdown:
             disk.volume.restore_power()
-            disk.calls.all_is_synced()
-            scene.note(f"node{number} lost power")
+            disk.injector.mark_all_synced()
+            ctx.add_note(f"node{number} lost power")
         else:
-            lost = disk.calls.power_cut(Random(scene.random.random()))
-            scene.note(f"node{number} lost power: {'; '.join(lost) or 'no unsynced data'}")
+            lost = disk.injector.power_cut(Random(ctx.random.random()))
+            ctx.add_note(f"node{number} lost power: {'; '.join(lost) or 'no unsynced data'}")
 
 
-def ends_with(scene: Scene, number: int, status: int, because: str) -> None:
+def assert_exit_status(ctx: FaultContext, number: int, status: int, reason: str) -> None:
     """Waits for the node to exit on its own, and asserts that its exit status is `status`."""
-    got = scene.cluster.wait_exit(number, EXIT_S)
-    if got != status:
+    actual = ctx.cluster.wait_exit(number, EXIT_TIMEOUT_S)
+    if actual != status:
         raise AssertionError(
-            f"node{number} exited with status {got}, expected {status}: {because}\n{scene.cluster.nodes[number].tail(5)}"
+            f"node{number} exited with status {actual}, expected {status}: "
+            f"{reason}\n{ctx.cluster.nodes[number].tail(5)}"
         )
 
 
-def lead(scene: Scene, number: int) -> None:
+def make_leader(ctx: FaultContext, number: int) -> None:
     """Transfers leadership to the node, retrying until it is the leader."""
-    identity = scene.cluster.identity(number)
+    node_id = ctx.cluster.node_id(number)
 
-    def leads() -> bool:
+    def try_transfer() -> bool:
         with contextlib.suppress(RocinanteError):  # there may be no leader at the moment
-            scene.cluster.client.cluster.transfer(identity)
-        return scene.cluster.leader() == number
+            ctx.cluster.client.cluster.transfer(node_id)
+        return ctx.cluster.leader() == number
 
-    scene.cluster.wait_until(leads, f"node{number} is the leader")
+    ctx.cluster.wait_until(try_transfer, f"node{number} is the leader")
 
 
-def forget(scene: Scene, number: int) -> None:
+def discard_node(ctx: FaultContext, number: int) -> None:
     """Drops a removed and stopped node from the test cluster, so that a later node can reuse its number."""
-    if scene.cluster.nodes[number].running:
+    if ctx.cluster.nodes[number].running:
         raise AssertionError(f"node{number} is still running")
-    scene.cluster.wipe(number)
-    del scene.cluster.nodes[number]
+    ctx.cluster.wipe(number)
+    del ctx.cluster.nodes[number]
 
 
-def refuses_to_start(scene: Scene, number: int) -> tuple[int, str]:
+def start_expecting_failure(ctx: FaultContext, number: int) -> tuple[int, str]:
     """Starts a node that is expected to fail, and returns its exit status and its output other than log lines."""
-    log = scene.cluster.nodes[number].log
+    log = ctx.cluster.nodes[number].log
     offset = log.stat().st_size
-    scene.cluster.start(number, wait=False)
-    status = scene.cluster.wait_exit(number, EXIT_S)
-    return status, spoken(log.read_bytes()[offset:].decode(errors="replace"))
+    ctx.cluster.start(number, wait=False)
+    status = ctx.cluster.wait_exit(number, EXIT_TIMEOUT_S)
+    return status, strip_log_lines(log.read_bytes()[offset:].decode(errors="replace"))
 
 
-def spoken(text: str) -> str:
+def strip_log_lines(text: str) -> str:
     """Returns a node's output without the log lines, which start with a timestamp."""
     return "\n".join(line for line in text.splitlines() if not line.startswith("20"))
 
 
-def ask(node: NodeProcess, method: str, path: str, body: object = None) -> tuple[int, Any]:
+def http_request(node: NodeProcess, method: str, path: str, body: object = None) -> tuple[int, Any]:
     """Sends one HTTP request to a node. Returns the status (0 if there was no response) and the body, parsed as JSON if
     possible."""
     data = None if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
@@ -161,8 +162,8 @@ def ask(node: NodeProcess, method: str, path: str, body: object = None) -> tuple
     try:
         with urllib.request.urlopen(request, timeout=REST_TIMEOUT_S) as response:
             status, content = response.status, response.read()
-    except urllib.error.HTTPError as refusal:
-        status, content = refusal.code, refusal.read()
+    except urllib.error.HTTPError as http_error:
+        status, content = http_error.code, http_error.read()
     except (OSError, http.client.HTTPException) as error:
         return 0, str(error)
     try:
@@ -171,7 +172,7 @@ def ask(node: NodeProcess, method: str, path: str, body: object = None) -> tuple
         return status, content.decode(errors="replace")
 
 
-def alarms(status: Status | None) -> str:
+def format_alarms(status: Status | None) -> str:
     """Returns a node's alarms as one string, which is empty if it has none or did not respond."""
     if status is None:
         return ""

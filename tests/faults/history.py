@@ -24,62 +24,66 @@ from typing import Any, Final, Literal
 
 from tests.support.linearizability.checker import Call, Operation, Verdict, check
 
-How = Literal["ok", "refused", "unknown", "error"]
-WRITES: Final = ("put", "delete", "cas")
+Outcome = Literal["ok", "refused", "unknown", "error"]
+WRITE_OPS: Final = ("put", "delete", "cas")
 FLOW_WRITE: Final = "flow-put"
 FLOW_READ: Final = "flow-get"
-SHOWN_MAX: Final = 3
+REPORTED_MAX: Final = 3
 """Maximum number of reported violations of each kind. The rest can be found in the history."""
 
 
 @dataclass(slots=True)
-class Asked:
+class RecordedCall:
     """One client call and its outcome. `revision` is taken from the response header, and is 0 if there is none."""
 
     client: str
     key: str
-    verb: str
-    called: float
-    returned: float = 0.0
-    how: How = "unknown"
+    op: str
+    start_s: float
+    end_s: float = 0.0
+    outcome: Outcome = "unknown"
     value: str | None = None
     expected: str | None = None
     output: Any = None
     revision: int = 0
-    why: str = ""
+    reason: str = ""
 
 
-def write_history(path: Path, asked: Iterable[Asked]) -> None:
+def write_history(path: Path, history: Iterable[RecordedCall]) -> None:
     with path.open("w") as file:
-        file.writelines(json.dumps(asdict(one), separators=(",", ":")) + "\n" for one in asked)
+        file.writelines(json.dumps(asdict(call), separators=(",", ":")) + "\n" for call in history)
 
 
-def read_history(path: Path) -> list[Asked]:
-    return [Asked(**json.loads(line)) for line in path.read_text().splitlines()]
+def read_history(path: Path) -> list[RecordedCall]:
+    return [RecordedCall(**json.loads(line)) for line in path.read_text().splitlines()]
 
 
-def is_write(one: Asked) -> bool:
-    return one.verb in WRITES or one.verb == FLOW_WRITE
+def is_write(call: RecordedCall) -> bool:
+    return call.op in WRITE_OPS or call.op == FLOW_WRITE
 
 
-def operations(history: Iterable[Asked]) -> dict[str, list[Operation]]:
+def group_operations_by_key(history: Iterable[RecordedCall]) -> dict[str, list[Operation]]:
     """Groups the calls by key for the linearizability checker. Omits rejected calls, which had no effect, and failed
     reads."""
-    numbers: dict[str, int] = {}
-    found: dict[str, list[Operation]] = defaultdict(list)
-    for one in history:
-        if one.verb not in (*WRITES, "get") or one.how == "refused" or (one.verb == "get" and one.how != "ok"):
+    client_numbers: dict[str, int] = {}
+    by_key: dict[str, list[Operation]] = defaultdict(list)
+    for call in history:
+        if (
+            call.op not in (*WRITE_OPS, "get")
+            or call.outcome == "refused"
+            or (call.op == "get" and call.outcome != "ok")
+        ):
             continue
-        client = numbers.setdefault(one.client, len(numbers))
-        returned = one.returned if one.how == "ok" else math.inf
-        call = Call(one.verb, one.value, one.expected)
-        found[one.key].append(Operation(client, one.called, returned, call, one.output))
-    return dict(found)
+        client = client_numbers.setdefault(call.client, len(client_numbers))
+        end_s = call.end_s if call.outcome == "ok" else math.inf
+        model_call = Call(call.op, call.value, call.expected)
+        by_key[call.key].append(Operation(client, call.start_s, end_s, model_call, call.output))
+    return dict(by_key)
 
 
-def not_linearizable(history: Sequence[Asked]) -> list[str]:
+def check_linearizability(history: Sequence[RecordedCall]) -> list[str]:
     """Returns a violation for each key whose history is not linearizable or could not be decided by the checker."""
-    verdicts = {key: check(calls) for key, calls in operations(history).items()}
+    verdicts = {key: check(calls) for key, calls in group_operations_by_key(history).items()}
     return [
         f"key {key}: {verdict.value}"
         for key, verdict in sorted(verdicts.items())
@@ -87,79 +91,82 @@ def not_linearizable(history: Sequence[Asked]) -> list[str]:
     ]
 
 
-def revisions_that_go_back(history: Iterable[Asked]) -> list[str]:
+def check_revision_order(history: Iterable[RecordedCall]) -> list[str]:
     """Returns the violations of revision ordering.
 
     A call that starts after another has returned must see at least that call's revision. A write that changes something
     must get a higher revision, which no other write has."""
-    answered = [one for one in history if one.how == "ok" and one.revision]
-    moments = sorted(
-        [(one.called, 1, one) for one in answered] + [(one.returned, 0, one) for one in answered],
-        key=lambda moment: moment[:2],
+    acknowledged = [call for call in history if call.outcome == "ok" and call.revision]
+    events = sorted(
+        [(call.start_s, 1, call) for call in acknowledged] + [(call.end_s, 0, call) for call in acknowledged],
+        key=lambda event: event[:2],
     )
-    highest: Asked | None = None
-    floors: dict[int, Asked] = {}
-    writers: dict[int, Asked] = {}
+    highest: RecordedCall | None = None
+    floors: dict[int, RecordedCall] = {}
+    writers: dict[int, RecordedCall] = {}
     problems = []
-    for _, is_call, one in moments:
-        if is_call:
+    for _, is_start, call in events:
+        if is_start:
             if highest is not None:
-                floors[id(one)] = highest
+                floors[id(call)] = highest
             continue
-        if highest is None or one.revision > highest.revision:
-            highest = one
-        changed = one.verb == "put" or (one.verb == "cas" and one.output is True)
-        floor = floors.get(id(one))
-        if floor is not None and one.revision < floor.revision + changed:
-            problems.append(f"revision {one.revision} for {_short(one)} after {floor.revision} for {_short(floor)}")
-        if changed and (other := writers.setdefault(one.revision, one)) is not one:
-            problems.append(f"duplicate revision {one.revision}: {_short(one)} and {_short(other)}")
-    return problems[:SHOWN_MAX]
+        if highest is None or call.revision > highest.revision:
+            highest = call
+        changed = call.op == "put" or (call.op == "cas" and call.output is True)
+        floor = floors.get(id(call))
+        if floor is not None and call.revision < floor.revision + changed:
+            problems.append(
+                f"revision {call.revision} for {_describe_call(call)} after {floor.revision} for "
+                f"{_describe_call(floor)}"
+            )
+        if changed and (other := writers.setdefault(call.revision, call)) is not call:
+            problems.append(f"duplicate revision {call.revision}: {_describe_call(call)} and {_describe_call(other)}")
+    return problems[:REPORTED_MAX]
 
 
-def flows_that_are_wrong(history: Iterable[Asked]) -> list[str]:
+def check_flow_reads(history: Iterable[RecordedCall]) -> list[str]:
     """Returns the flow reads that violate batch atomicity, durability or ordering.
 
     Batches are applied atomically, acknowledged batches persist, and a write that its client abandoned is never applied
     after the next one. A read must therefore see the same counter in all records, between that of the last acknowledged
     write and that of the last attempted write."""
     acknowledged: dict[str, int] = {}
-    tried: dict[str, int] = {}
+    attempted: dict[str, int] = {}
     seen: dict[str, int] = {}
     problems = []
     # Each key has a single client, whose calls are sequential.
-    for one in sorted((one for one in history if one.verb in (FLOW_WRITE, FLOW_READ)), key=lambda one: one.called):
-        if one.verb == FLOW_WRITE:
-            tried[one.key] = int(str(one.value))
-            if one.how == "ok":
-                acknowledged[one.key] = int(str(one.value))
+    for call in sorted((call for call in history if call.op in (FLOW_WRITE, FLOW_READ)), key=lambda call: call.start_s):
+        if call.op == FLOW_WRITE:
+            attempted[call.key] = int(str(call.value))
+            if call.outcome == "ok":
+                acknowledged[call.key] = int(str(call.value))
             continue
-        if one.how != "ok":
+        if call.outcome != "ok":
             continue
-        low = max(acknowledged.get(one.key, 0), seen.get(one.key, 0))
-        counters = set(one.output)
-        if len(counters) != 1 or not low <= min(counters) <= tried.get(one.key, 0):
+        low = max(acknowledged.get(call.key, 0), seen.get(call.key, 0))
+        counters = set(call.output)
+        if len(counters) != 1 or not low <= min(counters) <= attempted.get(call.key, 0):
             problems.append(
-                f"flows {one.key}: read {sorted(counters)}, expected between {low} and {tried.get(one.key, 0)}"
+                f"flows {call.key}: read {sorted(counters)}, expected between {low} and {attempted.get(call.key, 0)}"
             )
-        seen[one.key] = max(counters)
-    return problems[:SHOWN_MAX]
+        seen[call.key] = max(counters)
+    return problems[:REPORTED_MAX]
 
 
-def unexplained(history: Iterable[Asked]) -> list[str]:
+def check_unexpected_errors(history: Iterable[RecordedCall]) -> list[str]:
     """Returns the calls that failed with an error that no fault explains."""
-    return [f"{_short(one)}: {one.why}" for one in history if one.how == "error"][:SHOWN_MAX]
+    return [f"{_describe_call(call)}: {call.reason}" for call in history if call.outcome == "error"][:REPORTED_MAX]
 
 
-def longest_gap(history: Iterable[Asked], begin: float, end: float) -> tuple[float, float]:
+def longest_write_gap(history: Iterable[RecordedCall], begin: float, end: float) -> tuple[float, float]:
     """Returns the duration and start time of the longest period without an acknowledged write that overlaps [begin,
     end]."""
-    moments = sorted(one.returned for one in history if one.how == "ok" and is_write(one))
-    before = [moment for moment in moments if moment <= begin]
-    inside = [moment for moment in moments if begin < moment <= end]
-    line = [before[-1] if before else begin, *inside, end]
-    return max((after - earlier, earlier) for earlier, after in pairwise(line))
+    ack_times = sorted(call.end_s for call in history if call.outcome == "ok" and is_write(call))
+    before = [ack_time for ack_time in ack_times if ack_time <= begin]
+    inside = [ack_time for ack_time in ack_times if begin < ack_time <= end]
+    boundaries = [before[-1] if before else begin, *inside, end]
+    return max((after - earlier, earlier) for earlier, after in pairwise(boundaries))
 
 
-def _short(one: Asked) -> str:
-    return f"{one.verb} {one.key} of {one.client} at {one.called:.3f}"
+def _describe_call(call: RecordedCall) -> str:
+    return f"{call.op} {call.key} of {call.client} at {call.start_s:.3f}"

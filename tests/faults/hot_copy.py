@@ -15,15 +15,15 @@ from random import Random
 from typing import Final
 
 from rocinante.errors import EXIT_DATA, EXIT_OK, EXIT_STORAGE
-from rocinante.storage.directory import ADVICE
-from tests.faults.syscall_faults import Place, last_words, lost
+from rocinante.storage.directory import CORRUPTION_ADVICE
+from tests.faults.syscall_faults import NodeSandbox, check_recovered_state, last_error_lines
 
 BLOCK_BYTES: Final = 4096
-_HARMLESS: Final = {"LOCK", "LOG", "LOG.old"}
-_BEGUN: Final = b'["copied", {}]\n'
+_IGNORED_FILES: Final = {"LOCK", "LOG", "LOG.old"}
+_COPY_STARTED_ENTRY: Final = b'["copied", {}]\n'
 
-Cut = Callable[[bytes], int]
-CUTS: Final[dict[str, Cut]] = {
+Truncation = Callable[[bytes], int]
+TRUNCATIONS: Final[dict[str, Truncation]] = {
     "last byte removed": lambda content: max(0, len(content.rstrip(b"\0")) - 1),
     "last block removed": lambda content: (max(0, len(content.rstrip(b"\0")) - 1)) // BLOCK_BYTES * BLOCK_BYTES,
     "empty": lambda _content: 0,
@@ -31,101 +31,110 @@ CUTS: Final[dict[str, Cut]] = {
 """Ways to truncate a file, each returning the new length. Preallocated zeros at the end do not count as content."""
 
 
-def copy_slowly(source: Path, target: Path, chance: Random, pause: Callable[[], None]) -> None:
+def copy_slowly(source: Path, target: Path, rng: Random, pause: Callable[[], None]) -> None:
     target.mkdir(exist_ok=True)
-    for each in chance.sample(found := list(source.iterdir()), len(found)):
+    for path in rng.sample(paths := list(source.iterdir()), len(paths)):
         pause()
         try:
-            if each.is_dir():
-                copy_slowly(each, target / each.name, chance, pause)
+            if path.is_dir():
+                copy_slowly(path, target / path.name, rng, pause)
             else:
-                shutil.copy2(each, target)
+                shutil.copy2(path, target)
         except FileNotFoundError:
             continue  # the node has deleted the file
 
 
-def copied(place: Place, chance: Random) -> Iterator[str]:
+def check_hot_copy(sandbox: NodeSandbox, rng: Random) -> Iterator[str]:
     """Copies the data directory of a running node, starts a node from the copy, and yields any violations."""
-    place.begin()
-    place.run(1, "stop")
-    copy = place.data.with_name("copy")
+    sandbox.reset()
+    sandbox.run(1, "stop")
+    copy = sandbox.data.with_name("copy")
     shutil.rmtree(copy, ignore_errors=True)
-    process = place.start(2, "kill")
+    process = sandbox.start(2, "kill")
 
     def pause() -> None:
         """Waits until the node has completed a random number of requests, possibly zero."""
-        wanted = place.notes_count() + chance.choice((0, 0, 0, 0, 1, 3))
-        while place.notes_count() < wanted and process.poll() is None:
+        target_count = sandbox.journal_length() + rng.choice((0, 0, 0, 0, 1, 3))
+        while sandbox.journal_length() < target_count and process.poll() is None:
             time.sleep(0.001)
 
-    first = place.notes_count() + 2 * chance.randrange(16)  # each request adds two journal entries
-    while place.notes_count() < first and process.poll() is None:
+    start_count = sandbox.journal_length() + 2 * rng.randrange(16)  # each request adds two journal entries
+    while sandbox.journal_length() < start_count and process.poll() is None:
         time.sleep(0.001)
-    place.note(_BEGUN)
-    copy_slowly(place.data, copy, chance, pause)
+    sandbox.append_journal(_COPY_STARTED_ENTRY)
+    copy_slowly(sandbox.data, copy, rng, pause)
     process.kill()
     process.wait()
-    shutil.rmtree(place.data)
-    copy.rename(place.data)
-    status, said = look(place)
+    shutil.rmtree(sandbox.data)
+    copy.rename(sandbox.data)
+    status, output = run_inspection(sandbox)
     if status == EXIT_OK:
-        yield from at_some_moment(place)
+        yield from check_point_in_time(sandbox)
     else:
-        yield from badly_refused(status, said)
+        yield from check_startup_failure(status, output)
 
 
-def look(place: Place) -> tuple[int, str]:
-    at = len(place.log)
-    status = place.run(3, "look")
-    return status, last_words(place.log[at:])
+def run_inspection(sandbox: NodeSandbox) -> tuple[int, str]:
+    offset = len(sandbox.log)
+    status = sandbox.run(3, "look")
+    return status, last_error_lines(sandbox.log[offset:])
 
 
-def badly_refused(status: int, said: str) -> Iterator[str]:
-    if status not in (EXIT_DATA, EXIT_STORAGE) or ADVICE not in said:
-        yield f"exited with status {status}: {said}"
+def check_startup_failure(status: int, output: str) -> Iterator[str]:
+    if status not in (EXIT_DATA, EXIT_STORAGE) or CORRUPTION_ADVICE not in output:
+        yield f"exited with status {status}: {output}"
 
 
-def at_some_moment(place: Place) -> Iterator[str]:
+def check_point_in_time(sandbox: NodeSandbox) -> Iterator[str]:
     """Yields a violation unless the recovered state is one that existed at some point after the copy started."""
     state: dict[str, str | None] = {}
-    later = [state]
-    has_begun = False
-    asked: dict[str, str | None] = {}
-    for what, changes in place.notes():
-        if what == "copied":
-            has_begun, later = True, [state, state | asked]
-        elif what == "asked":
-            asked = changes
-            later.append(state | asked)
-        elif what == "done":
-            state, asked = state | changes, {}
-            later = [*later, state] if has_begun else [state]
-        elif what == "found":
-            there = [{name: value for name, value in each.items() if value is not None} for each in later]
-            if changes not in there:
-                yield f"recovered state {changes} never existed after the copy started; the first valid state was {there[0]}"
+    candidates = [state]
+    has_started = False
+    pending: dict[str, str | None] = {}
+    for event, changes in sandbox.read_journal():
+        if event == "copied":
+            has_started, candidates = True, [state, state | pending]
+        elif event == "asked":
+            pending = changes
+            candidates.append(state | pending)
+        elif event == "done":
+            state, pending = state | changes, {}
+            candidates = [*candidates, state] if has_started else [state]
+        elif event == "found":
+            valid_states = [
+                {name: value for name, value in candidate.items() if value is not None} for candidate in candidates
+            ]
+            if changes not in valid_states:
+                yield (
+                    f"recovered state {changes} never existed after the copy started; "
+                    f"the first valid state was {valid_states[0]}"
+                )
             return
     yield "the node did not report its recovered state"
 
 
-def cut_files(place: Place, chance: Random, count: int | None = None) -> Iterator[str]:
+def check_truncated_files(sandbox: NodeSandbox, rng: Random, count: int | None = None) -> Iterator[str]:
     """Truncates each file of a killed node in turn, restarts the node, and yields any violations. `count` limits this
     to a random sample of cases."""
-    place.begin()
-    place.run(1, "stop")
-    place.run(2, "kill")
-    whole = place.data.with_name("whole")
-    shutil.rmtree(whole, ignore_errors=True)
-    place.data.rename(whole)
-    notes = place.notes_bytes()
-    files = [path.relative_to(whole) for path in sorted(whole.rglob("*")) if path.is_file()]
-    files = [path for path in files if path.name not in _HARMLESS and path.parts[0] != "monitoring"]
-    cases = [(path, how) for path in files for how in CUTS]
-    for path, how in cases if count is None else chance.sample(cases, count):
-        place.begin()
-        place.note(notes)
-        shutil.copytree(whole, place.data)
-        os.truncate(place.data / path, CUTS[how]((place.data / path).read_bytes()))
-        status, said = look(place)
-        complaints = lost(place.notes()) if status == EXIT_OK else badly_refused(status, said)
-        yield from (f"{path} {how}: {complaint}" for complaint in complaints)
+    sandbox.reset()
+    sandbox.run(1, "stop")
+    sandbox.run(2, "kill")
+    intact = sandbox.data.with_name("whole")
+    shutil.rmtree(intact, ignore_errors=True)
+    sandbox.data.rename(intact)
+    journal = sandbox.journal_bytes()
+    files = [path.relative_to(intact) for path in sorted(intact.rglob("*")) if path.is_file()]
+    files = [path for path in files if path.name not in _IGNORED_FILES and path.parts[0] != "monitoring"]
+    cases = [(path, truncation) for path in files for truncation in TRUNCATIONS]
+    for path, truncation in cases if count is None else rng.sample(cases, count):
+        sandbox.reset()
+        sandbox.append_journal(journal)
+        shutil.copytree(intact, sandbox.data)
+        os.truncate(sandbox.data / path, TRUNCATIONS[truncation]((sandbox.data / path).read_bytes()))
+        status, output = run_inspection(sandbox)
+        violations = (
+            check_recovered_state(sandbox.read_journal())
+            if status == EXIT_OK
+            else check_startup_failure(status, output)
+        )
+        yield from (f"{path} {truncation}: {violation}" for violation in violations)

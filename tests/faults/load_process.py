@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 from tests.faults.cluster import NetworkCluster
 
-END_S: Final = 180.0
+RESPONSE_TIMEOUT_S: Final = 180.0
 """Timeout for each response of the load generator, which reads all keys with retries at the end of a round."""
 
 
@@ -36,30 +36,33 @@ class LoadProcess:
             )
         return self
 
-    def begin(self, round_: int, seed: str) -> None:
+    def start_round(self, round_: int, seed: str) -> None:
         """Starts the load against the current nodes of the cluster."""
         nodes = [[node.endpoint, node.url] for node in self._cluster.nodes.values()]
-        self._order({"do": "begin", "round": round_, "nodes": nodes, "seed": seed})
+        self._send_command({"do": "begin", "round": round_, "nodes": nodes, "seed": seed})
 
     def end(self, file: Path) -> int:
         """Stops the load, has the history written to `file`, and returns the number of calls."""
-        return int(self._order({"do": "end", "file": str(file)})["calls"])
+        return int(self._send_command({"do": "end", "file": str(file)})["calls"])
 
-    def _order(self, order: dict[str, Any]) -> dict[str, Any]:
+    def _send_command(self, command: dict[str, Any]) -> dict[str, Any]:
         process = self._process
         assert process is not None
         assert process.stdin is not None
         assert process.stdout is not None
-        process.stdin.write(json.dumps(order) + "\n")
+        process.stdin.write(json.dumps(command) + "\n")
         process.stdin.flush()
-        answered, _, _ = select.select([process.stdout], [], [], END_S)
-        line = process.stdout.readline() if answered else ""
-        if not answered:
+        readable, _, _ = select.select([process.stdout], [], [], RESPONSE_TIMEOUT_S)
+        line = process.stdout.readline() if readable else ""
+        if not readable:
             process.kill()
         if not line:
-            raise RuntimeError(f"the load generator exited with status {process.wait(END_S)}: {self._log.read_text()[-2000:]}")
-        answer: dict[str, Any] = json.loads(line)
-        return answer
+            raise RuntimeError(
+                f"the load generator exited with status {process.wait(RESPONSE_TIMEOUT_S)}: "
+                f"{self._log.read_text()[-2000:]}"
+            )
+        response: dict[str, Any] = json.loads(line)
+        return response
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -72,7 +75,7 @@ class LoadProcess:
         assert self._process.stdout is not None
         self._process.stdin.close()
         try:
-            self._process.wait(END_S)
+            self._process.wait(RESPONSE_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()

@@ -29,15 +29,15 @@ CLIENTS_HOST: Final = 200
 NODES_MAX: Final = 64
 BRIDGE: Final = "bridge0"
 COMMAND_TIMEOUT_S: Final = 20.0
-NEEDS: Final = ("ip", "bridge", "nft", "nsenter", "setpriv")
+REQUIRED_TOOLS: Final = ("ip", "bridge", "nft", "nsenter", "setpriv")
 _CLONE_NEWNET: Final = 0x40000000
 
 
-def cannot_run() -> str:
+def lab_unavailable_reason() -> str:
     """Returns the reason why this host cannot create the test network, or "" if it can."""
     if os.geteuid() != 0:
         return "creating network namespaces requires root"
-    missing = [name for name in NEEDS if shutil.which(name) is None]
+    missing = [name for name in REQUIRED_TOOLS if shutil.which(name) is None]
     return f"missing tools: {', '.join(missing)} (see packaging/apt-test.txt)" if missing else ""
 
 
@@ -51,15 +51,17 @@ def node_mac(number: int) -> str:
     return f"02:00:0a:4d:00:{number:02x}"
 
 
-def run(*command: str, stdin: str | None = None) -> str:
+def run_command(*command: str, stdin: str | None = None) -> str:
     """Runs a command and returns its stdout. Raises RuntimeError with its stderr if it fails."""
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
-    if done.returncode:
-        raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip() or done.returncode}\n{stdin or ''}")
-    return done.stdout
+    result = subprocess.run(
+        command, input=stdin, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
+    )
+    if result.returncode:
+        raise RuntimeError(f"{' '.join(command)}: {result.stderr.strip() or result.returncode}\n{stdin or ''}")
+    return result.stdout
 
 
-def enter(name: str) -> None:
+def enter_namespace(name: str) -> None:
     """Moves this process into a network namespace. Must be called while the process has only one thread."""
     if threading.active_count() != 1:
         raise RuntimeError("a multithreaded process cannot enter a network namespace")
@@ -72,7 +74,7 @@ def enter(name: str) -> None:
         os.close(descriptor)
 
 
-def left_by(pid: int) -> list[str]:
+def list_namespaces(pid: int) -> list[str]:
     """Returns the remaining network namespaces of the run with this PID."""
     names = [path.name for path in NETNS.iterdir()] if NETNS.is_dir() else []
     return sorted(name for name in names if name.startswith(f"{PREFIX}{pid}-"))
@@ -85,20 +87,20 @@ def remove_leftovers() -> list[str]:
         if not path.name.startswith(PREFIX):
             continue
         pid = path.name.removeprefix(PREFIX).partition("-")[0]
-        if pid.isdigit() and not _is_a_run(int(pid)):
-            run("ip", "netns", "delete", path.name)
+        if pid.isdigit() and not _is_run_alive(int(pid)):
+            run_command("ip", "netns", "delete", path.name)
             removed.append(path.name)
     return removed
 
 
-def _is_a_run(pid: int) -> bool:
+def _is_run_alive(pid: int) -> bool:
     try:
         return b"python" in Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
         return False
 
 
-class Lab:
+class NetworkLab:
     """The bridge and network namespaces of one test run. A process may have only one instance."""
 
     def __init__(self) -> None:
@@ -106,17 +108,17 @@ class Lab:
         self.bridge_namespace: Final = f"{self._name}-bridge"
         self.clients_namespace: Final = f"{self._name}-clients"
         self._nodes: dict[int, str] = {}
-        self._made: list[str] = []
+        self._created: list[str] = []
 
     def open(self) -> None:
         """Creates the bridge and the clients' namespace, and enters the latter. Raises RuntimeError or OSError."""
         remove_leftovers()
-        self._make(self.bridge_namespace)
-        self._bridge("link", "add", BRIDGE, "type", "bridge", "stp_state", "0", "mcast_snooping", "0")
-        self._bridge("link", "set", BRIDGE, "up")
-        self._make(self.clients_namespace)
+        self._create_namespace(self.bridge_namespace)
+        self._run_bridge_ip("link", "add", BRIDGE, "type", "bridge", "stp_state", "0", "mcast_snooping", "0")
+        self._run_bridge_ip("link", "set", BRIDGE, "up")
+        self._create_namespace(self.clients_namespace)
         self._connect(self.clients_namespace, "clients", CLIENTS_HOST)
-        enter(self.clients_namespace)
+        enter_namespace(self.clients_namespace)
 
     def add_node(self, number: int) -> None:
         """Creates a node's namespace and connects it to the bridge. Does nothing if it already exists."""
@@ -125,18 +127,18 @@ class Lab:
         if number in self._nodes:
             return
         name = f"{self._name}-{number}"
-        self._make(name)
+        self._create_namespace(name)
         self._nodes[number] = name
         self._connect(name, f"n{number}", number)
 
-    def network(self, number: int) -> Path:
+    def namespace_path(self, number: int) -> Path:
         """Returns the path of a node's network namespace."""
         return NETNS / self._nodes[number]
 
-    def prefix(self, number: int) -> list[str]:
+    def command_prefix(self, number: int) -> list[str]:
         """Returns the prefix that runs a command in a node's network namespace. The process keeps its PID and its view
         of the file system."""
-        return ["nsenter", f"--net={self.network(number)}", "--"]
+        return ["nsenter", f"--net={self.namespace_path(number)}", "--"]
 
     @property
     def bridge_prefix(self) -> list[str]:
@@ -145,32 +147,32 @@ class Lab:
 
     def close(self) -> None:
         """Removes all namespaces of this run. The processes in them must have exited."""
-        for name in reversed(self._made):
+        for name in reversed(self._created):
             if (NETNS / name).exists():
-                run("ip", "netns", "delete", name)
-        self._made.clear()
+                run_command("ip", "netns", "delete", name)
+        self._created.clear()
         self._nodes.clear()
 
-    def _make(self, name: str) -> None:
-        self._made.append(name)
-        run("ip", "netns", "add", name)
-        run("ip", "-netns", name, "link", "set", "lo", "up")
+    def _create_namespace(self, name: str) -> None:
+        self._created.append(name)
+        run_command("ip", "netns", "add", name)
+        run_command("ip", "-netns", name, "link", "set", "lo", "up")
 
-    def _bridge(self, *arguments: str) -> None:
-        run("ip", "-netns", self.bridge_namespace, *arguments)
+    def _run_bridge_ip(self, *arguments: str) -> None:
+        run_command("ip", "-netns", self.bridge_namespace, *arguments)
 
     def _connect(self, name: str, port: str, host: int) -> None:
         """Connects a namespace's `eth0` to the bridge port `port` with a veth pair."""
         mac = node_mac(host)
-        self._bridge(
+        self._run_bridge_ip(
             "link", "add", port, "type", "veth", "peer", "name", "eth0", "address", mac, "netns", name
         )  # fmt: skip
         # Disable segmentation offload, so that a rule that drops one packet in ten does not count 64 KB as one packet.
-        self._bridge("link", "set", port, "gso_max_segs", "1", "master", BRIDGE, "up")
-        run("ip", "-netns", name, "link", "set", "eth0", "gso_max_segs", "1", "up")
-        run("ip", "-netns", name, "address", "add", f"{node_address(host)}/24", "dev", "eth0")
+        self._run_bridge_ip("link", "set", port, "gso_max_segs", "1", "master", BRIDGE, "up")
+        run_command("ip", "-netns", name, "link", "set", "eth0", "gso_max_segs", "1", "up")
+        run_command("ip", "-netns", name, "address", "add", f"{node_address(host)}/24", "dev", "eth0")
         # Use a static FDB entry, because packets delayed by the relay reach the bridge through a different port.
-        run("bridge", "-netns", self.bridge_namespace, "fdb", "replace", mac, "dev", port, "master", "static")
+        run_command("bridge", "-netns", self.bridge_namespace, "fdb", "replace", mac, "dev", port, "master", "static")
 
     def __enter__(self) -> Self:
         try:

@@ -20,13 +20,13 @@ class Round:
     number: int
     fault: Fault
     nodes: int
-    draw: str
+    seed: str
     """Seed for all random choices of the round."""
     is_long: bool = False
     """Whether the fault lasts long enough to check that the health probes report it (see probes.py)."""
 
 
-class Stint(NamedTuple):
+class RoundGroup(NamedTuple):
     """Rounds that run consecutively on the same cluster."""
 
     nodes: int
@@ -38,7 +38,9 @@ class Stint(NamedTuple):
         return self.rounds[0].fault
 
 
-def plan(seed: str, rounds: int, faults: Sequence[Fault], sizes: Sequence[int], *, long: bool = False) -> list[Stint]:
+def generate_plan(
+    seed: str, rounds: int, faults: Sequence[Fault], sizes: Sequence[int], *, long: bool = False
+) -> list[RoundGroup]:
     """Generates a plan of `rounds` rounds, grouped by cluster.
 
     `sizes` are the requested cluster sizes, and faults that support none of them are skipped. If `long` is true, the
@@ -47,24 +49,24 @@ def plan(seed: str, rounds: int, faults: Sequence[Fault], sizes: Sequence[int], 
     if not usable:
         raise ValueError(f"no selected fault supports clusters of {', '.join(map(str, sizes))} nodes")
     rng = random.Random(f"plan/{seed}")
-    stints: list[Stint] = []
+    groups: list[RoundGroup] = []
     number = 0
     while number < rounds:
-        deck = rng.sample(usable, len(usable))[: rounds - number]
-        cards = []
-        for fault in deck:
+        shuffled = rng.sample(usable, len(usable))[: rounds - number]
+        batch = []
+        for fault in shuffled:
             number += 1
             nodes = rng.choice([size for size in fault.sizes if size in sizes])
-            cards.append(Round(number, fault, nodes, f"{seed}/{number}", long and number <= len(usable)))
-        stints += plan_of(cards)
-    return stints
+            batch.append(Round(number, fault, nodes, f"{seed}/{number}", long and number <= len(usable)))
+        groups += group_rounds(batch)
+    return groups
 
 
-def plan_of(cards: Sequence[Round]) -> list[Stint]:
+def group_rounds(batch: Sequence[Round]) -> list[RoundGroup]:
     """Groups rounds by the cluster that they need, and otherwise preserves their order."""
     groups: dict[str, list[Round]] = {}
-    for card in cards:
-        rig = f"{card.fault.rig.__module__}.{card.fault.rig.__qualname__}" if card.fault.rig is not None else ""
-        key = f"{card.nodes} {json.dumps(card.fault.options, sort_keys=True)} {rig}"
-        groups.setdefault(key, []).append(card)
-    return [Stint(group[0].nodes, tuple(group)) for group in groups.values()]
+    for round_ in batch:
+        rig = f"{round_.fault.rig.__module__}.{round_.fault.rig.__qualname__}" if round_.fault.rig is not None else ""
+        key = f"{round_.nodes} {json.dumps(round_.fault.options, sort_keys=True)} {rig}"
+        groups.setdefault(key, []).append(round_)
+    return [RoundGroup(group[0].nodes, tuple(group)) for group in groups.values()]

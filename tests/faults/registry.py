@@ -27,48 +27,48 @@ from typing import Any, Final, Literal
 from tests.faults.cluster import NetworkCluster
 from tests.support.cluster import ClusterFailure
 
-Where = Literal["faulted", "others", "any"]
-Inject = Callable[["FaultContext"], Iterator[None]]
+LogScope = Literal["faulted", "others", "any"]
+FaultFunction = Callable[["FaultContext"], Iterator[None]]
 Rig = Callable[[NetworkCluster], AbstractContextManager[None]]
 
-POLL_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 GAP_S_MAX: Final = 15.0
 """Maximum time between two acknowledged writes, in addition to the duration of the fault. An election takes one to two
 seconds with the default timers, and the rest is a margin for busy hosts."""
 
 
 @dataclass(frozen=True, slots=True)
-class Expect:
+class LogPattern:
     """A regular expression that is searched for in the logs of a round. Depending on `scope`, an expected pattern must
     appear on every faulted node, on at least one other node, or on any node."""
 
-    where: Where
+    scope: LogScope
     pattern: str
 
-    def missing(self, logs: Mapping[int, str], faulted: Iterable[int]) -> list[str]:
+    def check_expected(self, logs: Mapping[int, str], faulted: Iterable[int]) -> list[str]:
         """Returns a violation for each place where the pattern is expected but was not logged."""
-        found = self._found(logs)
-        chosen = set(faulted)
-        if self.where == "faulted":
-            return [f"node{n} did not log /{self.pattern}/" for n in sorted(chosen - found)]
-        candidates = set(logs) - chosen if self.where == "others" else set(logs)
-        if found & candidates:
+        matching = self._matching_nodes(logs)
+        faulted_nodes = set(faulted)
+        if self.scope == "faulted":
+            return [f"node{n} did not log /{self.pattern}/" for n in sorted(faulted_nodes - matching)]
+        candidates = set(logs) - faulted_nodes if self.scope == "others" else set(logs)
+        if matching & candidates:
             return []
         return [f"none of {', '.join(f'node{n}' for n in sorted(candidates))} logged /{self.pattern}/"]
 
-    def present(self, logs: Mapping[int, str], faulted: Iterable[int]) -> list[str]:
+    def check_forbidden(self, logs: Mapping[int, str], faulted: Iterable[int]) -> list[str]:
         """Returns a violation for each node in scope that logged the forbidden pattern."""
-        chosen = set(faulted)
-        meant = {"faulted": chosen, "others": set(logs) - chosen, "any": set(logs)}[self.where]
-        return [f"node{n} logged /{self.pattern}/" for n in sorted(self._found(logs) & meant)]
+        faulted_nodes = set(faulted)
+        in_scope = {"faulted": faulted_nodes, "others": set(logs) - faulted_nodes, "any": set(logs)}[self.scope]
+        return [f"node{n} logged /{self.pattern}/" for n in sorted(self._matching_nodes(logs) & in_scope)]
 
-    def _found(self, logs: Mapping[int, str]) -> set[int]:
-        wanted = re.compile(self.pattern, re.MULTILINE)
-        return {number for number, text in logs.items() if wanted.search(text)}
+    def _matching_nodes(self, logs: Mapping[int, str]) -> set[int]:
+        regex = re.compile(self.pattern, re.MULTILINE)
+        return {number for number, text in logs.items() if regex.search(text)}
 
 
 @dataclass(slots=True)
-class Scene:
+class FaultContext:
     """The context passed to a fault: the cluster, the random generator, and what the fault records for the report."""
 
     cluster: NetworkCluster
@@ -101,7 +101,7 @@ class Scene:
             return [leader, *self.random.sample(self.others(leader), count - 1)]
         return self.random.sample(self.others(leader), count)
 
-    def fault(self, *numbers: int) -> int:
+    def mark_faulted(self, *numbers: int) -> int:
         """Marks these nodes as the targets of the fault (the "faulted" scope of `LogPattern`), and returns the first
         one."""
         self.faulted.update(numbers)
@@ -110,26 +110,26 @@ class Scene:
     def wait(self, seconds: float) -> None:
         """Sleeps while the load continues. Raises ClusterFailure as soon as a node exits unexpectedly."""
         deadline = time.monotonic() + seconds
-        while (left_s := deadline - time.monotonic()) > 0:
-            if died := self.cluster.died():
-                raise ClusterFailure(f"nodes exited unexpectedly: {', '.join(f'node{number}' for number in died)}")
-            time.sleep(min(POLL_S, left_s))
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            if crashed := self.cluster.crashed_nodes():
+                raise ClusterFailure(f"nodes exited unexpectedly: {', '.join(f'node{number}' for number in crashed)}")
+            time.sleep(min(POLL_INTERVAL_S, remaining_s))
 
     def wait_logged(self, pattern: str, *numbers: int) -> None:
         """Waits until one of these nodes has logged `pattern` in this round. On a busy host a fault may take effect
         late, and it must not be healed before that."""
-        wanted = re.compile(pattern, re.MULTILINE)
+        regex = re.compile(pattern, re.MULTILINE)
         self.cluster.wait_until(
-            lambda: any(wanted.search(self.cluster.logged(number)) for number in numbers),
+            lambda: any(regex.search(self.cluster.log_since_mark(number)) for number in numbers),
             f"{' or '.join(f'node{number}' for number in numbers)} logs /{pattern}/",
         )
 
-    def hit(self, count: int) -> None:
+    def record_hits(self, count: int) -> None:
         """Adds to the number of times the fault took effect, such as dropped packets or failed writes. The round fails
         if the total is 0."""
         self.hits = (self.hits or 0) + count
 
-    def note(self, text: str) -> None:
+    def add_note(self, text: str) -> None:
         """Adds a note that is stored with the round's result and printed if the round fails."""
         self.notes.append(text)
 
@@ -137,14 +137,14 @@ class Scene:
 @dataclass(frozen=True, slots=True)
 class Fault:
     name: str
-    about: str
-    inject: Inject
+    description: str
+    inject: FaultFunction
     sizes: Sequence[int] = (3, 5)
     """Cluster sizes that the fault supports."""
     lasts_s: tuple[float, float] = (1.5, 4.0)
     """Minimum and maximum of the random time between injection and healing."""
-    expects: Sequence[Expect] = ()
-    forbids: Sequence[Expect] = ()
+    expects: Sequence[LogPattern] = ()
+    forbids: Sequence[LogPattern] = ()
     """Patterns that must not appear in the logs."""
     tolerates: Sequence[str] = ()
     """Regular expressions for the FATAL, ERROR and traceback lines that this fault causes. Any other such line fails
@@ -168,14 +168,14 @@ class Fault:
 _FAULTS: Final[dict[str, Fault]] = {}
 
 
-def fault(name: str, **more: Any) -> Callable[[Inject], Inject]:
+def fault(name: str, **fields: Any) -> Callable[[FaultFunction], FaultFunction]:
     """Returns a decorator that registers a fault. Keyword arguments set fields of `Fault`, and the first docstring line
     is the description shown by `--list`."""
 
-    def register(inject: Inject) -> Inject:
+    def register(inject: FaultFunction) -> FaultFunction:
         assert inject.__doc__
         assert name not in _FAULTS
-        _FAULTS[name] = Fault(name, inject.__doc__.strip().splitlines()[0], inject, **more)
+        _FAULTS[name] = Fault(name, inject.__doc__.strip().splitlines()[0], inject, **fields)
         return inject
 
     return register
@@ -185,5 +185,5 @@ def all_faults() -> dict[str, Fault]:
     """Returns all faults by name, in the order of the modules in tests/faults/nemeses."""
     from tests.faults import nemeses  # imported here because its modules import `fault`
 
-    nemeses.load()
+    nemeses.import_fault_modules()
     return dict(_FAULTS)

@@ -27,7 +27,7 @@ DELAY_IN: Final = "delay-in"
 DELAY_OUT: Final = "delay-out"
 JITTER: Final = 0.1
 FRAME_BYTES_MAX: Final = 65_536
-HELD_MAX: Final = 100_000
+QUEUED_FRAMES_MAX: Final = 100_000
 """Maximum number of queued frames. Further frames are dropped, as by a router with a full queue."""
 _IPV4: Final = b"\x08\x00"
 _TUNSETIFF: Final = 0x400454CA
@@ -42,7 +42,7 @@ def open_tap(name: str) -> int:
     return descriptor
 
 
-class Relay:
+class DelayRelay:
     """Forwards frames from one TAP device to another after a delay. `low_s` and `high_s` bound the base delay of each
     direction."""
 
@@ -53,7 +53,7 @@ class Relay:
         self._rng = rng
         self._delays_s: dict[bytes, float] = {}
         """Base delay of each direction, keyed by the frame's two MAC addresses."""
-        self._held: list[tuple[float, int, bytes]] = []
+        self._queue: list[tuple[float, int, bytes]] = []
         self.packets = 0
         self.dropped = 0
         self.running = True
@@ -62,12 +62,12 @@ class Relay:
         with selectors.DefaultSelector() as selector:
             selector.register(self._source, selectors.EVENT_READ)
             while self.running:
-                timeout_s = max(0.0, self._held[0][0] - time.monotonic()) if self._held else 0.2
+                timeout_s = max(0.0, self._queue[0][0] - time.monotonic()) if self._queue else 0.2
                 if selector.select(timeout_s):
-                    self._take()
-                self._release(time.monotonic())
+                    self._receive_frames()
+                self._send_due_frames(time.monotonic())
 
-    def _take(self) -> None:
+    def _receive_frames(self) -> None:
         """Reads all available frames and queues them with their due times."""
         while True:
             try:
@@ -76,7 +76,7 @@ class Relay:
                 return
             if frame[12:14] != _IPV4:
                 continue  # traffic that this host itself sends on a new interface
-            if len(self._held) >= HELD_MAX:
+            if len(self._queue) >= QUEUED_FRAMES_MAX:
                 self.dropped += 1
                 continue
             direction = frame[:12]
@@ -85,17 +85,17 @@ class Relay:
                 delay_s = self._delays_s[direction] = self._rng.uniform(*self._bounds_s)
             self.packets += 1
             due = time.monotonic() + delay_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
-            heapq.heappush(self._held, (due, self.packets, frame))
+            heapq.heappush(self._queue, (due, self.packets, frame))
 
-    def _release(self, now: float) -> None:
-        while self._held and self._held[0][0] <= now:
-            frame = heapq.heappop(self._held)[2]
+    def _send_due_frames(self, now: float) -> None:
+        while self._queue and self._queue[0][0] <= now:
+            frame = heapq.heappop(self._queue)[2]
             try:
                 os.write(self._target, frame)
             except BlockingIOError:
                 self.dropped += 1
 
-    def summary(self) -> dict[str, object]:
+    def format_status(self) -> dict[str, object]:
         delays_ms = sorted(round(delay_s * 1000, 1) for delay_s in self._delays_s.values())
         return {"packets": self.packets, "dropped": self.dropped, "delays_ms": delays_ms}
 
@@ -103,7 +103,7 @@ class Relay:
 def main() -> int:
     low_ms, high_ms, seed = float(sys.argv[1]), float(sys.argv[2]), sys.argv[3]
     source, target = open_tap(DELAY_IN), open_tap(DELAY_OUT)
-    relay = Relay(source, target, low_ms / 1000, high_ms / 1000, random.Random(seed))
+    relay = DelayRelay(source, target, low_ms / 1000, high_ms / 1000, random.Random(seed))
 
     def stop(*_: object) -> None:
         relay.running = False
@@ -111,7 +111,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, stop)
     print("ready", flush=True)
     relay.run()
-    print(json.dumps(relay.summary()), flush=True)
+    print(json.dumps(relay.format_status()), flush=True)
     return 0
 
 

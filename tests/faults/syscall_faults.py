@@ -19,232 +19,244 @@ from random import Random
 from typing import Final, NamedTuple
 
 from rocinante.errors import EXIT_OK, EXIT_STORAGE, EXIT_TEMPORARY
-from tests.faults.preload import Act, FaultyDisk, Operation, Rule
-from tests.support.forkserver import Forked, Nursery
+from tests.faults.preload import FaultAction, FaultRule, FaultyDisk, Operation
+from tests.support.forkserver import ForkedProcess, ForkServer
 
-RUN_S: Final = 120.0
-FULL: Final = (errno.ENOSPC, errno.EDQUOT)
-NO_DESCRIPTOR: Final = (errno.EMFILE, errno.ENFILE)
-CHANGES: Final = (
+RUN_TIMEOUT_S: Final = 120.0
+DISK_FULL_ERRORS: Final = (errno.ENOSPC, errno.EDQUOT)
+FD_LIMIT_ERRORS: Final = (errno.EMFILE, errno.ENFILE)
+MODIFYING_OPERATIONS: Final = (
     Operation.WRITE | Operation.SYNC | Operation.RENAME | Operation.OPEN | Operation.UNLINK | Operation.MAKE
 )
-ERRORS: Final = {
-    Operation.DESCRIPTOR: NO_DESCRIPTOR,
-    Operation.OPEN: (*FULL, errno.EIO, errno.EROFS),
-    Operation.WRITE: (*FULL, errno.EIO, errno.EROFS),
-    Operation.SYNC: (*FULL, errno.EIO, errno.EROFS),
-    Operation.RENAME: (*FULL, errno.EIO, errno.EROFS),
+ERRORS_BY_OPERATION: Final = {
+    Operation.DESCRIPTOR: FD_LIMIT_ERRORS,
+    Operation.OPEN: (*DISK_FULL_ERRORS, errno.EIO, errno.EROFS),
+    Operation.WRITE: (*DISK_FULL_ERRORS, errno.EIO, errno.EROFS),
+    Operation.SYNC: (*DISK_FULL_ERRORS, errno.EIO, errno.EROFS),
+    Operation.RENAME: (*DISK_FULL_ERRORS, errno.EIO, errno.EROFS),
     Operation.UNLINK: (errno.EIO, errno.EROFS),
-    Operation.MAKE: (*FULL, errno.EIO, errno.EROFS),
-    Operation.ROOM: (*FULL, errno.EIO, errno.EROFS),
+    Operation.MAKE: (*DISK_FULL_ERRORS, errno.EIO, errno.EROFS),
+    Operation.ROOM: (*DISK_FULL_ERRORS, errno.EIO, errno.EROFS),
     Operation.MAP: (errno.ENFILE, errno.ENOMEM),
     Operation.READ: (errno.EIO,),
 }
 """The errno values that each kind of system call can fail with."""
-KILLS: Final = (Act.KILL_BEFORE, Act.KILL_PARTIAL, Act.KILL_AFTER)
-_WIPE: Final = re.compile(r"wipe|move its directory away|join again|rejoin")
-_REPLACE: Final = re.compile(r"replace it|is repaired")
-_FLAWS: Final = re.compile(r"Traceback|AssertionError|terminate called")
+KILL_ACTIONS: Final = (FaultAction.KILL_BEFORE, FaultAction.KILL_PARTIAL, FaultAction.KILL_AFTER)
+_WIPE_ADVICE: Final = re.compile(r"wipe|move its directory away|join again|rejoin")
+_REPLACE_DISK_ADVICE: Final = re.compile(r"replace it|is repaired")
+_CRASH_PATTERN: Final = re.compile(r"Traceback|AssertionError|terminate called")
 
 
-class Life(NamedTuple):
-    calls: Operation
-    number: int
+class SyscallScenario(NamedTuple):
+    operations: Operation
+    call_index: int
     """Zero-based index of the system call at which the fault is injected."""
     error: int
-    act: Act = Act.FAIL
-    lasts: bool = False
+    action: FaultAction = FaultAction.FAIL
+    is_persistent: bool = False
     """Whether all later calls fail too, until the fault is cleared."""
-    power: bool = False
+    has_power_cut: bool = False
     """Whether a power failure follows and discards unsynced data."""
 
     def __str__(self) -> str:
-        what = errno.errorcode[self.error] if self.error else self.act.name
-        more = [word for word, holds in (("lasts", self.lasts), ("power", self.power)) if holds]
-        return " ".join([self.calls.name if self.error else "ANY", str(self.number), what, *more])  # type: ignore[list-item]
+        effect = errno.errorcode[self.error] if self.error else self.action.name
+        flags = [word for word, is_set in (("lasts", self.is_persistent), ("power", self.has_power_cut)) if is_set]
+        return " ".join([self.operations.name if self.error else "ANY", str(self.call_index), effect, *flags])  # type: ignore[list-item]
 
 
-def named(name: str) -> Life:
+def parse_scenario(name: str) -> SyscallScenario:
     """Parses a scenario from its name, as produced by `SyscallScenario.__str__`."""
-    calls, number, what, *more = name.split()
-    if calls == "ANY":
-        return Life(CHANGES, int(number), 0, Act[what], power="power" in more)
-    return Life(Operation[calls], int(number), getattr(errno, what), lasts="lasts" in more, power="power" in more)
+    operation_name, number, effect, *flags = name.split()
+    if operation_name == "ANY":
+        return SyscallScenario(
+            MODIFYING_OPERATIONS, int(number), 0, FaultAction[effect], has_power_cut="power" in flags
+        )
+    return SyscallScenario(
+        Operation[operation_name],
+        int(number),
+        getattr(errno, effect),
+        is_persistent="lasts" in flags,
+        has_power_cut="power" in flags,
+    )
 
 
-class Place:
+class NodeSandbox:
     """A working directory with a faulty disk, in which single-node scenarios run one after another."""
 
-    _forking = threading.Lock()
+    _fork_lock = threading.Lock()
 
-    def __init__(self, place: Path) -> None:
-        self.data = place / "node1"
-        self._notes, self._log = place / "notes", place / "log"
-        self.disk = FaultyDisk(self.data, place / "control")
-        self._nursery = Nursery(self.disk.environment())
+    def __init__(self, directory: Path) -> None:
+        self.data = directory / "node1"
+        self._journal, self._log = directory / "notes", directory / "log"
+        self.disk = FaultyDisk(self.data, directory / "control")
+        self._nursery = ForkServer(self.disk.environment())
 
     def close(self) -> None:
         self._nursery.close()
         self.disk.close()
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Removes the data, journal and log of the previous scenario."""
         shutil.rmtree(self.data, ignore_errors=True)
-        self.disk.all_is_synced()
-        self._notes.write_bytes(b"")
+        self.disk.mark_all_synced()
+        self._journal.write_bytes(b"")
         self._log.write_bytes(b"")
 
     @property
     def log(self) -> str:
         return self._log.read_text(errors="replace")
 
-    def keep(self, name: str) -> None:
+    def save_artifacts(self, name: str) -> None:
         """Copies the log, journal and data of the last scenario to `failed/NAME` for debugging."""
-        where = self.data.parent / "failed" / name.replace(" ", "-")
-        where.mkdir(parents=True)
-        for file in (self._log, self._notes):
-            shutil.copy(file, where)
+        target_dir = self.data.parent / "failed" / name.replace(" ", "-")
+        target_dir.mkdir(parents=True)
+        for file in (self._log, self._journal):
+            shutil.copy(file, target_dir)
         if self.data.exists():
-            shutil.copytree(self.data, where / self.data.name)
+            shutil.copytree(self.data, target_dir / self.data.name)
 
-    def start(self, number: int, end: str) -> Forked:
+    def start(self, number: int, mode: str) -> ForkedProcess:
         """Starts one run of the workload and returns its process."""
-        with self._log.open("ab") as log, self._forking:
-            arguments = [str(self.data), str(self._notes), str(number), end]
+        with self._log.open("ab") as log, self._fork_lock:
+            arguments = [str(self.data), str(self._journal), str(number), mode]
             return self._nursery.fork(arguments, os.environ, log, module="tests.faults.workload")
 
-    def run(self, number: int, end: str) -> int:
+    def run(self, number: int, mode: str) -> int:
         """Runs the workload once and returns its exit status."""
-        process = self.start(number, end)
+        process = self.start(number, mode)
         try:
-            return process.wait(RUN_S)
+            return process.wait(RUN_TIMEOUT_S)
         finally:
             process.kill()
             process.wait()
 
-    def note(self, lines: bytes) -> None:
+    def append_journal(self, lines: bytes) -> None:
         """Appends lines to the journal, which the node may be writing concurrently."""
-        with self._notes.open("ab", buffering=0) as file:
+        with self._journal.open("ab", buffering=0) as file:
             file.write(lines)
 
-    def notes_bytes(self) -> bytes:
-        return self._notes.read_bytes()
+    def journal_bytes(self) -> bytes:
+        return self._journal.read_bytes()
 
-    def notes_count(self) -> int:
-        return self.notes_bytes().count(b"\n")
+    def journal_length(self) -> int:
+        return self.journal_bytes().count(b"\n")
 
-    def notes(self) -> Iterator[tuple[str, dict[str, str | None]]]:
-        for line in self.notes_bytes().splitlines():
-            what, changes, *_ = json.loads(line)
-            yield what, changes
+    def read_journal(self) -> Iterator[tuple[str, dict[str, str | None]]]:
+        for line in self.journal_bytes().splitlines():
+            event, changes, *_ = json.loads(line)
+            yield event, changes
 
-    def failures(self, lives: Iterable[Life]) -> Iterator[str]:
+    def run_scenarios(self, scenarios: Iterable[SyscallScenario]) -> Iterator[str]:
         """Runs the scenarios and yields their violations. The files of failed scenarios are kept."""
-        for life in lives:
-            if complaints := list(self.live(life)):
-                self.keep(str(life))
-            yield from (f"{life}: {complaint}" for complaint in complaints)
+        for scenario in scenarios:
+            if violations := list(self.run_scenario(scenario)):
+                self.save_artifacts(str(scenario))
+            yield from (f"{scenario}: {violation}" for violation in violations)
 
-    def live(self, life: Life) -> Iterator[str]:
+    def run_scenario(self, scenario: SyscallScenario) -> Iterator[str]:
         """Runs one scenario and yields its violations."""
-        self.begin()
-        if life.error:
-            times = -1 if life.lasts else 1
-            rule = self.disk.fail(life.calls, life.error, skip=life.number, times=times)
+        self.reset()
+        if scenario.error:
+            times = -1 if scenario.is_persistent else 1
+            rule = self.disk.fail(scenario.operations, scenario.error, skip=scenario.call_index, times=times)
         else:
-            rule = self.disk.die(life.act, life.calls, skip=life.number)
-        for number, end in ((1, "stop"), (2, "kill")):
-            if rule.hits and not life.lasts:
+            rule = self.disk.kill_at(scenario.action, scenario.operations, skip=scenario.call_index)
+        for number, mode in ((1, "stop"), (2, "kill")):
+            if rule.hits and not scenario.is_persistent:
                 break  # the remaining run would only repeat the start of another scenario
-            at = len(self.log)
-            yield from _complaints(life, rule, end, self.run(number, end), self.log[at:])
+            offset = len(self.log)
+            yield from _check_exit(scenario, rule, mode, self.run(number, mode), self.log[offset:])
         self.disk.clear()
-        if life.power:
-            self.disk.power_cut(Random(str(life)))
-        at = len(self.log)
+        if scenario.has_power_cut:
+            self.disk.power_cut(Random(str(scenario)))
+        offset = len(self.log)
         status = self.run(3, "look")
-        if status != EXIT_OK or _FLAWS.search(self.log[at:]):
-            yield f"exited with status {status} on a healthy disk: {last_words(self.log[at:])}"
-        yield from lost(self.notes())
+        if status != EXIT_OK or _CRASH_PATTERN.search(self.log[offset:]):
+            yield f"exited with status {status} on a healthy disk: {last_error_lines(self.log[offset:])}"
+        yield from check_recovered_state(self.read_journal())
 
 
-def last_words(log: str) -> str:
+def last_error_lines(log: str) -> str:
     lines = [line for line in log.splitlines() if "INFO" not in line]
     return " / ".join(lines[-2:])
 
 
-def _complaints(life: Life, rule: Rule, end: str, status: int, log: str) -> Iterator[str]:
+def _check_exit(scenario: SyscallScenario, rule: FaultRule, mode: str, status: int, log: str) -> Iterator[str]:
     """Yields violations in how a run ended after a possible disk fault.
 
     The node may exit, but it must report the cause, and its exit status must request a restart if that can help. It
     must not advise wiping the data unless the disk is broken."""
-    if flaw := _FLAWS.search(log):
-        yield f"{flaw[0]}: {last_words(log)}"
-    if status == -signal.SIGKILL and (end == "kill" or life.act in KILLS):
+    if crash := _CRASH_PATTERN.search(log):
+        yield f"{crash[0]}: {last_error_lines(log)}"
+    if status == -signal.SIGKILL and (mode == "kill" or scenario.action in KILL_ACTIONS):
         return
-    if status == -signal.SIGBUS and life.calls is Operation.READ:
+    if status == -signal.SIGBUS and scenario.operations is Operation.READ:
         return  # LevelDB memory-maps its SSTables
     if status == EXIT_OK:
         return
-    said = last_words(log)
+    output = last_error_lines(log)
     if not rule.hits or status not in (EXIT_STORAGE, EXIT_TEMPORARY):
-        yield f"exited with status {status}: {said}"
-    elif os.strerror(life.error) not in said:
-        yield f"exited with status {status} without reporting the cause: {said}"
-    elif life.error != errno.EIO and _WIPE.search(said):
-        yield f"advised wiping the data although it is intact: {said}"
-    elif life.calls is Operation.READ and not _REPLACE.search(said):
-        yield f"did not report that the disk is broken: {said}"
-    elif life.error in NO_DESCRIPTOR and status != EXIT_TEMPORARY:
-        yield f"exited with status {status}, which does not trigger a restart: {said}"
+        yield f"exited with status {status}: {output}"
+    elif os.strerror(scenario.error) not in output:
+        yield f"exited with status {status} without reporting the cause: {output}"
+    elif scenario.error != errno.EIO and _WIPE_ADVICE.search(output):
+        yield f"advised wiping the data although it is intact: {output}"
+    elif scenario.operations is Operation.READ and not _REPLACE_DISK_ADVICE.search(output):
+        yield f"did not report that the disk is broken: {output}"
+    elif scenario.error in FD_LIMIT_ERRORS and status != EXIT_TEMPORARY:
+        yield f"exited with status {status}, which does not trigger a restart: {output}"
 
 
-def lost(notes: Iterator[tuple[str, dict[str, str | None]]]) -> Iterator[str]:
+def check_recovered_state(journal: Iterator[tuple[str, dict[str, str | None]]]) -> Iterator[str]:
     """Yields a violation for each recovered value that is inconsistent with the requested and acknowledged writes."""
     possible: dict[str, set[str | None]] = {}
     before: dict[str, set[str | None]] = {}
-    for what, changes in notes:
-        if what == "found":
+    for event, changes in journal:
+        if event == "found":
             for name in sorted(possible.keys() | changes.keys()):
-                found, right = changes.get(name), possible.get(name, {None})
-                if found not in right:
-                    yield f"{name} is {found!r}, expected {' or '.join(map(repr, right))}"
+                actual, allowed = changes.get(name), possible.get(name, {None})
+                if actual not in allowed:
+                    yield f"{name} is {actual!r}, expected {' or '.join(map(repr, allowed))}"
             return
         for name, value in changes.items():
-            if what == "asked":
+            if event == "asked":
                 before[name] = possible.get(name, {None})
                 possible[name] = before[name] | {value}
-            elif what == "refused":
+            elif event == "refused":
                 possible[name] = before[name]
-            elif what == "done":
+            elif event == "done":
                 possible[name] = {value}
     yield "the node did not report its recovered state"
 
 
-def all_lives(place: Place) -> list[Life]:
+def generate_scenarios(sandbox: NodeSandbox) -> list[SyscallScenario]:
     """Generates all scenarios: each system call of a fault-free run combined with each of its errors, and a kill at
     each call that modifies the disk."""
-    place.begin()
-    counts = {calls: place.disk.count(calls) for calls in (*ERRORS, CHANGES)}
-    for number, end, expected in ((1, "stop", EXIT_OK), (2, "kill", -signal.SIGKILL)):
-        status = place.run(number, end)
+    sandbox.reset()
+    counts = {operations: sandbox.disk.count(operations) for operations in (*ERRORS_BY_OPERATION, MODIFYING_OPERATIONS)}
+    for number, mode, expected in ((1, "stop", EXIT_OK), (2, "kill", -signal.SIGKILL)):
+        status = sandbox.run(number, mode)
         if status != expected:
-            raise RuntimeError(f"the fault-free workload exited with status {status}: {place.log}")
-    chance = Random(1)  # fixed seed, so that a failed scenario can be reproduced by name
-    found = [
-        Life(calls, number, error, lasts=chance.random() < 0.5)
-        for calls, errors in ERRORS.items()
-        for number in range(counts[calls].seen)
+            raise RuntimeError(f"the fault-free workload exited with status {status}: {sandbox.log}")
+    rng = Random(1)  # fixed seed, so that a failed scenario can be reproduced by name
+    scenarios = [
+        SyscallScenario(operations, number, error, is_persistent=rng.random() < 0.5)
+        for operations, errors in ERRORS_BY_OPERATION.items()
+        for number in range(counts[operations].matches)
         for error in errors
     ]
-    found += [Life(CHANGES, number, 0, act) for number in range(counts[CHANGES].seen) for act in KILLS]
-    place.disk.clear()
-    return [life._replace(power=chance.random() < 0.3) for life in found]
+    scenarios += [
+        SyscallScenario(MODIFYING_OPERATIONS, number, 0, action)
+        for number in range(counts[MODIFYING_OPERATIONS].matches)
+        for action in KILL_ACTIONS
+    ]
+    sandbox.disk.clear()
+    return [scenario._replace(has_power_cut=rng.random() < 0.3) for scenario in scenarios]
 
 
-def one_of_each(lives: Sequence[Life], random: Random) -> list[Life]:
+def sample_scenarios(scenarios: Sequence[SyscallScenario], random: Random) -> list[SyscallScenario]:
     """Picks one random scenario for each combination of system call, error and action."""
-    kinds: dict[object, list[Life]] = {}
-    for life in lives:
-        kinds.setdefault((life.calls, life.error, life.act), []).append(life)
-    return [random.choice(some) for some in kinds.values()]
+    kinds: dict[object, list[SyscallScenario]] = {}
+    for scenario in scenarios:
+        kinds.setdefault((scenario.operations, scenario.error, scenario.action), []).append(scenario)
+    return [random.choice(group) for group in kinds.values()]

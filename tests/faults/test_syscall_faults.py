@@ -14,40 +14,42 @@ from random import Random
 
 import pytest
 
-from tests.faults.hot_copy import copied, cut_files
-from tests.faults.syscall_faults import Place, all_lives, named, one_of_each
+from tests.faults.hot_copy import check_hot_copy, check_truncated_files
+from tests.faults.syscall_faults import NodeSandbox, generate_scenarios, parse_scenario, sample_scenarios
 from tests.support.seeds import SEED
 from tests.support.tools import requires
 
-CHOSEN = os.environ.get("ROCINANTE_LIVES", "")
-PARTS = 4 if CHOSEN == "all" else 1
-COPIES, CUTS = (100, None) if CHOSEN == "all" else (2, 4)
+SELECTION = os.environ.get("ROCINANTE_LIVES", "")
+PARTS = 4 if SELECTION == "all" else 1
+COPIES, TRUNCATIONS = (100, None) if SELECTION == "all" else (2, 4)
 pytestmark = [
     requires("gcc", "/usr/include/dlfcn.h"),
-    pytest.mark.timeout(0 if CHOSEN else 1200),  # on a busy host, most of the time is spent waiting for the disk
+    pytest.mark.timeout(0 if SELECTION else 1200),  # on a busy host, most of the time is spent waiting for the disk
 ]
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
-    place = Place(tmp_path_factory.mktemp("lives"))
-    yield place
-    place.close()
+def sandbox(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeSandbox]:
+    sandbox = NodeSandbox(tmp_path_factory.mktemp("lives"))
+    yield sandbox
+    sandbox.close()
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_a_call_to_the_disk_that_fails_loses_nothing(place: Place, part: int) -> None:
-    if CHOSEN == "all":
-        lives = all_lives(place)[part::PARTS]
+def test_failed_syscall_loses_no_acknowledged_data(sandbox: NodeSandbox, part: int) -> None:
+    if SELECTION == "all":
+        scenarios = generate_scenarios(sandbox)[part::PARTS]
     else:
-        lives = [named(CHOSEN)] if CHOSEN else one_of_each(all_lives(place), Random(SEED))
-    assert list(place.failures(lives)) == []
+        scenarios = (
+            [parse_scenario(SELECTION)] if SELECTION else sample_scenarios(generate_scenarios(sandbox), Random(SEED))
+        )
+    assert list(sandbox.run_scenarios(scenarios)) == []
 
 
-def test_a_copy_of_a_running_node_is_whole_or_refused(place: Place) -> None:
+def test_hot_copy_is_consistent_or_rejected(sandbox: NodeSandbox) -> None:
     random = Random(SEED)
-    assert [complaint for _ in range(COPIES) for complaint in copied(place, random)] == []
+    assert [violation for _ in range(COPIES) for violation in check_hot_copy(sandbox, random)] == []
 
 
-def test_a_file_that_has_lost_its_end_is_refused_or_harmless(place: Place) -> None:
-    assert list(cut_files(place, Random(SEED), CUTS)) == []
+def test_truncated_file_is_rejected_or_harmless(sandbox: NodeSandbox) -> None:
+    assert list(check_truncated_files(sandbox, Random(SEED), TRUNCATIONS)) == []

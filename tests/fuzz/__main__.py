@@ -16,42 +16,42 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests.fuzz.targets import kept
+from tests.fuzz.targets import list_corpus_files
 from tests.fuzz.targets.all import TARGETS
-from tests.support.seeds import VARIABLE, exploration_seed
+from tests.support.seeds import SEED_VARIABLE, exploration_seed
 from tests.support.tools import ROOT
 
-WORK: Final = ROOT / ".fuzz"
+WORK_DIRECTORY: Final = ROOT / ".fuzz"
 JOBS: Final = 2
-ONE_SECONDS_MAX: Final = 60
+INPUT_SECONDS_MAX: Final = 60
 """An input that takes longer counts as a failure, because it indicates a hang or unbounded allocation."""
 RSS_MIB_MAX: Final = 2048
 
 
-def run(seconds: int, seed: int, name: str) -> bool:
+def fuzz_target(seconds: int, seed: int, name: str) -> bool:
     """Fuzzes one target and prints the result. Returns False if it failed."""
     target = TARGETS[name]
-    corpus, seeds, crashes = (WORK / kind / name for kind in ("corpus", "seeds", "crashes"))
+    corpus, seeds, crashes = (WORK_DIRECTORY / kind / name for kind in ("corpus", "seeds", "crashes"))
     for directory in (corpus, seeds, crashes):
         directory.mkdir(parents=True, exist_ok=True)
-    for number, data in enumerate([*target.seeds(), *(path.read_bytes() for path in kept(target))]):
+    for number, data in enumerate([*target.seeds(), *(path.read_bytes() for path in list_corpus_files(target))]):
         (seeds / f"{number:03}").write_bytes(data)
     command = [
-        sys.executable, "-m", "tests.fuzz.coverage_run", target.one.__module__, name, f"-max_total_time={seconds}",
-        f"-max_len={target.bytes_max}", f"-timeout={ONE_SECONDS_MAX}", f"-rss_limit_mb={RSS_MIB_MAX}",
+        sys.executable, "-m", "tests.fuzz.coverage_run", target.run_input.__module__, name, f"-max_total_time={seconds}",
+        f"-max_len={target.bytes_max}", f"-timeout={INPUT_SECONDS_MAX}", f"-rss_limit_mb={RSS_MIB_MAX}",
         f"-artifact_prefix={crashes}/", "-verbosity=1", f"-seed={seed}", str(corpus), str(seeds),
     ]  # fmt: skip
     before = set(crashes.iterdir())
-    done = subprocess.run(
+    result = subprocess.run(
         command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False
     )
-    lines = [line for line in done.stdout.splitlines() if not line.startswith("INFO: ")]
+    lines = [line for line in result.stdout.splitlines() if not line.startswith("INFO: ")]
     print(f"{name}:", next((line for line in reversed(lines) if " cov: " in line), "no inputs were run"), flush=True)
-    if done.returncode:
+    if result.returncode:
         print(*lines[-40:], sep="\n    ")
     for path in set(crashes.iterdir()) - before:
         print(f"    replay with: {sys.executable} -m tests.fuzz --repeat {name} {path.relative_to(ROOT)}")
-    return not done.returncode
+    return not result.returncode
 
 
 def main() -> int:
@@ -62,22 +62,20 @@ def main() -> int:
     options = parser.parse_args()
     if options.repeat:
         name, file = options.repeat
-        TARGETS[name].one(Path(file).read_bytes())
+        TARGETS[name].run_input(Path(file).read_bytes())
         print(f"{name}: passed")
         return 0
     if importlib.util.find_spec("atheris") is None:
-        print(
-            "atheris is not installed (wheels exist for CPython 3.11 to 3.13 on Linux x86_64)", file=sys.stderr
-        )
+        print("atheris is not installed (wheels exist for CPython 3.11 to 3.13 on Linux x86_64)", file=sys.stderr)
         return 3
     names = options.targets or list(TARGETS)
     seed = exploration_seed()
-    print(f"seed: {VARIABLE}={seed}", flush=True)
+    print(f"seed: {SEED_VARIABLE}={seed}", flush=True)
     with ThreadPoolExecutor(JOBS) as pool:
         failed = [
             name
-            for name, is_well in zip(names, pool.map(partial(run, options.seconds, seed), names), strict=True)
-            if not is_well
+            for name, passed in zip(names, pool.map(partial(fuzz_target, options.seconds, seed), names), strict=True)
+            if not passed
         ]
     print(f"{len(names)} targets; failed: {', '.join(failed) or 'none'}")
     return 1 if failed else 0

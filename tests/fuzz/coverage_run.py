@@ -14,18 +14,18 @@ import sys
 
 import atheris
 
-from tests.fuzz.targets import Target
+from tests.fuzz.targets import FuzzTarget
 
 
 def main() -> None:
     module, name, *options = sys.argv[1:]
     with atheris.instrument_imports(include=["rocinante", "dpkt"], enable_loader_override=False):
-        targets: list[Target] = importlib.import_module(module).TARGETS
+        targets: list[FuzzTarget] = importlib.import_module(module).TARGETS
     logging.disable(logging.CRITICAL)
-    one = next(target.one for target in targets if target.name == name)
+    run_input = next(target.run_input for target in targets if target.name == name)
 
     def test_one_input(data: bytes) -> None:
-        one(bytes(data))
+        run_input(bytes(data))
 
     atheris.Setup([sys.argv[0], *options], test_one_input)
     atheris.Fuzz()

@@ -18,19 +18,21 @@ CHANNELS = 4
 
 def main(endpoint: str, count: int) -> None:
     watch = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0"))
-    never = threading.Event()
+    never_set = threading.Event()
 
     def requests() -> Iterator[bytes]:
         yield watch.SerializeToString()
-        never.wait()
+        never_set.wait()
 
     options = [("grpc.use_local_subchannel_pool", 1)]
     channels = [grpc.insecure_channel(endpoint, options=options) for _ in range(CHANNELS)]
-    calls = [channels[at % CHANNELS].stream_stream("/etcdserverpb.Watch/Watch")(requests()) for at in range(count)]
+    calls = [
+        channels[index % CHANNELS].stream_stream("/etcdserverpb.Watch/Watch")(requests()) for index in range(count)
+    ]
     for call in calls:
         next(call)  # Wait until the watch is open.
     print(len(calls), flush=True)
-    never.wait()
+    never_set.wait()
 
 
 if __name__ == "__main__":

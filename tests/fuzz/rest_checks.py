@@ -12,19 +12,20 @@ from typing import Any
 import schemathesis
 from schemathesis import Case, CheckContext, HookContext, Response
 
-from tests.fuzz.runs import ALSO
+from tests.fuzz.runs import SECOND_NODE_ENV_VAR
 
-CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
-HEALTH = ("/readyz", "/livez")
+RETRYABLE_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
+HEALTH_PATHS = ("/readyz", "/livez")
 """OPTIONS requests are health checks too, on any path."""
 WAIT_MS = 20
 
 
 @schemathesis.check
-def honest_503(ctx: CheckContext, response: Response, case: Case[Any]) -> None:
+def valid_503_response(ctx: CheckContext, response: Response, case: Case[Any]) -> None:
     if response.status_code != 503:
         return
-    if case.path in HEALTH or case.method.upper() == "OPTIONS":  # Plain text: at least one line must name a failed check.
+    # Plain text: at least one line must name a failed check.
+    if case.path in HEALTH_PATHS or case.method.upper() == "OPTIONS":
         assert "[-]" in response.text, f"the response names no failed check: {response.text!r}"
         return
     if case.path == "/health":
@@ -37,23 +38,25 @@ def honest_503(ctx: CheckContext, response: Response, case: Case[Any]) -> None:
         assert response.headers.get("retry-after"), "the Retry-After header is missing"
         return
     error = response.json()["error"]
-    assert error["code"] in CODES, f"the error code {error['code']} is not retryable"
+    assert error["code"] in RETRYABLE_CODES, f"the error code {error['code']} is not retryable"
     assert len(error["message"]) > 10, f"the error has no explanation: {error}"
-    assert not (error.get("leader") and "no leader" in error["message"]), f"the error names a leader but reports that there is none: {error}"
+    assert not (error.get("leader") and "no leader" in error["message"]), (
+        f"the error names a leader but reports that there is none: {error}"
+    )
     assert response.headers.get("retry-after"), "the Retry-After header is missing"
 
 
 @schemathesis.check
-def also_elsewhere(ctx: CheckContext, response: Response, case: Case[Any]) -> None:
-    if url := os.environ.get(ALSO):
-        same = case.derive()
-        same.validate_response(same.call(url, timeout=60), excluded_checks=[also_elsewhere])
+def second_node_passes_checks(ctx: CheckContext, response: Response, case: Case[Any]) -> None:
+    if url := os.environ.get(SECOND_NODE_ENV_VAR):
+        copied_case = case.derive()
+        copied_case.validate_response(copied_case.call(url, timeout=60), excluded_checks=[second_node_passes_checks])
 
 
 @schemathesis.hook
 def before_call(context: HookContext, case: Case[Any], kwargs: dict[str, Any]) -> None:
     """Shortens a valid timeout for `/v1/applied`, to avoid waiting for a log index that is never reached."""
     if case.path == "/v1/applied":
-        given = str(case.query.get("timeout_ms", "5000"))
-        if given.isdecimal() and WAIT_MS < int(given) <= 60_000:
+        timeout_text = str(case.query.get("timeout_ms", "5000"))
+        if timeout_text.isdecimal() and WAIT_MS < int(timeout_text) <= 60_000:
             case.query["timeout_ms"] = WAIT_MS

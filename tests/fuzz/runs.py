@@ -13,34 +13,38 @@ from hypothesis import HealthCheck, settings
 
 FACTOR: Final = int(os.environ.get("ROCINANTE_FUZZ_FACTOR", "0"))
 """Multiplier for the number of examples; 0 selects the short run."""
-ALSO: Final = "ROCINANTE_FUZZ_ALSO"
+SECOND_NODE_ENV_VAR: Final = "ROCINANTE_FUZZ_ALSO"
 """Environment variable that passes the URL of a second node to `rest_checks.py`. An empty value means that there is
 none."""
-SHORT: Final = 2
+SHORT_RUN_DIVISOR: Final = 2
 """Reduces the number of examples in the short run, which repeats the same ones every time and gains little from
 more."""
-_QUIET: Final = [
+_SUPPRESSED_CHECKS: Final = [
     HealthCheck.too_slow,
     HealthCheck.data_too_large,
     HealthCheck.filter_too_much,
     HealthCheck.large_base_example,
     HealthCheck.function_scoped_fixture,
 ]
-_SHORT: Final = settings(
+_SHORT_RUN: Final = settings(
     settings.get_profile("default"),
     derandomize=True,
     database=None,
     deadline=None,
-    suppress_health_check=_QUIET,
+    suppress_health_check=_SUPPRESSED_CHECKS,
     print_blob=True,
 )
-_LONG: Final = settings(
-    settings.get_profile("default"), deadline=None, suppress_health_check=_QUIET, print_blob=True, derandomize=False
+_LONG_RUN: Final = settings(
+    settings.get_profile("default"),
+    deadline=None,
+    suppress_health_check=_SUPPRESSED_CHECKS,
+    print_blob=True,
+    derandomize=False,
 )
 
 
-def examples(count: int, *, steps: int = 50) -> settings:
+def fuzz_settings(count: int, *, steps: int = 50) -> settings:
     """Returns the Hypothesis settings for one test. `steps` is the length of a stateful run."""
     if FACTOR:
-        return settings(_LONG, max_examples=count * FACTOR, stateful_step_count=2 * steps)
-    return settings(_SHORT, max_examples=-(-count // SHORT), stateful_step_count=steps)
+        return settings(_LONG_RUN, max_examples=count * FACTOR, stateful_step_count=2 * steps)
+    return settings(_SHORT_RUN, max_examples=-(-count // SHORT_RUN_DIVISOR), stateful_step_count=steps)

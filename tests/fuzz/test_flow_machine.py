@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from rocinante.flows import Backend, FlowFilter, FlowRecord, FlowTuple, TcpState, encode_batch, unpack_record
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.tables.flow_commands import encode_delete, encode_expire, encode_put
-from tests.fuzz.runs import examples
-from tests.unit.state.harness import Driver, content, copy
+from tests.fuzz.runs import fuzz_settings
+from tests.unit.state.harness import Driver, copy_machine, snapshot_chunks
 
 ORIGINS: Final = st.sampled_from(["dc1", "dc2", "dc3"])
 ADDRESSES: Final = ["10.0.0.1", "10.0.0.2", "192.0.2.1", "2001:db8::1", "2001:db8::2"]
@@ -28,10 +28,10 @@ NOW_MS: Final = st.integers(0, 60)
 def flows(draw: st.DrawFn) -> FlowRecord:
     """Generates flows from few keys, so that they collide, in both directions and with every shape of value."""
     source = draw(st.sampled_from(ADDRESSES))
-    others = [each for each in ADDRESSES if (":" in each) == (":" in source)]
-    ends = [ipaddress.ip_address(address).packed for address in (source, draw(st.sampled_from(others)))]
+    others = [address for address in ADDRESSES if (":" in address) == (":" in source)]
+    endpoints = [ipaddress.ip_address(address).packed for address in (source, draw(st.sampled_from(others)))]
     protocol = draw(st.sampled_from([6, 17]))
-    original = FlowTuple(draw(st.integers(0, 1)), protocol, ends[0], draw(st.integers(1, 2)), ends[1], 80)
+    original = FlowTuple(draw(st.integers(0, 1)), protocol, endpoints[0], draw(st.integers(1, 2)), endpoints[1], 80)
     return FlowRecord(
         original if draw(st.booleans()) else original.turned(),
         tcp_state=draw(st.sampled_from([TcpState.NONE, TcpState.ESTABLISHED])),
@@ -55,47 +55,49 @@ def filters(draw: st.DrawFn) -> dict[str, Any]:
     }
 
 
-Table = dict[bytes, FlowRecord]
+ModelTable = dict[bytes, FlowRecord]
 
 
-def means(wanted: dict[str, Any], record: FlowRecord, origin: str) -> bool:
+def matches_filter(criteria: dict[str, Any], record: FlowRecord, origin: str) -> bool:
     """Returns whether a record matches a filter, based on its fields instead of its encoded bytes."""
     original = record.original
-    ends = [(original.source, original.source_port), (original.destination, original.destination_port)]
-    addresses = [ipaddress.ip_address(address) for address, _ in ends]
-    networks = [ipaddress.ip_network(text) for text in wanted["address"]]
+    endpoints = [(original.source, original.source_port), (original.destination, original.destination_port)]
+    addresses = [ipaddress.ip_address(address) for address, _ in endpoints]
+    networks = [ipaddress.ip_network(text) for text in criteria["address"]]
     conditions = [
         not networks or any(address in network for address in addresses for network in networks),
-        not wanted["port"] or any(port in wanted["port"] for _, port in ends),
-        not wanted["protocol"] or original.protocol in wanted["protocol"],
-        not wanted["tcp_state"] or record.tcp_state in wanted["tcp_state"],
-        wanted["zone"] is None or original.zone == wanted["zone"],
-        not wanted["origin"] or origin == wanted["origin"],
+        not criteria["port"] or any(port in criteria["port"] for _, port in endpoints),
+        not criteria["protocol"] or original.protocol in criteria["protocol"],
+        not criteria["tcp_state"] or record.tcp_state in criteria["tcp_state"],
+        criteria["zone"] is None or original.zone == criteria["zone"],
+        not criteria["origin"] or origin == criteria["origin"],
     ]
-    backend = wanted["backend"]
+    backend = criteria["backend"]
     if backend == "web":
         conditions.append(record.backend_name == "web")
     elif backend:
         host, _, port = backend.partition(":")
-        there = record.backend is not None and str(ipaddress.ip_address(record.backend.address)) == host
-        conditions.append(there and (not port or (record.backend is not None and record.backend.port == int(port))))
+        address_matches = record.backend is not None and str(ipaddress.ip_address(record.backend.address)) == host
+        conditions.append(
+            address_matches and (not port or (record.backend is not None and record.backend.port == int(port)))
+        )
     return all(conditions)
 
 
 @dataclass
-class Held:
+class HeldSnapshot:
     """A frozen state and the snapshot chunks that the state had when it was frozen."""
 
     frozen: FrozenState
     content: list[bytes]
 
 
-class FlowMachine(RuleBasedStateMachine):
+class FlowTableModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.driver = Driver()
-        self.tables: dict[str, Table] = {}
-        self.held: list[Held] = []
+        self.tables: dict[str, ModelTable] = {}
+        self.held: list[HeldSnapshot] = []
 
     @property
     def machine(self) -> StateMachine:
@@ -104,16 +106,16 @@ class FlowMachine(RuleBasedStateMachine):
     @rule(origin=ORIGINS, records=st.lists(flows(), min_size=1, max_size=6))
     def put(self, origin: str, records: list[FlowRecord]) -> None:
         for batch in encode_batch(records):
-            self.driver.do(Kind.FLOW_PUT, encode_put(origin, batch))
+            self.driver.do(CommandKind.FLOW_PUT, encode_put(origin, batch))
         table = self.tables.setdefault(origin, {})
         # Records are batched by kind, in the order IPv4, IPv6, variable.
         for kind in (0, 1, 2):
-            table.update({record.key: record for record in records if _kind(record) == kind})
+            table.update({record.key: record for record in records if _batch_kind(record) == kind})
 
     @rule(origin=st.sampled_from(["dc1", "dc2", ""]), records=st.lists(flows(), min_size=1, max_size=4))
     def delete(self, origin: str, records: list[FlowRecord]) -> None:
         keys = [record.key for record in records]
-        deleted = self.driver.do(Kind.FLOW_DELETE, encode_delete(origin, keys))
+        deleted = self.driver.do(CommandKind.FLOW_DELETE, encode_delete(origin, keys))
         expected = 0
         for name, table in self.tables.items():
             if origin in ("", name):
@@ -126,11 +128,11 @@ class FlowMachine(RuleBasedStateMachine):
         them."""
         cursor, dropped = b"", 0
         for _ in range(1000):
-            page = self.machine.flows_due(now_ms, cursor, rows_max=rows_max)
-            if page.rows is not None and page.due:
-                gone = self.driver.do(Kind.FLOW_EXPIRE, encode_expire(now_ms, page.rows))
-                assert gone == page.due
-                dropped += page.due
+            page = self.machine.scan_expired_flows(now_ms, cursor, rows_max=rows_max)
+            if page.rows is not None and page.flow_count:
+                expired = self.driver.do(CommandKind.FLOW_EXPIRE, encode_expire(now_ms, page.rows))
+                assert expired == page.flow_count
+                dropped += page.flow_count
             cursor = page.cursor
             if not cursor:
                 break
@@ -141,14 +143,14 @@ class FlowMachine(RuleBasedStateMachine):
                 due += 1
         assert dropped == due
 
-    @rule(wanted=filters(), limit=st.integers(1, 4), now_ms=NOW_MS)
-    def read(self, wanted: dict[str, Any], limit: int, now_ms: int) -> None:
-        found: list[tuple[str, FlowRecord]] = []
+    @rule(criteria=filters(), limit=st.integers(1, 4), now_ms=NOW_MS)
+    def read(self, criteria: dict[str, Any], limit: int, now_ms: int) -> None:
+        listed: list[tuple[str, FlowRecord]] = []
         cursor = b""
         while True:
-            page = self.machine.flows_list(FlowFilter.parse(**wanted), limit, cursor, now_ms)
+            page = self.machine.list_flows(FlowFilter.parse(**criteria), limit, cursor, now_ms)
             assert len(page.flows) <= limit
-            found += [(entry.origin, unpack_record(entry.key, entry.value)) for entry in page.flows]
+            listed += [(entry.origin, unpack_record(entry.key, entry.value)) for entry in page.flows]
             cursor = page.cursor
             if not cursor:
                 break
@@ -156,14 +158,14 @@ class FlowMachine(RuleBasedStateMachine):
             (origin, record)
             for origin, table in self.tables.items()
             for record in table.values()
-            if not 0 < record.deadline_ms <= now_ms and means(wanted, record, origin)
+            if not 0 < record.deadline_ms <= now_ms and matches_filter(criteria, record, origin)
         ]
-        assert sorted(map(repr, found)) == sorted(repr((o, _as_stored(r))) for o, r in expected)
+        assert sorted(map(repr, listed)) == sorted(repr((o, _as_stored(r))) for o, r in expected)
 
     @rule(record=flows(), now_ms=NOW_MS)
     def get(self, record: FlowRecord, now_ms: int) -> None:
         """Checks that a lookup returns the newest record of all origins, in either direction."""
-        (entry,) = self.machine.flows_get([record.original.turned().key()], now_ms)
+        (entry,) = self.machine.get_flows([record.original.turned().key()], now_ms)
         alive = [
             table[record.key]
             for table in self.tables.values()
@@ -176,7 +178,7 @@ class FlowMachine(RuleBasedStateMachine):
     @precondition(lambda self: len(self.held) < 3)
     @rule()
     def freeze(self) -> None:
-        self.held.append(Held(self.machine.freeze(), content(copy(self.machine))))
+        self.held.append(HeldSnapshot(self.machine.freeze(), snapshot_chunks(copy_machine(self.machine))))
 
     @precondition(lambda self: self.held)
     @rule(number=st.integers(0, 2))
@@ -188,19 +190,19 @@ class FlowMachine(RuleBasedStateMachine):
     @rule()
     def restore(self) -> None:
         """Continues with a restored copy, and checks that earlier frozen states are unchanged."""
-        made = copy(self.machine)
-        assert content(made) == content(self.machine)
+        restored = copy_machine(self.machine)
+        assert snapshot_chunks(restored) == snapshot_chunks(self.machine)
         for held in self.held:
             assert list(held.frozen.chunks(1 << 20)) == held.content
             held.frozen.close()
         self.held = []
-        self.driver = Driver(made)
+        self.driver = Driver(restored)
 
     @invariant()
     def counts(self) -> None:
         expected = {name: len(table) for name, table in sorted(self.tables.items()) if table}
-        assert {name: count for name, count in self.machine.flows_counts().items() if count} == expected
-        assert self.machine.flows_count() == sum(expected.values())
+        assert {name: count for name, count in self.machine.count_flows_by_origin().items() if count} == expected
+        assert self.machine.count_flow_records() == sum(expected.values())
 
     def teardown(self) -> None:
         for held in self.held:
@@ -208,7 +210,7 @@ class FlowMachine(RuleBasedStateMachine):
                 assert list(held.frozen.chunks(1 << 20)) == held.content
 
 
-def _kind(record: FlowRecord) -> int:
+def _batch_kind(record: FlowRecord) -> int:
     if record.backend_name:
         return 2
     return 1 if len(record.original.source) == 16 else 0
@@ -222,5 +224,5 @@ def _as_stored(record: FlowRecord) -> FlowRecord:
     return decode_batch(batch)[0]
 
 
-def test_the_flow_tables_are_what_dictionaries_are() -> None:
-    run_state_machine_as_test(FlowMachine, settings=examples(60, steps=40))
+def test_flow_tables_match_dictionary_model() -> None:
+    run_state_machine_as_test(FlowTableModel, settings=fuzz_settings(60, steps=40))

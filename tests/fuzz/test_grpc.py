@@ -24,10 +24,10 @@ from rocinante.errors import Code
 from rocinante.flows import FlowTuple
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, flow_pb2
-from tests.fuzz.runs import examples
-from tests.fuzz.samples import SESSION, batches
-from tests.fuzz.strategies import Known, messages
-from tests.integration.node.helpers import FAST, metrics
+from tests.fuzz.runs import fuzz_settings
+from tests.fuzz.samples import SESSION, sample_batches
+from tests.fuzz.strategies import FieldStrategies, proto_messages
+from tests.integration.node.helpers import FAST_TIMERS, get_metrics
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 
@@ -61,7 +61,7 @@ STREAMS: Final[dict[str, type[Message]]] = {
     "/rocinante.v1.Flow/Watch": flow_pb2.WatchFlowsRequest,
     "/rocinante.v1.Admin/Save": admin_pb2.SaveRequest,
 }
-OTHERS: Final = (
+OTHER_METHODS: Final = (
     "/grpc.health.v1.Health/Check",
     "/grpc.health.v1.Health/Watch",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
@@ -70,14 +70,14 @@ OTHERS: Final = (
     "/nobody.Here/Ever",
     "/",
 )
-LARGE: Final = (
+SIZE_LIMIT_METHODS: Final = (
     "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Txn", "/rocinante.v1.Flow/Put", "/rocinante.v1.Cluster/Status",
     "/etcdserverpb.Watch/Watch", "/rocinante.v1.Flow/Watch",
 )  # fmt: skip
-DOCUMENTED: Final = {"OK", *Code} - {Code.INTERNAL, Code.DATA_LOSS}
+DOCUMENTED_CODES: Final = {"OK", *Code} - {Code.INTERNAL, Code.DATA_LOSS}
 KEYS: Final = st.sampled_from([b"a", b"b", b"c", b"\0"])
 TUPLE: Final = FlowTuple.from_text("tcp", "10.0.0.1:1000", "192.0.2.1:80")
-KNOWN: Final[Known] = {
+FIELD_STRATEGIES: Final[FieldStrategies] = {
     **{f"etcdserverpb.{kind}.key": KEYS for kind in ("RangeRequest", "PutRequest", "DeleteRangeRequest", "Compare")},
     "etcdserverpb.RangeRequest.revision": st.integers(0, 30),
     "etcdserverpb.CompactionRequest.revision": st.integers(0, 30),
@@ -89,7 +89,7 @@ KNOWN: Final[Known] = {
     "rocinante.v1.Tuple.protocol": st.sampled_from([1, 6, 17]),
     "rocinante.v1.FlowRecord.tcp_state": st.integers(0, 9),
     "rocinante.v1.FlowRecord.flags": st.integers(0, 31),
-    "rocinante.v1.PutFlowsRequest.batch": st.sampled_from([b"", *batches()]),
+    "rocinante.v1.PutFlowsRequest.batch": st.sampled_from([b"", *sample_batches()]),
     "rocinante.v1.PutFlowsRequest.origin": st.sampled_from(["", "dc2"]),
     "rocinante.v1.FlowFilter.address": st.sampled_from(["10.0.0.0/8", "::/0", "1.2.3.4"]),
     "rocinante.v1.FlowFilter.port": st.integers(0, 65535),
@@ -109,11 +109,11 @@ WATCH_BYTES_MAX: Final = 2 << 20
 """Memory limit per unread watch: one response in flight and one queued, of 200 kB each, plus gRPC's copies. Buffering
 all of its events would take 30 MB."""
 TIMEOUT_S: Final = 2.0
-WAITS_S: Final = 0.3
+BLOCKING_TIMEOUT_S: Final = 0.3
 """Timeout for calls that wait for an event or a log index that may never arrive."""
 
 
-class Target:
+class NodeUnderTest:
     """A running node and a gRPC channel to it."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -131,13 +131,18 @@ class Target:
         return "OK"
 
     def stream(
-        self, method: str, raws: list[bytes], answers_max: int = 3, metadata: Any = (), timeout_s: float = WAITS_S
+        self,
+        method: str,
+        payloads: list[bytes],
+        responses_max: int = 3,
+        metadata: Any = (),
+        timeout_s: float = BLOCKING_TIMEOUT_S,
     ) -> str:
         """Sends `payloads`, reads a few responses and returns the name of the status code, or "OK" if the stream is
         still open."""
-        call = self.channel.stream_stream(method)(iter(raws), timeout=timeout_s, metadata=metadata)
+        call = self.channel.stream_stream(method)(iter(payloads), timeout=timeout_s, metadata=metadata)
         try:
-            for _, _answer in zip(range(answers_max), call, strict=False):
+            for _, _response in zip(range(responses_max), call, strict=False):
                 pass
         except grpc.RpcError as error:
             return str(error.code().name)
@@ -145,7 +150,7 @@ class Target:
             call.cancel()
         return "OK"
 
-    def check_unharmed(self) -> None:
+    def check_healthy(self) -> None:
         """Checks that the node is running, serves requests, and has logged no unexpected error."""
         value = self.cluster.put(1, "fuzz/alive", "yes") and self.cluster.get(1, "fuzz/alive")
         assert value == "yes"
@@ -154,82 +159,82 @@ class Target:
 
 
 @pytest.fixture(scope="module")
-def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
-    with Cluster(tmp_path_factory.mktemp("grpc"), nodes=1, timers=FAST, storage={"engine": "memory"}) as cluster:
+def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeUnderTest]:
+    with Cluster(tmp_path_factory.mktemp("grpc"), nodes=1, timers=FAST_TIMERS, storage={"engine": "memory"}) as cluster:
         cluster.start()
         cluster.wait_leader()
-        made = Target(cluster)
-        made.unary("/rocinante.v1.Flow/Put", flow_pb2.PutFlowsRequest(batch=batches()[0]).SerializeToString())
-        yield made
-        made.channel.close()
-        made.check_unharmed()
+        node = NodeUnderTest(cluster)
+        node.unary("/rocinante.v1.Flow/Put", flow_pb2.PutFlowsRequest(batch=sample_batches()[0]).SerializeToString())
+        yield node
+        node.channel.close()
+        node.check_healthy()
 
 
 @pytest.mark.parametrize("method", UNARY)
-def test_any_message(target: Target, method: str) -> None:
-    nobody = free_port()
+def test_unary_method_handles_arbitrary_messages(target: NodeUnderTest, method: str) -> None:
+    unused_port = free_port()
 
-    @settings(examples(30))
-    @given(message=messages(UNARY[method], KNOWN), metadata=METADATA)
+    @settings(fuzz_settings(30))
+    @given(message=proto_messages(UNARY[method], FIELD_STRATEGIES), metadata=METADATA)
     def run(message: Message, metadata: Any) -> None:
         if isinstance(message, cluster_pb2.AddMemberRequest):
             message.voter = False  # A voter that does not exist would hold half of the votes.
             if 0 < message.port < 65536:  # The node connects to this address.
-                message.address, message.port = "127.0.0.1", nobody
-        timeout_s = WAITS_S if isinstance(message, admin_pb2.DigestRequest) else TIMEOUT_S
-        assert target.unary(method, message.SerializeToString(), metadata, timeout_s) in DOCUMENTED, message
+                message.address, message.port = "127.0.0.1", unused_port
+        timeout_s = BLOCKING_TIMEOUT_S if isinstance(message, admin_pb2.DigestRequest) else TIMEOUT_S
+        assert target.unary(method, message.SerializeToString(), metadata, timeout_s) in DOCUMENTED_CODES, message
 
     run()
-    target.check_unharmed()
+    target.check_healthy()
 
 
 @pytest.mark.parametrize("method", STREAMS)
-def test_any_stream(target: Target, method: str) -> None:
+def test_streaming_method_handles_arbitrary_messages(target: NodeUnderTest, method: str) -> None:
     kind = STREAMS[method]
 
-    @settings(examples(30))
-    @given(sent=st.lists(messages(kind, KNOWN), min_size=1, max_size=4))
+    @settings(fuzz_settings(30))
+    @given(sent=st.lists(proto_messages(kind, FIELD_STRATEGIES), min_size=1, max_size=4))
     def run(sent: list[Message]) -> None:
         requests = sent if method.endswith("Watch/Watch") else sent[:1]
-        ended = target.stream(method, [each.SerializeToString() for each in requests], answers_max=1)
-        assert ended in DOCUMENTED, sent
+        status = target.stream(method, [message.SerializeToString() for message in requests], responses_max=1)
+        assert status in DOCUMENTED_CODES, sent
 
     run()
-    target.check_unharmed()
+    target.check_healthy()
 
 
-@settings(examples(60))
+@settings(fuzz_settings(60))
 @given(method=st.sampled_from([*UNARY, *STREAMS]), raw=st.binary(max_size=100), metadata=METADATA)
-def test_bytes_that_are_no_message(target: Target, method: str, raw: bytes, metadata: Any) -> None:
+def test_invalid_protobuf_gets_documented_status(target: NodeUnderTest, method: str, raw: bytes, metadata: Any) -> None:
     if method in STREAMS:
-        assert target.stream(method, [raw], answers_max=1, metadata=metadata) in DOCUMENTED
+        assert target.stream(method, [raw], responses_max=1, metadata=metadata) in DOCUMENTED_CODES
     else:
-        assert target.unary(method, raw, metadata) in DOCUMENTED
+        assert target.unary(method, raw, metadata) in DOCUMENTED_CODES
 
 
-@pytest.mark.parametrize("method", OTHERS)
-def test_bytes_to_methods_of_others_or_of_nobody(target: Target, method: str) -> None:
+@pytest.mark.parametrize("method", OTHER_METHODS)
+def test_other_and_unknown_methods_handle_invalid_bytes(target: NodeUnderTest, method: str) -> None:
     for raw in (b"", b"\xff\xff\xff", b"\x0a\x80\x80\x80\x80\x10"):
-        assert target.unary(method, raw) in DOCUMENTED
-        assert target.stream(method, [raw], answers_max=1) in DOCUMENTED
-    target.check_unharmed()
+        assert target.unary(method, raw) in DOCUMENTED_CODES
+        assert target.stream(method, [raw], responses_max=1) in DOCUMENTED_CODES
+    target.check_healthy()
 
 
-@pytest.mark.parametrize("method", LARGE)
-def test_messages_over_the_limit(target: Target, method: str) -> None:
+@pytest.mark.parametrize("method", SIZE_LIMIT_METHODS)
+def test_oversized_message_is_rejected(target: NodeUnderTest, method: str) -> None:
     sizes = [limits.GRPC_MESSAGE_BYTES_MAX - 64] if method in UNARY else []  # A watch would accept it and then block.
     for size in (*sizes, limits.GRPC_MESSAGE_BYTES_MAX + 1):
-        unknown = b"\xfa\x7f" + _varint(size) + bytes(size)  # An unknown field, which the parser skips.
+        unknown = b"\xfa\x7f" + _encode_varint(size) + bytes(size)  # An unknown field, which the parser skips.
         if method in UNARY:
-            ended = target.unary(method, unknown, timeout_s=60.0)
+            status = target.unary(method, unknown, timeout_s=60.0)
         else:
-            ended = target.stream(method, [unknown], timeout_s=60.0)
-        assert ended in DOCUMENTED
+            status = target.stream(method, [unknown], timeout_s=60.0)
+        assert status in DOCUMENTED_CODES
         if size > limits.GRPC_MESSAGE_BYTES_MAX:
-            assert ended == "RESOURCE_EXHAUSTED"
+            assert status == "RESOURCE_EXHAUSTED"
 
 
-def _varint(number: int) -> bytes:
+def _encode_varint(number: int) -> bytes:
     parts = bytearray()
     while number > 127:
         parts.append(number & 127 | 128)
@@ -237,27 +242,29 @@ def _varint(number: int) -> bytes:
     return bytes([*parts, number])
 
 
-def test_a_flood_and_streams_that_are_left(target: Target) -> None:
+def test_unread_watches_use_bounded_memory(target: NodeUnderTest) -> None:
     """Opens 400 watches that are never read, while 16 concurrent callers write large values. The watches must close
     when their client exits."""
     process = psutil.Process(target.cluster.pid(1))
     before = process.memory_info().rss
     # A half-closed stream stays open while it has a watch, so watches from other tests may still exist.
-    others = metrics(target.cluster, 1)["watch_watchers"]
+    existing_watches = get_metrics(target.cluster, 1)["watch_watchers"]
     flood = [sys.executable, "-m", "tests.fuzz.flood", target.cluster.endpoint(1), str(WATCHES)]
     with subprocess.Popen(flood, cwd=ROOT, stdout=subprocess.PIPE, text=True) as client:
         try:
             assert client.stdout is not None
             assert client.stdout.readline() == f"{WATCHES}\n"
-            assert metrics(target.cluster, 1)["watch_watchers"] >= others + WATCHES
+            assert get_metrics(target.cluster, 1)["watch_watchers"] >= existing_watches + WATCHES
             large = rpc_pb2.PutRequest(key=b"flood", value=bytes(200_000)).SerializeToString()
             with ThreadPoolExecutor(16) as pool:
-                ended = list(pool.map(lambda _: target.unary("/etcdserverpb.KV/Put", large, (), 60.0), range(150)))
-            assert set(ended) <= DOCUMENTED
-            assert "OK" in ended
-            grown = process.memory_info().rss - before
+                statuses = list(pool.map(lambda _: target.unary("/etcdserverpb.KV/Put", large, (), 60.0), range(150)))
+            assert set(statuses) <= DOCUMENTED_CODES
+            assert "OK" in statuses
+            growth_bytes = process.memory_info().rss - before
         finally:
             client.kill()
-    assert grown < WATCHES * WATCH_BYTES_MAX
-    target.check_unharmed()
-    target.cluster.wait_until(lambda: metrics(target.cluster, 1)["watch_watchers"] <= others, "all watches are closed")
+    assert growth_bytes < WATCHES * WATCH_BYTES_MAX
+    target.check_healthy()
+    target.cluster.wait_until(
+        lambda: get_metrics(target.cluster, 1)["watch_watchers"] <= existing_watches, "all watches are closed"
+    )

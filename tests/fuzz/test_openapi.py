@@ -18,42 +18,42 @@ from typing import Final
 
 import pytest
 
-from tests.fuzz.runs import ALSO, FACTOR
-from tests.integration.node.helpers import FAST, rest
+from tests.fuzz.runs import FACTOR, SECOND_NODE_ENV_VAR
+from tests.integration.node.helpers import FAST_TIMERS, send_rest
 from tests.support.cluster import Cluster
 from tests.support.seeds import SEED
 
 HERE: Final = Path(__file__).parent
 COMMAND: Final = Path(sys.executable).with_name("schemathesis")
-LEFT_OUT: Final = ["/v1/events", "/v1/admin/stop", "/v1/admin/grpc"]
+EXCLUDED_PATHS: Final = ["/v1/events", "/v1/admin/stop", "/v1/admin/grpc"]
 SECONDS_MAX: Final = 900.0 if not FACTOR else 7200.0
 pytestmark = pytest.mark.timeout(SECONDS_MAX + 60)
 EXAMPLES: Final = 1
 """Number of random examples per operation, in addition to the boundary cases, which are the majority."""
 
 
-def check_document(url: str, directory: Path, *options: str, also: str = "") -> None:
+def run_schemathesis(url: str, directory: Path, *options: str, second_url: str = "") -> None:
     """Runs schemathesis and fails with its output if it finds a problem or generates too few cases. `second_url` is
     another node that receives the same requests."""
-    long = ["--seed", str(SEED), "--generation-database", "none"]
-    seeding = long if FACTOR else ["--generation-deterministic"]
+    long_run_options = ["--seed", str(SEED), "--generation-database", "none"]
+    seeding = long_run_options if FACTOR else ["--generation-deterministic"]
     command = [
         str(COMMAND), "--config-file", str(HERE / "schemathesis.toml"), "run", f"{url}/openapi.json", "--checks", "all",
         "--max-examples", str(EXAMPLES * max(FACTOR, 1)), *seeding, "--no-color", "--continue-on-failure",
         "--request-timeout", "60", "--suppress-health-check", "all", "--no-shrink", "--workers", "2",
-        *(part for path in LEFT_OUT for part in ("--exclude-path", path)), *options,
+        *(part for path in EXCLUDED_PATHS for part in ("--exclude-path", path)), *options,
     ]  # fmt: skip
     environment = os.environ | {
         "SCHEMATHESIS_HOOKS": "tests.fuzz.rest_checks",
         "PYTHONPATH": str(HERE.parents[1]),
-        ALSO: also,
+        SECOND_NODE_ENV_VAR: second_url,
     }
-    done = subprocess.run(
+    result = subprocess.run(
         command, cwd=directory, env=environment, capture_output=True, text=True, timeout=SECONDS_MAX, check=False
     )
-    assert done.returncode == 0, done.stdout[-8000:] + done.stderr[-2000:]
-    generated = re.search(r"(\d+) generated", done.stdout)
-    assert generated, done.stdout[-3000:]
+    assert result.returncode == 0, result.stdout[-8000:] + result.stderr[-2000:]
+    generated = re.search(r"(\d+) generated", result.stdout)
+    assert generated, result.stdout[-3000:]
     assert int(generated[1]) > 50, "schemathesis generated too few test cases"
 
 
@@ -63,38 +63,40 @@ def check_log(cluster: Cluster) -> None:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _installed() -> None:
+def _require_schemathesis() -> None:
     if not COMMAND.exists() and shutil.which("schemathesis") is None:
         pytest.fail("schemathesis is not installed; run make setup-dev")
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("openapi"), nodes=1, timers=FAST, storage={"engine": "memory"}) as cluster:
+    with Cluster(
+        tmp_path_factory.mktemp("openapi"), nodes=1, timers=FAST_TIMERS, storage={"engine": "memory"}
+    ) as cluster:
         cluster.start()
         cluster.wait_leader()
         yield cluster
 
 
-def test_a_node_that_leads(node: Cluster, tmp_path: Path) -> None:
+def test_leader_passes_schemathesis(node: Cluster, tmp_path: Path) -> None:
     phases = "examples,coverage,fuzzing,stateful" if FACTOR else "examples,coverage"
-    check_document(node.url(1), tmp_path, "--phases", phases, "--exclude-operation-id", "addMember")
+    run_schemathesis(node.url(1), tmp_path, "--phases", phases, "--exclude-operation-id", "addMember")
     check_log(node)
     assert node.put(1, "fuzz/alive", "yes")
 
 
-def test_nodes_that_cannot_serve(node: Cluster, tmp_path: Path) -> None:
+def test_unavailable_nodes_pass_schemathesis(node: Cluster, tmp_path: Path) -> None:
     """Covers one node of three that runs alone, and a node with gRPC disabled. The first waits for consensus only as
     long as each request specifies."""
-    rest(node, 1, "POST", "/v1/admin/grpc", {"enabled": False})
+    send_rest(node, 1, "POST", "/v1/admin/grpc", {"enabled": False})
     node.wait_until(lambda: node.status(1)["role"] == "not_ready", "the node is not ready")
-    with Cluster(tmp_path / "trio", nodes=3, timers=FAST, storage={"engine": "memory"}) as alone:
-        alone.start(1)
-        hurry = ["--phases", "examples,fuzzing", "--header", "Rocinante-Timeout-Ms: 20"]
-        check_document(alone.url(1), tmp_path, *hurry, also=node.url(1))
-        assert alone.status(1)["leader"] is None
-        check_log(alone)
+    with Cluster(tmp_path / "trio", nodes=3, timers=FAST_TIMERS, storage={"engine": "memory"}) as leaderless:
+        leaderless.start(1)
+        fast_options = ["--phases", "examples,fuzzing", "--header", "Rocinante-Timeout-Ms: 20"]
+        run_schemathesis(leaderless.url(1), tmp_path, *fast_options, second_url=node.url(1))
+        assert leaderless.status(1)["leader"] is None
+        check_log(leaderless)
     assert node.status(1)["role"] == "not_ready"
-    rest(node, 1, "POST", "/v1/admin/grpc", {"enabled": True})
+    send_rest(node, 1, "POST", "/v1/admin/grpc", {"enabled": True})
     node.wait_leader()
     check_log(node)

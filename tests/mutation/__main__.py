@@ -12,39 +12,55 @@ from __future__ import annotations
 import argparse
 import sys
 
-from tests.mutation.jobs import Job, run_jobs
-from tests.mutation.mutant import Bug
-from tests.mutation.mutants import BUGS
+from tests.mutation.jobs import MutationJob, run_jobs
+from tests.mutation.mutant import Mutant
+from tests.mutation.mutants import MUTANTS
 from tests.sim.cluster.simulation import is_linked
 
 
-def job_for(bug: Bug, seeds_max: int) -> Job:
-    is_long = bug.is_linked or bug.lives != "cluster"
-    seeds = range(1, seeds_max + 1) if not (bug.script and is_long) else ()
-    chosen = [seed for seed in seeds if bug.lives != "cluster" or is_linked(seed) == bug.is_linked]
-    return Job(bug.name, bug.script, chosen, bug.lives)
+def build_job(mutant: Mutant, seeds_max: int) -> MutationJob:
+    is_slow = mutant.is_linked or mutant.simulator != "cluster"
+    seeds = range(1, seeds_max + 1) if not (mutant.script and is_slow) else ()
+    selected_seeds = [seed for seed in seeds if mutant.simulator != "cluster" or is_linked(seed) == mutant.is_linked]
+    return MutationJob(mutant.name, mutant.script, selected_seeds, mutant.simulator)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=100, metavar="N", help="maximum number of seeds to try for each mutant (default: 100)")
+    parser.add_argument(
+        "--seeds",
+        type=int,
+        default=100,
+        metavar="N",
+        help="maximum number of seeds to try for each mutant (default: 100)",
+    )
     parser.add_argument("--only", default="", metavar="TEXT", help="run only the mutants whose name contains TEXT")
-    chosen = parser.parse_args()
-    bugs = [each for each in BUGS.values() if chosen.only in each.name]
-    wrong, green = 0, {Job("", "", (each.seed,), each.lives) for each in bugs if each.seed}
-    for bug, sight in zip(bugs, run_jobs([job_for(each, chosen.seeds) for each in bugs]), strict=True):
-        is_seen = bool(sight.by_script) if bug.script else sight.seed == bug.seed
-        wrong += not is_seen
-        life = f"seed {sight.seed}: {sight.by_seed}" if sight.seed else "no failing seed"
+    options = parser.parse_args()
+    mutants = [candidate for candidate in MUTANTS.values() if options.only in candidate.name]
+    failures, baseline_jobs = (
+        0,
+        {MutationJob("", "", (candidate.seed,), candidate.simulator) for candidate in mutants if candidate.seed},
+    )
+    for mutant, detection in zip(
+        mutants, run_jobs([build_job(candidate, options.seeds) for candidate in mutants]), strict=True
+    ):
+        is_detected = bool(detection.script_failure) if mutant.script else detection.seed == mutant.seed
+        failures += not is_detected
+        seed_summary = f"seed {detection.seed}: {detection.seed_failure}" if detection.seed else "no failing seed"
         print(
-            f"{'ok' if is_seen else 'FAIL':6}{bug.name}: {sight.error or sight.by_script or '-'}; {life}", flush=True
+            f"{'ok' if is_detected else 'FAIL':6}{mutant.name}: {detection.error or detection.script_failure or '-'}; "
+            f"{seed_summary}",
+            flush=True,
         )
-    for job, sight in zip(green, run_jobs(list(green)), strict=True):
-        if sight.seed or sight.error:
-            wrong += 1
-            print(f"FAIL without a mutant, seed {job.seeds} of {job.lives}: {sight.by_seed or sight.error}")
-    print(f"{len(bugs)} mutants, {wrong} failed checks")
-    return 1 if wrong else 0
+    for job, detection in zip(baseline_jobs, run_jobs(list(baseline_jobs)), strict=True):
+        if detection.seed or detection.error:
+            failures += 1
+            print(
+                f"FAIL without a mutant, seed {job.seeds} of {job.simulator}: "
+                f"{detection.seed_failure or detection.error}"
+            )
+    print(f"{len(mutants)} mutants, {failures} failed checks")
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":

@@ -18,52 +18,52 @@ import pytest
 from hypothesis import Phase, settings
 
 from tests.sim.scheduler import SimulationFailure
-from tests.unit.raft.datadriven import FILES, play
+from tests.unit.raft.datadriven import GOLDEN_FILES, run_golden_file
 
 SCRIPT_S_MAX: Final = 2
 TEST_S_MAX: Final = 60
 SEED_S_MAX: Final = 60
 """Time limits in CPU seconds, so they do not depend on host load. Exceeding one is treated as a hang, which counts as a
 detection."""
-_PYTEST: Final = (
+_PYTEST_OPTIONS: Final = (
     *("-q", "-x", "--assert=plain", "-p", "no:cacheprovider", "-p", "no:anyio"),
     *("-p", "no:unraisableexception", "-p", "no:threadexception"),
 )
 """pytest options that disable the plugins a single test does not need. They would take half of the run time."""
-_BROKEN: Final = (NameError, AttributeError, ImportError, SyntaxError)
+_BROKEN_PATCH_ERRORS: Final = (NameError, AttributeError, ImportError, SyntaxError)
 
 
 class BrokenPatch(Exception):
     """The patch produces invalid code instead of the intended bug."""
 
 
-class _Endless(Exception):
+class _CpuTimeout(Exception):
     pass
 
 
 @contextmanager
-def _at_most(seconds: int) -> Iterator[None]:
-    def alarm(_number: int, _frame: object) -> None:
-        raise _Endless(f"timed out after {seconds} s")
+def _cpu_time_limit(seconds: int) -> Iterator[None]:
+    def on_timeout(_number: int, _frame: object) -> None:
+        raise _CpuTimeout(f"timed out after {seconds} s")
 
-    before = signal.signal(signal.SIGPROF, alarm)
+    previous_handler = signal.signal(signal.SIGPROF, on_timeout)
     signal.setitimer(signal.ITIMER_PROF, seconds)
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
-        signal.signal(signal.SIGPROF, before)
+        signal.signal(signal.SIGPROF, previous_handler)
 
 
-def _check(error: BaseException) -> None:
-    seen: BaseException | None = error
-    while seen is not None:
-        if isinstance(seen, _BROKEN):
-            raise BrokenPatch(repr(seen)) from error
-        seen = seen.__cause__ or seen.__context__
+def _raise_if_broken_patch(error: BaseException) -> None:
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, _BROKEN_PATCH_ERRORS):
+            raise BrokenPatch(repr(cause)) from error
+        cause = cause.__cause__ or cause.__context__
 
 
-class _Failures:
+class _FailureCollector:
     """A pytest plugin that collects the exceptions of failed tests. It also stops Hypothesis at the first failing
     example, because shrinking would dominate the run time."""
 
@@ -80,12 +80,12 @@ class _Failures:
             self.errors.append(call.excinfo.value)
 
 
-def _seen_by_test(name: str) -> str:
-    failures, output = _Failures(), StringIO()
-    with redirect_stdout(output), _at_most(TEST_S_MAX), TemporaryDirectory() as place:
-        status = pytest.main([*_PYTEST, f"--basetemp={place}/tests", name], plugins=[failures])
+def _detect_with_test(name: str) -> str:
+    failures, output = _FailureCollector(), StringIO()
+    with redirect_stdout(output), _cpu_time_limit(TEST_S_MAX), TemporaryDirectory() as directory:
+        status = pytest.main([*_PYTEST_OPTIONS, f"--basetemp={directory}/tests", name], plugins=[failures])
     for error in failures.errors:
-        _check(error)
+        _raise_if_broken_patch(error)
     if status == pytest.ExitCode.OK:
         return ""
     if not failures.errors:
@@ -93,33 +93,33 @@ def _seen_by_test(name: str) -> str:
     return _first_line(failures.errors[0])
 
 
-def seen_by_script(name: str) -> str:
+def detect_with_script(name: str) -> str:
     """Runs a golden file or a pytest test (`FILE::NAME`), and returns its first difference or failure, or "" if it
     passes."""
     if "::" in name:
-        return _seen_by_test(name)
-    expected = FILES[name].read_text()
+        return _detect_with_test(name)
+    expected = GOLDEN_FILES[name].read_text()
     try:
-        with _at_most(SCRIPT_S_MAX):
-            now = play(FILES[name])
+        with _cpu_time_limit(SCRIPT_S_MAX):
+            actual = run_golden_file(GOLDEN_FILES[name])
     except Exception as error:  # noqa: BLE001  # top level of a job: a mutant may raise anything, which counts as a detection
-        _check(error)
+        _raise_if_broken_patch(error)
         return _first_line(error)
-    if now == expected:
+    if actual == expected:
         return ""
-    changed = [line for line in ndiff(expected.splitlines(), now.splitlines()) if line[0] in "-+"]
+    changed = [line for line in ndiff(expected.splitlines(), actual.splitlines()) if line[0] in "-+"]
     return changed[0]
 
 
-def seen_by_seed(seed: int, lives: str) -> str:
+def detect_with_seed(seed: int, simulator: str) -> str:
     """Runs one seed of a simulator (see `Mutant.simulator`), and returns its failure message, or "" if it passes."""
-    module = "simulation" if lives == "cluster" else "scenario"
-    run = import_module(f"tests.sim.{lives}.{module}").run
+    module = "simulation" if simulator == "cluster" else "scenario"
+    run = import_module(f"tests.sim.{simulator}.{module}").run
     try:
-        with _at_most(SEED_S_MAX):
+        with _cpu_time_limit(SEED_S_MAX):
             run(seed)
-    except (SimulationFailure, _Endless) as error:
-        _check(error)
+    except (SimulationFailure, _CpuTimeout) as error:
+        _raise_if_broken_patch(error)
         return _first_line(error).removeprefix(f"seed {seed}: ")
     return ""
 

@@ -12,48 +12,48 @@ from tempfile import TemporaryFile
 from threading import Lock
 from typing import Final
 
-from tests.support.forkserver import Nursery
+from tests.support.forkserver import ForkServer
 
 PROCESSES: Final = 2
-_SHOWN: Final = 2_000
+_OUTPUT_TAIL_CHARS: Final = 2_000
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
-    bug: str
+class MutationJob:
+    mutant: str
     """Name of the mutant, or "" to run the unmodified code."""
     script: str = ""
     seeds: Sequence[int] = ()
-    lives: str = "cluster"
+    simulator: str = "cluster"
     """The simulator that runs the seeds; see `Mutant.simulator`."""
 
 
 @dataclass(slots=True)
-class Sight:
+class Detection:
     """The result of a mutation job: the script's failure message, if any, and the first failing seed with its
     message."""
 
-    by_script: str = ""
-    by_seed: str = ""
+    script_failure: str = ""
+    seed_failure: str = ""
     seed: int = 0
     error: str = ""
     """Set if the mutant could not be injected or the process exited prematurely."""
 
 
-def run_jobs(jobs: Sequence[Job]) -> Iterator[Sight]:
+def run_jobs(jobs: Sequence[MutationJob]) -> Iterator[Detection]:
     """Runs the jobs and yields their results in the same order."""
-    forks = Lock()
+    fork_lock = Lock()
 
-    def run(job: Job) -> Sight:
+    def run(job: MutationJob) -> Detection:
         with TemporaryFile("w+b") as output:
-            with forks:
+            with fork_lock:
                 process = nursery.fork([json.dumps(asdict(job))], os.environ, output, module="tests.mutation.worker")
             status = process.wait()
             output.seek(0)
-            said = output.read().decode(errors="replace")
+            text = output.read().decode(errors="replace")
         if status:
-            return Sight(error=f"the job process exited with status {status}: {said[-_SHOWN:]}")
-        return Sight(**json.loads(said.splitlines()[-1]))
+            return Detection(error=f"the job process exited with status {status}: {text[-_OUTPUT_TAIL_CHARS:]}")
+        return Detection(**json.loads(text.splitlines()[-1]))
 
-    with closing(Nursery(load="tests.mutation.worker")) as nursery, ThreadPoolExecutor(PROCESSES) as pool:
+    with closing(ForkServer(preload="tests.mutation.worker")) as nursery, ThreadPoolExecutor(PROCESSES) as pool:
         yield from pool.map(run, jobs)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from tests.mutation.patching import Patch
 
 
-class Bug(NamedTuple):
+class Mutant(NamedTuple):
     name: str
     """Description of the incorrect behavior."""
     source: str
@@ -18,22 +18,22 @@ class Bug(NamedTuple):
     simulation does."""
     seed: int
     """The first simulator seed that detects the mutant, if no script does."""
-    lives: str = "cluster"
+    simulator: str = "cluster"
     """Name of the simulator package (`tests.sim.NAME`) that can reach the mutated code."""
     is_linked: bool = False
     """Whether only a simulation with several datacenters can reach the mutated code."""
 
 
-def bug(name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0) -> Bug:
-    return Bug(name, source, tuple(Patch(*patch) for patch in patches), script, seed)
+def mutant(name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0) -> Mutant:
+    return Mutant(name, source, tuple(Patch(*patch) for patch in patches), script, seed)
 
 
-def linked_bug(name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0) -> Bug:
-    return bug(name, source, *patches, script=script, seed=seed)._replace(is_linked=True)
+def linked_mutant(name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0) -> Mutant:
+    return mutant(name, source, *patches, script=script, seed=seed)._replace(is_linked=True)
 
 
-def agents_bug(
-    lives: str, name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0
-) -> Bug:
+def agent_mutant(
+    simulator: str, name: str, source: str, *patches: tuple[str, str, str], script: str = "", seed: int = 0
+) -> Mutant:
     """Defines a mutant in an agent. `simulator` names the simulator package that covers the agent."""
-    return bug(name, source, *patches, script=script, seed=seed)._replace(lives=lives)
+    return mutant(name, source, *patches, script=script, seed=seed)._replace(simulator=simulator)

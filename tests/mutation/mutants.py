@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Bug
+from tests.mutation.mutant import Mutant
 from tests.mutation.mutants_conntrack import ENDS, TAKE_OVERS
 from tests.mutation.mutants_elections import ELECTIONS
 from tests.mutation.mutants_haproxy import BALANCERS
@@ -13,9 +13,9 @@ from tests.mutation.mutants_links import LINKS
 from tests.mutation.mutants_log import REPLICATION, SNAPSHOTS
 from tests.mutation.mutants_node import NODE
 
-BUGS: Final[dict[str, Bug]] = {
-    each.name: each
-    for each in (
+MUTANTS: Final[dict[str, Mutant]] = {
+    mutant.name: mutant
+    for mutant in (
         *ELECTIONS,
         *REPLICATION,
         *SNAPSHOTS,

@@ -4,44 +4,49 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import bug
+from tests.mutation.mutant import mutant
 
 ELECTIONS: Final = (
-    bug(
+    mutant(
         "a vote is told before it is durable",
         "PySyncObj #202",
         ("raft/node_state.py", "        MessageType.VOTE_RESPONSE,\n", ""),
         script="vote_answers_wait_for_the_disk",
     ),
-    bug(
+    mutant(
         "a vote that is given in a term already known is not written",
         "PySyncObj #202",
-        ("raft/core.py", "self._handed_vote != (self.term, self.vote) or", "self._handed_vote[0] != self.term or"),
+        (
+            "raft/core.py",
+            "self._submitted_vote != (self.term, self.vote) or",
+            "self._submitted_vote[0] != self.term or",
+        ),
         script="vote_in_a_known_term_is_written",
     ),
-    bug(
+    mutant(
         "a candidate asks for votes before its own is durable",
         "dissertation, 3.8",
         ("raft/node_state.py", "        MessageType.VOTE,\n", ""),
         script="vote_requests_wait_for_the_disk",
     ),
-    bug(
+    mutant(
         "a candidate counts its own vote before it is durable",
         "dissertation, 3.8",
         (
             "raft/candidate.py",
-            "        self._ask(self.server.term, force=force)\n",
-            "        self._ask(self.server.term, force=force)\n        self._count(self.server.id, granted=True)\n",
+            "        self._request_votes(self.node.term, force=force)\n",
+            "        self._request_votes(self.node.term, force=force)\n"
+            "        self._tally_vote(self.node.id, granted=True)\n",
         ),
         script="own_vote_counts_when_it_is_durable",
     ),
-    bug(
+    mutant(
         "the vote is forgotten on a step down in the same term",
         "akka-raft #56, CCF #8094",
         ("raft/core.py", "        if term > self.term:\n", "        if term >= self.term:\n"),
         script="vote_is_kept_on_a_step_down_in_the_same_term",
     ),
-    bug(
+    mutant(
         "any log gets votes",
         "paper, 5.4.1",
         (
@@ -51,7 +56,7 @@ ELECTIONS: Final = (
         ),
         script="figure_7_who_can_be_elected",
     ),
-    bug(
+    mutant(
         "the longer log gets votes, whatever its last term",
         "paper, 5.4.1",
         (
@@ -61,21 +66,21 @@ ELECTIONS: Final = (
         ),
         script="figure_7_who_can_be_elected",
     ),
-    bug(
+    mutant(
         "a voter that answers twice counts twice",
         "xraft #27",
         (
             "raft/candidate.py",
             "        self.votes.setdefault(voter, granted)\n"
-            "        return joint_vote(self.server.config, self.votes)\n",
-            "        config, own = self.server.config, voter == self.server.id\n"
+            "        return tally_joint_votes(self.node.config, self.votes)\n",
+            "        config, own = self.node.config, voter == self.node.id\n"
             "        self.votes.setdefault(voter if own or voter not in self.votes else -len(self.votes), granted)\n"
             "        won = 2 * sum(self.votes.values()) > len(config.voters)\n"
-            "        return Vote.WON if won else joint_vote(config, self.votes)\n",
+            "        return VoteResult.WON if won else tally_joint_votes(config, self.votes)\n",
         ),
         script="duplicate_and_old_votes_are_not_counted",
     ),
-    bug(
+    mutant(
         "votes of an earlier term count",
         "xraft #27",
         (
@@ -85,62 +90,69 @@ ELECTIONS: Final = (
         ),
         script="duplicate_and_old_votes_are_not_counted",
     ),
-    bug(
+    mutant(
         "half of the votes elect",
         "paper, 5.2",
-        ("raft/quorum.py", "needed = size // 2 + 1", "needed = (size + 1) // 2"),
+        ("raft/quorum.py", "quorum_size = size // 2 + 1", "quorum_size = (size + 1) // 2"),
         script="tables/vote",
     ),
-    bug(
+    mutant(
         "a stale pre-candidate is not told the term",
         "etcd #8501",
-        ("raft/core.py", "            refuse_stale_pre_vote(self, message)\n", "            self.ignored += 1\n"),
+        (
+            "raft/core.py",
+            "            reject_stale_pre_vote(self, message)\n",
+            "            self.ignored_messages += 1\n",
+        ),
         script="pre_vote_stale_term_is_unstuck",
     ),
-    bug(
+    mutant(
         "a pre-vote raises the term",
         "dissertation, 9.6",
         (
             "raft/core.py",
-            "            if kind is MessageType.PRE_VOTE:\n                return True\n",
+            "            if message_type is MessageType.PRE_VOTE:\n                return True\n",
             "",
         ),
         script="pre_vote_stale_log_does_not_raise_the_term",
     ),
-    bug(
+    mutant(
         "who hears a leader gives its vote away",
         "dissertation, 4.2.3",
         ("raft/core.py", "if self.in_lease and not message.force:", "if False:"),
         script="check_quorum_lease_refuses_votes",
     ),
-    bug(
+    mutant(
         "heartbeats of a deposed leader hold off elections",
         "openraft #2080",
         (
             "raft/core.py",
-            "        if message.type in _FROM_LEADER and (self.options.check_quorum or self.options.pre_vote):\n",
-            "        if message.type in _FROM_LEADER:\n            self.elapsed = 0\n"
-            "        if message.type in _FROM_LEADER and (self.options.check_quorum or self.options.pre_vote):\n",
+            "        if message.type in _LEADER_MESSAGE_TYPES and (self.options.check_quorum or "
+            "self.options.pre_vote):\n",
+            "        if message.type in _LEADER_MESSAGE_TYPES:\n"
+            "            self.election_elapsed = 0\n"
+            "        if message.type in _LEADER_MESSAGE_TYPES and (self.options.check_quorum or "
+            "self.options.pre_vote):\n",
         ),
         script="deposed_leader_does_not_hold_off_elections",
     ),
-    bug(
+    mutant(
         "a deposed leader is not told of the new term",
         "etcd/raft, stuck candidate",
         (
             "raft/core.py",
-            "if message.type in _FROM_LEADER and (self.options.check_quorum or self.options.pre_vote):",
+            "if message.type in _LEADER_MESSAGE_TYPES and (self.options.check_quorum or self.options.pre_vote):",
             "if False:",
         ),
         script="stuck_candidate_is_freed_by_its_answer",
     ),
-    bug(
+    mutant(
         "a leader without a quorum goes on",
         "dissertation, 6.2",
-        ("raft/leader.py", "if server.options.check_quorum and not self.replication.quorum_active():", "if False:"),
+        ("raft/leader.py", "if node.options.check_quorum and not self.replication.quorum_active():", "if False:"),
         script="check_quorum_leader_steps_down",
     ),
-    bug(
+    mutant(
         "a node that restores a snapshot campaigns",
         "etcd/raft, promotable",
         (

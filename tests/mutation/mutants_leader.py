@@ -4,36 +4,40 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import bug
+from tests.mutation.mutant import mutant
 
 MEMBERSHIP: Final = (
-    bug(
+    mutant(
         "a joint configuration commits by its new half alone",
         "dissertation, 4.3",
         (
             "raft/quorum.py",
-            "return min(incoming, majority_commit(config.voters_outgoing, matches))",
+            "return min(incoming, majority_commit_index(config.voters_outgoing, matches))",
             "return incoming",
         ),
         script="joint_needs_both_halves",
     ),
-    bug(
+    mutant(
         "a joint configuration elects by its new half alone",
         "dissertation, 4.3",
-        ("raft/quorum.py", "return min(incoming, majority_vote(config.voters_outgoing, votes))", "return incoming"),
+        (
+            "raft/quorum.py",
+            "return min(incoming, tally_majority_votes(config.voters_outgoing, votes))",
+            "return incoming",
+        ),
         script="joint_needs_both_halves",
     ),
-    bug(
+    mutant(
         "a learner counts for the majority",
         "dissertation, 4.2.1",
         (
             "raft/quorum.py",
-            "    incoming = majority_commit(config.voters, matches)\n",
-            "    incoming = majority_commit(config.voters | config.learners, matches)\n",
+            "    incoming = majority_commit_index(config.voters, matches)\n",
+            "    incoming = majority_commit_index(config.voters | config.learners, matches)\n",
         ),
         script="tables/commit",
     ),
-    bug(
+    mutant(
         "two voters change in one simple change",
         "dissertation, 4.1",
         (
@@ -43,14 +47,14 @@ MEMBERSHIP: Final = (
         ),
         script="tables/membership",
     ),
-    bug(
+    mutant(
         "the last voter can be removed",
         "etcd/raft, confchange",
         ("raft/membership.py", "    if not voters:\n", "    if False:\n"),
         ("raft/membership.py", "    if not config.voters and config.members:\n", "    if False:\n"),
         script="tables/membership",
     ),
-    bug(
+    mutant(
         "a demoted voter loses its vote before the joint configuration is left",
         "etcd/raft, confchange_v2_replace_leader",
         ("raft/membership.py", "(staged if node in outgoing else learners).add(node)", "learners.add(node)"),
@@ -61,17 +65,17 @@ MEMBERSHIP: Final = (
         ),
         script="tables/membership",
     ),
-    bug(
+    mutant(
         "a second change begins before the first is applied",
         "dissertation, 4.1",
         (
             "raft/leader.py",
-            "if self.pending_change > server.log.applied:\n            raise",
+            "if self.pending_change_index > node.log.applied:\n            raise",
             "if False:\n            raise",
         ),
         script="change_rules",
     ),
-    bug(
+    mutant(
         "a new leader changes the membership before its first commit",
         "Ongaro 2015: two disjoint majorities",
         (
@@ -81,23 +85,27 @@ MEMBERSHIP: Final = (
         ),
         script="change_waits_for_the_first_commit",
     ),
-    bug(
+    mutant(
         "a removed leader goes on leading",
         "dissertation, 4.2.2",
         (
             "raft/leader.py",
-            "if server.id not in config.voters and server.id not in config.voters_outgoing:",
+            "if node.id not in config.voters and node.id not in config.voters_outgoing:",
             "if False:",
         ),
         script="change_remove_the_leader",
     ),
-    bug(
+    mutant(
         "a joint configuration is left again and again",
         "etcd/raft, auto-leave once",
-        ("raft/leader.py", "config.auto_leave) or self.pending_change > server.log.applied:", "config.auto_leave):"),
+        (
+            "raft/leader.py",
+            "config.auto_leave) or self.pending_change_index > node.log.applied:",
+            "config.auto_leave):",
+        ),
         script="change_auto_leave_is_proposed_once",
     ),
-    bug(
+    mutant(
         "a node campaigns with a committed change that it has not applied",
         "etcd/raft, hup",
         (
@@ -107,29 +115,29 @@ MEMBERSHIP: Final = (
         ),
         script="unapplied_change_keeps_from_campaigning",
     ),
-    bug(
+    mutant(
         "who loses the vote gets entries behind the one that takes it",
         "found here (commit f245bb6)",
-        ("raft/leader.py", "        if self.removal:\n", "        if False:\n"),
+        ("raft/leader.py", "        if self.pending_removal_index:\n", "        if False:\n"),
         script="change_takes_no_votes_with_a_tail",
     ),
-    bug(
+    mutant(
         "a refused candidate is not told that its voter lost the vote",
         "raft-rs, maybe_commit_by_vote; found here (seed 21019)",
         (
             "raft/candidate.py",
-            "            learn_commit(self.server, message)\n",
+            "            learn_commit_index(self.node, message)\n",
             "            pass\n",
         ),
         script="votes_tell_what_is_committed",
     ),
-    bug(
+    mutant(
         "a voter is not told by a request that others count",
         "raft-rs, maybe_commit_by_vote",
-        ("raft/voting.py", "    learn_commit(server, message)\n    pre_vote", "    pre_vote"),
+        ("raft/voting.py", "    learn_commit_index(node, message)\n    pre_vote", "    pre_vote"),
         script="votes_tell_what_is_committed",
     ),
-    bug(
+    mutant(
         "what is said to be committed is believed of another entry",
         "found here (in review)",
         (
@@ -139,16 +147,16 @@ MEMBERSHIP: Final = (
         ),
         script="votes_tell_what_is_committed",
     ),
-    bug(
+    mutant(
         "a change that was applied is not written down soon",
         "found here (seed 21019)",
-        ("raft/core.py", "        if self._handed_commit < entry.index:\n", "        if False:\n"),
+        ("raft/core.py", "        if self._submitted_commit < entry.index:\n", "        if False:\n"),
         script="change_add_voter",
     ),
 )
 
 READS_AND_TRANSFER: Final = (
-    bug(
+    mutant(
         "a new leader reads before its first commit",
         "etcd #7331",
         (
@@ -158,37 +166,38 @@ READS_AND_TRANSFER: Final = (
         ),
         script="reads_wait_for_the_first_commit",
     ),
-    bug(
+    mutant(
         "a leader reads without asking anybody",
         "etcd #20418",
         (
             "raft/read_index.py",
-            "            confirmed = joint_commit(config, self._acks)\n",
-            "            confirmed = self._last\n",
+            "            confirmed_round = joint_commit_index(config, self._acks)\n",
+            "            confirmed_round = self._last_round\n",
         ),
         script="reads_from_before_a_pause_are_not_fresh",
     ),
-    bug(
+    mutant(
         "an answer to an earlier round confirms a later read",
         "etcd #20418",
         (
             "raft/read_index.py",
-            "        if self._acks.get(peer, 0) < number <= self._last:\n            self._acks[peer] = number\n",
-            "        self._acks[peer] = self._last\n",
+            "        if self._acks.get(peer, 0) < round_number <= self._last_round:\n"
+            "            self._acks[peer] = round_number\n",
+            "        self._acks[peer] = self._last_round\n",
         ),
         script="reads_from_before_a_pause_are_not_fresh",
     ),
-    bug(
+    mutant(
         "reads are forgotten when leadership is lost",
         "etcd/raft, reset",
         (
             "raft/leader.py",
-            "        self.server.reads_failed.extend(self.reads.fail_all())\n",
+            "        self.node.failed_reads.extend(self.reads.fail_all())\n",
             "        self.reads.fail_all()\n",
         ),
         script="reads_fail_when_leadership_is_lost",
     ),
-    bug(
+    mutant(
         "a transfer that failed blocks the leader for ever",
         "dissertation, 3.10",
         (
@@ -198,7 +207,7 @@ READS_AND_TRANSFER: Final = (
         ),
         script="transfer_is_given_up",
     ),
-    bug(
+    mutant(
         "a leader that hands over takes proposals",
         "dissertation, 3.10",
         (
@@ -208,7 +217,7 @@ READS_AND_TRANSFER: Final = (
         ),
         script="transfer_to_an_up_to_date_voter",
     ),
-    bug(
+    mutant(
         "leadership goes to a learner",
         "etcd/raft, transfer to a learner",
         (

@@ -4,197 +4,216 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Bug, bug, linked_bug
+from tests.mutation.mutant import Mutant, linked_mutant, mutant
 
 PLACES: Final = (
-    linked_bug(
+    linked_mutant(
         "a source that was replaced or restored is read on from the old place",
         "cilium #32005, nats-server #6206, patroni #1749, kafka #22248, etcd #13271",
         (
             "server/api/grpc/link_export.py",
-            "if not place.index or place.incarnation != self._incarnation or not self._has(place.epoch, place.index):",
-            "if not place.index:",
+            "            or position.incarnation != self._incarnation\n            or not "
+            "self._log_contains(position.epoch, position.index)\n",
+            "",
         ),
         (
             "server/api/grpc/link_export.py",
-            "        if place.index > self._state.position.index:\n",
+            "        if position.index > self._state.position.index:\n",
             "        if False:\n",
         ),
-        script="tests/integration/grpc/test_link.py::test_who_comes_with_a_place_of_another_history_gets_the_whole_table",
+        script="tests/integration/grpc/test_link.py::test_position_from_other_incarnation_triggers_full_sync",
     ),
-    linked_bug(
+    linked_mutant(
         "the place runs ahead of what was sent",
         "consul-replicate #29",
         (
             "server/api/grpc/link_export.py",
-            "        place = self._place(index)\n",
-            "        place = self._place(index + 1)\n",
+            "        position = self._build_position(index)\n",
+            "        position = self._build_position(index + 1)\n",
         ),
         seed=10,
     ),
-    linked_bug(
+    linked_mutant(
         "a command from another place is taken",
         "haproxy #1497: what came twice counted twice",
-        ("state/links/apply.py", "before.place != asked.expected", "False"),
-        script="tests/unit/state/test_link_import.py::test_a_command_that_comes_again_or_from_another_place_changes_nothing",
+        ("state/links/apply.py", "old_link.link_position != command.expected_position", "False"),
+        script="tests/unit/state/test_link_import.py::test_duplicate_or_out_of_position_import_is_ignored",
     ),
 )
 TABLES: Final = (
-    linked_bug(
+    linked_mutant(
         "a table that has only begun to come is taken for all there is",
         "consul-replicate #82",
-        ("state/links/apply.py", "sweeping=bool(asked.flags & ImportFlags.WHOLE)", "sweeping=bool(asked.flags)"),
-        script="tests/unit/state/test_link_tables.py::test_only_what_did_not_come_is_swept_and_only_in_the_end",
+        (
+            "state/links/apply.py",
+            "sweeping=bool(command.flags & ImportFlags.FULL_SYNC_DONE)",
+            "sweeping=bool(command.flags)",
+        ),
+        script="tests/unit/state/test_link_tables.py::test_full_sync_sweeps_missing_flows_after_completion",
     ),
-    linked_bug(
+    linked_mutant(
         "a source that begins empty is believed",
         "cilium #26067",
         (
             "server/api/grpc/link.py",
-            "        if not self._state.incarnation and not is_own and origin != first.datacenter:\n",
+            "        if not self._state.incarnation and not is_own and origin != first_request.datacenter:\n",
             "        if False:\n",
         ),
         (
             "server/api/grpc/link_export.py",
-            "is_recovering = self._own and (is_ahead or not self._incarnation)",
+            "is_recovering = self._is_local_origin and (is_ahead or not self._incarnation)",
             "is_recovering = False",
         ),
         ("server/api/grpc/link_export.py", " or (self._prefixes and not self._incarnation)):", "):"),
-        script="tests/integration/grpc/test_link.py::test_a_hub_that_has_just_begun_is_read_by_nobody_else",
+        script="tests/integration/grpc/test_link.py::test_hub_without_incarnation_rejects_other_subscribers",
     ),
-    linked_bug(
+    linked_mutant(
         "a listing of keys is taken for all that there ever was",
         "consul-replicate #82",
-        ("state/replicated_keys/keys.py", "if frame.seen.get(mine.writer, 0) >= mine.number:", "if True:"),
-        script="tests/unit/state/test_replicated_keys.py::test_nothing_is_deleted_because_a_listing_is_empty_or_cut_off",
+        (
+            "state/replicated_keys/keys.py",
+            "if frame.seen.get(local_stamp.writer, 0) >= local_stamp.sequence:",
+            "if True:",
+        ),
+        script="tests/unit/state/test_replicated_keys.py::test_empty_or_interrupted_listing_deletes_nothing",
     ),
 )
 DELETIONS: Final = (
-    linked_bug(
+    linked_mutant(
         "the source keeps a queue for who is away",
         "patroni #2949",
-        ("tables/tombstones.py", "while trail.count > most:", "while False:"),
-        script="tests/unit/state/test_change_tracking.py::test_beyond_a_share_of_the_flows_nobody_knows_what_is_gone",
+        ("tables/tombstones.py", "while log.count > count_max:", "while False:"),
+        script="tests/unit/state/test_change_tracking.py::test_changes_are_unavailable_beyond_tombstone_limit",
     ),
-    linked_bug(
+    linked_mutant(
         "deletions do not travel",
         "cilium #24740, KeyDB #83",
-        ("state/links/commands.py", "        elif change.kind is FlowChange.DELETE:\n", "        elif False:\n"),
-        script="tests/unit/state/test_link_import.py::test_whatever_the_log_takes_the_table_is_the_sources",
+        ("state/links/commands.py", "        elif change.kind is FlowChangeKind.DELETE:\n", "        elif False:\n"),
+        script="tests/unit/state/test_link_import.py::test_replica_converges_despite_lost_and_duplicated_imports",
     ),
-    linked_bug(
+    linked_mutant(
         "the dead return when the record of their deletion is gone",
         "cockroach #173238",
-        ("state/replicated_keys/keys.py", " or region.seen.get(stamp.writer, 0) >= stamp.number:", ":"),
-        script="tests/unit/state/test_replicated_keys.py::test_what_was_deleted_stays_deleted_after_a_long_absence",
+        ("state/replicated_keys/keys.py", " or prefix_state.seen.get(stamp.writer, 0) >= stamp.sequence:", ":"),
+        script="tests/unit/state/test_replicated_keys.py::test_deleted_keys_stay_deleted_after_long_outage",
     ),
-    linked_bug(
+    linked_mutant(
         "what comes back round a ring is taken for new",
         "pglogical #210, kafka #22079",
-        ("state/replicated_keys/keys.py", "if stamp.writer == self.writer or region", "if region"),
-        script="tests/unit/state/test_replicated_keys.py::test_what_was_deleted_stays_deleted_after_a_long_absence",
+        ("state/replicated_keys/keys.py", "if stamp.writer == self.writer or prefix_state", "if prefix_state"),
+        script="tests/unit/state/test_replicated_keys.py::test_deleted_keys_stay_deleted_after_long_outage",
     ),
-    linked_bug(
+    linked_mutant(
         "at equal times each side keeps its own",
         "cockroach #168541",
         (
             "state/replicated_keys/writes.py",
-            'return stamp.ms, names.get(stamp.writer, ""), stamp.writer, stamp.number',
+            'return stamp.ms, names.get(stamp.writer, ""), stamp.writer, stamp.sequence',
             'return stamp.ms, "", 0, 0',
         ),
-        script="tests/unit/state/test_replicated_keys.py::test_at_equal_times_the_name_decides_and_equal_values_are_no_conflict",
+        script="tests/unit/state/test_replicated_keys.py::test_name_breaks_ties_and_equal_values_never_conflict",
     ),
 )
 LARGE: Final = (
-    linked_bug(
+    linked_mutant(
         "a deletion that waits for its step is none yet",
         "found here: a value that was deleted comes back in one datacenter alone",
-        ("state/replicated_keys/keys.py", "            if bulk is not None:\n                bulk.settle(key)\n", ""),
-        script="tests/unit/state/test_replicated_bulk_delete.py"
-        "::test_a_write_from_elsewhere_is_compared_with_a_deletion_that_waits_for_its_step",
+        (
+            "state/replicated_keys/keys.py",
+            "            if bulk is not None:\n                bulk.stamp_key(key)\n",
+            "",
+        ),
+        script="tests/unit/state/test_replicated_bulk_delete.py::test_remote_write_is_ordered_against_pending_deletion",
     ),
-    linked_bug(
+    linked_mutant(
         "a late step takes the stamp of a key that was written again",
         "found here: nodes of one cluster differ",
-        ("state/replicated_keys/prefix.py", " and key not in self._settled]", "]"),
-        script="tests/unit/state/test_replicated_bulk_delete.py"
-        "::test_whenever_the_steps_run_all_nodes_and_datacenters_come_to_the_same[0]",
+        ("state/replicated_keys/prefix.py", " and key not in self._stamped_keys]", "]"),
+        script="tests/unit/state/test_replicated_bulk_delete.py::test_replicas_converge_regardless_of_step_timing[0]",
     ),
-    linked_bug(
+    linked_mutant(
         "a whole table lacks the deletions that wait for their steps",
         "found here: a value that was deleted stays in the datacenter that was away",
-        ("state/links/reads.py", "while self._state.store.delete_some():", "while False:"),
-        script="tests/unit/state/test_replicated_bulk_delete.py::test_a_whole_table_has_the_deletions_that_wait_for_their_steps",
+        ("state/links/reads.py", "while self._state.store.run_deletion_step():", "while False:"),
+        script="tests/unit/state/test_replicated_bulk_delete.py::test_full_sync_includes_pending_deletions",
     ),
-    linked_bug(
+    linked_mutant(
         "a large deletion is forgotten as if it had been early",
         "found here: datacenters differ after a clock was ahead",
         ("state/replicated_keys/keys.py", "        self.latest_ms = max(self.latest_ms, stamp.ms)\n", ""),
-        script="tests/unit/state/test_replicated_bulk_delete.py::test_forgotten_deletions_count_as_late_as_the_latest_of_them",
+        script="tests/unit/state/test_replicated_bulk_delete.py::test_evicted_tombstones_use_their_latest_timestamp",
     ),
-    linked_bug(
+    linked_mutant(
         "a cluster gets its name in the middle of a large deletion",
         "found here: nodes of one cluster differ",
         (
             "state/applier.py",
-            "        self._state.store.finish()\n        links.incarnation = number\n",
-            "        links.incarnation = number\n",
+            "        self._state.store.finish_deletions()\n        links.incarnation = incarnation\n",
+            "        links.incarnation = incarnation\n",
         ),
-        script="tests/unit/state/test_replicated_bulk_delete.py::test_a_new_name_or_other_prefixes_find_all_stamps[48]",
+        script="tests/unit/state/test_replicated_bulk_delete.py::test_incarnation_or_prefix_change_sees_all_stamps[48]",
     ),
-    linked_bug(
+    linked_mutant(
         "the place is told before all deletions are",
         "found here: after a break of the link, the rest of them never comes",
         (
             "server/api/grpc/link_export.py",
             "Response(mode=Response.CHANGED, now_ms=now_ms, changes=changes, records=records)",
-            "Response(place=self._place(index), now_ms=now_ms, changes=changes, records=records)",
+            "Response(position=self._build_position(index), now_ms=now_ms, changes=changes, records=records)",
         ),
-        script="tests/integration/grpc/test_link.py::test_it_comes_in_parts_beside_the_flows_and_only_the_end_has_a_place",
+        script="tests/integration/grpc/test_link.py::test_large_delete_is_chunked_without_delaying_flows",
     ),
 )
 TIME: Final = (
-    linked_bug(
+    linked_mutant(
         "flows of another datacenter end by the time here",
         "hazelcast #5457",
-        ("tables/links.py", "if imported is None or not now_ms or not imported.source_ms:", "if True:"),
-        script="tests/unit/state/test_link_import.py::test_a_silent_source_stands_still_for_a_while",
+        ("tables/links.py", "if import_state is None or not now_ms or not import_state.source_ms:", "if True:"),
+        script="tests/unit/state/test_link_import.py::test_unresponsive_source_clock_pauses_for_hold_time",
     ),
-    linked_bug(
+    linked_mutant(
         "the link does not come back when leadership does",
         "consul #12295",
         (
             "server/links/manager.py",
-            "        self._pulling.pop(name).task.cancel()\n",
-            "        self._pulling[name].task.cancel()\n",
+            "        self._running_pullers.pop(name).task.cancel()\n",
+            "        self._running_pullers[name].task.cancel()\n",
         ),
-        script="tests/integration/links/test_leader_change.py::test_the_link_comes_back_with_leadership",
+        script="tests/integration/links/test_leader_change.py::test_puller_runs_only_while_leader",
     ),
-    linked_bug(
+    linked_mutant(
         "a link is alive and idle",
         "etcd #9569",
-        ("server/links/puller.py", "async with asyncio.timeout(_HANGS_S):", "async with asyncio.timeout(None):"),
-        script="tests/integration/links/test_source_selection.py::test_a_source_that_says_nothing_is_gone_and_another_one_is_asked",
+        (
+            "server/links/puller.py",
+            "async with asyncio.timeout(_STALL_TIMEOUT_S):",
+            "async with asyncio.timeout(None):",
+        ),
+        script="tests/integration/links/test_source_selection.py::test_puller_switches_away_from_unresponsive_node",
     ),
-    linked_bug(
+    linked_mutant(
         "a lag looks healthy while nothing moves",
         "milvus #46116, cloudnative-pg #2003",
-        ("server/links/progress.py", "(silent_ms if is_late else 0)", "0"),
-        script="tests/integration/links/test_lag.py::test_silence_is_lag_and_idleness_is_none",
+        ("server/links/progress.py", "(idle_ms if is_late else 0)", "0"),
+        script="tests/integration/links/test_lag.py::test_lag_grows_when_unresponsive_but_not_idle",
     ),
 )
 
 
-def _failover_bug(name: str, seed: int, *patches: tuple[str, str, str]) -> Bug:
+def _failover_bug(name: str, seed: int, *patches: tuple[str, str, str]) -> Mutant:
     """Reverts the fix of a fault of version 0.4.0. The failover oracle must find it."""
-    return bug(name, "found here: version 0.4.0", *patches, seed=seed)._replace(lives="failover")
+    return mutant(name, "found here: version 0.4.0", *patches, seed=seed)._replace(simulator="failover")
 
 
 FAILOVER: Final = (
     _failover_bug(
         "a full table rejects the deletions of a link",
         11,
-        ("server/links/puller.py", "not state.rules.causal_links and response.records", "response.records"),
+        (
+            "server/links/puller.py",
+            "not state.cluster_version.causal_links\n            and response.records",
+            "response.records",
+        ),
     ),
     _failover_bug(
         "a flow that was taken over counts twice",
@@ -207,14 +226,14 @@ FAILOVER: Final = (
         (
             "state/links/reads.py",
             "return not positions or any(",
-            "return not positions or (links.incarnation and not links.history.fork(copy)) or any(",
+            "return not positions or (links.incarnation and not links.history.find_fork_point(replica)) or any(",
         ),
     ),
     _failover_bug(
         "flow writes are ordered by wall clocks",
         2,
         ("state/flow_order.py", "if tables.causal_links and tables.links.imports:", "if False:"),
-        ("flows/timeouts.py", "[untimed] = now_ms + ahead_ms", "[untimed] = now_ms"),
+        ("flows/timeouts.py", "[missing_updated] = now_ms + ahead_ms", "[missing_updated] = now_ms"),
     ),
     _failover_bug(
         "a rewound log is not detected",
@@ -222,14 +241,18 @@ FAILOVER: Final = (
         (
             "state/links/reads.py",
             "return not positions or any(",
-            "return not positions or links.history.fork(copy) is not None or any(",
+            "return not positions or links.history.find_fork_point(replica) is not None or any(",
         ),
     ),
     _failover_bug(
         "a recovery keeps the ended flows of a backup",
         2,
         ("state/links/recovery.py", "        outdated |= store.are_marked(rows)\n", "        pass\n"),
-        ("state/links/reads.py", "(self._state.rules.causal_links and tables.traces.has(origin))", "False"),
+        (
+            "state/links/reads.py",
+            "self._state.cluster_version.causal_links and tables.tombstones.has_origin(origin)",
+            "False",
+        ),
     ),
 )
 LINKS: Final = (*PLACES, *TABLES, *DELETIONS, *LARGE, *TIME, *FAILOVER)

@@ -4,47 +4,49 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import bug
+from tests.mutation.mutant import mutant
 
 REPLICATION: Final = (
-    bug(
+    mutant(
         "an older term's entry is committed by counting",
         "figure 8; PySyncObj #169, NATS #7955",
         ("raft/replication.py", "if index < self.term_start or not", "if not"),
         script="figure_8_older_terms_are_not_committed_by_counting",
     ),
-    bug(
+    mutant(
         "the leader counts itself before its disk has written",
         "etcd #14370",
         (
             "raft/replication.py",
-            "index = joint_commit(server.config, self.matches)",
-            "index = joint_commit(server.config, {**self.matches, server.id: server.log.last_index})",
+            "index = joint_commit_index(node.config, self.matches)",
+            "index = joint_commit_index(node.config, {**self.matches, node.id: node.log.last_index})",
         ),
         script="leader_counts_itself_when_its_disk_has_written",
     ),
-    bug(
+    mutant(
         "a node alone commits before its disk has written",
         "etcd #14370",
         (
             "raft/leader.py",
-            "        index = log.append(server.term, kind, data)\n        self.replication.due = True\n",
-            "        index = log.append(server.term, kind, data)\n        self.replication.due = True\n"
-            "        self.replication.matches[server.id] = index\n        self.replication.maybe_commit()\n",
+            "        index = log.append(node.term, kind, data)\n        self.replication.flush_due = True\n",
+            "        index = log.append(node.term, kind, data)\n"
+            "        self.replication.flush_due = True\n"
+            "        self.replication.matches[node.id] = index\n"
+            "        self.replication.maybe_commit()\n",
         ),
         script="single_node_commits_after_persist",
     ),
-    bug(
+    mutant(
         "an append is acknowledged before it is durable",
         "dissertation, 3.8",
         (
             "raft/follower.py",
-            "    server.outbox_after_persist.append(\n        Message(MessageType.APPEND_RESPONSE, leader,",
-            "    server.outbox.append(\n        Message(MessageType.APPEND_RESPONSE, leader,",
+            "    node.outbox_after_persist.append(Message(MessageType.APPEND_RESPONSE, leader,",
+            "    node.outbox.append(Message(MessageType.APPEND_RESPONSE, leader,",
         ),
         script="restart_forgets_what_was_not_written",
     ),
-    bug(
+    mutant(
         "the entry before the new ones is not compared",
         "paper, 5.3",
         (
@@ -54,76 +56,76 @@ REPLICATION: Final = (
         ),
         script="figure_7_probe_and_replicate",
     ),
-    bug(
+    mutant(
         "a late append erases good entries",
         "WRaft #118",
         (
             "raft/log.py",
-            "            entries = self._without_known(entries)\n            if not entries:\n                return\n",
+            "            entries = self._skip_existing(entries)\n            if not entries:\n                return\n",
             "",
         ),
         script="late_append_erases_nothing",
     ),
-    bug(
+    mutant(
         "the commit index passes what the append confirmed",
         "figure 2, AppendEntries 5",
         (
             "raft/follower.py",
-            "log.commit_to(min(message.commit, last))",
+            "log.commit_to(min(message.commit, last_new_index))",
             "log.commit_to(min(message.commit, log.last_index))",
         ),
         script="commit_stays_within_the_append",
     ),
-    bug(
+    mutant(
         "a heartbeat commits all that the follower has",
         "etcd/raft, lagging_commit",
         (
             "raft/follower.py",
-            "    server.log.commit_to(message.commit)\n",
-            "    server.log.commit_to(max(message.commit, server.log.last_index))\n",
+            "    node.log.commit_to(message.commit)\n",
+            "    node.log.commit_to(max(message.commit, node.log.last_index))\n",
         ),
         script="commit_of_a_follower_never_goes_back",
     ),
-    bug(
+    mutant(
         "a heartbeat's commit index is not capped at what the peer holds",
         "etcd/raft, lagging_commit",
-        ("raft/replication.py", "commit = min(peer.match, server.log.commit)", "commit = server.log.commit"),
+        ("raft/replication.py", "commit = min(peer.match, node.log.commit)", "commit = node.log.commit"),
         (
             "raft/follower.py",
-            "    server.log.commit_to(message.commit)\n",
-            "    server.log.commit_to(min(message.commit, server.log.last_index))\n",
+            "    node.log.commit_to(message.commit)\n",
+            "    node.log.commit_to(min(message.commit, node.log.last_index))\n",
         ),
         script="lagging_commit_in_heartbeats",
     ),
-    bug(
+    mutant(
         "a read at the leader misses a write that a follower has confirmed",
         "found here",
         (
             "raft/leader.py",
-            "return max(self.server.log.commit, self.replication.stored_told)",
-            "return self.server.log.commit",
+            "return max(self.node.log.commit, self.replication.announced_persisted)",
+            "return self.node.log.commit",
         ),
         script="follower_commits_what_the_leader_has_stored",
     ),
-    bug(
+    mutant(
         "a follower counts itself before its disk has written",
         "found here",
-        ("raft/follower.py", "server.id: log.persisted}", "server.id: log.last_index}"),
+        ("raft/follower.py", "node.id: log.persisted}", "node.id: log.last_index}"),
         script="follower_commits_only_the_leaders_entries",
     ),
-    bug(
+    mutant(
         "a follower commits an older term's entry because the leader has one at that index",
         "paper, 5.4.2",
-        ("raft/follower.py", "and log.term(index) == server.term and", "and"),
+        ("raft/follower.py", "and log.term(index) == node.term and", "and"),
         script="follower_commits_only_the_leaders_entries",
     ),
-    bug(
+    mutant(
         "half is a majority",
         "paper, 5.3",
-        ("raft/quorum.py", "return held[size - size // 2 - 1]", "return held[size // 2]"),
+        ("raft/quorum.py", "return sorted_matches[size - size // 2 - 1]", "return sorted_matches[size // 2]"),
         script="tables/commit",
     ),
-    bug(
+    mutant(
         "match goes back with a late answer",
         "PySyncObj #166",
         (
@@ -133,20 +135,20 @@ REPLICATION: Final = (
         ),
         script="match_and_commit_never_go_back",
     ),
-    bug(
+    mutant(
         "commit goes back with a late append",
         "PySyncObj #167",
         ("raft/log.py", "        if index <= self.commit:\n            return False\n", ""),
         ("raft/follower.py", "    if message.log_index < log.commit:\n", "    if False:\n"),
         script="commit_of_a_follower_never_goes_back",
     ),
-    bug(
+    mutant(
         "an old write's acknowledgement counts for a newer entry",
         "etcd/raft, async_storage_writes_append_aba_race",
         ("raft/log.py", "            write.last_index = min(write.last_index, index)\n", "            pass\n"),
         script="async_writes_aba_race",
     ),
-    bug(
+    mutant(
         "a leader applies what is not on its own disk",
         "etcd/raft, async storage",
         (
@@ -157,19 +159,23 @@ REPLICATION: Final = (
         ("raft/log.py", "min(self.commit, self.persisted), max_bytes", "self.commit, max_bytes"),
         script="leader_applies_only_what_is_on_its_disk",
     ),
-    bug(
+    mutant(
         "appends that were lost are not noticed",
         "etcd/raft, heartbeat_resp_recovers_from_probing",
-        ("raft/replication.py", "        if suspect:\n", "        if False:\n"),
+        ("raft/replication.py", "        if may_have_lost_appends:\n", "        if False:\n"),
         script="heartbeat_answer_recovers_from_probing",
     ),
-    bug(
+    mutant(
         "the window does not pause a peer",
         "etcd/raft, replicate_pause",
-        ("raft/progress.py", "            self.held = inflights.full\n", "            self.held = False\n"),
+        (
+            "raft/progress.py",
+            "            self.awaiting_response = inflights.full\n",
+            "            self.awaiting_response = False\n",
+        ),
         script="replicate_pause_window",
     ),
-    bug(
+    mutant(
         "a node that lost what it had acknowledged goes on",
         "etcd/raft, commitTo",
         (
@@ -181,39 +187,42 @@ REPLICATION: Final = (
         ),
         script="lost_log_is_fatal",
     ),
-    bug(
+    mutant(
         "a peer that refuses what it acknowledged is asked again at once",
         "found here (commit 72574ef)",
         (
             "raft/progress.py",
-            "                self.held = True\n                return False\n            self.next = following\n",
-            "                self.held = False\n                return True\n            self.next = following\n",
+            "                self.awaiting_response = True\n"
+            "                return False\n"
+            "            self.next = new_next\n",
+            "                self.awaiting_response = False\n"
+            "                return True\n"
+            "            self.next = new_next\n",
         ),
         script="peer_that_refuses_what_it_acknowledged",
     ),
 )
 
 SNAPSHOTS: Final = (
-    bug(
+    mutant(
         "an old snapshot erases a newer log",
         "etcd #1763",
         ("raft/follower.py", "    if snapshot.index > log.commit:\n", "    if snapshot.index > log.applied:\n"),
         ("raft/follower.py", "        if log.matches(snapshot.index, snapshot.term):\n", "        if False:\n"),
         (
             "raft/log.py",
-            "        if snapshot.index <= self.commit:\n"
-            '            raise FatalInconsistency(f"snapshot {snapshot.index} is behind commit {self.commit}")\n',
-            "",
+            "        if snapshot.index <= self.commit:",
+            "        if False:",
         ),
         script="old_snapshot_is_ignored",
     ),
-    bug(
+    mutant(
         "a snapshot erases what the log has behind it",
         "figure 13, step 6; etcd #1763",
         ("raft/follower.py", "        if log.matches(snapshot.index, snapshot.term):\n", "        if False:\n"),
         script="snapshot_fast_forwards_commit",
     ),
-    bug(
+    mutant(
         "a conflicting log is kept around a snapshot",
         "openraft #559",
         (
@@ -223,7 +232,7 @@ SNAPSHOTS: Final = (
         ),
         script="snapshot_replaces_a_conflicting_log",
     ),
-    bug(
+    mutant(
         "a snapshot's end is not noticed",
         "etcd/raft, snapshot_succeed_via_app_resp",
         (
@@ -233,13 +242,13 @@ SNAPSHOTS: Final = (
         ),
         script="snapshot_report_ends_the_wait",
     ),
-    bug(
+    mutant(
         "a snapshot does not bring its configuration",
         "dissertation, 5.1",
-        ("raft/follower.py", "            server.apply_snapshot_config(snapshot.config)\n", ""),
+        ("raft/follower.py", "            node.apply_snapshot_config(snapshot.config)\n", ""),
         script="snapshot_configuration_replaces_the_old",
     ),
-    bug(
+    mutant(
         "a snapshot counts as applied before it is durable",
         "etcd/raft, async storage",
         (
@@ -249,8 +258,8 @@ SNAPSHOTS: Final = (
         ),
         (
             "raft/log.py",
-            "        self.pending_snapshot = self._snapshot_unhanded = snapshot.index\n",
-            "        self.pending_snapshot = self._snapshot_unhanded = snapshot.index\n"
+            "        self.pending_snapshot = self._unsubmitted_snapshot = snapshot.index\n",
+            "        self.pending_snapshot = self._unsubmitted_snapshot = snapshot.index\n"
             "        self.applied = self.applying = snapshot.index\n",
         ),
         script="snapshot_applies_after_it_is_durable",

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import bug
+from tests.mutation.mutant import mutant
 
 DISK: Final = (
-    bug(
+    mutant(
         "term and vote are not written",
         "PySyncObj #202",
         (
             "server/node/persistence/wal_writer.py",
-            "if ready.must_persist]",
-            "if ready.entries or ready.snapshot is not None]",
+            "in ready_batches if ready.must_persist",
+            "in ready_batches if ready.entries or ready.snapshot is not None",
         ),
         seed=1,
     ),
-    bug(
+    mutant(
         "a write is acknowledged before it is synced",
         "etcd #14370",
         (
@@ -27,14 +27,14 @@ DISK: Final = (
         ),
         seed=1,
     ),
-    bug(
+    mutant(
         "a conflicting suffix stays in the stored log",
         "paper, figure 2",
-        ("storage/wal_replay.py", "            del self.entries[kept:]\n", "            pass\n"),
+        ("storage/wal_replay.py", "            del self.entries[retained_count:]\n", "            pass\n"),
         ("storage/wal_replay.py", "len(self.entries) != self._total", "len(self.entries) < self._total"),
-        script="tests/unit/storage/test_log.py::test_a_conflicting_suffix_is_replaced",
+        script="tests/unit/storage/test_log.py::test_conflicting_suffix_is_replaced",
     ),
-    bug(
+    mutant(
         "a compaction drops entries that its snapshot does not hold",
         "paper, figure 13",
         ("storage/wal.py", "first=max(state.first, keep_from)", "first=max(state.first, state.last + 1)"),
@@ -43,130 +43,140 @@ DISK: Final = (
 )
 
 RECOVERY: Final = (
-    bug(
+    mutant(
         "a wiped node votes at once under its old id",
         "reference: a wiped node votes again",
         ("server/node/consensus/recovery.py", "        self.active = active\n", "        self.active = False\n"),
-        ("server/node/consensus/recovery.py", "        if active:\n            self._check()\n", ""),
-        script="tests/unit/server/node/test_recovery.py::test_it_gives_no_vote_and_does_not_run",
+        ("server/node/consensus/recovery.py", "        if active:\n            self._check_completion()\n", ""),
+        script="tests/unit/server/node/test_recovery.py::test_wiped_node_neither_votes_nor_campaigns",
     ),
-    bug(
+    mutant(
         "a wiped node votes before it has what it may have acknowledged",
         "reference: a wiped node votes again",
         (
             "server/node/consensus/recovery.py",
-            "            self._target = max(BOOTSTRAP_INDEX, committed, others[core.leader].last_index)\n",
-            "            self._target = BOOTSTRAP_INDEX\n",
+            "            self._target_index = max(BOOTSTRAP_INDEX, committed, voter_reports[core.leader].last_index)\n",
+            "            self._target_index = BOOTSTRAP_INDEX\n",
         ),
-        script="tests/unit/server/node/test_recovery.py::test_it_waits_for_all_that_the_leader_had_when_it_asked",
+        script="tests/unit/server/node/test_recovery.py::test_recovery_waits_for_leader_last_index",
     ),
-    bug(
+    mutant(
         "a wiped node votes a second time in the term in which it catches up",
         "reference: a wiped node votes again",
-        ("server/node/consensus/recovery.py", "            core.adopt_vote()\n", ""),
-        script="tests/unit/server/node/test_recovery.py::test_the_vote_of_the_term_in_which_it_catches_up_is_the_leaders",
+        ("server/node/consensus/recovery.py", "            core.vote_for_leader()\n", ""),
+        script="tests/unit/server/node/test_recovery.py::test_recovered_node_durably_votes_for_leader",
     ),
-    bug(
+    mutant(
         "a wiped node asks too few what was committed",
         "reference: a wiped node votes again",
-        ("server/node/consensus/recovery.py", "len(others) >= min(majority, len(voters - {core.id}))", "bool(others)"),
-        script="tests/unit/server/node/test_recovery.py::test_it_asks_so_many_that_one_of_them_was_in_every_quorum",
+        (
+            "server/node/consensus/recovery.py",
+            "len(voter_reports) >= min(majority, len(voters - {core.id}))",
+            "bool(voter_reports)",
+        ),
+        script="tests/unit/server/node/test_recovery.py::test_recovery_needs_reports_intersecting_every_quorum",
     ),
 )
 
 REQUESTS: Final = (
-    bug(
+    mutant(
         "what was tried is called certainly not done",
         "Jepsen: a time-out is not a failure",
-        ("server/node/requests/proposer.py", "        if proposal.tries:\n", "        if False:\n"),
-        script="tests/unit/server/node/test_proposer.py::test_what_was_tried_may_have_happened",
+        ("server/node/requests/proposer.py", "        if proposal.attempts:\n", "        if False:\n"),
+        script="tests/unit/server/node/test_proposer.py::test_sent_proposal_fails_with_outcome_unknown",
     ),
-    bug(
+    mutant(
         "a change of leader is called a refusal",
         "Jepsen: a time-out is not a failure",
         (
             "server/node/requests/proposer.py",
-            "        self._put_first(again)\n",
-            "        for proposal in again:\n            proposal.tries = 0\n            self.give_up(proposal)\n",
+            "        self._requeue_at_front(retries)\n",
+            "        for proposal in retries:\n"
+            "            proposal.attempts = 0\n"
+            "            self.abort_proposal(proposal)\n",
         ),
-        script="tests/unit/server/node/test_proposer.py::test_a_change_of_leader_is_no_answer_but_another_try",
+        script="tests/unit/server/node/test_proposer.py::test_leader_change_resends_proposal",
     ),
-    bug(
+    mutant(
         "a command of an ended session gets a new name whatever it was",
         "a retried request is applied twice",
-        ("server/node/requests/proposer.py", "        if proposal.tries != 1:\n", "        if False:\n"),
-        script="tests/unit/server/node/test_proposer.py"
-        "::test_a_command_of_an_ended_gateway_session_gets_a_new_name_only_if_it_was_tried_once",
+        ("server/node/requests/proposer.py", "        if proposal.attempts != 1:\n", "        if False:\n"),
+        script="tests/unit/server/node/test_proposer.py::test_expired_node_session_retries_only_single_attempt",
     ),
-    bug(
+    mutant(
         "a node answers reads from what it has",
         "Jepsen: stale reads",
         ("server/node/node.py", "        if linearizable:\n", "        if False:\n"),
         seed=1,
     ),
-    bug(
+    mutant(
         "a follower reads before it has applied the read point",
         "dissertation, 6.4",
         (
             "server/node/requests/read_index.py",
-            "            waits = index > self.value\n",
-            "            waits = False\n",
+            "            must_wait = index > self.value\n",
+            "            must_wait = False\n",
         ),
-        script="tests/unit/server/node/test_proposer.py::test_a_read_waits_until_its_point_is_applied",
+        script="tests/unit/server/node/test_proposer.py::test_read_waits_until_index_is_applied",
     ),
-    bug(
+    mutant(
         "what is refused counts as tried no more, though another try may be in the log",
         "Jepsen: a time-out is not a failure",
-        ("server/node/requests/proposer.py", "            proposal.tries -= 1\n", "            proposal.tries = 0\n"),
-        script="tests/unit/server/node/test_proposer.py::test_a_refusal_takes_back_only_the_try_that_was_refused",
+        (
+            "server/node/requests/proposer.py",
+            "            proposal.attempts -= 1\n",
+            "            proposal.attempts = 0\n",
+        ),
+        script="tests/unit/server/node/test_proposer.py::test_rejection_cancels_only_rejected_attempt",
     ),
 )
 
 STATE: Final = (
-    bug(
+    mutant(
         "a retried request is applied twice",
         "dissertation, 6.3",
         (
             "state/sessions.py",
             "        return self._outcomes.get((session, seq))\n",
             "        if (session, seq) in self._outcomes:\n"
-            "            known.seqs = sorted(set(known.seqs) - {seq})\n"
-            "            self._drop(session, [seq])\n"
+            "            entry.seqs = sorted(set(entry.seqs) - {seq})\n"
+            "            self._discard_outcomes(session, [seq])\n"
             "        return None\n",
         ),
-        script="tests/unit/state/test_sessions.py::test_each_command_is_carried_out_at_most_once",
+        script="tests/unit/state/test_sessions.py::test_each_command_executes_at_most_once",
     ),
-    bug(
+    mutant(
         "a retry whose result was forgotten is applied again",
         "dissertation, 6.3",
-        ("state/sessions.py", "        if seq < known.floor:\n", "        if False:\n"),
-        script="tests/unit/state/test_sessions.py::test_an_acknowledged_result_is_forgotten_and_its_retry_refused",
+        ("state/sessions.py", "        if seq < entry.floor:\n", "        if False:\n"),
+        script="tests/unit/state/test_sessions.py::test_retry_of_acknowledged_command_is_rejected",
     ),
-    bug(
+    mutant(
         "snapshots forget what sessions had done",
         "dissertation, 6.3",
         ("state/sessions.py", "        return sessions, outcomes\n", "        return sessions, []\n"),
-        script="tests/unit/state/test_snapshot.py::test_what_is_restored_answers_the_same",
+        script="tests/unit/state/test_snapshot.py::test_restored_machine_returns_same_results",
     ),
-    bug(
+    mutant(
         "entries are applied again after a restart: a snapshot says that it is older than it is",
         "reference: entries applied again",
         (
             "server/node/persistence/snapshotter.py",
-            "meta = SnapshotMeta(apply.applied, apply.applied_term, apply.config)",
-            "meta = SnapshotMeta(apply.applied - 1, apply.applied_term, apply.config)",
+            "meta = SnapshotMeta(apply_worker.applied, apply_worker.applied_term, apply_worker.config)",
+            "meta = SnapshotMeta(apply_worker.applied - 1, apply_worker.applied_term, apply_worker.config)",
         ),
-        script="tests/unit/server/node/test_snapshotter.py::test_its_configuration_is_that_of_its_index_with_learners_and_both_halves",
+        script="tests/unit/server/node/test_snapshotter.py::test_snapshot_records_membership_at_its_index",
     ),
-    bug(
+    mutant(
         "a snapshot's configuration is not that of its index",
         "dissertation, 5.1",
         (
             "server/node/persistence/snapshotter.py",
-            "meta = SnapshotMeta(apply.applied, apply.applied_term, apply.config)",
-            "meta = SnapshotMeta(apply.applied, apply.applied_term, type(apply.config)(apply.config.voters))",
+            "meta = SnapshotMeta(apply_worker.applied, apply_worker.applied_term, apply_worker.config)",
+            "meta = SnapshotMeta(apply_worker.applied, apply_worker.applied_term, "
+            "type(apply_worker.config)(apply_worker.config.voters))",
         ),
-        script="tests/unit/server/node/test_snapshotter.py::test_its_configuration_is_that_of_its_index_with_learners_and_both_halves",
+        script="tests/unit/server/node/test_snapshotter.py::test_snapshot_records_membership_at_its_index",
     ),
 )
 

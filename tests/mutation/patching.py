@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import rocinante
 
 ROOT: Final = Path(rocinante.__file__).parent
-_ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+")
+_ADDRESS_PATTERN: Final = re.compile(r" at 0x[0-9a-f]+")
 
 
 class Patch(NamedTuple):
@@ -27,64 +27,64 @@ class Patch(NamedTuple):
     new: str
 
 
-class DoesNotApply(Exception):
+class PatchError(Exception):
     """A mutant's patch no longer applies, because the source code has changed."""
 
 
-def patched(patches: Sequence[Patch]) -> dict[Path, str]:
+def patch_sources(patches: Sequence[Patch]) -> dict[Path, str]:
     """Returns the patched source of each affected file. Raises PatchError if a patch does not apply."""
     texts: dict[Path, str] = {}
     for patch in patches:
         path = ROOT / patch.file
         if not path.exists():
-            raise DoesNotApply(f"{patch.file}: no such file")
+            raise PatchError(f"{patch.file}: no such file")
         text = texts.get(path) or path.read_text()
-        if (times := text.count(patch.old)) != 1:
-            raise DoesNotApply(f"{patch.file}: expected this text once, found it {times} times:\n{patch.old}")
+        if (count := text.count(patch.old)) != 1:
+            raise PatchError(f"{patch.file}: expected this text once, found it {count} times:\n{patch.old}")
         if patch.new == patch.old:
-            raise DoesNotApply(f"{patch.file}: the patch changes nothing:\n{patch.old}")
+            raise PatchError(f"{patch.file}: the patch changes nothing:\n{patch.old}")
         texts[path] = text.replace(patch.old, patch.new)
     for path, text in texts.items():
         try:
             compile(text, str(path), "exec")
         except SyntaxError as error:
-            raise DoesNotApply(f"{path.name}: the patched source is not valid Python: {error}") from error
+            raise PatchError(f"{path.name}: the patched source is not valid Python: {error}") from error
     return texts
 
 
-def put_in(patches: Sequence[Patch]) -> None:
+def inject_patches(patches: Sequence[Patch]) -> None:
     """Replaces the functions and constants of the imported modules with their patched versions. Raises PatchError."""
-    for path, text in patched(patches).items():
+    for path, text in patch_sources(patches).items():
         module = import_module(".".join(("rocinante", *path.relative_to(ROOT).with_suffix("").parts)))
         changed = ModuleType(module.__name__)
         vars(changed).update(__file__=str(path), __package__=module.__package__)
         exec(compile(text, str(path), "exec", dont_inherit=True), vars(changed))
-        _become(vars(module), vars(changed))
+        _update_namespace(vars(module), vars(changed))
 
 
-def _become(here: Mapping[str, Any], changed: Mapping[str, Any]) -> None:
+def _update_namespace(current: Mapping[str, Any], changed: Mapping[str, Any]) -> None:
     for name, value in changed.items():
-        before = here.get(name)
-        if value is before or (name.startswith("__") and not callable(value)):
+        original = current.get(name)
+        if value is original or (name.startswith("__") and not callable(value)):
             continue
-        if isinstance(value, type) and isinstance(before, type):
-            _become(vars(before), vars(value))
-        elif (new := _function(value)) is not None and (old := _function(before)) is not None:
+        if isinstance(value, type) and isinstance(original, type):
+            _update_namespace(vars(original), vars(value))
+        elif (new := _unwrap_function(value)) is not None and (old := _unwrap_function(original)) is not None:
             old.__code__ = new.__code__
             # Keep equal defaults, because enum members of the patched module are different objects.
-            if _shown(old.__defaults__, old.__kwdefaults__) != _shown(new.__defaults__, new.__kwdefaults__):
+            if _stable_repr(old.__defaults__, old.__kwdefaults__) != _stable_repr(new.__defaults__, new.__kwdefaults__):
                 old.__defaults__, old.__kwdefaults__ = new.__defaults__, new.__kwdefaults__
-        elif _shown(value) != _shown(before):
+        elif _stable_repr(value) != _stable_repr(original):
             for module in list(sys.modules.values()):
-                if getattr(module, "__dict__", {}).get(name) is before:
+                if getattr(module, "__dict__", {}).get(name) is original:
                     setattr(module, name, value)
 
 
-def _shown(*values: object) -> str:
-    return _ADDRESS.sub("", repr(values))
+def _stable_repr(*values: object) -> str:
+    return _ADDRESS_PATTERN.sub("", repr(values))
 
 
-def _function(value: Any) -> FunctionType | None:
+def _unwrap_function(value: Any) -> FunctionType | None:
     """Returns the function underlying a method, property or decorated callable, or None if there is none."""
     for attribute in ("fget", "func", "__func__"):
         value = getattr(value, attribute, None) or value

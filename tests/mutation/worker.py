@@ -10,31 +10,31 @@ from dataclasses import asdict
 from importlib import import_module
 
 from tests.mutation import detectors
-from tests.mutation.jobs import Job, Sight
-from tests.mutation.mutants import BUGS
-from tests.mutation.patching import DoesNotApply, put_in
+from tests.mutation.jobs import Detection, MutationJob
+from tests.mutation.mutants import MUTANTS
+from tests.mutation.patching import PatchError, inject_patches
 
-for _name in sorted({each.script.partition("::")[0] for each in BUGS.values() if "::" in each.script}):
+for _name in sorted({mutant.script.partition("::")[0] for mutant in MUTANTS.values() if "::" in mutant.script}):
     import_module(_name.removesuffix(".py").replace("/", "."))
 
 
-def look(job: Job) -> Sight:
+def run_job(job: MutationJob) -> Detection:
     """Injects the job's mutant, runs its script, and then runs its seeds until one fails."""
-    sight = Sight()
-    if job.bug:
-        put_in(BUGS[job.bug].patches)
+    detection = Detection()
+    if job.mutant:
+        inject_patches(MUTANTS[job.mutant].patches)
     if job.script:
-        sight.by_script = detectors.seen_by_script(job.script)
+        detection.script_failure = detectors.detect_with_script(job.script)
     for seed in job.seeds:
-        if what := detectors.seen_by_seed(seed, job.lives):
-            sight.seed, sight.by_seed = seed, what
+        if failure := detectors.detect_with_seed(seed, job.simulator):
+            detection.seed, detection.seed_failure = seed, failure
             break
-    return sight
+    return detection
 
 
 def main() -> None:
     try:
-        sight = look(Job(**json.loads(sys.argv[1])))
-    except (DoesNotApply, detectors.BrokenPatch) as error:
-        sight = Sight(error=str(error))
-    print(json.dumps(asdict(sight)), flush=True)
+        detection = run_job(MutationJob(**json.loads(sys.argv[1])))
+    except (PatchError, detectors.BrokenPatch) as error:
+        detection = Detection(error=str(error))
+    print(json.dumps(asdict(detection)), flush=True)

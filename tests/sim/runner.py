@@ -25,13 +25,13 @@ from typing import ClassVar, Final, Protocol
 from rich.console import Console
 from rich.table import Table
 
-from tests.sim.scheduler import SimulationFailure, World, entered
+from tests.sim.scheduler import Scheduler, SimulationFailure, activate_scheduler
 
-LINES_SHOWN: Final = 60
+REPORT_TRACE_LINES: Final = 60
 
 
 @dataclass(slots=True)
-class Lived:
+class RunResult:
     """The result of one simulation run, or the sum of several results."""
 
     seeds: int = 0
@@ -45,7 +45,7 @@ class Lived:
     failures: dict[int, str] = field(default_factory=dict)
     """Seed → failure report, including the end of the trace."""
 
-    def add(self, other: Lived) -> None:
+    def add(self, other: RunResult) -> None:
         self.seeds += other.seeds
         self.seconds += other.seconds
         self.events += other.events
@@ -54,92 +54,99 @@ class Lived:
         self.failures |= other.failures
 
 
-class Run(Protocol):
+class SeedRunner(Protocol):
     """A function that runs the simulation of one seed and raises `SimulationFailure` if it fails."""
 
-    def __call__(self, seed: int, *, verbose: bool = False) -> Lived: ...
+    def __call__(self, seed: int, *, verbose: bool = False) -> RunResult: ...
 
 
-class Life(ABC):
+class Simulation(ABC):
     """Base class for one simulation run in virtual time."""
 
-    about: ClassVar[re.Pattern[str]] = re.compile("(?!)")
+    subject_pattern: ClassVar[re.Pattern[str]] = re.compile("(?!)")
     """Matches the names of connections, clients and similar subjects. If a failure mentions a subject, its report omits
     the trace lines about other subjects."""
 
     def __init__(self, seed: int, *, verbose: bool = False) -> None:
-        self.seed, self.world = seed, World(seed, verbose=verbose)
+        self.seed, self.scheduler = seed, Scheduler(seed, verbose=verbose)
 
     @abstractmethod
-    def live(self) -> None:
+    def simulate(self) -> None:
         """Runs the scenario from start to finish. Raises `SimulationFailure` if an invariant is violated."""
 
     def describe(self) -> list[str]:
         """Returns additional lines for a failure report."""
         return []
 
-    def run(self) -> Lived:
-        world = self.world
-        with entered(world):
+    def run(self) -> RunResult:
+        scheduler = self.scheduler
+        with activate_scheduler(scheduler):
             try:
-                self.live()
+                self.simulate()
             except (AssertionError, Exception) as error:
-                raise SimulationFailure(self._report(error)) from error
-        return Lived(1, world.now, world.events, world.hash, Counter(world.counts))
+                raise SimulationFailure(self._format_failure(error)) from error
+        return RunResult(1, scheduler.now, scheduler.events, scheduler.hash, Counter(scheduler.counts))
 
-    def _report(self, error: BaseException) -> str:
-        chosen = set(self.about.findall(str(error)))
-        last = [line for line in self.world.trace if _is_about(chosen, set(self.about.findall(line)))]
+    def _format_failure(self, error: BaseException) -> str:
+        subjects = set(self.subject_pattern.findall(str(error)))
+        trace_lines = [
+            line for line in self.scheduler.trace if _is_relevant(subjects, set(self.subject_pattern.findall(line)))
+        ]
         return "\n".join(
-            [f"seed {self.seed}: {error!r}", *last[-LINES_SHOWN:], *self.describe(), f"seed {self.seed}: {error}"]
+            [
+                f"seed {self.seed}: {error!r}",
+                *trace_lines[-REPORT_TRACE_LINES:],
+                *self.describe(),
+                f"seed {self.seed}: {error}",
+            ]
         )
 
 
-def _is_about(chosen: set[str], named: set[str]) -> bool:
-    return not chosen or not named or bool(chosen & named)
+def _is_relevant(failure_subjects: set[str], line_subjects: set[str]) -> bool:
+    return not failure_subjects or not line_subjects or bool(failure_subjects & line_subjects)
 
 
 # --- running many seeds
 
 
-def campaign(
-    run: Run,
+def run_seeds(
+    run: SeedRunner,
     seeds: Iterable[int],
     *,
     processes: int = 1,
-    twice: Container[int] = (),
+    repeat_seeds: Container[int] = (),
     failures_max: int = 3,
     until_s: float = inf,
-    told: Callable[[Lived], None] = lambda _: None,
-) -> Lived:
+    on_result: Callable[[RunResult], None] = lambda _: None,
+) -> RunResult:
     """Runs the seeds and returns the sum of their results. Stops early after `failures_max` failures, or when
     `time.monotonic()` passes `until_s`.
 
     Seeds in `repeat_seeds` are run twice and must produce the same hash. `on_result` is called after each run."""
-    total, one = Lived(), partial(_one, run, twice)
+    total, run_one = RunResult(), partial(_run_seed, run, repeat_seeds)
     with ExitStack() as stack:
         if processes > 1:
             # Workers ignore Ctrl-C. The parent process handles it and terminates them.
             pool = get_context("fork").Pool(processes, signal.signal, (signal.SIGINT, signal.SIG_IGN))
-            lives: Iterable[Lived] = stack.enter_context(pool).imap_unordered(one, seeds)
+            results: Iterable[RunResult] = stack.enter_context(pool).imap_unordered(run_one, seeds)
         else:
-            lives = map(one, seeds)
-        for life in lives:
-            total.add(life)
-            told(life)
+            results = map(run_one, seeds)
+        for result in results:
+            total.add(result)
+            on_result(result)
             if len(total.failures) >= failures_max or time.monotonic() > until_s:
                 break
     return total
 
 
-def _one(run: Run, twice: Container[int], seed: int) -> Lived:
+def _run_seed(run: SeedRunner, repeat_seeds: Container[int], seed: int) -> RunResult:
     try:
-        life = run(seed)
-        if seed in twice and (again := run(seed)).hash != life.hash:
-            raise SimulationFailure(f"seed {seed} is not deterministic: got {life}, then {again}")
+        result = run(seed)
+        if seed in repeat_seeds and (repeated := run(seed)).hash != result.hash:
+            raise SimulationFailure(f"seed {seed} is not deterministic: got {result}, then {repeated}")
     except SimulationFailure as failure:
-        return Lived(1, failures={seed: str(failure)})
-    return life
+        return RunResult(1, failures={seed: str(failure)})
+    return result
 
 
 # --- command line
@@ -156,58 +163,68 @@ def parse_seeds(text: str) -> range:
     return seeds
 
 
-def parser_for(name: str, description: str | None = None, *, processes: int = 0) -> argparse.ArgumentParser:
+def build_parser(name: str, description: str | None = None, *, processes: int = 0) -> argparse.ArgumentParser:
     """Returns a parser for the options that `run_from_args` needs. A nonzero `processes` fixes the number of processes
     and omits `--processes`."""
-    parser = argparse.ArgumentParser(prog=f"python -m tests.sim.{name}", description=description or f"Run the {name} simulation.")
-    parser.add_argument("--seeds", type=parse_seeds, default=range(1, 501), metavar="FIRST-LAST", help="range of seeds, or N for seeds 1 to N")
+    parser = argparse.ArgumentParser(
+        prog=f"python -m tests.sim.{name}", description=description or f"Run the {name} simulation."
+    )
+    parser.add_argument(
+        "--seeds",
+        type=parse_seeds,
+        default=range(1, 501),
+        metavar="FIRST-LAST",
+        help="range of seeds, or N for seeds 1 to N",
+    )
     parser.add_argument("--seed", type=int, metavar="N", help="run only this seed and print its full trace")
     parser.set_defaults(processes=processes)
     if not processes:
         parser.add_argument("--processes", type=int, default=os.cpu_count() or 1, metavar="N")
-    parser.add_argument("--failures", type=int, default=5, metavar="N", help="stop after this many failures (default 5)")
+    parser.add_argument(
+        "--failures", type=int, default=5, metavar="N", help="stop after this many failures (default 5)"
+    )
     parser.add_argument("--minutes", type=float, default=inf, metavar="N", help="stop after this many minutes")
     return parser
 
 
-def live(name: str, run: Run, chosen: argparse.Namespace) -> int:
+def run_from_args(name: str, run: SeedRunner, args: argparse.Namespace) -> int:
     """Runs the seeds selected on the command line, prints the results and returns the exit status."""
-    if chosen.seed is not None:
+    if args.seed is not None:
         try:
-            print(run(chosen.seed, verbose=True))
+            print(run(args.seed, verbose=True))
         except SimulationFailure as failure:
             print(failure)
             return 1
         return 0
-    until_s = time.monotonic() + 60 * chosen.minutes
-    total = campaign(
+    until_s = time.monotonic() + 60 * args.minutes
+    total = run_seeds(
         run,
-        chosen.seeds,
-        processes=chosen.processes,
-        failures_max=chosen.failures,
+        args.seeds,
+        processes=args.processes,
+        failures_max=args.failures,
         until_s=until_s,
-        told=_say_failures,
+        on_result=_print_failures,
     )
-    show(name, total)
+    print_summary(name, total)
     return 1 if total.failures else 0
 
 
-def main(name: str, run: Run) -> int:
-    return live(name, run, parser_for(name).parse_args())
+def main(name: str, run: SeedRunner) -> int:
+    return run_from_args(name, run, build_parser(name).parse_args())
 
 
-def _say_failures(life: Lived) -> None:
+def _print_failures(result: RunResult) -> None:
     """Prints each failed seed immediately, because a range of seeds can take hours."""
-    for seed, failure in life.failures.items():
+    for seed, failure in result.failures.items():
         print(f"seed {seed}: {failure.splitlines()[-1]}", flush=True)
 
 
-def show(name: str, total: Lived) -> None:
+def print_summary(name: str, total: RunResult) -> None:
     console, table = Console(), Table("metric", "value", title=f"{name} simulation")
     table.add_row("seeds", f"{total.seeds:,}")
     table.add_row("simulated hours", f"{total.seconds / 3600:,.1f}")
-    for what, times in sorted(total.counts.items()):
-        table.add_row(what, f"{times:,}", style=None if times else "bold red")
+    for event, count in sorted(total.counts.items()):
+        table.add_row(event, f"{count:,}", style=None if count else "bold red")
     table.add_row("FAILURES", f"{len(total.failures):,}")
     console.print(table)
     for seed, failure in sorted(total.failures.items()):

@@ -7,15 +7,15 @@ from collections.abc import Mapping
 from typing import Any
 
 
-class Kept:
+class MemoryStateFile:
     """An in-memory agent state file, whose content lasts until the simulated host is powered off."""
 
     text = "{}"
 
     def read(self) -> dict[str, Any]:
-        found = json.loads(self.text)
-        assert isinstance(found, dict)
-        return found
+        state = json.loads(self.text)
+        assert isinstance(state, dict)
+        return state
 
-    def write(self, notes: Mapping[str, object]) -> None:
-        self.text = json.dumps(notes)
+    def write(self, state: Mapping[str, object]) -> None:
+        self.text = json.dumps(state)

@@ -13,7 +13,7 @@ from rocinante.storage import bounds as storage
 from rocinante.tables import bounds as tables
 
 
-def module_of(name: str) -> ModuleType:
+def find_limit_module(name: str) -> ModuleType:
     """Returns the module that defines the limit `name`, for use with `setattr`. Raises `StopIteration` if there is
     none."""
     return next(module for module in (limits, state, tables, node, services, peers, storage) if hasattr(module, name))

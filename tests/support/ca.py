@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rocinante.net.ca import make_authority, make_certificate
-from rocinante.net.tls import Tls, TlsFiles
+from rocinante.net.ca import create_ca, issue_certificate
+from rocinante.net.tls import TlsFiles, TlsManager
 
 
-class Authority:
+class CertificateAuthority:
     def __init__(self, directory: Path, name: str = "test") -> None:
         self.directory = directory
-        self.path = make_authority(directory, name)
+        self.path = create_ca(directory, name)
 
     def files(self, name: str = "node", *, addresses: tuple[str, ...] = ("127.0.0.1",), days: int = 30) -> TlsFiles:
         """Returns the files of the certificate `name`, which is issued on first use."""
         path = self.directory / f"{name}.crt"
         if not path.exists():
-            make_certificate(self.directory, name, addresses, days)
+            issue_certificate(self.directory, name, addresses, days)
         return TlsFiles(self.path, path, path.with_suffix(".key"))
 
-    def tls(self, name: str = "node", *, plain: bool = False) -> Tls:
-        return Tls(self.files(name), plain=plain)
+    def tls(self, name: str = "node", *, plain: bool = False) -> TlsManager:
+        return TlsManager(self.files(name), allow_plaintext=plain)

@@ -34,17 +34,17 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import admin_pb2
 from tests.support import forkserver
 from tests.support.ports import free_ports
-from tests.support.rpc import Response, Rpc
+from tests.support.rpc import RawRpcClient, Response
 
 ADDRESS: Final = "127.0.0.1"
-START_S: Final = 90.0
+START_TIMEOUT_S: Final = 90.0
 """Timeout for a started node to become ready. Python's imports take seconds on two busy cores. Only a failing test
 waits for the full duration of this or any other timeout here."""
-STOP_S: Final = 60.0
-AGREE_S: Final = 60.0
-CALL_S: Final = 30.0
+STOP_TIMEOUT_S: Final = 60.0
+WAIT_TIMEOUT_S: Final = 60.0
+CALL_TIMEOUT_S: Final = 30.0
 """Timeout of one call. It is long enough that a busy host or a leader change does not fail the test."""
-ASK_S: Final = 5.0
+STATUS_TIMEOUT_S: Final = 5.0
 """Timeout of one status request. It is short so that an unresponsive node does not prevent polling the others."""
 POLL_S: Final = 0.02
 POLL_S_MAX: Final = 0.1
@@ -104,10 +104,10 @@ class NodeProcess:
         text = self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
         return "\n".join(text[-lines:])
 
-    def status(self, timeout_s: float = ASK_S) -> Status | None:
+    def status(self, timeout_s: float = STATUS_TIMEOUT_S) -> Status | None:
         return self.get("/v1/status", timeout_s)
 
-    def get(self, path: str, timeout_s: float = ASK_S) -> Status | None:
+    def get(self, path: str, timeout_s: float = STATUS_TIMEOUT_S) -> Status | None:
         """Returns the JSON response to a REST GET request, or `None` if the request fails (the node is dead, paused or
         not listening yet)."""
         if not self.running or self.paused:
@@ -127,11 +127,11 @@ class NodeProcess:
             connection.close()
         if response.status != 200:
             return None
-        answer: Status = json.loads(body)
-        return answer
+        document: Status = json.loads(body)
+        return document
 
 
-def _process(
+def _start_process(
     node: NodeProcess, arguments: Sequence[str], environment: Mapping[str, str], log: IO[bytes]
 ) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-m", "rocinante.cli.main", *arguments]
@@ -157,13 +157,13 @@ class Cluster:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
         self.config = directory / "cluster.yaml"
-        self.nodes: Final = {number: self.place(number) for number in range(1, nodes + 1)}
+        self.nodes: Final = {number: self.allocate_node(number) for number in range(1, nodes + 1)}
         self._environment = {**os.environ, "PYTHONUNBUFFERED": "1", **(environment or {})}
-        self._rpc = Rpc()
+        self._rpc = RawRpcClient()
         self.options: dict[str, object] = {"name": "test", **options}
         self.write_config(self.config)
 
-    def place(self, number: int) -> NodeProcess:
+    def allocate_node(self, number: int) -> NodeProcess:
         """Returns a new node on this host, with free ports allocated for it."""
         grpc, rest = free_ports(2)
         return NodeProcess(number, self.directory, grpc, rest)
@@ -172,16 +172,16 @@ class Cluster:
         """Allocates ports and paths for one more node, without adding it to the configuration file or the cluster
         membership."""
         number = max(self.nodes) + 1
-        node = self.nodes[number] = self.place(number)
+        node = self.nodes[number] = self.allocate_node(number)
         return node
 
     def write_config(self, path: Path) -> None:
         """Writes a configuration file with the current nodes and `options`."""
-        controllers = [self.controller(node) for node in self.nodes.values()]
+        controllers = [self.node_config(node) for node in self.nodes.values()]
         document = {"artifact": {"cleanupOnFailure": True, "cluster": {**self.options, "controllers": controllers}}}
         path.write_text(yaml.safe_dump(document, sort_keys=False))
 
-    def controller(self, node: NodeProcess) -> dict[str, object]:
+    def node_config(self, node: NodeProcess) -> dict[str, object]:
         """Returns the node's entry in the configuration file."""
         return {"address": node.address, "port": node.grpc, "rest": node.rest, "name": node.name}
 
@@ -189,13 +189,13 @@ class Cluster:
 
     def start(self, *numbers: int, wait: bool = True) -> None:
         """Starts the given nodes (default: all). If `wait` is true, waits until each of them is ready."""
-        chosen = [self.nodes[number] for number in numbers or self.nodes]
-        for node in chosen:
+        nodes = [self.nodes[number] for number in numbers or self.nodes]
+        for node in nodes:
             if node.running:
                 raise ClusterFailure(f"{node.name} is already running")
             self._spawn(node)
         if wait:
-            for node in chosen:
+            for node in nodes:
                 self.wait_ready(node.number)
 
     def _spawn(self, node: NodeProcess) -> None:
@@ -205,8 +205,8 @@ class Cluster:
         with (node.output or node.log).open("ab") as log:
             node.process = None if node.wrapper else forkserver.start(arguments, environment, log, node.network)
             if node.process is None:
-                node.process = _process(node, arguments, environment, log)
-        self._rpc.forget(node.endpoint)
+                node.process = _start_process(node, arguments, environment, log)
+        self._rpc.reset_channel(node.endpoint)
         node.paused = False
         node.expected_to_run = True
 
@@ -216,7 +216,7 @@ class Cluster:
         node.expected_to_run = False
         if node.process is not None:
             node.process.kill()
-            node.process.wait(STOP_S)
+            node.process.wait(STOP_TIMEOUT_S)
         node.paused = False
 
     def terminate(self, number: int) -> None:
@@ -225,13 +225,13 @@ class Cluster:
         self.nodes[number].expected_to_run = False
         process.terminate()
 
-    def stop(self, number: int, timeout_s: float = STOP_S) -> int:
+    def stop(self, number: int, timeout_s: float = STOP_TIMEOUT_S) -> int:
         """Stops a node with SIGTERM and returns its exit status. Raises `ClusterFailure` if it does not exit in
         time."""
         self.terminate(number)
         return self.wait_exit(number, timeout_s)
 
-    def wait_exit(self, number: int, timeout_s: float = STOP_S) -> int:
+    def wait_exit(self, number: int, timeout_s: float = STOP_TIMEOUT_S) -> int:
         """Waits for a node to exit on its own and returns its exit status."""
         node = self.nodes[number]
         assert node.process is not None, f"{node.name} was never started"
@@ -294,38 +294,42 @@ class Cluster:
     def status(self, number: int) -> Status:
         """Returns `GET /v1/status` of a running node. Raises `ClusterFailure` if the node does not respond."""
         node = self.nodes[number]
-        answer = node.status(CALL_S)
-        if answer is None:
+        status = node.status(CALL_TIMEOUT_S)
+        if status is None:
             raise ClusterFailure(f"node{number} is not responding\n{node.tail()}")
-        return answer
+        return status
 
     def statuses(self) -> dict[int, Status]:
         """Returns the status of every node that responds, by node number."""
-        answers = {number: node.status() for number, node in self.nodes.items()}
-        return {number: answer for number, answer in answers.items() if answer is not None}
+        by_node = {number: node.status() for number, node in self.nodes.items()}
+        return {number: status for number, status in by_node.items() if status is not None}
 
     def leader(self) -> int | None:
         """Returns the node that a majority of all nodes recognizes as leader, or `None` if there is none."""
-        found = self.statuses()
-        leaders = [number for number, status in found.items() if status["role"] == "leader"]
+        statuses = self.statuses()
+        leaders = [number for number, status in statuses.items() if status["role"] == "leader"]
         for number in leaders:
-            identity, term = found[number]["id"], found[number]["term"]
-            agree = [s for s in found.values() if s["term"] == term and _identity(s["leader"]) == identity]
-            if 2 * len(agree) > len(self.nodes):
+            leader_id, term = statuses[number]["id"], statuses[number]["term"]
+            supporters = [
+                s for s in statuses.values() if s["term"] == term and _get_leader_id(s["leader"]) == leader_id
+            ]
+            if 2 * len(supporters) > len(self.nodes):
                 return number
         return None
 
     # --- waits
 
-    def wait_until(self, reached: Callable[[], bool], what: str, timeout_s: float = AGREE_S) -> None:
+    def wait_until(self, condition: Callable[[], bool], description: str, timeout_s: float = WAIT_TIMEOUT_S) -> None:
         """Polls until `condition()` is true. Raises `ClusterFailure` on timeout, or as soon as a node exits
         unexpectedly."""
         deadline, pause_s = time.monotonic() + timeout_s, POLL_S
-        while not reached():
+        while not condition():
             self._check_alive()
             if time.monotonic() > deadline:
-                seen = "\n".join(f"  node{number}: {_brief(status)}" for number, status in self.statuses().items())
-                raise ClusterFailure(f"timed out after {timeout_s} s: {what}\n{seen or '  no node responds'}")
+                summary = "\n".join(
+                    f"  node{number}: {_format_status(status)}" for number, status in self.statuses().items()
+                )
+                raise ClusterFailure(f"timed out after {timeout_s} s: {description}\n{summary or '  no node responds'}")
             time.sleep(pause_s)
             pause_s = min(1.2 * pause_s, POLL_S_MAX)
 
@@ -336,103 +340,109 @@ class Cluster:
                 node.expected_to_run = False
                 raise ClusterFailure(f"{node.name} exited with status {node.process.returncode}\n{node.tail()}")
 
-    def wait_ready(self, number: int, timeout_s: float = START_S) -> None:
+    def wait_ready(self, number: int, timeout_s: float = START_TIMEOUT_S) -> None:
         """Waits until the node responds and is ready."""
         node = self.nodes[number]
 
-        def ready() -> bool:
+        def is_ready() -> bool:
             status = node.status()
             return status is not None and status["role"] != "not_ready"
 
-        self.wait_until(ready, f"{node.name} is ready", timeout_s)
+        self.wait_until(is_ready, f"{node.name} is ready", timeout_s)
 
-    def wait_leader(self, timeout_s: float = AGREE_S, *, other_than: int | None = None) -> int:
+    def wait_leader(self, timeout_s: float = WAIT_TIMEOUT_S, *, other_than: int | None = None) -> int:
         """Waits until a majority agrees on a leader other than `other_than`, and returns its number. Also waits until
         the nodes that know the leader have served their first read."""
-        found: list[int] = []
+        leaders: list[int] = []
 
-        def agreed() -> bool:
+        def has_leader() -> bool:
             leader = self.leader()
             if leader is not None and leader != other_than and not any(map(_is_starting, self.statuses().values())):
-                found.append(leader)
-            return bool(found)
+                leaders.append(leader)
+            return bool(leaders)
 
-        self.wait_until(agreed, "a leader that a majority agrees on", timeout_s)
-        return found[-1]
+        self.wait_until(has_leader, "a leader that a majority agrees on", timeout_s)
+        return leaders[-1]
 
-    def wait_rules(self, number: int, timeout_s: float = AGREE_S) -> None:
+    def wait_cluster_version(self, version: int, timeout_s: float = WAIT_TIMEOUT_S) -> None:
         """Waits until all nodes have reached at least this cluster version."""
 
-        def moved_on() -> bool:
-            found = self.statuses()
-            return len(found) == len(self.nodes) and all(_number(each["rules"]) >= number for each in found.values())
+        def is_upgraded() -> bool:
+            statuses = self.statuses()
+            return len(statuses) == len(self.nodes) and all(
+                _to_int(status["rules"]) >= version for status in statuses.values()
+            )
 
-        self.wait_until(moved_on, f"all nodes are at cluster version {number}", timeout_s)
+        self.wait_until(is_upgraded, f"all nodes are at cluster version {version}", timeout_s)
 
-    def wait_applied(self, index: int | None = None, timeout_s: float = AGREE_S) -> int:
+    def wait_applied(self, index: int | None = None, timeout_s: float = WAIT_TIMEOUT_S) -> int:
         """Waits until all running nodes have applied `index`, and returns it. The default is the highest commit index
         that any node currently reports."""
-        target = index if index is not None else max(_number(s["commit"]) for s in self.statuses().values())
+        target = index if index is not None else max(_to_int(s["commit"]) for s in self.statuses().values())
 
-        def applied() -> bool:
-            found = self.statuses()
+        def all_applied() -> bool:
+            statuses = self.statuses()
             running = self.running()
-            return all(number in found and _number(found[number]["applied"]) >= target for number in running)
+            return all(number in statuses and _to_int(statuses[number]["applied"]) >= target for number in running)
 
-        self.wait_until(applied, f"all running nodes have applied entry {target}", timeout_s)
+        self.wait_until(all_applied, f"all running nodes have applied entry {target}", timeout_s)
         return target
 
     # --- requests
 
     def call(
-        self, number: int, method: str, request: Message, response: type[Response], timeout_s: float = CALL_S
+        self, number: int, method: str, request: Message, response: type[Response], timeout_s: float = CALL_TIMEOUT_S
     ) -> Response:
         """Makes one gRPC call to a node, without retries. Raises `grpc.RpcError` on failure."""
         return self._rpc.call(self.endpoint(number), method, request, response, timeout_s)
 
-    def put(self, number: int, key: str, value: str, timeout_s: float = CALL_S) -> int:
+    def put(self, number: int, key: str, value: str, timeout_s: float = CALL_TIMEOUT_S) -> int:
         """Writes a key through the given node and returns the revision."""
         request = rpc_pb2.PutRequest(key=key.encode(), value=value.encode())
         return self.call(number, "/etcdserverpb.KV/Put", request, rpc_pb2.PutResponse, timeout_s).header.revision
 
-    def get(self, number: int, key: str, *, serializable: bool = False, timeout_s: float = CALL_S) -> str | None:
+    def get(
+        self, number: int, key: str, *, serializable: bool = False, timeout_s: float = CALL_TIMEOUT_S
+    ) -> str | None:
         """Reads a key through the given node. Returns its value, or `None` if the key does not exist."""
         request = rpc_pb2.RangeRequest(key=key.encode(), serializable=serializable)
-        answer = self.call(number, "/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse, timeout_s)
-        return answer.kvs[0].value.decode() if answer.kvs else None
+        response = self.call(number, "/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse, timeout_s)
+        return response.kvs[0].value.decode() if response.kvs else None
 
-    def digest(self, number: int, at_index: int = 0, timeout_s: float = CALL_S) -> tuple[int, bytes]:
+    def digest(self, number: int, at_index: int = 0, timeout_s: float = CALL_TIMEOUT_S) -> tuple[int, bytes]:
         """Returns a log index and the digest of the node's full state at that index, once the node has applied
         `at_index`."""
         request = admin_pb2.DigestRequest(at_index=at_index)
-        answer = self.call(number, "/rocinante.v1.Admin/Digest", request, admin_pb2.DigestResponse, timeout_s)
-        return answer.index, answer.digest
+        response = self.call(number, "/rocinante.v1.Admin/Digest", request, admin_pb2.DigestResponse, timeout_s)
+        return response.index, response.digest
 
-    def wait_equal_digests(self, timeout_s: float = AGREE_S) -> bytes:
+    def wait_equal_digests(self, timeout_s: float = WAIT_TIMEOUT_S) -> bytes:
         """Waits until all running nodes report the same state digest at the same log index, and returns the digest.
 
         The cluster can write on its own (expiry, the no-op entry of a new term), so a node may be ahead of the others,
         in which case the query is repeated. Different digests at the same index violate safety and raise
         `ClusterFailure` immediately."""
-        seen: dict[int, bytes] = {}
+        digest_by_index: dict[int, bytes] = {}
         result: list[bytes] = []
 
-        def equal() -> bool:
+        def digests_match() -> bool:
             try:
-                found = {number: self.digest(number) for number in self.running()}
+                digests = {number: self.digest(number) for number in self.running()}
             except grpc.RpcError as error:
                 # The channel to a restarted node may not have reconnected yet.
                 if error.code() is not grpc.StatusCode.UNAVAILABLE:
                     raise
                 return False
-            for number, (index, digest) in found.items():
-                if seen.setdefault(index, digest) != digest:
-                    raise ClusterFailure(f"the state of node{number} at log index {index} differs from that of another node")
-            if len(set(found.values())) == 1:
-                result.append(next(iter(found.values()))[1])
+            for number, (index, digest) in digests.items():
+                if digest_by_index.setdefault(index, digest) != digest:
+                    raise ClusterFailure(
+                        f"the state of node{number} at log index {index} differs from that of another node"
+                    )
+            if len(set(digests.values())) == 1:
+                result.append(next(iter(digests.values()))[1])
             return bool(result)
 
-        self.wait_until(equal, "all running nodes report the same digest at the same index", timeout_s)
+        self.wait_until(digests_match, "all running nodes report the same digest at the same index", timeout_s)
         return result[-1]
 
     # --- cleanup
@@ -446,7 +456,7 @@ class Cluster:
                 node.process.kill()
         for node in self.nodes.values():
             if node.process is not None:
-                node.process.wait(STOP_S)
+                node.process.wait(STOP_TIMEOUT_S)
 
     def __enter__(self) -> Self:
         return self
@@ -458,19 +468,19 @@ class Cluster:
                 print(f"--- {node.name}: tail of {node.log}\n{node.tail()}", file=sys.stderr)
 
 
-def _identity(leader: object) -> object:
+def _get_leader_id(leader: object) -> object:
     """Returns the leader's ID from a status field that is either the ID or an object that contains it."""
     return leader.get("id") if isinstance(leader, dict) else leader
 
 
 def _is_starting(status: Mapping[str, Any]) -> bool:
-    return any(each["kind"] == "starting" for each in status.get("headline", {}).get("concerns", ()))
+    return any(alert["kind"] == "starting" for alert in status.get("headline", {}).get("concerns", ()))
 
 
-def _number(value: object) -> int:
+def _to_int(value: object) -> int:
     return int(str(value))
 
 
-def _brief(status: Status) -> str:
+def _format_status(status: Status) -> str:
     names = ("role", "term", "leader", "commit", "applied", "last_index", "not_ready_reason", "alarms")
     return ", ".join(f"{name}={status[name]}" for name in names if status.get(name))

@@ -22,19 +22,19 @@ from typing import Any, Final, Self
 
 from rocinante.client import Client, FlowSelection
 from rocinante.flows import FlowRecord
-from tests.support.cluster import ADDRESS, START_S, Cluster, ClusterFailure
+from tests.support.cluster import ADDRESS, START_TIMEOUT_S, Cluster, ClusterFailure
 from tests.support.forwarder import Forwarder, Network
 
 TIMERS: Final = {"tickMs": 10, "heartbeatMs": 50, "electionMs": 1000}
 """Timers that detect failures quickly, but do not treat a node that is briefly starved of CPU as dead."""
-LINKED_S: Final = 60.0
+LINK_TIMEOUT_S: Final = 60.0
 POLL_S: Final = 0.05
 
 Link = dict[str, Any]
 """One link in the response to `GET /v1/links`."""
 
 
-def table_of(client: Client, origin: str, *, stale: bool = False) -> dict[str, FlowRecord]:
+def list_origin_flows(client: Client, origin: str, *, stale: bool = False) -> dict[str, FlowRecord]:
     """Returns all flows of `origin` in the client's cluster, by flow ID."""
     return {entry.id: entry.record for entry in client.flows.list(FlowSelection(origin=origin), stale=stale)}
 
@@ -70,18 +70,18 @@ class Datacenters:
         }
         self._clients: dict[str, Client] = {}
         self._network = Network()
-        self._ways: dict[tuple[str, str], list[Forwarder]] = {}
+        self._forwarders: dict[tuple[str, str], list[Forwarder]] = {}
         """Maps (source, target) to one forwarder per node of the target datacenter."""
-        for asker, asked in itertools.permutations(names, 2):
-            nodes_there = self._clusters[asked].nodes.values()
-            self._ways[asker, asked] = [self._network.forward(node.grpc) for node in nodes_there]
+        for source, target in itertools.permutations(names, 2):
+            target_nodes = self._clusters[target].nodes.values()
+            self._forwarders[source, target] = [self._network.forward(node.grpc) for node in target_nodes]
         for name, cluster in self._clusters.items():
-            cluster.options["datacenters"] = [self._seen_from(name, other) for other in names if other != name]
+            cluster.options["datacenters"] = [self._datacenter_config(name, other) for other in names if other != name]
             cluster.write_config(cluster.config)
 
-    def _seen_from(self, asker: str, asked: str) -> dict[str, object]:
-        ports = [way.port for way in self._ways[asker, asked]]
-        return {"name": asked, "controllers": [{"address": ADDRESS, "port": port} for port in ports]}
+    def _datacenter_config(self, source: str, target: str) -> dict[str, object]:
+        ports = [forwarder.port for forwarder in self._forwarders[source, target]]
+        return {"name": target, "controllers": [{"address": ADDRESS, "port": port} for port in ports]}
 
     def __getitem__(self, name: str) -> Cluster:
         return self._clusters[name]
@@ -96,7 +96,7 @@ class Datacenters:
         for cluster in self._clusters.values():
             for number in cluster.nodes:
                 cluster.wait_ready(number)
-            cluster.wait_leader(START_S)
+            cluster.wait_leader(START_TIMEOUT_S)
 
     def clients(self, name: str) -> Client:
         """Returns the cached client for a datacenter."""
@@ -106,67 +106,67 @@ class Datacenters:
 
     # --- network faults
 
-    def cut(self, one: str, other: str) -> None:
+    def partition(self, first: str, second: str) -> None:
         """Breaks the connections between two datacenters in both directions and refuses new ones."""
-        self._network.cut(self._between(one, other))
+        self._network.cut(self._forwarders_between(first, second))
 
-    def cut_way(self, asker: str, asked: str) -> None:
+    def partition_one_way(self, source: str, target: str) -> None:
         """Blocks connections from `source` to `target`, but not in the opposite direction."""
-        self._network.cut(self._ways[asker, asked])
+        self._network.cut(self._forwarders[source, target])
 
-    def silence(self, one: str, other: str) -> None:
+    def stall(self, first: str, second: str) -> None:
         """Holds back all traffic between two datacenters. The connections stay open, so neither side gets an error."""
-        self._network.silence(self._between(one, other))
+        self._network.stall(self._forwarders_between(first, second))
 
     def delay(self, ms: float) -> None:
         """Sets the one-way latency between all datacenters."""
-        self._network.delay(self._between(), ms / 1000)
+        self._network.delay(self._forwarders_between(), ms / 1000)
 
     def throttle(self, bytes_per_s: float) -> None:
         """Limits the bandwidth in each direction between all datacenters."""
-        self._network.throttle(self._between(), bytes_per_s)
+        self._network.throttle(self._forwarders_between(), bytes_per_s)
 
     def corrupt(self, reader: str, source: str, old: bytes, new: bytes) -> None:
         """Replaces the next occurrence of `old` on the connections from `reader` to `source` with `new`."""
         assert len(old) == len(new), "the replacement must have the same length, or it breaks the framing"
-        self._network.corrupt(self._ways[reader, source], old, new)
+        self._network.corrupt(self._forwarders[reader, source], old, new)
 
     def forwarded_bytes(self, reader: str, source: str) -> int:
         """Returns the TCP payload, in both directions, of all connections from `reader` to `source` so far."""
-        return sum(way.forwarded_bytes for way in self._ways[reader, source])
+        return sum(forwarder.forwarded_bytes for forwarder in self._forwarders[reader, source])
 
-    def mend(self, *names: str) -> None:
+    def heal(self, *names: str) -> None:
         """Restores partitioned or stalled connections between two datacenters (default: all). Data that was held back
         is delivered."""
-        self._network.open(self._between(*names))
+        self._network.open(self._forwarders_between(*names))
 
-    def _between(self, *names: str) -> list[Forwarder]:
+    def _forwarders_between(self, *names: str) -> list[Forwarder]:
         """Returns the forwarders for both directions between two datacenters (default: all forwarders)."""
-        chosen = [self._ways[way] for way in ((names, names[::-1]) if names else self._ways)]  # type: ignore[index]
-        return [forwarder for way in chosen for forwarder in way]
+        groups = [self._forwarders[direction] for direction in ((names, names[::-1]) if names else self._forwarders)]  # type: ignore[index]
+        return [forwarder for direction in groups for forwarder in direction]
 
     # --- link status
 
     def links(self, name: str, number: int = 1) -> dict[str, Link]:
         """Returns the links that a node reports, by datacenter. The result is empty if the node does not respond."""
-        answer: Any = self._clusters[name].nodes[number].get("/v1/links")
-        return {} if answer is None else {link["datacenter"]: link for link in answer["links"]}
+        response: Any = self._clusters[name].nodes[number].get("/v1/links")
+        return {} if response is None else {link["datacenter"]: link for link in response["links"]}
 
-    def wait_links(self, state: str = "live", *, timeout_s: float = LINKED_S) -> None:
+    def wait_links(self, state: str = "live", *, timeout_s: float = LINK_TIMEOUT_S) -> None:
         """Waits until every running node reports all links in `state` and no outgoing direction as down. Raises
         `ClusterFailure` on timeout."""
         deadline = time.monotonic() + timeout_s
-        while wrong := list(self._other_than(state)):
+        while mismatches := list(self._describe_mismatched_links(state)):
             if time.monotonic() > deadline:
-                raise ClusterFailure(f"not all links are {state} within {timeout_s} s:\n  " + "\n  ".join(wrong))
+                raise ClusterFailure(f"not all links are {state} within {timeout_s} s:\n  " + "\n  ".join(mismatches))
             time.sleep(POLL_S)
 
-    def _other_than(self, state: str) -> Iterator[str]:
+    def _describe_mismatched_links(self, state: str) -> Iterator[str]:
         for name, cluster in self._clusters.items():
             for number in cluster.running():
-                found = self.links(name, number)
+                links = self.links(name, number)
                 for other in self._clusters:
-                    link = found.get(other, {"state": "no response", "outState": ""})
+                    link = links.get(other, {"state": "no response", "outState": ""})
                     if other != name and (link["state"] != state or link["outState"] == "down"):
                         yield f"{name}/node{number}, link to {other}: {link}"
 

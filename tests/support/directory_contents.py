@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rocinante.storage.directory import contents
-from rocinante.storage.replacement import replacing
+from rocinante.storage.directory import list_contents
+from rocinante.storage.replacement import replace_directory
 
-NAMES = ("identity.json", "log/mark", "log/segment", "snapshots/first")
-OLD, NEW = dict.fromkeys(NAMES, "old"), dict.fromkeys(NAMES, "new")
+FILE_NAMES = ("identity.json", "log/mark", "log/segment", "snapshots/first")
+OLD_FILES, NEW_FILES = dict.fromkeys(FILE_NAMES, "old"), dict.fromkeys(FILE_NAMES, "new")
 
 
-def write(directory: Path, files: dict[str, str]) -> None:
+def write_files(directory: Path, files: dict[str, str]) -> None:
     for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)
 
 
-def read(directory: Path) -> dict[str, str]:
-    paths = [path for top in contents(directory) for path in (top, *top.rglob("*")) if path.is_file()]
+def read_files(directory: Path) -> dict[str, str]:
+    paths = [path for top in list_contents(directory) for path in (top, *top.rglob("*")) if path.is_file()]
     return {str(path.relative_to(directory)): path.read_text() for path in paths}
 
 
-def replace(directory: Path) -> Path | None:
-    with replacing(directory, "second") as replacement:
-        write(replacement.new, NEW)
+def replace_with_new_files(directory: Path) -> Path | None:
+    with replace_directory(directory, "second") as replacement:
+        write_files(replacement.staging_dir, NEW_FILES)
         return replacement.commit()

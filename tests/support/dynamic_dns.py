@@ -16,14 +16,14 @@ from typing import Final, Self
 from tests.support import forkserver
 from tests.support.cluster import Cluster, NodeProcess
 
-VARIABLE: Final = "TEST_HOSTS_FILE"
+HOSTS_FILE_VARIABLE: Final = "TEST_HOSTS_FILE"
 """Environment variable with the path of the hosts file. It is read by `tests/support/forkserver.py`."""
 _CLONE_NEWNS: Final = 0x00020000
 _MS_BIND: Final = 0x1000
 _MS_REC_PRIVATE: Final = 0x4000 | 0x40000
 
 
-def see(hosts: str) -> None:
+def mount_hosts_file(hosts: str) -> None:
     """Mounts a file over /etc/hosts for this process only. Must be called before the process starts a second thread."""
     libc = ctypes.CDLL(None, use_errno=True)
     failed = (
@@ -35,41 +35,41 @@ def see(hosts: str) -> None:
         raise OSError(ctypes.get_errno(), "cannot mount a private /etc/hosts for this process")
 
 
-class MovingCluster(Cluster):
+class DynamicDnsCluster(Cluster):
     """A cluster whose nodes are configured by host name and get a new IP address on every start."""
 
     def __init__(self, directory: Path, nodes: int = 3, **options: object) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.hosts = directory / "hosts"
         self.hosts.touch()
-        self._moves = 0
-        super().__init__(directory, nodes, environment={VARIABLE: str(self.hosts)}, **options)
+        self._start_count = 0
+        super().__init__(directory, nodes, environment={HOSTS_FILE_VARIABLE: str(self.hosts)}, **options)
 
     @staticmethod
-    def name_of(node: NodeProcess) -> str:
+    def host_name(node: NodeProcess) -> str:
         return f"{node.name}.rocinante.test"
 
-    def controller(self, node: NodeProcess) -> dict[str, object]:
-        return {**super().controller(node), "address": self.name_of(node)}
+    def node_config(self, node: NodeProcess) -> dict[str, object]:
+        return {**super().node_config(node), "address": self.host_name(node)}
 
     def _spawn(self, node: NodeProcess) -> None:
         assert forkserver.enabled, "a private /etc/hosts requires the fork server"
-        self._moves += 1
-        node.address = f"127.7.{self._moves}.{node.number}"
-        lines = [f"{each.address} {self.name_of(each)}\n" for each in self.nodes.values()]
+        self._start_count += 1
+        node.address = f"127.7.{self._start_count}.{node.number}"
+        lines = [f"{peer.address} {self.host_name(peer)}\n" for peer in self.nodes.values()]
         with self.hosts.open("r+") as file:  # rewrite in place, because the bind mount refers to this inode
             file.write("".join(lines))
             file.truncate()
         super()._spawn(node)
 
-    def writer(self) -> Writer:
-        return Writer(self, [f"{self.name_of(node)}:{node.grpc}" for node in self.nodes.values()])
+    def create_writer(self) -> WriterProcess:
+        return WriterProcess(self, [f"{self.host_name(node)}:{node.grpc}" for node in self.nodes.values()])
 
 
-class Writer:
+class WriterProcess:
     """A process that writes keys sequentially through the Python client, which connects by host name."""
 
-    def __init__(self, cluster: MovingCluster, endpoints: list[str]) -> None:
+    def __init__(self, cluster: DynamicDnsCluster, endpoints: list[str]) -> None:
         self._cluster, self._endpoints = cluster, endpoints
         self.acknowledged: list[str] = []
 
@@ -82,16 +82,16 @@ class Writer:
             ",".join(self._endpoints),
         ]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        self._reader = threading.Thread(target=self._read)
+        self._reader = threading.Thread(target=self._read_acks)
         self._reader.start()
         return self
 
-    def _read(self) -> None:
+    def _read_acks(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
             self.acknowledged.append(line.strip())
 
-    def wait_more(self, count: int) -> None:
+    def wait_for_writes(self, count: int) -> None:
         target = len(self.acknowledged) + count
         self._cluster.wait_until(
             lambda: len(self.acknowledged) >= target or self._process.poll() is not None, f"{count} more writes"
@@ -107,21 +107,21 @@ class Writer:
         self._process.stdout.close()
 
 
-def _write(endpoints: str) -> None:
+def _write_keys(endpoints: str) -> None:
     """Writes keys until stdin is closed, and prints each acknowledged key on its own line."""
     from rocinante.client import Client
 
-    end = threading.Thread(target=sys.stdin.read, daemon=True)
-    end.start()
+    stdin_reader = threading.Thread(target=sys.stdin.read, daemon=True)
+    stdin_reader.start()
     with Client(endpoints, timeout_s=60) as client:
-        turn = 0
-        while end.is_alive():
-            turn += 1
-            client.kv.put(f"w/{turn:06}", "x")
-            print(f"w/{turn:06}", flush=True)
+        count = 0
+        while stdin_reader.is_alive():
+            count += 1
+            client.kv.put(f"w/{count:06}", "x")
+            print(f"w/{count:06}", flush=True)
 
 
 if __name__ == "__main__":
-    see(sys.argv[1])
-    os.environ.pop(VARIABLE, None)
-    _write(sys.argv[2])
+    mount_hosts_file(sys.argv[1])
+    os.environ.pop(HOSTS_FILE_VARIABLE, None)
+    _write_keys(sys.argv[2])

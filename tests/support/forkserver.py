@@ -30,21 +30,31 @@ from typing import IO, Any, Final
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _CLONE_NEWNET: Final = 0x40000000
-BUG: Final = "TEST_BUG"
+MUTANT_VARIABLE: Final = "TEST_BUG"
 """Environment variable that names the mutant to apply to a node (see tests/mutation)."""
-_PREFIXES: Final = ("ROCINANTE_COMPILED", "LD_", "PYTHON", "MALLOC", "GLIBC", "GRPC", "OPENBLAS", "OMP", "COVERAGE")
+_STARTUP_VARIABLE_PREFIXES: Final = (
+    "ROCINANTE_COMPILED",
+    "LD_",
+    "PYTHON",
+    "MALLOC",
+    "GLIBC",
+    "GRPC",
+    "OPENBLAS",
+    "OMP",
+    "COVERAGE",
+)
 """Prefixes of variables that are read at process or library startup. A node that needs different values is started
 normally."""
-_PACKAGES: Final = ("config", "flows", "net", "raft", "server", "state", "storage")
+_PRELOADED_PACKAGES: Final = ("config", "flows", "net", "raft", "server", "state", "storage")
 
 enabled = False
 _lock = threading.Lock()
-_nurseries: dict[str, list[Nursery]] = {}
+_servers: dict[str, list[ForkServer]] = {}
 """Fork servers, by the value of LD_PRELOAD."""
-_turns = itertools.count()
+_fork_counter = itertools.count()
 
 
-class Forked(subprocess.Popen[bytes]):
+class ForkedProcess(subprocess.Popen[bytes]):
     """A `Popen` handle for a process that a fork server has forked."""
 
     def __init__(self, pid: int, arguments: Sequence[str]) -> None:
@@ -53,18 +63,19 @@ class Forked(subprocess.Popen[bytes]):
         self.pid, self.args, self.returncode = pid, arguments, None  # mark it as running
 
 
-class Nursery:
+class ForkServer:
     """A process that has preloaded the node's modules and forks a child for each request."""
-    def __init__(self, more: Mapping[str, str] | None = None, *, load: str = "rocinante.cli.main") -> None:
+
+    def __init__(self, extra_env: Mapping[str, str] | None = None, *, preload: str = "rocinante.cli.main") -> None:
         """Starts the fork server. `extra_env` is added to the environment of all its processes, and `preload` is an
         additional module to import."""
-        self.environment = {**os.environ, **(more or {})}
-        self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
+        self.environment = {**os.environ, **(extra_env or {})}
+        self._channel, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with child_socket:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.support.forkserver", load, str(theirs.fileno())],
+                [sys.executable, "-m", "tests.support.forkserver", preload, str(child_socket.fileno())],
                 stdin=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[child_socket.fileno()],
                 env={**self.environment, "PYTHONUNBUFFERED": "1"},
             )
 
@@ -75,18 +86,18 @@ class Nursery:
         log: IO[bytes],
         network: Path | None = None,
         module: str = "rocinante.cli.main",
-    ) -> Forked:
+    ) -> ForkedProcess:
         """Forks a process that calls `main` of `module`."""
-        asked = {"arguments": arguments, "environment": dict(environment), "directory": str(Path.cwd())}
-        asked["module"] = module
-        message = json.dumps({**asked, "network": str(network or "")})
-        _control(_PR_SET_CHILD_SUBREAPER, 1)  # temporarily adopt orphans, so that the new process is our child
+        request = {"arguments": arguments, "environment": dict(environment), "directory": str(Path.cwd())}
+        request["module"] = module
+        message = json.dumps({**request, "network": str(network or "")})
+        _prctl(_PR_SET_CHILD_SUBREAPER, 1)  # temporarily adopt orphans, so that the new process is our child
         try:
             socket.send_fds(self._channel, [message.encode()], [log.fileno()])
             pid = int(self._channel.recv(32))
         finally:
-            _control(_PR_SET_CHILD_SUBREAPER, 0)
-        return Forked(pid, arguments)
+            _prctl(_PR_SET_CHILD_SUBREAPER, 0)
+        return ForkedProcess(pid, arguments)
 
     def close(self) -> None:
         self._channel.close()
@@ -95,33 +106,37 @@ class Nursery:
 
 def start(
     arguments: Sequence[str], environment: Mapping[str, str], log: IO[bytes], network: Path | None = None
-) -> Forked | None:
+) -> ForkedProcess | None:
     """Forks `rocinante` with the given arguments in the given network namespace. Returns `None` if the caller must
     start the process normally."""
     if not enabled:
         return None
     with _lock:
         library = environment.get("LD_PRELOAD", "")
-        two = _nurseries.setdefault(library, [])
-        while len(two) < 2:
-            two.append(Nursery({"LD_PRELOAD": library} if library else None))
-        nursery = two[next(_turns) % 2]
-        before = nursery.environment
-        for name in {*before, *environment}:
-            if name.startswith(_PREFIXES) and name != "PYTHONUNBUFFERED" and before.get(name) != environment.get(name):
+        pair = _servers.setdefault(library, [])
+        while len(pair) < 2:
+            pair.append(ForkServer({"LD_PRELOAD": library} if library else None))
+        server = pair[next(_fork_counter) % 2]
+        server_env = server.environment
+        for name in {*server_env, *environment}:
+            if (
+                name.startswith(_STARTUP_VARIABLE_PREFIXES)
+                and name != "PYTHONUNBUFFERED"
+                and server_env.get(name) != environment.get(name)
+            ):
                 return None
-        return nursery.fork(arguments, environment, log, network)
+        return server.fork(arguments, environment, log, network)
 
 
 def close() -> None:
     """Stops all fork servers at the end of the test run."""
     with _lock:
-        for nursery in [each for two in _nurseries.values() for each in two]:
-            nursery.close()
-        _nurseries.clear()
+        for server in [server for pair in _servers.values() for server in pair]:
+            server.close()
+        _servers.clear()
 
 
-def _control(option: int, value: int) -> None:
+def _prctl(option: int, value: int) -> None:
     if ctypes.CDLL(None, use_errno=True).prctl(option, value, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "prctl")
 
@@ -129,8 +144,8 @@ def _control(option: int, value: int) -> None:
 # --- the fork server process
 
 
-def _load(more: str) -> None:
-    for name in _PACKAGES:
+def _preload_modules(extra_module: str) -> None:
+    for name in _PRELOADED_PACKAGES:
         package = importlib.import_module(f"rocinante.{name}")
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
@@ -138,7 +153,7 @@ def _load(more: str) -> None:
     main = importlib.import_module("rocinante.cli.main")
     with redirect_stdout(TextIOWrapper(BytesIO())):
         main.run(["version"])  # Typer defers half of its imports until the first command
-        importlib.import_module(more)
+        importlib.import_module(extra_module)
     gc.collect()
     gc.freeze()  # exclude the preloaded objects from the node's collection at startup
 
@@ -148,56 +163,56 @@ def _serve(channel: socket.socket) -> dict[str, Any]:
     process."""
     parent = os.getppid()
     while True:
-        message, files, _, _ = socket.recv_fds(channel, 1 << 20, 1)
+        message, fds, _, _ = socket.recv_fds(channel, 1 << 20, 1)
         if not message:
             os._exit(0)
-        between = os.fork()
-        if between:
-            os.waitpid(between, 0)
-            os.close(files[0])
+        intermediate_pid = os.fork()
+        if intermediate_pid:
+            os.waitpid(intermediate_pid, 0)
+            os.close(fds[0])
             continue
         if os.fork():
             os._exit(0)
         while os.getppid() != parent:
             time.sleep(0.0002)  # wait to be reparented when the intermediate process exits
-        _control(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         for stream in (1, 2):
-            os.dup2(files[0], stream)
-        os.close(files[0])
+            os.dup2(fds[0], stream)
+        os.close(fds[0])
         channel.send(str(os.getpid()).encode())
         channel.close()
-        asked: dict[str, Any] = json.loads(message)
-        return asked
+        request: dict[str, Any] = json.loads(message)
+        return request
 
 
-def _enter(network: str) -> None:
-    file = os.open(network, os.O_RDONLY | os.O_CLOEXEC)
-    if ctypes.CDLL(None, use_errno=True).setns(file, _CLONE_NEWNET):
+def _enter_netns(network: str) -> None:
+    fd = os.open(network, os.O_RDONLY | os.O_CLOEXEC)
+    if ctypes.CDLL(None, use_errno=True).setns(fd, _CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), f"cannot enter network namespace {network}")
-    os.close(file)
+    os.close(fd)
 
 
 def _main() -> None:
-    _load(sys.argv[1])
-    asked = _serve(socket.socket(fileno=int(sys.argv[2])))
-    if asked["network"]:
-        _enter(asked["network"])
-    os.chdir(asked["directory"])
+    _preload_modules(sys.argv[1])
+    request = _serve(socket.socket(fileno=int(sys.argv[2])))
+    if request["network"]:
+        _enter_netns(request["network"])
+    os.chdir(request["directory"])
     os.environ.clear()
-    os.environ.update(asked["environment"])
+    os.environ.update(request["environment"])
     if hosts := os.environ.get("TEST_HOSTS_FILE"):
-        from tests.support.dynamic_dns import see
+        from tests.support.dynamic_dns import mount_hosts_file
 
-        see(hosts)
+        mount_hosts_file(hosts)
     if os.environ.get("LD_PRELOAD"):
         ctypes.CDLL(None).begin_faults()  # makes tests/faults/faulty_disk.c read its variables now
-    if bug := os.environ.get(BUG):
-        from tests.mutation.mutants import BUGS
-        from tests.mutation.patching import put_in
+    if mutant := os.environ.get(MUTANT_VARIABLE):
+        from tests.mutation.mutants import MUTANTS
+        from tests.mutation.patching import inject_patches
 
-        put_in(BUGS[bug].patches)
-    sys.argv[:] = ["rocinante", *asked["arguments"]]
-    importlib.import_module(asked["module"]).main()
+        inject_patches(MUTANTS[mutant].patches)
+    sys.argv[:] = ["rocinante", *request["arguments"]]
+    importlib.import_module(request["module"]).main()
 
 
 if __name__ == "__main__":

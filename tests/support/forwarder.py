@@ -17,12 +17,12 @@ from tests.support.ports import HOST, free_port
 T = TypeVar("T")
 
 CHUNK_BYTES: Final = 256 * 1024
-PACE_S: Final = 0.05
+THROTTLE_INTERVAL_S: Final = 0.05
 """A throttled forwarder sends data in bursts that cover this interval."""
-ON_THE_WAY_MAX: Final = 512
+IN_FLIGHT_CHUNKS_MAX: Final = 512
 """Maximum number of chunks per connection that have been read but not yet forwarded. Models the buffer of a slow
 link."""
-DONE_S: Final = 30.0
+OPERATION_TIMEOUT_S: Final = 30.0
 
 Chunk = tuple[float, bytes]
 """The delivery time (`time.monotonic()`) and the data. Empty data means EOF."""
@@ -61,7 +61,7 @@ class Forwarder:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def silence(self) -> None:
+    async def stall(self) -> None:
         """Holds back all data, including EOF, and keeps the connections open."""
         self._flowing.clear()
 
@@ -81,36 +81,36 @@ class Forwarder:
         task = asyncio.current_task()
         assert task is not None
         self._connections.add(task)
-        ends = [writer]
+        writers = [writer]
         try:
-            far_reader, far_writer = await asyncio.open_connection(self._host, self._target, limit=CHUNK_BYTES)
-            ends.append(far_writer)
-            async with asyncio.TaskGroup() as ways:
-                ways.create_task(self._pass(reader, far_writer))
-                ways.create_task(self._pass(far_reader, writer))
+            target_reader, target_writer = await asyncio.open_connection(self._host, self._target, limit=CHUNK_BYTES)
+            writers.append(target_writer)
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._relay(reader, target_writer))
+                group.create_task(self._relay(target_reader, writer))
         except* (OSError, asyncio.CancelledError):
             pass  # a side closed or the forwarder was cut; the abort below notifies the other
         finally:
-            for end in ends:
-                end.transport.abort()
+            for stream in writers:
+                stream.transport.abort()
             self._connections.discard(task)
 
-    async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        way: asyncio.Queue[Chunk] = asyncio.Queue(ON_THE_WAY_MAX)
-        async with asyncio.TaskGroup() as both:
-            both.create_task(self._send(reader, way))
-            both.create_task(self._arrive(way, writer))
+    async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        queue: asyncio.Queue[Chunk] = asyncio.Queue(IN_FLIGHT_CHUNKS_MAX)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._read_chunks(reader, queue))
+            group.create_task(self._deliver_chunks(queue, writer))
 
-    async def _send(self, reader: asyncio.StreamReader, way: asyncio.Queue[Chunk]) -> None:
+    async def _read_chunks(self, reader: asyncio.StreamReader, queue: asyncio.Queue[Chunk]) -> None:
         data = b"-"
         while data:
-            data = await reader.read(int(min(CHUNK_BYTES, max(1.0, self._bytes_per_s * PACE_S))))
+            data = await reader.read(int(min(CHUNK_BYTES, max(1.0, self._bytes_per_s * THROTTLE_INTERVAL_S))))
             await asyncio.sleep(len(data) / self._bytes_per_s)
-            await way.put((time.monotonic() + self._delay_s, data))
+            await queue.put((time.monotonic() + self._delay_s, data))
 
-    async def _arrive(self, way: asyncio.Queue[Chunk], writer: asyncio.StreamWriter) -> None:
+    async def _deliver_chunks(self, queue: asyncio.Queue[Chunk], writer: asyncio.StreamWriter) -> None:
         while True:
-            due_s, data = await way.get()
+            due_s, data = await queue.get()
             if (wait_s := due_s - time.monotonic()) > 0:
                 await asyncio.sleep(wait_s)
             await self._flowing.wait()
@@ -139,42 +139,42 @@ class Network:
         """Returns an open forwarder to the `target` port. Without `target`, it forwards to its own port number on
         `host`."""
 
-        async def make() -> Forwarder:
-            made = Forwarder(target, host)
-            await made.open()
-            return made
+        async def create() -> Forwarder:
+            created = Forwarder(target, host)
+            await created.open()
+            return created
 
-        forwarder = self._do(make())
+        forwarder = self._run_on_loop(create())
         self._forwarders.append(forwarder)
         return forwarder
 
     def cut(self, forwarders: Iterable[Forwarder]) -> None:
-        self._do(_all(each.cut() for each in forwarders))
+        self._run_on_loop(_gather_all(forwarder.cut() for forwarder in forwarders))
 
-    def silence(self, forwarders: Iterable[Forwarder]) -> None:
-        self._do(_all(each.silence() for each in forwarders))
+    def stall(self, forwarders: Iterable[Forwarder]) -> None:
+        self._run_on_loop(_gather_all(forwarder.stall() for forwarder in forwarders))
 
     def delay(self, forwarders: Iterable[Forwarder], delay_s: float) -> None:
-        self._do(_all(each.delay(delay_s) for each in forwarders))
+        self._run_on_loop(_gather_all(forwarder.delay(delay_s) for forwarder in forwarders))
 
     def throttle(self, forwarders: Iterable[Forwarder], bytes_per_s: float) -> None:
-        self._do(_all(each.throttle(bytes_per_s) for each in forwarders))
+        self._run_on_loop(_gather_all(forwarder.throttle(bytes_per_s) for forwarder in forwarders))
 
     def corrupt(self, forwarders: Iterable[Forwarder], old: bytes, new: bytes) -> None:
-        self._do(_all(each.corrupt(old, new) for each in forwarders))
+        self._run_on_loop(_gather_all(forwarder.corrupt(old, new) for forwarder in forwarders))
 
     def open(self, forwarders: Iterable[Forwarder]) -> None:
-        self._do(_all(each.open() for each in forwarders))
+        self._run_on_loop(_gather_all(forwarder.open() for forwarder in forwarders))
 
     def close(self) -> None:
         self.cut(self._forwarders)
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(DONE_S)
+        self._thread.join(OPERATION_TIMEOUT_S)
         self._loop.close()
 
-    def _do(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(DONE_S)
+    def _run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(OPERATION_TIMEOUT_S)
 
 
-async def _all(works: Iterable[Coroutine[Any, Any, None]]) -> None:
-    await asyncio.gather(*works)
+async def _gather_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
+    await asyncio.gather(*coroutines)

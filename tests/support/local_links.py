@@ -11,21 +11,21 @@ from rocinante.server.interfaces import KeyConflicts, LinkAction, LinkDone, Link
 T = TypeVar("T")
 
 
-class LocalReader:
+class LocalSubscriber:
     """A fake subscriber: a datacenter that replicates from the node."""
 
     def __init__(self) -> None:
-        self.told_index = self.reached_index = 0
+        self.sent_index = self.applied_index = 0
         self.closed = self.is_ahead = False
 
-    def ahead(self) -> None:
+    def report_replica_ahead(self) -> None:
         self.is_ahead = True
 
-    def told(self, index: int) -> None:
-        self.told_index = index
+    def record_sent(self, index: int) -> None:
+        self.sent_index = index
 
-    def reached(self, index: int) -> None:
-        self.reached_index = index
+    def record_applied(self, index: int) -> None:
+        self.applied_index = index
 
     def close(self) -> None:
         self.closed = True
@@ -33,52 +33,54 @@ class LocalReader:
 
 class LocalLinks:
     def __init__(self) -> None:
-        self.shown: tuple[LinkView, ...] = ()
-        self.found = KeyConflicts((), 0)
-        self.asked: list[tuple[str, LinkAction]] = []
-        self.waited: list[tuple[str, int]] = []
-        self.steps: list[LinkDone] = []
+        self.link_views: tuple[LinkView, ...] = ()
+        self.key_conflicts = KeyConflicts((), 0)
+        self.control_calls: list[tuple[str, LinkAction]] = []
+        self.wait_calls: list[tuple[str, int]] = []
+        self.control_results: list[LinkDone] = []
         """Results that `control` returns first, in order."""
-        self.readers: dict[str, LocalReader] = {}
-        self.refusal: RocinanteError | None = None
+        self.subscribers: dict[str, LocalSubscriber] = {}
+        self.error: RocinanteError | None = None
         """The error that `control` and `wait_reached` raise, or `None` if they succeed."""
 
-    def reader(self, datacenter: str) -> LocalReader:
-        self.readers[datacenter] = LocalReader()
-        return self.readers[datacenter]
+    def register_subscriber(self, datacenter: str) -> LocalSubscriber:
+        self.subscribers[datacenter] = LocalSubscriber()
+        return self.subscribers[datacenter]
 
-    def wait_handed_on(self, hub: str, origin: str, point: LinkPoint, *, timeout_s: float) -> Future[LinkPoint]:
-        return _done(point)
+    def wait_relayed(self, hub: str, origin: str, point: LinkPoint, *, timeout_s: float) -> Future[LinkPoint]:
+        return _completed_future(point)
 
-    def written_since(self, index: int) -> int:
+    def first_write_after_ms(self, index: int) -> int:
         return 0
 
     def views(self) -> tuple[LinkView, ...]:
-        return self.shown
+        return self.link_views
 
     def conflicts(self) -> KeyConflicts:
-        return self.found
+        return self.key_conflicts
 
     def control(self, datacenter: str, action: LinkAction) -> Future[LinkDone]:
-        self._check(datacenter)
-        self.asked.append((datacenter, action))
-        if self.steps:
-            return _done(self.steps.pop(0))
-        return _done(LinkDone(len(self.asked), 3 if action in (LinkAction.TAKEOVER, LinkAction.FORGET) else 0))
+        self._check_request(datacenter)
+        self.control_calls.append((datacenter, action))
+        if self.control_results:
+            return _completed_future(self.control_results.pop(0))
+        return _completed_future(
+            LinkDone(len(self.control_calls), 3 if action in (LinkAction.TAKEOVER, LinkAction.FORGET) else 0)
+        )
 
     def wait_reached(self, datacenter: str, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
-        self._check(datacenter)
-        self.waited.append((datacenter, index))
-        return _done(ReadPoint(index + 1000, 0))
+        self._check_request(datacenter)
+        self.wait_calls.append((datacenter, index))
+        return _completed_future(ReadPoint(index + 1000, 0))
 
-    def _check(self, datacenter: str) -> None:
-        if datacenter not in {view.datacenter for view in self.shown}:
+    def _check_request(self, datacenter: str) -> None:
+        if datacenter not in {view.datacenter for view in self.link_views}:
             raise NotFound(f"datacenter: {datacenter!r} is not in the configuration")
-        if self.refusal is not None:
-            raise self.refusal
+        if self.error is not None:
+            raise self.error
 
 
-def _done(result: T) -> Future[T]:
+def _completed_future(result: T) -> Future[T]:
     future: Future[T] = Future()
     future.set_result(result)
     return future

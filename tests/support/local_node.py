@@ -31,50 +31,50 @@ from rocinante.errors import (
     Unavailable,
 )
 from rocinante.flows.batch import Buffer
-from rocinante.flows.timeouts import Timeouts
+from rocinante.flows.timeouts import TimeoutTable
 from rocinante.server.interfaces import (
-    LogLine,
-    Member,
+    ClusterMember,
+    LogEntrySummary,
     NodeStatus,
-    Outcome,
     PeerView,
+    ProposalOutcome,
     ReadPoint,
-    SessionRef,
+    SessionRequestId,
     SnapshotInfo,
 )
-from rocinante.server.monitoring import Monitor
-from rocinante.server.monitoring.stats import Counts
+from rocinante.server.monitoring import ClusterMonitor
+from rocinante.server.monitoring.stats import NodeCounters
 from rocinante.server.node import bounds as node_bounds
-from rocinante.server.node.persistence.watch import Watcher
+from rocinante.server.node.persistence.watch import WatchCursor
 from rocinante.server.node.requests.read_index import AppliedIndex
-from rocinante.server.node.status import Agents
+from rocinante.server.node.status import AgentRegistry
 from rocinante.state import command
-from rocinante.state.command import Kind, Result, encoded_answer
+from rocinante.state.command import CommandKind, CommandValue, serialize_kv_response
 from rocinante.state.machine import StateMachine
 from rocinante.state.time_correction import TimeCorrection
-from rocinante.state.versions import NEWEST
+from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from tests.support.local_links import LocalLinks
-from tests.support.local_watch import LocalHub
+from tests.support.local_watch import LocalWatchHub
 
 TERM = 2
 LOG_LINES_MAX = 1000
 
 
-class _Proposal(NamedTuple):
+class _PendingProposal(NamedTuple):
     data: bytes
-    kind: Kind
-    future: Future[Outcome]
+    kind: CommandKind
+    future: Future[ProposalOutcome]
     deadline_s: float
 
 
-class _Read(NamedTuple):
+class _PendingRead(NamedTuple):
     future: Future[ReadPoint]
     deadline_s: float
 
 
-def by_newest_rules(machine: StateMachine) -> StateMachine:
+def with_latest_cluster_version(machine: StateMachine) -> StateMachine:
     """Sets an empty state machine to the latest cluster version and returns it."""
-    machine._state.rules = machine._applier._writer.rules = NEWEST
+    machine._state.cluster_version = machine._applier._writer.cluster_version = LATEST_CLUSTER_VERSION
     return machine
 
 
@@ -93,45 +93,47 @@ class LocalNode:
         ingress_max: int = IngressLimits().ingress_proposals,
         watch_events_max: int = node_bounds.WATCH_HISTORY_ENTRIES_MAX,
     ) -> None:
-        self.member = Member(identity.server_id(address, port), name, address, port, rest)
+        self.member = ClusterMember(identity.server_id(address, port), name, address, port, rest)
         self.cluster, self.datacenter = cluster, datacenter
         self.cluster_id = identity.cluster_id(cluster, datacenter)
-        self.state_machine = by_newest_rules(StateMachine())
+        self.state_machine = with_latest_cluster_version(StateMachine())
         self.ingress_max = ingress_max
         self.term = TERM
         self.leader = self.member.id
         self.request_timeout_s = limits.REQUEST_TIMEOUT_S
         self.links = LocalLinks()
-        self.agents = Agents(time.monotonic)
+        self.agents = AgentRegistry(time.monotonic)
         self.stopped = threading.Event()
         """Set by `stop()`, so that a test can check that a shutdown was requested."""
         self.on_grpc: Callable[[bool], None] | None = None
         """Callback for `set_grpc`, at the point where the real node enables or disables its server."""
         self.proposals = 0
         """The number of proposals that were accepted into the queue."""
-        self._members: dict[int, Member] = {self.member.id: self.member}
+        self._members: dict[int, ClusterMember] = {self.member.id: self.member}
         self._grpc_enabled = True
         self._not_ready_reason = ""
-        self._refusal: RocinanteError | None = None
-        self._held = False
+        self._rejection: RocinanteError | None = None
+        self._paused = False
         self._closing = False
         self._index = 0
         self._started_s = time.monotonic()
         self._condition = threading.Condition()
-        self._proposals: deque[_Proposal] = deque()
-        self._reads: deque[_Read] = deque()
-        self._lines: deque[LogLine] = deque(maxlen=LOG_LINES_MAX)
-        self._hub = LocalHub(self._changed)
+        self._proposals: deque[_PendingProposal] = deque()
+        self._reads: deque[_PendingRead] = deque()
+        self._log_entries: deque[LogEntrySummary] = deque(maxlen=LOG_LINES_MAX)
+        self._hub = LocalWatchHub(self._notify_change)
         self._hub.entries_max = watch_events_max
         self._applied_waits = AppliedIndex()
         self._applied_deadlines: list[float] = []
-        self._gateway = SessionRef(self.member.id, 0)
-        self._gateway_acked = 1
+        self._session = SessionRequestId(self.member.id, 0)
+        self._session_acked = 1
         self._snapshot_index = 0
         self._apply_entry(b"", [])
-        opening = command.encode(Kind.SESSION_OPEN, self._gateway.session, 0, 0, b"")
-        self._apply_entry(command.pack([opening]), [Kind.SESSION_OPEN])
-        self.monitor = Monitor(self, self.member.id, lambda: Counts(self.state_machine.flow_records_written))
+        open_command = command.encode_command(CommandKind.SESSION_OPEN, self._session.session, 0, 0, b"")
+        self._apply_entry(command.pack_commands([open_command]), [CommandKind.SESSION_OPEN])
+        self.monitor = ClusterMonitor(
+            self, self.member.id, lambda: NodeCounters(self.state_machine.flow_records_written)
+        )
         self._thread = threading.Thread(target=self._run, name="apply", daemon=True)
         self._thread.start()
 
@@ -152,28 +154,28 @@ class LocalNode:
 
     def be_refusing(self, error: RocinanteError) -> None:
         """Rejects every request that needs consensus with `error`."""
-        self._refusal = error
+        self._rejection = error
 
     def be_not_ready(self, reason: str = "replaying the log") -> None:
         self._not_ready_reason = reason
-        self._refusal = Unavailable(f"not ready: {reason}")
+        self._rejection = Unavailable(f"not ready: {reason}")
 
     def be_without_leader(self) -> None:
         self.leader = 0
-        self._refusal = Unavailable("no leader within the time")
+        self._rejection = Unavailable("no leader within the time")
 
     def be_slow(self) -> None:
         """Queues requests without executing them until `be_normal` is called, so the queue fills up and deadlines
         expire."""
         with self._condition:
-            self._held = True
+            self._paused = True
             self._condition.notify_all()
 
     def be_normal(self) -> None:
         with self._condition:
-            self._refusal = None
+            self._rejection = None
             self._not_ready_reason = ""
-            self._held = False
+            self._paused = False
             self.leader = self.leader or self.member.id
             self._condition.notify_all()
 
@@ -184,45 +186,45 @@ class LocalNode:
         return self.state_machine
 
     def propose(
-        self, kind: Kind, body: bytes, *, session: SessionRef | None = None, timeout_s: float | None = None
-    ) -> Future[Outcome]:
-        future: Future[Outcome] = Future()
+        self, kind: CommandKind, body: bytes, *, session: SessionRequestId | None = None, timeout_s: float | None = None
+    ) -> Future[ProposalOutcome]:
+        future: Future[ProposalOutcome] = Future()
         deadline_s = time.monotonic() + (self.request_timeout_s if timeout_s is None else timeout_s)
         with self._condition:
-            self._check()
+            self._check_available()
             if len(self._proposals) >= self.ingress_max:
                 raise ResourceExhausted(f"the ingress buffer is full ({self.ingress_max} proposals)")
-            if session is None and kind in (Kind.CLOCK, Kind.FLOW_EXPIRE):
-                session = SessionRef(0, 0)
+            if session is None and kind in (CommandKind.CLOCK, CommandKind.FLOW_EXPIRE):
+                session = SessionRequestId(0, 0)
             elif session is None:
-                self._gateway = SessionRef(self._gateway.session, self._gateway.seq + 1, self._gateway_acked)
-                session = self._gateway
-            data = command.encode(kind, session.session, session.seq, session.ack, body)
-            self._proposals.append(_Proposal(data, kind, future, deadline_s))
+                self._session = SessionRequestId(self._session.session, self._session.seq + 1, self._session_acked)
+                session = self._session
+            data = command.encode_command(kind, session.session, session.seq, session.ack, body)
+            self._proposals.append(_PendingProposal(data, kind, future, deadline_s))
             self.proposals += 1
             self._condition.notify_all()
         return future
 
-    def propose_together(
-        self, kind: Kind, requests: Sequence[bytes], *, timeout_s: float | None = None
-    ) -> Future[Outcome]:
+    def propose_batch(
+        self, kind: CommandKind, requests: Sequence[bytes], *, timeout_s: float | None = None
+    ) -> Future[ProposalOutcome]:
         """Proposes the requests individually, in order, and returns one future for all results."""
-        together: Future[Outcome] = Future()
+        batch_future: Future[ProposalOutcome] = Future()
         with self._condition:
             if len(self._proposals) + len(requests) > self.ingress_max:
                 raise ResourceExhausted(f"the ingress buffer is full ({self.ingress_max} proposals)")
             proposed = [self.propose(kind, request, timeout_s=timeout_s) for request in requests]
 
-        def done(_last: Future[Outcome]) -> None:
-            if error := next((each.exception() for each in proposed if each.exception()), None):
-                together.set_exception(error)
+        def on_done(_last: Future[ProposalOutcome]) -> None:
+            if error := next((future.exception() for future in proposed if future.exception()), None):
+                batch_future.set_exception(error)
             else:
                 last = proposed[-1].result()
-                results: Any = [each.result().result for each in proposed]
-                together.set_result(last._replace(result=list(map(encoded_answer, results))))
+                results: Any = [future.result().result for future in proposed]
+                batch_future.set_result(last._replace(result=list(map(serialize_kv_response, results))))
 
-        proposed[-1].add_done_callback(done)
-        return together
+        proposed[-1].add_done_callback(on_done)
+        return batch_future
 
     def time_correction(self) -> TimeCorrection:
         return TimeCorrection(self.state.time_corrections, self.now_ms(), time.time_ns() // 1_000_000)
@@ -232,7 +234,7 @@ class LocalNode:
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
         """Prepares a flow batch as with `flows.timeouts: off`, so that tests read back the records that they wrote."""
-        return Timeouts(None).stamp_any(batch, self.now_ms(), records_max=65_536, bytes_max=1 << 23)
+        return TimeoutTable(None).fill_times_any_kind(batch, self.now_ms(), records_max=65_536, bytes_max=1 << 23)
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
         future: Future[ReadPoint] = Future()
@@ -241,40 +243,40 @@ class LocalNode:
             return future
         deadline_s = time.monotonic() + (self.request_timeout_s if timeout_s is None else timeout_s)
         with self._condition:
-            self._check()
+            self._check_available()
             if len(self._reads) >= node_bounds.INGRESS_READS_MAX:
                 raise ResourceExhausted("the read buffer is full")
-            self._reads.append(_Read(future, deadline_s))
+            self._reads.append(_PendingRead(future, deadline_s))
             self._condition.notify_all()
         return future
 
     def wait_applied(self, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
         deadline_s = time.monotonic() + (self.request_timeout_s if timeout_s is None else timeout_s)
         with self._condition:
-            self._check()
+            self._check_available()
             self._applied_deadlines.append(deadline_s)
             self._condition.notify_all()
             return self._applied_waits.wait(index, deadline_s)
 
-    def watch(self, from_index: int = 0) -> Watcher:
+    def watch(self, from_index: int = 0) -> WatchCursor:
         if self._not_ready_reason:
             raise Unavailable(f"not ready: {self._not_ready_reason}")
         return self._hub.watch(from_index, self._index)
 
-    def forget_history(self) -> None:
+    def clear_watch_history(self) -> None:
         """Discards the watch history, as a restart does. Open watches end, and new ones cannot start before the current
         index."""
         with self._condition:
             self._hub.reset(self._index)
 
-    def _changed(self) -> None:
+    def _notify_change(self) -> None:
         with self._condition:
             self._condition.notify_all()
 
-    def wait_until(self, holds: Callable[[], bool], timeout_s: float) -> bool:
+    def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Waits for a condition that depends on proposals or watches. Returns whether it was met in time."""
         with self._condition:
-            return self._condition.wait_for(holds, timeout_s)
+            return self._condition.wait_for(condition, timeout_s)
 
     @property
     def watchers(self) -> int:
@@ -314,7 +316,7 @@ class LocalNode:
             first_index=self._snapshot_index + 1,
             revision=self.state_machine.revision,
             keys=self.state_machine.keys_count(),
-            flows=self.state_machine.flows_shown(),
+            flows=self.state_machine.count_visible_flows(),
             storage="memory",
             cluster=self.cluster,
             datacenter=self.datacenter,
@@ -326,39 +328,41 @@ class LocalNode:
             snapshot_index=self._snapshot_index,
         )
 
-    def members(self) -> tuple[tuple[Member, ...], bool]:
+    def members(self) -> tuple[tuple[ClusterMember, ...], bool]:
         return tuple(self._members.values()), False
 
-    def add_member(self, member: Member, *, voter: bool) -> Future[int]:
+    def add_member(self, member: ClusterMember, *, voter: bool) -> Future[int]:
         with self._condition:
-            self._check()
+            self._check_available()
             if member.id in self._members:
                 raise AlreadyExists(f"a member with the address {member.endpoint} is there already")
             self._members[member.id] = replace(member, learner=not voter)
-            return self._config_change()
+            return self._commit_config_change()
 
-    def promote_member(self, identifier: int) -> Future[int]:
+    def promote_member(self, member_id: int) -> Future[int]:
         with self._condition:
-            self._check()
-            member = self._member(identifier)
+            self._check_available()
+            member = self._get_member(member_id)
             if not member.learner:
                 raise FailedPrecondition(f"id: {member.name} is a voter already")
-            self._members[identifier] = replace(member, learner=False)
-            return self._config_change()
+            self._members[member_id] = replace(member, learner=False)
+            return self._commit_config_change()
 
-    def remove_member(self, identifier: int) -> Future[int]:
+    def remove_member(self, member_id: int) -> Future[int]:
         with self._condition:
-            self._check()
-            self._member(identifier)
+            self._check_available()
+            self._get_member(member_id)
             if len(self._members) == 1:
                 raise FailedPrecondition("id: the last member cannot be removed")
-            del self._members[identifier]
-            return self._config_change()
+            del self._members[member_id]
+            return self._commit_config_change()
 
     def transfer_leader(self, to: int = 0) -> Future[int]:
         with self._condition:
-            self._check()
-            target = self._member(to) if to else next((m for m in self._members.values() if m.id != self.leader), None)
+            self._check_available()
+            target = (
+                self._get_member(to) if to else next((m for m in self._members.values() if m.id != self.leader), None)
+            )
             if target is None or target.learner:
                 raise FailedPrecondition("to: there is no other voter")
             self.leader = target.id
@@ -388,8 +392,8 @@ class LocalNode:
         digest = blake2b(b"".join(chunks), digest_size=32).digest()
         return SnapshotInfo(frozen.index, frozen.term, sum(map(len, chunks)), digest), iter(chunks)
 
-    def log(self, last: int, *, committed: bool = False) -> Sequence[LogLine]:
-        return list(self._lines)[-last:] if last else []
+    def log(self, last: int, *, committed: bool = False) -> Sequence[LogEntrySummary]:
+        return list(self._log_entries)[-last:] if last else []
 
     def digest(self, at_index: int = 0) -> Future[tuple[int, bytes, int]]:
         future: Future[tuple[int, bytes, int]] = Future()
@@ -406,13 +410,13 @@ class LocalNode:
 
     # --- internals
 
-    def _check(self) -> None:
+    def _check_available(self) -> None:
         if self._closing:
             raise Unavailable("the node is stopping")
-        if self._refusal is not None:
-            raise self._refusal
+        if self._rejection is not None:
+            raise self._rejection
 
-    def _member(self, identifier: int) -> Member:
+    def _get_member(self, identifier: int) -> ClusterMember:
         if not identifier:
             raise InvalidArgument("id", "is 0; expected the id of a member")
         try:
@@ -420,9 +424,9 @@ class LocalNode:
         except KeyError:
             raise NotFound(f"id: {identity.format_id(identifier)} is not a member") from None
 
-    def _config_change(self) -> Future[int]:
+    def _commit_config_change(self) -> Future[int]:
         self._index += 1
-        self._lines.append(LogLine(self._index, self.term, "config", 32, (), True))
+        self._log_entries.append(LogEntrySummary(self._index, self.term, "config", 32, (), True))
         self._hub.advance(self._index)
         future: Future[int] = Future()
         future.set_result(self._index)
@@ -432,12 +436,12 @@ class LocalNode:
         while True:
             with self._condition:
                 if not self._has_work():
-                    self._condition.wait(timeout=self._patience_s())
+                    self._condition.wait(timeout=self._next_timeout_s())
                 if self._closing:
                     self._fail_all(Unavailable("the node is stopping"))
                     return
-                self._fail_overdue()
-                if self._held:
+                self._fail_expired_requests()
+                if self._paused:
                     continue
                 if not self._proposals and not self._reads:
                     continue
@@ -446,71 +450,76 @@ class LocalNode:
                 ]
                 reads = list(self._reads)
                 self._reads.clear()
-                done = self._apply_batch(batch) if batch else []
+                results = self._apply_batch(batch) if batch else []
                 point = ReadPoint(self._index, 0)
-            for future, value in done:
-                _complete(future, value)
+            for future, value in results:
+                _resolve_future(future, value)
             for read in reads:
-                _complete(read.future, point)
+                _resolve_future(read.future, point)
 
     def _has_work(self) -> bool:
-        return self._closing or (not self._held and bool(self._proposals or self._reads))
+        return self._closing or (not self._paused and bool(self._proposals or self._reads))
 
-    def _patience_s(self) -> float | None:
-        waiting = [item.deadline_s for item in self._waiting()] if self._held else []
-        waiting += self._applied_deadlines
-        return max(0.0, min(waiting) - time.monotonic()) if waiting else None
+    def _next_timeout_s(self) -> float | None:
+        deadlines = [item.deadline_s for item in self._pending_requests()] if self._paused else []
+        deadlines += self._applied_deadlines
+        return max(0.0, min(deadlines) - time.monotonic()) if deadlines else None
 
-    def _fail_overdue(self) -> None:
+    def _fail_expired_requests(self) -> None:
         now_s = time.monotonic()
-        self._applied_waits.give_up_late(now_s)
+        self._applied_waits.fail_expired(now_s)
         self._applied_deadlines = [deadline_s for deadline_s in self._applied_deadlines if deadline_s > now_s]
-        for item in self._waiting():
+        for item in self._pending_requests():
             if item.deadline_s <= now_s:
-                _complete(item.future, OutcomeUnknown("the request timed out; it may still take effect"))
+                _resolve_future(item.future, OutcomeUnknown("the request timed out; it may still take effect"))
         self._proposals = deque(item for item in self._proposals if item.deadline_s > now_s)
         self._reads = deque(item for item in self._reads if item.deadline_s > now_s)
 
-    def _waiting(self) -> list[_Proposal | _Read]:
+    def _pending_requests(self) -> list[_PendingProposal | _PendingRead]:
         return [*self._proposals, *self._reads]
 
     def _fail_all(self, error: RocinanteError) -> None:
-        for item in self._waiting():
-            _complete(item.future, error)
+        for item in self._pending_requests():
+            _resolve_future(item.future, error)
         self._hub.end()
 
-    def _apply_batch(self, batch: list[_Proposal]) -> list[tuple[Future[Outcome], Outcome | RocinanteError]]:
-        results = self._apply_entry(command.pack(item.data for item in batch), [item.kind for item in batch])
-        self._gateway_acked = self._gateway.seq + 1 if not self._proposals else self._gateway_acked
+    def _apply_batch(
+        self, batch: list[_PendingProposal]
+    ) -> list[tuple[Future[ProposalOutcome], ProposalOutcome | RocinanteError]]:
+        results = self._apply_entry(command.pack_commands(item.data for item in batch), [item.kind for item in batch])
+        self._session_acked = self._session.seq + 1 if not self._proposals else self._session_acked
         if len(results) != len(batch):
             raise AssertionError(f"got {len(results)} outcomes for {len(batch)} commands")
         return [
-            (item.future, result if isinstance(result, RocinanteError) else Outcome(self._index, self.term, result))
+            (
+                item.future,
+                result if isinstance(result, RocinanteError) else ProposalOutcome(self._index, self.term, result),
+            )
             for item, result in zip(batch, results, strict=True)
         ]
 
-    def _apply_entry(self, data: bytes, kinds: list[Kind]) -> list[Result | RocinanteError]:
+    def _apply_entry(self, data: bytes, kinds: list[CommandKind]) -> list[CommandValue | RocinanteError]:
         self._index += 1
         compacted = self.state_machine.compacted_revision
         applied = self.state_machine.apply(self._index, self.term, data)
         if self.state_machine.compacted_revision != compacted:
-            self._hub.nudge()
+            self._hub.wake_all()
         kind = "commands" if data else "noop"
         self._applied_waits.advance(self._index)
         names = tuple(kind.name.lower() for kind in kinds)
-        self._lines.append(LogLine(self._index, self.term, kind, len(data), names, True))
+        self._log_entries.append(LogEntrySummary(self._index, self.term, kind, len(data), names, True))
         if applied.events is not None:
             self._hub.publish(applied.events)
         self._hub.advance(self._index)
         return [outcome.result for outcome in applied.outcomes]
 
 
-def _complete(future: Future[Outcome] | Future[ReadPoint], value: object) -> None:
+def _resolve_future(future: Future[ProposalOutcome] | Future[ReadPoint], value: object) -> None:
     if not future.set_running_or_notify_cancel():
         return
     if isinstance(value, BaseException):
         future.set_exception(value)
-    elif isinstance(value, Outcome | ReadPoint):
+    elif isinstance(value, ProposalOutcome | ReadPoint):
         future.set_result(value)  # type: ignore[arg-type]
     else:
         future.set_exception(Internal(f"unexpected outcome {value!r}"))

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rocinante.server.node.persistence.watch import Watcher, WatchHub
+from rocinante.server.node.persistence.watch import WatchCursor, WatchHub
 
 
-class LocalHub(WatchHub):
+class LocalWatchHub(WatchHub):
     def __init__(self, on_change: Callable[[], None]) -> None:
         super().__init__()
         self._on_change = on_change
 
-    def watch(self, from_index: int, applied: int) -> Watcher:
+    def watch(self, from_index: int, applied: int) -> WatchCursor:
         watcher = super().watch(from_index, applied)
         self._on_change()
         return watcher
 
-    def remove(self, watcher: Watcher) -> None:
+    def remove(self, watcher: WatchCursor) -> None:
         super().remove(watcher)
         self._on_change()

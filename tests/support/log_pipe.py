@@ -23,7 +23,7 @@ class LogPipe:
         self._lock = threading.Lock()
         self._is_stalled = False
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._copy, name="log-pipe")
+        self._thread = threading.Thread(target=self._copy_loop, name="log-pipe")
         self._thread.start()
 
     def stall(self) -> None:
@@ -37,7 +37,7 @@ class LogPipe:
     def resume(self) -> None:
         self._is_stalled = False
 
-    def _copy(self) -> None:
+    def _copy_loop(self) -> None:
         while not self._closed.is_set():
             if self._is_stalled:
                 self._closed.wait(POLL_S)

@@ -12,47 +12,47 @@ from rocinante import native
 from rocinante.native import fallback
 from tests.support import tools
 
-COMPILED: Final = native.compiled
-WAYS: Final = ("compiled", "fallback")
+C_EXTENSION: Final = native.compiled
+BACKENDS: Final = ("compiled", "fallback")
 
 
 @contextmanager
-def way(name: str) -> Iterator[None]:
-    before, native.in_use = native.in_use, name == "compiled"
-    native.compiled = COMPILED if native.in_use else fallback
+def use_backend(name: str) -> Iterator[None]:
+    was_in_use, native.in_use = native.in_use, name == "compiled"
+    native.compiled = C_EXTENSION if native.in_use else fallback
     try:
         yield
     finally:
-        native.in_use = before
-        native.compiled = COMPILED if before else fallback
+        native.in_use = was_in_use
+        native.compiled = C_EXTENSION if was_in_use else fallback
 
 
-def need_compiled() -> None:
+def require_c_extension() -> None:
     """Skips the test if the C extension is unavailable, or fails it in CI."""
-    if native.why_not:
+    if native.fallback_reason:
         if tools.in_ci():
-            pytest.fail(f"{native.why_not} (skipping is not allowed with CI=true)", pytrace=False)
-        pytest.skip(native.why_not)
+            pytest.fail(f"{native.fallback_reason} (skipping is not allowed with CI=true)", pytrace=False)
+        pytest.skip(native.fallback_reason)
 
 
-def both(work: Callable[[], Any], *refusals: type[Exception]) -> Any:
+def compare_backends(function: Callable[[], Any], *expected_errors: type[Exception]) -> Any:
     """Runs `function` with both backends and asserts that the results are equal. Returns the result, or the type and
     message of an expected error."""
     results = []
-    for name in WAYS:
-        with way(name):
+    for name in BACKENDS:
+        with use_backend(name):
             try:
-                results.append(work())
-            except refusals as error:
+                results.append(function())
+            except expected_errors as error:
                 results.append((type(error), str(error)))
     assert results[0] == results[1]
     return results[0]
 
 
-@pytest.fixture(scope="module", params=WAYS)
-def each_way(request: pytest.FixtureRequest) -> Iterator[str]:
+@pytest.fixture(scope="module", params=BACKENDS)
+def each_backend(request: pytest.FixtureRequest) -> Iterator[str]:
     """Runs the tests of a module once per backend."""
     if request.param == "compiled":
-        need_compiled()
-    with way(request.param):
+        require_c_extension()
+    with use_backend(request.param):
         yield request.param

@@ -7,8 +7,8 @@ from pathlib import Path
 from tests.support.cluster import Cluster
 
 
-def use(cluster: Cluster, number: int, place: Path | None) -> None:
+def select_version(cluster: Cluster, number: int, source_dir: Path | None) -> None:
     """Makes a node run the release at `source_dir` from its next start, or the current code if `source_dir` is
     `None`."""
     # PYTHONSAFEPATH prevents imports from the working directory of the tests.
-    cluster.nodes[number].environment = {"PYTHONPATH": str(place), "PYTHONSAFEPATH": "1"} if place else {}
+    cluster.nodes[number].environment = {"PYTHONPATH": str(source_dir), "PYTHONSAFEPATH": "1"} if source_dir else {}

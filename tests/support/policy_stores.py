@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-from rocinante.net.tokens import Tokens
-from rocinante.server.auth.policy import Policy
-from rocinante.server.auth.policy_store import AccessKeyring
+from rocinante.net.tokens import TokenSet
+from rocinante.server.auth.policy import AccessPolicy
+from rocinante.server.auth.policy_store import PolicyStore
 
-OLD, NEW = "old-" + "a1" * 16, "new-" + "b2" * 16
+OLD_TOKEN, NEW_TOKEN = "old-" + "a1" * 16, "new-" + "b2" * 16
 
 
-class ChangesInBetween(AccessKeyring):
+class RotatingPolicyStore(PolicyStore):
     """Accepts `OLD_TOKEN` on the first lookup and `NEW_TOKEN` afterward.
 
     A request is therefore authenticated, but its token is revoked before the request is registered as a stream that can
     be terminated."""
 
     def __init__(self) -> None:
-        self.asked = 0
+        self.lookups = 0
         super().__init__()
 
     @property
-    def policy(self) -> Policy:
-        self.asked += 1
-        return Policy(Tokens(accepted=(OLD if self.asked == 1 else NEW,), anonymous=False))
+    def policy(self) -> AccessPolicy:
+        self.lookups += 1
+        return AccessPolicy(TokenSet(accepted=(OLD_TOKEN if self.lookups == 1 else NEW_TOKEN,), anonymous=False))
 
     @policy.setter
-    def policy(self, _policy: Policy) -> None:
+    def policy(self, _policy: AccessPolicy) -> None:
         """Ignores the policy that the base class assigns."""

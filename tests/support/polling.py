@@ -12,7 +12,7 @@ POLL_S: Final = 0.01
 
 def wait_until(
     condition: Callable[[], object],
-    what: str | Callable[[], str] = "the condition",
+    description: str | Callable[[], str] = "the condition",
     *,
     timeout_s: float = TIMEOUT_S,
     poll_s: float = POLL_S,
@@ -23,5 +23,7 @@ def wait_until(
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            raise AssertionError(f"timed out after {timeout_s:g} s: {what() if callable(what) else what}")
+            raise AssertionError(
+                f"timed out after {timeout_s:g} s: {description() if callable(description) else description}"
+            )
         time.sleep(poll_s)

@@ -16,30 +16,30 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-FIRST: Final = 20_000
-LAST: Final = 32_000
+FIRST_PORT: Final = 20_000
+LAST_PORT: Final = 32_000
 CLAIMS_MAX: Final = 400
 HOST: Final = "127.0.0.1"
 
 _claims: dict[int, socket.socket] = {}
-_candidates = itertools.cycle(range(FIRST, LAST))
+_candidates = itertools.cycle(range(FIRST_PORT, LAST_PORT))
 # Concurrent runs start at different offsets in the port range.
-for _ in range(os.getpid() * 37 % (LAST - FIRST)):
+for _ in range(os.getpid() * 37 % (LAST_PORT - FIRST_PORT)):
     next(_candidates)
 
 
 def free_port(host: str = HOST) -> int:
     """Returns a port that is free on `host` for TCP and UDP, and claims it for the caller. Raises `OSError` if there is
     none."""
-    for port in itertools.islice(_candidates, LAST - FIRST):
-        if port not in _claims and (claim := _claim(port)) is not None:
+    for port in itertools.islice(_candidates, LAST_PORT - FIRST_PORT):
+        if port not in _claims and (claim := _claim_port(port)) is not None:
             if _can_bind(host, port):
                 _claims[port] = claim
                 if len(_claims) > CLAIMS_MAX:
                     _claims.pop(next(iter(_claims))).close()
                 return port
             claim.close()
-    raise OSError(f"no free port between {FIRST} and {LAST}")
+    raise OSError(f"no free port between {FIRST_PORT} and {LAST_PORT}")
 
 
 def free_ports(count: int, host: str = HOST) -> list[int]:
@@ -47,16 +47,16 @@ def free_ports(count: int, host: str = HOST) -> list[int]:
     return [free_port(host) for _ in range(count)]
 
 
-def free_block(count: int, host: str = HOST) -> int:
+def free_port_range(count: int, host: str = HOST) -> int:
     """Claims `count` consecutive free ports and returns the first one."""
-    row: list[int] = []
-    while len(row) < count:
+    block: list[int] = []
+    while len(block) < count:
         port = free_port(host)
-        row = [*row, port] if row and port == row[-1] + 1 else [port]
-    return row[0]
+        block = [*block, port] if block and port == block[-1] + 1 else [port]
+    return block[0]
 
 
-def _claim(port: int) -> socket.socket | None:
+def _claim_port(port: int) -> socket.socket | None:
     claim = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         claim.bind(f"\0rocinante-test-port-{port}")
@@ -79,8 +79,8 @@ def _can_bind(host: str, port: int) -> bool:
 
 
 @contextmanager
-def refusing() -> Iterator[str]:
+def refused_endpoint() -> Iterator[str]:
     """Yields an IP:PORT endpoint that refuses connections. The port is bound, so no other process can listen on it."""
-    with socket.socket() as held:
-        held.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{held.getsockname()[1]}"
+    with socket.socket() as bound_socket:
+        bound_socket.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{bound_socket.getsockname()[1]}"

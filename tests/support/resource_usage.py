@@ -9,7 +9,7 @@ from tests.support.cluster import Cluster
 MIB = 1024 * 1024
 
 
-def sizes(cluster: Cluster) -> tuple[int, int]:
+def measure_max_usage(cluster: Cluster) -> tuple[int, int]:
     """Returns the largest RSS and the largest data directory size among the cluster's nodes, in bytes."""
     memory = max(psutil.Process(cluster.pid(number)).memory_info().rss for number in cluster.nodes)
     directories = [cluster.nodes[number].data for number in cluster.nodes]

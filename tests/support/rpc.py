@@ -11,7 +11,7 @@ from rocinante.limits import GRPC_METADATA_BYTES_MAX
 
 Response = TypeVar("Response", bound=Message)
 
-_OPTIONS = [
+_CHANNEL_OPTIONS = [
     ("grpc.enable_retries", 0),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.max_receive_message_length", 64 * 1024 * 1024),
@@ -23,12 +23,12 @@ _OPTIONS = [
 ]
 
 
-class Rpc:
+class RawRpcClient:
     """A gRPC client that opens one channel per endpoint on first use. Call `close` when done."""
 
     def __init__(self) -> None:
         self._channels: dict[str, grpc.Channel] = {}
-        self._old: list[grpc.Channel] = []
+        self._retired_channels: list[grpc.Channel] = []
 
     def call(
         self, endpoint: str, method: str, request: Message, response: type[Response], timeout_s: float = 5.0
@@ -36,23 +36,23 @@ class Rpc:
         """Calls `/package.Service/Method` at `IP:PORT`. Raises `grpc.RpcError` on failure."""
         channel = self._channels.get(endpoint)
         if channel is None:
-            channel = self._channels[endpoint] = grpc.insecure_channel(endpoint, options=_OPTIONS)
+            channel = self._channels[endpoint] = grpc.insecure_channel(endpoint, options=_CHANNEL_OPTIONS)
         stub = channel.unary_unary(
             method, request_serializer=type(request).SerializeToString, response_deserializer=response.FromString
         )
-        answer: Response = stub(request, timeout=timeout_s, wait_for_ready=False)
-        return answer
+        result: Response = stub(request, timeout=timeout_s, wait_for_ready=False)
+        return result
 
-    def forget(self, endpoint: str) -> None:
+    def reset_channel(self, endpoint: str) -> None:
         """Makes the next call to `endpoint` open a new channel, because a new process is listening there.
 
         The old channel may not have detected the lost connection yet, or may be in backoff, and would fail the call. It
         stays open so that calls in other threads can finish."""
         if (channel := self._channels.pop(endpoint, None)) is not None:
-            self._old.append(channel)
+            self._retired_channels.append(channel)
 
     def close(self) -> None:
-        for channel in (*self._channels.values(), *self._old):
+        for channel in (*self._channels.values(), *self._retired_channels):
             channel.close()
         self._channels.clear()
-        self._old.clear()
+        self._retired_channels.clear()

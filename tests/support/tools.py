@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-LIST: Final = ROOT / "packaging" / "apt-test.txt"
+TOOL_LIST_PATH: Final = ROOT / "packaging" / "apt-test.txt"
 
 
 class Tool(NamedTuple):
@@ -26,17 +26,17 @@ class Tool(NamedTuple):
 
 
 @cache
-def tools() -> dict[str, Tool]:
+def load_tools() -> dict[str, Tool]:
     """Returns the listed tools by name.
 
     Each line of the list has a package, a command or file, and an optional distribution. `#` starts a comment."""
-    found: dict[str, Tool] = {}
-    for line in LIST.read_text().splitlines():
+    by_name: dict[str, Tool] = {}
+    for line in TOOL_LIST_PATH.read_text().splitlines():
         fields = line.partition("#")[0].split()
         if fields:
             package, name, *rest = fields
-            found[name] = Tool(name, package, rest[0] if rest else "")
-    return found
+            by_name[name] = Tool(name, package, rest[0] if rest else "")
+    return by_name
 
 
 def in_ci() -> bool:
@@ -46,30 +46,30 @@ def in_ci() -> bool:
 def requires(*names: str) -> pytest.MarkDecorator:
     """Returns a marker for a test that requires the given tools. Assign it to `pytestmark` for a whole module."""
     for name in names:
-        if name not in tools():
-            raise LookupError(f"{name} is not listed in {LIST.relative_to(ROOT)}")
+        if name not in load_tools():
+            raise LookupError(f"{name} is not listed in {TOOL_LIST_PATH.relative_to(ROOT)}")
     return pytest.mark.requires(*names)
 
 
 @cache
-def missing(name: str) -> str:
+def describe_missing(name: str) -> str:
     """Returns a message that explains how to get a missing tool, or an empty string if it is installed."""
-    tool = tools()[name]
+    tool = load_tools()[name]
     if Path(name).exists() if name.startswith("/") else shutil.which(name) is not None:
         return ""
-    if tool.only_on and _distribution() != tool.only_on:
+    if tool.only_on and _distribution_id() != tool.only_on:
         return f"{name} is missing (only {tool.only_on} has a usable package)"
     return f"{name} is missing: apt-get install {tool.package}"
 
 
-def must_be_here(name: str) -> bool:
+def is_mandatory(name: str) -> bool:
     """Returns whether a test must fail, instead of being skipped, if the tool is missing."""
-    only_on = tools()[name].only_on
-    return in_ci() and (not only_on or _distribution() == only_on)
+    only_on = load_tools()[name].only_on
+    return in_ci() and (not only_on or _distribution_id() == only_on)
 
 
 @cache
-def _distribution() -> str:
+def _distribution_id() -> str:
     for line in Path("/etc/os-release").read_text().splitlines():
         if line.startswith("ID="):
             return line.removeprefix("ID=").strip('"')

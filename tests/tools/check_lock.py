@@ -20,7 +20,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-LOCKS: Final[dict[str, tuple[str, ...]]] = {
+LOCK_FILES: Final[dict[str, tuple[str, ...]]] = {
     "requirements.lock": ("build",),
     "requirements-dev.lock": ("build", "dev"),
     "requirements-fuzz.lock": ("build", "fuzz"),
@@ -28,7 +28,7 @@ LOCKS: Final[dict[str, tuple[str, ...]]] = {
 }
 """Maps each lock file to the dependency groups that it contains in addition to the project's dependencies."""
 
-_PIN = re.compile(r"^(?P<name>[A-Za-z0-9._-]+)==(?P<version>[^ ;\\]+)")
+_PIN_PATTERN = re.compile(r"^(?P<name>[A-Za-z0-9._-]+)==(?P<version>[^ ;\\]+)")
 
 
 @dataclass
@@ -40,18 +40,18 @@ class Pin:
 
 
 @dataclass
-class Lock:
+class LockFile:
     pins: dict[str, list[Pin]] = field(default_factory=dict)
     """Pins by canonical package name. A package has several if its version depends on the Python version."""
-    strange: list[str] = field(default_factory=list)
+    unexpected_lines: list[str] = field(default_factory=list)
 
 
-def read_lock(text: str) -> Lock:
+def parse_lock_file(text: str) -> LockFile:
     """Parses the output of `uv pip compile --generate-hashes`."""
-    lock = Lock()
+    lock = LockFile()
     pin: Pin | None = None
     for number, line in enumerate(text.splitlines(), 1):
-        if match := _PIN.match(line):
+        if match := _PIN_PATTERN.match(line):
             pin = Pin(match["version"])
             lock.pins.setdefault(canonicalize_name(match["name"]), []).append(pin)
         elif pin is not None and line.strip().startswith("--hash=sha256:"):
@@ -59,11 +59,11 @@ def read_lock(text: str) -> Lock:
         elif pin is not None and line.strip().startswith("#"):
             pin.direct |= "(pyproject.toml" in line
         elif line.strip():
-            lock.strange.append(f"line {number}: {line.strip()}")
+            lock.unexpected_lines.append(f"line {number}: {line.strip()}")
     return lock
 
 
-def wanted(pyproject: dict[str, object], groups: tuple[str, ...]) -> dict[str, Requirement]:
+def collect_requirements(pyproject: dict[str, object], groups: tuple[str, ...]) -> dict[str, Requirement]:
     """Returns the project's dependencies and those of the given dependency groups, by canonical name."""
     project, tables = pyproject["project"], pyproject["dependency-groups"]
     assert isinstance(project, dict)
@@ -73,8 +73,8 @@ def wanted(pyproject: dict[str, object], groups: tuple[str, ...]) -> dict[str, R
     return {canonicalize_name(requirement.name): requirement for requirement in requirements}
 
 
-def problems_of(lock: Lock, requirements: dict[str, Requirement]) -> list[str]:
-    problems = [f"unexpected {line}" for line in lock.strange]
+def find_problems(lock: LockFile, requirements: dict[str, Requirement]) -> list[str]:
+    problems = [f"unexpected {line}" for line in lock.unexpected_lines]
     for name, requirement in requirements.items():
         pins = lock.pins.get(name, [])
         if not pins:
@@ -91,25 +91,27 @@ def problems_of(lock: Lock, requirements: dict[str, Requirement]) -> list[str]:
     return problems
 
 
-def check(root: Path = ROOT) -> list[str]:
+def check_lock_files(root: Path = ROOT) -> list[str]:
     """Checks all lock files and returns one line per problem."""
     pyproject = tomllib.loads((root / "pyproject.toml").read_text())
     problems: list[str] = []
-    locks = {name: read_lock((root / name).read_text()) for name in LOCKS}
-    for name, groups in LOCKS.items():
-        problems += [f"{name}: {problem}" for problem in problems_of(locks[name], wanted(pyproject, groups))]
-    run = locks.pop("requirements.lock")
-    for package, pins in run.pins.items():
-        here = [pin.version for pin in pins]
+    locks = {name: parse_lock_file((root / name).read_text()) for name in LOCK_FILES}
+    for name, groups in LOCK_FILES.items():
+        problems += [
+            f"{name}: {problem}" for problem in find_problems(locks[name], collect_requirements(pyproject, groups))
+        ]
+    runtime_lock = locks.pop("requirements.lock")
+    for package, pins in runtime_lock.pins.items():
+        runtime_versions = [pin.version for pin in pins]
         for name, lock in locks.items():
-            there = [pin.version for pin in lock.pins.get(package, [])]
-            if here != there:
-                problems.append(f"{package}: {here} in requirements.lock, {there} in {name}")
+            other_versions = [pin.version for pin in lock.pins.get(package, [])]
+            if runtime_versions != other_versions:
+                problems.append(f"{package}: {runtime_versions} in requirements.lock, {other_versions} in {name}")
     return problems
 
 
 def main() -> int:
-    problems = check()
+    problems = check_lock_files()
     if problems:
         print("lock files do not match pyproject.toml; run `make lock`:", *problems, sep="\n  ", file=sys.stderr)
         return 1

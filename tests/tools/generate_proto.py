@@ -21,41 +21,41 @@ import grpc_tools
 from grpc_tools import protoc
 
 ROOT = Path(__file__).resolve().parents[2]
-PROTO = ROOT / "proto"
-OUT = ROOT / "rocinante" / "pb"
+PROTO_DIR = ROOT / "proto"
+OUTPUT_DIR = ROOT / "rocinante" / "pb"
 
 
-def _package_imports(text: str) -> str:
+def _rewrite_imports(text: str) -> str:
     """Rewrites imports of this project's proto packages, for example `from etcd import kv_pb2` to `from
     rocinante.pb.etcd import kv_pb2`."""
     text = re.sub(r"^from (etcd|rocinante\.v1) import", r"from rocinante.pb.\1 import", text, flags=re.M)
     return text.replace("rocinante.pb.rocinante.v1", "rocinante.pb.v1")
 
 
-def _own_pool(text: str) -> str:
+def _use_private_pool(text: str) -> str:
     text = text.replace("_descriptor_pool.Default()", "_pool.POOL")
     return text.replace(
         "from google.protobuf import descriptor_pool as _descriptor_pool", "from rocinante.pb import pool as _pool"
     )
 
 
-def _any_version(text: str) -> str:
+def _remove_version_check(text: str) -> str:
     text = text.replace("from google.protobuf import runtime_version as _runtime_version\n", "")
     return re.sub(r"^_runtime_version\.ValidateProtobufRuntimeVersion\(.*?^\)\n", "", text, flags=re.M | re.S)
 
 
 def generate(out: Path) -> dict[Path, str]:
     """Runs protoc in a temporary directory. Returns the final contents of each file, by its path under `out`."""
-    sources = sorted(str(path.relative_to(PROTO)) for path in PROTO.rglob("*.proto"))
+    sources = sorted(str(path.relative_to(PROTO_DIR)) for path in PROTO_DIR.rglob("*.proto"))
     include = str(Path(grpc_tools.__file__).parent / "_proto")
     files: dict[Path, str] = {}
     with tempfile.TemporaryDirectory() as tmp:
-        arguments = ["protoc", f"-I{PROTO}", f"-I{include}", f"--python_out={tmp}", f"--pyi_out={tmp}", *sources]
+        arguments = ["protoc", f"-I{PROTO_DIR}", f"-I{include}", f"--python_out={tmp}", f"--pyi_out={tmp}", *sources]
         if protoc.main(arguments) != 0:
             raise SystemExit("protoc failed")
         for path in sorted(Path(tmp).rglob("*.py*")):
             relative = str(path.relative_to(tmp)).replace("rocinante/v1/", "v1/")
-            files[out / relative] = _any_version(_own_pool(_package_imports(path.read_text())))
+            files[out / relative] = _remove_version_check(_use_private_pool(_rewrite_imports(path.read_text())))
     for package in {path.parent for path in files}:
         files[package / "__init__.py"] = ""
     return files
@@ -66,7 +66,7 @@ def main() -> int:
     parser.add_argument("--check", action="store_true", help="only check that the committed files are up to date")
     check = parser.parse_args().check
     stale = []
-    for path, text in generate(OUT).items():
+    for path, text in generate(OUTPUT_DIR).items():
         if path.exists() and path.read_text() == text:
             continue
         stale.append(str(path.relative_to(ROOT)))

@@ -19,60 +19,60 @@ from typing import Any, Final
 import pytest
 
 FAILED_MAX: Final = 3
-_NOTED: Final = "rocinante/failures"
-_ENDED: Final = "rocinante/exit-status"
-_CACHE: Final = Path(".pytest_cache", "v")
+_FAILURES_KEY: Final = "rocinante/failures"
+_EXIT_STATUS_KEY: Final = "rocinante/exit-status"
+_CACHE_DIR: Final = Path(".pytest_cache", "v")
 
 
-def begin(config: pytest.Config) -> None:
+def reset_failures(config: pytest.Config) -> None:
     """Clears the recorded failures at the start of a pytest run."""
     if (cache := getattr(config, "cache", None)) is not None:
-        cache.set(_NOTED, [])
-        cache.set(_ENDED, None)
+        cache.set(_FAILURES_KEY, [])
+        cache.set(_EXIT_STATUS_KEY, None)
 
 
-def end(config: pytest.Config, status: int) -> None:
+def record_exit_status(config: pytest.Config, status: int) -> None:
     """Records the exit status at the end of a pytest run."""
     if (cache := getattr(config, "cache", None)) is not None:
-        cache.set(_ENDED, int(status))
+        cache.set(_EXIT_STATUS_KEY, int(status))
 
 
-def note(config: pytest.Config, report: pytest.TestReport) -> None:
+def record_failure(config: pytest.Config, report: pytest.TestReport) -> None:
     """Records a test failure in the pytest cache."""
     if (cache := getattr(config, "cache", None)) is not None:
-        one = {"test": report.nodeid, "when": report.when, "text": report.longreprtext}
-        cache.set(_NOTED, [*cache.get(_NOTED, []), one])
+        failure = {"test": report.nodeid, "when": report.when, "text": report.longreprtext}
+        cache.set(_FAILURES_KEY, [*cache.get(_FAILURES_KEY, []), failure])
 
 
-def to_run_again(failures: list[dict[str, Any]], status: int | None) -> list[str]:
+def select_reruns(failures: list[dict[str, Any]], status: int | None) -> list[str]:
     """Returns the tests to rerun, or an empty list if the run is not eligible for a rerun."""
-    tests = list(dict.fromkeys(one["test"] for one in failures))
+    tests = list(dict.fromkeys(failure["test"] for failure in failures))
     if (
         status != pytest.ExitCode.TESTS_FAILED
         or len(tests) > FAILED_MAX
-        or any(one["when"] == "teardown" for one in failures)
+        or any(failure["when"] == "teardown" for failure in failures)
     ):
         return []
     return tests
 
 
-def _noted(name: str) -> Any:
-    path = _CACHE.joinpath(*name.split("/"))
+def _read_cache(name: str) -> Any:
+    path = _CACHE_DIR.joinpath(*name.split("/"))
     return json.loads(path.read_text()) if path.exists() else None
 
 
 def main() -> int:
-    failures, status = _noted(_NOTED) or [], _noted(_ENDED)
-    tests = to_run_again(failures, status)
+    failures, status = _read_cache(_FAILURES_KEY) or [], _read_cache(_EXIT_STATUS_KEY)
+    tests = select_reruns(failures, status)
     if not tests:
         print(f"{len(failures)} failures: not eligible for a rerun")
         return 1
-    done = subprocess.run([sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *tests], check=False)
-    if done.returncode == 0:
-        for one in failures:
-            print(f"flaky: {one['test']}\n{one['text']}\n")
+    result = subprocess.run([sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *tests], check=False)
+    if result.returncode == 0:
+        for failure in failures:
+            print(f"flaky: {failure['test']}\n{failure['text']}\n")
         print(f"{len(tests)} passed, 0 failed")
-    return done.returncode
+    return result.returncode
 
 
 if __name__ == "__main__":

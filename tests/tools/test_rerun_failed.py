@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.tools import ROOT
-from tests.tools.rerun_failed import FAILED_MAX, to_run_again
+from tests.tools.rerun_failed import FAILED_MAX, select_reruns
 
-ONCE = """
+FLAKY_TEST = """
 from pathlib import Path
 
 def test_it():
@@ -38,17 +38,17 @@ def pytest_sessionfinish(session, exitstatus):
 """
 
 
-def test_a_test_that_fails_once_is_flaky(tmp_path: Path) -> None:
+def test_rerun_reports_flaky_test(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
-    (tmp_path / "test_it.py").write_text(ONCE)
-    for arguments, status, said in (
+    (tmp_path / "test_it.py").write_text(FLAKY_TEST)
+    for arguments, status, expected_output in (
         (["pytest", "-q"], 1, "fails on the first run"),
         (["tests.tools.rerun_failed"], 0, "flaky: test_it.py::test_it"),
     ):
         environment = {"PYTHONPATH": str(ROOT), "PATH": "/usr/bin:/bin"}
         command = [sys.executable, "-m", *arguments]
-        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-        assert (done.returncode, said in done.stdout) == (status, True), done.stdout + done.stderr
+        result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+        assert (result.returncode, expected_output in result.stdout) == (status, True), result.stdout + result.stderr
 
 
 @pytest.mark.parametrize(
@@ -56,6 +56,6 @@ def test_a_test_that_fails_once_is_flaky(tmp_path: Path) -> None:
     [(FAILED_MAX + 1, "call", 1), (1, "teardown", 1), (1, "call", 2), (1, "call", None), (0, "call", 0)],
     ids=["too many failures", "teardown failure", "interrupted run", "killed", "none"],
 )
-def test_nothing_is_run_again(count: int, when: str, status: int | None) -> None:
+def test_ineligible_run_selects_no_reruns(count: int, when: str, status: int | None) -> None:
     failures = [{"test": f"test_{number}", "when": when} for number in range(count)]
-    assert to_run_again(failures, status) == []
+    assert select_reruns(failures, status) == []

@@ -14,110 +14,113 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rocinante.agents.clock import HostClock
-from rocinante.agents.conntrack.addresses import Addresses
-from rocinante.agents.conntrack.flow import Flow
+from rocinante.agents.conntrack.addresses import AddressMonitor
+from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.gateway import Gateway
-from rocinante.agents.conntrack.metrics import ConntrackFigures
-from rocinante.agents.conntrack.packet_hold import Queue
-from rocinante.agents.conntrack.roles import Install
-from rocinante.agents.conntrack.saved_state import Memory, name_of_table
-from rocinante.agents.conntrack.scope import Scope
-from rocinante.agents.conntrack.sysctl import free_entries, usual_timeouts
-from rocinante.agents.conntrack.watcher import Following
-from rocinante.agents.control_server import Answer
+from rocinante.agents.conntrack.metrics import ConntrackMetrics
+from rocinante.agents.conntrack.packet_hold import NetfilterQueue
+from rocinante.agents.conntrack.roles import InstallMode
+from rocinante.agents.conntrack.saved_state import SavedStateStore, get_table_id
+from rocinante.agents.conntrack.scope import ReplicationScope
+from rocinante.agents.conntrack.sysctl import read_default_timeouts, read_free_entries
+from rocinante.agents.conntrack.watcher import ClusterFlowWatcher
+from rocinante.agents.control_server import ControlResponse
 from rocinante.agents.runner import Agent
-from rocinante.agents.state_file import NotesFile
-from rocinante.agents.writer import ClientCluster, ClusterWriter
-from rocinante.net.http1 import JSON, HttpReply
+from rocinante.agents.state_file import JsonStateFile
+from rocinante.agents.writer import ClientFlowCluster, ClusterWriter
+from rocinante.net.http1 import JSON_CONTENT_TYPE, HttpReply
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class ConntrackOptions:
     """Command-line settings of the conntrack agent."""
-    scope: Scope
-    install: Install
+
+    scope: ReplicationScope
+    install: InstallMode
     control: Path
     """Path of the control socket. The agent's state file is stored next to it."""
     metrics: str = ""
     """IP:PORT on which Prometheus metrics are served."""
-    hold: int | None = None
+    hold_queue: int | None = None
     """NFQUEUE number for `--hold`. A connection's first reply waits in this queue until its flow is committed."""
 
 
-class ConntrackAgent(Agent[ClientCluster]):
+class ConntrackAgent(Agent[ClientFlowCluster]):
     """Connects a `Gateway` to the real kernel and cluster, to be run by `AgentDriver`. `log_line` receives messages for
     the operator."""
 
-    def __init__(self, cluster: ClientCluster, options: Options, say: Callable[[str], None], clock: HostClock) -> None:
-        self._writer = ClusterWriter[Flow](cluster, goes_on="traffic is not affected")
-        self._following = Following(cluster.watch)
-        self._sources: list[int] = []
-        self._ready: dict[Callable[[], None], None] = {}
+    def __init__(
+        self, cluster: ClientFlowCluster, options: ConntrackOptions, log_line: Callable[[str], None], clock: HostClock
+    ) -> None:
+        self._writer = ClusterWriter[LocalFlow](cluster, outage_note="traffic is not affected")
+        self._watcher = ClusterFlowWatcher(cluster.watch)
+        self._source_fds: list[int] = []
+        self._ready_callbacks: dict[Callable[[], None], None] = {}
         """Read callbacks of the file descriptors that have become readable."""
-        self._woken = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self.gateway = Gateway(
             options.scope,
             options.install,
             writer=self._writer,
-            following=self._following,
-            addresses=Addresses(),
-            say=say,
+            watcher=self._watcher,
+            addresses=AddressMonitor(),
+            log_line=log_line,
             clock=clock,
-            read_usual_s=usual_timeouts,
-            read_free=free_entries,
-            queue=None if options.hold is None else Queue(options.hold),
-            memory=Memory(NotesFile(options.control.with_suffix(".state")), name_of_table()),
+            read_default_timeouts=read_default_timeouts,
+            read_free_entries=read_free_entries,
+            queue=None if options.hold_queue is None else NetfilterQueue(options.hold_queue),
+            state_store=SavedStateStore(JsonStateFile(options.control.with_suffix(".state")), get_table_id()),
         )
 
     @property
-    def commands(self) -> Mapping[str, Callable[[], Answer]]:
-        return {"POST /takeover": self._take_over, "POST /release": self._release}
+    def commands(self) -> Mapping[str, Callable[[], ControlResponse]]:
+        return {"POST /takeover": self._handle_takeover, "POST /release": self._handle_release}
 
-    def figures(self) -> ConntrackFigures:
-        return self.gateway.figures()
+    def collect_metrics(self) -> ConntrackMetrics:
+        return self.gateway.collect_metrics()
 
     async def start(self) -> None:
-        for source, read in self.gateway.sources():
-            self._sources.append(source.fileno())
-            asyncio.get_running_loop().add_reader(source.fileno(), self._wake, read)
-        self.gateway.begin()
-        self._following.start()
+        for source, read in self.gateway.get_sources():
+            self._source_fds.append(source.fileno())
+            asyncio.get_running_loop().add_reader(source.fileno(), self._on_readable, read)
+        self.gateway.start()
+        self._watcher.start()
 
-    async def turn(self) -> bool:
-        timer = asyncio.get_running_loop().call_later(self.gateway.patience_s(), self._woken.set)
-        await self._woken.wait()
-        self._woken.clear()
+    async def run_iteration(self) -> bool:
+        timer = asyncio.get_running_loop().call_later(self.gateway.get_poll_timeout_s(), self._wakeup.set)
+        await self._wakeup.wait()
+        self._wakeup.clear()
         timer.cancel()
-        ready, self._ready = self._ready, {}
-        for read in ready:
+        callbacks, self._ready_callbacks = self._ready_callbacks, {}
+        for read in callbacks:
             read()
-        self.gateway.go_on()
+        self.gateway.run_due_work()
         return True
 
-    def _wake(self, read: Callable[[], None]) -> None:
-        self._ready[read] = None
-        self._woken.set()
+    def _on_readable(self, read: Callable[[], None]) -> None:
+        self._ready_callbacks[read] = None
+        self._wakeup.set()
 
-    def exchange(self, cluster: ClientCluster) -> None:
-        self._writer.exchange(cluster)
-        self._following.exchange(cluster.watch)
+    def replace_cluster(self, cluster: ClientFlowCluster) -> None:
+        self._writer.replace_cluster(cluster)
+        self._watcher.replace_cluster(cluster.watch)
 
-    async def stop(self, is_urgent: Callable[[], bool]) -> None:
+    async def stop(self, should_abort: Callable[[], bool]) -> None:
         try:
-            self.gateway.drain(is_urgent)
+            self.gateway.drain(should_abort)
         finally:
-            for source in self._sources:
+            for source in self._source_fds:
                 asyncio.get_running_loop().remove_reader(source)
-            self._following.close()
+            self._watcher.close()
             self._writer.close()
             self.gateway.close()
 
-    def _take_over(self) -> Answer:
-        began = time.monotonic()
-        installed = self.gateway.take_over_now("received the `takeover` command")
-        done = f'{{"installed": {installed}, "seconds": {time.monotonic() - began:.3f}}}\n'
-        return HttpReply(200, done, JSON)
+    def _handle_takeover(self) -> ControlResponse:
+        started_s = time.monotonic()
+        installed = self.gateway.force_takeover("received the `takeover` command")
+        body = f'{{"installed": {installed}, "seconds": {time.monotonic() - started_s:.3f}}}\n'
+        return HttpReply(200, body, JSON_CONTENT_TYPE)
 
-    def _release(self) -> Answer:
+    def _handle_release(self) -> ControlResponse:
         self.gateway.release("received the `release` command")
-        return HttpReply(200, "{}\n", JSON)
+        return HttpReply(200, "{}\n", JSON_CONTENT_TYPE)

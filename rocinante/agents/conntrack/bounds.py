@@ -13,76 +13,76 @@ DATAGRAM_BYTES: Final = 64 * 1024
 """Read size for netlink sockets. The kernel sends a dump in datagrams of at most 32 KiB."""
 READ_EVENTS_MAX: Final = 1_000
 """Maximum number of conntrack events processed before the agent turns to other work."""
-READ_DUMP_MAX: Final = 8
+DUMP_DATAGRAMS_MAX: Final = 8
 """Maximum number of dump datagrams processed before the agent turns to other work."""
-INSTALL_TOGETHER: Final = 64
+REQUESTS_PER_SEND: Final = 64
 """Maximum number of netlink requests passed to the kernel in one system call."""
-INSTALL_BEFORE_EVENTS: Final = 1_024
+INSTALL_BATCH_SIZE: Final = 1_024
 """Number of conntrack entries installed before the agent turns to other work."""
 BATCH_RECORDS_MAX: Final = 8_192
 """Maximum number of records written to the cluster in one flush."""
-ENDED_MAX: Final = 200_000
+ENDED_FLOWS_MAX: Final = 200_000
 """Maximum number of ended flows that wait for their final write. Beyond it, the oldest is dropped and its record
 expires at its deadline."""
-FOLLOWED_CHANGES_MAX: Final = 256
+WATCH_QUEUE_MAX: Final = 256
 """Maximum number of watch events queued for the agent's loop. The watch stops reading while the queue is full."""
-FLUSH_S: Final = 0.002
+FLUSH_INTERVAL_S_MIN: Final = 0.002
 """Minimum delay between two write batches."""
-FLUSH_RECORD_S: Final = 0.000_5
+FLUSH_DELAY_PER_RECORD_S: Final = 0.000_5
 """Additional delay after a write batch, per record. This makes batches grow with the load, which lowers the cost per
 record."""
-FLUSH_BUSY_S: Final = 0.05
+FLUSH_INTERVAL_S_MAX: Final = 0.05
 """Maximum delay between two write batches."""
-LOOK_S: Final = 0.005
+WRITER_POLL_S: Final = 0.005
 """Interval at which the agent checks whether the writer can accept another batch."""
-NO_ROOM_S: Final = 10.0
+CLUSTER_FULL_BACKOFF_S: Final = 10.0
 """How long the agent writes only updates to existing flows after the cluster rejects a batch because its flow table is
 full. It then retries new flows."""
-SURVEY_S: Final = 10.0
+SCAN_INTERVAL_S: Final = 10.0
 """Interval between full scans of the conntrack table. A scan finds missed changes and timeout updates, for which the
 kernel sends no events."""
-SURVEY_SHARE: Final = 10
+SCAN_INTERVAL_FACTOR: Final = 10
 """Minimum ratio of the interval between table scans to the duration of a scan."""
-AFTER_OVERRUN_S: Final = 1.0
+RESCAN_DELAY_S: Final = 1.0
 """Delay between the last event overrun and the table scan that recovers the lost events."""
-AUDIT_FLOWS: Final = 2_048
+AUDIT_SAMPLE_SIZE: Final = 2_048
 """Number of flows that the audit looks up and compares after each table scan."""
 AUDIT_SETTLED_S: Final = 2.0
 """The audit skips flows that changed within this period, because their writes may still be in flight."""
-SHORT_S: Final = 3_600
+SHORT_TIMEOUT_S: Final = 3_600
 """Timeout below which a conntrack entry may outlive the record that another gateway wrote for it."""
-REFRESH_S: Final = 60.0
+COUNTER_REFRESH_S: Final = 60.0
 """Maximum age of the packet and byte counters in the cluster, if conntrack accounting is enabled."""
-TOGETHER_S: Final = 10.0
+ADDRESS_MOVE_WINDOW_S: Final = 10.0
 """Addresses that were added within this period of each other may belong to the same failover group."""
-PULSE_S: Final = 1.0
+PROBE_INTERVAL_S: Final = 1.0
 """Interval at which a standby gateway checks that the cluster is reachable."""
-SILENT_S: Final = 4.0
+PROBE_TIMEOUT_S: Final = 4.0
 """Time without a response from the cluster after which a standby gateway reports that it is not ready."""
-PAUSED_S: Final = 2.0
+PAUSE_THRESHOLD_S: Final = 2.0
 """A gap between loop iterations longer than this means that the process was paused, for example by a host suspend."""
-AFTER_PAUSE_S: Final = 1.0
+SCAN_DELAY_AFTER_PAUSE_S: Final = 1.0
 """After a process pause, how long the agent waits for changes from other gateways before it scans the table."""
-REMEMBER_S: Final = 1.0
+STATE_SAVE_INTERVAL_S: Final = 1.0
 """Interval at which the agent saves its state for the next agent process on this host."""
-FOLLOWED_S: Final = 6.0
+WATCH_LAG_S_MAX: Final = 6.0
 """Maximum delay before a live watch delivers a write. It follows from the 5 s limit on writing one batch."""
 RECENT_FLOWS_MAX: Final = 65_536
 """Maximum number of recent record IDs in the saved state."""
-LAST_S: Final = 30
+ENDED_FLOW_TIMEOUT_S: Final = 30
 """Timeout set on a local conntrack entry after its flow has ended on another gateway."""
-FOLLOW_PAUSE_S: Final = 1.0
+WATCH_RETRY_DELAY_S: Final = 1.0
 """Delay before the agent restarts a watch that has ended."""
 FINAL_FLUSH_S: Final = 5.0
-REPORT_S: Final = 5.0
-TAKE_OVER_S: Final = 120.0
+REPORT_INTERVAL_S: Final = 5.0
+TAKEOVER_TIMEOUT_S: Final = 120.0
 """Timeout of the `takeover` command, which may have to install millions of flows."""
 HELD_PACKETS_MAX: Final = 8_192
 """Maximum number of first replies held until their flows are committed. Further packets pass immediately."""
-HELD_S: Final = 0.3
+HOLD_TIMEOUT_S: Final = 0.3
 """Maximum time that a first reply is held. It is well below the peer's retransmission timeout of one second."""
-KEEP_TOGETHER: Final = 256
+POLICY_CHECK_BATCH_SIZE: Final = 256
 """Number of entries with a policy timeout that are checked before the agent turns to other work."""
-KEEP_S_MIN: Final = 1.0
-KEEP_S_MAX: Final = 10.0
+POLICY_CHECK_INTERVAL_S_MIN: Final = 1.0
+POLICY_CHECK_INTERVAL_S_MAX: Final = 10.0
 """Upper and lower limits of the interval between checks of an entry that has a policy timeout."""

@@ -12,36 +12,36 @@ from concurrent.futures import Future
 from dataclasses import replace
 from typing import Final
 
-from rocinante.agents.conntrack.convert import batch_of
-from rocinante.agents.writer import Changes, ClientCluster
+from rocinante.agents.conntrack.convert import encode_records
+from rocinante.agents.writer import ClientFlowCluster, FlowChangeStream
 from rocinante.client import Client, FlowChange, FlowSelection, FlowsFound, PutFlowsResult
 from rocinante.flows import BatchKind, FlowError, FlowRecord
-from rocinante.flows.batch import FRAME, HEADER_BYTES, PAIRS, claim_of, iter_pairs, validate_batch
+from rocinante.flows.batch import FRAME_HEADER, HEADER_BYTES, PAIRS, iter_pairs, peek_header, validate_batch
 from rocinante.flows.key import GROUP_ZONES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 
 _ZONE_BYTES: Final = 2
-_GROUPS_FROM: Final = GROUP_ZONES[0] >> 8
+_GROUP_ZONE_HIGH_BYTE_MIN: Final = GROUP_ZONES[0] >> 8
 """Lowest value of the high byte of a zone that is reserved for groups."""
 
 
-class OutsideGroups(ClientCluster):
+class UngroupedView(ClientFlowCluster):
     """Cluster connection of a gateway without a group. Its watch hides the flows of all groups."""
 
-    is_early = True
+    uses_uncommitted = True
 
-    def watch(self) -> Changes:
-        return _View(super().watch(), _outside)
+    def watch(self) -> FlowChangeStream:
+        return _FilteredWatch(super().watch(), _hide_group_flows)
 
 
-class GroupView(ClientCluster):
+class GroupView(ClientFlowCluster):
     """Cluster connection of a gateway that belongs to a group.
 
     `group_zone` is the zone of the group's flows in the cluster (flows/key.py), and `kernel_zone` is their conntrack
     zone in the local kernel."""
 
-    is_early = True
+    uses_uncommitted = True
 
     def __init__(self, client: Client, timeout_s: float, group_zone: int, kernel_zone: int) -> None:
         super().__init__(client, timeout_s)
@@ -49,85 +49,85 @@ class GroupView(ClientCluster):
 
     def look_up(self, keys: Sequence[bytes], /) -> Future[FlowsFound]:
         zone = self._group_zone.to_bytes(_ZONE_BYTES)
-        answer: Future[FlowsFound] = Future()
-        asked = super().look_up([zone + key[_ZONE_BYTES:] for key in keys])
-        asked.add_done_callback(lambda done: self._answer(done, answer))
-        return answer
+        result: Future[FlowsFound] = Future()
+        lookup = super().look_up([zone + key[_ZONE_BYTES:] for key in keys])
+        lookup.add_done_callback(lambda done: self._complete_lookup(done, result))
+        return result
 
     def submit(self, flows: Iterable[FlowRecord] | bytes, /) -> Future[PutFlowsResult]:
         if not isinstance(flows, bytes):
             raise TypeError("flows must be an encoded batch (bytes)")
-        return super().submit(zoned(flows, self._group_zone))
+        return super().submit(rewrite_zone(flows, self._group_zone))
 
-    def watch(self) -> Changes:
-        return _View(self._watch(FlowSelection(zone=self._group_zone)), self._as_here)
+    def watch(self) -> FlowChangeStream:
+        return _FilteredWatch(self._open_watch(FlowSelection(zone=self._group_zone)), self._map_to_kernel_zone)
 
-    def _as_here(self, change: FlowChange) -> FlowChange:
+    def _map_to_kernel_zone(self, change: FlowChange) -> FlowChange:
         zone = self._kernel_zone.to_bytes(_ZONE_BYTES)
-        batch = zoned(change.batch, self._kernel_zone) if change.batch else b""
+        batch = rewrite_zone(change.batch, self._kernel_zone) if change.batch else b""
         return replace(change, batch=batch, keys=tuple(zone + key[_ZONE_BYTES:] for key in change.keys))
 
-    def _answer(self, done: Future[FlowsFound], answer: Future[FlowsFound]) -> None:
+    def _complete_lookup(self, done: Future[FlowsFound], result: Future[FlowsFound]) -> None:
         if (error := done.exception()) is not None:
-            answer.set_exception(error)
+            result.set_exception(error)
             return
-        found = done.result()
+        response = done.result()
         packed = flow_pb2.PackedFlows()
-        packed.CopyFrom(found.packed)
-        packed.batch = zoned(packed.batch, self._kernel_zone) if packed.batch else b""
-        packed.variable = zoned(packed.variable, self._kernel_zone) if packed.variable else b""
-        answer.set_result(replace(found, packed=packed))
+        packed.CopyFrom(response.packed)
+        packed.batch = rewrite_zone(packed.batch, self._kernel_zone) if packed.batch else b""
+        packed.variable = rewrite_zone(packed.variable, self._kernel_zone) if packed.variable else b""
+        result.set_result(replace(response, packed=packed))
 
 
-class _View:
+class _FilteredWatch:
     """Wraps a watch and passes each change through `transform`, which returns None to hide the change."""
 
-    def __init__(self, watch: Changes, view: Callable[[FlowChange], FlowChange | None]) -> None:
-        self._watch, self._view = watch, view
+    def __init__(self, watch: FlowChangeStream, transform: Callable[[FlowChange], FlowChange | None]) -> None:
+        self._watch, self._transform = watch, transform
 
     def __iter__(self) -> Iterator[FlowChange]:
         for change in self._watch:
-            if (seen := self._view(change)) is not None:
-                yield seen
+            if (transformed := self._transform(change)) is not None:
+                yield transformed
 
     def close(self) -> None:
         self._watch.close()
 
 
-def _outside(change: FlowChange) -> FlowChange | None:
-    if change.keys and max(key[0] for key in change.keys) >= _GROUPS_FROM:
-        keys = tuple(key for key in change.keys if not _is_groups(key))
+def _hide_group_flows(change: FlowChange) -> FlowChange | None:
+    if change.keys and max(key[0] for key in change.keys) >= _GROUP_ZONE_HIGH_BYTE_MIN:
+        keys = tuple(key for key in change.keys if not _is_in_group_zone(key))
         return replace(change, keys=keys) if keys else None
-    if not change.batch or not _may_have_groups(change.batch):
+    if not change.batch or not _may_contain_group_flows(change.batch):
         return change
     info = validate_batch(change.batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
-    records = [(key, value) for key, value in iter_pairs(change.batch, info) if not _is_groups(key)]
-    return replace(change, batch=batch_of(info.kind, records)) if records else None
+    records = [(key, value) for key, value in iter_pairs(change.batch, info) if not _is_in_group_zone(key)]
+    return replace(change, batch=encode_records(info.kind, records)) if records else None
 
 
-def _is_groups(key: bytes) -> bool:
+def _is_in_group_zone(key: bytes) -> bool:
     return int.from_bytes(key[:_ZONE_BYTES]) in GROUP_ZONES
 
 
-def _may_have_groups(batch: bytes) -> bool:
+def _may_contain_group_flows(batch: bytes) -> bool:
     """Returns whether the batch may contain flows in a group zone. This cheap check is False for almost all batches."""
-    kind = claim_of(batch).kind
-    return kind not in PAIRS or max(batch[HEADER_BYTES :: PAIRS[kind].size]) >= _GROUPS_FROM
+    kind = peek_header(batch).kind
+    return kind not in PAIRS or max(batch[HEADER_BYTES :: PAIRS[kind].size]) >= _GROUP_ZONE_HIGH_BYTE_MIN
 
 
-def zoned(batch: bytes, zone: int) -> bytes:
+def rewrite_zone(batch: bytes, zone: int) -> bytes:
     """Returns a copy of the batch in which every flow has the zone `zone`."""
-    made, (kind, count) = bytearray(batch), claim_of(batch)
+    buffer, (kind, count) = bytearray(batch), peek_header(batch)
     if kind in PAIRS:
-        for at, byte in enumerate(zone.to_bytes(_ZONE_BYTES)):
-            made[HEADER_BYTES + at :: PAIRS[kind].size] = bytes((byte,)) * count
-        return bytes(made)
+        for offset, byte in enumerate(zone.to_bytes(_ZONE_BYTES)):
+            buffer[HEADER_BYTES + offset :: PAIRS[kind].size] = bytes((byte,)) * count
+        return bytes(buffer)
     if kind != BatchKind.VARIABLE:
         raise FlowError("kind", f"{kind} is not a batch kind that gateways use")
-    at = HEADER_BYTES
-    while at < len(made):
-        key_bytes, value_bytes = FRAME.unpack_from(made, at)
-        at += FRAME.size
-        made[at : at + _ZONE_BYTES] = zone.to_bytes(_ZONE_BYTES)
-        at += key_bytes + value_bytes
-    return bytes(made)
+    offset = HEADER_BYTES
+    while offset < len(buffer):
+        key_bytes, value_bytes = FRAME_HEADER.unpack_from(buffer, offset)
+        offset += FRAME_HEADER.size
+        buffer[offset : offset + _ZONE_BYTES] = zone.to_bytes(_ZONE_BYTES)
+        offset += key_bytes + value_bytes
+    return bytes(buffer)

@@ -18,39 +18,47 @@ from typing import Final, Protocol
 from rocinante.agents.conntrack import netlink, netlink_requests
 from rocinante.agents.conntrack.bounds import (
     DATAGRAM_BYTES,
+    DUMP_DATAGRAMS_MAX,
     EVENTS_BUFFER_BYTES,
-    INSTALL_TOGETHER,
-    READ_DUMP_MAX,
     READ_EVENTS_MAX,
+    REQUESTS_PER_SEND,
 )
-from rocinante.agents.conntrack.entry import DELETED, NEW, PORTS, UNLIMITED, Entry, Reader, Status
+from rocinante.agents.conntrack.entry import (
+    CT_DELETE,
+    CT_NEW,
+    PORT_PROTOCOLS,
+    UNKNOWN_TIMEOUTS,
+    ConntrackEntry,
+    ConntrackStatus,
+    EntryDecoder,
+)
 from rocinante.agents.conntrack.netlink import MalformedMessage
 from rocinante.agents.conntrack.sysctl import NO_ZONES
 from rocinante.agents.errors import AgentError
 from rocinante.flows import TcpState
-from rocinante.flows.extensions import Extra, unpack_extras
+from rocinante.flows.extensions import ExtensionKind, unpack_extensions
 
-_NETFILTER: Final = 12
-_GROUPS: Final = 0b111
+_NETLINK_NETFILTER: Final = 12
+_EVENT_GROUPS: Final = 0b111
 """Netlink multicast groups for the conntrack events NEW, UPDATE and DESTROY."""
-_CAP_ACK: Final = 10
+_NETLINK_CAP_ACK: Final = 10
 """Socket option that omits the original request from error messages."""
-_RCVBUFFORCE: Final = 33
-_ATTACH_FILTER: Final = 26
-_TUPLES: Final = Entry._fields.index("zone") + 1
+_SO_RCVBUFFORCE: Final = 33
+_SO_ATTACH_FILTER: Final = 26
+_IDENTITY_FIELD_COUNT: Final = ConntrackEntry._fields.index("zone") + 1
 """Number of leading `ConntrackEntry` fields that identify an entry."""
-_ENDING_S: Final = 30
+_EXPIRING_TIMEOUT_S: Final = 30
 """A timeout up to this value makes an entry expire soon, so it is set only if the kernel also accepts the rest of the
 update."""
-_LEFT: Final = errno.ENOENT, errno.EBUSY, errno.ENOSPC
+_TOLERATED_ERRNOS: Final = errno.ENOENT, errno.EBUSY, errno.ENOSPC
 """Errors of an update that do not count as failures: the entry no longer exists, a local conntrack helper created it,
 or it has no space for labels because no local rule uses them. The kernel applies labels last."""
-_LOOK_TOGETHER: Final = 16
+_LOOKUP_BATCH_SIZE: Final = 16
 """Number of entries looked up per system call. Each response uses a few KiB of the socket buffer."""
 _SEQUENCE: Final = struct.Struct(">8xI")
 
 
-class Socket(Protocol):
+class NetlinkSocket(Protocol):
     """The interface of a non-blocking netlink socket that the agent uses."""
 
     def fileno(self) -> int: ...
@@ -67,43 +75,49 @@ class Socket(Protocol):
     def close(self) -> None: ...
 
 
-class Open(Protocol):
+class SocketFactory(Protocol):
     """A function that opens a netfilter netlink socket: `open_netfilter_socket`, or its equivalent for a simulated
     kernel."""
 
-    def __call__(self, groups: int = 0, *, leave_out: bytes = b"", buffer_bytes: int = 0) -> Socket:
+    def __call__(self, groups: int = 0, *, bpf_filter: bytes = b"", buffer_bytes: int = 0) -> NetlinkSocket:
         """Opens a socket that is subscribed to the multicast `groups`. Raises `AgentError`.
 
         `bpf_filter` is a socket filter program. `buffer_bytes` is the size of the receive buffer, or 0 for the
         default."""
 
 
-def opened(groups: int = 0, *, leave_out: bytes = b"", buffer_bytes: int = 0) -> socket.socket:
+def open_netfilter_socket(groups: int = 0, *, bpf_filter: bytes = b"", buffer_bytes: int = 0) -> socket.socket:
     """Opens a netfilter netlink socket to the running kernel. `SocketFactory` describes the arguments."""
     try:
-        made = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETFILTER)
+        sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_NETFILTER)
     except OSError as error:
-        raise AgentError(f"cannot open a netfilter netlink socket (the kernel may lack nfnetlink): {error.strerror}") from None
+        raise AgentError(
+            f"cannot open a netfilter netlink socket (the kernel may lack nfnetlink): {error.strerror}"
+        ) from None
     try:
-        made.setblocking(False)
-        made.bind((0, groups))
-        made.setsockopt(netlink.SOL_NETLINK, _CAP_ACK, 1)
+        sock.setblocking(False)
+        sock.bind((0, groups))
+        sock.setsockopt(netlink.SOL_NETLINK, _NETLINK_CAP_ACK, 1)
     except PermissionError:
-        made.close()
-        raise AgentError("no permission to read the conntrack table: run the agent as root or with CAP_NET_ADMIN") from None
+        sock.close()
+        raise AgentError(
+            "no permission to read the conntrack table: run the agent as root or with CAP_NET_ADMIN"
+        ) from None
     if buffer_bytes:
         try:
-            made.setsockopt(socket.SOL_SOCKET, _RCVBUFFORCE, buffer_bytes)
+            sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, buffer_bytes)
         except PermissionError:  # in a user namespace, where net.core.rmem_max limits the buffer
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
-    if leave_out:
-        program = ctypes.create_string_buffer(leave_out, len(leave_out))
-        steps = len(leave_out) // STEP_BYTES
-        made.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, struct.pack("HP", steps, ctypes.addressof(program)))
-    return made
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
+    if bpf_filter:
+        program = ctypes.create_string_buffer(bpf_filter, len(bpf_filter))
+        instruction_count = len(bpf_filter) // BPF_INSTRUCTION_BYTES
+        sock.setsockopt(
+            socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", instruction_count, ctypes.addressof(program))
+        )
+    return sock
 
 
-class Events:
+class ConntrackEventReader:
     """Receives conntrack events from the kernel.
 
     Events caused by the socket with the port ID `ignored_port` are filtered out, as are TCP handshake events unless
@@ -111,27 +125,29 @@ class Events:
 
     def __init__(
         self,
-        without: int,
+        ignored_port: int,
         *,
         half_open: bool = True,
-        open_socket: Open = opened,
-        usual_s: Sequence[int] = UNLIMITED,
+        open_socket: SocketFactory = open_netfilter_socket,
+        default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
-        program = event_filter(without, half_open=half_open)
-        self._socket = open_socket(_GROUPS, leave_out=program, buffer_bytes=EVENTS_BUFFER_BYTES)
-        self._reader = Reader(usual_s)
+        program = build_event_filter(ignored_port, half_open=half_open)
+        self._socket = open_socket(_EVENT_GROUPS, bpf_filter=program, buffer_bytes=EVENTS_BUFFER_BYTES)
+        self._decoder = EntryDecoder(default_timeouts_s)
         self.overrun = False
         self.overruns = 0
 
     def fileno(self) -> int:
         return self._socket.fileno()
 
-    def read(self, seen: Callable[[Entry], None], gone: Callable[[Entry, int], None]) -> int:
+    def read(
+        self, on_update: Callable[[ConntrackEntry], None], on_destroy: Callable[[ConntrackEntry, int], None]
+    ) -> int:
         """Passes pending events to `on_update` and `on_destroy`, and returns how many were read (0 if none were
         pending).
 
         `on_destroy` also receives the port ID of the socket that deleted the entry, or 0 if the kernel removed it."""
-        receive, read = self._socket.recv, self._reader.read
+        receive, decode = self._socket.recv, self._decoder.decode
         for count in range(READ_EVENTS_MAX):
             try:
                 datagram = receive(DATAGRAM_BYTES)
@@ -143,12 +159,12 @@ class Events:
                 self.overrun = True
                 self.overruns += 1
                 continue
-            kind = netlink.kind_of(datagram)
+            kind = netlink.peek_message_type(datagram)
             try:
-                if kind == NEW:
-                    seen(read(datagram))
-                elif kind == DELETED:
-                    gone(read(datagram), netlink.port_of(datagram))
+                if kind == CT_NEW:
+                    on_update(decode(datagram))
+                elif kind == CT_DELETE:
+                    on_destroy(decode(datagram), netlink.peek_port_id(datagram))
             except MalformedMessage:  # treat the event as lost, which triggers a table scan
                 self.overrun = True
         return READ_EVENTS_MAX
@@ -157,196 +173,211 @@ class Events:
         self._socket.close()
 
 
-class Dump:
+class TableDumper:
     """Dumps the conntrack table incrementally, a few datagrams at a time."""
 
-    def __init__(self, open_socket: Open = opened, usual_s: Sequence[int] = UNLIMITED) -> None:
+    def __init__(
+        self, open_socket: SocketFactory = open_netfilter_socket, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS
+    ) -> None:
         self._socket = open_socket()
-        self._reader = Reader(usual_s)
+        self._decoder = EntryDecoder(default_timeouts_s)
         self.running = False
-        self.whole = True
+        self.is_complete = True
         """Whether the last dump included every entry that existed throughout the dump."""
 
     def fileno(self) -> int:
         return self._socket.fileno()
 
-    def begin(self) -> None:
+    def start(self) -> None:
         self._socket.send(netlink_requests.DUMP)
-        self.running = self.whole = True
+        self.running = self.is_complete = True
 
-    def read(self, seen: Callable[[Entry], None], most: int = READ_DUMP_MAX) -> None:
+    def read(self, on_entry: Callable[[ConntrackEntry], None], limit: int = DUMP_DATAGRAMS_MAX) -> None:
         """Reads up to `limit` datagrams of the dump and passes each entry to `on_entry`. Clears `running` when the dump
         ends."""
-        for _ in range(most):
+        for _ in range(limit):
             try:
-                for header in netlink.split(self._socket.recv(DATAGRAM_BYTES)):
-                    self._take(header, seen)
+                for header in netlink.split_messages(self._socket.recv(DATAGRAM_BYTES)):
+                    self._handle_message(header, on_entry)
             except BlockingIOError:
                 return
             except MalformedMessage:  # the dump continues
-                self.whole = False
+                self.is_complete = False
             except OSError:  # the dump has ended
-                self.whole = self.running = False
+                self.is_complete = self.running = False
             if not self.running:
                 return
 
-    def _take(self, header: netlink.Header, seen: Callable[[Entry], None]) -> None:
+    def _handle_message(self, header: netlink.NetlinkMessage, on_entry: Callable[[ConntrackEntry], None]) -> None:
         """Handles one message of a dump. Clears `is_complete` if the kernel aborted the dump, because entries that it
         omitted may still exist."""
-        if header.kind == NEW:
-            seen(self._reader.read(header.message))
+        if header.kind == CT_NEW:
+            on_entry(self._decoder.decode(header.data))
         elif header.kind in (netlink.DONE, netlink.ERROR):
             self.running = False
-            self.whole = self.whole and header.kind == netlink.DONE and not netlink.code_of(header.message)
-        self.whole = self.whole and not header.flags & netlink.INTERRUPTED
+            self.is_complete = (
+                self.is_complete and header.kind == netlink.DONE and not netlink.parse_done_code(header.data)
+            )
+        self.is_complete = self.is_complete and not header.flags & netlink.DUMP_INTERRUPTED
 
     def close(self) -> None:
         self._socket.close()
 
 
-class Installer:
+class CtnetlinkClient:
     """Creates, updates, deletes and looks up entries in the kernel's conntrack table.
 
     `failed` counts unexpected rejections by errno or by a pseudo error code from `sysctl.py`. `default_timeouts_s` are
     the kernel's default timeouts (entry.py)."""
 
-    def __init__(self, open_socket: Open = opened, usual_s: Sequence[int] = UNLIMITED) -> None:
+    def __init__(
+        self, open_socket: SocketFactory = open_netfilter_socket, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS
+    ) -> None:
         self._socket = open_socket()
-        self._usual_s = usual_s
-        self._lasting: list[Entry] = []
-        self._reader = Reader()
+        self._default_timeouts_s = default_timeouts_s
+        self._policy_entries: list[ConntrackEntry] = []
+        self._decoder = EntryDecoder()
         self.port, _ = self._socket.getsockname()
         self.installed = 0
         self.failed: Counter[int] = Counter()
 
-    def create(self, entries: Sequence[Entry]) -> dict[int, int]:
+    def create(self, entries: Sequence[ConntrackEntry]) -> dict[int, int]:
         """Creates conntrack entries, and returns the errno of each rejected entry by index. EEXIST means that another
         entry uses one of its tuples."""
-        return self._put(dict(enumerate(entries)), self._creating, errno.EEXIST)
+        return self._submit_entries(dict(enumerate(entries)), self._encode_create, errno.EEXIST)
 
-    def replace(self, entries: Sequence[Entry]) -> dict[int, int]:
+    def replace(self, entries: Sequence[ConntrackEntry]) -> dict[int, int]:
         """Deletes all entries that conflict with either tuple of `entries`, then creates `entries` as `create` does.
         This breaks local connections that use those tuples."""
         self.delete(entries)
-        self.send([netlink_requests.DELETE_BY_ANSWER(entry, 0) for entry in entries if entry.protocol in PORTS])
-        return self._put(dict(enumerate(entries)), self._creating)
+        self.send([netlink_requests.DELETE_BY_REPLY(entry, 0) for entry in entries if entry.protocol in PORT_PROTOCOLS])
+        return self._submit_entries(dict(enumerate(entries)), self._encode_create)
 
-    def change(self, entries: Sequence[Entry]) -> dict[int, int]:
+    def change(self, entries: Sequence[ConntrackEntry]) -> dict[int, int]:
         """Updates the state, timeout and mark of existing entries, and returns the errno of each rejected entry by
         index.
 
         ENOENT means that the entry does not exist. EBUSY means that a local conntrack helper (FTP, SIP) created the
         entry, in which case its timeout is not shortened to the point where it would soon expire."""
-        ending = {at: entry for at, entry in enumerate(entries) if entry.timeout_s <= _ENDING_S}
-        refused = self._put(ending, netlink_requests.marking_seen, *_LEFT)
-        rest = {at: entry for at, entry in enumerate(entries) if at not in refused}
-        refused |= self._put(rest, self._changing, *_LEFT)
+        expiring = {index: entry for index, entry in enumerate(entries) if entry.timeout_s <= _EXPIRING_TIMEOUT_S}
+        rejected = self._submit_entries(expiring, netlink_requests.encode_set_status, *_TOLERATED_ERRNOS)
+        remaining = {index: entry for index, entry in enumerate(entries) if index not in rejected}
+        rejected |= self._submit_entries(remaining, self._encode_update, *_TOLERATED_ERRNOS)
         by_helper = {
-            at: entries[at]._replace(status=entries[at].status | Status.EXPECTED)
-            for at, error in refused.items()
-            if error == errno.EBUSY and at not in ending
+            index: entries[index]._replace(status=entries[index].status | ConntrackStatus.EXPECTED)
+            for index, error in rejected.items()
+            if error == errno.EBUSY and index not in expiring
         }
-        refused = {at: error for at, error in refused.items() if at not in by_helper}
-        refused |= self._put(by_helper, self._changing, *_LEFT)
-        return {at: error for at, error in refused.items() if error != errno.ENOSPC}
+        rejected = {index: error for index, error in rejected.items() if index not in by_helper}
+        rejected |= self._submit_entries(by_helper, self._encode_update, *_TOLERATED_ERRNOS)
+        return {index: error for index, error in rejected.items() if error != errno.ENOSPC}
 
-    def take_lasting(self) -> list[Entry]:
+    def take_policy_entries(self) -> list[ConntrackEntry]:
         """Returns the entries with a policy timeout that were created or updated since the last call (see
         timeout_refresh.py)."""
-        lasting, self._lasting = self._lasting, []
-        return lasting
+        entries, self._policy_entries = self._policy_entries, []
+        return entries
 
-    def look(self, entries: Sequence[Entry]) -> dict[int, Entry]:
+    def look_up(self, entries: Sequence[ConntrackEntry]) -> dict[int, ConntrackEntry]:
         """Looks up entries in the kernel, and returns the current state of those that exist, by index."""
-        found: dict[int, Entry] = {}
-        for begin in range(0, len(entries), _LOOK_TOGETHER):
-            some = entries[begin : begin + _LOOK_TOGETHER]
-            found |= self._ask([netlink_requests.FIND(entry, begin + number) for number, entry in enumerate(some)])
-        return found
+        results: dict[int, ConntrackEntry] = {}
+        for start in range(0, len(entries), _LOOKUP_BATCH_SIZE):
+            chunk = entries[start : start + _LOOKUP_BATCH_SIZE]
+            results |= self._query_entries(
+                [netlink_requests.FIND(entry, start + index) for index, entry in enumerate(chunk)]
+            )
+        return results
 
-    def _ask(self, questions: Sequence[bytes]) -> dict[int, Entry]:
+    def _query_entries(self, requests: Sequence[bytes]) -> dict[int, ConntrackEntry]:
         """Sends lookup requests, and returns the entries that were found, by sequence number."""
-        self._socket.send(b"".join(questions))
+        self._socket.send(b"".join(requests))
         return {
-            _SEQUENCE.unpack_from(header.message)[0]: self._reader.read(header.message)
-            for answer in self._answers()
-            for header in netlink.split(answer)
-            if header.kind == NEW
+            _SEQUENCE.unpack_from(header.data)[0]: self._decoder.decode(header.data)
+            for response in self._read_responses()
+            for header in netlink.split_messages(response)
+            if header.kind == CT_NEW
         }
 
-    def prolong(self, entries: Sequence[tuple[Entry, int]]) -> None:
+    def set_timeouts(self, entries: Sequence[tuple[ConntrackEntry, int]]) -> None:
         """Sets the timeout of existing entries, given as (entry, seconds) pairs, and changes nothing else."""
-        self.send([netlink_requests.PROLONG(entry, 0, timeout_s) for entry, timeout_s in entries])
+        self.send([netlink_requests.SET_TIMEOUT(entry, 0, timeout_s) for entry, timeout_s in entries])
 
-    def loosen(self, entries: Sequence[Entry]) -> None:
+    def set_liberal(self, entries: Sequence[ConntrackEntry]) -> None:
         """Disables TCP window checks for existing entries (liberal mode), and changes nothing else."""
-        self.send([netlink_requests.LOOSEN(entry, 0) for entry in entries])
+        self.send([netlink_requests.SET_LIBERAL(entry, 0) for entry in entries])
 
-    def delete(self, entries: Sequence[Entry]) -> None:
+    def delete(self, entries: Sequence[ConntrackEntry]) -> None:
         self.send([netlink_requests.DELETE(entry, 0) for entry in entries])
 
-    def find(self, entry: Entry) -> list[Entry]:
+    def find_conflicts(self, entry: ConntrackEntry) -> list[ConntrackEntry]:
         """Returns the kernel's entries that use the original or the reply tuple of `entry`."""
-        found = self._ask([netlink_requests.FIND(entry, 0), netlink_requests.FIND_BY_ANSWER(entry, 1)])
-        return list({one[:_TUPLES]: one for one in found.values()}.values())
+        matches = self._query_entries([netlink_requests.FIND(entry, 0), netlink_requests.FIND_BY_REPLY(entry, 1)])
+        return list({match[:_IDENTITY_FIELD_COUNT]: match for match in matches.values()}.values())
 
     def close(self) -> None:
         self._socket.close()
 
-    def _creating(self, entry: Entry, sequence: int) -> bytes:
-        return netlink_requests.creating(entry, sequence, self._usual_s)
+    def _encode_create(self, entry: ConntrackEntry, sequence: int) -> bytes:
+        return netlink_requests.encode_create(entry, sequence, self._default_timeouts_s)
 
-    def _changing(self, entry: Entry, sequence: int) -> bytes:
-        return netlink_requests.changing(entry, sequence, self._usual_s)
+    def _encode_update(self, entry: ConntrackEntry, sequence: int) -> bytes:
+        return netlink_requests.encode_update(entry, sequence, self._default_timeouts_s)
 
-    def _put(
-        self, entries: Mapping[int, Entry], order: Callable[[Entry, int], bytes], *expected: int
+    def _submit_entries(
+        self, entries: Mapping[int, ConntrackEntry], encode: Callable[[ConntrackEntry, int], bytes], *expected: int
     ) -> dict[int, int]:
         """Sends one request per entry, and returns the errno of each rejected entry by index. The errnos in `expected`
         do not count as failures."""
-        refused = self.send([order(entry, at) for at, entry in entries.items()])
-        if errno.EOPNOTSUPP in refused.values():
-            refused = self._without_helpers(entries, refused, order)
-        self.failed.update(self._why(entries[at], error) for at, error in refused.items() if error not in expected)
-        if order == self._creating:
-            self.installed += len(entries) - len(refused)
-        if order in (self._creating, self._changing):
-            self._lasting += [
-                entry for entry in entries.values() if entry.extras and Extra.TIMEOUT in unpack_extras(entry.extras)
+        rejected = self.send([encode(entry, index) for index, entry in entries.items()])
+        if errno.EOPNOTSUPP in rejected.values():
+            rejected = self._retry_without_helpers(entries, rejected, encode)
+        self.failed.update(
+            self._classify_error(entries[index], error) for index, error in rejected.items() if error not in expected
+        )
+        if encode == self._encode_create:
+            self.installed += len(entries) - len(rejected)
+        if encode in (self._encode_create, self._encode_update):
+            self._policy_entries += [
+                entry
+                for entry in entries.values()
+                if entry.extras and ExtensionKind.TIMEOUT in unpack_extensions(entry.extras)
             ]
-        return refused
+        return rejected
 
-    def _why(self, entry: Entry, error: int) -> int:
+    def _classify_error(self, entry: ConntrackEntry, error: int) -> int:
         """Returns `NO_ZONES` if the error is caused by missing conntrack zone support, otherwise the errno. The kernel
         returns the same errno for every feature that it was built without."""
         if error != errno.EOPNOTSUPP or not entry.zone:
             return error
         return NO_ZONES if self.send([netlink_requests.FIND(entry, 0)]).get(0) == error else error
 
-    def _without_helpers(
-        self, entries: Mapping[int, Entry], errors: dict[int, int], order: Callable[[Entry, int], bytes]
+    def _retry_without_helpers(
+        self,
+        entries: Mapping[int, ConntrackEntry],
+        errors: dict[int, int],
+        encode: Callable[[ConntrackEntry, int], bytes],
     ) -> dict[int, int]:
         """Retries rejected requests without their conntrack helper, which this kernel may lack. The connection itself
         works without the helper."""
-        again = {
-            number: entry
-            for number, error in errors.items()
-            if error == errno.EOPNOTSUPP and (entry := netlink_requests.without_helper(entries[number])) is not None
+        retries = {
+            index: entry
+            for index, error in errors.items()
+            if error == errno.EOPNOTSUPP and (entry := netlink_requests.strip_helper(entries[index])) is not None
         }
-        left = {number: error for number, error in errors.items() if number not in again}
-        return left | (self.send([order(entry, number) for number, entry in again.items()]) if again else {})
+        other_errors = {index: error for index, error in errors.items() if index not in retries}
+        return other_errors | (self.send([encode(entry, index) for index, entry in retries.items()]) if retries else {})
 
     def send(self, requests: Sequence[bytes]) -> dict[int, int]:
         """Sends requests, and returns the errno of each rejected request by sequence number. The kernel executes them
         synchronously."""
-        refused: dict[int, int] = {}
-        for at in range(0, len(requests), INSTALL_TOGETHER):
-            self._socket.send(b"".join(requests[at : at + INSTALL_TOGETHER]))
-            for answer in self._answers():
-                refused.update((sequence, error) for error, sequence in netlink.errors_of(answer))
-        return refused
+        rejected: dict[int, int] = {}
+        for start in range(0, len(requests), REQUESTS_PER_SEND):
+            self._socket.send(b"".join(requests[start : start + REQUESTS_PER_SEND]))
+            for response in self._read_responses():
+                rejected.update((sequence, error) for error, sequence in netlink.iter_errors(response))
+        return rejected
 
-    def _answers(self) -> Iterator[bytes]:
+    def _read_responses(self) -> Iterator[bytes]:
         """Yields all responses to the last requests, which the kernel has already queued."""
         while True:
             try:
@@ -358,36 +389,47 @@ class Installer:
                     raise  # ENOBUFS only loses responses; the next table scan finds any missing entries
 
 
-_STEP: Final = struct.Struct("=HBBI")
-STEP_BYTES: Final = _STEP.size
-_LOAD_WORD, _LOAD_BYTE, _LOAD_BYTE_AT_X, _LOAD, _LOAD_X, _TO_X = 0x20, 0x30, 0x50, 0x00, 0x01, 0x07
-_IS, _RETURN = 0x15, 0x06
-_FIND: Final = 0xFFFF_F000 + 12
+_BPF_INSTRUCTION: Final = struct.Struct("=HBBI")
+BPF_INSTRUCTION_BYTES: Final = _BPF_INSTRUCTION.size
+_LOAD_WORD, _LOAD_BYTE, _LOAD_BYTE_AT_X, _LOAD, _LOAD_X, _COPY_A_TO_X = 0x20, 0x30, 0x50, 0x00, 0x01, 0x07
+_JUMP_IF_EQUAL, _RETURN = 0x15, 0x06
+_SKF_AD_NLATTR: Final = 0xFFFF_F000 + 12
 """BPF extension that returns the offset of the first attribute of type X, searching from offset A, or 0 if there is
 none."""
-_FIND_INSIDE: Final = 0xFFFF_F000 + 16
+_SKF_AD_NLATTR_NEST: Final = 0xFFFF_F000 + 16
 """BPF extension that returns the offset of the first attribute of type X nested in the attribute at offset A, or 0."""
-_PORT_AT: Final = 12
-_ATTRIBUTES_AT: Final = 20
+_PORT_OFFSET: Final = 12
+_ATTRIBUTES_OFFSET: Final = 20
 _PROTOINFO, _TCP, _STATE = 4, 1, 1
-_HALF_OPEN: Final = (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)
-_TAKE, _DROP = "take", "drop"
+_HALF_OPEN_STATES: Final = (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)
+_ACCEPT, _DROP = "take", "drop"
 
 
-def event_filter(without: int, *, half_open: bool) -> bytes:
+def build_event_filter(ignored_port: int, *, half_open: bool) -> bytes:
     """Builds the BPF program that drops events caused by the socket with the port ID `ignored_port` and, unless
     `half_open` is set, TCP handshake events."""
-    steps: list[tuple[int, int, str]] = [
-        (_LOAD_WORD, _PORT_AT, ""),
-        (_IS, int.from_bytes(struct.pack("=I", without), "big"), _DROP),
+    instructions: list[tuple[int, int, str]] = [
+        (_LOAD_WORD, _PORT_OFFSET, ""),
+        (_JUMP_IF_EQUAL, int.from_bytes(struct.pack("=I", ignored_port), "big"), _DROP),
     ]
     if not half_open:
-        steps.append((_LOAD, _ATTRIBUTES_AT, ""))
-        for kind, find in ((_PROTOINFO, _FIND), (_TCP, _FIND_INSIDE), (_STATE, _FIND_INSIDE)):
-            steps += [(_LOAD_X, kind, ""), (_LOAD_BYTE, find, ""), (_IS, 0, _TAKE)]
-        steps += [(_TO_X, 0, ""), (_LOAD_BYTE_AT_X, 4, ""), *((_IS, int(state), _DROP) for state in _HALF_OPEN)]
-    ends = {_TAKE: len(steps), _DROP: len(steps) + 1}
+        instructions.append((_LOAD, _ATTRIBUTES_OFFSET, ""))
+        for kind, extension in (
+            (_PROTOINFO, _SKF_AD_NLATTR),
+            (_TCP, _SKF_AD_NLATTR_NEST),
+            (_STATE, _SKF_AD_NLATTR_NEST),
+        ):
+            instructions += [(_LOAD_X, kind, ""), (_LOAD_BYTE, extension, ""), (_JUMP_IF_EQUAL, 0, _ACCEPT)]
+        instructions += [
+            (_COPY_A_TO_X, 0, ""),
+            (_LOAD_BYTE_AT_X, 4, ""),
+            *((_JUMP_IF_EQUAL, int(state), _DROP) for state in _HALF_OPEN_STATES),
+        ]
+    label_positions = {_ACCEPT: len(instructions), _DROP: len(instructions) + 1}
     program = [
-        _STEP.pack(code, ends[to] - at - 1 if to else 0, 0, operand) for at, (code, operand, to) in enumerate(steps)
+        _BPF_INSTRUCTION.pack(code, label_positions[label] - index - 1 if label else 0, 0, operand)
+        for index, (code, operand, label) in enumerate(instructions)
     ]
-    return b"".join((*program, _STEP.pack(_RETURN, 0, 0, 0xFFFF_FFFF), _STEP.pack(_RETURN, 0, 0, 0)))
+    return b"".join(
+        (*program, _BPF_INSTRUCTION.pack(_RETURN, 0, 0, 0xFFFF_FFFF), _BPF_INSTRUCTION.pack(_RETURN, 0, 0, 0))
+    )

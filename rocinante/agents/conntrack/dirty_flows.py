@@ -10,365 +10,386 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import ENDED_MAX, REFRESH_S, SHORT_S, SURVEY_S
+from rocinante.agents.conntrack.bounds import COUNTER_REFRESH_S, ENDED_FLOWS_MAX, SCAN_INTERVAL_S, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.convert import (
-    ENDED,
-    FLAGS_AT,
-    SEEN,
-    again,
-    batches_of,
-    begins_anew,
-    counts_more,
-    entry_of,
-    is_behind,
-    merged,
-    shifts_later,
-    tells_more,
+    CLOSED_STATES,
+    STICKY_FLAGS,
+    STICKY_FLAGS_OFFSET,
+    counters_differ,
+    encode_batches,
+    has_newer_seqadj,
+    is_earlier_stage,
+    is_tuple_reused,
+    merge_remote_record,
+    record_to_entry,
+    set_update_time,
+    state_differs,
 )
-from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.flow import NEVER, Flow, Orphan, Tally
-from rocinante.agents.conntrack.remote_flows import Others
-from rocinante.agents.conntrack.roles import Role
-from rocinante.agents.conntrack.scope import Scope
-from rocinante.flows.extensions import CUT_BY_KERNEL_MS, cut_off
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.flow import NO_TRAFFIC_EPOCH, ConntrackCounters, LocalFlow, OrphanedFlow
+from rocinante.agents.conntrack.remote_flows import RemoteFlows
+from rocinante.agents.conntrack.roles import GatewayRole
+from rocinante.agents.conntrack.scope import ReplicationScope
+from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut
 from rocinante.flows.value import STATE_OFFSET, times_ms
 
-ROUNDED_MS: Final = 2_000
+DEADLINE_TOLERANCE_MS: Final = 2_000
 """Maximum difference between two readings of the same deadline, because the kernel reports timeouts in whole
 seconds."""
-_CLOCK_MS: Final = 1_000
+_CLOCK_TOLERANCE_MS: Final = 1_000
 """Clock corrections smaller than this are ignored, because timeouts have a resolution of one second."""
 
 
-class News:
+class DirtyFlows:
     """The local kernel's flows, and the queue of those that have to be written to the cluster.
 
     `remote_flows` holds the latest records of other gateways. The caller keeps `now_ms` set to the cluster time, and
     sets the gateway's role with `set_role`."""
 
-    def __init__(self, scope: Scope, others: Others) -> None:
-        self._scope, self._others, self._known = scope, others, others.get
-        others.is_own, others.replaced = self.told_back, self.has_replaced
-        others.is_here, others.outlives = self.has, self.outlives
-        self._flows: dict[bytes, Flow] = {}
-        self._news: dict[bytes, Flow] = {}
-        self._ended: dict[bytes, Flow] = {}
+    def __init__(self, scope: ReplicationScope, remote_flows: RemoteFlows) -> None:
+        self._scope, self._remote_flows, self._get_remote = scope, remote_flows, remote_flows.get
+        remote_flows.is_own_record, remote_flows.on_overwritten = self.confirm_write, self.merge_overwritten
+        remote_flows.is_local, remote_flows.is_stale_end = self.has_flow, self.check_stale_end
+        self._flows: dict[bytes, LocalFlow] = {}
+        self._dirty: dict[bytes, LocalFlow] = {}
+        self._ended: dict[bytes, LocalFlow] = {}
         """Flows that were removed from the kernel and whose final record has not been written yet."""
-        self._orphans: dict[bytes, Orphan] = {}
+        self._orphans: dict[bytes, OrphanedFlow] = {}
         """Flows whose record was deleted from the cluster although the kernel still has their entry."""
-        self._survey = 0
+        self._scan_number = 0
         """Sequence number of the latest table scan."""
-        self.role = Role.UNTOLD
-        self.is_alone = False
+        self.role = GatewayRole.UNMANAGED
+        self.is_sole_forwarder = False
         """Whether all traffic passes through this gateway (roles.py)."""
-        self._stands_by = False
+        self._is_standby = False
         """Whether other gateways carry the traffic. A standby ends only the connections whose packets pass through
         it."""
         self._epoch = self._events_epoch = 0
         """Number of times that traffic has moved to other gateways: in total, and as of the events that are currently
         being read."""
-        self._came_in = -1
+        self._takeover_scan = -1
         """Number of the last table scan before this gateway took over the traffic."""
-        self.is_late = False
+        self.has_stale_events = False
         """Whether the queued events predate a pause of this process, so that other gateways may have newer records."""
-        self.carried = False
+        self.was_sole_forwarder = False
         """Whether all traffic passed through this gateway while no agent was running. If so, until the first scan ends,
         an entry without a record is a connection that started during that period."""
-        self.watched_ms = 0
+        self.last_written_ms = 0
         """Last time at which an agent on this host wrote its changes to the cluster, or 0 if unknown. Later records
         from other gateways may be newer than a scanned entry."""
-        self.longer_ms = int(1500 * SURVEY_S)
+        self.grace_ms = int(1500 * SCAN_INTERVAL_S)
         """Time by which a record outlives its conntrack entry, so that it lasts until the scan after next."""
-        self.now_ms = self._telling_ms = 0
-        self.tally = Tally()
+        self.now_ms = self._sync_started_ms = 0
+        self.counters = ConntrackCounters()
 
     def __len__(self) -> int:
         return len(self._flows)
 
-    def take_role(self, role: Role, *, is_behind: bool = False) -> None:
+    def set_role(self, role: GatewayRole, *, has_event_backlog: bool = False) -> None:
         """Sets the role of this gateway.
 
         `has_event_backlog` means that events from before the role change are still unread. The caller calls
         `mark_events_drained` after reading them."""
-        if role.ends and self._stands_by:
-            self._came_in = self._survey
-        elif not role.ends:
-            self._epoch += not self._stands_by
-            self._events_epoch = self._epoch - is_behind
-        self.role, self.is_alone, self._stands_by = role, role.is_alone, not role.ends
+        if role.ends_flows and self._is_standby:
+            self._takeover_scan = self._scan_number
+        elif not role.ends_flows:
+            self._epoch += not self._is_standby
+            self._events_epoch = self._epoch - has_event_backlog
+        self.role, self.is_sole_forwarder, self._is_standby = role, role.is_sole_forwarder, not role.ends_flows
 
-    def caught_up(self) -> None:
+    def mark_events_drained(self) -> None:
         """Records that all events from before the last role change have been read."""
         self._events_epoch = self._epoch
 
-    def forwards(self, flow: Flow) -> bool:
+    def is_forwarding(self, flow: LocalFlow) -> bool:
         """Returns whether the flow's packets are known to pass through this gateway."""
-        return not self._stands_by and flow.epoch == self._epoch
+        return not self._is_standby and flow.epoch == self._epoch
 
-    def is_sent_here(self, flow: Flow) -> bool:
+    def is_routed_here(self, flow: LocalFlow) -> bool:
         """Returns whether this gateway holds the address to which the flow's packets are sent, even if none has arrived
         yet."""
-        entry = entry_of(flow.key, flow.value, 0)
-        return self.is_alone or (entry is not None and entry.reply_destination in self._scope.held)
+        entry = record_to_entry(flow.key, flow.value, 0)
+        return self.is_sole_forwarder or (entry is not None and entry.reply_destination in self._scope.held_virtual)
 
-    def vouches_for(self, flow: Flow) -> bool:
+    def is_expected_in_cluster(self, flow: LocalFlow) -> bool:
         """Returns whether the cluster is expected to have the current state of the flow."""
-        if self._stands_by and flow.epoch != self._epoch:
+        if self._is_standby and flow.epoch != self._epoch:
             return False
-        return flow.written_ms >= 0 or flow.key in self._news or self._others.committed(flow.key) is not None
+        return flow.written_ms >= 0 or flow.key in self._dirty or self._remote_flows.get_committed(flow.key) is not None
 
-    def _has_written(self, flow: Flow, value: bytes) -> bool:
+    def _is_unchanged_since_write(self, flow: LocalFlow, value: bytes) -> bool:
         """Returns whether a scanned entry still has the state that this gateway wrote, with no packets since. This fast
         path covers most entries at a fraction of the cost of the full comparison."""
-        before = flow.value
-        if value[:8] > before[:8] or value[16:] != before[16:] or flow.written_ms < 0 or flow.epoch != self._epoch:
+        previous = flow.value
+        if value[:8] > previous[:8] or value[16:] != previous[16:] or flow.written_ms < 0 or flow.epoch != self._epoch:
             return False
-        return flow.base is None and not (self._stands_by or self._orphans)
+        return flow.base_counters is None and not (self._is_standby or self._orphans)
 
-    def _is_news(self, entry: Entry, value: bytes, known: bytes | None, *, told: bool) -> bool:
+    def _needs_initial_write(
+        self, entry: ConntrackEntry, value: bytes, remote_value: bytes | None, *, from_event: bool
+    ) -> bool:
         """Returns whether a newly discovered flow has to be written to the cluster.
 
         An entry found by a scan may be older than the cluster's record, because another gateway may have carried the
         traffic since."""
-        if told:
-            return known is None or tells_more(value, known)
-        if known is None:
-            return self.carried or not self._stands_by
-        if self._stands_by or self._scope.is_elsewhere(entry) or shifts_later(value, known):
-            return shifts_later(value, known)
-        is_earlier_stage = is_behind(value, known) and not begins_anew(value, known)
-        is_older = is_earlier_stage or 0 < self.watched_ms < times_ms(known)[1]
-        if tells_more(value, known) and (not is_older or is_behind(known, value)):
+        if from_event:
+            return remote_value is None or state_differs(value, remote_value)
+        if remote_value is None:
+            return self.was_sole_forwarder or not self._is_standby
+        if self._is_standby or self._scope.is_routed_elsewhere(entry) or has_newer_seqadj(value, remote_value):
+            return has_newer_seqadj(value, remote_value)
+        is_stage_behind = is_earlier_stage(value, remote_value) and not is_tuple_reused(value, remote_value)
+        is_older = is_stage_behind or 0 < self.last_written_ms < times_ms(remote_value)[1]
+        if state_differs(value, remote_value) and (not is_older or is_earlier_stage(remote_value, value)):
             return True
-        if value[STATE_OFFSET] in ENDED:
+        if value[STATE_OFFSET] in CLOSED_STATES:
             return False
-        moved_ms = times_ms(value)[0] - times_ms(known)[0]
+        advance_ms = times_ms(value)[0] - times_ms(remote_value)[0]
         # An entry installed from a record outlives that record even without traffic.
-        has_moved = moved_ms > max(500 * entry.timeout_s, self.longer_ms + ROUNDED_MS)
-        return has_moved or (moved_ms > self.longer_ms // 2 and self._ends_soon(known))
+        has_advanced = advance_ms > max(500 * entry.timeout_s, self.grace_ms + DEADLINE_TOLERANCE_MS)
+        return has_advanced or (advance_ms > self.grace_ms // 2 and self._expires_soon(remote_value))
 
-    def _is_old(self, value: bytes, flow: Flow, timeout_s: int) -> bool:
+    def _needs_refresh(self, value: bytes, flow: LocalFlow, timeout_s: int) -> bool:
         """Returns whether a flow has to be rewritten because its deadline has advanced or its counters are stale.
 
         The record of a closed connection is not extended, because a new connection may already be reusing its tuple."""
-        if value[STATE_OFFSET] in ENDED:
-            return counts_more(value, flow.value)
-        (deadline_ms, now_ms), (stated_ms, updated_ms) = times_ms(value), times_ms(flow.value)
-        moved_ms = deadline_ms - stated_ms
-        if moved_ms > 500 * timeout_s:
+        if value[STATE_OFFSET] in CLOSED_STATES:
+            return counters_differ(value, flow.value)
+        (deadline_ms, now_ms), (recorded_deadline_ms, updated_ms) = times_ms(value), times_ms(flow.value)
+        advance_ms = deadline_ms - recorded_deadline_ms
+        if advance_ms > 500 * timeout_s:
             return True
-        has_come = moved_ms > self.longer_ms // 2
-        if has_come and (self._ends_soon(flow.value) or self._is_missing(flow)):
+        has_traffic = advance_ms > self.grace_ms // 2
+        if has_traffic and (self._expires_soon(flow.value) or self._is_missing_from_cluster(flow)):
             return True
         # An entry installed from a record outlives that record even without traffic.
-        by_ms = self.longer_ms // 2 if has_come or flow.epoch != NEVER else self.longer_ms + ROUNDED_MS
-        if timeout_s < SHORT_S and not flow.is_on_its_way and self._outlives(deadline_ms - by_ms, flow.key):
+        margin_ms = (
+            self.grace_ms // 2
+            if has_traffic or flow.epoch != NO_TRAFFIC_EPOCH
+            else self.grace_ms + DEADLINE_TOLERANCE_MS
+        )
+        if (
+            timeout_s < SHORT_TIMEOUT_S
+            and not flow.is_in_flight
+            and self._outlives_remote_record(deadline_ms - margin_ms, flow.key)
+        ):
             return True
-        return now_ms - updated_ms > 1000 * REFRESH_S and counts_more(value, flow.value)
+        return now_ms - updated_ms > 1000 * COUNTER_REFRESH_S and counters_differ(value, flow.value)
 
-    def _outlives(self, deadline_ms: int, key: bytes) -> bool:
+    def _outlives_remote_record(self, deadline_ms: int, key: bytes) -> bool:
         """Returns whether another gateway's record expires soon and before the local entry's deadline, which means that
         the packets now arrive at this gateway."""
-        if self._stands_by or (known := self._known(key)) is None:
+        if self._is_standby or (remote_value := self._get_remote(key)) is None:
             return False
-        return deadline_ms > times_ms(known)[0] and self._ends_soon(known)
+        return deadline_ms > times_ms(remote_value)[0] and self._expires_soon(remote_value)
 
-    def _ends_soon(self, value: bytes) -> bool:
+    def _expires_soon(self, value: bytes) -> bool:
         """Returns whether the record expires before the scan after next, allowing a second to rewrite it."""
-        return times_ms(value)[0] - self.now_ms < 2 * self.longer_ms
+        return times_ms(value)[0] - self.now_ms < 2 * self.grace_ms
 
     @property
-    def waiting(self) -> int:
+    def pending_count(self) -> int:
         """Number of flows that are waiting to be written to the cluster."""
-        return len(self._news) + len(self._ended)
+        return len(self._dirty) + len(self._ended)
 
-    def clock_moved(self, by_ms: int) -> None:
+    def adjust_clock(self, delta_ms: int) -> None:
         """Shifts the timestamps of all flows after the cluster time was found to be `delta_ms` ahead of `now_ms`."""
-        if abs(by_ms) < _CLOCK_MS:
+        if abs(delta_ms) < _CLOCK_TOLERANCE_MS:
             return
         for flow in self._flows.values():
-            is_written = flow.key not in self._news and (flow.written_ms >= 0 or self._known(flow.key) is not None)
-            flow.shift(by_ms, is_written=is_written)
+            is_written = flow.key not in self._dirty and (
+                flow.written_ms >= 0 or self._get_remote(flow.key) is not None
+            )
+            flow.shift_timestamps(delta_ms, is_written=is_written)
 
-    def is_ending(self, key: bytes) -> bool:
+    def is_end_pending(self, key: bytes) -> bool:
         """Returns whether the flow has ended and its end record has not been written yet."""
         flow = self._ended.get(key)
         return flow is not None and times_ms(flow.value)[0] <= self.now_ms
 
-    def has(self, key: bytes) -> bool:
+    def has_flow(self, key: bytes) -> bool:
         """Returns whether the flow is in the local kernel or is waiting for its final write."""
         return key in self._flows or key in self._ended
 
-    def get(self, key: bytes) -> Flow | None:
+    def get(self, key: bytes) -> LocalFlow | None:
         return self._flows.get(key)
 
-    def begin_telling(self) -> None:
+    def start_full_sync(self) -> None:
         """Prepares for a full sync, in which the watch resends all of the cluster's flows."""
-        self._telling_ms = self.now_ms
+        self._sync_started_ms = self.now_ms
         for flow in self._flows.values():
-            flow.told_ms = -1
+            flow.confirmed_ms = -1
 
-    def end_telling(self) -> None:
+    def finish_full_sync(self) -> None:
         """Completes a full sync, and marks this gateway's flows dirty if their records were not received. Such records
         have been lost, for example because the cluster was restored."""
         for flow in self._flows.values():
-            if flow.is_on_its_way and flow.written_ms < self._telling_ms and self.vouches_for(flow):
-                self.news_again(flow)
+            if flow.is_in_flight and flow.written_ms < self._sync_started_ms and self.is_expected_in_cluster(flow):
+                self.mark_dirty(flow)
 
-    def told_back(self, key: bytes, value: bytes) -> bool:
+    def confirm_write(self, key: bytes, value: bytes) -> bool:
         """Returns whether a record delivered by the watch was written by this gateway, and if so marks that write as
         confirmed."""
         flow = self._flows.get(key) or self._ended.get(key)
         if flow is None:
             return False
-        if not flow.told_back(value):
-            if flow.told_ms < flow.written_ms < self._telling_ms and flow.written_ms < times_ms(value)[1]:
-                flow.told_ms = flow.written_ms  # another gateway overwrote the record during the outage
+        if not flow.confirm_write(value):
+            if flow.confirmed_ms < flow.written_ms < self._sync_started_ms and flow.written_ms < times_ms(value)[1]:
+                flow.confirmed_ms = flow.written_ms  # another gateway overwrote the record during the outage
             return False
         self._orphans.pop(key, None)
         return True
 
-    def outlives(self, key: bytes, end: bytes) -> bool:
+    def check_stale_end(self, key: bytes, end_record: bytes) -> bool:
         """Returns whether `end_record` ends an earlier connection with the same tuple as the local flow. If it
         overwrote the local flow's record, marks the flow dirty."""
-        (ended_ms, updated_ms), flow = times_ms(end), self._flows.get(key)
-        if flow is None or not flow.began_after(ended_ms):
+        (ended_ms, updated_ms), flow = times_ms(end_record), self._flows.get(key)
+        if flow is None or not flow.is_created_after(ended_ms):
             return False
         if flow.written_ms < updated_ms:
-            self.news_again(flow)
+            self.mark_dirty(flow)
         return True
 
-    def replaces(self, flow: Flow) -> bool:
+    def has_pending_write(self, flow: LocalFlow) -> bool:
         """Returns whether a write of the flow is queued or in flight."""
-        return flow.key in self._news or flow.is_on_its_way
+        return flow.key in self._dirty or flow.is_in_flight
 
-    def deleted(self, keys: Iterable[bytes]) -> None:
+    def handle_deleted_records(self, keys: Iterable[bytes]) -> None:
         """Handles records that an operator deleted or whose connections ended in another datacenter. The gateway that
         forwards such a connection rewrites its record."""
         for key in keys:
             if (flow := self._flows.get(key)) is None:
                 continue
-            if self.forwards(flow) or self.is_sent_here(flow):
-                self.news_again(flow)
+            if self.is_forwarding(flow) or self.is_routed_here(flow):
+                self.mark_dirty(flow)
             else:  # an in-flight write from this gateway may have been deleted too
-                self._orphans[key] = Orphan(self._survey, self.now_ms)
+                self._orphans[key] = OrphanedFlow(self._scan_number, self.now_ms)
 
-    def was_deleted(self, key: bytes) -> bool:
+    def is_orphaned(self, key: bytes) -> bool:
         """Returns whether the flow's record was recently deleted. Table scans then determine whether the connection is
         still alive."""
         return key in self._orphans
 
-    def orphans(self) -> list[bytes]:
+    def take_ended_orphans(self) -> list[bytes]:
         """Returns the keys of orphaned flows whose connections have ended, and stops tracking them.
 
         A connection has ended if, for several scans, no other gateway has rewritten its deleted record and no packets
         have arrived here. If its address has moved to this gateway in that time, the next scan rewrites the flow
         instead."""
-        if self.is_alone:
+        if self.is_sole_forwarder:
             self._orphans.clear()
-        due = {key: orphan for key, orphan in self._orphans.items() if orphan.survey < self._survey - 1}
-        quiet = [key for key, orphan in due.items() if not orphan.gets_packets and key not in self._news]
-        unknown = [flow for key in quiet if self._known(key) is None and (flow := self._flows.get(key)) is not None]
-        ended = [flow.key for flow in unknown if not self.is_sent_here(flow)]
+        due = {key: orphan for key, orphan in self._orphans.items() if orphan.last_scan < self._scan_number - 1}
+        idle_keys = [key for key, orphan in due.items() if not orphan.has_traffic and key not in self._dirty]
+        unrecorded = [
+            flow for key in idle_keys if self._get_remote(key) is None and (flow := self._flows.get(key)) is not None
+        ]
+        ended = [flow.key for flow in unrecorded if not self.is_routed_here(flow)]
         for key in due:
             del self._orphans[key]
         return ended
 
-    def _is_missing(self, flow: Flow) -> bool:
+    def _is_missing_from_cluster(self, flow: LocalFlow) -> bool:
         """Returns whether the flow has no record in the cluster and this gateway is not writing one."""
         orphan = self._orphans.get(flow.key)
-        if orphan is not None and not (orphan.gets_packets or self.is_alone):
+        if orphan is not None and not (orphan.has_traffic or self.is_sole_forwarder):
             return False
         deleted_ms = -1 if orphan is None else orphan.deleted_ms
-        return flow.written_ms <= deleted_ms and flow.key not in self._news and self._known(flow.key) is None
+        return flow.written_ms <= deleted_ms and flow.key not in self._dirty and self._get_remote(flow.key) is None
 
-    def is_safe(self, key: bytes) -> bool:
+    def is_committed(self, key: bytes) -> bool:
         """Returns whether the cluster has the current state of the flow or does not need it."""
-        if (flow := self._flows.get(key)) is None or flow.told_ms == times_ms(flow.value)[1]:
+        if (flow := self._flows.get(key)) is None or flow.confirmed_ms == times_ms(flow.value)[1]:
             return True
-        known = self._others.committed(key)
-        return known is not None and not tells_more(flow.value, known)
+        remote_value = self._remote_flows.get_committed(key)
+        return remote_value is not None and not state_differs(flow.value, remote_value)
 
-    def take(self, limit: int, *, full: bool = False, only_new: bool = False) -> Iterator[tuple[list[Flow], bytes]]:
+    def take_batches(
+        self, limit: int, *, only_stored: bool = False, only_new: bool = False
+    ) -> Iterator[tuple[list[LocalFlow], bytes]]:
         """Dequeues up to `limit` flows for writing, and yields them with one encoded batch per batch kind.
 
         With `only_stored`, which is used while the cluster is full, only flows that already have a record are taken.
         With `only_new`, only connections that started on this gateway and were never written are taken."""
-        waiting: Iterable[Flow] = self._news.values() if only_new else chain(self._ended.values(), self._news.values())
+        candidates: Iterable[LocalFlow] = (
+            self._dirty.values() if only_new else chain(self._ended.values(), self._dirty.values())
+        )
         if only_new:
-            waiting = (flow for flow in waiting if flow.written_ms == -1 and flow.began_after(0))
-        if full:
-            waiting = (flow for flow in waiting if self._is_stored(flow))
-        taken = list(islice(waiting, limit))
+            candidates = (flow for flow in candidates if flow.written_ms == -1 and flow.is_created_after(0))
+        if only_stored:
+            candidates = (flow for flow in candidates if self._is_stored(flow))
+        taken = list(islice(candidates, limit))
         for flow in taken:
             self._ended.pop(flow.key, None)
             after_ms = flow.written_ms
-            if self._news.pop(flow.key, None) and (known := self._others.living(flow.key)) is not None:
-                flow.value = merged(flow.value, known)
-                after_ms = max(after_ms, times_ms(known)[1])
-            flow.stamp(self.now_ms, after_ms)
-        yield from batches_of(taken)
+            if self._dirty.pop(flow.key, None) and (remote_value := self._remote_flows.get_live(flow.key)) is not None:
+                flow.value = merge_remote_record(flow.value, remote_value)
+                after_ms = max(after_ms, times_ms(remote_value)[1])
+            flow.prepare_write(self.now_ms, after_ms)
+        yield from encode_batches(taken)
 
-    def _is_stored(self, flow: Flow) -> bool:
+    def _is_stored(self, flow: LocalFlow) -> bool:
         """Returns whether the cluster has a record of the flow from any gateway."""
-        return flow.told_ms >= 0 or self._others.committed(flow.key) is not None
+        return flow.confirmed_ms >= 0 or self._remote_flows.get_committed(flow.key) is not None
 
-    def give_back(self, flows: Iterable[Flow]) -> None:
+    def requeue(self, flows: Iterable[LocalFlow]) -> None:
         """Requeues flows whose write to the cluster failed."""
         for flow in flows:
-            there = self._flows.get(flow.key)
-            if there is flow:
-                self._news.setdefault(flow.key, flow)
-            elif there is None:
+            current = self._flows.get(flow.key)
+            if current is flow:
+                self._dirty.setdefault(flow.key, flow)
+            elif current is None:
                 self._ended.setdefault(flow.key, flow)
-            elif there.is_copy and shifts_later(flow.value, b""):  # the entry was since installed from this record
-                self.news_again(there)
+            # The entry was since installed from this record.
+            elif current.is_replica and has_newer_seqadj(flow.value, b""):
+                self.mark_dirty(current)
 
-    def flows(self) -> list[Flow]:
+    def flows(self) -> list[LocalFlow]:
         """Returns all flows in the local kernel."""
         return list(self._flows.values())
 
-    def news_again(self, flow: Flow) -> None:
+    def mark_dirty(self, flow: LocalFlow) -> None:
         """Queues a flow to be rewritten because the cluster lacks its current state.
 
         A flow that has just expired is skipped, because its record would also end the flow on other gateways."""
         if times_ms(flow.value)[0] > self.now_ms:
-            flow.value = again(flow.value, self.now_ms)
-            self._news[flow.key] = flow
+            flow.value = set_update_time(flow.value, self.now_ms)
+            self._dirty[flow.key] = flow
 
-    def _keep_record(self, flow: Flow) -> None:
+    def _retain_record(self, flow: LocalFlow) -> None:
         """Retains the record of a removed entry for a later takeover, because the connection may still be alive.
 
         The record is still written if the cluster has none or lacks its sequence number adjustment, because the gateway
         that now carries the traffic may need it."""
-        known = self._others.living(flow.key)
-        is_last = flow.written_ms > (-1 if known is None else times_ms(known)[1])
-        if is_last and flow.value[FLAGS_AT] & SEEN:
-            self._others.keep(flow.key, flow.value)
-            is_shifted = shifts_later(flow.value, (known or b"") if flow.is_on_its_way else flow.sent)
-            if (flow.told_ms < 0 or is_shifted) and not self.is_late:
-                self._write_last(flow, flow.value)
+        remote_value = self._remote_flows.get_live(flow.key)
+        is_latest = flow.written_ms > (-1 if remote_value is None else times_ms(remote_value)[1])
+        if is_latest and flow.value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS:
+            self._remote_flows.retain(flow.key, flow.value)
+            has_unsynced_seqadj = has_newer_seqadj(
+                flow.value, (remote_value or b"") if flow.is_in_flight else flow.last_written
+            )
+            if (flow.confirmed_ms < 0 or has_unsynced_seqadj) and not self.has_stale_events:
+                self._queue_final_record(flow, flow.value)
 
-    def _write_last(self, flow: Flow, value: bytes) -> None:
+    def _queue_final_record(self, flow: LocalFlow, value: bytes) -> None:
         """Queues the final record of a flow that was removed from the kernel."""
         flow.value = value
         self._ended[flow.key] = flow
-        if len(self._ended) > ENDED_MAX:
+        if len(self._ended) > ENDED_FLOWS_MAX:
             del self._ended[next(iter(self._ended))]
 
-    def _write_cut(self, flow: Flow, value: bytes, after_ms: int) -> None:
+    def _queue_cut_record(self, flow: LocalFlow, value: bytes, after_ms: int) -> None:
         """Queues a record that marks the flow as cut. `after_ms` is the update time of the record that it must
         supersede."""
-        value = cut_off(flow.key, value, self.now_ms, max(self.now_ms, after_ms + 1), CUT_BY_KERNEL_MS)
-        self._write_last(flow, value)
-        self._others.keep(flow.key, value)  # take effect locally before the watch delivers it
+        value = mark_as_cut(flow.key, value, self.now_ms, max(self.now_ms, after_ms + 1), KERNEL_CUT_RETENTION_MS)
+        self._queue_final_record(flow, value)
+        self._remote_flows.retain(flow.key, value)  # take effect locally before the watch delivers it
 
-    def has_replaced(self, key: bytes, theirs: bytes, own: bytes) -> None:
+    def merge_overwritten(self, key: bytes, remote_value: bytes, own_value: bytes) -> None:
         """Handles a concurrent write in which this gateway's record overwrote another gateway's. Queues a merged record
         if the other one had additional extension fields or higher counters."""
         flow = self._flows.get(key)
-        if flow is None or times_ms(theirs)[1] < flow.began_ms:  # an earlier connection with the same tuple
+        if flow is None or times_ms(remote_value)[1] < flow.created_ms:  # an earlier connection with the same tuple
             return
-        if merged(own, theirs) != own:
-            flow.value = merged(flow.value, theirs)
-            self.news_again(flow)
+        if merge_remote_record(own_value, remote_value) != own_value:
+            flow.value = merge_remote_record(flow.value, remote_value)
+            self.mark_dirty(flow)

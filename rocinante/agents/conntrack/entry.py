@@ -9,21 +9,21 @@ from enum import IntFlag
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.netlink import ATTRIBUTE, TEXT, Layout, Tree, places_of
+from rocinante.agents.conntrack.netlink import ATTRIBUTE, VARIABLE_FORMAT, AttributeTree, MessageLayout, locate_values
 from rocinante.flows import TcpState
-from rocinante.flows.extensions import Extra, pack_extras
+from rocinante.flows.extensions import ExtensionKind, pack_extensions
 
-NEW: Final = 0x100
-DELETED: Final = 0x102
-GET: Final = 0x101
+CT_NEW: Final = 0x100
+CT_DELETE: Final = 0x102
+CT_GET: Final = 0x101
 NO_STATE: Final = 0xFF
-ICMP: Final = {1: 8, 58: 128}
+ICMP_ECHO_TYPES: Final = {1: 8, 58: 128}
 """ICMP type of an echo request, by IP protocol number (ICMP and ICMPv6)."""
-PORTS: Final = frozenset({6, 17, 33, 47, 132, 136})
+PORT_PROTOCOLS: Final = frozenset({6, 17, 33, 47, 132, 136})
 """IP protocols whose tuples contain ports (keys in the case of GRE)."""
 
 
-class Status(IntFlag):
+class ConntrackStatus(IntFlag):
     """Status bits of a conntrack entry, as in the kernel's `enum ip_conntrack_status`."""
 
     EXPECTED = 0x1
@@ -37,7 +37,7 @@ class Status(IntFlag):
     """The connection is offloaded to a flowtable, so its packets bypass conntrack."""
 
 
-class Entry(NamedTuple):
+class ConntrackEntry(NamedTuple):
     """An entry in the kernel's conntrack table. Fields that are absent from a message keep their defaults."""
 
     source: bytes = b""
@@ -59,108 +59,110 @@ class Entry(NamedTuple):
     packets_reply: int = 0
     bytes_reply: int = 0
     icmp_type: int = 0
-    one_way_zone: int = 0
+    directional_zone: int = 0
     """The conntrack zone, if it applies to only one direction of the connection."""
     extras: bytes = b""
     """Encoded extension fields, which few entries have (flows/extensions.py)."""
 
 
-_NUMBER: Final = {name: number for number, name in enumerate(Entry._fields)}
-_DEFAULTS: Final = tuple(Entry._field_defaults.values())
-_MORE: Final = len(_DEFAULTS)
+_FIELD_INDEX: Final = {name: index for index, name in enumerate(ConntrackEntry._fields)}
+_DEFAULTS: Final = tuple(ConntrackEntry._field_defaults.values())
+_EXTRAS_INDEX: Final = len(_DEFAULTS)
 """Index of the first decoded value that is stored in `extras`. These values are six for sequence number adjustment,
 three for SYNPROXY, the helper name, and the labels."""
-_MORE_DEFAULTS: Final = (*(bytes(4),) * 9, b"", b"")
+_EXTRAS_DEFAULTS: Final = (*(bytes(4),) * 9, b"", b"")
 _FORMATS: Final = (
-    "", "", "H", "H", "", "", "H", "H", "B", "H", "I", "I", "I", "B", "Q", "Q", "Q", "Q", "B", "H", TEXT,
-    *["4s"] * 9, TEXT, "16s",
+    "", "", "H", "H", "", "", "H", "H", "B", "H", "I", "I", "I", "B", "Q", "Q", "Q", "Q", "B", "H", VARIABLE_FORMAT,
+    *["4s"] * 9, VARIABLE_FORMAT, "16s",
 )  # fmt: skip
 
 
-def _tuple_tree(prefix: str) -> Tree:
-    source, destination = _NUMBER[f"{prefix}source"], _NUMBER[f"{prefix}destination"]
-    ports = {2: _NUMBER[f"{prefix}source_port"], 3: _NUMBER[f"{prefix}destination_port"]}
+def _build_tuple_tree(prefix: str) -> AttributeTree:
+    source, destination = _FIELD_INDEX[f"{prefix}source"], _FIELD_INDEX[f"{prefix}destination"]
+    ports = {2: _FIELD_INDEX[f"{prefix}source_port"], 3: _FIELD_INDEX[f"{prefix}destination_port"]}
     ports |= {4: ports[2], 7: ports[2]}  # the ICMP and ICMPv6 identifier
     if not prefix:
-        ports |= {1: _NUMBER["protocol"], 5: _NUMBER["icmp_type"], 8: _NUMBER["icmp_type"]}
+        ports |= {1: _FIELD_INDEX["protocol"], 5: _FIELD_INDEX["icmp_type"], 8: _FIELD_INDEX["icmp_type"]}
     return {
         1: {1: source, 2: destination, 3: source, 4: destination},
         2: ports,
-        3: _NUMBER["directional_zone"],
+        3: _FIELD_INDEX["directional_zone"],
     }
 
 
-_TREE: Final[Tree] = {
-    1: _tuple_tree(""),
-    2: _tuple_tree("reply_"),
-    3: _NUMBER["status"],
-    4: {1: {1: _NUMBER["tcp_state"]}},
-    7: _NUMBER["timeout_s"],
-    8: _NUMBER["mark"],
-    9: {1: _NUMBER["packets_original"], 2: _NUMBER["bytes_original"]},
-    10: {1: _NUMBER["packets_reply"], 2: _NUMBER["bytes_reply"]},
-    18: _NUMBER["zone"],
-    15: {1: _MORE, 2: _MORE + 1, 3: _MORE + 2},
-    16: {1: _MORE + 3, 2: _MORE + 4, 3: _MORE + 5},
-    24: {1: _MORE + 6, 2: _MORE + 7, 3: _MORE + 8},
-    5: {1: _MORE + 9},
-    22: _MORE + 10,
+_ATTRIBUTE_TREE: Final[AttributeTree] = {
+    1: _build_tuple_tree(""),
+    2: _build_tuple_tree("reply_"),
+    3: _FIELD_INDEX["status"],
+    4: {1: {1: _FIELD_INDEX["tcp_state"]}},
+    7: _FIELD_INDEX["timeout_s"],
+    8: _FIELD_INDEX["mark"],
+    9: {1: _FIELD_INDEX["packets_original"], 2: _FIELD_INDEX["bytes_original"]},
+    10: {1: _FIELD_INDEX["packets_reply"], 2: _FIELD_INDEX["bytes_reply"]},
+    18: _FIELD_INDEX["zone"],
+    15: {1: _EXTRAS_INDEX, 2: _EXTRAS_INDEX + 1, 3: _EXTRAS_INDEX + 2},
+    16: {1: _EXTRAS_INDEX + 3, 2: _EXTRAS_INDEX + 4, 3: _EXTRAS_INDEX + 5},
+    24: {1: _EXTRAS_INDEX + 6, 2: _EXTRAS_INDEX + 7, 3: _EXTRAS_INDEX + 8},
+    5: {1: _EXTRAS_INDEX + 9},
+    22: _EXTRAS_INDEX + 10,
 }
 """Maps ctnetlink attributes to field indexes. In order: CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_STATUS, CTA_PROTOINFO,
 CTA_TIMEOUT, CTA_MARK, CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY, CTA_ZONE, CTA_SEQ_ADJ_ORIG, CTA_SEQ_ADJ_REPLY,
 CTA_SYNPROXY, CTA_HELP and CTA_LABELS."""
-_ATTRIBUTES_AT: Final = netlink.HEADER_BYTES + 4
+_ATTRIBUTES_OFFSET: Final = netlink.HEADER_BYTES + 4
 """Offset of the first attribute, after the netlink header and the nfnetlink header (family, version, resource ID)."""
 _LAYOUTS_MAX: Final = 64
 """Maximum number of cached layouts per message length. The kernel produces only a few."""
 
 
-_PROTOCOL, _STATUS, _TIMEOUT = _NUMBER["protocol"], _NUMBER["status"], _NUMBER["timeout_s"]
-_ASSURED, _OFFLOAD = int(Status.ASSURED), int(Status.OFFLOAD)
+_PROTOCOL, _STATUS, _TIMEOUT = _FIELD_INDEX["protocol"], _FIELD_INDEX["status"], _FIELD_INDEX["timeout_s"]
+_ASSURED, _OFFLOAD = int(ConntrackStatus.ASSURED), int(ConntrackStatus.OFFLOAD)
 _TCP: Final = 6
 _UDP: Final = 17
 _ESTABLISHED: Final = int(TcpState.ESTABLISHED)
-_OFFLOADED_S: Final = 86_400
+_OFFLOAD_TIMEOUT_S: Final = 86_400
 """Timeout assumed for offloaded entries when the kernel's timeout settings are unknown."""
 
 
-def usual_at(protocol: int, status: int) -> int:
+def timeout_index(protocol: int, status: int) -> int:
     """Returns the index of an entry's timeout in the list of the kernel's default timeouts. Assured entries have a
     separate timeout."""
     return protocol | (status & _ASSURED) << 6
 
 
-UNLIMITED: Final = (0xFFFF_FFFF,) * 512
+UNKNOWN_TIMEOUTS: Final = (0xFFFF_FFFF,) * 512
 """Placeholder list of default timeouts for a kernel whose settings are unknown."""
 
 
-class Reader:
+class EntryDecoder:
     """Decodes ctnetlink messages into entries, and caches the message layouts.
 
     `default_timeouts_s` holds the kernel's timeout settings, indexed by `timeout_index`. A longer timeout must come
     from a timeout policy, and is stored in the entry's `extras`."""
 
-    def __init__(self, usual_s: Sequence[int] = UNLIMITED) -> None:
-        self._layouts: dict[int, list[Layout]] = {}
-        self._usual_s = usual_s
+    def __init__(self, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS) -> None:
+        self._layouts: dict[int, list[MessageLayout]] = {}
+        self._default_timeouts_s = default_timeouts_s
 
-    def read(self, message: bytes) -> Entry:
+    def decode(self, message: bytes) -> ConntrackEntry:
         """Decodes a CT_NEW or CT_DELETE message, including its header. Raises `MalformedMessage`."""
         for layout in self._layouts.get(len(message), ()):
             if (values := layout.read(message)) is not None:
                 # Hot path: `timeout_index` is inlined, and the entry is constructed without validation.
-                usual_s = self._usual_s[values[_PROTOCOL] | (values[_STATUS] & 4) << 6]
-                if layout.more is None and values[_TIMEOUT] <= usual_s and values[_STATUS] < _OFFLOAD:
-                    return tuple.__new__(Entry, values)
-                return self._with_extras(self._followed(Entry._make(values)), layout.more, message)
-        layout = _learn(message)
+                default_s = self._default_timeouts_s[values[_PROTOCOL] | (values[_STATUS] & 4) << 6]
+                if layout.extras_layout is None and values[_TIMEOUT] <= default_s and values[_STATUS] < _OFFLOAD:
+                    return tuple.__new__(ConntrackEntry, values)
+                return self._add_extras(
+                    self._complete_offloaded(ConntrackEntry._make(values)), layout.extras_layout, message
+                )
+        layout = _derive_layout(message)
         layouts = self._layouts.setdefault(len(message), [])
         if len(layouts) >= _LAYOUTS_MAX:
             layouts.clear()
         layouts.insert(0, layout)
-        return self.read(message)
+        return self.decode(message)
 
-    def _followed(self, entry: Entry) -> Entry:
+    def _complete_offloaded(self, entry: ConntrackEntry) -> ConntrackEntry:
         """Fills in the timeout and state of an entry that is offloaded to a flowtable.
 
         For such entries the kernel reports either no timeout and state, or a fixed timeout of one day. Only established
@@ -171,47 +173,52 @@ class Reader:
         the timeout of an assured flow when it leaves the flowtable."""
         if not entry.status & _OFFLOAD:
             return entry
-        if entry.protocol == _UDP and entry.status & Status.SEEN_REPLY:
+        if entry.protocol == _UDP and entry.status & ConntrackStatus.SEEN_REPLY:
             entry = entry._replace(status=entry.status | _ASSURED)
-        usual_s = self._usual_s[usual_at(entry.protocol, entry.status)]
+        default_s = self._default_timeouts_s[timeout_index(entry.protocol, entry.status)]
         state = _ESTABLISHED if entry.protocol == _TCP else entry.tcp_state
-        return entry._replace(timeout_s=usual_s if usual_s != UNLIMITED[0] else _OFFLOADED_S, tcp_state=state)
+        return entry._replace(
+            timeout_s=default_s if default_s != UNKNOWN_TIMEOUTS[0] else _OFFLOAD_TIMEOUT_S, tcp_state=state
+        )
 
-    def _with_extras(self, entry: Entry, more: Layout | None, message: bytes) -> Entry:
-        facts: dict[int, bytes] = {}
-        if more is not None:
-            found = more.read(message)
-            assert found is not None
-            parts = b"".join(found[:6]), b"".join(found[6:9]), found[9].rstrip(b"\0"), found[10]
-            kinds = Extra.ADJUSTED, Extra.SYNPROXY, Extra.HELPER, Extra.LABELS
-            facts = {kind: part for kind, part in zip(kinds, parts, strict=True) if part.strip(b"\0")}
-        if entry.timeout_s > self._usual_s[usual_at(entry.protocol, entry.status)]:
-            facts[Extra.TIMEOUT] = (-(-entry.timeout_s // _STEP_S) * _STEP_S).to_bytes(4)
-        return entry._replace(extras=pack_extras(facts)) if facts else entry
+    def _add_extras(self, entry: ConntrackEntry, extras_layout: MessageLayout | None, message: bytes) -> ConntrackEntry:
+        extras: dict[int, bytes] = {}
+        if extras_layout is not None:
+            values = extras_layout.read(message)
+            assert values is not None
+            parts = b"".join(values[:6]), b"".join(values[6:9]), values[9].rstrip(b"\0"), values[10]
+            kinds = ExtensionKind.SEQ_ADJUST, ExtensionKind.SYNPROXY, ExtensionKind.HELPER, ExtensionKind.LABELS
+            extras = {kind: part for kind, part in zip(kinds, parts, strict=True) if part.strip(b"\0")}
+        if entry.timeout_s > self._default_timeouts_s[timeout_index(entry.protocol, entry.status)]:
+            extras[ExtensionKind.TIMEOUT] = (-(-entry.timeout_s // _POLICY_ROUNDING_S) * _POLICY_ROUNDING_S).to_bytes(4)
+        return entry._replace(extras=pack_extensions(extras)) if extras else entry
 
 
-_STEP_S: Final = 5
+_POLICY_ROUNDING_S: Final = 5
 """Policy timeouts are rounded up to a multiple of this value. The kernel reports only the remaining time, so each scan
 would otherwise see a different timeout."""
 
 
-def _learn(message: bytes) -> Layout:
-    places, headers = places_of(message, _ATTRIBUTES_AT, _TREE, _FORMATS)
-    compared = bytearray(len(message))
-    for at in headers:
-        compared[at : at + ATTRIBUTE.size] = b"\xff" * ATTRIBUTE.size
-    places = list({place.value: place for place in places}.values())  # if an attribute repeats, the last one wins
-    more = []
-    for place in places:
-        if place.value < _MORE:
+def _derive_layout(message: bytes) -> MessageLayout:
+    positions, headers = locate_values(message, _ATTRIBUTES_OFFSET, _ATTRIBUTE_TREE, _FORMATS)
+    mask = bytearray(len(message))
+    for offset in headers:
+        mask[offset : offset + ATTRIBUTE.size] = b"\xff" * ATTRIBUTE.size
+    # If an attribute repeats, the last one wins.
+    positions = list({position.value_index: position for position in positions}.values())
+    extra_positions = []
+    for position in positions:
+        if position.value_index < _EXTRAS_INDEX:
             continue
-        value = slice(place.offset, place.offset + struct.calcsize(place.format))
-        if any(message[value]):
-            more.append(place._replace(value=place.value - _MORE))
+        span = slice(position.offset, position.offset + struct.calcsize(position.format))
+        if any(message[span]):
+            extra_positions.append(position._replace(value_index=position.value_index - _EXTRAS_INDEX))
         else:  # skip decoding all-zero values, such as the SYNPROXY fields of entries created from user space
-            compared[value] = b"\xff" * len(message[value])
-    constant = bytes(one & other for one, other in zip(message, compared, strict=True))
-    layout = Layout(constant, [place for place in places if place.value < _MORE], bytes(compared), _DEFAULTS)
-    if more:
-        layout.more = Layout(bytes(len(message)), more, b"", _MORE_DEFAULTS)
+            mask[span] = b"\xff" * len(message[span])
+    template = bytes(byte & mask_byte for byte, mask_byte in zip(message, mask, strict=True))
+    layout = MessageLayout(
+        template, [position for position in positions if position.value_index < _EXTRAS_INDEX], bytes(mask), _DEFAULTS
+    )
+    if extra_positions:
+        layout.extras_layout = MessageLayout(bytes(len(message)), extra_positions, b"", _EXTRAS_DEFAULTS)
     return layout

@@ -5,22 +5,22 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from rocinante.agents.conntrack.convert import again
+from rocinante.agents.conntrack.convert import set_update_time
 from rocinante.flows.value import times_ms
 
-NEVER: Final = -(1 << 62)
+NO_TRAFFIC_EPOCH: Final = -(1 << 62)
 """Value of `LocalFlow.epoch` for an entry that no packet has updated."""
-ENDED_ELSEWHERE: Final = -2
+ENDED_REMOTELY: Final = -2
 """Value of `LocalFlow.written_ms` after another gateway has written the end of the connection."""
-_LATE_MS: Final = 1_000
-_SAID_AT: Final = 16
+_STALE_UPDATE_MS: Final = 1_000
+_CONTENT_OFFSET: Final = 16
 """Offset of the part of a record's value that follows its two timestamps."""
-_EARLIER_MAX: Final = 4
+_EARLIER_WRITES_MAX: Final = 4
 """Maximum number of earlier writes tracked per flow, which equals the number of batches that can be in flight."""
 
 
 @dataclass(slots=True, eq=False)
-class Flow:
+class LocalFlow:
     """Replication state of one connection in the local kernel. `value` is the last record written, or the next one to
     write.
 
@@ -43,110 +43,110 @@ class Flow:
 
     key: bytes
     value: bytes
-    survey: int
+    last_scan: int
     """Number of the last table scan that found the entry."""
-    began_ms: int = 0
+    created_ms: int = 0
     """Time at which the entry was created in the local kernel, a lower bound if no event reported it, or 0 if unknown.
     For a replica, this is the update time of its record."""
     epoch: int = 0
-    is_copy: bool = False
+    is_replica: bool = False
     """Whether the agent installed the entry from another gateway's record."""
-    rest_ms: int = 0
+    idle_deadline_ms: int = 0
     """Deadline that the entry keeps as long as it receives no packets."""
-    given_ms: int = 0
+    installed_deadline_ms: int = 0
     """Deadline that a scan observes if no packet has arrived since the agent installed or updated the entry."""
-    base: tuple[int, ...] | None = None
+    base_counters: tuple[int, ...] | None = None
     """Counters that other gateways had reached when the entry was created in the local kernel."""
-    loose: bool = False
+    is_liberal: bool = False
     """Whether TCP window checks are disabled for the entry."""
     written_ms: int = -1
-    sent: bytes = b""
+    last_written: bytes = b""
     """Last record written by this gateway. It is kept because another gateway may write one with the same timestamp."""
-    earlier: tuple[int, ...] = ()
+    earlier_writes_ms: tuple[int, ...] = ()
     """`updated_ms` of this gateway's records before `last_written`, kept until the watch delivers the latest one."""
-    told_ms: int = -1
+    confirmed_ms: int = -1
     """`updated_ms` of this gateway's latest record that the watch has delivered. -1 means none, so the cluster may not
     have capacity for the flow."""
 
-    def began_after(self, cut_ms: int) -> bool:
+    def is_created_after(self, cut_ms: int) -> bool:
         """Returns whether this connection started after an earlier one with the same tuple was cut at `cut_ms`.
 
         Always returns False for a replica, because the gateway that wrote its record may not have received the cut. If
         the connection did start later, that gateway rewrites it."""
-        return self.began_ms > cut_ms and not self.is_copy
+        return self.created_ms > cut_ms and not self.is_replica
 
-    def told_back(self, value: bytes) -> bool:
+    def confirm_write(self, value: bytes) -> bool:
         """Returns whether a record delivered by the watch was written by this gateway, and if so updates
         `confirmed_ms`."""
         updated_ms = times_ms(value)[1]
         if (
             0 <= self.written_ms < updated_ms
-            and value[:8] == self.sent[:8]
-            and value[_SAID_AT:] == self.sent[_SAID_AT:]
+            and value[:8] == self.last_written[:8]
+            and value[_CONTENT_OFFSET:] == self.last_written[_CONTENT_OFFSET:]
         ):
             self.written_ms = updated_ms  # the cluster reordered it after a record from another datacenter
         if self.written_ms != updated_ms:
-            is_earlier = updated_ms in self.earlier
+            is_earlier = updated_ms in self.earlier_writes_ms
             if is_earlier:
-                self.told_ms = max(self.told_ms, updated_ms)
+                self.confirmed_ms = max(self.confirmed_ms, updated_ms)
             return is_earlier
-        if value[_SAID_AT:] != self.sent[_SAID_AT:]:
+        if value[_CONTENT_OFFSET:] != self.last_written[_CONTENT_OFFSET:]:
             return False
-        self.told_ms, self.earlier = updated_ms, ()
+        self.confirmed_ms, self.earlier_writes_ms = updated_ms, ()
         return True
 
     @property
-    def is_on_its_way(self) -> bool:
+    def is_in_flight(self) -> bool:
         """Whether the watch has yet to confirm this gateway's last write of the flow."""
-        return self.told_ms != self.written_ms >= 0
+        return self.confirmed_ms != self.written_ms >= 0
 
-    def stamp(self, now_ms: int, after_ms: int) -> None:
+    def prepare_write(self, now_ms: int, after_ms: int) -> None:
         """Prepares the record for writing, and refreshes its update time if that is stale.
 
         `after_ms` is the update time of the previous record from any gateway. Other gateways accept only a later
         one."""
         updated_ms = times_ms(self.value)[1]
-        if updated_ms <= after_ms or updated_ms < now_ms - _LATE_MS:
-            self.value = again(self.value, max(now_ms, after_ms + 1))
+        if updated_ms <= after_ms or updated_ms < now_ms - _STALE_UPDATE_MS:
+            self.value = set_update_time(self.value, max(now_ms, after_ms + 1))
         if self.written_ms >= 0:
-            self.earlier = (*self.earlier[1 - _EARLIER_MAX :], self.written_ms)
-        self.written_ms, self.sent = times_ms(self.value)[1], self.value
+            self.earlier_writes_ms = (*self.earlier_writes_ms[1 - _EARLIER_WRITES_MAX :], self.written_ms)
+        self.written_ms, self.last_written = times_ms(self.value)[1], self.value
 
-    def shift(self, by_ms: int, *, is_written: bool) -> None:
+    def shift_timestamps(self, delta_ms: int, *, is_written: bool) -> None:
         """Shifts the flow's timestamps by a clock correction. A record that was already written stays unchanged."""
-        self.began_ms += by_ms
-        self.rest_ms += by_ms
-        self.given_ms += by_ms
+        self.created_ms += delta_ms
+        self.idle_deadline_ms += delta_ms
+        self.installed_deadline_ms += delta_ms
         if not is_written:
             deadline_ms, updated_ms = times_ms(self.value)
-            self.value = (deadline_ms + by_ms).to_bytes(8) + (updated_ms + by_ms).to_bytes(8) + self.value[16:]
+            self.value = (deadline_ms + delta_ms).to_bytes(8) + (updated_ms + delta_ms).to_bytes(8) + self.value[16:]
 
     @property
-    def lasting(self) -> bytes:
+    def effective_value(self) -> bytes:
         """The flow's record, with its deadline replaced by the entry's if scans on a standby gateway have found a later
         one."""
-        if NEVER < self.epoch < 0:
-            return max(self.value[:8], self.rest_ms.to_bytes(8)) + self.value[8:]
+        if NO_TRAFFIC_EPOCH < self.epoch < 0:
+            return max(self.value[:8], self.idle_deadline_ms.to_bytes(8)) + self.value[8:]
         return self.value
 
-    def rests(self, deadline_ms: int, epoch: int, tolerance_ms: int) -> bool:
+    def check_idle(self, deadline_ms: int, epoch: int, tolerance_ms: int) -> bool:
         """Records the deadline seen by a scan on a standby gateway, and returns whether the flow has received no
         packets since the previous scan.
 
         The first scan of an epoch only records the deadline, which dates from when this gateway carried the traffic."""
-        before_ms = self.rest_ms if self.epoch in (epoch, ~epoch) else deadline_ms
-        self.rest_ms, self.epoch = deadline_ms, epoch
-        if deadline_ms - before_ms <= tolerance_ms:
+        previous_ms = self.idle_deadline_ms if self.epoch in (epoch, ~epoch) else deadline_ms
+        self.idle_deadline_ms, self.epoch = deadline_ms, epoch
+        if deadline_ms - previous_ms <= tolerance_ms:
             return True
         self.epoch = ~epoch
         return False
 
 
 @dataclass(slots=True)
-class Tally:
+class ConntrackCounters:
     """Connection statistics since the agent started."""
 
-    seen: int = 0
+    events: int = 0
     missed: int = 0
     """Number of changes that a table scan found but no event reported."""
     cut: int = 0
@@ -154,19 +154,19 @@ class Tally:
 
 
 @dataclass(slots=True, eq=False)
-class Orphan:
+class OrphanedFlow:
     """A flow whose record was deleted from the cluster although its conntrack entry still exists.
 
     Packets extend the entry's deadline, so two scans reveal whether any arrive at this gateway."""
 
-    survey: int
+    last_scan: int
     """Number of the last table scan before the record was deleted."""
     deleted_ms: int
-    gets_packets: bool = False
+    has_traffic: bool = False
     _deadline_ms: int = 0
 
-    def look(self, deadline_ms: int, slack_ms: int, *, told: bool) -> None:
+    def observe_deadline(self, deadline_ms: int, slack_ms: int, *, from_event: bool) -> None:
         """Records the entry's deadline from a scan or an event, and sets `has_traffic` if packets have arrived."""
-        has_moved = self._deadline_ms and deadline_ms > self._deadline_ms + slack_ms
-        self.gets_packets = self.gets_packets or told or bool(has_moved)
+        has_advanced = self._deadline_ms and deadline_ms > self._deadline_ms + slack_ms
+        self.has_traffic = self.has_traffic or from_event or bool(has_advanced)
         self._deadline_ms = deadline_ms

@@ -20,48 +20,48 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import LAST_S, SHORT_S
+from rocinante.agents.conntrack.bounds import ENDED_FLOW_TIMEOUT_S, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.convert import (
-    ENDED,
-    FLAGS_AT,
-    HALF_OPEN,
-    OPEN_AT,
-    begins_anew,
-    counted_on,
-    counters_of,
-    counts_more,
-    entry_of,
-    is_behind,
-    is_carried,
-    is_newer,
-    merged,
-    past,
-    record_of,
-    said_before,
-    shifts_later,
-    tells_more,
-    while_open,
-    with_policy,
+    CLOSED_STATES,
+    ESTABLISHED_TIMEOUT_INDEX,
+    HALF_OPEN_STATES,
+    STICKY_FLAGS_OFFSET,
+    add_base_counters,
+    counters_differ,
+    entry_to_record,
+    extend_established_deadline,
+    get_counters,
+    has_newer_seqadj,
+    inherit_from_previous,
+    inherit_policy_timeout,
+    is_earlier_stage,
+    is_remote_newer,
+    is_replicable,
+    is_tuple_reused,
+    make_end_record,
+    merge_remote_record,
+    record_to_entry,
+    state_differs,
 )
-from rocinante.agents.conntrack.dirty_flows import ROUNDED_MS, News
-from rocinante.agents.conntrack.entry import NO_STATE, UNLIMITED, Entry, Status
-from rocinante.agents.conntrack.flow import ENDED_ELSEWHERE, NEVER, Flow
-from rocinante.agents.conntrack.remote_flows import Others
-from rocinante.agents.conntrack.scope import Scope
+from rocinante.agents.conntrack.dirty_flows import DEADLINE_TOLERANCE_MS, DirtyFlows
+from rocinante.agents.conntrack.entry import NO_STATE, UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NO_TRAFFIC_EPOCH, LocalFlow
+from rocinante.agents.conntrack.remote_flows import RemoteFlows
+from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.flows import TcpState
-from rocinante.flows.extensions import cut_ms_of
+from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
 
-_SOON_MS = 5_000
+_IMMINENT_EXPIRY_MS = 5_000
 """The end of a flow is not written if its record expires within this time anyway."""
-_LONG_MS = 3_600_000
+_ESTABLISHED_TIMEOUT_MS_MIN = 3_600_000
 """An established connection has more than this time left, unless it has unacknowledged data."""
-_ASSURED, _OFFLOAD, _ESTABLISHED = int(Status.ASSURED), int(Status.OFFLOAD), int(TcpState.ESTABLISHED)
+_ASSURED, _OFFLOAD, _ESTABLISHED = int(ConntrackStatus.ASSURED), int(ConntrackStatus.OFFLOAD), int(TcpState.ESTABLISHED)
 _TCP: Final = 6
-_ENDED, _DELETED, _LOST = "ended", "deleted", "lost"
+_CAUSE_ENDED, _CAUSE_DELETED, _CAUSE_EVICTED = "ended", "deleted", "lost"
 
 
-class Table(News):
+class LocalFlows(DirtyFlows):
     """The agent's mirror of the local conntrack table, comparable to the internal cache of conntrackd.
 
     - `remote_flows` holds the latest records of other gateways, and the records that stay in the cluster after their
@@ -74,404 +74,456 @@ class Table(News):
 
     def __init__(
         self,
-        scope: Scope,
-        others: Others,
+        scope: ReplicationScope,
+        remote_flows: RemoteFlows,
         *,
         half_open: bool = True,
-        is_shared: bool = False,
-        usual_s: Sequence[int] = UNLIMITED,
+        is_active_active: bool = False,
+        default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
-        super().__init__(scope, others)
-        self._half_open, self._is_shared, self._usual_s = half_open, is_shared, usual_s
-        self._cutting: dict[bytes, int] = {}
+        super().__init__(scope, remote_flows)
+        self._half_open, self._is_active_active, self._default_timeouts_s = (
+            half_open,
+            is_active_active,
+            default_timeouts_s,
+        )
+        self._pending_deletes: dict[bytes, int] = {}
         """Flows whose entry is being deleted, mapped to the number of the preceding scan. A flow is removed on its
         destroy event or after the next scan, because the kernel does not report every deletion."""
-        self.to_cut: list[Entry] = []
+        self.entries_to_delete: list[ConntrackEntry] = []
         """Entries that the caller must delete from the kernel."""
-        self.doubtful: list[Entry] = []
+        self.entries_to_recheck: list[ConntrackEntry] = []
         """Entries that were either just deleted or belong to new connections with the same tuple. After performing the
         deletions, the caller passes those that still exist to `on_tuple_reused`."""
-        self.strict: list[Flow] = []
+        self.flows_to_set_liberal: list[LocalFlow] = []
         """Connections for which the caller must disable TCP window checks."""
-        self.short: list[tuple[Entry, int]] = []
+        self.timeouts_to_extend: list[tuple[ConntrackEntry, int]] = []
         """Entries that would expire long before their records, each with the timeout in seconds that the caller must
         set."""
-        self._deleted: dict[bytes, bytes] | None = {}
+        self._deleted_before_scan: dict[bytes, bytes] | None = {}
         """Deleted entries whose flows may still be in the cluster. Used only until the first scan ends."""
-        self._survey_ms = self.whole_ms = 0
+        self._scan_started_ms = self.last_full_scan_ms = 0
         """A scanned entry for which there was no event was created after this time."""
-        self.had_cut: Callable[[bytes, bytes], bool] | None = None
+        self.had_cut_record: Callable[[bytes, bytes], bool] | None = None
         """Returns whether the previous agent had received a given cut record. Set only until the first scan ends."""
-        self._causes = {_ENDED: 0, _DELETED: 0, _LOST: 0}
+        self._removal_counts = {_CAUSE_ENDED: 0, _CAUSE_DELETED: 0, _CAUSE_EVICTED: 0}
         """Number of entries removed prematurely since the last scan, by cause."""
 
     # --- Entries in the kernel
 
-    def found(self, entry: Entry) -> None:
+    def on_scanned_entry(self, entry: ConntrackEntry) -> None:
         """Handles an entry found by a table scan."""
-        self.seen(entry, told=False)
+        self.on_entry(entry, from_event=False)
 
-    def seen_late(self, entry: Entry) -> None:
+    def on_stale_event(self, entry: ConntrackEntry) -> None:
         """Handles an event that was queued while this process was paused. Other gateways may have newer records by
         now."""
-        self.seen(entry, told=False, late=True)
+        self.on_entry(entry, from_event=False, is_stale=True)
 
-    def seen(self, entry: Entry, *, told: bool = True, late: bool = False) -> None:
+    def on_entry(self, entry: ConntrackEntry, *, from_event: bool = True, is_stale: bool = False) -> None:
         """Updates the flow for a conntrack entry from an event or scan, and marks it dirty if it must be written.
 
         This is a hot path, so it avoids calls that would have no effect."""
-        self.tally.seen += 1
-        if not self._half_open and entry.tcp_state in HALF_OPEN:
+        self.counters.events += 1
+        if not self._half_open and entry.tcp_state in HALF_OPEN_STATES:
             return
-        if not is_carried(entry):
+        if not is_replicable(entry):
             return
-        key, value = record_of(entry, self.now_ms, self.longer_ms)
-        if self._cutting and key in self._cutting:
-            self.doubtful.append(entry)
+        key, value = entry_to_record(entry, self.now_ms, self.grace_ms)
+        if self._pending_deletes and key in self._pending_deletes:
+            self.entries_to_recheck.append(entry)
             return
         flow = self._flows.get(key)
-        if flow is not None and told and flow.value[STATE_OFFSET] in ENDED and begins_anew(value, flow.value):
-            self.forget(flow)  # the end of the previous connection with this tuple was not reported
+        if (
+            flow is not None
+            and from_event
+            and flow.value[STATE_OFFSET] in CLOSED_STATES
+            and is_tuple_reused(value, flow.value)
+        ):
+            self.remove(flow)  # the end of the previous connection with this tuple was not reported
             flow = None
         if flow is None:
-            if self._scope.exchanges(entry) and self._scope.chooses(key):
-                self._begin(key, value, entry, told=told, late=late)
+            if self._scope.is_replicated(entry) and self._scope.matches_filters(key):
+                self._add_flow(key, value, entry, from_event=from_event, is_stale=is_stale)
             return
-        flow.survey = self._survey
-        if not told and entry.timeout_s >= SHORT_S and self._has_written(flow, value):
+        flow.last_scan = self._scan_number
+        if not from_event and entry.timeout_s >= SHORT_TIMEOUT_S and self._is_unchanged_since_write(flow, value):
             return
-        if self._stands_by and entry.status & _OFFLOAD and flow.epoch != self._epoch:
+        if self._is_standby and entry.status & _OFFLOAD and flow.epoch != self._epoch:
             return  # an offloaded entry does not show whether packets arrive
         if self._orphans and (orphan := self._orphans.get(key)) is not None:
-            orphan.look(times_ms(value)[0], max(self.longer_ms // 2, ROUNDED_MS), told=told)
-        if not told and value < flow.value and self._expires_early(flow, value):
-            left_s = min((times_ms(flow.value)[0] - self.now_ms) // 1000, self._usual_s[OPEN_AT])
-            self.short.append((entry, left_s))
+            orphan.observe_deadline(
+                times_ms(value)[0], max(self.grace_ms // 2, DEADLINE_TOLERANCE_MS), from_event=from_event
+            )
+        if not from_event and value < flow.value and self._expires_early(flow, value):
+            remaining_s = min(
+                (times_ms(flow.value)[0] - self.now_ms) // 1000, self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX]
+            )
+            self.timeouts_to_extend.append((entry, remaining_s))
             # The next scan must not mistake the new deadline for traffic.
-            value = (self.now_ms + 1000 * left_s + self.longer_ms).to_bytes(8) + value[8:]
-        if told:
+            value = (self.now_ms + 1000 * remaining_s + self.grace_ms).to_bytes(8) + value[8:]
+        if from_event:
             flow.epoch = self._events_epoch
-        elif self._stands_by:
-            if self._rests(flow, value, late=late):
+        elif self._is_standby:
+            if self._can_ignore_idle(flow, value, is_stale=is_stale):
                 return
-        elif times_ms(value)[0] <= flow.given_ms + ROUNDED_MS and self._ends_soon(flow.value):
+        elif times_ms(value)[0] <= flow.installed_deadline_ms + DEADLINE_TOLERANCE_MS and self._expires_soon(
+            flow.value
+        ):
             # A record outlives its entry, and an entry installed from it outlives the record. Writing that deadline
             # would make two gateways keep extending each other's record of a dead connection.
             value = flow.value[:8] + value[8:]
-        before = flow.value
-        value = said_before(value if flow.base is None else counted_on(value, flow.base), before)
-        if len(before) > WIDE_BYTES:
-            value = with_policy(value, before, self.now_ms + self.longer_ms if told else 0)
-        is_open = value[STATE_OFFSET] == _ESTABLISHED
+        self._update_flow(flow, key, value, entry, from_event)
+
+    def _update_flow(self, flow: LocalFlow, key: bytes, value: bytes, entry: ConntrackEntry, from_event: bool) -> None:
+        """Merges a new value into a known flow, and marks the flow dirty if the cluster needs the result."""
+        previous = flow.value
+        value = inherit_from_previous(
+            value if flow.base_counters is None else add_base_counters(value, flow.base_counters), previous
+        )
+        if len(previous) > WIDE_BYTES:
+            value = inherit_policy_timeout(value, previous, self.now_ms + self.grace_ms if from_event else 0)
+        is_established = value[STATE_OFFSET] == _ESTABLISHED
         # Values start with their deadline, so `<` compares deadlines. After a packet, an established connection has a
         # timeout of at least several minutes, whereas a mark change does not extend it.
-        is_packet = told and entry.timeout_s > LAST_S
-        if is_open and (value < before or (is_packet and entry.timeout_s < self._usual_s[OPEN_AT])):
-            value = while_open(value, before, self._usual_s, self.now_ms + self.longer_ms if is_packet else 0)
-        is_news = tells_more(value, before)
-        if not is_news and (flow.written_ms < 0 or self._orphans) and self._is_missing(flow):
-            goes_on = entry.timeout_s > LAST_S or flow.written_ms != ENDED_ELSEWHERE
-            is_news = goes_on and (told or self.is_alone or entry.reply_destination in self._scope.held)
-        if is_news or self._is_old(value, flow, entry.timeout_s):
-            if entry.status & _OFFLOAD and flow.written_ms == ENDED_ELSEWHERE:  # offloading hides the entry's short timeout
-                self.short.append((entry, entry.timeout_s))
+        is_packet = from_event and entry.timeout_s > ENDED_FLOW_TIMEOUT_S
+        if is_established and (
+            value < previous or (is_packet and entry.timeout_s < self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX])
+        ):
+            value = extend_established_deadline(
+                value, previous, self._default_timeouts_s, self.now_ms + self.grace_ms if is_packet else 0
+            )
+        needs_write = state_differs(value, previous)
+        if not needs_write and (flow.written_ms < 0 or self._orphans) and self._is_missing_from_cluster(flow):
+            is_alive = entry.timeout_s > ENDED_FLOW_TIMEOUT_S or flow.written_ms != ENDED_REMOTELY
+            needs_write = is_alive and (
+                from_event or self.is_sole_forwarder or entry.reply_destination in self._scope.held_virtual
+            )
+        if needs_write or self._needs_refresh(value, flow, entry.timeout_s):
+            # Offloading hides the entry's short timeout.
+            if entry.status & _OFFLOAD and flow.written_ms == ENDED_REMOTELY:
+                self.timeouts_to_extend.append((entry, entry.timeout_s))
             flow.value = value
-            self._news[key] = flow
-            if is_open and self._is_shared:
-                self._mark_windows(flow)
+            self._dirty[key] = flow
+            if is_established and self._is_active_active:
+                self._queue_set_liberal(flow)
 
-    def _expires_early(self, flow: Flow, value: bytes) -> bool:
+    def _expires_early(self, flow: LocalFlow, value: bytes) -> bool:
         """Returns whether the first scan after a failover finds an established connection with a short timeout.
 
         The kernel shortens the timeout while data is unacknowledged, and in this case the ACK passed through another
         gateway."""
         if flow.epoch == self._epoch or flow.value[STATE_OFFSET] != _ESTABLISHED or value[STATE_OFFSET] != _ESTABLISHED:
             return False
-        is_first = self._stands_by or self._survey <= self._came_in + 1
-        deadline_ms, lasting_ms = times_ms(value)[0], times_ms(flow.value)[0]
-        return is_first and lasting_ms - deadline_ms > _LONG_MS > deadline_ms - self.now_ms
+        is_first_scan = self._is_standby or self._scan_number <= self._takeover_scan + 1
+        deadline_ms, recorded_deadline_ms = times_ms(value)[0], times_ms(flow.value)[0]
+        return (
+            is_first_scan
+            and recorded_deadline_ms - deadline_ms > _ESTABLISHED_TIMEOUT_MS_MIN > deadline_ms - self.now_ms
+        )
 
-    def _rests(self, flow: Flow, value: bytes, *, late: bool) -> bool:
+    def _can_ignore_idle(self, flow: LocalFlow, value: bytes, *, is_stale: bool) -> bool:
         """Returns whether a standby gateway can ignore an entry because it receives no packets.
 
         A new sequence number adjustment is not ignored unless another gateway has reported the end of the connection.
         After a process pause that report may still arrive, so the next scan decides."""
-        if late and flow.key in self._news:
+        if is_stale and flow.key in self._dirty:
             return False  # follow-up events of a connection that started during the pause
-        has_rested = flow.epoch != self._epoch
-        rests = flow.rests(times_ms(value)[0], ~self._epoch, self.longer_ms // 2)
-        if late and has_rested:  # the packets predate the pause, when this gateway may have been active
+        was_idle = flow.epoch != self._epoch
+        is_idle = flow.check_idle(times_ms(value)[0], ~self._epoch, self.grace_ms // 2)
+        if is_stale and was_idle:  # the packets predate the pause, when this gateway may have been active
             flow.epoch = ~self._epoch
-        if not (rests and has_rested):
+        if not (is_idle and was_idle):
             return False
-        has_ended = flow.written_ms == ENDED_ELSEWHERE and self._known(flow.key) is None
-        return late or has_ended or not shifts_later(value, flow.value)
+        has_ended = flow.written_ms == ENDED_REMOTELY and self._get_remote(flow.key) is None
+        return is_stale or has_ended or not has_newer_seqadj(value, flow.value)
 
-    def _begin(self, key: bytes, value: bytes, entry: Entry, *, told: bool, late: bool) -> None:
+    def _add_flow(self, key: bytes, value: bytes, entry: ConntrackEntry, *, from_event: bool, is_stale: bool) -> None:
         """Starts tracking a conntrack entry that has no flow yet, and marks the flow dirty if it must be written."""
         lacks_state = entry.tcp_state == NO_STATE and entry.protocol == _TCP
         if lacks_state and not (self._half_open or entry.status & _ASSURED):
             return  # an event for a half-open connection, such as a mark change, may omit the state
-        known, began_ms = self._known(key), self.now_ms if told else 0
-        if known is not None and (cut_ms := cut_ms_of(known)) is not None:
+        remote_value, created_ms = self._get_remote(key), self.now_ms if from_event else 0
+        if remote_value is not None and (cut_ms := read_cut_time_ms(remote_value)) is not None:
             # The first event of a new TCP connection always includes its state.
-            if (not told or lacks_state) and not self._has_outlived(key, known):
-                self._order_cut(key, entry)
+            if (not from_event or lacks_state) and not self._is_created_after_cut(key, remote_value):
+                self._queue_delete(key, entry)
                 return
-            known, began_ms = None, began_ms or max(self.whole_ms, cut_ms + 1)
-        if told and known is not None and begins_anew(value, known):
-            self._others.forget(key)
-            known = None
-        if told or late:
-            value = said_before(value, known or b"")  # events may omit fields, unlike scanned entries
-            if entry.timeout_s < self._usual_s[OPEN_AT]:
-                value = while_open(value, b"", self._usual_s, self.now_ms + self.longer_ms)
+            remote_value, created_ms = None, created_ms or max(self.last_full_scan_ms, cut_ms + 1)
+        if from_event and remote_value is not None and is_tuple_reused(value, remote_value):
+            self._remote_flows.remove(key)
+            remote_value = None
+        if from_event or is_stale:
+            value = inherit_from_previous(value, remote_value or b"")  # events may omit fields, unlike scanned entries
+            if entry.timeout_s < self._default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX]:
+                value = extend_established_deadline(value, b"", self._default_timeouts_s, self.now_ms + self.grace_ms)
         # An established entry with only seconds left, and no packet, was shortened by an agent because its record was
         # deleted.
-        is_ending = not told and entry.timeout_s <= LAST_S and value[STATE_OFFSET] == _ESTABLISHED and known is None
-        is_news = not is_ending and self._is_news(entry, value, known, told=told or (late and known is None))
+        is_ending = (
+            not from_event
+            and entry.timeout_s <= ENDED_FLOW_TIMEOUT_S
+            and value[STATE_OFFSET] == _ESTABLISHED
+            and remote_value is None
+        )
+        needs_write = not is_ending and self._needs_initial_write(
+            entry, value, remote_value, from_event=from_event or (is_stale and remote_value is None)
+        )
         # timeout_refresh.py needs the policy timeout now, before the flow is written.
-        if is_news and known is not None:
-            value = with_policy(value, known, self.now_ms + self.longer_ms if told else 0)
-            value = while_open(value, known, self._usual_s)
-        is_outdated = not is_news and (self._scope.is_elsewhere(entry) or is_newer(known, value, self.longer_ms))
-        rests = not told and (self._stands_by or is_outdated)
-        value = value if is_news or rests else known or value
-        epoch = NEVER if rests else self._events_epoch
-        self._flows[key] = flow = Flow(key, value, self._survey, began_ms, epoch)
+        if needs_write and remote_value is not None:
+            value = inherit_policy_timeout(value, remote_value, self.now_ms + self.grace_ms if from_event else 0)
+            value = extend_established_deadline(value, remote_value, self._default_timeouts_s)
+        is_outdated = not needs_write and (
+            self._scope.is_routed_elsewhere(entry) or is_remote_newer(remote_value, value, self.grace_ms)
+        )
+        is_idle = not from_event and (self._is_standby or is_outdated)
+        value = value if needs_write or is_idle else remote_value or value
+        epoch = NO_TRAFFIC_EPOCH if is_idle else self._events_epoch
+        self._flows[key] = flow = LocalFlow(key, value, self._scan_number, created_ms, epoch)
         self._ended.pop(key, None)
         if is_ending:
-            flow.written_ms = ENDED_ELSEWHERE
-        if is_news:
-            self._news[key] = flow
-        if self._is_shared:
-            self._mark_windows(flow)
+            flow.written_ms = ENDED_REMOTELY
+        if needs_write:
+            self._dirty[key] = flow
+        if self._is_active_active:
+            self._queue_set_liberal(flow)
 
-    def _has_outlived(self, key: bytes, cut: bytes) -> bool:
+    def _is_created_after_cut(self, key: bytes, cut_record: bytes) -> bool:
         """Returns whether a scanned entry was created after the given cut record took effect, which would have removed
         any older entry."""
-        return times_ms(cut)[1] <= self.whole_ms if self.had_cut is None else self.had_cut(key, cut)
+        return (
+            times_ms(cut_record)[1] <= self.last_full_scan_ms
+            if self.had_cut_record is None
+            else self.had_cut_record(key, cut_record)
+        )
 
-    def _mark_windows(self, flow: Flow) -> None:
+    def _queue_set_liberal(self, flow: LocalFlow) -> None:
         """Queues an established connection for disabling TCP window checks, because each active-active gateway may see
         only some of its packets."""
-        if not flow.loose and flow.value[STATE_OFFSET] == _ESTABLISHED:
-            self.strict.append(flow)
+        if not flow.is_liberal and flow.value[STATE_OFFSET] == _ESTABLISHED:
+            self.flows_to_set_liberal.append(flow)
 
-    def held(self, entry: Entry) -> bytes | None:
+    def on_queued_packet(self, entry: ConntrackEntry) -> bytes | None:
         """Handles the entry of a queued reply packet. Returns the flow's key if the packet must be held, otherwise
         None."""
-        self.seen(entry)
-        return None if self.is_safe(key := record_of(entry, self.now_ms, 0)[0]) else key
+        self.on_entry(entry)
+        return None if self.is_committed(key := entry_to_record(entry, self.now_ms, 0)[0]) else key
 
     # --- Entries removed from the kernel
 
-    def gone(self, entry: Entry, by: int = 0) -> None:
+    def on_destroy(self, entry: ConntrackEntry, deleter_port: int = 0) -> None:
         """Handles a conntrack destroy event. `deleter_port` is the netlink port ID of the socket that deleted the
         entry, or 0 if the kernel removed it."""
-        if (entry.tcp_state in HALF_OPEN and not self._half_open) or not is_carried(entry):
+        if (entry.tcp_state in HALF_OPEN_STATES and not self._half_open) or not is_replicable(entry):
             return
-        key, value = record_of(entry, self.now_ms, 0)
-        if self._cutting.pop(key, None) is not None:
+        key, value = entry_to_record(entry, self.now_ms, 0)
+        if self._pending_deletes.pop(key, None) is not None:
             return
         if (flow := self._flows.get(key)) is None:
-            if by and not self._stands_by and self._scope.exchanges(entry):
-                self._cut_unknown(key, value)
+            if deleter_port and not self._is_standby and self._scope.is_replicated(entry):
+                self._handle_untracked_deleted(key, value)
             return
-        value = said_before(counted_on(value, flow.base), flow.value)
-        if by:
-            self._causes[_DELETED] += 1
-            self._cut_off(flow, value)
+        value = inherit_from_previous(add_base_counters(value, flow.base_counters), flow.value)
+        if deleter_port:
+            self._removal_counts[_CAUSE_DELETED] += 1
+            self._handle_deleted(flow, value)
         # Before Linux 5.11, destroy events have neither timeout nor state. Established connections rarely expire, so
         # assume an eviction.
         elif entry.timeout_s or (entry.tcp_state == NO_STATE and value[STATE_OFFSET] == _ESTABLISHED):
-            self._causes[_LOST] += 1
-            self._lose(flow)
+            self._removal_counts[_CAUSE_EVICTED] += 1
+            self._handle_evicted(flow)
         else:
-            self._end(flow, value)
+            self._handle_ended(flow, value)
 
-    def _cut_off(self, flow: Flow, value: bytes) -> None:
+    def _handle_deleted(self, flow: LocalFlow, value: bytes) -> None:
         """Handles an entry that a process deleted, by cutting its connection on all gateways. `value` is its last known
         state."""
-        is_new = flow.key in self._news
-        if value[STATE_OFFSET] in ENDED:
-            self._end(flow, value)
-        elif self.forget(flow):
-            known = self._others.living(flow.key)
-            if flow.written_ms >= 0 or known is not None or not is_new or flow.is_copy:
-                self._write_cut(flow, value, times_ms(known)[1] if known is not None else 0)
-            elif self._deleted is not None:
-                self._deleted[flow.key] = value
+        is_new = flow.key in self._dirty
+        if value[STATE_OFFSET] in CLOSED_STATES:
+            self._handle_ended(flow, value)
+        elif self.remove(flow):
+            remote_value = self._remote_flows.get_live(flow.key)
+            if flow.written_ms >= 0 or remote_value is not None or not is_new or flow.is_replica:
+                self._queue_cut_record(flow, value, times_ms(remote_value)[1] if remote_value is not None else 0)
+            elif self._deleted_before_scan is not None:
+                self._deleted_before_scan[flow.key] = value
         else:
-            self._keep_record(flow)
+            self._retain_record(flow)
 
-    def _cut_unknown(self, key: bytes, value: bytes) -> None:
+    def _handle_untracked_deleted(self, key: bytes, value: bytes) -> None:
         """Handles an entry that a process deleted before any scan had found it."""
-        if self._others.living(key) is not None:
-            self._flows[key] = flow = Flow(key, value, self._survey, 0, self._epoch)
-            self._cut_off(flow, said_before(value, b""))
-        elif self._deleted is not None:
-            self._deleted[key] = value
+        if self._remote_flows.get_live(key) is not None:
+            self._flows[key] = flow = LocalFlow(key, value, self._scan_number, 0, self._epoch)
+            self._handle_deleted(flow, inherit_from_previous(value, b""))
+        elif self._deleted_before_scan is not None:
+            self._deleted_before_scan[key] = value
 
-    def _lose(self, flow: Flow) -> None:
+    def _handle_evicted(self, flow: LocalFlow) -> None:
         """Handles an entry that the kernel evicted before it expired."""
-        self.forget(flow)
-        self._keep_record(flow)
+        self.remove(flow)
+        self._retain_record(flow)
 
-    def _end(self, flow: Flow, value: bytes, *, early: bool = False) -> None:
+    def _handle_ended(self, flow: LocalFlow, value: bytes, *, early: bool = False) -> None:
         """Handles an entry that expired or, with `early`, one that was removed after its connection had ended. `value`
         is its last known state."""
-        is_unwritten = flow.key in self._news
-        if not self.forget(flow):
-            self._keep_record(flow)
+        is_unwritten = flow.key in self._dirty
+        if not self.remove(flow):
+            self._retain_record(flow)
             return
-        has_others = self._others.living(flow.key) is not None
-        if flow.written_ms < 0 and not has_others:
+        has_remote_record = self._remote_flows.get_live(flow.key) is not None
+        if flow.written_ms < 0 and not has_remote_record:
             return  # the flow was never written to the cluster
-        if has_others and not (early or is_unwritten):
-            self._others.expired(flow.key, self.now_ms + self.longer_ms)
+        if has_remote_record and not (early or is_unwritten):
+            self._remote_flows.handle_local_expiry(flow.key, self.now_ms + self.grace_ms)
             return
         if not early and flow.epoch != self._epoch:  # no packets since this gateway took over
-            self._keep_record(flow)
+            self._retain_record(flow)
             return
-        if is_unwritten or times_ms(flow.value)[0] > self.now_ms + _SOON_MS:
-            self._write_last(flow, past(value, self.now_ms))
+        if is_unwritten or times_ms(flow.value)[0] > self.now_ms + _IMMINENT_EXPIRY_MS:
+            self._queue_final_record(flow, make_end_record(value, self.now_ms))
 
-    def leave_out(self) -> None:
+    def end_out_of_scope_flows(self) -> None:
         """Ends the records of connections that turn out not to be replicated, based on new information about the host's
         addresses."""
         for flow in self.flows():
-            if (entry := entry_of(flow.key, flow.value, 0)) is not None and not self._scope.exchanges(entry):
-                self._end(flow, flow.value, early=True)
+            if (entry := record_to_entry(flow.key, flow.value, 0)) is not None and not self._scope.is_replicated(entry):
+                self._handle_ended(flow, flow.value, early=True)
 
-    def forget(self, flow: Flow) -> bool:
+    def remove(self, flow: LocalFlow) -> bool:
         """Removes a flow whose entry has been or is being removed from the kernel. Returns whether this gateway may
         write the end of the flow."""
         del self._flows[flow.key]
-        self._news.pop(flow.key, None)
-        return not self._stands_by or flow.epoch == self._epoch
+        self._dirty.pop(flow.key, None)
+        return not self._is_standby or flow.epoch == self._epoch
 
-    def ended_meanwhile(self, key: bytes, value: bytes) -> None:
+    def end_missing_flow(self, key: bytes, value: bytes) -> None:
         """Queues the end record of a flow whose entry was removed while no agent was running. `value` is its current
         record."""
-        if times_ms(value)[0] - self.longer_ms > self.now_ms:  # otherwise it may simply have expired
-            self._write_last(Flow(key, value, self._survey, 0, self._epoch), past(value, self.now_ms))
+        if times_ms(value)[0] - self.grace_ms > self.now_ms:  # otherwise it may simply have expired
+            self._queue_final_record(
+                LocalFlow(key, value, self._scan_number, 0, self._epoch), make_end_record(value, self.now_ms)
+            )
 
     # --- Changes from other gateways
 
-    def installed(self, key: bytes, value: bytes, *, created: bool = True) -> None:
+    def mark_installed(self, key: bytes, value: bytes, *, created: bool = True) -> None:
         """Records that a remote flow was installed in the kernel. `created` means that its entry is new, so its
         counters start at 0."""
         flow = self._flows.get(key)
         if flow is None:
-            flow = self._flows[key] = Flow(key, value, self._survey, times_ms(value)[1], NEVER, is_copy=True)
+            flow = self._flows[key] = LocalFlow(
+                key, value, self._scan_number, times_ms(value)[1], NO_TRAFFIC_EPOCH, is_replica=True
+            )
         # This gateway's in-flight write will overwrite the remote record.
-        elif flow.is_on_its_way and key not in self._news:
-            own, flow.survey = flow.value, self._survey
-            flow.value = while_open(merged(own, value), value, self._usual_s)
-            if flow.value[:8] != own[:8]:
-                self.news_again(flow)
+        elif flow.is_in_flight and key not in self._dirty:
+            own_value, flow.last_scan = flow.value, self._scan_number
+            flow.value = extend_established_deadline(
+                merge_remote_record(own_value, value), value, self._default_timeouts_s
+            )
+            if flow.value[:8] != own_value[:8]:
+                self.mark_dirty(flow)
         else:
-            is_poorer = self._is_poorer(value, flow)
-            flow.value, flow.survey = said_before(value, flow.value), self._survey
-            flow.written_ms, flow.earlier = -1 if self._known(key) is not None else ENDED_ELSEWHERE, ()
-            if is_poorer:
-                self.news_again(flow)
-            elif not shifts_later(flow.value, value):
-                self._news.pop(key, None)
-        flow.given_ms = times_ms(value)[0] + self.longer_ms
+            has_lost_state = self._has_lost_state(value, flow)
+            flow.value, flow.last_scan = inherit_from_previous(value, flow.value), self._scan_number
+            flow.written_ms, flow.earlier_writes_ms = -1 if self._get_remote(key) is not None else ENDED_REMOTELY, ()
+            if has_lost_state:
+                self.mark_dirty(flow)
+            elif not has_newer_seqadj(flow.value, value):
+                self._dirty.pop(key, None)
+        flow.installed_deadline_ms = times_ms(value)[0] + self.grace_ms
         if created:
-            flow.base = counters_of(flow.value)
+            flow.base_counters = get_counters(flow.value)
         if flow.epoch < 0:
-            flow.epoch = NEVER
-        flow.loose = True
+            flow.epoch = NO_TRAFFIC_EPOCH
+        flow.is_liberal = True
 
-    def cut(self, key: bytes, value: bytes) -> None:
+    def apply_cut(self, key: bytes, value: bytes) -> None:
         """Queues the entry of a flow for deletion because another gateway or an operator has cut it. A later connection
         with the same tuple is kept."""
-        cut_ms, flow = cut_ms_of(value), self._flows.get(key)
+        cut_ms, flow = read_cut_time_ms(value), self._flows.get(key)
         if flow is None or cut_ms is None:
             return
-        if flow.began_after(cut_ms):
+        if flow.is_created_after(cut_ms):
             if flow.written_ms < times_ms(value)[1]:
-                self.news_again(flow)
+                self.mark_dirty(flow)
             return
-        self.forget(flow)
-        self._order_cut(key, entry_of(key, flow.value, 0))
-        if flow.is_on_its_way or flow.written_ms >= times_ms(value)[1]:  # our own record would revive the connection
-            self._write_cut(flow, flow.value, flow.written_ms)
+        self.remove(flow)
+        self._queue_delete(key, record_to_entry(key, flow.value, 0))
+        if flow.is_in_flight or flow.written_ms >= times_ms(value)[1]:  # our own record would revive the connection
+            self._queue_cut_record(flow, flow.value, flow.written_ms)
 
-    def _order_cut(self, key: bytes, entry: Entry | None) -> None:
-        self._cutting[key] = self._survey
-        self.tally.cut += 1
+    def _queue_delete(self, key: bytes, entry: ConntrackEntry | None) -> None:
+        self._pending_deletes[key] = self._scan_number
+        self.counters.cut += 1
         if entry is not None:
-            self.to_cut.append(entry)
+            self.entries_to_delete.append(entry)
 
-    def stays(self, flow: Flow, value: bytes) -> None:
+    def reconcile_remote_record(self, flow: LocalFlow, value: bytes) -> None:
         """Reconciles a remote record with a local entry that is in the same or a later state."""
         if times_ms(value)[1] < flow.written_ms:  # concurrent writes
-            self.has_replaced(flow.key, value, flow.value)
-        elif self._is_poorer(value, flow):
-            self.news_again(flow)
-        if self._stands_by or flow.key in self._news or flow.is_on_its_way:
+            self.merge_overwritten(flow.key, value, flow.value)
+        elif self._has_lost_state(value, flow):
+            self.mark_dirty(flow)
+        if self._is_standby or flow.key in self._dirty or flow.is_in_flight:
             return
-        if is_behind(value, flow.value):
-            self.news_again(flow)
+        if is_earlier_stage(value, flow.value):
+            self.mark_dirty(flow)
         else:
             flow.value = value[:8] + flow.value[8:]  # adopt the deadline of the remote record
 
-    def _is_poorer(self, value: bytes, flow: Flow) -> bool:
+    def _has_lost_state(self, value: bytes, flow: LocalFlow) -> bool:
         """Returns whether a remote record has overwritten higher counters or a later sequence number adjustment, so
         that this gateway must rewrite the flow.
 
         This happens if the other gateway had not received the latest record. Among standby gateways, only the writer of
         that record rewrites it."""
-        if flow.is_on_its_way or (self._stands_by and flow.written_ms < 0):
+        if flow.is_in_flight or (self._is_standby and flow.written_ms < 0):
             return False
-        is_shifted = flow.written_ms >= 0 and shifts_later(flow.value, value)
-        return is_shifted or counts_more(said_before(value, flow.value), value)
+        has_lost_seqadj = flow.written_ms >= 0 and has_newer_seqadj(flow.value, value)
+        return has_lost_seqadj or counters_differ(inherit_from_previous(value, flow.value), value)
 
-    def began_anew(self, entry: Entry) -> None:
+    def on_tuple_reused(self, entry: ConntrackEntry) -> None:
         """Handles a new connection that reuses the tuple of one that was cut."""
-        self._cutting.pop(record_of(entry, self.now_ms, 0)[0], None)
-        self.seen(entry)
+        self._pending_deletes.pop(entry_to_record(entry, self.now_ms, 0)[0], None)
+        self.on_entry(entry)
 
     # --- Table scans
 
-    def begin_survey(self) -> None:
+    def start_scan(self) -> None:
         """Starts a table scan, during which the caller passes every conntrack entry to `on_scanned_entry`."""
-        self._survey, self._survey_ms = self._survey + 1, self.now_ms
+        self._scan_number, self._scan_started_ms = self._scan_number + 1, self.now_ms
 
-    def end_survey(self) -> int:
+    def finish_scan(self) -> int:
         """Completes a table scan and removes the flows that it did not find, inferring the likely cause from the events
         received.
 
         Returns the number of removed connections that may still be alive because their entries disappeared while other
         gateways carried the traffic."""
-        is_first, left = self._survey <= self._came_in + 1, 0
-        missing = [flow for flow in self._flows.values() if flow.survey < self._survey]
-        cause = max(self._causes, key=self._causes.__getitem__)
+        is_first_scan, lost_count = self._scan_number <= self._takeover_scan + 1, 0
+        missing = [flow for flow in self._flows.values() if flow.last_scan < self._scan_number]
+        cause = max(self._removal_counts, key=self._removal_counts.__getitem__)
         for flow in missing:
-            is_due = times_ms(flow.value)[0] - self.longer_ms <= self.now_ms
-            if is_due or not flow.value[FLAGS_AT] & _ASSURED:
-                self._end(flow, flow.value)
-            elif is_first and flow.epoch != self._epoch:
-                self._lose(flow)
-                left += 1
-            elif cause == _DELETED:
-                self._cut_off(flow, flow.value)
-            elif cause == _LOST:
-                self._lose(flow)
+            has_expired = times_ms(flow.value)[0] - self.grace_ms <= self.now_ms
+            if has_expired or not flow.value[STICKY_FLAGS_OFFSET] & _ASSURED:
+                self._handle_ended(flow, flow.value)
+            elif is_first_scan and flow.epoch != self._epoch:
+                self._handle_evicted(flow)
+                lost_count += 1
+            elif cause == _CAUSE_DELETED:
+                self._handle_deleted(flow, flow.value)
+            elif cause == _CAUSE_EVICTED:
+                self._handle_evicted(flow)
             else:
-                self._end(flow, flow.value, early=True)
-        self.tally.missed += len(missing)
-        self._cutting = {key: survey for key, survey in self._cutting.items() if survey == self._survey}
-        deleted, self._deleted = self._deleted or {}, None
+                self._handle_ended(flow, flow.value, early=True)
+        self.counters.missed += len(missing)
+        self._pending_deletes = {
+            key: scan_number for key, scan_number in self._pending_deletes.items() if scan_number == self._scan_number
+        }
+        deleted, self._deleted_before_scan = self._deleted_before_scan or {}, None
         for key, value in deleted.items():
             if key not in self._flows:
-                self._cut_unknown(key, value)
-        self.whole_ms = self.watched_ms = self._survey_ms
-        self.had_cut = None
-        self._causes = {_ENDED: 0, _DELETED: 0, _LOST: 0}
-        self.carried = False
-        return left
+                self._handle_untracked_deleted(key, value)
+        self.last_full_scan_ms = self.last_written_ms = self._scan_started_ms
+        self.had_cut_record = None
+        self._removal_counts = {_CAUSE_ENDED: 0, _CAUSE_DELETED: 0, _CAUSE_EVICTED: 0}
+        self.was_sole_forwarder = False
+        return lost_count

@@ -5,29 +5,29 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Final
 
-from rocinante.agents.health import Health
-from rocinante.agents.metrics import Counter, Figures, Gauge
+from rocinante.agents.health import AgentHealth
+from rocinante.agents.metrics import AgentMetrics, Counter, Gauge
 
-TABLE_FULL: Final = "the conntrack table is full"
-RAISE_MAX: Final = "raise net.netfilter.nf_conntrack_max"
+TABLE_FULL_MESSAGE: Final = "the conntrack table is full"
+RAISE_MAX_HINT: Final = "raise net.netfilter.nf_conntrack_max"
 
 
 @dataclass(frozen=True, slots=True)
-class ConntrackFigures(Figures):
+class ConntrackMetrics(AgentMetrics):
     """A snapshot of the conntrack agent's state, and its counters since startup."""
 
     agent: ClassVar = "conntrack"
 
-    active: Annotated[bool, Gauge("1 if this gateway is active (it holds the virtual address or received the `takeover` command)")]
+    active: Annotated[
+        bool, Gauge("1 if this gateway is active (it holds the virtual address or received the `takeover` command)")
+    ]
     ready: Annotated[bool, Gauge("1 if this gateway is ready to take over the flows of other gateways")]
     why: str
     """The reason why the gateway is not ready, or "" if it is."""
     flows: Annotated[int, Gauge("Local connections that are subject to replication")]
     others: Annotated[int, Gauge("Flows of other gateways that are available for installation")]
     waiting: Annotated[int, Gauge("Flows whose latest state has not been written to the cluster yet")]
-    coverage: Annotated[
-        float, Gauge("Fraction of local flows that would survive a failover now, from 0 to 1")
-    ]
+    coverage: Annotated[float, Gauge("Fraction of local flows that would survive a failover now, from 0 to 1")]
     differing: Annotated[int, Gauge("Sampled flows that were missing or different in the cluster at the last audit")]
     write_s: Annotated[float, Gauge("Latency of the last batch write to the cluster")]
     lag_s: Annotated[
@@ -42,29 +42,38 @@ class ConntrackFigures(Figures):
     overruns: Annotated[int, Counter("Overflows of the conntrack event buffer")]
     missed: Annotated[int, Counter("Changes that a table scan found but no event reported")]
     held: Annotated[int, Counter("First reply packets held to wait for their flow to be committed (--hold)")]
-    held_in_vain: Annotated[int, Counter("Held reply packets that were released before their flow was committed (--hold)")]
-    cut: Annotated[int, Counter("Connections that this gateway deleted because they were cut by an operator or another gateway")]
-    missing: Annotated[int, Gauge("Flows of other gateways that are not installed because the conntrack table is full")] = 0
+    held_in_vain: Annotated[
+        int, Counter("Held reply packets that were released before their flow was committed (--hold)")
+    ]
+    cut: Annotated[
+        int, Counter("Connections that this gateway deleted because they were cut by an operator or another gateway")
+    ]
+    missing: Annotated[
+        int, Gauge("Flows of other gateways that are not installed because the conntrack table is full")
+    ] = 0
     table_full: Annotated[bool, Gauge("1 if the conntrack table has no free entries")] = False
 
     @property
-    def counted(self) -> tuple[int, ...]:
+    def rate_counters(self) -> tuple[int, ...]:
         return self.events, self.records
 
-    def line(self, *per_s: float) -> str:
-        events_per_s, records_per_s = per_s
+    def format_line(self, *rates: float) -> str:
+        events_per_s, records_per_s = rates
         text = (
-            f"{self.flows:,} flows, {self.coverage:.1%} covered · {self.others:,} remote · {events_per_s:,.0f} events/s · {records_per_s:,.0f} records/s ({self.write_s * 1e3:.0f} ms)"
+            f"{self.flows:,} flows, {self.coverage:.1%} covered · {self.others:,} remote · {events_per_s:,.0f} "
+            f"events/s · {records_per_s:,.0f} records/s ({self.write_s * 1e3:.0f} ms)"
         )
-        return text + self.but_zeros("waiting", "missing", "failures", "refused", "overruns", "missed", "held_in_vain")
+        return text + self.format_nonzero(
+            "waiting", "missing", "failures", "refused", "overruns", "missed", "held_in_vain"
+        )
 
-    def health(self) -> Health:
+    def health(self) -> AgentHealth:
         role = "active" if self.active else "standby"
-        about = f"{role}, {self.flows:,} flows, {self.others:,} remote"
-        return Health(self.ready, self.why, about, self.waiting, self.lag_s, self.coverage)
+        summary = f"{role}, {self.flows:,} flows, {self.others:,} remote"
+        return AgentHealth(self.ready, self.why, summary, self.waiting, self.lag_s, self.coverage)
 
-    def reported_health(self) -> Health:
+    def reported_health(self) -> AgentHealth:
         health = self.health()
         if health.ready and (self.table_full or self.missing):
-            return health._replace(ready=False, problem=f"{TABLE_FULL}: {RAISE_MAX}")
+            return health._replace(ready=False, problem=f"{TABLE_FULL_MESSAGE}: {RAISE_MAX_HINT}")
         return health

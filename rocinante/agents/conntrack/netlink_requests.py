@@ -12,230 +12,278 @@ from functools import cache
 from typing import Final
 
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.entry import DELETED, GET, ICMP, NEW, PORTS, UNLIMITED, Entry, Status, usual_at
-from rocinante.agents.conntrack.netlink import ATTRIBUTE, Layout, Place, attribute
+from rocinante.agents.conntrack.entry import (
+    CT_DELETE,
+    CT_GET,
+    CT_NEW,
+    ICMP_ECHO_TYPES,
+    PORT_PROTOCOLS,
+    UNKNOWN_TIMEOUTS,
+    ConntrackEntry,
+    ConntrackStatus,
+    timeout_index,
+)
+from rocinante.agents.conntrack.netlink import ATTRIBUTE, MessageLayout, ValuePosition, encode_attribute
 from rocinante.flows import TcpState
-from rocinante.flows.extensions import Extra, pack_extras, unpack_extras
+from rocinante.flows.extensions import ExtensionKind, pack_extensions, unpack_extensions
 
 _TCP: Final = 6
-_KEPT: Final = int(Status.SEEN_REPLY | Status.ASSURED)
-_CONFIRMED: Final = int(Status.CONFIRMED)
+_REPLICATED_STATUS: Final = int(ConntrackStatus.SEEN_REPLY | ConntrackStatus.ASSURED)
+_CONFIRMED: Final = int(ConntrackStatus.CONFIRMED)
 """The CONFIRMED status bit, which every entry in the table has. The kernel treats a status without it as an attempt to
 clear the bit, and rejects the request."""
 _LIBERAL: Final = 0x0A
 """The TCP flags IP_CT_TCP_FLAG_SACK_PERM and IP_CT_TCP_FLAG_BE_LIBERAL."""
-_CLOSES: Final = 0x04
+_CLOSE_INIT: Final = 0x04
 """IP_CT_TCP_FLAG_CLOSE_INIT. With this flag, a SYN that reuses the tuple of a closed connection starts a new
 connection. Without it, the kernel would keep using the old entry and its sequence number adjustments."""
 _STATE_MAX: Final = int(TcpState.SYN_SENT2)
 _FAMILY: Final = {4: 2, 16: 10}
 """Maps an address length in bytes to AF_INET or AF_INET6."""
 _NESTED: Final = 0x8000
-_SEQUENCE: Final = Place(8, "I", 0)
+_SEQUENCE: Final = ValuePosition(8, "I", 0)
 _LENGTH: Final = struct.Struct("=I")
 
 
-_Part = tuple[int, "str | bytes | list[_Part]"]
+_AttributeSpec = tuple[int, "str | bytes | list[_AttributeSpec]"]
 """Specification of an attribute: its type, and either a value format, a constant value or a list of nested
 attributes."""
 
 
-def _encoded(parts: Sequence[_Part], at: int = 0) -> tuple[bytes, list[Place]]:
+def _encode_template(specs: Sequence[_AttributeSpec], offset: int = 0) -> tuple[bytes, list[ValuePosition]]:
     """Encodes attributes with zeros in place of their values. Returns the bytes and the positions of the values,
     assuming that the attributes start at `offset`."""
-    text, places = b"", list[Place]()
-    for kind, value in parts:
-        begin = at + len(text) + ATTRIBUTE.size
+    encoded, positions = b"", list[ValuePosition]()
+    for kind, value in specs:
+        value_offset = offset + len(encoded) + ATTRIBUTE.size
         if isinstance(value, list):
-            inside, its_places = _encoded(value, begin)
-            text += attribute(kind | _NESTED, inside)
-            places += its_places
+            nested, nested_positions = _encode_template(value, value_offset)
+            encoded += encode_attribute(kind | _NESTED, nested)
+            positions += nested_positions
         elif isinstance(value, str):
-            text += attribute(kind, bytes(struct.calcsize(value)))
-            places.append(Place(begin, value, 0))
+            encoded += encode_attribute(kind, bytes(struct.calcsize(value)))
+            positions.append(ValuePosition(value_offset, value, 0))
         else:
-            text += attribute(kind, value)
-    return text, places
+            encoded += encode_attribute(kind, value)
+    return encoded, positions
 
 
-def _layout(kind: int, flags: int, width: int, *parts: _Part) -> Layout:
+def _build_request_layout(kind: int, flags: int, width: int, *specs: _AttributeSpec) -> MessageLayout:
     """Builds the layout of a request for addresses of `width` bytes. The first value of the layout is the sequence
     number."""
-    text, places = _encoded(parts, netlink.HEADER_BYTES + 4)
-    message = netlink.request(kind, flags, bytes((_FAMILY[width], 0, 0, 0)) + text)
-    return Layout(message, [_SEQUENCE, *places])
+    encoded, positions = _encode_template(specs, netlink.HEADER_BYTES + 4)
+    message = netlink.encode_request(kind, flags, bytes((_FAMILY[width], 0, 0, 0)) + encoded)
+    return MessageLayout(message, [_SEQUENCE, *positions])
 
 
-def _tuple(kind: int, width: int, protocol: int, *, answer: bool = False) -> _Part:
+def _build_tuple_spec(kind: int, width: int, protocol: int, *, reply: bool = False) -> _AttributeSpec:
     """Returns the specification of a tuple attribute. Its values are the source and destination addresses, followed by
     the ports or ICMP identifier if the protocol has them."""
-    first = 1 if width == 4 else 3
-    inside: list[_Part] = [(1, bytes((protocol,)))]
-    if protocol in ICMP:
-        identifier, of_type, code = (4, 5, 6) if protocol == 1 else (7, 8, 9)
-        request = ICMP[protocol]
-        answering = 0 if protocol == 1 else request + 1
-        inside += [(of_type, bytes((answering if answer else request,))), (code, b"\0"), (identifier, "H")]
-    elif protocol in PORTS:
-        inside += [(2, "H"), (3, "H")]
-    return kind, [(1, [(first, f"{width}s"), (first + 1, f"{width}s")]), (2, inside)]
+    source_type = 1 if width == 4 else 3
+    nested: list[_AttributeSpec] = [(1, bytes((protocol,)))]
+    if protocol in ICMP_ECHO_TYPES:
+        id_attribute, type_attribute, code_attribute = (4, 5, 6) if protocol == 1 else (7, 8, 9)
+        request_type = ICMP_ECHO_TYPES[protocol]
+        reply_type = 0 if protocol == 1 else request_type + 1
+        nested += [
+            (type_attribute, bytes((reply_type if reply else request_type,))),
+            (code_attribute, b"\0"),
+            (id_attribute, "H"),
+        ]
+    elif protocol in PORT_PROTOCOLS:
+        nested += [(2, "H"), (3, "H")]
+    return kind, [(1, [(source_type, f"{width}s"), (source_type + 1, f"{width}s")]), (2, nested)]
 
 
-def _translation(kind: int, width: int, protocol: int) -> _Part:
+def _build_nat_spec(kind: int, width: int, protocol: int) -> _AttributeSpec:
     """Returns the specification of a NAT attribute. Its values are the address and then the port or ICMP identifier
     twice, because the kernel expects a range."""
-    ports: list[_Part] = [(3, [(1, "H"), (2, "H")])] if protocol in PORTS or protocol in ICMP else []
+    ports: list[_AttributeSpec] = (
+        [(3, [(1, "H"), (2, "H")])] if protocol in PORT_PROTOCOLS or protocol in ICMP_ECHO_TYPES else []
+    )
     return kind, [(1 if width == 4 else 4, f"{width}s"), *ports]
 
 
-def _flags(flags: int) -> list[_Part]:
+def _build_tcp_flags_spec(flags: int) -> list[_AttributeSpec]:
     """Returns the attributes that set TCP flags. Each direction has a flags byte and a mask byte that selects the flags
     to change."""
     return [(4, bytes((flags, flags))), (5, bytes((flags, flags)))]
 
 
-_STATUS, _TIMEOUT, _MARK, _OF_ZONE = _NUMBERS = (3, "I"), (7, "I"), (8, "I"), (18, "H")
-_TCP_STATE: Final[_Part] = (4, [(1, [(1, "B"), *_flags(_LIBERAL | _CLOSES)])])
+_STATUS, _TIMEOUT, _MARK, _ZONE = _SCALAR_SPECS = (3, "I"), (7, "I"), (8, "I"), (18, "H")
+_TCP_STATE: Final[_AttributeSpec] = (4, [(1, [(1, "B"), *_build_tcp_flags_spec(_LIBERAL | _CLOSE_INIT)])])
 
 
 @cache
-def _creating(width: int, protocol: int, zoned: bool, source: bool, destination: bool) -> Layout:
-    parts = [_tuple(1, width, protocol), _tuple(2, width, protocol, answer=True), *_NUMBERS[: 3 + zoned]]
-    parts += [_TCP_STATE] * (protocol == _TCP)
-    parts += [_translation(6, width, protocol)] * source + [_translation(13, width, protocol)] * destination
-    return _layout(NEW, netlink.CREATE | netlink.EXCLUSIVE, width, *parts)
+def _build_create_layout(width: int, protocol: int, has_zone: bool, has_snat: bool, has_dnat: bool) -> MessageLayout:
+    specs = [
+        _build_tuple_spec(1, width, protocol),
+        _build_tuple_spec(2, width, protocol, reply=True),
+        *_SCALAR_SPECS[: 3 + has_zone],
+    ]
+    specs += [_TCP_STATE] * (protocol == _TCP)
+    specs += [_build_nat_spec(6, width, protocol)] * has_snat + [_build_nat_spec(13, width, protocol)] * has_dnat
+    return _build_request_layout(CT_NEW, netlink.CREATE | netlink.EXCLUSIVE, width, *specs)
 
 
-class _Order:
+class _EntryRequest:
     """Encodes one type of request for an existing conntrack entry.
 
     `specs` are the attributes that follow the tuple. With `reply`, the entry is identified by its reply tuple."""
 
-    def __init__(self, kind: int, *parts: _Part, answer: bool = False) -> None:
-        self._kind, self._parts, self._answer = kind, parts, answer
-        self._layouts: dict[tuple[int, int, bool], Layout] = {}
+    def __init__(self, kind: int, *specs: _AttributeSpec, reply: bool = False) -> None:
+        self._kind, self._specs, self._reply = kind, specs, reply
+        self._layouts: dict[tuple[int, int, bool], MessageLayout] = {}
 
-    def __call__(self, entry: Entry, sequence: int, *values: int) -> bytes:
+    def __call__(self, entry: ConntrackEntry, sequence: int, *values: int) -> bytes:
         """Encodes the request for `entry`. `values` fill in the attributes that follow the tuple."""
-        which = width, protocol, zoned = len(entry.source), entry.protocol, entry.zone != 0
-        if (layout := self._layouts.get(which)) is None:
-            way = _tuple(2 if self._answer else 1, width, protocol, answer=self._answer)
-            layout = _layout(self._kind, 0, width, way, *self._parts, *[_OF_ZONE] * zoned)
-            self._layouts[which] = layout
-        if self._answer:
-            ends, ports = entry[4:6], entry[6:8]
+        layout_key = width, protocol, has_zone = len(entry.source), entry.protocol, entry.zone != 0
+        if (layout := self._layouts.get(layout_key)) is None:
+            tuple_spec = _build_tuple_spec(2 if self._reply else 1, width, protocol, reply=self._reply)
+            layout = _build_request_layout(self._kind, 0, width, tuple_spec, *self._specs, *[_ZONE] * has_zone)
+            self._layouts[layout_key] = layout
+        if self._reply:
+            addresses, ports = entry[4:6], entry[6:8]
         else:
-            ends, ports = entry[:2], entry[2:4]
-        given = ports if protocol in PORTS else ports[:1] if protocol in ICMP else ()
-        return layout.write(sequence, *ends, *given, *values, *((entry.zone,) if zoned else ()))
+            addresses, ports = entry[:2], entry[2:4]
+        port_values = ports if protocol in PORT_PROTOCOLS else ports[:1] if protocol in ICMP_ECHO_TYPES else ()
+        return layout.write(sequence, *addresses, *port_values, *values, *((entry.zone,) if has_zone else ()))
 
 
-PROLONG: Final = _Order(NEW, _TIMEOUT)
-LOOSEN: Final = _Order(NEW, (4, [(1, _flags(_LIBERAL))]))
+SET_TIMEOUT: Final = _EntryRequest(CT_NEW, _TIMEOUT)
+SET_LIBERAL: Final = _EntryRequest(CT_NEW, (4, [(1, _build_tcp_flags_spec(_LIBERAL))]))
 """Request that disables window checks for a TCP entry and changes nothing else."""
-DELETE, DELETE_BY_ANSWER = _Order(DELETED), _Order(DELETED, answer=True)
-FIND, FIND_BY_ANSWER = _Order(GET), _Order(GET, answer=True)
-_MARK_SEEN: Final = _Order(NEW, _STATUS)
-_CHANGE: Final = _Order(NEW, _STATUS, _TIMEOUT, _MARK)
-_CHANGE_TCP: Final = _Order(NEW, _STATUS, _TIMEOUT, _MARK, _TCP_STATE)
+DELETE, DELETE_BY_REPLY = _EntryRequest(CT_DELETE), _EntryRequest(CT_DELETE, reply=True)
+FIND, FIND_BY_REPLY = _EntryRequest(CT_GET), _EntryRequest(CT_GET, reply=True)
+_SET_STATUS: Final = _EntryRequest(CT_NEW, _STATUS)
+_UPDATE: Final = _EntryRequest(CT_NEW, _STATUS, _TIMEOUT, _MARK)
+_UPDATE_TCP: Final = _EntryRequest(CT_NEW, _STATUS, _TIMEOUT, _MARK, _TCP_STATE)
 
 
-def creating(entry: Entry, sequence: int, usual_s: Sequence[int] = UNLIMITED) -> bytes:
+def encode_create(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS) -> bytes:
     """Encodes a request that creates another gateway's entry, including its NAT mapping. The kernel returns EEXIST if
     an entry exists for either direction.
 
     A record outlives its entry, so the timeout is capped at the one that a packet would set, according to
     `default_timeouts_s` (entry.py). A longer one would be mistaken for a policy timeout."""
     (
-        source, destination, source_port, destination_port, answering, answered, answering_port, answered_port,
+        source, destination, source_port, destination_port,
+        reply_source, reply_destination, reply_source_port, reply_destination_port,
         protocol, zone, status, timeout_s, mark, tcp_state, *_, extras,
     ) = entry  # fmt: skip
-    usual = usual_s[protocol | (status & 4) << 6]
-    if timeout_s > usual:
-        timeout_s = min(timeout_s, _longest_s(extras, usual)) if extras else usual
-    ends: tuple[object, ...]
-    there: tuple[object, ...]
-    back: tuple[object, ...]
-    said: tuple[object, ...] = (status & _KEPT | _CONFIRMED, timeout_s, mark)
+    default_s = default_timeouts_s[protocol | (status & 4) << 6]
+    if timeout_s > default_s:
+        timeout_s = min(timeout_s, _get_max_timeout_s(extras, default_s)) if extras else default_s
+    tuple_values: tuple[object, ...]
+    snat_values: tuple[object, ...]
+    dnat_values: tuple[object, ...]
+    values: tuple[object, ...] = (status & _REPLICATED_STATUS | _CONFIRMED, timeout_s, mark)
     if zone:
-        said += (zone,)
+        values += (zone,)
     if protocol == _TCP:
-        said += (tcp_state if tcp_state <= _STATE_MAX else 0,)
-    from_elsewhere = answered != source or answered_port != source_port
-    to_elsewhere = answering != destination or answering_port != destination_port
-    if protocol in PORTS:
-        ends = (source, destination, source_port, destination_port, destination, source, destination_port, source_port)
-        there, back = (answered, answered_port, answered_port), (answering, answering_port, answering_port)
-    elif protocol in ICMP:
-        to_elsewhere = answering != destination
-        ends = (source, destination, source_port, destination, source, source_port)
-        there, back = (answered, answered_port, answered_port), (answering, answering_port, answering_port)
+        values += (tcp_state if tcp_state <= _STATE_MAX else 0,)
+    has_snat = reply_destination != source or reply_destination_port != source_port
+    has_dnat = reply_source != destination or reply_source_port != destination_port
+    if protocol in PORT_PROTOCOLS:
+        tuple_values = (
+            source,
+            destination,
+            source_port,
+            destination_port,
+            destination,
+            source,
+            destination_port,
+            source_port,
+        )
+        snat_values, dnat_values = (
+            (reply_destination, reply_destination_port, reply_destination_port),
+            (reply_source, reply_source_port, reply_source_port),
+        )
+    elif protocol in ICMP_ECHO_TYPES:
+        has_dnat = reply_source != destination
+        tuple_values = (source, destination, source_port, destination, source, source_port)
+        snat_values, dnat_values = (
+            (reply_destination, reply_destination_port, reply_destination_port),
+            (reply_source, reply_source_port, reply_source_port),
+        )
     else:
-        ends, there, back = (source, destination, destination, source), (answered,), (answering,)
-    if from_elsewhere:
-        said += there
-    if to_elsewhere:
-        said += back
-    text = _creating(len(source), protocol, zone != 0, from_elsewhere, to_elsewhere).write(sequence, *ends, *said)
-    return _with(text, extras) if extras else text
+        tuple_values, snat_values, dnat_values = (
+            (source, destination, destination, source),
+            (reply_destination,),
+            (reply_source,),
+        )
+    if has_snat:
+        values += snat_values
+    if has_dnat:
+        values += dnat_values
+    encoded = _build_create_layout(len(source), protocol, zone != 0, has_snat, has_dnat).write(
+        sequence, *tuple_values, *values
+    )
+    return _append_extras(encoded, extras) if extras else encoded
 
 
-def _longest_s(extras: bytes, usual_s: int) -> int:
-    return max(int.from_bytes(unpack_extras(extras).get(Extra.TIMEOUT, b"")), usual_s)
+def _get_max_timeout_s(extras: bytes, default_s: int) -> int:
+    return max(int.from_bytes(unpack_extensions(extras).get(ExtensionKind.TIMEOUT, b"")), default_s)
 
 
-def _with(message: bytes, extras: bytes, *, helper: bool = True) -> bytes:
+def _append_extras(message: bytes, extras: bytes, *, with_helper: bool = True) -> bytes:
     """Appends the extension fields that the kernel accepts to a request. A helper can be assigned only to a new
     entry."""
-    facts, parts = unpack_extras(extras), []
-    if len(adjusted := facts.get(Extra.ADJUSTED, b"")) == 24:
-        parts += [_numbers(15, adjusted[:12]), _numbers(16, adjusted[12:])]
-    if len(synproxy := facts.get(Extra.SYNPROXY, b"")) == 12:
-        parts.append(_numbers(24, synproxy))
-    if helper and Extra.HELPER in facts:
-        parts.append(attribute(5 | _NESTED, attribute(1, facts[Extra.HELPER] + b"\0")))
-    if Extra.LABELS in facts:
-        parts.append(attribute(22, facts[Extra.LABELS]))
-    message += b"".join(parts)
+    fields, attributes = unpack_extensions(extras), []
+    if len(seqadj := fields.get(ExtensionKind.SEQ_ADJUST, b"")) == 24:
+        attributes += [_encode_u32_triple(15, seqadj[:12]), _encode_u32_triple(16, seqadj[12:])]
+    if len(synproxy := fields.get(ExtensionKind.SYNPROXY, b"")) == 12:
+        attributes.append(_encode_u32_triple(24, synproxy))
+    if with_helper and ExtensionKind.HELPER in fields:
+        attributes.append(encode_attribute(5 | _NESTED, encode_attribute(1, fields[ExtensionKind.HELPER] + b"\0")))
+    if ExtensionKind.LABELS in fields:
+        attributes.append(encode_attribute(22, fields[ExtensionKind.LABELS]))
+    message += b"".join(attributes)
     return _LENGTH.pack(len(message)) + message[_LENGTH.size :]
 
 
-def _numbers(kind: int, numbers: bytes) -> bytes:
+def _encode_u32_triple(kind: int, numbers: bytes) -> bytes:
     """Encodes a nested attribute that contains three u32 values."""
-    return attribute(kind | _NESTED, b"".join(attribute(at // 4 + 1, numbers[at : at + 4]) for at in (0, 4, 8)))
+    return encode_attribute(
+        kind | _NESTED,
+        b"".join(encode_attribute(offset // 4 + 1, numbers[offset : offset + 4]) for offset in (0, 4, 8)),
+    )
 
 
-def without_helper(entry: Entry) -> Entry | None:
+def strip_helper(entry: ConntrackEntry) -> ConntrackEntry | None:
     """Returns the entry without its conntrack helper, for a kernel that lacks that helper, or None if the entry has
     none."""
-    facts = unpack_extras(entry.extras)
-    if facts.pop(Extra.HELPER, None) is None:
+    fields = unpack_extensions(entry.extras)
+    if fields.pop(ExtensionKind.HELPER, None) is None:
         return None
-    return entry._replace(extras=pack_extras(facts))
+    return entry._replace(extras=pack_extensions(fields))
 
 
-def changing(entry: Entry, sequence: int, usual_s: Sequence[int] = UNLIMITED) -> bytes:
+def encode_update(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS) -> bytes:
     """Encodes a request that updates the state, timeout, mark and sequence number adjustments of an existing entry. The
     NAT mapping cannot be changed.
 
     If a local helper (FTP, SIP) created the entry, the status must include `ConntrackStatus.EXPECTED`, or the kernel
     rejects the request."""
-    timeout_s = min(entry.timeout_s, _longest_s(entry.extras, usual_s[usual_at(entry.protocol, entry.status)]))
-    values = entry.status & (_KEPT | Status.EXPECTED) | _CONFIRMED, timeout_s, entry.mark
+    timeout_s = min(
+        entry.timeout_s,
+        _get_max_timeout_s(entry.extras, default_timeouts_s[timeout_index(entry.protocol, entry.status)]),
+    )
+    values = entry.status & (_REPLICATED_STATUS | ConntrackStatus.EXPECTED) | _CONFIRMED, timeout_s, entry.mark
     if entry.protocol == _TCP:
-        text = _CHANGE_TCP(entry, sequence, *values, entry.tcp_state if entry.tcp_state <= _STATE_MAX else 0)
+        encoded = _UPDATE_TCP(entry, sequence, *values, entry.tcp_state if entry.tcp_state <= _STATE_MAX else 0)
     else:
-        text = _CHANGE(entry, sequence, *values)
-    return _with(text, entry.extras, helper=False) if entry.extras else text
+        encoded = _UPDATE(entry, sequence, *values)
+    return _append_extras(encoded, entry.extras, with_helper=False) if entry.extras else encoded
 
 
-def marking_seen(entry: Entry, sequence: int) -> bytes:
+def encode_set_status(entry: ConntrackEntry, sequence: int) -> bytes:
     """Encodes a request that sets only the status of an existing entry.
 
     The kernel rejects it for an entry that a helper created. It also rejects a full update of such an entry, but only
     after changing the timeout, so this request is sent first."""
-    return _MARK_SEEN(entry, sequence, entry.status & _KEPT | _CONFIRMED)
+    return _SET_STATUS(entry, sequence, entry.status & _REPLICATED_STATUS | _CONFIRMED)
 
 
-DUMP: Final = netlink.request(GET, netlink.DUMP, bytes(4))
+DUMP: Final = netlink.encode_request(CT_GET, netlink.DUMP, bytes(4))
 """Request that dumps the entire conntrack table."""

@@ -16,154 +16,165 @@ from math import inf
 from typing import Final, NamedTuple
 
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.bounds import DATAGRAM_BYTES, HELD_PACKETS_MAX, HELD_S, READ_EVENTS_MAX
-from rocinante.agents.conntrack.ctnetlink import Installer, opened
-from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.local_flows import Table
-from rocinante.agents.conntrack.netlink import MalformedMessage, attribute, values_of
+from rocinante.agents.conntrack.bounds import DATAGRAM_BYTES, HELD_PACKETS_MAX, HOLD_TIMEOUT_S, READ_EVENTS_MAX
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient, open_netfilter_socket
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.netlink import MalformedMessage, encode_attribute, parse_attributes
 from rocinante.agents.errors import AgentError
-from rocinante.agents.sniffer.packet import HEADERS, Malformed
+from rocinante.agents.sniffer.packet import IP_HEADER_PARSERS, MalformedPacket
 
-_WITH_PORTS: Final = frozenset({6, 17, 136})
+_PORT_PROTOCOLS: Final = frozenset({6, 17, 136})
 """Protocols whose header starts with the source and destination ports: TCP, UDP and UDP-Lite."""
 _PORTS: Final = struct.Struct(">HH")
-_DOUBTS_S: Final = 30.0
+_MISSING_RULE_WARNING_S: Final = 30.0
 
 
-class Holding:
+class ReplyHolder:
     """Holds reply packets in an NFQUEUE until their flows are committed to the cluster. `monotonic` returns seconds."""
 
-    def __init__(self, queue: Queue, installer: Installer, table: Table, monotonic: Callable[[], float]) -> None:
-        self._queue, self._installer, self._table, self._monotonic = queue, installer, table, monotonic
-        self._held: dict[int, tuple[bytes, float]] = {}
+    def __init__(
+        self, queue: NetfilterQueue, ctnetlink: CtnetlinkClient, local_flows: LocalFlows, monotonic: Callable[[], float]
+    ) -> None:
+        self._queue, self._ctnetlink, self._local_flows, self._monotonic = queue, ctnetlink, local_flows, monotonic
+        self._held_packets: dict[int, tuple[bytes, float]] = {}
         """Maps each held packet ID to its flow key and release deadline, oldest first."""
-        self._doubts_at_s = self._monotonic() + _DOUBTS_S
+        self._warn_at_s = self._monotonic() + _MISSING_RULE_WARNING_S
         """Time at which the agent warns about a missing firewall rule if no packet has been queued. Infinite once a
         packet has arrived or the warning was issued."""
-        self.held = self.in_vain = 0
+        self.held = self.released_early = 0
         """Number of packets held since startup, and how many of them were released before their flow was committed."""
 
     def fileno(self) -> int:
         return self._queue.fileno()
 
-    def read(self, *, passes: bool) -> None:
+    def read(self, *, release_all: bool) -> None:
         """Reads newly queued packets and holds those whose flow is not committed yet. With `release_all`, releases all
         of them immediately."""
-        until_s, free = self._monotonic() + HELD_S, []
-        for number, start in self._queue.packets(READ_EVENTS_MAX):
-            self._doubts_at_s = inf
-            answer = None if passes else answer_of(start)
-            entry = None if answer is None else self._installer.look([answer]).get(0)
-            key = None if entry is None else self._table.held(entry)
+        deadline_s, to_release = self._monotonic() + HOLD_TIMEOUT_S, []
+        for packet_id, prefix in self._queue.read_packets(READ_EVENTS_MAX):
+            self._warn_at_s = inf
+            reply = None if release_all else parse_packet_tuple(prefix)
+            entry = None if reply is None else self._ctnetlink.look_up([reply]).get(0)
+            key = None if entry is None else self._local_flows.on_queued_packet(entry)
             if key is None:
-                free.append(number)
+                to_release.append(packet_id)
             else:
-                self._held[number] = key, until_s
+                self._held_packets[packet_id] = key, deadline_s
                 self.held += 1
-        self._queue.let_go(free)
+        self._queue.accept_packets(to_release)
 
-    def go_on(self, *, passes: bool) -> None:
+    def release_due_packets(self, *, release_all: bool) -> None:
         """Releases the held packets whose flow is committed or whose deadline has passed."""
-        if not self._held:
+        if not self._held_packets:
             return
         now_s = self._monotonic()
-        free = []
-        for number, (key, until_s) in self._held.items():
-            if self._table.is_safe(key):
-                free.append(number)
-            elif passes or now_s >= until_s:
-                free.append(number)
-                self.in_vain += 1
-        for number in free:
-            del self._held[number]
-        self._queue.let_go(free)
+        to_release = []
+        for packet_id, (key, deadline_s) in self._held_packets.items():
+            if self._local_flows.is_committed(key):
+                to_release.append(packet_id)
+            elif release_all or now_s >= deadline_s:
+                to_release.append(packet_id)
+                self.released_early += 1
+        for packet_id in to_release:
+            del self._held_packets[packet_id]
+        self._queue.accept_packets(to_release)
 
-    def doubts(self) -> bool:
+    def should_warn_missing_rule(self) -> bool:
         """Returns True once if no packet has been queued for some time after startup, which suggests that the firewall
         rule is missing."""
-        if self._monotonic() < self._doubts_at_s:
+        if self._monotonic() < self._warn_at_s:
             return False
-        self._doubts_at_s = inf
+        self._warn_at_s = inf
         return True
 
     @property
-    def patience_s(self) -> float:
+    def poll_timeout_s(self) -> float:
         """Seconds until `release_due_packets` must be called again."""
-        return next((max(until_s - self._monotonic(), 0.0) for _, until_s in self._held.values()), HELD_S)
+        return next(
+            (max(deadline_s - self._monotonic(), 0.0) for _, deadline_s in self._held_packets.values()), HOLD_TIMEOUT_S
+        )
 
     def close(self) -> None:
         """Releases all packets and closes the queue. Safe to call more than once."""
         if self.fileno() < 0:
             return
-        self.read(passes=True)
-        self.go_on(passes=True)
+        self.read(release_all=True)
+        self.release_due_packets(release_all=True)
         self._queue.close()
 
 
-def answer_of(start: bytes) -> Entry | None:
+def parse_packet_tuple(prefix: bytes) -> ConntrackEntry | None:
     """Returns an entry that contains only the addresses and ports of a packet, or None if the packet has no ports or
     `prefix` is truncated before them."""
     try:
-        protocol, source, destination, _, ports_at, _, offset, _ = HEADERS[start[0] >> 4](start)
-        port, its_port = _PORTS.unpack_from(start, ports_at)
-    except (Malformed, struct.error, LookupError):
+        protocol, source, destination, _, ports_offset, _, fragment_offset, _ = IP_HEADER_PARSERS[prefix[0] >> 4](
+            prefix
+        )
+        source_port, destination_port = _PORTS.unpack_from(prefix, ports_offset)
+    except (MalformedPacket, struct.error, LookupError):
         return None
-    if offset or protocol not in _WITH_PORTS:
+    if fragment_offset or protocol not in _PORT_PROTOCOLS:
         return None
-    return Entry(source, destination, port, its_port, protocol=protocol)
+    return ConntrackEntry(source, destination, source_port, destination_port, protocol=protocol)
 
 
 _PACKET, _VERDICT, _CONFIGURE = 0x300, 0x301, 0x302
 _BIND: Final = struct.pack(">BxH", 1, 0)
-_COPY: Final = struct.pack(">IB", 128, 2)
+_COPY_PARAMS: Final = struct.pack(">IB", 128, 2)
 """Queue copy settings: the number of leading bytes of each packet that the agent receives, enough for its addresses and
 ports."""
 _FLAGS: Final = 0x5
 """NFQA_CFG_F_FAIL_OPEN, which accepts packets while the queue is full, and NFQA_CFG_F_GSO, which avoids segmenting
 large packets."""
 _HEADER, _PAYLOAD = 0, 1
-_TREE: Final = {1: _HEADER, 10: _PAYLOAD}
+_ATTRIBUTE_TREE: Final = {1: _HEADER, 10: _PAYLOAD}
 _ACCEPT: Final = 1
-_NO_ERRORS: Final = 5
+_NETLINK_NO_ENOBUFS: Final = 5
 """Socket option that suppresses the ENOBUFS error when messages are lost."""
-_TAKEN: Final = frozenset({errno.EPERM, errno.EBUSY})
+_QUEUE_IN_USE_ERRNOS: Final = frozenset({errno.EPERM, errno.EBUSY})
 
 
-class Packet(NamedTuple):
+class QueuedPacket(NamedTuple):
     """A packet that is waiting for a verdict in an NFQUEUE."""
-    number: int
+
+    packet_id: int
     """The packet's ID in the queue, which is used to release it."""
-    start: bytes
+    prefix: bytes
     """The first bytes of the packet, starting at the IP header."""
 
 
-class Queue:
+class NetfilterQueue:
     """A bound NFQUEUE. `queue_number` is the number used in the firewall rule. The constructor raises `AgentError`."""
 
-    def __init__(self, number: int) -> None:
-        self._resource = struct.pack(">BBH", 0, 0, number)
-        self._socket = opened()
-        self._socket.setsockopt(netlink.SOL_NETLINK, _NO_ERRORS, 1)
+    def __init__(self, queue_number: int) -> None:
+        self._resource = struct.pack(">BBH", 0, 0, queue_number)
+        self._socket = open_netfilter_socket()
+        self._socket.setsockopt(netlink.SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
         flags = struct.pack(">I", _FLAGS)
-        self._configure(number, attribute(1, _BIND))
-        self._configure(number, attribute(2, _COPY))
-        self._configure(number, attribute(3, struct.pack(">I", HELD_PACKETS_MAX)))
-        self._configure(number, attribute(4, flags) + attribute(5, flags))
+        self._configure(queue_number, encode_attribute(1, _BIND))
+        self._configure(queue_number, encode_attribute(2, _COPY_PARAMS))
+        self._configure(queue_number, encode_attribute(3, struct.pack(">I", HELD_PACKETS_MAX)))
+        self._configure(queue_number, encode_attribute(4, flags) + encode_attribute(5, flags))
 
-    def _configure(self, number: int, attributes: bytes) -> None:
-        self._socket.send(netlink.request(_CONFIGURE, netlink.ACKNOWLEDGE, self._resource + attributes))
-        for error, _ in netlink.errors_of(self._socket.recv(DATAGRAM_BYTES)):
+    def _configure(self, queue_number: int, attributes: bytes) -> None:
+        self._socket.send(netlink.encode_request(_CONFIGURE, netlink.ACKNOWLEDGE, self._resource + attributes))
+        for error, _ in netlink.iter_errors(self._socket.recv(DATAGRAM_BYTES)):
             self._socket.close()
-            if error in _TAKEN:
-                raise AgentError(f"--hold {number}: the queue is in use by another process: choose a different number")
-            raise AgentError(f"--hold {number}: the kernel has no NFQUEUE support: load the nfnetlink_queue module")
+            if error in _QUEUE_IN_USE_ERRNOS:
+                raise AgentError(
+                    f"--hold {queue_number}: the queue is in use by another process: choose a different number"
+                )
+            raise AgentError(
+                f"--hold {queue_number}: the kernel has no NFQUEUE support: load the nfnetlink_queue module"
+            )
 
     def fileno(self) -> int:
         return self._socket.fileno()
 
-    def packets(self, most: int) -> Iterator[Packet]:
+    def read_packets(self, limit: int) -> Iterator[QueuedPacket]:
         """Yields up to `limit` packets that are waiting in the queue."""
-        for _ in range(most):
+        for _ in range(limit):
             try:
                 datagram = self._socket.recv(DATAGRAM_BYTES)
             except BlockingIOError:
@@ -171,15 +182,15 @@ class Queue:
             except OSError:  # packets were lost, and their senders will retransmit
                 continue
             with suppress(MalformedMessage):
-                for header in netlink.split(datagram):
-                    if header.kind == _PACKET and (packet := _packet(header.message)) is not None:
+                for message in netlink.split_messages(datagram):
+                    if message.kind == _PACKET and (packet := _parse_packet(message.data)) is not None:
                         yield packet
 
-    def let_go(self, numbers: Iterable[int]) -> None:
+    def accept_packets(self, packet_ids: Iterable[int]) -> None:
         """Releases the given packets with an ACCEPT verdict."""
-        for number in numbers:
-            verdict = self._resource + attribute(2, struct.pack(">II", _ACCEPT, number))
-            self._socket.send(netlink.request(_VERDICT, 0, verdict))
+        for packet_id in packet_ids:
+            verdict = self._resource + encode_attribute(2, struct.pack(">II", _ACCEPT, packet_id))
+            self._socket.send(netlink.encode_request(_VERDICT, 0, verdict))
 
     def close(self) -> None:
         """Closes the queue. The kernel drops packets that are still queued. Later packets pass if the firewall rule has
@@ -187,7 +198,11 @@ class Queue:
         self._socket.close()
 
 
-def _packet(message: bytes) -> Packet | None:
+def _parse_packet(message: bytes) -> QueuedPacket | None:
     """Decodes an NFQUEUE message, or returns None if it contains no packet. Raises `MalformedMessage`."""
-    found = values_of(message, netlink.HEADER_BYTES + 4, _TREE)
-    return Packet(int.from_bytes(found[_HEADER][:4]), found.get(_PAYLOAD, b"")) if _HEADER in found else None
+    attributes = parse_attributes(message, netlink.HEADER_BYTES + 4, _ATTRIBUTE_TREE)
+    return (
+        QueuedPacket(int.from_bytes(attributes[_HEADER][:4]), attributes.get(_PAYLOAD, b""))
+        if _HEADER in attributes
+        else None
+    )

@@ -15,19 +15,19 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.agents.conntrack.bounds import RECENT_FLOWS_MAX
-from rocinante.agents.conntrack.flow import Flow
-from rocinante.agents.conntrack.remote_flows import Others
-from rocinante.agents.state_file import Notes
+from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.remote_flows import RemoteFlows
+from rocinante.agents.state_file import AgentStateStorage
 from rocinante.flows.value import times_ms
 
-_BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
-_SETS: Final = "recent", "staying"
-_NETNS_COOKIE: Final = 71
+_BOOT_ID_PATH: Final = Path("/proc/sys/kernel/random/boot_id")
+_SET_FIELDS: Final = "recent", "staying"
+_SO_NETNS_COOKIE: Final = 71
 """Socket option that returns the ID of the network namespace (Linux 5.14 and later)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Past:
+class SavedState:
     """State saved by the previous agent process. The field names are the JSON keys of the state file."""
 
     alive_ms: int
@@ -50,74 +50,78 @@ class Past:
     home: str = ""
     """The gateway's datacenter, or "" if unknown."""
 
-    def knew(self, key: bytes, value: bytes, *, is_late: bool) -> bool:
+    def had_record(self, key: bytes, value: bytes, *, may_be_delayed: bool) -> bool:
         """Returns whether the previous agent had received this record, which means that no other gateway has written
         the flow since.
 
         `may_be_delayed` means that the record may have arrived long after its update time."""
-        return (not is_late and times_ms(value)[1] <= self.known_ms) or mark_of(key, value) in self.recent
+        return (not may_be_delayed and times_ms(value)[1] <= self.known_ms) or make_record_id(key, value) in self.recent
 
-    def had_cut(self, key: bytes, value: bytes) -> bool:
+    def had_cut_record(self, key: bytes, value: bytes) -> bool:
         """Returns whether the previous agent had received this cut record and had therefore deleted the entry. A record
         from another datacenter may arrive long after its update time."""
-        return times_ms(value)[1] <= self.known_ms if self.cuts is None else mark_of(key, value) in self.cuts
+        return times_ms(value)[1] <= self.known_ms if self.cuts is None else make_record_id(key, value) in self.cuts
 
 
-def mark_of(key: bytes, value: bytes) -> bytes:
+def make_record_id(key: bytes, value: bytes) -> bytes:
     """Returns an ID for a record, made of its flow key and update time."""
     return key + value[8:16]
 
 
-def cuts_of(others: Others) -> frozenset[bytes] | None:
+def collect_cut_ids(remote_flows: RemoteFlows) -> frozenset[bytes] | None:
     """Returns the record IDs of all cut flows, or None if there are more than `RECENT_FLOWS_MAX`."""
-    keys = others.cut()
-    return frozenset(mark_of(key, others.get(key) or b"") for key in keys) if len(keys) <= RECENT_FLOWS_MAX else None
+    keys = remote_flows.get_cut_keys()
+    return (
+        frozenset(make_record_id(key, remote_flows.get(key) or b"") for key in keys)
+        if len(keys) <= RECENT_FLOWS_MAX
+        else None
+    )
 
 
-def recent_of(flows: Iterable[Flow], since_ms: int) -> frozenset[bytes]:
+def collect_recent_ids(flows: Iterable[LocalFlow], since_ms: int) -> frozenset[bytes]:
     """Returns the IDs of up to `RECENT_FLOWS_MAX` records of `flows` that were updated at or after `since_ms`.
 
     A flow's latest change may not have been written, so its last written record is included too."""
-    records = ((flow.key, value) for flow in flows for value in {flow.value, flow.sent} if value)
-    marks = (mark_of(key, value) for key, value in records if times_ms(value)[1] >= since_ms)
-    return frozenset(islice(marks, RECENT_FLOWS_MAX))
+    records = ((flow.key, value) for flow in flows for value in {flow.value, flow.last_written} if value)
+    record_ids = (make_record_id(key, value) for key, value in records if times_ms(value)[1] >= since_ms)
+    return frozenset(islice(record_ids, RECENT_FLOWS_MAX))
 
 
-class Memory:
+class SavedStateStore:
     """Loads and saves the agent's `SavedState`. `table_id` identifies the conntrack table (`get_table_id`)."""
 
-    def __init__(self, notes: Notes, table: str) -> None:
-        self._notes, self._table = notes, table
+    def __init__(self, storage: AgentStateStorage, table_id: str) -> None:
+        self._storage, self._table_id = storage, table_id
 
-    def recall(self) -> Past | None:
+    def load(self) -> SavedState | None:
         """Returns the saved state, or None if no agent has saved one for this conntrack table."""
-        said = self._notes.read()
+        data = self._storage.read()
         try:
-            recent, staying = (frozenset(map(bytes.fromhex, said.get(name, ()))) for name in _SETS)
-            cuts = None if said.get("cuts") is None else frozenset(map(bytes.fromhex, said["cuts"]))
-            times = int(said["alive_ms"]), float(said["alive_s"]), int(said["known_ms"])
-            home = str(said.get("home", ""))
-            past = Past(*times, bool(said["has_all"]), bool(said["told_active"]), recent, staying, cuts, home)
-            return past if said["table"] == self._table else None
+            recent, staying = (frozenset(map(bytes.fromhex, data.get(name, ()))) for name in _SET_FIELDS)
+            cuts = None if data.get("cuts") is None else frozenset(map(bytes.fromhex, data["cuts"]))
+            times = int(data["alive_ms"]), float(data["alive_s"]), int(data["known_ms"])
+            home = str(data.get("home", ""))
+            state = SavedState(*times, bool(data["has_all"]), bool(data["told_active"]), recent, staying, cuts, home)
+            return state if data["table"] == self._table_id else None
         except (ValueError, KeyError, TypeError):
             return None
 
-    def keep(self, past: Past) -> None:
+    def save(self, state: SavedState) -> None:
         """Saves the state for the next agent process."""
-        sets = {name: [each.hex() for each in getattr(past, name)] for name in _SETS}
-        cuts = None if past.cuts is None else [each.hex() for each in past.cuts]
-        plain = {field.name: getattr(past, field.name) for field in fields(past)}
-        self._notes.write(plain | sets | {"cuts": cuts, "table": self._table})
+        sets = {name: [item.hex() for item in getattr(state, name)] for name in _SET_FIELDS}
+        cuts = None if state.cuts is None else [item.hex() for item in state.cuts]
+        data = {field.name: getattr(state, field.name) for field in fields(state)}
+        self._storage.write(data | sets | {"cuts": cuts, "table": self._table_id})
 
 
-def name_of_table() -> str:
+def get_table_id() -> str:
     """Returns an ID for the conntrack table of this network namespace. The ID changes with every boot."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as any_socket:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
         try:
-            namespace = int.from_bytes(any_socket.getsockopt(socket.SOL_SOCKET, _NETNS_COOKIE, 8), sys.byteorder)
+            namespace = int.from_bytes(sock.getsockopt(socket.SOL_SOCKET, _SO_NETNS_COOKIE, 8), sys.byteorder)
         except OSError:
             namespace = Path("/proc/self/ns/net").stat().st_ino
     try:
-        return f"{_BOOT.read_text().strip()}/{namespace}"
+        return f"{_BOOT_ID_PATH.read_text().strip()}/{namespace}"
     except OSError:
         return f"/{namespace}"

@@ -13,80 +13,82 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Protocol
 
-from rocinante.agents.conntrack.bounds import TOGETHER_S
-from rocinante.agents.conntrack.entry import Entry
+from rocinante.agents.conntrack.bounds import ADDRESS_MOVE_WINDOW_S
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.flows import FlowFilter
 
-_MULTICAST_V4 = 0xE0
+_MULTICAST_V4_FIRST_OCTET = 0xE0
 """Lowest first octet of the IPv4 addresses that are not forwarded as connections: multicast, reserved and broadcast."""
 _MULTICAST_V6 = 0xFF
 
 
 @dataclass(slots=True)
-class Scope:
+class ReplicationScope:
     """Defines which connections a gateway replicates.
 
     `virtual` holds the addresses that move between gateways. Every gateway treats them as local addresses."""
 
     virtual: frozenset[bytes] = frozenset()
-    only: FlowFilter = field(default_factory=FlowFilter)
-    without: Sequence[FlowFilter] = ()
+    include: FlowFilter = field(default_factory=FlowFilter)
+    exclude: Sequence[FlowFilter] = ()
     """Flows that match any of these filters are not replicated."""
     zone: int | None = None
     """The conntrack zone that the gateways of a group replicate, or None for all zones."""
-    own: frozenset[bytes] = frozenset()
+    local_addresses: frozenset[bytes] = frozenset()
     """The host's addresses plus all virtual addresses. Set by `set_addresses`."""
-    held: frozenset[bytes] = frozenset()
+    held_virtual: frozenset[bytes] = frozenset()
     """The virtual addresses that the host currently holds."""
-    staying: frozenset[bytes] = frozenset()
+    static_addresses: frozenset[bytes] = frozenset()
     """The host's addresses that are known not to move with the virtual addresses."""
-    _chooses: bool = field(init=False)
+    _has_filters: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        self._chooses = bool(self.without) or not self.only.is_empty
+        self._has_filters = bool(self.exclude) or not self.include.is_empty
 
-    def know(self, addresses: frozenset[bytes], staying: frozenset[bytes] = frozenset()) -> None:
+    def set_addresses(self, addresses: frozenset[bytes], static_addresses: frozenset[bytes] = frozenset()) -> None:
         """Sets the host's current addresses, and those of them that are known to be static."""
-        self.own, self.held = addresses | self.virtual, addresses & self.virtual
-        self.staying = staying - self.virtual
+        self.local_addresses, self.held_virtual = addresses | self.virtual, addresses & self.virtual
+        self.static_addresses = static_addresses - self.virtual
 
     @property
-    def has_all(self) -> bool:
+    def holds_all_virtual(self) -> bool:
         """Whether virtual addresses are configured and the host holds all of them."""
-        return bool(self.virtual) and self.held == self.virtual
+        return bool(self.virtual) and self.held_virtual == self.virtual
 
-    def exchanges(self, entry: Entry) -> bool:
+    def is_replicated(self, entry: ConntrackEntry) -> bool:
         """Returns whether the connection's addresses make it eligible for replication.
 
         Connections that originate or terminate at this host (after NAT) are not replicated. Neither are those whose
         source is translated to a static address, as with `masquerade`, because no other gateway could continue them. A
         record does not show whether its connection terminates at another gateway, but that is harmless because this
         gateway only forwards it."""
-        own, answering, wanted = self.own, entry.reply_source, entry.destination
-        if entry.source in own or answering in own or not answering:
+        local_addresses, responder, destination = self.local_addresses, entry.reply_source, entry.destination
+        if entry.source in local_addresses or responder in local_addresses or not responder:
             return False
-        if wanted[0] >= _MULTICAST_V4 if len(wanted) == 4 else wanted[0] == _MULTICAST_V6:
+        if destination[0] >= _MULTICAST_V4_FIRST_OCTET if len(destination) == 4 else destination[0] == _MULTICAST_V6:
             return False
-        return entry.reply_destination not in self.staying
+        return entry.reply_destination not in self.static_addresses
 
-    def is_elsewhere(self, entry: Entry) -> bool:
+    def is_routed_elsewhere(self, entry: ConntrackEntry) -> bool:
         """Returns whether the connection's replies go to a virtual address that this host does not hold."""
-        return entry.reply_destination in self.virtual and entry.reply_destination not in self.held
+        return entry.reply_destination in self.virtual and entry.reply_destination not in self.held_virtual
 
-    def chooses(self, key: bytes) -> bool:
+    def matches_filters(self, key: bytes) -> bool:
         """Returns whether a flow key matches the configured zone and the include and exclude filters."""
         if self.zone is not None and int.from_bytes(key[:2]) != self.zone:
             return False
-        if not self._chooses:
+        if not self._has_filters:
             return True
-        return self.only.matches(key, b"", "") and not any(each.matches(key, b"", "") for each in self.without)
+        return self.include.matches(key, b"", "") and not any(
+            flow_filter.matches(key, b"", "") for flow_filter in self.exclude
+        )
 
 
 class HostAddresses(Protocol):
     """A source of this host's current IP addresses, implemented by `AddressMonitor`."""
 
-    here: frozenset[bytes]
-    went: frozenset[bytes]
+    current: frozenset[bytes]
+    removed: frozenset[bytes]
     """Addresses that were removed between the last two calls of `read`, even if they have since been added again."""
 
     def fileno(self) -> int: ...
@@ -94,49 +96,51 @@ class HostAddresses(Protocol):
     def read(self) -> None:
         """Applies pending address changes to `current` and `removed`."""
 
-    def had_for_s(self, addresses: frozenset[bytes]) -> float:
+    def get_age_s(self, addresses: frozenset[bytes]) -> float:
         """Returns the number of seconds since the newest of `addresses` was added to the host."""
 
     def close(self) -> None: ...
 
 
-class Moving:
+class VirtualAddressTracker:
     """Keeps the addresses in `scope` up to date as virtual addresses move. `static_addresses` are those that a previous
     agent on this host found."""
 
-    def __init__(self, scope: Scope, addresses: HostAddresses, staying: frozenset[bytes] = frozenset()) -> None:
+    def __init__(
+        self, scope: ReplicationScope, addresses: HostAddresses, static_addresses: frozenset[bytes] = frozenset()
+    ) -> None:
         self._scope, self._addresses = scope, addresses
-        scope.staying = staying
-        self._left_s = -inf
+        scope.static_addresses = static_addresses
+        self._released_at_s = -inf
         """Time, on the caller's clock, at which the host lost its last virtual address."""
-        self.went = False
+        self.lost_virtual = False
         """Whether the last `refresh` saw a virtual address removed, even if it has since been added again."""
 
-    def look(self, now_s: float) -> None:
+    def refresh(self, now_s: float) -> None:
         """Reads the host's current addresses and updates the scope."""
         self._addresses.read()
-        scope, here, had_any = self._scope, self._addresses.here, bool(self._scope.held)
-        scope.know(here, scope.staying & here)
-        if had_any and not scope.held:
-            self._left_s = now_s
-        self.went = bool(scope.virtual & self._addresses.went)
+        scope, current, held_any = self._scope, self._addresses.current, bool(self._scope.held_virtual)
+        scope.set_addresses(current, scope.static_addresses & current)
+        if held_any and not scope.held_virtual:
+            self._released_at_s = now_s
+        self.lost_virtual = bool(scope.virtual & self._addresses.removed)
 
-    def had_for_s(self) -> float:
+    def get_virtual_age_s(self) -> float:
         """Returns the number of seconds since the host most recently acquired a virtual address."""
-        return self._addresses.had_for_s(self._scope.virtual)
+        return self._addresses.get_age_s(self._scope.virtual)
 
-    def find_staying(self, now_s: float, *, at_start: bool = False) -> bool:
+    def detect_static_addresses(self, now_s: float, *, at_start: bool = False) -> bool:
         """Detects additional static addresses, and returns whether it found any. `at_start` means that the agent has
         just started."""
-        scope, here, had_for_s = self._scope, self._addresses.here, self._addresses.had_for_s
+        scope, current, get_age_s = self._scope, self._addresses.current, self._addresses.get_age_s
         if not scope.virtual:
             return False
-        before_s = -inf if at_start else TOGETHER_S
-        if scope.held:
-            before_s = TOGETHER_S + max(had_for_s(frozenset({each})) for each in scope.held)
-        elif now_s - self._left_s < TOGETHER_S:
+        min_age_s = -inf if at_start else ADDRESS_MOVE_WINDOW_S
+        if scope.held_virtual:
+            min_age_s = ADDRESS_MOVE_WINDOW_S + max(get_age_s(frozenset({address})) for address in scope.held_virtual)
+        elif now_s - self._released_at_s < ADDRESS_MOVE_WINDOW_S:
             return False
-        others = here - scope.virtual - scope.staying
-        found = {each for each in others if had_for_s(frozenset({each})) > before_s}
-        scope.know(here, scope.staying | found)
-        return bool(found)
+        candidates = current - scope.virtual - scope.static_addresses
+        detected = {address for address in candidates if get_age_s(frozenset({address})) > min_age_s}
+        scope.set_addresses(current, scope.static_addresses | detected)
+        return bool(detected)

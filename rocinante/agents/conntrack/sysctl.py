@@ -13,10 +13,10 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.conntrack.entry import UNLIMITED, Status, usual_at
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackStatus, timeout_index
 
-_SYSCTL: Final = Path("/proc/sys/net/netfilter")
-_TIMEOUTS: Final = (
+_SYSCTL_DIR: Final = Path("/proc/sys/net/netfilter")
+_TIMEOUT_SYSCTLS: Final = (
     (1, "icmp_timeout", "icmp_timeout"),
     (6, "tcp_timeout_established", "tcp_timeout_established"),
     (17, "udp_timeout", "udp_timeout_stream"),
@@ -27,93 +27,119 @@ _TIMEOUTS: Final = (
 """For each protocol, the sysctl names of the timeouts for new and for assured connections."""
 
 
-class Timeouts:
+class KernelTimeouts:
     """Caches the kernel's default conntrack timeouts, which `read` returns (see `read_default_timeouts`). Both lists
     are shared with their users and updated in place."""
 
     def __init__(self, read: Callable[[], Sequence[int]]) -> None:
         self._read = read
-        self.usual_s = [*read()]
-        self.longest_s = self.usual_s.copy()
+        self.defaults_s = [*read()]
+        self.longest_s = self.defaults_s.copy()
         """The highest value that each timeout setting has had. Entries are compared with these, because an old entry
         can still have a timeout from before the setting was lowered."""
 
-    def look(self) -> None:
+    def reload(self) -> None:
         """Rereads the timeout settings from the kernel."""
-        if (usual_s := [*self._read()]) == self.usual_s:
+        if (defaults_s := [*self._read()]) == self.defaults_s:
             return
-        self.usual_s[:], unknown_s = usual_s, UNLIMITED[0]
-        before = [0 if longest_s == unknown_s else longest_s for longest_s in self.longest_s]
-        self.longest_s[:] = map(max, before, self.usual_s)
+        self.defaults_s[:], unknown_s = defaults_s, UNKNOWN_TIMEOUTS[0]
+        previous = [0 if longest_s == unknown_s else longest_s for longest_s in self.longest_s]
+        self.longest_s[:] = map(max, previous, self.defaults_s)
 
 
-_QUIET_S: Final = 60.0
+_WARNING_RESET_S: Final = 60.0
 _OVERRUN: Final = -1
 NO_ZONES: Final = -2
 """Pseudo error code for entries that were rejected because the kernel lacks zone support. The kernel returns the same
 errno for every feature that it was built without."""
-_SAID: Final = {
+_WARNINGS: Final = {
     _OVERRUN: "the conntrack event buffer overflowed: rescanning the table to recover the lost events",
-    errno.ENOMEM: "the conntrack table is full, so some flows from other gateways are not installed: raise net.netfilter.nf_conntrack_max",
-    errno.ENOSPC: "the conntrack hash table is too small, so the kernel rejects flows from other gateways: raise net.netfilter.nf_conntrack_buckets",
+    errno.ENOMEM: "the conntrack table is full, so some flows from other gateways are not installed: "
+    "raise net.netfilter.nf_conntrack_max",
+    errno.ENOSPC: "the conntrack hash table is too small, so the kernel rejects flows from other gateways: "
+    "raise net.netfilter.nf_conntrack_buckets",
     errno.EPERM: "no permission to modify the conntrack table: run the agent as root or with CAP_NET_ADMIN",
-    errno.EEXIST: "some flows from other gateways are not installed: other connections already use their addresses and ports",
-    errno.EOPNOTSUPP: "the kernel has no NAT support, so it rejects NAT flows from other gateways: load the nf_nat module",
-    NO_ZONES: "the kernel has no conntrack zone support (CONFIG_NF_CONNTRACK_ZONES), so it rejects flows that have a zone: exclude them on the other gateways, or use a kernel with zone support",
+    errno.EEXIST: "some flows from other gateways are not installed: other connections already use their "
+    "addresses and ports",
+    errno.EOPNOTSUPP: "the kernel has no NAT support, so it rejects NAT flows from other gateways: "
+    "load the nf_nat module",
+    NO_ZONES: "the kernel has no conntrack zone support (CONFIG_NF_CONNTRACK_ZONES), "
+    "so it rejects flows that have a zone: exclude them on the other gateways, or use a kernel with zone support",
 }
 
 
-class Troubles:
+class WarningReporter:
     """Logs a warning through `log_line` when the kernel starts rejecting entries or losing events."""
 
-    def __init__(self, say: Callable[[str], None]) -> None:
-        self._say = say
-        self._counted: dict[int, int] = {}
-        self._last_s: dict[int, float] = {}
+    def __init__(self, log_line: Callable[[str], None]) -> None:
+        self._log_line = log_line
+        self._last_counts: dict[int, int] = {}
+        self._last_seen_s: dict[int, float] = {}
 
-    def look(self, refused: Mapping[int, int], overruns: int, now_s: float) -> None:
+    def check_counters(self, rejected: Mapping[int, int], overruns: int, now_s: float) -> None:
         """Logs a warning for each new problem, based on totals since startup. `rejected` counts the entries that the
         kernel rejected, by errno, and `overruns` counts event buffer overflows."""
-        for kind, count in ((_OVERRUN, overruns), *refused.items()):
-            if count == self._counted.get(kind, 0):
+        for error_code, count in ((_OVERRUN, overruns), *rejected.items()):
+            if count == self._last_counts.get(error_code, 0):
                 continue
-            self._counted[kind] = count
-            if now_s - self._last_s.get(kind, -_QUIET_S) >= _QUIET_S:
-                why = f"the kernel rejected flows from other gateways: {os.strerror(kind)}" if kind > 0 else ""
-                self._say(_SAID.get(kind, why))
-            self._last_s[kind] = now_s
+            self._last_counts[error_code] = count
+            if now_s - self._last_seen_s.get(error_code, -_WARNING_RESET_S) >= _WARNING_RESET_S:
+                fallback = (
+                    f"the kernel rejected flows from other gateways: {os.strerror(error_code)}"
+                    if error_code > 0
+                    else ""
+                )
+                self._log_line(_WARNINGS.get(error_code, fallback))
+            self._last_seen_s[error_code] = now_s
 
 
-def usual_timeouts() -> list[int]:
+def read_default_timeouts() -> list[int]:
     """Returns the kernel's default conntrack timeouts in seconds, indexed by `timeout_index`."""
-    usual_s = [int(_setting("nf_conntrack_generic_timeout") or 0) or UNLIMITED[0]] * len(UNLIMITED)
-    for protocol, *names in _TIMEOUTS:
-        for status, name in zip((0, Status.ASSURED), names, strict=True):
-            usual_s[usual_at(protocol, status)] = int(_setting(f"nf_conntrack_{name}") or UNLIMITED[0])
-    return usual_s
+    defaults_s = [int(_read_sysctl("nf_conntrack_generic_timeout") or 0) or UNKNOWN_TIMEOUTS[0]] * len(UNKNOWN_TIMEOUTS)
+    for protocol, *names in _TIMEOUT_SYSCTLS:
+        for status, name in zip((0, ConntrackStatus.ASSURED), names, strict=True):
+            defaults_s[timeout_index(protocol, status)] = int(
+                _read_sysctl(f"nf_conntrack_{name}") or UNKNOWN_TIMEOUTS[0]
+            )
+    return defaults_s
 
 
-def free_entries() -> float:
+def read_free_entries() -> float:
     """Returns the number of free entries in the conntrack table, or infinity if its size is unknown."""
-    size = int(_setting("nf_conntrack_max") or 0)
-    return size - int(_setting("nf_conntrack_count") or 0) if size else inf
+    size = int(_read_sysctl("nf_conntrack_max") or 0)
+    return size - int(_read_sysctl("nf_conntrack_count") or 0) if size else inf
 
 
-_SHORTCOMINGS: Final = {
-    ("nf_conntrack_events", "0"): "conntrack events are disabled, so new connections are replicated late: set net.netfilter.nf_conntrack_events=1",
-    ("nf_conntrack_events", "2"): "conntrack events are disabled for connections older than this agent, so their changes are replicated several seconds late: set net.netfilter.nf_conntrack_events=1",
-    ("nf_conntrack_acct", "0"): "the kernel does not count packets, so flows have no counters: set net.netfilter.nf_conntrack_acct=1 to enable them",
-    ("nf_conntrack_tcp_loose", "1"): "a packet that arrives before its flow is installed may get a new NAT mapping, which breaks the connection: set net.netfilter.nf_conntrack_tcp_loose=0",
+_SYSCTL_WARNINGS: Final = {
+    (
+        "nf_conntrack_events",
+        "0",
+    ): "conntrack events are disabled, so new connections are replicated late: set net.netfilter.nf_conntrack_events=1",
+    (
+        "nf_conntrack_events",
+        "2",
+    ): "conntrack events are disabled for connections older than this agent, "
+    "so their changes are replicated several seconds late: set net.netfilter.nf_conntrack_events=1",
+    (
+        "nf_conntrack_acct",
+        "0",
+    ): "the kernel does not count packets, so flows have no counters: set net.netfilter.nf_conntrack_acct=1 "
+    "to enable them",
+    (
+        "nf_conntrack_tcp_loose",
+        "1",
+    ): "a packet that arrives before its flow is installed may get a new NAT mapping, which breaks the connection: "
+    "set net.netfilter.nf_conntrack_tcp_loose=0",
 }
 
 
-def shortcomings() -> list[str]:
+def check_sysctls() -> list[str]:
     """Returns a warning, including the remedy, for each sysctl whose value causes problems for the agent."""
-    return [text for (name, value), text in _SHORTCOMINGS.items() if _setting(name) == value]
+    return [text for (name, value), text in _SYSCTL_WARNINGS.items() if _read_sysctl(name) == value]
 
 
-def _setting(name: str) -> str:
+def _read_sysctl(name: str) -> str:
     try:
-        return (_SYSCTL / name).read_text().strip()
+        return (_SYSCTL_DIR / name).read_text().strip()
     except OSError:
         return ""

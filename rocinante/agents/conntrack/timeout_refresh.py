@@ -10,101 +10,118 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import KEEP_S_MAX, KEEP_S_MIN, KEEP_TOGETHER
-from rocinante.agents.conntrack.convert import entry_of
-from rocinante.agents.conntrack.ctnetlink import Installer
-from rocinante.agents.conntrack.entry import UNLIMITED, Entry, Status, usual_at
-from rocinante.agents.conntrack.flow import Flow
+from rocinante.agents.conntrack.bounds import (
+    POLICY_CHECK_BATCH_SIZE,
+    POLICY_CHECK_INTERVAL_S_MAX,
+    POLICY_CHECK_INTERVAL_S_MIN,
+)
+from rocinante.agents.conntrack.convert import record_to_entry
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus, timeout_index
+from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.flows import TcpState
-from rocinante.flows.extensions import Extra, unpack_extras
+from rocinante.flows.extensions import ExtensionKind, unpack_extensions
 from rocinante.flows.value import WIDE_BYTES
 
-_SHARE: Final = 3
+_CHECKS_PER_TIMEOUT: Final = 3
 """Number of checks per default timeout, which allows two of them to be late."""
-_ROUNDED_S: Final = 2
+_TIMEOUT_TOLERANCE_S: Final = 2
 """Tolerance when comparing timeouts, because the kernel reports whole seconds and a check is not instantaneous."""
 _TCP: Final = 6
 
 
 @dataclass(slots=True, eq=False)
-class _Kept:
+class _TrackedEntry:
     """A conntrack entry whose policy timeout the agent maintains."""
-    entry: Entry
+
+    entry: ConntrackEntry
     policy_s: int
-    until_s: float | None
+    expires_at_s: float | None
     """Time at which the entry expires if no packet arrives, or None if it has not been checked yet."""
     is_native: bool = False
     """Whether the kernel applies the policy itself because the connection started on this gateway."""
 
 
-class Keeper:
+class TimeoutRefresher:
     """Periodically checks the entries that have a policy timeout, and restores that timeout. `default_timeouts_s` are
     the kernel's default timeouts (entry.py)."""
 
-    def __init__(self, installer: Installer, usual_s: Sequence[int] = UNLIMITED) -> None:
-        self._installer, self._usual_s = installer, usual_s
-        self._kept: dict[tuple[object, ...], _Kept] = {}
-        self._round: list[tuple[object, ...]] = []
+    def __init__(self, ctnetlink: CtnetlinkClient, default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS) -> None:
+        self._ctnetlink, self._default_timeouts_s = ctnetlink, default_timeouts_s
+        self._tracked: dict[tuple[object, ...], _TrackedEntry] = {}
+        self._pending_keys: list[tuple[object, ...]] = []
         """Keys of the entries that remain to be checked in the current pass."""
         self._due_s = 0.0
 
-    def know(self, flows: Iterable[Flow], now_ms: int) -> None:
+    def sync_tracked_entries(self, flows: Iterable[LocalFlow], now_ms: int) -> None:
         """Rebuilds the set of tracked entries from `flows`, which must be all flows in the kernel.
 
         Every flow with a policy timeout is tracked, even if a previous agent installed it. Entries that are not in
         `flows` have ended."""
-        kept: dict[tuple[object, ...], _Kept] = {}
+        tracked: dict[tuple[object, ...], _TrackedEntry] = {}
         for flow in flows:
-            if len(flow.value) > WIDE_BYTES and (entry := entry_of(flow.key, flow.value, now_ms)) is not None:
-                self._add(kept, entry)
-        self._kept = kept
+            if len(flow.value) > WIDE_BYTES and (entry := record_to_entry(flow.key, flow.value, now_ms)) is not None:
+                self._track_entry(tracked, entry)
+        self._tracked = tracked
 
-    def go_on(self, now_s: float) -> None:
+    def refresh_due_entries(self, now_s: float) -> None:
         """Checks the next batch of entries if a pass is due, and restores their policy timeouts."""
-        for entry in self._installer.take_lasting():
-            self._kept.pop(_name_of(entry), None)  # its timeout has changed since the last check
+        for entry in self._ctnetlink.take_policy_entries():
+            self._tracked.pop(_make_entry_key(entry), None)  # its timeout has changed since the last check
             # An entry with a short remaining timeout has long been idle, and must not be treated as if a packet had
             # just arrived.
-            is_short = entry.timeout_s <= self._usual_s[usual_at(entry.protocol, entry.status)]
-            self._add(self._kept, entry, now_s + entry.timeout_s if is_short else None)
-            self._due_s = min(self._due_s, now_s + KEEP_S_MIN)
-        if not self._round:
-            if not self._kept or now_s < self._due_s:
+            is_short = entry.timeout_s <= self._default_timeouts_s[timeout_index(entry.protocol, entry.status)]
+            self._track_entry(self._tracked, entry, now_s + entry.timeout_s if is_short else None)
+            self._due_s = min(self._due_s, now_s + POLICY_CHECK_INTERVAL_S_MIN)
+        if not self._pending_keys:
+            if not self._tracked or now_s < self._due_s:
                 return
-            self._round = [name for name, kept in self._kept.items() if not kept.is_native]
-            self._due_s = now_s + self._pause_s()
-        names, self._round = self._round[:KEEP_TOGETHER], self._round[KEEP_TOGETHER:]
-        some = [kept for name in names if (kept := self._kept.get(name)) is not None]
-        found = self._installer.look([kept.entry for kept in some])
-        longer = [(found[number], left_s) for number, kept in enumerate(some) if number in found
-                  and (left_s := self._missing_s(kept, found[number], now_s))]  # fmt: skip
-        self._installer.prolong(longer)
+            self._pending_keys = [key for key, tracked in self._tracked.items() if not tracked.is_native]
+            self._due_s = now_s + self._get_interval_s()
+        keys, self._pending_keys = (
+            self._pending_keys[:POLICY_CHECK_BATCH_SIZE],
+            self._pending_keys[POLICY_CHECK_BATCH_SIZE:],
+        )
+        batch = [tracked for key in keys if (tracked := self._tracked.get(key)) is not None]
+        current = self._ctnetlink.look_up([tracked.entry for tracked in batch])
+        extensions = [(current[index], remaining_s) for index, tracked in enumerate(batch) if index in current
+                  and (remaining_s := self._compute_timeout_s(tracked, current[index], now_s))]  # fmt: skip
+        self._ctnetlink.set_timeouts(extensions)
 
-    def _add(self, kept: dict[tuple[object, ...], _Kept], entry: Entry, until_s: float | None = None) -> None:
-        policy_s = int.from_bytes(unpack_extras(entry.extras).get(Extra.TIMEOUT, b""))
-        name = _name_of(entry)
-        if policy_s and name not in kept:
-            kept[name] = self._kept.get(name) or _Kept(entry, policy_s, until_s)
+    def _track_entry(
+        self, tracked: dict[tuple[object, ...], _TrackedEntry], entry: ConntrackEntry, expires_at_s: float | None = None
+    ) -> None:
+        policy_s = int.from_bytes(unpack_extensions(entry.extras).get(ExtensionKind.TIMEOUT, b""))
+        key = _make_entry_key(entry)
+        if policy_s and key not in tracked:
+            tracked[key] = self._tracked.get(key) or _TrackedEntry(entry, policy_s, expires_at_s)
 
-    def _pause_s(self) -> float:
-        shortest_s = min(self._usual_s[usual_at(kept.entry.protocol, 0)] for kept in self._kept.values())
-        return max(KEEP_S_MIN, min(shortest_s / _SHARE, KEEP_S_MAX))
+    def _get_interval_s(self) -> float:
+        shortest_s = min(
+            self._default_timeouts_s[timeout_index(tracked.entry.protocol, 0)] for tracked in self._tracked.values()
+        )
+        return max(POLICY_CHECK_INTERVAL_S_MIN, min(shortest_s / _CHECKS_PER_TIMEOUT, POLICY_CHECK_INTERVAL_S_MAX))
 
-    def _missing_s(self, kept: _Kept, entry: Entry, now_s: float) -> int:
+    def _compute_timeout_s(self, tracked: _TrackedEntry, entry: ConntrackEntry, now_s: float) -> int:
         """Returns the timeout in seconds to set on the entry, or 0 if its timeout is already correct."""
-        if kept.until_s is not None and abs(kept.until_s - now_s - entry.timeout_s) <= _ROUNDED_S:
+        if (
+            tracked.expires_at_s is not None
+            and abs(tracked.expires_at_s - now_s - entry.timeout_s) <= _TIMEOUT_TOLERANCE_S
+        ):
             return 0  # no packet since the last check
-        if entry.status & Status.OFFLOAD or (entry.protocol == _TCP and entry.tcp_state != TcpState.ESTABLISHED):
+        if entry.status & ConntrackStatus.OFFLOAD or (
+            entry.protocol == _TCP and entry.tcp_state != TcpState.ESTABLISHED
+        ):
             return 0
-        usual_s = self._usual_s[usual_at(entry.protocol, entry.status)]
-        if entry.timeout_s > usual_s:
-            kept.is_native = kept.until_s is not None
-            kept.until_s = now_s + entry.timeout_s
+        default_s = self._default_timeouts_s[timeout_index(entry.protocol, entry.status)]
+        if entry.timeout_s > default_s:
+            tracked.is_native = tracked.expires_at_s is not None
+            tracked.expires_at_s = now_s + entry.timeout_s
             return 0
-        left_s = kept.policy_s - (usual_s - entry.timeout_s)
-        kept.until_s = now_s + max(left_s, entry.timeout_s)
-        return left_s if left_s > entry.timeout_s else 0
+        remaining_s = tracked.policy_s - (default_s - entry.timeout_s)
+        tracked.expires_at_s = now_s + max(remaining_s, entry.timeout_s)
+        return remaining_s if remaining_s > entry.timeout_s else 0
 
 
-def _name_of(entry: Entry) -> tuple[object, ...]:
+def _make_entry_key(entry: ConntrackEntry) -> tuple[object, ...]:
     return entry[:4], entry.protocol, entry.zone

@@ -12,47 +12,47 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
-from rocinante.agents.conntrack.bounds import FOLLOW_PAUSE_S, FOLLOWED_CHANGES_MAX
-from rocinante.agents.writer import Changes
+from rocinante.agents.conntrack.bounds import WATCH_QUEUE_MAX, WATCH_RETRY_DELAY_S
+from rocinante.agents.writer import FlowChangeStream
 from rocinante.client import EventKind, FlowChange
 from rocinante.errors import RocinanteError
 
 log = logging.getLogger(__name__)
-_PUT_S = 0.2
+_ENQUEUE_TIMEOUT_S = 0.2
 """Interval at which the thread checks for shutdown while the queue is full."""
 
 
-class Source(Protocol):
+class Pollable(Protocol):
     """An object with a file descriptor that the agent's loop can poll."""
 
     def fileno(self) -> int:
         """Returns the file descriptor that becomes readable when input is available."""
 
 
-class Followed(Source, Protocol):
+class FlowChangeSource(Pollable, Protocol):
     """A pollable stream of changes to the cluster's flows: `ClusterFlowWatcher`, or a simulated equivalent."""
 
-    live: bool
+    is_live: bool
     """Whether the full sync has completed and changes are arriving as they happen."""
     problem: str
     """The reason why `is_live` is False."""
 
-    def changes(self, most: int) -> Iterator[FlowChange]:
+    def read_changes(self, limit: int) -> Iterator[FlowChange]:
         """Yields up to `limit` received changes, in order."""
 
 
-class Following:
+class ClusterFlowWatcher:
     """Watches the cluster's flows on a background thread. Its file descriptor is readable when `read_changes` has
     changes to yield."""
 
-    def __init__(self, begin: Callable[[], Changes]) -> None:
-        self._begin = begin
-        self._queue: queue.Queue[FlowChange] = queue.Queue(FOLLOWED_CHANGES_MAX)
-        self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+    def __init__(self, open_watch: Callable[[], FlowChangeStream]) -> None:
+        self._open_watch = open_watch
+        self._queue: queue.Queue[FlowChange] = queue.Queue(WATCH_QUEUE_MAX)
+        self._event_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._stopped = threading.Event()
-        self._watch: Changes | None = None
+        self._watch: FlowChangeStream | None = None
         self._thread = threading.Thread(target=self._run, name="conntrack-watch", daemon=True)
-        self.live = False
+        self.is_live = False
         """Whether the full sync has completed and changes are arriving as they happen."""
         self.problem = ""
         """The reason why `is_live` is False."""
@@ -61,59 +61,59 @@ class Following:
         self._thread.start()
 
     def fileno(self) -> int:
-        return self._wake
+        return self._event_fd
 
-    def changes(self, most: int) -> Iterator[FlowChange]:
+    def read_changes(self, limit: int) -> Iterator[FlowChange]:
         """Yields up to `limit` received changes, in order."""
         try:
-            os.eventfd_read(self._wake)
+            os.eventfd_read(self._event_fd)
         except BlockingIOError:
             return
-        for _ in range(most):
+        for _ in range(limit):
             try:
                 yield self._queue.get_nowait()
             except queue.Empty:
                 return
-        os.eventfd_write(self._wake, 1)
+        os.eventfd_write(self._event_fd, 1)
 
-    def exchange(self, begin: Callable[[], Changes]) -> None:
+    def replace_cluster(self, open_watch: Callable[[], FlowChangeStream]) -> None:
         """Switches to a new cluster connection and restarts the watch."""
-        self._begin = begin
-        self._end_watch()
+        self._open_watch = open_watch
+        self._close_watch()
 
     def close(self) -> None:
         self._stopped.set()
-        self._end_watch()
+        self._close_watch()
         if self._thread.is_alive():
             self._thread.join()
-        os.close(self._wake)
+        os.close(self._event_fd)
 
-    def _end_watch(self) -> None:
+    def _close_watch(self) -> None:
         if self._watch is not None:
             self._watch.close()
 
     def _run(self) -> None:
         while not self._stopped.is_set():
             try:
-                self._watch = self._begin()
+                self._watch = self._open_watch()
                 for change in self._watch:
-                    self.live = self.live or change.kind is EventKind.SYNCED
+                    self.is_live = self.is_live or change.kind is EventKind.SYNCED
                     self.problem = ""
-                    self._hand_over(change)
+                    self._enqueue_change(change)
             except RocinanteError as error:
                 if not self.problem:
                     log.warning(
                         "the flow watch failed, keeping the flows already received and retrying: %s", error.message
                     )
                 self.problem = error.message
-            self.live = False
-            self._stopped.wait(FOLLOW_PAUSE_S)
+            self.is_live = False
+            self._stopped.wait(WATCH_RETRY_DELAY_S)
 
-    def _hand_over(self, change: FlowChange) -> None:
+    def _enqueue_change(self, change: FlowChange) -> None:
         while not self._stopped.is_set():
             try:
-                self._queue.put(change, timeout=_PUT_S)
+                self._queue.put(change, timeout=_ENQUEUE_TIMEOUT_S)
             except queue.Full:
                 continue
-            os.eventfd_write(self._wake, 1)
+            os.eventfd_write(self._event_fd, 1)
             return

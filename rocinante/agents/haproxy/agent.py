@@ -8,22 +8,23 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from rocinante.agents.control_server import address_of
+from rocinante.agents.control_server import parse_address_option
 from rocinante.agents.errors import AgentError
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.cluster import Cluster
-from rocinante.agents.haproxy.metrics import HaproxyFigures
-from rocinante.agents.haproxy.peer import this_host
-from rocinante.agents.haproxy.replicator import Exchange
-from rocinante.agents.haproxy.session import Session
+from rocinante.agents.haproxy.cluster import StickBackend
+from rocinante.agents.haproxy.metrics import HaproxyMetrics
+from rocinante.agents.haproxy.peer import get_local_location
+from rocinante.agents.haproxy.replicator import StickReplicator
+from rocinante.agents.haproxy.session import HaproxySession
 from rocinante.agents.runner import Agent
-from rocinante.agents.state_file import Notes, NotesFile
+from rocinante.agents.state_file import AgentStateStorage, JsonStateFile
 from rocinante.net.listen import enable_keepalive
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class HaproxyAgentOptions:
     """Configuration of the HAProxy agent."""
+
     listen: str
     """Address (IP:PORT) on which the agent accepts HAProxy connections."""
     name: str = ""
@@ -32,74 +33,78 @@ class Options:
     """Maps a table name to the name of the table that receives its sum across all load balancers."""
     control: Path | None = None
     """Path of the control socket. The state file for the next agent process is stored next to it."""
-    wait_s: float = bounds.WAIT_S
+    wait_s: float = bounds.STARTUP_WAIT_S
     """Maximum time for which systemd delays the start of HAProxy while the agent loads the cluster's tables."""
-    host: str = field(default_factory=this_host)
+    host: str = field(default_factory=get_local_location)
     """Location string that identifies the HAProxy instances on this host (see `peer.py`)."""
 
 
-class HaproxyAgent(Agent[Cluster]):
+class HaproxyAgent(Agent[StickBackend]):
     """Agent that replicates HAProxy stick tables through the cluster. It uses only the clock of its event loop.
 
     `state_store` holds the state for the next agent process on this host. It defaults to a file next to the control
     socket."""
 
-    def __init__(self, cluster: Cluster, options: Options, notes: Notes | None = None) -> None:
+    def __init__(
+        self, cluster: StickBackend, options: HaproxyAgentOptions, state_store: AgentStateStorage | None = None
+    ) -> None:
         self._cluster, self._options = cluster, options
-        self._notes = notes or (NotesFile(options.control.with_suffix(".state")) if options.control else None)
-        self._former: Cluster | None = None
+        self._state_store = state_store or (
+            JsonStateFile(options.control.with_suffix(".state")) if options.control else None
+        )
+        self._previous_cluster: StickBackend | None = None
         """Previous cluster connection, which has been replaced and still has to be closed."""
         self._server: asyncio.Server | None = None
-        self._exchange: Exchange | None = None
-        self._is_up_from_s = 0.0
+        self._optional_replicator: StickReplicator | None = None
+        self._startup_deadline_s = 0.0
 
     @property
-    def is_up(self) -> bool:
+    def is_started(self) -> bool:
         """Whether HAProxy may start: the agent has loaded the cluster's tables, or `wait_s` has elapsed."""
-        return self._work.is_ready or self._work.now_s() >= self._is_up_from_s
+        return self._replicator.is_ready or self._replicator.now_s() >= self._startup_deadline_s
 
     @property
-    def _work(self) -> Exchange:
-        assert self._exchange is not None
-        return self._exchange
+    def _replicator(self) -> StickReplicator:
+        assert self._optional_replicator is not None
+        return self._optional_replicator
 
-    def figures(self) -> HaproxyFigures:
-        return self._work.figures()
+    def collect_metrics(self) -> HaproxyMetrics:
+        return self._replicator.collect_metrics()
 
     async def start(self) -> None:
         """Starts listening for HAProxy connections. Raises AgentError if the address is invalid or unavailable."""
         loop, options = asyncio.get_running_loop(), self._options
-        address = address_of(options.listen, "--listen")
-        self._exchange = Exchange(
-            self._cluster, options.sums, options.name, loop.time, options.host, self._notes, options.listen
+        address = parse_address_option(options.listen, "--listen")
+        self._optional_replicator = StickReplicator(
+            self._cluster, options.sums, options.name, loop.time, options.host, self._state_store, options.listen
         )
-        self._is_up_from_s = loop.time() + options.wait_s
+        self._startup_deadline_s = loop.time() + options.wait_s
         try:
-            self._server = await loop.create_server(lambda: Session(self._work), *address)
+            self._server = await loop.create_server(lambda: HaproxySession(self._replicator), *address)
         except OSError as error:
             raise AgentError(f"--listen {options.listen}: {error.strerror or error}") from None
         for listener in self._server.sockets:
             enable_keepalive(listener)
 
-    async def turn(self) -> bool:
-        if self._former is not None:
-            await asyncio.get_running_loop().run_in_executor(None, self._former.close)
-            self._former = None
-        self._work.tick()
+    async def run_iteration(self) -> bool:
+        if self._previous_cluster is not None:
+            await asyncio.get_running_loop().run_in_executor(None, self._previous_cluster.close)
+            self._previous_cluster = None
+        self._replicator.tick()
         await asyncio.sleep(bounds.TICK_S)
         return True
 
-    def exchange(self, cluster: Cluster) -> None:
-        self._work.exchange(cluster)
-        self._former, self._cluster = self._cluster, cluster
+    def replace_cluster(self, cluster: StickBackend) -> None:
+        self._replicator.replace_cluster(cluster)
+        self._previous_cluster, self._cluster = self._cluster, cluster
 
-    async def stop(self, is_urgent: Callable[[], bool]) -> None:
+    async def stop(self, should_abort: Callable[[], bool]) -> None:
         """Flushes the pending entries to the cluster and closes all connections."""
         try:
             if self._server is not None:
                 self._server.close()
-                await self._work.drain(bounds.FINAL_FLUSH_S, is_urgent)
+                await self._replicator.drain(bounds.FINAL_FLUSH_S, should_abort)
         finally:
-            if self._exchange is not None:
-                self._exchange.close()  # even after a failed start: the watch thread waits for this
+            if self._optional_replicator is not None:
+                self._optional_replicator.close()  # even after a failed start: the watch thread waits for this
             self._cluster.close()

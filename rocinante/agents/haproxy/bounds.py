@@ -4,116 +4,116 @@ from __future__ import annotations
 
 from typing import Final
 
-LISTEN: Final = "127.0.0.1:35010"
+DEFAULT_LISTEN_ADDRESS: Final = "127.0.0.1:35010"
 """Default listen address of the agent, as it appears in HAProxy's configuration."""
 FRAME_BYTES_MAX: Final = 64 * 1024
 """Maximum frame size. HAProxy's frames fit in its buffer, which is 16 KiB unless `tune.bufsize` is raised."""
-HELLO_BYTES_MAX: Final = 1024
-HELLO_S: Final = 5.0
+HANDSHAKE_BYTES_MAX: Final = 1024
+HANDSHAKE_TIMEOUT_S: Final = 5.0
 """Time after which a connection that has not completed the handshake is closed."""
-SERVERS_TOLD_MAX: Final = 128
+CACHED_SERVER_NAMES_MAX: Final = 128
 """Number of server names that HAProxy caches per connection."""
-KNOWN_DATA_MAX: Final = 16_384
+CACHED_TRANSLATIONS_MAX: Final = 16_384
 """Maximum number of cached entry data translations per table and connection (see `entry_codec.py`)."""
 TABLES_MAX: Final = 1_000
 """Maximum number of table replicas that the agent keeps."""
-TABLES_HEARD_MAX: Final = 10_000
+ANNOUNCED_TABLES_MAX: Final = 10_000
 """Maximum number of tables that a HAProxy may announce on one connection."""
 CHANGED_KEYS_MAX: Final = 262_144
 """Maximum number of keys in the change log of each table. For a HAProxy that lags further behind, the agent scans the
 table for changes."""
-TIDY_S: Final = 1.0
+CLEANUP_INTERVAL_S: Final = 1.0
 """Interval between scans for expired entries and unused tables."""
 SWEEP_ENTRIES: Final = 20_000
 """Number of entries, across all tables, that one expiry scan checks."""
 PEERS_REMEMBERED_MAX: Final = 1_000
 BATCH_ENTRIES_MAX: Final = 16_384
 BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
-EARLY_ENTRIES_MAX: Final = 16
+UNCOMMITTED_ENTRIES_MAX: Final = 16
 """Largest write whose entries are forwarded to HAProxy before they are committed. Batches grow with the load, so a busy
 agent does not send entries twice."""
-EARLY_MS: Final = 10_000
+COMMIT_TIMEOUT_MS: Final = 10_000
 """Time after which an entry that was forwarded before its commit is assumed never to commit."""
-TEACH_ENTRIES: Final = 2_000
+SEND_BATCH_ENTRIES: Final = 2_000
 """Number of entries that the agent sends to one HAProxy before it serves the next one."""
-RESYNC_MS: Final = 2_000
+RESYNC_DURATION_MAX_MS: Final = 2_000
 """Maximum duration of a full resync sent by the agent. The remaining entries follow as regular updates. The limit is
 halved for a HAProxy's second request, divided by three for its third, and so on."""
-HEARTBEAT_S: Final = 2.0
+HEARTBEAT_INTERVAL_S: Final = 2.0
 """Interval between the agent's heartbeats. HAProxy sends a heartbeat every 3 s and drops a peer from which it receives
 nothing for 5 s."""
-SILENCE_S: Final = 12.0
+RECEIVE_TIMEOUT_S: Final = 12.0
 """Time without incoming data after which the agent closes a HAProxy connection."""
-ASK_S: Final = 0.5
+RESYNC_AFTER_IDLE_S: Final = 0.5
 """Time without pushed updates after which the agent requests the entries of a new HAProxy, unless that HAProxy has
 requested a full resync itself."""
-ASK_BUSY_S: Final = 3.0
+RESYNC_DELAY_MAX_S: Final = 3.0
 """Connection age after which the agent requests a full resync even if the HAProxy is pushing updates, because a busy
 one never pauses."""
-ASK_AGAIN_S: Final = 2.0
+RESYNC_RETRY_DELAY_S: Final = 2.0
 """Delay before the agent requests another full resync from a HAProxy that reported a partial one."""
-ANSWER_S: Final = 6.0
+RESYNC_IDLE_TIMEOUT_S: Final = 6.0
 """Time without incoming entries after which a HAProxy's full resync is considered finished."""
-LEFT_S: Final = 6.0
+ABANDONED_AFTER_S: Final = 6.0
 """Time without incoming data after which a connection is considered abandoned. HAProxy sends a heartbeat every 3 s on
 each connection in use, but a slow process may be late."""
-HANDS_OVER_S: Final = 4.0
+RELOAD_WINDOW_S: Final = 4.0
 """Maximum time between the disconnect of the old process and the connect of the new one when HAProxy reloads."""
 SETTLE_S: Final = 0.1
 """Time for which a reconnected HAProxy must have pushed nothing before the agent sends it updates."""
 SETTLE_MAX_S: Final = 1.0
 """Time after which the agent sends updates to a reconnected HAProxy in any case, because a busy one never pauses."""
-EARLY_BYTES_MAX: Final = 64 * 1024
+STARTUP_BUFFER_BYTES_MAX: Final = 64 * 1024
 """Number of bytes that the agent buffers from a HAProxy while it loads the cluster's tables. Above this, it stops
 reading."""
-SEND_BYTES: Final = 128 * 1024
+WRITE_BUFFER_BYTES: Final = 128 * 1024
 """Size of the write buffer per HAProxy connection. Above this, the agent waits for the HAProxy to read."""
-SOCKET_BYTES: Final = 128 * 1024
+SOCKET_BUFFER_BYTES: Final = 128 * 1024
 """Size of the kernel's send buffer per HAProxy connection. These bytes are in flight in addition to
 `WRITE_BUFFER_BYTES`."""
-WAITING_ENTRIES_MAX: Final = 500_000
+PENDING_ENTRIES_MAX: Final = 500_000
 """Maximum number of entries waiting to be committed. Above this, the agent stops reading, and HAProxy retains its
 updates."""
-PROCESSES_MAX: Final = 1_000
+SESSIONS_MAX: Final = 1_000
 """Maximum number of concurrent HAProxy connections."""
-SUM_S: Final = 0.05
+SUM_INTERVAL_S: Final = 0.05
 """Minimum interval between two rounds of sum computation. The first change after an idle period is summed
 immediately."""
-SUM_ENTRIES: Final = 500
+SUM_BATCH_ENTRIES: Final = 500
 """Number of sums that the agent computes before it serves the HAProxy connections again."""
-COMING_MAX: Final = 64
+QUEUED_CHANGES_MAX: Final = 64
 """Maximum number of cluster changes queued for the event loop. Above this, the watch stops reading."""
 TICK_S: Final = 0.25
-RETRY_S: Final = 0.5
+WRITE_RETRY_DELAY_S: Final = 0.5
 """Delay before a batch that the cluster did not accept is retried."""
-WAIT_S: Final = 15.0
+STARTUP_WAIT_S: Final = 15.0
 """Default time for which a HAProxy on the same host waits at startup for the agent to load the cluster's tables."""
-WAIT_MAX_S: Final = 60.0
+STARTUP_WAIT_MAX_S: Final = 60.0
 """Maximum value of `--wait`. systemd aborts a start after 90 s."""
-FULL_S: Final = 30.0
+QUOTA_RETRY_DELAY_S: Final = 30.0
 """Delay before the agent retries a write that exceeded the cluster's stick table quota."""
-REPORT_S: Final = 10.0
+REPORT_INTERVAL_S: Final = 10.0
 """Interval between two reports of the agent's metrics."""
 FINAL_FLUSH_S: Final = 3.0
 """Time for which the agent tries to write the pending entries during shutdown."""
 DRAIN_POLL_S: Final = 0.01
-WRITES_MAX: Final = 8
+CONCURRENT_WRITES_MAX: Final = 8
 """Maximum number of concurrent batch writes, each for a different table."""
-FOLLOW_PAUSE_S: Final = 0.5
+WATCH_RETRY_DELAY_S: Final = 0.5
 """Delay before the agent restarts a watch that has ended."""
-NAMESAKES_S: Final = 10.0
+DUPLICATE_NAME_GRACE_S: Final = 10.0
 """Time for which two connections with the same HAProxy name must coexist to be attributed to different load
 balancers."""
-DISCONNECTED_S: Final = 30.0
+DISCONNECTED_GRACE_S: Final = 30.0
 """Time without any HAProxy connection after which the agent is reported as not ready. Restarting HAProxy takes less."""
-REFUSALS_MAX: Final = 10
+LOGGED_REJECTIONS_MAX: Final = 10
 """Maximum number of distinct rejection reasons that are logged per table."""
-ENDLESS_MS: Final = 7 * 86_400_000
+FALLBACK_TTL_MS: Final = 7 * 86_400_000
 """Time for which the cluster keeps an entry after its last write if its table has no expiry. HAProxy keeps such entries
 until the table is full."""
-IDLE_MS: Final = 600_000
+TABLE_IDLE_TIMEOUT_MS: Final = 600_000
 """Time after which the replica of an empty table is removed. The next entry recreates it."""
-TURN_BYTES: Final = 32 * 1024
+READ_BUDGET_BYTES: Final = 32 * 1024
 """Number of bytes that the agent reads from one HAProxy before it serves the next one."""
 NAME_BYTES_MAX: Final = 200
 """Maximum length of a HAProxy's peer name. The cluster stores the name together with the process ID."""

@@ -18,13 +18,13 @@ from rocinante.client import Client, EventKind
 from rocinante.client.sticks import StickChange, StickWatch
 from rocinante.errors import RocinanteError
 from rocinante.limits import CLIENT_TIMEOUT_S
-from rocinante.net.scheduler import give_way
+from rocinante.net.scheduler import yield_cpu
 from rocinante.sticks import StickTable
-from rocinante.sticks.batch import AS_TABLE, encode_pairs
+from rocinante.sticks.batch import USE_TABLE_TTL, encode_pairs
 
 
 @dataclass(slots=True)
-class Change:
+class TableChange:
     """A change of a stick table, such as a set of entries that were written together. Changes arrive in log order."""
 
     kind: EventKind | None
@@ -41,123 +41,123 @@ class Change:
     stamp: int = 0
     """Highest version stamp that the cluster assigned to this change. For an uncommitted change, it is the `seen_stamp`
     of the batch."""
-    is_early: bool = False
+    is_uncommitted: bool = False
     """Whether the entries of a PUT are still uncommitted. They are delivered again if they commit."""
     problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class StickWriteBatch:
     """Entries to write to one stick table in a single request."""
 
     table: StickTable
     source: str
     keys: Sequence[bytes]
     data: Sequence[bytes]
-    left_ms: Sequence[int | None] | None
+    ttls_ms: Sequence[int | None] | None
     """Remaining TTL of each entry. None selects the `expire` setting of the table."""
     writer: str
-    seen: int
+    seen_stamp: int
     """Highest `TableChange.stamp` of this table that the writer has received. If an entry was cleared after this stamp,
     the cluster ignores the write of that entry and reports the clear again."""
 
     @property
-    def is_early(self) -> bool:
+    def is_forwarded_uncommitted(self) -> bool:
         """Whether the entries are forwarded to other agents before they are committed (see
         `TableChange.is_uncommitted`)."""
-        return not self.source and len(self.keys) <= bounds.EARLY_ENTRIES_MAX
+        return not self.source and len(self.keys) <= bounds.UNCOMMITTED_ENTRIES_MAX
 
 
-Listener = Callable[[Change], None]
+ChangeListener = Callable[[TableChange], None]
 """Callback that receives changes on a client thread. It blocks that thread while the agent's queue is full."""
 
 
-class Cluster(Protocol):
+class StickBackend(Protocol):
     """Cluster operations that the HAProxy agent needs. `put` and `start_watch` never raise; the futures fail with
     RocinanteError."""
 
-    def put(self, batch: Batch, /) -> Future[None]:
+    def put(self, batch: StickWriteBatch, /) -> Future[None]:
         """Writes a batch of entries and returns a future that resolves when they are committed."""
 
-    def follow(self, listener: Listener) -> None:
+    def start_watch(self, listener: ChangeListener) -> None:
         """Delivers all tables and then every change to `listener` until `close` is called. Reconnects automatically."""
 
     def close(self) -> None: ...
 
 
 log = logging.getLogger(__name__)
-_NOT_HAPROXYS: Final = "rocinante/"
+_INTERNAL_TABLE_PREFIX: Final = "rocinante/"
 """Name prefix of the rate limit tables, which HAProxy does not need and which change constantly."""
 
 
-class ClientCluster:
+class ClientStickBackend:
     """Implements `StickBackend` with a `Client`, and closes that client when it is closed. `timeout_s` applies to one
     batch, including all retries."""
 
     def __init__(self, client: Client, timeout_s: float) -> None:
         self._client, self._timeout_s = client, timeout_s
-        self._writes = ThreadPoolExecutor(bounds.WRITES_MAX, thread_name_prefix="haproxy-write")
+        self._write_executor = ThreadPoolExecutor(bounds.CONCURRENT_WRITES_MAX, thread_name_prefix="haproxy-write")
         self._stopped = threading.Event()
         self._watch: StickWatch | None = None
         self._thread: threading.Thread | None = None
 
-    def put(self, batch: Batch) -> Future[None]:
+    def put(self, batch: StickWriteBatch) -> Future[None]:
         def write() -> None:
             self._client.sticks.put(
                 batch.table,
-                encode_pairs(batch.keys, batch.data, batch.left_ms),
+                encode_pairs(batch.keys, batch.data, batch.ttls_ms),
                 source=batch.source,
                 writer=batch.writer,
-                seen=max(batch.seen, 1),
-                early=batch.is_early,
+                seen=max(batch.seen_stamp, 1),
+                uncommitted=batch.is_forwarded_uncommitted,
                 timeout_s=self._timeout_s,
             )
 
-        future = self._writes.submit(write)
-        give_way()  # let the write thread run, because other load balancers are waiting for this batch
+        future = self._write_executor.submit(write)
+        yield_cpu()  # let the write thread run, because other load balancers are waiting for this batch
         return future
 
-    def follow(self, listener: Listener) -> None:
-        self._thread = threading.Thread(target=self._follow, args=(listener,), name="haproxy-watch", daemon=True)
+    def start_watch(self, listener: ChangeListener) -> None:
+        self._thread = threading.Thread(target=self._run_watch, args=(listener,), name="haproxy-watch", daemon=True)
         self._thread.start()
 
-    def _follow(self, listener: Listener) -> None:
+    def _run_watch(self, listener: ChangeListener) -> None:
         while not self._stopped.is_set():
             try:
                 self._watch = self._client.sticks.watch(
-                    snapshot=True, batches=True, cleared=True, early=True, timeout_s=CLIENT_TIMEOUT_S
+                    snapshot=True, batches=True, cleared=True, uncommitted=True, timeout_s=CLIENT_TIMEOUT_S
                 )
                 for change in self._watch:
-                    if change.table is None or not change.table.name.startswith(_NOT_HAPROXYS):
-                        listener(_change(change))
+                    if change.table is None or not change.table.name.startswith(_INTERNAL_TABLE_PREFIX):
+                        listener(_convert_change(change))
             except RocinanteError as error:
                 if not self._stopped.is_set():
-                    listener(Change(None, problem=error.message))
-            self._stopped.wait(bounds.FOLLOW_PAUSE_S)
+                    listener(TableChange(None, problem=error.message))
+            self._stopped.wait(bounds.WATCH_RETRY_DELAY_S)
 
     def close(self) -> None:
         self._stopped.set()
         if self._watch is not None:
             self._watch.close()
-        self._writes.shutdown(wait=False, cancel_futures=True)
+        self._write_executor.shutdown(wait=False, cancel_futures=True)
         self._client.close()
         if self._thread is not None:
             self._thread.join()
 
 
-def _change(change: StickChange) -> Change:
-    made = Change(change.kind, change.table, change.source, list(change.keys), writer=change.writer)
-    made.stamp, made.is_early = change.stamp, change.is_early
+def _convert_change(change: StickChange) -> TableChange:
+    result = TableChange(change.kind, change.table, change.source, list(change.keys), writer=change.writer)
+    result.stamp, result.is_uncommitted = change.stamp, change.is_early
     if change.table is None or change.kind is not EventKind.PUT:
-        return made
+        return result
     if change.batch is None:
-        left_ms = np.array([AS_TABLE if entry.left_ms is None else entry.left_ms for entry in change.entries])
-        made.keys, made.data = [entry.key for entry in change.entries], [entry.data for entry in change.entries]
+        ttls_ms = np.array([USE_TABLE_TTL if entry.left_ms is None else entry.left_ms for entry in change.entries])
+        result.keys, result.data = [entry.key for entry in change.entries], [entry.data for entry in change.entries]
     else:
-        left_ms = change.batch.left_ms.astype(np.int64)
-        made.keys, made.data = change.batch.pairs()
+        ttls_ms = change.batch.ttl_ms.astype(np.int64)
+        result.keys, result.data = change.batch.pairs()
     # If the table has no expiry, derive the age from the TTL that the agents write.
-    lives_ms = change.table.expire_ms or bounds.ENDLESS_MS
-    if (left_ms < lives_ms).any():
-        made.ages_ms = np.maximum(lives_ms - left_ms, 0).tolist()
-    return made
+    full_ttl_ms = change.table.expire_ms or bounds.FALLBACK_TTL_MS
+    if (ttls_ms < full_ttl_ms).any():
+        result.ages_ms = np.maximum(full_ttl_ms - ttls_ms, 0).tolist()
+    return result

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Annotated, ClassVar, Final
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.health import Health
-from rocinante.agents.metrics import Counter, Figures, Gauge
+from rocinante.agents.health import AgentHealth
+from rocinante.agents.metrics import AgentMetrics, Counter, Gauge
 
 
 @dataclass(frozen=True, slots=True)
-class HaproxyFigures(Figures):
+class HaproxyMetrics(AgentMetrics):
     """Snapshot of the HAProxy agent's metrics."""
 
     agent: ClassVar[str] = "haproxy"
@@ -27,10 +27,15 @@ class HaproxyFigures(Figures):
     waiting: Annotated[int, Gauge("Entries that are not yet committed and that HAProxy still retains")]
     write_s: Annotated[float, Gauge("Duration of the last batch write")]
     lag_s: Annotated[
-        float, Gauge("Write lag: the duration of the last batch write, or the time since the cluster stopped accepting batches")
+        float,
+        Gauge(
+            "Write lag: the duration of the last batch write, or the time since the cluster stopped accepting batches"
+        ),
     ]
     updates: Annotated[int, Counter("Updates received from HAProxy")]
-    written: Annotated[int, Counter("Entries written to the cluster; several updates of an entry may be coalesced into one write")]
+    written: Annotated[
+        int, Counter("Entries written to the cluster; several updates of an entry may be coalesced into one write")
+    ]
     batches: Annotated[int, Counter("Batches written to the cluster")]
     failures: Annotated[int, Counter("Batch writes that failed and were retried")]
     refused: Annotated[int, Counter("Entries that the cluster rejected permanently")]
@@ -39,56 +44,58 @@ class HaproxyFigures(Figures):
     disconnected_s: Annotated[float, Gauge("Time since a HAProxy was last connected; 0 while one is connected")] = 0.0
 
     @property
-    def counted(self) -> tuple[int, ...]:
+    def rate_counters(self) -> tuple[int, ...]:
         return self.updates, self.taught
 
-    def line(self, *per_s: float) -> str:
-        updates_per_s, taught_per_s = per_s
+    def format_line(self, *per_s: float) -> str:
+        updates_per_s, sent_per_s = per_s
         text = (
             f"{self.load_balancers} HAProxy · {self.entries:,} entries · {updates_per_s:,.0f} updates/s · "
-            f"{taught_per_s:,.0f} sent/s ({self.write_s * 1e3:.0f} ms)"
+            f"{sent_per_s:,.0f} sent/s ({self.write_s * 1e3:.0f} ms)"
         )
-        text += self.but_zeros("waiting", "failures", "refused", "ended")
+        text += self.format_nonzero("waiting", "failures", "refused", "ended")
         health = self.reported_health()
         return text if health.ready else f"{text} · {health.problem}"
 
-    def health(self) -> Health:
-        who = ", ".join(self.names[:_NAMES_SHOWN]) + ", …" * (len(self.names) > _NAMES_SHOWN)
-        about = f"{who or 'no HAProxy'}: {self.entries:,} entries in {self.tables} tables"
-        return Health(self.ready, self.why, about, self.waiting, self.lag_s)
+    def health(self) -> AgentHealth:
+        peer_names = ", ".join(self.names[:_DISPLAYED_NAMES_MAX]) + ", …" * (len(self.names) > _DISPLAYED_NAMES_MAX)
+        summary = f"{peer_names or 'no HAProxy'}: {self.entries:,} entries in {self.tables} tables"
+        return AgentHealth(self.ready, self.why, summary, self.waiting, self.lag_s)
 
-    def reported_health(self) -> Health:
+    def reported_health(self) -> AgentHealth:
         health = self.health()
-        if health.ready and self.disconnected_s >= bounds.DISCONNECTED_S:
-            return health._replace(ready=False, problem=NO_HAPROXY)
+        if health.ready and self.disconnected_s >= bounds.DISCONNECTED_GRACE_S:
+            return health._replace(ready=False, problem=NO_HAPROXY_MESSAGE)
         return health
 
 
-_NAMES_SHOWN: Final = 4
-NO_HAPROXY: Final = (
-    "no HAProxy connected: check that HAProxy is running and that its peers section has one line for this agent and one for its own localpeer name"
+_DISPLAYED_NAMES_MAX: Final = 4
+NO_HAPROXY_MESSAGE: Final = (
+    "no HAProxy connected: check that HAProxy is running and that its peers section has one line for this agent and "
+    "one for its own localpeer name"
 )
 
 
 log = logging.getLogger(__name__)
-_MAX: Final = 1_000
+_DISTINCT_WARNINGS_MAX: Final = 1_000
 
 
-def printable(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escapes control characters in a string from HAProxy so that it is safe to print on a terminal."""
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
-class Notices:
+class DeduplicatingLogger:
     """Logs each distinct warning only once, however often its cause occurs."""
+
     def __init__(self) -> None:
-        self._said: set[str] = set()
+        self._logged: set[str] = set()
 
-    def say(self, line: str) -> None:
-        if line not in self._said and len(self._said) < _MAX:
-            self._said.add(line)
-            log.warning("%s", printable(line))
+    def warn(self, message: str) -> None:
+        if message not in self._logged and len(self._logged) < _DISTINCT_WARNINGS_MAX:
+            self._logged.add(message)
+            log.warning("%s", escape_unprintable(message))
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """Clears the record of logged warnings, so that each can be logged again."""
-        self._said.clear()
+        self._logged.clear()

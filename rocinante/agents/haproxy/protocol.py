@@ -14,299 +14,316 @@ from enum import IntEnum
 from typing import Final
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.entry_codec import Heard, Layout, layout_of
+from rocinante.agents.haproxy.entry_codec import EntryLayout, ServerNameDecoder, get_layout
 from rocinante.sticks import KeyType, StickError, StickTable, read_table
-from rocinante.sticks.varint import ONE_BYTE, read_varint, varint
+from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, read_varint, varint
 
-CONTROL: Final = 0
-ERROR: Final = 1
-STICK: Final = 10
+CLASS_CONTROL: Final = 0
+CLASS_ERROR: Final = 1
+CLASS_STICK_TABLE: Final = 10
 """Frame class of stick table messages. The other classes are `CLASS_CONTROL` and `CLASS_ERROR`."""
-RESYNC: Final = b"\x00\x00"
+RESYNC_REQUEST: Final = b"\x00\x00"
 """Control frame that requests a full resync from the peer."""
-FINISHED: Final = b"\x00\x01"
+RESYNC_FINISHED: Final = b"\x00\x01"
 """Control frame that ends a complete full resync."""
-PARTIAL: Final = b"\x00\x02"
+RESYNC_PARTIAL: Final = b"\x00\x02"
 """Control frame that ends the full resync of a HAProxy that does not have all entries itself."""
-CONFIRM: Final = b"\x00\x03"
+RESYNC_CONFIRM: Final = b"\x00\x03"
 HEARTBEAT: Final = b"\x00\x04"
-WITH_BODY: Final = 0x80
-U32: Final = 0xFFFF_FFFF
+FIRST_TYPE_WITH_BODY: Final = 0x80
+U32_MAX: Final = 0xFFFF_FFFF
 """Highest update ID. IDs wrap around to 0 after it."""
-_HALF: Final = 0x8000_0000
+_HALF_ID_RANGE: Final = 0x8000_0000
 _LENGTH_BYTES_MAX: Final = 4
 """Number of bytes that the length field of the largest frame occupies."""
 
 
-class Stick(IntEnum):
+class StickFrameType(IntEnum):
     """Frame types of the stick table class."""
 
     UPDATE = 0x80
-    NEXT_UPDATE = 0x81
+    INCREMENTAL_UPDATE = 0x81
     """An update without an explicit ID. Its ID is that of the previous update plus one."""
     DEFINE = 0x82
     SWITCH = 0x83
     ACK = 0x84
     TIMED_UPDATE = 0x85
-    NEXT_TIMED_UPDATE = 0x86
+    INCREMENTAL_TIMED_UPDATE = 0x86
 
 
-class FrameError(ValueError):
+class PeersProtocolError(ValueError):
     """Raised when received bytes violate the peers protocol."""
 
 
-def body_of(data: bytes, at: int) -> tuple[int, int] | None:
+def locate_body(data: bytes, offset: int) -> tuple[int, int] | None:
     """Returns the start and end offsets of the body of the frame at `offset`, or None if its length field is
     incomplete. Raises PeersProtocolError if the frame is too large."""
-    at += 2
-    if at >= len(data):
+    offset += 2
+    if offset >= len(data):
         return None
-    length = data[at]
-    if length < ONE_BYTE:
-        return at + 1, at + 1 + length
-    some = data[at : at + _LENGTH_BYTES_MAX]
-    if not any(byte < WITH_BODY for byte in some[1:]):
-        if len(some) < _LENGTH_BYTES_MAX:
+    length = data[offset]
+    if length < SINGLE_BYTE_LIMIT:
+        return offset + 1, offset + 1 + length
+    length_field = data[offset : offset + _LENGTH_BYTES_MAX]
+    if not any(byte < FIRST_TYPE_WITH_BODY for byte in length_field[1:]):
+        if len(length_field) < _LENGTH_BYTES_MAX:
             return None
-        raise FrameError(f"frame exceeds the limit of {bounds.FRAME_BYTES_MAX} bytes")
-    length, begins = read_varint(data, at)
+        raise PeersProtocolError(f"frame exceeds the limit of {bounds.FRAME_BYTES_MAX} bytes")
+    length, start = read_varint(data, offset)
     if length > bounds.FRAME_BYTES_MAX:
-        raise FrameError(f"frame of {length} bytes exceeds the limit of {bounds.FRAME_BYTES_MAX} bytes")
-    return begins, begins + length
+        raise PeersProtocolError(f"frame of {length} bytes exceeds the limit of {bounds.FRAME_BYTES_MAX} bytes")
+    return start, start + length
 
 
-def is_from(update: int, first: int) -> bool:
+def is_at_or_after(update_id: int, first_id: int) -> bool:
     """Returns whether `update_id` is equal to or later than `first_id`, allowing for wraparound."""
-    return (update - first) & U32 < _HALF
+    return (update_id - first_id) & U32_MAX < _HALF_ID_RANGE
 
 
-def frame(kind: Stick, body: bytes) -> bytes:
-    return bytes((STICK, kind)) + varint(len(body)) + body
+def encode_frame(frame_type: StickFrameType, body: bytes) -> bytes:
+    return bytes((CLASS_STICK_TABLE, frame_type)) + varint(len(body)) + body
 
 
-def define(number: int, definition: bytes) -> bytes:
+def encode_definition(table_id: int, definition: bytes) -> bytes:
     """Encodes a frame that announces a table. `definition` comes from `rocinante.sticks.table_bytes`."""
-    return frame(Stick.DEFINE, varint(number) + definition)
+    return encode_frame(StickFrameType.DEFINE, varint(table_id) + definition)
 
 
-def ack(table: int, update: int) -> bytes:
+def encode_ack(table_id: int, update_id: int) -> bytes:
     """Encodes an acknowledgement frame. `table_id` is the ID that the sender of the update assigned to the table."""
-    return frame(Stick.ACK, varint(table) + update.to_bytes(4))
+    return encode_frame(StickFrameType.ACK, varint(table_id) + update_id.to_bytes(4))
 
 
-def read_ack(body: bytes) -> tuple[int, int]:
+def decode_ack(body: bytes) -> tuple[int, int]:
     """Decodes an acknowledgement into its table ID and update ID. Raises PeersProtocolError if it is truncated."""
-    table, at = read_varint(body, 0)
-    if len(body) < at + 4:
-        raise FrameError("truncated acknowledgement")
-    return table, int.from_bytes(body[at : at + 4])
+    table_id, offset = read_varint(body, 0)
+    if len(body) < offset + 4:
+        raise PeersProtocolError("truncated acknowledgement")
+    return table_id, int.from_bytes(body[offset : offset + 4])
 
 
 @dataclass(slots=True, eq=False)
-class HeardTable:
+class AnnouncedTable:
     """A stick table as announced by HAProxy on one connection."""
 
-    number: int
+    table_id: int
     table: StickTable
-    layout: Layout
-    update: int = 0
+    layout: EntryLayout
+    update_id: int = 0
     """ID of the last update received for this table."""
-    first: int | None = None
+    first_update_id: int | None = None
     """ID of the first update received for this table on this connection."""
-    body: bytes = b""
+    definition_bytes: bytes = b""
     """Body of the definition frame, which HAProxy repeats whenever it switches tables."""
 
 
 @dataclass(slots=True)
-class Pushed:
+class PushedUpdates:
     """Consecutive updates that HAProxy pushed for one table, reduced to the latest state of each entry."""
 
-    table: HeardTable
-    update: int = 0
+    table: AnnouncedTable
+    update_id: int = 0
     entries: dict[bytes, bytes] = field(default_factory=dict)
-    left_ms: dict[bytes, int] = field(default_factory=dict)
+    ttls_ms: dict[bytes, int] = field(default_factory=dict)
     """Maps a key to its remaining TTL, for updates that include one."""
 
 
 @dataclass(slots=True, frozen=True)
-class Announced:
+class TableAnnouncement:
     """Event for a new or changed table definition."""
-    table: HeardTable
+
+    table: AnnouncedTable
 
 
 @dataclass(slots=True, frozen=True)
-class Control:
+class ControlFrame:
     """Event for a control frame, such as a resync request or a heartbeat."""
+
     frame: bytes
 
 
 @dataclass(slots=True, frozen=True)
-class Ack:
+class UpdateAck:
     """Event for HAProxy's acknowledgement of an update."""
-    table: int
+
+    table_id: int
     """ID that the agent assigned to the table."""
-    update: int
+    update_id: int
 
 
-Event = Pushed | Announced | Control | Ack
+PeerEvent = PushedUpdates | TableAnnouncement | ControlFrame | UpdateAck
 
 
-class Receiver:
+class PeersDecoder:
     """Decodes the byte stream of one peer connection into events. The connection is unusable after an error."""
 
     def __init__(self) -> None:
-        self._rest = b""
-        self.tables: dict[int, HeardTable] = {}
+        self._partial_frame = b""
+        self.tables: dict[int, AnnouncedTable] = {}
         """Maps HAProxy's table ID to the announced table."""
-        self._refused: dict[int, str] = {}
+        self._rejected_tables: dict[int, str] = {}
         """Maps the ID of a rejected table to the reason: the definition is invalid, or there are too many tables."""
-        self._current: HeardTable | None = None
-        self._heard = Heard()
-        self._unknown: set[tuple[int, int]] = set()
+        self._current_table: AnnouncedTable | None = None
+        self._name_decoder = ServerNameDecoder()
+        self._unknown_types: set[tuple[int, int]] = set()
         """Unknown (class, type) pairs of frames that have already been logged."""
-        self.problems: list[str] = []
+        self.warnings: list[str] = []
         """Warnings about skipped frames. The session logs them and clears the list."""
 
-    def feed(self, data: bytes) -> Iterator[Event]:
+    def feed(self, data: bytes) -> Iterator[PeerEvent]:
         """Decodes received bytes and yields the complete events. Raises PeersProtocolError or StickError on invalid
         input."""
-        if self._rest:
-            data = self._rest + data
-        at, end = 0, len(data)
-        while end - at >= 2:
-            kind = data[at + 1]
-            if kind < WITH_BODY:
-                if data[at] == ERROR:
-                    raise FrameError("HAProxy reported a protocol error")
-                if data[at] == CONTROL:
-                    yield Control(data[at : at + 2])
+        if self._partial_frame:
+            data = self._partial_frame + data
+        offset, end = 0, len(data)
+        while end - offset >= 2:
+            frame_type = data[offset + 1]
+            if frame_type < FIRST_TYPE_WITH_BODY:
+                if data[offset] == CLASS_ERROR:
+                    raise PeersProtocolError("HAProxy reported a protocol error")
+                if data[offset] == CLASS_CONTROL:
+                    yield ControlFrame(data[offset : offset + 2])
                 else:
-                    self._skip(data[at], kind)
-                at += 2
+                    self._skip_frame(data[offset], frame_type)
+                offset += 2
                 continue
-            if self._current is not None and data[at] == STICK and kind in _UPDATES:
-                pushed = Pushed(self._current)
-                stop = self._updates(data, at, pushed)
+            if self._current_table is not None and data[offset] == CLASS_STICK_TABLE and frame_type in _UPDATE_TYPES:
+                pushed = PushedUpdates(self._current_table)
+                stop = self._decode_updates(data, offset, pushed)
                 if pushed.entries:
                     yield pushed
-                if stop == at:
+                if stop == offset:
                     break
-                at = stop
+                offset = stop
                 continue
-            found = body_of(data, at)
-            if found is None or found[1] > end:
+            body_span = locate_body(data, offset)
+            if body_span is None or body_span[1] > end:
                 break
-            event = self._other(data[at], kind, data[found[0] : found[1]])
+            event = self._decode_other_frame(data[offset], frame_type, data[body_span[0] : body_span[1]])
             if event is not None:
                 yield event
-            at = found[1]
-        self._rest = data[at:]
+            offset = body_span[1]
+        self._partial_frame = data[offset:]
 
-    def _updates(self, data: bytes, at: int, pushed: Pushed) -> int:
+    def _decode_updates(self, data: bytes, offset: int, pushed: PushedUpdates) -> int:
         """Decodes consecutive update frames into `pushed` and returns the offset at which decoding stopped."""
         table, end = pushed.table, len(data)
-        update, entries, left_ms = table.update, pushed.entries, pushed.left_ms
+        update_id, entries, ttls_ms = table.update_id, pushed.entries, pushed.ttls_ms
         key_bytes = 0 if table.table.key_type is KeyType.STRING else table.table.key_bytes
-        layout, translate = table.layout, self._heard.stored
-        has_text, is_whole, known = layout.has_text, layout.is_whole, self._heard.known(layout).get
-        numbered, following, timed = _NUMBERED, _FOLLOWING, Stick.TIMED_UPDATE.value
-        while end - at > 2 and data[at] == STICK:
-            kind, length, begins = data[at + 1], data[at + 2], at + 3
-            stop = begins + length
-            if length >= ONE_BYTE:
-                if (found := body_of(data, at)) is None:
+        layout, translate = table.layout, self._name_decoder.decode
+        has_server_name, match_complete, lookup_cached = (
+            layout.has_server_name,
+            layout.match_complete,
+            self._name_decoder.get_cache(layout).get,
+        )
+        explicit_types, incremental_types, first_timed_type = (
+            _EXPLICIT_ID_TYPES,
+            _INCREMENTAL_TYPES,
+            StickFrameType.TIMED_UPDATE.value,
+        )
+        while end - offset > 2 and data[offset] == CLASS_STICK_TABLE:
+            frame_type, length, start = data[offset + 1], data[offset + 2], offset + 3
+            stop = start + length
+            if length >= SINGLE_BYTE_LIMIT:
+                if (body_span := locate_body(data, offset)) is None:
                     break
-                begins, stop = found
+                start, stop = body_span
             if stop > end:
                 break
-            if kind in numbered:
-                update = int.from_bytes(data[begins : begins + 4])
-                begins += 4
-                if table.first is None:
-                    table.first = update
-            elif kind in following:
-                update = (update + 1) & U32
+            if frame_type in explicit_types:
+                update_id = int.from_bytes(data[start : start + 4])
+                start += 4
+                if table.first_update_id is None:
+                    table.first_update_id = update_id
+            elif frame_type in incremental_types:
+                update_id = (update_id + 1) & U32_MAX
             else:
                 break
-            left = None
-            if kind >= timed:
-                left = int.from_bytes(data[begins : begins + 4])
-                begins += 4
+            ttl_ms = None
+            if frame_type >= first_timed_type:
+                ttl_ms = int.from_bytes(data[start : start + 4])
+                start += 4
             if key_bytes:
-                key = data[begins : begins + key_bytes]
-                begins += key_bytes
+                key = data[start : start + key_bytes]
+                start += key_bytes
             else:
-                key, begins = self._text(table, data, begins, stop)
-            if begins > stop:
-                raise FrameError(f"truncated update for table {table.table.name}")
-            raw = data[begins:stop]
-            if has_text:
-                entries[key] = known(raw) or translate(layout, raw)
+                key, start = self._decode_string_key(table, data, start, stop)
+            if start > stop:
+                raise PeersProtocolError(f"truncated update for table {table.table.name}")
+            raw = data[start:stop]
+            if has_server_name:
+                entries[key] = lookup_cached(raw) or translate(layout, raw)
             else:
-                entries[key] = raw if is_whole(raw) is not None else translate(layout, raw)
-            if left is not None:
-                left_ms[key] = left
-            elif left_ms:
-                left_ms.pop(key, None)
-            at = stop
-        pushed.update = table.update = update
-        return at
+                entries[key] = raw if match_complete(raw) is not None else translate(layout, raw)
+            if ttl_ms is not None:
+                ttls_ms[key] = ttl_ms
+            elif ttls_ms:
+                ttls_ms.pop(key, None)
+            offset = stop
+        pushed.update_id = table.update_id = update_id
+        return offset
 
     @staticmethod
-    def _text(table: HeardTable, data: bytes, begins: int, stop: int) -> tuple[bytes, int]:
-        length, begins = read_varint(data, begins)
-        key = data[begins : begins + length]
-        if length >= table.table.key_bytes or begins + length > stop or 0 in key:
-            raise FrameError(f"invalid key in table {table.table.name}: {key[:64]!r}")
-        return key, begins + length
+    def _decode_string_key(table: AnnouncedTable, data: bytes, start: int, stop: int) -> tuple[bytes, int]:
+        length, start = read_varint(data, start)
+        key = data[start : start + length]
+        if length >= table.table.key_bytes or start + length > stop or 0 in key:
+            raise PeersProtocolError(f"invalid key in table {table.table.name}: {key[:64]!r}")
+        return key, start + length
 
-    def _other(self, cls: int, kind: int, body: bytes) -> Event | None:
-        if cls != STICK:
-            self._skip(cls, kind)
-        elif kind == Stick.ACK:
-            return Ack(*read_ack(body))
-        elif kind == Stick.DEFINE:
-            return self._define(body)
-        elif kind == Stick.SWITCH:
-            self._current = self.tables.get(read_varint(body, 0)[0])
-        elif kind not in _UPDATES:  # otherwise the update belongs to a rejected table
-            self._skip(cls, kind)
+    def _decode_other_frame(self, cls: int, frame_type: int, body: bytes) -> PeerEvent | None:
+        if cls != CLASS_STICK_TABLE:
+            self._skip_frame(cls, frame_type)
+        elif frame_type == StickFrameType.ACK:
+            return UpdateAck(*decode_ack(body))
+        elif frame_type == StickFrameType.DEFINE:
+            return self._decode_definition(body)
+        elif frame_type == StickFrameType.SWITCH:
+            self._current_table = self.tables.get(read_varint(body, 0)[0])
+        elif frame_type not in _UPDATE_TYPES:  # otherwise the update belongs to a rejected table
+            self._skip_frame(cls, frame_type)
         return None
 
-    def _define(self, body: bytes) -> Announced | None:
-        number, at = read_varint(body, 0)
-        self._current, before = None, self.tables.get(number)
-        if before is not None and before.body == body:
-            self._current = before
+    def _decode_definition(self, body: bytes) -> TableAnnouncement | None:
+        table_id, offset = read_varint(body, 0)
+        self._current_table, previous = None, self.tables.get(table_id)
+        if previous is not None and previous.definition_bytes == body:
+            self._current_table = previous
             return None
         try:
-            table, unknown = read_table(body, at)
-            if before is None and len(self.tables) >= bounds.TABLES_HEARD_MAX:
-                raise StickError(table.name, f"exceeds the limit of {bounds.TABLES_HEARD_MAX} tables per connection")
+            table, unknown_types = read_table(body, offset)
+            if previous is None and len(self.tables) >= bounds.ANNOUNCED_TABLES_MAX:
+                raise StickError(
+                    table.name, f"exceeds the limit of {bounds.ANNOUNCED_TABLES_MAX} tables per connection"
+                )
         except StickError as error:
-            if self._refused.get(number) != str(error):
-                self._refused[number] = str(error)
-                self._say(f"ignoring a table: {error}")
+            if self._rejected_tables.get(table_id) != str(error):
+                self._rejected_tables[table_id] = str(error)
+                self._add_warning(f"ignoring a table: {error}")
             return None
-        if before is not None and before.table == table:
-            self._current, before.body = before, body
+        if previous is not None and previous.table == table:
+            self._current_table, previous.definition_bytes = previous, body
             return None
-        made = HeardTable(number, table, layout_of(table), body=body)
-        self.tables[number] = self._current = made
-        if unknown:
-            self._say(f"ignoring unknown data types in table {table.name}: {', '.join(map(str, unknown))}")
-        return Announced(made)
+        announced = AnnouncedTable(table_id, table, get_layout(table), definition_bytes=body)
+        self.tables[table_id] = self._current_table = announced
+        if unknown_types:
+            self._add_warning(
+                f"ignoring unknown data types in table {table.name}: {', '.join(map(str, unknown_types))}"
+            )
+        return TableAnnouncement(announced)
 
-    def _skip(self, cls: int, kind: int) -> None:
-        if (cls, kind) not in self._unknown:
-            self._unknown.add((cls, kind))
-            self._say(f"skipping messages of unknown class/type {cls}/{kind}")
+    def _skip_frame(self, cls: int, frame_type: int) -> None:
+        if (cls, frame_type) not in self._unknown_types:
+            self._unknown_types.add((cls, frame_type))
+            self._add_warning(f"skipping messages of unknown class/type {cls}/{frame_type}")
 
-    def _say(self, problem: str) -> None:
-        if len(self.problems) < bounds.TABLES_HEARD_MAX:
-            self.problems.append(problem)
+    def _add_warning(self, message: str) -> None:
+        if len(self.warnings) < bounds.ANNOUNCED_TABLES_MAX:
+            self.warnings.append(message)
 
 
-_NUMBERED: Final = frozenset((int(Stick.UPDATE), int(Stick.TIMED_UPDATE)))
-_FOLLOWING: Final = frozenset((int(Stick.NEXT_UPDATE), int(Stick.NEXT_TIMED_UPDATE)))
-_UPDATES: Final = _NUMBERED | _FOLLOWING
+_EXPLICIT_ID_TYPES: Final = frozenset((int(StickFrameType.UPDATE), int(StickFrameType.TIMED_UPDATE)))
+_INCREMENTAL_TYPES: Final = frozenset(
+    (int(StickFrameType.INCREMENTAL_UPDATE), int(StickFrameType.INCREMENTAL_TIMED_UPDATE))
+)
+_UPDATE_TYPES: Final = _EXPLICIT_ID_TYPES | _INCREMENTAL_TYPES

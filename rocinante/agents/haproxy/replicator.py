@@ -12,21 +12,26 @@ from collections.abc import Callable, Mapping
 from ipaddress import ip_address
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.cluster import Cluster
-from rocinante.agents.haproxy.metrics import NO_HAPROXY, HaproxyFigures, Notices
-from rocinante.agents.haproxy.peer import Peer, Peers, Served, route_of
-from rocinante.agents.haproxy.protocol import Announced, Pushed
-from rocinante.agents.haproxy.resync_conflicts import NEWER_MS, Meeting, outdated, remembered
-from rocinante.agents.haproxy.session import Session
-from rocinante.agents.haproxy.tables import Entry, TableCopy, Tables
-from rocinante.agents.haproxy.watcher import Following
-from rocinante.agents.haproxy.writer import Part, Writers
-from rocinante.agents.state_file import Notes
+from rocinante.agents.haproxy.cluster import StickBackend
+from rocinante.agents.haproxy.metrics import NO_HAPROXY_MESSAGE, DeduplicatingLogger, HaproxyMetrics
+from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyPeerRegistry, SavedAcks, build_route_id
+from rocinante.agents.haproxy.protocol import PushedUpdates, TableAnnouncement
+from rocinante.agents.haproxy.resync_conflicts import (
+    NEWER_THRESHOLD_MS,
+    TableComparison,
+    find_protected_keys,
+    find_stale_keys,
+)
+from rocinante.agents.haproxy.session import HaproxySession
+from rocinante.agents.haproxy.tables import ReplicaEntry, ReplicaRegistry, TableReplica
+from rocinante.agents.haproxy.watcher import StickTableWatcher
+from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickWriterGroup
+from rocinante.agents.state_file import AgentStateStorage
 
 log = logging.getLogger(__name__)
 
 
-class Exchange:
+class StickReplicator:
     """Coordinates the HAProxy sessions, table replicas and cluster writers of one agent.
 
     - `name`: peer name that HAProxy must use for this agent. If empty, any name is accepted.
@@ -38,83 +43,86 @@ class Exchange:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: StickBackend,
         sums: Mapping[str, str],
         name: str = "",
         clock: Callable[[], float] = time.monotonic,
         host: str = "",
-        notes: Notes | None = None,
+        state_store: AgentStateStorage | None = None,
         listen: str = "",
     ) -> None:
-        self._name, self.now_s, self._notes = name, clock, notes
-        self._host, self._listen, self._noted = host, listen, _served_before(notes, host)
+        self._name, self.now_s, self._state_store = name, clock, state_store
+        self._host, self._listen, self._saved_acks = host, listen, _load_saved_acks(state_store, host)
         self._loop = asyncio.get_running_loop()
-        self.tables = Tables(sums)
-        self.sessions: dict[Session, None] = {}
+        self.tables = ReplicaRegistry(sums)
+        self.sessions: dict[HaproxySession, None] = {}
         """Open sessions, in the order in which they were established."""
-        self.taught = self.ended_for_a_reason = 0
-        self.received = 0
+        self.sent_count = self.error_close_count = 0
+        self.received_count = 0
         """Number of updates received from HAProxy."""
-        self._ticked_s = self._tidied_s = clock()
-        self._connected_s = clock()
+        self._last_tick_s = self._last_cleanup_s = clock()
+        self._last_connected_s = clock()
         """Time of the last tick at which a HAProxy was connected, or else of the agent's start."""
-        self._is_teaching = self._is_ending = False
-        self.notices, self.peers = Notices(), Peers(self._noted)
+        self._is_send_scheduled = self._is_draining = False
+        self.warning_log, self.peers = DeduplicatingLogger(), HaproxyPeerRegistry(self._saved_acks)
         """`peers` tracks the HAProxy instances that this agent has served."""
-        self.writers = Writers(cluster, self.notices, clock, self._let_read)
-        self.following = Following(
+        self.writers = StickWriterGroup(cluster, self.warning_log, clock, self._set_reading)
+        self.watcher = StickTableWatcher(
             self.tables,
             self.writers,
             peers=self.peers,
             sessions=self.sessions,
-            notices=self.notices,
+            warning_log=self.warning_log,
             clock=clock,
             schedule_updates=self.schedule_updates,
         )
-        self.following.follow(cluster)
+        self.watcher.start_watch(cluster)
 
-    def exchange(self, cluster: Cluster) -> None:
+    def replace_cluster(self, cluster: StickBackend) -> None:
         """Switches the writers and the watch to a new cluster connection."""
         self.writers.cluster = cluster
-        self.following.follow(cluster)
+        self.watcher.start_watch(cluster)
 
     # --- session callbacks
 
     @property
-    def is_whole(self) -> bool:
-        return self.following.is_whole
+    def has_all_tables(self) -> bool:
+        return self.watcher.has_all_tables
 
     def now_ms(self) -> int:
         return int(self.now_s() * 1000)
 
-    def admits(self, session: Session, called: str, name: str, process: str) -> Peer | None:
+    def admit_session(self, session: HaproxySession, agent_name: str, name: str, process_id: str) -> HaproxyPeer | None:
         """Registers a session that has completed its handshake and returns its peer. Logs the reason and returns None
         if the session must be closed."""
-        if self._name and called != self._name:
-            self.notices.say(
-                f"{name} ({session.address}) addresses this agent as {called!r}, but its name is {self._name!r}; the names must match"
+        if self._name and agent_name != self._name:
+            self.warning_log.warn(
+                f"{name} ({session.address}) addresses this agent as {agent_name!r}, but its name is {self._name!r}; "
+                "the names must match"
             )
             return None
-        if len(self.sessions) >= bounds.PROCESSES_MAX:
-            self.notices.say(f"rejecting connection from {name}: the limit of {bounds.PROCESSES_MAX} HAProxy connections is reached")
+        if len(self.sessions) >= bounds.SESSIONS_MAX:
+            self.warning_log.warn(
+                f"rejecting connection from {name}: the limit of {bounds.SESSIONS_MAX} HAProxy connections is reached"
+            )
             return None
-        if not self.following.is_whole:
-            self.notices.say(f"cannot serve {name} yet: {self.following.problem}")
-        place = self._place(session)
+        if not self.watcher.has_all_tables:
+            self.warning_log.warn(f"cannot serve {name} yet: {self.watcher.problem}")
+        location = self._get_location(session)
         for other in list(self.sessions):
-            if other.is_left_by(Peer(name, process, place)):
+            if other.is_superseded_by(HaproxyPeer(name, process_id, location)):
                 other.close()
             elif other.peer is not None and other.peer.name == name:
-                other.peer.left_s = other.silent_from(self._ticked_s)
-        peer = self.peers.get(name, process, place, self.now_s())
-        peer.route, peer.awaited = route_of(called, self._host, self._listen), None
-        self.writers.forget(peer)
-        self.peers.begin(peer, session, self.now_s())
+                other.peer.disconnected_at_s = other.get_abandoned_time(self._last_tick_s)
+        peer = self.peers.get_or_create(name, process_id, location, self.now_s())
+        peer.route_id, peer.expected_push = build_route_id(agent_name, self._host, self._listen), None
+        self.writers.drop_peer_updates(peer)
+        self.peers.mark_connected(peer, session, self.now_s())
         self.sessions[session] = None
         log.info("%s (%s) connected", name, session.address)
         return peer
 
-    def _place(self, session: Session) -> str:
+    def _get_location(self, session: HaproxySession) -> str:
         """Returns the location of the session's HAProxy. All agents that serve the same HAProxy derive a matching
         location."""
         try:
@@ -122,284 +130,317 @@ class Exchange:
         except ValueError:
             return self._host
 
-    def begins_empty(self, session: Session) -> Peer:
+    def reset_peer(self, session: HaproxySession) -> HaproxyPeer:
         """Creates a new peer for a HAProxy that has no entries. Such a HAProxy is a new process, even if its name and
         process ID are unchanged."""
         assert session.peer is not None
-        peer = self.peers.replace(session.peer)
-        peer.connection, peer.must_ask = session, bool(self.tables.sums)
+        peer = self.peers.reset_peer(session.peer)
+        peer.connection, peer.is_resync_needed = session, bool(self.tables.sums)
         return peer
 
-    def ended(self, session: Session) -> None:
+    def on_session_closed(self, session: HaproxySession) -> None:
         self.sessions.pop(session, None)
         if session.peer is not None and session.peer.connection is session:
-            left_s = session.silent_from(self._ticked_s)
-            session.peer.connection, session.peer.left_s = None, left_s or self.now_s()
+            abandoned_at_s = session.get_abandoned_time(self._last_tick_s)
+            session.peer.connection, session.peer.disconnected_at_s = None, abandoned_at_s or self.now_s()
 
-    def announced(self, session: Session, announced: Announced) -> None:
+    def on_table_announced(self, session: HaproxySession, announcement: TableAnnouncement) -> None:
         """Warns if another load balancer has a table with the same name but a different key type or length. Such tables
         cannot be shared, and HAProxy does not report the mismatch."""
-        table = announced.table.table
-        for copy in self.tables:
-            other = copy.table
+        table = announcement.table.table
+        for replica in self.tables:
+            other = replica.table
             if other.name == table.name and (other.key_type, other.key_bytes) != (table.key_type, table.key_bytes):
-                self.notices.say(
-                    f"{session}: table {table.name} has key type {table.key_type.name.lower()} ({table.key_bytes} bytes), but another load balancer uses {other.key_type.name.lower()} ({other.key_bytes} bytes); they cannot share entries"
+                self.warning_log.warn(
+                    f"{session}: table {table.name} has key type {table.key_type.name.lower()} ({table.key_bytes} "
+                    f"bytes), but another load balancer uses {other.key_type.name.lower()} ({other.key_bytes} bytes); "
+                    "they cannot share entries"
                 )
 
-    def _copy_of(self, session: Session, pushed: Pushed) -> TableCopy | None:
+    def _get_replica(self, session: HaproxySession, pushed: PushedUpdates) -> TableReplica | None:
         """Returns the replica of the table that the updates belong to, or None if the table is not shared."""
         table = pushed.table.table
         assert session.peer is not None
         if self.tables.is_sum(table):
             return None
-        copy = self.tables.get(table, self.tables.source_of(table, session.peer))
-        if copy is None:
-            self.notices.say(f"{session}: table {table.name} is not shared: the limit of {bounds.TABLES_MAX} tables is reached")
-        return copy
+        replica = self.tables.get_or_create(table, self.tables.get_source(table, session.peer))
+        if replica is None:
+            self.warning_log.warn(
+                f"{session}: table {table.name} is not shared: the limit of {bounds.TABLES_MAX} tables is reached"
+            )
+        return replica
 
-    def compare(self, session: Session, pushed: Pushed, meeting: Meeting) -> None:
+    def compare_entries(self, session: HaproxySession, pushed: PushedUpdates, comparison: TableComparison) -> None:
         """Compares part of a HAProxy's full resync with the cluster's entries, to determine whether it has the
         cluster's tables."""
-        if (copy := self._copy_of(session, pushed)) is not None:
-            meeting.hear(copy, pushed, self.now_ms())
+        if (replica := self._get_replica(session, pushed)) is not None:
+            comparison.compare_entries(replica, pushed, self.now_ms())
 
-    def pushed(self, session: Session, pushed: Pushed, *, is_resync: bool) -> None:
+    def on_updates_pushed(self, session: HaproxySession, pushed: PushedUpdates, *, is_resync: bool) -> None:
         """Resolves conflicts in the updates that a HAProxy pushed and queues the remaining entries for writing."""
         table, peer = pushed.table.table, session.peer
         assert peer is not None
-        self.received += len(pushed.entries)
-        copy = self._copy_of(session, pushed)
-        if copy is None:
+        self.received_count += len(pushed.entries)
+        replica = self._get_replica(session, pushed)
+        if replica is None:
             if not is_resync:
-                session.acknowledge(pushed.table.number, pushed.update)
+                session.acknowledge(pushed.table.table_id, pushed.update_id)
             return
-        if peer.awaited is not None and peer.awaited[0] is copy and peer.awaited[1] in pushed.entries:
-            peer.awaited = None
-        entries, update = _with_server(copy, pushed.entries), pushed.update
-        left_ms = pushed.left_ms if table.expire_ms else {}  # HAProxy sends a TTL of 0 for tables without expiry
-        crossed, crossed_early = session.taught.crossed(copy, entries), session.taught.crossed_early(copy, entries)
+        if (
+            peer.expected_push is not None
+            and peer.expected_push[0] is replica
+            and peer.expected_push[1] in pushed.entries
+        ):
+            peer.expected_push = None
+        entries, update_id = _drop_empty_entries(replica, pushed.entries), pushed.update_id
+        ttls_ms = pushed.ttls_ms if table.expire_ms else {}  # HAProxy sends a TTL of 0 for tables without expiry
+        concurrent_keys, concurrent_uncommitted_keys = (
+            session.sender.find_concurrent_keys(replica, entries),
+            session.sender.find_concurrent_uncommitted_keys(replica, entries),
+        )
         if is_resync:
-            entries, update = self._select_newer(session, copy, entries, left_ms), 0
+            entries, update_id = self._select_newer_entries(session, replica, entries, ttls_ms), 0
         # The HAProxy wrote these keys before it received the clear, which is still in flight.
-        if cleared := copy.cleared(crossed, peer):
+        if cleared := replica.find_cleared_keys(concurrent_keys, peer):
             entries = {key: data for key, data in entries.items() if key not in cleared}
-        stays = remembered(peer, copy, entries, crossed, self.now_s())
+        protected_keys = find_protected_keys(peer, replica, entries, concurrent_keys, self.now_s())
         if not is_resync:
-            stays += outdated(peer, copy, entries, crossed)
-        if stays:
-            entries = {key: data for key, data in entries.items() if key not in stays}
-            session.tell_again(copy, stays)
+            protected_keys += find_stale_keys(peer, replica, entries, concurrent_keys)
+        if protected_keys:
+            entries = {key: data for key, data in entries.items() if key not in protected_keys}
+            session.resend_entries(replica, protected_keys)
             self.schedule_updates()
         if len(entries) < len(pushed.entries):
-            left_ms = {key: left_ms[key] for key in entries if key in left_ms}
-            crossed &= entries.keys()
-        peer.seen[copy].corrected.difference_update(entries)
-        if entries or update:
-            number, seen, clear = pushed.table.number, copy.seen, copy.last_clear
-            crossed |= crossed_early & entries.keys()
-            part = Part(peer, entries, left_ms, crossed, number, update, session, seen, clear)
+            ttls_ms = {key: ttls_ms[key] for key in entries if key in ttls_ms}
+            concurrent_keys &= entries.keys()
+        peer.progress[replica].corrected_keys.difference_update(entries)
+        if entries or update_id:
+            table_id, seen_stamp, clear_stamp = pushed.table.table_id, replica.seen_stamp, replica.last_clear_stamp
+            concurrent_keys |= concurrent_uncommitted_keys & entries.keys()
+            batch = PendingUpdateBatch(
+                peer, entries, ttls_ms, concurrent_keys, table_id, update_id, session, seen_stamp, clear_stamp
+            )
             if not is_resync and len(self.sessions) > 1:
-                self.following.pushed(copy, part)
-            self._write(copy, part)
+                self.watcher.forward_local_push(replica, batch)
+            self._queue_write(replica, batch)
 
-    def _write(self, copy: TableCopy, part: Part) -> None:
+    def _queue_write(self, replica: TableReplica, batch: PendingUpdateBatch) -> None:
         """Queues a batch for writing. Recently cleared keys go into a separate batch, because the HAProxy had received
         the clear and its new entries are valid."""
-        if copy.lately and (anew := part.entries.keys() & copy.lately.keys()):
-            seen = max(part.seen, *(copy.lately[key][0] for key in anew))
-            for some in part.split(anew, seen):
-                if some.entries or some.update:
-                    self.writers.write(copy, some)
+        if replica.recent_clears and (recreated_keys := batch.entries.keys() & replica.recent_clears.keys()):
+            seen_stamp = max(batch.seen_stamp, *(replica.recent_clears[key][0] for key in recreated_keys))
+            for sub_batch in batch.split(recreated_keys, seen_stamp):
+                if sub_batch.entries or sub_batch.update_id:
+                    self.writers.write(replica, sub_batch)
         else:
-            self.writers.write(copy, part)
+            self.writers.write(replica, batch)
 
-    def _select_newer(
-        self, session: Session, copy: TableCopy, entries: dict[bytes, bytes], left_ms: dict[bytes, int]
+    def _select_newer_entries(
+        self, session: HaproxySession, replica: TableReplica, entries: dict[bytes, bytes], ttls_ms: dict[bytes, int]
     ) -> dict[bytes, bytes]:
         """Returns the entries of a HAProxy's full resync that are missing or older in the cluster.
 
         The HAProxy's count of open connections always wins, because a restart closes them. Entries that predate a clear
         of the table are not written, and the HAProxy is sent the clear. If an entry is older than the cluster's, the
         cluster's entry is resent. A reloaded HAProxy can inherit such entries from its old process."""
-        now_ms, expire_ms, layout = self.now_ms(), copy.table.expire_ms, copy.layout
-        newer, gone, older, unclear = {}, [], set(), dict[bytes, Entry]()
+        now_ms, expire_ms, layout = self.now_ms(), replica.table.expire_ms, replica.layout
+        newer, cleared_keys, older, ambiguous = {}, [], set(), dict[bytes, ReplicaEntry]()
         for key, data in entries.items():
-            entry = copy.entries.get(key)
-            written_ms = now_ms - max(expire_ms - left_ms.get(key, expire_ms), 0)
-            if entry is None and copy.cleared_ms is not None and written_ms <= copy.cleared_ms:
-                gone.append(key)
+            entry = replica.entries.get(key)
+            written_ms = now_ms - max(expire_ms - ttls_ms.get(key, expire_ms), 0)
+            if entry is None and replica.cleared_ms is not None and written_ms <= replica.cleared_ms:
+                cleared_keys.append(key)
             elif (
                 entry is None
-                or (expire_ms and entry[1] + NEWER_MS < written_ms)
-                or (copy.source and entry[0] is not None and layout.connections(entry[0]) != layout.connections(data))
+                or (expire_ms and entry[1] + NEWER_THRESHOLD_MS < written_ms)
+                or (
+                    replica.source
+                    and entry[0] is not None
+                    and layout.read_connection_count(entry[0]) != layout.read_connection_count(data)
+                )
             ):
                 newer[key] = data
             elif entry[0] != data:
-                is_other = entry[0] is None or layout.server(entry[0]) != layout.server(data)
+                is_server_different = entry[0] is None or layout.read_server_name(entry[0]) != layout.read_server_name(
+                    data
+                )
                 # Counters can differ only because the cluster receives them slightly later.
-                if expire_ms and written_ms + (0 if is_other else NEWER_MS) < entry[1]:
+                if expire_ms and written_ms + (0 if is_server_different else NEWER_THRESHOLD_MS) < entry[1]:
                     older.add(key)
-                elif is_other or not (copy.source or layout.ages_from_ms):
-                    unclear[key] = entry
-        self._tell_again(session, copy, older)
-        if unclear:
-            self._loop.call_later(bounds.SETTLE_MAX_S, self._compare_again, session, copy, unclear)
-        if gone:
-            copy.clear(gone, now_ms)
+                elif is_server_different or not (replica.source or layout.rate_aging_threshold_ms):
+                    ambiguous[key] = entry
+        self._resend_entries(session, replica, older)
+        if ambiguous:
+            self._loop.call_later(bounds.SETTLE_MAX_S, self._recheck_ambiguous, session, replica, ambiguous)
+        if cleared_keys:
+            replica.clear(cleared_keys, now_ms)
             self.schedule_updates()
         return newer
 
-    def _compare_again(self, session: Session, copy: TableCopy, unclear: dict[bytes, Entry]) -> None:
+    def _recheck_ambiguous(
+        self, session: HaproxySession, replica: TableReplica, ambiguous: dict[bytes, ReplicaEntry]
+    ) -> None:
         """Rechecks resync entries that differed from the cluster's but had about the same age, and resends those that
         are unchanged in the cluster.
 
         By now the HAProxy has pushed its own changes, so the remaining entries were inherited from the old process in a
         reload, and the cluster's entries win."""
-        if session.sends_all and session in self.sessions:
-            self._loop.call_later(bounds.SETTLE_MAX_S, self._compare_again, session, copy, unclear)
+        if session.is_receiving_resync and session in self.sessions:
+            self._loop.call_later(bounds.SETTLE_MAX_S, self._recheck_ambiguous, session, replica, ambiguous)
         else:
-            self._tell_again(session, copy, {key for key, entry in unclear.items() if copy.entries.get(key) is entry})
+            self._resend_entries(
+                session, replica, {key for key, entry in ambiguous.items() if replica.entries.get(key) is entry}
+            )
 
-    def _tell_again(self, session: Session, copy: TableCopy, keys: set[bytes]) -> None:
-        if keys := keys - self.writers.of(copy).under_way(keys):
-            session.tell_again(copy, keys)
+    def _resend_entries(self, session: HaproxySession, replica: TableReplica, keys: set[bytes]) -> None:
+        if keys := keys - self.writers.get_writer(replica).find_pending_keys(keys):
+            session.resend_entries(replica, keys)
             self.schedule_updates()
 
     # --- sending updates to HAProxy
 
     def schedule_updates(self) -> None:
         """Schedules one round of updates to all sessions. The round includes any changes that arrive before it runs."""
-        if not self._is_teaching:
-            self._is_teaching = True
-            self._loop.call_soon(self._teach)
+        if not self._is_send_scheduled:
+            self._is_send_scheduled = True
+            self._loop.call_soon(self._send_updates)
 
-    def _teach(self) -> None:
-        self._is_teaching = False
+    def _send_updates(self) -> None:
+        self._is_send_scheduled = False
         for session in list(self.sessions):
-            session.teach()
+            session.send_updates()
 
-    def _let_read(self, on: bool) -> None:
-        if not (on and self._is_ending):
+    def _set_reading(self, enabled: bool) -> None:
+        if not (enabled and self._is_draining):
             for session in self.sessions:
-                session.read(on=on)
+                session.set_reading(enabled=enabled)
 
     # --- status and lifecycle
 
     @property
     def is_ready(self) -> bool:
         """Whether the agent is receiving the cluster's changes. HAProxy can wait for this before it starts."""
-        return not self.following.problem
+        return not self.watcher.problem
 
-    def figures(self) -> HaproxyFigures:
+    def collect_metrics(self) -> HaproxyMetrics:
         """Returns a snapshot of the agent's metrics."""
-        copies, written = list(self.tables), self.writers.written
+        replicas, totals = list(self.tables), self.writers.totals
         peers = [session.peer for session in list(self.sessions) if session.peer is not None]
-        return HaproxyFigures(
+        return HaproxyMetrics(
             ready=self.is_ready,
-            why=self.following.problem,
+            why=self.watcher.problem,
             load_balancers=len(peers),
             names=tuple(sorted(peer.name for peer in peers)),
-            tables=len(copies),
-            entries=sum(len(copy.entries) for copy in copies),
-            waiting=self.writers.waiting,
-            write_s=round(written.last_s, 4),
+            tables=len(replicas),
+            entries=sum(len(replica.entries) for replica in replicas),
+            waiting=self.writers.pending_count,
+            write_s=round(totals.last_s, 4),
             lag_s=round(self.writers.lag_s, 4),
-            updates=self.received,
-            written=written.records,
-            batches=written.batches,
-            failures=written.failures,
-            refused=written.refused,
-            taught=self.taught,
-            ended=self.ended_for_a_reason,
-            disconnected_s=0.0 if peers else round(self.now_s() - self._connected_s, 1),
+            updates=self.received_count,
+            written=totals.records,
+            batches=totals.batches,
+            failures=totals.failures,
+            refused=totals.rejected,
+            taught=self.sent_count,
+            ended=self.error_close_count,
+            disconnected_s=0.0 if peers else round(self.now_s() - self._last_connected_s, 1),
         )
 
     async def drain(self, timeout_s: float, is_urgent: Callable[[], bool]) -> None:
         """Stops reading from HAProxy and waits until the pending entries are committed, `timeout_s` elapses or
         `is_urgent()` returns True."""
-        self._is_ending = True
-        self._let_read(False)
-        until_s = self.now_s() + timeout_s
-        while self.writers.waiting and self.now_s() < until_s and not is_urgent():
+        self._is_draining = True
+        self._set_reading(False)
+        deadline_s = self.now_s() + timeout_s
+        while self.writers.pending_count and self.now_s() < deadline_s and not is_urgent():
             await asyncio.sleep(bounds.DRAIN_POLL_S)
         await asyncio.sleep(bounds.DRAIN_POLL_S)  # let the event loop send the acknowledgements
 
     def tick(self) -> None:
         """Performs periodic maintenance: checks the session timers and removes expired entries and unused tables."""
         now_s = self.now_s()
-        late_s = max(now_s - self._ticked_s - 2 * bounds.TICK_S, 0.0)
+        loop_delay_s = max(now_s - self._last_tick_s - 2 * bounds.TICK_S, 0.0)
         if self.sessions:
-            self._connected_s = now_s
-        elif self._ticked_s < self._connected_s + bounds.DISCONNECTED_S <= now_s:
-            log.warning(NO_HAPROXY)
-        self._ticked_s = now_s
+            self._last_connected_s = now_s
+        elif self._last_tick_s < self._last_connected_s + bounds.DISCONNECTED_GRACE_S <= now_s:
+            log.warning(NO_HAPROXY_MESSAGE)
+        self._last_tick_s = now_s
         for session in list(self.sessions):
-            session.look(now_s, late_s)
-        if now_s - self._tidied_s >= bounds.TIDY_S:
-            self._tidied_s = now_s
-            self._warn_of_equal_names(now_s)
-            self._save_notes()
+            session.check_timers(now_s, loop_delay_s)
+        if now_s - self._last_cleanup_s >= bounds.CLEANUP_INTERVAL_S:
+            self._last_cleanup_s = now_s
+            self._warn_duplicate_names(now_s)
+            self._save_state()
             if self.is_ready:
-                self.following.correct_early()
+                self.watcher.revert_expired_uncommitted()
             self.tables.sweep(self.now_ms())
-            for where in self.tables.forget_idle(self.now_ms()):
-                self.writers.forget_table(where)
+            for table_key in self.tables.remove_idle(self.now_ms()):
+                self.writers.remove_table(table_key)
 
-    def _warn_of_equal_names(self, now_s: float) -> None:
+    def _warn_duplicate_names(self, now_s: float) -> None:
         """Warns if two load balancers have used the same peer name for some time, because their counters would be mixed
         up."""
-        there: dict[str, Session] = {}
+        sessions_by_name: dict[str, HaproxySession] = {}
         for session in self.sessions:
-            if session.peer is None or now_s - session.began_s < bounds.NAMESAKES_S:
+            if session.peer is None or now_s - session.connected_at_s < bounds.DUPLICATE_NAME_GRACE_S:
                 continue
             name = session.peer.name
-            awaited = session.peer.awaited
-            if awaited is not None and now_s - awaited[2] > bounds.NAMESAKES_S and not self.writers.waiting:
-                session.peer.awaited = None
-                self.notices.say(
-                    f"two HAProxy instances use the name {name} and have the same process ID, so they do not receive each other's entries; give each a unique `localpeer` name"
-                )
-            other = there.setdefault(name, session)
-            elsewhere_s = self.following.elsewhere_s.get(name, 0.0)
-            if elsewhere_s > session.began_s + bounds.NAMESAKES_S or (
-                other is not session and other.is_of_another(session)
+            expected_push = session.peer.expected_push
+            if (
+                expected_push is not None
+                and now_s - expected_push[2] > bounds.DUPLICATE_NAME_GRACE_S
+                and not self.writers.pending_count
             ):
-                self.notices.say(
-                    f"two HAProxy instances use the name {name}, which makes their sums incorrect; give each a unique `localpeer` name. If there is only one HAProxy, two of its `peers` sections have a table with the same name and therefore share it"
+                session.peer.expected_push = None
+                self.warning_log.warn(
+                    f"two HAProxy instances use the name {name} and have the same process ID, "
+                    "so they do not receive each other's entries; give each a unique `localpeer` name"
+                )
+            other = sessions_by_name.setdefault(name, session)
+            remote_write_s = self.watcher.remote_write_times_s.get(name, 0.0)
+            if remote_write_s > session.connected_at_s + bounds.DUPLICATE_NAME_GRACE_S or (
+                other is not session and other.is_different_haproxy(session)
+            ):
+                self.warning_log.warn(
+                    f"two HAProxy instances use the name {name}, which makes their sums incorrect; give each a unique "
+                    "`localpeer` name. If there is only one HAProxy, two of its `peers` sections have a table with "
+                    "the same name and therefore share it"
                 )
 
-    def _save_notes(self) -> None:
+    def _save_state(self) -> None:
         """Saves the acknowledged update IDs of the served peers for the next agent process on this host."""
-        if self._notes is not None and (served := self.peers.served()) != self._noted:
-            self._noted = served
-            self._notes.write({"host": self._host, "served": served})
+        if self._state_store is not None and (acks := self.peers.export_acks()) != self._saved_acks:
+            self._saved_acks = acks
+            self._state_store.write({"host": self._host, "served": acks})
 
     def close(self) -> None:
-        self._save_notes()
-        self.following.close()
+        self._save_state()
+        self.watcher.close()
         for session in list(self.sessions):
             session.close()
 
 
-def _served_before(notes: Notes | None, host: str) -> Served:
+def _load_saved_acks(state_store: AgentStateStorage | None, host: str) -> SavedAcks:
     """Loads the acknowledged update IDs that the previous agent process on this host saved. If the host's addresses
     have changed, local peers are moved to the new location."""
     try:
-        past = notes.read() if notes is not None else {}
-        before = f" {past['host']}"
-        served = {writer: {int(table): int(safe[table]) for table in safe} for writer, safe in past["served"].items()}
+        state = state_store.read() if state_store is not None else {}
+        old_suffix = f" {state['host']}"
+        acks = {
+            writer: {int(table): int(acked_updates[table]) for table in acked_updates}
+            for writer, acked_updates in state["served"].items()
+        }
         return {
-            writer.removesuffix(before) + f" {host}" if writer.endswith(before) else writer: safe
-            for writer, safe in served.items()
+            writer.removesuffix(old_suffix) + f" {host}" if writer.endswith(old_suffix) else writer: acked_updates
+            for writer, acked_updates in acks.items()
         }
     except (KeyError, ValueError, TypeError, AttributeError):
         return {}
 
 
-def _with_server(copy: TableCopy, entries: dict[bytes, bytes]) -> dict[bytes, bytes]:
+def _drop_empty_entries(replica: TableReplica, entries: dict[bytes, bytes]) -> dict[bytes, bytes]:
     """Returns the entries that contain data. HAProxy pushes an empty entry when a client returns after its entry was
     cleared and no server has responded yet."""
-    if copy.layout.has_only_servers and copy.layout.empty in entries.values():
-        return {key: data for key, data in entries.items() if data != copy.layout.empty}
+    if replica.layout.has_only_servers and replica.layout.empty_data in entries.values():
+        return {key: data for key, data in entries.items() if data != replica.layout.empty_data}
     return entries

@@ -35,133 +35,157 @@ import re
 from collections.abc import Container, Mapping, Set
 from typing import Final
 
-from rocinante.agents.haproxy.peer import Peer, Seen, Start
-from rocinante.agents.haproxy.protocol import U32, HeardTable, Pushed, is_from
-from rocinante.agents.haproxy.tables import TableCopy
+from rocinante.agents.haproxy.peer import HaproxyPeer, StartupKind, TableProgress
+from rocinante.agents.haproxy.protocol import U32_MAX, AnnouncedTable, PushedUpdates, is_at_or_after
+from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.sticks import decode_data
 
-ANSWERS_S: Final = 1.0
+RESPONSE_WINDOW_S: Final = 1.0
 """Time within which most HTTP requests that started before a full resync receive their response."""
-LATE_ANSWERS_S: Final = 30.0
-CHOICES_CERTAIN: Final = 1_000
-CHOICES_RELOADED: Final = 20
-_COUNTER: Final = re.compile(r"gpc|.*_cnt$")
-CHOICES_MAX: Final = 10_000
+LATE_RESPONSE_WINDOW_S: Final = 30.0
+RESTART_CHOICE_THRESHOLD: Final = 1_000
+RELOAD_CHOICE_THRESHOLD: Final = 20
+_COUNTER_NAME_PATTERN: Final = re.compile(r"gpc|.*_cnt$")
+SERVER_CHOICES_MAX: Final = 10_000
 """Number of server choices after which the agent stops counting, because more would not affect the outcome."""
 
 
-def remembered(
-    peer: Peer,
-    copy: TableCopy,
+def find_protected_keys(
+    peer: HaproxyPeer,
+    replica: TableReplica,
     entries: Mapping[bytes, bytes],
-    untold: Container[bytes],
+    undelivered_keys: Container[bytes],
     now_s: float,
 ) -> list[bytes]:
     """Returns the pushed keys for which the cluster's entry wins over the HAProxy's. `undelivered_keys` are the keys
     that the HAProxy may not have received yet."""
-    start, is_compared = peer.start, now_s - peer.compared_s <= ANSWERS_S
-    if start is Start.UNKNOWN and not (copy.source or peer.is_learning or is_compared):
+    startup_kind, is_recently_verified = peer.startup_kind, now_s - peer.verified_at_s <= RESPONSE_WINDOW_S
+    if startup_kind is StartupKind.UNKNOWN and not (
+        replica.source or peer.is_receiving_from_peers or is_recently_verified
+    ):
         return []
-    seen = peer.seen[copy]
-    since_s = peer.had_all_s if seen.since_s is None else seen.since_s
-    if is_compared:
-        since_s = peer.compared_s
-    if copy.source:
-        if peer.is_learning:
-            return _counted_anew(copy, entries, entries)
-        return _counted_anew(copy, entries, untold) if since_s is None else []
-    taught_s = None if since_s is None else now_s - since_s
-    if taught_s is not None and peer.is_learning:
-        taught_s = min(taught_s, ANSWERS_S)
-    if taught_s is not None and taught_s > LATE_ANSWERS_S:
+    progress = peer.progress[replica]
+    synced_at_s = peer.resync_completed_s if progress.synced_at_s is None else progress.synced_at_s
+    if is_recently_verified:
+        synced_at_s = peer.verified_at_s
+    if replica.source:
+        if peer.is_receiving_from_peers:
+            return _find_reset_counters(replica, entries, entries)
+        return _find_reset_counters(replica, entries, undelivered_keys) if synced_at_s is None else []
+    since_sync_s = None if synced_at_s is None else now_s - synced_at_s
+    if since_sync_s is not None and peer.is_receiving_from_peers:
+        since_sync_s = min(since_sync_s, RESPONSE_WINDOW_S)
+    if since_sync_s is not None and since_sync_s > LATE_RESPONSE_WINDOW_S:
         return []
     # A request that started before the full resync can touch the received entry, which HAProxy then pushes as its own.
-    is_just_taught = taught_s is not None and taught_s <= ANSWERS_S
-    differ = _different(peer, copy, entries, int(now_s * 1000), may_be_own=is_just_taught)
-    if seen.choices < CHOICES_MAX:
-        _count_choices(seen, copy, entries, differ)
+    is_recently_synced = since_sync_s is not None and since_sync_s <= RESPONSE_WINDOW_S
+    conflicts = _find_conflicts(peer, replica, entries, int(now_s * 1000), include_own=is_recently_synced)
+    if progress.server_choice_count < SERVER_CHOICES_MAX:
+        _count_server_choices(progress, replica, entries, conflicts)
     return [
         key
-        for key, (server, has_other_server) in differ.items()
-        if (_stays(seen, server, start, taught_s) if has_other_server else taught_s is None and key in untold)
+        for key, (server, has_other_server) in conflicts.items()
+        if (
+            _should_keep_server(progress, server, startup_kind, since_sync_s)
+            if has_other_server
+            else since_sync_s is None and key in undelivered_keys
+        )
     ]
 
 
-def outdated(peer: Peer, copy: TableCopy, entries: Mapping[bytes, bytes], untold: Set[bytes]) -> list[bytes]:
+def find_stale_keys(
+    peer: HaproxyPeer, replica: TableReplica, entries: Mapping[bytes, bytes], undelivered_keys: Set[bytes]
+) -> list[bytes]:
     """Returns the keys for which the HAProxy is pushing the outdated state that it had when this agent started serving
     it."""
-    seen = peer.seen[copy]
-    if seen.change >= seen.older_until:
+    progress = peer.progress[replica]
+    if progress.change >= progress.stale_until_change:
         return []
-    return [key for key in untold & seen.older.keys() if entries.get(key) == seen.older[key]]
+    return [
+        key
+        for key in undelivered_keys & progress.stale_entries.keys()
+        if entries.get(key) == progress.stale_entries[key]
+    ]
 
 
-def _counted_anew(copy: TableCopy, entries: Mapping[bytes, bytes], untold: Container[bytes]) -> list[bytes]:
+def _find_reset_counters(
+    replica: TableReplica, entries: Mapping[bytes, bytes], undelivered_keys: Container[bytes]
+) -> list[bytes]:
     """Returns the keys whose pushed counters are lower than those stored earlier for this load balancer."""
-    found = []
+    reset_keys = []
     for key, data in entries.items():
-        entry = copy.entries.get(key)
-        if entry is not None and entry[0] is not None and entry[0] != data and key in untold:
-            before, now = decode_data(copy.table, entry[0]), decode_data(copy.table, data)
-            counters = [name for name, value in now.items() if isinstance(value, int) and _COUNTER.match(name)]
-            if any(now[name] < before[name] for name in counters):  # type: ignore[operator]  # both values are integers
-                found.append(key)
-    return found
+        entry = replica.entries.get(key)
+        if entry is not None and entry[0] is not None and entry[0] != data and key in undelivered_keys:
+            stored, pushed_values = decode_data(replica.table, entry[0]), decode_data(replica.table, data)
+            counters = [
+                name
+                for name, value in pushed_values.items()
+                if isinstance(value, int) and _COUNTER_NAME_PATTERN.match(name)
+            ]
+            # Both values are integers.
+            if any(pushed_values[name] < stored[name] for name in counters):  # type: ignore[operator]
+                reset_keys.append(key)
+    return reset_keys
 
 
-def _different(
-    peer: Peer, copy: TableCopy, entries: Mapping[bytes, bytes], now_ms: int, *, may_be_own: bool
+def _find_conflicts(
+    peer: HaproxyPeer, replica: TableReplica, entries: Mapping[bytes, bytes], now_ms: int, *, include_own: bool
 ) -> dict[bytes, tuple[bytes, bool]]:
     """Finds the pushed entries that differ from an unexpired entry in the cluster.
 
     The result maps each key to the cluster's server and whether the HAProxy chose a different one. Entries that this
     HAProxy wrote itself are included only if `include_own` is set."""
-    found, expire_ms, server_of = {}, copy.table.expire_ms, copy.layout.server
+    conflicts, expire_ms, read_server_name = {}, replica.table.expire_ms, replica.layout.read_server_name
     for key, data in entries.items():
-        entry = copy.entries.get(key)
+        entry = replica.entries.get(key)
         if entry is None or entry[0] is None or entry[0] == data:
             continue
-        if entry[3] is peer and not may_be_own:
+        if entry[3] is peer and not include_own:
             continue
         if expire_ms and entry[1] + expire_ms <= now_ms:
             continue
-        server = server_of(entry[0])
-        found[key] = server, bool(server) and server != server_of(data)
-    return found
+        server = read_server_name(entry[0])
+        conflicts[key] = server, bool(server) and server != read_server_name(data)
+    return conflicts
 
 
-def _count_choices(
-    seen: Seen, copy: TableCopy, entries: Mapping[bytes, bytes], differ: Mapping[bytes, tuple[bytes, bool]]
+def _count_server_choices(
+    progress: TableProgress,
+    replica: TableReplica,
+    entries: Mapping[bytes, bytes],
+    conflicts: Mapping[bytes, tuple[bytes, bool]],
 ) -> None:
     """Records the servers that the HAProxy chose on its own, for clients that have no entry in the cluster or a
     different server there."""
-    if not copy.layout.has_text:
+    if not replica.layout.has_server_name:
         return
     for key, data in entries.items():
-        if (key in differ and differ[key][1]) or key not in copy.entries:
-            seen.choices += 1
-            seen.servers.add(copy.layout.server(data))
+        if (key in conflicts and conflicts[key][1]) or key not in replica.entries:
+            progress.server_choice_count += 1
+            progress.chosen_servers.add(replica.layout.read_server_name(data))
 
 
-def _stays(seen: Seen, server: bytes, start: Start, taught_s: float | None) -> bool:
-    if taught_s is not None and taught_s > ANSWERS_S:
-        return server in seen.servers
-    certain = CHOICES_CERTAIN if start is Start.EMPTY else CHOICES_RELOADED
-    return server in seen.servers or seen.choices < certain
+def _should_keep_server(
+    progress: TableProgress, server: bytes, startup_kind: StartupKind, since_sync_s: float | None
+) -> bool:
+    if since_sync_s is not None and since_sync_s > RESPONSE_WINDOW_S:
+        return server in progress.chosen_servers
+    threshold = RESTART_CHOICE_THRESHOLD if startup_kind is StartupKind.RESTARTED else RELOAD_CHOICE_THRESHOLD
+    return server in progress.chosen_servers or progress.server_choice_count < threshold
 
 
-NEWER_MS: Final = 1_000
+NEWER_THRESHOLD_MS: Final = 1_000
 """Minimum difference in write time for one state of an entry to count as newer. A smaller difference can be caused by a
 slow cluster, or by a reload in which the old process transfers its tables to the new one."""
-_NEAR: Final = 0x4000_0000
+_OWN_UPDATE_DISTANCE_MAX: Final = 0x4000_0000
 """Maximum distance between the IDs of HAProxy's own updates. Entries that it received from peers have IDs half the
 range away."""
-_HELD_MAX: Final = 100_000
+_HELD_ENTRIES_MAX: Final = 100_000
 """Maximum number of entries held until the full resync ends. Above this, the agent decides based on the entries
 received so far."""
 
 
-class Meeting:
+class TableComparison:
     """Determines whether a HAProxy that this agent has not served before has the cluster's tables.
 
     A HAProxy that restarts while no agent is running requests the tables for only 5 s. After that it chooses servers on
@@ -186,88 +210,98 @@ class Meeting:
     written. `held_updates` contains the entries that are missing or different in the cluster."""
 
     def __init__(self) -> None:
-        self.asked_s: float | None = None
-        self.heard_s = 0.0
+        self.requested_at_s: float | None = None
+        self.last_received_s = 0.0
         """Time at which the latest part of the full resync arrived."""
-        self.held: list[Pushed] = []
-        self.behind: dict[TableCopy, dict[bytes, bytes]] = {}
+        self.held_updates: list[PushedUpdates] = []
+        self.stale_entries: dict[TableReplica, dict[bytes, bytes]] = {}
         """Maps a table replica to the HAProxy's entries that other load balancers have since overwritten."""
-        self.early: dict[HeardTable, list[Pushed]] = {}
+        self.deferred_updates: dict[AnnouncedTable, list[PushedUpdates]] = {}
         """Updates that arrived before the full resync. There are few, because HAProxy reads the request quickly."""
-        self._again_from: dict[HeardTable, int] = {}
+        self._first_deferred_ids: dict[AnnouncedTable, int] = {}
         """Maps a table to the ID of its first deferred update. HAProxy may push that update and all later ones
         again."""
-        self._unsafe: dict[HeardTable, set[bytes]] = {}
+        self._unacked_keys: dict[AnnouncedTable, set[bytes]] = {}
         """Maps a table to the keys of its deferred updates, which no agent has acknowledged."""
         self._matches = self._contradictions = 0
-        self.goes_on = False
+        self.continues_update_ids = False
         """Whether the HAProxy's update IDs continue from those that an agent has acknowledged."""
 
     @property
     def is_full(self) -> bool:
-        return sum(len(each.entries) for each in self.held) >= _HELD_MAX
+        return sum(len(updates.entries) for updates in self.held_updates) >= _HELD_ENTRIES_MAX
 
     @property
-    def is_known(self) -> bool:
+    def is_synchronized(self) -> bool:
         """Whether the comparison shows that the HAProxy has the cluster's tables."""
-        return self.goes_on or self._matches >= max(self._contradictions, 1)
+        return self.continues_update_ids or self._matches >= max(self._contradictions, 1)
 
-    def wait(self, pushed: Pushed, safe: int | None) -> None:
+    def defer_updates(self, pushed: PushedUpdates, acked_update_id: int | None) -> None:
         """Defers updates that arrived before the full resync.
 
         `acked_update_id` is the last update of this table that an agent acknowledged to a process with this process ID.
         If the IDs continue after it, or slightly before it (the last acknowledgements may have been lost), the process
         is the same. A new process starts near 1."""
         table = pushed.table
-        if table.first is not None:
-            self.goes_on = self.goes_on or (safe is not None and is_from(table.first, max(safe // 2, 1) + 1))
-            self._again_from.setdefault(table, table.first)
-            table.first = None
-        self.early.setdefault(table, []).append(pushed)
-        self._unsafe.setdefault(table, set()).update(pushed.entries)
+        if table.first_update_id is not None:
+            self.continues_update_ids = self.continues_update_ids or (
+                acked_update_id is not None and is_at_or_after(table.first_update_id, max(acked_update_id // 2, 1) + 1)
+            )
+            self._first_deferred_ids.setdefault(table, table.first_update_id)
+            table.first_update_id = None
+        self.deferred_updates.setdefault(table, []).append(pushed)
+        self._unacked_keys.setdefault(table, set()).update(pushed.entries)
 
-    def answers(self, table: HeardTable, now_s: float) -> None:
+    def on_resync_progress(self, table: AnnouncedTable, now_s: float) -> None:
         """Records that part of the full resync has arrived, and drops the table's deferred updates if HAProxy will push
         them again."""
-        self.heard_s = now_s
-        if table.first:
-            self.early.pop(table, None)
+        self.last_received_s = now_s
+        if table.first_update_id:
+            self.deferred_updates.pop(table, None)
 
-    def is_answered(self) -> None:
+    def on_resync_finished(self) -> None:
         """Records the end of the full resync and keeps only the deferred updates that HAProxy will not push again."""
-        self.early = {table: parts for table, parts in self.early.items() if table.first == 0}
+        self.deferred_updates = {
+            table: updates for table, updates in self.deferred_updates.items() if table.first_update_id == 0
+        }
 
-    def hear(self, copy: TableCopy, pushed: Pushed, now_ms: int) -> None:
+    def compare_entries(self, replica: TableReplica, pushed: PushedUpdates, now_ms: int) -> None:
         """Compares part of the HAProxy's full resync with the cluster's entries, and counts matches and
         contradictions."""
-        expire_ms, layout, others = copy.table.expire_ms, copy.layout, dict[bytes, bytes]()
-        comes_again = self._is_pushed_again(pushed)
-        unsafe: Container[bytes] = pushed.entries if comes_again else self._unsafe.get(pushed.table, ())
+        expire_ms, layout, entries_to_write = replica.table.expire_ms, replica.layout, dict[bytes, bytes]()
+        will_be_repeated = self._will_be_repeated(pushed)
+        unacked_keys: Container[bytes] = (
+            pushed.entries if will_be_repeated else self._unacked_keys.get(pushed.table, ())
+        )
         for key, data in pushed.entries.items():
-            entry = copy.entries.get(key)
+            entry = replica.entries.get(key)
             if entry is None or entry[0] is None or (expire_ms and entry[1] + expire_ms <= now_ms):
-                others[key] = data
+                entries_to_write[key] = data
                 continue
             is_same = entry[0] == data
             if expire_ms:
-                later_ms = entry[1] - now_ms + max(expire_ms - pushed.left_ms.get(key, expire_ms), 0)
-                is_match = abs(later_ms) <= NEWER_MS
+                cluster_newer_by_ms = entry[1] - now_ms + max(expire_ms - pushed.ttls_ms.get(key, expire_ms), 0)
+                is_match = abs(cluster_newer_by_ms) <= NEWER_THRESHOLD_MS
             else:  # HAProxy sends no last-use time for tables without expiry
-                later_ms, is_match = 0, is_same and layout.has_text
-            if not is_same and layout.server(entry[0]) != layout.server(data):
+                cluster_newer_by_ms, is_match = 0, is_same and layout.has_server_name
+            if not is_same and layout.read_server_name(entry[0]) != layout.read_server_name(data):
                 self._contradictions += 1
-            elif is_match and (is_same or not copy.source) and key not in unsafe:
+            elif is_match and (is_same or not replica.source) and key not in unacked_keys:
                 self._matches += 1
-            if not is_same and later_ms > NEWER_MS:
-                self.behind.setdefault(copy, {})[key] = data
+            if not is_same and cluster_newer_by_ms > NEWER_THRESHOLD_MS:
+                self.stale_entries.setdefault(replica, {})[key] = data
             elif not (is_same and is_match):
-                others[key] = data
-        if others and not comes_again:
-            left_ms = {key: pushed.left_ms[key] for key in others if key in pushed.left_ms}
-            self.held.append(Pushed(pushed.table, pushed.update, others, left_ms))
+                entries_to_write[key] = data
+        if entries_to_write and not will_be_repeated:
+            ttls_ms = {key: pushed.ttls_ms[key] for key in entries_to_write if key in pushed.ttls_ms}
+            self.held_updates.append(PushedUpdates(pushed.table, pushed.update_id, entries_to_write, ttls_ms))
 
-    def _is_pushed_again(self, pushed: Pushed) -> bool:
+    def _will_be_repeated(self, pushed: PushedUpdates) -> bool:
         """Returns whether HAProxy will push all of these entries again after its full resync. The resync starts with
         such entries. Entries that HAProxy received from a peer follow them and are not pushed."""
-        again_from = self._again_from.get(pushed.table)
-        return again_from is not None and bool(pushed.table.first) and (pushed.update - again_from) & U32 < _NEAR
+        first_deferred_id = self._first_deferred_ids.get(pushed.table)
+        return (
+            first_deferred_id is not None
+            and bool(pushed.table.first_update_id)
+            and (pushed.update_id - first_deferred_id) & U32_MAX < _OWN_UPDATE_DISTANCE_MAX
+        )

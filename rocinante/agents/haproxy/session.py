@@ -12,343 +12,368 @@ from math import inf
 from typing import Final, Protocol, cast
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.metrics import printable
-from rocinante.agents.haproxy.peer import Peer, Start
+from rocinante.agents.haproxy.metrics import escape_unprintable
+from rocinante.agents.haproxy.peer import HaproxyPeer, StartupKind
 from rocinante.agents.haproxy.protocol import (
-    CONFIRM,
-    FINISHED,
     HEARTBEAT,
-    PARTIAL,
-    RESYNC,
-    Ack,
-    Announced,
-    Control,
-    FrameError,
-    Pushed,
-    Receiver,
-    ack,
+    RESYNC_CONFIRM,
+    RESYNC_FINISHED,
+    RESYNC_PARTIAL,
+    RESYNC_REQUEST,
+    ControlFrame,
+    PeersDecoder,
+    PeersProtocolError,
+    PushedUpdates,
+    TableAnnouncement,
+    UpdateAck,
+    encode_ack,
 )
-from rocinante.agents.haproxy.resync_conflicts import Meeting
-from rocinante.agents.haproxy.table_limit_workaround import AGAIN_S, TABLES_AT_ONCE, ManyTables
-from rocinante.agents.haproxy.tables import Entry, TableCopy, Tables
-from rocinante.agents.haproxy.update_sender import Teacher
-from rocinante.agents.haproxy.writer import Writers
+from rocinante.agents.haproxy.resync_conflicts import TableComparison
+from rocinante.agents.haproxy.table_limit_workaround import ROUND_INTERVAL_S, TABLES_PER_SCAN, TableLimitWorkaround
+from rocinante.agents.haproxy.tables import ReplicaEntry, ReplicaRegistry, TableReplica
+from rocinante.agents.haproxy.update_sender import UpdateSender
+from rocinante.agents.haproxy.writer import StickWriterGroup
 from rocinante.sticks import StickError
 
 log = logging.getLogger(__name__)
-_BEGINS: Final = b"HAProxyS "
-_VERSION: Final = re.compile(rb"HAProxyS (\d{1,3})\.(\d{1,3})")
+_HANDSHAKE_PREFIX: Final = b"HAProxyS "
+_VERSION_PATTERN: Final = re.compile(rb"HAProxyS (\d{1,3})\.(\d{1,3})")
 _TLS_HANDSHAKE: Final = b"\x16"
 """First byte that a TLS client sends."""
-_WELCOME: Final = b"200\n"
-_BAD_VERSION: Final = b"502\n"
+_STATUS_OK: Final = b"200\n"
+_STATUS_BAD_VERSION: Final = b"502\n"
 
 
 class SessionOwner(Protocol):
     """Shared state and event callbacks that a `HaproxySession` needs. `StickReplicator` implements it."""
 
-    tables: Tables
-    writers: Writers
+    tables: ReplicaRegistry
+    writers: StickWriterGroup
     now_s: Callable[[], float]
-    taught: int
-    ended_for_a_reason: int
+    sent_count: int
+    error_close_count: int
 
     @property
-    def is_whole(self) -> bool:
+    def has_all_tables(self) -> bool:
         """Whether the agent has loaded all of the cluster's tables."""
 
     def now_ms(self) -> int: ...
 
-    def admits(self, session: Session, called: str, name: str, process: str) -> Peer | None: ...
+    def admit_session(
+        self, session: HaproxySession, agent_name: str, name: str, process_id: str
+    ) -> HaproxyPeer | None: ...
 
-    def begins_empty(self, session: Session) -> Peer: ...
+    def reset_peer(self, session: HaproxySession) -> HaproxyPeer: ...
 
-    def announced(self, session: Session, announced: Announced) -> None: ...
+    def on_table_announced(self, session: HaproxySession, announcement: TableAnnouncement) -> None: ...
 
-    def compare(self, session: Session, pushed: Pushed, meeting: Meeting) -> None: ...
+    def compare_entries(self, session: HaproxySession, pushed: PushedUpdates, comparison: TableComparison) -> None: ...
 
-    def pushed(self, session: Session, pushed: Pushed, *, is_resync: bool) -> None: ...
+    def on_updates_pushed(self, session: HaproxySession, pushed: PushedUpdates, *, is_resync: bool) -> None: ...
 
-    def ended(self, session: Session) -> None: ...
+    def on_session_closed(self, session: HaproxySession) -> None: ...
 
 
-class Session(asyncio.Protocol):
+class HaproxySession(asyncio.Protocol):
     """The peers protocol connection of one HAProxy. Runs on the agent's event loop."""
 
-    def __init__(self, exchange: SessionOwner) -> None:
-        self._exchange = exchange
+    def __init__(self, owner: SessionOwner) -> None:
+        self._owner = owner
         self._loop = asyncio.get_running_loop()
-        self._hello = b""
-        self._receiver = Receiver()
-        self.peer: Peer | None = None
-        self._safe_before: frozenset[int] = frozenset()
+        self._handshake_buffer = b""
+        self._decoder = PeersDecoder()
+        self.peer: HaproxyPeer | None = None
+        self._previously_acked_tables: frozenset[int] = frozenset()
         """HAProxy's IDs of the tables that had acknowledged updates on an earlier connection."""
         self.host = self.address = ""
-        self._teacher: Teacher | None = None
+        self._optional_sender: UpdateSender | None = None
         """Builds the updates for this HAProxy. None until it is served, and after the connection has ended."""
-        self._is_timed = False
+        self._supports_timed_updates = False
         """Whether the HAProxy supports timed updates, which carry the remaining TTL of an entry."""
-        self._early: bytes | None = None
+        self._startup_buffer: bytes | None = None
         """Bytes received while the agent is still loading the cluster's tables, or None if the session is not waiting
         for them."""
         self._writable = self._readable = True
-        self._heard_s = self._sent_s = self._pushed_s = self.began_s = self._exchange.now_s()
-        self._ask_from_s = 0.0
+        self._last_received_s = self._last_sent_s = self._last_push_s = self.connected_at_s = self._owner.now_s()
+        self._next_resync_request_s = 0.0
         self._is_settled = False
-        self.sends_all = False
+        self.is_receiving_resync = False
         """Whether the HAProxy is currently sending a full resync."""
-        self._meeting: Meeting | None = None
+        self._comparison: TableComparison | None = None
         """Comparison in progress that determines whether the HAProxy has the cluster's tables."""
-        self._many_tables = ManyTables()
+        self._workaround = TableLimitWorkaround()
 
     # --- asyncio protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.set_write_buffer_limits(bounds.SEND_BYTES)
+        self._transport.set_write_buffer_limits(bounds.WRITE_BUFFER_BYTES)
         # Keep the send buffer small, because entries in it cannot be replaced with newer ones.
         if (connection := transport.get_extra_info("socket")) is not None:
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, bounds.SOCKET_BYTES)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, bounds.SOCKET_BUFFER_BYTES)
         self.host, port = (transport.get_extra_info("peername") or ("?", 0))[:2]
         self.address = f"{self.host}:{port}"
 
     def connection_lost(self, _exc: Exception | None) -> None:
-        self._exchange.ended(self)
-        self._teacher = self._early = None
-        if self.sends_all:
-            self._known.must_ask = True  # the full resync was interrupted
+        self._owner.on_session_closed(self)
+        self._optional_sender = self._startup_buffer = None
+        if self.is_receiving_resync:
+            self._connected_peer.is_resync_needed = True  # the full resync was interrupted
 
     def pause_writing(self) -> None:
         self._writable = False
 
     def resume_writing(self) -> None:
         self._writable = True
-        self.teach()
+        self.send_updates()
 
     def data_received(self, data: bytes) -> None:
-        self._heard_s = self._exchange.now_s()
+        self._last_received_s = self._owner.now_s()
         try:
             if self.peer is None:
-                self._hello += data
-                data = self._greet()
+                self._handshake_buffer += data
+                data = self._process_handshake()
             if data:
-                self._take(data)
-        except (FrameError, StickError) as error:
-            self.end(str(error))
+                self._process_data(data)
+        except (PeersProtocolError, StickError) as error:
+            self.close_with_error(str(error))
             return
-        if len(data) >= bounds.TURN_BYTES and self._readable:
-            self._transport.pause_reading()  # otherwise the event loop keeps reading this connection as long as it has data
-            self._loop.call_soon(self._read_on)
+        if len(data) >= bounds.READ_BUDGET_BYTES and self._readable:
+            # Otherwise the event loop keeps reading this connection as long as it has data.
+            self._transport.pause_reading()
+            self._loop.call_soon(self._resume_reading)
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         if self._readable and not self._transport.is_closing():
             self._transport.resume_reading()
 
     # --- handshake
 
-    def _greet(self) -> bytes:
+    def _process_handshake(self) -> bytes:
         """Parses the handshake and returns the bytes that follow it, or empty bytes while it is incomplete. Raises
         PeersProtocolError if it is invalid."""
-        if self._hello.startswith(_TLS_HANDSHAKE):
-            raise FrameError("peer uses TLS, which the agent's port does not support: remove `ssl` from the agent's line in `peers`")
-        lines = self._hello.split(b"\n", 3)
-        if not _BEGINS.startswith(self._hello[: len(_BEGINS)]) or sum(map(len, lines[:3])) > bounds.HELLO_BYTES_MAX:
-            raise FrameError("invalid handshake: expected HAProxy's peers protocol")
+        if self._handshake_buffer.startswith(_TLS_HANDSHAKE):
+            raise PeersProtocolError(
+                "peer uses TLS, which the agent's port does not support: remove `ssl` from the agent's line in `peers`"
+            )
+        lines = self._handshake_buffer.split(b"\n", 3)
+        if (
+            not _HANDSHAKE_PREFIX.startswith(self._handshake_buffer[: len(_HANDSHAKE_PREFIX)])
+            or sum(map(len, lines[:3])) > bounds.HANDSHAKE_BYTES_MAX
+        ):
+            raise PeersProtocolError("invalid handshake: expected HAProxy's peers protocol")
         if len(lines) < 4:
             return b""
-        version = _VERSION.fullmatch(lines[0].rstrip(b"\r"))
+        version = _VERSION_PATTERN.fullmatch(lines[0].rstrip(b"\r"))
         if version is None or version[1] != b"2":
-            log.warning("%s: unsupported peers protocol version: %s", self, _shown(lines[0]))
-            self._transport.write(_BAD_VERSION)
+            log.warning("%s: unsupported peers protocol version: %s", self, _decode_handshake_line(lines[0]))
+            self._transport.write(_STATUS_BAD_VERSION)
             self._transport.close()
             return b""
-        called, (name, _, process) = _shown(lines[1]), _shown(lines[2]).partition(" ")
+        agent_name, (name, _, process_id) = (
+            _decode_handshake_line(lines[1]),
+            _decode_handshake_line(lines[2]).partition(" "),
+        )
         if not 0 < len(name.encode()) <= bounds.NAME_BYTES_MAX:
-            raise FrameError(f"peer name has {len(name.encode())} bytes, expected 1 to {bounds.NAME_BYTES_MAX}")
-        peer = self._exchange.admits(self, called, name, process)
+            raise PeersProtocolError(f"peer name has {len(name.encode())} bytes, expected 1 to {bounds.NAME_BYTES_MAX}")
+        peer = self._owner.admit_session(self, agent_name, name, process_id)
         if peer is None:
             self._transport.close()
             return b""
-        self.peer, self._is_timed = peer, int(version[2]) > 0
-        self._write(_WELCOME)
-        self._hello, self._early = b"", b""
-        self._begin()
+        self.peer, self._supports_timed_updates = peer, int(version[2]) > 0
+        self._write(_STATUS_OK)
+        self._handshake_buffer, self._startup_buffer = b"", b""
+        self._start_serving()
         return lines[3]
 
-    def _begin(self) -> None:
+    def _start_serving(self) -> None:
         """Starts serving the HAProxy if the agent has loaded the cluster's tables."""
-        if not self._exchange.is_whole:
+        if not self._owner.has_all_tables:
             return
-        peer, early, self._early = self._known, self._early, None
-        self._teacher, self._safe_before = Teacher(peer, timed=self._is_timed), frozenset(peer.safe)
-        if self._is_timed and peer.may_have_restarted:
-            self._meeting, self._safe_before = Meeting(), frozenset()
-        self._many_tables.gets_stuck = peer.gets_stuck
-        self._loop.call_later(bounds.SETTLE_S, self.teach)
-        if early:
-            self.read(on=True)
-            self.data_received(early)
+        peer, buffered, self._startup_buffer = self._connected_peer, self._startup_buffer, None
+        self._optional_sender, self._previously_acked_tables = (
+            UpdateSender(peer, timed=self._supports_timed_updates),
+            frozenset(peer.acked_updates),
+        )
+        if self._supports_timed_updates and peer.may_have_restarted:
+            self._comparison, self._previously_acked_tables = TableComparison(), frozenset()
+        self._workaround.is_affected = peer.has_table_limit_bug
+        self._loop.call_later(bounds.SETTLE_S, self.send_updates)
+        if buffered:
+            self.set_reading(enabled=True)
+            self.data_received(buffered)
 
     # --- receiving from HAProxy
 
-    def _take(self, data: bytes) -> None:
-        if self._early is not None:
-            self._early += data
-            if len(self._early) > bounds.EARLY_BYTES_MAX:
-                self.read(on=False)
+    def _process_data(self, data: bytes) -> None:
+        if self._startup_buffer is not None:
+            self._startup_buffer += data
+            if len(self._startup_buffer) > bounds.STARTUP_BUFFER_BYTES_MAX:
+                self.set_reading(enabled=False)
             return
-        for event in self._receiver.feed(data):
-            if isinstance(event, Pushed):
-                if self._meeting is None and self._many_tables.is_repeat(event, self._known.safe):
-                    event.table.first = None
-                    self.acknowledge(event.table.number, event.update)
+        for event in self._decoder.feed(data):
+            if isinstance(event, PushedUpdates):
+                if self._comparison is None and self._workaround.is_duplicate(
+                    event, self._connected_peer.acked_updates
+                ):
+                    event.table.first_update_id = None
+                    self.acknowledge(event.table.table_id, event.update_id)
                     continue
-                self._pushed_s = self._heard_s
-                if self._meeting is not None:
-                    self._compare_tables(self._meeting, event)
+                self._last_push_s = self._last_received_s
+                if self._comparison is not None:
+                    self._compare_tables(self._comparison, event)
                     continue
-                if event.table.first == 1 and event.table.number in self._safe_before:
+                if event.table.first_update_id == 1 and event.table.table_id in self._previously_acked_tables:
                     # This is a new process with the same process ID, because the old one would continue its update IDs.
-                    self._begin_empty(has_asked=False)
-                self._exchange.pushed(self, event, is_resync=self.sends_all and bool(event.left_ms))
-            elif isinstance(event, Ack):
-                self.taught.acknowledged(event.table, event.update, self._heard_s)
-            elif isinstance(event, Announced):
-                self._exchange.announced(self, event)
+                    self._reset_peer(is_resync_requested=False)
+                self._owner.on_updates_pushed(self, event, is_resync=self.is_receiving_resync and bool(event.ttls_ms))
+            elif isinstance(event, UpdateAck):
+                self.sender.on_ack(event.table_id, event.update_id, self._last_received_s)
+            elif isinstance(event, TableAnnouncement):
+                self._owner.on_table_announced(self, event)
             else:
-                self._control(event)
-        if self._receiver.problems:
-            for problem in self._receiver.problems:
-                log.warning("%s: %s", self, printable(problem))
-            self._receiver.problems.clear()
+                self._handle_control_frame(event)
+        if self._decoder.warnings:
+            for warning in self._decoder.warnings:
+                log.warning("%s: %s", self, escape_unprintable(warning))
+            self._decoder.warnings.clear()
 
-    def _compare_tables(self, meeting: Meeting, event: Pushed) -> None:
+    def _compare_tables(self, comparison: TableComparison, event: PushedUpdates) -> None:
         """Feeds pushed updates into the table comparison, and requests a full resync from the HAProxy if that has not
         been done yet."""
-        if meeting.asked_s is None:
+        if comparison.requested_at_s is None:
             self._request_resync()
-        if self.sends_all and event.left_ms:
-            meeting.answers(event.table, self._heard_s)
-            self._exchange.compare(self, event, meeting)
+        if self.is_receiving_resync and event.ttls_ms:
+            comparison.on_resync_progress(event.table, self._last_received_s)
+            self._owner.compare_entries(self, event, comparison)
         else:
-            safe = self._known.safe if self._known.knows_tables else {}
-            meeting.wait(event, safe.get(event.table.number))
-        if meeting.is_full:
-            self._end_meeting()
+            acked_updates = self._connected_peer.acked_updates if self._connected_peer.is_synchronized else {}
+            comparison.defer_updates(event, acked_updates.get(event.table.table_id))
+        if comparison.is_full:
+            self._finish_comparison()
 
     def _request_resync(self) -> None:
         """Requests a full resync from the HAProxy."""
-        self.sends_all, self._known.must_ask = True, False
-        if self._meeting is not None:
-            self._meeting.asked_s = self._exchange.now_s()
-        self._write(RESYNC)
+        self.is_receiving_resync, self._connected_peer.is_resync_needed = True, False
+        if self._comparison is not None:
+            self._comparison.requested_at_s = self._owner.now_s()
+        self._write(RESYNC_REQUEST)
 
-    def _end_meeting(self) -> None:
+    def _finish_comparison(self) -> None:
         """Ends the table comparison, applies its result to the peer, and processes the updates that it held back."""
-        if (meeting := self._meeting) is None:
+        if (comparison := self._comparison) is None:
             return
-        self._meeting = None
-        if not meeting.is_known and any(copy.entries for copy in self._copies()):
-            self._begin_empty(has_asked=False)
+        self._comparison = None
+        if not comparison.is_synchronized and any(replica.entries for replica in self._get_replicas()):
+            self._reset_peer(is_resync_requested=False)
         else:
-            self._known.compared_s = -inf if meeting.goes_on else self._heard_s
-            if self._known.start is Start.EMPTY:
-                self._known.start = Start.UNKNOWN
-        self._known.must_ask = self._known.may_have_restarted = False
-        for copy, older in meeting.behind.items():
-            seen = self._known.seen[copy]
-            seen.older, seen.older_until = older, copy.change
-        for pushed in chain.from_iterable(meeting.early.values()):
-            self._exchange.pushed(self, pushed, is_resync=False)
-        for pushed in meeting.held:
-            self._exchange.pushed(self, pushed, is_resync=True)
-        self._loop.call_soon(self.teach)
+            self._connected_peer.verified_at_s = -inf if comparison.continues_update_ids else self._last_received_s
+            if self._connected_peer.startup_kind is StartupKind.RESTARTED:
+                self._connected_peer.startup_kind = StartupKind.UNKNOWN
+        self._connected_peer.is_resync_needed = self._connected_peer.may_have_restarted = False
+        for replica, stale_entries in comparison.stale_entries.items():
+            progress = self._connected_peer.progress[replica]
+            progress.stale_entries, progress.stale_until_change = stale_entries, replica.change
+        for pushed in chain.from_iterable(comparison.deferred_updates.values()):
+            self._owner.on_updates_pushed(self, pushed, is_resync=False)
+        for pushed in comparison.held_updates:
+            self._owner.on_updates_pushed(self, pushed, is_resync=True)
+        self._loop.call_soon(self.send_updates)
 
-    def _control(self, event: Control) -> None:
-        if event.frame == RESYNC:
-            self._meeting = None
-            self._begin_empty(has_asked=True)
-            self.teach()
-        elif event.frame in (FINISHED, PARTIAL):
-            if self._meeting is not None:
-                self._meeting.is_answered()
-            self._end_meeting()
-            self.sends_all = self._known.gets_stuck = self._many_tables.gets_stuck = False
-            self._write(CONFIRM)
-            self._known.is_learning = event.frame == PARTIAL
-            if event.frame == PARTIAL:
-                self._known.must_ask, self._ask_from_s = True, self._heard_s + bounds.ASK_AGAIN_S
+    def _handle_control_frame(self, event: ControlFrame) -> None:
+        if event.frame == RESYNC_REQUEST:
+            self._comparison = None
+            self._reset_peer(is_resync_requested=True)
+            self.send_updates()
+        elif event.frame in (RESYNC_FINISHED, RESYNC_PARTIAL):
+            if self._comparison is not None:
+                self._comparison.on_resync_finished()
+            self._finish_comparison()
+            self.is_receiving_resync = self._connected_peer.has_table_limit_bug = self._workaround.is_affected = False
+            self._write(RESYNC_CONFIRM)
+            self._connected_peer.is_receiving_from_peers = event.frame == RESYNC_PARTIAL
+            if event.frame == RESYNC_PARTIAL:
+                self._connected_peer.is_resync_needed, self._next_resync_request_s = (
+                    True,
+                    self._last_received_s + bounds.RESYNC_RETRY_DELAY_S,
+                )
             else:  # in a reload, the old process may have sent outdated sums
-                for copy in self._exchange.tables.made:
-                    self.taught.tell_again(copy, copy.entries)
-                self.teach()
-        elif event.frame == CONFIRM:
-            self._known.gets_stuck = self._many_tables.gets_stuck = False
-            self._end_resync()
+                for replica in self._owner.tables.sum_replicas:
+                    self.sender.resend_entries(replica, replica.entries)
+                self.send_updates()
+        elif event.frame == RESYNC_CONFIRM:
+            self._connected_peer.has_table_limit_bug = self._workaround.is_affected = False
+            self._on_resync_confirmed()
 
-    def _end_resync(self) -> None:
+    def _on_resync_confirmed(self) -> None:
         """Handles the HAProxy's confirmation that the agent's full resync has ended."""
-        if self.taught.confirmed(self._heard_s):
-            self._known.had_all_s = self._heard_s
+        if self.sender.on_resync_confirmed(self._last_received_s):
+            self._connected_peer.resync_completed_s = self._last_received_s
 
-    def _begin_empty(self, *, has_asked: bool) -> None:
-        self._safe_before, self._is_settled = frozenset(), has_asked or self._is_settled
-        self.peer = self._exchange.begins_empty(self)
-        self.taught.teach_all(self.peer, is_asked=has_asked)
+    def _reset_peer(self, *, is_resync_requested: bool) -> None:
+        self._previously_acked_tables, self._is_settled = frozenset(), is_resync_requested or self._is_settled
+        self.peer = self._owner.reset_peer(self)
+        self.sender.restart_full_sync(self.peer, is_requested=is_resync_requested)
 
-    def tell_again(self, copy: TableCopy, keys: Iterable[bytes]) -> None:
+    def resend_entries(self, replica: TableReplica, keys: Iterable[bytes]) -> None:
         """Resends the cluster's entries for `keys`, because they override the HAProxy's conflicting entries."""
-        if self._teacher is not None:
-            self._teacher.tell_again(copy, keys)
-            self._known.seen[copy].corrected.update(keys)
+        if self._optional_sender is not None:
+            self._optional_sender.resend_entries(replica, keys)
+            self._connected_peer.progress[replica].corrected_keys.update(keys)
 
     # --- sending to HAProxy
 
-    def acknowledge(self, table: int, update: int) -> None:
+    def acknowledge(self, table_id: int, update_id: int) -> None:
         """Acknowledges an update to the HAProxy after the cluster has committed it."""
-        if self._teacher is not None:
-            self._known.safe[table] = update
-            self._write(ack(table, update))
+        if self._optional_sender is not None:
+            self._connected_peer.acked_updates[table_id] = update_id
+            self._write(encode_ack(table_id, update_id))
 
-    def teach(self) -> None:
+    def send_updates(self) -> None:
         """Sends all pending changes to the HAProxy, as fast as it reads them."""
-        if self._early is not None:
-            self._begin()
-        if self._teacher is None or not self._writable or not self._has_settled():
+        if self._startup_buffer is not None:
+            self._start_serving()
+        if self._optional_sender is None or not self._writable or not self._has_settled():
             return
-        if self._meeting is not None:  # the HAProxy would include these updates in its full resync
-            if self._meeting.asked_s is None:
+        if self._comparison is not None:  # the HAProxy would include these updates in its full resync
+            if self._comparison.requested_at_s is None:
                 self._request_resync()
             return
-        copies = self._copies()
-        before = self._teacher.taught
-        while self._writable and (data := self._teacher.next(copies, self._exchange.now_ms())):
+        replicas = self._get_replicas()
+        previous_count = self._optional_sender.sent_count
+        while self._writable and (data := self._optional_sender.build_next_chunk(replicas, self._owner.now_ms())):
             self._write(data)
-        self._exchange.taught += self._teacher.taught - before
+        self._owner.sent_count += self._optional_sender.sent_count - previous_count
 
-    def teach_early(self, copy: TableCopy, entries: Mapping[bytes, Entry]) -> bool:
+    def send_uncommitted(self, replica: TableReplica, entries: Mapping[bytes, ReplicaEntry]) -> bool:
         """Sends uncommitted entries if no other updates are queued for the HAProxy. Returns whether any were sent."""
-        if self._teacher is None or not self._writable or self._meeting is not None or not self._has_settled():
+        if (
+            self._optional_sender is None
+            or not self._writable
+            or self._comparison is not None
+            or not self._has_settled()
+        ):
             return False
-        data = self._teacher.early(copy, entries, self._exchange.now_ms())
+        data = self._optional_sender.build_uncommitted(replica, entries, self._owner.now_ms())
         if data:
             self._write(data)
         return bool(data)
 
-    def _has_all(self) -> bool:
+    def _has_acked_all_tables(self) -> bool:
         """Returns whether the HAProxy has acknowledged the cluster's entries in every table that it has announced."""
-        seen, names = self._known.seen, self._names()
+        progress, names = self._connected_peer.progress, self._get_table_names()
         return bool(names) and all(
-            seen[copy].change or not copy.change or copy.table.name not in names for copy in self._copies()
+            progress[replica].change or not replica.change or replica.table.name not in names
+            for replica in self._get_replicas()
         )
 
-    def _names(self) -> set[str]:
+    def _get_table_names(self) -> set[str]:
         """Returns the names of the tables that the HAProxy has announced."""
-        return {each.table.name for each in self._receiver.tables.values()}
+        return {announced.table.name for announced in self._decoder.tables.values()}
 
-    def _copies(self) -> list[TableCopy]:
+    def _get_replicas(self) -> list[TableReplica]:
         """Returns the table replicas that are sent to this HAProxy."""
-        return self._exchange.tables.copies_for(self._known)
+        return self._owner.tables.get_replicas_for_peer(self._connected_peer)
 
     def _has_settled(self) -> bool:
         """Returns whether the HAProxy has finished pushing the changes that it made while it was disconnected.
@@ -356,125 +381,148 @@ class Session(asyncio.Protocol):
         HAProxy pushes the current state of an entry. If it received the cluster's entries first, it would push those
         instead of its own."""
         if not self._is_settled:
-            now_s = self._exchange.now_s()
+            now_s = self._owner.now_s()
             self._is_settled = (
-                now_s - max(self.began_s, self._pushed_s) >= bounds.SETTLE_S
-                or now_s - self.began_s >= bounds.SETTLE_MAX_S
+                now_s - max(self.connected_at_s, self._last_push_s) >= bounds.SETTLE_S
+                or now_s - self.connected_at_s >= bounds.SETTLE_MAX_S
             )
         return self._is_settled
 
-    def read(self, *, on: bool) -> None:
+    def set_reading(self, *, enabled: bool) -> None:
         """Pauses or resumes reading from the HAProxy."""
-        if on == self._readable or self._transport.is_closing():
+        if enabled == self._readable or self._transport.is_closing():
             return
-        self._readable = on
-        self._heard_s = self._exchange.now_s()
-        (self._transport.resume_reading if on else self._transport.pause_reading)()
+        self._readable = enabled
+        self._last_received_s = self._owner.now_s()
+        (self._transport.resume_reading if enabled else self._transport.pause_reading)()
 
-    def look(self, now_s: float, late_s: float) -> None:
+    def check_timers(self, now_s: float, loop_delay_s: float) -> None:
         """Runs the periodic checks of the session: closes an unresponsive connection, sends heartbeats, and requests a
         full resync from a new HAProxy.
 
         `loop_delay_s` is the time for which the agent was too busy to read."""
-        self._heard_s += late_s
+        self._last_received_s += loop_delay_s
         if not self._is_settled:
-            self.teach()
+            self.send_updates()
         if self.peer is None:
-            if now_s - self.began_s > bounds.HELLO_S:
-                self.end("handshake timed out")
-        elif now_s - self._heard_s > bounds.SILENCE_S and self._readable:
-            self.end(f"no data received for {bounds.SILENCE_S:.0f} s" if self._writable else "peer stopped reading")
-        elif self._known.must_ask and self._may_request_resync(now_s):
+            if now_s - self.connected_at_s > bounds.HANDSHAKE_TIMEOUT_S:
+                self.close_with_error("handshake timed out")
+        elif now_s - self._last_received_s > bounds.RECEIVE_TIMEOUT_S and self._readable:
+            self.close_with_error(
+                f"no data received for {bounds.RECEIVE_TIMEOUT_S:.0f} s" if self._writable else "peer stopped reading"
+            )
+        elif self._connected_peer.is_resync_needed and self._may_request_resync(now_s):
             self._request_resync()
-        elif now_s - self._sent_s > bounds.HEARTBEAT_S:
+        elif now_s - self._last_sent_s > bounds.HEARTBEAT_INTERVAL_S:
             self._write(HEARTBEAT)
-        if self._teacher is not None:
-            self._known.is_taught = self._known.is_taught or self._has_all()
-            self._work_around_many_tables(now_s)
-        if (meeting := self._meeting) is not None:
-            meeting.heard_s += late_s
-            if now_s - max(meeting.asked_s or now_s, meeting.heard_s) > bounds.ANSWER_S:
-                self._end_meeting()
+        if self._optional_sender is not None:
+            self._connected_peer.has_all_tables = self._connected_peer.has_all_tables or self._has_acked_all_tables()
+            self._apply_table_limit_workaround(now_s)
+        if (comparison := self._comparison) is not None:
+            comparison.last_received_s += loop_delay_s
+            if (
+                now_s - max(comparison.requested_at_s or now_s, comparison.last_received_s)
+                > bounds.RESYNC_IDLE_TIMEOUT_S
+            ):
+                self._finish_comparison()
 
-    def _work_around_many_tables(self, now_s: float) -> None:
+    def _apply_table_limit_workaround(self, now_s: float) -> None:
         """Applies the workaround for a HAProxy that has stopped pushing updates because it has too many tables (see
         `table_limit_workaround.py`)."""
-        many_tables, peer = self._many_tables, self._known
-        has_many = max(self._receiver.tables, default=0) > TABLES_AT_ONCE
-        is_unconfirmed = self.taught.is_unconfirmed
-        if many_tables.note(now_s, owes=self.sends_all or is_unconfirmed, said_s=self._pushed_s):
+        workaround, peer = self._workaround, self._connected_peer
+        exceeds_table_limit = max(self._decoder.tables, default=0) > TABLES_PER_SCAN
+        is_unconfirmed = self.sender.is_resync_unconfirmed
+        if workaround.check_stalled(
+            now_s, is_response_pending=self.is_receiving_resync or is_unconfirmed, last_push_s=self._last_push_s
+        ):
             # HAProxy announces all of its tables in a full resync.
-            many_tables.gets_stuck = many_tables.gets_stuck or is_unconfirmed or has_many
-        is_due = many_tables.is_due(now_s, self._exchange.writers.waiting, is_resync=self.sends_all)
-        if not is_due or not self._writable or self._exchange.writers.is_away:
+            workaround.is_affected = workaround.is_affected or is_unconfirmed or exceeds_table_limit
+        is_due = workaround.is_due(now_s, self._owner.writers.pending_count, is_resync=self.is_receiving_resync)
+        if not is_due or not self._writable or self._owner.writers.is_cluster_unavailable:
             return
-        self._write(many_tables.help(now_s, peer.safe, is_resync=self.sends_all))
-        self.sends_all = False
-        self._end_meeting()
-        if has_many:
-            self._end_resync()  # a HAProxy with this bug never sends the confirmation
-        if has_many and not peer.gets_stuck:
-            peer.gets_stuck = True
+        self._write(workaround.build_frames(now_s, peer.acked_updates, is_resync=self.is_receiving_resync))
+        self.is_receiving_resync = False
+        self._finish_comparison()
+        if exceeds_table_limit:
+            self._on_resync_confirmed()  # a HAProxy with this bug never sends the confirmation
+        if exceeds_table_limit and not peer.has_table_limit_bug:
+            peer.has_table_limit_bug = True
             log.warning(
-                "%s: because of a HAProxy bug, this instance does not push all updates when it has more than %d tables. The agent works around it, which delays updates by up to %.1f s. To avoid the bug, set `tune.peers.max-updates-at-once 10000` in `global` or use a HAProxy release from after October 2023",
+                "%s: because of a HAProxy bug, this instance does not push all updates when it has more than %d "
+                "tables. The agent works around it, which delays updates by up to %.1f s. To avoid the bug, set "
+                "`tune.peers.max-updates-at-once 10000` in `global` or use a HAProxy release from after October 2023",
                 self,
-                TABLES_AT_ONCE,
-                AGAIN_S,
+                TABLES_PER_SCAN,
+                ROUND_INTERVAL_S,
             )
 
     def _may_request_resync(self, now_s: float) -> bool:
         """Returns whether the agent may request a full resync now. It must not do so during its own full resync, and
         avoids it while the HAProxy is pushing updates, because the push would restart."""
-        if self._teacher is None or not self._is_timed or self.sends_all or self._teacher.is_asked:
+        if (
+            self._optional_sender is None
+            or not self._supports_timed_updates
+            or self.is_receiving_resync
+            or self._optional_sender.is_resync_in_progress
+        ):
             return False
-        if now_s < self._ask_from_s:
+        if now_s < self._next_resync_request_s:
             return False
-        if now_s - self._pushed_s > bounds.ASK_S and not self._exchange.writers.waiting:
+        if now_s - self._last_push_s > bounds.RESYNC_AFTER_IDLE_S and not self._owner.writers.pending_count:
             return True
         # A pending entry may be newer than its version in the full resync, which would be written first.
-        return now_s - self.began_s > bounds.ASK_BUSY_S and not self._exchange.writers.is_away
+        return (
+            now_s - self.connected_at_s > bounds.RESYNC_DELAY_MAX_S and not self._owner.writers.is_cluster_unavailable
+        )
 
-    def is_left_by(self, peer: Peer) -> bool:
+    def is_superseded_by(self, peer: HaproxyPeer) -> bool:
         """Returns whether the HAProxy has abandoned this connection without closing it and opened a new one as `peer`.
         A HAProxy with several `peers` sections uses several connections concurrently."""
-        is_same = self.peer is not None and self.peer.writer == peer.writer
-        return is_same and self._readable and self._exchange.now_s() - self._heard_s > bounds.LEFT_S
+        is_same = self.peer is not None and self.peer.writer_name == peer.writer_name
+        return is_same and self._readable and self._owner.now_s() - self._last_received_s > bounds.ABANDONED_AFTER_S
 
-    def silent_from(self, ticked_s: float) -> float | None:
+    def get_abandoned_time(self, last_tick_s: float) -> float | None:
         """Returns the time since which the HAProxy is considered disconnected because its network or host failed
         without closing the connection, or None if it may still be running.
 
         `last_tick_s` is the last time at which the agent was able to read."""
-        return self._heard_s + bounds.LEFT_S if self._readable and ticked_s - self._heard_s > bounds.LEFT_S else None
+        return (
+            self._last_received_s + bounds.ABANDONED_AFTER_S
+            if self._readable and last_tick_s - self._last_received_s > bounds.ABANDONED_AFTER_S
+            else None
+        )
 
-    def is_of_another(self, other: Session) -> bool:
+    def is_different_haproxy(self, other: HaproxySession) -> bool:
         """Returns whether another session with the same peer name belongs to a different HAProxy. Each table belongs to
         one `peers` section, so the connections of one HAProxy have no table in common."""
-        return self._known.writer != other._known.writer or not self._names().isdisjoint(other._names())
+        return (
+            self._connected_peer.writer_name != other._connected_peer.writer_name
+            or not self._get_table_names().isdisjoint(other._get_table_names())
+        )
 
-    def end(self, why: str) -> None:
+    def close_with_error(self, reason: str) -> None:
         """Logs the reason together with the HAProxy's name and closes the connection."""
-        self._exchange.ended_for_a_reason += 1
-        log.warning("%s: %s; closing the connection", self, printable(why))
+        self._owner.error_close_count += 1
+        log.warning("%s: %s; closing the connection", self, escape_unprintable(reason))
         self.close()
 
     def close(self) -> None:
         """Closes the connection without a response. HAProxy then reconnects after a few seconds, which it would not do
         after a rejection."""
-        self._teacher = self._early = None
+        self._optional_sender = self._startup_buffer = None
         self._transport.abort()
 
     def _write(self, data: bytes) -> None:
-        self._sent_s = self._exchange.now_s()
+        self._last_sent_s = self._owner.now_s()
         self._transport.write(data)
 
     @property
-    def taught(self) -> Teacher:
-        assert self._teacher is not None
-        return self._teacher
+    def sender(self) -> UpdateSender:
+        assert self._optional_sender is not None
+        return self._optional_sender
 
     @property
-    def _known(self) -> Peer:
+    def _connected_peer(self) -> HaproxyPeer:
         assert self.peer is not None
         return self.peer
 
@@ -482,6 +530,6 @@ class Session(asyncio.Protocol):
         return f"{self.peer.name} ({self.address})" if self.peer is not None else self.address
 
 
-def _shown(line: bytes) -> str:
+def _decode_handshake_line(line: bytes) -> str:
     """Decodes a handshake line to printable text, even if it is not valid UTF-8."""
-    return printable(line.rstrip(b"\r").decode(errors="backslashreplace"))
+    return escape_unprintable(line.rstrip(b"\r").decode(errors="backslashreplace"))

@@ -14,66 +14,71 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from rocinante.agents.haproxy.protocol import CONFIRM, RESYNC, U32, Pushed, ack
+from rocinante.agents.haproxy.protocol import RESYNC_CONFIRM, RESYNC_REQUEST, U32_MAX, PushedUpdates, encode_ack
 
-TABLES_AT_ONCE: Final = 200
+TABLES_PER_SCAN: Final = 200
 """Default value of HAProxy's `tune.peers.max-updates-at-once`."""
-AGAIN_S: Final = 0.5
+ROUND_INTERVAL_S: Final = 0.5
 """Interval between two rounds of the workaround."""
-_STEP: Final = TABLES_AT_ONCE // 2
-_BEYOND: Final = 10 * _STEP
+_TABLE_STRIDE: Final = TABLES_PER_SCAN // 2
+_EXTRA_TABLE_IDS: Final = 10 * _TABLE_STRIDE
 """Number of table IDs past the highest known one that the workaround covers, because more tables may exist."""
-_SILENT_S: Final = 2.0
+_STALL_TIMEOUT_S: Final = 2.0
 """Time without updates after which a HAProxy that owes a response is considered stalled. If it is only reading a long
 full resync, the workaround is harmless and ends when the response arrives."""
-_WAITING_MAX: Final = 100
+_PENDING_ENTRIES_MAX: Final = 100
 """Number of pending entries above which the workaround slows down, because it makes HAProxy push some entries twice."""
-_BUSY_S: Final = 5.0
+_BUSY_ROUND_INTERVAL_S: Final = 5.0
 """Interval between two rounds of the workaround while too many entries are pending."""
 
 
-class ManyTables:
+class TableLimitWorkaround:
     """Detects and works around the table limit bug on one HAProxy connection."""
 
     def __init__(self) -> None:
-        self.gets_stuck = False
+        self.is_affected = False
         """Whether the HAProxy is known to have the table limit bug."""
-        self._owes_since_s: float | None = None
-        self._is_silent = False
-        self._helped_s: float | None = None
+        self._response_pending_since_s: float | None = None
+        self._is_stalled = False
+        self._last_round_s: float | None = None
 
-    def note(self, now_s: float, *, owes: bool, said_s: float) -> bool:
+    def check_stalled(self, now_s: float, *, is_response_pending: bool, last_push_s: float) -> bool:
         """Updates the stall timer and returns whether the HAProxy's response is overdue.
 
         `is_response_pending` means that the HAProxy has not confirmed the end of the agent's full resync or has not
         finished its own. `last_push_s` is the time of its last update."""
-        self._owes_since_s = (self._owes_since_s or now_s) if owes else None
-        since_s = max(self._owes_since_s or now_s, said_s)
-        self._is_silent = now_s - since_s > _SILENT_S
-        return self._is_silent
+        self._response_pending_since_s = (self._response_pending_since_s or now_s) if is_response_pending else None
+        since_s = max(self._response_pending_since_s or now_s, last_push_s)
+        self._is_stalled = now_s - since_s > _STALL_TIMEOUT_S
+        return self._is_stalled
 
-    def is_due(self, now_s: float, waiting: int, *, is_resync: bool) -> bool:
+    def is_due(self, now_s: float, pending_entries: int, *, is_resync: bool) -> bool:
         """Returns whether the next round of the workaround is due.
 
         `pending_entries` is the number of uncommitted entries. `is_resync` means that the HAProxy is sending a full
         resync, which the workaround would end."""
-        if not self.gets_stuck or (is_resync and not self._is_silent):
+        if not self.is_affected or (is_resync and not self._is_stalled):
             return False
-        if self._helped_s is None:
-            self._helped_s = now_s - AGAIN_S
-        return now_s - self._helped_s >= (AGAIN_S if waiting <= _WAITING_MAX else _BUSY_S)
+        if self._last_round_s is None:
+            self._last_round_s = now_s - ROUND_INTERVAL_S
+        return now_s - self._last_round_s >= (
+            ROUND_INTERVAL_S if pending_entries <= _PENDING_ENTRIES_MAX else _BUSY_ROUND_INTERVAL_S
+        )
 
-    def help(self, now_s: float, safe: Mapping[int, int], *, is_resync: bool) -> bytes:
+    def build_frames(self, now_s: float, acked_updates: Mapping[int, int], *, is_resync: bool) -> bytes:
         """Builds the frames for one round of the workaround.
 
         `acked_updates` maps each table that has had updates to its last acknowledged update ID. `is_resync` means that
         the HAProxy is sending a full resync that it cannot finish."""
-        self._helped_s = now_s
-        last = max(safe, default=0) + _BEYOND
-        made = [ack(table, (safe.get(table, 0) - 1) & U32) for table in range(_STEP, last, _STEP)]
-        return b"".join((CONFIRM if is_resync else b"", *made, RESYNC, CONFIRM))
+        self._last_round_s = now_s
+        table_id_limit = max(acked_updates, default=0) + _EXTRA_TABLE_IDS
+        acks = [
+            encode_ack(table, (acked_updates.get(table, 0) - 1) & U32_MAX)
+            for table in range(_TABLE_STRIDE, table_id_limit, _TABLE_STRIDE)
+        ]
+        return b"".join((RESYNC_CONFIRM if is_resync else b"", *acks, RESYNC_REQUEST, RESYNC_CONFIRM))
 
-    def is_repeat(self, pushed: Pushed, safe: Mapping[int, int]) -> bool:
+    def is_duplicate(self, pushed: PushedUpdates, acked_updates: Mapping[int, int]) -> bool:
         """Returns whether `pushed` is only a duplicate update that the workaround triggered."""
-        is_one = self.gets_stuck and len(pushed.entries) == 1 and not pushed.left_ms
-        return is_one and safe.get(pushed.table.number) == pushed.update
+        is_single_update = self.is_affected and len(pushed.entries) == 1 and not pushed.ttls_ms
+        return is_single_update and acked_updates.get(pushed.table.table_id) == pushed.update_id

@@ -18,8 +18,8 @@ from itertools import chain, repeat
 from typing import Final
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.entry_codec import layout_of
-from rocinante.agents.haproxy.peer import Peer
+from rocinante.agents.haproxy.entry_codec import get_layout
+from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.sticks import (
     TYPES,
     Column,
@@ -29,48 +29,48 @@ from rocinante.sticks import (
     decode_data,
     encode_data,
 )
-from rocinante.sticks.table import SERVERS
-from rocinante.sticks.values import Counted, add_up
+from rocinante.sticks.table import SERVER_COLUMNS
+from rocinante.sticks.values import SourceValues, aggregate_entries
 
-_SAME_MS: Final = 1_000
+_SAME_WRITE_TOLERANCE_MS: Final = 1_000
 """Maximum difference between two timestamps of the same write when a table is reloaded from the cluster."""
 
 
-Entry = tuple[bytes | None, int, int, Peer | None]
+ReplicaEntry = tuple[bytes | None, int, int, HaproxyPeer | None]
 """An entry of a table replica: (data, or None if cleared; write time by this agent's clock; change number; the peer
 that wrote the entry and therefore already has it). It is a plain tuple because creating one runs no Python code."""
-_NOTHING: Final[Entry] = (None, 0, 0, None)
+_MISSING_ENTRY: Final[ReplicaEntry] = (None, 0, 0, None)
 
 
-class TableCopy:
+class TableReplica:
     """Local replica of one stick table, which is either shared or owned by a single load balancer (`source`)."""
 
     def __init__(self, table: StickTable, source: str = "") -> None:
         self.table, self.source = table, source
-        self.layout = layout_of(table)
-        self.siblings: list[TableCopy] = []
+        self.layout = get_layout(table)
+        self.siblings: list[TableReplica] = []
         """Replicas with the same table name but different columns or expiry. They exist while a configuration change is
         rolled out to the load balancers. HAProxy uses the columns that it also has."""
-        self.entries: dict[bytes, Entry] = {}
+        self.entries: dict[bytes, ReplicaEntry] = {}
         self.change = 0
         """Number of the latest change."""
-        self._changes: deque[tuple[int, list[bytes]]] = deque()
-        self._changed_keys = 0
-        self._from = 0
+        self._change_log: deque[tuple[int, list[bytes]]] = deque()
+        self._logged_key_count = 0
+        self._log_start = 0
         """Change number at which the log of recent changes starts."""
         self.cleared_ms: int | None = None
         """Time at which the entire table was last cleared."""
-        self.seen = 0
+        self.seen_stamp = 0
         """Highest version stamp of the cluster's changes in this replica, excluding changes of keys in
         `recent_clears`."""
-        self.last_clear = 0
+        self.last_clear_stamp = 0
         """Version stamp of the last clear of the entire table."""
-        self.lately: dict[bytes, tuple[int, int, int]] = {}
+        self.recent_clears: dict[bytes, tuple[int, int, int]] = {}
         """Maps an individually cleared key to the version stamp, arrival time and change number of that clear."""
-        self.early: dict[bytes, int] = {}
+        self.uncommitted_keys: dict[bytes, int] = {}
         """Maps a key that was sent to HAProxy before its commit (see `watcher.py`) to the time it was sent. The next
         change of the key removes it."""
-        self._coming: set[bytes] | None = None
+        self._reloaded_keys: set[bytes] | None = None
         """Keys received so far while the table is being reloaded from the cluster, or None if no reload is in
         progress."""
         self.unswept: list[bytes] = []
@@ -82,53 +82,53 @@ class TableCopy:
         keys: list[bytes],
         data: Iterable[bytes | None],
         written_ms: Iterable[int] | int,
-        by: Peer | None,
-        but: Set[bytes] = frozenset(),
+        author: HaproxyPeer | None,
+        resend_keys: Set[bytes] = frozenset(),
     ) -> None:
         """Applies a committed write. Must be called in log order. `author` is the peer that already has these entries,
         except for the keys in `resend_keys`."""
         times = repeat(written_ms) if isinstance(written_ms, int) else written_ms
-        if self._coming is not None:
-            self._put_again(keys, data, times)
+        if self._reloaded_keys is not None:
+            self._apply_reloaded(keys, data, times)
         else:
-            self._set(keys, data, times, by, but)
+            self._store_entries(keys, data, times, author, resend_keys)
 
-    def _set(
+    def _store_entries(
         self,
         keys: list[bytes],
         data: Iterable[bytes | None],
         times: Iterable[int],
-        by: Peer | None = None,
-        but: Set[bytes] = frozenset(),
+        author: HaproxyPeer | None = None,
+        resend_keys: Set[bytes] = frozenset(),
     ) -> None:
         self.change += 1
-        whose = [None if key in but else by for key in keys] if but else repeat(by)
-        made = zip(data, times, repeat(self.change), whose, strict=False)
-        self.entries.update(zip(keys, made, strict=False))
-        self._note(keys)
+        authors = [None if key in resend_keys else author for key in keys] if resend_keys else repeat(author)
+        new_entries = zip(data, times, repeat(self.change), authors, strict=False)
+        self.entries.update(zip(keys, new_entries, strict=False))
+        self._log_change(keys)
 
-    def note_clear(self, keys: list[bytes], stamp: int, now_ms: int) -> None:
+    def record_clear(self, keys: list[bytes], stamp: int, now_ms: int) -> None:
         """Records the version stamp of the clear that was just applied. An empty `keys` means that the entire table was
         cleared."""
         if keys:
-            self.lately.update(dict.fromkeys(keys, (stamp, now_ms, self.change)))
+            self.recent_clears.update(dict.fromkeys(keys, (stamp, now_ms, self.change)))
         else:
-            self.seen, self.last_clear = max(self.seen, stamp), stamp
+            self.seen_stamp, self.last_clear_stamp = max(self.seen_stamp, stamp), stamp
 
-    def knows_clear(self, keys: list[bytes], stamp: int) -> bool:
+    def has_applied_clear(self, keys: list[bytes], stamp: int) -> bool:
         """Returns whether this clear has already been applied.
 
         Reloading a table delivers the clears of the last few minutes again, even if the entries have been rewritten
         since. Without this check, HAProxy would briefly lose such entries."""
         if not keys:
-            return 0 < stamp <= self.last_clear
-        return stamp > 0 and all(key in self.lately and stamp <= self.lately[key][0] for key in keys)
+            return 0 < stamp <= self.last_clear_stamp
+        return stamp > 0 and all(key in self.recent_clears and stamp <= self.recent_clears[key][0] for key in keys)
 
-    def note_write(self, keys: list[bytes], stamp: int) -> None:
+    def record_write(self, keys: list[bytes], stamp: int) -> None:
         """Records the version stamp of a write. Ignores writes of recently cleared keys, whose stamps are ahead of the
         clock and cannot be compared with those of other keys."""
-        if stamp > self.seen and (not self.lately or self.lately.keys().isdisjoint(keys)):
-            self.seen = stamp
+        if stamp > self.seen_stamp and (not self.recent_clears or self.recent_clears.keys().isdisjoint(keys)):
+            self.seen_stamp = stamp
 
     def clear(self, keys: list[bytes], now_ms: int) -> list[bytes]:
         """Clears the given keys, or the entire table if `keys` is empty, and returns the keys that existed.
@@ -137,317 +137,330 @@ class TableCopy:
         that is not in the replica."""
         if not keys:
             self.cleared_ms = now_ms
-            if self._coming is not None:
+            if self._reloaded_keys is not None:
                 return []  # cleared entries are absent from the reload and are deleted when it ends
-        gone = [
+        cleared_keys = [
             key
-            for key in keys or chain(self.entries, [key for key in self.early if key not in self.entries])
-            if (entry := self.entries.get(key)) is None or entry[0] is not None or key in self.early
+            for key in keys or chain(self.entries, [key for key in self.uncommitted_keys if key not in self.entries])
+            if (entry := self.entries.get(key)) is None or entry[0] is not None or key in self.uncommitted_keys
         ]
-        there = [key for key in gone if self.entries.get(key, _NOTHING)[0] is not None]
-        if self._coming is not None:
-            self._coming.difference_update(gone)
-        self._set(gone, repeat(None), repeat(now_ms))
-        return there
+        existing_keys = [key for key in cleared_keys if self.entries.get(key, _MISSING_ENTRY)[0] is not None]
+        if self._reloaded_keys is not None:
+            self._reloaded_keys.difference_update(cleared_keys)
+        self._store_entries(cleared_keys, repeat(None), repeat(now_ms))
+        return existing_keys
 
-    def knows(self, key: bytes, seen: int) -> bool:
+    def has_seen_clear(self, key: bytes, seen_stamp: int) -> bool:
         """Returns whether a writer that had received `seen_stamp` had also received the last clear of `key`."""
-        return seen >= max(self.last_clear, self.lately[key][0] if key in self.lately else 0)
+        return seen_stamp >= max(self.last_clear_stamp, self.recent_clears[key][0] if key in self.recent_clears else 0)
 
-    def correct(self, keys: list[bytes], now_ms: int) -> None:
+    def mark_for_resend(self, keys: list[bytes], now_ms: int) -> None:
         """Marks the given keys as changed so that every HAProxy receives them again."""
-        lives_ms = self.table.expire_ms or bounds.ENDLESS_MS
-        found = [self.entries.get(key, _NOTHING) for key in keys]
-        found = [entry if entry[1] + lives_ms > now_ms else _NOTHING for entry in found]
-        self._set(keys, [entry[0] for entry in found], [entry[1] or now_ms for entry in found])
+        ttl_ms = self.table.expire_ms or bounds.FALLBACK_TTL_MS
+        current_entries = [self.entries.get(key, _MISSING_ENTRY) for key in keys]
+        current_entries = [entry if entry[1] + ttl_ms > now_ms else _MISSING_ENTRY for entry in current_entries]
+        self._store_entries(
+            keys, [entry[0] for entry in current_entries], [entry[1] or now_ms for entry in current_entries]
+        )
 
-    def cleared(self, keys: Iterable[bytes], peer: Peer) -> set[bytes]:
+    def find_cleared_keys(self, keys: Iterable[bytes], peer: HaproxyPeer) -> set[bytes]:
         """Returns the subset of `keys` that were cleared, even if they have been rewritten since. Ignores clears that
         `peer` has already received."""
-        has, lately = peer.seen[self].change, self.lately
-        found = ((key, self.entries.get(key)) for key in keys)
+        position, recent_clears = peer.progress[self].change, self.recent_clears
+        pairs = ((key, self.entries.get(key)) for key in keys)
         return {
             key
-            for key, entry in found
-            if (entry is not None and entry[0] is None) or (key in lately and lately[key][2] > has)
+            for key, entry in pairs
+            if (entry is not None and entry[0] is None) or (key in recent_clears and recent_clears[key][2] > position)
         }
 
-    def _put_again(self, keys: list[bytes], data: Iterable[bytes | None], times: Iterable[int]) -> None:
+    def _apply_reloaded(self, keys: list[bytes], data: Iterable[bytes | None], times: Iterable[int]) -> None:
         """Applies part of a table reload. Only entries that differ from the replica count as changes."""
-        assert self._coming is not None
-        self._coming.update(keys)
+        assert self._reloaded_keys is not None
+        self._reloaded_keys.update(keys)
         self.change += 1
         changed = []
-        for key, each, time_ms in zip(keys, data, times, strict=False):
-            before = self.entries.get(key)
-            if before is None or before[0] != each or time_ms > before[1] + _SAME_MS:
-                self.entries[key] = (each, time_ms, self.change, None)
+        for key, entry_data, time_ms in zip(keys, data, times, strict=False):
+            previous = self.entries.get(key)
+            if previous is None or previous[0] != entry_data or time_ms > previous[1] + _SAME_WRITE_TOLERANCE_MS:
+                self.entries[key] = (entry_data, time_ms, self.change, None)
                 changed.append(key)
-        self._note(changed)
+        self._log_change(changed)
 
-    def _note(self, keys: list[bytes]) -> None:
-        self._changes.append((self.change, keys))
-        if self.early:
-            known = self.entries
-            self.early = {key: s for key, s in self.early.items() if key not in known or known[key][2] != self.change}
-        self._changed_keys += len(keys)
-        while self._changed_keys > bounds.CHANGED_KEYS_MAX and len(self._changes) > 1:
-            self._from, gone = self._changes.popleft()
-            self._changed_keys -= len(gone)
+    def _log_change(self, keys: list[bytes]) -> None:
+        self._change_log.append((self.change, keys))
+        if self.uncommitted_keys:
+            entries = self.entries
+            self.uncommitted_keys = {
+                key: sent_ms
+                for key, sent_ms in self.uncommitted_keys.items()
+                if key not in entries or entries[key][2] != self.change
+            }
+        self._logged_key_count += len(keys)
+        while self._logged_key_count > bounds.CHANGED_KEYS_MAX and len(self._change_log) > 1:
+            self._log_start, dropped_keys = self._change_log.popleft()
+            self._logged_key_count -= len(dropped_keys)
 
-    def since(self, change: int) -> list[bytes]:
+    def get_changed_keys(self, change: int) -> list[bytes]:
         """Returns the keys that changed after the given change number, or all keys if it is 0."""
-        if not 0 < change >= self._from:
+        if not 0 < change >= self._log_start:
             return [key for key, entry in self.entries.items() if entry[2] > change]
         parts = []
-        for number, keys in reversed(self._changes):
+        for number, keys in reversed(self._change_log):
             if number <= change:
                 break
             parts.append(keys)
         return parts[0] if len(parts) == 1 else list(dict.fromkeys(key for keys in reversed(parts) for key in keys))
 
-    def newer_by_others(self, keys: Iterable[bytes], change: int, peer: Peer) -> set[bytes]:
+    def find_written_by_others(self, keys: Iterable[bytes], change: int, peer: HaproxyPeer) -> set[bytes]:
         """Returns the subset of `keys` that a writer other than `peer` has written after the given change number."""
-        there, entries = self.entries.keys() & keys, self.entries  # usually empty, and fast to compute
-        return {key for key in there if entries[key][2] > change and entries[key][3] is not peer}
+        existing_keys, entries = self.entries.keys() & keys, self.entries  # usually empty, and fast to compute
+        return {key for key in existing_keys if entries[key][2] > change and entries[key][3] is not peer}
 
-    def is_older(self, key: bytes, written_ms: int) -> bool:
+    def is_superseded(self, key: bytes, written_ms: int) -> bool:
         """Returns whether a replica in `siblings` has an entry for `key` that is newer than `written_ms`."""
-        found = (each.entries.get(key) for each in self.siblings)
-        return any(entry is not None and entry[1] > written_ms for entry in found)
+        sibling_entries = (sibling.entries.get(key) for sibling in self.siblings)
+        return any(entry is not None and entry[1] > written_ms for entry in sibling_entries)
 
-    def wrong(self, data: Iterable[bytes]) -> set[int]:
+    def find_invalid(self, data: Iterable[bytes]) -> set[int]:
         """Returns the indexes of the invalid items in `data`. HAProxy would close the connection if it received
         them."""
-        wrong = set()
-        for number, each in enumerate(data):
+        invalid = set()
+        for index, entry_data in enumerate(data):
             try:
-                self.layout.check(each)
+                self.layout.validate(entry_data)
             except StickError:
-                wrong.add(number)
-        return wrong
+                invalid.add(index)
+        return invalid
 
     # --- reloading the table from the cluster
 
-    def begin_anew(self) -> None:
-        self._coming = set()
+    def start_reload(self) -> None:
+        self._reloaded_keys = set()
 
-    def end_anew(self, now_ms: int) -> None:
+    def finish_reload(self, now_ms: int) -> None:
         """Finishes reloading the table and clears the entries that the reload did not include."""
-        coming, self._coming = self._coming, None
-        if coming is not None and (gone := [key for key in self.entries if key not in coming]):
-            self.clear(gone, now_ms)
-        self.early = dict.fromkeys(self.early, now_ms)  # their writers may have been unable to reach the cluster too
+        reloaded_keys, self._reloaded_keys = self._reloaded_keys, None
+        if reloaded_keys is not None and (missing_keys := [key for key in self.entries if key not in reloaded_keys]):
+            self.clear(missing_keys, now_ms)
+        # Their writers may have been unable to reach the cluster too.
+        self.uncommitted_keys = dict.fromkeys(self.uncommitted_keys, now_ms)
 
     # --- expiry
 
     def is_idle(self, now_ms: int) -> bool:
         """Returns whether the table has been empty for longer than `TABLE_IDLE_TIMEOUT_MS`."""
-        if self.entries or self._coming is not None:
+        if self.entries or self._reloaded_keys is not None:
             self._empty_since_ms = None
             return False
         if self._empty_since_ms is None:
             self._empty_since_ms = now_ms
-        return now_ms - self._empty_since_ms > bounds.IDLE_MS
+        return now_ms - self._empty_since_ms > bounds.TABLE_IDLE_TIMEOUT_MS
 
-    def sweep(self, now_ms: int, most: int) -> int:
+    def sweep(self, now_ms: int, limit: int) -> int:
         """Checks up to `limit` entries and removes the expired ones. Returns the number of entries checked."""
-        while self.lately and next(iter(self.lately.values()))[1] + _LATELY_MS < now_ms:
-            del self.lately[next(iter(self.lately))]
+        while self.recent_clears and next(iter(self.recent_clears.values()))[1] + _RECENT_CLEAR_WINDOW_MS < now_ms:
+            del self.recent_clears[next(iter(self.recent_clears))]
         if not self.unswept:
             self.unswept = list(self.entries)
-        some, self.unswept = self.unswept[-most:], self.unswept[:-most]
-        for key in some:
+        keys, self.unswept = self.unswept[-limit:], self.unswept[:-limit]
+        for key in keys:
             entry = self.entries.get(key)
             if entry is None:
                 continue
             data, written_ms, _, _ = entry
-            lives_ms = _CLEARED_MS if data is None else self.table.expire_ms or bounds.ENDLESS_MS
-            if written_ms + lives_ms < now_ms:
+            ttl_ms = _TOMBSTONE_TTL_MS if data is None else self.table.expire_ms or bounds.FALLBACK_TTL_MS
+            if written_ms + ttl_ms < now_ms:
                 del self.entries[key]
-        return len(some)
+        return len(keys)
 
-    def drop(self) -> None:
+    def release(self) -> None:
         """Frees the entries of a replica that is no longer sent to HAProxy. Peers may still use the object as a
         dictionary key."""
-        self.entries, self.unswept, self._changed_keys = {}, [], 0
-        self._changes.clear()
+        self.entries, self.unswept, self._logged_key_count = {}, [], 0
+        self._change_log.clear()
 
 
-_LATELY_MS: Final = 600_000
+_RECENT_CLEAR_WINDOW_MS: Final = 600_000
 """Time after which a clear no longer advances the version stamps of new writes."""
-_CLEARED_MS: Final = 600_000
+_TOMBSTONE_TTL_MS: Final = 600_000
 """Time for which cleared entries are kept, so that a HAProxy that reconnects learns of the clear."""
 
 
-_U32: Final = 0xFFFF_FFFF
-_OF_CONNECTIONS: Final = ("gpc0", "gpt0")
+_U32_MAX: Final = 0xFFFF_FFFF
+_CONNECTION_SUM_COLUMNS: Final = ("gpc0", "gpt0")
 """Columns that can hold the sum of open connections if the table does not use them itself. HAProxy accepts `conn_cur`
 from peers only since 3.2, and only for tables with `recv-only`."""
-_BY_NAME: Final = {each.name: each for each in TYPES.values()}
+_TYPES_BY_NAME: Final = {each.name: each for each in TYPES.values()}
 
 
-class Sum:
+class TableSum:
     """Computes the sum of one table across all load balancers. `members` holds one replica per load balancer, or more
     while the table's columns are being changed."""
 
     def __init__(self, name: str, key_type: KeyType, key_bytes: int) -> None:
         self._name, self._key_type, self._key_bytes = name, key_type, key_bytes
-        self.members: list[TableCopy] = []
-        self.copy: TableCopy | None = None
-        self.changed: dict[bytes, None] = {}
+        self.members: list[TableReplica] = []
+        self.replica: TableReplica | None = None
+        self.dirty_keys: dict[bytes, None] = {}
         """Keys whose sums must be recomputed."""
-        self._of_connections: tuple[str, ...] = ()
+        self._connection_columns: tuple[str, ...] = ()
 
-    def add(self, member: TableCopy) -> None:
+    def add(self, member: TableReplica) -> None:
         """Adds a load balancer's replica to the sum and extends the sum table with the replica's columns."""
         self.members.append(member)
-        columns = {column.type.name: column for each in self.members for column in each.table.columns}
-        chosen = [column for name, column in columns.items() if name not in SERVERS]
+        columns = {column.type.name: column for contributor in self.members for column in contributor.table.columns}
+        sum_columns = [column for name, column in columns.items() if name not in SERVER_COLUMNS]
         if "conn_cur" in columns:
-            self._of_connections = tuple(name for name in _OF_CONNECTIONS if name not in columns)
-            chosen += [Column(_BY_NAME[name]) for name in self._of_connections]
-        chosen.sort(key=lambda column: column.type.number)
-        expire_ms = max(each.table.expire_ms for each in self.members)
-        table = StickTable(self._name, self._key_type, self._key_bytes, expire_ms, tuple(chosen))
-        if self.copy is None or self.copy.table != table:
-            if self.copy is not None:
-                self.copy.drop()
-            self.copy = TableCopy(table)
-            self.changed = {key: None for each in self.members for key in each.entries}
+            self._connection_columns = tuple(name for name in _CONNECTION_SUM_COLUMNS if name not in columns)
+            sum_columns += [Column(_TYPES_BY_NAME[name]) for name in self._connection_columns]
+        sum_columns.sort(key=lambda column: column.type.number)
+        expire_ms = max(contributor.table.expire_ms for contributor in self.members)
+        table = StickTable(self._name, self._key_type, self._key_bytes, expire_ms, tuple(sum_columns))
+        if self.replica is None or self.replica.table != table:
+            if self.replica is not None:
+                self.replica.release()
+            self.replica = TableReplica(table)
+            self.dirty_keys = {key: None for contributor in self.members for key in contributor.entries}
 
-    def go_on(self, now_ms: int, most: int) -> None:
+    def recompute(self, now_ms: int, limit: int) -> None:
         """Recomputes up to `limit` of the outdated sums."""
-        assert self.copy is not None
-        keys = list(self.changed)[:most]
-        made: list[bytes | None] = []
+        assert self.replica is not None
+        keys = list(self.dirty_keys)[:limit]
+        sums: list[bytes | None] = []
         for key in keys:
-            del self.changed[key]
-            made.append(self._sum(key, now_ms, self.copy.table))
-        self.copy.put(keys, made, now_ms, None)
+            del self.dirty_keys[key]
+            sums.append(self._compute_sum(key, now_ms, self.replica.table))
+        self.replica.put(keys, sums, now_ms, None)
 
-    def _sum(self, key: bytes, now_ms: int, table: StickTable) -> bytes | None:
+    def _compute_sum(self, key: bytes, now_ms: int, table: StickTable) -> bytes | None:
         """Returns the encoded sum for a key, or None if no load balancer has an entry for it."""
-        found: list[Counted] = []
+        contributions: list[SourceValues] = []
         for member in self.members:
             entry = member.entries.get(key)
             if entry is None or entry[0] is None:
                 continue
             age_ms = now_ms - entry[1]
             if not member.table.expire_ms or age_ms < member.table.expire_ms:
-                found.append(Counted(decode_data(member.table, entry[0]), max(age_ms, 0)))
-        if not found:
+                contributions.append(SourceValues(decode_data(member.table, entry[0]), max(age_ms, 0)))
+        if not contributions:
             return None
-        values = add_up(table, found, for_haproxy=True)
-        if connections := sum(int(str(each.values.get("conn_cur", 0))) for each in found):
-            values.update(dict.fromkeys(self._of_connections, min(connections, _U32)))
+        values = aggregate_entries(table, contributions, for_haproxy=True)
+        if connections := sum(int(str(contribution.values.get("conn_cur", 0))) for contribution in contributions):
+            values.update(dict.fromkeys(self._connection_columns, min(connections, _U32_MAX)))
         return encode_data(table, values)
 
 
-class Tables:
+class ReplicaRegistry:
     """All table replicas and sums of the agent. `sums` maps a table name to the name of the table that receives its
     sum."""
 
     def __init__(self, sums: Mapping[str, str]) -> None:
         self.sums = sums
-        self._targets = frozenset(sums.values())
-        self._copies: dict[tuple[StickTable, str], TableCopy] = {}
-        self._made: dict[tuple[str, KeyType, int], Sum] = {}
-        self._for: dict[str, list[TableCopy]] = {}
-        self._unswept: list[TableCopy] = []
+        self._sum_table_names = frozenset(sums.values())
+        self._replicas: dict[tuple[StickTable, str], TableReplica] = {}
+        self._table_sums: dict[tuple[str, KeyType, int], TableSum] = {}
+        self._replicas_by_peer: dict[str, list[TableReplica]] = {}
+        self._unswept: list[TableReplica] = []
         """Replicas that `sweep` has yet to check in the current pass."""
 
-    def __iter__(self) -> Iterator[TableCopy]:
-        return iter(self._copies.values())
+    def __iter__(self) -> Iterator[TableReplica]:
+        return iter(self._replicas.values())
 
-    def source_of(self, table: StickTable, peer: Peer) -> str:
+    def get_source(self, table: StickTable, peer: HaproxyPeer) -> str:
         """Returns the name of the load balancer that owns this table's entries, or "" if the table is shared."""
         return peer.name if table.name in self.sums else ""
 
     def is_sum(self, table: StickTable) -> bool:
-        return table.name in self._targets
+        return table.name in self._sum_table_names
 
-    def find(self, table: StickTable, source: str) -> TableCopy | None:
+    def find(self, table: StickTable, source: str) -> TableReplica | None:
         """Returns the replica of a table, or None if it does not exist yet."""
-        return self._copies.get((table, source))
+        return self._replicas.get((table, source))
 
-    def get(self, table: StickTable, source: str) -> TableCopy | None:
+    def get_or_create(self, table: StickTable, source: str) -> TableReplica | None:
         """Returns the replica of a table, creating it if necessary, or None if the table limit is reached."""
-        found = self._copies.get((table, source))
-        if found is None and len(self._copies) < bounds.TABLES_MAX:
-            found = self._copies[table, source] = TableCopy(table, source)
-            self._settle(found)
-        return found
+        replica = self._replicas.get((table, source))
+        if replica is None and len(self._replicas) < bounds.TABLES_MAX:
+            replica = self._replicas[table, source] = TableReplica(table, source)
+            self._register_replica(replica)
+        return replica
 
-    def _settle(self, copy: TableCopy) -> None:
-        table = copy.table
-        for each in self._copies.values():
-            other = each.table
-            same = (other.name, other.key_type, other.key_bytes) == (table.name, table.key_type, table.key_bytes)
-            if same and each is not copy and each.source == copy.source:
-                each.siblings.append(copy)
-                copy.siblings.append(each)
-        if copy.source and (name := self.sums.get(table.name)):
-            kind = name, table.key_type, table.key_bytes
-            if kind not in self._made:
-                self._made[kind] = Sum(*kind)
-            self._made[kind].add(copy)
-        self._for.clear()
+    def _register_replica(self, replica: TableReplica) -> None:
+        table = replica.table
+        for candidate in self._replicas.values():
+            other = candidate.table
+            has_same_identity = (other.name, other.key_type, other.key_bytes) == (
+                table.name,
+                table.key_type,
+                table.key_bytes,
+            )
+            if has_same_identity and candidate is not replica and candidate.source == replica.source:
+                candidate.siblings.append(replica)
+                replica.siblings.append(candidate)
+        if replica.source and (name := self.sums.get(table.name)):
+            sum_key = name, table.key_type, table.key_bytes
+            if sum_key not in self._table_sums:
+                self._table_sums[sum_key] = TableSum(*sum_key)
+            self._table_sums[sum_key].add(replica)
+        self._replicas_by_peer.clear()
 
     @property
-    def made(self) -> list[TableCopy]:
+    def sum_replicas(self) -> list[TableReplica]:
         """Replicas that hold the computed sums."""
-        return [made.copy for made in self._made.values() if made.copy is not None]
+        return [table_sum.replica for table_sum in self._table_sums.values() if table_sum.replica is not None]
 
     def sweep(self, now_ms: int) -> None:
         """Removes expired entries from the replicas and sums. Each call checks a limited number of entries, one table
         at a time."""
         if not self._unswept:
-            self._unswept = [*self._copies.values(), *self.made]
-        most = bounds.SWEEP_ENTRIES
-        while self._unswept and most:
-            most -= self._unswept[-1].sweep(now_ms, most)
+            self._unswept = [*self._replicas.values(), *self.sum_replicas]
+        limit = bounds.SWEEP_ENTRIES
+        while self._unswept and limit:
+            limit -= self._unswept[-1].sweep(now_ms, limit)
             if not self._unswept[-1].unswept:
                 self._unswept.pop()
 
-    def forget_idle(self, now_ms: int) -> list[tuple[StickTable, str]]:
+    def remove_idle(self, now_ms: int) -> list[tuple[StickTable, str]]:
         """Removes the replicas that have been empty for a long time and returns their keys. Such tables are unused or
         have an obsolete definition."""
-        idle = [where for where, copy in self._copies.items() if copy.is_idle(now_ms)]
-        for where in idle:
-            gone = self._copies.pop(where)
-            gone.drop()
-            for each in gone.siblings:
-                each.siblings.remove(gone)
-            for made in self._made.values():
-                made.members = [member for member in made.members if member is not gone]
+        idle = [table_key for table_key, replica in self._replicas.items() if replica.is_idle(now_ms)]
+        for table_key in idle:
+            removed = self._replicas.pop(table_key)
+            removed.release()
+            for sibling in removed.siblings:
+                sibling.siblings.remove(removed)
+            for table_sum in self._table_sums.values():
+                table_sum.members = [member for member in table_sum.members if member is not removed]
         if idle:
-            self._for.clear()
+            self._replicas_by_peer.clear()
         return idle
 
-    def copies_for(self, peer: Peer) -> list[TableCopy]:
+    def get_replicas_for_peer(self, peer: HaproxyPeer) -> list[TableReplica]:
         """Returns the replicas that are sent to a HAProxy: shared tables, sums, and the tables with its own counters,
         which it loses when it restarts."""
-        found = self._for.get(peer.name)
-        if found is None:
-            found = self.made
-            for copy in self._copies.values():
-                if copy.source == peer.name or (not copy.source and copy.table.name not in self.sums):
-                    found.append(copy)
-            self._for[peer.name] = found
-        return found
+        replicas = self._replicas_by_peer.get(peer.name)
+        if replicas is None:
+            replicas = self.sum_replicas
+            for replica in self._replicas.values():
+                if replica.source == peer.name or (not replica.source and replica.table.name not in self.sums):
+                    replicas.append(replica)
+            self._replicas_by_peer[peer.name] = replicas
+        return replicas
 
-    def changed(self, copy: TableCopy, keys: list[bytes]) -> bool:
+    def invalidate_sums(self, replica: TableReplica, keys: list[bytes]) -> bool:
         """Marks the sums of changed keys as outdated. Returns whether the replica contributes to a sum."""
-        made = self._made.get((self.sums.get(copy.table.name, ""), copy.table.key_type, copy.table.key_bytes))
-        if made is None or not copy.source:
+        table_sum = self._table_sums.get(
+            (self.sums.get(replica.table.name, ""), replica.table.key_type, replica.table.key_bytes)
+        )
+        if table_sum is None or not replica.source:
             return False
-        made.changed.update(dict.fromkeys(keys))
+        table_sum.dirty_keys.update(dict.fromkeys(keys))
         return True
 
-    def make_sums(self, now_ms: int) -> bool:
+    def recompute_sums(self, now_ms: int) -> bool:
         """Recomputes a batch of outdated sums and returns whether more remain."""
-        due = [each for each in self._made.values() if each.changed]
-        for each in due:
-            each.go_on(now_ms, bounds.SUM_ENTRIES)
-        return any(each.changed for each in due)
+        outdated = [table_sum for table_sum in self._table_sums.values() if table_sum.dirty_keys]
+        for table_sum in outdated:
+            table_sum.recompute(now_ms, bounds.SUM_BATCH_ENTRIES)
+        return any(table_sum.dirty_keys for table_sum in outdated)

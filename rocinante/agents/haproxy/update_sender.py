@@ -21,300 +21,331 @@ from itertools import repeat
 from typing import Final
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.entry_codec import Told
-from rocinante.agents.haproxy.peer import Peer, Seen
-from rocinante.agents.haproxy.protocol import FINISHED, STICK, U32, Stick, define, is_from
-from rocinante.agents.haproxy.tables import Entry, TableCopy
+from rocinante.agents.haproxy.entry_codec import ServerNameEncoder
+from rocinante.agents.haproxy.peer import HaproxyPeer, TableProgress
+from rocinante.agents.haproxy.protocol import (
+    CLASS_STICK_TABLE,
+    RESYNC_FINISHED,
+    U32_MAX,
+    StickFrameType,
+    encode_definition,
+    is_at_or_after,
+)
+from rocinante.agents.haproxy.tables import ReplicaEntry, TableReplica
 from rocinante.sticks import KeyType, table_bytes
-from rocinante.sticks.varint import ONE_BYTE, varint
+from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, varint
 
-_AT_ONCE_MS: Final = 1
+_CLEARED_TTL_MS: Final = 1
 """TTL that is sent for a cleared entry so that it expires immediately."""
-_HEADS: Final = {
-    kind: [bytes((STICK, kind, length)) for length in range(ONE_BYTE)] for kind in (Stick.TIMED_UPDATE, Stick.UPDATE)
+_FRAME_HEADERS: Final = {
+    kind: [bytes((CLASS_STICK_TABLE, kind, length)) for length in range(SINGLE_BYTE_LIMIT)]
+    for kind in (StickFrameType.TIMED_UPDATE, StickFrameType.UPDATE)
 }
 """Precomputed headers of update frames with an explicit ID, indexed by body length. HAProxy 3.3 and later miscounts
 updates without an ID and acknowledges the wrong ones."""
 
 
 @dataclass(slots=True, eq=False)
-class _Taught:
+class _TableSendState:
     """Send state of one table on one HAProxy connection."""
 
-    copy: TableCopy
+    replica: TableReplica
     definition: bytes
     """Encoded frame that announces the table."""
-    seen: Seen
-    planned: int = 0
+    progress: TableProgress
+    target_change: int = 0
     """Number of the change that the HAProxy reaches once it has received all of `keys`."""
     keys: list[bytes] = field(default_factory=list)
     """Keys to send, starting at index `next_index`."""
-    at: int = 0
-    _places: dict[bytes, int] = field(default_factory=dict)
+    next_index: int = 0
+    _key_indexes: dict[bytes, int] = field(default_factory=dict)
     """Maps a key to its index in `keys`. Built on first use."""
     is_resync: bool = False
     """Whether the table is being sent as part of a full resync. HAProxy pushes nothing during one, so there are no
     concurrent writes."""
-    again: dict[bytes, None] = field(default_factory=dict)
+    resend_queue: dict[bytes, None] = field(default_factory=dict)
     """Keys queued to be resent in the next round."""
-    anew: dict[bytes, None] = field(default_factory=dict)
+    forced_keys: dict[bytes, None] = field(default_factory=dict)
     """Subset of `keys` that is resent even if the HAProxy wrote the entry itself."""
-    early: dict[bytes, tuple[bytes | None, int]] = field(default_factory=dict)
+    sent_uncommitted: dict[bytes, tuple[bytes | None, int]] = field(default_factory=dict)
     """Maps a key to the data that was sent before its commit and the ID of that update or a later one. No other state
     of the key has been sent to or pushed by the HAProxy since."""
     unacked: deque[tuple[int, int | None, frozenset[bytes]]] = field(default_factory=deque)
     """Sent but unacknowledged updates, as tuples of the last update ID, the change that the HAProxy reaches by
     acknowledging it (or None), and the keys."""
 
-    def plan(self) -> None:
-        if self.at >= len(self.keys) and (self.again or self.copy.change != self.planned):
-            keys = self.copy.since(self.planned) if self.copy.change != self.planned else []
-            self.anew, self.again = self.again, {}
-            if self.anew:
-                keys = list(self.anew | dict.fromkeys(keys))
-            self.keys, self.at, self._places = keys, 0, {}
-            self.planned = self.copy.change
+    def refill_queue(self) -> None:
+        if self.next_index >= len(self.keys) and (self.resend_queue or self.replica.change != self.target_change):
+            keys = (
+                self.replica.get_changed_keys(self.target_change) if self.replica.change != self.target_change else []
+            )
+            self.forced_keys, self.resend_queue = self.resend_queue, {}
+            if self.forced_keys:
+                keys = list(self.forced_keys | dict.fromkeys(keys))
+            self.keys, self.next_index, self._key_indexes = keys, 0, {}
+            self.target_change = self.replica.change
 
-    def without_early(self, keys: list[bytes]) -> list[bytes]:
+    def filter_already_sent(self, keys: list[bytes]) -> list[bytes]:
         """Returns the subset of `keys` whose current state was not already sent to the HAProxy before the commit."""
-        entries, found = self.copy.entries, []
+        entries, unsent_keys = self.replica.entries, []
         for key in keys:
-            data, update = self.early.pop(key, (None, 0))
-            if data is None or key in self.anew or key not in entries or entries[key][0] != data:
-                found.append(key)
+            data, update_id = self.sent_uncommitted.pop(key, (None, 0))
+            if data is None or key in self.forced_keys or key not in entries or entries[key][0] != data:
+                unsent_keys.append(key)
                 continue
-            for at, (number, change, kept) in enumerate(self.unacked):
-                if number == update:  # as with any committed change, the HAProxy may write the entry concurrently
-                    self.unacked[at] = number, change, kept | {key}
-        return found
+            for index, (unacked_id, change, unacked_keys) in enumerate(self.unacked):
+                # As with any committed change, the HAProxy may write the entry concurrently.
+                if unacked_id == update_id:
+                    self.unacked[index] = unacked_id, change, unacked_keys | {key}
+        return unsent_keys
 
-    def still_to_tell(self, entries: Iterable[bytes]) -> set[bytes]:
+    def find_queued_keys(self, entries: Iterable[bytes]) -> set[bytes]:
         """Returns the keys among `entries` that are queued but not yet sent."""
-        if not self._places:
-            self._places = dict(zip(self.keys, range(len(self.keys)), strict=True))
-        places, at = self._places, self.at
-        return {key for key in entries if places.get(key, -1) >= at}
+        if not self._key_indexes:
+            self._key_indexes = dict(zip(self.keys, range(len(self.keys)), strict=True))
+        key_indexes, next_index = self._key_indexes, self.next_index
+        return {key for key in entries if key_indexes.get(key, -1) >= next_index}
 
 
-class Teacher:
+class UpdateSender:
     """Builds the update frames for one HAProxy connection and tracks their acknowledgement. `timed` indicates that the
     HAProxy supports updates with a remaining TTL."""
 
-    def __init__(self, peer: Peer, *, timed: bool) -> None:
+    def __init__(self, peer: HaproxyPeer, *, timed: bool) -> None:
         self._peer, self.is_timed = peer, timed
-        self._told = Told()
-        self._tables: dict[TableCopy, _Taught] = {}
-        self._names: dict[int, str] = {}
+        self._name_encoder = ServerNameEncoder()
+        self._table_states: dict[TableReplica, _TableSendState] = {}
+        self._table_names: dict[int, str] = {}
         """Maps the agent's table ID to the table name."""
-        self._current: TableCopy | None = None
+        self._current_replica: TableReplica | None = None
         """Table that the last sent update belonged to."""
-        self._update = 0
-        self._asked = False
+        self._last_update_id = 0
+        self._is_resync_requested = False
         """Whether the HAProxy has requested a full resync whose end marker has not been sent yet."""
-        self._asked_ms: int | None = None
+        self._resync_started_ms: int | None = None
         """Time at which the requested full resync started."""
-        self._finished_at: int | None = None
+        self._resync_end_update_id: int | None = None
         self._is_cut_short = False
-        self.taught = 0
+        self.sent_count = 0
 
     @property
-    def is_asked(self) -> bool:
+    def is_resync_in_progress(self) -> bool:
         """Whether the HAProxy has requested a full resync and has not yet confirmed its end."""
-        return self._asked or self._finished_at is not None
+        return self._is_resync_requested or self._resync_end_update_id is not None
 
     @property
-    def is_unconfirmed(self) -> bool:
+    def is_resync_unconfirmed(self) -> bool:
         """Whether the end marker of a full resync has been sent but not confirmed."""
-        return self._finished_at is not None
+        return self._resync_end_update_id is not None
 
-    def teach_all(self, peer: Peer, *, is_asked: bool) -> None:
+    def restart_full_sync(self, peer: HaproxyPeer, *, is_requested: bool) -> None:
         """Resets the send state so that a HAProxy without entries receives all tables again. `is_requested` means that
         it has requested a full resync and expects an end marker."""
-        self._peer, self._asked, self._asked_ms = peer, is_asked, None
-        for copy, taught in self._tables.items():
-            self._tables[copy] = _Taught(copy, taught.definition, peer.seen[copy], is_resync=is_asked)
+        self._peer, self._is_resync_requested, self._resync_started_ms = peer, is_requested, None
+        for replica, state in self._table_states.items():
+            self._table_states[replica] = _TableSendState(
+                replica, state.definition, peer.progress[replica], is_resync=is_requested
+            )
 
-    def tell_again(self, copy: TableCopy, keys: Iterable[bytes]) -> None:
+    def resend_entries(self, replica: TableReplica, keys: Iterable[bytes]) -> None:
         """Queues the cluster's entries for `keys` to be resent, because they override the HAProxy's conflicting
         entries."""
-        if (taught := self._tables.get(copy)) is not None:
-            taught.again.update(dict.fromkeys(keys))
+        if (state := self._table_states.get(replica)) is not None:
+            state.resend_queue.update(dict.fromkeys(keys))
 
-    def next(self, copies: Iterable[TableCopy], now_ms: int) -> bytes:
+    def build_next_chunk(self, replicas: Iterable[TableReplica], now_ms: int) -> bytes:
         """Returns the next chunk of frames to send, or empty bytes if the HAProxy is up to date."""
-        if self._asked:
-            if self._asked_ms is None:
-                self._asked_ms = now_ms
-            elif now_ms - self._asked_ms > bounds.RESYNC_MS // max(self._peer.asked, 1):
-                return self._finish(is_cut_short=True)
-        for copy in copies:
-            taught = self._tables.get(copy) or self._begin(copy)
-            taught.plan()
-            while taught.at < len(taught.keys):
-                if made := self._some(taught, now_ms):
-                    return made
-            taught.is_resync = False
-        return self._finish(is_cut_short=False) if self._asked else b""
+        if self._is_resync_requested:
+            if self._resync_started_ms is None:
+                self._resync_started_ms = now_ms
+            elif now_ms - self._resync_started_ms > bounds.RESYNC_DURATION_MAX_MS // max(
+                self._peer.resync_request_count, 1
+            ):
+                return self._finish_resync(is_cut_short=True)
+        for replica in replicas:
+            state = self._table_states.get(replica) or self._add_table(replica)
+            state.refill_queue()
+            while state.next_index < len(state.keys):
+                if chunk := self._build_table_chunk(state, now_ms):
+                    return chunk
+            state.is_resync = False
+        return self._finish_resync(is_cut_short=False) if self._is_resync_requested else b""
 
-    def _finish(self, *, is_cut_short: bool) -> bytes:
+    def _finish_resync(self, *, is_cut_short: bool) -> bytes:
         """Ends the full resync and returns its end marker.
 
         HAProxy 3.3 and later sends nothing during a full resync and closes a connection on which it has sent nothing
         for 5 s. A long resync is therefore cut short, and the remaining entries follow as regular updates."""
-        self._asked, self._finished_at, self._is_cut_short = False, self._update, is_cut_short
-        for taught in self._tables.values():
-            taught.is_resync = False
-        return FINISHED
+        self._is_resync_requested, self._resync_end_update_id, self._is_cut_short = (
+            False,
+            self._last_update_id,
+            is_cut_short,
+        )
+        for state in self._table_states.values():
+            state.is_resync = False
+        return RESYNC_FINISHED
 
-    def _begin(self, copy: TableCopy) -> _Taught:
-        number, seen = len(self._tables) + 1, self._peer.seen[copy]
-        self._names[number] = copy.table.name
-        definition, planned = define(number, table_bytes(copy.table)), 0 if self._asked else seen.change
-        taught = self._tables[copy] = _Taught(copy, definition, seen, planned, is_resync=self._asked)
-        return taught
+    def _add_table(self, replica: TableReplica) -> _TableSendState:
+        table_id, progress = len(self._table_states) + 1, self._peer.progress[replica]
+        self._table_names[table_id] = replica.table.name
+        definition, target_change = (
+            encode_definition(table_id, table_bytes(replica.table)),
+            0 if self._is_resync_requested else progress.change,
+        )
+        state = self._table_states[replica] = _TableSendState(
+            replica, definition, progress, target_change, is_resync=self._is_resync_requested
+        )
+        return state
 
-    def _some(self, taught: _Taught, now_ms: int) -> bytes:
-        keys = taught.keys[taught.at : taught.at + bounds.TEACH_ENTRIES]
-        taught.at += len(keys)
-        is_end = taught.at >= len(taught.keys)
-        change = taught.planned if is_end else None
-        if taught.early:
-            keys = taught.without_early(keys)
-        frames, told = self._frames(taught, keys, taught.copy.entries, now_ms)
+    def _build_table_chunk(self, state: _TableSendState, now_ms: int) -> bytes:
+        keys = state.keys[state.next_index : state.next_index + bounds.SEND_BATCH_ENTRIES]
+        state.next_index += len(keys)
+        is_last_chunk = state.next_index >= len(state.keys)
+        change = state.target_change if is_last_chunk else None
+        if state.sent_uncommitted:
+            keys = state.filter_already_sent(keys)
+        frames, sent_keys = self._encode_updates(state, keys, state.replica.entries, now_ms)
         if not frames:
-            self._skip(taught, change, now_ms)
+            self._skip_change(state, change, now_ms)
             return b""
-        kept = frozenset[bytes]() if taught.is_resync else frozenset(told)
-        taught.unacked.append((self._update, change, kept))
-        self.taught += len(told)
-        return self._defined(taught, frames)
+        unacked_keys = frozenset[bytes]() if state.is_resync else frozenset(sent_keys)
+        state.unacked.append((self._last_update_id, change, unacked_keys))
+        self.sent_count += len(sent_keys)
+        return self._prepend_definition(state, frames)
 
-    def _defined(self, taught: _Taught, frames: bytes) -> bytes:
+    def _prepend_definition(self, state: _TableSendState, frames: bytes) -> bytes:
         """Returns `frames`, preceded by their table definition if the previous update belonged to another table."""
-        if taught.copy is self._current:
+        if state.replica is self._current_replica:
             return frames
-        self._current = taught.copy
-        return taught.definition + frames
+        self._current_replica = state.replica
+        return state.definition + frames
 
-    def early(self, copy: TableCopy, entries: Mapping[bytes, Entry], now_ms: int) -> bytes:
+    def build_uncommitted(self, replica: TableReplica, entries: Mapping[bytes, ReplicaEntry], now_ms: int) -> bytes:
         """Returns the update frames for uncommitted entries, omitting those that the HAProxy wrote itself. Returns
         empty bytes during a full resync."""
-        taught = self._tables.get(copy)
-        if taught is None or taught.is_resync or self._asked:
+        state = self._table_states.get(replica)
+        if state is None or state.is_resync or self._is_resync_requested:
             return b""
         keys = [key for key, entry in entries.items() if entry[3] is not self._peer]
-        frames, told = self._frames(taught, keys, entries, now_ms)
-        if not told:
+        frames, sent_keys = self._encode_updates(state, keys, entries, now_ms)
+        if not sent_keys:
             return b""
-        taught.early.update((key, (entries[key][0], self._update)) for key in told)
-        taught.unacked.append((self._update, None, frozenset()))
-        self.taught += len(told)
-        return self._defined(taught, frames)
+        state.sent_uncommitted.update((key, (entries[key][0], self._last_update_id)) for key in sent_keys)
+        state.unacked.append((self._last_update_id, None, frozenset()))
+        self.sent_count += len(sent_keys)
+        return self._prepend_definition(state, frames)
 
-    def _skip(self, taught: _Taught, change: int | None, now_ms: int) -> None:
+    def _skip_change(self, state: _TableSendState, change: int | None, now_ms: int) -> None:
         """Records a change that requires no update. The HAProxy reaches it once it has acknowledged the preceding
         updates."""
         if change is None:
             return
-        if taught.unacked:
-            update, _, kept = taught.unacked[-1]
-            taught.unacked[-1] = update, change, kept
+        if state.unacked:
+            update_id, _, unacked_keys = state.unacked[-1]
+            state.unacked[-1] = update_id, change, unacked_keys
         else:
-            taught.seen.note(change, now_ms / 1000)
+            state.progress.advance(change, now_ms / 1000)
 
-    def _frames(
-        self, taught: _Taught, keys: list[bytes], entries: Mapping[bytes, Entry], now_ms: int
+    def _encode_updates(
+        self, state: _TableSendState, keys: list[bytes], entries: Mapping[bytes, ReplicaEntry], now_ms: int
     ) -> tuple[bytes, list[bytes]]:
         """Encodes the update frames for `keys` and returns them with the keys that were included. Skips entries that
         need no update."""
-        copy, layout = taught.copy, taught.copy.layout
-        expire_ms, ages_from_ms = copy.table.expire_ms, layout.ages_from_ms
+        replica, layout = state.replica, state.replica.layout
+        expire_ms, rate_aging_threshold_ms = replica.table.expire_ms, layout.rate_aging_threshold_ms
         is_timed = self.is_timed and expire_ms > 0
-        heads = _HEADS[Stick.TIMED_UPDATE if is_timed else Stick.UPDATE]
-        is_text = copy.table.key_type is KeyType.STRING
-        has_text, known = layout.has_text, self._told.known(layout).get
-        me, anew, corrected = self._peer, taught.anew, taught.seen.corrected
-        made: list[bytes] = []
-        told: list[bytes] = []
-        age_ms, left, number = -1, b"", b""
-        first = self._update + 1 if self._update + len(keys) < U32 else 1
-        for key, next_number in zip(keys, map(int.to_bytes, range(first, first + len(keys)), repeat(4)), strict=True):
+        headers = _FRAME_HEADERS[StickFrameType.TIMED_UPDATE if is_timed else StickFrameType.UPDATE]
+        has_string_key = replica.table.key_type is KeyType.STRING
+        has_server_name, lookup_cached = layout.has_server_name, self._name_encoder.get_cache(layout).get
+        peer, forced_keys, corrected_keys = self._peer, state.forced_keys, state.progress.corrected_keys
+        chunks: list[bytes] = []
+        sent_keys: list[bytes] = []
+        age_ms, encoded_ttl, encoded_id = -1, b"", b""
+        first_id = self._last_update_id + 1 if self._last_update_id + len(keys) < U32_MAX else 1
+        for key, next_id in zip(keys, map(int.to_bytes, range(first_id, first_id + len(keys)), repeat(4)), strict=True):
             entry = entries.get(key)
-            if entry is None or (entry[3] is me and key not in anew and key not in corrected):
+            if entry is None or (entry[3] is peer and key not in forced_keys and key not in corrected_keys):
                 continue
             data, written_ms, _, _ = entry
-            if copy.siblings and copy.is_older(key, written_ms):
+            if replica.siblings and replica.is_superseded(key, written_ms):
                 continue
             if now_ms - written_ms != age_ms:
                 age_ms = max(now_ms - written_ms, 0)
-                left = min(expire_ms - age_ms, U32).to_bytes(4) if is_timed and age_ms < expire_ms else b""
+                encoded_ttl = min(expire_ms - age_ms, U32_MAX).to_bytes(4) if is_timed and age_ms < expire_ms else b""
             if data is None:
-                said = self._told.without_server(layout, layout.empty) if has_text else layout.empty
-                time_left = _AT_ONCE_MS.to_bytes(4) if is_timed else b""
+                encoded_data = (
+                    self._name_encoder.encode_without_server(layout, layout.empty_data)
+                    if has_server_name
+                    else layout.empty_data
+                )
+                ttl_field = _CLEARED_TTL_MS.to_bytes(4) if is_timed else b""
             else:
                 if expire_ms and age_ms >= expire_ms:
                     continue
-                if ages_from_ms is not None and age_ms >= ages_from_ms:
-                    data = layout.aged(data, age_ms)
-                said, time_left = (known(data) or self._told.said(layout, data)) if has_text else data, left
-            key_said = varint(len(key)) + key if is_text else key
-            length = 4 + len(time_left) + len(key_said) + len(said)
-            head = heads[length] if length < ONE_BYTE else heads[0][:2] + varint(length)
-            number = next_number
-            made += (head, number, time_left, key_said, said)
-            told.append(key)
-        if told:
-            self._update = int.from_bytes(number)
-        return b"".join(made), told
+                if rate_aging_threshold_ms is not None and age_ms >= rate_aging_threshold_ms:
+                    data = layout.age_rates(data, age_ms)
+                encoded_data, ttl_field = (
+                    (lookup_cached(data) or self._name_encoder.encode(layout, data)) if has_server_name else data,
+                    encoded_ttl,
+                )
+            encoded_key = varint(len(key)) + key if has_string_key else key
+            length = 4 + len(ttl_field) + len(encoded_key) + len(encoded_data)
+            header = headers[length] if length < SINGLE_BYTE_LIMIT else headers[0][:2] + varint(length)
+            encoded_id = next_id
+            chunks += (header, encoded_id, ttl_field, encoded_key, encoded_data)
+            sent_keys.append(key)
+        if sent_keys:
+            self._last_update_id = int.from_bytes(encoded_id)
+        return b"".join(chunks), sent_keys
 
     # --- responses from HAProxy
 
-    def acknowledged(self, number: int, update: int, now_s: float) -> None:
+    def on_ack(self, table_id: int, update_id: int, now_s: float) -> None:
         """Handles HAProxy's acknowledgement of an update. HAProxy uses the table ID that it last received for a table
         with that name."""
-        name = self._names.get(number)
-        for taught in self._tables.values():
-            if taught.copy.table.name == name:
-                self._has(taught, update, now_s)
+        name = self._table_names.get(table_id)
+        for state in self._table_states.values():
+            if state.replica.table.name == name:
+                self._apply_ack(state, update_id, now_s)
 
-    def confirmed(self, now_s: float) -> bool:
+    def on_resync_confirmed(self, now_s: float) -> bool:
         """Handles HAProxy's confirmation of the end of a full resync, and returns whether the resync was complete.
         HAProxy 3.3 and later does not acknowledge the individual updates of a full resync."""
-        if self._finished_at is None:
+        if self._resync_end_update_id is None:
             return False
-        for taught in self._tables.values():
-            self._has(taught, self._finished_at, now_s)
-        self._finished_at = None
+        for state in self._table_states.values():
+            self._apply_ack(state, self._resync_end_update_id, now_s)
+        self._resync_end_update_id = None
         return not self._is_cut_short
 
     @staticmethod
-    def _has(taught: _Taught, update: int, now_s: float) -> None:
-        while taught.unacked and is_from(update, taught.unacked[0][0]):
-            _, change, _ = taught.unacked.popleft()
+    def _apply_ack(state: _TableSendState, update_id: int, now_s: float) -> None:
+        while state.unacked and is_at_or_after(update_id, state.unacked[0][0]):
+            _, change, _ = state.unacked.popleft()
             if change is not None:
-                taught.seen.note(change, now_s)
+                state.progress.advance(change, now_s)
 
-    def crossed(self, copy: TableCopy, entries: dict[bytes, bytes]) -> set[bytes]:
+    def find_concurrent_keys(self, replica: TableReplica, entries: dict[bytes, bytes]) -> set[bytes]:
         """Returns the keys whose latest state the HAProxy may not have received when it pushed `entries`, because that
         state was unsent or unacknowledged."""
-        taught = self._tables.get(copy)
-        crossed: set[bytes] = set()
-        if taught is not None:
-            for _, _, keys in taught.unacked:
+        state = self._table_states.get(replica)
+        concurrent_keys: set[bytes] = set()
+        if state is not None:
+            for _, _, keys in state.unacked:
                 if not keys.isdisjoint(entries):
-                    crossed |= entries.keys() & keys
-        told = taught.planned if taught is not None else self._peer.seen[copy].change
-        if copy.change > told:
-            crossed |= copy.newer_by_others(entries, told, self._peer)
-        if taught is not None and taught.at < len(taught.keys):
-            crossed |= copy.newer_by_others(taught.still_to_tell(entries), 0, self._peer)
-        return crossed
+                    concurrent_keys |= entries.keys() & keys
+        sent_change = state.target_change if state is not None else self._peer.progress[replica].change
+        if replica.change > sent_change:
+            concurrent_keys |= replica.find_written_by_others(entries, sent_change, self._peer)
+        if state is not None and state.next_index < len(state.keys):
+            concurrent_keys |= replica.find_written_by_others(state.find_queued_keys(entries), 0, self._peer)
+        return concurrent_keys
 
-    def crossed_early(self, copy: TableCopy, entries: Iterable[bytes]) -> set[bytes]:
+    def find_concurrent_uncommitted_keys(self, replica: TableReplica, entries: Iterable[bytes]) -> set[bytes]:
         """Returns the pushed keys whose uncommitted state had been sent to the HAProxy but may not have arrived before
         the push."""
-        taught = self._tables.get(copy)
-        if taught is None or not taught.early:
+        state = self._table_states.get(replica)
+        if state is None or not state.sent_uncommitted:
             return set()
-        unacked = {number for number, _, _ in taught.unacked}
-        return {key for key in entries if taught.early.pop(key, (None, 0))[1] in unacked}
+        unacked = {update_id for update_id, _, _ in state.unacked}
+        return {key for key in entries if state.sent_uncommitted.pop(key, (None, 0))[1] in unacked}

@@ -24,52 +24,52 @@ from contextlib import suppress
 from itertools import repeat
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.cluster import Change, Cluster
-from rocinante.agents.haproxy.metrics import Notices
-from rocinante.agents.haproxy.peer import Peers, route_in
-from rocinante.agents.haproxy.session import Session
-from rocinante.agents.haproxy.tables import Entry, TableCopy, Tables
-from rocinante.agents.haproxy.writer import Part, Writers
+from rocinante.agents.haproxy.cluster import StickBackend, TableChange
+from rocinante.agents.haproxy.metrics import DeduplicatingLogger
+from rocinante.agents.haproxy.peer import HaproxyPeerRegistry, parse_route_id
+from rocinante.agents.haproxy.session import HaproxySession
+from rocinante.agents.haproxy.tables import ReplicaEntry, ReplicaRegistry, TableReplica
+from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickWriterGroup
 from rocinante.client import EventKind
 
 log = logging.getLogger(__name__)
 
 
-class Following:
+class StickTableWatcher:
     """Watches the cluster and applies its stick table changes to the agent's replicas."""
 
     def __init__(
         self,
-        tables: Tables,
-        writers: Writers,
+        tables: ReplicaRegistry,
+        writers: StickWriterGroup,
         *,
-        peers: Peers,
-        sessions: Iterable[Session],
-        notices: Notices,
+        peers: HaproxyPeerRegistry,
+        sessions: Iterable[HaproxySession],
+        warning_log: DeduplicatingLogger,
         clock: Callable[[], float],
         schedule_updates: Callable[[], None],
     ) -> None:
         """Creates the watcher. `sessions` is a live view of the open sessions, which the caller maintains."""
         self._tables, self._writers, self._peers, self._sessions = tables, writers, peers, sessions
-        self._notices, self._now_s, self._schedule_updates = notices, clock, schedule_updates
-        self.elsewhere_s: dict[str, float] = {}
+        self._warning_log, self._now_s, self._schedule_updates = warning_log, clock, schedule_updates
+        self.remote_write_times_s: dict[str, float] = {}
         """Maps a peer name to the time at which a HAProxy with that name last wrote its own counters through another
         agent."""
         self._loop = asyncio.get_running_loop()
-        self._cluster: Cluster | None = None
-        self._room = threading.BoundedSemaphore(bounds.COMING_MAX)
-        self._is_stopped = self._is_summing = False
-        self._summed_s = 0.0
-        self.is_whole = False
+        self._cluster: StickBackend | None = None
+        self._queue_slots = threading.BoundedSemaphore(bounds.QUEUED_CHANGES_MAX)
+        self._is_stopped = self._is_sum_scheduled = False
+        self._last_sum_s = 0.0
+        self.has_all_tables = False
         """Whether the agent has loaded all of the cluster's tables. It keeps them if the watch is lost."""
         self.problem = "the cluster has not responded yet"
         """Reason why the agent is not receiving the cluster's changes, or "" if it is receiving them and has all
         tables."""
 
-    def follow(self, cluster: Cluster) -> None:
+    def start_watch(self, cluster: StickBackend) -> None:
         """Starts watching `cluster` in place of the previous connection."""
         self._cluster = cluster
-        cluster.follow(lambda change: self.coming(cluster, change))
+        cluster.start_watch(lambda change: self.enqueue_change(cluster, change))
 
     def close(self) -> None:
         self._is_stopped = True
@@ -77,136 +77,161 @@ class Following:
     def _now_ms(self) -> int:
         return int(self._now_s() * 1000)
 
-    def coming(self, cluster: Cluster, change: Change) -> None:
+    def enqueue_change(self, cluster: StickBackend, change: TableChange) -> None:
         """Queues a change for the event loop, blocking while the queue is full. Runs on the watch thread."""
-        while not self._room.acquire(timeout=bounds.TICK_S):
+        while not self._queue_slots.acquire(timeout=bounds.TICK_S):
             if self._is_stopped:
                 return
         with suppress(RuntimeError):  # the event loop is closed
-            self._loop.call_soon_threadsafe(self._came, cluster, change)
+            self._loop.call_soon_threadsafe(self._apply_change, cluster, change)
 
-    def _came(self, cluster: Cluster, change: Change) -> None:
-        self._room.release()
+    def _apply_change(self, cluster: StickBackend, change: TableChange) -> None:
+        self._queue_slots.release()
         if cluster is not self._cluster:  # changes from a replaced connection may be older than the replica
             return
         now_ms = self._now_ms()
-        if change.is_early:
-            self._forward_early(change)
+        if change.is_uncommitted:
+            self._forward_remote_uncommitted(change)
             return
         if change.kind is EventKind.PUT:
             self._apply_write(change, now_ms)
         elif change.kind is EventKind.DELETE:
-            self._clear(change, now_ms)
+            self._apply_clear(change, now_ms)
         elif change.kind is None:
             if not self.problem:
                 log.warning("lost the watch on the cluster; HAProxy keeps its entries: %s", change.problem)
             self.problem = change.problem
             return
         elif change.kind is EventKind.RESET:
-            for copy in self._tables:
-                copy.begin_anew()
+            for replica in self._tables:
+                replica.start_reload()
         else:
-            for copy in self._tables:
-                copy.end_anew(now_ms)
-            self.is_whole, self.problem = True, ""
-            self._notices.begin_anew()
+            for replica in self._tables:
+                replica.finish_reload(now_ms)
+            self.has_all_tables, self.problem = True, ""
+            self._warning_log.reset()
         self._schedule_updates()
 
-    def _clear(self, change: Change, now_ms: int) -> None:
+    def _apply_clear(self, change: TableChange, now_ms: int) -> None:
         assert change.table is not None
-        copy = self._tables.get(change.table, change.source)
-        if copy is not None and not copy.knows_clear(change.keys, change.stamp):
-            early = copy.early.keys() & change.keys if change.keys else copy.early
-            cleared = copy.clear(change.keys, now_ms)
-            copy.note_clear(change.keys, change.stamp, now_ms)
-            writer = self._writers.of(copy)
-            writer.cleared_by_others(cleared, change.stamp)
-            writer.changed_by_others(early)  # a write in flight may override the clear
-            self._sum_soon(copy, cleared)
+        replica = self._tables.get_or_create(change.table, change.source)
+        if replica is not None and not replica.has_applied_clear(change.keys, change.stamp):
+            uncommitted_keys = (
+                replica.uncommitted_keys.keys() & change.keys if change.keys else replica.uncommitted_keys
+            )
+            cleared = replica.clear(change.keys, now_ms)
+            replica.record_clear(change.keys, change.stamp, now_ms)
+            writer = self._writers.get_writer(replica)
+            writer.on_external_clear(cleared, change.stamp)
+            writer.on_external_change(uncommitted_keys)  # a write in flight may override the clear
+            self._schedule_sums(replica, cleared)
 
-    def _apply_write(self, change: Change, now_ms: int) -> None:
+    def _apply_write(self, change: TableChange, now_ms: int) -> None:
         assert change.table is not None
-        copy = self._tables.get(change.table, change.source)
-        if copy is None:
-            self._notices.say(f"table {change.table.name} is not shared: the limit of {bounds.TABLES_MAX} tables is reached")
+        replica = self._tables.get_or_create(change.table, change.source)
+        if replica is None:
+            self._warning_log.warn(
+                f"table {change.table.name} is not shared: the limit of {bounds.TABLES_MAX} tables is reached"
+            )
             return
         keys, data, ages_ms = change.keys, change.data, change.ages_ms
-        copy.note_write(keys, change.stamp)
-        here = self._peers.find(change.writer) if change.writer else None
-        if here is not None and here.awaited is None and keys and route_in(change.writer) != here.route:
-            is_new = keys[0] not in copy.entries and not self._writers.of(copy).under_way(keys[:1])
-            here.awaited = (copy, keys[0], self._now_s()) if is_new else None
-        by, but = self._writers.of(copy).whose(keys, data, change.writer, here)
-        is_namesake = bool(copy.source) and change.writer.startswith(f"{copy.source} ")
-        if by is None and is_namesake and not self._peers.knows(change.writer):
-            self.elsewhere_s[copy.source] = self._now_s()
+        replica.record_write(keys, change.stamp)
+        local_peer = self._peers.find_by_writer(change.writer) if change.writer else None
+        if (
+            local_peer is not None
+            and local_peer.expected_push is None
+            and keys
+            and parse_route_id(change.writer) != local_peer.route_id
+        ):
+            is_new = keys[0] not in replica.entries and not self._writers.get_writer(replica).find_pending_keys(
+                keys[:1]
+            )
+            local_peer.expected_push = (replica, keys[0], self._now_s()) if is_new else None
+        author, resend_keys = self._writers.get_writer(replica).attribute_change(keys, data, change.writer, local_peer)
+        has_source_name = bool(replica.source) and change.writer.startswith(f"{replica.source} ")
+        if author is None and has_source_name and not self._peers.serves_writer(change.writer):
+            self.remote_write_times_s[replica.source] = self._now_s()
         written_ms = now_ms - ages_ms if isinstance(ages_ms, int) else [now_ms - age_ms for age_ms in ages_ms]
-        if by is None and (wrong := copy.wrong(data)):
-            self._notices.say(f"entries of table {change.table.name} do not match its definition and are not sent to HAProxy")
-            right = [number for number in range(len(keys)) if number not in wrong]
-            keys, data = [keys[number] for number in right], [data[number] for number in right]
+        if author is None and (invalid_indexes := replica.find_invalid(data)):
+            self._warning_log.warn(
+                f"entries of table {change.table.name} do not match its definition and are not sent to HAProxy"
+            )
+            valid_indexes = [index for index in range(len(keys)) if index not in invalid_indexes]
+            keys, data = [keys[index] for index in valid_indexes], [data[index] for index in valid_indexes]
             if not isinstance(written_ms, int):
-                written_ms = [written_ms[number] for number in right]
-        copy.put(keys, data, written_ms, by, but)
-        self._sum_soon(copy, keys)
+                written_ms = [written_ms[index] for index in valid_indexes]
+        replica.put(keys, data, written_ms, author, resend_keys)
+        self._schedule_sums(replica, keys)
 
-    def _sum_soon(self, copy: TableCopy, keys: list[bytes]) -> None:
-        if self._tables.changed(copy, keys) and not self._is_summing:
-            self._is_summing = True
-            self._loop.call_later(max(self._summed_s + bounds.SUM_S - self._now_s(), 0.0), self._make_sums)
+    def _schedule_sums(self, replica: TableReplica, keys: list[bytes]) -> None:
+        if self._tables.invalidate_sums(replica, keys) and not self._is_sum_scheduled:
+            self._is_sum_scheduled = True
+            self._loop.call_later(
+                max(self._last_sum_s + bounds.SUM_INTERVAL_S - self._now_s(), 0.0), self._recompute_sums
+            )
 
-    def _make_sums(self) -> None:
-        self._summed_s = self._now_s()
-        self._is_summing = False
-        if self._tables.make_sums(self._now_ms()):
-            self._is_summing = True
-            self._loop.call_soon(self._make_sums)
+    def _recompute_sums(self) -> None:
+        self._last_sum_s = self._now_s()
+        self._is_sum_scheduled = False
+        if self._tables.recompute_sums(self._now_ms()):
+            self._is_sum_scheduled = True
+            self._loop.call_soon(self._recompute_sums)
         self._schedule_updates()
 
     # --- uncommitted entries
 
-    def _forward_early(self, change: Change) -> None:
+    def _forward_remote_uncommitted(self, change: TableChange) -> None:
         """Forwards another agent's uncommitted entries to the connected HAProxy instances."""
         assert change.table is not None
-        copy = self._tables.find(change.table, change.source)
-        if copy is None or len(change.keys) > bounds.EARLY_ENTRIES_MAX or copy.wrong(change.data):
+        replica = self._tables.find(change.table, change.source)
+        if replica is None or len(change.keys) > bounds.UNCOMMITTED_ENTRIES_MAX or replica.find_invalid(change.data):
             return
-        now_ms, by = self._now_ms(), self._peers.find(change.writer)
+        now_ms, author = self._now_ms(), self._peers.find_by_writer(change.writer)
         ages_ms = repeat(change.ages_ms) if isinstance(change.ages_ms, int) else change.ages_ms
         entries = zip(change.keys, change.data, ages_ms, strict=False)
-        self._teach_early(
-            copy, {key: (data, now_ms - age, 0, by) for key, data, age in entries if copy.knows(key, change.stamp)}
+        self._send_uncommitted(
+            replica,
+            {
+                key: (data, now_ms - age, 0, author)
+                for key, data, age in entries
+                if replica.has_seen_clear(key, change.stamp)
+            },
         )
 
-    def pushed(self, copy: TableCopy, part: Part) -> None:
+    def forward_local_push(self, replica: TableReplica, batch: PendingUpdateBatch) -> None:
         """Forwards the entries that one HAProxy has pushed to the other HAProxy instances of this agent. Must be called
         before the entries are written."""
-        if len(part.entries) <= bounds.EARLY_ENTRIES_MAX and not part.left_ms:
+        if len(batch.entries) <= bounds.UNCOMMITTED_ENTRIES_MAX and not batch.ttls_ms:
             now_ms = self._now_ms()
-            entries = part.entries.items()
-            self._teach_early(
-                copy, {key: (data, now_ms, 0, part.peer) for key, data in entries if key not in part.crossed}
+            entries = batch.entries.items()
+            self._send_uncommitted(
+                replica,
+                {key: (data, now_ms, 0, batch.peer) for key, data in entries if key not in batch.concurrent_keys},
             )
 
-    def _teach_early(self, copy: TableCopy, entries: dict[bytes, Entry]) -> None:
-        if copy.source or copy.table.name in self._tables.sums:
+    def _send_uncommitted(self, replica: TableReplica, entries: dict[bytes, ReplicaEntry]) -> None:
+        if replica.source or replica.table.name in self._tables.sums:
             return
-        writer = self._writers.of(copy)
-        if writer.waiting > bounds.EARLY_ENTRIES_MAX:
+        writer = self._writers.get_writer(replica)
+        if writer.pending_count > bounds.UNCOMMITTED_ENTRIES_MAX:
             return
-        for key in writer.under_way(entries):
+        for key in writer.find_pending_keys(entries):
             del entries[key]
         if not entries:
             return
-        taught = [session.teach_early(copy, entries) for session in self._sessions]
-        if any(taught):
-            copy.early.update(dict.fromkeys(entries, self._now_ms()))
+        was_sent = [session.send_uncommitted(replica, entries) for session in self._sessions]
+        if any(was_sent):
+            replica.uncommitted_keys.update(dict.fromkeys(entries, self._now_ms()))
 
-    def correct_early(self) -> None:
+    def revert_expired_uncommitted(self) -> None:
         """Resends the cluster's entries to HAProxy for forwarded writes that were not committed in time."""
         now_ms = self._now_ms()
-        for copy in self._tables:
-            late = {key for key, told_ms in copy.early.items() if told_ms + bounds.EARLY_MS < now_ms}
-            if late and (late := late - self._writers.of(copy).under_way(late)):
-                copy.correct(list(late), now_ms)
+        for replica in self._tables:
+            overdue_keys = {
+                key for key, sent_ms in replica.uncommitted_keys.items() if sent_ms + bounds.COMMIT_TIMEOUT_MS < now_ms
+            }
+            if overdue_keys and (
+                overdue_keys := overdue_keys - self._writers.get_writer(replica).find_pending_keys(overdue_keys)
+            ):
+                replica.mark_for_resend(list(overdue_keys), now_ms)
                 self._schedule_updates()

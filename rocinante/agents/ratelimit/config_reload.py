@@ -18,51 +18,51 @@ from typing import Any, Final
 
 from rocinante.agents.errors import AgentError
 from rocinante.agents.ratelimit.config import load_rules
-from rocinante.agents.ratelimit.rules import Domain, LimitRules, RuleNode
+from rocinante.agents.ratelimit.rules import DomainRoot, LimitRules, RuleNode
 from rocinante.errors import ConfigError
 
-_PIECE_S: Final = 0.0005
+_TIME_SLICE_S: Final = 0.0005
 """Maximum time for which background work may delay decisions."""
 _PAUSE_S: Final = 0.002
 """Pause after each slice of background work. The event loop has priority over normal processes, which may include the
 proxy."""
-_PIECE_DESCRIPTORS: Final = 50
+_DESCRIPTORS_PER_CHUNK: Final = 50
 _PROGRAM: Final = f"""
 from rocinante.agents.ratelimit.priority import lower_priority
 lower_priority()
 from {__name__} import send_rules
 send_rules()
 """
-_LENGTH_BYTES: Final = 4
+_LENGTH_PREFIX_BYTES: Final = 4
 
 
-async def in_pieces(work: Iterable[object]) -> None:
+async def run_in_time_slices(work: Iterable[object]) -> None:
     """Iterates over `work` on the event loop in short time slices, pausing in between so that other work can run."""
-    until_s = time.perf_counter() + _PIECE_S
+    slice_end_s = time.perf_counter() + _TIME_SLICE_S
     for _ in work:
-        if time.perf_counter() > until_s:
+        if time.perf_counter() > slice_end_s:
             await asyncio.sleep(_PAUSE_S)
-            until_s = time.perf_counter() + _PIECE_S
+            slice_end_s = time.perf_counter() + _TIME_SLICE_S
 
 
-async def load_rules_aside(paths: Sequence[Path]) -> LimitRules:
+async def load_rules_in_subprocess(paths: Sequence[Path]) -> LimitRules:
     """Runs `load_rules` in a subprocess and returns the rules. Raises ConfigError if a file is invalid and AgentError
     if the subprocess fails."""
     loop = asyncio.get_running_loop()
-    process = await loop.run_in_executor(None, _start, paths)
+    process = await loop.run_in_executor(None, _start_loader, paths)
     stream = asyncio.StreamReader()
     pipe, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stream), process.stdout)
     try:
-        if problems := await _received(stream):
+        if problems := await _receive_chunk(stream):
             raise ConfigError(problems)
-        rules = LimitRules({domain: Domain() for domain in await _received(stream)})
-        above: dict[int, RuleNode] = {}
+        rules = LimitRules({domain: DomainRoot() for domain in await _receive_chunk(stream)})
+        parents: dict[int, RuleNode] = {}
         """Maps a depth to the most recent descriptor at that depth."""
-        while piece := await _received(stream):
-            for depth, domain, key, value, limit, shows_value, shares in piece:
-                node = RuleNode(limit, shows_value, shares)
-                (above[depth - 1] if depth > 1 else rules.domains[domain]).put(key, value, node)
-                above[depth] = node
+        while chunk := await _receive_chunk(stream):
+            for depth, domain, key, value, limit, value_to_metric, shares_threshold in chunk:
+                node = RuleNode(limit, value_to_metric, shares_threshold)
+                (parents[depth - 1] if depth > 1 else rules.domains[domain]).add_child(key, value, node)
+                parents[depth] = node
                 rules.count += limit is not None
             await asyncio.sleep(_PAUSE_S)
         return rules
@@ -74,42 +74,50 @@ async def load_rules_aside(paths: Sequence[Path]) -> LimitRules:
         await loop.run_in_executor(None, process.wait)
 
 
-def _start(paths: Sequence[Path]) -> subprocess.Popen[bytes]:
-    path = "-I" if sys.flags.isolated else "-P"  # do not import modules from the working directory
-    command = [sys.executable, path, "-c", _PROGRAM, *map(str, paths)]
+def _start_loader(paths: Sequence[Path]) -> subprocess.Popen[bytes]:
+    isolation_flag = "-I" if sys.flags.isolated else "-P"  # do not import modules from the working directory
+    command = [sys.executable, isolation_flag, "-c", _PROGRAM, *map(str, paths)]
     try:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
     except OSError as error:
         raise AgentError(f"failed to start the subprocess that loads the limits: {error.strerror}") from None
 
 
-async def _received(stream: asyncio.StreamReader) -> Any:
-    length = int.from_bytes(await stream.readexactly(_LENGTH_BYTES))
+async def _receive_chunk(stream: asyncio.StreamReader) -> Any:
+    length = int.from_bytes(await stream.readexactly(_LENGTH_PREFIX_BYTES))
     return pickle.loads(await stream.readexactly(length))
 
 
 # --- subprocess side
 
 
-def _send(piece: list[Any]) -> None:
-    data = pickle.dumps(piece)
-    sys.stdout.buffer.write(len(data).to_bytes(_LENGTH_BYTES) + data)
+def _send_chunk(chunk: list[Any]) -> None:
+    data = pickle.dumps(chunk)
+    sys.stdout.buffer.write(len(data).to_bytes(_LENGTH_PREFIX_BYTES) + data)
 
 
 def send_rules() -> None:
     """Loads the limit files named on the command line and writes the result to stdout: the errors, the domains, and
     then chunks of descriptors terminated by an empty chunk."""
     try:
-        rules = load_rules([Path(each) for each in sys.argv[1:]])
+        rules = load_rules([Path(item) for item in sys.argv[1:]])
     except ConfigError as error:
-        _send(list(error.problems))
+        _send_chunk(list(error.problems))
         return
-    _send([])
-    _send(list(rules.domains))
-    waiting = (
-        (each.depth, each.domain, each.key, each.value, each.node.limit, each.node.shows_value, each.node.shares)
-        for each in rules.descriptors()
+    _send_chunk([])
+    _send_chunk(list(rules.domains))
+    rows = (
+        (
+            item.depth,
+            item.domain,
+            item.key,
+            item.value,
+            item.node.limit,
+            item.node.value_to_metric,
+            item.node.shares_threshold,
+        )
+        for item in rules.iter_descriptors()
     )
-    while piece := list(islice(waiting, _PIECE_DESCRIPTORS)):
-        _send(piece)
-    _send([])
+    while chunk := list(islice(rows, _DESCRIPTORS_PER_CHUNK)):
+        _send_chunk(chunk)
+    _send_chunk([])

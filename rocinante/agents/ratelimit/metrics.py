@@ -8,15 +8,15 @@ from dataclasses import dataclass, fields
 from operator import attrgetter
 from typing import Annotated, ClassVar, Final
 
-from rocinante.agents.health import Health
-from rocinante.agents.metrics import Counter, Figures, Gauge
+from rocinante.agents.health import AgentHealth
+from rocinante.agents.metrics import AgentMetrics, Counter, Gauge
 from rocinante.agents.ratelimit import bounds
-from rocinante.agents.ratelimit.rules import LimitRules, text_of
+from rocinante.agents.ratelimit.rules import LimitRules, decode_for_display
 
-_RULES: Final = {
+_RULE_METRIC_HELP: Final = {
     "total_hits": "Hits of all requests that the limit applied to",
     "within_limit": "Hits that were within the limit",
-    "near_limit": f"Hits that were within the limit but above {bounds.NEAR_PERCENT} percent of it",
+    "near_limit": f"Hits that were within the limit but above {bounds.NEAR_LIMIT_PERCENT} percent of it",
     "over_limit": "Hits that exceeded the limit",
     "shadow_mode": "Hits that exceeded the limit but were allowed because of shadow_mode",
     "given_back": "Hits that were refunded (negative hits)",
@@ -24,7 +24,7 @@ _RULES: Final = {
 
 
 @dataclass(slots=True)
-class RuleFigures:
+class RuleCounters:
     """Hit counters of one rule since the agent started."""
 
     labels: str = ""
@@ -36,58 +36,58 @@ class RuleFigures:
     shadow_mode: int = 0
     given_back: int = 0
 
-    def count(self, hits: int, beyond: int) -> None:
+    def record_allowed(self, hits: int, near_excess: int) -> None:
         """Records hits that were within the limit. `near_excess` is the amount by which the count across all front ends
         exceeds the near-limit threshold."""
         self.total_hits += hits
         self.within_limit += hits
-        if beyond > 0:
-            self.near_limit += min(beyond, hits)
+        if near_excess > 0:
+            self.near_limit += min(near_excess, hits)
 
-    def count_over(self, hits: int, *, is_shadow: bool) -> None:
+    def record_over_limit(self, hits: int, *, is_shadow: bool) -> None:
         """Records hits that exceeded the limit."""
         self.total_hits += hits
         self.over_limit += hits
         self.shadow_mode += hits * is_shadow
 
 
-class RatelimitTally:
+class RatelimitCounters:
     """Cumulative counters of the rate limit agent since it started."""
 
     def __init__(self) -> None:
         self.decisions = self.refused = self.errors = self.reloads = self.mistakes = 0
-        self.rules: dict[tuple[str, str], RuleFigures] = {}
+        self.rules: dict[tuple[str, str], RuleCounters] = {}
         """Maps (domain, rule) to the rule's counters. They are preserved when the limit files are reloaded."""
 
-    def begin(self, rules: LimitRules) -> Iterator[None]:
+    def preallocate(self, rules: LimitRules) -> Iterator[None]:
         """Creates zeroed counters for all rules so that rates include the first hits, yielding after each descriptor.
 
         If there are too many rules, the counters are created on the first hit instead."""
-        if rules.count > bounds.METRICS_BEGUN_MAX:
+        if rules.count > bounds.PREALLOCATED_METRICS_MAX:
             return
-        for each in rules.descriptors():
-            if each.node.limit is not None and not each.is_divided:
-                self.of_rule(text_of(each.domain), each.rule)
+        for descriptor in rules.iter_descriptors():
+            if descriptor.node.limit is not None and not descriptor.has_per_value_metrics:
+                self.get_rule_counters(decode_for_display(descriptor.domain), descriptor.rule)
             yield
 
-    def of_rule(self, domain: str, rule: str) -> RuleFigures:
+    def get_rule_counters(self, domain: str, rule: str) -> RuleCounters:
         """Returns the counters of a rule, creating them if necessary. Rules beyond `RULE_METRICS_MAX` share the
         counters of an unnamed rule."""
-        found = self.rules.get((domain, rule))
-        if found is None:
-            place = (domain, rule) if len(self.rules) < bounds.METRICS_MAX else (domain, "")
-            labels = f'{{domain="{_label(place[0])}",rule="{_label(place[1])}"}}'
-            found = self.rules.setdefault(place, RuleFigures(labels))
-        return found
+        counters = self.rules.get((domain, rule))
+        if counters is None:
+            metric_key = (domain, rule) if len(self.rules) < bounds.RULE_METRICS_MAX else (domain, "")
+            labels = f'{{domain="{_escape_label(metric_key[0])}",rule="{_escape_label(metric_key[1])}"}}'
+            counters = self.rules.setdefault(metric_key, RuleCounters(labels))
+        return counters
 
 
 @dataclass(frozen=True, slots=True)
-class RatelimitFigures(Figures):
+class RatelimitMetrics(AgentMetrics):
     """Snapshot of the rate limit agent's metrics."""
 
     agent: ClassVar[str] = "ratelimit"
 
-    tally: RatelimitTally
+    tally: RatelimitCounters
     """Cumulative counters, including those of each rule. They appear only in the Prometheus output."""
 
     ready: Annotated[
@@ -109,43 +109,47 @@ class RatelimitFigures(Figures):
     mistakes: Annotated[int, Counter("Reloads that failed because a limit file was invalid")]
 
     @property
-    def counted(self) -> tuple[int, ...]:
+    def rate_counters(self) -> tuple[int, ...]:
         return self.decisions, self.refused
 
-    def line(self, *per_s: float) -> str:
-        decisions_per_s, refused_per_s = per_s
+    def format_line(self, *per_s: float) -> str:
+        decisions_per_s, rejected_per_s = per_s
         text = (
-            f"{limits_text(self.limits)} · {self.keys:,} keys · {decisions_per_s:,.0f} decisions/s · "
-            f"{refused_per_s:,.0f} rejected/s"
+            f"{format_limit_count(self.limits)} · {self.keys:,} keys · {decisions_per_s:,.0f} decisions/s · "
+            f"{rejected_per_s:,.0f} rejected/s"
         )
-        text += self.but_zeros("waiting", "errors", "uncounted")
+        text += self.format_nonzero("waiting", "errors", "uncounted")
         return text if self.ready else f"{text} · {self.why}"
 
-    def health(self) -> Health:
-        about = (
-            f"{limits_text(self.limits)} in {', '.join(self.domains[:4])}: {self.keys:,} keys, {self.refused:,} of {self.decisions:,} requests rejected"
+    def health(self) -> AgentHealth:
+        summary = (
+            f"{format_limit_count(self.limits)} in {', '.join(self.domains[:4])}: {self.keys:,} keys, "
+            f"{self.refused:,} of {self.decisions:,} requests rejected"
         )
-        return Health(self.ready, self.why, about, self.waiting, self.lag_s)
+        return AgentHealth(self.ready, self.why, summary, self.waiting, self.lag_s)
 
-    def json(self) -> str:
-        return json.dumps({each.name: getattr(self, each.name) for each in fields(self) if each.name != "tally"}) + "\n"
+    def to_json(self) -> str:
+        return (
+            json.dumps({field.name: getattr(self, field.name) for field in fields(self) if field.name != "tally"})
+            + "\n"
+        )
 
-    def metrics(self) -> str:
-        return Figures.metrics(self) + "".join(_of_rules(self.tally))
+    def format_prometheus(self) -> str:
+        return AgentMetrics.format_prometheus(self) + "".join(_format_rule_metrics(self.tally))
 
 
-def limits_text(limits: int) -> str:
+def format_limit_count(limits: int) -> str:
     return f"{limits:,} limit{'s' * (limits != 1)}"
 
 
-def _of_rules(tally: RatelimitTally) -> Iterator[str]:
-    rules = list(tally.rules.values())
-    for name, text in _RULES.items():
-        full = f"rocinante_ratelimit_rule_{name}_total"
-        yield f"# HELP {full} {text}\n# TYPE {full} counter\n"
-        total_of = attrgetter(name)
-        yield "".join([f"{full}{rule.labels} {total_of(rule)}\n" for rule in rules])
+def _format_rule_metrics(counters: RatelimitCounters) -> Iterator[str]:
+    rules = list(counters.rules.values())
+    for name, help_text in _RULE_METRIC_HELP.items():
+        metric_name = f"rocinante_ratelimit_rule_{name}_total"
+        yield f"# HELP {metric_name} {help_text}\n# TYPE {metric_name} counter\n"
+        get_total = attrgetter(name)
+        yield "".join([f"{metric_name}{rule.labels} {get_total(rule)}\n" for rule in rules])
 
 
-def _label(text: str) -> str:
+def _escape_label(text: str) -> str:
     return text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")

@@ -27,8 +27,14 @@ from typing import Any, Final, Protocol
 from rocinante.agents.clock import HostClock
 from rocinante.agents.errors import AgentError
 from rocinante.agents.sniffer import bounds
-from rocinante.agents.sniffer.packet import Decoder, Malformed, Other, Packet, decoder
-from rocinante.agents.sniffer.pcap_parser import Frame
+from rocinante.agents.sniffer.packet import (
+    CapturedPacket,
+    MalformedPacket,
+    PacketDecoder,
+    UnsupportedPacket,
+    get_decoder,
+)
+from rocinante.agents.sniffer.pcap_parser import CapturedFrame
 from rocinante.errors import EXIT_USAGE
 from rocinante.flows import format_address
 
@@ -42,11 +48,11 @@ log = logging.getLogger(__name__)
 Endpoint = tuple[bytes, int]
 
 _ETHERNET: Final = 1
-_DLT: Final = {101: 12}
+_LINK_TYPE_TO_DLT: Final = {101: 12}
 """Maps the link type numbers of capture files to those of libpcap on Linux where they differ, which is only for RAW
 (pcap/dlt.h)."""
 _NETMASK_UNKNOWN: Final = 0xFFFF_FFFF
-_COOKED: Final = frozenset({113, 276})
+_COOKED_LINK_TYPES: Final = frozenset({113, 276})
 """Link types for which libpcap rewrites filters, because packets in the kernel do not have their header (LINUX_SLL and
 LINUX_SLL2 in pcap/dlt.h)."""
 _SO_ATTACH_FILTER: Final = 26
@@ -55,27 +61,27 @@ _SOCK_FILTER: Final = struct.Struct("=HBBI")
 """Layout of struct sock_filter in linux/filter.h: code, jump if true, jump if false, k."""
 
 
-class Source(Protocol):
+class PacketSource(Protocol):
     """A source of captured packets, such as a network interface or a capture file."""
 
-    tally: Tally
-    can_wait: bool
+    skipped: SkippedFrameCounter
+    is_pausable: bool
     """Whether reading can be paused without losing packets."""
 
-    def read(self, sink: Sink, timeout_s: float) -> int:
+    def read(self, sink: PacketSink, timeout_s: float) -> int:
         """Waits up to `timeout_s` for packets and passes them to `sink`. Returns the number of packets read, of any
         protocol.
 
         Raises AgentError if the capture fails."""
 
     @property
-    def ended(self) -> bool:
+    def is_exhausted(self) -> bool:
         """Whether the source is exhausted and will deliver no more packets."""
 
-    def leave_out(self, endpoints: Iterable[Endpoint]) -> None:
+    def exclude_endpoints(self, endpoints: Iterable[Endpoint]) -> None:
         """Asks the source to exclude TCP traffic to and from these endpoints. A source may ignore the request."""
 
-    def dropped(self) -> int:
+    def count_dropped(self) -> int:
         """Returns the number of packets that the kernel dropped because its buffer was full."""
 
     def close(self) -> None: ...
@@ -85,28 +91,29 @@ def require_libpcap() -> Any:
     """Returns the `cypcap` module. Raises AgentError if it is not installed."""
     if cypcap is None:
         raise AgentError(
-            "packet capture requires the Python package cypcap: run `pip install cypcap` (install libpcap-dev first if no wheel is available)"
+            "packet capture requires the Python package cypcap: run `pip install cypcap` (install libpcap-dev first if "
+            "no wheel is available)"
         )
     return cypcap
 
 
-class Program:
+class BpfFilter:
     """A compiled BPF filter for packets that were not captured by libpcap, such as those from a file."""
 
     def __init__(self, compiled: Any) -> None:
         self._compiled = compiled
 
-    def matches(self, frame: Frame) -> bool:
+    def matches(self, frame: CapturedFrame) -> bool:
         header = cypcap.Pkthdr(ts=(frame.time_ms or 0) / 1_000, caplen=len(frame.data), len=frame.wire_bytes)
         return bool(self._compiled.offline_filter(header, frame.data))
 
 
-def compile_filter(expression: str, link_type: int) -> Program:
+def compile_filter(expression: str, link_type: int) -> BpfFilter:
     """Compiles a BPF expression for a link type. If it is invalid, raises AgentError with libpcap's message and the
     usage exit status."""
-    handle = require_libpcap().open_dead(_DLT.get(link_type, link_type), 65_535)
+    handle = require_libpcap().open_dead(_LINK_TYPE_TO_DLT.get(link_type, link_type), 65_535)
     try:
-        return Program(_compile(handle, expression))
+        return BpfFilter(_compile_expression(handle, expression))
     finally:
         handle.close()
 
@@ -117,11 +124,11 @@ def check_filter(expression: str) -> None:
     compile_filter(expression, _ETHERNET)
 
 
-def _compile(handle: Any, expression: str) -> Any:
+def _compile_expression(handle: Any, expression: str) -> Any:
     try:
         return handle.compile(expression, True, _NETMASK_UNKNOWN)
     except cypcap.Error as error:
-        raise AgentError(f"--filter {expression!r}: {_message(error)}", EXIT_USAGE) from error
+        raise AgentError(f"--filter {expression!r}: {_format_pcap_error(error)}", EXIT_USAGE) from error
 
 
 def _replace_filter(handle: Any, program: Any) -> None:
@@ -131,17 +138,17 @@ def _replace_filter(handle: Any, program: Any) -> None:
     code = array("B", b"".join(_SOCK_FILTER.pack(*map(int, line.split())) for line in lines))
     address, _ = code.buffer_info()
     try:
-        with socket.socket(fileno=os.dup(handle.get_selectable_fd())) as packets:
-            packets.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("@HP", int(count), address))
+        with socket.socket(fileno=os.dup(handle.get_selectable_fd())) as capture_socket:
+            capture_socket.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("@HP", int(count), address))
     except OSError as error:  # the filter is too long for the kernel, or the kernel is out of memory
         log.info("failed to replace the kernel's capture filter; keeping the previous one: %s", error.strerror)
 
 
-def _message(error: Any) -> str:
+def _format_pcap_error(error: Any) -> str:
     return str(error.msg or error.code.name)
 
 
-def own_traffic(endpoints: Sequence[Endpoint]) -> str:
+def build_endpoint_filter(endpoints: Sequence[Endpoint]) -> str:
     """Builds a BPF expression that matches TCP traffic to or from the given endpoints."""
     return " or ".join(f"(tcp port {port} and host {format_address(address)})" for address, port in endpoints)
 
@@ -149,7 +156,7 @@ def own_traffic(endpoints: Sequence[Endpoint]) -> str:
 class LiveCapture:
     """Captures packets from network interfaces. A packet that passes through several of them is counted once."""
 
-    can_wait = False
+    is_pausable = False
 
     def __init__(
         self, interfaces: Sequence[str], *, snaplen: int, expression: str = "", clock: HostClock | None = None
@@ -157,70 +164,76 @@ class LiveCapture:
         """Opens the interfaces for capture. Raises AgentError for a nonexistent interface, missing permissions, an
         unsupported link type or an invalid filter."""
         require_libpcap()
-        self.tally = Tally()
+        self.skipped = SkippedFrameCounter()
         self._expression = expression
         self._clock = clock or HostClock()
-        self._left_out: tuple[Endpoint, ...] = ()
+        self._excluded_endpoints: tuple[Endpoint, ...] = ()
         self._selector = selectors.DefaultSelector()
-        self._handles: dict[str, tuple[Any, Decoder]] = {}
-        self._once = Once() if len(set(interfaces)) > 1 else None
+        self._handles: dict[str, tuple[Any, PacketDecoder]] = {}
+        self._deduplicator = PacketDeduplicator() if len(set(interfaces)) > 1 else None
         try:
             for interface in dict.fromkeys(interfaces):
-                self._open(interface, snaplen)
+                self._open_interface(interface, snaplen)
         except BaseException:
             self.close()
             raise
 
-    def _open(self, interface: str, snaplen: int) -> None:
+    def _open_interface(self, interface: str, snaplen: int) -> None:
         handle = cypcap.create(interface)
         try:
             handle.set_snaplen(snaplen)
             handle.set_promisc(False)
             handle.set_immediate_mode(True)
-            handle.set_buffer_size(bounds.RING_BYTES)
+            handle.set_buffer_size(bounds.CAPTURE_BUFFER_BYTES)
             handle.activate()
             handle.setnonblock(True)
-            self._handles[interface] = (handle, decoder(int(handle.datalink())))
+            self._handles[interface] = (handle, get_decoder(int(handle.datalink())))
         except cypcap.Error as error:
             handle.close()
-            raise AgentError(_cannot_capture(interface, error)) from error
+            raise AgentError(_format_capture_error(interface, error)) from error
         except ValueError as error:
             handle.close()
             raise AgentError(f"--interface {interface}: {error}") from error
-        handle.setfilter(self._program(handle))
+        handle.setfilter(self._compile_kernel_filter(handle))
         self._selector.register(handle.get_selectable_fd(), selectors.EVENT_READ, interface)
 
-    def _program(self, handle: Any) -> Any:
+    def _compile_kernel_filter(self, handle: Any) -> Any:
         """Compiles the kernel filter, which combines the user's expression with an exclusion of the cluster's own
         traffic. The exclusion comes first, because `vlan` in an expression shifts the offsets of everything after
         it."""
-        own = f"not ({own_traffic(self._left_out)})" if 0 < len(self._left_out) <= bounds.KERNEL_ENDPOINTS_MAX else ""
-        both = " and ".join(part for part in (own, f"({self._expression})" if self._expression else "") if part)
-        return _compile(handle, both)
+        exclusion = (
+            f"not ({build_endpoint_filter(self._excluded_endpoints)})"
+            if 0 < len(self._excluded_endpoints) <= bounds.KERNEL_ENDPOINTS_MAX
+            else ""
+        )
+        combined = " and ".join(
+            part for part in (exclusion, f"({self._expression})" if self._expression else "") if part
+        )
+        return _compile_expression(handle, combined)
 
-    def read(self, sink: Sink, timeout_s: float) -> int:
-        counts = [self._dispatch(key.data, sink) for key, _ in self._selector.select(timeout_s)]
-        if self._once is not None:
+    def read(self, sink: PacketSink, timeout_s: float) -> int:
+        counts = [self._read_interface(key.data, sink) for key, _ in self._selector.select(timeout_s)]
+        if self._deduplicator is not None:
             drained = max(counts, default=0) < bounds.READ_PACKETS_MAX
-            self._once.forget(time.monotonic(), drained=drained)
+            self._deduplicator.expire(time.monotonic(), drained=drained)
         return sum(counts)
 
-    def _dispatch(self, interface: str, sink: Sink) -> int:
+    def _read_interface(self, interface: str, sink: PacketSink) -> int:
         handle, decode = self._handles[interface]
-        count, once = 0, self._once
+        count, deduplicator = 0, self._deduplicator
         now_ms = self._clock.now_ms()  # kernel timestamps follow the wall clock, which can jump
 
-        def take(header: Any, data: bytes) -> None:
+        def on_packet(header: Any, data: bytes) -> None:
             nonlocal count
             count += 1
-            packet = self.tally.decoded(decode, data, header.len)
-            if packet is not None and (once is None or once.is_new(packet, interface)):
+            packet = self.skipped.decode_or_count(decode, data, header.len)
+            if packet is not None and (deduplicator is None or deduplicator.is_new(packet, interface)):
                 sink(packet, now_ms)
 
         try:
-            handle.dispatch(bounds.READ_PACKETS_MAX, take)
+            handle.dispatch(bounds.READ_PACKETS_MAX, on_packet)
         except cypcap.Error as error:
-            self._close_interface(interface, _message(error))
+            self._close_interface(interface, _format_pcap_error(error))
         return count
 
     def _close_interface(self, interface: str, reason: str) -> None:
@@ -233,20 +246,20 @@ class LiveCapture:
         log.warning("%s: capture stopped: %s; continuing with %s", interface, reason, ", ".join(self._handles))
 
     @property
-    def ended(self) -> bool:
+    def is_exhausted(self) -> bool:
         return False
 
-    def leave_out(self, endpoints: Iterable[Endpoint]) -> None:
+    def exclude_endpoints(self, endpoints: Iterable[Endpoint]) -> None:
         """Updates the kernel filter to exclude these endpoints without losing packets.
 
         libpcap's own function would briefly block all packets. If the filter cannot be replaced, the old one stays in
         effect and the tracker ignores the excess packets."""
-        self._left_out = tuple(sorted(set(endpoints)))
+        self._excluded_endpoints = tuple(sorted(set(endpoints)))
         for handle, _ in self._handles.values():
-            if int(handle.datalink()) not in _COOKED:
-                _replace_filter(handle, self._program(handle))
+            if int(handle.datalink()) not in _COOKED_LINK_TYPES:
+                _replace_filter(handle, self._compile_kernel_filter(handle))
 
-    def dropped(self) -> int:
+    def count_dropped(self) -> int:
         total = 0
         for handle, _ in self._handles.values():
             total += handle.stats().drop
@@ -259,27 +272,28 @@ class LiveCapture:
         self._handles.clear()
 
 
-def _cannot_capture(interface: str, error: Any) -> str:
+def _format_capture_error(interface: str, error: Any) -> str:
     code = error.code.name
     if code in ("PERM_DENIED", "PROMISC_PERM_DENIED"):
         return (
-            f"--interface {interface}: packet capture requires CAP_NET_RAW: run as root, run `setcap cap_net_raw+ep` on the Python interpreter, or set AmbientCapabilities=CAP_NET_RAW in the systemd unit"
+            f"--interface {interface}: packet capture requires CAP_NET_RAW: run as root, run `setcap cap_net_raw+ep` "
+            "on the Python interpreter, or set AmbientCapabilities=CAP_NET_RAW in the systemd unit"
         )
     if code == "NO_SUCH_DEVICE":
         return f"--interface {interface}: no such interface (list them with `ip link`)"
     if code == "IFACE_NOT_UP":
         return f"--interface {interface}: the interface is down (`ip link set {interface} up`)"
-    return f"--interface {interface}: {_message(error)}"
+    return f"--interface {interface}: {_format_pcap_error(error)}"
 
 
-Sink = Callable[[Packet, int], None]
+PacketSink = Callable[[CapturedPacket, int], None]
 """Callback that receives a packet and its capture time in milliseconds."""
 
-_KINDS_MAX: Final = 64
+_PACKET_KINDS_MAX: Final = 64
 """Maximum number of distinct kinds of non-TCP/UDP packets that are counted separately."""
 
 
-class Tally:
+class SkippedFrameCounter:
     """Counts captured frames that were skipped because they are malformed or neither TCP nor UDP."""
 
     def __init__(self) -> None:
@@ -288,45 +302,47 @@ class Tally:
         self.others: Counter[str] = Counter()
         """Number of frames that are neither TCP nor UDP over IP, by kind."""
 
-    def decoded(self, decode: Decoder, data: bytes, wire_bytes: int) -> Packet | None:
+    def decode_or_count(self, decode: PacketDecoder, data: bytes, wire_bytes: int) -> CapturedPacket | None:
         """Decodes a frame into a packet. If the frame is malformed or neither TCP nor UDP, counts it and returns
         None."""
         try:
             return decode(data, wire_bytes)
-        except Malformed:
+        except MalformedPacket:
             self.malformed += 1
-        except Other as other:
-            self.count(str(other))
+        except UnsupportedPacket as other:
+            self.count_other(str(other))
         return None
 
-    def count(self, kind: str) -> None:
-        if kind not in self.others and len(self.others) >= _KINDS_MAX:
+    def count_other(self, kind: str) -> None:
+        if kind not in self.others and len(self.others) >= _PACKET_KINDS_MAX:
             kind = "others"
         self.others[kind] += 1
 
 
-class Once:
+class PacketDeduplicator:
     """Detects packets that another interface has already captured. It must receive the packets of all interfaces in the
     order they are read."""
 
     def __init__(self) -> None:
-        self._seen: dict[Packet, dict[str, int]] = {}
+        self._current_counts: dict[CapturedPacket, dict[str, int]] = {}
         """Maps a packet to the number of times that each interface has seen it."""
-        self._before: dict[Packet, dict[str, int]] = {}
+        self._previous_counts: dict[CapturedPacket, dict[str, int]] = {}
         """Packet counts of the previous period. They are kept because the interfaces are read in turn, so a duplicate
         may arrive late."""
-        self._renewed_s = 0.0
+        self._rotated_at_s = 0.0
 
-    def is_new(self, packet: Packet, interface: str) -> bool:
+    def is_new(self, packet: CapturedPacket, interface: str) -> bool:
         """Returns whether the packet should be counted, or False if another interface has already captured it."""
-        seen = self._seen.get(packet)
-        if seen is None:
-            seen = self._seen[packet] = self._before.pop(packet, {})
-        count = seen[interface] = seen.get(interface, 0) + 1
-        return count == max(seen.values()) and list(seen.values()).count(count) == 1
+        counts = self._current_counts.get(packet)
+        if counts is None:
+            counts = self._current_counts[packet] = self._previous_counts.pop(packet, {})
+        count = counts[interface] = counts.get(interface, 0) + 1
+        return count == max(counts.values()) and list(counts.values()).count(count) == 1
 
-    def forget(self, now_s: float, *, drained: bool) -> None:
+    def expire(self, now_s: float, *, drained: bool) -> None:
         """Discards old packets, but only if no interface has unread packets (`drained`), which might be duplicates of
         them. Always discards them if the table is full."""
-        if (drained and now_s - self._renewed_s >= bounds.ALIKE_S) or len(self._seen) >= bounds.ALIKE_MAX:
-            self._seen, self._before, self._renewed_s = {}, self._seen, now_s
+        if (drained and now_s - self._rotated_at_s >= bounds.DEDUP_WINDOW_S) or len(
+            self._current_counts
+        ) >= bounds.DEDUP_PACKETS_MAX:
+            self._current_counts, self._previous_counts, self._rotated_at_s = {}, self._current_counts, now_s

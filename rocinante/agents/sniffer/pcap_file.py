@@ -21,14 +21,21 @@ from typing import Final, Protocol
 from rocinante.agents.clock import PacketClock
 from rocinante.agents.errors import AgentError
 from rocinante.agents.sniffer import bounds
-from rocinante.agents.sniffer.capture import Endpoint, Program, Sink, Tally, check_filter, compile_filter
-from rocinante.agents.sniffer.packet import Decoder, decoder
-from rocinante.agents.sniffer.pcap_parser import CaptureReader, FormatError, Frame
+from rocinante.agents.sniffer.capture import (
+    BpfFilter,
+    Endpoint,
+    PacketSink,
+    SkippedFrameCounter,
+    check_filter,
+    compile_filter,
+)
+from rocinante.agents.sniffer.packet import PacketDecoder, get_decoder
+from rocinante.agents.sniffer.pcap_parser import CapturedFrame, PcapFormatError, PcapParser
 from rocinante.errors import EXIT_USAGE
 
 STDIN: Final = "-"
-_STDIN: Final = 0
-_Link = tuple[Decoder, Program | None]
+_STDIN_FD: Final = 0
+_LinkHandler = tuple[PacketDecoder, BpfFilter | None]
 
 
 class FileCapture:
@@ -39,89 +46,89 @@ class FileCapture:
         or the filter is invalid. Errors in the contents are raised by `read`."""
         if expression:
             check_filter(expression)
-        self.tally = Tally()
-        self._title = "standard input" if name == STDIN else name
+        self.skipped = SkippedFrameCounter()
+        self._display_name = "standard input" if name == STDIN else name
         self._expression = expression
         self._follow = follow and name != STDIN
-        self._unpacker = Unpacker()
-        self._pieces: Iterator[bytes] = iter(())
+        self._decompressor = StreamDecompressor()
+        self._chunks: Iterator[bytes] = iter(())
         """Chunks that have been read but not yet processed. A few compressed bytes can expand to many."""
-        self._reader = CaptureReader()
+        self._parser = PcapParser()
         self._clock = PacketClock()
-        self._links: dict[int, _Link | str] = {}
-        self._ended = False
-        self._packets = 0
-        self._file = os.dup(_STDIN) if name == STDIN else _open(name)
-        self.can_wait = stat.S_ISREG(os.fstat(self._file).st_mode)
+        self._link_handlers: dict[int, _LinkHandler | str] = {}
+        self._is_exhausted = False
+        self._packet_count = 0
+        self._fd = os.dup(_STDIN_FD) if name == STDIN else _open_file(name)
+        self.is_pausable = stat.S_ISREG(os.fstat(self._fd).st_mode)
 
-    def read(self, sink: Sink, timeout_s: float) -> int:
-        before = self._packets
+    def read(self, sink: PacketSink, timeout_s: float) -> int:
+        previous_count = self._packet_count
         try:
-            piece = next(self._pieces, None)
-            if piece is not None:
-                self._take(piece, sink)
-            elif select.select([self._file], [], [], timeout_s)[0]:
-                data = os.read(self._file, bounds.READ_BYTES)
-                self._pieces = self._unpacker.feed(data)
+            chunk = next(self._chunks, None)
+            if chunk is not None:
+                self._process_chunk(chunk, sink)
+            elif select.select([self._fd], [], [], timeout_s)[0]:
+                data = os.read(self._fd, bounds.READ_CHUNK_BYTES)
+                self._chunks = self._decompressor.feed(data)
                 if not data:
-                    self._at_end(sink, timeout_s)
-        except (FormatError, Damaged) as error:
-            raise AgentError(f"--pcap {self._title}: {error}, after {self._packets} packets") from error
-        return self._packets - before
+                    self._handle_eof(sink, timeout_s)
+        except (PcapFormatError, DecompressionError) as error:
+            raise AgentError(f"--pcap {self._display_name}: {error}, after {self._packet_count} packets") from error
+        return self._packet_count - previous_count
 
-    def _take(self, data: bytes, sink: Sink) -> None:
-        for frame in self._reader.feed(data):
-            self._packets += 1
-            self._give(frame, sink)
+    def _process_chunk(self, data: bytes, sink: PacketSink) -> None:
+        for frame in self._parser.feed(data):
+            self._packet_count += 1
+            self._process_frame(frame, sink)
 
-    def _at_end(self, sink: Sink, timeout_s: float) -> None:
+    def _handle_eof(self, sink: PacketSink, timeout_s: float) -> None:
         if self._follow:
             time.sleep(min(timeout_s, bounds.FOLLOW_INTERVAL_S))  # select cannot wait for a file to grow
             return
-        self._ended = True
-        self._take(self._unpacker.end(), sink)
-        self._reader.end()
+        self._is_exhausted = True
+        self._process_chunk(self._decompressor.finish(), sink)
+        self._parser.finish()
 
-    def _give(self, frame: Frame, sink: Sink) -> None:
-        time_ms = self._clock.at(frame.time_ms)
-        found = self._links.get(frame.link_type) or self._link(frame.link_type)
-        if isinstance(found, str):
-            self.tally.count(found)
+    def _process_frame(self, frame: CapturedFrame, sink: PacketSink) -> None:
+        time_ms = self._clock.advance(frame.time_ms)
+        handler = self._link_handlers.get(frame.link_type) or self._create_link_handler(frame.link_type)
+        if isinstance(handler, str):
+            self.skipped.count_other(handler)
             return
-        decode, program = found
-        if program is None or program.matches(frame):
-            packet = self.tally.decoded(decode, frame.data, frame.wire_bytes)
+        decode, bpf_filter = handler
+        if bpf_filter is None or bpf_filter.matches(frame):
+            packet = self.skipped.decode_or_count(decode, frame.data, frame.wire_bytes)
             if packet is not None:
                 sink(packet, time_ms)
 
-    def _link(self, link_type: int) -> _Link | str:
+    def _create_link_handler(self, link_type: int) -> _LinkHandler | str:
         """Returns and caches the decoder and filter for a link type, or a label for counting its packets if it is
         unsupported. Other interfaces in the file may still be readable."""
-        found: _Link | str
+        handler: _LinkHandler | str
         try:
-            found = decoder(link_type), compile_filter(self._expression, link_type) if self._expression else None
+            handler = get_decoder(link_type), compile_filter(self._expression, link_type) if self._expression else None
         except ValueError as error:
-            if not self._reader.has_interfaces:
-                raise AgentError(f"--pcap {self._title}: {error}") from error
-            found = f"link type {link_type}"
-        self._links[link_type] = found
-        return found
+            if not self._parser.has_interfaces:
+                raise AgentError(f"--pcap {self._display_name}: {error}") from error
+            handler = f"link type {link_type}"
+        self._link_handlers[link_type] = handler
+        return handler
 
     @property
-    def ended(self) -> bool:
-        return self._ended
+    def is_exhausted(self) -> bool:
+        return self._is_exhausted
 
-    def leave_out(self, endpoints: Iterable[Endpoint]) -> None:
+    def exclude_endpoints(self, endpoints: Iterable[Endpoint]) -> None:
         """Does nothing, because a file contains these packets regardless and the tracker filters them out."""
 
-    def dropped(self) -> int:
+    def count_dropped(self) -> int:
         return 0
 
     def close(self) -> None:
-        os.close(self._file)
+        os.close(self._fd)
 
 
-def _open(name: str) -> int:
+def _open_file(name: str) -> int:
     try:
         if Path(name).is_dir():
             raise IsADirectoryError(21, "is a directory", name)
@@ -130,15 +137,15 @@ def _open(name: str) -> int:
         raise AgentError(f"--pcap {name}: {error.strerror}", EXIT_USAGE) from error
 
 
-class Damaged(Exception):
+class DecompressionError(Exception):
     """Raised when compressed input cannot be read. The message gives the reason or names a program that can decompress
     it."""
 
 
-_ERRORS: Final[set[type[Exception]]] = {OSError, EOFError, lzma.LZMAError, zlib.error}
+_DECOMPRESSOR_ERRORS: Final[set[type[Exception]]] = {OSError, EOFError, lzma.LZMAError, zlib.error}
 
 
-class _Stream(Protocol):
+class _Decompressor(Protocol):
     """Common interface of the bz2, lzma and zstd decompressors."""
 
     @property
@@ -150,7 +157,7 @@ class _Stream(Protocol):
     def decompress(self, data: bytes, max_length: int = -1) -> bytes: ...
 
 
-class _Gzip:
+class _GzipDecompressor:
     """Adapts zlib's gzip decompressor to the `_Decompressor` interface."""
 
     def __init__(self) -> None:
@@ -172,85 +179,87 @@ class _Gzip:
         return self._inner.decompress(self._inner.unconsumed_tail + data, max_length)
 
 
-def _zstd() -> _Stream:
+def _create_zstd_decompressor() -> _Decompressor:
     try:
         module = import_module("compression.zstd")
     except ImportError:
-        raise Damaged("zstd compression is not supported by this Python version; use: zstd -dc FILE | … --pcap -") from None
-    _ERRORS.add(module.ZstdError)
-    made: _Stream = module.ZstdDecompressor()
-    return made
+        raise DecompressionError(
+            "zstd compression is not supported by this Python version; use: zstd -dc FILE | … --pcap -"
+        ) from None
+    _DECOMPRESSOR_ERRORS.add(module.ZstdError)
+    decompressor: _Decompressor = module.ZstdDecompressor()
+    return decompressor
 
 
-def _lz4() -> _Stream:
-    raise Damaged("lz4 compression is not supported; use: lz4 -dc FILE | … --pcap -")
+def _reject_lz4() -> _Decompressor:
+    raise DecompressionError("lz4 compression is not supported; use: lz4 -dc FILE | … --pcap -")
 
 
-_KINDS: Final[dict[bytes, Callable[[], _Stream]]] = {
-    b"\x1f\x8b": _Gzip,
+_DECOMPRESSORS_BY_MAGIC: Final[dict[bytes, Callable[[], _Decompressor]]] = {
+    b"\x1f\x8b": _GzipDecompressor,
     b"BZh": bz2.BZ2Decompressor,
     b"\xfd7zXZ\0": lzma.LZMADecompressor,
-    b"\x28\xb5\x2f\xfd": _zstd,
-    b"\x04\x22\x4d\x18": _lz4,
+    b"\x28\xb5\x2f\xfd": _create_zstd_decompressor,
+    b"\x04\x22\x4d\x18": _reject_lz4,
 }
 
 
-class Unpacker:
+class StreamDecompressor:
     """Detects the compression format of a stream and decompresses it. Uncompressed data passes through unchanged."""
 
     def __init__(self) -> None:
-        self._begun = b""
+        self._buffered_prefix = b""
         """Initial bytes of the stream, buffered until there are enough to detect the format."""
         self._magic = b""
-        self._stream: _Stream | None = None
-        self._plain = False
+        self._stream: _Decompressor | None = None
+        self._is_uncompressed = False
 
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Yields the decompressed data in chunks of at most `READ_CHUNK_BYTES`. Raises DecompressionError if the data
         cannot be decompressed."""
         while data or self._stream is not None:
             if self._stream is None:
-                data, self._begun = self._begun + data, b""
-                self._begin(data)
+                data, self._buffered_prefix = self._buffered_prefix + data, b""
+                self._detect_format(data)
                 if self._stream is None:
-                    if self._plain:
+                    if self._is_uncompressed:
                         yield data
                     return
-            piece = self._decompress(data)
+            chunk = self._decompress(data)
             data = b""
-            if piece:
-                yield piece
+            if chunk:
+                yield chunk
             if self._stream.eof:
                 data, self._stream = self._stream.unused_data, None  # another stream may follow, as in `cat a.gz b.gz`
             elif self._stream.needs_input:
                 return
 
-    def end(self) -> bytes:
+    def finish(self) -> bytes:
         """Signals the end of the input and returns any bytes that were too few to detect the format. Raises
         DecompressionError if a compressed stream is incomplete."""
         if self._stream is not None:
-            raise Damaged("the compressed data is truncated")
-        return b"" if self._magic else self._begun
+            raise DecompressionError("the compressed data is truncated")
+        return b"" if self._magic else self._buffered_prefix
 
-    def _begin(self, data: bytes) -> None:
+    def _detect_format(self, data: bytes) -> None:
         """Detects whether `data` starts a compressed stream or is uncompressed, and buffers it if it is too short to
         tell. Trailing data after a compressed stream is ignored, as gzip does."""
-        if self._plain:
+        if self._is_uncompressed:
             return
-        for magic, make in _KINDS.items():
+        for magic, factory in _DECOMPRESSORS_BY_MAGIC.items():
             if self._magic and magic != self._magic:
                 continue
             if data.startswith(magic):
-                self._magic, self._stream = magic, make()
+                self._magic, self._stream = magic, factory()
                 return
             if magic.startswith(data):
-                self._begun = data
+                self._buffered_prefix = data
                 return
-        self._plain = not self._magic
+        self._is_uncompressed = not self._magic
 
     def _decompress(self, data: bytes) -> bytes:
         assert self._stream is not None
         try:
-            return self._stream.decompress(data, bounds.READ_BYTES)
-        except tuple(_ERRORS) as error:
-            raise Damaged(f"the compressed data is corrupt: {error}") from error
+            return self._stream.decompress(data, bounds.READ_CHUNK_BYTES)
+        except tuple(_DECOMPRESSOR_ERRORS) as error:
+            raise DecompressionError(f"the compressed data is corrupt: {error}") from error

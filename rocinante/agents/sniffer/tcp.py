@@ -25,7 +25,7 @@ RST: Final = 0x04
 ACK: Final = 0x10
 
 
-class Event(IntEnum):
+class SegmentEvent(IntEnum):
     """Kinds of TCP segment that the state machine distinguishes."""
 
     SYN = 0
@@ -37,13 +37,14 @@ class Event(IntEnum):
     """A segment with none of the relevant flags, which is never valid on an open connection."""
 
 
-class Direction(IntEnum):
+class PacketDirection(IntEnum):
     """Direction of a packet relative to the initiator of its flow."""
+
     ORIGINAL = 0
     REPLY = 1
 
 
-ORIGINAL: Final = """
+ORIGINAL_TRANSITIONS: Final = """
     state         syn         syn_ack   fin         ack          rst
     NONE          SYN_SENT    .         .           ESTABLISHED  .
     SYN_SENT      SYN_SENT    .         .           ESTABLISHED  CLOSE
@@ -59,7 +60,7 @@ ORIGINAL: Final = """
 """State transitions for segments from the initiator. The ack in SYN_SENT is deviation (a). A transition from TIME_WAIT
 or CLOSE to SYN_SENT starts a new flow."""
 
-REPLY: Final = """
+REPLY_TRANSITIONS: Final = """
     state         syn         syn_ack   fin         ack          rst
     NONE          .           .         .           .            .
     SYN_SENT      SYN_SENT2   SYN_RECV  .           .            CLOSE
@@ -90,14 +91,14 @@ TIMEOUTS_MS: Final[dict[TcpState, int]] = {
 """Timeout of each TCP state, from tcp_timeouts in nf_conntrack_proto_tcp.c (Linux 6.x). No flow remains in the state
 NONE."""
 
-UNACKNOWLEDGED_MS: Final = 300_000
+UNACKNOWLEDGED_TIMEOUT_MS: Final = 300_000
 """Timeout of an ESTABLISHED connection that was picked up midstream and has had packets in only one direction
 (TCP_CONNTRACK_UNACK in nf_conntrack_proto_tcp.c)."""
 
-Rows = tuple[tuple[TcpState | None, ...], ...]
+TransitionTable = tuple[tuple[TcpState | None, ...], ...]
 
 
-def _parse(table: str) -> Rows:
+def _parse_table(table: str) -> TransitionTable:
     """Parses a transition table into rows indexed by state and event. A dot becomes None, and the event NONE never
     causes a transition."""
     rows: dict[TcpState, tuple[TcpState | None, ...]] = {}
@@ -107,28 +108,31 @@ def _parse(table: str) -> Rows:
     return tuple(rows[state] for state in TcpState)
 
 
-_TRANSITIONS: Final[tuple[Rows, Rows]] = (_parse(ORIGINAL), _parse(REPLY))
+_TRANSITIONS: Final[tuple[TransitionTable, TransitionTable]] = (
+    _parse_table(ORIGINAL_TRANSITIONS),
+    _parse_table(REPLY_TRANSITIONS),
+)
 
 
-def classify(flags: int) -> Event:
+def classify_segment(flags: int) -> SegmentEvent:
     """Classifies a segment by its TCP flags. As in conntrack's get_conntrack_index, the precedence is RST, SYN, FIN,
     ACK."""
     if flags & RST:
-        return Event.RST
+        return SegmentEvent.RST
     if flags & SYN:
-        return Event.SYN_ACK if flags & ACK else Event.SYN
+        return SegmentEvent.SYN_ACK if flags & ACK else SegmentEvent.SYN
     if flags & FIN:
-        return Event.FIN
-    return Event.ACK if flags & ACK else Event.NONE
+        return SegmentEvent.FIN
+    return SegmentEvent.ACK if flags & ACK else SegmentEvent.NONE
 
 
-def following(state: TcpState, direction: Direction, event: Event) -> TcpState | None:
+def get_next_state(state: TcpState, direction: PacketDirection, event: SegmentEvent) -> TcpState | None:
     """Returns the TCP state after a segment, or None if the state and deadline do not change."""
     return _TRANSITIONS[direction][state][event]
 
 
-def timeout_ms(state: TcpState, both_ways: bool) -> int:
+def get_timeout_ms(state: TcpState, is_bidirectional: bool) -> int:
     """Returns the idle timeout of a connection in the given TCP state."""
-    if state is TcpState.ESTABLISHED and not both_ways:
-        return UNACKNOWLEDGED_MS
+    if state is TcpState.ESTABLISHED and not is_bidirectional:
+        return UNACKNOWLEDGED_TIMEOUT_MS
     return TIMEOUTS_MS[state]

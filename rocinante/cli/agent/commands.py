@@ -10,123 +10,146 @@ import typer
 
 from rocinante.cli import bounds
 from rocinante.cli.agent import conntrack, haproxy, ratelimit
-from rocinante.cli.agent.control import Quiet
-from rocinante.cli.common import answer, settings, verb
-from rocinante.cli.help import Group, described, option
-from rocinante.cli.output import Columns, Table, duration
+from rocinante.cli.agent.control import QuietOption
+from rocinante.cli.common import get_settings, print_result, subcommand
+from rocinante.cli.help import CliGroup, auto_named_option, option
+from rocinante.cli.output import Columns, OutputTable, format_duration
 from rocinante.formats.agents import AgentState, agent_to_json
 
 if TYPE_CHECKING:
     from rocinante.client import AgentView
 
 app = typer.Typer(
-    cls=Group,
+    cls=CliGroup,
     help="Run an agent that writes this host's flows or stick tables to the cluster, or list all agents.",
     no_args_is_help=True,
 )
 _COLUMNS: Columns = {
     "AGENT": "kind",
-    "HOST": lambda each: f"{each.host} {each.place}".rstrip(),
+    "HOST": lambda agent: f"{agent.host} {agent.place}".rstrip(),
     "STATE": "state",
-    "COVERED": lambda each: "-" if each.coverage is None else f"{each.coverage:.1%}",
+    "COVERED": lambda agent: "-" if agent.coverage is None else f"{agent.coverage:.1%}",
     "WAITING": "waiting",
-    "LAG": lambda each: duration(each.lag_ms),
-    "HEARD": lambda each: f"{duration(each.heard_ms)} ago",
-    "UP": lambda each: duration(each.up_ms + each.heard_ms),
-    "VERSION": lambda each: each.version or "-",
-    "DOES": lambda each: each.about or "-",
+    "LAG": lambda agent: format_duration(agent.lag_ms),
+    "HEARD": lambda agent: f"{format_duration(agent.heard_ms)} ago",
+    "UP": lambda agent: format_duration(agent.up_ms + agent.heard_ms),
+    "VERSION": lambda agent: agent.version or "-",
+    "DOES": lambda agent: agent.about or "-",
 }
-_SPARE: Final = ("VERSION", "UP", "DOES", "HEARD")
+_OPTIONAL_COLUMNS: Final = ("VERSION", "UP", "DOES", "HEARD")
 
 app.add_typer(conntrack.app, name="conntrack")
 app.add_typer(haproxy.app, name="haproxy")
 app.add_typer(ratelimit.app, name="ratelimit")
 
 
-@verb(app, "list", "rocinante agent list", "rocinante agent list -o json")
-def list_(ctx: typer.Context) -> None:
+@subcommand(app, "list", "rocinante agent list", "rocinante agent list -o json")
+def list_agents(ctx: typer.Context) -> None:
     """List the agents on all hosts and their state.
 
     COVERED is the fraction of a gateway's flows that another gateway could take over. WAITING is the number of flows or
     entries not yet written to the cluster. LAG is how far the cluster is behind the agent."""
-    with settings(ctx).client() as client:
+    with get_settings(ctx).connect() as client:
         agents = client.cluster.agents()
-    document = {"agents": [agent_to_json(each) for each in agents]}
+    document = {"agents": [agent_to_json(agent) for agent in agents]}
     empty = "no agents have reported yet; an agent reports within ten seconds of starting"
-    notes = filter(None, map(_problem, agents))
-    answer(ctx, document, Table.of(agents, _COLUMNS, right_aligned=("COVERED", "LAG"), optional_columns=_SPARE, empty_message=empty, notes=notes))
+    notes = filter(None, map(_describe_problem, agents))
+    print_result(
+        ctx,
+        document,
+        OutputTable.from_items(
+            agents,
+            _COLUMNS,
+            right_aligned=("COVERED", "LAG"),
+            optional_columns=_OPTIONAL_COLUMNS,
+            empty_message=empty,
+            notes=notes,
+        ),
+    )
 
 
-def _problem(each: AgentView) -> str:
-    name = f"{each.kind} on {each.host}{f' ({each.place})' if each.place else ''}"
-    if each.state is AgentState.SILENT:
-        return f"{name}: no report for {duration(each.heard_ms)}; it may have stopped"
-    return f"{name}: {each.problem}" if each.problem else ""
+def _describe_problem(agent: AgentView) -> str:
+    name = f"{agent.kind} on {agent.host}{f' ({agent.place})' if agent.place else ''}"
+    if agent.state is AgentState.SILENT:
+        return f"{name}: no report for {format_duration(agent.heard_ms)}; it may have stopped"
+    return f"{name}: {agent.problem}" if agent.problem else ""
 
 
-Interfaces = Annotated[list[str] | None, option("--interface -i NAME", "Network interface to capture from. May be repeated.")]
-PcapFile = Annotated[
+InterfacesOption = Annotated[
+    list[str] | None, option("--interface -i NAME", "Network interface to capture from. May be repeated.")
+]
+PcapOption = Annotated[
     str,
     option(
         "--pcap -r FILE",
-        "Read packets from this pcap or pcapng file (optionally compressed) instead of an interface. Use - for standard input.",
+        "Read packets from this pcap or pcapng file (optionally compressed) instead of an interface. "
+        "Use - for standard input.",
     ),
 ]
-Filter = Annotated[str, option("--filter EXPR", "Capture only packets that match this BPF expression (see man pcap-filter).")]
-Follow = Annotated[
+FilterOption = Annotated[
+    str, option("--filter EXPR", "Capture only packets that match this BPF expression (see man pcap-filter).")
+]
+FollowOption = Annotated[
     bool, option("--follow/--once", "At the end of the file, wait for more packets (like tail -f) or exit.")
 ]
-Idle = Annotated[float, typer.Option(min=0, metavar="SECONDS", help="Exit after this many seconds without a packet (0 to never exit).")]
-Snaplen = Annotated[
+IdleOption = Annotated[
+    float,
+    typer.Option(min=0, metavar="SECONDS", help="Exit after this many seconds without a packet (0 to never exit)."),
+]
+SnaplenOption = Annotated[
     int,
-    described(
+    auto_named_option(
         "Number of bytes to capture per packet.",
         min=bounds.SNIFF_SNAPLEN_BYTES_MIN,
         max=bounds.SNIFF_SNAPLEN_BYTES_MAX,
     ),
 ]
-FlushMs = Annotated[int, described("Interval for writing new and changed flows, in milliseconds.", min=10, max=10_000)]
-RefreshMs = Annotated[
+FlushMsOption = Annotated[
+    int, auto_named_option("Interval for writing new and changed flows, in milliseconds.", min=10, max=10_000)
+]
+RefreshMsOption = Annotated[
     int,
-    described(
-        "Interval for writing a flow if only its counters have changed, in milliseconds.", min=100, max=bounds.SNIFF_REFRESH_MS_MAX
+    auto_named_option(
+        "Interval for writing a flow if only its counters have changed, in milliseconds.",
+        min=100,
+        max=bounds.SNIFF_REFRESH_MS_MAX,
     ),
 ]
-MaxFlows = Annotated[
+MaxFlowsOption = Annotated[
     int,
-    described(
+    auto_named_option(
         "Maximum number of flows to track. Above this limit, the flows closest to expiry are evicted.",
         min=1,
         max=10_000_000,
     ),
 ]
-Zone = Annotated[int, described("Zone (VRF or tenant) to assign to the flows.", min=0, max=0xFFFF)]
-IncludeOwn = Annotated[
+ZoneOption = Annotated[int, auto_named_option("Zone (VRF or tenant) to assign to the flows.", min=0, max=0xFFFF)]
+IncludeOwnOption = Annotated[
     bool, option("--include-own/--exclude-own", "Include or exclude the cluster's own connections.")
 ]
 
 
-@verb(
+@subcommand(
     app,
     "sniff",
     "rocinante agent sniff -i eth0 -i lo",
     "rocinante -c 192.0.2.1:35001 agent sniff --pcap trace.pcapng --filter 'tcp port 443'",
     "ssh host tcpdump -U -w - | rocinante agent sniff --pcap -",
 )
-def sniff(
+def run_sniffer(
     ctx: typer.Context,
-    interface: Interfaces = None,
-    pcap: PcapFile = "",
-    filter_: Filter = "",
-    follow: Follow = False,
-    idle: Idle = 0,
-    snaplen: Snaplen = bounds.SNIFF_SNAPLEN_BYTES,
-    flush_ms: FlushMs = bounds.SNIFF_FLUSH_MS,
-    refresh_ms: RefreshMs = bounds.SNIFF_REFRESH_MS,
-    max_flows: MaxFlows = bounds.SNIFF_FLOWS_MAX,
-    zone: Zone = 0,
-    include_own: IncludeOwn = False,
-    quiet: Quiet = False,
+    interface: InterfacesOption = None,
+    pcap: PcapOption = "",
+    filter_: FilterOption = "",
+    follow: FollowOption = False,
+    idle: IdleOption = 0,
+    snaplen: SnaplenOption = bounds.SNIFF_SNAPLEN_BYTES,
+    flush_ms: FlushMsOption = bounds.SNIFF_FLUSH_MS,
+    refresh_ms: RefreshMsOption = bounds.SNIFF_REFRESH_MS,
+    max_flows: MaxFlowsOption = bounds.SNIFF_FLOWS_MAX,
+    zone: ZoneOption = 0,
+    include_own: IncludeOwnOption = False,
+    quiet: QuietOption = False,
 ) -> None:
     """Capture TCP and UDP connections from an interface or a capture file and write them to the cluster's flow table.
 
@@ -134,7 +157,7 @@ def sniff(
     agent after a final write. SIGHUP reloads the access token and the cluster configuration."""
     from rocinante.cli.agent import sniff_run
 
-    options = sniff_run.Chosen(
+    options = sniff_run.SniffArguments(
         interface or [], pcap, filter_, follow, idle, snaplen, flush_ms, refresh_ms, max_flows, zone, include_own, quiet
     )
-    raise typer.Exit(sniff_run.run(settings(ctx), options))
+    raise typer.Exit(sniff_run.run_sniff_agent(get_settings(ctx), options))

@@ -7,46 +7,59 @@ from typing import Annotated
 
 import typer
 
-from rocinante.agents.haproxy.bounds import LISTEN, REPORT_S, WAIT_MAX_S, WAIT_S
-from rocinante.cli.agent.control import AgentGroup, ControlSocket, Metrics, Quiet, add_questions, usual_socket
-from rocinante.cli.common import examples, settings
+from rocinante.agents.haproxy.bounds import (
+    DEFAULT_LISTEN_ADDRESS,
+    REPORT_INTERVAL_S,
+    STARTUP_WAIT_MAX_S,
+    STARTUP_WAIT_S,
+)
+from rocinante.cli.agent.control import (
+    AgentGroup,
+    ControlSocketOption,
+    MetricsOption,
+    QuietOption,
+    add_status_commands,
+    default_control_socket,
+)
+from rocinante.cli.common import format_examples, get_settings
 from rocinante.cli.help import option
 from rocinante.errors import InvalidArgument
 
 app = typer.Typer(
     cls=AgentGroup,
     help="Share HAProxy stick tables between load balancers and preserve them across HAProxy restarts.",
-    epilog=examples(
+    epilog=format_examples(
         "rocinante agent haproxy",
         "rocinante -c 192.0.2.11:35001 agent haproxy --sum per_lb=everywhere",
         "rocinante agent haproxy status",
     ),
 )
 
-Listen = Annotated[
+ListenOption = Annotated[
     str,
     option(
         "--listen IP:PORT", "Address that HAProxy connects to, as in `peer rocinante IP:PORT` in its `peers` section."
     ),
 ]
-Name = Annotated[
+PeerNameOption = Annotated[
     str,
     option("--name NAME", "Accept only HAProxy instances that use this peer name for the agent (default: any name)."),
 ]
-Sums = Annotated[
+SumsOption = Annotated[
     list[str] | None,
     option(
         "--sum TABLE=SUM",
-        "Sum the counters in TABLE across all load balancers and send the totals to HAProxy in table SUM. May be repeated.",
+        "Sum the counters in TABLE across all load balancers and send the totals to HAProxy in table SUM. "
+        "May be repeated.",
     ),
 ]
-Wait = Annotated[
+WaitOption = Annotated[
     float,
     option(
         "--wait SECONDS",
         "Under systemd, the maximum time to delay the start of HAProxy while the agent loads the cluster's tables.",
         min=0.0,
-        max=WAIT_MAX_S,
+        max=STARTUP_WAIT_MAX_S,
     ),
 ]
 
@@ -54,13 +67,13 @@ Wait = Annotated[
 @app.callback(invoke_without_command=True)
 def haproxy(
     ctx: typer.Context,
-    listen: Listen = LISTEN,
-    name: Name = "",
-    sums: Sums = None,
-    control: ControlSocket = None,
-    metrics: Metrics = "",
-    wait: Wait = WAIT_S,
-    quiet: Quiet = False,
+    listen: ListenOption = DEFAULT_LISTEN_ADDRESS,
+    name: PeerNameOption = "",
+    sums: SumsOption = None,
+    control: ControlSocketOption = None,
+    metrics: MetricsOption = "",
+    wait: WaitOption = STARTUP_WAIT_S,
+    quiet: QuietOption = False,
 ) -> None:
     """Share HAProxy stick tables between load balancers and preserve them across HAProxy restarts.
 
@@ -70,32 +83,40 @@ def haproxy(
     if ctx.invoked_subcommand is not None:
         return
     # Imported here because these modules are slow to load, and the subcommands only query a running agent.
-    from rocinante.agents.haproxy.agent import HaproxyAgent, Options
-    from rocinante.agents.haproxy.cluster import ClientCluster
-    from rocinante.cli.agent.run import Link
+    from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
+    from rocinante.agents.haproxy.cluster import ClientStickBackend
+    from rocinante.cli.agent.run import AgentRunner
 
-    options, chosen = Options(listen, name, _sums(sums or []), control or usual_socket("haproxy"), wait), settings(ctx)
-    place = "" if listen == LISTEN else listen
-    with Link(chosen, ClientCluster, "haproxy", place, every_s=REPORT_S, quiet=quiet) as link:
-        title = f"sharing the stick tables of HAProxy peers on {listen} through {', '.join(chosen.endpoints())}"
-        link.run(HaproxyAgent(link.open(), options), title, control=options.control, metrics=metrics)
+    options, cli_settings = (
+        HaproxyAgentOptions(listen, name, _parse_sums(sums or []), control or default_control_socket("haproxy"), wait),
+        get_settings(ctx),
+    )
+    location = "" if listen == DEFAULT_LISTEN_ADDRESS else listen
+    with AgentRunner(
+        cli_settings, ClientStickBackend, "haproxy", location, report_interval_s=REPORT_INTERVAL_S, quiet=quiet
+    ) as runner:
+        title = (
+            f"sharing the stick tables of HAProxy peers on {listen} through "
+            f"{', '.join(cli_settings.resolve_endpoints())}"
+        )
+        runner.run(HaproxyAgent(runner.open(), options), title, control=options.control, metrics=metrics)
 
 
-def _sums(texts: list[str]) -> dict[str, str]:
+def _parse_sums(texts: list[str]) -> dict[str, str]:
     """Parses the --sum options into a mapping from source table to sum table. Raises InvalidArgument."""
-    found: dict[str, str] = {}
+    sum_tables: dict[str, str] = {}
     for text in texts:
         table, _, target = (part.strip() for part in text.partition("="))
         if not table or not target or table == target:
             raise InvalidArgument("--sum", f"{text!r}: expected TABLE=SUM with two different table names")
-        if table in found:
+        if table in sum_tables:
             raise InvalidArgument("--sum", f"{table} is summed more than once")
-        if target in found.values():
+        if target in sum_tables.values():
             raise InvalidArgument("--sum", f"{target} already holds the sum of another table")
-        found[table] = target
-    if both := found.keys() & set(found.values()):
-        raise InvalidArgument("--sum", f"{min(both)} holds a sum and cannot itself be summed")
-    return found
+        sum_tables[table] = target
+    if overlap := sum_tables.keys() & set(sum_tables.values()):
+        raise InvalidArgument("--sum", f"{min(overlap)} holds a sum and cannot itself be summed")
+    return sum_tables
 
 
-add_questions(app, "haproxy")
+add_status_commands(app, "haproxy")

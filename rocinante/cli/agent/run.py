@@ -17,24 +17,24 @@ from types import FrameType
 from typing import Generic, Self, TypeVar
 
 from rocinante.agents.errors import AgentError
-from rocinante.agents.health import Health, Telling
-from rocinante.agents.progress import Report
-from rocinante.agents.runner import Agent, Frame
-from rocinante.cli.agent.control import end_of
+from rocinante.agents.health import AgentHealth, HealthReporter
+from rocinante.agents.progress import ProgressPrinter
+from rocinante.agents.runner import Agent, AgentDriver
+from rocinante.cli.agent.control import report_agent_error
 from rocinante.cli.bounds import SNIFF_WRITE_TIMEOUT_S
-from rocinante.cli.common import Settings
-from rocinante.cli.output import say_json
+from rocinante.cli.common import CliSettings
+from rocinante.cli.output import print_json
 from rocinante.client import Client, streams
 from rocinante.errors import ConfigError, RocinanteError
-from rocinante.gc_tuning import spare_present_objects
+from rocinante.gc_tuning import freeze_existing_objects
 from rocinante.log_queue import queued_output
-from rocinante.net.tls import client_context, own_files
-from rocinante.net.tokens import own_token
+from rocinante.net.tls import client_context, client_tls_files
+from rocinante.net.tokens import resolve_client_token
 
 Cluster = TypeVar("Cluster")
 
 
-class Link(Generic[Cluster]):
+class AgentRunner(Generic[Cluster]):
     """Runs an agent and manages its cluster client and its status report.
 
     As a context manager, it handles SIGHUP and converts AgentError to typer.Exit. The caller must close the objects
@@ -46,40 +46,40 @@ class Link(Generic[Cluster]):
 
     def __init__(
         self,
-        chosen: Settings,
-        make: Callable[[Client, float], Cluster],
+        cli_settings: CliSettings,
+        make_cluster: Callable[[Client, float], Cluster],
         kind: str,
-        place: str = "",
+        location: str = "",
         *,
-        every_s: float,
+        report_interval_s: float,
         quiet: bool,
     ) -> None:
-        self.chosen, self._make, self._kind = chosen, make, kind
+        self.cli_settings, self._make_cluster, self._kind = cli_settings, make_cluster, kind
         self._output = ExitStack()
-        self.report = Report(sys.stderr, interval_s=float("inf") if quiet else every_s)
-        self._telling = Telling(kind, place, chosen.open)
+        self.report = ProgressPrinter(sys.stderr, interval_s=float("inf") if quiet else report_interval_s)
+        self._health_reporter = HealthReporter(kind, location, cli_settings.create_client)
         self._has_terminal = _has_terminal()
-        self._wanted = False
+        self._reload_requested = False
         self._client: Client | None = None
-        self._known: tuple[object, ...] | None = None
+        self._client_config: tuple[object, ...] | None = None
         """The endpoints, token and TLS file state with which the current client was created."""
-        self.read_files: Callable[[], None] = lambda: None
+        self.reload_files: Callable[[], None] = lambda: None
         """Callback that reloads the agent's own files on SIGHUP."""
-        self._stop: Callable[[], None] = _end
+        self._stop: Callable[[], None] = _exit_on_hangup
         """Callback that stops the agent when the terminal closes."""
 
     def __enter__(self) -> Self:
-        self._before = signal.signal(signal.SIGHUP, self._signalled)
+        self._previous_handler = signal.signal(signal.SIGHUP, self._handle_sighup)
         self._output.enter_context(queued_output("stderr"))
         self.report.console.file = sys.stderr
         return self
 
-    def __exit__(self, _kind: type[BaseException] | None, error: BaseException | None, _at: object) -> None:
-        signal.signal(signal.SIGHUP, self._before)
+    def __exit__(self, _kind: type[BaseException] | None, error: BaseException | None, _traceback: object) -> None:
+        signal.signal(signal.SIGHUP, self._previous_handler)
         with self._output:
-            self._telling.close()
+            self._health_reporter.close()
         if isinstance(error, AgentError):
-            raise end_of(self._kind, error) from None
+            raise report_agent_error(self._kind, error) from None
 
     def endpoints(self) -> tuple[str, ...]:
         return self._client.endpoints if self._client is not None else ()
@@ -87,32 +87,34 @@ class Link(Generic[Cluster]):
     def open(self) -> Cluster:
         """Creates a client for the configured cluster and returns the agent's wrapper for it. Raises InvalidArgument or
         ConfigError."""
-        self._known = self.chosen.endpoints(), own_token(None), _stamps()
-        self._client = self.chosen.open()
-        return self._cluster(self._client)
+        self._client_config = self.cli_settings.resolve_endpoints(), resolve_client_token(None), _tls_fingerprint()
+        self._client = self.cli_settings.create_client()
+        return self._wrap_client(self._client)
 
-    def renewed(self) -> Cluster | None:
+    def reload_cluster(self) -> Cluster | None:
         """Reloads the configuration after a SIGHUP and returns a new cluster wrapper. Returns None if no reload is
         pending, nothing changed, or the reload failed."""
-        if not self._wanted:
+        if not self._reload_requested:
             return None
-        self._wanted = False
+        self._reload_requested = False
         try:
-            endpoints = self.chosen.read_again()
-            known = endpoints, own_token(None), _stamps()
-            if known == self._known:
-                self.report.say("configuration reloaded: the cluster endpoints, access token and certificates are unchanged")
+            endpoints = self.cli_settings.reload_files()
+            client_config = endpoints, resolve_client_token(None), _tls_fingerprint()
+            if client_config == self._client_config:
+                self.report.print_line(
+                    "configuration reloaded: the cluster endpoints, access token and certificates are unchanged"
+                )
                 return None
-            if files := own_files():
+            if files := client_tls_files():
                 client_context(files)  # raises ConfigError if the files are unusable
-            client = self.chosen.open()
+            client = self.cli_settings.create_client()
         except (ConfigError, RocinanteError) as error:
-            self.report.say(f"reload failed, keeping the previous configuration: {error}")
+            self.report.print_line(f"reload failed, keeping the previous configuration: {error}")
             return None
-        self.report.say(f"configuration reloaded: writing to {', '.join(endpoints)}")
-        self._client, self._known = client, known
-        self._telling.exchange()
-        return self._cluster(client)
+        self.report.print_line(f"configuration reloaded: writing to {', '.join(endpoints)}")
+        self._client, self._client_config = client, client_config
+        self._health_reporter.reset_client()
+        return self._wrap_client(client)
 
     def run(
         self,
@@ -122,45 +124,45 @@ class Link(Generic[Cluster]):
         *,
         control: Path | None = None,
         metrics: str = "",
-        is_listed: bool = True,
+        reports_health: bool = True,
     ) -> None:
         """Runs the agent until a signal stops it or it runs out of work.
 
         `title` and `notes` are printed at startup. `control` and `metrics` are passed to `Frame`. If `reports_health`
         is true, the agent reports its health to the cluster."""
-        report, tell = self.report, self._telling.tell if is_listed else _nobody
-        frame = Frame(agent, report, control, metrics, self.renewed, tell)
+        report, report_health = self.report, self._health_reporter.report if reports_health else _discard_health
+        frame = AgentDriver(agent, report, control, metrics, self.reload_cluster, report_health)
         self._stop = frame.stop
-        with told_to_stop(frame.stop, report):
+        with stop_on_signal(frame.stop, report):
             report.start(title)
             for line in notes:
-                report.say(line)
+                report.print_line(line)
             # The agent may hold half a million long-lived entries. Rescanning them in the garbage collector would make
             # a takeover 20 % slower and delay HAProxy peers and rate limit requests.
-            spare_present_objects()
+            freeze_existing_objects()
             try:
                 frame.run()
-                report.end(agent.figures())
+                report.end(agent.collect_metrics())
             finally:
                 report.end(None)
-        if self.chosen.json:
-            say_json(agent.figures().totals())
+        if self.cli_settings.is_json_or_yaml:
+            print_json(agent.collect_metrics().totals())
 
-    def _cluster(self, client: Client) -> Cluster:
-        return self._make(client, self.chosen.timeout_s or SNIFF_WRITE_TIMEOUT_S)
+    def _wrap_client(self, client: Client) -> Cluster:
+        return self._make_cluster(client, self.cli_settings.timeout_s or SNIFF_WRITE_TIMEOUT_S)
 
-    def _signalled(self, _signal: int, _frame: FrameType | None) -> None:
+    def _handle_sighup(self, _signal: int, _frame: FrameType | None) -> None:
         if self._has_terminal and not _has_terminal():
             self.report.console.quiet = True
             self._stop()
         else:
-            self.read_files()
-            self._wanted = True
+            self.reload_files()
+            self._reload_requested = True
 
 
-def _stamps() -> tuple[object, ...]:
+def _tls_fingerprint() -> tuple[object, ...]:
     """Returns a fingerprint that changes whenever one of the client's TLS files changes."""
-    files = own_files()
+    files = client_tls_files()
     return () if files is None else (files, *files.stamps())
 
 
@@ -173,42 +175,42 @@ def _has_terminal() -> bool:
     return True
 
 
-def _end() -> None:
+def _exit_on_hangup() -> None:
     raise SystemExit(128 + signal.SIGHUP)
 
 
-def _nobody(_health: Health) -> None:
+def _discard_health(_health: AgentHealth) -> None:
     """Discards a health report, for agents that do not report to the cluster."""
 
 
 @contextmanager
-def told_to_stop(stop: Callable[[], None], report: Report) -> Iterator[None]:
+def stop_on_signal(stop: Callable[[], None], report: ProgressPrinter) -> Iterator[None]:
     """Calls `stop` on SIGINT or SIGTERM and routes log messages to `report` within the context. Restores the previous
     handlers on exit."""
-    handler = _ConsoleHandler(report)
+    handler = _ReportLogHandler(report)
     logging.getLogger("rocinante").addHandler(handler)
     streams.logger.setLevel(logging.INFO)
 
-    def stopped(_signal: int, _frame: FrameType | None) -> None:
+    def handle_signal(_signal: int, _frame: FrameType | None) -> None:
         stop()
 
-    before = {number: signal.signal(number, stopped) for number in (signal.SIGINT, signal.SIGTERM)}
+    previous_handlers = {signum: signal.signal(signum, handle_signal) for signum in (signal.SIGINT, signal.SIGTERM)}
     try:
         yield
     finally:
         streams.logger.setLevel(logging.NOTSET)
         logging.getLogger("rocinante").removeHandler(handler)
-        for number, old in before.items():
-            signal.signal(number, old)
+        for signum, previous_handler in previous_handlers.items():
+            signal.signal(signum, previous_handler)
 
 
-class _ConsoleHandler(logging.Handler):
+class _ReportLogHandler(logging.Handler):
     """A log handler that prints through the agent's status report so that messages do not corrupt its live status line.
     It shows warnings and each switch of a watch to another node."""
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, report: ProgressPrinter) -> None:
         super().__init__(logging.INFO)
         self._report = report
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._report.say(record.getMessage())
+        self._report.print_line(record.getMessage())

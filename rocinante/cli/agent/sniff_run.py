@@ -10,24 +10,24 @@ from typing import Final
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.errors import AgentError
-from rocinante.agents.sniffer.capture import LiveCapture, Source, check_filter
+from rocinante.agents.sniffer.capture import LiveCapture, PacketSource, check_filter
 from rocinante.agents.sniffer.cluster import SnifferCluster
-from rocinante.agents.sniffer.flow import Flow
+from rocinante.agents.sniffer.flow import TrackedFlow
 from rocinante.agents.sniffer.pcap_file import FileCapture
-from rocinante.agents.sniffer.sniffer import Options, Sniffer
+from rocinante.agents.sniffer.sniffer import SnifferAgent, SnifferOptions
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.agents.writer import ClusterWriter
 from rocinante.cli import bounds
-from rocinante.cli.agent.run import Link
-from rocinante.cli.common import Settings
-from rocinante.cli.output import complain
+from rocinante.cli.agent.run import AgentRunner
+from rocinante.cli.common import CliSettings
+from rocinante.cli.output import print_error
 from rocinante.errors import EXIT_OK, EXIT_UNAVAILABLE, EXIT_USAGE
 
-_KINDS_SHOWN: Final = 6
+_PACKET_TYPES_SHOWN_MAX: Final = 6
 
 
 @dataclass(frozen=True, slots=True)
-class Chosen:
+class SniffArguments:
     """The parsed command-line options of `rocinante agent sniff`."""
 
     interfaces: list[str]
@@ -44,44 +44,52 @@ class Chosen:
     quiet: bool
 
 
-def run(chosen: Settings, given: Chosen) -> int:
+def run_sniff_agent(cli_settings: CliSettings, arguments: SniffArguments) -> int:
     """Runs the sniffer until the capture ends and returns the exit status.
 
     The status is EXIT_UNAVAILABLE if some flows from a capture file could not be written. Raises typer.Exit on a fatal
     error."""
-    clock, place, every_s = HostClock(), ", ".join(given.interfaces), bounds.SNIFF_REPORT_INTERVAL_S
-    with Link(chosen, SnifferCluster, "sniff", place, every_s=every_s, quiet=given.quiet) as link:
-        endpoints = chosen.endpoints()
-        source, title = _open(given, clock)
+    clock, location, report_interval_s = HostClock(), ", ".join(arguments.interfaces), bounds.SNIFF_REPORT_INTERVAL_S
+    with AgentRunner(
+        cli_settings, SnifferCluster, "sniff", location, report_interval_s=report_interval_s, quiet=arguments.quiet
+    ) as runner:
+        endpoints = cli_settings.resolve_endpoints()
+        source, title = _open_capture(arguments, clock)
         with closing(source):
-            tracker = FlowTracker(flows_max=given.flows_max, refresh_ms=given.refresh_ms, zone=given.zone)
-            options = Options(given.flush_ms, live=not given.pcap, idle_s=given.idle_s)
-            own = None if given.include_own else link.endpoints
-            sniffer = Sniffer(source, tracker, ClusterWriter[Flow](link.open()), options, clock, own)
-            link.run(sniffer, f"capturing from {title}, writing to {', '.join(endpoints)}", is_listed=options.live)
-            if sniffer.others:
-                link.report.say(f"ignored packets that are neither TCP nor UDP: {_most_of(sniffer.others)}")
-            waiting = sniffer.figures().waiting
-    if waiting:
-        complain(f"agent sniff: {waiting} flows were not written: the cluster did not accept them")
-    return EXIT_UNAVAILABLE if waiting and given.pcap else EXIT_OK
+            tracker = FlowTracker(flows_max=arguments.flows_max, refresh_ms=arguments.refresh_ms, zone=arguments.zone)
+            options = SnifferOptions(arguments.flush_ms, live=not arguments.pcap, idle_timeout_s=arguments.idle_s)
+            own_endpoints = None if arguments.include_own else runner.endpoints
+            sniffer = SnifferAgent(
+                source, tracker, ClusterWriter[TrackedFlow](runner.open()), options, clock, own_endpoints
+            )
+            runner.run(
+                sniffer, f"capturing from {title}, writing to {', '.join(endpoints)}", reports_health=options.live
+            )
+            if sniffer.other_packet_counts:
+                runner.report.print_line(
+                    f"ignored packets that are neither TCP nor UDP: {_format_packet_types(sniffer.other_packet_counts)}"
+                )
+            unwritten = sniffer.collect_metrics().waiting
+    if unwritten:
+        print_error(f"agent sniff: {unwritten} flows were not written: the cluster did not accept them")
+    return EXIT_UNAVAILABLE if unwritten and arguments.pcap else EXIT_OK
 
 
-def _most_of(kinds: Mapping[str, int]) -> str:
+def _format_packet_types(kinds: Mapping[str, int]) -> str:
     """Formats the most frequent packet types with their counts."""
-    most = sorted(kinds.items(), key=lambda item: -item[1])
-    shown = [f"{count:,} {kind}" for kind, count in most[:_KINDS_SHOWN]]
-    return ", ".join(shown + ["…"] * (len(most) > _KINDS_SHOWN))
+    ranked = sorted(kinds.items(), key=lambda item: -item[1])
+    parts = [f"{count:,} {kind}" for kind, count in ranked[:_PACKET_TYPES_SHOWN_MAX]]
+    return ", ".join(parts + ["…"] * (len(ranked) > _PACKET_TYPES_SHOWN_MAX))
 
 
-def _open(given: Chosen, clock: HostClock) -> tuple[Source, str]:
-    if bool(given.interfaces) == bool(given.pcap):
+def _open_capture(arguments: SniffArguments, clock: HostClock) -> tuple[PacketSource, str]:
+    if bool(arguments.interfaces) == bool(arguments.pcap):
         raise AgentError("specify either --interface (one or more times) or --pcap", EXIT_USAGE)
-    if given.follow and not given.pcap:
+    if arguments.follow and not arguments.pcap:
         raise AgentError("--follow requires --pcap; a capture from an interface is always continuous", EXIT_USAGE)
-    if given.expression:
-        check_filter(given.expression)
-    if given.pcap:
-        return FileCapture(given.pcap, expression=given.expression, follow=given.follow), given.pcap
-    live = LiveCapture(given.interfaces, snaplen=given.snaplen, expression=given.expression, clock=clock)
-    return live, ", ".join(given.interfaces)
+    if arguments.expression:
+        check_filter(arguments.expression)
+    if arguments.pcap:
+        return FileCapture(arguments.pcap, expression=arguments.expression, follow=arguments.follow), arguments.pcap
+    live = LiveCapture(arguments.interfaces, snaplen=arguments.snaplen, expression=arguments.expression, clock=clock)
+    return live, ", ".join(arguments.interfaces)

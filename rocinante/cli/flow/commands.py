@@ -15,20 +15,20 @@ from rocinante.cli.common import (
     ClusterGroup,
     StaleOption,
     YesOption,
-    answer,
+    confirm_action,
+    get_settings,
     limit_option,
-    make_sure,
-    settings,
-    show_changes,
-    verb,
+    print_changes,
+    print_result,
+    subcommand,
 )
 from rocinante.cli.flow import format as views
 from rocinante.cli.flow import options, update
-from rocinante.cli.flow.delete import delete_named, delete_selected, report_cut
-from rocinante.cli.flow.input import record_of, write_file, write_one
+from rocinante.cli.flow.delete import delete_matching_flows, delete_named_flows, report_cut
+from rocinante.cli.flow.input import build_record, write_flows_from_file, write_single_flow
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import Table, say_json
-from rocinante.cli.param_types import duration, endpoint, whole
+from rocinante.cli.output import OutputTable, print_json
+from rocinante.cli.param_types import duration_parser, integer_parser, resolve_service_port
 from rocinante.errors import NotFound
 
 if TYPE_CHECKING:
@@ -39,33 +39,35 @@ app = typer.Typer(
     cls=ClusterGroup, help="Put, get, list, watch, rank and delete flows, and cut connections.", no_args_is_help=True
 )
 
-_TOP_ROWS: Final = 20
+_TOP_DEFAULT_ROWS: Final = 20
 """Number of rows that `flow top` shows without a terminal, unless --limit is set."""
 
 
-class Sort(StrEnum):
+class TopMetric(StrEnum):
     """The metric by which `flow top` ranks flows."""
 
     BYTES = "bytes"
     PACKETS = "packets"
 
 
-class Grouping(StrEnum):
+class CountGrouping(StrEnum):
     """The field by which `flow count` groups flows."""
+
     BACKEND = "backend"
     SOURCE = "source"
     DESTINATION = "destination"
 
 
-class Order(StrEnum):
+class ListOrder(StrEnum):
     """The sort order of `flow list`."""
+
     BYTES = "bytes"
     PACKETS = "packets"
     UPDATED = "updated"
     EXPIRES = "expires"
 
 
-@verb(
+@subcommand(
     app,
     "put",
     "rocinante flow put tcp 192.0.2.1:41234 198.51.100.7:443 --backend 10.0.0.5:8443",
@@ -78,7 +80,7 @@ class Order(StrEnum):
     "rocinante -c 127.0.0.1:35001 flow list -o json --lines | rocinante -c 127.0.0.1:36001 flow put -",
     "conntrack -L | rocinante flow put -",
 )
-def put(
+def put_flows(
     ctx: typer.Context,
     file: Annotated[
         list[str] | None,
@@ -87,23 +89,25 @@ def put(
             "File with flows in JSON or conntrack -L format (- for standard input), or a single flow.",
         ),
     ] = None,
-    protocol: options.Protocol = None,
-    source: options.Source = None,
-    destination: options.Destination = None,
-    zone: options.Zone = None,
-    state: options.StateName = None,
-    flag: options.Flag = None,
-    backend: options.SentTo = None,
-    backend_name: options.SentToName = None,
-    reply_source: options.ReplySource = None,
-    reply_destination: options.ReplyDestination = None,
-    mark: options.Mark = None,
-    ttl: options.Ttl = None,
-    forever: options.Forever = False,
-    if_absent: Annotated[bool, option("--if-absent", "Claim the flow: write it only if it has no live record.")] = False,
-    if_backend: options.IfBackend = None,
-    origin: options.Origin = "",
-    until: options.Until = "committed",
+    protocol: options.ProtocolOption = None,
+    source: options.SourceOption = None,
+    destination: options.DestinationOption = None,
+    zone: options.ZoneOption = None,
+    state: options.StateOption = None,
+    flag: options.FlagOption = None,
+    backend: options.BackendOption = None,
+    backend_name: options.BackendNameOption = None,
+    reply_source: options.ReplySourceOption = None,
+    reply_destination: options.ReplyDestinationOption = None,
+    mark: options.MarkOption = None,
+    ttl: options.TtlOption = None,
+    forever: options.ForeverOption = False,
+    if_absent: Annotated[
+        bool, option("--if-absent", "Claim the flow: write it only if it has no live record.")
+    ] = False,
+    if_backend: options.IfBackendOption = None,
+    origin: options.OriginOption = "",
+    until: options.UntilOption = "committed",
 ) -> None:
     """Write a single flow described by the options, or all flows in a file.
 
@@ -122,60 +126,62 @@ def put(
     now_ms = int(time.time() * 1000)
     file = [word for text in file or () for word in (text.split() if " > " in text else [text]) if word != ">"]
     if len(file) == 3:
-        protocol, source, destination = file[0], endpoint(file[1]), endpoint(file[2])
+        protocol, source, destination = file[0], resolve_service_port(file[1]), resolve_service_port(file[2])
     elif len(file) > 1:
         raise typer.BadParameter("specify either one FILE or PROTOCOL SOURCE DESTINATION")
     fields = {"protocol": protocol, "source": source, "destination": destination, "zone": zone, "mark": mark}
     fields |= {"tcp_state": state, "backend": backend, "backend_name": backend_name}
-    given = options.record_fields(now_ms, ttl, forever, (reply_source, reply_destination), flags=flag or None, **fields)
+    option_fields = options.collect_record_fields(
+        now_ms, ttl, forever, (reply_source, reply_destination), flags=flag or None, **fields
+    )
     if if_absent or if_backend is not None:
         conditions = {"if_absent": if_absent, "if_backend": if_backend, "origin": origin, "until": until}
-        update.put_conditionally(ctx, file[0] if len(file) == 1 else None, given, ttl, **conditions)
+        update.put_conditionally(ctx, file[0] if len(file) == 1 else None, option_fields, ttl, **conditions)
     elif len(file) == 1:
-        write_file(ctx, file[0], given, origin, until, now_ms)
+        write_flows_from_file(ctx, file[0], option_fields, origin, until, now_ms)
     else:
-        write_one(ctx, record_of(given, now_ms), origin, until)
+        write_single_flow(ctx, build_record(option_fields, now_ms), origin, until)
 
 
-verb(
+subcommand(
     app,
     "update",
     "rocinante flow update tcp 192.0.2.1:41234 198.51.100.7:443 --state ESTABLISHED --mark 7",
     "rocinante flow update 00000406c0000201c6336407a11201bb --backend 10.0.0.6:8443 --if-backend 10.0.0.5:8443",
-)(update.update)
-verb(app, "renew", "rocinante flow renew tcp 192.0.2.1:41234 198.51.100.7:443 --ttl 1h")(update.renew)
+)(update.update_flows)
+subcommand(app, "renew", "rocinante flow renew tcp 192.0.2.1:41234 198.51.100.7:443 --ttl 1h")(update.renew_flows)
 
 
-@verb(
+@subcommand(
     app,
     "get",
     "rocinante flow get --protocol tcp --source 192.0.2.1:41234 --destination 198.51.100.7:443",
     "rocinante flow get 00000406c0000201c6336407a11201bb -o json",
 )
-def get(
+def get_flows(
     ctx: typer.Context,
-    ids: options.Ids = None,
-    protocol: options.Protocol = None,
-    source: options.Source = None,
-    destination: options.Destination = None,
-    zone: options.Zone = None,
+    ids: options.IdsArgument = None,
+    protocol: options.ProtocolOption = None,
+    source: options.SourceOption = None,
+    destination: options.DestinationOption = None,
+    zone: options.ZoneOption = None,
     stale: StaleOption = False,
 ) -> None:
     """Show flows by ID, or one flow by its protocol and endpoints in either direction.
 
     The exit status is 1 if any of the flows does not exist."""
-    named = options.named_flows(ids, protocol, source, destination, zone)
-    with settings(ctx).client() as client:
-        found = client.flows.get(named, stale=stale)
-    there = [entry for entry in found if entry is not None]
-    if there:
-        _show(ctx, iter(there))
-    missing = [str(name) for name, entry in zip(named, found, strict=True) if entry is None]
+    requested = options.parse_flow_arguments(ids, protocol, source, destination, zone)
+    with get_settings(ctx).connect() as client:
+        entries = client.flows.get(requested, stale=stale)
+    existing = [entry for entry in entries if entry is not None]
+    if existing:
+        _print_flows(ctx, iter(existing))
+    missing = [str(name) for name, entry in zip(requested, entries, strict=True) if entry is None]
     if missing:
         raise NotFound(f"flow not found: {', '.join(missing)}")
 
 
-@verb(
+@subcommand(
     app,
     "list",
     "rocinante flow list 192.0.2.7",
@@ -185,17 +191,20 @@ def get(
     "rocinante flow list -o json --lines > flows.jsonl",
     "rocinante flow list --sort bytes -n 10",
     "rocinante flow list --count --backend 10.0.0.0/24",
-    cls=options.SelectingCommand,
+    cls=options.FlowFilterCommand,
 )
-def list_(
+def list_flows(
     ctx: typer.Context,
     limit: Annotated[int, limit_option("Maximum number of flows to show (0 for no limit).")] = 0,
     ids: Annotated[bool, option("--ids", "Include flow IDs in the table.")] = False,
-    lines: Annotated[bool, option("--lines", "Print one line of JSON per flow, suitable as input for `flow put`.")] = False,
+    lines: Annotated[
+        bool, option("--lines", "Print one line of JSON per flow, suitable as input for `flow put`.")
+    ] = False,
     sort: Annotated[
-        Order | None,
+        ListOrder | None,
         option(
-            "--sort ORDER", "Sort by bytes or packets (highest first), updated (newest first) or expires (soonest first)."
+            "--sort ORDER",
+            "Sort by bytes or packets (highest first), updated (newest first) or expires (soonest first).",
         ),
     ] = None,
     count: Annotated[bool, option("--count", "Show only the number of flows (see `flow count`).")] = False,
@@ -205,58 +214,58 @@ def list_(
 
     A flow must match all specified filters. If a filter is repeated, any of its values may match. --sort shows at most
     10,000 flows."""
-    query = options.selected(ctx)
-    with settings(ctx).client() as client:
+    query = options.get_flow_query(ctx)
+    with get_settings(ctx).connect() as client:
         if count:
-            flows = query.total(client, stale=stale)
-            answer(ctx, {"flows": flows}, str(flows))
+            flows = query.count_flows(client, stale=stale)
+            print_result(ctx, {"flows": flows}, str(flows))
         elif sort is not None:
-            _show(ctx, iter(query.first(client, sort.value, limit, stale=stale)), ids=ids, lines=lines)
+            _print_flows(ctx, iter(query.list_sorted(client, sort.value, limit, stale=stale)), ids=ids, lines=lines)
         else:
-            listed = query.entries(client, stale=stale)
-            _show(ctx, islice(listed, limit) if limit else listed, ids=ids, lines=lines)
+            entries = query.iter_entries(client, stale=stale)
+            _print_flows(ctx, islice(entries, limit) if limit else entries, ids=ids, lines=lines)
 
 
-@verb(
+@subcommand(
     app,
     "count",
     "rocinante flow count",
     "rocinante flow count --by source -n 10",
     "rocinante flow count --port https --protocol tcp",
     "rocinante flow count --backend 10.0.0.0/24 -o json",
-    cls=options.SelectingCommand,
+    cls=options.FlowFilterCommand,
 )
-def count(
+def count_flows(
     ctx: typer.Context,
     by: Annotated[
-        Grouping, option("--by", "Group by backend, client address, or destination address and port.")
-    ] = Grouping.BACKEND,
+        CountGrouping, option("--by", "Group by backend, client address, or destination address and port.")
+    ] = CountGrouping.BACKEND,
     limit: Annotated[int, limit_option("Maximum number of rows to show (0 for no limit).")] = 0,
     stale: StaleOption = False,
 ) -> None:
     """Count flows by backend, source or destination, and by TCP state, largest count first.
 
     --by source and --by destination read all matching flows, which is slower on a large table."""
-    query = options.selected(ctx)
-    with settings(ctx).client() as client:
-        if by is Grouping.BACKEND:
-            document, table = views.backend_counts(query.counts(client, stale=stale), limit)
+    query = options.get_flow_query(ctx)
+    with get_settings(ctx).connect() as client:
+        if by is CountGrouping.BACKEND:
+            document, table = views.format_backend_counts(query.count_by_backend(client, stale=stale), limit)
         else:
-            document, table = views.endpoint_counts(query.entries(client, stale=stale), by.value, limit)
-    answer(ctx, document, table)
+            document, table = views.count_by_endpoint(query.iter_entries(client, stale=stale), by.value, limit)
+    print_result(ctx, document, table)
 
 
-@verb(
+@subcommand(
     app,
     "watch",
     "rocinante flow watch --port 443",
     "rocinante flow watch --snapshot -o json",
     "rocinante flow watch --from-index 1200 -n 10",
-    cls=options.SelectingCommand,
+    cls=options.FlowFilterCommand,
 )
-def watch(
+def watch_flows(
     ctx: typer.Context,
-    from_index: Annotated[int, option("--from-index N", "Start after this log index.", parser=whole())] = 0,
+    from_index: Annotated[int, option("--from-index N", "Start after this log index.", parser=integer_parser())] = 0,
     snapshot: Annotated[bool, option("--snapshot", "Show the existing flows first.")] = False,
     count: Annotated[int, limit_option("Exit after this many events.", "--count")] = 0,
 ) -> None:
@@ -264,33 +273,35 @@ def watch(
 
     If the node fails, the watch resumes on another node without losing events. With -o json, each event is printed on
     one line."""
-    query = options.selected(ctx)
+    query = options.get_flow_query(ctx)
     with (
-        settings(ctx).client() as client,
+        get_settings(ctx).connect() as client,
         client.flows.watch(
-            query.selection, from_index=from_index, snapshot=snapshot, timeout_s=settings(ctx).patience_s
+            query.selection, from_index=from_index, snapshot=snapshot, timeout_s=get_settings(ctx).effective_timeout_s
         ) as changes,
     ):
-        show_changes(ctx, query.changes(changes), views.change_json, views.change_lines, count)
+        print_changes(ctx, query.filter_changes(changes), views.change_to_json, views.format_change_lines, count)
 
 
-@verb(
+@subcommand(
     app,
     "top",
     "rocinante flow top",
     "rocinante flow top --sort packets --port 443",
     "rocinante flow top -o json -n 5 --interval 10",
-    cls=options.SelectingCommand,
+    cls=options.FlowFilterCommand,
 )
-def top(
+def show_top(
     ctx: typer.Context,
-    sort: Annotated[Sort, option("--sort", "Rank by bytes or packets per second.")] = Sort.BYTES,
+    sort: Annotated[TopMetric, option("--sort", "Rank by bytes or packets per second.")] = TopMetric.BYTES,
     count: Annotated[
         int | None,
-        limit_option("Maximum number of flows to show (default: as many as fit on the screen).", "--count", 1, CLI_TOP_ROWS_MAX),
+        limit_option(
+            "Maximum number of flows to show (default: as many as fit on the screen).", "--count", 1, CLI_TOP_ROWS_MAX
+        ),
     ] = None,
     interval: Annotated[
-        float, option("--interval DURATION", "Refresh interval.", parser=duration(least_s=0.1, most_s=3600))
+        float, option("--interval DURATION", "Refresh interval.", parser=duration_parser(min_s=0.1, max_s=3600))
     ] = 2.0,
 ) -> None:
     """Show a live view of the busiest flows until Ctrl-C, with bytes and packets per second summed over both
@@ -298,18 +309,20 @@ def top(
 
     Rates are computed from two consecutive updates, so a flow appears after its second update. With -o json or without
     a terminal, the command watches for one interval and prints once."""
-    from rocinante.cli.flow.top import Top, show_live, show_once
+    from rocinante.cli.flow.top import FlowRateMonitor, show_live, show_once
 
-    query = options.selected(ctx)
-    with settings(ctx).client() as client:
-        rates = Top(client, query, by_packets=sort is Sort.PACKETS, timeout_s=settings(ctx).patience_s)
-        if not settings(ctx).is_live:
-            show_once(rates, count or _TOP_ROWS, interval, json=settings(ctx).json)
+    query = options.get_flow_query(ctx)
+    with get_settings(ctx).connect() as client:
+        rates = FlowRateMonitor(
+            client, query, by_packets=sort is TopMetric.PACKETS, timeout_s=get_settings(ctx).effective_timeout_s
+        )
+        if not get_settings(ctx).is_live:
+            show_once(rates, count or _TOP_DEFAULT_ROWS, interval, json=get_settings(ctx).is_json_or_yaml)
         else:
             show_live(rates, count, interval)
 
 
-@verb(
+@subcommand(
     app,
     "del",
     "rocinante flow del --protocol tcp --source 192.0.2.1:41234 --destination 198.51.100.7:443",
@@ -318,11 +331,11 @@ def top(
     "rocinante flow del --backend 10.0.0.5 --origin '*'",
     "rocinante flow del --backend 10.0.0.5 --origin dc2",
     "rocinante flow del --all",
-    cls=options.NamingCommand,
+    cls=options.FlowTargetCommand,
 )
-def delete(
+def delete_flows(
     ctx: typer.Context,
-    everything: Annotated[bool, option("--all", "Delete all flows owned by the origin.")] = False,
+    all_flows: Annotated[bool, option("--all", "Delete all flows owned by the origin.")] = False,
     origin: Annotated[
         str, option("--origin DC", "Datacenter that owns the flows, or * for all (default: the local datacenter).")
     ] = "",
@@ -337,29 +350,29 @@ def delete(
     Prints the number of deleted flows. A missing flow is not an error. The exit status is 1 if matching flows of
     another origin were skipped, except with --all. With filters, the table is scanned incrementally, so flows that are
     written concurrently may remain."""
-    flows = options.named_or_selected(ctx, everything=everything, suffices=origin)
-    with settings(ctx).client() as client:
+    flows = options.get_flows_or_query(ctx, all_flows=all_flows, standalone_option=origin)
+    with get_settings(ctx).connect() as client:
         if isinstance(flows, list):
-            delete_named(ctx, client, flows, origin)
+            delete_named_flows(ctx, client, flows, origin)
             return
-        if everything:
-            make_sure(f"this deletes all flows of {origin or 'this datacenter'}", yes=yes)
-        delete_selected(ctx, client, flows, origin, everything=everything)
+        if all_flows:
+            confirm_action(f"this deletes all flows of {origin or 'this datacenter'}", yes=yes)
+        delete_matching_flows(ctx, client, flows, origin, all_flows=all_flows)
 
 
-@verb(
+@subcommand(
     app,
     "cut",
     "rocinante flow cut --address 192.0.2.7",
     "rocinante flow cut --port 443 --backend 10.0.0.5",
     "rocinante flow cut --protocol tcp --source 192.0.2.1:41234 --destination 198.51.100.7:443",
     "rocinante flow cut --zone 7 --yes",
-    cls=options.NamingCommand,
+    cls=options.FlowTargetCommand,
 )
-def cut(
+def cut_connections(
     ctx: typer.Context,
-    origin: options.Owner = "",
-    everything: Annotated[bool, option("--all", "Cut all connections.")] = False,
+    origin: options.OriginFilterOption = "",
+    all_flows: Annotated[bool, option("--all", "Cut all connections.")] = False,
     yes: YesOption = False,
 ) -> None:
     """Cut connections on all gateways, selected by ID, by tuple or by filters.
@@ -369,38 +382,46 @@ def cut(
 
     The exit status is 1 if no gateway is connected. In that case the records are marked, but the connections are not
     closed."""
-    flows = options.named_or_selected(ctx, everything=everything, origin=origin)
-    with settings(ctx).client() as client:
+    flows = options.get_flows_or_query(ctx, all_flows=all_flows, origin=origin)
+    with get_settings(ctx).connect() as client:
         if isinstance(flows, list):
-            done = client.flows.cut(flows)
+            result = client.flows.cut(flows)
         else:
             query = flows
-            which = "all connections" if everything else "the matching connections"
-            make_sure(
-                f"this cuts {which} on all gateways",
+            target_text = "all connections" if all_flows else "the matching connections"
+            confirm_action(
+                f"this cuts {target_text} on all gateways",
                 yes=yes,
-                how_much=lambda: f"{query.total(client):,} in total",
+                get_detail=lambda: f"{query.count_flows(client):,} in total",
             )
-            done = client.flows.cut(query.entries(client) if query.is_local else query.selection, everything=everything)
-    report_cut(ctx, done)
+            result = client.flows.cut(
+                query.iter_entries(client) if query.needs_client_filter else query.selection, everything=all_flows
+            )
+    report_cut(ctx, result)
 
 
-verb(
-    app, "delete", "rocinante flow delete 00000406c0000201c6336407a11201bb", cls=options.NamingCommand, hidden=True,
+subcommand(
+    app, "delete", "rocinante flow delete 00000406c0000201c6336407a11201bb", cls=options.FlowTargetCommand, hidden=True,
     help="Delete flows. This is an alias for `rocinante flow del`.",
-)(delete)  # fmt: skip
+)(delete_flows)  # fmt: skip
 
 
-def _show(ctx: typer.Context, flows: Iterator[FlowEntry], *, ids: bool = False, lines: bool = False) -> None:
+def _print_flows(ctx: typer.Context, flows: Iterator[FlowEntry], *, ids: bool = False, lines: bool = False) -> None:
     from rocinante.client.flow_messages import entry_to_json
 
     if lines:
         for entry in flows:
-            say_json(entry_to_json(entry), line=True)
+            print_json(entry_to_json(entry), line=True)
         return
     now_ms = int(time.time() * 1000)
     columns = [*views.FLOW_COLUMNS, *(["ID"] if ids else [])]
-    rows = (views.flow_row(entry, now_ms, ids=ids) for entry in flows)
-    export = Table(views.CSV_COLUMNS, map(views.csv_row, flows))
-    table = Table(columns, rows, right=views.FLOW_NUMBERS, spare=views.FLOW_SPARE, export=export)
-    answer(ctx, map(entry_to_json, flows), table)
+    rows = (views.format_flow_row(entry, now_ms, ids=ids) for entry in flows)
+    export = OutputTable(views.CSV_COLUMNS, map(views.format_csv_row, flows))
+    table = OutputTable(
+        columns,
+        rows,
+        right_aligned=views.FLOW_NUMERIC_COLUMNS,
+        optional_columns=views.FLOW_OPTIONAL_COLUMNS,
+        csv_table=export,
+    )
+    print_result(ctx, map(entry_to_json, flows), table)

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
-from rocinante.cli.common import answer, settings
-from rocinante.cli.output import complain
+from rocinante.cli.common import get_settings, print_result
+from rocinante.cli.output import print_error
 from rocinante.errors import EXIT_FAILED, PermissionDenied
 from rocinante.limits import FLOW_GET_KEYS_MAX
 
@@ -25,67 +25,72 @@ _ORIGIN_SAMPLE_FLOWS: Final = 1_000
 """Number of remaining flows to sample in order to find origins that are not linked datacenters."""
 
 
-def delete_named(ctx: typer.Context, client: Client, flows: list[str | FlowTuple], origin: str) -> None:
-    done = client.flows.delete(flows, origin=origin)
+def delete_named_flows(ctx: typer.Context, client: Client, flows: list[str | FlowTuple], origin: str) -> None:
+    result = client.flows.delete(flows, origin=origin)
     skipped: Counter[str] = Counter()
-    if done.deleted < len(flows):
+    if result.deleted < len(flows):
         with suppress(PermissionDenied):  # the caller may have permission to write but not to read
-            for at in range(0, len(flows), FLOW_GET_KEYS_MAX):
-                remaining = client.flows.get(flows[at : at + FLOW_GET_KEYS_MAX])
+            for offset in range(0, len(flows), FLOW_GET_KEYS_MAX):
+                remaining = client.flows.get(flows[offset : offset + FLOW_GET_KEYS_MAX])
                 skipped.update(entry.origin for entry in remaining if entry is not None)
-    _report_deleted(ctx, done, skipped, is_failure=True)
+    _report_deleted(ctx, result, skipped, is_failure=True)
 
 
-def delete_selected(ctx: typer.Context, client: Client, query: FlowQuery, origin: str, *, everything: bool) -> None:
-    if query.is_local:
+def delete_matching_flows(
+    ctx: typer.Context, client: Client, query: FlowQuery, origin: str, *, all_flows: bool
+) -> None:
+    if query.needs_client_filter:
         # Without an explicit origin, deleting by key would also delete flows owned by linked datacenters.
         owner = origin or client.cluster.status().datacenter
-        ids = [entry.id for entry in query.of_origin("" if owner == "*" else owner).entries(client)]
-        done = client.flows.delete(ids, origin=owner)
+        ids = [entry.id for entry in query.with_origin("" if owner == "*" else owner).iter_entries(client)]
+        result = client.flows.delete(ids, origin=owner)
     else:
-        progress = None if settings(ctx).json else _progress
-        done = client.flows.delete_where(query.selection, origin=origin, everything=everything, on_progress=progress)
+        progress = None if get_settings(ctx).is_json_or_yaml else _print_progress
+        result = client.flows.delete_where(query.selection, origin=origin, everything=all_flows, on_progress=progress)
     skipped: Counter[str] = Counter()
     if not origin:
         with suppress(PermissionDenied):
-            skipped = _of_other_origins(client, query)
+            skipped = _count_remote_flows(client, query)
     # --all means all flows of one origin, so skipping other origins is not a failure.
-    _report_deleted(ctx, done, skipped, is_failure=not everything)
+    _report_deleted(ctx, result, skipped, is_failure=not all_flows)
 
 
-def _of_other_origins(client: Client, query: FlowQuery) -> Counter[str]:
+def _count_remote_flows(client: Client, query: FlowQuery) -> Counter[str]:
     """Counts the matching flows of each origin other than the local datacenter."""
-    origins = {entry.origin for entry in islice(query.entries(client), _ORIGIN_SAMPLE_FLOWS)}
+    origins = {entry.origin for entry in islice(query.iter_entries(client), _ORIGIN_SAMPLE_FLOWS)}
     if not origins:
         return Counter()
     origins |= {link.datacenter for link in client.links()}
     origins.discard(client.cluster.status().datacenter)
-    return +Counter({origin: query.of_origin(origin).total(client) for origin in origins})
+    return +Counter({origin: query.with_origin(origin).count_flows(client) for origin in origins})
 
 
-def _report_deleted(ctx: typer.Context, done: DeleteFlowsResult, skipped: Counter[str], *, is_failure: bool) -> None:
-    document = {"deleted": done.deleted, "index": done.index} | ({"skipped": skipped.total()} if skipped else {})
-    answer(ctx, document, f"deleted {done.deleted}")
+def _report_deleted(ctx: typer.Context, result: DeleteFlowsResult, skipped: Counter[str], *, is_failure: bool) -> None:
+    document = {"deleted": result.deleted, "index": result.index} | ({"skipped": skipped.total()} if skipped else {})
+    print_result(ctx, document, f"deleted {result.deleted}")
     for origin, count in sorted(skipped.items()):
-        flows, them = ("flow that belongs", "it") if count == 1 else ("flows that belong", "them")
-        complain(f"skipped {count:,} {flows} to {origin}: use --origin {quote(origin)} to delete {them}")
+        flows, pronoun = ("flow that belongs", "it") if count == 1 else ("flows that belong", "them")
+        print_error(f"skipped {count:,} {flows} to {origin}: use --origin {quote(origin)} to delete {pronoun}")
     if skipped and is_failure:
         raise typer.Exit(EXIT_FAILED)
 
 
-def _progress(done: DeleteProgress) -> None:
+def _print_progress(progress: DeleteProgress) -> None:
     """Prints the progress of a deletion, but only on a terminal and only if it takes more than one step."""
-    if sys.stderr.isatty() and done.looked_at < done.places:
-        print(f"deleted {done.deleted}, scanned {done.looked_at * 100 // done.places} % of the table", file=sys.stderr)
+    if sys.stderr.isatty() and progress.looked_at < progress.places:
+        print(
+            f"deleted {progress.deleted}, scanned {progress.looked_at * 100 // progress.places} % of the table",
+            file=sys.stderr,
+        )
 
 
-def report_cut(ctx: typer.Context, done: CutFlowsResult) -> None:
+def report_cut(ctx: typer.Context, result: CutFlowsResult) -> None:
     """Prints the result of `flow cut`. Raises Exit if records were marked but no gateway is connected to close the
     connections."""
-    document = {"cut": done.cut, "index": done.index, "gateways": done.gateways}
-    if done.cut and done.gateways == 0:
-        answer(ctx, document, f"{done.cut} {'record' if done.cut == 1 else 'records'} marked")
-        complain("no gateway is connected to this cluster, so no connections were closed in this datacenter")
+    document = {"cut": result.cut, "index": result.index, "gateways": result.gateways}
+    if result.cut and result.gateways == 0:
+        print_result(ctx, document, f"{result.cut} {'record' if result.cut == 1 else 'records'} marked")
+        print_error("no gateway is connected to this cluster, so no connections were closed in this datacenter")
         raise typer.Exit(EXIT_FAILED)
-    connected = f"; {done.gateways} {'gateway is' if done.gateways == 1 else 'gateways are'} connected"
-    answer(ctx, document, f"cut {done.cut}{connected if done.cut and done.gateways else ''}")
+    connected = f"; {result.gateways} {'gateway is' if result.gateways == 1 else 'gateways are'} connected"
+    print_result(ctx, document, f"cut {result.cut}{connected if result.cut and result.gateways else ''}")

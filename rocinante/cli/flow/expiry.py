@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from rocinante.cli.output import duration
+from rocinante.cli.output import format_duration
 from rocinante.errors import RocinanteError
 
 if TYPE_CHECKING:
@@ -24,14 +24,14 @@ def _now_ms() -> int:
     return int(time.time() * 1000)
 
 
-class ExpiryCheck:
+class ExpiredFlowCounter:
     """Counts written records that have already expired. Fetches the cluster time once, and only if a record has a
     deadline."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self.expired = 0
-        self.by_skew = 0
+        self.expired_by_skew = 0
         """Number of expired records whose deadline is still in the future according to the local clock."""
 
     @cached_property
@@ -47,10 +47,11 @@ class ExpiryCheck:
         for record in records:
             if record.deadline_ms and record.deadline_ms <= now_ms + self._skew_ms:
                 self.expired += 1
-                self.by_skew += record.deadline_ms > now_ms and self._skew_ms > _SKEW_MS_MAX
+                self.expired_by_skew += record.deadline_ms > now_ms and self._skew_ms > _SKEW_MS_MAX
 
-    def skew_problem(self) -> str:
-        flows = "1 flow" if self.by_skew == 1 else f"{self.by_skew:,} flows"
+    def describe_skew(self) -> str:
+        flows = "1 flow" if self.expired_by_skew == 1 else f"{self.expired_by_skew:,} flows"
         return (
-            f"{flows} had already expired on arrival: the cluster time is {duration(self._skew_ms)} ahead of the local clock; see `rocinante status`"
+            f"{flows} had already expired on arrival: the cluster time is {format_duration(self._skew_ms)} ahead of "
+            "the local clock; see `rocinante status`"
         )

@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 from rocinante.client import Client, FlowChange, FlowCounts, FlowEntry, FlowSelection
 from rocinante.client.types import FlowCount
 from rocinante.flows import FlowError, FlowRecord, FlowTuple, format_address, parse_endpoint, unpack_key
-from rocinante.flows.filter import Network, networks_of
+from rocinante.flows.filter import NetworkPrefix, parse_networks
 from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 
-_RANKS: Final[Mapping[str, Callable[[FlowRecord], int]]] = {
+_SORT_KEYS: Final[Mapping[str, Callable[[FlowRecord], int]]] = {
     "bytes": lambda record: -(record.bytes_original + record.bytes_reply),
     "packets": lambda record: -(record.packets_original + record.packets_reply),
     "updated": lambda record: -record.updated_ms,
@@ -33,22 +33,22 @@ class EndpointFilter(NamedTuple):
 
     address: str
     """The address or network to use in the server-side filter."""
-    networks: tuple[Network, ...]
+    networks: tuple[NetworkPrefix, ...]
     port: int | None
 
     @classmethod
     def parse(cls, text: str, field: str) -> EndpointFilter:
         """Parses IP, NETWORK, IP:PORT or [IPv6]:PORT into a filter. Raises FlowError."""
         try:
-            return cls(text, networks_of(text, field), None)
+            return cls(text, parse_networks(text, field), None)
         except FlowError:
             if text.count(":") != 1 and "]:" not in text:
                 raise
         address, port = parse_endpoint(text, field)
-        return cls(format_address(address), networks_of(format_address(address), field), port)
+        return cls(format_address(address), parse_networks(format_address(address), field), port)
 
     def matches(self, address: bytes, port: int) -> bool:
-        return self.port in (None, port) and any(network.has(address) for network in self.networks)
+        return self.port in (None, port) and any(network.contains(address) for network in self.networks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,49 +59,61 @@ class FlowQuery:
     selection: FlowSelection
     sources: Sequence[EndpointFilter] = ()
     destinations: Sequence[EndpointFilter] = ()
-    either: Sequence[EndpointFilter] = ()
+    either_endpoint: Sequence[EndpointFilter] = ()
 
     @property
-    def is_local(self) -> bool:
+    def needs_client_filter(self) -> bool:
         """Whether `selection` alone matches too many flows, so that the results must be filtered on the client."""
-        return bool(self.sources or self.destinations or self.either)
+        return bool(self.sources or self.destinations or self.either_endpoint)
 
-    def of_origin(self, origin: str) -> FlowQuery:
+    def with_origin(self, origin: str) -> FlowQuery:
         return replace(self, selection=replace(self.selection, origin=origin))
 
     def matches(self, flow: FlowTuple) -> bool:
         source, destination = (flow.source, flow.source_port), (flow.destination, flow.destination_port)
-        groups = ((self.sources, [source]), (self.destinations, [destination]), (self.either, [source, destination]))
-        return all(any(each.matches(*end) for each in group for end in ends) for group, ends in groups if group)
+        groups = (
+            (self.sources, [source]),
+            (self.destinations, [destination]),
+            (self.either_endpoint, [source, destination]),
+        )
+        return all(
+            any(endpoint_filter.matches(*endpoint) for endpoint_filter in group for endpoint in endpoints)
+            for group, endpoints in groups
+            if group
+        )
 
-    def entries(self, client: Client, *, stale: bool = False) -> Iterator[FlowEntry]:
-        listed = client.flows.list(self.selection, stale=stale)
-        return (entry for entry in listed if self.matches(entry.record.original)) if self.is_local else listed
+    def iter_entries(self, client: Client, *, stale: bool = False) -> Iterator[FlowEntry]:
+        entries = client.flows.list(self.selection, stale=stale)
+        return (
+            (entry for entry in entries if self.matches(entry.record.original)) if self.needs_client_filter else entries
+        )
 
-    def total(self, client: Client, *, stale: bool = False) -> int:
-        if self.is_local:
-            return sum(1 for _ in self.entries(client, stale=stale))
+    def count_flows(self, client: Client, *, stale: bool = False) -> int:
+        if self.needs_client_filter:
+            return sum(1 for _ in self.iter_entries(client, stale=stale))
         return client.flows.count(self.selection, stale=stale).flows
 
-    def counts(self, client: Client, *, stale: bool = False) -> FlowCounts:
+    def count_by_backend(self, client: Client, *, stale: bool = False) -> FlowCounts:
         """Counts the matching flows by backend and TCP state."""
-        if not self.is_local:
+        if not self.needs_client_filter:
             return client.flows.count(self.selection, by_backend=True, by_tcp_state=True, stale=stale)
-        records = (entry.record for entry in self.entries(client, stale=stale))
+        records = (entry.record for entry in self.iter_entries(client, stale=stale))
         groups = Counter((record.tcp_state, record.backend, record.backend_name) for record in records)
         return FlowCounts(groups.total(), tuple(FlowCount(flows, *group) for group, flows in groups.most_common()))
 
-    def first(self, client: Client, order: str, limit: int, *, stale: bool = False) -> Sequence[FlowEntry]:
+    def list_sorted(self, client: Client, order: str, limit: int, *, stale: bool = False) -> Sequence[FlowEntry]:
         limit = limit or FLOW_LIST_RECORDS_MAX
-        if not self.is_local:
+        if not self.needs_client_filter:
             return client.flows.first(order, self.selection, limit=limit, stale=stale)
-        return heapq.nsmallest(limit, self.entries(client, stale=stale), key=lambda entry: _RANKS[order](entry.record))
+        return heapq.nsmallest(
+            limit, self.iter_entries(client, stale=stale), key=lambda entry: _SORT_KEYS[order](entry.record)
+        )
 
-    def changes(self, watch: Iterable[FlowChange]) -> Iterator[FlowChange]:
+    def filter_changes(self, watch: Iterable[FlowChange]) -> Iterator[FlowChange]:
         """Yields the watch events that match the query. The key of a removed flow has no direction, so it may match in
         either direction."""
         for change in watch:
-            if not (self.is_local and (change.flows or change.keys)):
+            if not (self.needs_client_filter and (change.flows or change.keys)):
                 yield change
                 continue
             flows = tuple(entry for entry in change.flows if self.matches(entry.record.original))

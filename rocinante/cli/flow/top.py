@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rocinante import limits
 from rocinante.cli import bounds
-from rocinante.cli.flow.format import CSV_COLUMNS, csv_row
+from rocinante.cli.flow.format import CSV_COLUMNS, format_csv_row
 from rocinante.cli.flow.query import FlowQuery
-from rocinante.cli.output import Table, again_and_again, amount, say_json, show
+from rocinante.cli.output import OutputTable, format_amount, print_json, print_table, refresh_until_interrupted
 from rocinante.client.flow_messages import entry_to_json
 from rocinante.client.key_types import EventKind
 from rocinante.client.types import FlowEntry
@@ -41,58 +41,62 @@ if TYPE_CHECKING:
     from rocinante.flows import BatchInfo, FlowRecord
 
 TOP_COLUMNS: Final = ("BYTES/S", "PACKETS/S", "PROTO", "SOURCE", "DESTINATION", "STATE", "BACKEND", "ORIGIN")
-_TOP_NUMBERS: Final = ("BYTES/S", "PACKETS/S")
-_HEAD_LINES: Final = 4
+_TOP_NUMERIC_COLUMNS: Final = ("BYTES/S", "PACKETS/S")
+_HEADER_LINES: Final = 4
 """Screen lines not available for flows: the summary, the header row, the cursor line and one spare line."""
-_COUNTED: Final = struct.Struct(">8xQ8xQQQQ")
+_COUNTERS_STRUCT: Final = struct.Struct(">8xQ8xQQQQ")
 """Layout of the update time and the counters at the start of each flow value (flows/value.py)."""
 
 
-class _Update(NamedTuple):
+class _RateSample(NamedTuple):
     """The latest update of a flow and its rates since the previous update, summed over both directions."""
 
     value: bytes
     packets: int
     size_bytes: int
     updated_ms: int
-    came_ms: int
-    gap_ms: int = 1
-    packets_s: float = 0.0
-    bytes_s: float = 0.0
+    received_ms: int
+    interval_ms: int = 1
+    packets_per_s: float = 0.0
+    bytes_per_s: float = 0.0
 
     @classmethod
-    def after(cls, before: _Update | None, value: bytes, now_ms: int) -> _Update:
-        updated_ms, packets, size_bytes, packets_reply, bytes_reply = _COUNTED.unpack_from(value)
+    def from_update(cls, previous: _RateSample | None, value: bytes, now_ms: int) -> _RateSample:
+        updated_ms, packets, size_bytes, packets_reply, bytes_reply = _COUNTERS_STRUCT.unpack_from(value)
         packets, size_bytes = packets + packets_reply, size_bytes + bytes_reply
-        update = cls(value[:WIDE_BYTES], packets, size_bytes, updated_ms, now_ms)
-        if before is None or packets < before.packets or size_bytes < before.size_bytes:
-            return update
-        by_update = updated_ms > before.updated_ms > 0
-        gap_ms = max(1, updated_ms - before.updated_ms if by_update else now_ms - before.came_ms)
-        packets_s, bytes_s = packets - before.packets, size_bytes - before.size_bytes
-        return update._replace(gap_ms=gap_ms, packets_s=1000 * packets_s / gap_ms, bytes_s=1000 * bytes_s / gap_ms)
+        sample = cls(value[:WIDE_BYTES], packets, size_bytes, updated_ms, now_ms)
+        if previous is None or packets < previous.packets or size_bytes < previous.size_bytes:
+            return sample
+        has_timestamps = updated_ms > previous.updated_ms > 0
+        interval_ms = max(1, updated_ms - previous.updated_ms if has_timestamps else now_ms - previous.received_ms)
+        packets_per_s, bytes_per_s = packets - previous.packets, size_bytes - previous.size_bytes
+        return sample._replace(
+            interval_ms=interval_ms,
+            packets_per_s=1000 * packets_per_s / interval_ms,
+            bytes_per_s=1000 * bytes_per_s / interval_ms,
+        )
 
     def is_valid(self, now_ms: int) -> bool:
-        return now_ms - self.came_ms <= max(self.gap_ms * bounds.RATE_STALE_FACTOR, bounds.RATE_STALE_MS_MIN)
+        return now_ms - self.received_ms <= max(self.interval_ms * bounds.RATE_STALE_FACTOR, bounds.RATE_STALE_MS_MIN)
 
 
 class FlowRate(NamedTuple):
     record: FlowRecord
     origin: str
-    packets_s: float
-    bytes_s: float
+    packets_per_s: float
+    bytes_per_s: float
 
 
-class FlowRates:
+class FlowRateTracker:
     """Tracks the packet and byte rates of flows. Performs no I/O: callers pass the time from any monotonic clock. Not
     thread-safe."""
 
     def __init__(self, flows_max: int = bounds.RATE_FLOWS_MAX) -> None:
         """Creates a tracker for up to `flows_max` flows. At that limit, the least recently updated half is evicted."""
         self._flows_max = flows_max
-        self._flows: dict[tuple[str, bytes], _Update] = {}
+        self._flows: dict[tuple[str, bytes], _RateSample] = {}
         """Latest sample by origin and key, ordered from least to most recently updated."""
-        self.updates = self.forgotten = 0
+        self.updates = self.evicted = 0
 
     def __len__(self) -> int:
         return len(self._flows)
@@ -101,41 +105,52 @@ class FlowRates:
         """Discards all samples before a full sync, so that its counters are not compared with old ones."""
         self._flows.clear()
 
-    def put(
-        self, origin: str, batch: bytes, info: BatchInfo, now_ms: int, only: Callable[[FlowTuple], bool] | None = None
+    def add_batch(
+        self,
+        origin: str,
+        batch: bytes,
+        info: BatchInfo,
+        now_ms: int,
+        predicate: Callable[[FlowTuple], bool] | None = None,
     ) -> None:
         """Updates the rates from a validated batch. If `predicate` is set, only the flows that it accepts are used."""
-        pairs = [pair for pair in iter_pairs(batch, info) if only is None or only(unpack_record(*pair).original)]
+        pairs = [
+            pair for pair in iter_pairs(batch, info) if predicate is None or predicate(unpack_record(*pair).original)
+        ]
         self.updates += len(pairs)
         for key, value in dict(pairs).items():
-            before = self._flows.pop((origin, key), None)
+            previous = self._flows.pop((origin, key), None)
             if len(self._flows) >= self._flows_max:
-                self._forget_quiet()
-            self._flows[origin, key] = _Update.after(before, value, now_ms)
+                self._evict_idle_flows()
+            self._flows[origin, key] = _RateSample.from_update(previous, value, now_ms)
 
-    def forget(self, origin: str, keys: Iterable[bytes]) -> None:
+    def remove_flows(self, origin: str, keys: Iterable[bytes]) -> None:
         for key in keys:
             self._flows.pop((origin, key), None)
 
-    def _forget_quiet(self) -> None:
-        quiet = list(islice(self._flows, len(self._flows) // 2))
-        self.forgotten += len(quiet)
-        for name in quiet:
-            del self._flows[name]
+    def _evict_idle_flows(self) -> None:
+        idle_keys = list(islice(self._flows, len(self._flows) // 2))
+        self.evicted += len(idle_keys)
+        for flow_key in idle_keys:
+            del self._flows[flow_key]
 
-    def totals(self, now_ms: int) -> tuple[float, float]:
+    def get_total_rates(self, now_ms: int) -> tuple[float, float]:
         """Returns the total packets per second and bytes per second of all flows."""
-        valid = [update for update in self._flows.values() if update.is_valid(now_ms)]
-        return sum(update.packets_s for update in valid), sum(update.bytes_s for update in valid)
+        valid = [sample for sample in self._flows.values() if sample.is_valid(now_ms)]
+        return sum(sample.packets_per_s for sample in valid), sum(sample.bytes_per_s for sample in valid)
 
-    def top(self, count: int, now_ms: int, *, by_packets: bool = False) -> list[FlowRate]:
+    def get_top_flows(self, count: int, now_ms: int, *, by_packets: bool = False) -> list[FlowRate]:
         """Returns up to `count` flows with the highest rates, in descending order. Flows without a rate are omitted."""
         rate = attrgetter("packets_per_s" if by_packets else "bytes_per_s")
-        busy = ((rate(each), name, each) for name, each in self._flows.items() if rate(each) and each.is_valid(now_ms))
-        best = nlargest(count, busy, key=itemgetter(0))
+        candidates = (
+            (rate(sample), flow_key, sample)
+            for flow_key, sample in self._flows.items()
+            if rate(sample) and sample.is_valid(now_ms)
+        )
+        top_flows = nlargest(count, candidates, key=itemgetter(0))
         return [
-            FlowRate(unpack_record(key, each.value), origin, each.packets_s, each.bytes_s)
-            for _, (origin, key), each in best
+            FlowRate(unpack_record(key, sample.value), origin, sample.packets_per_s, sample.bytes_per_s)
+            for _, (origin, key), sample in top_flows
         ]
 
 
@@ -143,27 +158,27 @@ def _now_ms() -> int:
     return int(time.monotonic() * 1000)
 
 
-class Top:
+class FlowRateMonitor:
     """Computes flow rates from a watch in a background thread. `error` is set if the watch fails."""
 
     def __init__(self, client: Client, query: FlowQuery, *, by_packets: bool, timeout_s: float) -> None:
         """Starts a watch for `query`. `timeout_s` is how long the watch waits for an unresponsive cluster."""
         self._client, self._timeout_s = client, timeout_s
         self._selection = selection = query.selection
-        self._only = query.matches if query.is_local else None
+        self._predicate = query.matches if query.needs_client_filter else None
         self._by_packets = by_packets
         self._lock = threading.Lock()
-        self._rates = FlowRates()
+        self._rates = FlowRateTracker()
         self._thread = threading.Thread(target=self._run, name="flow-top", daemon=True)
         self._ended = threading.Event()
         self._stopping = False
         self.error: RocinanteError | None = None
-        with_table = client.cluster.status().flows <= bounds.CLI_TOP_SNAPSHOT_FLOWS_MAX
-        self._with_table = with_table
-        self._watch = client.flows.watch(selection, snapshot=with_table, batches=True, timeout_s=timeout_s)
+        with_snapshot = client.cluster.status().flows <= bounds.CLI_TOP_SNAPSHOT_FLOWS_MAX
+        self._with_snapshot = with_snapshot
+        self._watch = client.flows.watch(selection, snapshot=with_snapshot, batches=True, timeout_s=timeout_s)
 
     @contextmanager
-    def running(self) -> Iterator[Top]:
+    def running(self) -> Iterator[FlowRateMonitor]:
         self._thread.start()
         try:
             yield self
@@ -178,22 +193,25 @@ class Top:
         if self.error is not None:
             raise self.error
 
-    def busiest(self, count: int) -> list[FlowRate]:
+    def get_top_flows(self, count: int) -> list[FlowRate]:
         with self._lock:
-            return self._rates.top(count, _now_ms(), by_packets=self._by_packets)
+            return self._rates.get_top_flows(count, _now_ms(), by_packets=self._by_packets)
 
-    def summary(self) -> str:
+    def format_summary(self) -> str:
         with self._lock:
-            packets_s, bytes_s = self._rates.totals(_now_ms())
+            packets_per_s, bytes_per_s = self._rates.get_total_rates(_now_ms())
             flows, updates = len(self._rates), self._rates.updates
-        return f"{flows} flows, {updates} updates: {amount(bytes_s)}B/s, {amount(packets_s)} packets/s"
+        return (
+            f"{flows} flows, {updates} updates: {format_amount(bytes_per_s)}B/s, "
+            f"{format_amount(packets_per_s)} packets/s"
+        )
 
     def _run(self) -> None:
         try:
             while not self._stopping:
                 try:
                     for change in self._watch:
-                        self._take(change)
+                        self._apply_change(change)
                     return
                 except OutOfRange:  # the watch fell behind, but later counters include the missed updates
                     self._watch = self._client.flows.watch(self._selection, batches=True, timeout_s=self._timeout_s)
@@ -203,47 +221,56 @@ class Top:
         finally:
             self._ended.set()
 
-    def _take(self, change: FlowChange) -> None:
+    def _apply_change(self, change: FlowChange) -> None:
         with self._lock:
             if change.kind is EventKind.PUT:
-                most = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
-                info = validate_batch(change.batch, **most)
-                self._rates.put(change.origin, change.batch, info, _now_ms(), self._only)
+                batch_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
+                info = validate_batch(change.batch, **batch_limits)
+                self._rates.add_batch(change.origin, change.batch, info, _now_ms(), self._predicate)
             elif change.kind is EventKind.RESET:
                 self._rates.clear()
             else:
-                self._rates.forget(change.origin, change.keys)
+                self._rates.remove_flows(change.origin, change.keys)
 
 
-def show_once(top: Top, count: int, seconds: float, *, json: bool) -> None:
+def show_once(monitor: FlowRateMonitor, count: int, seconds: float, *, json: bool) -> None:
     """Watches for `seconds` and then prints the busiest flows once."""
-    with top.running():
-        top.wait(seconds)
-        busiest = top.busiest(count)
+    with monitor.running():
+        monitor.wait(seconds)
+        top_flows = monitor.get_top_flows(count)
         if json:
-            say_json([_to_json(rate) for rate in busiest])
+            print_json([_rate_to_json(rate) for rate in top_flows])
         else:
-            export = Table(("bytes_per_second", "packets_per_second", *CSV_COLUMNS), map(_csv_row, busiest))
-            show(Table(TOP_COLUMNS, map(_top_row, busiest), _TOP_NUMBERS, export=export))
+            export = OutputTable(
+                ("bytes_per_second", "packets_per_second", *CSV_COLUMNS), map(_format_csv_row, top_flows)
+            )
+            print_table(
+                OutputTable(TOP_COLUMNS, map(_format_top_row, top_flows), _TOP_NUMERIC_COLUMNS, csv_table=export)
+            )
 
 
-def show_live(top: Top, count: int | None, seconds: float) -> None:
+def show_live(monitor: FlowRateMonitor, count: int | None, seconds: float) -> None:
     """Refreshes a table of the busiest flows until Ctrl-C, showing as many as fit on the terminal."""
 
-    def look() -> Callable[[], None]:
-        room = max(1, get_terminal_size().lines - _HEAD_LINES)
-        rows = [_top_row(rate) for rate in top.busiest(min(room, count or room))]
-        return partial(show, Table(TOP_COLUMNS, rows, _TOP_NUMBERS, ("ORIGIN", "STATE")), top.summary(), "")
+    def poll() -> Callable[[], None]:
+        rows_max = max(1, get_terminal_size().lines - _HEADER_LINES)
+        rows = [_format_top_row(rate) for rate in monitor.get_top_flows(min(rows_max, count or rows_max))]
+        return partial(
+            print_table,
+            OutputTable(TOP_COLUMNS, rows, _TOP_NUMERIC_COLUMNS, ("ORIGIN", "STATE")),
+            monitor.format_summary(),
+            "",
+        )
 
-    with top.running():
-        again_and_again(look, seconds, wait=top.wait)
+    with monitor.running():
+        refresh_until_interrupted(poll, seconds, wait=monitor.wait)
 
 
-def _top_row(rate: FlowRate) -> list[str]:
+def _format_top_row(rate: FlowRate) -> list[str]:
     record, original = rate.record, rate.record.original
     return [
-        amount(rate.bytes_s),
-        amount(rate.packets_s),
+        format_amount(rate.bytes_per_s),
+        format_amount(rate.packets_per_s),
         PROTOCOL_NAMES.get(original.protocol, str(original.protocol)),
         format_endpoint(original.source, original.source_port),
         format_endpoint(original.destination, original.destination_port),
@@ -253,11 +280,11 @@ def _top_row(rate: FlowRate) -> list[str]:
     ]
 
 
-def _csv_row(rate: FlowRate) -> list[Any]:
+def _format_csv_row(rate: FlowRate) -> list[Any]:
     entry = FlowEntry(rate.record, rate.origin, rate.record.key.hex())
-    return [round(rate.bytes_s, 1), round(rate.packets_s, 1), *csv_row(entry)]
+    return [round(rate.bytes_per_s, 1), round(rate.packets_per_s, 1), *format_csv_row(entry)]
 
 
-def _to_json(rate: FlowRate) -> dict[str, Any]:
+def _rate_to_json(rate: FlowRate) -> dict[str, Any]:
     entry = entry_to_json(FlowEntry(rate.record, rate.origin, rate.record.key.hex()))
-    return {"bytes_per_second": round(rate.bytes_s, 1), "packets_per_second": round(rate.packets_s, 1), **entry}
+    return {"bytes_per_second": round(rate.bytes_per_s, 1), "packets_per_second": round(rate.packets_per_s, 1), **entry}

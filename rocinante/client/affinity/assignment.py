@@ -52,7 +52,7 @@ class AffinityStats:
         }
 
 
-class Phase(Enum):
+class AssignmentPhase(Enum):
     PENDING = auto()
     """A write is queued or in flight."""
     CONFIRMED = auto()
@@ -65,7 +65,7 @@ class Phase(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Release:
+class ReleaseRequest:
     """A request to delete a flow record. Later assignments of the flow keep a reference to it, because it must be sent
     before their claims."""
 
@@ -76,7 +76,7 @@ class Release:
 
 
 @dataclass(slots=True, eq=False)
-class Assignment:
+class FlowAssignment:
     """The backend assignment of a flow that this process uses.
 
     Times are monotonic seconds. Guarded by the table's lock, except that lookups read `backend` and write `last_used_s`
@@ -85,11 +85,11 @@ class Assignment:
     key: bytes
     source: FlowTuple | FlowEntry
     """The flow tuple, or the flow's mirror entry, which is decoded lazily."""
-    phase: Phase
+    phase: AssignmentPhase
     choice: Backend | None
     """The locally chosen backend while a write is pending, then the backend confirmed by the cluster. None if the flow
     is released."""
-    used_s: float
+    last_used_s: float
     backend: Backend | None = None
     """The backend returned by lock-free lookups. If None, the lookup takes the slow path through the table."""
     index: int = 0
@@ -100,16 +100,16 @@ class Assignment:
     """Best known expiry time of the flow record."""
     renewed_s: float = 0.0
     """Time of the last renewal. The flow is renewed again only if it is used after this time."""
-    failed: frozenset[Backend] = frozenset()
+    failed_backends: frozenset[Backend] = frozenset()
     """Failed backends that the pending write may replace. Repeated reassignments during an outage add more than one."""
-    expected: Backend | None = None
+    expected_backend: Backend | None = None
     """The backend that a pending compare-and-set expects the record to have."""
-    release: Release | None = None
+    release: ReleaseRequest | None = None
     is_changed: bool = False
     """Whether the mirror has reported a change to the flow that has not been processed yet."""
     is_deleted: bool = False
     """Whether the last change reported by the mirror was a deletion."""
-    waiters: Future[None] | None = None
+    write_future: Future[None] | None = None
     """Future that is resolved when callers should stop waiting for the pending write."""
 
     @property
@@ -117,5 +117,5 @@ class Assignment:
         return self.source if isinstance(self.source, FlowTuple) else self.source.record.original
 
     @property
-    def pending_release(self) -> Release | None:
+    def pending_release(self) -> ReleaseRequest | None:
         return None if self.release is None or self.release.is_done else self.release

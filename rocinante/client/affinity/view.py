@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FlowSelection
 from rocinante.client.key_types import EventKind
-from rocinante.client.mirror.flow_mirror import FlowCopy
+from rocinante.client.mirror.flow_mirror import LocalFlowMirror
 from rocinante.client.mirror.table import MirroredFlow
 from rocinante.client.types import FlowChange
 from rocinante.errors import RocinanteError
@@ -18,7 +18,7 @@ from rocinante.limits import FLOW_BATCH_RECORDS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
 
 
-class Listener(Protocol):
+class MirrorListener(Protocol):
     """Receives change notifications from an `AffinityMirror`, on the mirror's thread."""
 
     def on_changed(self, keys: Iterable[bytes], *, is_deleted: bool) -> None:
@@ -32,15 +32,15 @@ class Listener(Protocol):
         Individual changes may not have been reported."""
 
 
-class AffinityMirror(FlowCopy):
+class AffinityMirror(LocalFlowMirror):
     """A flow mirror that loads in the background and reports changes to a listener."""
 
     def __init__(
-        self, connection: Connection, selection: FlowSelection | None, bytes_max: int, listener: Listener
+        self, connection: Connection, selection: FlowSelection | None, bytes_max: int, listener: MirrorListener
     ) -> None:
         self._listener = listener
         super().__init__(
-            connection, selection, columns_only=False, bytes_max=bytes_max, on_change=self._report, timeout_s=0
+            connection, selection, columns_only=False, bytes_max=bytes_max, on_change=self._report_change, timeout_s=0
         )
 
     def find(self, flow: Any) -> MirroredFlow | None:
@@ -52,17 +52,17 @@ class AffinityMirror(FlowCopy):
         except RocinanteError:
             return None
 
-    def _report(self, change: FlowChange) -> None:
+    def _report_change(self, change: FlowChange) -> None:
         keys: Iterable[bytes] = change.keys
         if change.batch:
             info = validate_batch(change.batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=GRPC_MESSAGE_BYTES_MAX)
             keys = (key for key, _ in iter_pairs(change.batch, info))
         self._listener.on_changed(keys, is_deleted=change.kind is EventKind.DELETE)
 
-    def _take(self, response: flow_pb2.WatchFlowsResponse) -> None:
-        super()._take(response)
-        if self._next is None:
+    def _apply_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
+        super()._apply_response(response)
+        if self._loading_table is None:
             self._listener.on_progress(self._position)
 
-    def _told_all(self, table: Any) -> None:
+    def _report_full_load(self, table: Any) -> None:
         self._listener.on_loaded(table.index, time.monotonic() - self.age_s)

@@ -25,185 +25,187 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-class Code(greenlet):  # type: ignore[misc]  # it has no types
+class ClientGreenlet(greenlet):  # type: ignore[misc]  # it has no types
     """A greenlet that runs synchronous client code on behalf of an asyncio task."""
 
     def __init__(self, function: Callable[[], Any]) -> None:
-        self.runner = getcurrent()
-        super().__init__(function, self.runner)
-        self.gr_context = self.runner.gr_context
+        self.task_greenlet = getcurrent()
+        super().__init__(function, self.task_greenlet)
+        self.gr_context = self.task_greenlet.gr_context
 
-    def until(self, future: Any, timeout_s: float | None) -> bool:
-        return bool(self.runner.switch(_until(future, timeout_s)))
+    def wait_for(self, future: Any, timeout_s: float | None) -> bool:
+        return bool(self.task_greenlet.switch(_await_future(future, timeout_s)))
 
-    def aside(self, function: Callable[[], T]) -> T:
-        return cast(T, self.runner.switch(asyncio.to_thread(function)))
+    def run_blocking(self, function: Callable[[], T]) -> T:
+        return cast(T, self.task_greenlet.switch(asyncio.to_thread(function)))
 
-    def soon(self, function: Callable[[], object]) -> None:
+    def call_soon(self, function: Callable[[], object]) -> None:
         asyncio.get_running_loop().call_soon(function)
 
 
-class _Wakeups:
+class _WakeupBatcher:
     """Wakes the waiting tasks of one event loop in batches. Waking a loop from another thread costs a system call, so
     tasks whose responses arrive together share one wakeup."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._wake_loop = loop.call_soon_threadsafe
-        self._done: deque[asyncio.Future[bool]] = deque()
-        self._is_due = False
+        self._call_soon_threadsafe = loop.call_soon_threadsafe
+        self._ready_waiters: deque[asyncio.Future[bool]] = deque()
+        self._is_scheduled = False
 
-    def add(self, done: asyncio.Future[bool]) -> None:
+    def add(self, waiter: asyncio.Future[bool]) -> None:
         """Schedules a waiting task's future to be resolved on the event loop. Thread-safe."""
-        self._done.append(done)
-        if not self._is_due:
-            self._is_due = True
+        self._ready_waiters.append(waiter)
+        if not self._is_scheduled:
+            self._is_scheduled = True
             try:
-                self._wake_loop(self._wake)
+                self._call_soon_threadsafe(self._wake_waiters)
             except RuntimeError:  # the loop is closed, so no tasks are waiting
                 return
 
-    def _wake(self) -> None:
-        self._is_due = False  # clear first, so that futures added from now on schedule another wakeup
-        while self._done:
-            _settle(self._done.popleft(), True)
+    def _wake_waiters(self) -> None:
+        self._is_scheduled = False  # clear first, so that futures added from now on schedule another wakeup
+        while self._ready_waiters:
+            _resolve_waiter(self._ready_waiters.popleft(), True)
 
 
-_wakeups: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Wakeups]] = WeakKeyDictionary()
+_wakeup_batchers: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _WakeupBatcher]] = WeakKeyDictionary()
 
 
-def _settle(done: asyncio.Future[bool], is_in_time: bool) -> None:
-    if not done.done():
-        done.set_result(is_in_time)
+def _resolve_waiter(waiter: asyncio.Future[bool], is_completed: bool) -> None:
+    if not waiter.done():
+        waiter.set_result(is_completed)
 
 
-async def _until(future: Any, timeout_s: float | None) -> bool:
+async def _await_future(future: Any, timeout_s: float | None) -> bool:
     loop = asyncio.get_running_loop()
-    done: asyncio.Future[bool] = loop.create_future()
-    wakeups = _wakeups.get(loop) or _wakeups.setdefault(loop, _Wakeups(loop))
-    future.add_done_callback(lambda _future: wakeups.add(done))
+    waiter: asyncio.Future[bool] = loop.create_future()
+    batcher = _wakeup_batchers.get(loop) or _wakeup_batchers.setdefault(loop, _WakeupBatcher(loop))
+    future.add_done_callback(lambda _future: batcher.add(waiter))
     if timeout_s is None:
-        return await done
-    timer = loop.call_later(timeout_s, _settle, done, False)
+        return await waiter
+    timer = loop.call_later(timeout_s, _resolve_waiter, waiter, False)
     try:
-        return await done
+        return await waiter
     finally:
         timer.cancel()
 
 
-def _current() -> Code | None:
-    code = getcurrent()
-    return code if isinstance(code, Code) else None
+def _get_current_greenlet() -> ClientGreenlet | None:
+    client_greenlet = getcurrent()
+    return client_greenlet if isinstance(client_greenlet, ClientGreenlet) else None
 
 
-sync.present_task = _current
+sync.current_task = _get_current_greenlet
 
 
-async def run(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_in_greenlet(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Runs a synchronous client function in a greenlet, and returns its result or raises its exception."""
-    code = Code(lambda: function(*args, **kwargs))
-    found = code.switch()
-    return cast(T, found if code.dead else await finish(code, found))
+    client_greenlet = ClientGreenlet(lambda: function(*args, **kwargs))
+    result = client_greenlet.switch()
+    return cast(T, result if client_greenlet.dead else await drive_greenlet(client_greenlet, result))
 
 
-async def finish(code: Code, found: Any) -> Any:
+async def drive_greenlet(client_greenlet: ClientGreenlet, result: Any) -> Any:
     """Awaits each awaitable that the greenlet yields until the greenlet finishes, and returns its result."""
-    while not code.dead:
+    while not client_greenlet.dead:
         try:
-            value = await cast(Awaitable[Any], found)
+            value = await cast(Awaitable[Any], result)
         except BaseException:  # noqa: BLE001  # re-raised in the greenlet at the point where it waits
-            found = code.throw(*sys.exc_info())
+            result = client_greenlet.throw(*sys.exc_info())
         else:
-            found = code.switch(value)
-    return found
+            result = client_greenlet.switch(value)
+    return result
 
 
-class Part:
+class AsyncWrapper:
     """Base class for asyncio wrappers of synchronous client objects. Subclasses define their methods with the `wrap_*`
     functions in this module."""
 
     def __init__(self, made: Any) -> None:
-        self._part = made
+        self._wrapped = made
 
 
-class ClosingPart(Part):
+class AsyncContextWrapper(AsyncWrapper):
     """An asyncio wrapper that is also an asynchronous context manager."""
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *error: Any) -> None:
-        await run(self._part.__exit__, *error)
+        await run_in_greenlet(self._wrapped.__exit__, *error)
 
 
-def awaited(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+def wrap_blocking(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Wraps a blocking client method as a coroutine method of an `AsyncWrapper`."""
 
-    async def call(self: Part, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await run(method, self._part, *args, **kwargs)
+    async def call(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await run_in_greenlet(method, self._wrapped, *args, **kwargs)
 
     update_wrapper(call, method)
     return call
 
 
-def made(kind: Callable[[T], R], method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], R]:
+def wrap_factory(
+    wrapper_type: Callable[[T], R], method: Callable[Concatenate[Any, P], T]
+) -> Callable[Concatenate[Any, P], R]:
     """Wraps a non-blocking client method as an `AsyncWrapper` method that converts its result with `wrapper_type`."""
 
-    def call(self: Part, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return kind(method(self._part, *args, **kwargs))
+    def call(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return wrapper_type(method(self._wrapped, *args, **kwargs))
 
     update_wrapper(call, method)
     return call
 
 
-def at_once(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def wrap_nonblocking(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     """Wraps a non-blocking client method as a regular method of an `AsyncWrapper`."""
-    return made(lambda result: result, method)
+    return wrap_factory(lambda result: result, method)
 
 
-def same(shown: Callable[[Any], T]) -> T:
+def wrap_property(client_property: Callable[[Any], T]) -> T:
     """Wraps a property of a client object as a read-only property of an `AsyncWrapper`."""
-    found: Any = shown
-    made: Any = property(lambda part: found.fget(part._part), doc=found.__doc__)
-    return made  # type: ignore[no-any-return]  # type checkers see the property as its value
+    original: Any = client_property
+    forwarding_property: Any = property(lambda wrapper: original.fget(wrapper._wrapped), doc=original.__doc__)
+    return forwarding_property  # type: ignore[no-any-return]  # type checkers see the property as its value
 
 
 # --- paginated lists and watches
 
-_END: Final = object()
+_END_OF_ITERATION: Final = object()
 
 
-class Each(Part, AsyncIterator[T], Generic[T]):
+class AsyncClientIterator(AsyncWrapper, AsyncIterator[T], Generic[T]):
     """Asynchronous iterator over a synchronous client iterator. A canceled step continues in the background, and the
     next step returns its item."""
 
     def __init__(self, source: Iterator[T]) -> None:
         super().__init__(source)
-        self._step: asyncio.Future[Any] | None = None
+        self._pending_step: asyncio.Future[Any] | None = None
 
     async def __anext__(self) -> T:
-        if self._step is None:
-            code = Code(lambda: next(self._part, _END))
-            found = code.switch()
-            if not code.dead:
-                self._step = asyncio.ensure_future(finish(code, found))
-        if self._step is not None:
+        if self._pending_step is None:
+            client_greenlet = ClientGreenlet(lambda: next(self._wrapped, _END_OF_ITERATION))
+            result = client_greenlet.switch()
+            if not client_greenlet.dead:
+                self._pending_step = asyncio.ensure_future(drive_greenlet(client_greenlet, result))
+        if self._pending_step is not None:
             try:
-                found = await asyncio.shield(self._step)
+                result = await asyncio.shield(self._pending_step)
             finally:
-                if self._step.done():
-                    self._step = None
-        if found is _END:
+                if self._pending_step.done():
+                    self._pending_step = None
+        if result is _END_OF_ITERATION:
             raise StopAsyncIteration
-        item: T = found
+        item: T = result
         return item
 
 
-class _Watch(Each[T]):
+class _AsyncWatch(AsyncClientIterator[T]):
     """Base class for asynchronous watches. Closing the watch ends the iteration."""
 
     def close(self) -> None:
         """Closes the watch and ends the iteration. Idempotent."""
-        self._part.close()
+        self._wrapped.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -212,19 +214,19 @@ class _Watch(Each[T]):
         self.close()
 
 
-class KvWatch(_Watch[KvEvent]):
+class KvWatch(_AsyncWatch[KvEvent]):
     """Asynchronous version of `rocinante.client.KvWatch`."""
 
-    next_revision = same(kv_watch.KvWatch.next_revision)
+    next_revision = wrap_property(kv_watch.KvWatch.next_revision)
 
 
-class FlowWatch(_Watch[FlowChange]):
+class FlowWatch(_AsyncWatch[FlowChange]):
     """Asynchronous version of `rocinante.client.FlowWatch`."""
 
-    index = same(log_watch.FlowWatch.index)
+    index = wrap_property(log_watch.FlowWatch.index)
 
 
-class StickWatch(_Watch[sticks.StickChange]):
+class StickWatch(_AsyncWatch[sticks.StickChange]):
     """Asynchronous version of `rocinante.client.StickWatch`."""
 
-    index = same(sticks.StickWatch.index)
+    index = wrap_property(sticks.StickWatch.index)

@@ -26,84 +26,84 @@ from rocinante import client as sync_client
 from rocinante.client import cluster, flows, kv, limits, lock, sticks, txn
 from rocinante.client.affinity import affinity
 from rocinante.client.aio.bridge import (
-    ClosingPart,
-    Each,
+    AsyncClientIterator,
+    AsyncContextWrapper,
+    AsyncWrapper,
     FlowWatch,
     KvWatch,
-    Part,
     StickWatch,
-    at_once,
-    awaited,
-    made,
-    run,
-    same,
+    run_in_greenlet,
+    wrap_blocking,
+    wrap_factory,
+    wrap_nonblocking,
+    wrap_property,
 )
 from rocinante.client.connection import Options
 from rocinante.client.flow_lookup import FlowsFound
 from rocinante.client.flow_messages import Flow
-from rocinante.client.flow_updates import FlowOutcome, FlowOutcomes, Records
-from rocinante.client.flows import WriteOptions
+from rocinante.client.flow_updates import FlowOutcome, FlowOutcomes, FlowRecords
+from rocinante.client.flows import FlowWriteOptions
 from rocinante.client.key_types import DeleteResult, PutResult, Ttl, TxnResult
 from rocinante.client.mirror import flow_mirror, key_mirror
 from rocinante.client.mirror.shared import mirror
-from rocinante.client.sync import result_of
+from rocinante.client.sync import wait_for_result
 from rocinante.client.types import DeleteFlowsResult, PutFlowsResult
 from rocinante.client.writer import writer
-from rocinante.client.writer.pending import Given, WriterCounters
+from rocinante.client.writer.pending import FlowInput, WriterCounters
 from rocinante.flows import Backend, FlowColumns, FlowRecord, FlowTuple
 
 
-class _Closes(Protocol):
+class _AsyncClosable(Protocol):
     async def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=_Closes)
+C = TypeVar("C", bound=_AsyncClosable)
 P = ParamSpec("P")
 
 
-class Opening(Awaitable[C], Generic[C]):
+class AsyncOpener(Awaitable[C], Generic[C]):
     """An awaitable that opens a resource such as a mirror. Use it with `async with`, or `await` it and close the result
     explicitly."""
 
     def __init__(self, make: Callable[[], C]) -> None:
-        self._make = make
-        self._made: C | None = None
+        self._factory = make
+        self._resource: C | None = None
 
     def __await__(self) -> Generator[Any, None, C]:
-        return run(self._make).__await__()
+        return run_in_greenlet(self._factory).__await__()
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(f"cannot access {name!r} before the object is open: `await` it or use `async with`")
 
     async def __aenter__(self) -> C:
-        self._made = await self
-        return self._made
+        self._resource = await self
+        return self._resource
 
     async def __aexit__(self, *_error: object) -> None:
-        if self._made is not None:
-            await self._made.close()
+        if self._resource is not None:
+            await self._resource.close()
 
 
-def opening(
-    _kind: Callable[..., C], method: Callable[Concatenate[Any, P], Any]
-) -> Callable[Concatenate[Any, P], Opening[C]]:
+def wrap_mirror_factory(
+    _mirror_type: Callable[..., C], method: Callable[Concatenate[Any, P], Any]
+) -> Callable[Concatenate[Any, P], AsyncOpener[C]]:
     """Wraps a client method that blocks until a mirror is loaded as a method that returns an `AsyncOpener`."""
 
-    def call(self: Part, /, *args: P.args, **kwargs: P.kwargs) -> Opening[C]:
-        return Opening(partial(method, self._part, *args, **kwargs))
+    def call(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> AsyncOpener[C]:
+        return AsyncOpener(partial(method, self._wrapped, *args, **kwargs))
 
     update_wrapper(call, method)
     return call
 
 
-class _Ends:
+class _AsyncCloseMixin:
     """Mixin that adds asynchronous closing to the flow and key mirrors."""
 
     end: Callable[[], None]
 
     async def close(self) -> None:
         """Closes the mirror and frees its memory. Idempotent."""
-        await run(self.end)
+        await run_in_greenlet(self.end)
 
     async def __aenter__(self) -> Self:
         return self
@@ -112,7 +112,7 @@ class _Ends:
         await self.close()
 
 
-class FlowMirror(_Ends, flow_mirror.FlowMirror):  # type: ignore[misc]  # `close` and `wait` are coroutines here
+class FlowMirror(_AsyncCloseMixin, flow_mirror.FlowMirror):  # type: ignore[misc]  # `close` and `wait` are coroutines here
     """Asynchronous version of `rocinante.client.FlowMirror`. `on_change` runs on the mirror's thread, not in the event
     loop."""
 
@@ -120,18 +120,18 @@ class FlowMirror(_Ends, flow_mirror.FlowMirror):  # type: ignore[misc]  # `close
         self, written: int | PutFlowsResult | DeleteFlowsResult = 0, *, timeout_s: float | None = None
     ) -> int:
         """Waits until the mirror has applied a write, given as a log index or as the write's result."""
-        return await run(super().wait, written, timeout_s=timeout_s)
+        return await run_in_greenlet(super().wait, written, timeout_s=timeout_s)
 
 
-class FlowCopy(FlowMirror, flow_mirror.FlowCopy):  # type: ignore[misc]
+class AsyncLocalFlowMirror(FlowMirror, flow_mirror.LocalFlowMirror):  # type: ignore[misc]
     """Asynchronous flow mirror that is private to this process."""
 
 
-class SharedFlowMirror(FlowMirror, mirror.SharedFlowMirror):  # type: ignore[misc]
+class AsyncSharedFlowMirror(FlowMirror, mirror.SharedFlowMirror):  # type: ignore[misc]
     """Asynchronous flow mirror that is shared between processes."""
 
 
-class KeyMirror(_Ends, key_mirror.KeyMirror):  # type: ignore[misc]
+class KeyMirror(_AsyncCloseMixin, key_mirror.KeyMirror):  # type: ignore[misc]
     """Asynchronous version of `rocinante.client.KeyMirror`. `on_change` runs on the mirror's thread, not in the event
     loop."""
 
@@ -139,7 +139,7 @@ class KeyMirror(_Ends, key_mirror.KeyMirror):  # type: ignore[misc]
         self, written: int | PutResult | DeleteResult | TxnResult = 0, *, timeout_s: float | None = None
     ) -> int:
         """Waits until the mirror has applied a write, given as a revision or as the write's result."""
-        return await run(super().wait, written, timeout_s=timeout_s)
+        return await run_in_greenlet(super().wait, written, timeout_s=timeout_s)
 
 
 class Txn(txn.Txn):
@@ -147,122 +147,122 @@ class Txn(txn.Txn):
 
     async def commit(self, *, timeout_s: float | None = None) -> TxnResult:  # type: ignore[override]
         """Commits the transaction. It is applied at most once."""
-        return await run(super().commit, timeout_s=timeout_s)
+        return await run_in_greenlet(super().commit, timeout_s=timeout_s)
 
 
-class _Kv(kv.Kv):
-    def _mirror_kind(self) -> Any:
+class _KvWithAsyncMirror(kv.KvClient):
+    def _get_mirror_class(self) -> Any:
         return KeyMirror
 
 
-class Lock(ClosingPart):
+class AsyncLock(AsyncContextWrapper):
     """Asynchronous version of the distributed lock from `client.kv.lock`. `on_lost` runs on another thread, not in the
     event loop."""
 
-    _part: lock.Lock
-    acquire = awaited(lock.Lock.acquire)
-    release = awaited(lock.Lock.release)
-    is_held = same(lock.Lock.is_held)
+    _wrapped: lock.DistributedLock
+    acquire = wrap_blocking(lock.DistributedLock.acquire)
+    release = wrap_blocking(lock.DistributedLock.release)
+    is_held = wrap_property(lock.DistributedLock.is_held)
 
     async def __aenter__(self) -> Self:
-        await run(self._part.__enter__)
+        await run_in_greenlet(self._wrapped.__enter__)
         return self
 
     @property
     def key(self) -> bytes:
         """The key that represents the lock holder."""
-        return self._part.key
+        return self._wrapped.key
 
     @property
     def fence(self) -> int:
         """The fencing token, which increases with each new lock holder."""
-        return self._part.fence
+        return self._wrapped.fence
 
 
-class Kv(Part):
+class AsyncKv(AsyncWrapper):
     """Asynchronous key-value API (`client.kv`)."""
 
-    put = awaited(kv.Kv.put)
-    get = awaited(kv.Kv.get)
-    range = awaited(kv.Kv.range)
-    prefix = made(Each, kv.Kv.prefix)
-    pages = made(Each, kv.Kv.pages)
-    delete = awaited(kv.Kv.delete)
-    compact = awaited(kv.Kv.compact)
-    lock = made(Lock, kv.Kv.lock)
-    watch = made(KvWatch, kv.Kv.watch)
-    mirror = opening(KeyMirror, kv.Kv.mirror)
+    put = wrap_blocking(kv.KvClient.put)
+    get = wrap_blocking(kv.KvClient.get)
+    range = wrap_blocking(kv.KvClient.range)
+    prefix = wrap_factory(AsyncClientIterator, kv.KvClient.prefix)
+    pages = wrap_factory(AsyncClientIterator, kv.KvClient.pages)
+    delete = wrap_blocking(kv.KvClient.delete)
+    compact = wrap_blocking(kv.KvClient.compact)
+    lock = wrap_factory(AsyncLock, kv.KvClient.lock)
+    watch = wrap_factory(KvWatch, kv.KvClient.watch)
+    mirror = wrap_mirror_factory(KeyMirror, kv.KvClient.mirror)
 
     def txn(self) -> Txn:
         """Returns a transaction builder: `await kv.txn().when(...).then(...).commit()`."""
-        return Txn(self._part._connection)
+        return Txn(self._wrapped._connection)
 
 
-class FlowWriter(ClosingPart):
+class FlowWriter(AsyncContextWrapper):
     """Asynchronous version of `rocinante.client.FlowWriter`. The batches are still sent by the writer's thread."""
 
-    _part: writer.FlowWriter
-    put = awaited(writer.FlowWriter.put)
-    barrier = awaited(writer.FlowWriter.barrier)
-    flush = awaited(writer.FlowWriter.flush)
-    close = awaited(writer.FlowWriter.close)
-    metrics = at_once(writer.FlowWriter.metrics)
-    waiting = same(writer.FlowWriter.waiting)
-    under_way = same(writer.FlowWriter.under_way)
+    _wrapped: writer.FlowWriter
+    put = wrap_blocking(writer.FlowWriter.put)
+    barrier = wrap_blocking(writer.FlowWriter.barrier)
+    flush = wrap_blocking(writer.FlowWriter.flush)
+    close = wrap_blocking(writer.FlowWriter.close)
+    metrics = wrap_nonblocking(writer.FlowWriter.metrics)
+    waiting = wrap_property(writer.FlowWriter.waiting)
+    under_way = wrap_property(writer.FlowWriter.under_way)
 
-    async def submit(self, flows: Given, *, timeout_s: float | None = None) -> asyncio.Future[PutFlowsResult]:
+    async def submit(self, flows: FlowInput, *, timeout_s: float | None = None) -> asyncio.Future[PutFlowsResult]:
         """Queues records like `put`, and returns a future that is resolved when all of them are committed."""
-        return asyncio.wrap_future(await run(self._part.submit, flows, timeout_s=timeout_s))
+        return asyncio.wrap_future(await run_in_greenlet(self._wrapped.submit, flows, timeout_s=timeout_s))
 
     @property
     def counters(self) -> WriterCounters:
-        return self._part.counters
+        return self._wrapped.counters
 
 
-class FlowAffinity(ClosingPart):
+class FlowAffinity(AsyncContextWrapper):
     """Asynchronous version of `rocinante.client.FlowAffinity`. `choose` runs in the event loop, and `on_conflict` on
     another thread."""
 
-    _part: affinity.FlowAffinity
-    reassign = awaited(affinity.FlowAffinity.reassign)
-    release = awaited(affinity.FlowAffinity.release)
-    close = awaited(affinity.FlowAffinity.close)
-    stats = same(affinity.FlowAffinity.stats)
-    problem = same(affinity.FlowAffinity.problem)
+    _wrapped: affinity.FlowAffinity
+    reassign = wrap_blocking(affinity.FlowAffinity.reassign)
+    release = wrap_blocking(affinity.FlowAffinity.release)
+    close = wrap_blocking(affinity.FlowAffinity.close)
+    stats = wrap_property(affinity.FlowAffinity.stats)
+    problem = wrap_property(affinity.FlowAffinity.problem)
 
     def get(self, flow: FlowTuple | str) -> Backend | None:
         """Returns the flow's backend from memory, and marks the flow as in use."""
-        return self._part.get(flow)
+        return self._wrapped.get(flow)
 
-    async def get_or_assign(self, flow: FlowTuple | str, choose: affinity.Choose) -> Backend:
+    async def get_or_assign(self, flow: FlowTuple | str, choose: affinity.BackendChooser) -> Backend:
         """Returns the flow's backend, and claims `choose()` for a new flow. A known flow does not suspend the task."""
-        if (backend := self._part.get(flow)) is not None:
+        if (backend := self._wrapped.get(flow)) is not None:
             return backend
-        return await run(self._part._assign, flow, choose)
+        return await run_in_greenlet(self._wrapped._assign_backend, flow, choose)
 
 
-class _Flows(flows.Flows):
-    def _mirror_kind(self, *, shared: bool) -> Any:
-        return SharedFlowMirror if shared else FlowCopy
+class _FlowsWithAsyncMirror(flows.FlowTableClient):
+    def _get_mirror_class(self, *, shared: bool) -> Any:
+        return AsyncSharedFlowMirror if shared else AsyncLocalFlowMirror
 
 
-class Flows(Part):
+class AsyncFlows(AsyncWrapper):
     """Asynchronous flow table API (`client.flows`)."""
 
-    get = awaited(flows.Flows.get)
-    get_many = awaited(flows.Flows.get_many)
-    get_columns = awaited(flows.Flows.get_columns)
-    page = awaited(flows.Flows.page)
-    list = made(Each, flows.Flows.list)
-    count = awaited(flows.Flows.count)
-    first = awaited(flows.Flows.first)
-    writer = made(FlowWriter, flows.Flows.writer)
-    delete = awaited(flows.Flows.delete)
-    delete_where = awaited(flows.Flows.delete_where)
-    cut = awaited(flows.Flows.cut)
-    watch = made(FlowWatch, flows.Flows.watch)
-    mirror = opening(FlowMirror, flows.Flows.mirror)
-    affinity = made(FlowAffinity, flows.Flows.affinity)
+    get = wrap_blocking(flows.FlowTableClient.get)
+    get_many = wrap_blocking(flows.FlowTableClient.get_many)
+    get_columns = wrap_blocking(flows.FlowTableClient.get_columns)
+    page = wrap_blocking(flows.FlowTableClient.page)
+    list = wrap_factory(AsyncClientIterator, flows.FlowTableClient.list)
+    count = wrap_blocking(flows.FlowTableClient.count)
+    first = wrap_blocking(flows.FlowTableClient.first)
+    writer = wrap_factory(FlowWriter, flows.FlowTableClient.writer)
+    delete = wrap_blocking(flows.FlowTableClient.delete)
+    delete_where = wrap_blocking(flows.FlowTableClient.delete_where)
+    cut = wrap_blocking(flows.FlowTableClient.cut)
+    watch = wrap_factory(FlowWatch, flows.FlowTableClient.watch)
+    mirror = wrap_mirror_factory(FlowMirror, flows.FlowTableClient.mirror)
+    affinity = wrap_factory(FlowAffinity, flows.FlowTableClient.affinity)
 
     # The return type of these methods depends on their arguments, which `wrap_blocking` cannot express.
     if TYPE_CHECKING:
@@ -270,12 +270,12 @@ class Flows(Part):
         @overload
         async def put(
             self,
-            flows: FlowRecord | Records,
+            flows: FlowRecord | FlowRecords,
             *,
             if_absent: Literal[False] = False,
             if_backend: None = None,
             ttl: Ttl | None = None,
-            **options: Unpack[WriteOptions],
+            **options: Unpack[FlowWriteOptions],
         ) -> PutFlowsResult: ...
 
         @overload
@@ -286,18 +286,18 @@ class Flows(Part):
             if_absent: bool = False,
             if_backend: Backend | str | None = None,
             ttl: Ttl | None = None,
-            **options: Unpack[WriteOptions],
+            **options: Unpack[FlowWriteOptions],
         ) -> FlowOutcome: ...
 
         @overload
         async def put(
             self,
-            flows: Records,
+            flows: FlowRecords,
             *,
             if_absent: bool = False,
             if_backend: Backend | str | None = None,
             ttl: Ttl | None = None,
-            **options: Unpack[WriteOptions],
+            **options: Unpack[FlowWriteOptions],
         ) -> FlowOutcomes: ...
 
         async def put(self, *args: Any, **kwargs: Any) -> Any: ...
@@ -312,27 +312,27 @@ class Flows(Part):
             if_unassigned: bool = False,
             create: bool = False,
             ttl: Ttl | None = None,
-            **options: Unpack[WriteOptions],
+            **options: Unpack[FlowWriteOptions],
         ) -> FlowOutcome: ...
 
         @overload
         async def update(
             self,
-            flows: Records,
+            flows: FlowRecords,
             *,
             fields: Iterable[str] | str,
             if_backend: Backend | str | None = None,
             if_unassigned: bool = False,
             create: bool = False,
             ttl: Ttl | None = None,
-            **options: Unpack[WriteOptions],
+            **options: Unpack[FlowWriteOptions],
         ) -> FlowOutcomes: ...
 
         async def update(self, *args: Any, **kwargs: Any) -> Any: ...
 
         @overload
         async def renew(  # type: ignore[overload-overlap]  # a string is one flow ID, although it is iterable
-            self, flows: Flow, ttl: Ttl, *, if_backend: Backend | str | None = None, **options: Unpack[WriteOptions]
+            self, flows: Flow, ttl: Ttl, *, if_backend: Backend | str | None = None, **options: Unpack[FlowWriteOptions]
         ) -> FlowOutcome: ...
 
         @overload
@@ -342,121 +342,126 @@ class Flows(Part):
             ttl: Ttl,
             *,
             if_backend: Backend | str | None = None,
-            **options: Unpack[WriteOptions],
+            **options: Unpack[FlowWriteOptions],
         ) -> FlowOutcomes: ...
 
         async def renew(self, *args: Any, **kwargs: Any) -> Any: ...
 
     else:
-        put = awaited(flows.Flows.put)
-        update = awaited(flows.Flows.update)
-        renew = awaited(flows.Flows.renew)
+        put = wrap_blocking(flows.FlowTableClient.put)
+        update = wrap_blocking(flows.FlowTableClient.update)
+        renew = wrap_blocking(flows.FlowTableClient.renew)
 
-    async def look_up(
+    async def lookup(
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], *, timeout_s: float | None = None
     ) -> FlowsFound:
         """Looks up flows like `get_many`, but tries each node at most once."""
-        return await run(lambda: result_of(self._part.look_up(flows, timeout_s=timeout_s)))
+        return await run_in_greenlet(lambda: wait_for_result(self._wrapped.lookup(flows, timeout_s=timeout_s)))
+
+    look_up = lookup  # alias for compatibility with 0.4.0
 
 
-class ClusterClient(Part):
+class AsyncClusterClient(AsyncWrapper):
     """Asynchronous cluster status and membership API (`client.cluster`)."""
 
-    status = awaited(cluster.ClusterClient.status)
-    members = awaited(cluster.ClusterClient.members)
-    leader = awaited(cluster.ClusterClient.leader)
-    add = awaited(cluster.ClusterClient.add)
-    promote = awaited(cluster.ClusterClient.promote)
-    remove = awaited(cluster.ClusterClient.remove)
-    transfer = awaited(cluster.ClusterClient.transfer)
-    set_time = awaited(cluster.ClusterClient.set_time)
-    agents = awaited(cluster.ClusterClient.agents)
-    events = awaited(cluster.ClusterClient.events)
-    incidents = awaited(cluster.ClusterClient.incidents)
-    tell_agent = awaited(cluster.ClusterClient.tell_agent)
+    status = wrap_blocking(cluster.ClusterClient.status)
+    members = wrap_blocking(cluster.ClusterClient.members)
+    leader = wrap_blocking(cluster.ClusterClient.leader)
+    add = wrap_blocking(cluster.ClusterClient.add)
+    promote = wrap_blocking(cluster.ClusterClient.promote)
+    remove = wrap_blocking(cluster.ClusterClient.remove)
+    transfer = wrap_blocking(cluster.ClusterClient.transfer)
+    set_time = wrap_blocking(cluster.ClusterClient.set_time)
+    agents = wrap_blocking(cluster.ClusterClient.agents)
+    events = wrap_blocking(cluster.ClusterClient.events)
+    incidents = wrap_blocking(cluster.ClusterClient.incidents)
+    report_agent = wrap_blocking(cluster.ClusterClient.report_agent)
+    tell_agent = report_agent  # alias for compatibility with 0.4.0
 
 
-class Saving(Each[bytes]):
+class AsyncBackupStream(AsyncClientIterator[bytes]):
     """Asynchronous iterator over the chunks of a backup. The snapshot's index and digest are available in `backup`
     after the first chunk."""
 
-    def __init__(self, backup: cluster.Backup) -> None:
+    def __init__(self, backup: cluster.BackupStream) -> None:
         super().__init__(iter(backup))
         self.backup = backup
 
 
-class Admin(Part):
+class AsyncAdmin(AsyncWrapper):
     """Asynchronous node administration API (`client.admin`)."""
 
-    set_grpc = awaited(cluster.Admin.set_grpc)
-    stop = awaited(cluster.Admin.stop)
-    snapshot = awaited(cluster.Admin.snapshot)
-    log = awaited(cluster.Admin.log)
-    digest = awaited(cluster.Admin.digest)
-    save = made(Saving, cluster.Admin.save)
+    set_grpc = wrap_blocking(cluster.AdminClient.set_grpc)
+    stop = wrap_blocking(cluster.AdminClient.stop)
+    snapshot = wrap_blocking(cluster.AdminClient.snapshot)
+    log = wrap_blocking(cluster.AdminClient.log)
+    digest = wrap_blocking(cluster.AdminClient.digest)
+    save = wrap_factory(AsyncBackupStream, cluster.AdminClient.save)
 
 
-class Sticks(Part):
+class AsyncSticks(AsyncWrapper):
     """Asynchronous stick table API (`client.sticks`)."""
 
-    put = awaited(sticks.Sticks.put)
-    get = awaited(sticks.Sticks.get)
-    page = awaited(sticks.Sticks.page)
-    list = made(Each, sticks.Sticks.list)
-    tables = awaited(sticks.Sticks.tables)
-    clear = awaited(sticks.Sticks.clear)
-    watch = made(StickWatch, sticks.Sticks.watch)
+    put = wrap_blocking(sticks.StickTableClient.put)
+    get = wrap_blocking(sticks.StickTableClient.get)
+    page = wrap_blocking(sticks.StickTableClient.page)
+    list = wrap_factory(AsyncClientIterator, sticks.StickTableClient.list)
+    tables = wrap_blocking(sticks.StickTableClient.tables)
+    clear = wrap_blocking(sticks.StickTableClient.clear)
+    watch = wrap_factory(StickWatch, sticks.StickTableClient.watch)
 
 
-class Limits(Part):
+class AsyncLimits(AsyncWrapper):
     """Asynchronous rate limit API (`client.limits`). Decisions are made locally and need no `await`."""
 
-    take = at_once(limits.Limits.take)
-    give_back = at_once(limits.Limits.give_back)
-    wait = awaited(limits.Limits.wait)
-    limited = awaited(limits.Limits.limited)
-    clear = awaited(limits.Limits.clear)
-    usage = awaited(limits.Limits.usage)
-    close = awaited(limits.Limits.close)
-    problem = same(limits.Limits.problem)
+    take = wrap_nonblocking(limits.RateLimitClient.take)
+    refund = wrap_nonblocking(limits.RateLimitClient.refund)
+
+    give_back = refund  # alias for compatibility with 0.4.0
+    wait = wrap_blocking(limits.RateLimitClient.wait)
+    limited = wrap_blocking(limits.RateLimitClient.limited)
+    clear = wrap_blocking(limits.RateLimitClient.clear)
+    usage = wrap_blocking(limits.RateLimitClient.usage)
+    close = wrap_blocking(limits.RateLimitClient.close)
+    problem = wrap_property(limits.RateLimitClient.problem)
 
     @property
     def front_end(self) -> str:
         """The name of this process in the output of `rocinante limit list`."""
-        return str(self._part.front_end)
+        return str(self._wrapped.front_end)
 
     @front_end.setter
     def front_end(self, name: str) -> None:
-        self._part.front_end = name
+        self._wrapped.front_end = name
 
 
-class Client(ClosingPart):
+class Client(AsyncContextWrapper):
     """Asynchronous version of `rocinante.client.Client`, with the same arguments. Use it from a single event loop."""
 
-    _part: sync_client.Client
-    links = awaited(sync_client.Client.links)
-    link_conflicts = awaited(sync_client.Client.link_conflicts)
-    control_link = awaited(sync_client.Client.control_link)
-    close = awaited(sync_client.Client.close)
-    endpoints = same(sync_client.Client.endpoints)
-    leader = same(sync_client.Client.leader)
+    _wrapped: sync_client.Client
+    links = wrap_blocking(sync_client.Client.links)
+    link_conflicts = wrap_blocking(sync_client.Client.link_conflicts)
+    control_link = wrap_blocking(sync_client.Client.control_link)
+    close = wrap_blocking(sync_client.Client.close)
+    endpoints = wrap_property(sync_client.Client.endpoints)
+    leader = wrap_property(sync_client.Client.leader)
 
     def __init__(self, endpoints: str | Iterable[str] | None = None, **options: Unpack[Options]) -> None:
         client = sync_client.Client(endpoints, **options)
         super().__init__(client)
-        self.kv = Kv(_Kv(client._connection))
-        self.cluster = ClusterClient(client.cluster)
-        self.admin = Admin(client.admin)
+        self.kv = AsyncKv(_KvWithAsyncMirror(client._connection))
+        self.cluster = AsyncClusterClient(client.cluster)
+        self.admin = AsyncAdmin(client.admin)
 
     @cached_property
-    def flows(self) -> Flows:
-        return Flows(_Flows(self._part._connection))
+    def flows(self) -> AsyncFlows:
+        return AsyncFlows(_FlowsWithAsyncMirror(self._wrapped._connection))
 
     @cached_property
-    def sticks(self) -> Sticks:
-        return Sticks(self._part.sticks)
+    def sticks(self) -> AsyncSticks:
+        return AsyncSticks(self._wrapped.sticks)
 
     @cached_property
-    def limits(self) -> Limits:
+    def limits(self) -> AsyncLimits:
         """The API for rate limits that are enforced across all processes."""
-        return Limits(self._part.limits)
+        return AsyncLimits(self._wrapped.limits)

@@ -28,7 +28,7 @@ from numpy import intp
 from numpy.typing import NDArray
 
 from rocinante.client import atfork
-from rocinante.client.bounds import CLIENT_LIST_PAGE_RECORDS, TOGETHER_BYTES_MAX
+from rocinante.client.bounds import CLIENT_LIST_PAGE_RECORDS, MIRROR_APPLY_BYTES_MAX
 from rocinante.client.connection import Connection
 from rocinante.client.flow_lookup import FlowsFound, pack_keys
 from rocinante.client.flow_messages import (
@@ -37,39 +37,39 @@ from rocinante.client.flow_messages import (
     AllConditions,
     Flow,
     FlowSelection,
-    key_of,
+    pack_flow_key,
     selected,
     selection_to_pb,
 )
 from rocinante.client.key_types import EventKind
-from rocinante.client.mirror.base import Absent, Follower, Mirror, position_of
-from rocinante.client.mirror.table import MirroredFlow, MirrorTable, Singles, WrittenBatch, check_columns
-from rocinante.client.streams import MOVES, Resumable
+from rocinante.client.mirror.base import BaseMirror, StreamingMirror, UnavailableTable, get_write_position
+from rocinante.client.mirror.table import LazyBatchChange, MirroredFlow, MirrorTable, OriginDicts, check_columns
+from rocinante.client.streams import RESUMABLE_METADATA, ResumableStream
 from rocinante.client.types import DeleteFlowsResult, FlowChange, FlowCount, FlowCounts, FlowEntry, PutFlowsResult
 from rocinante.errors import OutOfRange
 from rocinante.flows import PAIRS, Backend, FlowColumns, FlowFilter, FlowTuple, TcpState, payload
-from rocinante.flows.batch import claim_of, joined
-from rocinante.flows.key import single_key, twin
+from rocinante.flows.batch import build_batch, peek_header
+from rocinante.flows.key import alternate_key, fast_ipv4_key
 from rocinante.formats.flow_messages import filter_from_message
 from rocinante.limits import FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
-from rocinante.tables.aggregation import grouped
+from rocinante.tables.aggregation import merge_groups
 from rocinante.tables.events import PackedKeys
 
-_STATE: Final = flow_pb2.WatchFlowsResponse.State
-_NO_FLOW: Final = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
+_WATCH_STATE: Final = flow_pb2.WatchFlowsResponse.State
+_INDEX_PROBE_REQUEST: Final = flow_pb2.GetFlowsRequest(packed_keys=FlowTuple(0, 0, bytes(4), 0, bytes(4), 0).key())
 """A lookup of a nonexistent flow, used only to obtain the log index from the response."""
-Changes = list[FlowChange]
-Events = list[flow_pb2.FlowEvent]
-Told = Callable[[FlowChange], object]
+FlowChangeList = list[FlowChange]
+FlowEventList = list[flow_pb2.FlowEvent]
+FlowChangeCallback = Callable[[FlowChange], object]
 
 
-class Table(Protocol):
+class WritableFlowTable(Protocol):
     """Write interface of the table behind a flow mirror. A single thread modifies it, and holds `lock` across related
     changes."""
 
     lock: AbstractContextManager[object]
-    looks_at_values: bool
+    has_value_filter: bool
     """Whether the filter has conditions on flow values, so that incoming batches may contain flows that do not
     match."""
 
@@ -81,7 +81,7 @@ class Table(Protocol):
     def size_bytes(self) -> int:
         """Estimated memory usage of the table."""
 
-    def meant(self, batch: bytes) -> bytes:
+    def filter_batch(self, batch: bytes) -> bytes:
         """Returns the records of a batch that match the mirror's filter, or empty bytes if none match."""
 
     def put(self, origin: str, batch: bytes) -> list[bytes]:
@@ -91,180 +91,189 @@ class Table(Protocol):
     def delete(self, origin: str, packed_keys: bytes, key_bytes: int) -> None:
         """Deletes flows by their keys. Keys that are not in the table are ignored."""
 
-    def settle(self, index: int) -> None:
+    def commit_changes(self, index: int) -> None:
         """Records that all changes up to this log index have been applied. The caller holds the lock."""
 
 
-class FlowFollower(Follower):
+class StreamingFlowMirror(StreamingMirror):
     """Base class for flow mirrors that consume the cluster's flow change stream and apply it to a
     `WritableFlowTable`."""
+
     def __init__(
         self,
         connection: Connection,
         selection: FlowSelection | None,
         *,
         bytes_max: int,
-        on_change: Told | None = None,
+        on_change: FlowChangeCallback | None = None,
     ) -> None:
-        by_keys = selection_to_pb(selection) or flow_pb2.FlowFilter()
-        self._asked = filter_from_message(by_keys)
-        del by_keys.tcp_state[:]
-        by_keys.backend = ""
-        self._request = flow_pb2.WatchFlowsRequest(filter=by_keys, batches=True, pieces=True)
-        self._next: Table | None = None
+        key_filter = selection_to_pb(selection) or flow_pb2.FlowFilter()
+        self._flow_filter = filter_from_message(key_filter)
+        del key_filter.tcp_state[:]
+        key_filter.backend = ""
+        self._request = flow_pb2.WatchFlowsRequest(filter=key_filter, batches=True, pieces=True)
+        self._loading_table: WritableFlowTable | None = None
         """The replacement table that is still loading or has not reached `_load_target` yet."""
-        self._goal: tuple[int, float] | None = None
+        self._load_target: tuple[int, float] | None = None
         """The cluster's index after the last snapshot chunk was received, and the time at which it was requested."""
-        self._parts: list[flow_pb2.FlowEvent] = []
+        self._partial_events: list[flow_pb2.FlowEvent] = []
         """Buffered events of a log entry that has been only partially received."""
         super().__init__(connection, bytes_max, on_change)
 
     # --- table management
 
-    def _make(self) -> Table:
+    def _create_table(self) -> WritableFlowTable:
         """Creates an empty table for a full load."""
         raise NotImplementedError
 
-    def _show(self, table: Table) -> None:
+    def _publish_table(self, table: WritableFlowTable) -> None:
         """Makes a fully loaded table visible to readers."""
         self._table = table
 
-    def _drop(self) -> None:
-        super()._drop()
-        self._next = None
+    def _drop_table(self) -> None:
+        super()._drop_table()
+        self._loading_table = None
 
-    def _told_all(self, table: Any) -> None:
+    def _report_full_load(self, table: Any) -> None:
         """Reports the contents of a newly loaded table to `on_change`. Runs after `_publish_table`."""
 
     # --- `mirror` thread
 
-    def _ask(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
-        return self._connection.read(FLOW_GET, _NO_FLOW, timeout_s, is_once=is_once).index
+    def _fetch_cluster_position(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
+        return self._connection.read(FLOW_GET, _INDEX_PROBE_REQUEST, timeout_s, is_once=is_once).index
 
-    def _open(self, endpoint: str) -> Any:
-        self._parts = []
-        written = self._next or self._own
-        if self._needs_all or isinstance(written, Absent) or not written.index:
-            self._needs_all, self._goal = True, None
-            self._next = self._make()
-        self._request.snapshot = self._needs_all
-        self._request.from_index = 0 if self._needs_all else written.index
-        return self._connection.transport.follow(FLOW_WATCH, self._request, endpoint, metadata=MOVES)
+    def _open_stream(self, endpoint: str) -> Any:
+        self._partial_events = []
+        table = self._loading_table or self._underlying_table
+        if self._needs_full_load or isinstance(table, UnavailableTable) or not table.index:
+            self._needs_full_load, self._load_target = True, None
+            self._loading_table = self._create_table()
+        self._request.snapshot = self._needs_full_load
+        self._request.from_index = 0 if self._needs_full_load else table.index
+        return self._connection.transport.open_stream(FLOW_WATCH, self._request, endpoint, metadata=RESUMABLE_METADATA)
 
-    def _follow(self) -> None:
-        self._complete()
+    def _consume_stream(self) -> None:
+        self._try_finish_load()
         timeout_s = self._connection.caller.timeout_s
-        stream: Resumable[flow_pb2.WatchFlowsResponse] = Resumable(self._connection, self._open, timeout_s)
+        stream: ResumableStream[flow_pb2.WatchFlowsResponse] = ResumableStream(
+            self._connection, self._open_stream, timeout_s
+        )
         try:
-            for answer in self._messages(stream, stream.messages()):
-                if answer.state == _STATE.FELL_BEHIND:
-                    stream.refuse(OutOfRange("the log entries that the mirror needs next are no longer retained"))
-                elif answer.state == _STATE.EVENTS:
-                    self._take(answer)
+            for response in self._iter_messages(stream, stream.messages()):
+                if response.state == _WATCH_STATE.FELL_BEHIND:
+                    stream.reject_node(OutOfRange("the log entries that the mirror needs next are no longer retained"))
+                elif response.state == _WATCH_STATE.EVENTS:
+                    self._apply_response(response)
                 else:
-                    self._load(answer)
+                    self._load_snapshot_chunk(response)
         except OutOfRange:
-            self._needs_all = True
+            self._needs_full_load = True
 
-    def _load(self, answer: flow_pb2.WatchFlowsResponse) -> None:
-        table = self._next
+    def _load_snapshot_chunk(self, response: flow_pb2.WatchFlowsResponse) -> None:
+        table = self._loading_table
         assert table is not None
-        for event in answer.events:
+        for event in response.events:
             table.put(event.origin, event.batch)
-        self._check_room(table.size_bytes, "flows", "narrow the selection")
-        if answer.state == _STATE.SNAPSHOT_DONE:
-            table.settle(answer.index)
-            self._needs_all = False
-            self._complete()
+        self._check_memory_limit(table.size_bytes, "flows", "narrow the selection")
+        if response.state == _WATCH_STATE.SNAPSHOT_DONE:
+            table.commit_changes(response.index)
+            self._needs_full_load = False
+            self._try_finish_load()
 
-    def _complete(self) -> None:
+    def _try_finish_load(self) -> None:
         """Publishes the newly loaded table once it reaches the index that the cluster had after the last snapshot
         chunk. Before that, some chunks may be newer than others."""
-        table = self._next
-        if table is None or self._needs_all:
+        table = self._loading_table
+        if table is None or self._needs_full_load:
             return
-        if self._goal is None:
-            asked_s = time.monotonic()
-            self._goal = self._ask(), asked_s
-        index, asked_s = self._goal
+        if self._load_target is None:
+            requested_s = time.monotonic()
+            self._load_target = self._fetch_cluster_position(), requested_s
+        index, requested_s = self._load_target
         if table.index < index:
             return
-        self._next = self._goal = None
-        self._show(table)
-        self._loaded(table.index, asked_s)
+        self._loading_table = self._load_target = None
+        self._publish_table(table)
+        self._mark_loaded(table.index, requested_s)
         if self._on_change is not None:
-            self._told_all(table)
+            self._report_full_load(table)
 
-    def _take(self, answer: flow_pb2.WatchFlowsResponse) -> None:
+    def _apply_response(self, response: flow_pb2.WatchFlowsResponse) -> None:
         """Applies the events of a watch response. Events of a partially received log entry are buffered until the rest
         arrives."""
-        table: Table = self._next or self._own
-        events = [*self._parts, *answer.events]
-        whole = sum(event.index <= answer.index for event in events)
-        events, self._parts = events[:whole], events[whole:]
-        changes: Changes = []
-        with atfork.busy, table.lock:
-            self._is_changing = True
+        table: WritableFlowTable = self._loading_table or self._underlying_table
+        events = [*self._partial_events, *response.events]
+        complete_count = sum(event.index <= response.index for event in events)
+        events, self._partial_events = events[:complete_count], events[complete_count:]
+        changes: FlowChangeList = []
+        with atfork.fork_guard, table.lock:
+            self._is_applying = True
             # With value filters, apply batches one at a time to detect the flows that stop matching.
-            for some in [[event] for event in events] if table.looks_at_values else together(events):
-                self._change(table, some, changes)
-            table.settle(max(table.index, answer.index))
-            self._is_changing = False
-        self._check_room(table.size_bytes, "flows", "narrow the selection")
-        if self._next is not None:
-            self._complete()
+            for group in [[event] for event in events] if table.has_value_filter else group_mergeable_events(events):
+                self._apply_event_group(table, group, changes)
+            table.commit_changes(max(table.index, response.index))
+            self._is_applying = False
+        self._check_memory_limit(table.size_bytes, "flows", "narrow the selection")
+        if self._loading_table is not None:
+            self._try_finish_load()
             return
-        self._reached(table.index)
+        self._advance_position(table.index)
         for change in changes:
-            self._tell(change)
+            self._notify_change(change)
 
-    def _change(self, table: Table, events: Events, changes: Changes) -> None:
+    def _apply_event_group(self, table: WritableFlowTable, events: FlowEventList, changes: FlowChangeList) -> None:
         """Applies a group of related events to the table, and appends the resulting changes for `on_change` to
         `changes`."""
-        first = events[0]
-        if first.type == flow_pb2.FlowEvent.PUT:
-            gone = tuple(table.put(first.origin, joined_batch([event.batch for event in events])))
+        first_event = events[0]
+        if first_event.type == flow_pb2.FlowEvent.PUT:
+            removed_keys = tuple(table.put(first_event.origin, merge_batches([event.batch for event in events])))
             if self._on_change:
-                written = ((event.index, table.meant(event.batch)) for event in events)
-                changes += [WrittenBatch(index, first.origin, batch) for index, batch in written if batch]
+                written = ((event.index, table.filter_batch(event.batch)) for event in events)
+                changes += [LazyBatchChange(index, first_event.origin, batch) for index, batch in written if batch]
             kind = EventKind.DELETE
         else:
-            table.delete(first.origin, first.packed_keys, first.key_bytes)
-            gone = tuple(PackedKeys(first.packed_keys, first.key_bytes)) if self._on_change else ()
-            kind = EventKind(int(first.type))
-        if gone:
-            changes.append(FlowChange(kind, events[-1].index, first.origin, keys=gone))
+            table.delete(first_event.origin, first_event.packed_keys, first_event.key_bytes)
+            removed_keys = tuple(PackedKeys(first_event.packed_keys, first_event.key_bytes)) if self._on_change else ()
+            kind = EventKind(int(first_event.type))
+        if removed_keys:
+            changes.append(FlowChange(kind, events[-1].index, first_event.origin, keys=removed_keys))
 
 
-def together(events: Iterable[flow_pb2.FlowEvent]) -> Iterator[Events]:
+def group_mergeable_events(events: Iterable[flow_pb2.FlowEvent]) -> Iterator[FlowEventList]:
     """Groups consecutive batch events of the same kind and origin so that they can be applied as one batch. This helps
     a lagging mirror catch up, because the cost per flow is much lower in a large batch."""
-    some: Events = []
+    group: FlowEventList = []
     size = 0
     for event in events:
         size += len(event.batch)
-        if some and (_kind(event) != _kind(some[0]) or not _kind(event) or size > TOGETHER_BYTES_MAX):
-            yield some
-            some, size = [], len(event.batch)
-        some.append(event)
-    if some:
-        yield some
+        if group and (
+            _get_merge_key(event) != _get_merge_key(group[0])
+            or not _get_merge_key(event)
+            or size > MIRROR_APPLY_BYTES_MAX
+        ):
+            yield group
+            group, size = [], len(event.batch)
+        group.append(event)
+    if group:
+        yield group
 
 
-def _kind(event: flow_pb2.FlowEvent) -> tuple[str, int] | None:
+def _get_merge_key(event: flow_pb2.FlowEvent) -> tuple[str, int] | None:
     """Returns a key that is equal for events whose batches can be merged, or None if the event cannot be merged."""
-    kind = claim_of(event.batch).kind if event.batch else 0
+    kind = peek_header(event.batch).kind if event.batch else 0
     return (event.origin, kind) if kind in PAIRS else None
 
 
-def joined_batch(batches: list[bytes]) -> bytes:
+def merge_batches(batches: list[bytes]) -> bytes:
     """Concatenates batches of the same fixed-width kind into one batch."""
     if len(batches) == 1:
         return batches[0]
-    return joined(claim_of(batches[0]).kind, sum(claim_of(batch).count for batch in batches), map(payload, batches))
+    return build_batch(
+        peek_header(batches[0]).kind, sum(peek_header(batch).count for batch in batches), map(payload, batches)
+    )
 
 
-class FlowMirror(Mirror):
+class FlowMirror(BaseMirror):
     """A live local copy of the flow table, created by `client.flows.mirror`."""
 
     _table: Any
@@ -283,7 +292,7 @@ class FlowMirror(Mirror):
         mirror's index. Without an argument, waits until the mirror is loaded.
 
         Raises Unavailable on timeout, and ResourceExhausted if the flows exceed `bytes_max`."""
-        return self._wait(position_of(written, "index"), timeout_s)
+        return self._wait_for_position(get_write_position(written, "index"), timeout_s)
 
     @property
     def index(self) -> int:
@@ -298,9 +307,9 @@ class FlowMirror(Mirror):
         index = table.index  # changes applied during the lookup may or may not be in the result
         if not packed_keys:
             return FlowsFound(flow_pb2.PackedFlows(), index, age_ms)
-        found = table.lookup_packed_flows(packed_keys, 0)
+        result = table.lookup_packed_flows(packed_keys, 0)
         packed = flow_pb2.PackedFlows(
-            found=found.found, origins=found.origins, batch=found.batch, variable=found.variable
+            found=result.found, origins=result.origins, batch=result.batch, variable=result.variable
         )
         return FlowsFound(packed, index, age_ms)
 
@@ -314,11 +323,11 @@ class FlowMirror(Mirror):
         packed_keys = pack_keys(flows)
         check_columns(only)
         if only:
-            found: tuple[NDArray[intp], FlowColumns] | None = self._table.find_columns(packed_keys, only)
-            if found is not None:
-                return found
-        answer = self.get_many(packed_keys)
-        return answer.rows, answer.columns()
+            result: tuple[NDArray[intp], FlowColumns] | None = self._table.find_columns(packed_keys, only)
+            if result is not None:
+                return result
+        lookup_result = self.get_many(packed_keys)
+        return lookup_result.rows, lookup_result.columns()
 
     def __contains__(self, flow: Flow) -> bool:
         return self.get(flow) is not None
@@ -333,12 +342,12 @@ class FlowMirror(Mirror):
 
     def list(self, selection: FlowSelection | None = None, **conditions: Unpack[AllConditions]) -> Iterator[FlowEntry]:
         """Iterates over the flows that match the selection. Flows that change during the iteration may be skipped."""
-        return self._list(_filter(selected(selection, conditions)))
+        return self._iter_flows(_build_filter(selected(selection, conditions)))
 
-    def _list(self, asked: FlowFilter) -> Iterator[FlowEntry]:
+    def _iter_flows(self, flow_filter: FlowFilter) -> Iterator[FlowEntry]:
         table, cursor = self._table, b""
         while True:
-            page = table.list_flows(asked, FLOW_LIST_RECORDS_MAX, cursor, 0)
+            page = table.list_flows(flow_filter, FLOW_LIST_RECORDS_MAX, cursor, 0)
             for origin, key, value in page.flows:
                 yield MirroredFlow(key, value, origin)
             cursor = page.cursor
@@ -354,8 +363,8 @@ class FlowMirror(Mirror):
         **conditions: Unpack[AllConditions],
     ) -> FlowCounts:
         """Counts the flows that match the selection, in total and optionally grouped by backend or TCP state."""
-        found = self._table.count_flows_by_group(_filter(selected(selection, conditions)), 0)
-        groups = grouped(found, by_backend=by_backend, by_tcp_state=by_tcp_state)
+        group_counts = self._table.count_flows_by_group(_build_filter(selected(selection, conditions)), 0)
+        groups = merge_groups(group_counts, by_backend=by_backend, by_tcp_state=by_tcp_state)
         counts = (
             FlowCount(
                 count,
@@ -365,7 +374,7 @@ class FlowMirror(Mirror):
             )
             for group, count in groups.most_common()
         )
-        return FlowCounts(found.total(), tuple(counts))
+        return FlowCounts(group_counts.total(), tuple(counts))
 
     def first(
         self,
@@ -376,18 +385,18 @@ class FlowMirror(Mirror):
         **conditions: Unpack[AllConditions],
     ) -> tuple[FlowEntry, ...]:
         """Returns the top `limit` matching flows, ordered by `bytes`, `packets`, `updated` or `expires`."""
-        found = self._table.get_top_flows(_filter(selected(selection, conditions)), order, limit, 0)
-        return tuple(MirroredFlow(key, value, origin) for origin, key, value in found)
+        top_flows = self._table.get_top_flows(_build_filter(selected(selection, conditions)), order, limit, 0)
+        return tuple(MirroredFlow(key, value, origin) for origin, key, value in top_flows)
 
 
-def _filter(selection: FlowSelection | None) -> FlowFilter:
+def _build_filter(selection: FlowSelection | None) -> FlowFilter:
     return filter_from_message(selection_to_pb(selection) or flow_pb2.FlowFilter())
 
 
-_EVERYTHING: Final = FlowFilter()
+_MATCH_ALL: Final = FlowFilter()
 
 
-class FlowCopy(FlowFollower, FlowMirror):
+class LocalFlowMirror(StreamingFlowMirror, FlowMirror):
     """A flow mirror that is private to one process and updated by its own threads."""
 
     def __init__(
@@ -402,62 +411,68 @@ class FlowCopy(FlowFollower, FlowMirror):
     ) -> None:
         self._columns_only = columns_only
         super().__init__(connection, selection, bytes_max=bytes_max, on_change=on_change)
-        self._run_threads()
-        self._wait_first(timeout_s)
+        self._start_threads()
+        self._wait_for_initial_load(timeout_s)
 
-    def _make(self) -> Table:
-        return MirrorTable(self._asked, columns_only=self._columns_only)
+    def _create_table(self) -> WritableFlowTable:
+        return MirrorTable(self._flow_filter, columns_only=self._columns_only)
 
     def end(self) -> None:
         super().end()
-        self._drop()
+        self._drop_table()
 
     def after_fork(self) -> None:
         """Resets the mirror in a forked child. Mirroring resumes on the first read."""
         super().after_fork()
-        if self._is_changing:  # the fork interrupted a large update, so the table is inconsistent
-            self._drop()
-            self._is_loaded = self._is_changing = False
-        for table in (self._own, self._next):
+        if self._is_applying:  # the fork interrupted a large update, so the table is inconsistent
+            self._drop_table()
+            self._is_loaded = self._is_applying = False
+        for table in (self._underlying_table, self._loading_table):
             if isinstance(table, MirrorTable):
                 table.after_fork()
-        self._sleep()
+        self._suspend_until_first_read()
 
     # --- lookups
 
     def get(self, flow: Flow) -> MirroredFlow | None:
-        key = single_key(flow) or key_of(flow)
-        single = self._table.sole_origin
-        if single is not None:
-            origin, find = single
-            value = find(key)
+        key = fast_ipv4_key(flow) or pack_flow_key(flow)
+        sole_origin = self._table.sole_origin
+        if sole_origin is not None:
+            origin, get_value = sole_origin
+            value = get_value(key)
             if value is not None:
                 return MirroredFlow(key, value, origin)
-        singles = self._table.origin_dicts
-        if singles is None:
+        origin_dicts = self._table.origin_dicts
+        if origin_dicts is None:
             return self._table.find_newest(key)  # type: ignore[no-any-return]
-        found = [(value[8:16], origin, value) for origin, values in singles if (value := values.get(key)) is not None]
-        if not found:
-            return self._get_mapped(key, singles)
-        _, origin, value = max(found, key=itemgetter(0))  # on a tie, the first origin wins
+        candidates = [
+            (value[8:16], origin, value) for origin, values in origin_dicts if (value := values.get(key)) is not None
+        ]
+        if not candidates:
+            return self._get_ipv4_mapped(key, origin_dicts)
+        _, origin, value = max(candidates, key=itemgetter(0))  # on a tie, the first origin wins
         return MirroredFlow(key, value, origin)
 
-    def _get_mapped(self, key: bytes, singles: Singles) -> MirroredFlow | None:
+    def _get_ipv4_mapped(self, key: bytes, origin_dicts: OriginDicts) -> MirroredFlow | None:
         """Finds an IPv4 flow that was stored with IPv4-mapped IPv6 addresses."""
-        if not self._table.has_ipv6_keys or not (other := twin(key)):
+        if not self._table.has_ipv6_keys or not (mapped_key := alternate_key(key)):
             return None
-        found = (MirroredFlow(other, values[other], origin) for origin, values in singles if other in values)
-        return next(found, None)
+        candidates = (
+            MirroredFlow(mapped_key, values[mapped_key], origin)
+            for origin, values in origin_dicts
+            if mapped_key in values
+        )
+        return next(candidates, None)
 
     # --- `mirror` thread
 
-    def _told_all(self, table: Any) -> None:
-        self._tell(FlowChange(EventKind.RESET, table.index))
+    def _report_full_load(self, table: Any) -> None:
+        self._notify_change(FlowChange(EventKind.RESET, table.index))
         cursor = b""
         while True:
-            origin, batches, cursor = table.export_flow_batches(_EVERYTHING, cursor, 0)
+            origin, batches, cursor = table.export_flow_batches(_MATCH_ALL, cursor, 0)
             for batch in batches:
-                self._tell(WrittenBatch(table.index, origin, batch))
+                self._notify_change(LazyBatchChange(table.index, origin, batch))
             if not cursor:
                 break
-        self._tell(FlowChange(EventKind.SYNCED, table.index))
+        self._notify_change(FlowChange(EventKind.SYNCED, table.index))

@@ -19,11 +19,11 @@ from typing import Final
 from sortedcontainers import SortedDict
 
 from rocinante.client import atfork
-from rocinante.client.bounds import KEY_BYTES
+from rocinante.client.bounds import KEY_OVERHEAD_BYTES
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import (
-    FROM_KEY,
     KV_RANGE,
+    UNBOUNDED_RANGE_END,
     DeleteResult,
     EventKind,
     KeyValue,
@@ -34,16 +34,16 @@ from rocinante.client.key_types import (
     to_bytes,
 )
 from rocinante.client.kv_watch import KeyReader, KvWatch
-from rocinante.client.mirror.base import Follower, position_of
+from rocinante.client.mirror.base import StreamingMirror, get_write_position
 from rocinante.errors import InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 
-_LAST: Final = rpc_pb2.RangeRequest(key=FROM_KEY, count_only=True)
+_REVISION_PROBE_REQUEST: Final = rpc_pb2.RangeRequest(key=UNBOUNDED_RANGE_END, count_only=True)
 """A count-only range request, used to obtain the store's revision whether or not any key exists."""
-_ROOM: Final = ("keys", "use a longer prefix")
+_MEMORY_ERROR_ARGS: Final = ("keys", "use a longer prefix")
 
 
-class _Keys:
+class _KeyTable:
     """The mirrored key-value pairs. A single thread modifies them, and holds `lock` while it applies a revision."""
 
     def __init__(self) -> None:
@@ -52,17 +52,17 @@ class _Keys:
         self.revision = 0
         self.size_bytes = 0
 
-    def take(self, event: KvEvent) -> None:
+    def apply_event(self, event: KvEvent) -> None:
         key = event.item.key
-        before = self.items.pop(key, None) if event.kind is EventKind.DELETE else self.items.get(key)
-        if before is not None:
-            self.size_bytes -= _size(before)
+        previous = self.items.pop(key, None) if event.kind is EventKind.DELETE else self.items.get(key)
+        if previous is not None:
+            self.size_bytes -= _estimate_item_bytes(previous)
         if event.kind is EventKind.PUT:
             self.items[key] = event.item
-            self.size_bytes += _size(event.item)
+            self.size_bytes += _estimate_item_bytes(event.item)
 
 
-class KeyMirror(Follower):
+class KeyMirror(StreamingMirror):
     """A live local copy of the keys under a prefix, created by `client.kv.mirror`."""
 
     def __init__(
@@ -78,47 +78,48 @@ class KeyMirror(Follower):
         self._kv, self._prefix = kv, to_bytes(prefix, "prefix")
         self._watch: KvWatch | None = None
         super().__init__(connection, bytes_max, on_change)
-        self._run_threads()
-        self._wait_first(timeout_s)
+        self._start_threads()
+        self._wait_for_initial_load(timeout_s)
 
     def end(self) -> None:
         super().end()
-        self._drop()
+        self._drop_table()
 
     def after_fork(self) -> None:
         """Resets the mirror in a forked child. Mirroring resumes on the first read."""
         super().after_fork()
         self._watch = None
-        if isinstance(keys := self._own, _Keys):
+        if isinstance(keys := self._underlying_table, _KeyTable):
             keys.lock = threading.Lock()
-            self._needs_all |= self._is_changing  # the fork interrupted a large update, so the keys must be reloaded
-        self._sleep()
+            # The fork interrupted a large update, so the keys must be reloaded.
+            self._needs_full_load |= self._is_applying
+        self._suspend_until_first_read()
 
     # --- reads
 
     def get(self, key: bytes | str) -> KeyValue | None:
         """Returns the key-value pair for a key, or None if it does not exist. Raises Unavailable if the mirror is not
         loaded yet, and InvalidArgument if the key is outside the mirrored prefix."""
-        name = to_bytes(key, "key")
-        found: KeyValue | None = self._table.items.get(name)
-        if found is None and not name.startswith(self._prefix):
-            raise self._outside("key", name)
-        return found
+        key_bytes = to_bytes(key, "key")
+        item: KeyValue | None = self._table.items.get(key_bytes)
+        if item is None and not key_bytes.startswith(self._prefix):
+            raise self._make_prefix_error("key", key_bytes)
+        return item
 
     def prefix(self, prefix: bytes | str = b"") -> Iterator[KeyValue]:
         """Returns the mirrored key-value pairs under a prefix, sorted by key and all from one revision. Raises
         InvalidArgument if the prefix is outside the mirrored range."""
         start, keys = to_bytes(prefix, "prefix"), self._table
         if not (start.startswith(self._prefix) or self._prefix.startswith(start)):
-            raise self._outside("prefix", start)
+            raise self._make_prefix_error("prefix", start)
         end = prefix_end(start)
         with keys.lock:
-            names = keys.items.irange(start, None if end == FROM_KEY else end, inclusive=(True, False))
-            found = [keys.items[name] for name in names]
-        return iter(found)
+            names = keys.items.irange(start, None if end == UNBOUNDED_RANGE_END else end, inclusive=(True, False))
+            items = [keys.items[name] for name in names]
+        return iter(items)
 
-    def _outside(self, field: str, name: bytes) -> InvalidArgument:
-        return InvalidArgument(field, f"{name!r} is outside the mirrored prefix {self._prefix!r}")
+    def _make_prefix_error(self, field: str, key: bytes) -> InvalidArgument:
+        return InvalidArgument(field, f"{key!r} is outside the mirrored prefix {self._prefix!r}")
 
     def __contains__(self, key: bytes | str) -> bool:
         return self.get(key) is not None
@@ -140,74 +141,75 @@ class KeyMirror(Follower):
         mirror's revision. Without an argument, waits until the mirror is loaded.
 
         Raises Unavailable on timeout, and ResourceExhausted if the keys exceed `bytes_max`."""
-        return self._wait(position_of(written, "revision"), timeout_s)
+        return self._wait_for_position(get_write_position(written, "revision"), timeout_s)
 
     # --- `mirror` thread
 
-    def _ask(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
-        return self._connection.read(KV_RANGE, _LAST, timeout_s, is_once=is_once).header.revision
+    def _fetch_cluster_position(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
+        return self._connection.read(KV_RANGE, _REVISION_PROBE_REQUEST, timeout_s, is_once=is_once).header.revision
 
-    def _ask_node(self) -> None:
+    def _request_progress(self) -> None:
         if self._watch is not None:
             self._watch.ask_progress()
 
-    def _follow(self) -> None:
-        if self._needs_all:
-            self._load()
-        keys = self._own
-        assert isinstance(keys, _Keys)
+    def _consume_stream(self) -> None:
+        if self._needs_full_load:
+            self._load_keys()
+        keys = self._underlying_table
+        assert isinstance(keys, _KeyTable)
         self._watch = watch = self._kv.watch(
             self._prefix, prefix=True, from_revision=keys.revision + 1, timeout_s=self._connection.caller.timeout_s
         )
         events: list[KvEvent] = []
         try:
-            for answer in self._messages(watch.stream, watch.answers()):
-                events += answer
+            for new_events in self._iter_messages(watch.stream, watch.answers()):
+                events += new_events
                 # Buffer the events of a partially received revision until the rest arrives.
-                whole = sum(event.item.mod_revision < watch.next_revision for event in events)
-                self._take(keys, events[:whole], watch.next_revision - 1)
-                del events[:whole]
+                complete_count = sum(event.item.mod_revision < watch.next_revision for event in events)
+                self._apply_events(keys, events[:complete_count], watch.next_revision - 1)
+                del events[:complete_count]
         except OutOfRange:
-            self._needs_all = True
+            self._needs_full_load = True
 
-    def _load(self) -> None:
-        keys = _Keys()
-        asked_s = time.monotonic()
-        self._ask(is_once=True)  # fail fast: `pages` would wait for an unavailable cluster and delay `close`
+    def _load_keys(self) -> None:
+        keys = _KeyTable()
+        requested_s = time.monotonic()
+        # Fail fast: `pages` would wait for an unavailable cluster and delay `close`.
+        self._fetch_cluster_position(is_once=True)
         for page in self._kv.pages(self._prefix):
             keys.items.update((item.key, item) for item in page.items)
-            keys.size_bytes += sum(map(_size, page.items))
+            keys.size_bytes += sum(map(_estimate_item_bytes, page.items))
             keys.revision = page.revision
-            self._check_room(keys.size_bytes, *_ROOM)
-        before, self._table, self._needs_all = self._own, keys, False
-        self._loaded(keys.revision, asked_s)
-        if self._on_change is not None and isinstance(before, _Keys):
-            for event in _changes(before, keys):
-                self._tell(event)
+            self._check_memory_limit(keys.size_bytes, *_MEMORY_ERROR_ARGS)
+        previous, self._table, self._needs_full_load = self._underlying_table, keys, False
+        self._mark_loaded(keys.revision, requested_s)
+        if self._on_change is not None and isinstance(previous, _KeyTable):
+            for event in _diff_tables(previous, keys):
+                self._notify_change(event)
 
-    def _take(self, keys: _Keys, events: list[KvEvent], revision: int) -> None:
-        with atfork.busy, keys.lock:
-            self._is_changing = True
+    def _apply_events(self, keys: _KeyTable, events: list[KvEvent], revision: int) -> None:
+        with atfork.fork_guard, keys.lock:
+            self._is_applying = True
             for event in events:
-                keys.take(event)
+                keys.apply_event(event)
             keys.revision = max(keys.revision, revision)
-            self._is_changing = False
-        self._check_room(keys.size_bytes, *_ROOM)
-        self._reached(keys.revision)
+            self._is_applying = False
+        self._check_memory_limit(keys.size_bytes, *_MEMORY_ERROR_ARGS)
+        self._advance_position(keys.revision)
         if self._on_change is not None:
             for event in events:
-                self._tell(event)
+                self._notify_change(event)
 
 
-def _changes(before: _Keys, now: _Keys) -> Iterator[KvEvent]:
+def _diff_tables(previous: _KeyTable, current: _KeyTable) -> Iterator[KvEvent]:
     """Yields the differences between two key tables as events for `on_change`. Used after a reload, when only the last
     change of each key is known."""
-    new = [item for item in now.items.values() if before.items.get(item.key) != item]
-    for item in sorted(new, key=attrgetter("mod_revision")):
+    changed_items = [item for item in current.items.values() if previous.items.get(item.key) != item]
+    for item in sorted(changed_items, key=attrgetter("mod_revision")):
         yield KvEvent(EventKind.PUT, item)
-    for key in before.items.keys() - now.items.keys():
-        yield KvEvent(EventKind.DELETE, KeyValue(key, b"", 0, now.revision, 0))
+    for key in previous.items.keys() - current.items.keys():
+        yield KvEvent(EventKind.DELETE, KeyValue(key, b"", 0, current.revision, 0))
 
 
-def _size(item: KeyValue) -> int:
-    return KEY_BYTES + len(item.key) + len(item.value)
+def _estimate_item_bytes(item: KeyValue) -> int:
+    return KEY_OVERHEAD_BYTES + len(item.key) + len(item.value)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from rocinante.client.bounds import SINGLE_BYTES
+from rocinante.client.bounds import FLOW_DICT_ENTRY_BYTES
 from rocinante.client.key_types import EventKind
 from rocinante.client.types import FlowChange, FlowEntry
 from rocinante.errors import InvalidArgument
@@ -32,19 +32,19 @@ from rocinante.flows import (
     unpack_record,
     validate_batch,
 )
-from rocinante.flows.batch import BatchInfo, BatchKind, split, values_of
-from rocinante.flows.filter import backend_of
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, plain_address
-from rocinante.flows.matching import matches, select_batch
+from rocinante.flows.batch import BatchInfo, BatchKind, split_payload, view_value_fields
+from rocinante.flows.filter import unpack_backend
+from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, unmap_address
+from rocinante.flows.matching import filter_batch, match_records
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, times_ms
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
-from rocinante.tables.events import FlowChange as RowChange
-from rocinante.tables.flow_reads import FlowReads, Position
-from rocinante.tables.flow_rows import FlowRows, ReadBatch, by_width
+from rocinante.tables.events import FlowChangeKind as RowChange
+from rocinante.tables.flow_reads import AppliedPosition, FlowReadMixin
+from rocinante.tables.flow_rows import FlowRowStore, ParsedBatch, group_by_key_length
 from rocinante.tables.flows import FlowTables
 
-_NARROW_BACKEND: Final = struct.Struct(">4sH")
+_IPV4_BACKEND_STRUCT: Final = struct.Struct(">4sH")
 _LOW_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
 _HAS_BACKEND: Final = int(FlowFlag.HAS_BACKEND)
 
@@ -81,9 +81,9 @@ class MirroredFlow(FlowEntry):
         """The flow's backend, read without decoding the full record."""
         value: bytes = self._value  # type: ignore[attr-defined]
         if len(value) == NARROW_BYTES and value[_LOW_FLAGS_OFFSET] & _HAS_BACKEND:
-            return Backend._make(_NARROW_BACKEND.unpack_from(value, BACKEND_OFFSET))
-        found = backend_of(value)
-        return None if found is None else Backend(plain_address(found[0]), found[1])
+            return Backend._make(_IPV4_BACKEND_STRUCT.unpack_from(value, BACKEND_OFFSET))
+        endpoint = unpack_backend(value)
+        return None if endpoint is None else Backend(unmap_address(endpoint[0]), endpoint[1])
 
     @property
     def deadline_ms(self) -> int:
@@ -102,7 +102,7 @@ class MirroredFlow(FlowEntry):
         return f"MirroredFlow({self.record!r}, origin={self.origin!r})"
 
 
-class WrittenBatch(FlowChange):
+class LazyBatchChange(FlowChange):
     """A `FlowChange` for a written batch whose flows are decoded lazily."""
 
     __slots__ = ("_flows",)
@@ -121,21 +121,21 @@ class WrittenBatch(FlowChange):
         @property
         def flows(self) -> tuple[FlowEntry, ...]:
             if self._flows is None:
-                bounds = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": GRPC_MESSAGE_BYTES_MAX}
-                pairs = iter_pairs(self.batch, validate_batch(self.batch, **bounds))
+                limits = {"records_max": FLOW_BATCH_RECORDS_MAX, "bytes_max": GRPC_MESSAGE_BYTES_MAX}
+                pairs = iter_pairs(self.batch, validate_batch(self.batch, **limits))
                 self._flows = tuple(MirroredFlow(key, value, self.origin) for key, value in pairs)
             return self._flows
 
 
-Raw = NDArray[Any]
-Singles = tuple[tuple[str, dict[bytes, bytes]], ...]
-Pairs = Sequence[tuple[bytes, bytes]]
+RawArray = NDArray[Any]
+OriginDicts = tuple[tuple[str, dict[bytes, bytes]], ...]
+KeyValuePairs = Sequence[tuple[bytes, bytes]]
 
 
-_PIECE_KEYS: Final = 8192
+_LOOKUP_CHUNK_KEYS: Final = 8192
 """Number of keys looked up per chunk. Their rows fit in the CPU cache, and the updating thread is blocked for less than
 a millisecond."""
-_COLUMNS: Final = (
+_SELECTABLE_COLUMNS: Final = (
     "deadline_ms", "updated_ms", "mark", "tcp_state", "packets_original", "bytes_original", "packets_reply",
     "bytes_reply", "backend", "backend_port",
 )  # fmt: skip
@@ -144,17 +144,17 @@ _COLUMNS: Final = (
 def check_columns(only: Sequence[str]) -> None:
     """Raises InvalidArgument if a column is not supported by the `only` argument."""
     for name in only:
-        if name not in _COLUMNS:
-            raise InvalidArgument("only", f"{name!r} is not one of {', '.join(_COLUMNS)}")
+        if name not in _SELECTABLE_COLUMNS:
+            raise InvalidArgument("only", f"{name!r} is not one of {', '.join(_SELECTABLE_COLUMNS)}")
 
 
-class TableReads(FlowReads):
+class MirrorReadMixin(FlowReadMixin):
     """Read methods common to process-local and shared mirror tables."""
 
     def find_newest(self, key: bytes) -> MirroredFlow | None:
         """Returns the newest record for a flow key from the row tables, bypassing the lookup dicts."""
-        (found,) = self.flows_get([key], 0)
-        return None if found is None else MirroredFlow(found.key, found.value, found.origin)
+        (entry,) = self.get_flows([key], 0)
+        return None if entry is None else MirroredFlow(entry.key, entry.value, entry.origin)
 
     def find_columns(self, packed_keys: bytes, only: Sequence[str]) -> tuple[NDArray[np.intp], FlowColumns] | None:
         """Returns the positions of the keys that were found and their requested columns, without reading the other
@@ -167,51 +167,59 @@ class TableReads(FlowReads):
         keys = np.frombuffer(packed_keys, f"V{KEY_V4_BYTES}")
         if len(keys) > FLOW_LOOKUP_KEYS_MAX:  # the caller rejects oversized lookups
             return None
-        numbers: list[NDArray[np.intp]] = []
-        parts: list[tuple[Raw, ...]] = []
-        for first in range(0, len(keys), _PIECE_KEYS):
-            some = self._piece(_slots_of, keys[first : first + _PIECE_KEYS])
-            if some is None:
+        positions: list[NDArray[np.intp]] = []
+        column_chunks: list[tuple[RawArray, ...]] = []
+        for start in range(0, len(keys), _LOOKUP_CHUNK_KEYS):
+            chunk = self._call_locked(_find_ipv4_slots, keys[start : start + _LOOKUP_CHUNK_KEYS])
+            if chunk is None:
                 return None
-            there, slots = some
-            values = values_of(slots)
-            parts.append(tuple(values[name].astype(values[name].dtype.newbyteorder("=")) for name in only))
-            numbers.append(there + first)
-        found = {name: _one(some) for name, some in zip(only, zip(*parts, strict=True), strict=True)}
-        return _one(numbers), FlowColumns(source=0, destination=0, protocol=0, **found)
+            found_positions, slots = chunk
+            values = view_value_fields(slots)
+            column_chunks.append(tuple(values[name].astype(values[name].dtype.newbyteorder("=")) for name in only))
+            positions.append(found_positions + start)
+        columns = {
+            name: _concatenate_arrays(chunk) for name, chunk in zip(only, zip(*column_chunks, strict=True), strict=True)
+        }
+        return _concatenate_arrays(positions), FlowColumns(source=0, destination=0, protocol=0, **columns)
 
 
-def _slots_of(tables: FlowTables, keys: Raw) -> tuple[NDArray[np.intp], Raw] | None:
+def _find_ipv4_slots(tables: FlowTables, keys: RawArray) -> tuple[NDArray[np.intp], RawArray] | None:
     """Returns the positions of the IPv4 keys that exist, and their slots. Returns None unless the table holds only
     inline IPv4 values of one origin."""
     if len(tables.tables) != 1:
         return None
     (stores,) = [table.stores for table in tables.tables.values()]
-    if stores.keys() != {KEY_V4_BYTES} or stores[KEY_V4_BYTES].outside:
+    if stores.keys() != {KEY_V4_BYTES} or stores[KEY_V4_BYTES].overflow:
         return None
     rows = stores[KEY_V4_BYTES].find(keys)
-    there = np.flatnonzero(rows >= 0)
-    return there, stores[KEY_V4_BYTES].slots.take(rows[there])
+    found_positions = np.flatnonzero(rows >= 0)
+    return found_positions, stores[KEY_V4_BYTES].slots.take(rows[found_positions])
 
 
-class MirrorTable(TableReads):
+class MirrorTable(MirrorReadMixin):
     """In-memory flow table of a mirror. Implements `WritableFlowTable`, and may be read from any thread."""
 
-    def __init__(self, asked: FlowFilter, *, columns_only: bool, rows: Callable[[int], FlowRows] = FlowRows) -> None:
+    def __init__(
+        self,
+        flow_filter: FlowFilter,
+        *,
+        columns_only: bool,
+        row_store_factory: Callable[[int], FlowRowStore] = FlowRowStore,
+    ) -> None:
         """Creates an empty table. Flows whose values stop matching `flow_filter` are removed. `row_store_factory`
         creates the row store for a key length."""
         self.lock = threading.Lock()
-        self._tables = FlowTables(rows)
-        self._position = Position(0, 0)
-        self._asked = replace(asked, origin="")
-        self.looks_at_values = bool(asked.states or asked.backend)
+        self._tables = FlowTables(row_store_factory)
+        self._position = AppliedPosition(0, 0)
+        self._flow_filter = replace(flow_filter, origin="")
+        self.has_value_filter = bool(flow_filter.states or flow_filter.backend)
         self._columns_only = columns_only
-        self._by_origin: dict[str, dict[bytes, bytes]] = {}
-        self.has_wide_keys = False
+        self._dicts_by_origin: dict[str, dict[bytes, bytes]] = {}
+        self.has_ipv6_keys = False
         """Whether the table has ever contained IPv6 keys."""
-        self.singles: Singles | None = None if columns_only else ()
+        self.origin_dicts: OriginDicts | None = None if columns_only else ()
         """The lookup dict of each origin, sorted by origin name. None if the table has no lookup dicts."""
-        self.single: tuple[str, Callable[[bytes], bytes | None]] | None = None
+        self.sole_origin: tuple[str, Callable[[bytes], bytes | None]] | None = None
         """The origin and its dict's `get` method if there is exactly one origin, which is the common case."""
 
     def after_fork(self) -> None:
@@ -222,55 +230,59 @@ class MirrorTable(TableReads):
     def index(self) -> int:
         return self._position.index
 
-    def settle(self, index: int) -> None:
-        self._position = Position(index, 0)
+    def commit_changes(self, index: int) -> None:
+        self._position = AppliedPosition(index, 0)
 
     @property
     def size_bytes(self) -> int:
         tables = self._tables
         if self._columns_only:
             return tables.size_bytes()
-        outside = sum(store.outside_bytes for store in tables.stores())
-        return tables.size_bytes() + tables.count() * SINGLE_BYTES + outside
+        overflow_bytes = sum(store.overflow_bytes for store in tables.get_stores())
+        return tables.size_bytes() + tables.count() * FLOW_DICT_ENTRY_BYTES + overflow_bytes
 
     # --- updates
 
-    def meant(self, batch: bytes) -> bytes:
-        if not self.looks_at_values:
+    def filter_batch(self, batch: bytes) -> bytes:
+        if not self.has_value_filter:
             return batch
         info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=GRPC_MESSAGE_BYTES_MAX)
-        return select_batch(batch, info, self._asked)
+        return filter_batch(batch, info, self._flow_filter)
 
     def put(self, origin: str, batch: bytes) -> list[bytes]:
         info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=GRPC_MESSAGE_BYTES_MAX)
         pairs = list(iter_pairs(batch, info)) if info.kind is BatchKind.VARIABLE else None
-        others = self._others(batch, info, pairs) if self.looks_at_values else {}
-        known = {key: self._has(origin, key) for some in others.values() for key in some}
-        self.has_wide_keys |= info.kind is not BatchKind.V4
-        self._tables.write(origin, ReadBatch(batch, info, None, pairs))
+        nonmatching = self._find_nonmatching_flows(batch, info, pairs) if self.has_value_filter else {}
+        existed = {key: self._has_flow(origin, key) for flows in nonmatching.values() for key in flows}
+        self.has_ipv6_keys |= info.kind is not BatchKind.V4
+        self._tables.write(origin, ParsedBatch(batch, info, None, pairs))
         if not self._columns_only:
-            singles = self._by_origin.get(origin)
-            if singles is None:
-                singles = self._by_origin[origin] = {}
-                self._name_origins()
-            singles.update(pairs or PAIRS[info.kind].iter_unpack(payload(batch)))
-        for key_bytes, keys in others.items():
+            origin_dict = self._dicts_by_origin.get(origin)
+            if origin_dict is None:
+                origin_dict = self._dicts_by_origin[origin] = {}
+                self._refresh_origin_dicts()
+            origin_dict.update(pairs or PAIRS[info.kind].iter_unpack(payload(batch)))
+        for key_bytes, keys in nonmatching.items():
             self.delete(origin, b"".join(keys), key_bytes)
-        return [key for key, was_there in known.items() if was_there]
+        return [key for key, did_exist in existed.items() if did_exist]
 
-    def _others(self, batch: bytes, info: BatchInfo, pairs: Pairs | None) -> dict[int, dict[bytes, bytes]]:
+    def _find_nonmatching_flows(
+        self, batch: bytes, info: BatchInfo, pairs: KeyValuePairs | None
+    ) -> dict[int, dict[bytes, bytes]]:
         """Returns the flows whose last record in the batch does not match the filter, grouped by key length."""
         if pairs is None:
             key_bytes = KEY_V4_BYTES if info.kind is BatchKind.V4 else KEY_V6_BYTES
-            keys, values = split(payload(batch), key_bytes)
-            if matches(self._asked, keys, values).all():
+            keys, values = split_payload(payload(batch), key_bytes)
+            if match_records(self._flow_filter, keys, values).all():
                 return {}
-        last = dict(pairs or PAIRS[info.kind].iter_unpack(payload(batch)))
-        return by_width({key: value for key, value in last.items() if not self._asked.matches(key, value, "")})
+        last_values = dict(pairs or PAIRS[info.kind].iter_unpack(payload(batch)))
+        return group_by_key_length(
+            {key: value for key, value in last_values.items() if not self._flow_filter.matches(key, value, "")}
+        )
 
-    def _has(self, origin: str, key: bytes) -> bool:
+    def _has_flow(self, origin: str, key: bytes) -> bool:
         table = self._tables.tables.get(origin)
-        return table is not None and table.entry(key) is not None
+        return table is not None and table.get_flow(key) is not None
 
     def delete(self, origin: str, packed_keys: bytes, key_bytes: int) -> None:
         table = self._tables.tables.get(origin)
@@ -282,23 +294,25 @@ class MirrorTable(TableReads):
         if not rows.size:
             return
         if not self._columns_only:
-            singles = self._by_origin[origin]
+            origin_dict = self._dicts_by_origin[origin]
             for key in store.keys[rows].tolist():
-                singles.pop(key, None)
-            if not singles:
-                del self._by_origin[origin]
-                self._name_origins()
-        self._tables.drop(table.origin, store, rows, RowChange.DELETE, [])
-        self._emptied()
+                origin_dict.pop(key, None)
+            if not origin_dict:
+                del self._dicts_by_origin[origin]
+                self._refresh_origin_dicts()
+        self._tables.delete_rows(table.origin, store, rows, RowChange.DELETE, [])
+        self._release_empty_stores()
 
-    def _emptied(self) -> None:
+    def _release_empty_stores(self) -> None:
         """Releases the row stores that have become empty."""
-        self._tables.dropped.clear()
+        self._tables.retired_stores.clear()
 
-    def _name_origins(self) -> None:
-        self.singles = tuple(sorted(self._by_origin.items()))
-        self.single = (self.singles[0][0], self.singles[0][1].get) if len(self.singles) == 1 else None
+    def _refresh_origin_dicts(self) -> None:
+        self.origin_dicts = tuple(sorted(self._dicts_by_origin.items()))
+        self.sole_origin = (
+            (self.origin_dicts[0][0], self.origin_dicts[0][1].get) if len(self.origin_dicts) == 1 else None
+        )
 
 
-def _one(parts: Sequence[Raw]) -> Raw:
+def _concatenate_arrays(parts: Sequence[RawArray]) -> RawArray:
     return parts[0] if len(parts) == 1 else np.concatenate(parts)

@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass
 from itertools import chain, filterfalse, islice
 from typing import Final, NamedTuple
 
-from rocinante.client.flow_messages import invalid, look_at_time, records_of
+from rocinante.client.flow_messages import as_records, check_time_unit, to_invalid_argument
 from rocinante.client.types import PutFlowsResult
 from rocinante.errors import RocinanteError
 from rocinante.flows import (
@@ -34,7 +34,7 @@ from rocinante.flows import (
     unpacked,
     validate_batch,
 )
-from rocinante.flows.batch import HEADER_BYTES, encode_record, joined, variable_batch
+from rocinante.flows.batch import HEADER_BYTES, build_batch, build_variable_batch, encode_record
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.limits import (
     FLOW_APPLICATION_DATA_BYTES_MAX,
@@ -44,23 +44,23 @@ from rocinante.limits import (
 )
 
 _VARIABLE_BYTES_MAX: Final = 3 + 40 + 110 + 3 + FLOW_BACKEND_NAME_BYTES_MAX + FLOW_APPLICATION_DATA_BYTES_MAX
-_WIDTH: Final = {kind: PAIRS[kind].size for kind in (BatchKind.V4, BatchKind.V6)}
+_RECORD_BYTES: Final = {kind: PAIRS[kind].size for kind in (BatchKind.V4, BatchKind.V6)}
 RECORD_BYTES_MAX: Final = PAIRS[BatchKind.V6].size
 """Size of the largest fixed-width record."""
 _KEY_BYTES: Final = {BatchKind.V4: KEY_V4_BYTES, BatchKind.V6: KEY_V6_BYTES}
-_OVERHEAD: Final = 3
+_LENGTH_FIELDS_BYTES: Final = 3
 """Bytes that a variable-length record uses for its two length fields."""
-Given = FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes
+FlowInput = FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes
 """Input accepted by a flow writer: one record, an iterable of records, columns, or an encoded batch."""
 
 
-class Pairs(NamedTuple):
+class PackedRecordGroup(NamedTuple):
     """Validated, packed flow records of one batch kind, deduplicated to the last record of each flow."""
 
     kind: BatchKind
     records: dict[bytes, bytes]
     """Maps each packed key to its packed value."""
-    given: int
+    input_count: int
     """Number of input records, including those superseded by a later record of the same flow."""
     batch: bytes
     """The input records as an encoded batch."""
@@ -68,60 +68,60 @@ class Pairs(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """Encoded size of the deduplicated records."""
-        width = _WIDTH.get(self.kind)
+        width = _RECORD_BYTES.get(self.kind)
         if width is not None:
             return width * len(self.records)
-        return sum(_OVERHEAD + len(key) + len(value) for key, value in self.records.items())
+        return sum(_LENGTH_FIELDS_BYTES + len(key) + len(value) for key, value in self.records.items())
 
 
-def pairs_of(flows: Given) -> list[Pairs]:
+def pack_records(flows: FlowInput) -> list[PackedRecordGroup]:
     """Validates and packs flow records, grouped by batch kind. Raises InvalidArgument naming the record and field.
 
     Every record is checked here so that an invalid one never fails a batch that contains other callers' records."""
     try:
         if isinstance(flows, bytes):
-            return [_read(flows)]
+            return [_parse_batch(flows)]
         if isinstance(flows, FlowColumns):
-            return [_read(batch, checked=True) for batch in encode_columns(flows)]
-        return _of_objects(list(records_of(flows)))
+            return [_parse_batch(batch, is_validated=True) for batch in encode_columns(flows)]
+        return _pack_record_objects(list(as_records(flows)))
     except FlowError as error:
-        raise invalid(error) from None
+        raise to_invalid_argument(error) from None
 
 
-def pair_of(record: FlowRecord) -> tuple[BatchKind, bytes, bytes]:
+def pack_single_record(record: FlowRecord) -> tuple[BatchKind, bytes, bytes]:
     """Validates and packs one record, and returns its batch kind, key and value. The key is empty for a variable-length
     record. Raises InvalidArgument."""
     try:
         kind, packed_record = encode_record(record)
     except FlowError as error:
-        raise invalid(error) from None
-    look_at_time(record)
+        raise to_invalid_argument(error) from None
+    check_time_unit(record)
     key_bytes = _KEY_BYTES.get(kind, 0)
     return kind, packed_record[:key_bytes], packed_record[key_bytes:]
 
 
-def _of_objects(records: list[FlowRecord]) -> list[Pairs]:
+def _pack_record_objects(records: list[FlowRecord]) -> list[PackedRecordGroup]:
     batches = encode_batch(records)
-    for number, record in enumerate(records):  # enforce limits that are stricter than the encoding's
-        look_at_time(record)
+    for position, record in enumerate(records):  # enforce limits that are stricter than the encoding's
+        check_time_unit(record)
         if len(record.application_data) > FLOW_APPLICATION_DATA_BYTES_MAX:
             problem = f"has {len(record.application_data)} bytes, the maximum is {FLOW_APPLICATION_DATA_BYTES_MAX}"
-            raise FlowError("application_data", problem, number)
+            raise FlowError("application_data", problem, position)
     replaced = 0
     if len({batch[5] for batch in batches}) > 1:
         # Order is not preserved between batches of different kinds, so keep only the last record of each flow.
-        last = {record.key: record for record in records}
-        replaced = len(records) - len(last)
+        last_records = {record.key: record for record in records}
+        replaced = len(records) - len(last_records)
         if replaced:
-            batches = encode_batch(last.values())
-    parts = [_read(batch, checked=True) for batch in batches]
-    return [parts[0]._replace(given=parts[0].given + replaced), *parts[1:]] if parts else []
+            batches = encode_batch(last_records.values())
+    groups = [_parse_batch(batch, is_validated=True) for batch in batches]
+    return [groups[0]._replace(input_count=groups[0].input_count + replaced), *groups[1:]] if groups else []
 
 
-def _read(given: bytes, *, checked: bool = False) -> Pairs:
-    batch = bytes(unpacked(given, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX))
+def _parse_batch(encoded: bytes, *, is_validated: bool = False) -> PackedRecordGroup:
+    batch = bytes(unpacked(encoded, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX))
     info = validate_batch(batch, records_max=FLOW_BATCH_RECORDS_MAX, bytes_max=FLOW_BATCH_BYTES_MAX)
-    if not checked:
+    if not is_validated:
         check_records(
             batch,
             info,
@@ -129,144 +129,144 @@ def _read(given: bytes, *, checked: bool = False) -> Pairs:
             application_data_bytes_max=FLOW_APPLICATION_DATA_BYTES_MAX,
         )
     if info.kind in PAIRS:
-        return Pairs(info.kind, dict(PAIRS[info.kind].iter_unpack(payload(batch))), info.count, batch)
-    return Pairs(info.kind, dict(iter_pairs(batch, info)), info.count, batch)
+        return PackedRecordGroup(info.kind, dict(PAIRS[info.kind].iter_unpack(payload(batch))), info.count, batch)
+    return PackedRecordGroup(info.kind, dict(iter_pairs(batch, info)), info.count, batch)
 
 
-class Taken(NamedTuple):
+class OutgoingBatch(NamedTuple):
     """An encoded batch removed from the buffer for sending, with the keys of its flows."""
 
     batch: bytes
     keys: list[bytes]
 
 
-class Pending:
+class RecordBuffer:
     """Buffers the latest unsent record of each flow, and tracks the flows that have a record in flight."""
 
     def __init__(self) -> None:
-        self._waiting: dict[BatchKind, dict[bytes, bytes]] = {kind: {} for kind in BatchKind}
-        self._encoded: dict[BatchKind, bytes] = {}
+        self._records_by_kind: dict[BatchKind, dict[bytes, bytes]] = {kind: {} for kind in BatchKind}
+        self._encoded_batches: dict[BatchKind, bytes] = {}
         """Cached encoded batch for each kind, present only while it matches the buffered records exactly."""
         self._variable_bytes = 0
         self._next_kind = 0
-        self._busy: set[bytes] = set()
-        self.busy_bytes = 0
+        self._in_flight_keys: set[bytes] = set()
+        self.in_flight_bytes = 0
         """Total size of the batches in flight."""
 
     def __len__(self) -> int:
         """Returns the number of buffered records."""
-        return sum(map(len, self._waiting.values()))
+        return sum(map(len, self._records_by_kind.values()))
 
     @property
-    def busy(self) -> int:
+    def in_flight_count(self) -> int:
         """Number of flows that have a record in flight."""
-        return len(self._busy)
+        return len(self._in_flight_keys)
 
     @property
     def size_bytes(self) -> int:
         """Encoded size of the buffered records."""
-        fixed = sum(len(self._waiting[kind]) * width for kind, width in _WIDTH.items())
-        return fixed + self._variable_bytes
+        fixed_width_bytes = sum(len(self._records_by_kind[kind]) * width for kind, width in _RECORD_BYTES.items())
+        return fixed_width_bytes + self._variable_bytes
 
-    def add(self, pairs: Pairs) -> int:
+    def add(self, group: PackedRecordGroup) -> int:
         """Adds records to the buffer, replacing buffered records of the same flows, and takes ownership of `group`.
         Returns the number of coalesced records, including duplicates within the input."""
-        before = len(self)
-        for kind, waiting in self._waiting.items():
-            if kind is not pairs.kind and waiting:
-                for key in waiting.keys() & pairs.records.keys():  # it gained or lost a backend name
-                    self._drop(kind, key)
-        if pairs.kind is BatchKind.VARIABLE:
-            for key in self._waiting[pairs.kind].keys() & pairs.records.keys():
-                self._drop(pairs.kind, key)
-            self._variable_bytes += pairs.size_bytes
-        if self._waiting[pairs.kind]:
-            self._waiting[pairs.kind].update(pairs.records)
-            self._encoded.pop(pairs.kind, None)
+        count_before = len(self)
+        for kind, buffered in self._records_by_kind.items():
+            if kind is not group.kind and buffered:
+                for key in buffered.keys() & group.records.keys():  # it gained or lost a backend name
+                    self._remove_record(kind, key)
+        if group.kind is BatchKind.VARIABLE:
+            for key in self._records_by_kind[group.kind].keys() & group.records.keys():
+                self._remove_record(group.kind, key)
+            self._variable_bytes += group.size_bytes
+        if self._records_by_kind[group.kind]:
+            self._records_by_kind[group.kind].update(group.records)
+            self._encoded_batches.pop(group.kind, None)
         else:
-            self._waiting[pairs.kind] = pairs.records
-            if pairs.given == len(pairs.records):
-                self._encoded[pairs.kind] = pairs.batch
-        return before + pairs.given - len(self)
+            self._records_by_kind[group.kind] = group.records
+            if group.input_count == len(group.records):
+                self._encoded_batches[group.kind] = group.batch
+        return count_before + group.input_count - len(self)
 
     def add_one(self, kind: BatchKind, key: bytes, value: bytes) -> int:
         """Adds one fixed-width record to the buffer. This is a fast path for `add`."""
         replaced = 0
-        for other, waiting in self._waiting.items():
-            if key in waiting:
+        for other_kind, buffered in self._records_by_kind.items():
+            if key in buffered:
                 replaced = 1
-                if other is not kind:
-                    self._drop(other, key)
-        self._waiting[kind][key] = value
-        if self._encoded:
-            self._encoded.pop(kind, None)
+                if other_kind is not kind:
+                    self._remove_record(other_kind, key)
+        self._records_by_kind[kind][key] = value
+        if self._encoded_batches:
+            self._encoded_batches.pop(kind, None)
         return replaced
 
-    def _drop(self, kind: BatchKind, key: bytes) -> None:
-        value = self._waiting[kind].pop(key)
-        self._encoded.pop(kind, None)
+    def _remove_record(self, kind: BatchKind, key: bytes) -> None:
+        value = self._records_by_kind[kind].pop(key)
+        self._encoded_batches.pop(kind, None)
         if kind is BatchKind.VARIABLE:
-            self._variable_bytes -= _OVERHEAD + len(key) + len(value)
+            self._variable_bytes -= _LENGTH_FIELDS_BYTES + len(key) + len(value)
 
     @property
     def is_empty(self) -> bool:
-        return not any(self._waiting.values())
+        return not any(self._records_by_kind.values())
 
     def keys(self) -> set[bytes]:
-        return set(chain.from_iterable(self._waiting.values()))
+        return set(chain.from_iterable(self._records_by_kind.values()))
 
-    def most_of_a_kind(self) -> int:
+    def get_largest_batch_size(self) -> int:
         """Returns the record count of the largest batch that could be built, which holds records of a single kind."""
-        return max(map(len, self._waiting.values()))
+        return max(map(len, self._records_by_kind.values()))
 
-    def take(self, records_max: int, bytes_max: int) -> Taken | None:
+    def take_batch(self, records_max: int, bytes_max: int) -> OutgoingBatch | None:
         """Removes the oldest records of one kind as the next batch, and marks their flows as in flight. Returns None if
         no record can be sent."""
         kinds = list(BatchKind)
         for step in range(len(kinds)):
             kind = kinds[(self._next_kind + step) % len(kinds)]
-            if not self._waiting[kind]:
+            if not self._records_by_kind[kind]:
                 continue
-            width = _WIDTH.get(kind, _VARIABLE_BYTES_MAX)
-            taken = self._take(kind, max(1, min(records_max, (bytes_max - HEADER_BYTES) // width)))
-            if taken is not None:
+            width = _RECORD_BYTES.get(kind, _VARIABLE_BYTES_MAX)
+            outgoing = self._take_batch_of_kind(kind, max(1, min(records_max, (bytes_max - HEADER_BYTES) // width)))
+            if outgoing is not None:
                 self._next_kind = (self._next_kind + step + 1) % len(kinds)
-                return taken
+                return outgoing
         return None
 
-    def _take(self, kind: BatchKind, most: int) -> Taken | None:
-        waiting = self._waiting[kind]
-        if len(waiting) <= most and self._busy.isdisjoint(waiting):
-            keys, values = list(waiting), list(waiting.values())
-            batch = self._encoded.pop(kind, b"")
-            self._waiting[kind] = {}
+    def _take_batch_of_kind(self, kind: BatchKind, records_max: int) -> OutgoingBatch | None:
+        buffered = self._records_by_kind[kind]
+        if len(buffered) <= records_max and self._in_flight_keys.isdisjoint(buffered):
+            keys, values = list(buffered), list(buffered.values())
+            batch = self._encoded_batches.pop(kind, b"")
+            self._records_by_kind[kind] = {}
         else:
-            keys = list(islice(filterfalse(self._busy.__contains__, waiting), most))
+            keys = list(islice(filterfalse(self._in_flight_keys.__contains__, buffered), records_max))
             if not keys:
                 return None
-            values = list(map(waiting.pop, keys))
+            values = list(map(buffered.pop, keys))
             batch = b""
-            self._encoded.pop(kind, None)
-        self._busy.update(keys)
+            self._encoded_batches.pop(kind, None)
+        self._in_flight_keys.update(keys)
         if kind is BatchKind.VARIABLE:
-            batch = batch or variable_batch(list(zip(keys, values, strict=True)))
+            batch = batch or build_variable_batch(list(zip(keys, values, strict=True)))
             self._variable_bytes -= len(batch) - HEADER_BYTES
         elif not batch:
-            batch = joined(kind, len(keys), chain.from_iterable(zip(keys, values, strict=True)))
-        self.busy_bytes += len(batch)
-        return Taken(batch, keys)
+            batch = build_batch(kind, len(keys), chain.from_iterable(zip(keys, values, strict=True)))
+        self.in_flight_bytes += len(batch)
+        return OutgoingBatch(batch, keys)
 
-    def release(self, keys: Collection[bytes], size_bytes: int) -> None:
+    def release_flows(self, keys: Collection[bytes], size_bytes: int) -> None:
         """Unblocks later records of these flows, because the outcome of their in-flight records is now certain."""
-        self._busy.difference_update(keys)
-        self.busy_bytes -= size_bytes
+        self._in_flight_keys.difference_update(keys)
+        self.in_flight_bytes -= size_bytes
 
-    def drain(self, records_max: int, bytes_max: int) -> list[Taken]:
+    def drain(self, records_max: int, bytes_max: int) -> list[OutgoingBatch]:
         """Removes all buffered records and returns them as batches. Used when the writer stops."""
-        self._busy.clear()
-        batches = list(iter(lambda: self.take(records_max, bytes_max), None))
-        self._busy.clear()
-        self.busy_bytes = 0
+        self._in_flight_keys.clear()
+        batches = list(iter(lambda: self.take_batch(records_max, bytes_max), None))
+        self._in_flight_keys.clear()
+        self.in_flight_bytes = 0
         return batches
 
 
@@ -326,16 +326,16 @@ class WriterCounters:
         return {f"flow_writer_{name}_total": float(value) for name, value in asdict(self).items()}
 
 
-class Waiter:
+class CommitWaiter:
     """Tracks a caller that waits for a set of flows to be committed. `unbatched_keys` holds the flows that are not in a
     batch yet. Guarded by the writer's lock."""
 
-    __slots__ = ("error", "expires_s", "flows", "future", "index", "records", "under_way")
+    __slots__ = ("batches_in_flight", "error", "expires_s", "future", "index", "records", "unbatched_keys")
 
-    def __init__(self, flows: set[bytes]) -> None:
-        self.flows = flows
-        self.records = len(flows)
-        self.under_way = 0
+    def __init__(self, unbatched_keys: set[bytes]) -> None:
+        self.unbatched_keys = unbatched_keys
+        self.records = len(unbatched_keys)
+        self.batches_in_flight = 0
         self.index = 0
         self.expires_s = math.inf
         """Monotonic time after which an outage fails the future. Set only by `submit`, because other callers have their
@@ -343,24 +343,24 @@ class Waiter:
         self.error: RocinanteError | None = None
         self.future: Future[PutFlowsResult] = Future()
 
-    def sealed(self, keys: set[bytes]) -> bool:
+    def attach_to_batch(self, keys: set[bytes]) -> bool:
         """Attaches the waiter to a new batch if that contains any of its flows, and returns whether it does."""
-        if self.flows.isdisjoint(keys):  # iterates over the smaller set
+        if self.unbatched_keys.isdisjoint(keys):  # iterates over the smaller set
             return False
-        self.flows = self.flows - keys
-        self.under_way += 1
+        self.unbatched_keys = self.unbatched_keys - keys
+        self.batches_in_flight += 1
         return True
 
-    def batch_done(self, index: int, error: RocinanteError | None) -> None:
-        self.under_way -= 1
+    def on_batch_done(self, index: int, error: RocinanteError | None) -> None:
+        self.batches_in_flight -= 1
         self.index = max(self.index, index)
         self.error = self.error or error
 
     @property
-    def done(self) -> bool:
-        return not self.flows and not self.under_way
+    def is_done(self) -> bool:
+        return not self.unbatched_keys and not self.batches_in_flight
 
-    def settle(self) -> None:
+    def resolve_future(self) -> None:
         """Resolves the waiter's future. Call this without the lock, because it may run callbacks."""
         try:
             if self.error is not None:

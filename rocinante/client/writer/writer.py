@@ -34,24 +34,24 @@ from dataclasses import dataclass
 from typing import Final
 
 from rocinante.client import atfork, bounds, shutdown
-from rocinante.client.connection import Closing, Connection
-from rocinante.client.flow_barrier import check_place, wait_applied
-from rocinante.client.flow_updates import update_request
+from rocinante.client.connection import ClosingContext, Connection
+from rocinante.client.flow_barrier import check_barrier_target, wait_applied
+from rocinante.client.flow_updates import build_update_request
 from rocinante.client.retry import Deadline
-from rocinante.client.sync import Changed, aside, result_of
+from rocinante.client.sync import TaskAwareCondition, run_blocking, wait_for_result
 from rocinante.client.types import PutFlowsResult
 from rocinante.client.writer.pending import (
     RECORD_BYTES_MAX,
     BatchReport,
-    Given,
-    Pairs,
-    Pending,
-    Waiter,
+    CommitWaiter,
+    FlowInput,
+    PackedRecordGroup,
+    RecordBuffer,
     WriterCounters,
-    pair_of,
-    pairs_of,
+    pack_records,
+    pack_single_record,
 )
-from rocinante.client.writer.sender import Flight, Sender
+from rocinante.client.writer.sender import BatchSender, InFlightBatch
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import FlowRecord
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, FLOW_UPDATE_RECORDS_MAX
@@ -75,34 +75,38 @@ class WriterOptions:
     when_unavailable: str
 
     def __post_init__(self) -> None:
-        for name, value, most in (
+        for name, value, maximum in (
             ("batch_records", self.batch_records, FLOW_BATCH_RECORDS_MAX),
             ("batch_bytes", self.batch_bytes, FLOW_BATCH_BYTES_MAX),
             ("in_flight", self.in_flight, bounds.WRITER_IN_FLIGHT_MAX),
         ):
-            if not 1 <= value <= most:
-                raise InvalidArgument(name, f"is {value}, must be from 1 to {most}")
+            if not 1 <= value <= maximum:
+                raise InvalidArgument(name, f"is {value}, must be from 1 to {maximum}")
         if self.when_full not in ("block", "raise"):
             raise InvalidArgument("when_full", f'{self.when_full!r} is neither "block" nor "raise"')
         if self.when_unavailable not in ("keep", "fail"):
             raise InvalidArgument("when_unavailable", f'{self.when_unavailable!r} is neither "keep" nor "fail"')
         if not 0 <= self.linger_s <= 60 or self.records_max < 1 or self.bytes_max < 1:
-            raise InvalidArgument("linger_s", "must be from 0 to 60 s, and records_max and bytes_max must be at least 1")
+            raise InvalidArgument(
+                "linger_s", "must be from 0 to 60 s, and records_max and bytes_max must be at least 1"
+            )
 
 
-def partial_update(origin: str, fields: Iterable[str] | str | None, *, early: bool) -> UpdateFlowsRequest | None:
+def build_update_template(
+    origin: str, fields: Iterable[str] | str | None, *, uncommitted: bool
+) -> UpdateFlowsRequest | None:
     """Returns the request template, without records, for a writer that updates only `fields`. Returns None if the
     writer writes full records."""
     if fields is None:
         return None
-    if early:
+    if uncommitted:
         raise InvalidArgument(
             "early", "cannot be combined with `fields`: the full record is known only after the commit"
         )
-    return update_request(origin=origin, fields=fields)
+    return build_update_request(origin=origin, fields=fields)
 
 
-class FlowWriter(Closing):
+class FlowWriter(ClosingContext):
     """Buffers flow records and writes them to the cluster in batches. Created by `client.flows.writer`."""
 
     def __init__(
@@ -123,7 +127,7 @@ class FlowWriter(Closing):
         when_unavailable: str = "keep",
         fields: Iterable[str] | str | None = None,
     ) -> None:
-        self._update = partial_update(origin, fields, early=early)
+        self._update_template = build_update_template(origin, fields, uncommitted=early)
         batch_records = batch_records if fields is None else min(batch_records, FLOW_UPDATE_RECORDS_MAX)
         self._options = WriterOptions(
             batch_records, batch_bytes, linger_s, in_flight, records_max, bytes_max, when_full, when_unavailable
@@ -131,52 +135,60 @@ class FlowWriter(Closing):
         self._connection = connection
         self._timeout_s = connection.caller.deadline(timeout_s).timeout_s
         self._on_batch = on_batch
-        self._origin, self._early = origin, early
-        self._begin()
-        atfork.keep(self)
-        shutdown.keep(self)
+        self._origin, self._uncommitted = origin, early
+        self._reset_state()
+        atfork.register(self)
+        shutdown.register(self)
         connection.writers.add(self)
 
-    def _begin(self) -> None:
+    def _reset_state(self) -> None:
         self._lock = threading.Lock()
-        self._work = threading.Condition(self._lock)
-        self._room = Changed(self._lock)
-        self._pending = Pending()
-        self._certain_room = 0
+        self._work_available = threading.Condition(self._lock)
+        self._space_available = TaskAwareCondition(self._lock)
+        self._pending = RecordBuffer()
+        self._fast_path_capacity = 0
         """Number of single records that `put` can accept on its fast path before it must recheck the buffer's
         capacity."""
-        self._oldest_s = 0.0
-        self._waiters: list[Waiter] = []
+        self._oldest_queued_s = 0.0
+        self._waiters: list[CommitWaiter] = []
         """Waiters that have flows that are not in a batch yet."""
-        self._settled: list[Waiter] = []
+        self._completed_waiters: list[CommitWaiter] = []
         """Waiters whose futures can be resolved once the lock is released."""
-        self._flights: list[Flight] = []
-        self._doubtful: list[Flight] = []
+        self._in_flight_batches: list[InFlightBatch] = []
+        self._uncertain_batches: list[InFlightBatch] = []
         """Failed batches with an unknown outcome, which the cluster might still apply."""
-        self._hurry = 0
+        self._active_barriers = 0
         """Number of callers blocked in `barrier`. While it is nonzero, batches are sent without lingering."""
-        self._closing = self._ended = False
+        self._is_closing = self._is_stopped = False
         self._last_index = 0
         """The log index of the last acknowledged batch."""
-        self._untold: RocinanteError | None = None
+        self._unreported_error: RocinanteError | None = None
         self.counters = WriterCounters()
-        keeps = self._options.when_unavailable == "keep"
-        self._sender = Sender(self._connection, self._origin, early=self._early, keeps=keeps, update=self._update)
-        self._threads = self._resting = 0
+        retain_on_outage = self._options.when_unavailable == "keep"
+        self._sender = BatchSender(
+            self._connection,
+            self._origin,
+            uncommitted=self._uncommitted,
+            retain_on_outage=retain_on_outage,
+            update_template=self._update_template,
+        )
+        self._thread_count = self._idle_thread_count = 0
         """Number of sender threads, and how many of them are idle."""
-        self._reporting = threading.RLock()
+        self._callback_lock = threading.RLock()
         """Serializes calls to the application's callbacks."""
 
     def after_fork(self) -> None:
         """Resets the writer in a forked child, which starts with an empty buffer and its own session and threads. The
         parent writes the records that were buffered at the fork."""
-        was_closed = self._closing
-        self._begin()
-        self._closing = self._ended = was_closed
+        was_closed = self._is_closing
+        self._reset_state()
+        self._is_closing = self._is_stopped = was_closed
 
     # --- queuing records
 
-    def put(self, flows: Given, *, until: str | None = None, timeout_s: float | None = None) -> PutFlowsResult | None:
+    def put(
+        self, flows: FlowInput, *, until: str | None = None, timeout_s: float | None = None
+    ) -> PutFlowsResult | None:
         """Queues one record, an iterable of records, columns, or an encoded batch (docs/internals/flow-format.md) for
         writing.
 
@@ -189,108 +201,113 @@ class FlowWriter(Closing):
         became available in time (if the records span several batches, the first ones may be queued), or Unavailable if
         the writer is closed. With `until`, also raises the batch's error, or NotApplied if the records were committed
         but are not confirmed as applied at the target."""
-        if until is None and isinstance(flows, FlowRecord) and self._put_one(flows):
+        if until is None and isinstance(flows, FlowRecord) and self._try_enqueue_fast(flows):
             return None
-        deadline = self._deadline(timeout_s)
+        deadline = self._make_deadline(timeout_s)
         if until is not None:
-            check_place(self._connection, until, deadline)
-        waiter = self._put(flows, deadline, waits=until is not None)
+            check_barrier_target(self._connection, until, deadline)
+        waiter = self._enqueue_records(flows, deadline, should_wait=until is not None)
         if until is None or waiter is None:
             return None
-        return self._reach(waiter, until, deadline)
+        return self._wait_for_commit(waiter, until, deadline)
 
-    def submit(self, flows: Given, *, timeout_s: float | None = None) -> Future[PutFlowsResult]:
+    def submit(self, flows: FlowInput, *, timeout_s: float | None = None) -> Future[PutFlowsResult]:
         """Queues records like `put`, and returns a future that is resolved when all of them are committed.
 
         The future's callbacks run on a writer thread and must return quickly. If an outage outlasts the writer's
         timeout, the future fails with OutcomeUnknown."""
-        waiter = self._put(flows, self._deadline(timeout_s), waits=True)
+        waiter = self._enqueue_records(flows, self._make_deadline(timeout_s), should_wait=True)
         assert waiter is not None
         waiter.expires_s = time.monotonic() + self._timeout_s
         return waiter.future
 
-    def _deadline(self, timeout_s: float | None) -> Deadline:
+    def _make_deadline(self, timeout_s: float | None) -> Deadline:
         return self._connection.caller.deadline(self._timeout_s if timeout_s is None else timeout_s)
 
-    def _put(self, flows: Given, deadline: Deadline, *, waits: bool) -> Waiter | None:
-        parts = pairs_of(flows)
-        waiter: Waiter | None = None
-        if waits:
-            waiter = Waiter({key for part in parts for key in part.records})
-            waiter.records = sum(part.given for part in parts)
+    def _enqueue_records(self, flows: FlowInput, deadline: Deadline, *, should_wait: bool) -> CommitWaiter | None:
+        groups = pack_records(flows)
+        waiter: CommitWaiter | None = None
+        if should_wait:
+            waiter = CommitWaiter({key for group in groups for key in group.records})
+            waiter.records = sum(group.input_count for group in groups)
         with self._lock:
-            for number, part in enumerate(parts):
+            for position, group in enumerate(groups):
                 try:
-                    self._wait_for_room(part, deadline, sum(one.given for one in parts[:number]))
+                    self._wait_for_space(group, deadline, sum(other.input_count for other in groups[:position]))
                 except BaseException:
                     # the waiter's remaining flows will never be queued
-                    self._waiters = [one for one in self._waiters if one is not waiter]
+                    self._waiters = [other for other in self._waiters if other is not waiter]
                     raise
-                before = len(self._pending)
-                self.counters.coalesced += self._pending.add(part)
-                self.counters.records += part.given
-                if not before:
-                    self._oldest_s = time.monotonic()
-                if waiter is not None and not number:
+                count_before = len(self._pending)
+                self.counters.coalesced += self._pending.add(group)
+                self.counters.records += group.input_count
+                if not count_before:
+                    self._oldest_queued_s = time.monotonic()
+                if waiter is not None and not position:
                     self._waiters.append(waiter)
-                if not before or self._pending.most_of_a_kind() >= self._options.batch_records or not self._flights:
-                    self._call_thread()
-            self._certain_room = self._count_room()
-        if waiter is not None and not parts:
-            waiter.settle()
+                if (
+                    not count_before
+                    or self._pending.get_largest_batch_size() >= self._options.batch_records
+                    or not self._in_flight_batches
+                ):
+                    self._wake_sender_thread()
+            self._fast_path_capacity = self._compute_fast_path_capacity()
+        if waiter is not None and not groups:
+            waiter.resolve_future()
         return waiter
 
-    def _put_one(self, record: FlowRecord) -> bool:
+    def _try_enqueue_fast(self, record: FlowRecord) -> bool:
         """Queues a single record if buffer space is guaranteed, and returns whether it did. This fast path does minimal
         work, because most applications put records one at a time. Raises InvalidArgument."""
-        if not self._certain_room:
+        if not self._fast_path_capacity:
             return False
-        kind, key, value = pair_of(record)
+        kind, key, value = pack_single_record(record)
         with self._lock:
-            if not key or not self._certain_room or self._closing:
+            if not key or not self._fast_path_capacity or self._is_closing:
                 return False
-            self._certain_room -= 1
+            self._fast_path_capacity -= 1
             if self._pending.is_empty:
-                self._oldest_s = time.monotonic()
-                self._call_thread()
+                self._oldest_queued_s = time.monotonic()
+                self._wake_sender_thread()
             self.counters.coalesced += self._pending.add_one(kind, key, value)
             self.counters.records += 1
         return True
 
-    def _count_room(self) -> int:
+    def _compute_fast_path_capacity(self) -> int:
         """Returns how many single records are guaranteed to fit in the buffer without filling a batch, which would
         require waking a sender thread. The caller holds the lock."""
         pending = self._pending
-        records = self._options.records_max - len(pending) - pending.busy
-        size_bytes = self._options.bytes_max - pending.size_bytes - pending.busy_bytes
+        records = self._options.records_max - len(pending) - pending.in_flight_count
+        size_bytes = self._options.bytes_max - pending.size_bytes - pending.in_flight_bytes
         return max(0, min(records, size_bytes // RECORD_BYTES_MAX, self._options.batch_records - 1 - len(pending)))
 
-    def _wait_for_room(self, part: Pairs, deadline: Deadline, taken: int) -> None:
+    def _wait_for_space(self, group: PackedRecordGroup, deadline: Deadline, accepted_count: int) -> None:
         """Waits until the buffer has space for a group of records. An empty buffer accepts any group. The caller holds
         the lock."""
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         try:
-            while not self._fits(part):
-                if self._closing:
+            while not self._has_space_for(group):
+                if self._is_closing:
                     break
-                if self._options.when_full == _BLOCK and not deadline.passed():
-                    self._room.wait(deadline.remaining_s())
+                if self._options.when_full == _BLOCK and not deadline.has_expired():
+                    self._space_available.wait(deadline.remaining_s())
                     continue
                 self.counters.refused += 1
                 raise ResourceExhausted(
-                    f"the writer's buffer is full ({len(self._pending)} records queued, {self._pending.busy} in flight); {taken} records of this put were accepted"
+                    f"the writer's buffer is full ({len(self._pending)} records queued, "
+                    f"{self._pending.in_flight_count} in flight); {accepted_count} records of this put were accepted"
                 )
         finally:
-            self.counters.blocked_s += time.monotonic() - began_s
-        if self._closing:
+            self.counters.blocked_s += time.monotonic() - started_s
+        if self._is_closing:
             raise Unavailable("this writer is closed")
 
-    def _fits(self, part: Pairs) -> bool:
+    def _has_space_for(self, group: PackedRecordGroup) -> bool:
         pending = self._pending
-        held = len(pending) + pending.busy
-        return not held or (
-            held + len(part.records) <= self._options.records_max
-            and pending.size_bytes + pending.busy_bytes + part.size_bytes <= self._options.bytes_max
+        record_count = len(pending) + pending.in_flight_count
+        return not record_count or (
+            record_count + len(group.records) <= self._options.records_max
+            and pending.size_bytes + pending.in_flight_bytes + group.size_bytes <= self._options.bytes_max
         )
 
     # --- waiting for commits
@@ -300,54 +317,54 @@ class FlowWriter(Closing):
 
         Raises the error of the first failed batch, including an earlier error that has not been reported yet. Also
         raises NotApplied, or OutcomeUnknown if the timeout expires first."""
-        deadline = self._deadline(timeout_s)
-        check_place(self._connection, until, deadline)
+        deadline = self._make_deadline(timeout_s)
+        check_barrier_target(self._connection, until, deadline)
         with self._lock:
-            waiter = Waiter(self._pending.keys())
+            waiter = CommitWaiter(self._pending.keys())
             waiter.index = self._last_index
-            for flight in self._flights:
-                flight.waiters.append(waiter)
-                waiter.under_way += 1
-                waiter.records += flight.records
-            waiter.error, self._untold = self._untold, None
-            if waiter.done:
-                self._settled.append(waiter)
-            elif waiter.flows:
+            for in_flight_batch in self._in_flight_batches:
+                in_flight_batch.waiters.append(waiter)
+                waiter.batches_in_flight += 1
+                waiter.records += in_flight_batch.record_count
+            waiter.error, self._unreported_error = self._unreported_error, None
+            if waiter.is_done:
+                self._completed_waiters.append(waiter)
+            elif waiter.unbatched_keys:
                 self._waiters.append(waiter)
-            self._hurry += 1
+            self._active_barriers += 1
             if len(self._pending):
-                self._call_thread()
-        self._settle()
+                self._wake_sender_thread()
+        self._resolve_waiters()
         try:
-            return self._reach(waiter, until, deadline)
+            return self._wait_for_commit(waiter, until, deadline)
         finally:
             with self._lock:
-                self._hurry -= 1
+                self._active_barriers -= 1
 
     def flush(self, *, timeout_s: float | None = None) -> PutFlowsResult:
         """Waits until all earlier records are committed. Equivalent to `barrier("committed")`."""
         return self.barrier(timeout_s=timeout_s)
 
-    def _reach(self, waiter: Waiter, until: str, deadline: Deadline) -> PutFlowsResult:
+    def _wait_for_commit(self, waiter: CommitWaiter, until: str, deadline: Deadline) -> PutFlowsResult:
         try:
-            result = result_of(waiter.future, deadline.remaining_s())
+            result = wait_for_result(waiter.future, deadline.remaining_s())
         except FutureTimeoutError:
             with self._lock:
-                self._forget({waiter})
-            raise waiter.error or self._not_committed(deadline.timeout_s) from None
+                self._remove_waiters({waiter})
+            raise waiter.error or self._make_timeout_error(deadline.timeout_s) from None
         wait_applied(self._connection, result.index, until, deadline)
         return result
 
-    def _not_committed(self, timeout_s: float) -> OutcomeUnknown:
+    def _make_timeout_error(self, timeout_s: float) -> OutcomeUnknown:
         cause = f" ({outage.message})" if (outage := self._sender.outage) else ""
-        then = "the writer is closing" if self._closing else "the writer keeps retrying"
-        return OutcomeUnknown(f"not committed within {round(timeout_s, 2):g} s: {then}{cause}")
+        status = "the writer is closing" if self._is_closing else "the writer keeps retrying"
+        return OutcomeUnknown(f"not committed within {round(timeout_s, 2):g} s: {status}{cause}")
 
-    def _forget(self, waiters: set[Waiter]) -> None:
+    def _remove_waiters(self, waiters: set[CommitWaiter]) -> None:
         """Removes timed-out waiters, which would otherwise accumulate during an outage. The caller holds the lock."""
-        self._waiters = [one for one in self._waiters if one not in waiters]
-        for flight in self._flights:
-            flight.waiters = [one for one in flight.waiters if one not in waiters]
+        self._waiters = [waiter for waiter in self._waiters if waiter not in waiters]
+        for in_flight_batch in self._in_flight_batches:
+            in_flight_batch.waiters = [waiter for waiter in in_flight_batch.waiters if waiter not in waiters]
 
     def close(self, *, timeout_s: float | None = None) -> None:
         """Flushes the remaining records, then stops the threads and closes the session. Records that are not written in
@@ -355,21 +372,21 @@ class FlowWriter(Closing):
 
         Raises the same errors as `flush`."""
         try:
-            if not self._closing:
+            if not self._is_closing:
                 with self._lock:
-                    self._closing, self._sender.close_deadline = True, self._deadline(timeout_s)
-                    self._room.notify_all()
+                    self._is_closing, self._sender.close_deadline = True, self._make_deadline(timeout_s)
+                    self._space_available.notify_all()
                 self.flush(timeout_s=timeout_s)
         finally:
-            self._end_all(Unavailable("the writer was closed before the records were written"))
-            aside(self._sender.close)
+            self._stop_and_fail_all(Unavailable("the writer was closed before the records were written"))
+            run_blocking(self._sender.close)
 
     def finish(self) -> None:
         """Closes the writer at process exit, and logs a warning if the remaining records cannot be written."""
         try:
             self.close()
-        except RocinanteError as lost:
-            logger.warning("flow writer could not write all buffered records before exit: %s", lost.message)
+        except RocinanteError as error:
+            logger.warning("flow writer could not write all buffered records before exit: %s", error.message)
 
     @property
     def waiting(self) -> int:
@@ -379,170 +396,202 @@ class FlowWriter(Closing):
     @property
     def under_way(self) -> int:
         """Number of records in flight whose outcome is not known yet."""
-        return self._pending.busy
+        return self._pending.in_flight_count
 
     def metrics(self) -> dict[str, float]:
         """Returns the writer's counters and queue gauges, keyed by Prometheus metric name."""
-        now = {"flow_writer_waiting_records": len(self._pending), "flow_writer_in_flight_batches": len(self._flights)}
-        return self.counters.metrics() | {name: float(value) for name, value in now.items()}
+        gauges = {
+            "flow_writer_waiting_records": len(self._pending),
+            "flow_writer_in_flight_batches": len(self._in_flight_batches),
+        }
+        return self.counters.metrics() | {name: float(value) for name, value in gauges.items()}
 
     # --- sender threads
 
-    def _call_thread(self) -> None:
+    def _wake_sender_thread(self) -> None:
         """Wakes an idle sender thread, or starts a new one, to process the buffered records. The caller holds the
         lock."""
-        if self._resting:
-            self._work.notify()
-        elif self._threads < self._options.in_flight and not self._ended:
+        if self._idle_thread_count:
+            self._work_available.notify()
+        elif self._thread_count < self._options.in_flight and not self._is_stopped:
             try:
-                threading.Thread(target=self._run, name="flow-writer", daemon=True).start()
-                self._threads += 1
+                threading.Thread(target=self._run_sender_loop, name="flow-writer", daemon=True).start()
+                self._thread_count += 1
             except RuntimeError:  # no new threads can start at interpreter shutdown: existing ones send the rest
-                if not self._threads:
+                if not self._thread_count:
                     raise
 
-    def _run(self) -> None:
+    def _run_sender_loop(self) -> None:
         """Sends batches one at a time until the writer stops. Runs on each `flow-writer` thread."""
         try:
-            while (flight := self._next()) is not None:
-                self._send(flight)
+            while (in_flight_batch := self._wait_for_next_batch()) is not None:
+                self._send_batch(in_flight_batch)
         except Exception as error:  # top of the thread: waiting callers must get an error
             logger.exception("unexpected error in flow writer thread, stopping the writer")
-            self._end_all(OutcomeUnknown(f"the writer failed ({type(error).__name__}: {error})"))
+            self._stop_and_fail_all(OutcomeUnknown(f"the writer failed ({type(error).__name__}: {error})"))
 
-    def _next(self) -> Flight | None:
+    def _wait_for_next_batch(self) -> InFlightBatch | None:
         """Waits for the next batch to send. Returns None once the writer has stopped."""
         with self._lock:
-            while not self._ended:
-                wait_s = self._seal_in_s()
-                if wait_s == 0 and (flight := self._seal()) is not None:
+            while not self._is_stopped:
+                wait_s = self._get_send_delay_s()
+                if wait_s == 0 and (in_flight_batch := self._build_batch()) is not None:
                     if not self._pending.is_empty:
-                        self._call_thread()
-                    return flight
-                self._resting += 1
-                self._work.wait(wait_s or None)
-                self._resting -= 1
+                        self._wake_sender_thread()
+                    return in_flight_batch
+                self._idle_thread_count += 1
+                self._work_available.wait(wait_s or None)
+                self._idle_thread_count -= 1
         return None
 
-    def _send(self, flight: Flight) -> None:
+    def _send_batch(self, in_flight_batch: InFlightBatch) -> None:
         index, failure = 0, None
         try:
-            index = self._sender.send(flight, self._expire_futures)
+            index = self._sender.send(in_flight_batch, self._expire_futures)
         except RocinanteError as error:
             failure = error
-        if self._note(flight, index, failure):
-            self._report(flight, index, failure)
-        self._settle()
+        if self._record_outcome(in_flight_batch, index, failure):
+            self._report_batch(in_flight_batch, index, failure)
+        self._resolve_waiters()
 
-    def _expire_futures(self, kept: Flight) -> None:
+    def _expire_futures(self, retained_batch: InFlightBatch) -> None:
         """Fails the `submit` futures that an outage has delayed past their timeout. Their records are still retried."""
         with self._lock:
             now_s = time.monotonic()
-            expired = {one for one in kept.waiters if one.expires_s < math.inf}
-            expired.update(one for one in self._waiters if one.expires_s <= now_s)
-            self._forget(expired)
+            expired = {candidate for candidate in retained_batch.waiters if candidate.expires_s < math.inf}
+            expired.update(candidate for candidate in self._waiters if candidate.expires_s <= now_s)
+            self._remove_waiters(expired)
             for waiter in expired:
-                waiter.error = waiter.error or self._not_committed(self._timeout_s)
-            self._settled += expired
-        self._settle()
+                waiter.error = waiter.error or self._make_timeout_error(self._timeout_s)
+            self._completed_waiters += expired
+        self._resolve_waiters()
 
-    def _settle(self) -> None:
+    def _resolve_waiters(self) -> None:
         with self._lock:
-            waiters, self._settled = self._settled, []
-        with self._reporting:
+            waiters, self._completed_waiters = self._completed_waiters, []
+        with self._callback_lock:
             for waiter in waiters:
-                waiter.settle()
+                waiter.resolve_future()
 
-    def _seal_in_s(self) -> float | None:
+    def _get_send_delay_s(self) -> float | None:
         """Returns the seconds until the next batch may be sent, or None if there is nothing to send. The caller holds
         the lock."""
         if not len(self._pending):
             return None
-        if not self._flights or self._hurry or self._closing:
+        if not self._in_flight_batches or self._active_barriers or self._is_closing:
             return 0.0
         is_full = (
-            self._pending.most_of_a_kind() >= self._options.batch_records
+            self._pending.get_largest_batch_size() >= self._options.batch_records
             or self._pending.size_bytes >= self._options.batch_bytes
         )
-        return 0.0 if is_full else max(0.0, self._oldest_s + self._options.linger_s - time.monotonic())
+        return 0.0 if is_full else max(0.0, self._oldest_queued_s + self._options.linger_s - time.monotonic())
 
-    def _seal(self) -> Flight | None:
+    def _build_batch(self) -> InFlightBatch | None:
         """Builds the next batch and registers it as in flight. Returns None if every buffered record is blocked by an
         earlier one in flight. The caller holds the lock."""
-        taken = self._pending.take(self._options.batch_records, self._options.batch_bytes)
-        if taken is None:
+        outgoing = self._pending.take_batch(self._options.batch_records, self._options.batch_bytes)
+        if outgoing is None:
             return None
         now_s = time.monotonic()
-        keys = set(taken.keys) if self._waiters else set()
-        waiters = [waiter for waiter in self._waiters if waiter.sealed(keys)]
+        keys = set(outgoing.keys) if self._waiters else set()
+        waiters = [waiter for waiter in self._waiters if waiter.attach_to_batch(keys)]
         if waiters:
-            self._waiters = [waiter for waiter in self._waiters if waiter.flows]
-        call = self._sender.call(self._timeout_s)
-        flight = Flight(taken, waiters, call, began_s=now_s, waited_s=now_s - self._oldest_s)
-        self._flights.append(flight)
-        return flight
+            self._waiters = [waiter for waiter in self._waiters if waiter.unbatched_keys]
+        call = self._sender.create_call(self._timeout_s)
+        in_flight_batch = InFlightBatch(
+            outgoing, waiters, call, started_s=now_s, waited_s=now_s - self._oldest_queued_s
+        )
+        self._in_flight_batches.append(in_flight_batch)
+        return in_flight_batch
 
-    def _note(self, flight: Flight, index: int, error: RocinanteError | None) -> bool:
+    def _record_outcome(self, in_flight_batch: InFlightBatch, index: int, error: RocinanteError | None) -> bool:
         """Records the outcome of a batch and updates its waiters. Returns False if the writer has already abandoned the
         batch."""
         with self._lock:
-            if flight not in self._flights:
+            if in_flight_batch not in self._in_flight_batches:
                 return False
-            self._flights.remove(flight)
-            self._doubtful.append(flight)  # removed again by the next line if its outcome is final
-            self._doubtful = [one for one in self._doubtful if not self._released(one)]
-            self.counters.count_batch(flight.records, flight.tries, flight.slowed, failed=error is not None)
-            for waiter in flight.waiters:
-                waiter.batch_done(index, error)
-                if waiter.done:
-                    self._settled.append(waiter)
-            if error is not None and not flight.waiters and self._on_batch is None:
-                self._untold = self._untold or error
+            self._in_flight_batches.remove(in_flight_batch)
+            self._uncertain_batches.append(in_flight_batch)  # removed again by the next line if its outcome is final
+            self._uncertain_batches = [
+                uncertain for uncertain in self._uncertain_batches if not self._try_release_flows(uncertain)
+            ]
+            self.counters.count_batch(
+                in_flight_batch.record_count,
+                in_flight_batch.tries,
+                in_flight_batch.throttled_attempts,
+                failed=error is not None,
+            )
+            for waiter in in_flight_batch.waiters:
+                waiter.on_batch_done(index, error)
+                if waiter.is_done:
+                    self._completed_waiters.append(waiter)
+            if error is not None and not in_flight_batch.waiters and self._on_batch is None:
+                self._unreported_error = self._unreported_error or error
             self._last_index = max(self._last_index, index)
-            self._room.notify_all()
+            self._space_available.notify_all()
             return True
 
-    def _report(self, flight: Flight, index: int, error: RocinanteError | None) -> None:
+    def _report_batch(self, in_flight_batch: InFlightBatch, index: int, error: RocinanteError | None) -> None:
         if self._on_batch is None:
             return
-        size, latency_s = len(flight.taken.batch), time.monotonic() - flight.began_s
-        batch = flight.taken.batch if error is not None else b""
-        report = BatchReport(index, flight.records, size, latency_s, flight.waited_s, flight.tries, error, batch)
+        size, latency_s = len(in_flight_batch.outgoing.batch), time.monotonic() - in_flight_batch.started_s
+        batch = in_flight_batch.outgoing.batch if error is not None else b""
+        report = BatchReport(
+            index,
+            in_flight_batch.record_count,
+            size,
+            latency_s,
+            in_flight_batch.waited_s,
+            in_flight_batch.tries,
+            error,
+            batch,
+        )
         try:
-            with self._reporting:
+            with self._callback_lock:
                 self._on_batch(report)
         except Exception:  # a failing callback must not lose other callers' records
             logger.exception("on_batch callback raised an exception")
 
-    def _released(self, flight: Flight) -> bool:
+    def _try_release_flows(self, in_flight_batch: InFlightBatch) -> bool:
         """Unblocks later updates of a batch's flows if its outcome is final, and returns whether it did."""
-        if not self._sender.is_certain(flight):
+        if not self._sender.is_outcome_final(in_flight_batch):
             return False
-        self._pending.release(flight.taken.keys, len(flight.taken.batch))
+        self._pending.release_flows(in_flight_batch.outgoing.keys, len(in_flight_batch.outgoing.batch))
         return True
 
-    def _end_all(self, error: RocinanteError) -> None:
+    def _stop_and_fail_all(self, error: RocinanteError) -> None:
         """Stops the sender threads. Fails all buffered records with `error`, and those in flight with
         OutcomeUnknown."""
-        lost = OutcomeUnknown("the writer stopped while the records were in flight: they may or may not have been written")
+        unknown_outcome = OutcomeUnknown(
+            "the writer stopped while the records were in flight: they may or may not have been written"
+        )
         with self._lock:
-            if self._ended:
+            if self._is_stopped:
                 return
-            self._closing = self._ended = self._sender.is_closed = True
-            waiters = dict.fromkeys([*self._waiters, *(one for flight in self._flights for one in flight.waiters)])
+            self._is_closing = self._is_stopped = self._sender.is_closed = True
+            waiters = dict.fromkeys(
+                [
+                    *self._waiters,
+                    *(attached for in_flight_batch in self._in_flight_batches for attached in in_flight_batch.waiters),
+                ]
+            )
             for waiter in waiters:
-                waiter.error = waiter.error or (lost if waiter.under_way else error)
-                self._settled.append(waiter)
+                waiter.error = waiter.error or (unknown_outcome if waiter.batches_in_flight else error)
+                self._completed_waiters.append(waiter)
             self._waiters = []
-            flights, self._flights = self._flights, []
-            for flight in flights:
-                self.counters.count_batch(flight.records, flight.tries, flight.slowed, failed=True)
+            abandoned_batches, self._in_flight_batches = self._in_flight_batches, []
+            for in_flight_batch in abandoned_batches:
+                self.counters.count_batch(
+                    in_flight_batch.record_count, in_flight_batch.tries, in_flight_batch.throttled_attempts, failed=True
+                )
             self.counters.failed_records += len(self._pending)
             unsent = self._pending.drain(self._options.batch_records, self._options.batch_bytes)
-            self._work.notify_all()
-            self._room.notify_all()
-        for flight in flights:
-            self._report(flight, 0, lost)
-        for taken in unsent:
-            self._report(Flight(taken, [], self._sender.call(self._timeout_s), time.monotonic(), 0.0), 0, error)
-        self._settle()
+            self._work_available.notify_all()
+            self._space_available.notify_all()
+        for in_flight_batch in abandoned_batches:
+            self._report_batch(in_flight_batch, 0, unknown_outcome)
+        for outgoing in unsent:
+            self._report_batch(
+                InFlightBatch(outgoing, [], self._sender.create_call(self._timeout_s), time.monotonic(), 0.0), 0, error
+            )
+        self._resolve_waiters()

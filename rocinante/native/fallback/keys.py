@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from rocinante.native.records import HEAD, NOWHERE, PLACE, RECORD, REPLACED, fields_of, inverse, key_of, name_of
+from rocinante.native.records import (
+    INDEX_RECORD,
+    NO_POSITION,
+    POSITION,
+    REPLACED_RECORD_HEADER,
+    VALUE_RECORD_HEADER,
+    decode_key_prefix,
+    decode_version_fields,
+    encode_descending_position,
+    encode_key_prefix,
+)
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
 
 Item = tuple[bytes, bytes]
@@ -14,61 +24,74 @@ Item = tuple[bytes, bytes]
 def encode_changes(changes: Iterable[tuple[Any, ...]], latest: dict[bytes, Any], /) -> list[Item]:
     items: list[Item] = []
     for key, version, previous in changes:
-        main, sub, create, number, value, lease = version
-        place = PLACE.pack(main, sub)
-        before = NOWHERE if previous is None else previous[:2]
+        main, sub, create_revision, version_number, value, lease = version
+        position = POSITION.pack(main, sub)
+        previous_position = NO_POSITION if previous is None else previous[:2]
         content = value or b""
-        record = b"".join((RECORD.pack(create, number, lease, *before, len(key)), key, content))
-        items.append((b"r" + place, record))
-        items.append((name_of(key) + inverse(main, sub), HEAD.pack(create, number, lease, len(content))))
+        record = b"".join(
+            (
+                VALUE_RECORD_HEADER.pack(create_revision, version_number, lease, *previous_position, len(key)),
+                key,
+                content,
+            )
+        )
+        items.append((b"r" + position, record))
+        items.append(
+            (
+                encode_key_prefix(key) + encode_descending_position(main, sub),
+                INDEX_RECORD.pack(create_revision, version_number, lease, len(content)),
+            )
+        )
         replaced = latest.get(key, previous)
         latest[key] = version
         if replaced is not None and replaced.value is not None:
-            items.append((b"g" + place, REPLACED.pack(*replaced[:2], value is None) + key))
+            items.append((b"g" + position, REPLACED_RECORD_HEADER.pack(*replaced[:2], value is None) + key))
         elif value is None:
-            items.append((b"g" + place, REPLACED.pack(*NOWHERE, 1) + key))
+            items.append((b"g" + position, REPLACED_RECORD_HEADER.pack(*NO_POSITION, 1) + key))
     return items
 
 
 def decode_newest_versions(
     items: Sequence[Item], limit: bytes, last: bytes, pairs_max: int, version: Any, unread: bytes, /
 ) -> list[tuple[bytes, Any]]:
-    found: list[tuple[bytes, Any]] = []
-    for entry, head in items:
-        name = entry[: -PLACE.size]
-        if name != last and entry[-PLACE.size :] >= limit and len(found) < pairs_max:
-            last = name
-            found.append((key_of(name), version._make(fields_of(entry, head, unread))))
-    return found
+    versions: list[tuple[bytes, Any]] = []
+    for record_key, record_value in items:
+        prefix = record_key[: -POSITION.size]
+        if prefix != last and record_key[-POSITION.size :] >= limit and len(versions) < pairs_max:
+            last = prefix
+            versions.append(
+                (decode_key_prefix(prefix), version._make(decode_version_fields(record_key, record_value, unread)))
+            )
+    return versions
 
 
 def encode_pairs(pairs: Iterable[tuple[bytes, Any]], field: int, keys_only: bool, /) -> bytes:
     parts: list[bytes] = []
-    for key, (main, _, create, number, value, lease) in pairs:
+    for key, (main, _, create_revision, version_number, value, lease) in pairs:
         message = kv_pb2.KeyValue(
             key=key,
-            create_revision=create,
+            create_revision=create_revision,
             mod_revision=main,
-            version=number,
+            version=version_number,
             value=b"" if keys_only else value,
             lease=lease,
         ).SerializeToString()
-        parts += (bytes((field << 3 | 2,)), varint(len(message)), message)
+        parts += (bytes((field << 3 | 2,)), encode_varint(len(message)), message)
     return b"".join(parts)
 
 
 def encode_headers(revision: int, count: int, /) -> list[bytes]:
-    made = [rpc_pb2.ResponseHeader(revision=revision + number) for number in range(count)]
-    return [rpc_pb2.PutResponse(header=header).SerializeToString() for header in made]
+    headers = [rpc_pb2.ResponseHeader(revision=revision + offset) for offset in range(count)]
+    return [rpc_pb2.PutResponse(header=header).SerializeToString() for header in headers]
 
 
-def varint(number: int) -> bytes:
-    found = bytearray()
+def encode_varint(number: int) -> bytes:
+    encoded = bytearray()
     while number >= 0x80:
-        found.append(number & 0x7F | 0x80)
+        encoded.append(number & 0x7F | 0x80)
         number >>= 7
-    found.append(number)
-    return bytes(found)
+    encoded.append(number)
+    return bytes(encoded)
 
 
 def gc_untrack_changes(changes: object, lists: object, /) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 
 from rocinante.native.fallback.layout import Buffer
 
-_POLYNOMIAL: Final = 0x82F63B78
+_CRC32C_POLYNOMIAL: Final = 0x82F63B78
 _ALL_ONES: Final = 0xFFFFFFFF
 
 
@@ -49,10 +49,10 @@ class NativeWalWriter:
     directly."""
 
     def __init__(self) -> None:
-        self._calls: SimpleQueue[None] = SimpleQueue()
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
 
     def wake(self) -> None:
-        self._calls.put(None)
+        self._wakeups.put(None)
 
     def claim(self) -> bool:
         return False
@@ -64,7 +64,7 @@ class NativeWalWriter:
         raise RuntimeError("the writer thread was not claimed")
 
     def wait(self) -> None:
-        self._calls.get()
+        self._wakeups.get()
 
 
 # --- checksums
@@ -78,16 +78,16 @@ crc32 = zlib.crc32
 
 
 def crc32c(data: bytes, value: int) -> int:
-    register, steps = value ^ _ALL_ONES, _steps()
+    register, table = value ^ _ALL_ONES, _crc32c_table()
     for byte in data:
-        register = steps[(register ^ byte) & 0xFF] ^ register >> 8
+        register = table[(register ^ byte) & 0xFF] ^ register >> 8
     return register ^ _ALL_ONES
 
 
 @cache
-def _steps() -> list[int]:
+def _crc32c_table() -> list[int]:
     """Returns the CRC-32C lookup table: the register after each possible byte, starting from zero."""
-    steps = list(range(256))
+    table = list(range(256))
     for _ in range(8):
-        steps = [step >> 1 ^ _POLYNOMIAL if step & 1 else step >> 1 for step in steps]
-    return steps
+        table = [entry >> 1 ^ _CRC32C_POLYNOMIAL if entry & 1 else entry >> 1 for entry in table]
+    return table

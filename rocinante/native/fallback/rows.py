@@ -14,7 +14,7 @@ from rocinante.native.fallback.batches import unpack_values
 from rocinante.native.fallback.layout import I64, U32, U64, Buffer
 
 _BLOCK_ROWS: Final = 64
-_FREE, _HELD, _OVER = 0, 1, 3
+_FREE, _OCCUPIED, _SUPERSEDED = 0, 1, 3
 """Row states, as defined in `tables/rows.py`."""
 _WORD_BYTES: Final = 8
 
@@ -28,17 +28,17 @@ def write_values(
     changed: U32,
     change: int | None,
 ) -> bytes:
-    deadlines = _deadlines(values)
-    sooner = b""
+    deadlines = _read_deadlines(values)
+    earlier_rows = b""
     if change is not None:
-        before = states[rows]
-        is_sooner = (before != _FREE) & (before != _OVER) & (deadlines < _deadlines(slots[rows]))
-        sooner = rows[is_sooner].tobytes()
+        old_states = states[rows]
+        is_earlier = (old_states != _FREE) & (old_states != _SUPERSEDED) & (deadlines < _read_deadlines(slots[rows]))
+        earlier_rows = rows[is_earlier].tobytes()
         changed[rows] = change
     np.minimum.at(earliest, rows // _BLOCK_ROWS, deadlines)
-    place = _place(rows)
-    slots[place], states[place] = values, _HELD
-    return sooner
+    selection = _as_slice(rows)
+    slots[selection], states[selection] = values, _OCCUPIED
+    return earlier_rows
 
 
 def write_packed(
@@ -55,49 +55,56 @@ def write_packed(
     return write_values(rows, values, slots, earliest, states, changed, change)
 
 
-def _place(rows: I64) -> I64 | slice:
+def _as_slice(rows: I64) -> I64 | slice:
     """Returns the rows as a slice if they are consecutive, because slicing is faster. Otherwise returns them
     unchanged."""
     if not rows.size:
         return rows
     first, count = int(rows[0]), len(rows)
-    follow = int(rows[-1]) - first == count - 1 and bool((rows[1:] - rows[:-1] == 1).all())
-    return slice(first, first + count) if follow else rows
+    is_consecutive = int(rows[-1]) - first == count - 1 and bool((rows[1:] - rows[:-1] == 1).all())
+    return slice(first, first + count) if is_consecutive else rows
 
 
-def _deadlines(values: NDArray[Any]) -> U64:
+def _read_deadlines(values: NDArray[Any]) -> U64:
     """Reads the deadline at the start of each value. A deadline of 0 (none) is converted to the maximum uint64."""
     width = values.dtype.itemsize
-    beginning = np.dtype({"names": ["deadline_ms"], "formats": [">u8"], "offsets": [0], "itemsize": width})
-    deadlines: U64 = values.view(beginning)["deadline_ms"].astype(np.uint64)
+    deadline_dtype = np.dtype({"names": ["deadline_ms"], "formats": [">u8"], "offsets": [0], "itemsize": width})
+    deadlines: U64 = values.view(deadline_dtype)["deadline_ms"].astype(np.uint64)
     deadlines[deadlines == 0] = np.iinfo(np.uint64).max
     return deadlines
 
 
 def save_rows(
-    rows: I64, places: U32, first: int, kept: int, arrays: tuple[NDArray[Any], ...], copies: tuple[NDArray[Any], ...]
+    rows: I64,
+    positions: U32,
+    first: int,
+    saved: int,
+    arrays: tuple[NDArray[Any], ...],
+    copies: tuple[NDArray[Any], ...],
 ) -> int:
-    rows = rows[(rows < len(places)) & (rows >= first)]
-    rows = np.unique(rows[places[rows] == 0])
-    stop = kept + len(rows)
-    places[rows] = np.arange(kept + 1, stop + 1)
+    rows = rows[(rows < len(positions)) & (rows >= first)]
+    rows = np.unique(rows[positions[rows] == 0])
+    stop = saved + len(rows)
+    positions[rows] = np.arange(saved + 1, stop + 1)
     for array, copy in zip(arrays, copies, strict=True):
-        copy[kept:stop] = array[rows]
+        copy[saved:stop] = array[rows]
     return stop
 
 
-def restore_rows(places: U32, _kept: int, copies: tuple[NDArray[Any], ...], arrays: tuple[NDArray[Any], ...]) -> int:
-    changed = np.flatnonzero(places)
+def restore_rows(
+    positions: U32, _saved: int, copies: tuple[NDArray[Any], ...], arrays: tuple[NDArray[Any], ...]
+) -> int:
+    changed = np.flatnonzero(positions)
     for array, copy in zip(arrays, copies, strict=True):
-        array[changed] = copy[places[changed] - 1]
+        array[changed] = copy[positions[changed] - 1]
     return len(changed)
 
 
 def search(keys: NDArray[Any], key_bytes: int, first: int, stop: int, patterns: bytes, rows: I64) -> int:
     words = keys.view(np.uint64).reshape(-1, key_bytes // _WORD_BYTES)[first:stop]
-    fits = np.zeros(len(words), np.bool_)
-    for wanted, mask in np.frombuffer(patterns, np.uint64).reshape(-1, 2, words.shape[1]):
-        fits |= ~((words ^ wanted) & mask).any(axis=1)
-    found = np.flatnonzero(fits)
-    rows[: len(found)] = found + first
-    return len(found)
+    matched = np.zeros(len(words), np.bool_)
+    for pattern, mask in np.frombuffer(patterns, np.uint64).reshape(-1, 2, words.shape[1]):
+        matched |= ~((words ^ pattern) & mask).any(axis=1)
+    matching_rows = np.flatnonzero(matched)
+    rows[: len(matching_rows)] = matching_rows + first
+    return len(matching_rows)

@@ -22,129 +22,138 @@ from typing import Final, NamedTuple, TypeAlias
 
 import yaml
 
-from rocinante.config import check_named_file, check_token_file
-from rocinante.config.load import compose, place_of
+from rocinante.config import check_referenced_file, check_token_file
+from rocinante.config.load import compose_yaml_file, option_location
 from rocinante.config.model import NO_FILE, AuthOptions, ClusterConfig
-from rocinante.config.parsers import Problems, Section, shown
+from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, quote_value
 from rocinante.identity import is_loopback
-from rocinante.net.tokens import ANONYMOUS, Tokens, read_tokens
+from rocinante.net.tokens import ANONYMOUS, TokenSet, read_tokens
 from rocinante.server.auth import bounds
-from rocinante.server.auth.permissions import Kind, parse_right
-from rocinante.server.auth.policy import Listed
+from rocinante.server.auth.permissions import PermissionKind, parse_permission
+from rocinante.server.auth.policy import CallerEntry
 
-_Uses: TypeAlias = dict[tuple[str, str], str]
+_Owners: TypeAlias = dict[tuple[str, str], str]
 """Maps each name, token and certificate in the access file to the caller entry that uses it."""
 _KEYS: Final = ("name", "token", "certificate", "may", "until")
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
-_HOST: Final = re.compile(r"[^\s/]{1,253}")
-_DAY: Final = re.compile(r"\d{4}-\d\d-\d\d")
-_A_HASH: Final = "a token hash, as printed by `rocinante access token NAME`"
+_CERT_NAME: Final = re.compile(r"[^\s/]{1,253}")
+_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
+_EXPECTED_HASH: Final = "a token hash, as printed by `rocinante access token NAME`"
 
 
-class Access(NamedTuple):
+class AccessConfig(NamedTuple):
     """The contents of the token file and the access file."""
-    tokens: Tokens
-    callers: tuple[Listed, ...]
+
+    tokens: TokenSet
+    callers: tuple[CallerEntry, ...]
 
 
-def read_access(options: AuthOptions) -> Access:
+def read_access(options: AuthOptions) -> AccessConfig:
     """Reads the token file, whose tokens grant all permissions, and the access file. If neither is configured, every
     caller is allowed. Raises ConfigError."""
     has_callers = options.access_file != NO_FILE
     callers = read_callers(options.access_file) if has_callers else ()
     if options.token_file != NO_FILE:
-        return Access(read_tokens(options.token_file), callers)
-    return Access(Tokens(anonymous=not has_callers), callers)
+        return AccessConfig(read_tokens(options.token_file), callers)
+    return AccessConfig(TokenSet(anonymous=not has_callers), callers)
 
 
-class _End(NamedTuple):
+class _Expiry(NamedTuple):
     text: str = ""
     at_s: float = 0.0
 
 
-def read_callers(path: Path) -> tuple[Listed, ...]:
+def read_callers(path: Path) -> tuple[CallerEntry, ...]:
     """Reads the caller entries from the access file. Raises ConfigError with one line per error. Errors never quote
     text that could be a token."""
-    problems = Problems(str(path))
+    problems = ConfigDiagnostics(str(path))
     try:
         if path.stat().st_mode & stat.S_IWOTH:
-            problems.add(0, "", f"is world-writable; run chmod o-w {path}")
+            problems.add_error(0, "", f"is world-writable; run chmod o-w {path}")
     except OSError as error:
-        problems.add(0, "", f"cannot be read: {os.strerror(error.errno or 0)}")
-    problems.stop_if_any()
-    root = compose(path, problems)
-    problems.stop_if_any()
+        problems.add_error(0, "", f"cannot be read: {os.strerror(error.errno or 0)}")
+    problems.raise_if_errors()
+    root = compose_yaml_file(path, problems)
+    problems.raise_if_errors()
     if not isinstance(root, yaml.MappingNode):
-        problems.add(1, "callers", "expected a mapping with the key callers")
-        problems.stop_if_any()
+        problems.add_error(1, "callers", "expected a mapping with the key callers")
+        problems.raise_if_errors()
     assert root is not None
-    top = Section(root, "", problems)
-    top.only(("callers",))
-    items = top.items("callers", minimum=0, maximum=bounds.CALLERS_MAX)
-    if top.value("callers") is None:
-        top.complain("callers", "missing, expected a list")
-    uses: _Uses = {}
-    found = [_caller(item, uses) for item in items if item.is_mapping(", ".join(_KEYS))]
-    problems.stop_if_any()
-    return tuple(found)
+    top = ConfigSection(root, "", problems)
+    top.reject_unknown_keys(("callers",))
+    items = top.get_items("callers", minimum=0, maximum=bounds.CALLERS_MAX)
+    if top.get_node("callers") is None:
+        top.report_error("callers", "missing, expected a list")
+    owners: _Owners = {}
+    callers = [_parse_caller(item, owners) for item in items if item.expect_mapping(", ".join(_KEYS))]
+    problems.raise_if_errors()
+    return tuple(callers)
 
 
-def _claim(uses: _Uses, item: Section, key: str, text: str) -> None:
+def _check_unique(owners: _Owners, item: ConfigSection, key: str, text: str) -> None:
     """Records that an entry uses a name, token or certificate, and reports an error if another entry already does."""
-    other = uses.setdefault((key, text), item.path)
+    other = owners.setdefault((key, text), item.path)
     if other != item.path:
-        item.complain(key, f"is already used by {other}, expected a unique value")
+        item.report_error(key, f"is already used by {other}, expected a unique value")
 
 
-def _caller(item: Section, uses: _Uses) -> Listed:
-    item.only(_KEYS)
-    name = item.name("name") or ""
+def _parse_caller(item: ConfigSection, owners: _Owners) -> CallerEntry:
+    item.reject_unknown_keys(_KEYS)
+    name = item.get_name("name") or ""
     if name:
-        _claim(uses, item, "name", name)
-    most = bounds.TOKENS_PER_CALLER_MAX
-    hashes = item.several("token", _A_HASH, lambda text: _matched(_HASH, text.lower()), most=most, secret=True)
-    names = item.several("certificate", "a certificate name", lambda text: _matched(_HOST, text), most=most)
+        _check_unique(owners, item, "name", name)
+    max_count = bounds.TOKENS_PER_CALLER_MAX
+    hashes = item.get_values(
+        "token", _EXPECTED_HASH, lambda text: _require_match(_HASH, text.lower()), max_count=max_count, secret=True
+    )
+    names = item.get_values(
+        "certificate", "a certificate name", lambda text: _require_match(_CERT_NAME, text), max_count=max_count
+    )
     for key, texts in (("token", hashes), ("certificate", names)):
         for text in texts:
-            _claim(uses, item, key, text)
-    shows = {"token", "certificate"} & set(item.keys())
-    if name == ANONYMOUS and shows:
-        item.complain(min(shows), f"the caller {ANONYMOUS} cannot have credentials")
-    elif name != ANONYMOUS and not shows:
-        item.complain("token", f"missing, expected {_A_HASH}, or a certificate")
-    if item.value("may") is None:
-        item.complain("may", "missing, expected a list of permissions, such as `flows: read`")
-    end = _end(item)
-    if name == ANONYMOUS and end.text:
-        item.complain("until", f"the caller {ANONYMOUS} cannot expire; remove it from the file when its access should end")
-    rights = item.several("may", "a permission", parse_right, least=0, most=bounds.RIGHTS_PER_CALLER_MAX)
-    return Listed(name, hashes, names, rights, end.at_s, end.text)
+            _check_unique(owners, item, key, text)
+    credential_keys = {"token", "certificate"} & set(item.keys())
+    if name == ANONYMOUS and credential_keys:
+        item.report_error(min(credential_keys), f"the caller {ANONYMOUS} cannot have credentials")
+    elif name != ANONYMOUS and not credential_keys:
+        item.report_error("token", f"missing, expected {_EXPECTED_HASH}, or a certificate")
+    if item.get_node("may") is None:
+        item.report_error("may", "missing, expected a list of permissions, such as `flows: read`")
+    expiry = _parse_expiry(item)
+    if name == ANONYMOUS and expiry.text:
+        item.report_error(
+            "until", f"the caller {ANONYMOUS} cannot expire; remove it from the file when its access should end"
+        )
+    permissions = item.get_values(
+        "may", "a permission", parse_permission, min_count=0, max_count=bounds.PERMISSIONS_PER_CALLER_MAX
+    )
+    return CallerEntry(name, hashes, names, permissions, expiry.at_s, expiry.text)
 
 
-def _matched(pattern: re.Pattern[str], text: str) -> str:
+def _require_match(pattern: re.Pattern[str], text: str) -> str:
     """Returns `text` if it fully matches the pattern. Raises ValueError otherwise."""
     if not pattern.fullmatch(text):
         raise ValueError
     return text
 
 
-def _end(item: Section) -> _End:
+def _parse_expiry(item: ConfigSection) -> _Expiry:
     """Parses the `until` key, which sets when a caller's permissions expire. A date expires at the end of that day in
     UTC, and a time without a time zone is UTC."""
     expected = "a date (2027-06-30) or a timestamp (2027-06-30T12:00:00Z)"
-    text = item.text("until", expected)
+    text = item.get_string("until", expected)
     if text is None:
-        return _End()
+        return _Expiry()
     try:
-        at = datetime.fromisoformat(text)
+        expires_at = datetime.fromisoformat(text)
     except ValueError:
-        item.complain("until", f"expected {expected}, got {shown(text)}")
-        return _End()
-    if at.tzinfo is None:
-        at = at.replace(tzinfo=UTC)
-    if _DAY.fullmatch(text):
-        at += timedelta(days=1)
-    return _End(text, at.timestamp())
+        item.report_error("until", f"expected {expected}, got {quote_value(text)}")
+        return _Expiry()
+    if expires_at.tzinfo is None:
+        expires_at = expires_at.replace(tzinfo=UTC)
+    if _DATE.fullmatch(text):
+        expires_at += timedelta(days=1)
+    return _Expiry(text, expires_at.timestamp())
 
 
 # --- checks
@@ -154,34 +163,42 @@ def check_access(path: Path, config: ClusterConfig) -> list[str]:
     """Validates the files in the `auth` section and returns warnings, including one if the nodes require no
     credentials. Raises ConfigError if a node would fail to start on this host."""
     auth = config.auth
-    found = check_token_file(path, config)
+    warnings = check_token_file(path, config)
     if auth.access_file != NO_FILE:
-        found += check_named_file(path, config, "accessFile", auth.access_file, read_callers)
-    if found:
-        return found  # a file that is unreadable on this host cannot be checked further
-    return [*_warn_open(path, config), *_warn_apart(path, config)]
+        warnings += check_referenced_file(path, config, "accessFile", auth.access_file, read_callers)
+    if warnings:
+        return warnings  # a file that is unreadable on this host cannot be checked further
+    return [*_check_open_access(path, config), *_check_peer_credentials(path, config)]
 
 
-def _warn_open(path: Path, config: ClusterConfig) -> list[str]:
+def _check_open_access(path: Path, config: ClusterConfig) -> list[str]:
     """Returns a warning if other hosts can reach a node that requires no credentials, because they would have full
     access."""
     auth = config.auth
-    lets_in_everybody = auth.token_file == NO_FILE or read_tokens(auth.token_file).anonymous
-    reached = [each.address for each in config.controllers if not is_loopback(each.address)]
-    if not reached or not lets_in_everybody or auth.access_file != NO_FILE:
+    allows_anonymous = auth.token_file == NO_FILE or read_tokens(auth.token_file).anonymous
+    reachable_addresses = [node.address for node in config.controllers if not is_loopback(node.address)]
+    if not reachable_addresses or not allows_anonymous or auth.access_file != NO_FILE:
         return []
-    text = f"any client that can reach {reached[0]} has full access; restrict it with auth.tokenFile or auth.accessFile"
-    return [f"{place_of(path, 'controllers')}: {text}"]
+    text = (
+        f"any client that can reach {reachable_addresses[0]} has full access; "
+        "restrict it with auth.tokenFile or auth.accessFile"
+    )
+    return [f"{option_location(path, 'controllers')}: {text}"]
 
 
-def _warn_apart(path: Path, config: ClusterConfig) -> list[str]:
+def _check_peer_credentials(path: Path, config: ClusterConfig) -> list[str]:
     """Returns a warning if the nodes have no credentials for authenticating to each other. A node presents the first
     token in its token file, or a certificate."""
     auth = config.auth
     if auth.access_file == NO_FILE or auth.token_file != NO_FILE or len(config.controllers) == 1:
         return []
-    for each in read_callers(auth.access_file):
-        is_peer = any(right.kind in (Kind.PEER, Kind.ADMIN) for right in each.rights)
-        if is_peer and (each.certificates or each.name == ANONYMOUS):
+    for caller in read_callers(auth.access_file):
+        is_peer = any(
+            permission.kind in (PermissionKind.PEER, PermissionKind.ADMIN) for permission in caller.permissions
+        )
+        if is_peer and (caller.certificates or caller.name == ANONYMOUS):
             return []
-    return [f"{place_of(path, 'auth')}: the nodes have no credentials for each other; set auth.tokenFile to give them a token"]
+    return [
+        f"{option_location(path, 'auth')}: the nodes have no credentials for each other; "
+        "set auth.tokenFile to give them a token"
+    ]

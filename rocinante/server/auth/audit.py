@@ -24,91 +24,92 @@ from typing import Final, NamedTuple
 
 from rocinante.errors import ConfigError, OutcomeUnknown, RocinanteError
 from rocinante.server.auth import bounds
-from rocinante.server.auth.principal import Holder
+from rocinante.server.auth.principal import Principal
 
 logger = logging.getLogger(__name__)
 _NO_FILE: Final = Path()
 
 
-class Change(NamedTuple):
+class AuditRecord(NamedTuple):
     """One change to record in the audit log."""
-    by: Holder
+
+    principal: Principal
     address: str
     """The caller's network address."""
-    right: str
-    did: str
+    permission: str
+    operation: str
     """The gRPC method or REST route that was called."""
-    what: str = ""
+    subject: str = ""
     """The object that was changed, such as a key or a member."""
-    number: int = 1
+    item_count: int = 1
     outcome: str = "OK"
     """"OK", or an error code after which the change may still have taken effect, such as DEADLINE_EXCEEDED."""
 
 
-class Audit:
+class AuditLog:
     """Writes the audit log. It is disabled until `configure` enables it. Thread-safe."""
 
     def __init__(self) -> None:
-        self.is_on = False
-        self._queue: SimpleQueue[tuple[datetime, Change] | None] = SimpleQueue()
-        self._lost = 0
+        self.is_enabled = False
+        self._queue: SimpleQueue[tuple[datetime, AuditRecord] | None] = SimpleQueue()
+        self._dropped = 0
         self._thread: threading.Thread | None = None
         self._file, self._handler = _NO_FILE, logging.Handler()
         self._to_log = False
 
-    def adopt(self, *, to_log: bool, file: Path) -> None:
+    def configure(self, *, to_log: bool, file: Path) -> None:
         """Directs the audit log to the node's log, to `file`, or to both. If the file is not writable, raises
         ConfigError and leaves the configuration unchanged."""
         if file != self._file:
-            handler = logging.Handler() if file == _NO_FILE else _opened(file)
-            old, self._handler, self._file = self._handler, handler, file
-            old.close()
+            handler = logging.Handler() if file == _NO_FILE else _open_audit_file(file)
+            old_handler, self._handler, self._file = self._handler, handler, file
+            old_handler.close()
         self._to_log = to_log
-        self.is_on = to_log or file != _NO_FILE
-        if self.is_on and self._thread is None:
+        self.is_enabled = to_log or file != _NO_FILE
+        if self.is_enabled and self._thread is None:
             self._thread = threading.Thread(target=self._run, name="audit", daemon=True)
             self._thread.start()
 
     @contextmanager
-    def noting(self, change: Callable[[], Change | None]) -> Iterator[None]:
+    def recording(self, build_record: Callable[[], AuditRecord | None]) -> Iterator[None]:
         """Records the change made in the `with` block, even if its outcome is unknown: a change can still take effect
         after the client disconnects or times out. `build_record` is called at the end of the block, and returns None if
         nothing was changed."""
 
-        def note(outcome: str) -> None:
-            if (made := change()) is not None:
-                self.note(made._replace(outcome=outcome))
+        def submit_outcome(outcome: str) -> None:
+            if (record := build_record()) is not None:
+                self.submit(record._replace(outcome=outcome))
 
         try:
             yield
         except (RocinanteError, CancelledError) as error:
             if isinstance(error, CancelledError) or error.may_have_happened:
-                note(OutcomeUnknown.code)
+                submit_outcome(OutcomeUnknown.code)
             raise
-        note("OK")
+        submit_outcome("OK")
 
-    def note(self, change: Change) -> None:
+    def submit(self, record: AuditRecord) -> None:
         """Queues a record for the writer thread. If the queue is full, drops the record and counts it."""
         if self._queue.qsize() < bounds.AUDIT_LINES_MAX:
-            self._queue.put((datetime.now(UTC), change))
+            self._queue.put((datetime.now(UTC), record))
         else:
-            self._lost += 1
+            self._dropped += 1
 
     def close(self) -> None:
         """Flushes the queued records and stops the writer thread."""
-        self.is_on = False
+        self.is_enabled = False
         if self._thread is not None:
             self._queue.put(None)
-            self._thread.join(bounds.AUDIT_CLOSE_S)
+            self._thread.join(bounds.AUDIT_CLOSE_TIMEOUT_S)
             self._thread = None
         self._handler.close()
 
     def _run(self) -> None:
-        while (noted := self._queue.get()) is not None:
-            if self._lost:
-                lost, self._lost = self._lost, 0
+        while (item := self._queue.get()) is not None:
+            if self._dropped:
+                lost, self._dropped = self._dropped, 0
                 logger.warning("dropped %d audit records because the audit log could not be written fast enough", lost)
-            self._write(_line(*noted))
+            self._write(_format_record(*item))
 
     def _write(self, line: str) -> None:
         record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, line, (), None)
@@ -118,7 +119,7 @@ class Audit:
             logger.handle(record)
 
 
-class _File(WatchedFileHandler):
+class _AuditFileHandler(WatchedFileHandler):
     """A log handler for the audit file that reopens it after logrotate has moved it. A write failure is reported once
     in the node's log."""
 
@@ -137,26 +138,26 @@ class _File(WatchedFileHandler):
             self._is_broken = True
 
 
-def _opened(file: Path) -> logging.Handler:
+def _open_audit_file(file: Path) -> logging.Handler:
     """Opens the audit log file and returns its log handler. Raises ConfigError."""
     try:
         os.close(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o640))
-        return _File(file, encoding="utf-8")
+        return _AuditFileHandler(file, encoding="utf-8")
     except OSError as error:
         raise ConfigError([f"{file}: cannot write the audit log: {error.strerror}"]) from None
 
 
-def _line(at: datetime, change: Change) -> str:
-    by = change.by
+def _format_record(timestamp: datetime, record: AuditRecord) -> str:
+    principal = record.principal
     content = {
-        "time": at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
-        "by": by.name,
-        "shown_by": by.how,
-        "from": change.address,
-        "right": change.right,
-        "did": change.did,
-        "what": change.what[: bounds.AUDIT_CHARACTERS_MAX],
-        "count": change.number,
-        "outcome": change.outcome,
+        "time": timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+        "by": principal.name,
+        "shown_by": principal.auth_method,
+        "from": record.address,
+        "right": record.permission,
+        "did": record.operation,
+        "what": record.subject[: bounds.AUDIT_CHARACTERS_MAX],
+        "count": record.item_count,
+        "outcome": record.outcome,
     }
     return json.dumps(content, ensure_ascii=False).encode(errors="backslashreplace").decode()

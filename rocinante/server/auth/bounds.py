@@ -6,18 +6,18 @@ from __future__ import annotations
 from typing import Final
 
 CALLERS_MAX: Final = 1_000
-RIGHTS_PER_CALLER_MAX: Final = 100
+PERMISSIONS_PER_CALLER_MAX: Final = 100
 TOKENS_PER_CALLER_MAX: Final = 8
 """Maximum number of tokens per caller. A caller normally has one, or two during a rotation."""
-SHOWN_CHARACTERS_MAX: Final = 100
+QUOTED_CHARACTERS_MAX: Final = 100
 """Maximum number of characters of a key or datacenter name that an error message quotes."""
-SESSION_S: Final = 3_600.0
+SESSION_TIMEOUT_S: Final = 3_600.0
 """Idle timeout of a browser session."""
-SESSION_RENEWED_AFTER_S: Final = 300.0
-SESSIONS_ENDED_MAX: Final = 100_000
+SESSION_RENEW_AFTER_S: Final = 300.0
+REVOKED_SESSIONS_MAX: Final = 100_000
 """Maximum number of logged-out browser sessions that are remembered. Each is kept until its cookie expires."""
 AUDIT_LINES_MAX: Final = 100_000
 """Maximum number of audit records waiting to be written. Further records are dropped and counted."""
 AUDIT_CHARACTERS_MAX: Final = 1_000
 """Maximum number of characters of the changed key or member in an audit record."""
-AUDIT_CLOSE_S: Final = 5.0
+AUDIT_CLOSE_TIMEOUT_S: Final = 5.0

@@ -25,10 +25,10 @@ from enum import StrEnum
 from string import ascii_letters
 from typing import Final, NamedTuple
 
-from rocinante.identity import is_name
+from rocinante.identity import is_valid_name
 
 
-class Kind(StrEnum):
+class PermissionKind(StrEnum):
     ADMIN = "admin"
     PEER = "peer"
     LINK = "link"
@@ -38,9 +38,9 @@ class Kind(StrEnum):
     METRICS = "metrics"
 
 
-OF_DATA: Final = frozenset({Kind.FLOWS, Kind.KEYS, Kind.STICKS})
+DATA_KINDS: Final = frozenset({PermissionKind.FLOWS, PermissionKind.KEYS, PermissionKind.STICKS})
 """The permission kinds that distinguish read and write access."""
-_EXPECTED: Final = (
+_SYNTAX_ERROR: Final = (
     "expected admin, peer, link: DATACENTER, flows: read, flows: write, keys: read PREFIX, keys: write PREFIX, "
     "sticks: read, sticks: write or metrics"
 )
@@ -48,120 +48,133 @@ _ZONE: Final = re.compile(r"zone ([0-9]{1,5})")
 _ZONE_MAX: Final = 0xFFFF
 
 
-class Right(NamedTuple):
+class GrantedPermission(NamedTuple):
     """One permission that a caller holds, optionally limited to a key prefix, a flow zone or a datacenter."""
-    kind: Kind
+
+    kind: PermissionKind
     write: bool = False
     """Whether a flows, keys or sticks permission allows writing. Write access includes read access."""
-    part: str = ""
+    scope: str = ""
     """The datacenter or key prefix that the permission is limited to, or "" for all."""
     zone: int | None = None
     """The flow zone that the permission is limited to, or None for all zones."""
 
     @property
-    def is_whole(self) -> bool:
+    def is_unscoped(self) -> bool:
         """Whether the permission covers all resources of its kind."""
-        return not self.part and self.zone is None
+        return not self.scope and self.zone is None
 
-    def covers(self, other: Right) -> bool:
-        if self.kind is Kind.ADMIN:
+    def covers(self, other: GrantedPermission) -> bool:
+        if self.kind is PermissionKind.ADMIN:
             return True
         if self.kind is not other.kind or other.write > self.write:
             return False
-        if self.kind is Kind.LINK:
-            return self.part in ("", other.part)
-        return other.part.startswith(self.part) and self.zone in (None, other.zone)
+        if self.kind is PermissionKind.LINK:
+            return self.scope in ("", other.scope)
+        return other.scope.startswith(self.scope) and self.zone in (None, other.zone)
 
     def __str__(self) -> str:
-        if self.kind is Kind.LINK:
-            return f"{self.kind}: {self.part}" if self.part else self.kind.value
-        if self.kind not in OF_DATA:
+        if self.kind is PermissionKind.LINK:
+            return f"{self.kind}: {self.scope}" if self.scope else self.kind.value
+        if self.kind not in DATA_KINDS:
             return self.kind.value
         zone = "" if self.zone is None else f" zone {self.zone}"
-        return f"{self.kind}: {'write' if self.write else 'read'}{self.part and f' {self.part}'}{zone}"
+        return f"{self.kind}: {'write' if self.write else 'read'}{self.scope and f' {self.scope}'}{zone}"
 
 
-def parse_right(text: str) -> Right:
+def parse_permission(text: str) -> GrantedPermission:
     """Parses a permission in access file syntax. Raises ValueError with a message that states what was expected.
     `orders/*` is equivalent to `orders/`, and the colon is optional."""
     text = text.strip()
     rest = text.lstrip(ascii_letters)
-    word, rest = text[: len(text) - len(rest)].lower(), rest.lstrip().removeprefix(":").lstrip()
-    if word not in set(Kind):
-        raise ValueError(_EXPECTED)
-    kind = Kind(word)
-    if kind is Kind.LINK:
-        if not is_name(rest):
+    kind_name, rest = text[: len(text) - len(rest)].lower(), rest.lstrip().removeprefix(":").lstrip()
+    if kind_name not in set(PermissionKind):
+        raise ValueError(_SYNTAX_ERROR)
+    kind = PermissionKind(kind_name)
+    if kind is PermissionKind.LINK:
+        if not is_valid_name(rest):
             raise ValueError("expected link: followed by a datacenter name")
-        return Right(kind, part=rest)
-    if kind not in OF_DATA:
+        return GrantedPermission(kind, scope=rest)
+    if kind not in DATA_KINDS:
         if rest:
             raise ValueError(f"expected {kind} without arguments")
-        return Right(kind)
-    mode, _, part = rest.partition(" ")
+        return GrantedPermission(kind)
+    mode, _, scope = rest.partition(" ")
     mode = mode.lower()
     if mode not in ("read", "write"):
         raise ValueError(f"expected {kind}: read or {kind}: write")
-    write, part = mode == "write", part.strip()
-    if kind is Kind.KEYS:
-        return Right(kind, write, part.removesuffix("*"))
-    if not part:
-        return Right(kind, write)
-    zone = _ZONE.fullmatch(part) if kind is Kind.FLOWS else None
+    write, scope = mode == "write", scope.strip()
+    if kind is PermissionKind.KEYS:
+        return GrantedPermission(kind, write, scope.removesuffix("*"))
+    if not scope:
+        return GrantedPermission(kind, write)
+    zone = _ZONE.fullmatch(scope) if kind is PermissionKind.FLOWS else None
     if zone is None or int(zone[1]) > _ZONE_MAX:
-        more = f", optionally followed by `zone` and a number up to {_ZONE_MAX}" if kind is Kind.FLOWS else ""
-        raise ValueError(f"expected {kind}: {mode}{more}")
-    return Right(kind, write, zone=int(zone[1]))
+        zone_hint = (
+            f", optionally followed by `zone` and a number up to {_ZONE_MAX}" if kind is PermissionKind.FLOWS else ""
+        )
+        raise ValueError(f"expected {kind}: {mode}{zone_hint}")
+    return GrantedPermission(kind, write, zone=int(zone[1]))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Need:
+class RequiredPermission:
     """The permission that a gRPC method or REST route requires of its caller."""
+
     text: str
     """The required permission as it appears in error messages."""
-    right: Right | None = None
-    part: bool = False
-    changes: bool = False
+    permission: GrantedPermission | None = None
+    allows_scoped: bool = False
+    is_write: bool = False
     """Whether the method changes state, in which case its calls are recorded in the audit log."""
 
-    def is_met_by(self, rights: tuple[Right, ...]) -> bool:
-        if self is EVERYBODY:
+    def is_satisfied_by(self, permissions: tuple[GrantedPermission, ...]) -> bool:
+        if self is PUBLIC:
             return True
-        if self is KNOWN:
-            return bool(rights)
-        if self is WRITER:
-            return any(right.kind is Kind.ADMIN or (right.write and right.kind in OF_DATA) for right in rights)
-        assert self.right is not None
-        wanted = self.right
-        if any(right.covers(wanted) for right in rights):
+        if self is ANY_PERMISSION:
+            return bool(permissions)
+        if self is ANY_WRITE_PERMISSION:
+            return any(
+                permission.kind is PermissionKind.ADMIN or (permission.write and permission.kind in DATA_KINDS)
+                for permission in permissions
+            )
+        assert self.permission is not None
+        required = self.permission
+        if any(permission.covers(required) for permission in permissions):
             return True
-        return self.part and any(right.kind is wanted.kind and right.write >= wanted.write for right in rights)
+        return self.allows_scoped and any(
+            permission.kind is required.kind and permission.write >= required.write for permission in permissions
+        )
 
 
-def _need(right: Right, *, part: bool = False, changes: bool = False) -> Need:
-    return Need(str(right), right, part, changes)
+def _require(
+    permission: GrantedPermission, *, allows_scoped: bool = False, is_write: bool = False
+) -> RequiredPermission:
+    return RequiredPermission(str(permission), permission, allows_scoped, is_write)
 
 
-EVERYBODY: Final = Need("")
+PUBLIC: Final = RequiredPermission("")
 """The requirement for health checks and the login page, which also serve callers without any permission."""
-KNOWN: Final = Need("any")
+ANY_PERMISSION: Final = RequiredPermission("any")
 """The requirement that any permission satisfies. It guards the cluster status and the node addresses."""
-WRITER: Final = Need("flows: write, keys: write or sticks: write")
-ADMIN: Final = _need(Right(Kind.ADMIN), changes=True)
-INSPECT: Final = _need(Right(Kind.ADMIN))
+ANY_WRITE_PERMISSION: Final = RequiredPermission("flows: write, keys: write or sticks: write")
+ADMIN: Final = _require(GrantedPermission(PermissionKind.ADMIN), is_write=True)
+ADMIN_READ_ONLY: Final = _require(GrantedPermission(PermissionKind.ADMIN))
 """The requirement for read-only methods that only administrators may call."""
-PEER: Final = _need(Right(Kind.PEER))
-LINK: Final = Need("link: DATACENTER", Right(Kind.LINK), part=True)
-METRICS: Final = _need(Right(Kind.METRICS))
-READ_FLOWS: Final = _need(Right(Kind.FLOWS), part=True)
-WRITE_FLOWS: Final = _need(Right(Kind.FLOWS, write=True), part=True, changes=True)
-READ_KEYS: Final = _need(Right(Kind.KEYS), part=True)
-WRITE_KEYS: Final = _need(Right(Kind.KEYS, write=True), part=True, changes=True)
-TRANSACT: Final = _need(Right(Kind.KEYS), part=True, changes=True)
+PEER: Final = _require(GrantedPermission(PermissionKind.PEER))
+LINK: Final = RequiredPermission("link: DATACENTER", GrantedPermission(PermissionKind.LINK), allows_scoped=True)
+METRICS: Final = _require(GrantedPermission(PermissionKind.METRICS))
+READ_FLOWS: Final = _require(GrantedPermission(PermissionKind.FLOWS), allows_scoped=True)
+WRITE_FLOWS: Final = _require(GrantedPermission(PermissionKind.FLOWS, write=True), allows_scoped=True, is_write=True)
+READ_KEYS: Final = _require(GrantedPermission(PermissionKind.KEYS), allows_scoped=True)
+WRITE_KEYS: Final = _require(GrantedPermission(PermissionKind.KEYS, write=True), allows_scoped=True, is_write=True)
+TRANSACT: Final = _require(GrantedPermission(PermissionKind.KEYS), allows_scoped=True, is_write=True)
 """The requirement for transactions. The handler determines which keys a transaction reads and writes."""
-READ_ALL_KEYS: Final = _need(Right(Kind.KEYS))
-WRITE_ALL_KEYS: Final = _need(Right(Kind.KEYS, write=True), changes=True)
-READ_STICKS: Final = _need(Right(Kind.STICKS))
-WRITE_STICKS: Final = _need(Right(Kind.STICKS, write=True), changes=True)
+READ_ALL_KEYS: Final = _require(GrantedPermission(PermissionKind.KEYS))
+WRITE_ALL_KEYS: Final = _require(GrantedPermission(PermissionKind.KEYS, write=True), is_write=True)
+READ_STICKS: Final = _require(GrantedPermission(PermissionKind.STICKS))
+WRITE_STICKS: Final = _require(GrantedPermission(PermissionKind.STICKS, write=True), is_write=True)
 
-NEEDS: Final = tuple(each for each in list(globals().values()) if isinstance(each, Need))
+REQUIRED_PERMISSIONS: Final = tuple(
+    value for value in list(globals().values()) if isinstance(value, RequiredPermission)
+)

@@ -6,72 +6,73 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from rocinante.errors import InvalidArgument, Unauthenticated
-from rocinante.net.tokens import Keyring, Tokens
-from rocinante.server.auth.audit import Audit
-from rocinante.server.auth.permissions import Need
-from rocinante.server.auth.policy import Listed, Policy
-from rocinante.server.auth.principal import Holder
+from rocinante.net.tokens import TokenSet, TokenStore
+from rocinante.server.auth.audit import AuditLog
+from rocinante.server.auth.permissions import RequiredPermission
+from rocinante.server.auth.policy import AccessPolicy, CallerEntry
+from rocinante.server.auth.principal import Principal
 
 if TYPE_CHECKING:
-    from rocinante.state.auth_store import Accounts
+    from rocinante.state.auth_store import AuthStore
 
 
-class HasAccounts(Protocol):
+class AuthStoreProvider(Protocol):
     """The part of the cluster state that holds the etcd users and roles."""
 
     @property
-    def accounts(self) -> Accounts: ...
+    def auth_store(self) -> AuthStore: ...
 
 
-class AccessKeyring(Keyring):
+class PolicyStore(TokenStore):
     """Holds the current access policy, built from the node's own tokens, the access file and the etcd users."""
 
-    def __init__(self, tokens: Tokens | None = None, listed: Sequence[Listed] = ()) -> None:
-        self._listed = listed
-        self._state: HasAccounts | None = None
+    def __init__(self, tokens: TokenSet | None = None, callers: Sequence[CallerEntry] = ()) -> None:
+        self._callers = callers
+        self._state: AuthStoreProvider | None = None
         super().__init__(tokens)
-        self.audit = Audit()
+        self.audit = AuditLog()
         self.denied = 0
         """Number of gRPC and REST requests from authenticated callers that lacked the required permission."""
 
     @property
-    def tokens(self) -> Tokens:
+    def tokens(self) -> TokenSet:
         return self._tokens
 
     @tokens.setter
-    def tokens(self, tokens: Tokens) -> None:
-        self.adopt(tokens, self._listed)
+    def tokens(self, tokens: TokenSet) -> None:
+        self.replace_policy(tokens, self._callers)
 
-    def adopt(self, tokens: Tokens, listed: Sequence[Listed]) -> None:
+    def replace_policy(self, tokens: TokenSet, callers: Sequence[CallerEntry]) -> None:
         """Replaces the policy with one built from these tokens and caller entries."""
-        self._tokens, self._listed = tokens, listed
-        self._policy = Policy(tokens, listed)
+        self._tokens, self._callers = tokens, callers
+        self._policy = AccessPolicy(tokens, callers)
 
-    def follow(self, state: HasAccounts) -> None:
+    def track_auth_store(self, state: AuthStoreProvider) -> None:
         """Makes the policy track the etcd users and roles in `state`."""
         self._state = state
 
     @property
-    def policy(self) -> Policy:
+    def policy(self) -> AccessPolicy:
         """The current policy, to be used for new requests."""
         policy, state = self._policy, self._state
-        if state is None or state.accounts is policy.accounts:
+        if state is None or state.auth_store is policy.auth_store:
             return policy
-        made = policy.following(state.accounts)
+        updated = policy.with_auth_store(state.auth_store)
         if self._policy is policy:  # otherwise the access files were reloaded concurrently
-            self._policy = made
-        return made
+            self._policy = updated
+        return updated
 
-    def admit(self, need: Need, holder: Holder) -> Holder:
+    def authorize(self, required: RequiredPermission, principal: Principal) -> Principal:
         """Returns the principal if it has the required permission. Raises Unauthenticated or PermissionDenied
         otherwise."""
-        if need not in holder.met:
-            self.count(error := holder.lacks(need.text))
+        if required not in principal.satisfied:
+            self.count_rejection(error := principal.permission_error(required.text))
             raise error
-        return holder
+        return principal
 
-    def count(self, refusal: Exception) -> None:
-        if isinstance(refusal, Unauthenticated | InvalidArgument):  # InvalidArgument is etcd's error for a request without a user name
-            self.refused += 1
+    def count_rejection(self, error: Exception) -> None:
+        # InvalidArgument is etcd's error for a request without a user name.
+        if isinstance(error, Unauthenticated | InvalidArgument):
+            self.rejected_count += 1
         else:
             self.denied += 1

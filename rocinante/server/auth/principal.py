@@ -16,24 +16,24 @@ from rocinante import limits
 from rocinante.errors import PermissionDenied, RocinanteError, Unauthenticated
 from rocinante.server.auth import bounds
 from rocinante.server.auth.permissions import (
-    EVERYBODY,
-    KNOWN,
-    NEEDS,
-    OF_DATA,
+    ANY_PERMISSION,
+    ANY_WRITE_PERMISSION,
+    DATA_KINDS,
+    PUBLIC,
     READ_ALL_KEYS,
     READ_KEYS,
+    REQUIRED_PERMISSIONS,
     TRANSACT,
     WRITE_ALL_KEYS,
     WRITE_KEYS,
-    WRITER,
-    Kind,
-    Need,
-    Right,
+    GrantedPermission,
+    PermissionKind,
+    RequiredPermission,
 )
 
-ALL_FROM: Final = b"\0"
+OPEN_RANGE_END: Final = b"\0"
 """The range end that selects all keys from the start of the range onward, as in etcd."""
-_BEHIND_ALL: Final = b"\xff" * (limits.KEY_BYTES_MAX + 1)
+_AFTER_ALL_KEYS: Final = b"\xff" * (limits.KEY_BYTES_MAX + 1)
 
 
 class KeyRanges:
@@ -45,10 +45,11 @@ class KeyRanges:
         """Builds the set from (key, exclusive end) pairs. An empty end selects only that key."""
         self._starts: list[bytes] = []
         self._ends: list[bytes] = []
-        for start, end in sorted((key, _end(key, range_end)) for key, range_end in ranges):
+        for start, end in sorted((key, _exclusive_end(key, range_end)) for key, range_end in ranges):
             if end <= start:
                 continue
-            if self._ends and start <= self._ends[-1]:  # merge them, so that `contains_range` needs to check only one range
+            # Merge them, so that `contains_range` needs to check only one range.
+            if self._ends and start <= self._ends[-1]:
                 self._ends[-1] = max(self._ends[-1], end)
             else:
                 self._starts.append(start)
@@ -57,31 +58,31 @@ class KeyRanges:
     def __bool__(self) -> bool:
         return bool(self._starts)
 
-    def holds(self, key: bytes, range_end: bytes = b"") -> bool:
+    def contains_range(self, key: bytes, range_end: bytes = b"") -> bool:
         """Returns whether the set contains every key in a range. This is always true for an empty range."""
         if b"\0" < range_end <= key:
             return True
-        at = bisect_right(self._starts, key) - 1
-        return at >= 0 and _end(key, range_end) <= self._ends[at]
+        position = bisect_right(self._starts, key) - 1
+        return position >= 0 and _exclusive_end(key, range_end) <= self._ends[position]
 
 
-def with_prefix(prefix: bytes) -> tuple[bytes, bytes]:
+def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:
     """Returns the key range that covers all keys with the given prefix."""
     trimmed = prefix.rstrip(b"\xff")
-    return prefix, trimmed[:-1] + bytes([trimmed[-1] + 1]) if trimmed else ALL_FROM
+    return prefix, trimmed[:-1] + bytes([trimmed[-1] + 1]) if trimmed else OPEN_RANGE_END
 
 
-def _end(key: bytes, range_end: bytes) -> bytes:
-    if range_end == ALL_FROM:
-        return _BEHIND_ALL
+def _exclusive_end(key: bytes, range_end: bytes) -> bytes:
+    if range_end == OPEN_RANGE_END:
+        return _AFTER_ALL_KEYS
     return range_end or key + b"\0"
 
 
-DENIED: Final = "etcdserver: permission denied"
+ETCD_PERMISSION_DENIED: Final = "etcdserver: permission denied"
 """The exact text of etcd's permission error, which etcd clients match on."""
 
 
-class OfUser(NamedTuple):
+class EtcdUserPermissions(NamedTuple):
     """The key permissions of an etcd user, derived from the user's roles."""
 
     revision: int
@@ -91,47 +92,54 @@ class OfUser(NamedTuple):
     write: KeyRanges
 
     @property
-    def met(self) -> frozenset[Need]:
+    def satisfied(self) -> frozenset[RequiredPermission]:
         """The required permissions that this user satisfies. Those of methods on specific keys are always included, so
         that the handler rejects the request and can name the keys."""
-        found = {EVERYBODY, KNOWN, READ_KEYS, WRITE_KEYS, TRANSACT}
+        satisfied = {PUBLIC, ANY_PERMISSION, READ_KEYS, WRITE_KEYS, TRANSACT}
         if self.write:
-            found.add(WRITER)
-        if self.read.holds(*_ALL_KEYS):
-            found |= {READ_ALL_KEYS, WRITE_ALL_KEYS} if self.write.holds(*_ALL_KEYS) else {READ_ALL_KEYS}
-        return frozenset(found)
+            satisfied.add(ANY_WRITE_PERMISSION)
+        if self.read.contains_range(*_ALL_KEYS):
+            satisfied |= {READ_ALL_KEYS, WRITE_ALL_KEYS} if self.write.contains_range(*_ALL_KEYS) else {READ_ALL_KEYS}
+        return frozenset(satisfied)
 
 
-_ALL_KEYS: Final = (b"\0", ALL_FROM)
+_ALL_KEYS: Final = (b"\0", OPEN_RANGE_END)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Holder:
+class Principal:
     """The identity of a caller and its permissions."""
+
     name: str
     """The caller's name, for messages and the audit log. It is never a token."""
-    how: str
+    auth_method: str
     """How the caller was authenticated: by token, by certificate, or not at all."""
-    rights: tuple[Right, ...] = ()
+    permissions: tuple[GrantedPermission, ...] = ()
     expires_s: float = 0.0
     """Unix time at which the permissions expire, or 0 if they never do."""
-    refusal: str = ""
+    auth_failure: str = ""
     """Why authentication failed, or "" if the caller is authenticated."""
-    user: OfUser | None = None
+    user: EtcdUserPermissions | None = None
     """The caller's etcd user permissions, or None if it is not an etcd user."""
-    met: frozenset[Need] = field(init=False)
+    satisfied: frozenset[RequiredPermission] = field(init=False)
     """The required permissions that this caller satisfies."""
     is_admin: bool = field(init=False)
     _keys: tuple[KeyRanges, KeyRanges] = field(init=False)
     """The key ranges that the caller may read and write, in that order."""
 
     def __post_init__(self) -> None:
-        met = frozenset(need for need in NEEDS if need.is_met_by(self.rights))
-        object.__setattr__(self, "satisfied", met | self.user.met if self.user else met)
-        object.__setattr__(self, "is_admin", any(right.kind is Kind.ADMIN for right in self.rights))
-        of_keys = [right for right in self.rights if right.kind is Kind.KEYS]
+        satisfied = frozenset(
+            required for required in REQUIRED_PERMISSIONS if required.is_satisfied_by(self.permissions)
+        )
+        object.__setattr__(self, "satisfied", satisfied | self.user.satisfied if self.user else satisfied)
+        object.__setattr__(
+            self, "is_admin", any(permission.kind is PermissionKind.ADMIN for permission in self.permissions)
+        )
+        key_permissions = [permission for permission in self.permissions if permission.kind is PermissionKind.KEYS]
         keys = tuple(
-            KeyRanges(with_prefix(right.part.encode()) for right in of_keys if right.write >= write)
+            KeyRanges(
+                prefix_range(permission.scope.encode()) for permission in key_permissions if permission.write >= write
+            )
             for write in (False, True)
         )
         object.__setattr__(self, "_keys", (self.user.read, self.user.write) if self.user else keys)
@@ -142,51 +150,57 @@ class Holder:
         return self.user.revision if self.user else 0
 
     @property
-    def described(self) -> list[str]:
+    def permission_labels(self) -> list[str]:
         """The caller's permissions, or its etcd roles, as human-readable strings."""
-        return [f"role {role}" for role in self.user.roles] if self.user else [*map(str, self.rights)]
+        return [f"role {role}" for role in self.user.roles] if self.user else [*map(str, self.permissions)]
 
-    def lasts_s(self, now_s: float) -> float:
+    def remaining_s(self, now_s: float) -> float:
         """Returns the seconds until the permissions expire, or infinity if they never do."""
         return max(0.0, self.expires_s - now_s) if self.expires_s else inf
 
-    def check(self, need: Need) -> None:
+    def check(self, required: RequiredPermission) -> None:
         """Checks that the caller has the required permission. Raises PermissionDenied, or Unauthenticated if presenting
         a valid token might help."""
-        if need not in self.met:
-            raise self.lacks(need.text)
+        if required not in self.satisfied:
+            raise self.permission_error(required.text)
 
-    def lacks(self, right: str) -> RocinanteError:
+    def permission_error(self, permission: str) -> RocinanteError:
         """Returns the error to raise when the caller lacks the given permission."""
-        if self.refusal:
-            return Unauthenticated(self.refusal)
+        if self.auth_failure:
+            return Unauthenticated(self.auth_failure)
         if self.user:
-            return PermissionDenied(DENIED)
-        return PermissionDenied(f"{self.name} lacks the required permission `{right}`")
+            return PermissionDenied(ETCD_PERMISSION_DENIED)
+        return PermissionDenied(f"{self.name} lacks the required permission `{permission}`")
 
-    def right_for(self, need: Need) -> str:
+    def format_granting_permissions(self, required: RequiredPermission) -> str:
         """Formats the permissions that allow the caller to call a method, for the audit log."""
         if self.user:
-            return ", ".join(self.described)
-        wanted = need.right
-        if wanted is None:
+            return ", ".join(self.permission_labels)
+        needed = required.permission
+        if needed is None:
             return ""
-        wanted = wanted._replace(write=need.changes and wanted.kind in OF_DATA)
-        fitting = (each for each in self.rights if each.kind is wanted.kind and each.write >= wanted.write)
-        return Kind.ADMIN if self.is_admin else ", ".join(map(str, fitting))
+        needed = needed._replace(write=required.is_write and needed.kind in DATA_KINDS)
+        matching = (
+            permission
+            for permission in self.permissions
+            if permission.kind is needed.kind and permission.write >= needed.write
+        )
+        return PermissionKind.ADMIN if self.is_admin else ", ".join(map(str, matching))
 
     def check_keys(self, key: bytes, end: bytes = b"", *, write: bool = False) -> None:
         """Checks that the caller may access all keys from `key` up to, but not including, `end`. An empty `end` selects
         only `key`. Raises the same errors as `check`."""
-        if self.is_admin or self._keys[write].holds(key, end):
+        if self.is_admin or self._keys[write].contains_range(key, end):
             return
-        raise self.lacks(str(Right(Kind.KEYS, write, _shown(_common(key, end) if end else key))))
+        raise self.permission_error(
+            str(GrantedPermission(PermissionKind.KEYS, write, _format_key(_common_prefix(key, end) if end else key)))
+        )
 
     def check_zone(self, zone: int | None, *, write: bool = False) -> None:
         """Checks that the caller may access the flows in `zone`, or in all zones if it is None. Raises the same errors
         as `check`."""
         if not self.is_admin and not self._has_zone(zone, write):
-            raise self.lacks(str(Right(Kind.FLOWS, write, zone=zone)))
+            raise self.permission_error(str(GrantedPermission(PermissionKind.FLOWS, write, zone=zone)))
 
     def check_zones(self, zones: Callable[[], Iterable[int]], *, write: bool = False) -> None:
         """Checks that the caller may access the flows in several zones. `zones` is called only if the caller's
@@ -198,29 +212,30 @@ class Holder:
 
     def check_link(self, datacenter: str) -> None:
         """Checks that the caller may act as the given datacenter on a link. Raises the same errors as `check`."""
-        right = Right(Kind.LINK, part=datacenter)
-        if not any(own.covers(right) for own in self.rights):
-            raise self.lacks(f"{Kind.LINK}: {datacenter[: bounds.SHOWN_CHARACTERS_MAX]}")
+        permission = GrantedPermission(PermissionKind.LINK, scope=datacenter)
+        if not any(granted.covers(permission) for granted in self.permissions):
+            raise self.permission_error(f"{PermissionKind.LINK}: {datacenter[: bounds.QUOTED_CHARACTERS_MAX]}")
 
     def _has_zone(self, zone: int | None, write: bool) -> bool:
         return any(
-            right.kind is Kind.FLOWS and right.write >= write and right.zone in (None, zone) for right in self.rights
+            permission.kind is PermissionKind.FLOWS and permission.write >= write and permission.zone in (None, zone)
+            for permission in self.permissions
         )
 
 
-def _common(key: bytes, end: bytes) -> bytes:
+def _common_prefix(key: bytes, end: bytes) -> bytes:
     """Returns the longest prefix that all keys in a range share."""
     for length in range(len(key), 0, -1):
-        if KeyRanges([with_prefix(key[:length])]).holds(key, end):
+        if KeyRanges([prefix_range(key[:length])]).contains_range(key, end):
             return key[:length]
     return b""
 
 
-def _shown(key: bytes) -> str:
-    text = key[: bounds.SHOWN_CHARACTERS_MAX].decode(errors="backslashreplace")
+def _format_key(key: bytes) -> str:
+    text = key[: bounds.QUOTED_CHARACTERS_MAX].decode(errors="backslashreplace")
     return "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in text)
 
 
-ANYBODY: Final = Holder("anybody", "not asked", (Right(Kind.ADMIN),))
+UNRESTRICTED_PRINCIPAL: Final = Principal("anybody", "not asked", (GrantedPermission(PermissionKind.ADMIN),))
 """The principal of every caller on a node that requires no credentials."""
-assert EVERYBODY in ANYBODY.met
+assert PUBLIC in UNRESTRICTED_PRINCIPAL.satisfied

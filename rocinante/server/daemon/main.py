@@ -24,10 +24,10 @@ from typing import Final
 from rocinante import limits, native
 from rocinante.config import (
     AuditTarget,
-    Claim,
     ClaimError,
     ClusterConfig,
     GrpcTransport,
+    NodeClaim,
     StorageEngine,
     TlsOptions,
     load_config,
@@ -43,27 +43,27 @@ from rocinante.errors import (
     DataDirectoryError,
     StorageError,
 )
-from rocinante.gc_tuning import spare_present_objects
+from rocinante.gc_tuning import freeze_existing_objects
 from rocinante.identity import format_id
 from rocinante.log_queue import queued_output
-from rocinante.net.listen import DESCRIPTORS, raise_limit
-from rocinante.net.protocol_detect import Door
-from rocinante.net.tls import Tls
+from rocinante.net.listen import DESCRIPTOR_BUDGET, raise_open_file_limit
+from rocinante.net.protocol_detect import AcceptPolicy
+from rocinante.net.tls import TlsManager
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.access_file import read_access
-from rocinante.server.auth.policy_store import AccessKeyring
-from rocinante.server.daemon.discovery import OwnName, claim_patiently, lineage_of_the_others
-from rocinante.server.daemon.reload import Reloading
-from rocinante.server.daemon.startup_probe import EarlyRest
-from rocinante.server.daemon.systemd import Fields, JournalHandler, Notifier, journal_handler
+from rocinante.server.auth.policy_store import PolicyStore
+from rocinante.server.daemon.discovery import HostnameWatcher, claim_with_retry, discover_lineage
+from rocinante.server.daemon.reload import ConfigReloader
+from rocinante.server.daemon.startup_probe import StartupProbeServer
+from rocinante.server.daemon.systemd import JournalFields, JournalHandler, SystemdNotifier, create_journal_handler
 from rocinante.server.node import bounds, fatal
-from rocinante.server.node.backup_metrics import backup_metrics
-from rocinante.server.node.bootstrap import Opened, open_node
-from rocinante.server.node.health import Activity, Scope, thread_alarm
+from rocinante.server.node.backup_metrics import collect_backup_metrics
+from rocinante.server.node.bootstrap import StartupState, open_node
+from rocinante.server.node.health import ActivityScope, MonitoredActivity, format_stall_alarm
 from rocinante.server.node.node import Node
-from rocinante.server.node.persistence.data_directory import settle
-from rocinante.storage import DirectoryUnavailableError, found_identity, unusable
+from rocinante.server.node.persistence.data_directory import resolve_data_directory
+from rocinante.storage import DirectoryUnavailableError, classify_startup_error, read_identity
 from rocinante.storage.leveldb import start_background_thread
 from rocinante.version import __version__
 
@@ -75,20 +75,20 @@ _M_MMAP_THRESHOLD: Final = -3
 """`mallopt` parameter numbers from glibc's malloc.h."""
 
 
-def _tls(options: TlsOptions) -> Tls | None:
+def _load_tls(options: TlsOptions) -> TlsManager | None:
     """Loads the TLS certificates, or returns None if TLS is not configured. Raises `ConfigError`."""
-    return None if options.files is None else Tls(options.files, plain=options.plain)
+    return None if options.files is None else TlsManager(options.files, allow_plaintext=options.plain)
 
 
 def setup_logging(level: str) -> JournalHandler | None:
     """Configures logging and returns the journal handler, if any. If stderr is connected to the systemd journal,
     records go there with structured fields. Otherwise they go to stderr with a timestamp."""
-    handler = journal_handler()
+    handler = create_journal_handler()
     if handler is not None:
         logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     else:
-        form = "%(asctime)s %(levelname)-7s %(name)s: %(message)s"
-        logging.basicConfig(level=level.upper(), format=form, stream=sys.stderr, force=True)
+        log_format = "%(asctime)s %(levelname)-7s %(name)s: %(message)s"
+        logging.basicConfig(level=level.upper(), format=log_format, stream=sys.stderr, force=True)
     logging.getLogger("waitress").setLevel(logging.WARNING)  # waitress logs every client that disconnects from a stream
     return handler
 
@@ -106,26 +106,36 @@ def run(
     `listen` overrides the listen addresses in the configuration file."""
     try:
         config, warnings = load_config(config_path)
-        keyring = AccessKeyring(*read_access(config.auth))
-        keyring.audit.adopt(to_log=config.auth.audit is AuditTarget.LOG, file=config.auth.audit_file)
-        tls = _tls(config.tls)
+        policy_store = PolicyStore(*read_access(config.auth))
+        policy_store.audit.configure(to_log=config.auth.audit is AuditTarget.LOG, file=config.auth.audit_file)
+        tls = _load_tls(config.tls)
     except ConfigError as error:
         print(*(f"rocinante: {problem}" for problem in error.problems), sep="\n", file=sys.stderr)
         return EXIT_USAGE
     journal = setup_logging(config.log.level)
     for warning in warnings:
         logger.warning("%s", warning)
-    raise_limit()
-    if problem := DESCRIPTORS.limit_problem:
+    raise_open_file_limit()
+    if problem := DESCRIPTOR_BUDGET.limit_error:
         print(f"rocinante: {problem}", file=sys.stderr)
         return EXIT_TEMPORARY
     try:
         with (
-            claim_patiently(config, name, listen, tls) as claimed,
-            EarlyRest(claimed.controller.rest, tls, "the node is starting", claimed.listen) as early,
+            claim_with_retry(config, name, listen, tls) as node_claim,
+            StartupProbeServer(node_claim.node.rest, tls, "the node is starting", node_claim.listen) as probe_server,
         ):
-            early.open()
-            daemon = Daemon(config_path, config, claimed, early, data_dir, keyring, join=join, journal=journal, tls=tls)
+            probe_server.open()
+            daemon = NodeDaemon(
+                config_path,
+                config,
+                node_claim,
+                probe_server,
+                data_dir,
+                policy_store,
+                join=join,
+                journal=journal,
+                tls=tls,
+            )
             return daemon.run()
     except ClaimError as error:
         print(f"rocinante: {error}", file=sys.stderr)
@@ -133,60 +143,62 @@ def run(
 
 
 @dataclass(eq=False)
-class Daemon:
+class NodeDaemon:
     """Manages a node process from startup through signal handling to shutdown."""
 
     config_path: Path
     config: ClusterConfig
-    claimed: Claim
-    early: EarlyRest
+    node_claim: NodeClaim
+    probe_server: StartupProbeServer
     data_dir: Path | None
-    keyring: AccessKeyring
+    policy_store: PolicyStore
     _: KW_ONLY
     join: bool
     journal: JournalHandler | None = None
-    tls: Tls | None = None
+    tls: TlsManager | None = None
 
     def __post_init__(self) -> None:
-        self._controller = self.claimed.controller
+        self._node_config = self.node_claim.node
         if self.tls is not None:
-            self.tls.address = self._controller.address
-        self._notifier = Notifier()
-        self._name_lines()
-        self._woken, self._wake = socket.socketpair()
+            self.tls.address = self._node_config.address
+        self._notifier = SystemdNotifier()
+        self._set_journal_fields()
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         """Socket pair to which the low-level signal handler writes a byte to wake the main thread. A Python handler
         could deadlock while the main thread waits on an `Event`."""
-        self._stop_signalled = self._reload_signalled = False
-        self._extended_at = 0.0
+        self._stop_signaled = self._reload_signaled = False
+        self._timeout_extended_at = 0.0
         self._directory: Path | None = None
         """The node's data directory, or None with in-memory storage."""
 
     def run(self) -> int:
-        keep_large_buffers()
-        for end in (self._woken, self._wake):
-            end.setblocking(False)
-        signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            signal.signal(number, self._on_signal)
+        tune_allocator()
+        for wakeup_socket in (self._wakeup_reader, self._wakeup_writer):
+            wakeup_socket.setblocking(False)
+        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
+        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(signum, self._on_signal)
         # SIGHUP may have been blocked since process start, by rocinante/cli or by the parent process.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
-        controller = self._controller
+        node_config = self._node_config
         logger.info(
             "Rocinante %s, %s of %s/%s, id %s, gRPC %s, REST %s",
             __version__,
-            controller.name,
+            node_config.name,
             self.config.name,
             self.config.datacenter,
-            format_id(controller.id),
-            controller.endpoint,
-            controller.rest_endpoint,
+            format_id(node_config.id),
+            node_config.endpoint,
+            node_config.rest_endpoint,
         )
         if not native.in_use:
-            logger.info("C extension not in use, so flow processing will be slower: %s", native.why_not)
+            logger.info("C extension not in use, so flow processing will be slower: %s", native.fallback_reason)
         if self.config.storage.engine is StorageEngine.MEMORY:
-            logger.warning("using in-memory storage: nothing is written to disk, and the node loses all its data on restart")
+            logger.warning(
+                "using in-memory storage: nothing is written to disk, and the node loses all its data on restart"
+            )
         try:
-            node = self._make()
+            node = self._create_node()
         except DirectoryUnavailableError as error:
             print(f"rocinante: {error}", file=sys.stderr)
             return EXIT_TEMPORARY
@@ -196,191 +208,211 @@ class Daemon:
         except StorageError as error:
             print(f"rocinante: {error}", file=sys.stderr)
             return EXIT_STORAGE
-        spare_present_objects()
-        sys.setswitchinterval(bounds.SWITCH_S)
+        freeze_existing_objects()
+        sys.setswitchinterval(bounds.GIL_SWITCH_INTERVAL_S)
         return self._serve(node)
 
-    def _make(self) -> Node:
+    def _create_node(self) -> Node:
         """Creates the node from its stored data. Raises `DataDirectoryError`, or `StorageError` if the disk fails."""
-        opened = self._open()
+        startup_state = self._open_storage()
         try:
-            node = Node(self.config, self._controller, opened, keyring=self.keyring, tls=self.tls)
+            node = Node(self.config, self._node_config, startup_state, policy_store=self.policy_store, tls=self.tls)
         except (OSError, StorageError) as error:
-            opened.engine.abandon()
-            raise unusable(self._directory or Path(), error) from error
-        opened.loaded.entries.clear()  # the node holds its own references and frees the entries when it can
+            startup_state.engine.abandon()
+            raise classify_startup_error(self._directory or Path(), error) from error
+        startup_state.loaded.entries.clear()  # the node holds its own references and frees the entries when it can
         return node
 
-    def _open(self) -> Opened:
+    def _open_storage(self) -> StartupState:
         """Locates the data directory and loads the node's startup state. Raises `DataDirectoryError`, or `StorageError`
         if the disk fails."""
-        config, controller = self.config, self._controller
+        config, node_config = self.config, self._node_config
         if config.storage.engine is StorageEngine.MEMORY:
-            return open_node(config, controller, Path(), join=self.join, progress=self._progress, lineage="")
+            return open_node(config, node_config, Path(), join=self.join, progress=self._report_progress, lineage="")
         start_background_thread()
-        place = settle(config, controller, self.data_dir)
-        found = found_identity(place.path)
-        lineage = found.lineage if found else ""
-        if found is None:
-            lineage = lineage_of_the_others(config, controller, self.keyring.tokens.presented, self.tls)
+        data_directory = resolve_data_directory(config, node_config, self.data_dir)
+        identity = read_identity(data_directory.path)
+        lineage = identity.lineage if identity else ""
+        if identity is None:
+            lineage = discover_lineage(config, node_config, self.policy_store.tokens.presented, self.tls)
         join = self.join or bool(lineage)  # a restored cluster does not start empty
-        opened = open_node(config, controller, place.path, join=join, progress=self._progress, lineage=lineage)
+        startup_state = open_node(
+            config, node_config, data_directory.path, join=join, progress=self._report_progress, lineage=lineage
+        )
         try:
-            place.remember()
+            data_directory.record_name()
         except OSError as error:
-            logger.warning("cannot write to %s: %s", place.path, error.strerror)
-        self._directory = place.path
-        return opened
+            logger.warning("cannot write to %s: %s", data_directory.path, error.strerror)
+        self._directory = data_directory.path
+        return startup_state
 
-    def _name_lines(self, node: Node | None = None) -> None:
+    def _set_journal_fields(self, node: Node | None = None) -> None:
         """Sets the structured fields that are attached to this node's journal records."""
         if self.journal is None:
             return
-        own = {"NODE": self._controller.name, "CLUSTER": self.config.name, "DATACENTER": self.config.datacenter}
+        static_fields = {
+            "NODE": self._node_config.name,
+            "CLUSTER": self.config.name,
+            "DATACENTER": self.config.datacenter,
+        }
 
-        def fields() -> Fields:
+        def fields() -> JournalFields:
             if node is None:
-                return own
-            status = node.replica.driver.beat.status
-            leader = node.replica.membership.name_of(status.leader) if status.leader else ""
-            now: Fields = {"ROLE": status.role.public, "TERM": status.term, "LEADER": leader, "COMMIT": status.commit}
-            return {**own, **now}
+                return static_fields
+            status = node.replica.driver.published.status
+            leader = node.replica.membership.get_name(status.leader) if status.leader else ""
+            raft_fields: JournalFields = {
+                "ROLE": status.role.public_name,
+                "TERM": status.term,
+                "LEADER": leader,
+                "COMMIT": status.commit,
+            }
+            return {**static_fields, **raft_fields}
 
         self.journal.fields = fields
 
-    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+    def _on_signal(self, signum: int, _frame: FrameType | None) -> None:
         """Records a signal for the main thread to act on. A second stop signal terminates the process immediately."""
-        if number == signal.SIGHUP:
-            self._reload_signalled = True
-        elif self._stop_signalled:
-            signal.signal(number, signal.SIG_DFL)
-            os.kill(os.getpid(), number)
+        if signum == signal.SIGHUP:
+            self._reload_signaled = True
+        elif self._stop_signaled:
+            signal.signal(signum, signal.SIG_DFL)
+            os.kill(os.getpid(), signum)
         else:
-            self._stop_signalled = True
+            self._stop_signaled = True
 
-    def _progress(self, what: str, done: int, total: int) -> None:
+    def _report_progress(self, phase: str, done: int, total: int) -> None:
         now = time.monotonic()
-        if now - self._extended_at < bounds.START_EXTEND_S / 10 and done < total:
+        if now - self._timeout_extended_at < bounds.STARTUP_TIMEOUT_EXTENSION_S / 10 and done < total:
             return
-        if self._extended_at:
-            logger.info("%s: %d of %d", what, done, total)
-        self._extended_at = now
-        self._notifier.extend_timeout(bounds.START_EXTEND_S)
-        self.early.why = f"{what}, {done} of {total}"
-        self._notifier.status(f"not ready: {self.early.why}")
+        if self._timeout_extended_at:
+            logger.info("%s: %d of %d", phase, done, total)
+        self._timeout_extended_at = now
+        self._notifier.extend_timeout(bounds.STARTUP_TIMEOUT_EXTENSION_S)
+        self.probe_server.reason = f"{phase}, {done} of {total}"
+        self._notifier.set_status(f"not ready: {self.probe_server.reason}")
 
     def _serve(self, node: Node) -> int:
-        controller = self._controller
+        node_config = self._node_config
         server = GrpcServer(
             node,
-            host=self.claimed.listen,
-            port=controller.port,
-            of_nodes=node.replica.receiver.methods(),
-            keyring=self.keyring,
-            lean=self.config.grpc.transport is GrpcTransport.LEAN,
+            host=self.node_claim.listen,
+            port=node_config.port,
+            peer_handlers=node.replica.receiver.get_handlers(),
+            policy_store=self.policy_store,
+            use_builtin_transport=self.config.grpc.transport is GrpcTransport.LEAN,
             tls=self.tls,
-            door=Door.WAITS,
+            accept_policy=AcceptPolicy.DEFER,
             thread_name="driver",
         )
         node.replica.switch.server = server
         rest = RestServer(
             node,
-            host=self.claimed.listen,
-            port=controller.rest,
-            wwwroot=controller.wwwroot,
+            host=self.node_claim.listen,
+            port=node_config.rest,
+            wwwroot=node_config.wwwroot,
             threads=self.config.rest.threads,
             allowed_hosts=self.config.rest.allowed_hosts,
-            metrics_sources=[server.metrics, lambda: backup_metrics(self.config.name, self.config.datacenter)],
-            keyring=self.keyring,
+            metrics_sources=[server.metrics, lambda: collect_backup_metrics(self.config.name, self.config.datacenter)],
+            policy_store=self.policy_store,
             tls=self.tls,
         )
         try:
             server.start()
-            rest.serve_methods(server.methods)
-            rest.start(self.early.give())
-            server.serve_http(rest.take)
+            rest.set_grpc_methods(server.methods)
+            rest.start(self.probe_server.detach_sockets())
+            server.serve_http(rest.adopt_connection)
         except OSError as error:
             print(f"rocinante: {error.strerror or error}", file=sys.stderr)
             server.stop(0)
             node.engine.abandon()
             return EXIT_FAILED
         if self._directory is not None:
-            node.monitor.keep_in(self._directory / "monitoring")
-        node.monitor.begin()
-        fatal.at_failure(node.fail)
+            node.monitor.attach_directory(self._directory / "monitoring")
+        node.monitor.record_start()
+        fatal.register_failure_callback(node.report_failure)
         node.start(server.loop)
-        self._name_lines(node)
-        self._watch_health(node, rest)
+        self._set_journal_fields(node)
+        self._start_health_checks(node, rest)
         self._wait_until_ready(node, server)
         self._wait_for_stop(node, server, rest)
-        self._stop(node, server, rest)
+        self._shut_down(node, server, rest)
         return EXIT_OK
 
-    def _watch_health(self, node: Node, rest: RestServer) -> None:
+    def _start_health_checks(self, node: Node, rest: RestServer) -> None:
         """Starts the health monitor and the systemd watchdog that depends on it."""
-        of_rest = (
-            Activity(thread_alarm("the REST event loop"), Scope.PROCESS, rest.loop_checks),
-            Activity(thread_alarm("the REST workers"), Scope.CLIENTS, rest.requests_finished, rest.is_saturated),
+        rest_activities = (
+            MonitoredActivity(format_stall_alarm("the REST event loop"), ActivityScope.PROCESS, rest.loop_check_count),
+            MonitoredActivity(
+                format_stall_alarm("the REST workers"), ActivityScope.CLIENTS, rest.requests_finished, rest.is_saturated
+            ),
         )
-        node.health.track(str(self._directory or "memory"), of_rest)
+        node.health.register_activities(str(self._directory or "memory"), rest_activities)
         node.health.start()
         self._notifier.start(
-            lambda: node.replica.driver.turn, lambda: self._describe(node), lambda: not node.health.verdict.local_stall
+            lambda: node.replica.driver.iteration,
+            lambda: self._format_status(node),
+            lambda: not node.health.verdict.local_stall,
         )
 
     def _wait_until_ready(self, node: Node, server: GrpcServer) -> None:
         while not node.replica.admission.replayed.wait(bounds.READY_POLL_S):
-            self._progress("applying the log", node.replica.apply.applied, node.replica.driver.beat.status.commit)
-            if self._stop_wanted(node):
+            self._report_progress(
+                "applying the log", node.replica.apply_worker.applied, node.replica.driver.published.status.commit
+            )
+            if self._is_stop_requested(node):
                 return
-        if node.replica.switch.open:
+        if node.replica.switch.may_participate:
             server.set_serving(True)
         scheme = "https" if self.tls else "http"
-        logger.info("ready: the page is at %s://%s/", scheme, self._controller.rest_endpoint)
-        self._notifier.status(self._describe(node))
-        self._notifier.ready()
+        logger.info("ready: the page is at %s://%s/", scheme, self._node_config.rest_endpoint)
+        self._notifier.set_status(self._format_status(node))
+        self._notifier.notify_ready()
 
-    def _stop_wanted(self, node: Node) -> bool:
-        return node.stop_asked.is_set() or self._stop_signalled
+    def _is_stop_requested(self, node: Node) -> bool:
+        return node.stop_requested.is_set() or self._stop_signaled
 
     def _wait_for_stop(self, node: Node, server: GrpcServer, rest: RestServer) -> None:
-        reloading, looked_at = Reloading(self.config_path, self.config, node, server, rest), time.monotonic()
-        own_name = OwnName(self.claimed, server.listen_also, rest.listen_also)
-        while not self._stop_wanted(node):
-            own_name.look()
+        reloader, last_tls_check_at = (
+            ConfigReloader(self.config_path, self.config, node, server, rest),
+            time.monotonic(),
+        )
+        hostname_watcher = HostnameWatcher(self.node_claim, server.add_listen_address, rest.add_listen_address)
+        while not self._is_stop_requested(node):
+            hostname_watcher.poll()
             sys.setswitchinterval(switch_interval_s(threading.active_count()))
-            if select.select([self._woken], [], [], bounds.SIGNAL_POLL_S)[0]:
-                self._woken.recv(limits.KIB)
-            if self._reload_signalled:
-                self._reload_signalled = False
-                self._notifier.reloading()
-                reloading.reload()
-                self._notifier.ready()
-            elif time.monotonic() - looked_at >= bounds.TLS_LOOK_S:
-                reloading.renew()
+            if select.select([self._wakeup_reader], [], [], bounds.SIGNAL_POLL_S)[0]:
+                self._wakeup_reader.recv(limits.KIB)
+            if self._reload_signaled:
+                self._reload_signaled = False
+                self._notifier.notify_reloading()
+                reloader.reload()
+                self._notifier.notify_ready()
+            elif time.monotonic() - last_tls_check_at >= bounds.TLS_POLL_S:
+                reloader.reload_certificates()
             else:
                 continue
-            looked_at = time.monotonic()
+            last_tls_check_at = time.monotonic()
 
-    def _stop(self, node: Node, server: GrpcServer, rest: RestServer) -> None:
+    def _shut_down(self, node: Node, server: GrpcServer, rest: RestServer) -> None:
         logger.info("stopping")
-        self._notifier.stopping()
+        self._notifier.notify_stopping()
         node.drain(bounds.DRAIN_TIMEOUT_S)
         server.set_serving(False, "the node is stopping")
-        node.replica.snapshotter.take_last(bounds.COMPACT_LAST_S)
+        node.replica.snapshotter.take_final(bounds.FINAL_SNAPSHOT_TIMEOUT_S)
         node.leave()
         rest.stop()  # stop REST first, because some of its connections arrived through the gRPC port
         server.stop(bounds.GRPC_STOP_GRACE_S)
-        node.monitor.end()
+        node.monitor.record_stop()
         node.close()
-        self.keyring.audit.close()
+        self.policy_store.audit.close()
         logger.info("stopped")
 
-    def _describe(self, node: Node) -> str:
-        status = node.replica.driver.beat.status
-        reason = node.replica.admission.refusal or node.health.verdict.stall
-        leader = node.replica.membership.name_of(status.leader) if status.leader else "none"
-        line = f"{status.role.public}, term {status.term}, leader {leader}, commit {status.commit}"
+    def _format_status(self, node: Node) -> str:
+        status = node.replica.driver.published.status
+        reason = node.replica.admission.rejection_reason or node.health.verdict.stall
+        leader = node.replica.membership.get_name(status.leader) if status.leader else "none"
+        line = f"{status.role.public_name}, term {status.term}, leader {leader}, commit {status.commit}"
         return f"not ready: {reason}; {line}" if reason else line
 
 
@@ -389,10 +421,13 @@ def switch_interval_s(threads: int) -> float:
 
     A thread that waits for the GIL wakes up once per interval. With hundreds of REST streams and a short interval,
     those wakeups consume all CPU time, more threads start waiting, and the node never recovers."""
-    return bounds.SWITCH_S + max(0, threads - bounds.SWITCH_THREADS) * bounds.SWITCH_PER_THREAD_S
+    return (
+        bounds.GIL_SWITCH_INTERVAL_S
+        + max(0, threads - bounds.GIL_SWITCH_THREAD_THRESHOLD) * bounds.GIL_SWITCH_PER_THREAD_S
+    )
 
 
-def keep_large_buffers() -> bool:
+def tune_allocator() -> bool:
     """Configures glibc's allocator to retain large freed buffers, up to `MALLOC_TRIM_THRESHOLD_BYTES` at the top of the
     heap. Returns False if the C library has no such setting (musl), which only makes the node slower.
 
@@ -404,5 +439,7 @@ def keep_large_buffers() -> bool:
         return False
     mallopt.argtypes, mallopt.restype = (ctypes.c_int, ctypes.c_int), ctypes.c_int
     # Either call also disables glibc's dynamic adjustment of both thresholds.
-    kept = mallopt(_M_TRIM_THRESHOLD, bounds.HEAP_KEPT_BYTES) and mallopt(_M_MMAP_THRESHOLD, bounds.HEAP_BUFFER_BYTES)
-    return bool(kept)
+    succeeded = mallopt(_M_TRIM_THRESHOLD, bounds.MALLOC_TRIM_THRESHOLD_BYTES) and mallopt(
+        _M_MMAP_THRESHOLD, bounds.MALLOC_MMAP_THRESHOLD_BYTES
+    )
+    return bool(succeeded)

@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from rocinante.config import AuditTarget, ClusterConfig, load_config
-from rocinante.config.parsers import META, Option
+from rocinante.config.parsers import OPTION_METADATA_KEY, OptionSpec
 from rocinante.errors import ConfigError
 from rocinante.protocol_texts import Alarm
 from rocinante.raft.options import RaftOptions
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.access_file import read_access
-from rocinante.server.node.consensus.ticker import core_options
+from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.node import Node
 
 logger = logging.getLogger(__name__)
@@ -38,7 +38,7 @@ _ALARMS: Final = {
 }
 
 
-NEEDS_RESTART: Final = frozenset(
+RESTART_REQUIRED_OPTIONS: Final = frozenset(
     {
         "name",
         "datacenter",
@@ -54,11 +54,11 @@ NEEDS_RESTART: Final = frozenset(
         "tls.key",
     }
 )
-_OF_THE_CLUSTER: Final = {"name": "name", "datacenter": "datacenter", "cleanup_on_failure": "cleanupOnFailure"}
-_SHOWN_CHARACTERS_MAX: Final = 100
+_TOP_LEVEL_KEYS: Final = {"name": "name", "datacenter": "datacenter", "cleanup_on_failure": "cleanupOnFailure"}
+_CHANGE_TEXT_LENGTH_MAX: Final = 100
 
 
-class Reloading:
+class ConfigReloader:
     """Reloads the configuration, access files and certificates of a running node. Use it only from the main thread."""
 
     def __init__(self, path: Path, config: ClusterConfig, node: Node, server: GrpcServer, rest: RestServer) -> None:
@@ -66,173 +66,182 @@ class Reloading:
         self._path = path
         self._config = config
         self._node, self._server, self._rest = node, server, rest
-        self._told: tuple[str, ...] = ()
+        self._logged_alarms: tuple[str, ...] = ()
         """Certificate alarms that have already been logged."""
-        self._tell_alarms()
+        self._log_certificate_alarms()
 
     def reload(self) -> None:
         """Handles SIGHUP: applies the options that can change at runtime, and logs those that require a restart."""
         changed: list[str] = []
-        late: Sequence[str] = ()
+        restart_required: Sequence[str] = ()
         try:
             config, warnings = load_config(self._path)
         except ConfigError as error:
-            self._refuse(_CONFIGURATION, error)
+            self._raise_file_alarm(_CONFIGURATION, error)
         else:
             for warning in warnings:
                 logger.warning("%s", warning)
-            planned = plan(self._config, config)
-            self._adopt(planned)
-            self._config = planned.running
-            changed, late = list(planned.changed), planned.needs_restart
-            self._accept(_CONFIGURATION)
-        changed += self._tried(_AUDIT, self._adopt_audit)
-        changed += self._tried(_ACCESS, self._adopt_access)
+            plan = plan_reload(self._config, config)
+            self._apply_plan(plan)
+            self._config = plan.running
+            changed, restart_required = list(plan.changed), plan.needs_restart
+            self._clear_file_alarm(_CONFIGURATION)
+        changed += self._try_reload(_AUDIT, self._reload_audit_log)
+        changed += self._try_reload(_ACCESS, self._reload_access_files)
         if self._node.tls is not None:
-            self._node.tls.plain = self._config.tls.plain
-            if self.renew():
+            self._node.tls.allow_plaintext = self._config.tls.plain
+            if self.reload_certificates():
                 changed.append("the certificates")
         if changed or not self._node.file_alarms:
             logger.info("configuration reloaded: %s", "; ".join(changed) or "nothing changed")
-            self._node.monitor.note("reload", f"the configuration was reloaded: {'; '.join(changed) or 'no change'}")
-        if late:
-            logger.warning("these changes require a restart: %s", "; ".join(late))
+            self._node.monitor.queue_event(
+                "reload", f"the configuration was reloaded: {'; '.join(changed) or 'no change'}"
+            )
+        if restart_required:
+            logger.warning("these changes require a restart: %s", "; ".join(restart_required))
 
-    def _adopt(self, planned: Plan) -> None:
-        config = planned.running
+    def _apply_plan(self, plan: ReloadPlan) -> None:
+        config = plan.running
         logging.getLogger().setLevel(config.log.level.upper())
-        self._node.adopt(config, planned.core)
-        self._rest.allow_hosts(config.rest.allowed_hosts)
+        self._node.apply_config(config, plan.raft_options)
+        self._rest.set_allowed_hosts(config.rest.allowed_hosts)
 
-    def _tried(self, what: str, take: Callable[[], list[str]]) -> list[str]:
+    def _try_reload(self, file_kind: str, load: Callable[[], list[str]]) -> list[str]:
         """Reloads one kind of file and returns descriptions of the changes. Raises an alarm if the file is invalid."""
         try:
-            changed = take()
+            changed = load()
         except ConfigError as error:
-            self._refuse(what, error)
+            self._raise_file_alarm(file_kind, error)
             return []
-        self._accept(what)
+        self._clear_file_alarm(file_kind)
         return changed
 
-    def _refuse(self, what: str, error: ConfigError) -> None:
-        more = f" (and {len(error.problems) - 1} more)" if len(error.problems) > 1 else ""
+    def _raise_file_alarm(self, file_kind: str, error: ConfigError) -> None:
+        more_problems = f" (and {len(error.problems) - 1} more)" if len(error.problems) > 1 else ""
         logger.error("%s was not reloaded:\n%s", _CONFIGURATION, error)
-        alarm = f"{_ALARMS[what]} cannot be used, so the node keeps its previous settings: {error.problems[0]}{more}"
-        self._node.file_alarms = {**self._node.file_alarms, what: f"{alarm}. Fix the problem and reload again"}
-        logger.error("ALARM: %s", self._node.file_alarms[what])
+        alarm = (
+            f"{_ALARMS[file_kind]} cannot be used, so the node keeps its previous settings: "
+            f"{error.problems[0]}{more_problems}"
+        )
+        self._node.file_alarms = {**self._node.file_alarms, file_kind: f"{alarm}. Fix the problem and reload again"}
+        logger.error("ALARM: %s", self._node.file_alarms[file_kind])
 
-    def _accept(self, what: str) -> None:
-        if what in self._node.file_alarms:
-            self._node.file_alarms = {known: why for known, why in self._node.file_alarms.items() if known != what}
-            logger.warning("alarm cleared: %s can be used again", what)
+    def _clear_file_alarm(self, file_kind: str) -> None:
+        if file_kind in self._node.file_alarms:
+            self._node.file_alarms = {
+                other_kind: alarm for other_kind, alarm in self._node.file_alarms.items() if other_kind != file_kind
+            }
+            logger.warning("alarm cleared: %s can be used again", file_kind)
 
-    def _adopt_audit(self) -> list[str]:
+    def _reload_audit_log(self) -> list[str]:
         auth = self._config.auth
-        self._node.keyring.audit.adopt(to_log=auth.audit is AuditTarget.LOG, file=auth.audit_file)
+        self._node.policy_store.audit.configure(to_log=auth.audit is AuditTarget.LOG, file=auth.audit_file)
         return []
 
-    def _adopt_access(self) -> list[str]:
+    def _reload_access_files(self) -> list[str]:
         """Applies the new access files. If any caller has lost permissions, closes all streams; clients that are still
         authorized reopen them."""
-        keyring = self._node.keyring
-        before = keyring.policy
-        keyring.adopt(*read_access(self._config.auth))
-        if keyring.policy.lets_in_fewer_than(before):
-            self._server.end_streams("the access tokens have changed")
-            self._rest.end_streams()
-        return [f"the access tokens ({keyring.policy.described})"] if keyring.policy != before else []
+        policy_store = self._node.policy_store
+        previous_policy = policy_store.policy
+        policy_store.replace_policy(*read_access(self._config.auth))
+        if policy_store.policy.revokes_access_from(previous_policy):
+            self._server.close_streams("the access tokens have changed")
+            self._rest.close_streams()
+        return [f"the access tokens ({policy_store.policy.summary})"] if policy_store.policy != previous_policy else []
 
-    def renew(self) -> bool:
+    def reload_certificates(self) -> bool:
         """Loads replaced certificates for new connections if they are valid. Returns whether new certificates were
         loaded."""
         tls = self._node.tls
         if tls is None:
             return False
         try:
-            is_new = tls.renew()
+            is_new = tls.reload()
         except ConfigError:
             is_new = False  # `tls.alarms` has the reason
         if is_new:
             logger.info("loaded new certificates from %s", tls.files.certificate)
-        self._tell_alarms()
+        self._log_certificate_alarms()
         return is_new
 
-    def _tell_alarms(self) -> None:
+    def _log_certificate_alarms(self) -> None:
         """Logs each certificate alarm when it first appears, and a message when all have cleared."""
         alarms = self._node.tls.alarms if self._node.tls is not None else ()
         for alarm in alarms:
-            if Alarm.of(alarm) not in map(Alarm.of, self._told):
+            if Alarm.from_message(alarm) not in map(Alarm.from_message, self._logged_alarms):
                 logger.error("ALARM: %s", alarm)
-        if self._told and not alarms:
+        if self._logged_alarms and not alarms:
             logger.warning("alarm cleared: the certificates are valid again")
-        self._told = alarms
+        self._logged_alarms = alarms
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ReloadPlan:
     """The effect of a configuration reload. Each listed change names an option, with its old and new values if they are
     short."""
 
     running: ClusterConfig
     """The configuration in effect after the reload."""
-    core: RaftOptions
+    raft_options: RaftOptions
     changed: tuple[str, ...]
     needs_restart: tuple[str, ...]
 
 
-def plan(running: ClusterConfig, wanted: ClusterConfig) -> Plan:
+def plan_reload(running: ClusterConfig, requested: ClusterConfig) -> ReloadPlan:
     """Compares the running and the requested configuration and returns the resulting `ReloadPlan`. Has no side
     effects."""
     result = running
     differences: dict[str, str] = {}
     for field in fields(ClusterConfig):
-        old, new = getattr(running, field.name), getattr(wanted, field.name)
-        key = _OF_THE_CLUSTER.get(field.name, field.name)
-        if field.name in _OF_THE_CLUSTER or not is_dataclass(old):
-            adopted, found = _value(key, old, new)
+        old, new = getattr(running, field.name), getattr(requested, field.name)
+        key = _TOP_LEVEL_KEYS.get(field.name, field.name)
+        if field.name in _TOP_LEVEL_KEYS or not is_dataclass(old):
+            effective, changes = _diff_value(key, old, new)
         else:
-            adopted, found = _section(key, old, new)
-        differences |= found
-        result = replace(result, **{field.name: adopted})
-    core, refused = _core(running, result)
-    if refused:
+            effective, changes = _diff_section(key, old, new)
+        differences |= changes
+        result = replace(result, **{field.name: effective})
+    raft_options, timers_rejected = _raft_options(running, result)
+    if timers_rejected:
         result = replace(result, timers=running.timers, rotation=running.rotation)
-    late = {
-        key for key in differences if key in NEEDS_RESTART or (refused and key.startswith(("timers.", "rotation.")))
+    restart_required = {
+        key
+        for key in differences
+        if key in RESTART_REQUIRED_OPTIONS or (timers_rejected and key.startswith(("timers.", "rotation.")))
     }
-    return Plan(
+    return ReloadPlan(
         result,
-        core,
-        tuple(text for key, text in differences.items() if key not in late),
-        tuple(text for key, text in differences.items() if key in late),
+        raft_options,
+        tuple(text for key, text in differences.items() if key not in restart_required),
+        tuple(text for key, text in differences.items() if key in restart_required),
     )
 
 
-def _core(running: ClusterConfig, wanted: ClusterConfig) -> tuple[RaftOptions, bool]:
+def _raft_options(running: ClusterConfig, requested: ClusterConfig) -> tuple[RaftOptions, bool]:
     """Returns the Raft options and whether the new timer values were rejected. They are rejected if they are not a
     whole number of ticks, because the tick length cannot change at runtime."""
     try:
-        return core_options(wanted), False
+        return build_raft_options(requested), False
     except ValueError:
-        return core_options(running), True
+        return build_raft_options(running), True
 
 
-def _section(name: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
+def _diff_section(name: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
     """Returns one configuration section as it will be after the reload, and its differences by key."""
     result = old
     differences: dict[str, str] = {}
     for field in fields(old):
-        described = field.metadata[META]
-        assert isinstance(described, Option)
-        adopted, found = _value(f"{name}.{described.key}", getattr(old, field.name), getattr(new, field.name))
-        result = replace(result, **{field.name: adopted})
-        differences |= found
+        option = field.metadata[OPTION_METADATA_KEY]
+        assert isinstance(option, OptionSpec)
+        effective, changes = _diff_value(f"{name}.{option.key}", getattr(old, field.name), getattr(new, field.name))
+        result = replace(result, **{field.name: effective})
+        differences |= changes
     return result, differences
 
 
-def _value(key: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
+def _diff_value(key: str, old: Any, new: Any) -> tuple[Any, dict[str, str]]:
     if old == new:
         return old, {}
     change = f"{old} -> {new}"
-    text = f"{key} ({change})" if len(change) <= _SHOWN_CHARACTERS_MAX else key
-    return (old if key in NEEDS_RESTART else new), {key: text}
+    text = f"{key} ({change})" if len(change) <= _CHANGE_TEXT_LENGTH_MAX else key
+    return (old if key in RESTART_REQUIRED_OPTIONS else new), {key: text}

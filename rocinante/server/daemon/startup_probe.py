@@ -20,58 +20,58 @@ import psutil
 from rocinante import protocol_texts
 from rocinante.config.node_lock import default_interface
 from rocinante.identity import is_loopback
-from rocinante.net.http1 import JSON, HttpReply, HttpRequest, HttpServer
-from rocinante.net.listen import bound_socket
-from rocinante.net.tls import Tls
-from rocinante.net.tls_mux import TlsPort
+from rocinante.net.http1 import JSON_CONTENT_TYPE, HttpReply, HttpRequest, HttpServer
+from rocinante.net.listen import create_listening_socket
+from rocinante.net.tls import TlsManager
+from rocinante.net.tls_mux import TlsDetectingAcceptor
 from rocinante.server.api.rest.security import error_body
 from rocinante.server.node import bounds
 
 logger = logging.getLogger(__name__)
 
 
-def main_addresses() -> list[str]:
+def primary_addresses() -> list[str]:
     """Returns the host's primary IPv4 and IPv6 addresses: the first of each on the interface with the default route,
     which is where hostnames usually point. Other addresses are left unbound, because other processes may use the same
     port on them."""
-    found, main, interfaces = dict[int, str](), default_interface(), psutil.net_if_addrs()
-    for name in sorted(interfaces, key=lambda name: (name != main, name == "lo")):
-        for each in interfaces[name]:
-            is_local = "%" in each.address  # a link-local IPv6 address
-            if each.family in (socket.AF_INET, socket.AF_INET6) and not (is_local or is_loopback(each.address)):
-                found.setdefault(each.family, each.address)
-    return list(found.values())
+    by_family, default_name, interfaces = dict[int, str](), default_interface(), psutil.net_if_addrs()
+    for name in sorted(interfaces, key=lambda name: (name != default_name, name == "lo")):
+        for entry in interfaces[name]:
+            is_link_local = "%" in entry.address  # a link-local IPv6 address
+            if entry.family in (socket.AF_INET, socket.AF_INET6) and not (is_link_local or is_loopback(entry.address)):
+                by_family.setdefault(entry.family, entry.address)
+    return list(by_family.values())
 
 
-class EarlyRest:
+class StartupProbeServer:
     """A temporary HTTP server that responds to health probes during startup. `open` starts it, and `close` or
     `detach_sockets` stops it. Any thread may set `reason`, which is returned to clients."""
 
-    def __init__(self, port: int, tls: Tls | None, why: str = "", hosts: Sequence[str] = ()) -> None:
+    def __init__(self, port: int, tls: TlsManager | None, reason: str = "", hosts: Sequence[str] = ()) -> None:
         """Creates the probe server for the IP addresses in `hosts`, or for `primary_addresses` if it is empty. With
         `tls`, it accepts both TLS and plaintext connections."""
-        self.why = why
+        self.reason = reason
         self._port, self._tls, self._hosts = port, tls, hosts
-        self._open_at: Sequence[str] = ()
+        self._bound_hosts: Sequence[str] = ()
         self._sockets: list[socket.socket] = []
         self._loop: asyncio.AbstractEventLoop
-        self._ending: asyncio.Event
+        self._closing: asyncio.Event
         self._http: HttpServer
-        self._ports: list[TlsPort]
+        self._ports: list[TlsDetectingAcceptor]
         self._thread: threading.Thread | None = None
 
-    def open(self, others: Collection[str] = ()) -> None:
+    def open(self, excluded: Collection[str] = ()) -> None:
         """Starts listening, or rebinds if the host's primary addresses have changed. Addresses in `excluded` are
         skipped. A port that cannot be bound is ignored, because the REST server reports that when it starts."""
-        hosts = self._hosts or [each for each in main_addresses() if each not in others]
+        hosts = self._hosts or [address for address in primary_addresses() if address not in excluded]
         if self._thread is not None:
-            if hosts == self._open_at:
+            if hosts == self._bound_hosts:
                 return
             self.close()
-        self._open_at = hosts
+        self._bound_hosts = hosts
         for host in hosts:
             try:
-                self._sockets.append(bound_socket(host, self._port))
+                self._sockets.append(create_listening_socket(host, self._port))
             except OSError as error:
                 logger.debug("cannot listen for startup probes: %s", error.strerror)
         if self._sockets:
@@ -82,19 +82,19 @@ class EarlyRest:
             self._thread.start()
             started.result()
 
-    def give(self) -> list[socket.socket]:
+    def detach_sockets(self) -> list[socket.socket]:
         """Stops the probe server and returns a listening socket for each of `hosts`, on which new connections queue up.
         Returns an empty list if it could not listen on all of them."""
-        given = [each.dup() for each in self._sockets] if len(self._sockets) == len(self._hosts) else []
+        duplicates = [listener.dup() for listener in self._sockets] if len(self._sockets) == len(self._hosts) else []
         self.close()
-        return given
+        return duplicates
 
     def close(self) -> None:
         """Releases the port. Idempotent. The server thread responds to clients that are already connected and then
         exits."""
         thread, self._thread, self._sockets = self._thread, None, []
         if thread is not None:
-            asyncio.run_coroutine_threadsafe(self._refuse(), self._loop).result()
+            asyncio.run_coroutine_threadsafe(self._stop_accepting(), self._loop).result()
 
     def __enter__(self) -> Self:
         return self
@@ -103,32 +103,34 @@ class EarlyRest:
         self.close()
 
     async def _serve(self, sockets: Sequence[socket.socket], started: Future[None]) -> None:
-        self._loop, self._ending = asyncio.get_running_loop(), asyncio.Event()
-        http = self._http = HttpServer(self._answer, idle_s=bounds.EARLY_REQUEST_S, heads_only=True)
-        ports = self._ports = [TlsPort(each, self._take) for each in sockets]
+        self._loop, self._closing = asyncio.get_running_loop(), asyncio.Event()
+        http = self._http = HttpServer(
+            self._handle_request, idle_timeout_s=bounds.STARTUP_PROBE_TIMEOUT_S, heads_only=True
+        )
+        ports = self._ports = [TlsDetectingAcceptor(listener, self._accept_connection) for listener in sockets]
         started.set_result(None)
-        await self._ending.wait()
+        await self._closing.wait()
         with suppress(TimeoutError):
-            async with asyncio.timeout(bounds.EARLY_REQUEST_S):
+            async with asyncio.timeout(bounds.STARTUP_PROBE_TIMEOUT_S):
                 while http.sessions or any(port.is_busy for port in ports):
-                    await asyncio.sleep(bounds.EARLY_LOOK_S)
+                    await asyncio.sleep(bounds.STARTUP_PROBE_POLL_S)
         http.close()
         for port in ports:
             port.close()
 
-    async def _refuse(self) -> None:
+    async def _stop_accepting(self) -> None:
         for port in self._ports:
-            port.refuse()
-        self._ending.set()
+            port.stop_accepting()
+        self._closing.set()
 
-    async def _take(self, connection: socket.socket, _client: Any, is_tls: bool) -> None:
+    async def _accept_connection(self, connection: socket.socket, _client: Any, is_tls: bool) -> None:
         context = self._tls.web if is_tls and self._tls is not None else None
-        await asyncio.get_running_loop().connect_accepted_socket(self._http.session, connection, ssl=context)
+        await asyncio.get_running_loop().connect_accepted_socket(self._http.create_session, connection, ssl=context)
 
-    def _answer(self, request: HttpRequest) -> HttpReply:
+    def _handle_request(self, request: HttpRequest) -> HttpReply:
         if request.path == "/livez":
             return HttpReply(200, "ok\n")
-        why = f"{protocol_texts.NOT_READY}: {self.why}"
+        reason = f"{protocol_texts.NOT_READY}: {self.reason}"
         if request.path.startswith("/v1/"):
-            return HttpReply(503, error_body("UNAVAILABLE", why).decode(), JSON)
-        return HttpReply(503, f"{why}\n")
+            return HttpReply(503, error_body("UNAVAILABLE", reason).decode(), JSON_CONTENT_TYPE)
+        return HttpReply(503, f"{reason}\n")

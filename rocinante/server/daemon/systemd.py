@@ -17,13 +17,13 @@ from logging_journald import JournaldTransport, check_journal_stream
 from rocinante import log_queue
 from rocinante.server.node import bounds
 
-IDENTIFIER: Final = "rocinante"
-_PRIORITY: Final = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
-_DEBUG: Final = 7
-Fields = Mapping[str, str | int]
+SYSLOG_IDENTIFIER: Final = "rocinante"
+_PRIORITY_BY_LEVEL: Final = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
+_DEBUG_PRIORITY: Final = 7
+JournalFields = Mapping[str, str | int]
 
 
-class Notifier:
+class SystemdNotifier:
     """Sends READY, STOPPING, STATUS, WATCHDOG, RELOADING and EXTEND_TIMEOUT_USEC notifications to systemd through the
     `sdnotify` package. Does nothing if `NOTIFY_SOCKET` is not set. Thread-safe.
 
@@ -36,30 +36,35 @@ class Notifier:
         self._stopped = threading.Event()
         watchdog = os.environ.get("WATCHDOG_USEC", "")
         pid = os.environ.get("WATCHDOG_PID", "")
-        mine = not pid or pid == str(os.getpid())
-        self._watchdog_s = int(watchdog) / 1_000_000 if watchdog.isdigit() and mine else 0.0
+        is_own_watchdog = not pid or pid == str(os.getpid())
+        self._watchdog_s = int(watchdog) / 1_000_000 if watchdog.isdigit() and is_own_watchdog else 0.0
 
     def start(
-        self, turn: Callable[[], int], describe: Callable[[], str], is_live: Callable[[], bool] = lambda: True
+        self,
+        iteration_count: Callable[[], int],
+        describe: Callable[[], str],
+        is_live: Callable[[], bool] = lambda: True,
     ) -> None:
         """Starts the thread that sends watchdog pings and status updates. `iteration_count` returns the number of
         driver iterations, and `describe` returns the STATUS line."""
         if os.environ.get("NOTIFY_SOCKET"):
-            threading.Thread(target=self._run, args=(turn, describe, is_live), name="notify", daemon=True).start()
+            threading.Thread(
+                target=self._run, args=(iteration_count, describe, is_live), name="notify", daemon=True
+            ).start()
 
-    def ready(self) -> None:
+    def notify_ready(self) -> None:
         self._send("READY=1")
 
-    def stopping(self) -> None:
+    def notify_stopping(self) -> None:
         self._stopped.set()
         self._send("STOPPING=1")
 
-    def reloading(self) -> None:
+    def notify_reloading(self) -> None:
         """Notifies systemd that a reload has started, with the timestamp that Type=notify-reload requires. READY=1 must
         follow when the reload is complete."""
         self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
-    def status(self, text: str) -> None:
+    def set_status(self, text: str) -> None:
         if text != self._status:
             self._status = text
             self._send(f"STATUS={text}")
@@ -68,14 +73,18 @@ class Notifier:
         """Asks systemd to extend the startup or shutdown timeout to `seconds` from now."""
         self._send(f"EXTEND_TIMEOUT_USEC={int(seconds * 1_000_000)}")
 
-    def _run(self, turn: Callable[[], int], describe: Callable[[], str], is_live: Callable[[], bool]) -> None:
-        every = min(self._watchdog_s / 3, bounds.NOTIFY_INTERVAL_S) if self._watchdog_s else bounds.NOTIFY_INTERVAL_S
-        last = -1
-        while not self._stopped.wait(every):
-            before, last = last, turn()
-            if last != before and self._watchdog_s and is_live():
+    def _run(
+        self, iteration_count: Callable[[], int], describe: Callable[[], str], is_live: Callable[[], bool]
+    ) -> None:
+        interval_s = (
+            min(self._watchdog_s / 3, bounds.NOTIFY_INTERVAL_S) if self._watchdog_s else bounds.NOTIFY_INTERVAL_S
+        )
+        current_count = -1
+        while not self._stopped.wait(interval_s):
+            previous_count, current_count = current_count, iteration_count()
+            if current_count != previous_count and self._watchdog_s and is_live():
                 self._send("WATCHDOG=1")
-            self.status(describe())
+            self.set_status(describe())
 
 
 class JournalHandler(logging.Handler):
@@ -100,23 +109,25 @@ class JournalHandler(logging.Handler):
         super().__init__()
         # Use an unconnected socket, because journald creates a new socket when it restarts.
         self._transport = JournaldTransport(connected=False)
-        self.fields: Callable[[], Fields] = dict
+        self.fields: Callable[[], JournalFields] = dict
 
     def emit(self, record: logging.LogRecord) -> None:
         text = f"{record.levelname:7} {record.name}: {self.format(record)}"
-        log_queue.submit(partial(self._send, self._pairs(record), text), 2 * len(text))
+        log_queue.submit(partial(self._send, self._build_fields(record), text), 2 * len(text))
 
-    def _send(self, pairs: Fields, text: str) -> None:
+    def _send(self, pairs: JournalFields, text: str) -> None:
         try:
             self._transport.send(list(pairs.items()))
         except (OSError, UnicodeError):
             print(text, file=sys.stderr)
 
-    def _pairs(self, record: logging.LogRecord) -> dict[str, str | int]:
+    def _build_fields(self, record: logging.LogRecord) -> dict[str, str | int]:
         pairs: dict[str, str | int] = {
             "MESSAGE": record.getMessage(),
-            "PRIORITY": next((number for level, number in _PRIORITY if record.levelno >= level), _DEBUG),
-            "SYSLOG_IDENTIFIER": IDENTIFIER,
+            "PRIORITY": next(
+                (priority for level, priority in _PRIORITY_BY_LEVEL if record.levelno >= level), _DEBUG_PRIORITY
+            ),
+            "SYSLOG_IDENTIFIER": SYSLOG_IDENTIFIER,
             "LOGGER": record.name,
             "THREAD_NAME": record.threadName or "",
             "CODE_FILE": record.pathname,
@@ -129,7 +140,7 @@ class JournalHandler(logging.Handler):
         return pairs | dict(self.fields())
 
 
-def journal_handler() -> JournalHandler | None:
+def create_journal_handler() -> JournalHandler | None:
     """Returns a `JournalHandler` if stderr is connected to the journal, and otherwise None."""
     try:
         return JournalHandler() if check_journal_stream() else None

@@ -4,7 +4,7 @@ The leader of a cluster pulls flows and keys from the other datacenters, and eve
 links. `state/links/commands.py` applies the pulled changes, and `state/replicated_keys` resolves conflicting writes to
 a key."""
 
-from rocinante.server.links.dialer import Dialer
-from rocinante.server.links.manager import Links
+from rocinante.server.links.dialer import LinkDialer
+from rocinante.server.links.manager import LinkManager
 
-__all__ = ["Dialer", "Links"]
+__all__ = ["LinkDialer", "LinkManager"]

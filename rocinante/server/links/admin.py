@@ -15,126 +15,144 @@ from typing import Final
 from rocinante.config import ClusterConfig
 from rocinante.flows import FlowFilter
 from rocinante.formats.links import KeyConflict, KeyConflicts, KeyWrite, LinkAction, LinkDone
-from rocinante.server.interfaces import NodePort, Outcome
-from rocinante.state.command import Kind
-from rocinante.state.links.commands import LinkSet, encode_link_keys, encode_link_set, encode_take
-from rocinante.state.replicated_keys.keys import DELETED, Side
-from rocinante.tables.flow_commands import Rows, encode_delete_where
+from rocinante.server.interfaces import NodePort, ProposalOutcome
+from rocinante.state.command import CommandKind
+from rocinante.state.links.commands import LinkSetAction, encode_link_keys, encode_link_set, encode_takeover
+from rocinante.state.replicated_keys.keys import DELETED_SIZE, ConflictSide
+from rocinante.tables.flow_commands import RowRange, encode_delete_where
 
 logger = logging.getLogger(__name__)
 
-STEP_S: Final = 3.0
+ACTION_STEP_S: Final = 3.0
 """Time budget of one call to a link action. When it is used up, the call returns its progress even if flows remain."""
-_SETTINGS: Final = {
-    LinkAction.PAUSE: LinkSet.PAUSE,
-    LinkAction.RESUME: LinkSet.RESUME,
-    LinkAction.RESYNC: LinkSet.RESYNC,
+_LINK_SET_ACTIONS: Final = {
+    LinkAction.PAUSE: LinkSetAction.PAUSE,
+    LinkAction.RESUME: LinkSetAction.RESUME,
+    LinkAction.RESYNC: LinkSetAction.RESYNC,
 }
 
 
-async def act(node: NodePort, own: str, datacenter: str, action: LinkAction) -> LinkDone:
+async def execute_link_action(node: NodePort, local_datacenter: str, datacenter: str, action: LinkAction) -> LinkDone:
     """Executes an administrative action on the link from `datacenter`.
 
     Raises RocinanteError. Some flows may already have been taken over or deleted by then, and the action can be
     retried."""
-    if action in _SETTINGS:
-        outcome = await propose(node, Kind.LINK_SET, encode_link_set(datacenter, _SETTINGS[action]))
+    if action in _LINK_SET_ACTIONS:
+        outcome = await propose(node, CommandKind.LINK_SET, encode_link_set(datacenter, _LINK_SET_ACTIONS[action]))
         return LinkDone(outcome.index, 0)
-    until_s = asyncio.get_running_loop().time() + STEP_S
+    deadline_s = asyncio.get_running_loop().time() + ACTION_STEP_S
     if action is LinkAction.TAKEOVER:
         # Do not pause the link, so that replication resumes automatically when the datacenter comes back.
-        done, whole = await take_over(node, datacenter, own, later_ms_of(node, datacenter), until_s)
+        flow_count, is_finished = await take_over_flows(
+            node, datacenter, local_datacenter, origin_clock_offset_ms(node, datacenter), deadline_s
+        )
     else:
-        await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.PAUSE))
+        await propose(node, CommandKind.LINK_SET, encode_link_set(datacenter, LinkSetAction.PAUSE))
         # Reset the link before deleting flows, so that a later `resume` does a full sync even if this action is
         # interrupted.
-        reset = LinkSet.DISCARD if node.state.rules.causal_links else LinkSet.RESYNC
-        await propose(node, Kind.LINK_SET, encode_link_set(datacenter, reset))
-        done, whole = await _propose_for_ranges(
-            node, datacenter, lambda rows: (Kind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter())), until_s
+        reset_action = LinkSetAction.DISCARD if node.state.cluster_version.causal_links else LinkSetAction.RESYNC
+        await propose(node, CommandKind.LINK_SET, encode_link_set(datacenter, reset_action))
+        flow_count, is_finished = await _propose_for_ranges(
+            node,
+            datacenter,
+            lambda rows: (CommandKind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter())),
+            deadline_s,
         )
-    if not whole:
-        taken = node.state.flows_duplicates() if action is LinkAction.TAKEOVER else 0
-        return LinkDone(node.state.position.index, done, max(1, node.state.flows_counts().get(datacenter, 0) - taken))
+    if not is_finished:
+        duplicate_count = node.state.count_duplicate_flows() if action is LinkAction.TAKEOVER else 0
+        return LinkDone(
+            node.state.position.index,
+            flow_count,
+            max(1, node.state.count_flows_by_origin().get(datacenter, 0) - duplicate_count),
+        )
     if action is LinkAction.FORGET and datacenter not in {view.datacenter for view in node.links.views()}:
         # The datacenter is no longer in the configuration, so delete its link state too.
-        await propose(node, Kind.LINK_SET, encode_link_set(datacenter, LinkSet.FORGET))
-    return LinkDone(node.state.position.index, done)
+        await propose(node, CommandKind.LINK_SET, encode_link_set(datacenter, LinkSetAction.FORGET))
+    return LinkDone(node.state.position.index, flow_count)
 
 
-async def take_over(
-    node: NodePort, origin: str, own: str, later_ms: int, until_s: float = math.inf
+async def take_over_flows(
+    node: NodePort, origin: str, local_datacenter: str, clock_offset_ms: int, deadline_s: float = math.inf
 ) -> tuple[int, bool]:
     """Makes the local datacenter the owner of the flows of `origin`. Returns the number of flows taken over, and
     whether the takeover finished before the deadline."""
     return await _propose_for_ranges(
-        node, origin, lambda rows: (Kind.LINK_TAKE, encode_take(rows, own, later_ms)), until_s
+        node,
+        origin,
+        lambda rows: (CommandKind.LINK_TAKE, encode_takeover(rows, local_datacenter, clock_offset_ms)),
+        deadline_s,
     )
 
 
-def later_ms_of(node: NodePort, origin: str) -> int:
+def origin_clock_offset_ms(node: NodePort, origin: str) -> int:
     """Returns how many milliseconds the cluster clock is ahead of the clock that expires the flows of `origin`."""
     now_ms = node.now_ms()
     return max(0, now_ms - node.state.origin_now_ms(origin, now_ms))
 
 
 async def _propose_for_ranges(
-    node: NodePort, origin: str, command: Callable[[Rows], tuple[Kind, bytes]], until_s: float = math.inf
+    node: NodePort,
+    origin: str,
+    build_command: Callable[[RowRange], tuple[CommandKind, bytes]],
+    deadline_s: float = math.inf,
 ) -> tuple[int, bool]:
     """Proposes one command for each row range that contains flows of `origin`. Returns the sum of the command results,
     and whether all ranges were processed before the deadline.
 
     Each call processes at least one range, so repeated calls eventually finish."""
-    done, cursor = 0, b""
+    flow_count, cursor = 0, b""
     while True:
-        page = node.state.flows_matching(FlowFilter(origin=origin), cursor)
+        page = node.state.scan_matching_flows(FlowFilter(origin=origin), cursor)
         cursor = page.cursor
-        if page.rows is not None and page.due:
-            outcome = await propose(node, *command(page.rows))
-            done += outcome.result if isinstance(outcome.result, int) else 0
-            if cursor and done and asyncio.get_running_loop().time() >= until_s:
-                return done, False
+        if page.rows is not None and page.flow_count:
+            outcome = await propose(node, *build_command(page.rows))
+            flow_count += outcome.result if isinstance(outcome.result, int) else 0
+            if cursor and flow_count and asyncio.get_running_loop().time() >= deadline_s:
+                return flow_count, False
         if not cursor:
-            return done, True
+            return flow_count, True
 
 
-async def propose(node: NodePort, kind: Kind, body: bytes) -> Outcome:
+async def propose(node: NodePort, kind: CommandKind, body: bytes) -> ProposalOutcome:
     """Proposes a command to Raft and waits for its outcome."""
     return await asyncio.wrap_future(node.propose(kind, body))
 
 
-_LESS_S: Final = 60.0
+_PREFIX_REMOVAL_DELAY_S: Final = 60.0
 """How long a node must have been the leader before it removes a replicated key prefix from the state. During a rolling
 configuration change, a node with the old configuration can briefly be the leader. If it removed a new prefix, the
 history of that prefix would be lost."""
 
 
-async def keep_prefixes(node: NodePort, config: ClusterConfig, led_s: float) -> None:
+async def sync_replicated_prefixes(node: NodePort, config: ClusterConfig, leader_for_s: float) -> None:
     """Updates the replicated key prefixes in the state machine to match the leader's configuration.
 
     `leader_for_s` is the time since this node became the leader. Raises RocinanteError."""
-    state, wanted = node.state, tuple(sorted(prefix.encode() for prefix in config.links.keys))
-    if led_s < _LESS_S:
-        wanted = joined({*wanted, *state.linked_prefixes})
-    if wanted != state.linked_prefixes:
-        await asyncio.wrap_future(node.propose(Kind.LINK_KEYS, encode_link_keys(config.datacenter, wanted)))
+    state, desired_prefixes = node.state, tuple(sorted(prefix.encode() for prefix in config.links.keys))
+    if leader_for_s < _PREFIX_REMOVAL_DELAY_S:
+        desired_prefixes = merge_prefixes({*desired_prefixes, *state.replicated_prefixes})
+    if desired_prefixes != state.replicated_prefixes:
+        await asyncio.wrap_future(
+            node.propose(CommandKind.LINK_KEYS, encode_link_keys(config.datacenter, desired_prefixes))
+        )
 
 
-def joined(prefixes: Collection[bytes]) -> tuple[bytes, ...]:
+def merge_prefixes(prefixes: Collection[bytes]) -> tuple[bytes, ...]:
     """Returns the prefixes in sorted order, omitting those that are covered by a shorter prefix."""
-    made: list[bytes] = []
+    merged: list[bytes] = []
     for prefix in sorted(prefixes):
-        if not made or not prefix.startswith(made[-1]):
-            made.append(prefix)
-    return tuple(made)
+        if not merged or not prefix.startswith(merged[-1]):
+            merged.append(prefix)
+    return tuple(merged)
 
 
-def key_conflicts(node: NodePort) -> KeyConflicts:
-    found = tuple(
-        KeyConflict(one.key, one.seen_ms, _write(one.won), _write(one.lost)) for one in node.state.key_conflicts()
+def list_key_conflicts(node: NodePort) -> KeyConflicts:
+    conflicts = tuple(
+        KeyConflict(conflict.key, conflict.seen_ms, _to_key_write(conflict.won), _to_key_write(conflict.lost))
+        for conflict in node.state.key_conflicts()
     )
-    return KeyConflicts(found, sum(node.state.key_conflict_counts.values()))
+    return KeyConflicts(conflicts, sum(node.state.key_conflict_counts.values()))
 
 
-def _write(side: Side) -> KeyWrite:
-    return KeyWrite(side.datacenter, side.ms, side.value, max(0, side.size), side.size == DELETED)
+def _to_key_write(side: ConflictSide) -> KeyWrite:
+    return KeyWrite(side.datacenter, side.ms, side.value, max(0, side.size), side.size == DELETED_SIZE)

@@ -13,140 +13,172 @@ from collections.abc import Iterable
 from contextlib import closing
 from typing import Final, NamedTuple
 
-from rocinante.config import ClusterConfig, Datacenter
+from rocinante.config import ClusterConfig, DatacenterConfig
 from rocinante.errors import Unavailable
 from rocinante.flows import FlowFilter
 from rocinante.net.client import CallFailed
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.interfaces import NodePort
-from rocinante.server.links.admin import later_ms_of, propose, take_over
-from rocinante.server.links.dialer import Dialer
-from rocinante.server.links.progress import PullFigures
-from rocinante.server.links.puller import PULL, REFUSALS, VERSION, Puller
-from rocinante.state.command import Kind
-from rocinante.state.links.commands import LinkSet, encode_link_set
-from rocinante.state.links.history_messages import copy_from_message
+from rocinante.server.links.admin import origin_clock_offset_ms, propose, take_over_flows
+from rocinante.server.links.dialer import LinkDialer
+from rocinante.server.links.progress import InboundLinkMetrics
+from rocinante.server.links.puller import LINK_PROTOCOL_VERSION, PULL_METHOD, REJECTION_STATUSES, LinkPuller
+from rocinante.state.command import CommandKind
+from rocinante.state.links.commands import LinkSetAction, encode_link_set
+from rocinante.state.links.history_messages import replica_from_message
 from rocinante.state.links.recovery import RecoveryStep, encode_recover, encode_rewind
 from rocinante.tables.flow_commands import encode_delete_where
-from rocinante.tables.link_history import Copy
-from rocinante.tables.links import Imported, copy_of
+from rocinante.tables.link_history import ReplicaInfo
+from rocinante.tables.links import ImportState, format_recovery_origin
 
 logger = logging.getLogger(__name__)
 
-_PROBE_S: Final = 15.0
+_PROBE_TIMEOUT_S: Final = 15.0
 
 
-class _Offer(NamedTuple):
+class _ProbeResult(NamedTuple):
     """A datacenter's response to a probe for its replica of the local flows."""
 
-    source: Datacenter
-    copy: Copy | None
+    source: DatacenterConfig
+    replica: ReplicaInfo | None
     """The position of the replica, or None if the datacenter has a replica at an unknown position."""
 
 
-class Recovery:
+class FlowRecovery:
     """Recovers the local datacenter's flows from remote replicas. An instance lives as long as this node is the leader,
     so that the next attempt can resume an interrupted transfer."""
 
-    def __init__(self, node: NodePort, dialer: Dialer) -> None:
+    def __init__(self, node: NodePort, dialer: LinkDialer) -> None:
         self._node, self._dialer = node, dialer
-        self._pullers: dict[str, Puller] = {}
+        self._pullers: dict[str, LinkPuller] = {}
 
-    async def attempt(self, config: ClusterConfig, sources: Iterable[Datacenter]) -> dict[str, Copy]:
+    async def attempt_recovery(
+        self, config: ClusterConfig, sources: Iterable[DatacenterConfig]
+    ) -> dict[str, ReplicaInfo]:
         """Recovers flows from `sources`, starting with the most recent replica. Returns the replica of each datacenter
         that responded and has nothing more to recover. Raises RocinanteError."""
-        probes = await asyncio.gather(*(self._probe(config, source) for source in sources))
-        offers = [offer for offer in probes if offer is not None]
-        positions = [offer.copy.history[-1] for offer in offers if offer.copy and offer.copy.history]
-        offers.sort(key=lambda offer: -sum(map(offer.copy.covers, positions)) if offer.copy else 0)
+        probes = await asyncio.gather(*(self._probe_replica(config, source) for source in sources))
+        responses = [response for response in probes if response is not None]
+        positions = [
+            response.replica.history[-1] for response in responses if response.replica and response.replica.history
+        ]
+        responses.sort(key=lambda response: -sum(map(response.replica.covers, positions)) if response.replica else 0)
         await asyncio.wrap_future(self._node.read(linearizable=True))  # a replica may be ahead of the applied index
-        state, done = self._node.state, dict[str, Copy]()
-        for source, copy in offers:
-            if copy is None:
-                is_done = bool(state.incarnation) or await self._pull(config, source) is not None
+        state, recovered = self._node.state, dict[str, ReplicaInfo]()
+        for source, replica in responses:
+            if replica is None:
+                is_done = bool(state.incarnation) or await self._pull_replica(config, source) is not None
             else:
-                is_done = state.covers(copy) or await self._recover(config, source, copy)
+                is_done = state.covers_replica(replica) or await self._recover_from_replica(config, source, replica)
             if is_done:
-                done[source.name] = copy or Copy()
-        if done:
-            await self._remove_temporary_origins(config.datacenter, done.values())
-        return done
+                recovered[source.name] = replica or ReplicaInfo()
+        if recovered:
+            await self._remove_temporary_origins(config.datacenter, recovered.values())
+        return recovered
 
-    async def _probe(self, config: ClusterConfig, source: Datacenter) -> _Offer | None:
+    async def _probe_replica(self, config: ClusterConfig, source: DatacenterConfig) -> _ProbeResult | None:
         """Queries a datacenter for the position of its replica by reading only the first message of a pull stream.
         Returns None if the datacenter is unreachable."""
-        own = config.datacenter
-        request = pb.PullRequest(cluster=config.name, datacenter=own, origin=own, link_version=VERSION)
-        for endpoint in self._dialer.around.chance.sample(source.endpoints, len(source.endpoints)):
+        local_datacenter = config.datacenter
+        request = pb.PullRequest(
+            cluster=config.name,
+            datacenter=local_datacenter,
+            origin=local_datacenter,
+            link_version=LINK_PROTOCOL_VERSION,
+        )
+        for endpoint in self._dialer.env.rng.sample(source.endpoints, len(source.endpoints)):
             try:
                 with closing(await self._dialer.open(endpoint)) as channel:
-                    call = channel.call(PULL, self._dialer.metadata() or ())
+                    call = channel.call(PULL_METHOD, self._dialer.auth_metadata() or ())
                     try:
-                        async with asyncio.timeout(_PROBE_S):
+                        async with asyncio.timeout(_PROBE_TIMEOUT_S):
                             await call.write(request.SerializeToString())
-                            first = pb.PullResponse.FromString(await call.read() or b"")
+                            first_response = pb.PullResponse.FromString(await call.read() or b"")
                     finally:
                         call.cancel()
             except (CallFailed, Unavailable, TimeoutError) as error:
-                if isinstance(error, CallFailed) and error.status in REFUSALS:
-                    return _Offer(source, Copy())
+                if isinstance(error, CallFailed) and error.status in REJECTION_STATUSES:
+                    return _ProbeResult(source, ReplicaInfo())
                 logger.debug("failed to probe the replica of local flows in %s (%s): %r", source.name, endpoint, error)
                 continue
-            has_position = first.HasField("copy") and self._node.state.rules.causal_links
-            return _Offer(source, copy_from_message(first.copy, source.name) if has_position else None)
+            has_position = first_response.HasField("copy") and self._node.state.cluster_version.causal_links
+            return _ProbeResult(
+                source, replica_from_message(first_response.copy, source.name) if has_position else None
+            )
         return None
 
-    async def _pull(self, config: ClusterConfig, source: Datacenter, *, with_keys: bool = False) -> PullFigures | None:
+    async def _pull_replica(
+        self, config: ClusterConfig, source: DatacenterConfig, *, with_keys: bool = False
+    ) -> InboundLinkMetrics | None:
         """Pulls a remote replica under its temporary origin. Returns the metrics of the transfer, or None if it
         failed."""
-        puller, label = self._pullers.get(source.name), copy_of(config.datacenter, source.name)
+        puller, temporary_origin = (
+            self._pullers.get(source.name),
+            format_recovery_origin(config.datacenter, source.name),
+        )
         if puller is None or puller.source != source:
-            figures = PullFigures(around=self._dialer.around)
-            puller = Puller(self._node, config, config.datacenter, source, self._dialer, figures, label=label)
+            metrics = InboundLinkMetrics(env=self._dialer.env)
+            puller = LinkPuller(
+                self._node, config, config.datacenter, source, self._dialer, metrics, temporary_origin=temporary_origin
+            )
             self._pullers[source.name] = puller
-        if self._node.state.imports.get(label, Imported()).paused:  # a previous leader was deleting it
-            await propose(self._node, Kind.LINK_SET, encode_link_set(label, LinkSet.RESUME))
-        if not await puller.once(with_keys=with_keys):
+        if self._node.state.imports.get(temporary_origin, ImportState()).paused:  # a previous leader was deleting it
+            await propose(self._node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.RESUME))
+        if not await puller.pull_once(with_keys=with_keys):
             return None
         del self._pullers[source.name]
-        return puller.figures
+        return puller.metrics
 
-    async def _recover(self, config: ClusterConfig, source: Datacenter, copy: Copy) -> bool:
-        node, own = self._node, config.datacenter
-        incarnation = self._dialer.around.chance.getrandbits(63) + 1
-        if (await propose(node, Kind.LINK_REWIND, encode_rewind(incarnation, copy))).result:
+    async def _recover_from_replica(
+        self, config: ClusterConfig, source: DatacenterConfig, replica: ReplicaInfo
+    ) -> bool:
+        node, local_datacenter = self._node, config.datacenter
+        incarnation = self._dialer.env.rng.getrandbits(63) + 1
+        if (await propose(node, CommandKind.LINK_REWIND, encode_rewind(incarnation, replica))).result:
             logger.warning("%s has changes that this cluster has lost because its disks were rolled back", source.name)
-        figures = await self._pull(config, source, with_keys=node.state.links.history.fork(copy) is not None)
-        if figures is None or not figures.syncs:
-            return False
-        label, counts = copy_of(own, source.name), list[int]()
-        later_ms = later_ms_of(node, label)
-        for step, origin in ((RecoveryStep.SWEEP, own), (RecoveryStep.MERGE, label)):
-            counts.append(0)
-            for rows in node.state.flows_ranges(origin):
-                outcome = await propose(node, Kind.LINK_RECOVER, encode_recover(step, own, label, later_ms, rows))
-                counts[-1] += outcome.result if isinstance(outcome.result, int) else 0
-        await propose(node, Kind.LINK_RECOVER, encode_recover(RecoveryStep.FINISH, own, label))
-        logger.info(
-            "recovered %d local flows from %s and deleted %d that had ended", counts[1], source.name, counts[0]
+        metrics = await self._pull_replica(
+            config, source, with_keys=node.state.links.history.find_fork_point(replica) is not None
         )
+        if metrics is None or not metrics.full_syncs:
+            return False
+        temporary_origin, counts = format_recovery_origin(local_datacenter, source.name), list[int]()
+        clock_offset_ms = origin_clock_offset_ms(node, temporary_origin)
+        for step, origin in ((RecoveryStep.SWEEP, local_datacenter), (RecoveryStep.MERGE, temporary_origin)):
+            counts.append(0)
+            for rows in node.state.flow_row_ranges(origin):
+                outcome = await propose(
+                    node,
+                    CommandKind.LINK_RECOVER,
+                    encode_recover(step, local_datacenter, temporary_origin, clock_offset_ms, rows),
+                )
+                counts[-1] += outcome.result if isinstance(outcome.result, int) else 0
+        await propose(
+            node, CommandKind.LINK_RECOVER, encode_recover(RecoveryStep.FINISH, local_datacenter, temporary_origin)
+        )
+        logger.info("recovered %d local flows from %s and deleted %d that had ended", counts[1], source.name, counts[0])
         return True
 
-    async def _remove_temporary_origins(self, own: str, recovered: Iterable[Copy]) -> None:
+    async def _remove_temporary_origins(self, local_datacenter: str, recovered: Iterable[ReplicaInfo]) -> None:
         """Takes over the flows of replicas that have no position, and discards incomplete transfers of outdated
         replicas."""
         node = self._node
-        has_recovered = any(copy.history for copy in recovered)
-        for label, imported in node.state.imports.items():
-            if not label.startswith(copy_of(own)):
+        has_recovered = any(replica.history for replica in recovered)
+        for temporary_origin, import_state in node.state.imports.items():
+            if not temporary_origin.startswith(format_recovery_origin(local_datacenter)):
                 continue
-            if not imported.copy.history:
-                later_ms = later_ms_of(node, label)
-                await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.FORGET))
-                taken, _ = await take_over(node, label, own, later_ms)
-                logger.info("recovered %d local flows from %s", taken, label.removeprefix(copy_of(own)))
-            elif has_recovered and node.state.covers(imported.copy._replace(holder=imported.source)):
-                await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.PAUSE))
-                for rows in node.state.flows_ranges(label):
-                    await propose(node, Kind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter()))
-                await propose(node, Kind.LINK_SET, encode_link_set(label, LinkSet.FORGET))
+            if not import_state.replica_info.history:
+                clock_offset_ms = origin_clock_offset_ms(node, temporary_origin)
+                await propose(node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.FORGET))
+                taken_count, _ = await take_over_flows(node, temporary_origin, local_datacenter, clock_offset_ms)
+                logger.info(
+                    "recovered %d local flows from %s",
+                    taken_count,
+                    temporary_origin.removeprefix(format_recovery_origin(local_datacenter)),
+                )
+            elif has_recovered and node.state.covers_replica(
+                import_state.replica_info._replace(datacenter=import_state.source)
+            ):
+                await propose(node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.PAUSE))
+                for rows in node.state.flow_row_ranges(temporary_origin):
+                    await propose(node, CommandKind.FLOW_DELETE_WHERE, encode_delete_where(rows, FlowFilter()))
+                await propose(node, CommandKind.LINK_SET, encode_link_set(temporary_origin, LinkSetAction.FORGET))

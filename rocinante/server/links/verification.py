@@ -13,70 +13,76 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from rocinante.server.interfaces import NodePort
-from rocinante.server.links.progress import PullFigures
+from rocinante.server.links.progress import InboundLinkMetrics
 from rocinante.state.links.digest import BUCKETS, FlowDigest
 
 logger = logging.getLogger(__name__)
 
 _FLOWS_PER_INTERVAL: Final = 2_000_000
 """Replica size above which the verification interval grows proportionally, to keep the CPU share constant."""
-_RECHECK_S: Final = 2.0
+_RECHECK_DELAY_S: Final = 2.0
 """Delay between finding a mismatch and verifying the repaired replica."""
 
 
-class Verifier:
+class ReplicaVerifier:
     """Verifies the replica of one link against its source by comparing digests. Used on the event loop."""
 
-    def __init__(self, node: NodePort, origin: str, figures: PullFigures, monotonic: Callable[[], float]) -> None:
-        self._node, self._origin, self._figures, self._monotonic = node, origin, figures, monotonic
-        self._last_s = monotonic()
-        self._rechecks = False
+    def __init__(
+        self, node: NodePort, origin: str, metrics: InboundLinkMetrics, monotonic: Callable[[], float]
+    ) -> None:
+        self._node, self._origin, self._metrics, self._monotonic = node, origin, metrics, monotonic
+        self._last_check_s = monotonic()
+        self._needs_recheck = False
         self._is_requested = False
         self._digest: FlowDigest | None = None
         self._task: asyncio.Task[None] | None = None
-        self._of_source: Sequence[int] = ()
+        self._source_digest: Sequence[int] = ()
 
-    def request(self, interval_s: float) -> bool:
+    def should_request_checkpoint(self, interval_s: float) -> bool:
         """Returns whether the puller should request a verification checkpoint now."""
-        waited_s = self._monotonic() - self._last_s
-        if self._is_requested or not interval_s or waited_s < (_RECHECK_S if self._rechecks else interval_s):
+        elapsed_s = self._monotonic() - self._last_check_s
+        if (
+            self._is_requested
+            or not interval_s
+            or elapsed_s < (_RECHECK_DELAY_S if self._needs_recheck else interval_s)
+        ):
             return False
-        flows = self._node.state.flows_rows(self._origin)
-        self._is_requested = self._rechecks or waited_s >= interval_s * flows / _FLOWS_PER_INTERVAL
+        flows = self._node.state.count_flow_rows(self._origin)
+        self._is_requested = self._needs_recheck or elapsed_s >= interval_s * flows / _FLOWS_PER_INTERVAL
         return self._is_requested
 
-    def begin(self, after_ms: int) -> None:
+    def start_digest(self, after_ms: int) -> None:
         """Freezes the replica and starts computing its digest. The stream must have been applied exactly up to the
         checkpoint."""
         self.cancel()
-        imported = self._node.state.imports.get(self._origin)
-        if imported is None or imported.sweeping or imported.incomplete:
-            self._last_s = self._monotonic()
+        import_state = self._node.state.imports.get(self._origin)
+        if import_state is None or import_state.sweeping or import_state.incomplete:
+            self._last_check_s = self._monotonic()
             return
         self._is_requested = True
         self._digest = self._node.state.flows_digest(self._origin, after_ms)
         self._task = asyncio.create_task(self._digest.compute(asyncio.sleep), name=f"link-digest-{self._origin}")
 
-    def has_found_difference(self, of_source: Sequence[int]) -> bool:
+    def detect_mismatch(self, source_digest: Sequence[int]) -> bool:
         """Compares the local and source digests once both are complete, and returns whether they differ.
         `source_digest` is the digest in the current message, or empty if it has none."""
-        if len(of_source) == BUCKETS:
-            self._of_source = of_source
-        if self._digest is None or self._task is None or not (self._task.done() and self._of_source):
+        if len(source_digest) == BUCKETS:
+            self._source_digest = source_digest
+        if self._digest is None or self._task is None or not (self._task.done() and self._source_digest):
             return False
         self._task.result()
-        different, figures = self._digest.differences(self._of_source), self._figures
+        differing_buckets, metrics = self._digest.count_differing_buckets(self._source_digest), self._metrics
         self.cancel()
-        if different:
+        if differing_buckets:
             text = "replica of %s differs from its source in %d of %d digest buckets; starting a full sync"
-            logger.warning(text, self._origin, different, BUCKETS)
-        elif figures.diverged:
+            logger.warning(text, self._origin, differing_buckets, BUCKETS)
+        elif metrics.diverged:
             logger.info("replica of %s has been repaired", self._origin)
-        self._last_s, self._rechecks = self._monotonic(), bool(different) and not figures.diverged
-        figures.verifications += 1
-        figures.mismatches += bool(different)
-        figures.diverged = bool(different)
-        return figures.diverged
+        self._last_check_s, self._needs_recheck = self._monotonic(), bool(differing_buckets) and not metrics.diverged
+        metrics.verifications += 1
+        metrics.mismatches += bool(differing_buckets)
+        metrics.diverged = bool(differing_buckets)
+        return metrics.diverged
 
     def cancel(self) -> None:
         """Cancels the verification in progress, if any."""
@@ -84,4 +90,4 @@ class Verifier:
             self._task.cancel()
         if self._digest is not None:
             self._digest.close()
-        self._task, self._digest, self._of_source, self._is_requested = None, None, (), False
+        self._task, self._digest, self._source_digest, self._is_requested = None, None, (), False

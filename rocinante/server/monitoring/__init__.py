@@ -1,18 +1,18 @@
 """Built-in cluster monitoring: what is wrong, since when, and what happened before.
 
-    monitor        collects metrics, runs health checks and reports to the peers, once a second
-    health_checks  finds the alerts of the cluster and builds the health summary
-    alert_catalog  the severity and the texts of every kind of alert
-    event_log      the events of all nodes, and their file
-    incidents      groups events into incidents with a start and an end
-    stats          collects a node's metrics, including write latency
-    stats_history  one day of metrics for all nodes, and their file
-    reports        the health reports that nodes exchange
-    top_talkers    the busiest backends, services and clients
-    anomalies      backends, services and clients whose flow counts differ from the previous hour
-    bounds         the limits and intervals of this package
+monitor        collects metrics, runs health checks and reports to the peers, once a second
+health_checks  finds the alerts of the cluster and builds the health summary
+alert_catalog  the severity and the texts of every kind of alert
+event_log      the events of all nodes, and their file
+incidents      groups events into incidents with a start and an end
+stats          collects a node's metrics, including write latency
+stats_history  one day of metrics for all nodes, and their file
+reports        the health reports that nodes exchange
+top_talkers    the busiest backends, services and clients
+anomalies      backends, services and clients whose flow counts differ from the previous hour
+bounds         the limits and intervals of this package
 """
 
-from rocinante.server.monitoring.monitor import Monitor
+from rocinante.server.monitoring.monitor import ClusterMonitor
 
-__all__ = ["Monitor"]
+__all__ = ["ClusterMonitor"]

@@ -12,267 +12,283 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from rocinante import protocol_texts
-from rocinante.formats.health import GROWN, Concern, Level
-from rocinante.identity import endpoint
+from rocinante.formats.health import BACKEND_GROWN, Alert, HealthLevel
+from rocinante.identity import format_endpoint
 from rocinante.protocol_texts import Alarm
 from rocinante.server.interfaces import NodeStatus
 
-SILENT: Final = "member-silent"
+MEMBER_SILENT: Final = "member-silent"
 STARTING: Final = "starting"
 NO_LEADER: Final = "no-leader"
-BAD, WARN, UNKNOWN = Level.BAD, Level.WARN, Level.UNKNOWN
+BAD, WARN, UNKNOWN = HealthLevel.BAD, HealthLevel.WARN, HealthLevel.UNKNOWN
 
 
-class Problem(NamedTuple):
+class AlertDefinition(NamedTuple):
     """The severity and the message templates of one kind of alert.
 
     In the templates, `{subject}` is the affected node, datacenter or agent (shell-quoted in `command`), `{own}` is the
     local datacenter, and `{cluster}` is the `rocinante` command with this node's endpoint."""
 
-    level: Level
+    level: HealthLevel
     advice: str
     runbook: str
     effect: str
     command: str = ""
     alarm: str = ""
     """Prefix of the node alarm that raises this alert."""
-    end: str = ""
+    resolved_text: str = ""
     """Text of the event that is recorded when the alert is resolved. If empty, the alert's own text is used with the
     prefix "over: "."""
 
 
-_SERVED: Final = "Service remains available."
-_OTHER_NODES: Final = f"{_SERVED} Clients of {{subject}} use the other nodes."
-_FAILING: Final = "Requests to {subject} fail; its clients must use other nodes."
-_OF_THERE: Final = f"{_SERVED} If {{subject}} fails now, its newest connections will be dropped."
-_OF_HERE: Final = f"{_SERVED} If {{own}} fails now, its newest connections will be dropped."
-_OF_AGENT: Final = f"{_SERVED} If that host fails now, its newest connections will be dropped."
-_LATER: Final = f"{_SERVED} Once the limit is reached, new {{what}} will be rejected."
-_NO_CHANGE: Final = f"{_SERVED} The latest changes to the files have not taken effect."
-_REFUSED: Final = "Nodes and clients refuse to connect to {subject}."
-_REFUSED_LATER: Final = f"{_SERVED} After it expires, nodes and clients will reject {{subject}}."
-_KEYS: Final = "delete keys, compact, or raise limits.keyBytes", "rocinantekeysnearlyfull"
-_FLOWS: Final = (
+_SERVICE_AVAILABLE: Final = "Service remains available."
+_IMPACT_CLIENTS_FAIL_OVER: Final = f"{_SERVICE_AVAILABLE} Clients of {{subject}} use the other nodes."
+_IMPACT_REQUESTS_FAIL: Final = "Requests to {subject} fail; its clients must use other nodes."
+_IMPACT_INBOUND_LAG: Final = f"{_SERVICE_AVAILABLE} If {{subject}} fails now, its newest connections will be dropped."
+_IMPACT_OUTBOUND_LAG: Final = f"{_SERVICE_AVAILABLE} If {{own}} fails now, its newest connections will be dropped."
+_IMPACT_AGENT_LAG: Final = f"{_SERVICE_AVAILABLE} If that host fails now, its newest connections will be dropped."
+_IMPACT_NEARLY_FULL: Final = f"{_SERVICE_AVAILABLE} Once the limit is reached, new {{what}} will be rejected."
+_IMPACT_RELOAD_FAILED: Final = f"{_SERVICE_AVAILABLE} The latest changes to the files have not taken effect."
+_IMPACT_TLS_REJECTED: Final = "Nodes and clients refuse to connect to {subject}."
+_IMPACT_TLS_EXPIRING: Final = f"{_SERVICE_AVAILABLE} After it expires, nodes and clients will reject {{subject}}."
+_REMEDY_KEY_QUOTA: Final = "delete keys, compact, or raise limits.keyBytes", "rocinantekeysnearlyfull"
+_REMEDY_FLOW_QUOTA: Final = (
     "raise flows.max or flows.maxBytes, shorten flows.timeouts, or delete flows",
     "rocinanteflowsnearlyfull",
 )
-_STICKS: Final = "clear an unused stick table, or shorten the expiry time of entries", "alarms"
-_FILES: Final = "fix the file named in the alarm and reload; the previous settings still apply", "alarms"
-_RENEW: Final = "renew the certificate; nodes load the new files automatically", "alarms"
-_SET_TIME: Final = (
+_REMEDY_STICK_QUOTA: Final = "clear an unused stick table, or shorten the expiry time of entries", "alarms"
+_REMEDY_FIX_FILE: Final = "fix the file named in the alarm and reload; the previous settings still apply", "alarms"
+_REMEDY_RENEW: Final = "renew the certificate; nodes load the new files automatically", "alarms"
+_REMEDY_SET_TIME: Final = (
     "if the nodes' clocks are correct (chronyc tracking), run rocinante time set",
     "rocinanteclockoff",
 )
-_LOG: Final = "journalctl -u rocinante@{subject} -n 50"
-_TOP: Final = "{cluster} top"
-_LINKS: Final = "{cluster} link list"
-_AGENTS: Final = "systemctl status 'rocinante-*'"
+_LOG_COMMAND: Final = "journalctl -u rocinante@{subject} -n 50"
+_TOP_COMMAND: Final = "{cluster} top"
+_LINK_LIST_COMMAND: Final = "{cluster} link list"
+_AGENT_STATUS_COMMAND: Final = "systemctl status 'rocinante-*'"
 
-PROBLEMS: Final = {
-    SILENT: Problem(
+ALERT_DEFINITIONS: Final = {
+    MEMBER_SILENT: AlertDefinition(
         WARN, "check the node's process, its host and the network path to it", "rocinantenodedown",
-        _SERVED, "systemctl status rocinante@{subject}", end="{subject} is responding again"),
-    NO_LEADER: Problem(
+        _SERVICE_AVAILABLE, "systemctl status rocinante@{subject}", resolved_text="{subject} is responding again"),
+    NO_LEADER: AlertDefinition(
         BAD, "start the nodes that are down; a majority must be running and connected", "rocinantenoleader",
         "Writes are unavailable, and only reads that may be stale are served.", "{cluster} status",
-        end="{subject} has a leader again"),
-    "not-ready": Problem(
+        resolved_text="{subject} has a leader again"),
+    "not-ready": AlertDefinition(
         WARN, "wait for the node to become ready; if it does not, check its log", "rocinantenotready",
-        _OTHER_NODES, _LOG, end="{subject} is ready again"),
-    STARTING: Problem(
+        _IMPACT_CLIENTS_FAIL_OVER, _LOG_COMMAND, resolved_text="{subject} is ready again"),
+    STARTING: AlertDefinition(
         WARN, "wait for the node to catch up with the leader", "rocinantenotready",
-        _OTHER_NODES, _LOG),
-    "untold": Problem(
+        _IMPACT_CLIENTS_FAIL_OVER, _LOG_COMMAND),
+    "untold": AlertDefinition(
         UNKNOWN, "check the node's own web UI, its log and its disk", "",
-        "It is unknown whether {subject} is serving requests.", _LOG),
-    "disk-slow": Problem(
+        "It is unknown whether {subject} is serving requests.", _LOG_COMMAND),
+    "disk-slow": AlertDefinition(
         WARN, "check for a failing or busy disk; if the node is the leader, transfer leadership",
-        "rocinantediskslow", f"{_SERVED} If {{subject}} is the leader, all writes are slow.", _TOP),
-    "processor-short": Problem(
+        "rocinantediskslow", f"{_SERVICE_AVAILABLE} If {{subject}} is the leader, all writes are slow.", _TOP_COMMAND),
+    "processor-short": AlertDefinition(
         WARN, "check the host for other busy processes and for swapping", "rocinantedriverlate",
-        f"{_SERVED} Requests to {{subject}} are slow.", _TOP),
-    "behind": Problem(
+        f"{_SERVICE_AVAILABLE} Requests to {{subject}} are slow.", _TOP_COMMAND),
+    "behind": AlertDefinition(
         WARN, "check the node's disk and CPU; after a restart, wait for it to catch up", "rocinantefollowerbehind",
-        f"{_SERVED} Reads from {{subject}} are delayed or stale.", _TOP),
-    GROWN: Problem(
+        f"{_SERVICE_AVAILABLE} Reads from {{subject}} are delayed or stale.", _TOP_COMMAND),
+    BACKEND_GROWN: AlertDefinition(
         WARN, "block or rate-limit the clients that open these connections", "rocinantebackendgrown",
         "{subject} may become overloaded and respond slowly.", "{cluster} flow list --backend {subject}"),
 
-    "link-down": Problem(
+    "link-down": AlertDefinition(
         BAD, "check the network between the datacenters, and that the remote cluster is running", "rocinantelinkdown",
-        _OF_THERE, _LINKS, end="replication from {subject} has resumed"),
-    "link-behind": Problem(
+        _IMPACT_INBOUND_LAG, _LINK_LIST_COMMAND, resolved_text="replication from {subject} has resumed"),
+    "link-behind": AlertDefinition(
         WARN, "wait if a full sync is running; otherwise one of the datacenters is overloaded", "rocinantelinkbehind",
-        _OF_THERE, _LINKS),
-    "link-unknown": Problem(
+        _IMPACT_INBOUND_LAG, _LINK_LIST_COMMAND),
+    "link-unknown": AlertDefinition(
         UNKNOWN, "wait for a leader to be elected", "rocinantelinkdown",
-        "It is unknown whether connections would survive the loss of {subject}.", _LINKS),
-    "link-paused": Problem(
+        "It is unknown whether connections would survive the loss of {subject}.", _LINK_LIST_COMMAND),
+    "link-paused": AlertDefinition(
         WARN, "run rocinante link resume {subject} when replication should continue", "rocinantelinkdown",
-        _OF_THERE, "{cluster} link resume {subject}"),
-    "link-out-down": Problem(
+        _IMPACT_INBOUND_LAG, "{cluster} link resume {subject}"),
+    "link-out-down": AlertDefinition(
         WARN, "check the link status on a node of {subject}", "rocinantelinkdown",
-        _OF_HERE, _LINKS, end="replication to {subject} has resumed"),
-    "link-out-behind": Problem(
+        _IMPACT_OUTBOUND_LAG, _LINK_LIST_COMMAND, resolved_text="replication to {subject} has resumed"),
+    "link-out-behind": AlertDefinition(
         WARN, "wait for the pending changes to be replicated", "rocinantelinkbehind",
-        _OF_HERE, _LINKS),
-    "link-out-paused": Problem(
+        _IMPACT_OUTBOUND_LAG, _LINK_LIST_COMMAND),
+    "link-out-paused": AlertDefinition(
         WARN, "resume the link in {subject}", "rocinantelinkdown",
-        _OF_HERE, _LINKS, end="replication to {subject} is no longer paused"),
-    "link-out-ahead": Problem(
+        _IMPACT_OUTBOUND_LAG, _LINK_LIST_COMMAND, resolved_text="replication to {subject} is no longer paused"),
+    "link-out-ahead": AlertDefinition(
         WARN, "wait for the recovery to finish; it requires a connection to {subject}", "rocinantelinkdown",
-        f"{_SERVED} Until the recovery finishes, some flows of {{own}} are missing or stale in this cluster.",
-        _LINKS,
-        end="{subject} no longer has a newer replica of the local flows"),
-    "link-clock-skew": Problem(
+        f"{_SERVICE_AVAILABLE} Until the recovery finishes, some flows of {{own}} are missing or stale "
+        "in this cluster.",
+        _LINK_LIST_COMMAND,
+        resolved_text="{subject} no longer has a newer replica of the local flows"),
+    "link-clock-skew": AlertDefinition(
         WARN, "check NTP on the nodes of both datacenters (chronyc tracking)", "rocinantelinkclockskew",
-        f"{_SERVED} Flows may expire early or late, and the earlier of two concurrent writes may win.",
-        "chronyc tracking", end="the clock skew to {subject} is back within the limit"),
-    "link-diverged": Problem(
+        f"{_SERVICE_AVAILABLE} Flows may expire early or late, and the earlier of two concurrent writes may win.",
+        "chronyc tracking", resolved_text="the clock skew to {subject} is back within the limit"),
+    "link-diverged": AlertDefinition(
         WARN, "wait; the replica is repaired automatically by a full sync", "rocinantelinkdiverged",
-        f"{_SERVED} If {{subject}} fails now, some of its connections may be dropped.", _LINKS,
-        end="the local replica of {subject} has been repaired"),
+        f"{_SERVICE_AVAILABLE} If {{subject}} fails now, some of its connections may be dropped.", _LINK_LIST_COMMAND,
+        resolved_text="the local replica of {subject} has been repaired"),
 
-    "agent-silent": Problem(
+    "agent-silent": AlertDefinition(
         BAD, "check the agent's process and its host", "agents",
-        _OF_AGENT, _AGENTS, end="agent {subject} is reporting again"),
-    "agent-not-ready": Problem(
+        _IMPACT_AGENT_LAG, _AGENT_STATUS_COMMAND, resolved_text="agent {subject} is reporting again"),
+    "agent-not-ready": AlertDefinition(
         WARN, "check the agent's log on its host", "agents",
         "The state of that host is not synchronized, so its connections may be dropped in a failover.",
-        _AGENTS,
-        end="agent {subject} is ready again"),
-    "agent-behind": Problem(
+        _AGENT_STATUS_COMMAND,
+        resolved_text="agent {subject} is ready again"),
+    "agent-behind": AlertDefinition(
         WARN, "check the health and load of the cluster first", "agents",
-        _OF_AGENT, _TOP),
-    "agent-coverage": Problem(
+        _IMPACT_AGENT_LAG, _TOP_COMMAND),
+    "agent-coverage": AlertDefinition(
         WARN, "do not take this gateway down yet; the other gateways do not have all of its flows", "agents",
-        f"{_SERVED} If that host fails now, its unreplicated connections will be dropped.",
-        _AGENTS),
+        f"{_SERVICE_AVAILABLE} If that host fails now, its unreplicated connections will be dropped.",
+        _AGENT_STATUS_COMMAND),
 
-    "disk-stalled": Problem(
+    "disk-stalled": AlertDefinition(
         BAD, "check that directory's device; the node recovers when the sync completes", "rocinantediskstalled",
-        _FAILING, "dmesg | tail; iostat -x 1 3", Alarm.DISK_STALLED,
-        end="the disk of {subject} has recovered"),
-    "stalled": Problem(
+        _IMPACT_REQUESTS_FAIL, "dmesg | tail; iostat -x 1 3", Alarm.DISK_STALLED,
+        resolved_text="the disk of {subject} has recovered"),
+    "stalled": AlertDefinition(
         BAD, "check the node's CPU, memory and disk; restart it if it does not recover", "rocinantenodestalled",
-        _FAILING, _LOG, Alarm.STALLED, end="{subject} is making progress again"),
-    "not-serving": Problem(
+        _IMPACT_REQUESTS_FAIL, _LOG_COMMAND, Alarm.STALLED, resolved_text="{subject} is making progress again"),
+    "not-serving": AlertDefinition(
         BAD, "check the other alarms, the node's lag and its connection to the leader", "rocinantenodestalled",
-        _FAILING, _TOP, Alarm.NOT_SERVING, end="{subject} is serving requests again"),
-    "disk-full": Problem(
+        _IMPACT_REQUESTS_FAIL, _TOP_COMMAND, Alarm.NOT_SERVING, resolved_text="{subject} is serving requests again"),
+    "disk-full": AlertDefinition(
         BAD, "free up disk space on that host, but do not delete anything in a data directory", "a-full-disk",
         "Writes through {subject} fail. If it is the leader, all writes fail.", "df -h",
         Alarm.DISK_FULL),
-    "log-conflict": Problem(
+    "log-conflict": AlertDefinition(
         BAD, "stop {subject}, move its data directory aside and keep it, then restart the node", "a-conflicting-log",
         "The cluster may have lost acknowledged writes. Clients of {subject} use the other nodes.",
         "systemctl stop rocinante@{subject}", Alarm.LOG_CONFLICT),
-    "no-snapshot": Problem(
+    "no-snapshot": AlertDefinition(
         BAD, "free up the resource named in the alarm: disk space, inodes or file descriptors", "alarms",
-        f"{_SERVED} The log will grow until the disk of {{subject}} is full.", "df -h; df -i",
+        f"{_SERVICE_AVAILABLE} The log will grow until the disk of {{subject}} is full.", "df -h; df -i",
         Alarm.NO_SNAPSHOT),
-    "keys-full": Problem(
-        BAD, *_KEYS, "Clients cannot write new keys.", _TOP,
+    "keys-full": AlertDefinition(
+        BAD, *_REMEDY_KEY_QUOTA, "Clients cannot write new keys.", _TOP_COMMAND,
         Alarm.KEYS_FULL),
-    "etcd-alarm": Problem(
+    "etcd-alarm": AlertDefinition(
         BAD, "fix the cause, then run etcdctl alarm disarm", "alarms", "Clients cannot write keys.",
         "etcdctl alarm list", Alarm.ETCD_ALARM),
-    "flows-full": Problem(
-        BAD, *_FLOWS,
+    "flows-full": AlertDefinition(
+        BAD, *_REMEDY_FLOW_QUOTA,
         "Service remains available, but new connections will be dropped if a gateway or load balancer fails.",
         "{cluster} flow top", Alarm.FLOWS_FULL),
-    "sticks-full": Problem(
-        BAD, *_STICKS,
+    "sticks-full": AlertDefinition(
+        BAD, *_REMEDY_STICK_QUOTA,
         "Service remains available, but new clients may be sent to a different server if a load balancer fails.",
         "{cluster} stick list", Alarm.STICKS_FULL),
-    "keys-nearly-full": Problem(
-        WARN, *_KEYS, _LATER.format(what="keys"), _TOP,
+    "keys-nearly-full": AlertDefinition(
+        WARN, *_REMEDY_KEY_QUOTA, _IMPACT_NEARLY_FULL.format(what="keys"), _TOP_COMMAND,
         Alarm.KEYS_NEARLY_FULL),
-    "flows-nearly-full": Problem(
-        WARN, *_FLOWS, _LATER.format(what="flows"), "{cluster} flow top",
+    "flows-nearly-full": AlertDefinition(
+        WARN, *_REMEDY_FLOW_QUOTA, _IMPACT_NEARLY_FULL.format(what="flows"), "{cluster} flow top",
         Alarm.FLOWS_NEARLY_FULL),
-    "sticks-nearly-full": Problem(
-        WARN, *_STICKS, _LATER.format(what="entries"), "{cluster} stick list",
+    "sticks-nearly-full": AlertDefinition(
+        WARN, *_REMEDY_STICK_QUOTA, _IMPACT_NEARLY_FULL.format(what="entries"), "{cluster} stick list",
         Alarm.STICKS_NEARLY_FULL),
-    "connections-full": Problem(
+    "connections-full": AlertDefinition(
         WARN, "raise the node's open file limit, or find the client that is opening too many connections",
         "rocinantefewfiledescriptors", "New clients of {subject} must use the other nodes.",
         "ss -tn state established", Alarm.CONNECTIONS_FULL),
-    "clock-off": Problem(
+    "clock-off": AlertDefinition(
         WARN, "fix NTP on that host (chronyc tracking)", "rocinanteclockoff",
-        f"{_SERVED} Timestamps from {{subject}} are incorrect.", "chronyc tracking",
+        f"{_SERVICE_AVAILABLE} Timestamps from {{subject}} are incorrect.", "chronyc tracking",
         Alarm.CLOCK_OFF),
-    "time-ahead": Problem(
-        BAD, *_SET_TIME, "Flows with a deadline set by their writer expire too early, or immediately.",
+    "time-ahead": AlertDefinition(
+        BAD, *_REMEDY_SET_TIME, "Flows with a deadline set by their writer expire too early, or immediately.",
         "{cluster} time set",
         Alarm.TIME_AHEAD),
-    "time-behind": Problem(
-        WARN, *_SET_TIME, f"{_SERVED} Flows with a deadline set by their writer expire too late.",
+    "time-behind": AlertDefinition(
+        WARN, *_REMEDY_SET_TIME, f"{_SERVICE_AVAILABLE} Flows with a deadline set by their writer expire too late.",
         "{cluster} time set",
         Alarm.TIME_BEHIND),
-    "catching-up": Problem(
+    "catching-up": AlertDefinition(
         WARN, "wait; if this persists, start the other nodes, because this node must contact them first", "a-lost-node",
-        f"{_SERVED} {{subject}} cannot vote yet.", "{cluster} status --watch",
+        f"{_SERVICE_AVAILABLE} {{subject}} cannot vote yet.", "{cluster} status --watch",
         Alarm.CATCHING_UP),
-    "configuration-refused": Problem(
-        WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.CONFIGURATION_REFUSED),
-    "access-refused": Problem(
-        WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.ACCESS_REFUSED),
-    "audit-refused": Problem(WARN, *_FILES, _NO_CHANGE, _LOG, Alarm.AUDIT_REFUSED),
-    "certificate-refused": Problem(
+    "configuration-refused": AlertDefinition(
+        WARN, *_REMEDY_FIX_FILE, _IMPACT_RELOAD_FAILED, _LOG_COMMAND, Alarm.CONFIGURATION_REFUSED),
+    "access-refused": AlertDefinition(
+        WARN, *_REMEDY_FIX_FILE, _IMPACT_RELOAD_FAILED, _LOG_COMMAND, Alarm.ACCESS_REFUSED),
+    "audit-refused": AlertDefinition(WARN, *_REMEDY_FIX_FILE, _IMPACT_RELOAD_FAILED, _LOG_COMMAND, Alarm.AUDIT_REFUSED),
+    "certificate-refused": AlertDefinition(
         WARN, "replace the file named in the alarm; the node checks it every ten seconds", "alarms",
-        _NO_CHANGE, _LOG, Alarm.CERTIFICATE_REFUSED),
-    "certificate-disbelieved": Problem(
+        _IMPACT_RELOAD_FAILED, _LOG_COMMAND, Alarm.CERTIFICATE_REFUSED),
+    "certificate-disbelieved": AlertDefinition(
         BAD, "install a certificate for this node's address, signed by the CA that the other nodes trust", "alarms",
-        _REFUSED, _LOG, Alarm.CERTIFICATE_UNTRUSTED),
-    "certificate-ended": Problem(BAD, *_RENEW, _REFUSED, "", Alarm.CERTIFICATE_EXPIRED),
-    "authority-ended": Problem(BAD, *_RENEW, _REFUSED, "", Alarm.AUTHORITY_EXPIRED),
-    "certificate-ends": Problem(WARN, *_RENEW, _REFUSED_LATER, "", Alarm.CERTIFICATE_EXPIRING),
-    "authority-ends": Problem(WARN, *_RENEW, _REFUSED_LATER, "", Alarm.AUTHORITY_EXPIRING),
-    "alarm": Problem(
+        _IMPACT_TLS_REJECTED, _LOG_COMMAND, Alarm.CERTIFICATE_UNTRUSTED),
+    "certificate-ended": AlertDefinition(BAD, *_REMEDY_RENEW, _IMPACT_TLS_REJECTED, "", Alarm.CERTIFICATE_EXPIRED),
+    "authority-ended": AlertDefinition(BAD, *_REMEDY_RENEW, _IMPACT_TLS_REJECTED, "", Alarm.AUTHORITY_EXPIRED),
+    "certificate-ends": AlertDefinition(WARN, *_REMEDY_RENEW, _IMPACT_TLS_EXPIRING, "", Alarm.CERTIFICATE_EXPIRING),
+    "authority-ends": AlertDefinition(WARN, *_REMEDY_RENEW, _IMPACT_TLS_EXPIRING, "", Alarm.AUTHORITY_EXPIRING),
+    "alarm": AlertDefinition(
         WARN, "check the node's log", "alarms",
-        "The impact on users is unknown.", _LOG),
+        "The impact on users is unknown.", _LOG_COMMAND),
 }  # fmt: skip
 """Alert definitions by kind. The kind `alarm` covers every node alarm that has no kind of its own."""
-_ONE_LEFT: Final = f"{_SERVED} If one more node fails, the cluster will lose quorum and writes will fail."
+_IMPACT_QUORUM_AT_RISK: Final = (
+    f"{_SERVICE_AVAILABLE} If one more node fails, the cluster will lose quorum and writes will fail."
+)
 
 
-def concern(kind: str, subject: str, text: str, **other: Any) -> Concern:
+def create_alert(kind: str, subject: str, text: str, **overrides: Any) -> Alert:
     """Creates an alert of the given kind. `overrides` replace the defaults from the catalog."""
-    known = PROBLEMS[kind]
-    usual = {"level": known.level, "advice": known.advice.format(subject=subject), "runbook": known.runbook}
-    return Concern(kind=kind, subject=subject, text=text, **(usual | other))
+    definition = ALERT_DEFINITIONS[kind]
+    defaults = {
+        "level": definition.level,
+        "advice": definition.advice.format(subject=subject),
+        "runbook": definition.runbook,
+    }
+    return Alert(kind=kind, subject=subject, text=text, **(defaults | overrides))
 
 
-def alarm_concern(node: str, alarm: str, directory: str = "") -> Concern:
+def alert_from_alarm(node: str, alarm: str, directory: str = "") -> Alert:
     """Creates an alert from the text of a node alarm. `node` is the name of the node that raised it, and `directory` is
     a path on its data disk."""
-    known = (kind for kind, each in PROBLEMS.items() if each.alarm and alarm.startswith(each.alarm))
-    kind = next(known, "alarm")
+    matching_kinds = (
+        kind
+        for kind, definition in ALERT_DEFINITIONS.items()
+        if definition.alarm and alarm.startswith(definition.alarm)
+    )
+    kind = next(matching_kinds, "alarm")
     command = f"df -h {shlex.quote(directory)}" if directory and kind == "disk-full" else ""
-    return concern(kind, node, f"{node}: {alarm}", command=command)
+    return create_alert(kind, node, f"{node}: {alarm}", command=command)
 
 
-def end_of(concern: Concern) -> str:
+def format_resolved_text(alert: Alert) -> str:
     """Returns the text of the event that records the resolution of an alert."""
-    known = PROBLEMS.get(concern.kind)
+    definition = ALERT_DEFINITIONS.get(alert.kind)
     return (
-        known.end.format(subject=concern.subject) if known and known.end else protocol_texts.ALARM_OVER + concern.text
+        definition.resolved_text.format(subject=alert.subject)
+        if definition and definition.resolved_text
+        else protocol_texts.ALARM_OVER + alert.text
     )
 
 
-def explained(concerns: Iterable[Concern], status: NodeStatus) -> tuple[Concern, ...]:
+def annotate_alerts(alerts: Iterable[Alert], status: NodeStatus) -> tuple[Alert, ...]:
     """Returns the alerts with their impact on users and a suggested command filled in."""
-    cluster = f"rocinante -c {endpoint(status.address, status.port)}"
-    return tuple(_explained(each, status, cluster) for each in concerns)
+    cli_prefix = f"rocinante -c {format_endpoint(status.address, status.port)}"
+    return tuple(_annotate_alert(alert, status, cli_prefix) for alert in alerts)
 
 
-def _explained(concern: Concern, status: NodeStatus, cluster: str) -> Concern:
-    known = PROBLEMS.get(concern.kind, PROBLEMS["alarm"])
-    if concern.kind == NO_LEADER and concern.subject != status.cluster:
-        known = known._replace(effect=_OTHER_NODES, command=_LOG)  # other nodes have a leader
-    elif concern.kind == SILENT and concern.level is Level.BAD:
-        known = known._replace(effect=_ONE_LEFT) if status.leader else PROBLEMS[NO_LEADER]
-    effect = known.effect.format(subject=concern.subject, own=status.datacenter)
-    command = known.command.format(subject=shlex.quote(concern.subject), cluster=cluster)
-    return replace(concern, effect=concern.effect or effect, command=concern.command or command)
+def _annotate_alert(alert: Alert, status: NodeStatus, cli_prefix: str) -> Alert:
+    definition = ALERT_DEFINITIONS.get(alert.kind, ALERT_DEFINITIONS["alarm"])
+    if alert.kind == NO_LEADER and alert.subject != status.cluster:
+        # Other nodes have a leader.
+        definition = definition._replace(effect=_IMPACT_CLIENTS_FAIL_OVER, command=_LOG_COMMAND)
+    elif alert.kind == MEMBER_SILENT and alert.level is HealthLevel.BAD:
+        definition = (
+            definition._replace(effect=_IMPACT_QUORUM_AT_RISK) if status.leader else ALERT_DEFINITIONS[NO_LEADER]
+        )
+    effect = definition.effect.format(subject=alert.subject, own=status.datacenter)
+    command = definition.command.format(subject=shlex.quote(alert.subject), cluster=cli_prefix)
+    return replace(alert, effect=alert.effect or effect, command=alert.command or command)

@@ -7,10 +7,10 @@ from typing import Final
 from rocinante.limits import KIB
 
 # --- check intervals
-LOOK_S: Final = 4.5
+IDLE_CHECK_INTERVAL_S: Final = 4.5
 """Interval between health checks on an idle node. The monitor is polled once a second, so every fifth poll runs a
 check."""
-ASKED_S: Final = 10.0
+ACTIVE_AFTER_QUERY_S: Final = 10.0
 """For this long after a health query, checks run once a second."""
 
 # --- reports between nodes
@@ -18,40 +18,40 @@ REPORT_BYTES_MAX: Final = 64 * KIB
 """Larger health reports from a peer are ignored."""
 TEXT_CHARACTERS_MAX: Final = 500
 """Maximum length of the text of an alert or event. Longer texts are truncated."""
-REPORT_CONCERNS_MAX: Final = 50
+REPORT_ALERTS_MAX: Final = 50
 REPORT_EVENTS_MAX: Final = 64
 """Maximum number of events of one node in a health report. The next report continues from there."""
 REPORT_AGENTS_MAX: Final = 1_000
 
-REPORT_OLD_S: Final = 60.0
+REPORT_STALE_S: Final = 60.0
 """If a peer's health report does not change for this long, its health is considered unknown. Consecutive reports of a
 working node always differ."""
 
 # --- alert thresholds
-STARTING_MS: Final = 5_000
+STARTUP_GRACE_MS: Final = 5_000
 """For this long after startup, a node raises no alert for peers that it has never heard from."""
-CONNECTING_MS: Final = 30_000
+CONNECT_GRACE_MS: Final = 30_000
 """For this long after startup, a node records no event for peers that it has never heard from."""
-ELECTING_MS: Final = 3_000
+ELECTION_GRACE_MS: Final = 3_000
 """A node reports a missing leader to its peers only after this long, which is more than an election takes."""
-AGREED_MS: Final = 8_000
+PARTITION_CONFIRM_MS: Final = 8_000
 """How long a peer must be unresponsive before an alert says that other nodes can still reach it. By then, every node
 that cannot reach it has reported that."""
-LINK_BEHIND_MS: Final = 30_000
-LINK_OLD_MS: Final = 5_000
+LINK_LAG_MS_MAX: Final = 30_000
+LINK_SYNC_LAG_MS_MAX: Final = 5_000
 """Replication lag above which a link that is catching up after a partition raises an alert, until it is in sync."""
-LINK_STEADY_MS: Final = 10_000
+LINK_RESOLVE_DELAY_MS: Final = 10_000
 """A link alert is resolved only after it has been absent for this long, because links can flap."""
-COMES_BACK_MS: Final = 600_000
+RECURRENCE_WINDOW_MS: Final = 600_000
 """An alert that recurs within this time is shown as one intermittent incident."""
-AGENT_BEHIND_MS: Final = 30_000
-COVERAGE_LEAST: Final = 0.99
+AGENT_LAG_MS_MAX: Final = 30_000
+COVERAGE_MIN: Final = 0.99
 """Minimum fraction of a gateway's flows that the other gateways must have. Below this, some of its connections would
 not survive its failure."""
-COVERAGE_GROWS_MS: Final = 60_000
+COVERAGE_WARMUP_MS: Final = 60_000
 """Coverage is not checked for this long after an agent starts, because it has not written all of its flows yet."""
 LAG_ENTRIES_MAX: Final = 10_000
-STRAIN_S: Final = 12.0
+LOAD_WINDOW_S: Final = 12.0
 """How long a node must be continuously slow or lagging before an alert is raised."""
 SYNC_MS_MAX: Final = 100.0
 TICKS_SKIPPED_MAX: Final = 1.0

@@ -20,82 +20,82 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from rocinante.formats.health import Event, Level
+from rocinante.formats.health import ClusterEvent, HealthLevel
 from rocinante.server.monitoring import bounds
 
-_SAME_MS: Final = 10_000
+_DEDUPLICATION_WINDOW_MS: Final = 10_000
 """Identical events that several nodes report within this time are shown only once."""
-_WRITE_ANEW: Final = 1 << 32
+_FORCE_REWRITE: Final = 1 << 32
 """A line count above the limit, which forces the next write to rewrite the whole file."""
 
 
-class Told(NamedTuple):
+class EventBatch(NamedTuple):
     """A batch of events that is sent to peers in a health report."""
 
-    events: tuple[Event, ...] = ()
-    before: Mapping[int, int] = MappingProxyType({})
+    events: tuple[ClusterEvent, ...] = ()
+    previous_ms: Mapping[int, int] = MappingProxyType({})
     """For each node, the time of the event that precedes its first one in `events`."""
 
 
-NOTHING: Final = Told()
+EMPTY_BATCH: Final = EventBatch()
 
 
 class EventLog:
     """Stores the events of all nodes in memory and in a file. Thread-safe."""
 
-    def __init__(self, own: int) -> None:
-        self._own = own
+    def __init__(self, node_id: int) -> None:
+        self._node_id = node_id
         self._lock = threading.Lock()
-        self._events: dict[int, list[Event]] = {}
+        self._events: dict[int, list[ClusterEvent]] = {}
         """The events of each node, oldest first."""
-        self._has_begun = False
+        self._has_recorded = False
         """Whether this node has recorded an event since its process started."""
         self._file: Path | None = None
-        self._lines = 0
-        self._unwritten: list[Event] = []
+        self._line_count = 0
+        self._unwritten: list[ClusterEvent] = []
 
-    def keep_in(self, file: Path) -> None:
+    def attach_file(self, file: Path) -> None:
         """Loads the events that a previous run of this node saved in `file`, and saves new events there."""
         events, lines = read_events(file)
         with self._lock:
             for event in events:
                 self._add(event)
-            self._file, self._lines = file, _WRITE_ANEW if lines is None else lines
+            self._file, self._line_count = file, _FORCE_REWRITE if lines is None else lines
 
-    def happened(self, event: Event) -> Event:
+    def record(self, event: ClusterEvent) -> ClusterEvent:
         """Records an event of this node and returns it. If its timestamp is not later than that of the previous event,
         it is moved to the following millisecond."""
         with self._lock:
-            mine = self._events.get(self._own)
-            last_ms = mine[-1].at_ms if mine else 0
+            own_events = self._events.get(self._node_id)
+            last_ms = own_events[-1].at_ms if own_events else 0
             if event.at_ms <= last_ms:
                 event = replace(event, at_ms=last_ms + 1)
             self._add(event)
-            self._has_begun = True
+            self._has_recorded = True
         return event
 
-    def learn(self, told: Told) -> None:
+    def merge(self, batch: EventBatch) -> None:
         """Merges events from a peer's health report, skipping duplicates.
 
         A node's events are also skipped if an earlier one is missing; the peer sends that one once it learns what this
         node has. Until this run records its first event, peers may also supply events of this node's previous runs that
         were lost to a disk failure or power failure."""
         with self._lock:
-            last = {node: events[-1].at_ms for node, events in self._events.items() if events}
-            for event in told.events:
-                is_of_this_run = event.node == self._own and self._has_begun
-                if not is_of_this_run and told.before.get(event.node, 0) <= last.get(event.node, 0):
+            latest_ms = {node: events[-1].at_ms for node, events in self._events.items() if events}
+            for event in batch.events:
+                is_of_this_run = event.node == self._node_id and self._has_recorded
+                if not is_of_this_run and batch.previous_ms.get(event.node, 0) <= latest_ms.get(event.node, 0):
                     self._add(event)
 
-    def _add(self, event: Event) -> None:
-        known = self._events.setdefault(event.node, [])
-        if known and event.at_ms <= known[-1].at_ms:
+    def _add(self, event: ClusterEvent) -> None:
+        node_events = self._events.setdefault(event.node, [])
+        if node_events and event.at_ms <= node_events[-1].at_ms:
             return
-        known.append(event)
+        node_events.append(event)
         if self._file is not None:
             self._unwritten.append(event)
         if sum(map(len, self._events.values())) > bounds.EVENTS_MAX:
-            oldest = min((each for each in self._events.values() if each), key=lambda each: each[0].at_ms)
+            oldest = min((events for events in self._events.values() if events), key=lambda events: events[0].at_ms)
             del oldest[0]
 
     def drop_after(self, at_ms: int) -> None:
@@ -105,44 +105,45 @@ class EventLog:
             for events in self._events.values():
                 while events and events[-1].at_ms > at_ms:
                     events.pop()
-                    self._lines = _WRITE_ANEW
+                    self._line_count = _FORCE_REWRITE
 
-    def known(self) -> dict[int, int]:
+    def latest_timestamps(self) -> dict[int, int]:
         """Returns the timestamp of the latest stored event of each node."""
         with self._lock:
             return {node: events[-1].at_ms for node, events in self._events.items() if events}
 
-    def missing(self, known: Sequence[Mapping[int, int]]) -> Told:
+    def events_missing_from_peers(self, peer_latest: Sequence[Mapping[int, int]]) -> EventBatch:
         """Returns the next events that at least one peer is missing, oldest first for each node. `peer_latest` holds
         the latest timestamps that each peer has reported."""
-        found: list[Event] = []
-        before: dict[int, int] = {}
+        selected: list[ClusterEvent] = []
+        previous_ms: dict[int, int] = {}
         with self._lock:
-            for node, events in self._events.items() if known else ():
-                since_ms = min(each.get(node, 0) for each in known)
-                if not events or events[-1].at_ms <= since_ms or len(found) >= bounds.REPORT_EVENTS_MAX:
+            for node, events in self._events.items() if peer_latest else ():
+                since_ms = min(latest_ms.get(node, 0) for latest_ms in peer_latest)
+                if not events or events[-1].at_ms <= since_ms or len(selected) >= bounds.REPORT_EVENTS_MAX:
                     continue
                 first = bisect_left(events, since_ms + 1, key=lambda event: event.at_ms)
-                found += events[first : first + bounds.REPORT_EVENTS_MAX]
+                selected += events[first : first + bounds.REPORT_EVENTS_MAX]
                 if first:  # otherwise the earlier events were dropped and no node can send them
-                    before[node] = events[first - 1].at_ms
-        return Told(tuple(found), before)
+                    previous_ms[node] = events[first - 1].at_ms
+        return EventBatch(tuple(selected), previous_ms)
 
-    def since(self, since_ms: int) -> list[Event]:
+    def events_since(self, since_ms: int) -> list[ClusterEvent]:
         """Returns the events of all nodes since `since_ms`, oldest first."""
         with self._lock:
-            found = [event for events in self._events.values() for event in events if event.at_ms >= since_ms]
-        return sorted(found, key=lambda event: (event.at_ms, event.node))
+            selected = [event for events in self._events.values() for event in events if event.at_ms >= since_ms]
+        return sorted(selected, key=lambda event: (event.at_ms, event.node))
 
-    def last(self, kind: str) -> Event | None:
+    def latest_of_kind(self, kind: str) -> ClusterEvent | None:
         """Returns the latest event of the given kind from any node, or None."""
         with self._lock:
-            found = [
-                next((each for each in reversed(events) if each.kind == kind), None) for events in self._events.values()
+            candidates = [
+                next((event for event in reversed(events) if event.kind == kind), None)
+                for events in self._events.values()
             ]
-        return max((each for each in found if each is not None), key=lambda each: each.at_ms, default=None)
+        return max((event for event in candidates if event is not None), key=lambda event: event.at_ms, default=None)
 
-    def newest(self, node: int) -> Event | None:
+    def latest_of_node(self, node: int) -> ClusterEvent | None:
         with self._lock:
             events = self._events.get(node)
             return events[-1] if events else None
@@ -156,39 +157,44 @@ class EventLog:
 
         Raises OSError. After an error, the next call rewrites the whole file so that no event is missing."""
         with self._lock:
-            file, new = self._file, self._unwritten
+            file, new_events = self._file, self._unwritten
             self._unwritten = []
-            whole = self._lines + len(new) > bounds.EVENTS_FILE_LINES_MAX
-            written = [event for events in self._events.values() for event in events] if whole else new
-        if file is None or not written:
+            needs_rewrite = self._line_count + len(new_events) > bounds.EVENTS_FILE_LINES_MAX
+            events_to_write = (
+                [event for events in self._events.values() for event in events] if needs_rewrite else new_events
+            )
+        if file is None or not events_to_write:
             return
-        lines, self._lines = self._lines, _WRITE_ANEW  # forces a rewrite if this write fails
-        content = b"".join(event_line(event) for event in sorted(written, key=lambda event: event.at_ms))
-        if whole:
-            write_anew(file, content)
-            self._lines = len(written)
+        lines, self._line_count = self._line_count, _FORCE_REWRITE  # forces a rewrite if this write fails
+        content = b"".join(encode_event_line(event) for event in sorted(events_to_write, key=lambda event: event.at_ms))
+        if needs_rewrite:
+            replace_file(file, content)
+            self._line_count = len(events_to_write)
         else:
             descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-            with os.fdopen(descriptor, "ab") as appending:
-                appending.write(content)
-            self._lines = lines + len(written)
+            with os.fdopen(descriptor, "ab") as stream:
+                stream.write(content)
+            self._line_count = lines + len(events_to_write)
 
 
-def told_once(events: Iterable[Event]) -> list[Event]:
+def deduplicate_events(events: Iterable[ClusterEvent]) -> list[ClusterEvent]:
     """Removes duplicate events. If several nodes report the same event at about the same time, only the first report is
     kept."""
-    last: dict[tuple[str, Level, str, str], int] = {}
-    found = []
+    last_seen_ms: dict[tuple[str, HealthLevel, str, str], int] = {}
+    unique_events = []
     for event in events:
-        what = event.kind, event.level, event.subject, event.text
-        if event.at_ms - last.get(what, -_SAME_MS) < _SAME_MS and event.kind in _SEEN_BY_ALL:
+        identity = event.kind, event.level, event.subject, event.text
+        if (
+            event.at_ms - last_seen_ms.get(identity, -_DEDUPLICATION_WINDOW_MS) < _DEDUPLICATION_WINDOW_MS
+            and event.kind in _SHARED_EVENT_KINDS
+        ):
             continue
-        last[what] = event.at_ms
-        found.append(event)
-    return found
+        last_seen_ms[identity] = event.at_ms
+        unique_events.append(event)
+    return unique_events
 
 
-_SEEN_BY_ALL: Final = frozenset({"member-silent", "members"})
+_SHARED_EVENT_KINDS: Final = frozenset({"member-silent", "members"})
 """Kinds of events that are about other nodes and may therefore be reported by several nodes."""
 
 
@@ -197,59 +203,61 @@ _TIME_MS_MAX: Final = 1 << 48
 """Upper limit for a valid event timestamp (the year 10889)."""
 
 
-def event_line(event: Event) -> bytes:
+def encode_event_line(event: ClusterEvent) -> bytes:
     return json.dumps(asdict(event), ensure_ascii=True, separators=(",", ":")).encode() + b"\n"
 
 
-def write_anew(file: Path, content: bytes) -> None:
+def replace_file(file: Path, content: bytes) -> None:
     """Replaces the content of a file atomically, without syncing it. Raises OSError."""
     temporary = file.with_name(f".{file.name}")
     temporary.write_bytes(content)
     temporary.replace(file)
 
 
-def read_events(file: Path) -> tuple[list[Event], int | None]:
+def read_events(file: Path) -> tuple[list[ClusterEvent], int | None]:
     """Reads an event file and returns its events and its line count.
 
     The count is None if the last line is unterminated, in which case the file must not be appended to. A missing or
     unreadable file has no events."""
-    found: list[Event] = []
-    lines, line = 0, b"\n"
+    events: list[ClusterEvent] = []
+    line_count, line = 0, b"\n"
     try:
-        with file.open("rb") as reading:
-            for line in reading:
-                lines += 1
-                if event := _parsed(line):
-                    found.append(event)
+        with file.open("rb") as stream:
+            for line in stream:
+                line_count += 1
+                if event := _parse_event_line(line):
+                    events.append(event)
     except FileNotFoundError:
         pass
     except OSError as error:
         logger.warning("failed to read the event file: %s", error)
-    return found, lines if line.endswith(b"\n") else None
+    return events, line_count if line.endswith(b"\n") else None
 
 
-def _parsed(line: bytes) -> Event | None:
+def _parse_event_line(line: bytes) -> ClusterEvent | None:
     """Parses one line of an event file. Returns None if the line is corrupt."""
     if len(line) > bounds.EVENT_LINE_BYTES_MAX:
         return None
     try:
         item = json.loads(line)
-        words = {name: str(item[name]) for name in ("node_name", "kind", "subject", "text")}
-        event = Event(node=int(item["node"]), at_ms=int(item["at_ms"]), level=Level(item["level"]), **words)
+        text_fields = {name: str(item[name]) for name in ("node_name", "kind", "subject", "text")}
+        event = ClusterEvent(
+            node=int(item["node"]), at_ms=int(item["at_ms"]), level=HealthLevel(item["level"]), **text_fields
+        )
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return None
     return event if 0 < event.at_ms < _TIME_MS_MAX and 0 <= event.node < 1 << 64 else None
 
 
-class _Early(NamedTuple):
-    event: Event
+class _EarlyEvent(NamedTuple):
+    event: ClusterEvent
     wall_ms: int
     """When the event occurred, on this host's wall clock."""
     at_s: float | None = None
     """When the event occurred on the monotonic clock, or None if it is from a previous run of this node."""
 
 
-class EarlyEvents:
+class EarlyEventBuffer:
     """Buffers the events that this node records before it knows the cluster time. Thread-safe.
 
     Right after startup, the host clock may be wrong, and the time in the node's data is that of its last write before
@@ -259,34 +267,34 @@ class EarlyEvents:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._events: list[_Early] = []
+        self._events: list[_EarlyEvent] = []
         self._file: Path | None = None
         self.has_unwritten = False
 
-    def keep_in(self, file: Path) -> None:
+    def attach_file(self, file: Path) -> None:
         """Loads the events that previous runs left in `file`, and saves new events there."""
         events, _ = read_events(file)
         with self._lock:
-            self._events = [_Early(event, event.at_ms) for event in events]
+            self._events = [_EarlyEvent(event, event.at_ms) for event in events]
             self._file = file
 
-    def add(self, event: Event, at_s: float, wall_ms: int) -> None:
+    def add(self, event: ClusterEvent, at_s: float, wall_ms: int) -> None:
         """Buffers an event with the current monotonic and wall clock times. The oldest events are dropped when the
         buffer is full."""
         with self._lock:
-            self._events.append(_Early(event, wall_ms, at_s))
+            self._events.append(_EarlyEvent(event, wall_ms, at_s))
             del self._events[: -bounds.EARLY_EVENTS_MAX]
             self.has_unwritten = self._file is not None
 
     def __len__(self) -> int:
         return len(self._events)
 
-    def shown(self) -> list[Event]:
+    def list_events(self) -> list[ClusterEvent]:
         """Returns the buffered events in the order in which they occurred."""
         with self._lock:
             return [early.event for early in self._events]
 
-    def take(self, now_ms: int, now_s: float, began_s: float) -> list[Event]:
+    def drain(self, now_ms: int, now_s: float, start_s: float) -> list[ClusterEvent]:
         """Removes all buffered events and returns them with timestamps on the cluster clock, which currently reads
         `now_ms`.
 
@@ -295,9 +303,9 @@ class EarlyEvents:
         with self._lock:
             events, self._events = self._events, []
             self.has_unwritten = self._file is not None and bool(events)
-        began_ms = now_ms - int(1000 * (now_s - began_s))
+        start_ms = now_ms - int(1000 * (now_s - start_s))
         return [
-            replace(event, at_ms=min(wall_ms, began_ms) if at_s is None else now_ms - int(1000 * (now_s - at_s)))
+            replace(event, at_ms=min(wall_ms, start_ms) if at_s is None else now_ms - int(1000 * (now_s - at_s)))
             for event, wall_ms, at_s in events
         ]
 
@@ -309,6 +317,8 @@ class EarlyEvents:
         if file is None or not was_unwritten:
             return
         if events:
-            write_anew(file, b"".join(event_line(replace(event, at_ms=wall_ms)) for event, wall_ms, _ in events))
+            replace_file(
+                file, b"".join(encode_event_line(replace(event, at_ms=wall_ms)) for event, wall_ms, _ in events)
+            )
         else:
             file.unlink(missing_ok=True)

@@ -18,32 +18,39 @@ from typing import Any, Final, NamedTuple
 
 from rocinante import protocol_texts
 from rocinante.formats.agents import AgentState, AgentView
-from rocinante.formats.health import GROWN, Concern, Headline, Level, Maker, worst_first
+from rocinante.formats.health import (
+    BACKEND_GROWN,
+    Alert,
+    GrowthContributor,
+    HealthLevel,
+    HealthSummary,
+    sort_by_severity,
+)
 from rocinante.formats.links import LinkState, LinkView
 from rocinante.limits import LINK_SKEW_MS_MAX
 from rocinante.server.interfaces import NodeStatus, PeerView
 from rocinante.server.monitoring import bounds
 from rocinante.server.monitoring.alert_catalog import (
+    ALERT_DEFINITIONS,
+    MEMBER_SILENT,
     NO_LEADER,
-    PROBLEMS,
-    SILENT,
     STARTING,
-    alarm_concern,
-    concern,
-    end_of,
-    explained,
+    alert_from_alarm,
+    annotate_alerts,
+    create_alert,
+    format_resolved_text,
 )
-from rocinante.server.monitoring.anomalies import Grown
-from rocinante.server.monitoring.incidents import name_of
-from rocinante.server.monitoring.reports import Report
+from rocinante.server.monitoring.anomalies import BackendSurge
+from rocinante.server.monitoring.incidents import alert_key
+from rocinante.server.monitoring.reports import HealthReport
 from rocinante.version import __version__
 
 DISK_FAILED: Final = "disk-failed"
 """The kind of event that is recorded when a node exits because its disk has failed."""
-_WORDS: Final = {Level.BAD: "Critical", Level.WARN: "Warning", Level.UNKNOWN: "Health unknown"}
+_LEVEL_LABELS: Final = {HealthLevel.BAD: "Critical", HealthLevel.WARN: "Warning", HealthLevel.UNKNOWN: "Health unknown"}
 
 
-class Strain(NamedTuple):
+class SustainedLoad(NamedTuple):
     """The load that a node has sustained over the last few seconds."""
 
     sync_ms: float = 0.0
@@ -54,7 +61,7 @@ class Strain(NamedTuple):
     """Committed entries that this node has not applied yet."""
 
 
-class _Strained(NamedTuple):
+class _LoadSample(NamedTuple):
     """The load on a node between two health checks."""
 
     at_s: float
@@ -64,370 +71,410 @@ class _Strained(NamedTuple):
     """Total number of skipped ticks since the node started."""
 
 
-class Strains:
+class LoadWindow:
     """Computes a node's sustained load over a sliding window, so that a single slow second has no effect."""
 
     def __init__(self) -> None:
-        self._looks: deque[_Strained] = deque()
-        self.now = Strain()
+        self._samples: deque[_LoadSample] = deque()
+        self.current = SustainedLoad()
 
-    def add(self, at_s: float, found: Mapping[str, float], ticks_skipped: int) -> None:
-        looks = self._looks
-        looks.append(_Strained(at_s, found.get("sync_ms", 0.0), found["lag_entries"], ticks_skipped))
-        while len(looks) > 1 and at_s - looks[1].at_s >= bounds.STRAIN_S:
-            looks.popleft()
-        passed_s = at_s - looks[0].at_s
-        if passed_s >= bounds.STRAIN_S:
-            skipped = (ticks_skipped - looks[0].ticks_skipped) / passed_s
-            _, *later = looks  # the first sample covers the time before the window
-            self.now = Strain(min(each.sync_ms for each in later), skipped, min(each.lag_entries for each in later))
+    def add(self, at_s: float, metrics: Mapping[str, float], ticks_skipped: int) -> None:
+        samples = self._samples
+        samples.append(_LoadSample(at_s, metrics.get("sync_ms", 0.0), metrics["lag_entries"], ticks_skipped))
+        while len(samples) > 1 and at_s - samples[1].at_s >= bounds.LOAD_WINDOW_S:
+            samples.popleft()
+        elapsed_s = at_s - samples[0].at_s
+        if elapsed_s >= bounds.LOAD_WINDOW_S:
+            skipped = (ticks_skipped - samples[0].ticks_skipped) / elapsed_s
+            _, *in_window = samples  # the first sample covers the time before the window
+            self.current = SustainedLoad(
+                min(sample.sync_ms for sample in in_window), skipped, min(sample.lag_entries for sample in in_window)
+            )
 
 
-def own_concerns(
+def check_node(
     status: NodeStatus,
-    strain: Strain,
+    load: SustainedLoad,
     now_ms: int,
-    failed: Mapping[int, str] = MappingProxyType({}),
+    failure_messages: Mapping[int, str] = MappingProxyType({}),
     directory: str = "",
-) -> list[Concern]:
+) -> list[Alert]:
     """Returns the alerts that a node raises about itself and about the peers that it cannot reach. The node reports all
     of them to its peers.
 
     `failure_messages` holds the final message of each peer that exited because its disk failed. `directory` is a path
     on this node's data disk."""
     name = status.name
-    found = [alarm_concern(name, alarm, directory) for alarm in status.alarms]
+    alerts = [alert_from_alarm(name, alarm, directory) for alarm in status.alarms]
     if status.not_ready_reason in status.alarms:
-        return found  # the alarm already includes the remedy
+        return alerts  # the alarm already includes the remedy
     if status.role == "not_ready":
         reason = status.not_ready_reason or "not ready"
-        level = Level.WARN if reason.startswith(protocol_texts.STARTING) else Level.BAD
+        level = HealthLevel.WARN if reason.startswith(protocol_texts.STARTING) else HealthLevel.BAD
         advice = {"advice": "re-enable gRPC"} if reason == protocol_texts.GRPC_DISABLED else {}
         text = f"{name} is not participating in the cluster ({reason})"
-        return [concern("not-ready", name, text, level=level, **advice), *found]
+        return [create_alert("not-ready", name, text, level=level, **advice), *alerts]
     if not status.leader:
-        found.append(concern(NO_LEADER, name, f"{name} has no leader"))
+        alerts.append(create_alert(NO_LEADER, name, f"{name} has no leader"))
     elif status.awaits_first_read and not status.stall:
-        found.append(concern(STARTING, name, f"{name} has not served a read since it started"))
-    found += _slow(name, strain)
-    away = [peer for peer in status.peers if not (peer.connected or _is_unheard(status, peer))]
-    return found + [_silent(status, peer, now_ms, failed.get(peer.member.id, "")) for peer in away]
-
-
-def grown_concerns(grown: Iterable[Grown]) -> list[Concern]:
-    """Returns an alert for each backend that has many times more flows than in the previous hour."""
-    return [
-        concern(
-            GROWN,
-            each.backend,
-            f"{each.backend} has {each.times:.0f} times as many flows as in the previous hour (about {each.flows:,})"
-            + _made_by(each.makers),
-        )
-        for each in grown
+        alerts.append(create_alert(STARTING, name, f"{name} has not served a read since it started"))
+    alerts += _check_load(name, load)
+    unreachable_peers = [
+        peer for peer in status.peers if not (peer.connected or _is_awaiting_first_contact(status, peer))
+    ]
+    return alerts + [
+        _unresponsive_peer_alert(status, peer, now_ms, failure_messages.get(peer.member.id, ""))
+        for peer in unreachable_peers
     ]
 
 
-def _made_by(makers: Sequence[Maker]) -> str:
-    share = sum(each.share for each in makers)
-    return f"; {_listed(each.name for each in makers)} caused {100 * share:.0f} % of the increase" if makers else ""
+def check_surges(surges: Iterable[BackendSurge]) -> list[Alert]:
+    """Returns an alert for each backend that has many times more flows than in the previous hour."""
+    return [
+        create_alert(
+            BACKEND_GROWN,
+            surge.backend,
+            f"{surge.backend} has {surge.growth_factor:.0f} times as many flows as in the previous hour (about "
+            f"{surge.flows:,})" + _format_contributors(surge.contributors),
+        )
+        for surge in surges
+    ]
 
 
-def may_pass(concern: Concern, now_ms: int) -> bool:
+def _format_contributors(contributors: Sequence[GrowthContributor]) -> str:
+    share = sum(contributor.share for contributor in contributors)
+    return (
+        f"; {_join_names(contributor.name for contributor in contributors)} caused {100 * share:.0f} % of the increase"
+        if contributors
+        else ""
+    )
+
+
+def is_transient(alert: Alert, now_ms: int) -> bool:
     """Returns whether an alert is probably transient and should not be reported to the peers yet.
 
     This applies to a recent loss of the leader: a new one is usually elected before the peers read the report. A start
     time of 0 means that the node has just started and does not know it."""
-    return concern.kind == NO_LEADER and (not concern.since_ms or now_ms - concern.since_ms < bounds.ELECTING_MS)
+    return alert.kind == NO_LEADER and (not alert.since_ms or now_ms - alert.since_ms < bounds.ELECTION_GRACE_MS)
 
 
-def is_recordable(concern: Concern, uptime_ms: int) -> bool:
+def is_recordable(alert: Alert, uptime_ms: int) -> bool:
     """Returns whether one of a node's own alerts should be recorded in its event log.
 
     A backend surge is not, because it outlasts the leader that reports it. Neither is a normal startup, or a peer that
     a recently started node has never heard from, because the first connection can take many seconds on a busy host."""
-    is_connecting = concern.kind == SILENT and not concern.since_ms and uptime_ms < bounds.CONNECTING_MS
-    return concern.kind not in (GROWN, STARTING) and not is_connecting
+    is_connecting = alert.kind == MEMBER_SILENT and not alert.since_ms and uptime_ms < bounds.CONNECT_GRACE_MS
+    return alert.kind not in (BACKEND_GROWN, STARTING) and not is_connecting
 
 
-def _is_unheard(status: NodeStatus, peer: PeerView) -> bool:
+def _is_awaiting_first_contact(status: NodeStatus, peer: PeerView) -> bool:
     """Returns whether this node has just started and has not heard from `peer` yet, so the peer may still be
     healthy."""
-    return not peer.connected and peer.heard_ms < 0 and status.uptime_ms < bounds.STARTING_MS
+    return not peer.connected and peer.heard_ms < 0 and status.uptime_ms < bounds.STARTUP_GRACE_MS
 
 
-def _slow(name: str, strain: Strain) -> list[Concern]:
-    found = []
-    if strain.sync_ms > bounds.SYNC_MS_MAX:
-        text = f"{name} has a slow disk: a synced write takes {strain.sync_ms:.0f} ms"
-        found.append(concern("disk-slow", name, text))
-    if strain.ticks_skipped > bounds.TICKS_SKIPPED_MAX:
-        found.append(concern("processor-short", name, f"{name} is slow: it is not getting enough CPU time"))
-    if strain.lag_entries > bounds.LAG_ENTRIES_MAX:
-        found.append(concern("behind", name, f"{name} is {strain.lag_entries:,.0f} log entries behind"))
-    return found
+def _check_load(name: str, load: SustainedLoad) -> list[Alert]:
+    alerts = []
+    if load.sync_ms > bounds.SYNC_MS_MAX:
+        text = f"{name} has a slow disk: a synced write takes {load.sync_ms:.0f} ms"
+        alerts.append(create_alert("disk-slow", name, text))
+    if load.ticks_skipped > bounds.TICKS_SKIPPED_MAX:
+        alerts.append(create_alert("processor-short", name, f"{name} is slow: it is not getting enough CPU time"))
+    if load.lag_entries > bounds.LAG_ENTRIES_MAX:
+        alerts.append(create_alert("behind", name, f"{name} is {load.lag_entries:,.0f} log entries behind"))
+    return alerts
 
 
-def _silent(status: NodeStatus, peer: PeerView, now_ms: int, failed: str) -> Concern:
+def _unresponsive_peer_alert(status: NodeStatus, peer: PeerView, now_ms: int, failure_message: str) -> Alert:
     since_ms = now_ms - peer.heard_ms if peer.heard_ms >= 0 else 0
-    name, other = peer.member.name, dict[str, Any]()
-    text = failed or f"{name} is not responding{f': {peer.problem}' if peer.problem else ''}"
-    voters = [each for each in status.peers if not each.member.learner]
+    name, overrides = peer.member.name, dict[str, Any]()
+    text = failure_message or f"{name} is not responding{f': {peer.problem}' if peer.problem else ''}"
+    voters = [voter for voter in status.peers if not voter.member.learner]
     majority = (len(voters) + 1) // 2 + 1
-    left = 1 + sum(each.connected for each in voters)
-    if not (peer.member.learner or left > majority or len(voters) < 2):
-        other = {"level": Level.BAD, "runbook": "rocinanteonelossfromstandstill"}
-    if failed:
+    connected_voters = 1 + sum(voter.connected for voter in voters)
+    if not (peer.member.learner or connected_voters > majority or len(voters) < 2):
+        overrides = {"level": HealthLevel.BAD, "runbook": "rocinanteonelossfromstandstill"}
+    if failure_message:
         advice = "free up disk space or replace the disk, then start the node; it does not restart automatically"
-        other |= {"advice": advice, "runbook": "a-lost-node"}
-    return concern(SILENT, name, text, since_ms=since_ms, **other)
+        overrides |= {"advice": advice, "runbook": "a-lost-node"}
+    return create_alert(MEMBER_SILENT, name, text, since_ms=since_ms, **overrides)
 
 
-def link_concerns(links: Iterable[LinkView], now_ms: int, own: str = "DATACENTER") -> list[Concern]:
+def check_links(links: Iterable[LinkView], now_ms: int, local_datacenter: str = "DATACENTER") -> list[Alert]:
     """Returns the alerts about inbound and outbound replication on the links to other datacenters."""
-    found = []
+    alerts = []
     for link in links:
         name, since_ms = link.datacenter, now_ms - link.since_ms if link.since_ms else 0
         if link.state in (LinkState.DOWN, LinkState.REFUSED):
             text = f"replication from {name} is down: {link.problem or 'no response'}"
-            found.append(concern("link-down", name, text, since_ms=since_ms))
+            alerts.append(create_alert("link-down", name, text, since_ms=since_ms))
         elif link.state is LinkState.PAUSED:
-            found.append(concern("link-paused", name, f"replication from {name} is paused", since_ms=since_ms))
+            alerts.append(create_alert("link-paused", name, f"replication from {name} is paused", since_ms=since_ms))
         elif link.state is LinkState.STARTING:
-            found.append(concern("link-unknown", name, f"the state of replication from {name} is not known yet"))
-        elif link.state is LinkState.SYNCING and not _is_old(link.state, link.lag_ms):
-            found.append(concern("link-behind", name, f"the flows of {name} are being synchronized", since_ms=since_ms))
-        elif _is_old(link.state, link.lag_ms):
-            found.append(concern("link-behind", name, f"replication from {name} is lagging"))
+            alerts.append(create_alert("link-unknown", name, f"the state of replication from {name} is not known yet"))
+        elif link.state is LinkState.SYNCING and not _is_lagging(link.state, link.lag_ms):
+            alerts.append(
+                create_alert("link-behind", name, f"the flows of {name} are being synchronized", since_ms=since_ms)
+            )
+        elif _is_lagging(link.state, link.lag_ms):
+            alerts.append(create_alert("link-behind", name, f"replication from {name} is lagging"))
         if link.diverged:
-            found.append(concern("link-diverged", name, f"the local replica of {name} differs from its source"))
+            alerts.append(create_alert("link-diverged", name, f"the local replica of {name} differs from its source"))
         if abs(link.clock_skew_ms) > LINK_SKEW_MS_MAX:
             skew = f"{abs(link.clock_skew_ms) / 1000:.1f} s {'ahead of' if link.clock_skew_ms > 0 else 'behind'}"
-            found.append(concern("link-clock-skew", name, f"the clock of {name} is {skew} this cluster's"))
-        found += _outbound_concerns(link, own)
-    return found
+            alerts.append(create_alert("link-clock-skew", name, f"the clock of {name} is {skew} this cluster's"))
+        alerts += _check_outbound_link(link, local_datacenter)
+    return alerts
 
 
-def _outbound_concerns(link: LinkView, own: str) -> list[Concern]:
+def _check_outbound_link(link: LinkView, local_datacenter: str) -> list[Alert]:
     """Returns the alerts about a remote datacenter's replica of the local flows."""
-    name, found = link.datacenter, []
-    remote = f"rocinante -c {shlex.quote(link.endpoint)}" if link.endpoint else ""
+    name, alerts = link.datacenter, []
+    remote_cli = f"rocinante -c {shlex.quote(link.endpoint)}" if link.endpoint else ""
     if link.out_ahead:
         text = f"{name} has a newer replica of the local flows, which this datacenter is recovering"
-        found.append(concern("link-out-ahead", name, text))
+        alerts.append(create_alert("link-out-ahead", name, text))
     if link.out_state is LinkState.PAUSED:
-        resume = f"link resume {shlex.quote(own)}"
+        resume = f"link resume {shlex.quote(local_datacenter)}"
         # Behind a hub, the endpoint belongs to the hub, where the command would resume a different link.
-        command = f"{remote} {resume}" if remote and link.via == name else ""
+        command = f"{remote_cli} {resume}" if remote_cli and link.via == name else ""
         text, advice = f"replication to {name} is paused in that datacenter", f"run `rocinante {resume}` in {name}"
-        found.append(concern("link-out-paused", name, text, advice=advice, command=command))
+        alerts.append(create_alert("link-out-paused", name, text, advice=advice, command=command))
     elif link.out_state in (LinkState.DOWN, LinkState.REFUSED) and link.state is not link.out_state:
-        command = f"{remote} link list" if remote else ""
-        found.append(concern("link-out-down", name, f"replication to {name} is down", command=command))
-    elif _is_old(link.out_state, link.out_lag_ms):
+        command = f"{remote_cli} link list" if remote_cli else ""
+        alerts.append(create_alert("link-out-down", name, f"replication to {name} is down", command=command))
+    elif _is_lagging(link.out_state, link.out_lag_ms):
         is_down = not {link.state, link.out_state}.isdisjoint((LinkState.DOWN, LinkState.REFUSED))
-        remedy = {"advice": PROBLEMS["link-down"].advice, "runbook": PROBLEMS["link-down"].runbook} if is_down else {}
-        found.append(concern("link-out-behind", name, f"replication to {name} is lagging", **remedy))
-    return found
+        remedy = (
+            {"advice": ALERT_DEFINITIONS["link-down"].advice, "runbook": ALERT_DEFINITIONS["link-down"].runbook}
+            if is_down
+            else {}
+        )
+        alerts.append(create_alert("link-out-behind", name, f"replication to {name} is lagging", **remedy))
+    return alerts
 
 
-def _is_old(state: LinkState, lag_ms: int) -> bool:
+def _is_lagging(state: LinkState, lag_ms: int) -> bool:
     """Returns whether the replication lag of a working link exceeds the alert threshold."""
-    return lag_ms > (bounds.LINK_OLD_MS if state is LinkState.SYNCING else bounds.LINK_BEHIND_MS)
+    return lag_ms > (bounds.LINK_SYNC_LAG_MS_MAX if state is LinkState.SYNCING else bounds.LINK_LAG_MS_MAX)
 
 
-def agent_concerns(agents: Iterable[AgentView], heard_elsewhere: Iterable[int], now_ms: int) -> list[Concern]:
+def check_agents(agents: Iterable[AgentView], reporting_elsewhere: Iterable[int], now_ms: int) -> list[Alert]:
     """Returns the alerts about agents. `reporting_elsewhere` lists the agents that report to another node but not to
     this one."""
-    elsewhere = set(heard_elsewhere)
-    found = []
+    elsewhere = set(reporting_elsewhere)
+    alerts = []
     for agent in agents:
         name = f"{agent.kind} on {agent.host}{f' ({agent.place})' if agent.place else ''}"
         if agent.state is AgentState.SILENT:
             if agent.instance in elsewhere:
                 continue
             text = f"agent {name} has stopped reporting"
-            found.append(concern("agent-silent", name, text, since_ms=now_ms - agent.heard_ms))
+            alerts.append(create_alert("agent-silent", name, text, since_ms=now_ms - agent.heard_ms))
         elif agent.state is AgentState.NOT_READY:
             text = f"agent {name} is not ready: {agent.problem or 'no reason reported'}"
-            found.append(concern("agent-not-ready", name, text))
-        elif agent.lag_ms > bounds.AGENT_BEHIND_MS:
+            alerts.append(create_alert("agent-not-ready", name, text))
+        elif agent.lag_ms > bounds.AGENT_LAG_MS_MAX:
             text = f"the cluster is accepting writes from agent {name} too slowly or not at all"
-            found.append(concern("agent-behind", name, text))
-        elif _covers_too_little(agent):
+            alerts.append(create_alert("agent-behind", name, text))
+        elif _has_low_coverage(agent):
             text = f"only {(agent.coverage or 0) * 100:.1f} % of the flows of {agent.host} would survive a failover"
-            found.append(concern("agent-coverage", name, text))
-    return found
+            alerts.append(create_alert("agent-coverage", name, text))
+    return alerts
 
 
-def _covers_too_little(agent: AgentView) -> bool:
-    if agent.coverage is None or agent.up_ms < bounds.COVERAGE_GROWS_MS:
+def _has_low_coverage(agent: AgentView) -> bool:
+    if agent.coverage is None or agent.up_ms < bounds.COVERAGE_WARMUP_MS:
         return False
-    return agent.coverage < bounds.COVERAGE_LEAST
+    return agent.coverage < bounds.COVERAGE_MIN
 
 
-def together(
+def merge_alerts(
     status: NodeStatus,
-    own: Sequence[Concern],
-    around: Iterable[Concern],
-    told: Mapping[int, Report | None],
+    own_alerts: Sequence[Alert],
+    external_alerts: Iterable[Alert],
+    peer_reports: Mapping[int, HealthReport | None],
     now_ms: int,
-) -> tuple[Concern, ...]:
+) -> tuple[Alert, ...]:
     """Merges the alerts of all nodes into one list without duplicates, most severe first.
 
     `own_alerts` are this node's alerts, and `external_alerts` are those about links and agents. `peer_reports` holds
     the last report of each peer, or None for a peer that sends none."""
     peers = {peer.member.id: peer for peer in status.peers if peer.connected}
-    reports = {peer.member.name: told.get(identifier) for identifier, peer in peers.items()}
-    found = [each for each in own if each.kind not in (SILENT, NO_LEADER)]
-    found += _without_leader(status, reports)
-    found += _unreached(status, own, reports, now_ms)
+    reports = {peer.member.name: peer_reports.get(node_id) for node_id, peer in peers.items()}
+    alerts = [alert for alert in own_alerts if alert.kind not in (MEMBER_SILENT, NO_LEADER)]
+    alerts += _check_leader(status, reports)
+    alerts += _check_reachability(status, own_alerts, reports, now_ms)
     for report in reports.values():
         if report is not None:
-            found += [each for each in report.concerns if each.kind not in (SILENT, NO_LEADER)]
-    found += [_untold(peer) for identifier, peer in peers.items() if told.get(identifier) is None]
-    found += [_untold(peer) for peer in status.peers if _is_unheard(status, peer)]
-    found += around
-    once: dict[tuple[str, str, str], Concern] = {}
-    for each in found:
-        once.setdefault(name_of(each), each)
-    return worst_first(once.values())
+            alerts += [alert for alert in report.alerts if alert.kind not in (MEMBER_SILENT, NO_LEADER)]
+    alerts += [_missing_report_alert(peer) for node_id, peer in peers.items() if peer_reports.get(node_id) is None]
+    alerts += [_missing_report_alert(peer) for peer in status.peers if _is_awaiting_first_contact(status, peer)]
+    alerts += external_alerts
+    unique_alerts: dict[tuple[str, str, str], Alert] = {}
+    for alert in alerts:
+        unique_alerts.setdefault(alert_key(alert), alert)
+    return sort_by_severity(unique_alerts.values())
 
 
-def _without_leader(status: NodeStatus, reports: Mapping[str, Report | None]) -> list[Concern]:
+def _check_leader(status: NodeStatus, reports: Mapping[str, HealthReport | None]) -> list[Alert]:
     if status.role == "not_ready":
         return []
     if not status.leader and not any(peer.role == "leader" and peer.connected for peer in status.peers):
         text = f"there is no leader in term {status.term}; writes are blocked until one is elected"
-        return [concern(NO_LEADER, status.cluster, text)]
-    lost = [name for name, report in reports.items() if report and any(e.kind == NO_LEADER for e in report.concerns)]
-    names = [status.name, *lost] if not status.leader else lost
+        return [create_alert(NO_LEADER, status.cluster, text)]
+    leaderless = [
+        name for name, report in reports.items() if report and any(alert.kind == NO_LEADER for alert in report.alerts)
+    ]
+    names = [status.name, *leaderless] if not status.leader else leaderless
     advice = "the node is partitioned from the leader or rejected by it; check the logs of both"
-    other = {"advice": advice, "runbook": "rocinantenodewithoutleader"}
-    return [concern(NO_LEADER, name, f"{name} has no leader, although the cluster has one", **other) for name in names]
+    overrides = {"advice": advice, "runbook": "rocinantenodewithoutleader"}
+    return [
+        create_alert(NO_LEADER, name, f"{name} has no leader, although the cluster has one", **overrides)
+        for name in names
+    ]
 
 
-def _unreached(
-    status: NodeStatus, own: Sequence[Concern], reports: Mapping[str, Report | None], now_ms: int
-) -> list[Concern]:
+def _check_reachability(
+    status: NodeStatus, own_alerts: Sequence[Alert], reports: Mapping[str, HealthReport | None], now_ms: int
+) -> list[Alert]:
     """Returns an alert for each unresponsive node, stating whether it is unreachable from all nodes or only from
     some."""
     if status.role == "not_ready":
         return []  # a node that is not ready has closed its own connections
-    views = {status.name: own} | {name: report.concerns for name, report in reports.items() if report is not None}
-    missed: dict[str, dict[str, Concern]] = {}
-    for witness, concerns in views.items():
-        for each in concerns:
-            if each.kind == SILENT:
-                missed.setdefault(each.subject, {})[witness] = each
-    found = []
-    for subject, witnesses in missed.items():
-        worst = max(witnesses.values(), key=lambda each: each.level.rank)
-        reached_by = [name for name in views if name not in witnesses and name != subject]
-        if reached_by and worst.since_ms < now_ms - bounds.AGREED_MS:
-            text = f"{subject} is unreachable from {_listed(witnesses)}, but reachable from {_listed(reached_by)}"
-            worst = replace(worst, text=text, level=Level.WARN, advice="check the network between these nodes")
-        found.append(worst)
-    return found
+    alerts_by_node = {status.name: own_alerts} | {
+        name: report.alerts for name, report in reports.items() if report is not None
+    }
+    reports_by_subject: dict[str, dict[str, Alert]] = {}
+    for observer, alerts in alerts_by_node.items():
+        for alert in alerts:
+            if alert.kind == MEMBER_SILENT:
+                reports_by_subject.setdefault(alert.subject, {})[observer] = alert
+    merged = []
+    for subject, observers in reports_by_subject.items():
+        worst = max(observers.values(), key=lambda alert: alert.level.rank)
+        reachable_from = [name for name in alerts_by_node if name not in observers and name != subject]
+        if reachable_from and worst.since_ms < now_ms - bounds.PARTITION_CONFIRM_MS:
+            text = (
+                f"{subject} is unreachable from {_join_names(observers)}, but reachable from "
+                f"{_join_names(reachable_from)}"
+            )
+            worst = replace(worst, text=text, level=HealthLevel.WARN, advice="check the network between these nodes")
+        merged.append(worst)
+    return merged
 
 
-def _untold(peer: PeerView) -> Concern:
+def _missing_report_alert(peer: PeerView) -> Alert:
     """Returns the alert for a peer that sends no health report but is not known to be down."""
     name = peer.member.name
     if peer.role == "not_ready":
-        return concern("not-ready", name, f"{name} is not participating in the cluster", advice="check the node's log")
+        return create_alert(
+            "not-ready", name, f"{name} is not participating in the cluster", advice="check the node's log"
+        )
     if peer.version in {"", __version__}:  # its first report arrives shortly after it starts
-        return concern("untold", name, f"{name} has not reported its health yet", advice="wait for its first report")
+        return create_alert(
+            "untold", name, f"{name} has not reported its health yet", advice="wait for its first report"
+        )
     text = f"{name} runs version {peer.version}, which does not report its alarms to other nodes"
     advice = "check the node's own web UI, and finish the upgrade"
-    return concern("untold", name, text, advice=advice, runbook="rocinanteversionsdiffer")
+    return create_alert("untold", name, text, advice=advice, runbook="rocinanteversionsdiffer")
 
 
-def outdated(name: str, report: Report) -> Report:
+def mark_report_stale(name: str, report: HealthReport) -> HealthReport:
     """Returns the last report of a connected peer that has stopped updating it, with an alert added and the metrics
     removed."""
-    silent = concern("untold", name, f"{name} has stopped reporting its health")
-    return replace(report, concerns=(silent, *report.concerns), figures=())
+    stale_alert = create_alert("untold", name, f"{name} has stopped reporting its health")
+    return replace(report, alerts=(stale_alert, *report.alerts), metrics=())
 
 
-def headline(status: NodeStatus, concerns: tuple[Concern, ...]) -> Headline:
+def build_health_summary(status: NodeStatus, alerts: tuple[Alert, ...]) -> HealthSummary:
     """Builds the one-line health summary, including the impact on users. `alerts` must be sorted most severe first."""
     connected = f"{1 + sum(peer.connected for peer in status.peers)} of {1 + len(status.peers)} nodes connected"
     leader = status.leader_member()
     state = f"{leader.name} is the leader in term {status.term}, {connected}." if leader else f"{connected}."
-    if not concerns:
-        return Headline(Level.GOOD, f"Healthy: {state}", (), state)
-    worst, *others = concerns = explained(concerns, status)
-    more = f" (and {len(others)} more)" if others else ""
-    text = f"{_WORDS[worst.level]}: {worst.text}{more}. {worst.effect} {state}"
-    return Headline(worst.level, text, concerns, state)
+    if not alerts:
+        return HealthSummary(HealthLevel.GOOD, f"Healthy: {state}", (), state)
+    worst, *others = alerts = annotate_alerts(alerts, status)
+    suffix = f" (and {len(others)} more)" if others else ""
+    text = f"{_LEVEL_LABELS[worst.level]}: {worst.text}{suffix}. {worst.effect} {state}"
+    return HealthSummary(worst.level, text, alerts, state)
 
 
-def _listed(names: Iterable[str]) -> str:
+def _join_names(names: Iterable[str]) -> str:
     *first, last = names
     return f"{', '.join(first)} and {last}" if first else last
 
 
-STEADY_MS: Final = dict.fromkeys(
-    ("link-down", "link-behind", "link-out-down", "link-out-behind", "link-clock-skew"), bounds.LINK_STEADY_MS
+RESOLVE_DELAY_MS: Final = dict.fromkeys(
+    ("link-down", "link-behind", "link-out-down", "link-out-behind", "link-clock-skew"), bounds.LINK_RESOLVE_DELAY_MS
 )
 """How long an alert must be absent before it is resolved, by kind. Other kinds are resolved immediately."""
 
 
-class Change(NamedTuple):
+class AlertTransition(NamedTuple):
     """The start or the resolution of an alert, with the level and text of the event to record."""
-    concern: Concern
-    level: Level
+
+    alert: Alert
+    level: HealthLevel
     text: str
 
 
-class Tracker:
+class AlertTracker:
     """Tracks when the alerts of one set start and when they are resolved. Owned by one thread; only `with_start_time`
     and `held_alerts` may be called from other threads."""
 
     def __init__(self) -> None:
-        self._lasting: dict[tuple[str, str, str], Concern] = {}
+        self._active: dict[tuple[str, str, str], Alert] = {}
         self._seen_ms: dict[tuple[str, str, str], int] = {}
         """When each active alert was last seen."""
 
-    def look(self, concerns: Iterable[Concern], now_ms: int) -> list[Change]:
+    def update(self, alerts: Iterable[Alert], now_ms: int) -> list[AlertTransition]:
         """Updates the set of active alerts and returns those that started or were resolved since the last call. Alerts
         at level `unknown` produce no transitions."""
-        now = {name_of(each): each for each in concerns if each.level is not Level.UNKNOWN}
-        before = self._lasting
-        self._seen_ms |= dict.fromkeys(now, now_ms)
-        now |= {name: each for name, each in before.items() if name not in now and self._is_held(name, now_ms)}
-        self._seen_ms = {name: self._seen_ms[name] for name in now}
-        self._lasting = {
-            name: replace(each, since_ms=before[name].since_ms if name in before else each.since_ms or now_ms)
-            for name, each in now.items()
+        current = {alert_key(alert): alert for alert in alerts if alert.level is not HealthLevel.UNKNOWN}
+        previous = self._active
+        self._seen_ms |= dict.fromkeys(current, now_ms)
+        current |= {key: alert for key, alert in previous.items() if key not in current and self._is_held(key, now_ms)}
+        self._seen_ms = {key: self._seen_ms[key] for key in current}
+        self._active = {
+            key: replace(alert, since_ms=previous[key].since_ms if key in previous else alert.since_ms or now_ms)
+            for key, alert in current.items()
         }
-        begun = [Change(each, each.level, each.text) for name, each in now.items() if name not in before]
-        ended = [Change(each, Level.GOOD, end_of(each)) for name, each in before.items() if name not in now]
-        return ended + begun
+        started = [
+            AlertTransition(alert, alert.level, alert.text) for key, alert in current.items() if key not in previous
+        ]
+        resolved = [
+            AlertTransition(alert, HealthLevel.GOOD, format_resolved_text(alert))
+            for key, alert in previous.items()
+            if key not in current
+        ]
+        return resolved + started
 
-    def _is_held(self, name: tuple[str, str, str], now_ms: int) -> bool:
-        return now_ms - self._seen_ms[name] < STEADY_MS.get(name[0], 0)
+    def _is_held(self, key: tuple[str, str, str], now_ms: int) -> bool:
+        return now_ms - self._seen_ms[key] < RESOLVE_DELAY_MS.get(key[0], 0)
 
-    def held(self, found: Iterable[Concern]) -> list[Concern]:
+    def held_alerts(self, current: Iterable[Alert]) -> list[Alert]:
         """Returns the alerts that are absent from `current` but whose resolve delay has not passed yet. Thread-safe."""
-        names = set(map(name_of, found))
-        held = [each for name, each in self._lasting.items() if name not in names and name[0] in STEADY_MS]
-        return [replace(each, text=f"{each.text} (cleared a moment ago)") for each in held]
+        current_keys = set(map(alert_key, current))
+        held_alerts = [
+            alert for key, alert in self._active.items() if key not in current_keys and key[0] in RESOLVE_DELAY_MS
+        ]
+        return [replace(alert, text=f"{alert.text} (cleared a moment ago)") for alert in held_alerts]
 
-    def move(self, by_ms: int) -> None:
+    def shift_timestamps(self, by_ms: int) -> None:
         """Shifts all stored timestamps after the clock was stepped by `by_ms`, so that alert durations are
         preserved."""
-        self._lasting = {name: replace(each, since_ms=each.since_ms + by_ms) for name, each in self._lasting.items()}
-        self._seen_ms = {name: at_ms + by_ms for name, at_ms in self._seen_ms.items()}
+        self._active = {key: replace(alert, since_ms=alert.since_ms + by_ms) for key, alert in self._active.items()}
+        self._seen_ms = {key: at_ms + by_ms for key, at_ms in self._seen_ms.items()}
 
     @property
-    def lasting(self) -> tuple[Concern, ...]:
-        return tuple(self._lasting.values())
+    def active_alerts(self) -> tuple[Alert, ...]:
+        return tuple(self._active.values())
 
-    def with_since(self, concern: Concern) -> Concern:
+    def with_start_time(self, alert: Alert) -> Alert:
         """Returns the alert with the earliest start time that this node knows. For example, a new leader has only just
         tried a link that may have been down for much longer."""
-        lasting = self._lasting.get(name_of(concern))
-        if lasting is None or 0 < concern.since_ms <= lasting.since_ms:
-            return concern
-        return replace(concern, since_ms=lasting.since_ms)
+        tracked = self._active.get(alert_key(alert))
+        if tracked is None or 0 < alert.since_ms <= tracked.since_ms:
+            return alert
+        return replace(alert, since_ms=tracked.since_ms)

@@ -19,385 +19,421 @@ from typing import Final
 
 from rocinante.formats.agents import AgentState
 from rocinante.formats.health import (
-    BUSIEST,
-    OF_FLOWS,
-    ChangesView,
-    Concern,
-    Event,
-    Headline,
+    BUSIEST_BACKEND,
+    FLOW_DATA_KINDS,
+    Alert,
+    AnomaliesView,
+    ClusterEvent,
+    HealthLevel,
+    HealthSummary,
     Incident,
-    Level,
-    Series,
+    MetricSeries,
     TrafficView,
-    figures_view,
+    metrics_by_name,
 )
 from rocinante.formats.links import LinkState, LinkView
-from rocinante.runtime_env import REAL, Surroundings
+from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import NodePort, NodeStatus
 from rocinante.server.monitoring import bounds
-from rocinante.server.monitoring.alert_catalog import concern
-from rocinante.server.monitoring.anomalies import Changes, Grown
-from rocinante.server.monitoring.event_log import EarlyEvents, EventLog, told_once, write_anew
+from rocinante.server.monitoring.alert_catalog import create_alert
+from rocinante.server.monitoring.anomalies import AnomalyDetector, BackendSurge
+from rocinante.server.monitoring.event_log import EarlyEventBuffer, EventLog, deduplicate_events, replace_file
 from rocinante.server.monitoring.health_checks import (
     DISK_FAILED,
-    Strains,
-    Tracker,
-    agent_concerns,
-    grown_concerns,
-    headline,
+    AlertTracker,
+    LoadWindow,
+    build_health_summary,
+    check_agents,
+    check_links,
+    check_node,
+    check_surges,
     is_recordable,
-    link_concerns,
-    may_pass,
-    outdated,
-    own_concerns,
-    together,
+    is_transient,
+    mark_report_stale,
+    merge_alerts,
 )
-from rocinante.server.monitoring.incidents import Incidents
-from rocinante.server.monitoring.reports import Report, cut, decode_report, encode_report
-from rocinante.server.monitoring.stats import Counts, Latencies, Meter, in_order
-from rocinante.server.monitoring.stats_history import History
-from rocinante.server.monitoring.top_talkers import Traffic
+from rocinante.server.monitoring.incidents import IncidentTimeline
+from rocinante.server.monitoring.reports import HealthReport, decode_report, encode_report, truncate_text
+from rocinante.server.monitoring.stats import NodeCounters, NodeMetricsCollector, WriteLatencySampler, to_metric_tuple
+from rocinante.server.monitoring.stats_history import MetricsHistory
+from rocinante.server.monitoring.top_talkers import TrafficSampler
 from rocinante.version import __version__
 
 logger = logging.getLogger(__name__)
-_OF_STATE: Final = frozenset({"link-down", "link-paused"})
+_LINK_OUTAGE_KINDS: Final = frozenset({"link-down", "link-paused"})
 _EVENTS_FILE: Final = "events.jsonl"
-_EARLY_FILE: Final = "early-events.jsonl"
+_EARLY_EVENTS_FILE: Final = "early-events.jsonl"
 _HISTORY_FILE: Final = "history"
 
 
-class Monitor:
+class ClusterMonitor:
     """Collects a node's metrics, evaluates alerts, records events, and exchanges health reports with the peers."""
 
     def __init__(
         self,
         node: NodePort,
-        own: int,
-        counts: Callable[[], Counts] = Counts,
-        around: Surroundings = REAL,
+        node_id: int,
+        counts: Callable[[], NodeCounters] = NodeCounters,
+        env: RuntimeEnv = SYSTEM_ENV,
         cluster_ms: Callable[[], int] | None = None,
     ) -> None:
         """Creates a monitor. `cluster_ms` returns the cluster time, or 0 until this node knows it. By default, the time
         is always known."""
         self._node = node
         self._cluster_ms = cluster_ms or node.now_ms
-        self._own = own
+        self._node_id = node_id
         self._counts = counts
-        self._around = around
-        self.latencies = Latencies(around.monotonic)
-        self._meter = Meter(around.monotonic, self.latencies)
-        self._meter.measures_process = around is REAL
-        self._events, self._early = EventLog(own), EarlyEvents()
-        self._history = History()
-        self._traffic = Traffic(node.state, node.now_ms, around.monotonic)
-        self._changes = Changes(self._traffic, around.monotonic)
-        self._own_tracker, self._around_tracker = Tracker(), Tracker()
-        self._notes: deque[tuple[str, Level, str]] = deque()
+        self._env = env
+        self.latencies = WriteLatencySampler(env.monotonic)
+        self._collector = NodeMetricsCollector(env.monotonic, self.latencies)
+        self._collector.measures_process = env is SYSTEM_ENV
+        self._events, self._early_events = EventLog(node_id), EarlyEventBuffer()
+        self._history = MetricsHistory()
+        self._traffic = TrafficSampler(node.state, node.now_ms, env.monotonic)
+        self._anomalies = AnomalyDetector(self._traffic, env.monotonic)
+        self._own_tracker, self._external_tracker = AlertTracker(), AlertTracker()
+        self._queued_events: deque[tuple[str, HealthLevel, str]] = deque()
         """Events queued by other threads, which the next check records."""
-        self._told_events: dict[bool, tuple[object, Sequence[Event], Incidents]] = {}
+        self._timeline_cache: dict[bool, tuple[object, Sequence[ClusterEvent], IncidentTimeline]] = {}
         """Cached result of `_get_timeline`, with a key that identifies the events it was built from."""
-        self._strain = Strains()
-        self._figures: tuple[float, ...] = ()
-        self._decoded: dict[int, tuple[bytes, Report | None, float]] = {}
+        self._load_window = LoadWindow()
+        self._metrics: tuple[float, ...] = ()
+        self._report_cache: dict[int, tuple[bytes, HealthReport | None, float]] = {}
         """The last report of each peer, encoded and decoded, and the time at which it arrived."""
-        self._gone: dict[int, bytes] = {}
+        self._final_reports: dict[int, bytes] = {}
         """The last report of each disconnected peer."""
-        self._last: NodeStatus | None = None
-        self._looked_at = 0, 0.0
+        self._last_status: NodeStatus | None = None
+        self._last_check_at = 0, 0.0
         """This node's time and the monotonic time at the last check."""
-        self._signs: object = None
-        self._asked_s = -math.inf
+        self._fingerprint: object = None
+        self._last_query_s = -math.inf
         """Time of the last health query."""
-        self._serves_watched = False
+        self._is_peer_watched = False
         """Whether the web UI of another node is being viewed."""
-        self._unsent = 0
+        self._failed_snapshots = 0
         self._directory: Path | None = None
-        self._began_s = self._saved_at = around.monotonic()
-        self._saving = threading.Lock()
+        self._start_s = self._saved_at = env.monotonic()
+        self._save_lock = threading.Lock()
         self.report = b""
         """The encoded health report for the peers, as of the last check."""
 
     # --- lifecycle
 
-    def keep_in(self, directory: Path) -> None:
+    def attach_directory(self, directory: Path) -> None:
         """Loads the events and metrics history that a previous run saved in `directory`, and saves them there from now
         on. Must be called before the first check."""
         try:
             directory.mkdir(mode=0o700, exist_ok=True)
         except OSError as error:
-            logger.warning("cannot create the monitoring directory; events and metrics history are kept in memory only: %s", error)
+            logger.warning(
+                "cannot create the monitoring directory; events and metrics history are kept in memory only: %s", error
+            )
             return
-        self._directory = self._meter.directory = directory
-        self._events.keep_in(directory / _EVENTS_FILE)
-        self._early.keep_in(directory / _EARLY_FILE)
-        self._history.read(directory / _HISTORY_FILE)
+        self._directory = self._collector.directory = directory
+        self._events.attach_file(directory / _EVENTS_FILE)
+        self._early_events.attach_file(directory / _EARLY_EVENTS_FILE)
+        self._history.load(directory / _HISTORY_FILE)
 
-    def begin(self) -> None:
+    def record_start(self) -> None:
         name = self._node.status().name
-        mine = [event for event in self._events.since(0) if event.node == self._own] + self._early.shown()
+        own_events = [
+            event for event in self._events.events_since(0) if event.node == self._node_id
+        ] + self._early_events.list_events()
         text = f"{name} started (version {__version__})"
-        if mine and mine[-1].kind != "stopped":
-            self._happened("started", Level.WARN, f"{text} after an unclean shutdown")
+        if own_events and own_events[-1].kind != "stopped":
+            self._record_event("started", HealthLevel.WARN, f"{text} after an unclean shutdown")
         else:
-            self._happened("started", Level.INFO, text)
+            self._record_event("started", HealthLevel.INFO, text)
 
-    def end(self) -> None:
+    def record_stop(self) -> None:
         """Records a clean shutdown of the node. Blocks until the files have been written."""
-        self._take_notes()
-        self._happened("stopped", Level.INFO, f"{self._node.status().name} stopped")
+        self._record_queued_events()
+        self._record_event("stopped", HealthLevel.INFO, f"{self._node.status().name} stopped")
         self.save(with_history=True)
 
-    def fail(self, error: str) -> None:
+    def record_disk_failure(self, error: str) -> None:
         """Records that this node is exiting because its disk has failed, and includes that in the next report to the
         peers."""
         status = self._node.status()
         text = f"{status.name} has exited because its disk failed ({error})"
-        self._happened(DISK_FAILED, Level.BAD, text)
-        self._settle(self._time_ms() or self._node.now_ms())  # last chance to timestamp them
-        told = {peer: report for peer, report in self._told(status).items() if report is not None}
-        ended = concern("not-ready", status.name, text, level=Level.BAD)
-        self._prepare([ended], told or {self._own: Report()})  # assume that peers without a report have no events
+        self._record_event(DISK_FAILED, HealthLevel.BAD, text)
+        self._flush_early_events(self._estimate_cluster_ms() or self._node.now_ms())  # last chance to timestamp them
+        peer_reports = {peer: report for peer, report in self._get_peer_reports(status).items() if report is not None}
+        failure_alert = create_alert("not-ready", status.name, text, level=HealthLevel.BAD)
+        # Assume that peers without a report have no events.
+        self._build_report([failure_alert], peer_reports or {self._node_id: HealthReport()})
 
-    def note(self, kind: str, text: str, level: Level = Level.INFO) -> None:
+    def queue_event(self, kind: str, text: str, level: HealthLevel = HealthLevel.INFO) -> None:
         """Queues an event of this node for recording. Thread-safe and very cheap."""
-        self._notes.append((kind, level, text))
+        self._queued_events.append((kind, level, text))
 
     # --- periodic checks
 
-    def look_if_due(self, signs: object) -> None:
+    def run_checks_if_due(self, fingerprint: object) -> None:
         """Runs the health checks if `fingerprint` has changed or there was a recent health query. Otherwise they run
         only occasionally, so that an idle node uses almost no CPU.
 
         `fingerprint` covers the node's role, leader, peers and alarms."""
-        now_s = self._around.monotonic()
-        is_awaited = self._is_watched or self._serves_watched or self._notes or self._early
-        if signs != self._signs or is_awaited or now_s - self._looked_at[1] >= bounds.LOOK_S:
-            self._signs = signs
-            self.look()
+        now_s = self._env.monotonic()
+        is_active = self._is_watched or self._is_peer_watched or self._queued_events or self._early_events
+        if (
+            fingerprint != self._fingerprint
+            or is_active
+            or now_s - self._last_check_at[1] >= bounds.IDLE_CHECK_INTERVAL_S
+        ):
+            self._fingerprint = fingerprint
+            self.run_checks()
 
     @property
     def _is_watched(self) -> bool:
-        return self._around.monotonic() - self._asked_s < bounds.ASKED_S
+        return self._env.monotonic() - self._last_query_s < bounds.ACTIVE_AFTER_QUERY_S
 
-    def look(self) -> None:
+    def run_checks(self) -> None:
         """Collects metrics, evaluates alerts, records events, and prepares the report for the peers. Logs errors
         instead of raising them."""
         try:
-            self._look()
+            self._run_checks()
         except Exception:  # the caller has other work to do, such as expiring leases
             logger.exception("health check failed with an unexpected error")
 
-    def _look(self) -> None:
-        status, now_ms = self._node.status(), self._now_ms()
+    def _run_checks(self) -> None:
+        status, now_ms = self._node.status(), self._read_clock_ms()
         links = self._node.links.views()
         counts = self._counts()
-        found = self._meter.look(status, counts, links)
-        self._figures = in_order(found)
-        self._strain.add(self._looked_at[1], found, counts.ticks_skipped)
-        self._hear_last_words(status)
-        told = self._told(status)
-        self._serves_watched = any(report.watched for report in told.values() if report is not None)
-        self._keep(told)
+        metrics = self._collector.collect(status, counts, links)
+        self._metrics = to_metric_tuple(metrics)
+        self._load_window.add(self._last_check_at[1], metrics, counts.ticks_skipped)
+        self._merge_final_reports(status)
+        peer_reports = self._get_peer_reports(status)
+        self._is_peer_watched = any(report.watched for report in peer_reports.values() if report is not None)
+        self._store_reports(peer_reports)
         if self._node.state.time_corrections and self._cluster_ms():
             self._events.drop_after(now_ms + bounds.EVENT_AHEAD_MS_MAX)
-        self._take_notes()
-        self._compare(status, counts)
-        own = self._own_concerns(status, now_ms)
-        self._track(status, own, now_ms)
-        self._traffic.forget()
-        busiest = self._changes.look(status.flows, self._last_busiest)
+        self._record_queued_events()
+        self._record_status_changes(status, counts)
+        own_alerts = self._evaluate_own_alerts(status, now_ms)
+        self._track_alerts(status, own_alerts, now_ms)
+        self._traffic.evict_idle_samples()
+        busiest = self._anomalies.check_if_due(status.flows, self._last_busiest)
         if busiest and status.leader == status.id:
             name, text = busiest
-            self._happened(BUSIEST, Level.INFO, text, name)
-        self._prepare(own, told)
+            self._record_event(BUSIEST_BACKEND, HealthLevel.INFO, text, name)
+        self._build_report(own_alerts, peer_reports)
         self._save_if_due()
 
-    def _now_ms(self) -> int:
+    def _read_clock_ms(self) -> int:
         """Returns this node's time. If the clock was stepped since the last check, shifts the start times of alerts so
         that their durations are preserved."""
-        now_ms, now_s = self._node.now_ms(), self._around.monotonic()
-        before_ms, before_s = self._looked_at
+        now_ms, now_s = self._node.now_ms(), self._env.monotonic()
+        before_ms, before_s = self._last_check_at
         jump_ms = now_ms - before_ms - int(1000 * (now_s - before_s))
         if before_ms and abs(jump_ms) > bounds.CLOCK_JUMP_MS:
-            self._own_tracker.move(jump_ms)
-            self._around_tracker.move(jump_ms)
-        self._looked_at = now_ms, now_s
+            self._own_tracker.shift_timestamps(jump_ms)
+            self._external_tracker.shift_timestamps(jump_ms)
+        self._last_check_at = now_ms, now_s
         return now_ms
 
-    def _told(self, status: NodeStatus) -> dict[int, Report | None]:
+    def _get_peer_reports(self, status: NodeStatus) -> dict[int, HealthReport | None]:
         """Returns the last health report of each connected peer, or None for a peer without a usable report."""
-        found, now_s = {}, self._around.monotonic()
+        reports, now_s = {}, self._env.monotonic()
         for peer in status.peers:
             if not peer.connected:
-                self._decoded.pop(peer.member.id, None)
+                self._report_cache.pop(peer.member.id, None)
                 continue
-            known = self._decoded.get(peer.member.id)
-            if known is None or known[0] != peer.report:
-                known = self._decoded[peer.member.id] = peer.report, decode_report(peer.report), now_s
-            _, report, came_s = known
-            is_old = peer.is_report_overdue or now_s - came_s > bounds.REPORT_OLD_S
-            found[peer.member.id] = outdated(peer.member.name, report) if is_old and report else report
-        return found
+            cached = self._report_cache.get(peer.member.id)
+            if cached is None or cached[0] != peer.report:
+                cached = self._report_cache[peer.member.id] = peer.report, decode_report(peer.report), now_s
+            _, report, received_s = cached
+            is_stale = peer.is_report_overdue or now_s - received_s > bounds.REPORT_STALE_S
+            reports[peer.member.id] = mark_report_stale(peer.member.name, report) if is_stale and report else report
+        return reports
 
-    def _hear_last_words(self, status: NodeStatus) -> None:
+    def _merge_final_reports(self, status: NodeStatus) -> None:
         """Merges the events from the final report of each disconnected peer, because they may explain why it went
         away."""
         for peer in status.peers:
             if peer.connected:
-                self._gone.pop(peer.member.id, None)
-            elif peer.report != self._gone.get(peer.member.id, b""):
-                self._gone[peer.member.id] = peer.report
+                self._final_reports.pop(peer.member.id, None)
+            elif peer.report != self._final_reports.get(peer.member.id, b""):
+                self._final_reports[peer.member.id] = peer.report
                 if report := decode_report(peer.report):
-                    self._events.learn(report.told)
+                    self._events.merge(report.event_batch)
 
-    def _keep(self, told: Mapping[int, Report | None]) -> None:
+    def _store_reports(self, peer_reports: Mapping[int, HealthReport | None]) -> None:
         """Stores the events from the peers' reports and, once the cluster time is known, the metrics of all nodes."""
-        reports = {peer: report for peer, report in told.items() if report is not None}
+        reports = {peer: report for peer, report in peer_reports.items() if report is not None}
         for report in reports.values():
-            self._events.learn(report.told)
-        now_ms = self._time_ms()
+            self._events.merge(report.event_batch)
+        now_ms = self._estimate_cluster_ms()
         if not now_ms:
             return
-        self._history.add(self._own, now_ms, self._figures)
+        self._history.add(self._node_id, now_ms, self._metrics)
         for peer, report in reports.items():
-            self._history.add(peer, now_ms, report.figures)
-        if self._early and not self._lacks_own(reports.values()):
-            self._settle(now_ms)
+            self._history.add(peer, now_ms, report.metrics)
+        if self._early_events and not self._is_missing_own_events(reports.values()):
+            self._flush_early_events(now_ms)
 
-    def _settle(self, now_ms: int) -> None:
+    def _flush_early_events(self, now_ms: int) -> None:
         """Timestamps the buffered early events and moves them to the event log."""
-        for event in self._early.take(now_ms, self._around.monotonic(), self._began_s):
-            self._events.happened(event)
+        for event in self._early_events.drain(now_ms, self._env.monotonic(), self._start_s):
+            self._events.record(event)
 
-    def _time_ms(self) -> int:
+    def _estimate_cluster_ms(self) -> int:
         """Returns the cluster time, or 0 if it is not known yet. After startup, a peer's report can supply it before
         the leader does."""
         if now_ms := self._cluster_ms():
             return now_ms
-        now_s = self._around.monotonic()
-        told = [(report.now_ms, came_s) for _, report, came_s in self._decoded.copy().values() if report is not None]
-        return max((said_ms + int(1000 * (now_s - came_s)) for said_ms, came_s in told if said_ms), default=0)
+        now_s = self._env.monotonic()
+        peer_times = [
+            (report.now_ms, received_s)
+            for _, report, received_s in self._report_cache.copy().values()
+            if report is not None
+        ]
+        return max(
+            (reported_ms + int(1000 * (now_s - received_s)) for reported_ms, received_s in peer_times if reported_ms),
+            default=0,
+        )
 
-    def _lacks_own(self, reports: Iterable[Report]) -> bool:
+    def _is_missing_own_events(self, reports: Iterable[HealthReport]) -> bool:
         """Returns whether a peer has events of this node's previous runs that are missing locally and may still
         arrive."""
-        known_ms = self._events.known().get(self._own, 0)
-        is_waiting = self._around.monotonic() - self._began_s < bounds.OWN_EVENTS_WAIT_S
-        return is_waiting and any(report.known.get(self._own, 0) > known_ms for report in reports)
+        known_ms = self._events.latest_timestamps().get(self._node_id, 0)
+        is_waiting = self._env.monotonic() - self._start_s < bounds.OWN_EVENTS_WAIT_S
+        return is_waiting and any(report.latest_event_ms.get(self._node_id, 0) > known_ms for report in reports)
 
-    def _take_notes(self) -> None:
-        while self._notes:
-            self._happened(*self._notes.popleft())
+    def _record_queued_events(self) -> None:
+        while self._queued_events:
+            self._record_event(*self._queued_events.popleft())
 
-    def _happened(self, kind: str, level: Level, text: str, subject: str = "") -> None:
+    def _record_event(self, kind: str, level: HealthLevel, text: str, subject: str = "") -> None:
         name = self._node.status().name
-        event = Event(self._own, self._node.now_ms(), name, kind, level, subject or name, cut(text))
-        if self._cluster_ms() and not self._early:
-            self._events.happened(event)
+        event = ClusterEvent(
+            self._node_id, self._node.now_ms(), name, kind, level, subject or name, truncate_text(text)
+        )
+        if self._cluster_ms() and not self._early_events:
+            self._events.record(event)
         else:
-            self._early.add(event, self._around.monotonic(), self._around.wall_ms())
+            self._early_events.add(event, self._env.monotonic(), self._env.wall_ms())
 
-    def _compare(self, status: NodeStatus, counts: Counts) -> None:
+    def _record_status_changes(self, status: NodeStatus, counts: NodeCounters) -> None:
         """Records an event for each change in the node's status since the last check."""
-        before, self._last = self._last, status
-        unsent, self._unsent = self._unsent, counts.snapshots_unsent
-        if counts.snapshots_unsent > unsent:
-            self._happened("snapshot-failed", Level.WARN, "failed to send a snapshot to a node that needs it")
-        if before is None:
+        previous, self._last_status = self._last_status, status
+        failed_snapshots, self._failed_snapshots = self._failed_snapshots, counts.snapshots_unsent
+        if counts.snapshots_unsent > failed_snapshots:
+            self._record_event("snapshot-failed", HealthLevel.WARN, "failed to send a snapshot to a node that needs it")
+        if previous is None:
             return
-        if before.grpc_enabled != status.grpc_enabled:
-            word = "enabled" if status.grpc_enabled else "disabled"
-            self._happened("grpc", Level.INFO, f"gRPC was {word} on {status.name}")
+        if previous.grpc_enabled != status.grpc_enabled:
+            grpc_state = "enabled" if status.grpc_enabled else "disabled"
+            self._record_event("grpc", HealthLevel.INFO, f"gRPC was {grpc_state} on {status.name}")
         if status.leader != status.id:
             return
-        if (before.leader, before.term) != (status.leader, status.term):
-            former = before.leader_member()
-            after = f", replacing {former.name}" if former is not None and former.id != status.id else ""
-            self._happened("leader", Level.INFO, f"{status.name} became the leader in term {status.term}{after}")
-        if before.rules != status.rules:
+        if (previous.leader, previous.term) != (status.leader, status.term):
+            former = previous.leader_member()
+            suffix = f", replacing {former.name}" if former is not None and former.id != status.id else ""
+            self._record_event(
+                "leader", HealthLevel.INFO, f"{status.name} became the leader in term {status.term}{suffix}"
+            )
+        if previous.rules != status.rules:
             text = f"cluster version upgraded to {status.rules}; nodes of older versions are now rejected"
-            self._happened("rules", Level.INFO, text)
-        self._compare_members(before, status)
+            self._record_event("rules", HealthLevel.INFO, text)
+        self._record_membership_changes(previous, status)
 
-    def _compare_members(self, before: NodeStatus, status: NodeStatus) -> None:
-        old = {peer.member.id: peer.member for peer in before.peers}
+    def _record_membership_changes(self, previous: NodeStatus, status: NodeStatus) -> None:
+        old = {peer.member.id: peer.member for peer in previous.peers}
         new = {peer.member.id: peer.member for peer in status.peers}
-        for identifier, member in new.items():
-            known = old.get(identifier)
-            if known is None:
+        for node_id, member in new.items():
+            old_member = old.get(node_id)
+            if old_member is None:
                 kind = "a learner" if member.learner else "a voter"
-                self._happened("members", Level.INFO, f"{member.name} ({member.endpoint}) was added as {kind}")
-            elif known.learner and not member.learner:
-                self._happened("members", Level.INFO, f"{member.name} was promoted to voter")
-        for identifier, member in old.items():
-            if identifier not in new:
-                self._happened("members", Level.INFO, f"{member.name} ({member.endpoint}) was removed")
+                self._record_event(
+                    "members", HealthLevel.INFO, f"{member.name} ({member.endpoint}) was added as {kind}"
+                )
+            elif old_member.learner and not member.learner:
+                self._record_event("members", HealthLevel.INFO, f"{member.name} was promoted to voter")
+        for node_id, member in old.items():
+            if node_id not in new:
+                self._record_event("members", HealthLevel.INFO, f"{member.name} ({member.endpoint}) was removed")
 
-    def _track(self, status: NodeStatus, own: Sequence[Concern], now_ms: int) -> None:
+    def _track_alerts(self, status: NodeStatus, own_alerts: Sequence[Alert], now_ms: int) -> None:
         """Records events when alerts start and when they are resolved.
 
         Only the leader records events for links and agents, but every node tracks when it first saw each alert. A node
         that has just started records nothing, because it has not found its leader and peers yet."""
-        if status.uptime_ms < bounds.STARTING_MS:
+        if status.uptime_ms < bounds.STARTUP_GRACE_MS:
             return
-        changes = self._own_tracker.look((each for each in own if is_recordable(each, status.uptime_ms)), now_ms)
-        shared = self._concerns_around(status, now_ms) + grown_concerns(self._changes.grown)
-        around = self._around_tracker.look(shared, now_ms)
+        transitions = self._own_tracker.update(
+            (alert for alert in own_alerts if is_recordable(alert, status.uptime_ms)), now_ms
+        )
+        external_alerts = self._evaluate_external_alerts(status, now_ms) + check_surges(self._anomalies.surges)
+        external_transitions = self._external_tracker.update(external_alerts, now_ms)
         if status.leader == status.id:
-            changes += around
-        for change in changes:
-            self._happened(change.concern.kind, change.level, change.text, change.concern.subject)
+            transitions += external_transitions
+        for transition in transitions:
+            self._record_event(transition.alert.kind, transition.level, transition.text, transition.alert.subject)
 
-    def _own_concerns(
-        self, status: NodeStatus, now_ms: int, failed: Mapping[int, str] = MappingProxyType({})
-    ) -> list[Concern]:
+    def _evaluate_own_alerts(
+        self, status: NodeStatus, now_ms: int, failure_messages: Mapping[int, str] = MappingProxyType({})
+    ) -> list[Alert]:
         directory = str(self._directory.parent) if self._directory else ""
-        found = own_concerns(status, self._strain.now, now_ms, failed, directory)
-        return found + [self._around_tracker.with_since(each) for each in grown_concerns(self._grown(status))]
+        alerts = check_node(status, self._load_window.current, now_ms, failure_messages, directory)
+        return alerts + [
+            self._external_tracker.with_start_time(alert) for alert in check_surges(self._get_surges(status))
+        ]
 
-    def _grown(self, status: NodeStatus) -> Sequence[Grown]:
+    def _get_surges(self, status: NodeStatus) -> Sequence[BackendSurge]:
         """Returns the backends whose flow count has surged. Empty on followers, because only the leader reports
         surges."""
-        return self._changes.grown if status.leader == status.id else ()
+        return self._anomalies.surges if status.leader == status.id else ()
 
-    def _concerns_around(self, status: NodeStatus, now_ms: int) -> list[Concern]:
+    def _evaluate_external_alerts(self, status: NodeStatus, now_ms: int) -> list[Alert]:
         agents = self._node.agents.views()
         silent = {agent.instance: agent.heard_ms for agent in agents if agent.state is AgentState.SILENT}
-        heard = self._heard_elsewhere(status, silent) if silent else ()
-        of_links = link_concerns(self._node.links.views(), now_ms, status.datacenter)
-        return [*of_links, *agent_concerns(agents, heard, now_ms)]
+        reporting_elsewhere = self._find_agents_reporting_elsewhere(status, silent) if silent else ()
+        link_alerts = check_links(self._node.links.views(), now_ms, status.datacenter)
+        return [*link_alerts, *check_agents(agents, reporting_elsewhere, now_ms)]
 
-    def _heard_elsewhere(self, status: NodeStatus, silent: Mapping[int, int]) -> set[int]:
+    def _find_agents_reporting_elsewhere(self, status: NodeStatus, silent: Mapping[int, int]) -> set[int]:
         """Returns the agents that have stopped reporting to this node but still report to another one.
 
         An agent reports to every node. A peer therefore counts as receiving its reports if the peer has been up for at
         least as long as the agent has been silent here, and does not list it as silent."""
-        heard = set()
-        for report in self._told(status).values():
+        reporting_elsewhere = set()
+        for report in self._get_peer_reports(status).values():
             if report is None:
                 continue
-            up_ms = figures_view(report.figures)["uptime_ms"] or 0
-            heard |= {each for each, since in silent.items() if since < up_ms and each not in report.silent_agents}
-        return heard
+            up_ms = metrics_by_name(report.metrics)["uptime_ms"] or 0
+            reporting_elsewhere |= {
+                instance
+                for instance, silent_ms in silent.items()
+                if silent_ms < up_ms and instance not in report.silent_agents
+            }
+        return reporting_elsewhere
 
-    def _reported(self, concerns: Sequence[Concern]) -> tuple[Concern, ...]:
-        lasting = map(self._own_tracker.with_since, concerns)
-        return tuple(replace(each, text=cut(each.text)) for each in lasting if not may_pass(each, self._looked_at[0]))
+    def _alerts_to_report(self, alerts: Sequence[Alert]) -> tuple[Alert, ...]:
+        active_alerts = map(self._own_tracker.with_start_time, alerts)
+        return tuple(
+            replace(alert, text=truncate_text(alert.text))
+            for alert in active_alerts
+            if not is_transient(alert, self._last_check_at[0])
+        )
 
     def refresh_report(self) -> None:
         """Updates the alerts in the health report. May be called from any thread, because the thread that runs the
         checks may have stalled."""
-        concerns = self._reported(self._own_concerns(self._node.status(), self._node.now_ms()))
-        self.report = encode_report(replace(decode_report(self.report) or Report(), concerns=concerns))
+        alerts = self._alerts_to_report(self._evaluate_own_alerts(self._node.status(), self._node.now_ms()))
+        self.report = encode_report(replace(decode_report(self.report) or HealthReport(), alerts=alerts))
 
-    def _prepare(self, concerns: Sequence[Concern], told: Mapping[int, Report | None]) -> None:
+    def _build_report(self, alerts: Sequence[Alert], peer_reports: Mapping[int, HealthReport | None]) -> None:
         silent = [view.instance for view in self._node.agents.views() if view.state is AgentState.SILENT]
         self.report = encode_report(
-            Report(
-                self._reported(concerns),
-                self._figures,
-                self._events.missing([report.known for report in told.values() if report is not None]),
-                self._events.known(),
+            HealthReport(
+                self._alerts_to_report(alerts),
+                self._metrics,
+                self._events.events_missing_from_peers(
+                    [report.latest_event_ms for report in peer_reports.values() if report is not None]
+                ),
+                self._events.latest_timestamps(),
                 frozenset(silent),
                 self._cluster_ms(),
                 self._is_watched,
@@ -409,10 +445,10 @@ class Monitor:
         nothing else."""
         if self._directory is None:
             return
-        is_due = self._around.monotonic() - self._saved_at >= bounds.HISTORY_SAVE_S
-        if (is_due or self._events.has_unwritten or self._early.has_unwritten) and not self._saving.locked():
+        is_due = self._env.monotonic() - self._saved_at >= bounds.HISTORY_SAVE_S
+        if (is_due or self._events.has_unwritten or self._early_events.has_unwritten) and not self._save_lock.locked():
             if is_due:
-                self._saved_at = self._around.monotonic()
+                self._saved_at = self._env.monotonic()
             with suppress(RuntimeError):  # thread limit reached; a later save will include this data
                 threading.Thread(target=self.save, args=(is_due,), name="monitor-save", daemon=True).start()
 
@@ -421,68 +457,93 @@ class Monitor:
         directory = self._directory
         if directory is None:
             return
-        with self._saving:
+        with self._save_lock:
             try:
                 self._events.write()
-                self._early.write()
+                self._early_events.write()
                 if with_history:
-                    write_anew(directory / _HISTORY_FILE, self._history.encoded())
+                    replace_file(directory / _HISTORY_FILE, self._history.encode())
             except OSError as error:
                 logger.warning("failed to write events and metrics history: %s", error)
 
     def _last_busiest(self) -> str:
-        event = self._events.last(BUSIEST)
+        event = self._events.latest_of_kind(BUSIEST_BACKEND)
         return event.subject if event is not None else ""
 
     # --- MonitorPort
 
-    def headline(self, *, with_flows: bool = True) -> Headline:
-        self._asked_s = self._around.monotonic()
+    def health_summary(self, *, with_flows: bool = True) -> HealthSummary:
+        self._last_query_s = self._env.monotonic()
         status, now_ms = self._node.status(), self._node.now_ms()
-        gone = [self._events.newest(peer.member.id) for peer in status.peers if not peer.connected]
-        failed = {event.node: event.text for event in gone if event is not None and event.kind == DISK_FAILED}
-        own = [self._own_tracker.with_since(each) for each in self._own_concerns(status, now_ms, failed)]
-        around = [self._around_tracker.with_since(each) for each in self._concerns_around(status, now_ms)]
-        around += self._around_tracker.held(around)
-        all_concerns = together(status, own, around, self._told(status), now_ms)
-        return headline(status, tuple(each for each in all_concerns if with_flows or each.kind not in OF_FLOWS))
+        final_events = [self._events.latest_of_node(peer.member.id) for peer in status.peers if not peer.connected]
+        failure_messages = {
+            event.node: event.text for event in final_events if event is not None and event.kind == DISK_FAILED
+        }
+        own_alerts = [
+            self._own_tracker.with_start_time(alert)
+            for alert in self._evaluate_own_alerts(status, now_ms, failure_messages)
+        ]
+        external_alerts = [
+            self._external_tracker.with_start_time(alert) for alert in self._evaluate_external_alerts(status, now_ms)
+        ]
+        external_alerts += self._external_tracker.held_alerts(external_alerts)
+        all_alerts = merge_alerts(status, own_alerts, external_alerts, self._get_peer_reports(status), now_ms)
+        return build_health_summary(
+            status, tuple(alert for alert in all_alerts if with_flows or alert.kind not in FLOW_DATA_KINDS)
+        )
 
-    def growth(self) -> float:
-        return max((each.times for each in self._grown(self._node.status())), default=0.0)
+    def max_backend_growth(self) -> float:
+        return max((surge.growth_factor for surge in self._get_surges(self._node.status())), default=0.0)
 
-    def figures(self) -> Mapping[int, Mapping[str, float | None]]:
-        told = {peer: report.figures for peer, report in self._told(self._node.status()).items() if report is not None}
-        return {node: figures_view(values) for node, values in ({self._own: self._figures} | told).items()}
+    def node_metrics(self) -> Mapping[int, Mapping[str, float | None]]:
+        peer_metrics = {
+            peer: report.metrics
+            for peer, report in self._get_peer_reports(self._node.status()).items()
+            if report is not None
+        }
+        return {
+            node: metrics_by_name(values) for node, values in ({self._node_id: self._metrics} | peer_metrics).items()
+        }
 
-    def events(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[Event]:
-        events, _ = self._all_events(with_flows)
-        found = [event for event in events if event.at_ms >= since_ms]
-        return found[-limit:] if limit else found
+    def events(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[ClusterEvent]:
+        events, _ = self._get_timeline(with_flows)
+        matching = [event for event in events if event.at_ms >= since_ms]
+        return matching[-limit:] if limit else matching
 
     def incidents(self, since_ms: int, limit: int, *, with_flows: bool = True) -> Sequence[Incident]:
-        _, incidents = self._all_events(with_flows)
-        lasting = self.headline(with_flows=with_flows).concerns
-        found = [each for each in incidents.beside(lasting) if not each.to_ms or each.to_ms >= since_ms]
-        return found[-limit:] if limit else found
+        _, incidents = self._get_timeline(with_flows)
+        active_alerts = self.health_summary(with_flows=with_flows).concerns
+        matching = [
+            incident
+            for incident in incidents.list_incidents(active_alerts)
+            if not incident.to_ms or incident.to_ms >= since_ms
+        ]
+        return matching[-limit:] if limit else matching
 
-    def _all_events(self, with_flows: bool) -> tuple[Sequence[Event], Incidents]:
+    def _get_timeline(self, with_flows: bool) -> tuple[Sequence[ClusterEvent], IncidentTimeline]:
         """Returns all events and the incidents built from them. The result is cached, because the web UI polls often
         and the events rarely change."""
-        these = self._events.known(), len(self._early)
-        known = self._told_events.get(with_flows)
-        if known is None or known[0] != these:
-            kept = [*self._events.since(0), *self._early.shown()]
-            events = told_once(event for event in kept if with_flows or event.kind not in OF_FLOWS)
-            known = self._told_events[with_flows] = these, events, Incidents(events)
-        return known[1:]
+        cache_key = self._events.latest_timestamps(), len(self._early_events)
+        cached = self._timeline_cache.get(with_flows)
+        if cached is None or cached[0] != cache_key:
+            stored_events = [*self._events.events_since(0), *self._early_events.list_events()]
+            events = deduplicate_events(
+                event for event in stored_events if with_flows or event.kind not in FLOW_DATA_KINDS
+            )
+            cached = self._timeline_cache[with_flows] = cache_key, events, IncidentTimeline(events)
+        return cached[1:]
 
-    def history(self, span_ms: int, names: Sequence[str], points_max: int) -> Series:
-        return self._history.series(span_ms, self._node.now_ms(), names, points_max)
+    def history(self, span_ms: int, names: Sequence[str], points_max: int) -> MetricSeries:
+        return self._history.get_series(span_ms, self._node.now_ms(), names, points_max)
 
     def links(self) -> tuple[LinkView, ...]:
         now_ms = self._node.now_ms()
         views = self._node.links.views()
-        since_ms = {each.subject: each.since_ms for each in self._around_tracker.lasting if each.kind in _OF_STATE}
+        since_ms = {
+            alert.subject: alert.since_ms
+            for alert in self._external_tracker.active_alerts
+            if alert.kind in _LINK_OUTAGE_KINDS
+        }
         return tuple(
             replace(view, since_ms=max(view.since_ms, now_ms - since_ms[view.datacenter]))
             if view.datacenter in since_ms and view.state not in (LinkState.LIVE, LinkState.SYNCING)
@@ -493,9 +554,9 @@ class Monitor:
     def traffic(self, by: str) -> TrafficView:
         return self._traffic.view(by)
 
-    def changes(self) -> ChangesView:
-        return self._changes.view
+    def changes(self) -> AnomaliesView:
+        return self._anomalies.view
 
     def busiest_since(self, backend: str) -> int:
-        event = self._events.last(BUSIEST)
+        event = self._events.latest_of_kind(BUSIEST_BACKEND)
         return event.at_ms if event is not None and event.subject == backend else 0

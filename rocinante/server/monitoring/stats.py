@@ -10,18 +10,18 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from rocinante.formats.health import FIGURE_NAMES
+from rocinante.formats.health import NODE_METRIC_NAMES
 from rocinante.formats.links import LinkView
 from rocinante.server.interfaces import NodeStatus
 
 _PAGE_BYTES: Final = resource.getpagesize()
-_SLOW_S: Final = 4.5
+_SYSTEM_METRICS_INTERVAL_S: Final = 4.5
 """Minimum interval between measurements of the metrics that require several system calls."""
 _SAMPLES_MAX: Final = 1_000
 """Maximum number of write latency samples kept between two collections."""
 
 
-class Counts(NamedTuple):
+class NodeCounters(NamedTuple):
     """Monotonically increasing counters from the node's components."""
 
     flows_written: int = 0
@@ -31,30 +31,30 @@ class Counts(NamedTuple):
     snapshots_unsent: int = 0
 
 
-class Latencies:
+class WriteLatencySampler:
     """Samples the write latency of this node, from the request until the state machine applies it. Only one write is
     timed at once, so the others have no overhead. Thread-safe."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._samples: list[float] = []
-        self.is_free = True
+        self.is_idle = True
         """Whether no write is currently being timed, so that the next one can be."""
 
-    def follow(self, outcome: Future[Any]) -> None:
+    def time_write(self, outcome: Future[Any]) -> None:
         """Times a write that has just started, until its future `outcome` completes."""
-        self.is_free = False
-        began = self._monotonic()
+        self.is_idle = False
+        start_s = self._monotonic()
 
-        def done(ended: Future[Any]) -> None:
-            took_ms = 1000 * (self._monotonic() - began)
-            if ended.exception() is None and len(self._samples) < _SAMPLES_MAX:
-                self._samples.append(took_ms)
-            self.is_free = True
+        def on_done(future: Future[Any]) -> None:
+            latency_ms = 1000 * (self._monotonic() - start_s)
+            if future.exception() is None and len(self._samples) < _SAMPLES_MAX:
+                self._samples.append(latency_ms)
+            self.is_idle = True
 
-        outcome.add_done_callback(done)
+        outcome.add_done_callback(on_done)
 
-    def take(self) -> dict[str, float]:
+    def drain_percentiles(self) -> dict[str, float]:
         """Returns the median and 99th percentile of the write latency since the last call, and resets the samples. The
         result is empty if no write was timed."""
         samples, self._samples = self._samples, []
@@ -64,70 +64,72 @@ class Latencies:
         return {"commit_ms": samples[len(samples) // 2], "commit_p99_ms": samples[len(samples) * 99 // 100]}
 
 
-class Meter:
+class NodeMetricsCollector:
     """Collects this node's metrics, about once a second. Owned by one thread."""
 
-    def __init__(self, monotonic: Callable[[], float], latencies: Latencies) -> None:
+    def __init__(self, monotonic: Callable[[], float], latencies: WriteLatencySampler) -> None:
         self._monotonic = monotonic
         self._latencies = latencies
         self.directory: Path | None = None
         """A directory on the disk whose free space is measured, or None if the node has none."""
         self.measures_process = True
-        self._slow_at = -math.inf
-        self._at = monotonic()
-        self._before: tuple[int, int, Counts, float] | None = None
-        self._slow: dict[str, float] = {}
+        self._system_metrics_at = -math.inf
+        self._last_collect_s = monotonic()
+        self._previous: tuple[int, int, NodeCounters, float] | None = None
+        self._system_metrics: dict[str, float] = {}
 
-    def look(self, status: NodeStatus, counts: Counts, links: Iterable[LinkView]) -> dict[str, float]:
+    def collect(self, status: NodeStatus, counts: NodeCounters, links: Iterable[LinkView]) -> dict[str, float]:
         """Returns the current metrics by name, omitting those that cannot be determined."""
         now = self._monotonic()
-        span, self._at = now - self._at, now
-        processor_s = sum(os.times()[:2]) if self.measures_process else 0.0
-        before, self._before = self._before, (status.applied, status.revision, counts, processor_s)
-        if now - self._slow_at >= _SLOW_S:
-            self._slow_at, self._slow = now, self._measure_slowly()
-        most = max([status.commit, *(peer.commit for peer in status.peers if peer.connected)])
-        found = {
-            **self._slow,
-            **self._latencies.take(),
+        elapsed_s, self._last_collect_s = now - self._last_collect_s, now
+        cpu_s = sum(os.times()[:2]) if self.measures_process else 0.0
+        previous, self._previous = self._previous, (status.applied, status.revision, counts, cpu_s)
+        if now - self._system_metrics_at >= _SYSTEM_METRICS_INTERVAL_S:
+            self._system_metrics_at, self._system_metrics = now, self._collect_system_metrics()
+        highest_commit = max([status.commit, *(peer.commit for peer in status.peers if peer.connected)])
+        metrics = {
+            **self._system_metrics,
+            **self._latencies.drain_percentiles(),
             "flows": status.flows,
             "keys": status.keys,
             "log_bytes": status.log_bytes,
-            "lag_entries": max(0, most - status.applied),
+            "lag_entries": max(0, highest_commit - status.applied),
             "uptime_ms": status.uptime_ms,
         }
         lags = [link.lag_ms for link in links]
         if lags:
-            found["link_lag_ms"] = max(lags)
-        if before is None or span <= 0:
-            return found
-        applied, revision, old, processor_before_s = before
-        found["entries_per_second"] = max(0, status.applied - applied) / span
-        found["keys_per_second"] = max(0, status.revision - revision) / span
-        found["flows_per_second"] = max(0, counts.flows_written - old.flows_written) / span
+            metrics["link_lag_ms"] = max(lags)
+        if previous is None or elapsed_s <= 0:
+            return metrics
+        applied, revision, previous_counts, previous_cpu_s = previous
+        metrics["entries_per_second"] = max(0, status.applied - applied) / elapsed_s
+        metrics["keys_per_second"] = max(0, status.revision - revision) / elapsed_s
+        metrics["flows_per_second"] = max(0, counts.flows_written - previous_counts.flows_written) / elapsed_s
         if self.measures_process:
-            found["processor"] = (processor_s - processor_before_s) / span
-        if counts.syncs > old.syncs:
-            found["sync_ms"] = 1000 * (counts.sync_s - old.sync_s) / (counts.syncs - old.syncs)
-        return found
+            metrics["processor"] = (cpu_s - previous_cpu_s) / elapsed_s
+        if counts.syncs > previous_counts.syncs:
+            metrics["sync_ms"] = (
+                1000 * (counts.sync_s - previous_counts.sync_s) / (counts.syncs - previous_counts.syncs)
+            )
+        return metrics
 
-    def _measure_slowly(self) -> dict[str, float]:
-        found: dict[str, float] = {}
+    def _collect_system_metrics(self) -> dict[str, float]:
+        metrics: dict[str, float] = {}
         if self.measures_process:
             try:
-                found["memory_bytes"] = int(Path("/proc/self/statm").read_text().split()[1]) * _PAGE_BYTES
+                metrics["memory_bytes"] = int(Path("/proc/self/statm").read_text().split()[1]) * _PAGE_BYTES
             except (OSError, ValueError, IndexError):
                 pass  # not running on Linux
         if self.directory is not None:
             try:
                 disk = os.statvfs(self.directory)
             except OSError:
-                return found  # the disk alarm reports the details
-            found["disk_free_bytes"] = disk.f_bavail * disk.f_frsize
-            found["disk_bytes"] = disk.f_blocks * disk.f_frsize
-        return found
+                return metrics  # the disk alarm reports the details
+            metrics["disk_free_bytes"] = disk.f_bavail * disk.f_frsize
+            metrics["disk_bytes"] = disk.f_blocks * disk.f_frsize
+        return metrics
 
 
-def in_order(found: Mapping[str, float]) -> tuple[float, ...]:
+def to_metric_tuple(metrics: Mapping[str, float]) -> tuple[float, ...]:
     """Returns the metric values in the order in which they are reported and stored, with NaN for missing ones."""
-    return tuple(found.get(name, math.nan) for name in FIGURE_NAMES)
+    return tuple(metrics.get(name, math.nan) for name in NODE_METRIC_NAMES)

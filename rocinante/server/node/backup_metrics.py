@@ -12,19 +12,21 @@ from rocinante.formats.backup_history import BackupHistory, read_history
 
 TIMER_LINK: Final = Path("/etc/systemd/system/timers.target.wants/rocinante-backup.timer")
 """Symlink that exists while the backup timer is enabled. It reveals a schedule even if the service has never run."""
-HISTORY: Final = Path("/var/lib/rocinante-backup/history.json")
+HISTORY_PATH: Final = Path("/var/lib/rocinante-backup/history.json")
 
 
-def backup_metrics(cluster: str, datacenter: str, timer: Path = TIMER_LINK, file: Path = HISTORY) -> dict[str, float]:
+def collect_backup_metrics(
+    cluster: str, datacenter: str, timer_link: Path = TIMER_LINK, history_path: Path = HISTORY_PATH
+) -> dict[str, float]:
     """Returns the backup metrics in the format of `NodePort.metrics`. An unreadable history file counts as no
     backup."""
     try:
-        history = read_history(file)
+        history = read_history(history_path)
     except (FailedPrecondition, OSError):
         history = BackupHistory()
-    backups = history.of(cluster, datacenter)
+    backups = history.for_datacenter(cluster, datacenter)
     return {
-        "backup_scheduled": float(os.path.lexists(timer)),
+        "backup_scheduled": float(os.path.lexists(timer_link)),
         "backup_last_success_timestamp_seconds": backups[-1].taken_ms / 1000 if backups else 0.0,
         "backup_max_age_seconds": history.max_age_s,
     }

@@ -15,118 +15,118 @@ from random import Random
 from typing import Final, Protocol
 
 from rocinante import limits
-from rocinante.config import ClusterConfig, Controller, StorageEngine
+from rocinante.config import ClusterConfig, NodeConfig, StorageEngine
 from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.net.dial import Dial, dial
+from rocinante.net.dial import DialFunction, dial
 from rocinante.raft.core import Raft
 from rocinante.raft.options import RaftOptions
-from rocinante.raft.types import Config, HardState, SnapshotMeta
-from rocinante.runtime_env import REAL, Surroundings
-from rocinante.server.interfaces import Member
-from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX, CATCHING_UP, Marker
-from rocinante.server.node.consensus.ticker import core_options
-from rocinante.server.node.fatal import die
+from rocinante.raft.types import HardState, MembershipConfig, SnapshotMeta
+from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
+from rocinante.server.interfaces import ClusterMember
+from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX, CATCH_UP_MARKER_NAME, CatchUpMarker
+from rocinante.server.node.consensus.ticker import build_raft_options
+from rocinante.server.node.fatal import abort_process
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
-from rocinante.server.node.persistence.apply import Apply
-from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
-from rocinante.server.node.persistence.snapshot_stream import file_at, snapshot_head, split_snapshot
+from rocinante.server.node.persistence.apply import ApplyWorker
+from rocinante.server.node.persistence.key_writer import DiskKeySource, KeyWriter
+from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header, find_snapshot_file, split_snapshot
 from rocinante.server.node.persistence.snapshotter import Snapshotter
-from rocinante.server.node.persistence.wal_writer import Disk
-from rocinante.server.peers import Transport
-from rocinante.state.kv.backend import IN_MEMORY, KeySource
+from rocinante.server.node.persistence.wal_writer import WalWriter
+from rocinante.server.peers import PeerTransport
+from rocinante.state.kv.backend import IN_MEMORY, BackendFactory
 from rocinante.state.machine import StateMachine
-from rocinante.state.snapshot.encode import rules_in
+from rocinante.state.snapshot.encode import read_cluster_version
 from rocinante.storage import (
     DiskFailedError,
-    Engine,
-    Identity,
-    Loaded,
-    Write,
-    found_identity,
+    LoadedLog,
+    LogWrite,
+    NodeIdentity,
+    NodeStorage,
+    classify_startup_error,
     open_disk,
     open_memory,
-    unusable,
+    read_identity,
 )
-from rocinante.storage.directory import ADVICE
-from rocinante.storage.types import KeysError, SnapshotFile
+from rocinante.storage.directory import CORRUPTION_ADVICE
+from rocinante.storage.types import KeyStoreError, SnapshotFile
 
 logger = logging.getLogger(__name__)
-KEYS_RULES: Final = 2
+KEYS_IN_SNAPSHOT_VERSION_MAX: Final = 2
 """Highest cluster version at which snapshots must contain the keys, because nodes may still be downgraded to a release
 that expects them there."""
 
 
-class OpenStorage(Protocol):
-    def __call__(self, directory: Path, identity: Identity, *, cleanup_on_failure: bool) -> Engine: ...
+class StorageOpener(Protocol):
+    def __call__(self, directory: Path, identity: NodeIdentity, *, cleanup_on_failure: bool) -> NodeStorage: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Parts:
+class NodeDependencies:
     """The injectable dependencies through which a node accesses its host: clocks, threads, disks and connections.
     Simulations replace them."""
 
-    around: Surroundings = REAL
-    options: Callable[[ClusterConfig], RaftOptions] = core_options
-    open_storage: OpenStorage = open_disk
-    marker: Callable[[Path], Marker] = Marker
-    state: Callable[[KeySource], StateMachine] = StateMachine
+    env: RuntimeEnv = SYSTEM_ENV
+    raft_options: Callable[[ClusterConfig], RaftOptions] = build_raft_options
+    open_storage: StorageOpener = open_disk
+    create_marker: Callable[[Path], CatchUpMarker] = CatchUpMarker
+    create_state: Callable[[BackendFactory], StateMachine] = StateMachine
     key_writer: type[KeyWriter] = KeyWriter
-    transport: type[Transport] = Transport
-    disk: type[Disk] = Disk
-    apply: type[Apply] = Apply
+    transport: type[PeerTransport] = PeerTransport
+    wal_writer: type[WalWriter] = WalWriter
+    apply_worker: type[ApplyWorker] = ApplyWorker
     snapshotter: type[Snapshotter] = Snapshotter
     housekeeping: type[Housekeeping] = Housekeeping
-    dial: Dial = dial
+    dial: DialFunction = dial
     """Opens connections to nodes in this and other datacenters."""
-    die: Callable[[Exception], None] = die
+    on_fatal_error: Callable[[Exception], None] = abort_process
 
 
-REAL_PARTS: Final = Parts()
+DEFAULT_DEPENDENCIES: Final = NodeDependencies()
 
 
 @dataclass(slots=True)
-class Opened:
+class StartupState:
     """The storage engine, log, state machine and member list that a node starts from."""
 
-    engine: Engine
-    identity: Identity
-    loaded: Loaded
+    engine: NodeStorage
+    identity: NodeIdentity
+    loaded: LoadedLog
     state: StateMachine
-    members: dict[int, Member]
-    marker: Marker
+    members: dict[int, ClusterMember]
+    marker: CatchUpMarker
     recovering: bool
     """Whether the node starts without data, or did so earlier and has not caught up yet. See consensus/recovery.py."""
-    key_source: DiskSource | None = None
+    key_source: DiskKeySource | None = None
     """Provider of the on-disk key stores, or None if keys are kept only in memory."""
-    base: tuple[int, int] = (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)
+    bootstrap_position: tuple[int, int] = (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)
     """Log index and term at which this cluster was bootstrapped."""
     directory: Path | None = None
     """The data directory, or None with in-memory storage."""
 
 
-def described_members(config: ClusterConfig) -> dict[int, Member]:
-    return {item.id: own_member(item) for item in config.controllers}
+def configured_members(config: ClusterConfig) -> dict[int, ClusterMember]:
+    return {node_config.id: member_from_config(node_config) for node_config in config.controllers}
 
 
-def own_member(controller: Controller) -> Member:
+def member_from_config(node_config: NodeConfig) -> ClusterMember:
     """Converts a node's configuration into the `Member` record by which the other members know it."""
-    return Member(controller.id, controller.name, controller.address, controller.port, controller.rest)
+    return ClusterMember(node_config.id, node_config.name, node_config.address, node_config.port, node_config.rest)
 
 
-def identity_of(config: ClusterConfig, controller: Controller, lineage: str) -> Identity:
-    return Identity(config.cluster_id(lineage), controller.id, config.datacenter, config.name, lineage)
+def build_identity(config: ClusterConfig, node_config: NodeConfig, lineage: str) -> NodeIdentity:
+    return NodeIdentity(config.cluster_id(lineage), node_config.id, config.datacenter, config.name, lineage)
 
 
 def open_node(
     config: ClusterConfig,
-    controller: Controller,
+    node_config: NodeConfig,
     directory: Path,
     *,
     join: bool,
     progress: Callable[[str, int, int], None],
     lineage: str | None = None,
-    parts: Parts = REAL_PARTS,
-) -> Opened:
+    deps: NodeDependencies = DEFAULT_DEPENDENCIES,
+) -> StartupState:
     """Opens, validates and loads the node's storage, and builds the state machine from it.
 
     `lineage` is the cluster's lineage if it is already known (see server/daemon/discovery.py). If it is None, it is
@@ -135,157 +135,161 @@ def open_node(
     Raises `DataDirectoryError`, or `StorageError` if the disk fails."""
     in_memory = config.storage.engine is StorageEngine.MEMORY
     if lineage is None:
-        found = None if in_memory else found_identity(directory)
-        lineage = found.lineage if found else ""
-    identity = identity_of(config, controller, lineage)
-    engine: Engine
+        stored_identity = None if in_memory else read_identity(directory)
+        lineage = stored_identity.lineage if stored_identity else ""
+    identity = build_identity(config, node_config, lineage)
+    engine: NodeStorage
     if in_memory:
         engine = open_memory()
-        marker = Marker(None)
+        marker = CatchUpMarker(None)
     else:
-        engine = parts.open_storage(directory, identity, cleanup_on_failure=config.cleanup_on_failure)
-        marker = parts.marker(directory / CATCHING_UP)
+        engine = deps.open_storage(directory, identity, cleanup_on_failure=config.cleanup_on_failure)
+        marker = deps.create_marker(directory / CATCH_UP_MARKER_NAME)
     try:
-        opened = _load(config, engine, identity, marker, parts, join=join, progress=progress)
-        return replace(opened, directory=None if in_memory else directory)
+        startup_state = _load_startup_state(config, engine, identity, marker, deps, join=join, progress=progress)
+        return replace(startup_state, directory=None if in_memory else directory)
     except BaseException as error:
         engine.abandon()
         if isinstance(error, (OSError, StorageError)) and not isinstance(error, DiskFailedError):
-            raise unusable(directory, error) from error
+            raise classify_startup_error(directory, error) from error
         raise
 
 
-def _load(
+def _load_startup_state(
     config: ClusterConfig,
-    engine: Engine,
-    identity: Identity,
-    marker: Marker,
-    parts: Parts,
+    engine: NodeStorage,
+    identity: NodeIdentity,
+    marker: CatchUpMarker,
+    deps: NodeDependencies,
     *,
     join: bool,
     progress: Callable[[str, int, int], None],
-) -> Opened:
-    began = parts.around.monotonic()
+) -> StartupState:
+    started_at = deps.env.monotonic()
     loaded = engine.log.load(lambda done, total: progress("reading the log", done, total))
-    members = described_members(config)
-    fresh = loaded.fresh
-    if fresh:
-        marker.set()
+    members = configured_members(config)
+    is_new = loaded.is_new
+    if is_new:
+        marker.write()
         if not join:
-            state = parts.state(IN_MEMORY)
+            state = deps.create_state(IN_MEMORY)
             state.apply(BOOTSTRAP_INDEX, BOOTSTRAP_INDEX, b"")
-            begin(engine, members, state)
+            write_bootstrap_snapshot(engine, members, state)
             loaded = engine.log.load()
-    moves = engine.keys is None and loaded.snapshot.index and _rules_of(engine, loaded.snapshot) > KEYS_RULES
-    if moves:
-        engine.move_keys()
-    source = _key_source(engine, config)
-    if moves and source is not None:
+    must_migrate_keys = (
+        engine.keys is None
+        and loaded.snapshot.index
+        and _read_cluster_version(engine, loaded.snapshot) > KEYS_IN_SNAPSHOT_VERSION_MAX
+    )
+    if must_migrate_keys:
+        engine.enable_key_store()
+    source = _create_key_source(engine, config)
+    if must_migrate_keys and source is not None:
         logger.info("migrating keys from snapshots to separate key stores")
-    state = parts.state(source or IN_MEMORY)
+    state = deps.create_state(source or IN_MEMORY)
     if loaded.snapshot.index:
-        members = _as_named(config, members | _restore(engine, loaded.snapshot, state, progress))
+        members = _apply_configured_names(config, members | _restore_snapshot(engine, loaded.snapshot, state, progress))
     if source is not None:
-        source.clear_up(state.stored_keys)
+        source.remove_stale_stores(state.disk_keys)
     logger.info(
         "loaded %s storage (%s): snapshot index %d, last index %d, term %d, took %.1f s",
         engine.name,
-        "new" if fresh else "existing",
+        "new" if is_new else "existing",
         loaded.snapshot.index,
         loaded.snapshot.index + len(loaded.entries),
         loaded.hard_state.term,
-        parts.around.monotonic() - began,
+        deps.env.monotonic() - started_at,
     )
-    return Opened(
+    return StartupState(
         engine,
         identity,
         loaded,
         state,
         members,
         marker,
-        recovering=fresh or marker.exists(),
+        recovering=is_new or marker.exists(),
         key_source=source,
-        base=marker.base(),
+        bootstrap_position=marker.read_base(),
     )
 
 
-def _key_source(engine: Engine, config: ClusterConfig) -> DiskSource | None:
+def _create_key_source(engine: NodeStorage, config: ClusterConfig) -> DiskKeySource | None:
     if engine.keys is None:
         return None
     engine.keys.cache_bytes = config.storage.cache_bytes // 3
-    return DiskSource(engine.keys, near_bytes_max=config.storage.cache_bytes // 3)
+    return DiskKeySource(engine.keys, cache_bytes_max=config.storage.cache_bytes // 3)
 
 
-def _as_named(config: ClusterConfig, members: dict[int, Member]) -> dict[int, Member]:
+def _apply_configured_names(config: ClusterConfig, members: dict[int, ClusterMember]) -> dict[int, ClusterMember]:
     """Returns the members with the names and REST ports from the current configuration. A member keeps its old name if
     the new one belongs to a member that is not in the configuration."""
-    ports = {controller.id: controller.rest for controller in config.controllers}
+    ports = {node_config.id: node_config.rest for node_config in config.controllers}
     members = {key: replace(member, rest=ports.get(key, member.rest)) for key, member in members.items()}
-    names = {controller.id: controller.name for controller in config.controllers}
-    taken = {member.name for identifier, member in members.items() if identifier not in names}
+    names = {node_config.id: node_config.name for node_config in config.controllers}
+    reserved_names = {member.name for member_id, member in members.items() if member_id not in names}
     return {
-        identifier: replace(member, name=names[identifier])
-        if identifier in names and names[identifier] not in taken
+        member_id: replace(member, name=names[member_id])
+        if member_id in names and names[member_id] not in reserved_names
         else member
-        for identifier, member in members.items()
+        for member_id, member in members.items()
     }
 
 
-def begin(engine: Engine, members: dict[int, Member], state: StateMachine) -> None:
+def write_bootstrap_snapshot(engine: NodeStorage, members: dict[int, ClusterMember], state: StateMachine) -> None:
     """Writes the bootstrap snapshot of a cluster that starts with `state`. The snapshot is identical on every node."""
-    config, (index, term) = Config(voters=frozenset(members)), state.position
+    config, (index, term) = MembershipConfig(voters=frozenset(members)), state.position
     meta = SnapshotMeta(index, term, config)
     sink = engine.snapshots.create(meta)
-    sink.write(snapshot_head(members, config))
+    sink.write(encode_snapshot_header(members, config))
     with state.freeze() as frozen:
         for chunk in frozen.chunks(limits.SNAPSHOT_CHUNK_BYTES):
             sink.write(chunk)
     sink.finish()
-    engine.log.persist([Write(HardState(term, 0, index), (), meta)])
+    engine.log.persist([LogWrite(HardState(term, 0, index), (), meta)])
 
 
 @contextmanager
-def _reading(engine: Engine, meta: SnapshotMeta) -> Iterator[SnapshotFile]:
+def _open_snapshot(engine: NodeStorage, meta: SnapshotMeta) -> Iterator[SnapshotFile]:
     """Yields the file of the given snapshot. Raises `DataDirectoryError` if the file is missing or the `with` block
     finds it corrupt."""
-    file = file_at(engine.snapshots, meta.index)
+    file = find_snapshot_file(engine.snapshots, meta.index)
     if file is None:
-        raise DataDirectoryError(f"snapshot {meta.index} is missing; {ADVICE}")
+        raise DataDirectoryError(f"snapshot {meta.index} is missing; {CORRUPTION_ADVICE}")
     try:
         yield file
     except (StorageError, ValueError) as error:
-        if isinstance(error, KeysError) or isinstance(error.__cause__, OSError):
+        if isinstance(error, KeyStoreError) or isinstance(error.__cause__, OSError):
             raise  # an I/O error does not mean that the content is corrupt
-        raise DataDirectoryError(f"snapshot {meta.index} is corrupt ({error}); {ADVICE}") from error
+        raise DataDirectoryError(f"snapshot {meta.index} is corrupt ({error}); {CORRUPTION_ADVICE}") from error
 
 
-def _rules_of(engine: Engine, meta: SnapshotMeta) -> int:
+def _read_cluster_version(engine: NodeStorage, meta: SnapshotMeta) -> int:
     """Returns the cluster version of the state in a snapshot. Reads only the start of the file."""
-    with _reading(engine, meta) as file:
+    with _open_snapshot(engine, meta) as file:
         _, content = split_snapshot(engine.snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES))
-        return rules_in(content)
+        return read_cluster_version(content)
 
 
-def _restore(
-    engine: Engine, meta: SnapshotMeta, state: StateMachine, progress: Callable[[str, int, int], None]
-) -> dict[int, Member]:
-    with _reading(engine, meta) as file:
+def _restore_snapshot(
+    engine: NodeStorage, meta: SnapshotMeta, state: StateMachine, progress: Callable[[str, int, int], None]
+) -> dict[int, ClusterMember]:
+    with _open_snapshot(engine, meta) as file:
         members, content = split_snapshot(engine.snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES))
-        done = 0
+        bytes_read = 0
 
-        def counted() -> Iterator[bytes]:
-            nonlocal done
+        def chunks_with_progress() -> Iterator[bytes]:
+            nonlocal bytes_read
             for chunk in content:
-                done += len(chunk)
-                progress("reading the snapshot", done, file.size_bytes)
+                bytes_read += len(chunk)
+                progress("reading the snapshot", bytes_read, file.size_bytes)
                 yield chunk
 
-        state.restore(counted())
+        state.restore(chunks_with_progress())
     return members
 
 
-def make_core(opened: Opened, node_id: int, options: RaftOptions, chance: Random) -> Raft:
-    loaded = opened.loaded
+def create_raft_core(startup_state: StartupState, node_id: int, options: RaftOptions, rng: Random) -> Raft:
+    loaded = startup_state.loaded
     return Raft(
         node_id,
         options,
@@ -293,6 +297,6 @@ def make_core(opened: Opened, node_id: int, options: RaftOptions, chance: Random
         snapshot=loaded.snapshot,
         entries=loaded.entries,
         applied=loaded.snapshot.index,
-        random=Random(chance.getrandbits(64)),
-        read=opened.engine.log.read,
+        random=Random(rng.getrandbits(64)),
+        read_entries=startup_state.engine.log.read,
     )

@@ -13,80 +13,86 @@ from rocinante import log_queue
 from rocinante.errors import EXIT_STORAGE, EXIT_TEMPORARY, StorageError
 from rocinante.raft.types import LostEntries
 from rocinante.server.node import bounds
-from rocinante.storage import is_full, is_passing, is_scarce
-from rocinante.storage.types import KeysError
+from rocinante.storage import is_disk_full, is_resource_exhausted, is_transient_error
+from rocinante.storage.types import KeyStoreError
 
 logger = logging.getLogger(__name__)
 
-_speakers: Final[list[Callable[[Exception], None]]] = []
+_failure_callbacks: Final[list[Callable[[Exception], None]]] = []
 
 
-def at_failure(speak: Callable[[Exception], None]) -> None:
+def register_failure_callback(callback: Callable[[Exception], None]) -> None:
     """Registers a callback that receives the error after a disk failure, before the process exits."""
-    _speakers.append(speak)
+    _failure_callbacks.append(callback)
 
 
-def say(error: Exception) -> None:
+def run_failure_callbacks(error: Exception) -> None:
     """Runs the registered failure callbacks and waits at most `FAILURE_NOTIFY_TIMEOUT_S` for them. They run on a
     separate thread, because the failing thread may hold a lock that they need and the disk may hang."""
 
-    def speak() -> None:
-        for each in _speakers:
-            each(error)
+    def run_callbacks() -> None:
+        for callback in _failure_callbacks:
+            callback(error)
 
-    if _speakers:
-        thread = threading.Thread(target=speak, name="last-words", daemon=True)
+    if _failure_callbacks:
+        thread = threading.Thread(target=run_callbacks, name="last-words", daemon=True)
         thread.start()
-        thread.join(bounds.LAST_WORDS_S)
+        thread.join(bounds.FAILURE_NOTIFY_TIMEOUT_S)
 
 
-def die(error: Exception) -> None:
+def abort_process(error: Exception) -> None:
     """Logs a disk failure, notifies the peers and exits the process. No write that failed to persist is acknowledged.
 
     The exit status requests a restart if that may help: a new process has free file descriptors, and LevelDB accepts
     writes again after it is reopened."""
-    is_worth_a_start = is_scarce(error) or (isinstance(error, KeysError) and is_passing(error))
+    is_restartable = is_resource_exhausted(error) or (isinstance(error, KeyStoreError) and is_transient_error(error))
     if isinstance(error, LostEntries):
         logger.critical(
-            "FATAL: this node has lost entries that it had acknowledged (%s): its data directory is an outdated copy, or its disk lost synced writes. Move the directory away and restart the node.",
+            "FATAL: this node has lost entries that it had acknowledged (%s): its data directory is an outdated copy, "
+            "or its disk lost synced writes. Move the directory away and restart the node.",
             error,
         )
-    elif is_worth_a_start:
+    elif is_restartable:
         logger.critical(
-            "FATAL: the data directory is temporarily unusable: %s. The node is stopping and can be restarted immediately; no acknowledged writes were lost.",
+            "FATAL: the data directory is temporarily unusable: %s. The node is stopping and can be restarted "
+            "immediately; no acknowledged writes were lost.",
             error,
         )
     else:
         logger.critical(
-            "FATAL: the data directory can no longer be written or trusted: %s. The node is stopping. Do not restart it until %s",
+            "FATAL: the data directory can no longer be written or trusted: %s. The node is stopping. "
+            "Do not restart it until %s",
             error,
-            _remedy(error),
+            _describe_remedy(error),
         )
     try:
-        say(error)
+        run_failure_callbacks(error)
         logging.shutdown()
     finally:  # exit even if notification fails, for example at the thread limit
         log_queue.drain()
-        os._exit(EXIT_TEMPORARY if is_worth_a_start else EXIT_STORAGE)
+        os._exit(EXIT_TEMPORARY if is_restartable else EXIT_STORAGE)
 
 
-def _remedy(error: Exception) -> str:
-    if is_passing(error):
-        return f"{'space is freed' if is_full(error) else 'the cause is fixed'}; no acknowledged writes were lost."
+def _describe_remedy(error: Exception) -> str:
+    if is_transient_error(error):
+        return f"{'space is freed' if is_disk_full(error) else 'the cause is fixed'}; no acknowledged writes were lost."
     return "the disk is repaired; if data was lost, wipe the directory and let the node rejoin the cluster."
 
 
-def or_die(work: Callable[[], None], what: str, end: Callable[[Exception], None] = die) -> Callable[[], None]:
+def abort_on_error(
+    target: Callable[[], None], description: str, on_error: Callable[[Exception], None] = abort_process
+) -> Callable[[], None]:
     """Wraps a thread's target so that an unhandled exception terminates the node. Use it for threads whose failure
     would otherwise go unnoticed."""
 
     def run() -> None:
         try:
-            work()
+            target()
         except (StorageError, LostEntries) as error:
-            end(error)
-        except Exception as error:  # otherwise other threads would block on this one indefinitely, or the replicas would diverge
-            logger.exception("%s failed", what)
-            end(error)
+            on_error(error)
+        # Otherwise other threads would block on this one indefinitely, or the replicas would diverge.
+        except Exception as error:
+            logger.exception("%s failed", description)
+            on_error(error)
 
     return run

@@ -26,7 +26,7 @@ from rocinante.errors import ResourceExhausted, RocinanteError
 from rocinante.protocol_texts import Alarm
 from rocinante.raft.types import NONE
 from rocinante.server.node import bounds
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 
 if TYPE_CHECKING:
     from rocinante.server.node.maintenance.housekeeping import Housekeeping
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class Scope(Enum):
+class ActivityScope(Enum):
     """The parties on which an activity's progress depends."""
 
     PROCESS = auto()
@@ -47,18 +47,18 @@ class Scope(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Activity:
+class MonitoredActivity:
     """A kind of work that requests depend on and that is monitored for stalls. Its callbacks must not block."""
 
     alarm: str
     """Alarm text for a stall of this activity, without the duration."""
-    scope: Scope
+    scope: ActivityScope
     completed: Callable[[], int]
     """Returns a counter that changes whenever work completes."""
     is_pending: Callable[[], bool] = lambda: True
 
 
-def thread_alarm(name: str) -> str:
+def format_stall_alarm(name: str) -> str:
     """Returns the alarm text for a stalled thread or event loop."""
     return f"{Alarm.STALLED}: {name} made no progress"
 
@@ -66,14 +66,14 @@ def thread_alarm(name: str) -> str:
 class StallDetector:
     """Measures how long an activity has had pending work without completing any."""
 
-    def __init__(self, activity: Activity) -> None:
+    def __init__(self, activity: MonitoredActivity) -> None:
         self.activity = activity
         self.waited_s = 0.0
         self.is_stalled = False
         self._completed = activity.completed()
         self._was_pending = self._is_recovering = False
 
-    def sample(self, passed_s: float, limit_s: float) -> None:
+    def sample(self, elapsed_s: float, stall_timeout_s: float) -> None:
         """Samples the activity and updates its stall state. `elapsed_s` is the time since the previous sample.
 
         A stall ends when nothing is pending, or at the second completion within the timeout. A single completion is not
@@ -85,8 +85,8 @@ class StallDetector:
             self.is_stalled = self.is_stalled and not self._is_recovering
             self.waited_s, self._is_recovering = 0.0, True
         elif self._was_pending:
-            self.waited_s += passed_s
-            if self.waited_s >= limit_s:
+            self.waited_s += elapsed_s
+            if self.waited_s >= stall_timeout_s:
                 self.set_stalled()
         self._completed, self._was_pending = completed, is_pending
 
@@ -97,7 +97,7 @@ class StallDetector:
         self.waited_s, self.is_stalled, self._was_pending = 0.0, False, False
 
 
-class Canary:
+class CanaryRequest:
     """A probe request that the node sends to itself, with at most one in flight."""
 
     def __init__(self, request: Callable[[], Future[Any]], monotonic: Callable[[], float]) -> None:
@@ -118,20 +118,22 @@ class Canary:
         except RocinanteError:
             return  # the caller retries
         self.is_in_flight = True
-        future.add_done_callback(self._done)
+        future.add_done_callback(self._on_done)
 
-    def _done(self, future: Future[Any]) -> None:
+    def _on_done(self, future: Future[Any]) -> None:
         error = future.exception()
         # A leader with a full disk rejects writes immediately. That condition has its own alarm, and reads must
         # continue.
-        is_refused = isinstance(error, ResourceExhausted) and self._monotonic() - self.sent_at < bounds.CANARY_REFUSAL_S
-        if error is None or is_refused:
+        is_rejected = (
+            isinstance(error, ResourceExhausted) and self._monotonic() - self.sent_at < bounds.CANARY_REJECTION_WINDOW_S
+        )
+        if error is None or is_rejected:
             self.succeeded += 1
             self.is_pending = False
         self.is_in_flight = False
 
 
-class Verdict(NamedTuple):
+class HealthVerdict(NamedTuple):
     stall: str = ""
     """Reason why the node is not ready, or "" if it is making progress."""
     local_stall: str = ""
@@ -145,25 +147,29 @@ class HealthMonitor:
     def __init__(self, replica: Replica, housekeeping: Housekeeping, on_change: Callable[[], None]) -> None:
         """Creates the health monitor. `on_change` is called when a stall begins or ends."""
         self._replica, self._housekeeping, self._on_change = replica, housekeeping, on_change
-        self._admission, self._monotonic = replica.admission, replica.around.monotonic
-        self._verdict = self._leaderless_verdict = self._reported = Verdict()
-        self._read = Canary(lambda: replica.reader.read(self._admission.deadline(self._limit_s)), self._monotonic)
-        self._write = Canary(partial(replica.proposer.propose_own, Kind.KV_TXN, b""), self._monotonic)
+        self._admission, self._monotonic = replica.admission, replica.env.monotonic
+        self._verdict = self._leaderless_verdict = self._reported_verdict = HealthVerdict()
+        self._read_canary = CanaryRequest(
+            lambda: replica.reader.read(self._admission.deadline(self._stall_timeout_s)), self._monotonic
+        )
+        self._write_canary = CanaryRequest(
+            partial(replica.proposer.propose_internal, CommandKind.KV_TXN, b""), self._monotonic
+        )
         """Canary that proposes an empty transaction, which changes nothing."""
-        self._writes = StallDetector(
-            Activity(
+        self._write_detector = StallDetector(
+            MonitoredActivity(
                 f"{Alarm.NOT_SERVING}: no write has completed",
-                Scope.CLUSTER,
-                lambda: replica.proposer.resolved + self._write.succeeded,
-                lambda: replica.proposer.open > 0 or self._write.is_pending,
+                ActivityScope.CLUSTER,
+                lambda: replica.proposer.resolved_count + self._write_canary.succeeded,
+                lambda: replica.proposer.pending_count > 0 or self._write_canary.is_pending,
             )
         )
-        self._reads = StallDetector(
-            Activity(
+        self._read_detector = StallDetector(
+            MonitoredActivity(
                 f"{Alarm.NOT_SERVING}: no linearizable read has completed",
-                Scope.CLUSTER,
-                lambda: self._read.succeeded,
-                lambda: self._read.is_pending,
+                ActivityScope.CLUSTER,
+                lambda: self._read_canary.succeeded,
+                lambda: self._read_canary.is_pending,
             )
         )
         self._detectors: list[StallDetector] = []
@@ -174,13 +180,13 @@ class HealthMonitor:
         """Number of canary reads that succeeded before the node last started accepting requests."""
         self._first_read_state = (False, False)
         """The pair (first read is due, first read is late)."""
-        self._resolved = self._unknown = self._syncs = 0
+        self._last_resolved_count = self._last_unknown_count = self._last_sync_count = 0
         self._checked_at = self._synced_at = self._monotonic()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="health", daemon=True)
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> HealthVerdict:
         """The node's current readiness and liveness.
 
         Read and write stalls raise no alarm while there is no leader, because the missing leader is reported instead.
@@ -189,50 +195,52 @@ class HealthMonitor:
         if self._admission.leader == NONE:
             return self._leaderless_verdict
         if self._has_joined and self._was_paused(self._monotonic()):  # the health thread has not run since the pause
-            return self._verdict._replace(stall=self._verdict.stall or self._alarm(self._reads, self._limit_s))
+            return self._verdict._replace(
+                stall=self._verdict.stall or self._format_alarm(self._read_detector, self._stall_timeout_s)
+            )
         return self._verdict
 
     @property
     def awaits_first_read(self) -> bool:
         """Whether the node has yet to serve a read since it started accepting requests. A node may know the leader long
         before it has caught up."""
-        return bool(self._detectors) and self._read.succeeded == self._reads_before_start
+        return bool(self._detectors) and self._read_canary.succeeded == self._reads_before_start
 
     def _was_paused(self, now: float) -> bool:
         """Returns whether the process was paused for so long that its earlier canary reads are no longer meaningful."""
-        return now - self._checked_at > self._limit_s
+        return now - self._checked_at > self._stall_timeout_s
 
     @property
-    def _limit_s(self) -> float:
+    def _stall_timeout_s(self) -> float:
         return max(bounds.STALL_S_MIN, self._admission.config.timers.request_timeout_ms / 1000)
 
-    def track(self, directory: str, servers: Iterable[Activity] = ()) -> None:
+    def register_activities(self, directory: str, servers: Iterable[MonitoredActivity] = ()) -> None:
         """Registers the activities to monitor. `directory` is the location of the log, and `servers` are the activities
         outside the replica."""
-        driver, disk, apply = self._replica.driver, self._replica.disk, self._replica.apply
+        driver, wal_writer, apply_worker = self._replica.driver, self._replica.wal_writer, self._replica.apply_worker
         local = [
-            Activity(
+            MonitoredActivity(
                 f"{Alarm.DISK_STALLED}: a sync of the log in {directory} has been pending",
-                Scope.PROCESS,
-                lambda: disk.readys + disk.tasks,
-                lambda: disk.pending_s > 0 or disk.waiting > 0,
+                ActivityScope.PROCESS,
+                lambda: wal_writer.batches_written + wal_writer.tasks_completed,
+                lambda: wal_writer.pending_sync_s > 0 or wal_writer.queue_length > 0,
             ),
-            Activity(thread_alarm("the event loop"), Scope.PROCESS, lambda: driver.turn),
+            MonitoredActivity(format_stall_alarm("the event loop"), ActivityScope.PROCESS, lambda: driver.iteration),
             # Loading a large snapshot is one long step under the state lock, and a restart would only repeat it.
-            Activity(
-                thread_alarm("the apply thread"),
-                Scope.PROCESS,
-                lambda: apply.applied,
-                lambda: apply.waiting > 0 and not apply.is_restoring,
+            MonitoredActivity(
+                format_stall_alarm("the apply thread"),
+                ActivityScope.PROCESS,
+                lambda: apply_worker.applied,
+                lambda: apply_worker.queue_length > 0 and not apply_worker.is_restoring,
             ),
-            Activity(
-                thread_alarm("the housekeeping thread"),
-                Scope.PROCESS,
+            MonitoredActivity(
+                format_stall_alarm("the housekeeping thread"),
+                ActivityScope.PROCESS,
                 lambda: self._housekeeping.steps,
-                lambda: not apply.is_restoring,
+                lambda: not apply_worker.is_restoring,
             ),
         ]
-        self._detectors = [*map(StallDetector, [*local, *servers]), self._reads, self._writes]
+        self._detectors = [*map(StallDetector, [*local, *servers]), self._read_detector, self._write_detector]
 
     def start(self) -> None:
         self._thread.start()
@@ -243,7 +251,7 @@ class HealthMonitor:
             self._thread.join(timeout_s)
 
     def _run(self) -> None:
-        while not self._stopped.wait(self._pause_s()):
+        while not self._stopped.wait(self._poll_interval_s()):
             try:
                 self._try_first_read()
                 if self._monotonic() - self._checked_at >= bounds.HEALTH_INTERVAL_S:
@@ -253,94 +261,103 @@ class HealthMonitor:
             except Exception:  # keep the thread alive; the next check may succeed
                 logger.exception("health check failed")
 
-    def _pause_s(self) -> float:
+    def _poll_interval_s(self) -> float:
         is_starting = (self.awaits_first_read and self._admission.enabled) or any(self._first_read_state)
         return bounds.FIRST_READ_POLL_S if is_starting else bounds.HEALTH_INTERVAL_S
 
     def _try_first_read(self) -> None:
         """Sends the first canary read as soon as there is a leader. Notifies the peers if the read takes more than one
         poll interval, and again when it completes."""
-        is_due = self.awaits_first_read and not self._admission.refusal and self._admission.leader != NONE
-        before, self._first_read_state = self._first_read_state, (is_due, is_due and self._read.is_in_flight)
+        is_due = self.awaits_first_read and not self._admission.rejection_reason and self._admission.leader != NONE
+        previous, self._first_read_state = self._first_read_state, (is_due, is_due and self._read_canary.is_in_flight)
         if is_due:
-            self._read.send()
-        if before[0] and before != self._first_read_state:
+            self._read_canary.send()
+        if previous[0] and previous != self._first_read_state:
             self._on_change()
 
     def check(self) -> None:
         """Samples all activities, publishes the verdict, and sends the canaries that are due."""
         now = self._monotonic()
         # Cap the elapsed time: no activity could make progress while the entire process was paused.
-        passed_s, was_paused = min(now - self._checked_at, bounds.HEALTH_STEP_MAX_S), self._was_paused(now)
-        is_admitted = not self._admission.refusal
+        elapsed_s, was_paused = min(now - self._checked_at, bounds.HEALTH_STEP_MAX_S), self._was_paused(now)
+        is_admitted = not self._admission.rejection_reason
         has_leader = is_admitted and self._admission.leader != NONE
-        self._notice_failed_writes()
+        self._track_failed_writes()
         if not is_admitted:
-            self._reads_before_start = self._read.succeeded
+            self._reads_before_start = self._read_canary.succeeded
         if not has_leader:
-            self._read.is_pending = True  # a read would fail without a leader
-        elif self._read.is_pending or now - self._read.sent_at >= bounds.CANARY_READ_INTERVAL_S:
-            self._read.send()
+            self._read_canary.is_pending = True  # a read would fail without a leader
+        elif self._read_canary.is_pending or now - self._read_canary.sent_at >= bounds.CANARY_READ_INTERVAL_S:
+            self._read_canary.send()
         self._has_joined = is_admitted and (self._has_joined or has_leader)
         for detector in self._detectors:
-            if self._has_joined or detector.activity.scope is not Scope.CLUSTER:
-                detector.sample(passed_s, self._limit_s)
+            if self._has_joined or detector.activity.scope is not ActivityScope.CLUSTER:
+                detector.sample(elapsed_s, self._stall_timeout_s)
             else:
                 detector.reset()
         if was_paused and self._has_joined:
-            self._reads.set_stalled()  # the node may be far behind or partitioned
+            self._read_detector.set_stalled()  # the node may be far behind or partitioned
         stalled = [detector for detector in self._detectors if detector.is_stalled]
-        self._verdict, self._checked_at = self._judge(stalled), now
-        alarms = (self._reads.activity.alarm, self._writes.activity.alarm)
-        if not (has_leader or self._reported.stall.startswith(alarms)):
-            stalled = [each for each in stalled if each.activity.scope is not Scope.CLUSTER]
-        self._leaderless_verdict = self._judge(stalled)
-        self._report(self._leaderless_verdict)
-        if has_leader and self._writes.waited_s >= bounds.CANARY_WRITE_AFTER_S:
-            self._replica.ingress.put_act(self._write.send)  # run on the driver, because the proposer's lock may be the cause of the stall
-        self._test_idle_disk(now)
+        self._verdict, self._checked_at = self._build_verdict(stalled), now
+        alarms = (self._read_detector.activity.alarm, self._write_detector.activity.alarm)
+        if not (has_leader or self._reported_verdict.stall.startswith(alarms)):
+            stalled = [detector for detector in stalled if detector.activity.scope is not ActivityScope.CLUSTER]
+        self._leaderless_verdict = self._build_verdict(stalled)
+        self._report_verdict(self._leaderless_verdict)
+        if has_leader and self._write_detector.waited_s >= bounds.CANARY_WRITE_AFTER_S:
+            # Run on the driver, because the proposer's lock may be the cause of the stall.
+            self._replica.ingress.put_callback(self._write_canary.send)
+        self._probe_idle_disk(now)
 
-    def _notice_failed_writes(self) -> None:
+    def _track_failed_writes(self) -> None:
         """Keeps the write activity pending after client writes have timed out, until any write succeeds."""
         proposer = self._replica.proposer
-        resolved, unknown = proposer.resolved, proposer.unknown
-        if resolved != self._resolved:
-            self._write.is_pending = False
-        elif unknown != self._unknown:
-            self._write.is_pending = True
-        self._resolved, self._unknown = resolved, unknown
+        resolved, unknown = proposer.resolved_count, proposer.unknown_outcome_count
+        if resolved != self._last_resolved_count:
+            self._write_canary.is_pending = False
+        elif unknown != self._last_unknown_count:
+            self._write_canary.is_pending = True
+        self._last_resolved_count, self._last_unknown_count = resolved, unknown
 
-    def _test_idle_disk(self, now: float) -> None:
+    def _probe_idle_disk(self, now: float) -> None:
         """Requests a log sync if none has occurred recently, so that an idle node also detects a stalled disk."""
         replica = self._replica
-        if replica.disk.writes != self._syncs or replica.disk.pending_s or self._admission.refusal:
-            self._syncs, self._synced_at = replica.disk.writes, now
+        if (
+            replica.wal_writer.write_count != self._last_sync_count
+            or replica.wal_writer.pending_sync_s
+            or self._admission.rejection_reason
+        ):
+            self._last_sync_count, self._synced_at = replica.wal_writer.write_count, now
         elif now - self._synced_at >= bounds.CANARY_SYNC_AFTER_S:
             self._synced_at = now
-            replica.ingress.put_act(replica.driver.core.request_sync)
+            replica.ingress.put_callback(replica.driver.core.request_sync)
 
-    def _judge(self, stalled: list[StallDetector]) -> Verdict:
-        limit_s = self._limit_s
-        live_s = bounds.STALL_LIVENESS_FACTOR * limit_s
-        local = (each for each in stalled if each.activity.scope is Scope.PROCESS and each.waited_s >= live_s)
-        return Verdict(
-            next((self._alarm(each, limit_s) for each in stalled), ""),
-            next((self._alarm(each, live_s) for each in local), ""),
+    def _build_verdict(self, stalled: list[StallDetector]) -> HealthVerdict:
+        stall_timeout_s = self._stall_timeout_s
+        liveness_timeout_s = bounds.STALL_LIVENESS_FACTOR * stall_timeout_s
+        local = (
+            detector
+            for detector in stalled
+            if detector.activity.scope is ActivityScope.PROCESS and detector.waited_s >= liveness_timeout_s
+        )
+        return HealthVerdict(
+            next((self._format_alarm(detector, stall_timeout_s) for detector in stalled), ""),
+            next((self._format_alarm(detector, liveness_timeout_s) for detector in local), ""),
         )
 
     @staticmethod
-    def _alarm(detector: StallDetector, duration_s: float) -> str:
+    def _format_alarm(detector: StallDetector, duration_s: float) -> str:
         return f"{detector.activity.alarm} for {duration_s:g} s or more"
 
-    def _report(self, verdict: Verdict) -> None:
+    def _report_verdict(self, verdict: HealthVerdict) -> None:
         """Logs a change of the health verdict and reports it to the peers."""
-        before, self._reported = self._reported, verdict
-        if verdict.local_stall and not before.local_stall:
+        previous, self._reported_verdict = self._reported_verdict, verdict
+        if verdict.local_stall and not previous.local_stall:
             logger.error("liveness check failed; a supervisor may restart this node: %s", verdict.local_stall)
-        if verdict.stall == before.stall:
+        if verdict.stall == previous.stall:
             return
         if verdict.stall:
             logger.warning("ALARM: %s", verdict.stall)
         else:
-            logger.warning("alarm cleared: %s", before.stall.partition(":")[0])
+            logger.warning("alarm cleared: %s", previous.stall.partition(":")[0])
         self._on_change()

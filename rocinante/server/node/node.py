@@ -13,37 +13,50 @@ from concurrent.futures import Future
 from functools import partial
 
 from rocinante import limits, log_queue
-from rocinante.config import ClusterConfig, Controller
+from rocinante.config import ClusterConfig, NodeConfig
 from rocinante.flows.batch import Buffer
-from rocinante.net.listen import DESCRIPTORS
-from rocinante.net.tls import Tls
+from rocinante.net.listen import DESCRIPTOR_BUDGET
+from rocinante.net.tls import TlsManager
 from rocinante.raft.options import RaftOptions
 from rocinante.raft.types import NONE
-from rocinante.server.auth.policy_store import AccessKeyring
-from rocinante.server.interfaces import LogLine, Member, NodeStatus, Outcome, ReadPoint, SessionRef, SnapshotInfo, Watch
-from rocinante.server.links import Dialer, Links
-from rocinante.server.monitoring import Monitor
+from rocinante.server.auth.policy_store import PolicyStore
+from rocinante.server.interfaces import (
+    ClusterMember,
+    LogEntrySummary,
+    NodeStatus,
+    NodeWatch,
+    ProposalOutcome,
+    ReadPoint,
+    SessionRequestId,
+    SnapshotInfo,
+)
+from rocinante.server.links import LinkDialer, LinkManager
+from rocinante.server.monitoring import ClusterMonitor
 from rocinante.server.node import bounds
-from rocinante.server.node.bootstrap import REAL_PARTS, Opened, Parts
-from rocinante.server.node.consensus.log_view import last_lines
+from rocinante.server.node.bootstrap import DEFAULT_DEPENDENCIES, NodeDependencies, StartupState
+from rocinante.server.node.consensus.log_view import describe_last_entries
 from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX
 from rocinante.server.node.health import HealthMonitor
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
-from rocinante.server.node.maintenance.expiry import flow_timeouts
-from rocinante.server.node.persistence.snapshot_stream import FullSnapshots, HeldChunks, info_of
+from rocinante.server.node.maintenance.expiry import build_flow_timeouts
+from rocinante.server.node.persistence.snapshot_stream import (
+    FullSnapshotReader,
+    SnapshotChunkIterator,
+    to_snapshot_info,
+)
 from rocinante.server.node.replica import Replica
-from rocinante.server.node.requests.admission import Admission, Promise
-from rocinante.server.node.requests.quotas import Quotas
+from rocinante.server.node.requests.admission import AdmissionControl, Promise
+from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.server.node.status import (
-    Agents,
+    AgentRegistry,
     access_metrics,
-    counts_of,
+    collect_monitor_counters,
     peer_views,
     replica_metrics,
     state_metrics,
     storage_metrics,
 )
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.time_correction import TimeCorrection
 
@@ -55,85 +68,87 @@ class Node:
     def __init__(
         self,
         config: ClusterConfig,
-        controller: Controller,
-        opened: Opened,
+        node_config: NodeConfig,
+        startup_state: StartupState,
         *,
-        keyring: AccessKeyring | None = None,
-        parts: Parts = REAL_PARTS,
-        tls: Tls | None = None,
+        policy_store: PolicyStore | None = None,
+        deps: NodeDependencies = DEFAULT_DEPENDENCIES,
+        tls: TlsManager | None = None,
     ) -> None:
-        around = parts.around
-        self.admission = Admission(config, around)
-        self.controller = controller
-        self.engine = opened.engine
-        self.identity = opened.identity
-        self.keyring = keyring or AccessKeyring()
+        env = deps.env
+        self.admission = AdmissionControl(config, env)
+        self.node_config = node_config
+        self.engine = startup_state.engine
+        self.identity = startup_state.identity
+        self.policy_store = policy_store or PolicyStore()
         self.tls = tls
         self.file_alarms: dict[str, str] = {}
         """Alarms for files that were invalid at the last reload, keyed by file kind. See `server/daemon/reload.py`."""
-        self.stop_asked = threading.Event()
+        self.stop_requested = threading.Event()
         """Set when a client requests a graceful shutdown, which the daemon then performs."""
-        self._state = opened.state
-        self._monotonic = around.monotonic
-        self._started_at = around.monotonic()
+        self._state = startup_state.state
+        self._monotonic = env.monotonic
+        self._started_at = env.monotonic()
         self.clock = ClusterClock(
-            monotonic_ms=lambda: int(around.monotonic() * 1000),
-            wall_ms=around.wall_ms,
-            replicated_ms=opened.state.now_ms,
-            corrections=opened.state.time_corrections,
-            restored=opened.recovering and opened.base[0] > BOOTSTRAP_INDEX,
+            monotonic_ms=lambda: int(env.monotonic() * 1000),
+            wall_ms=env.wall_ms,
+            replicated_ms=startup_state.state.now_ms,
+            corrections=startup_state.state.time_corrections,
+            restored=startup_state.recovering and startup_state.bootstrap_position[0] > BOOTSTRAP_INDEX,
         )
-        self._timeouts = flow_timeouts(config.flows)
-        self._quotas = Quotas(self.admission, opened.engine, opened.state)
-        self.agents = Agents(around.monotonic)
-        dial = partial(parts.dial, tls=tls)
-        dialer = Dialer(self.keyring, dial, around)
+        self._timeouts = build_flow_timeouts(config.flows)
+        self._quotas = QuotaManager(self.admission, startup_state.engine, startup_state.state)
+        self.agents = AgentRegistry(env.monotonic)
+        dial = partial(deps.dial, tls=tls)
+        dialer = LinkDialer(self.policy_store, dial, env)
         self.replica = Replica(
             self.admission,
-            controller,
-            opened,
+            node_config,
+            startup_state,
             clock=self.clock,
             quotas=self._quotas,
-            keyring=self.keyring,
-            parts=parts,
+            policy_store=self.policy_store,
+            deps=deps,
             dial=dial,
         )
-        self.links = self.replica.links = Links(self, config, dialer, self.replica.links_of_peers)
-        counts = partial(counts_of, self.replica, self._state)
-        self.monitor = self.replica.monitor = Monitor(self, controller.id, counts, around, self.clock.told_ms)
-        self.replica.leadership.note = partial(self.monitor.note, "hand-over")
-        self._housekeeping = parts.housekeeping(
+        self.links = self.replica.links = LinkManager(self, config, dialer, self.replica.peer_link_states)
+        counts = partial(collect_monitor_counters, self.replica, self._state)
+        self.monitor = self.replica.monitor = ClusterMonitor(
+            self, node_config.id, counts, env, self.clock.synchronized_time_ms
+        )
+        self.replica.leadership.record_event = partial(self.monitor.queue_event, "hand-over")
+        self._housekeeping = deps.housekeeping(
             self._state,
             self.clock,
-            propose=self.replica.proposer.propose_own,
-            leads=self.replica.leads,
-            tell_peers=self.replica.tell_peers,
-            check_room=self._look_around,
+            propose=self.replica.proposer.propose_internal,
+            is_leader=self.replica.is_leader,
+            broadcast_info=self.replica.broadcast_info,
+            check_quotas=self._run_periodic_checks,
             keep_revisions=lambda: self.config.storage.keep_revisions,
-            around=around,
+            env=env,
         )
-        self.replica.on_time_chosen = self._housekeeping.announce_time
+        self.replica.on_time_initialized = self._housekeeping.announce_time
         self.health = HealthMonitor(self.replica, self._housekeeping, self._report_health)
 
     def _report_health(self) -> None:
         """Notifies the peers immediately that a stall has begun or ended."""
         self.monitor.refresh_report()
-        self.replica.tell_peers()
+        self.replica.broadcast_info()
 
-    def _look_around(self) -> None:
+    def _run_periodic_checks(self) -> None:
         """Checks the quotas and updates the monitor. Runs on the `housekeeping` thread about once per second."""
-        self._quotas.look()
-        self.monitor.look_if_due(self._signs())
+        self._quotas.refresh()
+        self.monitor.run_checks_if_due(self._monitor_fingerprint())
 
-    def _signs(self) -> object:
+    def _monitor_fingerprint(self) -> object:
         """Returns the values whose change should trigger an early monitor check. The length of each peer's report is
         included because it grows when the peer reports an event or a problem."""
-        status, transport = self.replica.driver.beat.status, self.replica.transport
+        status, transport = self.replica.driver.published.status, self.replica.transport
         peers = [
-            (peer, transport.connected(peer), len(info.report) if (info := transport.info(peer)) else 0)
-            for peer in transport.peers()
+            (peer, transport.is_connected(peer), len(info.report) if (info := transport.get_node_info(peer)) else 0)
+            for peer in transport.list_peer_ids()
         ]
-        alarms, is_starting = list(self._alarms()), self.health.awaits_first_read
+        alarms, is_starting = list(self._collect_alarms()), self.health.awaits_first_read
         return status.role, status.term, status.leader, self.admission.enabled, is_starting, peers, alarms
 
     # --- lifecycle
@@ -148,18 +163,18 @@ class Node:
     def config(self) -> ClusterConfig:
         return self.admission.config
 
-    def adopt(self, config: ClusterConfig, core: RaftOptions) -> None:
+    def apply_config(self, config: ClusterConfig, raft_options: RaftOptions) -> None:
         """Applies a reloaded configuration to the running node (SIGHUP)."""
         self.admission.config = config
-        self._timeouts = flow_timeouts(config.flows)
-        self.links.adopt(config)
-        self.replica.ingress.put_act(lambda: self.replica.driver.core.adopt_options(core))
+        self._timeouts = build_flow_timeouts(config.flows)
+        self.links.apply_config(config)
+        self.replica.ingress.put_callback(lambda: self.replica.driver.core.update_options(raft_options))
 
-    def fail(self, error: Exception) -> None:
+    def report_failure(self, error: Exception) -> None:
         """Notifies the peers that this node is exiting because of a disk failure, and records the failure on disk if
         that is still possible."""
-        self.monitor.fail(str(error))
-        self.replica.tell_peers_now(bounds.LAST_WORDS_S)
+        self.monitor.record_disk_failure(str(error))
+        self.replica.broadcast_info_and_wait(bounds.FAILURE_NOTIFY_TIMEOUT_S)
         self.monitor.save()
 
     def drain(self, timeout_s: float) -> None:
@@ -190,18 +205,18 @@ class Node:
         return self.config.timers.request_timeout_ms / 1000
 
     def propose(
-        self, kind: Kind, body: bytes, *, session: SessionRef | None = None, timeout_s: float | None = None
-    ) -> Future[Outcome]:
-        return self._followed(self.replica.proposer.propose(kind, (body,), session, timeout_s))
+        self, kind: CommandKind, body: bytes, *, session: SessionRequestId | None = None, timeout_s: float | None = None
+    ) -> Future[ProposalOutcome]:
+        return self._track_latency(self.replica.proposer.propose(kind, (body,), session, timeout_s))
 
-    def propose_together(
-        self, kind: Kind, requests: Sequence[bytes], *, timeout_s: float | None = None
-    ) -> Future[Outcome]:
-        return self._followed(self.replica.proposer.propose(kind, requests, None, timeout_s, is_several=True))
+    def propose_batch(
+        self, kind: CommandKind, requests: Sequence[bytes], *, timeout_s: float | None = None
+    ) -> Future[ProposalOutcome]:
+        return self._track_latency(self.replica.proposer.propose(kind, requests, None, timeout_s, is_batch=True))
 
-    def _followed(self, outcome: Future[Outcome]) -> Future[Outcome]:
-        if self.monitor.latencies.is_free:
-            self.monitor.latencies.follow(outcome)
+    def _track_latency(self, outcome: Future[ProposalOutcome]) -> Future[ProposalOutcome]:
+        if self.monitor.latencies.is_idle:
+            self.monitor.latencies.time_write(outcome)
         return outcome
 
     def now_ms(self) -> int:
@@ -211,8 +226,10 @@ class Node:
         return self.clock.correction()
 
     def prepare_flows(self, batch: Buffer) -> Buffer:
-        bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
-        return self._timeouts.stamp_any(batch, self.clock.now_ms(), ahead_ms=self.state.links.ahead_ms, **bounds)
+        batch_limits = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
+        return self._timeouts.fill_times_any_kind(
+            batch, self.clock.now_ms(), ahead_ms=self.state.links.max_skew_ms, **batch_limits
+        )
 
     def read(self, *, linearizable: bool = True, timeout_s: float | None = None) -> Future[ReadPoint]:
         replica = self.replica
@@ -226,32 +243,32 @@ class Node:
     def wait_applied(self, index: int, *, timeout_s: float | None = None) -> Future[ReadPoint]:
         return self.replica.applied.wait(index, self.admission.admit(timeout_s))
 
-    def watch(self, from_index: int = 0) -> Watch:
+    def watch(self, from_index: int = 0) -> NodeWatch:
         self.admission.admit()
-        return self.replica.hub.watch(from_index, self._state.position.index)
+        return self.replica.watch_hub.watch(from_index, self._state.position.index)
 
     # --- NodePort: members and leadership
 
-    def members(self) -> tuple[tuple[Member, ...], bool]:
+    def members(self) -> tuple[tuple[ClusterMember, ...], bool]:
         return self.replica.membership.published
 
-    def add_member(self, member: Member, *, voter: bool) -> Future[int]:
+    def add_member(self, member: ClusterMember, *, voter: bool) -> Future[int]:
         return self.replica.change_members(partial(self.replica.membership.propose_add, member=member, voter=voter))
 
-    def promote_member(self, identifier: int) -> Future[int]:
-        return self.replica.change_members(partial(self.replica.membership.propose_promote, identifier=identifier))
+    def promote_member(self, member_id: int) -> Future[int]:
+        return self.replica.change_members(partial(self.replica.membership.propose_promote, node_id=member_id))
 
-    def remove_member(self, identifier: int) -> Future[int]:
-        return self.replica.change_members(partial(self.replica.membership.propose_remove, identifier=identifier))
+    def remove_member(self, member_id: int) -> Future[int]:
+        return self.replica.change_members(partial(self.replica.membership.propose_remove, node_id=member_id))
 
     def transfer_leader(self, to: int = NONE) -> Future[int]:
         return self.replica.leadership.transfer_leader(to)
 
     def set_grpc(self, enabled: bool) -> None:
-        self.replica.switch.set(enabled)
+        self.replica.switch.set_grpc_enabled(enabled)
 
     def stop(self) -> None:
-        self.stop_asked.set()
+        self.stop_requested.set()
 
     # --- NodePort: snapshots and reports
 
@@ -260,34 +277,38 @@ class Node:
 
     def save(self) -> tuple[SnapshotInfo, Iterator[bytes]]:
         file = self.replica.snapshotter.take_file().result(limits.SNAPSHOT_TRANSFER_TIMEOUT_S)
-        whole = FullSnapshots(self.engine.snapshots, self._state, self.admission.stopping.is_set)
+        full_snapshots = FullSnapshotReader(self.engine.snapshots, self._state, self.admission.stopping.is_set)
         try:
-            file = whole.digested(file)
+            file = full_snapshots.ensure_digest(file)
         except BaseException:
-            whole.close()
+            full_snapshots.close()
             raise
-        return info_of(file), HeldChunks(whole, whole.read(file, limits.SNAPSHOT_CHUNK_BYTES))
+        return to_snapshot_info(file), SnapshotChunkIterator(
+            full_snapshots, full_snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES)
+        )
 
-    def log(self, last: int, *, committed: bool = False) -> Sequence[LogLine]:
+    def log(self, last: int, *, committed: bool = False) -> Sequence[LogEntrySummary]:
         driver = self.replica.driver
-        return last_lines(driver.tail.entries(), last, driver.beat.status.commit, committed=committed)
+        return describe_last_entries(
+            driver.log_tail.list_entries(), last, driver.published.status.commit, committed=committed
+        )
 
     def digest(self, at_index: int = 0) -> Future[tuple[int, bytes, int]]:
         replica = self.replica
-        return replica.apply.digest(at_index, self.admission.deadline())
+        return replica.apply_worker.digest(at_index, self.admission.deadline())
 
     def status(self) -> NodeStatus:
         """Returns the node's current status. Takes no lock and never blocks, so it works even when the node is
         stalled."""
-        replica, controller, state = self.replica, self.controller, self._state
-        status, applied = replica.driver.beat.status, replica.apply.applied
+        replica, node_config, state = self.replica, self.node_config, self._state
+        status, applied = replica.driver.published.status, replica.apply_worker.applied
         return NodeStatus(
-            id=controller.id,
-            name=controller.name,
-            address=controller.address,
-            port=controller.port,
-            rest=controller.rest,
-            role=status.role.public,
+            id=node_config.id,
+            name=node_config.name,
+            address=node_config.address,
+            port=node_config.port,
+            rest=node_config.rest,
+            role=status.role.public_name,
             term=status.term,
             leader=status.leader,
             commit=max(status.commit, applied),  # the driver publishes its commit index with a slight delay
@@ -296,18 +317,18 @@ class Node:
             first_index=status.first_index,
             revision=state.revision,
             keys=state.keys_count(),
-            flows=state.flows_shown(),
+            flows=state.count_visible_flows(),
             storage=self.engine.name,
             cluster=self.config.name,
             datacenter=self.config.datacenter,
             cluster_id=self.identity.cluster_id,
             lineage=self.identity.lineage,
-            rules=state.rules.number,
+            rules=state.cluster_version.number,
             uptime_ms=int((self._monotonic() - self._started_at) * 1000),
             grpc_enabled=self.admission.enabled,
-            not_ready_reason=self.admission.refusal,
-            peers=peer_views(controller.id, self.members()[0], replica.transport, status),
-            alarms=tuple(filter(None, self._alarms())),
+            not_ready_reason=self.admission.rejection_reason,
+            peers=peer_views(node_config.id, self.members()[0], replica.transport, status),
+            alarms=tuple(filter(None, self._collect_alarms())),
             log_bytes=self._quotas.log_bytes,
             snapshot_index=status.snapshot_index,
             recovering=replica.recovery.active,
@@ -316,23 +337,23 @@ class Node:
             awaits_first_read=self.health.awaits_first_read,
         )
 
-    def _alarms(self) -> Iterator[str]:
+    def _collect_alarms(self) -> Iterator[str]:
         yield self.admission.log_conflict
         yield self.health.verdict.stall
         yield from self._quotas.alarms
         yield self.replica.snapshotter.alarm
         yield self.clock.alarm
-        yield self.replica.recovery.reason
+        yield self.replica.recovery.alarm_message
         yield from self.file_alarms.values()
         yield from self.tls.alarms if self.tls else ()
-        yield DESCRIPTORS.alarm
+        yield DESCRIPTOR_BUDGET.alarm
 
     def metrics(self) -> dict[str, float]:
         return {
             **replica_metrics(self.replica),
-            **storage_metrics(self.replica.disk, self.engine, self.replica.snapshotter),
+            **storage_metrics(self.replica.wal_writer, self.engine, self.replica.snapshotter),
             **state_metrics(self._state, self.clock, self._quotas, self._housekeeping, self.config),
-            **access_metrics(self.keyring, self.tls),
+            **access_metrics(self.policy_store, self.tls),
             "stalled": bool(self.health.verdict.stall),
             "log_lines_dropped_total": log_queue.dropped_lines(),
         }

@@ -14,177 +14,180 @@ from functools import partial
 from math import inf
 
 from rocinante import limits, protocol_texts
-from rocinante.config import Controller
+from rocinante.config import NodeConfig
 from rocinante.errors import OutcomeUnknown, RocinanteError, Unavailable
-from rocinante.net.dial import Dial
+from rocinante.net.dial import DialFunction
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
-from rocinante.raft.types import Role
-from rocinante.server.auth.policy_store import AccessKeyring
+from rocinante.raft.types import RaftRole
+from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.interfaces import ReadPoint
-from rocinante.server.links import Links
-from rocinante.server.monitoring import Monitor
+from rocinante.server.links import LinkManager
+from rocinante.server.monitoring import ClusterMonitor
 from rocinante.server.node import bounds
-from rocinante.server.node.bootstrap import Opened, Parts, make_core, own_member
-from rocinante.server.node.consensus.cluster_version import RulesUpgrade
-from rocinante.server.node.consensus.drain import Switch
-from rocinante.server.node.consensus.driver import Beat, Driver
-from rocinante.server.node.consensus.leadership import Leadership
-from rocinante.server.node.consensus.log_conflict import LogConflict
-from rocinante.server.node.consensus.membership import Membership
-from rocinante.server.node.consensus.peer_service import Receiver
-from rocinante.server.node.consensus.recovery import Recovery
+from rocinante.server.node.bootstrap import NodeDependencies, StartupState, create_raft_core, member_from_config
+from rocinante.server.node.consensus.cluster_version import ClusterVersionUpgrader
+from rocinante.server.node.consensus.drain import DrainController
+from rocinante.server.node.consensus.driver import PublishedStatus, RaftDriver
+from rocinante.server.node.consensus.leadership import LeadershipManager
+from rocinante.server.node.consensus.log_conflict import LogConflictGuard
+from rocinante.server.node.consensus.membership import MembershipManager
+from rocinante.server.node.consensus.peer_service import PeerService
+from rocinante.server.node.consensus.recovery import DataLossRecovery
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
-from rocinante.server.node.persistence.compaction import Compaction
+from rocinante.server.node.persistence.compaction import LogCompactor
 from rocinante.server.node.persistence.watch import WatchHub
-from rocinante.server.node.requests.admission import Admission, Ingress, Promise, fail
+from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, Promise, fail_future
 from rocinante.server.node.requests.proposer import Proposer
-from rocinante.server.node.requests.quotas import Quotas
-from rocinante.server.node.requests.read_index import AppliedIndex, Read, Reader
-from rocinante.state.command import Kind, framed
+from rocinante.server.node.requests.quotas import QuotaManager
+from rocinante.server.node.requests.read_index import AppliedIndex, PendingRead, ReadCoordinator
+from rocinante.state.command import CommandKind, encode_framed
 from rocinante.state.links.commands import encode_link_time
-from rocinante.state.versions import NEWEST
+from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from rocinante.version import PROTOCOL_VERSION, __version__
 
 
 class Replica:
     """Creates and connects the Raft core, driver, WAL writer, peer transport and apply thread of one node."""
 
-    links: Links
-    monitor: Monitor
+    links: LinkManager
+    monitor: ClusterMonitor
     """`Node` sets `links` and `monitor` before it calls `start`."""
 
     def __init__(
         self,
-        admission: Admission,
-        controller: Controller,
-        opened: Opened,
+        admission: AdmissionControl,
+        node_config: NodeConfig,
+        startup_state: StartupState,
         *,
         clock: ClusterClock,
-        quotas: Quotas,
-        keyring: AccessKeyring,
-        parts: Parts,
-        dial: Dial,
+        quotas: QuotaManager,
+        policy_store: PolicyStore,
+        deps: NodeDependencies,
+        dial: DialFunction,
     ) -> None:
-        self.id, self._state, self._clock, self.around = controller.id, opened.state, clock, parts.around
-        self._replay_to = opened.loaded.hard_state.commit
-        around = parts.around
-        core = make_core(opened, self.id, parts.options(admission.config), around.chance)
+        self.id, self._state, self._clock, self.env = node_config.id, startup_state.state, clock, deps.env
+        self._replay_target_index = startup_state.loaded.hard_state.commit
+        env = deps.env
+        core = create_raft_core(startup_state, self.id, deps.raft_options(admission.config), env.rng)
         self.admission = admission
-        clock.peer_offsets = self._clock_offsets
-        self.on_time_chosen: Callable[[], None] = lambda: None
+        clock.peer_offsets = self._peer_clock_offsets
+        self.on_time_initialized: Callable[[], None] = lambda: None
         """Callback invoked when this node, as the first leader after a start, has initialized the cluster time."""
-        self._log_conflict = LogConflict(core, admission, opened.directory)
-        self.ingress = Ingress()
-        self.hub = WatchHub()
-        self.transport = parts.transport(
-            cluster_id=opened.identity.cluster_id,
-            own=own_member(controller),
-            rules=NEWEST.number,
-            keyring=keyring,
+        self._log_conflict = LogConflictGuard(core, admission, startup_state.directory)
+        self.ingress = IngressQueue()
+        self.watch_hub = WatchHub()
+        self.transport = deps.transport(
+            cluster_id=startup_state.identity.cluster_id,
+            local_member=member_from_config(node_config),
+            max_cluster_version=LATEST_CLUSTER_VERSION.number,
+            policy_store=policy_store,
             dial=dial,
-            around=around,
+            env=env,
         )
         self.transport.election_ms = lambda: admission.config.timers.election_ms
         send, wake = self.transport.send_frame, self.ingress.wake
 
         self.applied = AppliedIndex(self._state.position.index)
-        self.proposer = Proposer(core, admission, quotas, send, wake, self._time_of_keys, around)
-        self.reader = Reader(core, admission, self.applied, send, wake, around)
-        self.apply = parts.apply(
+        self.proposer = Proposer(core, admission, quotas, send, wake, self._encode_link_time_command, env)
+        self.reader = ReadCoordinator(core, admission, self.applied, send, wake, env)
+        self.apply_worker = deps.apply_worker(
             self._state,
             self.proposer,
             self.applied,
-            self.hub,
+            self.watch_hub,
             config=core.config,
-            members=opened.members,
+            members=startup_state.members,
             on_applied=self._on_applied,
         )
-        self.key_writer = self.apply.keys = parts.key_writer(self._state, opened.key_source)
-        self.hub.reset(self.apply.applied)
-        self._make_driver(opened, core, parts)
-        self._make_snapshots(opened, quotas, parts)
-        self._make_peers(opened)
+        self.key_writer = self.apply_worker.key_writer = deps.key_writer(self._state, startup_state.key_source)
+        self.watch_hub.reset(self.apply_worker.applied)
+        self._create_driver(startup_state, core, deps)
+        self._create_snapshotter(startup_state, quotas, deps)
+        self._create_peer_services(startup_state)
 
-    def _make_driver(self, opened: Opened, core: Raft, parts: Parts) -> None:
-        around, snapshots = self.around, opened.engine.snapshots
-        self.disk = parts.disk(opened.engine.log, around)
-        self.membership = Membership(
+    def _create_driver(self, startup_state: StartupState, core: Raft, deps: NodeDependencies) -> None:
+        env, snapshots = self.env, startup_state.engine.snapshots
+        self.wal_writer = deps.wal_writer(startup_state.engine.log, env)
+        self.membership = MembershipManager(
             self.id,
             core.config,
-            opened.members,
+            startup_state.members,
             transport=self.transport,
             snapshots=snapshots,
-            rules=lambda: self._state.rules.number,
+            get_cluster_version=lambda: self._state.cluster_version.number,
         )
-        self.recovery = Recovery(
+        self.recovery = DataLossRecovery(
             core,
-            opened.marker,
-            active=opened.recovering,
-            on_done=self.tell_peers,  # the leader does not promote a node that is still catching up
-            base=opened.base,
+            startup_state.marker,
+            active=startup_state.recovering,
+            on_done=self.broadcast_info,  # the leader does not promote a node that is still catching up
+            base=startup_state.bootstrap_position,
         )
-        self.leadership = Leadership(
+        self.leadership = LeadershipManager(
             core,
             admission=self.admission,
             ingress=self.ingress,
             transport=self.transport,
             membership=self.membership,
-            monotonic=around.monotonic,
+            monotonic=env.monotonic,
         )
-        self.driver = Driver(
+        self.driver = RaftDriver(
             core,
             ingress=self.ingress,
             transport=self.transport,
-            disk=self.disk,
-            apply=self.apply,
+            wal_writer=self.wal_writer,
+            apply=self.apply_worker,
             proposer=self.proposer,
             reader=self.reader,
             membership=self.membership,
             recovery=self.recovery,
             snapshots=snapshots,
             tick_s=self.admission.config.timers.tick_ms / 1000,
-            on_beat=self._on_beat,
-            on_work=self._on_tick,
+            on_status=self._on_status_published,
+            on_periodic_work=self._on_tick,
             on_transfer=self.leadership.transfer_for_peer,
-            around=around,
-            die=parts.die,
+            env=env,
+            die=deps.on_fatal_error,
         )
-        if last := [each for each in opened.loaded.entries[-bounds.LOG_TAIL_ENTRIES_MAX :] if not each.left_bytes]:
-            self.driver.tail.add(last)
+        if tail_entries := [
+            entry for entry in startup_state.loaded.entries[-bounds.LOG_TAIL_ENTRIES_MAX :] if not entry.evicted_bytes
+        ]:
+            self.driver.log_tail.add(tail_entries)
         self.driver.on_peer_time = self._clock.observe_peer
-        self.disk.on_written = self.driver.written
-        self.applied.on_wait = self.driver.notice_wait
-        self.transport.on_change, self.transport.on_gone = self.tell_peers, self.driver.peer_gone
-        self.transport.on_stranger = self._on_stranger
+        self.wal_writer.on_written = self.driver.on_wal_written
+        self.applied.on_wait = self.driver.on_client_waiting
+        self.transport.on_change, self.transport.on_disconnect = self.broadcast_info, self.driver.on_peer_exit
+        self.transport.on_not_member = self._on_membership_rejected
 
-    def _make_snapshots(self, opened: Opened, quotas: Quotas, parts: Parts) -> None:
-        compaction = Compaction(self.driver.core, self.disk, self.ingress, self.admission, quotas, self._state)
-        self.snapshotter = parts.snapshotter(
-            self.apply,
-            opened.engine.snapshots,
+    def _create_snapshotter(self, startup_state: StartupState, quotas: QuotaManager, deps: NodeDependencies) -> None:
+        compaction = LogCompactor(self.driver.core, self.wal_writer, self.ingress, self.admission, quotas, self._state)
+        self.snapshotter = deps.snapshotter(
+            self.apply_worker,
+            startup_state.engine.snapshots,
             self.admission,
-            log_share=quotas.log_share,
-            on_snapshot=compaction.drop_behind,
-            settle_keys=self.key_writer.settle,
-            head_start=sum(each < self.id for each in opened.members) / max(1, len(opened.members)),
-            around=self.around,
+            max_log_ratio=quotas.max_log_ratio,
+            on_snapshot=compaction.compact,
+            sync_keys=self.key_writer.sync,
+            head_start=sum(member_id < self.id for member_id in startup_state.members)
+            / max(1, len(startup_state.members)),
+            env=self.env,
         )
-        quotas.make_room = self.snapshotter.take_soon
+        quotas.request_snapshot = self.snapshotter.schedule_snapshot
 
-    def _make_peers(self, opened: Opened) -> None:
+    def _create_peer_services(self, startup_state: StartupState) -> None:
         """Creates the service that handles requests from peers, and the switch that takes this node out of cluster
         traffic."""
-        self._rules_upgrade = RulesUpgrade(self._state, self.transport)
-        self.receiver = Receiver(
+        self._version_upgrade = ClusterVersionUpgrader(self._state, self.transport)
+        self.receiver = PeerService(
             self.driver.core,
-            opened,
+            startup_state,
             ingress=self.ingress,
             applied=self.applied,
             transport=self.transport,
             membership=self.membership,
         )
-        self.switch = Switch(
+        self.switch = DrainController(
             self.driver,
             admission=self.admission,
             ingress=self.ingress,
@@ -193,15 +196,15 @@ class Replica:
             leadership=self.leadership,
             proposer=self.proposer,
             reader=self.reader,
-            monotonic=self.around.monotonic,
+            monotonic=self.env.monotonic,
         )
 
     # --- lifecycle
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Starts the replica's threads. The driver runs on `loop`, which it shares with gRPC."""
-        self.disk.start()
-        self.apply.start()
+        self.wal_writer.start()
+        self.apply_worker.start()
         self.key_writer.start()
         self.snapshotter.start()
         self.driver.start(loop)
@@ -209,21 +212,21 @@ class Replica:
     def leave(self) -> None:
         """Stops communication with the cluster and stops the driver. The driver's event loop must still be running."""
 
-        def end() -> None:
+        def stop_on_loop() -> None:
             self.links.stop()
             self.driver.core.set_not_ready()
-            self.switch.abandon("the node is stopping")
+            self.switch.fail_pending_requests("the node is stopping")
             self.driver.stop()
             self.transport.stop()
 
         self.admission.stopping.set()
-        self.driver.run_on_loop(end, limits.THREAD_JOIN_TIMEOUT_S)
-        self.hub.end()
+        self.driver.run_on_loop(stop_on_loop, limits.THREAD_JOIN_TIMEOUT_S)
+        self.watch_hub.end()
 
     def close(self) -> None:
         """Stops the replica's threads. Call it after `leave`."""
-        for part in (self.snapshotter, self.apply, self.key_writer, self.disk):
-            part.stop(limits.THREAD_JOIN_TIMEOUT_S)
+        for component in (self.snapshotter, self.apply_worker, self.key_writer, self.wal_writer):
+            component.stop(limits.THREAD_JOIN_TIMEOUT_S)
         self.receiver.close()
 
     # --- component callbacks
@@ -231,68 +234,71 @@ class Replica:
     def _on_tick(self, _now: float) -> None:
         """Marks the replica as ready once log replay has finished, and checks recovery progress. Runs on the driver
         thread."""
-        if not self.admission.replayed.is_set() and self.apply.applied >= self._replay_to:
-            self.apply.is_starting = False
+        if not self.admission.replayed.is_set() and self.apply_worker.applied >= self._replay_target_index:
+            self.apply_worker.is_starting = False
             self.admission.replayed.set()
-            self.membership.connect()
-            if self.switch.open:
+            self.membership.connect_members()
+            if self.switch.may_participate:
                 self.driver.core.set_ready()
                 if self.driver.core.config.voters == {self.id} and not self.recovery.active:
                     self.driver.core.campaign()  # a single-node cluster need not wait for an election timeout
-        self.recovery.check()
+        self.recovery.check_progress()
 
-    def _on_beat(self, beat: Beat) -> None:
+    def _on_status_published(self, published: PublishedStatus) -> None:
         """Propagates the Raft status to the other components. Runs on the driver thread at every tick and whenever the
         role, term or leader changes."""
-        status = beat.status
-        if self._log_conflict.check():
-            self.switch.abandon(f"{protocol_texts.NOT_READY}: {self.admission.log_conflict}")
-        if status.role is Role.LEADER and not self._clock.began_ms:
+        status = published.status
+        if self._log_conflict.check_for_conflict():
+            self.switch.fail_pending_requests(f"{protocol_texts.NOT_READY}: {self.admission.log_conflict}")
+        if status.role is RaftRole.LEADER and not self._clock.first_sync_ms:
             # After a full cluster outage, writes must not be stamped with the time at which the cluster stopped.
-            self._clock.lead()
-            self._state.links.began_ms = self._clock.began_ms
-            self.on_time_chosen()
+            self._clock.advance_as_leader()
+            self._state.links.started_ms = self._clock.first_sync_ms
+            self.on_time_initialized()
         self.admission.leader = status.leader
-        self.leadership.look(status.leader, beat.at)
-        self.switch.look(status.leader, beat.at)
-        self.links.beat(leads=status.role is Role.LEADER)
+        self.leadership.check_pending_transfers(status.leader, published.published_at)
+        self.switch.update_accept_policy(status.leader, published.published_at)
+        self.links.update_leadership(is_leader=status.role is RaftRole.LEADER)
 
     def _on_applied(self, index: int, clock_term: int) -> None:
         """Updates the cluster clock after entries were applied. Runs on the apply thread. Wakes the driver only during
         startup, because afterward the driver polls the applied index."""
         replayed = self.admission.replayed.is_set()
-        said = replayed and clock_term == self.driver.core.term
-        self._clock.observe(self._state.now_ms, said=said, corrections=self._state.time_corrections)
-        if not replayed and index >= self._replay_to:
+        from_leader = replayed and clock_term == self.driver.core.term
+        self._clock.observe(self._state.now_ms, from_leader=from_leader, corrections=self._state.time_corrections)
+        if not replayed and index >= self._replay_target_index:
             self.ingress.wake()
 
-    def _on_stranger(self, peer: int, index: int) -> None:
+    def _on_membership_rejected(self, peer: int, index: int) -> None:
         """Handles a report that this node is not a member, from a peer whose log reaches `index`."""
-        self.membership.stranger_at(peer, index, self.driver.core.log.commit)
+        self.membership.on_not_member(peer, index, self.driver.core.log.commit)
 
-    def _time_of_keys(self) -> bytes:
+    def _encode_link_time_command(self) -> bytes:
         """Returns the timestamp command that precedes the commands of each entry, or b"" if no keys are replicated to
         other datacenters. The timestamp decides which datacenter wrote a key last. Runs on the driver thread."""
-        if not self._state.linked_prefixes:
+        if not self._state.replicated_prefixes:
             return b""
-        return framed(Kind.LINK_TIME, 0, 0, 0, encode_link_time(self._clock.now_ms() + self._state.links.ahead_ms))
+        return encode_framed(
+            CommandKind.LINK_TIME, 0, 0, 0, encode_link_time(self._clock.now_ms() + self._state.links.max_skew_ms)
+        )
 
     # --- peers
 
-    def tell_peers(self) -> None:
+    def broadcast_info(self) -> None:
         """Schedules sending this node's progress and link state to all peers. Thread-safe."""
-        self.ingress.put_act(self._tell_peers)
+        self.ingress.put_callback(self._send_node_info)
 
-    def tell_peers_now(self, timeout_s: float) -> None:
+    def broadcast_info_and_wait(self, timeout_s: float) -> None:
         """Sends this node's progress and link state to all peers and waits until the messages are written. Use it only
         when the node is about to exit."""
-        for act in (self._tell_peers, lambda: None):  # the loop flushes at the end of an iteration, so the no-op runs after the flush
-            self.driver.run_on_loop(act, timeout_s)
+        # The loop flushes at the end of an iteration, so the no-op runs after the flush.
+        for action in (self._send_node_info, lambda: None):
+            self.driver.run_on_loop(action, timeout_s)
 
-    def _tell_peers(self) -> None:
+    def _send_node_info(self) -> None:
         core = self.driver.core
         info = pb.NodeInfo(
-            role=core.role.public,
+            role=core.role.public_name,
             term=core.term,
             commit=core.log.commit,
             applied=self.applied.value,
@@ -300,47 +306,52 @@ class Replica:
             protocol_version=PROTOCOL_VERSION,
             last_index=core.log.last_index,
             recovering=self.recovery.active,
-            rules=NEWEST.number,
-            links=self.links.encoded(),
-            watched=self.hub.is_busy(self.around.monotonic()),
+            rules=LATEST_CLUSTER_VERSION.number,
+            links=self.links.encode_status(),
+            watched=self.watch_hub.has_recent_watchers(self.env.monotonic()),
             counts=True,
             term_start=core.term_start,
-            cluster_ms=self._clock.told_ms(),
+            cluster_ms=self._clock.synchronized_time_ms(),
             clock_offset_ms=self._clock.offset_ms,
             report=self.monitor.report,
         )
         frame = pb.PeerMessage(info=info)
-        for peer in self.transport.peers():
+        for peer in self.transport.list_peer_ids():
             self.transport.send_frame(peer, frame, urgent=True)
-        self._rules_upgrade.look(core)
+        self._version_upgrade.maybe_upgrade(core)
 
-    def links_of_peers(self) -> dict[int, bytes]:
+    def peer_link_states(self) -> dict[int, bytes]:
         """Returns the link state that each peer last reported, the leader's first. The state is empty for a peer that
         has been unresponsive for `PEER_REPORT_TTL_MS`."""
-        leader = self.driver.beat.status.leader
-        peers = sorted(self.transport.peers(), key=lambda peer: peer != leader)
+        leader = self.driver.published.status.leader
+        peers = sorted(self.transport.list_peer_ids(), key=lambda peer: peer != leader)
         return {
             peer: info.links
-            if (info := self.transport.info(peer)) and self.transport.heard_ms(peer) <= bounds.PEER_WORD_MS
+            if (info := self.transport.get_node_info(peer))
+            and self.transport.ms_since_contact(peer) <= bounds.PEER_REPORT_TTL_MS
             else b""
             for peer in peers
         }
 
-    def _clock_offsets(self) -> list[int]:
+    def _peer_clock_offsets(self) -> list[int]:
         """Returns how far each connected peer's wall clock is ahead of the cluster time, in milliseconds."""
-        infos = [self.transport.info(peer) for peer in self.transport.peers() if self.transport.connected(peer)]
+        infos = [
+            self.transport.get_node_info(peer)
+            for peer in self.transport.list_peer_ids()
+            if self.transport.is_connected(peer)
+        ]
         return [info.clock_offset_ms for info in infos if info and info.cluster_ms]
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Returns whether this node was the leader when the driver last published its status. Thread-safe."""
-        return self.driver.beat.status.role is Role.LEADER
+        return self.driver.published.status.role is RaftRole.LEADER
 
-    # --- requests (thread-safe)
+    # --- thread-safe request methods
 
     def read_stale(self) -> ReadPoint:
         """Returns a read point for the local state, which may lag behind the leader's."""
-        beat, tick_ms = self.driver.beat, self.admission.config.timers.tick_ms
-        return ReadPoint(self.applied.value, beat.age_ms(self.around.monotonic(), tick_ms))
+        published, tick_ms = self.driver.published, self.admission.config.timers.tick_ms
+        return ReadPoint(self.applied.value, published.leader_contact_age_ms(self.env.monotonic(), tick_ms))
 
     def change_members(self, propose: Callable[[Raft], tuple[int, int]]) -> Future[int]:
         """Proposes a membership change on the driver thread. The returned future resolves when this node has applied
@@ -348,24 +359,34 @@ class Replica:
         self.admission.admit()
         result: Future[int] = Promise()
 
-        def applied(index: int, term: int, point: Future[ReadPoint]) -> None:
-            found = 0 if point.exception() else self.driver.core.log.term(index)
-            if found == term:
+        def on_applied(index: int, term: int, point: Future[ReadPoint]) -> None:
+            applied_term = 0 if point.exception() else self.driver.core.log.term(index)
+            if applied_term == term:
                 result.set_result(index)
-            elif found:
-                fail(result, Unavailable("the membership change was not applied: another leader's entry replaced it"))
+            elif applied_term:
+                fail_future(
+                    result, Unavailable("the membership change was not applied: another leader's entry replaced it")
+                )
             else:
-                fail(result, OutcomeUnknown("the outcome of the membership change is unknown; list the members to check whether it was applied"))
+                fail_future(
+                    result,
+                    OutcomeUnknown(
+                        "the outcome of the membership change is unknown; list the members to check whether "
+                        "it was applied"
+                    ),
+                )
 
         def run() -> None:
             try:
                 index, term = propose(self.driver.core)
             except RocinanteError as error:
-                fail(result, error)
+                fail_future(result, error)
                 return
-            read = Read(inf)
-            read.future.add_done_callback(lambda point: self.ingress.put_act(partial(applied, index, term, point)))
-            self.applied.answer_at(index, [read])
+            read = PendingRead(inf)
+            read.future.add_done_callback(
+                lambda point: self.ingress.put_callback(partial(on_applied, index, term, point))
+            )
+            self.applied.resolve_at(index, [read])
 
-        self.ingress.put_act(run)
+        self.ingress.put_callback(run)
         return result

@@ -14,21 +14,21 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from rocinante import native
-from rocinante.formats.protobuf_wire import tag, varint
+from rocinante.formats.protobuf_wire import encode_tag, encode_varint
 from rocinante.limits import KIB
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.membership import MEMBERS_MAX, check_config, decode_change
-from rocinante.raft.types import Config, Entry, EntryKind, InvalidChange, Message, MessageType
+from rocinante.raft.types import EntryKind, InvalidChange, MembershipConfig, Message, MessageType, RaftEntry
 
 _ENTRY_KINDS: Final = frozenset(EntryKind)
-_MESSAGES_TAG, _RAFT_TAG = tag(pb.PeerBatch, "messages"), tag(pb.PeerMessage, "raft")
-_ENTRIES_TAG, _DATA_TAG = tag(pb.RaftMessage, "entries"), tag(pb.LogEntryFrame, "data")
-_FORWARD_TAG, _COMMANDS_TAG = tag(pb.PeerMessage, "forward"), tag(pb.Forward, "commands")
-_NUMBER_TAG: Final = varint(pb.Forward.NUMBER_FIELD_NUMBER << 3)
-_PIECE_BYTES_MIN: Final = 16 * KIB
-_CLASSES: Final = (
+_MESSAGES_TAG, _RAFT_TAG = encode_tag(pb.PeerBatch, "messages"), encode_tag(pb.PeerMessage, "raft")
+_ENTRIES_TAG, _DATA_TAG = encode_tag(pb.RaftMessage, "entries"), encode_tag(pb.LogEntryFrame, "data")
+_FORWARD_TAG, _COMMANDS_TAG = encode_tag(pb.PeerMessage, "forward"), encode_tag(pb.Forward, "commands")
+_NUMBER_TAG: Final = encode_varint(pb.Forward.NUMBER_FIELD_NUMBER << 3)
+_ZERO_COPY_BYTES_MIN: Final = 16 * KIB
+_NATIVE_DECODER_TYPES: Final = (
     Message,
-    Entry,
+    RaftEntry,
     tuple({kind.value: kind for kind in MessageType if kind is not MessageType.SNAPSHOT}.get(n) for n in range(16)),
     (EntryKind.NORMAL, None, EntryKind.RULES),
 )
@@ -36,11 +36,11 @@ _CLASSES: Final = (
 that they go through protobuf and their content is validated."""
 
 
-class MalformedMessage(ValueError):
+class MalformedPeerMessage(ValueError):
     """A peer sent a message that violates the peer protocol. The error text names the invalid field."""
 
 
-class Encoded(NamedTuple):
+class EncodedMessage(NamedTuple):
     """A message encoded as a field of a `PeerBatch`. It is split into parts to avoid copying the data of large
     entries."""
 
@@ -48,8 +48,8 @@ class Encoded(NamedTuple):
     size: int
 
 
-def encode_message(message: Message) -> Encoded:
-    small = native.compiled.encode_message(
+def encode_message(message: Message) -> EncodedMessage:
+    encoded = native.compiled.encode_message(
         message.type,
         message.to,
         message.sender,
@@ -64,11 +64,11 @@ def encode_message(message: Message) -> Encoded:
         message.context,
         message.force,
     )
-    return _encode_in_pieces(message) if small is None else Encoded((small,), len(small))
+    return _encode_in_chunks(message) if encoded is None else EncodedMessage((encoded,), len(encoded))
 
 
-def _encode_in_pieces(message: Message) -> Encoded:
-    head = pb.RaftMessage(
+def _encode_in_chunks(message: Message) -> EncodedMessage:
+    header = pb.RaftMessage(
         type=int(message.type),
         to=message.to,
         sender=message.sender,
@@ -82,51 +82,51 @@ def _encode_in_pieces(message: Message) -> Encoded:
         context=message.context,
         force=message.force,
     ).SerializeToString()
-    parts: list[bytes] = [b"", head]
-    size = len(head)
+    parts: list[bytes] = [b"", header]
+    size = len(header)
     for entry in message.entries:
-        inner = pb.LogEntryFrame(index=entry.index, term=entry.term, kind=int(entry.kind)).SerializeToString()
+        entry_header = pb.LogEntryFrame(index=entry.index, term=entry.term, kind=int(entry.kind)).SerializeToString()
         if entry.data:
-            inner += _DATA_TAG + varint(len(entry.data))
-        before = _ENTRIES_TAG + varint(len(inner) + len(entry.data)) + inner
-        parts += (before, entry.data)
-        size += len(before) + len(entry.data)
-    raft = _RAFT_TAG + varint(size)
-    parts[0] = _MESSAGES_TAG + varint(len(raft) + size) + raft
-    return Encoded(tuple(parts), size + len(parts[0]))
+            entry_header += _DATA_TAG + encode_varint(len(entry.data))
+        prefix = _ENTRIES_TAG + encode_varint(len(entry_header) + len(entry.data)) + entry_header
+        parts += (prefix, entry.data)
+        size += len(prefix) + len(entry.data)
+    raft_prefix = _RAFT_TAG + encode_varint(size)
+    parts[0] = _MESSAGES_TAG + encode_varint(len(raft_prefix) + size) + raft_prefix
+    return EncodedMessage(tuple(parts), size + len(parts[0]))
 
 
-def encode_frame(frame: pb.PeerMessage) -> Encoded:
+def encode_frame(frame: pb.PeerMessage) -> EncodedMessage:
     """Encodes a peer message that does not come from the Raft core, such as a read index or node information."""
     encoded = frame.SerializeToString()
-    encoded = _MESSAGES_TAG + varint(len(encoded)) + encoded
-    return Encoded((encoded,), len(encoded))
+    encoded = _MESSAGES_TAG + encode_varint(len(encoded)) + encoded
+    return EncodedMessage((encoded,), len(encoded))
 
 
-def encode_forward(commands: Iterable[bytes | memoryview], number: int) -> Encoded:
+def encode_forward(commands: Iterable[bytes | memoryview], number: int) -> EncodedMessage:
     """Encodes commands as a `Forward` message, copying them only once."""
     parts: list[bytes | memoryview] = []
     for command in commands:
-        parts += (_COMMANDS_TAG, varint(len(command)), command)
-    parts += (_NUMBER_TAG, varint(number))
+        parts += (_COMMANDS_TAG, encode_varint(len(command)), command)
+    parts += (_NUMBER_TAG, encode_varint(number))
     size = sum(map(len, parts))
-    forward = _FORWARD_TAG + varint(size)
-    encoded = b"".join([_MESSAGES_TAG, varint(len(forward) + size), forward, *parts])
-    return Encoded((encoded,), len(encoded))
+    forward_prefix = _FORWARD_TAG + encode_varint(size)
+    encoded = b"".join([_MESSAGES_TAG, encode_varint(len(forward_prefix) + size), forward_prefix, *parts])
+    return EncodedMessage((encoded,), len(encoded))
 
 
-def batch_of(messages: Iterable[Encoded]) -> list[bytes]:
+def encode_batch(messages: Iterable[EncodedMessage]) -> list[bytes]:
     """Encodes messages as a `PeerBatch` and returns it as a list of chunks. Only small parts are copied."""
-    pieces: list[bytes] = []
-    small: list[bytes] = []
+    chunks: list[bytes] = []
+    small_parts: list[bytes] = []
     for message in messages:
         for part in message.parts:
-            if len(part) < _PIECE_BYTES_MIN:
-                small.append(part)
+            if len(part) < _ZERO_COPY_BYTES_MIN:
+                small_parts.append(part)
             else:
-                pieces += (b"".join(small), part)
-                small = []
-    return [*pieces, b"".join(small)]
+                chunks += (b"".join(small_parts), part)
+                small_parts = []
+    return [*chunks, b"".join(small_parts)]
 
 
 def decode_batch(batch: bytes) -> list[Message] | None:
@@ -134,7 +134,7 @@ def decode_batch(batch: bytes) -> list[Message] | None:
 
     Returns None for any other batch, or if a message is invalid. The caller must then parse the batch with protobuf and
     use `decode_message`, which reports the error."""
-    return native.compiled.decode_batch(batch, _CLASSES)
+    return native.compiled.decode_batch(batch, _NATIVE_DECODER_TYPES)
 
 
 def decode_message(frame: pb.RaftMessage) -> Message:
@@ -142,11 +142,11 @@ def decode_message(frame: pb.RaftMessage) -> Message:
     try:
         kind = MessageType(frame.type)
     except ValueError:
-        raise MalformedMessage(f"type: unknown message type {frame.type}") from None
+        raise MalformedPeerMessage(f"type: unknown message type {frame.type}") from None
     if kind is MessageType.SNAPSHOT:
-        raise MalformedMessage("type: snapshots must be sent with InstallSnapshot, not Exchange")
+        raise MalformedPeerMessage("type: snapshots must be sent with InstallSnapshot, not Exchange")
     if frame.sender == 0 or frame.to == 0:
-        raise MalformedMessage("sender, to: must not be 0")
+        raise MalformedPeerMessage("sender, to: must not be 0")
     return Message(
         type=kind,
         to=frame.to,
@@ -164,32 +164,35 @@ def decode_message(frame: pb.RaftMessage) -> Message:
     )
 
 
-def _decode_entries(frame: pb.RaftMessage) -> tuple[Entry, ...]:
+def _decode_entries(frame: pb.RaftMessage) -> tuple[RaftEntry, ...]:
     entries = []
-    expected, term = frame.log_index + 1, frame.log_term
-    for item in frame.entries:
-        if item.index != expected:
-            raise MalformedMessage(f"entries: expected index {expected}, got {item.index}")
-        if item.term < term or item.term > frame.term:
-            raise MalformedMessage(f"entries: term {item.term} of entry {item.index} is outside the range {term}..{frame.term}")
-        if item.kind not in _ENTRY_KINDS:
-            raise MalformedMessage(f"entries: unknown entry kind {item.kind}")
-        if item.kind == EntryKind.CONFIG:
-            _check_change(item.index, item.data)
-        entries.append(Entry(item.index, item.term, EntryKind(item.kind), item.data))
-        expected, term = expected + 1, item.term
+    expected_index, term = frame.log_index + 1, frame.log_term
+    for entry_frame in frame.entries:
+        if entry_frame.index != expected_index:
+            raise MalformedPeerMessage(f"entries: expected index {expected_index}, got {entry_frame.index}")
+        if entry_frame.term < term or entry_frame.term > frame.term:
+            raise MalformedPeerMessage(
+                f"entries: term {entry_frame.term} of entry {entry_frame.index} is outside the range "
+                f"{term}..{frame.term}"
+            )
+        if entry_frame.kind not in _ENTRY_KINDS:
+            raise MalformedPeerMessage(f"entries: unknown entry kind {entry_frame.kind}")
+        if entry_frame.kind == EntryKind.CONFIG:
+            _validate_config_change(entry_frame.index, entry_frame.data)
+        entries.append(RaftEntry(entry_frame.index, entry_frame.term, EntryKind(entry_frame.kind), entry_frame.data))
+        expected_index, term = expected_index + 1, entry_frame.term
     return tuple(entries)
 
 
-def _check_change(index: int, data: bytes) -> None:
+def _validate_config_change(index: int, data: bytes) -> None:
     """Rejects a membership change that cannot be decoded. In the log, it would crash every node that applies it."""
     try:
         decode_change(data)
     except InvalidChange as error:
-        raise MalformedMessage(f"entries: cannot decode the membership change at index {index}: {error}") from None
+        raise MalformedPeerMessage(f"entries: cannot decode the membership change at index {index}: {error}") from None
 
 
-def encode_config(config: Config) -> pb.ConfigFrame:
+def encode_config(config: MembershipConfig) -> pb.ConfigFrame:
     return pb.ConfigFrame(
         voters=sorted(config.voters),
         voters_outgoing=sorted(config.voters_outgoing),
@@ -199,9 +202,9 @@ def encode_config(config: Config) -> pb.ConfigFrame:
     )
 
 
-def decode_config(frame: pb.ConfigFrame) -> Config:
+def decode_config(frame: pb.ConfigFrame) -> MembershipConfig:
     """Decodes a cluster configuration. Raises `MalformedPeerMessage` if it is invalid."""
-    config = Config(
+    config = MembershipConfig(
         voters=frozenset(frame.voters),
         voters_outgoing=frozenset(frame.voters_outgoing),
         learners=frozenset(frame.learners),
@@ -209,8 +212,8 @@ def decode_config(frame: pb.ConfigFrame) -> Config:
         auto_leave=frame.auto_leave,
     )
     if len(config.members) > MEMBERS_MAX:
-        raise MalformedMessage(f"config: {len(config.members)} members exceed the limit of {MEMBERS_MAX}")
+        raise MalformedPeerMessage(f"config: {len(config.members)} members exceed the limit of {MEMBERS_MAX}")
     try:
         return check_config(config)
     except InvalidChange as error:
-        raise MalformedMessage(f"config: {error}") from None
+        raise MalformedPeerMessage(f"config: {error}") from None

@@ -18,266 +18,301 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.limits import MIB
-from rocinante.native.ordered_store import KeyStore, Walks
+from rocinante.native.ordered_store import BulkScanner, KeyStore
 from rocinante.state import bounds
-from rocinante.state.kv.backend import NOTHING, Keys, Recoverable
-from rocinante.state.kv.index import Fences, RecentIndex
-from rocinante.state.kv.overlay import Overlay
-from rocinante.state.kv.records import BYTES_BESIDE, size_on_disk
-from rocinante.state.kv.revision_scan import InOrder, Located, Places, order_of
-from rocinante.state.kv.version_cache import Heads, Recall, Recalled, Refill
-from rocinante.state.kv.versions import Change, Lock, Pair, Version, all_heads, version_at
-from rocinante.state.kv.write_behind import Backlog, Sweeper
+from rocinante.state.kv.backend import EMPTY_BASE, DiskReference, KeyBackend
+from rocinante.state.kv.index import BlockKeyCounter, RecentIndex
+from rocinante.state.kv.overlay import KeyOverlay
+from rocinante.state.kv.records import DISK_OVERHEAD_BYTES, size_on_disk
+from rocinante.state.kv.revision_scan import (
+    RevisionOrderedVersions,
+    SortedPositions,
+    VersionPositions,
+    argsort_by_revision,
+)
+from rocinante.state.kv.version_cache import CachedRecordStore, CacheWarmer, KeyReloader, WarmupBatch
+from rocinante.state.kv.versions import StateLock, Version, VersionChange, VersionPair, read_all_versions, version_at
+from rocinante.state.kv.write_behind import DiskCompactor, FlushQueue
 
-_REFILL_SHARE: Final = 2
+_RELOAD_DIVISOR: Final = 2
 """All keys are reloaded into memory when their size is at most the memory limit divided by this value."""
-_SOON_LOADED_BYTES: Final = 16 * MIB
+_FAST_LOAD_BYTES: Final = 16 * MIB
 """Amount of data that can be loaded into a new store within a second or two."""
 
 
-class DiskKeys(Keys):
+class DiskBackend(KeyBackend):
     """Key backend that persists versions in an on-disk ordered store, behind an in-memory overlay."""
-    def __init__(self, stored: KeyStore, near_bytes_max: int, wake: Callable[[], None] = lambda: None) -> None:
+
+    def __init__(self, store: KeyStore, overlay_bytes_max: int, wake: Callable[[], None] = lambda: None) -> None:
         """Initializes the backend with a memory budget.
 
         All keys stay in memory while they need at most `overlay_bytes_max`. Beyond that, the most recent keys may use
         half of that amount, and the version cache 1.5 times that amount. `wake` is called when disk work is pending."""
-        self._heads = Heads(stored, near_bytes_max * 3 // 2)
-        super().__init__(self._heads)
-        self.backlog = Backlog(self._heads, wake)
-        self.sweeper = Sweeper(self._heads, wake)
-        self._near_bytes_max = near_bytes_max
-        self._recall: Recall | None = None
-        self._left: Overlay | None = None
+        self._disk_records = CachedRecordStore(store, overlay_bytes_max * 3 // 2)
+        super().__init__(self._disk_records)
+        self.flush_queue = FlushQueue(self._disk_records, wake)
+        self.compactor = DiskCompactor(self._disk_records, wake)
+        self._overlay_bytes_max = overlay_bytes_max
+        self._cache_warmer: CacheWarmer | None = None
+        self._retired_overlay: KeyOverlay | None = None
         """The overlay that `overlay` replaced. Its memory is freed incrementally."""
-        self._fences = Fences()
+        self._block_counter = BlockKeyCounter()
         """Counts the keys while `overlay` does not hold all of them."""
         self._uncommitted_bytes = self._compacted = 0
-        self._refill: Refill | None = None
-        self.is_refilled = False
+        self._reloader: KeyReloader | None = None
+        self.is_reload_ready = False
         """Whether `finish_reload` may be called."""
-        self.is_saved = True
+        self.is_in_snapshot = True
         """False while no snapshot refers to this store, in which case a restart would have to load all of its keys into
         a new store."""
 
     @property
     def name(self) -> str:
         """Returns the name of the on-disk ordered store."""
-        return self._heads.stored.name
+        return self._disk_records.store.name
 
     @property
-    def written(self) -> int:
-        return self.backlog.written
+    def flushed_revision(self) -> int:
+        return self.flush_queue.flushed_revision
 
     @property
-    def is_whole(self) -> bool:
+    def is_fully_in_memory(self) -> bool:
         """Returns whether all keys are in memory."""
-        return self._below is NOTHING
+        return self._base is EMPTY_BASE
 
     @property
     def size_bytes(self) -> int:
-        return self.backlog.added_bytes - self.sweeper.freed_bytes
+        return self.flush_queue.added_bytes - self.compactor.freed_bytes
 
     @property
     def history_size(self) -> int:
-        return len(self.near.history) if self.is_whole else max(0, self.near.changed - max(0, self._compacted))
+        return (
+            len(self.overlay.history)
+            if self.is_fully_in_memory
+            else max(0, self.overlay.last_revision - max(0, self._compacted))
+        )
 
     # --- reading
 
-    def read(self, pairs: Sequence[tuple[bytes, Version | None]]) -> list[Version | None]:
-        return self._heads.read(pairs)
+    def load_values(self, pairs: Sequence[tuple[bytes, Version | None]]) -> list[Version | None]:
+        return self._disk_records.load_values(pairs)
 
-    def whole(self, pairs: Iterable[Pair]) -> Iterator[Pair]:
-        return self._heads.whole(pairs)
+    def iter_with_values(self, pairs: Iterable[VersionPair]) -> Iterator[VersionPair]:
+        return self._disk_records.iter_with_values(pairs)
 
-    def walks(self, revision: int) -> Walks | None:
-        return self._heads.stored.walks if revision <= self.backlog.written else None
+    def get_scanners(self, revision: int) -> BulkScanner | None:
+        return self._disk_records.store.bulk_scanner if revision <= self.flush_queue.flushed_revision else None
 
-    def in_order(self, found: Located, chosen: NDArray[np.bool_] | None) -> InOrder:
-        places = Places(found, order_of(found, chosen))
-        walks = self.walks(places.ends[1])
-        return InOrder(
-            places,
-            lambda: places.pick(self.backlog.versions(*places.ends)),
-            None if walks is None else partial(walks.written, places.mains, places.subs),
+    def sort_by_revision(self, positions: VersionPositions, mask: NDArray[np.bool_] | None) -> RevisionOrderedVersions:
+        sorted_positions = SortedPositions(positions, argsort_by_revision(positions, mask))
+        scanners = self.get_scanners(sorted_positions.revision_range[1])
+        return RevisionOrderedVersions(
+            sorted_positions,
+            lambda: sorted_positions.select_versions(self.flush_queue.iter_versions(*sorted_positions.revision_range)),
+            None
+            if scanners is None
+            else partial(scanners.scan_revisions, sorted_positions.mains, sorted_positions.subs),
         )
 
-    def changes(self, revision: int, changes_max: int, lock: Lock) -> tuple[list[tuple[int, list[Change]]], bool]:
+    def read_changes(
+        self, revision: int, changes_max: int, lock: StateLock
+    ) -> tuple[list[tuple[int, list[VersionChange]]], bool]:
         with lock:
-            known_from = self._known_from
-            if revision > known_from:
-                return self.near.changes(revision, changes_max)
-        found, is_all = self._heads.changes(revision, known_from, changes_max)
-        left = changes_max - sum([len(changes) for _, changes in found])
+            base_revision = self._base_revision
+            if revision > base_revision:
+                return self.overlay.read_changes(revision, changes_max)
+        disk_changes, is_complete = self._disk_records.read_changes(revision, base_revision, changes_max)
+        remaining = changes_max - sum([len(changes) for _, changes in disk_changes])
         with lock:
-            if not is_all or self._known_from > known_from or (left <= 0 and self.near.changed > known_from):
-                return found, True
-            recent, goes_on = self.near.changes(known_from + 1, left)
-        return found + recent, goes_on
+            if (
+                not is_complete
+                or self._base_revision > base_revision
+                or (remaining <= 0 and self.overlay.last_revision > base_revision)
+            ):
+                return disk_changes, True
+            recent, has_more = self.overlay.read_changes(base_revision + 1, remaining)
+        return disk_changes + recent, has_more
 
     # --- writing
 
-    def extend(self, changes: list[Change]) -> None:
-        self.near.extend(changes)
-        self._heads.note(changes)
-        self._counted.note(changes)
+    def extend(self, changes: list[VersionChange]) -> None:
+        self.overlay.extend(changes)
+        self._disk_records.update_cache(changes)
+        self._key_counter.count_changes(changes)
         content_bytes = sum([2 * len(key) + len(version[4] or b"") for key, version, _ in changes])
-        self._uncommitted_bytes += content_bytes + BYTES_BESIDE * len(changes)
+        self._uncommitted_bytes += content_bytes + DISK_OVERHEAD_BYTES * len(changes)
 
-    def commit(self, revision: int, changes: list[Change]) -> None:
+    def commit(self, revision: int, changes: list[VersionChange]) -> None:
         size, self._uncommitted_bytes = self._uncommitted_bytes, 0
-        self.backlog.add(revision, changes, size)
+        self.flush_queue.add(revision, changes, size)
 
-    def rollback(self, changes: Sequence[Change]) -> None:
-        self.near.rollback(changes)
-        self._heads.doubt([change.key for change in changes])
-        self._counted.note(changes, -1)
+    def rollback(self, changes: Sequence[VersionChange]) -> None:
+        self.overlay.rollback(changes)
+        self._disk_records.invalidate_cache([change.key for change in changes])
+        self._key_counter.count_changes(changes, -1)
         self._uncommitted_bytes = 0
 
     # --- compaction and in-memory maintenance
 
-    def compact(self, before: int, revision: int) -> None:
+    def compact(self, previous_revision: int, revision: int) -> None:
         self._compacted = revision
-        self.near.compact(before, revision)
+        self.overlay.compact(previous_revision, revision)
 
-    def allow(self, compacted: int) -> None:
-        self.sweeper.allow(compacted)
+    def allow_compaction(self, compacted: int) -> None:
+        self.compactor.allow_compaction(compacted)
 
-    def step(self, changes_max: int, *, pinned: bool) -> bool:
-        if self._left is not None and not self._left.shrink(changes_max):
-            self._left = None
-        near, most = self.near, self._near_bytes_max
-        if self.is_whole:
+    def run_maintenance(self, changes_max: int, *, pinned: bool) -> bool:
+        if self._retired_overlay is not None and not self._retired_overlay.free_step(changes_max):
+            self._retired_overlay = None
+        overlay, bytes_max = self.overlay, self._overlay_bytes_max
+        if self.is_fully_in_memory:
             # Switching to the disk is slow while many changes are unflushed, for example after a large deletion.
-            if near.size_bytes <= most or (near.size_bytes <= 2 * most and self.is_write_due):
-                return near.step(changes_max, pinned=pinned)
-            self._left, self._fences, self._known_from = near, Fences(near.index.counts()), near.changed
-            self._leave_to_disk(near.changed)
-            for revision, changes, _ in self.backlog.waiting():
-                self._known_from = min(self._known_from, revision - 1)
-                self.near.extend(changes)
-        elif near.size_bytes > most // 2:
-            self._known_from = max(self._known_from, near.forget(self.backlog.written, changes_max))
-        if (block := self._fences.large()) is not None:
-            self._fences.split(block, all_heads(self, block, self.near.changed)[0])
-        self._fences.tidy()
+            if overlay.size_bytes <= bytes_max or (overlay.size_bytes <= 2 * bytes_max and self.is_flush_due):
+                return overlay.run_maintenance(changes_max, pinned=pinned)
+            self._retired_overlay, self._block_counter, self._base_revision = (
+                overlay,
+                BlockKeyCounter(overlay.index.get_block_counts()),
+                overlay.last_revision,
+            )
+            self._switch_to_disk(overlay.last_revision)
+            for revision, changes, _ in self.flush_queue.copy_queue():
+                self._base_revision = min(self._base_revision, revision - 1)
+                self.overlay.extend(changes)
+        elif overlay.size_bytes > bytes_max // 2:
+            self._base_revision = max(
+                self._base_revision, overlay.evict_oldest(self.flush_queue.flushed_revision, changes_max)
+            )
+        if (block := self._block_counter.pop_oversized_block()) is not None:
+            self._block_counter.split_block(block, read_all_versions(self, block, self.overlay.last_revision)[0])
+        self._block_counter.merge_sparse_blocks()
         return False
 
-    def _leave_to_disk(self, changed: int) -> None:
+    def _switch_to_disk(self, last_revision: int) -> None:
         """Replaces the full in-memory overlay with one that holds only recent changes."""
-        self.near = Overlay(RecentIndex())
-        self.near.changed = changed
-        self._below, self._counted = self._heads, self._fences
+        self.overlay = KeyOverlay(RecentIndex())
+        self.overlay.last_revision = last_revision
+        self._base, self._key_counter = self._disk_records, self._block_counter
 
     # --- disk I/O
 
     @property
-    def is_write_due(self) -> bool:
+    def is_flush_due(self) -> bool:
         """Returns whether enough changes are queued to justify a flush. A small batch costs almost as much as a large
         one."""
-        return self.backlog.size_bytes >= bounds.KV_TOGETHER_BYTES // 4 or self._refill is not None
+        return self.flush_queue.size_bytes >= bounds.KV_WRITE_BATCH_BYTES // 4 or self._reloader is not None
 
-    def sweep_some(self) -> bool:
+    def compact_step(self) -> bool:
         """Runs one step of the on-disk compaction. Returns whether there was any work."""
-        return self._refill is None and self.sweeper.sweep_some()
+        return self._reloader is None and self.compactor.compact_step()
 
-    def reclaim(self) -> Iterator[None]:
+    def reclaim_space(self) -> Iterator[None]:
         """Incrementally frees the disk space of compacted versions. Run it in a dedicated thread, because it may take
         minutes."""
-        return self.sweeper.reclaim(self._fences.counts().names)
+        return self.compactor.reclaim_space(self._block_counter.get_block_counts().start_keys)
 
-    def settle(self, revision: int) -> None:
+    def sync_to_disk(self, revision: int) -> None:
         """Blocks until all changes up to `revision` are written and synced to disk."""
-        self.backlog.write_until(revision)
-        self.sweeper.settle(revision)
+        self.flush_queue.flush_until(revision)
+        self.compactor.sync_revision(revision)
 
     # --- reloading all keys into memory
 
-    def refill_some(self) -> bool:
+    def reload_step(self) -> bool:
         """Loads a batch of keys from disk back into memory if all keys fit there. Returns whether there was any
         work."""
-        if self._refill is None:
-            if self.is_whole or self._left is not None or _REFILL_SHARE * self.size_bytes > self._near_bytes_max:
+        if self._reloader is None:
+            if (
+                self.is_fully_in_memory
+                or self._retired_overlay is not None
+                or _RELOAD_DIVISOR * self.size_bytes > self._overlay_bytes_max
+            ):
                 return False
-            self._refill = Refill(self._heads, self.sweeper.swept)
-        self.is_refilled = not self._refill.step(self.backlog.written)
-        if self._refill.near.size_bytes > self._near_bytes_max:  # the data grew during the reload
-            self._left, self._refill, self.is_refilled = self._refill.near, None, False
+            self._reloader = KeyReloader(self._disk_records, self.compactor.compacted_revision)
+        self.is_reload_ready = not self._reloader.load_batch(self.flush_queue.flushed_revision)
+        if self._reloader.overlay.size_bytes > self._overlay_bytes_max:  # the data grew during the reload
+            self._retired_overlay, self._reloader, self.is_reload_ready = self._reloader.overlay, None, False
         return True
 
-    def take_refilled(self) -> None:
+    def finish_reload(self) -> None:
         """Switches to the reloaded overlay that holds all keys, unless changes were flushed since the last
         `reload_step`. Must be called between log entries, with the state machine lock held."""
-        self.is_refilled = False
+        self.is_reload_ready = False
         if self._uncommitted_bytes:  # a deferred deletion is in progress
             return
-        if self._refill is not None and self._refill.finish(self.backlog.waiting(), self.backlog.written):
-            near, self._refill, self._recall = self._refill.near, None, None
-            near.changed = self.near.changed
+        if self._reloader is not None and self._reloader.finish(
+            self.flush_queue.copy_queue(), self.flush_queue.flushed_revision
+        ):
+            overlay, self._reloader, self._cache_warmer = self._reloader.overlay, None, None
+            overlay.last_revision = self.overlay.last_revision
             if self._compacted > 0:
-                near.compact(0, self._compacted)
-            if len(near.index) != len(self._fences):
-                found = f"it contains {len(near.index)} keys, expected {len(self._fences)}"
-                raise self._heads.stored.damaged(found)
-            self._left, self.near, self._known_from = self.near, near, near.swept - 1
-            self._below, self._counted = NOTHING, near.index
+                overlay.compact(0, self._compacted)
+            if len(overlay.index) != len(self._block_counter):
+                problem = f"it contains {len(overlay.index)} keys, expected {len(self._block_counter)}"
+                raise self._disk_records.store.corruption_error(problem)
+            self._retired_overlay, self.overlay, self._base_revision = self.overlay, overlay, overlay.removed_before - 1
+            self._base, self._key_counter = EMPTY_BASE, overlay.index
 
-    def recall_some(self) -> Recalled | None:
+    def read_warmup_batch(self) -> WarmupBatch | None:
         """Reads the latest versions of the next batch of keys to warm the version cache after a restart. Returns None
         if there is nothing to read. Pass the result to `apply_warmup_batch`."""
-        if self._recall is None or self._refill is not None:
+        if self._cache_warmer is None or self._reloader is not None:
             return None
-        return self._recall.read(self.backlog.written)
+        return self._cache_warmer.read_batch(self.flush_queue.flushed_revision)
 
-    def recalled(self, found: Recalled) -> None:
+    def apply_warmup_batch(self, batch: WarmupBatch) -> None:
         """Adds a batch from `read_warmup_batch` to the version cache. Must be called between log entries, with the
         state machine lock held."""
-        if self._recall is not None:
-            self._recall.take(found, self._known_from, self.near.index.versions)
-            if self._recall.is_done:
-                self._recall = None
+        if self._cache_warmer is not None:
+            self._cache_warmer.apply_batch(batch, self._base_revision, self.overlay.index.versions)
+            if self._cache_warmer.is_done:
+                self._cache_warmer = None
 
     # --- snapshots
 
-    def load(self, key: bytes, versions: list[Version], compacted: int) -> None:
-        changes = [Change(key, version, version_at(versions, version.main - 1)) for version in versions]
-        self._heads.note(changes[-1:])
-        self.backlog.load(changes, sum([size_on_disk(key, len(version.value or b"")) for version in versions]))
+    def load_key(self, key: bytes, versions: list[Version], compacted: int) -> None:
+        changes = [VersionChange(key, version, version_at(versions, version.main - 1)) for version in versions]
+        self._disk_records.update_cache(changes[-1:])
+        self.flush_queue.load_changes(
+            changes, sum([size_on_disk(key, len(version.value or b"")) for version in versions])
+        )
         if versions[-1].value is not None:
-            self._fences.add_last(key)
-        if self.is_whole:
-            self.near.load(key, versions, compacted)
-            if self.near.size_bytes > self._near_bytes_max:
-                self._left = self.near
-                self._leave_to_disk(0)
+            self._block_counter.append_key(key)
+        if self.is_fully_in_memory:
+            self.overlay.load_key(key, versions, compacted)
+            if self.overlay.size_bytes > self._overlay_bytes_max:
+                self._retired_overlay = self.overlay
+                self._switch_to_disk(0)
 
-    def loaded(self, revision: int, compacted: int) -> None:
-        self.backlog.loaded()
-        self.is_saved = self.size_bytes < _SOON_LOADED_BYTES
-        self._begin(revision, compacted, self.size_bytes)
+    def finish_load(self, revision: int, compacted: int) -> None:
+        self.flush_queue.flush_loaded()
+        self.is_in_snapshot = self.size_bytes < _FAST_LOAD_BYTES
+        self._reset_state(revision, compacted, self.size_bytes)
 
-    def _begin(self, revision: int, compacted: int, size_bytes: int) -> None:
-        self.backlog.begin(revision, size_bytes)
-        self.sweeper.begin(compacted)
-        self._known_from, self._compacted = revision, compacted
-        if self.is_whole:
-            self._known_from = compacted - 1
-            self.near.loaded(revision, compacted)
-        self.near.changed = revision
+    def _reset_state(self, revision: int, compacted: int, size_bytes: int) -> None:
+        self.flush_queue.reset(revision, size_bytes)
+        self.compactor.reset(compacted)
+        self._base_revision, self._compacted = revision, compacted
+        if self.is_fully_in_memory:
+            self._base_revision = compacted - 1
+            self.overlay.finish_load(revision, compacted)
+        self.overlay.last_revision = revision
 
-    def recoverable(self) -> Recoverable | None:
-        return Recoverable(self.name, self.backlog.added_bytes, self._counted.counts())
+    def get_disk_reference(self) -> DiskReference | None:
+        return DiskReference(self.name, self.flush_queue.added_bytes, self._key_counter.get_block_counts())
 
-    def recover(self, found: Recoverable, revision: int, compacted: int) -> None:
+    def recover(self, reference: DiskReference, revision: int, compacted: int) -> None:
         """Restores the backend from the existing on-disk store as of `revision`. Raises ValueError if the store does
         not match the snapshot."""
-        if (end := self._heads.end()) < revision:
-            raise ValueError(f"the key store keys/{found.name} ends at revision {end}, but the snapshot requires revision {revision}")
-        if self._heads.swept() > max(0, compacted):
-            raise ValueError(f"key versions required by the snapshot have been compacted in keys/{found.name}")
-        self._heads.begin(is_empty=False)
-        self._recall = Recall(self._heads)
-        self._fences = Fences(found.counts)
-        if found.size_bytes > self._heads.freed_bytes():
-            self._leave_to_disk(revision)
-        self._begin(revision, compacted, found.size_bytes)
+        if (end := self._disk_records.end()) < revision:
+            raise ValueError(
+                f"the key store keys/{reference.name} ends at revision {end}, but the snapshot "
+                f"requires revision {revision}"
+            )
+        if self._disk_records.read_compacted_revision() > max(0, compacted):
+            raise ValueError(f"key versions required by the snapshot have been compacted in keys/{reference.name}")
+        self._disk_records.reset_cache(is_empty=False)
+        self._cache_warmer = CacheWarmer(self._disk_records)
+        self._block_counter = BlockKeyCounter(reference.counts)
+        if reference.size_bytes > self._disk_records.read_freed_bytes():
+            self._switch_to_disk(revision)
+        self._reset_state(revision, compacted, reference.size_bytes)

@@ -12,31 +12,31 @@ from typing import Final, NamedTuple
 from sortedcontainers import SortedList
 
 from rocinante.state import bounds
-from rocinante.state.kv.versions import FROM_KEY, Change, Span, Version, main_of, version_at
+from rocinante.state.kv.versions import FROM_KEY, KeySpan, Version, VersionChange, get_main_revision, version_at
 
-_SPARSE: Final = 16
-_version_of, _number_of = itemgetter(1), itemgetter(3)
-_REBUILT_SHARE: Final = 8
+_SPARSE_DIVISOR: Final = 16
+_get_version, _get_version_number = itemgetter(1), itemgetter(3)
+_REBUILD_DIVISOR: Final = 8
 """A range is removed from a sorted list by rebuilding the list if it covers at least 1/N of the list. For smaller
 ranges, removing keys one by one is faster."""
 _RUN_CHANGES: Final = 4096
-_TOGETHER: Final = 128
+_MERGE_BATCH_KEYS: Final = 128
 """Number of keys taken from each sorted run per merge step."""
 
 
-class Counts(NamedTuple):
+class BlockCounts(NamedTuple):
     """Number of live keys in each block of the keyspace. A block extends from its start key up to, but not including,
     the next block's start key."""
 
-    names: list[bytes]
-    live: list[int]
+    start_keys: list[bytes]
+    key_counts: list[int]
 
 
-def blocks_of(keys: Sequence[bytes]) -> Counts:
+def split_into_blocks(keys: Sequence[bytes]) -> BlockCounts:
     """Splits sorted live keys into blocks. Accesses only one key per block."""
     step = bounds.KV_BLOCK_KEYS // 2
     starts = range(0, len(keys), step)
-    return Counts([keys[at] for at in starts], [min(step, len(keys) - at) for at in starts])
+    return BlockCounts([keys[index] for index in starts], [min(step, len(keys) - index) for index in starts])
 
 
 class KeyIndex:
@@ -57,7 +57,7 @@ class KeyIndex:
         """Returns the number of live keys."""
         return len(self.live)
 
-    def newest(self, key: bytes) -> Version | None:
+    def get_latest(self, key: bytes) -> Version | None:
         """Returns the latest version of `key`, or None if the key is missing or deleted."""
         versions = self.versions.get(key)
         if versions is None or versions[-1].value is None:
@@ -66,27 +66,28 @@ class KeyIndex:
 
     def extend(self, changes: Sequence[tuple[bytes, Version, object]]) -> None:
         """Appends a new version to each of the changed keys."""
-        if len(changes) > 1 and not any(map(_number_of, map(_version_of, changes))):  # a tombstone has version number 0
-            self._bury(changes)
+        # A tombstone has version number 0.
+        if len(changes) > 1 and not any(map(_get_version_number, map(_get_version, changes))):
+            self._add_tombstones(changes)
             return
-        known = self.versions
+        versions_by_key = self.versions
         for key, version, _ in changes:
-            versions = known.get(key)
+            versions = versions_by_key.get(key)
             if versions is None:
-                known[key] = [version]
+                versions_by_key[key] = [version]
                 (self.dead if version.value is None else self.live).add(key)
                 continue
             if (versions[-1].value is None) != (version.value is None):
-                self._move(key, version.value is not None, version.value is None)
+                self._update_liveness(key, version.value is not None, version.value is None)
             versions.append(version)
 
-    def _bury(self, changes: Sequence[tuple[bytes, Version, object]]) -> None:
+    def _add_tombstones(self, changes: Sequence[tuple[bytes, Version, object]]) -> None:
         """Appends a tombstone to each of the given live keys."""
         keys = [change[0] for change in changes]
-        deque(map(list.append, map(self.versions.__getitem__, keys), map(_version_of, changes)), maxlen=0)
+        deque(map(list.append, map(self.versions.__getitem__, keys), map(_get_version, changes)), maxlen=0)
         keys.sort()
         start, stop = self.live.bisect_left(keys[0]), self.live.bisect_right(keys[-1])
-        if stop - start == len(keys) >= len(self.live) // _REBUILT_SHARE:  # the keys form a contiguous range
+        if stop - start == len(keys) >= len(self.live) // _REBUILD_DIVISOR:  # the keys form a contiguous range
             del self.live[start:stop]
         else:
             deque(map(self.live.remove, keys), maxlen=0)
@@ -97,53 +98,53 @@ class KeyIndex:
         versions = self.versions[key]
         version = versions.pop()
         if versions:
-            self._move(key, version.value is None, versions[-1].value is None)
+            self._update_liveness(key, version.value is None, versions[-1].value is None)
         else:
             (self.dead if version.value is None else self.live).remove(key)
             del self.versions[key]
         return version
 
-    def _move(self, key: bytes, was_dead: bool, is_dead: bool) -> None:
+    def _update_liveness(self, key: bytes, was_dead: bool, is_dead: bool) -> None:
         if was_dead != is_dead:
             (self.dead if was_dead else self.live).remove(key)
             (self.dead if is_dead else self.live).add(key)
 
-    def at(self, key: bytes, revision: int) -> Version | None:
+    def get_at(self, key: bytes, revision: int) -> Version | None:
         """Returns the version of `key` at `revision`, or None if the key did not exist or was deleted."""
         versions = self.versions.get(key)
         if versions is None:
             return None
         return version_at(versions, revision)
 
-    def counts(self) -> Counts:
+    def get_block_counts(self) -> BlockCounts:
         """Returns the number of live keys per block. Accesses only one key per block."""
-        return blocks_of(self.live)
+        return split_into_blocks(self.live)
 
-    def note(self, changes: Sequence[Change], by: int = 1) -> None:
+    def count_changes(self, changes: Sequence[VersionChange], sign: int = 1) -> None:
         """Does nothing. Exists for compatibility with `BlockKeyCounter`, which updates its counts here."""
 
-    def about(self, span: Span) -> tuple[int, Span, list[Span]]:
+    def count_blocks(self, span: KeySpan) -> tuple[int, KeySpan, list[KeySpan]]:
         """Returns the exact number of live keys in a range, in the result format of `BlockKeyCounter.count_blocks`."""
         return self.count(span), span, []
 
-    def count(self, span: Span) -> int:
+    def count(self, span: KeySpan) -> int:
         """Returns the number of live keys in a range, using binary search."""
         end = len(self.live) if span.end == FROM_KEY else self.live.bisect_left(span.end)
         return max(0, end - self.live.bisect_left(span.start))
 
-    def walk_now(self, key: bytes, range_end: bytes, inclusive: bool = True) -> Iterator[bytes]:
+    def iter_live_keys(self, key: bytes, range_end: bytes, inclusive: bool = True) -> Iterator[bytes]:
         """Iterates over the live keys of a range in order. If `inclusive` is False, `key` itself is excluded."""
         return _irange(self.live, key, range_end, inclusive)
 
-    def walk_all(self, key: bytes, range_end: bytes, inclusive: bool = True) -> Iterator[bytes]:
+    def iter_all_keys(self, key: bytes, range_end: bytes, inclusive: bool = True) -> Iterator[bytes]:
         """Iterates over the keys of a range in order, including deleted keys."""
         return merge(_irange(self.live, key, range_end, inclusive), _irange(self.dead, key, range_end, inclusive))
 
-    def load(self, key: bytes, versions: list[Version]) -> None:
+    def load_key(self, key: bytes, versions: list[Version]) -> None:
         """Adds a key and its versions from a snapshot. `finish_load` sorts the keys afterward."""
         self.versions[key] = versions
 
-    def loaded(self) -> None:
+    def finish_load(self) -> None:
         self.live.update(key for key, versions in self.versions.items() if versions[-1].value is not None)
         self.dead.update(key for key, versions in self.versions.items() if versions[-1].value is None)
 
@@ -156,18 +157,18 @@ class KeyIndex:
         versions = self.versions.get(key)
         if versions is None:
             return []
-        keep = bisect_right(versions, revision, key=main_of) - 1
+        keep = bisect_right(versions, revision, key=get_main_revision) - 1
         if keep < 0:
             return []
         if versions[keep].value is None and versions[keep].main < revision:
             keep += 1
-        gone = versions[: min(keep, versions_max)]
-        if len(gone) == len(versions):
+        removed = versions[: min(keep, versions_max)]
+        if len(removed) == len(versions):
             del self.versions[key]
             self.dead.remove(key)
-        elif gone:
-            del versions[: len(gone)]
-        return gone
+        elif removed:
+            del versions[: len(removed)]
+        return removed
 
 
 def _irange(keys: SortedList[bytes], key: bytes, range_end: bytes, inclusive: bool) -> Iterator[bytes]:
@@ -184,16 +185,16 @@ class RecentIndex(KeyIndex):
     Almost every put adds or evicts a key, so keys are not kept fully sorted: only range reads need that. `live` and
     `dead` stay empty."""
 
-    __slots__ = ("_latest", "_new", "_runs")
+    __slots__ = ("_open_run", "_runs", "_unsorted")
 
     def __init__(self) -> None:
         super().__init__()
         self._runs: deque[tuple[int, list[bytes]]] = deque()
         """Sorted runs of changed keys, each with the revision of its last change. A key may appear in several runs and
         remains there after its versions are evicted."""
-        self._latest: list[bytes] = []
+        self._open_run: list[bytes] = []
         """Sorted keys of the changes made after the last run in `_runs`."""
-        self._new: list[bytes] = []
+        self._unsorted: list[bytes] = []
         """Keys changed since the last range read, not yet inserted into `_open_run`."""
 
     def __len__(self) -> int:
@@ -201,17 +202,17 @@ class RecentIndex(KeyIndex):
         return len(self.versions)
 
     def extend(self, changes: Sequence[tuple[bytes, Version, object]]) -> None:
-        known = self.versions
+        versions_by_key = self.versions
         for key, version, _ in changes:
-            versions = known.get(key)
+            versions = versions_by_key.get(key)
             if versions is None:
-                known[key] = [version]
+                versions_by_key[key] = [version]
             else:
                 versions.append(version)
-        self._new += [change[0] for change in changes]
-        if len(self._latest) + len(self._new) >= _RUN_CHANGES:
-            self._runs.append((changes[-1][1].main, sorted(self._latest + self._new)))
-            self._latest, self._new = [], []
+        self._unsorted += [change[0] for change in changes]
+        if len(self._open_run) + len(self._unsorted) >= _RUN_CHANGES:
+            self._runs.append((changes[-1][1].main, sorted(self._open_run + self._unsorted)))
+            self._open_run, self._unsorted = [], []
 
     def pop(self, key: bytes) -> Version:
         versions = self.versions[key]
@@ -220,148 +221,156 @@ class RecentIndex(KeyIndex):
             del self.versions[key]
         return version
 
-    def walk_all(self, key: bytes, range_end: bytes, inclusive: bool = True) -> Iterator[bytes]:
-        for name in self._new:
-            insort(self._latest, name)
-        self._new.clear()
-        parts: list[tuple[list[bytes], int, int]] = []
-        for names in (*(names for _, names in self._runs), self._latest):
-            start = bisect_left(names, key) if inclusive else bisect_right(names, key)
-            stop = len(names) if range_end == FROM_KEY else bisect_left(names, range_end)
+    def iter_all_keys(self, key: bytes, range_end: bytes, inclusive: bool = True) -> Iterator[bytes]:
+        for new_key in self._unsorted:
+            insort(self._open_run, new_key)
+        self._unsorted.clear()
+        slices: list[tuple[list[bytes], int, int]] = []
+        for run in (*(run for _, run in self._runs), self._open_run):
+            start = bisect_left(run, key) if inclusive else bisect_right(run, key)
+            stop = len(run) if range_end == FROM_KEY else bisect_left(run, range_end)
             if start < stop:
-                parts.append((names, start, stop))
-        return self._merged(parts)
+                slices.append((run, start, stop))
+        return self._merge_runs(slices)
 
-    walk_now = walk_all
+    iter_live_keys = iter_all_keys
 
-    def _merged(self, parts: list[tuple[list[bytes], int, int]]) -> Iterator[bytes]:
+    def _merge_runs(self, slices: list[tuple[list[bytes], int, int]]) -> Iterator[bytes]:
         """Yields the keys in the given slices of sorted runs, in order. Sorts small batches, which is faster than
         `heapq.merge`."""
-        while parts:
-            ends = [names[start + _TOGETHER] for names, start, stop in parts if start + _TOGETHER < stop]
-            last = min(ends, default=None)
-            some, rest = set[bytes](), list[tuple[list[bytes], int, int]]()
-            for names, start, stop in parts:
-                end = stop if last is None else bisect_right(names, last, start, stop)
-                some.update(names[start:end])
+        while slices:
+            ends = [run[start + _MERGE_BATCH_KEYS] for run, start, stop in slices if start + _MERGE_BATCH_KEYS < stop]
+            last_key = min(ends, default=None)
+            batch, rest = set[bytes](), list[tuple[list[bytes], int, int]]()
+            for run, start, stop in slices:
+                end = stop if last_key is None else bisect_right(run, last_key, start, stop)
+                batch.update(run[start:end])
                 if end < stop:
-                    rest.append((names, end, stop))
-            yield from [name for name in sorted(some) if name in self.versions]
-            parts = rest
+                    rest.append((run, end, stop))
+            yield from [key for key in sorted(batch) if key in self.versions]
+            slices = rest
 
-    def forget(self, changes: Sequence[Change]) -> None:
+    def evict(self, changes: Sequence[VersionChange]) -> None:
         """Evicts the versions created by the oldest changes. Each key's versions are removed in one operation, because
         a hot key can have hundreds of thousands."""
-        known = self.versions
+        versions_by_key = self.versions
         for key, count in Counter([change[0] for change in changes]).items():
-            versions = known[key]
+            versions = versions_by_key[key]
             if len(versions) > count:
                 del versions[:count]
             else:
-                del known[key]
+                del versions_by_key[key]
         while self._runs and changes and self._runs[0][0] < changes[-1].version.main:
             self._runs.popleft()
 
 
-class Fences:
+class BlockKeyCounter:
     """Counts the keys in a range without a full scan, by tracking the number of live keys in each block of the
     keyspace.
 
     A block holds up to `KV_BLOCK_KEYS` keys. The count for a range is the sum over its blocks, so the caller has to
     scan only the first and last block."""
 
-    __slots__ = ("_large", "_live", "_names", "_total")
+    __slots__ = ("_key_counts", "_oversized", "_start_keys", "_total")
 
-    def __init__(self, counts: Counts | None = None) -> None:
-        names, live = counts or ([], [])
-        self._names, self._live = list(names), list(live)
-        if not self._names:
-            self._names, self._live = [b""], [0]
-        self._names[0] = b""
-        self._total = sum(self._live)
-        self._large: set[bytes] = set()
+    def __init__(self, get_block_counts: BlockCounts | None = None) -> None:
+        start_keys, key_counts = get_block_counts or ([], [])
+        self._start_keys, self._key_counts = list(start_keys), list(key_counts)
+        if not self._start_keys:
+            self._start_keys, self._key_counts = [b""], [0]
+        self._start_keys[0] = b""
+        self._total = sum(self._key_counts)
+        self._oversized: set[bytes] = set()
         """Start keys of the blocks that have too many keys."""
 
     def __len__(self) -> int:
         return self._total
 
-    def counts(self) -> Counts:
-        return Counts(self._names.copy(), self._live.copy())
+    def get_block_counts(self) -> BlockCounts:
+        return BlockCounts(self._start_keys.copy(), self._key_counts.copy())
 
-    def note(self, changes: Sequence[Change], by: int = 1) -> None:
+    def count_changes(self, changes: Sequence[VersionChange], sign: int = 1) -> None:
         """Updates the counts for the keys that `changes` created or deleted. A `sign` of -1 reverts the update."""
-        for number, more in ((1, by), (0, -by)):  # version 1 is a creation, 0 a deletion
-            if keys := sorted([key for key, version, _ in changes if version[3] == number]):
-                self.change_all(keys, more)
+        for version_number, delta in ((1, sign), (0, -sign)):  # version 1 is a creation, 0 a deletion
+            if keys := sorted([key for key, version, _ in changes if version[3] == version_number]):
+                self.adjust_counts(keys, delta)
 
-    def change_all(self, keys: Sequence[bytes], by: int) -> None:
+    def adjust_counts(self, keys: Sequence[bytes], sign: int) -> None:
         """Updates the block counts for sorted keys that were created (`sign` 1) or deleted (`sign` -1)."""
-        done = 0
-        while done < len(keys):
-            at = bisect_right(self._names, keys[done]) - 1
-            end = bisect_left(keys, self._names[at + 1], done) if at + 1 < len(self._names) else len(keys)
-            self._live[at] += by * (end - done)
-            if self._live[at] > bounds.KV_BLOCK_KEYS:
-                self._large.add(self._names[at])
-            done = end
-        self._total += by * len(keys)
+        start = 0
+        while start < len(keys):
+            index = bisect_right(self._start_keys, keys[start]) - 1
+            end = (
+                bisect_left(keys, self._start_keys[index + 1], start)
+                if index + 1 < len(self._start_keys)
+                else len(keys)
+            )
+            self._key_counts[index] += sign * (end - start)
+            if self._key_counts[index] > bounds.KV_BLOCK_KEYS:
+                self._oversized.add(self._start_keys[index])
+            start = end
+        self._total += sign * len(keys)
 
-    def add_last(self, key: bytes) -> None:
+    def append_key(self, key: bytes) -> None:
         """Counts a key that sorts after all existing keys. Used while loading a snapshot."""
-        if self._live[-1] >= bounds.KV_BLOCK_KEYS // 2:
-            self._names.append(key)
-            self._live.append(0)
-        self._live[-1] += 1
+        if self._key_counts[-1] >= bounds.KV_BLOCK_KEYS // 2:
+            self._start_keys.append(key)
+            self._key_counts.append(0)
+        self._key_counts[-1] += 1
         self._total += 1
 
     # --- splitting and merging blocks
 
-    def large(self) -> Span | None:
+    def pop_oversized_block(self) -> KeySpan | None:
         """Returns the range of a block that has too many keys and must be split, or None if there is none."""
-        while self._large:
-            name = self._large.pop()
-            at = bisect_left(self._names, name)
-            if at < len(self._names) and self._names[at] == name and self._live[at] > bounds.KV_BLOCK_KEYS:
-                return Span(name or b"\0", self._end(at))
+        while self._oversized:
+            start_key = self._oversized.pop()
+            index = bisect_left(self._start_keys, start_key)
+            if (
+                index < len(self._start_keys)
+                and self._start_keys[index] == start_key
+                and self._key_counts[index] > bounds.KV_BLOCK_KEYS
+            ):
+                return KeySpan(start_key or b"\0", self._get_block_end(index))
         return None
 
-    def split(self, block: Span, keys: Sequence[bytes]) -> None:
+    def split_block(self, block: KeySpan, keys: Sequence[bytes]) -> None:
         """Splits an oversized block. `keys` must be all of its live keys, in order."""
-        at = bisect_right(self._names, block.start) - 1 if block.start != b"\0" else 0
+        index = bisect_right(self._start_keys, block.start) - 1 if block.start != b"\0" else 0
         step = bounds.KV_BLOCK_KEYS // 2
         starts = range(0, len(keys), step)
-        names = [self._names[at], *(keys[start] for start in starts[1:])]
-        self._names[at : at + 1] = names
-        self._live[at : at + 1] = [len(keys[start : start + step]) for start in starts] or [0]
+        start_keys = [self._start_keys[index], *(keys[start] for start in starts[1:])]
+        self._start_keys[index : index + 1] = start_keys
+        self._key_counts[index : index + 1] = [len(keys[start : start + step]) for start in starts] or [0]
 
-    def tidy(self) -> None:
+    def merge_sparse_blocks(self) -> None:
         """Merges adjacent blocks if most blocks have few keys. Afterward, any two adjacent blocks together hold more
         than half a block, so repeated calls have no work to do."""
-        if self._total * _SPARSE >= len(self._names) * bounds.KV_BLOCK_KEYS:
+        if self._total * _SPARSE_DIVISOR >= len(self._start_keys) * bounds.KV_BLOCK_KEYS:
             return
-        names, merged = self._names[:1], self._live[:1]
-        for name, live in zip(self._names[1:], self._live[1:], strict=True):
-            if merged[-1] + live <= bounds.KV_BLOCK_KEYS // 2:
-                merged[-1] += live
+        start_keys, merged = self._start_keys[:1], self._key_counts[:1]
+        for start_key, key_count in zip(self._start_keys[1:], self._key_counts[1:], strict=True):
+            if merged[-1] + key_count <= bounds.KV_BLOCK_KEYS // 2:
+                merged[-1] += key_count
             else:
-                names.append(name)
-                merged.append(live)
-        self._names, self._live = names, merged
+                start_keys.append(start_key)
+                merged.append(key_count)
+        self._start_keys, self._key_counts = start_keys, merged
 
     # --- counting
 
-    def about(self, span: Span) -> tuple[int, Span, list[Span]]:
+    def count_blocks(self, span: KeySpan) -> tuple[int, KeySpan, list[KeySpan]]:
         """Returns the number of keys in all blocks that overlap `span`, the range that these blocks cover, and the
         parts of that range outside `span`. The caller counts the keys in those parts and subtracts them."""
         if span.end != FROM_KEY and span.end <= span.start:
             return 0, span, []
-        first = bisect_right(self._names, span.start) - 1
-        last = len(self._names) if span.end == FROM_KEY else bisect_left(self._names, span.end)
-        blocks = Span(self._names[first] or b"\0", self._end(last - 1))
-        outside = [Span(blocks.start, span.start)] if blocks.start < span.start else []
+        first = bisect_right(self._start_keys, span.start) - 1
+        last = len(self._start_keys) if span.end == FROM_KEY else bisect_left(self._start_keys, span.end)
+        blocks = KeySpan(self._start_keys[first] or b"\0", self._get_block_end(last - 1))
+        outside = [KeySpan(blocks.start, span.start)] if blocks.start < span.start else []
         if span.end not in (FROM_KEY, blocks.end):
-            outside.append(Span(span.end, blocks.end))
-        return sum(self._live[first:last]), blocks, outside
+            outside.append(KeySpan(span.end, blocks.end))
+        return sum(self._key_counts[first:last]), blocks, outside
 
-    def _end(self, at: int) -> bytes:
-        return self._names[at + 1] if at + 1 < len(self._names) else FROM_KEY
+    def _get_block_end(self, index: int) -> bytes:
+        return self._start_keys[index + 1] if index + 1 < len(self._start_keys) else FROM_KEY

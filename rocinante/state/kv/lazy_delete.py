@@ -18,117 +18,122 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from rocinante.state import bounds
-from rocinante.state.kv.backend import Keys
+from rocinante.state.kv.backend import KeyBackend
 from rocinante.state.kv.index import RecentIndex
-from rocinante.state.kv.overlay import Overlay
+from rocinante.state.kv.overlay import KeyOverlay
 from rocinante.state.kv.versions import (
     FROM_KEY,
     NO_LOCK,
-    Change,
-    Lock,
-    Pair,
-    Span,
+    KeySpan,
+    StateLock,
     Version,
-    all_heads,
-    births,
-    deletions,
-    laid_over,
+    VersionChange,
+    VersionPair,
+    build_deletions,
+    count_net_created,
+    merge_layers,
+    read_all_versions,
     version_at,
 )
 
-_FROZEN_KEYS: Final = 8192
+_GC_FREEZE_KEYS: Final = 8192
 """`gc.freeze` is called after this many deletions. The tombstones are long-lived, and rescanning them would pause the
 process for 50 ms."""
 
 
-class Hidden(Protocol):
+class PendingDeletion(Protocol):
     """A set of keys that are logically deleted but still exist in the backend."""
-    def has(self, key: bytes) -> bool: ...
 
-    def around(self, span: Span) -> list[Span]:
+    def contains(self, key: bytes) -> bool: ...
+
+    def visible_spans(self, span: KeySpan) -> list[KeySpan]:
         """Returns the parts of `span` that may contain keys outside this deletion."""
 
-    def within(self, span: Span) -> int:
+    def count_hidden(self, span: KeySpan) -> int:
         """Returns the number of hidden keys inside the ranges that `visible_spans` returns for `span`."""
 
-    def first(self, keys: Keys, revision: int, keys_max: int, lock: Lock) -> tuple[list[Pair], Hidden | None]:
+    def read_chunk(
+        self, backend: KeyBackend, revision: int, keys_max: int, lock: StateLock
+    ) -> tuple[list[VersionPair], PendingDeletion | None]:
         """Returns the first hidden keys with their versions at `revision`, and the remainder of the deletion. Values
         may be `UNREAD`."""
 
 
-class HiddenRange(NamedTuple):
+class PendingRangeDeletion(NamedTuple):
     """`PendingDeletion` of a contiguous key range."""
 
-    span: Span
+    span: KeySpan
 
-    def has(self, key: bytes) -> bool:
-        return self.span.has(key)
+    def contains(self, key: bytes) -> bool:
+        return self.span.contains(key)
 
-    def around(self, span: Span) -> list[Span]:
-        first, stop, _ = self.span
+    def visible_spans(self, span: KeySpan) -> list[KeySpan]:
+        start, stop, _ = self.span
         parts = []
-        if span.start < first:
-            end = first if span.end == FROM_KEY else min(first, span.end)
-            parts.append(Span(span.start, end, span.includes_start))
+        if span.start < start:
+            end = start if span.end == FROM_KEY else min(start, span.end)
+            parts.append(KeySpan(span.start, end, span.includes_start))
         if stop != FROM_KEY and (span.end == FROM_KEY or span.end > stop):
-            parts.append(span if span.start >= stop else Span(stop, span.end))
+            parts.append(span if span.start >= stop else KeySpan(stop, span.end))
         return parts
 
-    def within(self, span: Span) -> int:  # noqa: ARG002  (the visible spans contain no hidden keys)
+    def count_hidden(self, span: KeySpan) -> int:  # noqa: ARG002  (the visible spans contain no hidden keys)
         return 0
 
-    def first(self, keys: Keys, revision: int, keys_max: int, lock: Lock) -> tuple[list[Pair], Hidden | None]:
-        pairs, rest = keys.piece(self.span, revision, lock, heads=True, keys_max=keys_max)
-        return pairs, None if rest is None else HiddenRange(Span(rest.start + b"\0", rest.end))
+    def read_chunk(
+        self, backend: KeyBackend, revision: int, keys_max: int, lock: StateLock
+    ) -> tuple[list[VersionPair], PendingDeletion | None]:
+        pairs, rest = backend.get_chunk(self.span, revision, lock, skip_values=True, keys_max=keys_max)
+        return pairs, None if rest is None else PendingRangeDeletion(KeySpan(rest.start + b"\0", rest.end))
 
 
-class HiddenKeys(NamedTuple):
+class PendingKeyDeletion(NamedTuple):
     """`PendingDeletion` of a non-contiguous set of keys, such as the keys attached to a lease."""
 
-    names: list[bytes]
+    sorted_keys: list[bytes]
     """All keys to delete, in order."""
-    done: int = 0
+    offset: int = 0
     """Number of leading keys that have already been deleted from the backend."""
 
-    def has(self, key: bytes) -> bool:
-        at = self._place(key)
-        return at < len(self.names) and self.names[at] == key
+    def contains(self, key: bytes) -> bool:
+        index = self._bisect_key(key)
+        return index < len(self.sorted_keys) and self.sorted_keys[index] == key
 
-    def _place(self, key: bytes) -> int:
-        return bisect_left(self.names, key, self.done)
+    def _bisect_key(self, key: bytes) -> int:
+        return bisect_left(self.sorted_keys, key, self.offset)
 
-    def around(self, span: Span) -> list[Span]:
+    def visible_spans(self, span: KeySpan) -> list[KeySpan]:
         return [span]
 
-    def within(self, span: Span) -> int:
-        stop = len(self.names) if span.end == FROM_KEY else self._place(span.end)
-        return max(0, stop - self._place(span.start))
+    def count_hidden(self, span: KeySpan) -> int:
+        stop = len(self.sorted_keys) if span.end == FROM_KEY else self._bisect_key(span.end)
+        return max(0, stop - self._bisect_key(span.start))
 
-    def first(
+    def read_chunk(
         self,
-        keys: Keys,
+        backend: KeyBackend,
         revision: int,  # noqa: ARG002  (the keys are unchanged since that revision)
         keys_max: int,
-        lock: Lock,
-    ) -> tuple[list[Pair], Hidden | None]:
-        stop = self.done + keys_max
-        some = self.names[self.done : stop]
+        lock: StateLock,
+    ) -> tuple[list[VersionPair], PendingDeletion | None]:
+        stop = self.offset + keys_max
+        batch = self.sorted_keys[self.offset : stop]
         with lock:
-            found = keys.newest_all(some, heads=True)
-        pairs = [(key, version) for key, version in zip(some, found, strict=True) if version is not None]
-        return pairs, HiddenKeys(self.names, stop) if stop < len(self.names) else None
+            versions = backend.get_latest_many(batch, skip_values=True)
+        pairs = [(key, version) for key, version in zip(batch, versions, strict=True) if version is not None]
+        return pairs, PendingKeyDeletion(self.sorted_keys, stop) if stop < len(self.sorted_keys) else None
 
 
-class Next(NamedTuple):
+class DeletionStep(NamedTuple):
     """One prepared step of a deferred deletion, not yet applied."""
 
-    hidden: Hidden
+    hidden: PendingDeletion
     """The pending deletion as it was when this step was prepared."""
-    changes: list[Change]
-    rest: Hidden | None
+    changes: list[VersionChange]
+    rest: PendingDeletion | None
 
 
-Part = Hidden | list[Change]
+RevisionPart = PendingDeletion | list[VersionChange]
 """One part of a revision: either keys to delete or a list of other changes."""
 
 
@@ -136,200 +141,210 @@ class DeferredDeletion:
     """Layer over a key backend that hides the keys of a large deletion until they are removed. Implements the subset of
     `KeyBackend` needed for the current state."""
 
-    def __init__(self, below: Keys | DeferredDeletion, revision: int) -> None:
+    def __init__(self, base: KeyBackend | DeferredDeletion, revision: int) -> None:
         """Initializes the layer. `base` must not contain any change of `revision` yet."""
-        self.below = below
+        self.base = base
         self.changes_count = 0
         """Total number of changes in the revision."""
-        self.changes: list[Change] = []
+        self.changes: list[VersionChange] = []
         """The changes of the revision that have been applied to `base` so far."""
         self.is_done = False
         """Whether `base` has all changes. If so, it must replace this layer before the next log entry is applied."""
         self.revision = revision
-        self._parts: tuple[Part, ...] = ()
+        self._parts: tuple[RevisionPart, ...] = ()
         """The parts of the revision that have not been applied to `base` yet, in order."""
-        self._hidden: tuple[Hidden, ...] = ()
+        self._hidden: tuple[PendingDeletion, ...] = ()
         """The deleted keys that still exist in `base`."""
         self._hidden_count = 0
-        self._since = Overlay(RecentIndex())
+        self._overlay = KeyOverlay(RecentIndex())
         """Changes of later revisions, plus the changes of this revision that are not in `_hidden`."""
-        self._since.changed = revision
-        self._reached = revision
+        self._overlay.last_revision = revision
+        self._applied_revision = revision
         """Later changes up to this revision have been applied to `base`."""
-        self._born = 0
+        self._net_created = 0
         """Net number of keys created by the changes that have not been applied to `base` yet."""
         self._compaction: tuple[int, int] | None = None
 
     @property
-    def ranges(self) -> int:
+    def hidden_range_count(self) -> int:
         """Returns the number of hidden ranges that reads must skip."""
         return len(self._hidden)
 
     @property
     def size_bytes(self) -> int:
-        return self.below.size_bytes + self.waiting_bytes
+        return self.base.size_bytes + self.pending_bytes
 
     @property
-    def waiting_bytes(self) -> int:
+    def pending_bytes(self) -> int:
         """Returns the size of the changes buffered on top of the deletion."""
-        return self._since.size_bytes
+        return self._overlay.size_bytes
 
     @property
     def history_size(self) -> int:
-        return self.below.history_size + len(self._since.history)
+        return self.base.history_size + len(self._overlay.history)
 
     def __len__(self) -> int:
         """Returns the number of live keys, clamped to zero.
 
         A caller without the lock may see a step that has updated only one of the counters. While all keys are being
         deleted, the sum could then be negative."""
-        return max(0, len(self.below) - self._hidden_count + self._born)
+        return max(0, len(self.base) - self._hidden_count + self._net_created)
 
     # --- reading
 
-    def newest_all(self, keys: Sequence[bytes], *, heads: bool = False) -> list[Version | None]:
-        changed = self._since.index.versions
-        others = [key for key in keys if key not in changed and not self._hides(key)]
-        found = dict(zip(others, self.below.newest_all(others, heads=heads), strict=True))
-        return [self._since.index.newest(key) if key in changed else found.get(key) for key in keys]
+    def get_latest_many(self, keys: Sequence[bytes], *, skip_values: bool = False) -> list[Version | None]:
+        changed = self._overlay.index.versions
+        base_keys = [key for key in keys if key not in changed and not self._is_hidden(key)]
+        base_versions = dict(zip(base_keys, self.base.get_latest_many(base_keys, skip_values=skip_values), strict=True))
+        return [self._overlay.index.get_latest(key) if key in changed else base_versions.get(key) for key in keys]
 
-    def read(self, pairs: Sequence[tuple[bytes, Version | None]]) -> list[Version | None]:
-        return self.below.read(pairs)
+    def load_values(self, pairs: Sequence[tuple[bytes, Version | None]]) -> list[Version | None]:
+        return self.base.load_values(pairs)
 
-    def whole(self, pairs: Iterable[Pair]) -> Iterator[Pair]:
-        return self.below.whole(pairs)
+    def iter_with_values(self, pairs: Iterable[VersionPair]) -> Iterator[VersionPair]:
+        return self.base.iter_with_values(pairs)
 
-    def at(self, key: bytes, revision: int, lock: Lock, *, heads: bool = False) -> Version | None:
+    def get_at(self, key: bytes, revision: int, lock: StateLock, *, skip_values: bool = False) -> Version | None:
         if revision >= self.revision:
             with lock:
-                versions = self._since.index.versions.get(key)
+                versions = self._overlay.index.versions.get(key)
                 if versions is not None and versions[0].main <= revision:
                     return version_at(versions, revision)
-                if self._hides(key):
+                if self._is_hidden(key):
                     return None
-        return self.below.at(key, revision, lock, heads=heads)
+        return self.base.get_at(key, revision, lock, skip_values=skip_values)
 
-    def piece(
-        self, span: Span, revision: int, lock: Lock, *, heads: bool = False, keys_max: int = 0
-    ) -> tuple[list[Pair], Span | None]:
+    def get_chunk(
+        self, span: KeySpan, revision: int, lock: StateLock, *, skip_values: bool = False, keys_max: int = 0
+    ) -> tuple[list[VersionPair], KeySpan | None]:
         if revision < self.revision:
-            return self.below.piece(span, revision, lock, heads=heads, keys_max=keys_max)
+            return self.base.get_chunk(span, revision, lock, skip_values=skip_values, keys_max=keys_max)
         with lock:
-            recent, last = self._since.first(span, revision, keys_max or bounds.KV_PIECE_KEYS)
-            hidden, parts = self._hidden, self._visible(span)
-        older: list[Pair] = []
+            recent, last_key = self._overlay.read_chunk(span, revision, keys_max or bounds.KV_CHUNK_KEYS)
+            hidden, parts = self._hidden, self._visible_spans(span)
+        older: list[VersionPair] = []
         for part in parts:
-            found, rest = self.below.piece(part, revision, lock, heads=heads, keys_max=keys_max)
-            older += found
+            pairs, rest = self.base.get_chunk(part, revision, lock, skip_values=skip_values, keys_max=keys_max)
+            older += pairs
             if rest is not None:
-                last = rest.start if last is None else min(last, rest.start)
+                last_key = rest.start if last_key is None else min(last_key, rest.start)
                 break
-        for each in hidden:
-            if each.within(span):
-                older = [pair for pair in older if not each.has(pair[0])]
-        return laid_over(older, recent, last), None if last is None else Span(last, span.end, includes_start=False)
+        for deletion in hidden:
+            if deletion.count_hidden(span):
+                older = [pair for pair in older if not deletion.contains(pair[0])]
+        return merge_layers(older, recent, last_key), None if last_key is None else KeySpan(
+            last_key, span.end, includes_start=False
+        )
 
-    def count(self, span: Span, revision: int, lock: Lock) -> int | None:
+    def count(self, span: KeySpan, revision: int, lock: StateLock) -> int | None:
         if revision < self.revision:
-            return self.below.count(span, revision, lock)
+            return self.base.count(span, revision, lock)
         with lock:
-            missing, later = self._since.born_since(span, self._reached), self._since.born_since(span, revision)
-            counts = [self.below.count(part, self._since.changed, NO_LOCK) for part in self._visible(span)]
-            hidden = self._within(span)
-            due = births(change for change in self.due if span.has(change.key))
-        if missing is None or later is None:
+            unapplied_created, later_created = (
+                self._overlay.net_created_since(span, self._applied_revision),
+                self._overlay.net_created_since(span, revision),
+            )
+            counts = [self.base.count(part, self._overlay.last_revision, NO_LOCK) for part in self._visible_spans(span)]
+            hidden = self._count_hidden(span)
+            pending_created = count_net_created(change for change in self.pending_changes if span.contains(change.key))
+        if unapplied_created is None or later_created is None:
             return None
-        known = [count for count in counts if count is not None]
-        return sum(known) - hidden + due + missing - later if len(known) == len(counts) else None
+        known_counts = [count for count in counts if count is not None]
+        return (
+            sum(known_counts) - hidden + pending_created + unapplied_created - later_created
+            if len(known_counts) == len(counts)
+            else None
+        )
 
-    def count_at_most(self, span: Span) -> int:
-        most = sum([self.below.count_at_most(part) for part in self._visible(span)])
-        return most - self._within(span) + len(self._since.index)
+    def max_count(self, span: KeySpan) -> int:
+        upper_bound = sum([self.base.max_count(part) for part in self._visible_spans(span)])
+        return upper_bound - self._count_hidden(span) + len(self._overlay.index)
 
-    def before(self, key: bytes) -> Version | None:
+    def get_deleted_version(self, key: bytes) -> Version | None:
         """Returns the version of `key` that this revision deleted, or None if the key is not hidden. Its value may be
         `UNREAD`."""
-        return self.below.newest_all([key], heads=True)[0] if self._hides(key) else None
+        return self.base.get_latest_many([key], skip_values=True)[0] if self._is_hidden(key) else None
 
-    def deleted_in(self, span: Span) -> int:
+    def count_deleted(self, span: KeySpan) -> int:
         """Returns the number of keys in a range whose deletion this revision defers. Must be called before the first
         step."""
-        if not self.has_deleted(span):
+        if not self.may_have_deleted(span):
             return 0
-        left = sum([self._count_below(part) for part in self._visible(span)]) - self._within(span)
-        return self._count_below(span) - left
+        remaining = sum([self._count_in_base(part) for part in self._visible_spans(span)]) - self._count_hidden(span)
+        return self._count_in_base(span) - remaining
 
-    def _count_below(self, span: Span) -> int:
-        count = self.below.count(span, self.revision - 1, NO_LOCK)
-        return len(all_heads(self.below, span, self.revision - 1)[0]) if count is None else count
+    def _count_in_base(self, span: KeySpan) -> int:
+        count = self.base.count(span, self.revision - 1, NO_LOCK)
+        return len(read_all_versions(self.base, span, self.revision - 1)[0]) if count is None else count
 
-    def has_deleted(self, span: Span) -> bool:
+    def may_have_deleted(self, span: KeySpan) -> bool:
         """Returns whether the deferred deletion may include keys in `span`."""
-        return self._visible(span) != [span] or self._within(span) > 0
+        return self._visible_spans(span) != [span] or self._count_hidden(span) > 0
 
     @property
-    def due(self) -> list[Change]:
+    def pending_changes(self) -> list[VersionChange]:
         """Returns the changes of this revision that have not been applied to `base` yet, excluding the deferred
         deletions."""
         return [change for part in self._parts if isinstance(part, list) for change in part]
 
-    def _hides(self, key: bytes) -> bool:
-        return any(hidden.has(key) for hidden in self._hidden)
+    def _is_hidden(self, key: bytes) -> bool:
+        return any(hidden.contains(key) for hidden in self._hidden)
 
-    def _visible(self, span: Span) -> list[Span]:
+    def _visible_spans(self, span: KeySpan) -> list[KeySpan]:
         """Returns the parts of `span` that may contain visible keys."""
         parts = [span]
         for hidden in self._hidden:
-            parts = [part for whole in parts for part in hidden.around(whole)]
+            parts = [part for outer in parts for part in hidden.visible_spans(outer)]
         return parts
 
-    def _within(self, span: Span) -> int:
+    def _count_hidden(self, span: KeySpan) -> int:
         """Returns the number of hidden keys inside the ranges that `_visible_spans` returns for `span`."""
-        return sum([hidden.within(span) for hidden in self._hidden])
+        return sum([hidden.count_hidden(span) for hidden in self._hidden])
 
     # --- writing
 
-    def hide(self, span: Span, count: int) -> None:
+    def hide_range(self, span: KeySpan, count: int) -> None:
         """Marks the `count` keys in a range as deleted. This revision must not have changed any of them yet."""
-        self._hide([HiddenRange(part) for part in self._visible(span)], count)
+        self._add_hidden([PendingRangeDeletion(part) for part in self._visible_spans(span)], count)
 
     def hide_keys(self, keys: list[bytes]) -> None:
         """Marks `keys` as deleted. They must exist and be sorted."""
-        self._hide([HiddenKeys(keys)], len(keys))
+        self._add_hidden([PendingKeyDeletion(keys)], len(keys))
 
-    def _hide(self, hidden: Sequence[Hidden], count: int) -> None:
+    def _add_hidden(self, hidden: Sequence[PendingDeletion], count: int) -> None:
         self._set_parts((*self._parts, *hidden))
         self._hidden_count += count
         self.changes_count += count
 
-    def _set_parts(self, parts: tuple[Part, ...]) -> None:
+    def _set_parts(self, parts: tuple[RevisionPart, ...]) -> None:
         self._parts = parts
         self._hidden = tuple([part for part in parts if not isinstance(part, list)])
 
-    def extend(self, changes: list[Change]) -> None:
+    def extend(self, changes: list[VersionChange]) -> None:
         """Buffers changes. Those of this revision are applied to `base` in order with its deletions, and those of later
         revisions afterward."""
-        self._since.extend(changes)
+        self._overlay.extend(changes)
         if changes[0].version.main == self.revision:
             self._parts += (changes,)
-            self._born += births(changes)
+            self._net_created += count_net_created(changes)
             self.changes_count += len(changes)
 
-    def commit(self, revision: int, changes: list[Change]) -> None:  # noqa: ARG002  (each change carries its revision)
-        self._born += births(changes)
+    # (each change carries its revision).
+    def commit(self, revision: int, changes: list[VersionChange]) -> None:  # noqa: ARG002
+        self._net_created += count_net_created(changes)
 
-    def rollback(self, changes: Sequence[Change]) -> None:
+    def rollback(self, changes: Sequence[VersionChange]) -> None:
         """Undoes changes of a later revision. To undo the deletion's own revision, the caller discards this layer and
         uses `base`."""
-        self._since.rollback(changes)
+        self._overlay.rollback(changes)
 
-    def compact(self, before: int, revision: int) -> None:
+    def compact(self, previous_revision: int, revision: int) -> None:
         """Postpones a compaction until the deletion completes, because `base` still needs the deleted keys."""
-        self._compaction = (before if self._compaction is None else self._compaction[0], revision)
+        self._compaction = (previous_revision if self._compaction is None else self._compaction[0], revision)
 
     # --- applying the deletion (`base` must not be a deferred deletion itself)
 
-    def look(self, changes_max: int, lock: Lock) -> Next | None:
+    def prepare_step(self, changes_max: int, lock: StateLock) -> DeletionStep | None:
         """Reads the next batch of keys to delete, or returns None if other changes come next.
 
         May be called from any thread while log entries are applied: `apply_step` detects a stale result."""
@@ -337,54 +352,56 @@ class DeferredDeletion:
         if not parts or isinstance(parts[0], list):
             return None
         hidden = parts[0]
-        assert not isinstance(self.below, DeferredDeletion)
-        pairs, rest = hidden.first(self.below, self.revision - 1, changes_max, lock)
+        assert not isinstance(self.base, DeferredDeletion)
+        pairs, rest = hidden.read_chunk(self.base, self.revision - 1, changes_max, lock)
         keys = [key for key, _ in pairs]
-        return Next(hidden, deletions(keys, [version for _, version in pairs], self.revision, len(self.changes)), rest)
+        return DeletionStep(
+            hidden, build_deletions(keys, [version for _, version in pairs], self.revision, len(self.changes)), rest
+        )
 
-    def carry_out(self, found: Next | None, changes_max: int) -> list[Change]:
+    def apply_step(self, step: DeletionStep | None, changes_max: int) -> list[VersionChange]:
         """Applies one step between log entries and returns the deletions that it made. Does nothing if another thread
         has already applied the step."""
-        below, parts = self.below, self._parts
-        assert not isinstance(below, DeferredDeletion)
+        base, parts = self.base, self._parts
+        assert not isinstance(base, DeferredDeletion)
         if not parts:
-            self._pass_on(below, changes_max)
+            self._apply_later_changes(base, changes_max)
             return []
         part = parts[0]
         if isinstance(part, list):
-            some = part[:changes_max]
-            below.extend(some)
-            self._born -= births(some)
-            self._made(below, some, part[changes_max:])
+            batch = part[:changes_max]
+            base.extend(batch)
+            self._net_created -= count_net_created(batch)
+            self._record_applied(base, batch, part[changes_max:])
             return []
-        if found is None or found.hidden is not part:
+        if step is None or step.hidden is not part:
             return []
-        _, changes, rest = found
+        _, changes, rest = step
         if changes:
-            below.extend(changes)
+            base.extend(changes)
         self._hidden_count -= len(changes)
-        self._made(below, changes, rest)
-        if len(self.changes) % _FROZEN_KEYS < len(changes):
+        self._record_applied(base, changes, rest)
+        if len(self.changes) % _GC_FREEZE_KEYS < len(changes):
             gc.freeze()
         return changes
 
-    def _made(self, below: Keys, changes: list[Change], rest: Part | None) -> None:
+    def _record_applied(self, base: KeyBackend, changes: list[VersionChange], rest: RevisionPart | None) -> None:
         """Records that `changes` from the first pending part were applied, and that `rest` of it is still pending."""
         self.changes += changes
-        others = self._parts[1:]
-        self._set_parts((rest, *others) if rest else others)
+        later_parts = self._parts[1:]
+        self._set_parts((rest, *later_parts) if rest else later_parts)
         if not self._parts:
-            below.commit(self.revision, self.changes)
+            base.commit(self.revision, self.changes)
 
-    def _pass_on(self, below: Keys, changes_max: int) -> None:
+    def _apply_later_changes(self, base: KeyBackend, changes_max: int) -> None:
         """Applies a batch of the buffered later revisions to the base backend."""
-        found, goes_on = self._since.changes(self._reached + 1, changes_max)
-        for revision, changes in found:
-            below.extend(changes)
-            below.commit(revision, changes)
-            self._born -= births(changes)
-            self._reached = revision
-        if not goes_on:
+        revisions, has_more = self._overlay.read_changes(self._applied_revision + 1, changes_max)
+        for revision, changes in revisions:
+            base.extend(changes)
+            base.commit(revision, changes)
+            self._net_created -= count_net_created(changes)
+            self._applied_revision = revision
+        if not has_more:
             if self._compaction is not None:
-                below.compact(*self._compaction)
+                base.compact(*self._compaction)
             self.is_done = True

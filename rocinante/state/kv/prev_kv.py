@@ -18,92 +18,94 @@ from rocinante.formats import protobuf_wire
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.kv.mvcc import KvStore
-from rocinante.state.kv.validation import DELETE, PUT, RANGE, Operation, operations
-from rocinante.state.kv.versions import Pair, Span, Version, add_all, laid_over
-from rocinante.state.kv.view import PinnedView, View, changed_between, read_range
-from rocinante.state.kv.writer import choose, flat
+from rocinante.state.kv.validation import DELETE, PUT, RANGE, TxnOperation, iter_operations
+from rocinante.state.kv.versions import KeySpan, Version, VersionPair, add_key_values, merge_layers
+from rocinante.state.kv.view import KvView, PinnedView, read_changed_keys, read_range
+from rocinante.state.kv.writer import flatten_branch, select_branch
 
-Write = rpc_pb2.DeleteRangeRequest | rpc_pb2.TxnRequest
-Answer = rpc_pb2.DeleteRangeResponse | rpc_pb2.TxnResponse
+DeletingRequest = rpc_pb2.DeleteRangeRequest | rpc_pb2.TxnRequest
+DeletingResponse = rpc_pb2.DeleteRangeResponse | rpc_pb2.TxnResponse
 
-_RESPONSES: Final = protobuf_wire.tag(rpc_pb2.TxnResponse, "responses")
-_INNER: Final = {
-    name: protobuf_wire.tag(rpc_pb2.ResponseOp, name) for name in ("response_delete_range", "response_txn")
+_RESPONSES_TAG: Final = protobuf_wire.encode_tag(rpc_pb2.TxnResponse, "responses")
+_RESPONSE_OP_TAGS: Final = {
+    name: protobuf_wire.encode_tag(rpc_pb2.ResponseOp, name) for name in ("response_delete_range", "response_txn")
 }
 
 
-def deletes_many(store: KvStore, request: Write) -> bool:
+def should_defer_prev_kv(store: KvStore, request: DeletingRequest) -> bool:
     """Returns whether the previous values of the ranges that a write deletes should be read outside the state machine.
 
     The state machine reads them itself if there are few, or if the transaction may have put some of those keys, which
     is allowed for an open-ended range."""
     puts: list[bytes] = []
     count = 0
-    for kind, operation in _operations(request):
+    for kind, operation in _iter_operations(request):
         if kind == PUT:
             puts.append(operation.key)
-        elif kind == DELETE and _asks(operation):
-            span = _span(operation)
-            if any(map(span.has, puts)):
+        elif kind == DELETE and _wants_range_prev_kv(operation):
+            span = _get_span(operation)
+            if any(map(span.contains, puts)):
                 return False
-            count += store.keys.count_at_most(span)
-    return count > bounds.KV_VALUES_AT_ONCE_KEYS
+            count += store.keys.max_count(span)
+    return count > bounds.KV_SYNC_PREV_KV_KEYS_MAX
 
 
-def asks_for_values(request: rpc_pb2.TxnRequest) -> bool:
+def requests_range_prev_kv(request: rpc_pb2.TxnRequest) -> bool:
     """Returns whether a transaction requests `prev_kv` for any range deletion."""
-    return any(kind == DELETE and _asks(operation) for kind, operation in operations(request))
+    return any(kind == DELETE and _wants_range_prev_kv(operation) for kind, operation in iter_operations(request))
 
 
-def without_values(request: Write) -> Write:
+def strip_range_prev_kv(request: DeletingRequest) -> DeletingRequest:
     """Returns a copy of the request with `prev_kv` cleared on all range deletions."""
-    plain = type(request)()
-    plain.CopyFrom(request)  # type: ignore[arg-type]  # both have the same type
-    for kind, operation in _operations(plain):
-        if kind == DELETE and _asks(operation):
+    stripped = type(request)()
+    stripped.CopyFrom(request)  # type: ignore[arg-type]  # both have the same type
+    for kind, operation in _iter_operations(stripped):
+        if kind == DELETE and _wants_range_prev_kv(operation):
             operation.prev_kv = False
-    return plain
+    return stripped
 
 
-def lacks_values(request: Write, answer: Answer) -> bool:
+def is_missing_prev_kv(request: DeletingRequest, response: DeletingResponse) -> bool:
     """Returns whether `response` lacks previous values that `request` asked for, because the state machine did not read
     them."""
-    return any(_lacks(*each) for each in _carried_out(request, answer))
+    return any(_lacks_prev_kvs(*pair) for pair in _iter_executed_deletions(request, response))
 
 
-def with_values(answer: Answer, values: Sequence[bytes]) -> bytes:
+def encode_with_prev_kvs(response: DeletingResponse, values: Sequence[bytes]) -> bytes:
     """Serializes `response`, adding the previous values returned by `PrevKvReader.get_encoded_prev_kvs`."""
-    return b"".join(_encoded(answer, iter(values)))
+    return b"".join(_encode_response(response, iter(values)))
 
 
-class DeletedValues:
+class PrevKvReader:
     """Reads the previous values of the keys that a request deletes. Usable from any thread. Pins the versions that it
     needs until it is closed."""
 
-    def __init__(self, store: KvStore, lock: AbstractContextManager[object], request: Write) -> None:
+    def __init__(self, store: KvStore, lock: AbstractContextManager[object], request: DeletingRequest) -> None:
         self._store, self._lock, self._request = store, lock, request
         self._view = PinnedView(store, lock)
-        self._looked: list[rpc_pb2.DeleteRangeRequest] = []
-        self._found: list[list[Pair]] = []
+        self._deletions: list[rpc_pb2.DeleteRangeRequest] = []
+        self._prev_pairs: list[list[VersionPair]] = []
         """The keys and values before the write, for each request in `_deletions`."""
 
     def close(self) -> None:
         self._view.close()
 
-    def look(self) -> bool:
+    def read_before_write(self) -> bool:
         """Reads the values that the write is about to delete, and returns whether they fit in one response together
         with the other keys that the request reads.
 
         Raises ResourceExhausted if the deleted values alone are too large."""
         view, request = self._view, self._request
-        chosen: list[Operation] = [(DELETE, request)]
+        chosen: list[TxnOperation] = [(DELETE, request)]
         if isinstance(request, rpc_pb2.TxnRequest):
-            chosen = list(flat(choose(view, request)))
-        gone: list[Span] = []
+            chosen = list(flatten_branch(select_branch(view, request)))
+        deleted_spans: list[KeySpan] = []
         for deletion in [operation for kind, operation in chosen if kind == DELETE]:
-            self._found.append(_read(view, deletion, view.revision, gone) if deletion.prev_kv else [])
-            self._looked.append(deletion)
-            gone.append(_span(deletion))
+            self._prev_pairs.append(
+                _read_deleted_pairs(view, deletion, view.revision, deleted_spans) if deletion.prev_kv else []
+            )
+            self._deletions.append(deletion)
+            deleted_spans.append(_get_span(deletion))
         try:
             for operation in [operation for kind, operation in chosen if kind == RANGE]:
                 read_range(view, operation)
@@ -111,109 +113,125 @@ class DeletedValues:
             return False
         return True
 
-    def values(self, answer: Answer) -> list[bytes]:
+    def get_encoded_prev_kvs(self, response: DeletingResponse) -> list[bytes]:
         """Returns the encoded previous values that are missing from `response`, one item per executed deletion.
 
         This node must have applied the write. Raises OutcomeUnknown if the values are no longer available."""
-        before = answer.header.revision - 1
-        if self._store.revision < before or before < self._view.compacted:
-            raise OutcomeUnknown("the keys were deleted, but their previous values are no longer available on this node")
-        deletions = list(_carried_out(self._request, answer))
+        previous_revision = response.header.revision - 1
+        if self._store.revision < previous_revision or previous_revision < self._view.compacted:
+            raise OutcomeUnknown(
+                "the keys were deleted, but their previous values are no longer available on this node"
+            )
+        deletions = list(_iter_executed_deletions(self._request, response))
         recent = None
         # For a retry, the view was opened after the deletion and shows keys that were put later.
-        if self._view.revision <= before and self._looked == [deletion for deletion, _ in deletions]:
-            recent = changed_between(self._store, self._view.revision, before)
-        view, gone = View(self._store, self._lock), list[Span]()
+        if self._view.revision <= previous_revision and self._deletions == [deletion for deletion, _ in deletions]:
+            recent = read_changed_keys(self._store, self._view.revision, previous_revision)
+        view, deleted_spans = KvView(self._store, self._lock), list[KeySpan]()
         values: list[bytes] = []
-        for number, (deletion, deleted) in enumerate(deletions):
-            found: list[Pair] = []
+        for index, (deletion, deleted) in enumerate(deletions):
+            pairs: list[VersionPair] = []
             try:
-                if _lacks(deletion, deleted) and recent is not None:
-                    found = _changed(view, self._found[number], recent, _span(deletion), gone)
-                elif _lacks(deletion, deleted):
-                    found = _read(view, deletion, before, gone)
+                if _lacks_prev_kvs(deletion, deleted) and recent is not None:
+                    pairs = _merge_recent_changes(
+                        view, self._prev_pairs[index], recent, _get_span(deletion), deleted_spans
+                    )
+                elif _lacks_prev_kvs(deletion, deleted):
+                    pairs = _read_deleted_pairs(view, deletion, previous_revision, deleted_spans)
             except ResourceExhausted:
-                raise OutcomeUnknown("the keys were deleted, but concurrent writes made their previous values too large to return") from None
-            values.append(b"".join(_encoded_pairs(found)))
-            gone.append(_span(deletion))
+                raise OutcomeUnknown(
+                    "the keys were deleted, but concurrent writes made their previous values too large to return"
+                ) from None
+            values.append(b"".join(_encode_pairs(pairs)))
+            deleted_spans.append(_get_span(deletion))
         return values
 
 
-def _operations(request: Write) -> Iterator[Operation]:
-    return iter([(DELETE, request)]) if isinstance(request, rpc_pb2.DeleteRangeRequest) else operations(request)
+def _iter_operations(request: DeletingRequest) -> Iterator[TxnOperation]:
+    return iter([(DELETE, request)]) if isinstance(request, rpc_pb2.DeleteRangeRequest) else iter_operations(request)
 
 
-def _carried_out(
-    request: Write, answer: Answer
+def _iter_executed_deletions(
+    request: DeletingRequest, response: DeletingResponse
 ) -> Iterator[tuple[rpc_pb2.DeleteRangeRequest, rpc_pb2.DeleteRangeResponse]]:
     """Yields the request and response of each executed deletion, in order."""
     if isinstance(request, rpc_pb2.DeleteRangeRequest):
-        assert isinstance(answer, rpc_pb2.DeleteRangeResponse)
-        yield request, answer
+        assert isinstance(response, rpc_pb2.DeleteRangeResponse)
+        yield request, response
         return
-    assert isinstance(answer, rpc_pb2.TxnResponse)
-    for operation, made in zip(request.success if answer.succeeded else request.failure, answer.responses, strict=True):
+    assert isinstance(response, rpc_pb2.TxnResponse)
+    for operation, response_op in zip(
+        request.success if response.succeeded else request.failure, response.responses, strict=True
+    ):
         if operation.HasField("request_delete_range"):
-            yield operation.request_delete_range, made.response_delete_range
+            yield operation.request_delete_range, response_op.response_delete_range
         elif operation.HasField("request_txn"):
-            yield from _carried_out(operation.request_txn, made.response_txn)
+            yield from _iter_executed_deletions(operation.request_txn, response_op.response_txn)
 
 
-def _asks(deletion: rpc_pb2.DeleteRangeRequest) -> bool:
+def _wants_range_prev_kv(deletion: rpc_pb2.DeleteRangeRequest) -> bool:
     return bool(deletion.prev_kv and deletion.range_end)
 
 
-def _lacks(deletion: rpc_pb2.DeleteRangeRequest, deleted: rpc_pb2.DeleteRangeResponse) -> bool:
-    return _asks(deletion) and deleted.deleted > len(deleted.prev_kvs)
+def _lacks_prev_kvs(deletion: rpc_pb2.DeleteRangeRequest, deleted: rpc_pb2.DeleteRangeResponse) -> bool:
+    return _wants_range_prev_kv(deletion) and deleted.deleted > len(deleted.prev_kvs)
 
 
-def _span(deletion: rpc_pb2.DeleteRangeRequest) -> Span:
-    return Span(deletion.key, deletion.range_end or deletion.key + b"\0")
+def _get_span(deletion: rpc_pb2.DeleteRangeRequest) -> KeySpan:
+    return KeySpan(deletion.key, deletion.range_end or deletion.key + b"\0")
 
 
-def _read(view: View, deletion: rpc_pb2.DeleteRangeRequest, revision: int, gone: list[Span]) -> list[Pair]:
+def _read_deleted_pairs(
+    view: KvView, deletion: rpc_pb2.DeleteRangeRequest, revision: int, deleted_spans: list[KeySpan]
+) -> list[VersionPair]:
     """Returns the keys and values in a deletion's range at `revision`, excluding those that the same write deleted
     earlier. Raises ResourceExhausted if they are too large."""
-    pairs = view.pairs(deletion.key, deletion.range_end, revision, 0, heads=True)
-    if gone:
-        pairs = [pair for pair in pairs if not any(span.has(pair[0]) for span in gone)]
-    return list(view.answer(pairs))
+    pairs = view.read_pairs(deletion.key, deletion.range_end, revision, 0, skip_values=True)
+    if deleted_spans:
+        pairs = [pair for pair in pairs if not any(span.contains(pair[0]) for span in deleted_spans)]
+    return list(view.iter_for_response(pairs))
 
 
-def _changed(
-    view: View, found: list[Pair], recent: dict[bytes, Version | None], span: Span, gone: list[Span]
-) -> list[Pair]:
+def _merge_recent_changes(
+    view: KvView,
+    pairs: list[VersionPair],
+    recent: dict[bytes, Version | None],
+    span: KeySpan,
+    deleted_spans: list[KeySpan],
+) -> list[VersionPair]:
     """Merges recent changes into the pairs returned by `_read_deleted_pairs`. Raises ResourceExhausted if the result is
     too large."""
     changed = {
-        key: version for key, version in recent.items() if span.has(key) and not any(each.has(key) for each in gone)
+        key: version
+        for key, version in recent.items()
+        if span.contains(key) and not any(deleted_span.contains(key) for deleted_span in deleted_spans)
     }
-    return list(view.answer(laid_over(found, dict(sorted(changed.items())), None))) if changed else found
+    return list(view.iter_for_response(merge_layers(pairs, dict(sorted(changed.items())), None))) if changed else pairs
 
 
-def _encoded_pairs(pairs: list[Pair]) -> Iterator[bytes]:
+def _encode_pairs(pairs: list[VersionPair]) -> Iterator[bytes]:
     """Encodes pairs in chunks that concatenate to one DeleteRangeResponse. Encoding blocks all other threads, and
     encoding everything in one call would take tens of milliseconds."""
-    for at in range(0, len(pairs), bounds.KV_PIECE_KEYS):
+    for start in range(0, len(pairs), bounds.KV_CHUNK_KEYS):
         part = rpc_pb2.DeleteRangeResponse()
-        add_all(part, pairs[at : at + bounds.KV_PIECE_KEYS])
+        add_key_values(part, pairs[start : start + bounds.KV_CHUNK_KEYS])
         yield part.SerializeToString()
 
 
-def _encoded(answer: Answer, values: Iterator[bytes]) -> list[bytes]:
+def _encode_response(response: DeletingResponse, values: Iterator[bytes]) -> list[bytes]:
     """Returns the serialized response as a list of chunks. Each deletion consumes the next item of `values`."""
-    if isinstance(answer, rpc_pb2.DeleteRangeResponse):
-        return [answer.SerializeToString(), next(values)]
-    parts = [rpc_pb2.TxnResponse(header=answer.header, succeeded=answer.succeeded).SerializeToString()]
-    for response in answer.responses:
-        kind = response.WhichOneof("response")
-        if kind in _INNER:
-            inner = _field(_INNER[kind], _encoded(getattr(response, kind), values))
+    if isinstance(response, rpc_pb2.DeleteRangeResponse):
+        return [response.SerializeToString(), next(values)]
+    parts = [rpc_pb2.TxnResponse(header=response.header, succeeded=response.succeeded).SerializeToString()]
+    for response_op in response.responses:
+        kind = response_op.WhichOneof("response")
+        if kind in _RESPONSE_OP_TAGS:
+            inner = _encode_field(_RESPONSE_OP_TAGS[kind], _encode_response(getattr(response_op, kind), values))
         else:
-            inner = [response.SerializeToString()]
-        parts += _field(_RESPONSES, inner)
+            inner = [response_op.SerializeToString()]
+        parts += _encode_field(_RESPONSES_TAG, inner)
     return parts
 
 
-def _field(tag: bytes, parts: list[bytes]) -> list[bytes]:
-    return [tag, protobuf_wire.varint(sum(map(len, parts))), *parts]
+def _encode_field(tag: bytes, parts: list[bytes]) -> list[bytes]:
+    return [tag, protobuf_wire.encode_varint(sum(map(len, parts))), *parts]

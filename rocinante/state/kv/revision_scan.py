@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 
 from rocinante.state.kv.versions import Version
 
-_TOGETHER: Final = 4096
+_ITER_BATCH_POSITIONS: Final = 4096
 _IS_DELETION, _IS_NEWEST = 1, 2
 
 
-class Located(NamedTuple):
+class VersionPositions(NamedTuple):
     """Positions (revision and sub-revision) of key versions, in key order. Each array has one element per version."""
 
     mains: NDArray[np.int64]
@@ -26,96 +26,101 @@ class Located(NamedTuple):
     """The versions themselves, if the backend keeps them in memory."""
 
     @property
-    def deletions(self) -> NDArray[np.bool_]:
-        return self._has(_IS_DELETION)
+    def is_deletion(self) -> NDArray[np.bool_]:
+        return self._has_flag(_IS_DELETION)
 
     @property
-    def newest(self) -> NDArray[np.bool_]:
+    def is_latest(self) -> NDArray[np.bool_]:
         """Returns a mask of the versions that are the latest of their key."""
-        return self._has(_IS_NEWEST)
+        return self._has_flag(_IS_NEWEST)
 
-    def _has(self, flag: int) -> NDArray[np.bool_]:
-        found: NDArray[np.bool_] = self.flags & flag != 0
-        return found
+    def _has_flag(self, flag: int) -> NDArray[np.bool_]:
+        mask: NDArray[np.bool_] = self.flags & flag != 0
+        return mask
 
 
-def located(found: Iterable[tuple[bytes, list[Version]]], *, hold: bool) -> Located:
+def collect_positions(histories: Iterable[tuple[bytes, list[Version]]], *, keep_versions: bool) -> VersionPositions:
     """Collects the positions of the versions of the given keys. With `keep_versions`, the result also references the
     versions themselves."""
     mains, subs, flags, pairs = array("q"), array("I"), array("B"), list[tuple[bytes, Version]]()
-    for key, versions in found:
-        newest = len(versions) - 1
-        for number, version in enumerate(versions):
+    for key, versions in histories:
+        latest_index = len(versions) - 1
+        for index, version in enumerate(versions):
             mains.append(version.main)
             subs.append(version.sub)
-            flags.append((_IS_DELETION if version.value is None else 0) | (_IS_NEWEST if number == newest else 0))
-            if hold:
+            flags.append((_IS_DELETION if version.value is None else 0) | (_IS_NEWEST if index == latest_index else 0))
+            if keep_versions:
                 pairs.append((key, version))
-    return _of_bytes((mains, subs, flags), pairs)
+    return _from_buffers((mains, subs, flags), pairs)
 
 
-def joined(parts: Iterable[tuple[bytes, bytes, bytes]]) -> Located:
+def join_positions(parts: Iterable[tuple[bytes, bytes, bytes]]) -> VersionPositions:
     """Concatenates the chunks of version positions produced by the C extension."""
-    found = bytearray(), bytearray(), bytearray()
+    buffers = bytearray(), bytearray(), bytearray()
     for part in parts:
-        for whole, more in zip(found, part, strict=True):
-            whole.extend(more)
-    return _of_bytes(found, [])
+        for buffer, chunk in zip(buffers, part, strict=True):
+            buffer.extend(chunk)
+    return _from_buffers(buffers, [])
 
 
-def _of_bytes(found: tuple[bytearray | array[int], ...], pairs: list[tuple[bytes, Version]]) -> Located:
-    mains, subs, flags = found
-    return Located(
+def _from_buffers(buffers: tuple[bytearray | array[int], ...], pairs: list[tuple[bytes, Version]]) -> VersionPositions:
+    mains, subs, flags = buffers
+    return VersionPositions(
         np.frombuffer(mains, np.int64), np.frombuffer(subs, np.uint32), np.frombuffer(flags, np.uint8), pairs
     )
 
 
-class Places:
+class SortedPositions:
     """Positions of selected key versions, sorted by revision. Uses 13 bytes per version."""
 
-    __slots__ = ("deletions", "mains", "subs")
+    __slots__ = ("is_deletion", "mains", "subs")
 
-    def __init__(self, among: Located, order: NDArray[np.int64]) -> None:
+    def __init__(self, positions: VersionPositions, order: NDArray[np.int64]) -> None:
         """Selects the positions at the indexes in `order`."""
-        self.mains, self.subs, self.deletions = among.mains[order], among.subs[order], among.deletions[order]
+        self.mains, self.subs, self.is_deletion = (
+            positions.mains[order],
+            positions.subs[order],
+            positions.is_deletion[order],
+        )
 
     def __len__(self) -> int:
         return len(self.mains)
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
-        for at in range(0, len(self), _TOGETHER):
-            some = slice(at, at + _TOGETHER)
-            yield from zip(self.mains[some].tolist(), self.subs[some].tolist(), strict=True)
+        for start in range(0, len(self), _ITER_BATCH_POSITIONS):
+            batch = slice(start, start + _ITER_BATCH_POSITIONS)
+            yield from zip(self.mains[batch].tolist(), self.subs[batch].tolist(), strict=True)
 
     @property
-    def ends(self) -> tuple[int, int]:
+    def revision_range(self) -> tuple[int, int]:
         """Returns the first and last revision, or (1, 0) if there are no positions."""
         return (int(self.mains[0]), int(self.mains[-1])) if len(self) else (1, 0)
 
-    def pick(self, walk: Iterable[tuple[bytes, Version]]) -> Iterator[tuple[bytes, Version]]:
+    def select_versions(self, all_versions: Iterable[tuple[bytes, Version]]) -> Iterator[tuple[bytes, Version]]:
         """Yields the versions at these positions from an iterator over all versions in revision order."""
-        versions = iter(walk)
-        for place in self:
+        versions = iter(all_versions)
+        for position in self:
             for key, version in versions:
-                if version[:2] == place:
+                if version[:2] == position:
                     yield key, version
                     break
             else:
-                raise ValueError(f"the change {place[0]}.{place[1]} is missing")
+                raise ValueError(f"the change {position[0]}.{position[1]} is missing")
 
 
-class InOrder(NamedTuple):
+class RevisionOrderedVersions(NamedTuple):
     """A set of key versions that can be read repeatedly in revision order."""
-    places: Places
+
+    positions: SortedPositions
     read: Callable[[], Iterator[tuple[bytes, Version]]]
     """Iterates over the versions with their keys and values. May be called repeatedly and from any thread."""
     encoded: Callable[[int], Iterator[tuple[bytes, bytes]]] | None = None
-    """Iterates over the versions in encoded chunks of the given size in bytes (`Walks.written`). None if the C
-    extension cannot do this."""
+    """Iterates over the versions in encoded chunks of the given size in bytes (`BulkScanner.scan_revisions`). None if
+    the C extension cannot do this."""
 
 
-def order_of(among: Located, chosen: NDArray[np.bool_] | None) -> NDArray[np.int64]:
+def argsort_by_revision(positions: VersionPositions, mask: NDArray[np.bool_] | None) -> NDArray[np.int64]:
     """Returns the indexes of the versions selected by `mask` (None selects all), sorted by revision."""
-    numbers = np.arange(len(among.mains)) if chosen is None else np.flatnonzero(chosen)
-    order: NDArray[np.int64] = numbers[np.lexsort((among.subs[numbers], among.mains[numbers]))]
+    indexes = np.arange(len(positions.mains)) if mask is None else np.flatnonzero(mask)
+    order: NDArray[np.int64] = indexes[np.lexsort((positions.subs[indexes], positions.mains[indexes]))]
     return order

@@ -15,13 +15,13 @@ from rocinante.errors import InvalidArgument
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
 from rocinante.state.kv import errors
-from rocinante.state.versions import Rules
+from rocinante.state.versions import ClusterVersion
 
 PUT: Final = "request_put"
 RANGE: Final = "request_range"
 DELETE: Final = "request_delete_range"
 TXN: Final = "request_txn"
-Operation = tuple[str, Any]
+TxnOperation = tuple[str, Any]
 """The name of the field that is set in a RequestOp, and the request in that field."""
 _SORT_ORDERS: Final = frozenset(rpc_pb2.RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(rpc_pb2.RangeRequest.SortTarget.values())
@@ -42,11 +42,11 @@ def check_range(request: rpc_pb2.RangeRequest) -> None:
         raise errors.invalid_sort_option()
 
 
-def check_put(request: rpc_pb2.PutRequest, rules: Rules) -> None:
+def check_put(request: rpc_pb2.PutRequest, cluster_version: ClusterVersion) -> None:
     check_key(request.key)
     value = request.value
-    if len(value) > rules.value_bytes_max:
-        raise InvalidArgument("value", f"{len(value)} bytes; at most {rules.value_bytes_max}")
+    if len(value) > cluster_version.value_bytes_max:
+        raise InvalidArgument("value", f"{len(value)} bytes; at most {cluster_version.value_bytes_max}")
     if value and request.ignore_value:
         raise errors.value_provided()
     if request.ignore_lease and request.lease:
@@ -61,63 +61,63 @@ def check_compact(request: rpc_pb2.CompactionRequest) -> None:
     """Accepts any compaction request. Exists so that every request type has a validator."""
 
 
-def check_txn(request: rpc_pb2.TxnRequest, rules: Rules) -> None:
+def check_txn(request: rpc_pb2.TxnRequest, cluster_version: ClusterVersion) -> None:
     """Validates a transaction's keys, sizes, operation count and nesting depth, and checks that no key is written
     twice."""
-    for branch in _check_operations(request, rules, limits.TXN_OPERATIONS_MAX, bounds.TXN_DEPTH_MAX):
-        _check_writes(branch)
+    for branch in _check_operations(request, cluster_version, limits.TXN_OPERATIONS_MAX, bounds.TXN_DEPTH_MAX):
+        _check_duplicate_keys(branch)
 
 
-def operations(request: rpc_pb2.TxnRequest) -> Iterator[Operation]:
+def iter_operations(request: rpc_pb2.TxnRequest) -> Iterator[TxnOperation]:
     """Yields all operations of a transaction, from both branches and all nesting levels."""
     for operation in chain(request.success, request.failure):
         kind = operation.WhichOneof("request") or ""
         inner: Any = getattr(operation, kind, None)
         if kind == TXN:
-            yield from operations(inner)
+            yield from iter_operations(inner)
         else:
             yield kind, inner
 
 
 def txn_is_readonly(request: rpc_pb2.TxnRequest) -> bool:
     """Returns whether a transaction has no writes in either branch at any nesting level."""
-    return all(kind == RANGE for kind, _ in operations(request))
+    return all(kind == RANGE for kind, _ in iter_operations(request))
 
 
-class _Branch(NamedTuple):
+class _BranchWrites(NamedTuple):
     """The writes of one branch of a transaction."""
 
     puts: list[bytes]
     deletes: list[tuple[bytes, bytes]]
-    nested: list[tuple[_Branch, _Branch]]
+    nested: list[tuple[_BranchWrites, _BranchWrites]]
 
 
 def _check_operations(
-    request: rpc_pb2.TxnRequest, rules: Rules, operations_max: int, depth_max: int
-) -> tuple[_Branch, _Branch]:
+    request: rpc_pb2.TxnRequest, cluster_version: ClusterVersion, operations_max: int, depth_max: int
+) -> tuple[_BranchWrites, _BranchWrites]:
     """Validates the operations of a transaction like etcd's checkTxnRequest, and returns the writes of both branches.
     The operation count at each level is subtracted from the limit for its nested levels."""
-    operations = max(len(request.compare), len(request.success), len(request.failure))
-    if operations > operations_max:
+    operation_count = max(len(request.compare), len(request.success), len(request.failure))
+    if operation_count > operations_max:
         raise errors.too_many_operations()
     for compare in request.compare:
         check_key(compare.key, compare.range_end)
-    left = operations_max - operations
+    remaining = operations_max - operation_count
     return (
-        _check_branch(request.success, rules, left, depth_max),
-        _check_branch(request.failure, rules, left, depth_max),
+        _check_branch(request.success, cluster_version, remaining, depth_max),
+        _check_branch(request.failure, cluster_version, remaining, depth_max),
     )
 
 
 def _check_branch(
-    operations: Iterable[rpc_pb2.RequestOp], rules: Rules, operations_max: int, depth_max: int
-) -> _Branch:
-    branch = _Branch([], [], [])
+    operations: Iterable[rpc_pb2.RequestOp], cluster_version: ClusterVersion, operations_max: int, depth_max: int
+) -> _BranchWrites:
+    branch = _BranchWrites([], [], [])
     for operation in operations:
         match operation.WhichOneof("request"):
             case "request_put":
                 put = operation.request_put
-                check_put(put, rules)
+                check_put(put, cluster_version)
                 branch.puts.append(put.key)
             case "request_range":
                 check_range(operation.request_range)
@@ -128,13 +128,15 @@ def _check_branch(
             case "request_txn":
                 if depth_max <= 1:
                     raise InvalidArgument("request_txn", f"nested more than {bounds.TXN_DEPTH_MAX} deep")
-                branch.nested.append(_check_operations(operation.request_txn, rules, operations_max, depth_max - 1))
+                branch.nested.append(
+                    _check_operations(operation.request_txn, cluster_version, operations_max, depth_max - 1)
+                )
             case _:
                 raise errors.key_not_found()
     return branch
 
 
-class _Intervals:
+class _KeyIntervals:
     r"""A set of half-open key intervals.
 
     An interval whose end is not after its start is empty. This includes the end "\\0", which etcd's interval tree takes
@@ -152,7 +154,7 @@ class _Intervals:
             self._intervals.append((key, end))
             self._starts = []
 
-    def update(self, other: _Intervals) -> None:
+    def update(self, other: _KeyIntervals) -> None:
         self._intervals += other._intervals
         self._starts = []
 
@@ -163,24 +165,24 @@ class _Intervals:
             self._intervals.sort()
             self._starts = [start for start, _ in self._intervals]
             self._ends = []
-            most = b""
+            max_end = b""
             for _, end in self._intervals:
-                most = max(most, end)
-                self._ends.append(most)
-        at = bisect_right(self._starts, key)
-        return at > 0 and self._ends[at - 1] > key
+                max_end = max(max_end, end)
+                self._ends.append(max_end)
+        index = bisect_right(self._starts, key)
+        return index > 0 and self._ends[index - 1] > key
 
 
-def _check_writes(branch: _Branch) -> tuple[set[bytes], _Intervals]:
+def _check_duplicate_keys(branch: _BranchWrites) -> tuple[set[bytes], _KeyIntervals]:
     """Raises an error if a transaction branch puts a key twice, or both puts and deletes it, like etcd's
     checkIntervals. Returns the keys that the branch puts and the ranges that it deletes."""
     puts: set[bytes] = set()
-    deletes = _Intervals()
+    deletes = _KeyIntervals()
     for key, range_end in branch.deletes:
         deletes.add(key, range_end)
     for success, failure in branch.nested:
-        puts_then, deletes_then = _check_writes(success)
-        puts_else, deletes_else = _check_writes(failure)
+        puts_then, deletes_then = _check_duplicate_keys(success)
+        puts_else, deletes_else = _check_duplicate_keys(failure)
         # Only one of the two branches is executed, so both may put the same key.
         inner = puts_then | puts_else
         if not puts.isdisjoint(inner) or any(key in deletes for key in inner):

@@ -14,23 +14,23 @@ from rocinante.pb.etcd import kv_pb2, rpc_pb2
 
 FROM_KEY: Final = b"\0"
 """The range end that selects all keys from the start key on."""
-VERSION_BYTES_BESIDE: Final = 200
+VERSION_OVERHEAD_BYTES: Final = 200
 """Memory overhead of one version, in addition to its key and value."""
-_KVS: Final = rpc_pb2.RangeResponse.DESCRIPTOR.fields_by_name["kvs"].number
-_TUPLE: Final[Any] = tuple.__new__
+_KVS_FIELD_NUMBER: Final = rpc_pb2.RangeResponse.DESCRIPTOR.fields_by_name["kvs"].number
+_NEW_TUPLE: Final[Any] = tuple.__new__
 """Constructs named tuples without running Python code for each one."""
-main_of = itemgetter(0)
-Lock = AbstractContextManager[object]
+get_main_revision = itemgetter(0)
+StateLock = AbstractContextManager[object]
 """The state machine lock. Methods with a `lock` parameter acquire it only briefly. All other methods require the caller
 to hold it."""
 NO_LOCK: Final = nullcontext()
 
 
-class _Unread(bytes):
+class _UnreadValue(bytes):
     """Type of the `UNREAD` sentinel."""
 
 
-UNREAD: Final[bytes] = _Unread()
+UNREAD: Final[bytes] = _UnreadValue()
 """Placeholder for a value that is on disk and has not been read yet. Compare by identity."""
 
 
@@ -45,21 +45,21 @@ class Version(NamedTuple):
     lease: int
 
 
-ABSENT: Final = Version(0, 0, 0, 0, b"", 0)
+ABSENT_VERSION: Final = Version(0, 0, 0, 0, b"", 0)
 """The version that a transaction comparison sees for a missing key."""
-HOLDS: Final[tuple[Callable[[Any, Any], bool], ...]] = (eq, gt, lt, ne)
+COMPARE_OPERATORS: Final[tuple[Callable[[Any, Any], bool], ...]] = (eq, gt, lt, ne)
 """The comparison operators of a transaction, indexed by etcd's CompareResult."""
-Pair = tuple[bytes, Version]
+VersionPair = tuple[bytes, Version]
 
 
-class Change(NamedTuple):
+class VersionChange(NamedTuple):
     """A new version of a key, together with its previous version, if any."""
 
     key: bytes
     version: Version
     previous: Version | None
 
-    def event(self) -> kv_pb2.Event:
+    def to_event(self) -> kv_pb2.Event:
         """Converts the change to an etcd watch event. For a deletion, `kv` contains only the key and mod_revision."""
         key, version, previous = self
         event = kv_pb2.Event()
@@ -68,34 +68,42 @@ class Change(NamedTuple):
             event.kv.key = key
             event.kv.mod_revision = version.main
         else:
-            fill(event.kv, key, version)
+            fill_key_value(event.kv, key, version)
         if previous is not None:
-            fill(event.prev_kv, key, previous)
+            fill_key_value(event.prev_kv, key, previous)
         return event
 
 
-class Span(NamedTuple):
+class KeySpan(NamedTuple):
     """A key range, with the same semantics as in etcd requests."""
 
     start: bytes
     end: bytes
     includes_start: bool = True
 
-    def has(self, key: bytes) -> bool:
+    def contains(self, key: bytes) -> bool:
         return key >= self.start and (self.end == FROM_KEY or key < self.end)
 
 
-def deletions(keys: Sequence[bytes], previous: Iterable[Version | None], main: int, first: int) -> list[Change]:
+def build_deletions(
+    keys: Sequence[bytes], previous: Iterable[Version | None], main: int, first_sub: int
+) -> list[VersionChange]:
     """Builds the tombstone changes for `keys` in revision `main`, numbered from `first_sub`. `previous` has their
     previous versions.
 
     There may be a million keys, so no Python code runs per key."""
-    numbers = range(first, first + len(keys))
-    fields = zip(repeat(main), numbers, repeat(0), repeat(0), repeat(None), repeat(0))
-    return list(map(_TUPLE, repeat(Change), zip(keys, map(_TUPLE, repeat(Version), fields), previous, strict=True)))
+    subs = range(first_sub, first_sub + len(keys))
+    fields = zip(repeat(main), subs, repeat(0), repeat(0), repeat(None), repeat(0))
+    return list(
+        map(
+            _NEW_TUPLE,
+            repeat(VersionChange),
+            zip(keys, map(_NEW_TUPLE, repeat(Version), fields), previous, strict=True),
+        )
+    )
 
 
-def births(changes: Iterable[Change]) -> int:
+def count_net_created(changes: Iterable[VersionChange]) -> int:
     """Returns the number of keys that `changes` create minus the number that they delete."""
     numbers = [version.version for _, version, _ in changes]
     return numbers.count(1) - numbers.count(0)
@@ -103,73 +111,78 @@ def births(changes: Iterable[Change]) -> int:
 
 def version_at(versions: list[Version], revision: int) -> Version | None:
     """Returns the version of a key that was current at `revision`, or None if the key did not exist or was deleted."""
-    newest = versions[-1]
-    if newest.main > revision:
-        at = bisect_right(versions, revision, key=main_of) - 1
-        if at < 0:
+    version = versions[-1]
+    if version.main > revision:
+        index = bisect_right(versions, revision, key=get_main_revision) - 1
+        if index < 0:
             return None
-        newest = versions[at]
-    return newest if newest.value is not None else None
+        version = versions[index]
+    return version if version.value is not None else None
 
 
 def versions_between(versions: list[Version], after: int, until: int) -> list[Version]:
     """Returns the versions of a key with revisions greater than `after` and at most `until`. Uses binary search, so it
     stays fast for a key with a million versions."""
-    return versions[bisect_right(versions, after, key=main_of) : bisect_right(versions, until, key=main_of)]
+    return versions[
+        bisect_right(versions, after, key=get_main_revision) : bisect_right(versions, until, key=get_main_revision)
+    ]
 
 
-def retained(versions: list[Version], compacted: int, revision: int) -> list[Version]:
+def retained_versions(versions: list[Version], compacted: int, revision: int) -> list[Version]:
     """Returns the versions of a key that are still needed at `revision` after a compaction at `compacted`. The result
     is the same on all nodes."""
-    first = max(0, bisect_right(versions, compacted, key=main_of) - 1)
-    last = bisect_right(versions, revision, key=main_of)
+    first = max(0, bisect_right(versions, compacted, key=get_main_revision) - 1)
+    last = bisect_right(versions, revision, key=get_main_revision)
     kept = versions[first:last]
     if kept and kept[0].value is None and kept[0].main < compacted:
         del kept[0]
     return kept
 
 
-def size_bytes(key: bytes, version: Version) -> int:
+def size_in_memory(key: bytes, version: Version) -> int:
     """Returns the approximate size of one version in memory."""
-    return VERSION_BYTES_BESIDE + len(key) + len(version.value or b"")
+    return VERSION_OVERHEAD_BYTES + len(key) + len(version.value or b"")
 
 
-class Ranges(Protocol):
+class ChunkReader(Protocol):
     """A store whose key ranges can be read in chunks."""
-    def piece(
-        self, span: Span, revision: int, lock: Lock, *, heads: bool = False, keys_max: int = 0
-    ) -> tuple[list[Pair], Span | None]:
+
+    def get_chunk(
+        self, span: KeySpan, revision: int, lock: StateLock, *, skip_values: bool = False, keys_max: int = 0
+    ) -> tuple[list[VersionPair], KeySpan | None]:
         """Returns the first keys of a range at `revision` and the remaining range, like `KeyBackend.read_chunk`."""
 
 
-def all_heads(keys: Ranges, span: Span, revision: int) -> tuple[list[bytes], list[Version]]:
+def read_all_versions(reader: ChunkReader, span: KeySpan, revision: int) -> tuple[list[bytes], list[Version]]:
     """Returns all keys in a range at `revision` and their versions. Values may be `UNREAD`. The caller must hold the
     state machine lock."""
-    names: list[bytes] = []
+    keys: list[bytes] = []
     versions: list[Version] = []
-    rest: Span | None = span
+    rest: KeySpan | None = span
     while rest is not None:
-        pairs, rest = keys.piece(rest, revision, NO_LOCK, heads=True)
-        names += [name for name, _ in pairs]
+        pairs, rest = reader.get_chunk(rest, revision, NO_LOCK, skip_values=True)
+        keys += [key for key, _ in pairs]
         versions += [version for _, version in pairs]
-    return names, versions
+    return keys, versions
 
 
-def laid_over(older: list[Pair], recent: dict[bytes, Version | None], last: bytes | None) -> list[Pair]:
+def merge_layers(
+    older: list[VersionPair], recent: dict[bytes, Version | None], last_key: bytes | None
+) -> list[VersionPair]:
     """Merges the sorted keys of two storage layers up to `last_key` (None for all), omitting deleted keys. Versions in
     `recent` take precedence."""
-    found: Iterable[tuple[bytes, Version | None]] = older or recent.items()
+    merged: Iterable[tuple[bytes, Version | None]] = older or recent.items()
     if older and recent:
         versions = {**dict(older), **recent}
-        found = [(name, versions[name]) for name in sorted(versions)]
+        merged = [(key, versions[key]) for key in sorted(versions)]
     return [
-        (name, version)
-        for name, version in found
-        if version is not None and version.value is not None and (last is None or name <= last)
+        (key, version)
+        for key, version in merged
+        if version is not None and version.value is not None and (last_key is None or key <= last_key)
     ]
 
 
-def fill(message: kv_pb2.KeyValue, key: bytes, version: Version, *, keys_only: bool = False) -> None:
+def fill_key_value(message: kv_pb2.KeyValue, key: bytes, version: Version, *, keys_only: bool = False) -> None:
     """Copies a key and its version into an empty KeyValue message. The version must not be a tombstone. Assigning
     fields is twice as fast as passing them to the constructor."""
     main, _, create, number, value, lease = version
@@ -183,15 +196,15 @@ def fill(message: kv_pb2.KeyValue, key: bytes, version: Version, *, keys_only: b
         message.lease = lease
 
 
-def add_all(
-    answer: rpc_pb2.RangeResponse | rpc_pb2.DeleteRangeResponse, pairs: list[Pair], *, keys_only: bool = False
+def add_key_values(
+    response: rpc_pb2.RangeResponse | rpc_pb2.DeleteRangeResponse, pairs: list[VersionPair], *, keys_only: bool = False
 ) -> None:
     """Appends `pairs` to the `kvs` of a RangeResponse or the `prev_kvs` of a DeleteRangeResponse."""
-    name = "kvs" if isinstance(answer, rpc_pb2.RangeResponse) else "prev_kvs"
-    field = answer.DESCRIPTOR.fields_by_name[name].number
-    answer.MergeFromString(native.compiled.encode_pairs(pairs, field, keys_only))
+    name = "kvs" if isinstance(response, rpc_pb2.RangeResponse) else "prev_kvs"
+    field = response.DESCRIPTOR.fields_by_name[name].number
+    response.MergeFromString(native.compiled.encode_pairs(pairs, field, keys_only))
 
 
-def encoded(pairs: list[Pair], *, keys_only: bool = False) -> bytes:
+def encode_key_values(pairs: list[VersionPair], *, keys_only: bool = False) -> bytes:
     """Returns a serialized RangeResponse that contains only the given key-value pairs."""
-    return native.compiled.encode_pairs(pairs, _KVS, keys_only)
+    return native.compiled.encode_pairs(pairs, _KVS_FIELD_NUMBER, keys_only)

@@ -12,212 +12,224 @@ from typing import Final, NamedTuple
 from rocinante.limits import MIB
 from rocinante.native.ordered_store import Item
 from rocinante.state import bounds
-from rocinante.state.kv.records import Records, encoded
-from rocinante.state.kv.versions import Change, Pair
+from rocinante.state.kv.records import RecordStore, encode_batches
+from rocinante.state.kv.versions import VersionChange, VersionPair
 
-_RECLAIM_BYTES: Final = 64 * MIB
-_RECLAIM_SHARE: Final = 4
+_RECLAIM_BYTES_MIN: Final = 64 * MIB
+_RECLAIM_DIVISOR: Final = 4
 """Disk space is reclaimed once the removed versions total at least `_RECLAIM_BYTES_MIN` and at least 1/N of the size of
 all keys."""
-_BLOCKS_TOGETHER: Final = 256
+_RECLAIM_STEP_BLOCKS: Final = 256
 """Number of key blocks whose disk space is reclaimed in one step."""
 
 
-class _Taken(NamedTuple):
+class _FlushBatch(NamedTuple):
     """A batch of complete revisions that is being flushed to disk in several parts."""
 
-    items: int
-    last: int
+    queue_items: int
+    last_revision: int
     size_bytes: int
     parts: Iterator[list[Item]]
     parts_count: int
 
 
-class Backlog:
+class FlushQueue:
     """Queue of key changes that have not been flushed to disk yet."""
 
-    def __init__(self, records: Records, wake: Callable[[], None]) -> None:
+    def __init__(self, records: RecordStore, wake: Callable[[], None]) -> None:
         """Initializes an empty queue. `wake` is called when enough changes are queued to flush."""
         self._records, self._wake = records, wake
-        self.written = 1
+        self.flushed_revision = 1
         """All changes up to this revision are on disk. The disk may also hold records of later revisions, from a flush
         in progress or from before a restart. Those are never read."""
-        self._waiting: deque[tuple[int, list[Change], int]] = deque()
+        self._queue: deque[tuple[int, list[VersionChange], int]] = deque()
         """Tuples of (first revision, changes of that and subsequent revisions, size in bytes), in order."""
-        self.added_bytes = self._written_bytes = 0
+        self.added_bytes = self._flushed_bytes = 0
         """Total size of all versions ever queued, and of those already flushed."""
-        self._taken_bytes = 0
+        self._in_flight_bytes = 0
         """Size of the versions that are currently being flushed."""
-        self._taken: _Taken | None = None
+        self._batch: _FlushBatch | None = None
         self._parts_written = 0
-        self._loading: list[Change] = []
+        self._loading: list[VersionChange] = []
 
     @property
     def size_bytes(self) -> int:
-        return self.added_bytes - self._written_bytes
+        return self.added_bytes - self._flushed_bytes
 
     @property
-    def waiting_bytes(self) -> int:
+    def queued_bytes(self) -> int:
         """Returns the size of the queued changes, excluding the batch being flushed. Flushing a revision that deleted a
         million keys takes seconds, and there is no benefit in making other writes wait for it."""
-        return self.size_bytes - self._taken_bytes
+        return self.size_bytes - self._in_flight_bytes
 
-    def waiting(self) -> deque[tuple[int, list[Change], int]]:
+    def copy_queue(self) -> deque[tuple[int, list[VersionChange], int]]:
         """Returns a copy of the unflushed changes, possibly including some that are already flushed. A copy is needed
         because the disk thread removes items. Call this before reading `flushed_revision`."""
-        return self._waiting.copy()
+        return self._queue.copy()
 
-    def add(self, revision: int, changes: list[Change], size_bytes: int) -> None:
+    def add(self, revision: int, changes: list[VersionChange], size_bytes: int) -> None:
         self.added_bytes += size_bytes
-        self._waiting.append((revision, changes, size_bytes))
-        if self.size_bytes >= bounds.KV_TOGETHER_BYTES:
+        self._queue.append((revision, changes, size_bytes))
+        if self.size_bytes >= bounds.KV_WRITE_BATCH_BYTES:
             self._wake()
 
-    def write_some(self) -> bool:
+    def flush_step(self) -> bool:
         """Flushes part of the queued changes to disk (about 5 ms). Returns whether there were any."""
-        taken, self._taken = self._taken or self._take(), None
-        if taken is None:
+        batch, self._batch = self._batch or self._take_batch(), None
+        if batch is None:
             return False
-        self._records.stored.write(next(taken.parts, []))  # after a failure, the next call restarts the batch
+        self._records.store.write(next(batch.parts, []))  # after a failure, the next call restarts the batch
         self._parts_written += 1
-        if self._parts_written < taken.parts_count:
-            self._taken = taken
+        if self._parts_written < batch.parts_count:
+            self._batch = batch
             return True
-        self.written = taken.last  # must be set before dequeuing; see `copy_queue`
-        for _ in range(taken.items):
-            self._waiting.popleft()
-        self._written_bytes += taken.size_bytes
-        self._taken_bytes = 0
+        self.flushed_revision = batch.last_revision  # must be set before dequeuing; see `copy_queue`
+        for _ in range(batch.queue_items):
+            self._queue.popleft()
+        self._flushed_bytes += batch.size_bytes
+        self._in_flight_bytes = 0
         return True
 
-    def _take(self) -> _Taken | None:
+    def _take_batch(self) -> _FlushBatch | None:
         """Builds the next batch of revisions to flush. A single revision may have a million changes."""
-        waiting = self._waiting
-        together: list[Change] = []
-        items = size = 0
-        while items < len(waiting) and len(together) < bounds.KV_WRITE_CHANGES and size < bounds.KV_TOGETHER_BYTES:
-            _, changes, more = waiting[items]
-            together += changes
-            size += more
-            items += 1
-        if not items:
+        queue = self._queue
+        batch_changes: list[VersionChange] = []
+        queue_items = size = 0
+        while (
+            queue_items < len(queue)
+            and len(batch_changes) < bounds.KV_WRITE_CHANGES
+            and size < bounds.KV_WRITE_BATCH_BYTES
+        ):
+            _, changes, item_bytes = queue[queue_items]
+            batch_changes += changes
+            size += item_bytes
+            queue_items += 1
+        if not queue_items:
             return None
-        self._taken_bytes, self._parts_written = size, 0
-        last, parts_max = together[-1].version.main, bounds.KV_WRITE_CHANGES
-        return _Taken(items, last, size, encoded(together, parts_max), -(-len(together) // parts_max))
+        self._in_flight_bytes, self._parts_written = size, 0
+        last_revision, parts_max = batch_changes[-1].version.main, bounds.KV_WRITE_CHANGES
+        return _FlushBatch(
+            queue_items,
+            last_revision,
+            size,
+            encode_batches(batch_changes, parts_max),
+            -(-len(batch_changes) // parts_max),
+        )
 
-    def _write(self, changes: Sequence[Change]) -> None:
-        for items in encoded(changes, bounds.KV_WRITE_CHANGES):
-            self._records.stored.write(items)
+    def _write_changes(self, changes: Sequence[VersionChange]) -> None:
+        for items in encode_batches(changes, bounds.KV_WRITE_CHANGES):
+            self._records.store.write(items)
 
-    def awaits(self, revision: int) -> bool:
+    def has_unflushed(self, revision: int) -> bool:
         """Returns whether any changes up to `revision` are still unflushed."""
-        return self.written < revision and bool(self._waiting) and self._waiting[0][0] <= revision
+        return self.flushed_revision < revision and bool(self._queue) and self._queue[0][0] <= revision
 
-    def write_until(self, revision: int) -> None:
-        while self.awaits(revision):
-            self.write_some()
+    def flush_until(self, revision: int) -> None:
+        while self.has_unflushed(revision):
+            self.flush_step()
 
-    def versions(self, first: int, last: int) -> Iterator[Pair]:
+    def iter_versions(self, first: int, last: int) -> Iterator[VersionPair]:
         """Yields all versions of the revisions from `first` to `last` in order, including unflushed ones."""
         while first <= last:
-            waiting = self.waiting()
-            written = min(self.written, last)
-            if first <= written:
-                del waiting
-                yield from self._records.everything(first, written)
-                first = written + 1
+            queued = self.copy_queue()
+            flushed_revision = min(self.flushed_revision, last)
+            if first <= flushed_revision:
+                del queued
+                yield from self._records.iter_versions(first, flushed_revision)
+                first = flushed_revision + 1
                 continue
-            for _, changes, _ in waiting:
+            for _, changes, _ in queued:
                 yield from ((key, version) for key, version, _ in changes if first <= version.main <= last)
             return
 
     # --- loading a snapshot
 
-    def load(self, changes: list[Change], size_bytes: int) -> None:
+    def load_changes(self, changes: list[VersionChange], size_bytes: int) -> None:
         """Buffers changes loaded from a snapshot and writes them in batches. They may belong to any revisions."""
         self._loading += changes
         self.added_bytes += size_bytes
-        if self.size_bytes >= bounds.KV_TOGETHER_BYTES or len(self._loading) >= bounds.KV_WRITE_CHANGES:
-            self.loaded()
+        if self.size_bytes >= bounds.KV_WRITE_BATCH_BYTES or len(self._loading) >= bounds.KV_WRITE_CHANGES:
+            self.flush_loaded()
 
-    def loaded(self) -> None:
+    def flush_loaded(self) -> None:
         """Writes the remaining changes buffered by `load_changes`."""
-        self._write(self._loading)
-        self._loading, self._written_bytes = [], self.added_bytes
+        self._write_changes(self._loading)
+        self._loading, self._flushed_bytes = [], self.added_bytes
 
-    def begin(self, revision: int, size_bytes: int) -> None:
+    def reset(self, revision: int, size_bytes: int) -> None:
         """Resets the counters to reflect a disk that holds all changes up to `revision`, with a total size of
         `size_bytes`."""
-        self.written = revision
-        self.added_bytes = self._written_bytes = size_bytes
+        self.flushed_revision = revision
+        self.added_bytes = self._flushed_bytes = size_bytes
 
 
-class Sweeper:
+class DiskCompactor:
     """Removes compacted key versions from disk and reclaims their space."""
 
-    def __init__(self, records: Records, wake: Callable[[], None]) -> None:
+    def __init__(self, records: RecordStore, wake: Callable[[], None]) -> None:
         """Initializes the compactor. `wake` is called when there are versions to remove."""
         self._records, self._wake = records, wake
-        self.swept = 0
+        self.compacted_revision = 0
         """Revision of the last compaction completed on disk."""
-        self._buried = self._may_bury = 0
+        self._purged_before = self._purge_limit = 0
         """Tombstones have been removed up to `_purged_before`, and may be removed up to `_purge_limit`."""
-        self._following = Records.sweep_start(0)
-        self._limits: tuple[int, int] | None = None
+        self._cursor = RecordStore.get_compaction_start(0)
+        self._pass_limits: tuple[int, int] | None = None
         """Limits of the current pass: the compaction revision whose unreachable versions it removes, and the revision
         before which it removes tombstones."""
         self.freed_bytes = self._reclaimed_bytes = 0
         """Total size of all versions ever removed, and of those whose space has been reclaimed."""
 
     @property
-    def allowed(self) -> int:
+    def allowed_revision(self) -> int:
         """Returns the revision up to which the disk may be compacted. No reader needs older revisions, even after a
         restart."""
         return self._records.compacted
 
-    def begin(self, compacted: int) -> None:
+    def reset(self, compacted: int) -> None:
         """Initializes the compaction state from the existing on-disk store."""
         self._records.compacted = max(0, compacted)
-        self.freed_bytes = self._reclaimed_bytes = self._records.freed_bytes()
+        self.freed_bytes = self._reclaimed_bytes = self._records.read_freed_bytes()
 
-    def allow(self, compacted: int) -> None:
-        if compacted > self.allowed:
+    def allow_compaction(self, compacted: int) -> None:
+        if compacted > self.allowed_revision:
             self._records.compacted = compacted
             self._wake()
 
-    def sweep_some(self) -> bool:
+    def compact_step(self) -> bool:
         """Runs one step of the latest allowed compaction. Returns whether there was any work."""
-        allowed, may_bury = self._limits or (self.allowed, self._may_bury)
-        if self.swept >= allowed and self._buried >= may_bury:
+        allowed, purge_limit = self._pass_limits or (self.allowed_revision, self._purge_limit)
+        if self.compacted_revision >= allowed and self._purged_before >= purge_limit:
             return False
-        self._limits = (allowed, may_bury)
-        self._following = self._records.sweep(self._following, allowed, may_bury, bounds.KV_SWEEP_CHANGES)
-        self.freed_bytes = self._records.freed_bytes()
-        if not self._following:
-            self.swept, self._buried, self._limits = allowed, may_bury, None
-            self._following = Records.sweep_start(may_bury)
+        self._pass_limits = (allowed, purge_limit)
+        self._cursor = self._records.compact_batch(self._cursor, allowed, purge_limit, bounds.KV_SWEEP_CHANGES)
+        self.freed_bytes = self._records.read_freed_bytes()
+        if not self._cursor:
+            self.compacted_revision, self._purged_before, self._pass_limits = allowed, purge_limit, None
+            self._cursor = RecordStore.get_compaction_start(purge_limit)
         return True
 
     @property
     def is_behind(self) -> bool:
         """Returns whether a newer compaction is waiting for the current pass to finish."""
-        return self._limits is not None and self._limits[0] < self.allowed
+        return self._pass_limits is not None and self._pass_limits[0] < self.allowed_revision
 
-    def settle(self, revision: int) -> None:
+    def sync_revision(self, revision: int) -> None:
         """Blocks until all changes up to `revision` and all removals are synced to disk."""
-        swept = self.swept
-        self._records.settle(revision)
-        self._may_bury = swept
+        compacted_revision = self.compacted_revision
+        self._records.sync_revision(revision)
+        self._purge_limit = compacted_revision
 
-    def is_reclaimable(self, size_bytes: int) -> bool:
+    def should_reclaim(self, size_bytes: int) -> bool:
         """Returns whether enough data has been removed to make `reclaim_space` worthwhile. `size_bytes` is the size of
         all keys."""
         freed = self.freed_bytes - self._reclaimed_bytes
-        return freed >= _RECLAIM_BYTES and freed >= size_bytes // _RECLAIM_SHARE
+        return freed >= _RECLAIM_BYTES_MIN and freed >= size_bytes // _RECLAIM_DIVISOR
 
-    def reclaim(self, blocks: Sequence[bytes]) -> Iterator[None]:
+    def reclaim_space(self, block_start_keys: Sequence[bytes]) -> Iterator[None]:
         """Incrementally frees the disk space of removed versions. `block_start_keys` has the start key of each block of
         the keyspace."""
         self._reclaimed_bytes = self.freed_bytes
-        return self._records.reclaim(self.swept, blocks[_BLOCKS_TOGETHER::_BLOCKS_TOGETHER])
+        return self._records.reclaim_space(
+            self.compacted_revision, block_start_keys[_RECLAIM_STEP_BLOCKS::_RECLAIM_STEP_BLOCKS]
+        )

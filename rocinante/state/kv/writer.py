@@ -15,13 +15,20 @@ from typing import Final, NamedTuple, NoReturn
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state.events import KvChanges
 from rocinante.state.kv import errors, validation
-from rocinante.state.kv.mvcc import KvStore, Put
-from rocinante.state.kv.validation import DELETE, PUT, RANGE, TXN, Operation
-from rocinante.state.kv.versions import ABSENT, HOLDS, NO_LOCK, Version, add_all, fill
-from rocinante.state.kv.view import View, read_range
-from rocinante.state.versions import Rules
+from rocinante.state.kv.mvcc import KvStore, PutItem
+from rocinante.state.kv.validation import DELETE, PUT, RANGE, TXN, TxnOperation
+from rocinante.state.kv.versions import (
+    ABSENT_VERSION,
+    COMPARE_OPERATORS,
+    NO_LOCK,
+    Version,
+    add_key_values,
+    fill_key_value,
+)
+from rocinante.state.kv.view import KvView, read_range
+from rocinante.state.versions import ClusterVersion
 
-_COMPARED: Final = {
+_COMPARE_FIELDS: Final = {
     rpc_pb2.Compare.VERSION: ("version", "version"),
     rpc_pb2.Compare.CREATE: ("create", "create_revision"),
     rpc_pb2.Compare.MOD: ("main", "mod_revision"),
@@ -31,38 +38,38 @@ _COMPARED: Final = {
 """Maps a comparison target to the `Version` field to compare and the Compare field that holds the operand."""
 
 
-class Chosen(NamedTuple):
+class TxnBranch(NamedTuple):
     """The branch of a transaction that its comparisons selected."""
 
     succeeded: bool
-    operations: list[Operation]
+    operations: list[TxnOperation]
     """A nested transaction is replaced by its own selected `TxnBranch`."""
 
 
-def choose(view: View, request: rpc_pb2.TxnRequest) -> Chosen:
+def select_branch(view: KvView, request: rpc_pb2.TxnRequest) -> TxnBranch:
     """Evaluates a transaction's comparisons and returns the selected branch, with nested transactions resolved
     recursively."""
-    succeeded = all(_holds(view, compare) for compare in request.compare)
-    operations: list[Operation] = []
+    succeeded = all(_evaluate_compare(view, compare) for compare in request.compare)
+    operations: list[TxnOperation] = []
     for operation in request.success if succeeded else request.failure:
         kind = operation.WhichOneof("request")
         if kind is None:
             raise errors.key_not_found()
         inner = getattr(operation, kind)
-        operations.append((kind, choose(view, inner) if kind == TXN else inner))
-    return Chosen(succeeded, operations)
+        operations.append((kind, select_branch(view, inner) if kind == TXN else inner))
+    return TxnBranch(succeeded, operations)
 
 
-def no_lease(_identifier: int) -> None:
+def reject_lease(_identifier: int) -> None:
     """Raises NotFound for any lease ID. This is the lease check for a store without leases."""
     raise errors.lease_not_found()
 
 
-def check_chosen(view: View, chosen: Chosen, check_lease: Callable[[int], None] = no_lease) -> None:
+def check_branch(view: KvView, branch: TxnBranch, check_lease: Callable[[int], None] = reject_lease) -> None:
     """Validates the operations of a branch against the current state before anything is changed. Checks all puts first,
     then all ranges, and raises the first error."""
     revisions: list[int] = []
-    for kind, request in flat(chosen):
+    for kind, request in flatten_branch(branch):
         if kind == PUT:
             check_put_state(view, request, check_lease)
         elif kind == RANGE:
@@ -74,12 +81,12 @@ def check_chosen(view: View, chosen: Chosen, check_lease: Callable[[int], None] 
             raise errors.compacted()
 
 
-def is_single_write(chosen: Chosen) -> bool:
+def is_single_write(branch: TxnBranch) -> bool:
     """Returns whether exactly one operation in a transaction branch is a write."""
-    return sum([kind != RANGE for kind, _ in flat(chosen)]) == 1
+    return sum([kind != RANGE for kind, _ in flatten_branch(branch)]) == 1
 
 
-def check_put_state(view: View, request: rpc_pb2.PutRequest, check_lease: Callable[[int], None]) -> None:
+def check_put_state(view: KvView, request: rpc_pb2.PutRequest, check_lease: Callable[[int], None]) -> None:
     """Raises an error if a put keeps the value or lease of a missing key, or refers to a lease that does not exist."""
     if (request.ignore_value or request.ignore_lease) and not view.count(request.key, b"", view.revision):
         raise errors.key_not_found()
@@ -87,33 +94,35 @@ def check_put_state(view: View, request: rpc_pb2.PutRequest, check_lease: Callab
         check_lease(request.lease)
 
 
-def flat(chosen: Chosen) -> Iterator[Operation]:
+def flatten_branch(branch: TxnBranch) -> Iterator[TxnOperation]:
     """Yields the operations of a branch in order, expanding nested transactions in place."""
-    for operation in chosen.operations:
+    for operation in branch.operations:
         if operation[0] == TXN:
-            yield from flat(operation[1])
+            yield from flatten_branch(operation[1])
         else:
             yield operation
 
 
-PutAll = Callable[[Sequence[rpc_pb2.PutRequest], Sequence[rpc_pb2.PutResponse]], None]
+PutHandler = Callable[[Sequence[rpc_pb2.PutRequest], Sequence[rpc_pb2.PutResponse]], None]
 """Executes puts of distinct keys and fills in their responses."""
-Delete = Callable[[rpc_pb2.DeleteRangeRequest], rpc_pb2.DeleteRangeResponse]
+DeleteHandler = Callable[[rpc_pb2.DeleteRangeRequest], rpc_pb2.DeleteRangeResponse]
 
 
-def run(view: View, chosen: Chosen, put_all: PutAll | None, delete: Delete | None) -> rpc_pb2.TxnResponse:
+def execute_branch(
+    view: KvView, branch: TxnBranch, put_many: PutHandler | None, delete: DeleteHandler | None
+) -> rpc_pb2.TxnResponse:
     """Executes the operations of a transaction branch in order, batching consecutive puts. `put_many` and `delete` may
     be None for a read-only transaction."""
-    response = rpc_pb2.TxnResponse(header=rpc_pb2.ResponseHeader(), succeeded=chosen.succeeded)
+    response = rpc_pb2.TxnResponse(header=rpc_pb2.ResponseHeader(), succeeded=branch.succeeded)
     add = response.responses.add
-    for kind, operations in groupby(chosen.operations, itemgetter(0)):
+    for kind, operations in groupby(branch.operations, itemgetter(0)):
         requests = [request for _, request in operations]
-        if kind == PUT and put_all is not None:
-            put_all(requests, [add().response_put for _ in requests])
+        if kind == PUT and put_many is not None:
+            put_many(requests, [add().response_put for _ in requests])
             continue
         for request in requests:
             if kind == TXN:
-                add().response_txn.CopyFrom(run(view, request, put_all, delete))
+                add().response_txn.CopyFrom(execute_branch(view, request, put_many, delete))
             elif kind == RANGE:
                 add().response_range.CopyFrom(read_range(view, request))
             elif kind == DELETE and delete is not None:
@@ -123,29 +132,29 @@ def run(view: View, chosen: Chosen, put_all: PutAll | None, delete: Delete | Non
     return response
 
 
-def _holds(view: View, compare: rpc_pb2.Compare) -> bool:
+def _evaluate_compare(view: KvView, compare: rpc_pb2.Compare) -> bool:
     """Returns whether a transaction comparison is true. For a range, it must be true for every key. A value comparison
     is always false for a missing key."""
-    found = False
-    heads = compare.target != rpc_pb2.Compare.VALUE
-    for piece in view.pieces(compare.key, compare.range_end, view.revision, heads=heads):
-        found = found or bool(piece)
-        if not all(_compare(compare, version) for _, version in piece):
+    has_keys = False
+    skip_values = compare.target != rpc_pb2.Compare.VALUE
+    for chunk in view.iter_chunks(compare.key, compare.range_end, view.revision, skip_values=skip_values):
+        has_keys = has_keys or bool(chunk)
+        if not all(_compare_version(compare, version) for _, version in chunk):
             return False
-    if found:
+    if has_keys:
         return True
-    return compare.target != rpc_pb2.Compare.VALUE and _compare(compare, ABSENT)
+    return compare.target != rpc_pb2.Compare.VALUE and _compare_version(compare, ABSENT_VERSION)
 
 
-def _compare(compare: rpc_pb2.Compare, version: Version) -> bool:
+def _compare_version(compare: rpc_pb2.Compare, version: Version) -> bool:
     """Evaluates a comparison against one version, like etcd's compareKV. A missing operand is treated as zero, an
     unknown target as equal, and an unknown operator as true."""
-    name = _COMPARED.get(compare.target)
-    found, operand = (getattr(version, name[0]), getattr(compare, name[1])) if name else (0, 0)
-    return not 0 <= compare.result < len(HOLDS) or HOLDS[compare.result](found, operand)
+    fields = _COMPARE_FIELDS.get(compare.target)
+    actual, operand = (getattr(version, fields[0]), getattr(compare, fields[1])) if fields else (0, 0)
+    return not 0 <= compare.result < len(COMPARE_OPERATORS) or COMPARE_OPERATORS[compare.result](actual, operand)
 
 
-def refuse_values(_body: object) -> NoReturn:
+def reject_oversized_response(_body: object) -> NoReturn:
     """Applies a `KV_REFUSED` command by raising `response_too_large`."""
     raise errors.response_too_large()
 
@@ -159,44 +168,46 @@ class KvWriter:
     def __init__(
         self,
         store: KvStore,
-        rules: Rules,
-        aside: AbstractContextManager[object],
-        check_lease: Callable[[int], None] = no_lease,
+        cluster_version: ClusterVersion,
+        unlocked: AbstractContextManager[object],
+        check_lease: Callable[[int], None] = reject_lease,
     ) -> None:
         """Initializes the writer. The context manager `unlocked` is entered during lengthy preparation that changes
         nothing. `check_lease` must raise NotFound for an unknown lease."""
         self._check_lease = check_lease
         self._store = store
-        self.rules = rules
-        self._aside = aside
+        self.cluster_version = cluster_version
+        self._unlocked = unlocked
 
     def put(self, request: rpc_pb2.PutRequest) -> tuple[rpc_pb2.PutResponse, KvChanges | None]:
         """Applies a Put request. Raises InvalidArgument if it is invalid or needs a previous version that does not
         exist, and NotFound for an unknown lease."""
-        validation.check_put(request, self.rules)
+        validation.check_put(request, self.cluster_version)
         if request.lease:
             self._check_lease(request.lease)
         response = rpc_pb2.PutResponse()
-        self._put_all([request], [response])
+        self._put_many([request], [response])
         return response, self._store.commit()
 
     def delete(self, request: rpc_pb2.DeleteRangeRequest) -> tuple[rpc_pb2.DeleteRangeResponse, KvChanges | None]:
         """Applies a DeleteRange request. Raises InvalidArgument if it is invalid, and ResourceExhausted if the previous
         values are too large for a response."""
         validation.check_delete(request)
-        response = self._delete(View(self._store), request, is_single=True)
+        response = self._delete_range(KvView(self._store), request, is_only_write=True)
         return response, self._store.commit()
 
     def txn(self, request: rpc_pb2.TxnRequest) -> tuple[rpc_pb2.TxnResponse, KvChanges | None]:
         """Applies a Txn request atomically. Raises InvalidArgument, NotFound (unknown lease), OutOfRange or
         ResourceExhausted."""
-        validation.check_txn(request, self.rules)
-        view = View(self._store)
-        chosen = choose(view, request)
-        check_chosen(view, chosen, self._check_lease)
-        is_single, done = is_single_write(chosen), False
+        validation.check_txn(request, self.cluster_version)
+        view = KvView(self._store)
+        branch = select_branch(view, request)
+        check_branch(view, branch, self._check_lease)
+        is_only_write, done = is_single_write(branch), False
         try:
-            response = run(view, chosen, self._put_all, lambda inner: self._delete(view, inner, is_single=is_single))
+            response = execute_branch(
+                view, branch, self._put_many, lambda inner: self._delete_range(view, inner, is_only_write=is_only_write)
+            )
             done = True
         finally:
             if not done:
@@ -211,21 +222,21 @@ class KvWriter:
         self._store.compact(request.revision)
         return rpc_pb2.CompactionResponse(header=rpc_pb2.ResponseHeader(revision=self._store.revision))
 
-    def drop(self, keys: list[bytes]) -> KvChanges | None:
+    def delete_existing(self, keys: list[bytes]) -> KvChanges | None:
         """Deletes `keys` in a single revision. They must exist and be sorted."""
-        self._store.delete_keys(keys, self._aside)
+        self._store.delete_existing(keys, self._unlocked)
         return self._store.commit()
 
-    def _put_all(self, requests: Sequence[rpc_pb2.PutRequest], responses: Sequence[rpc_pb2.PutResponse]) -> None:
+    def _put_many(self, requests: Sequence[rpc_pb2.PutRequest], responses: Sequence[rpc_pb2.PutResponse]) -> None:
         store = self._store
-        store.put_all([self._read(*pair) for pair in zip(requests, responses, strict=True)])
+        store.put_many([self._resolve_put(*pair) for pair in zip(requests, responses, strict=True)])
         for response in responses:
             response.header.revision = store.revision + 1
 
-    def _read(self, request: rpc_pb2.PutRequest, response: rpc_pb2.PutResponse) -> Put:
+    def _resolve_put(self, request: rpc_pb2.PutRequest, response: rpc_pb2.PutResponse) -> PutItem:
         key, value, lease = request.key, request.value, request.lease
         if request.prev_kv or request.ignore_value or request.ignore_lease:
-            (previous,) = self._store.keys.newest_all([key])
+            (previous,) = self._store.keys.get_latest_many([key])
             if previous is None:
                 if request.ignore_value or request.ignore_lease:
                     raise errors.key_not_found()
@@ -235,20 +246,20 @@ class KvWriter:
                 if request.ignore_lease:
                     lease = previous.lease
                 if request.prev_kv:
-                    fill(response.prev_kv, key, previous)
+                    fill_key_value(response.prev_kv, key, previous)
         return key, value, lease
 
-    def _delete(
-        self, view: View, request: rpc_pb2.DeleteRangeRequest, *, is_single: bool
+    def _delete_range(
+        self, view: KvView, request: rpc_pb2.DeleteRangeRequest, *, is_only_write: bool
     ) -> rpc_pb2.DeleteRangeResponse:
         """Deletes the requested range without committing. `is_only_write` means that the current write changes nothing
         else."""
         response = rpc_pb2.DeleteRangeResponse()
-        aside = self._aside if is_single and request.range_end else None
+        unlocked = self._unlocked if is_only_write and request.range_end else None
         if request.prev_kv:
-            with aside or NO_LOCK:
-                pairs = view.pairs(request.key, request.range_end, view.revision, 0, heads=True)
-                add_all(response, list(view.answer(pairs)))
-        response.deleted = self._store.delete(request.key, request.range_end, aside)
+            with unlocked or NO_LOCK:
+                pairs = view.read_pairs(request.key, request.range_end, view.revision, 0, skip_values=True)
+                add_key_values(response, list(view.iter_for_response(pairs)))
+        response.deleted = self._store.delete(request.key, request.range_end, unlocked)
         response.header.revision = self._store.read_revision
         return response

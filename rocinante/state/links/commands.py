@@ -29,21 +29,28 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_records, validate_batch
 from rocinante.flows.batch import HEADER
-from rocinante.flows.columnar import columns_of
-from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, Frame, encode_frame, read_frame
-from rocinante.state.sticks.commands import StickChange
+from rocinante.flows.columnar import parse_packed
+from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, KeyFrame, decode_frame, encode_frame
+from rocinante.state.sticks.commands import StickTableChange
 from rocinante.state.sticks.link_codec import encode_change
-from rocinante.tables.events import FlowChange, FlowChanges
-from rocinante.tables.flow_commands import Rows, read_origin, read_rows, write_origin, write_rows, write_text
-from rocinante.tables.link_history import Copy, encode_positions, read_positions
-from rocinante.tables.links import LinkPlace
+from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.flow_commands import (
+    RowRange,
+    decode_origin,
+    decode_row_range,
+    encode_origin,
+    encode_row_range,
+    encode_text,
+)
+from rocinante.tables.link_history import ReplicaInfo, decode_positions, encode_positions
+from rocinante.tables.links import LinkPosition
 
-_FRAME: Final = struct.Struct(">BI")
-_IMPORT: Final = struct.Struct(">QQIQQIQQB")
-_NUMBER: Final = struct.Struct(">Q")
-_SOURCE_STATE: Final = struct.Struct(">QqI???")
+_CHANGE_HEADER: Final = struct.Struct(">BI")
+_IMPORT_LAYOUT: Final = struct.Struct(">QQIQQIQQB")
+_U64: Final = struct.Struct(">Q")
+_SOURCE_STATE_LAYOUT: Final = struct.Struct(">QqI???")
 _HAS_SOURCE_STATE: Final = 4
-SOURCE_LATE_MS_MAX: Final = 60_000
+SOURCE_TIME_LAG_MS_MAX: Final = 60_000
 """Maximum amount by which a source's time can lag its previously reported time. A larger lag means that its cluster
 time was set back (`state/time_correction.py`)."""
 UPDATED_BYTES: Final = 8
@@ -56,7 +63,7 @@ STICKS_KIND: Final = 5
 """Change kind for writes to stick tables."""
 _LENGTH: Final = struct.Struct(">H")
 
-LATER_MS_MAX: Final = 10 * 365 * 86_400_000
+DEADLINE_SHIFT_MS_MAX: Final = 10 * 365 * 86_400_000
 """Maximum amount by which a flow's deadline is shifted in a takeover (ten years)."""
 
 
@@ -72,20 +79,21 @@ class SourceState(NamedTuple):
     """Whether the source orders its writes causally, so that none of its live records is older than a deletion."""
     is_recovering: bool = False
     """Whether the changes are new writes from a source that has not yet recovered its flows from this replica."""
-    copy: Copy = Copy()
+    replica: ReplicaInfo = ReplicaInfo()
     """The source's earlier epochs, if they have changed. During a recovery, the replica that is being imported."""
 
 
 class ImportFlags(IntFlag):
     """Flags of a LINK_IMPORT command that mark the start and end of a full sync."""
+
     NONE = 0
-    BEGIN = 1
+    FULL_SYNC_START = 1
     """A full sync starts. All existing rows are marked for the later sweep."""
-    WHOLE = 2
+    FULL_SYNC_DONE = 2
     """The full sync is complete."""
 
 
-class LinkSet(IntEnum):
+class LinkSetAction(IntEnum):
     """The operations that a LINK_SET command can perform on a link."""
 
     PAUSE = 1
@@ -99,7 +107,7 @@ class LinkSet(IntEnum):
     version 5."""
 
 
-class ExportPiece(NamedTuple):
+class ExportChunk(NamedTuple):
     """One chunk of an origin's flow table, exported to another datacenter. An empty `cursor` marks the last chunk."""
 
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
@@ -116,10 +124,10 @@ class ImportCommand(NamedTuple):
 
     origin: str
     source: str
-    expected: LinkPlace
-    following: LinkPlace
+    expected_position: LinkPosition
+    next_position: LinkPosition
     source_ms: int
-    here_ms: int
+    local_ms: int
     flags: ImportFlags
     changes: memoryview
     source_state: SourceState = SourceState()
@@ -134,37 +142,41 @@ def encode_changes(changes: Iterable[FlowChanges]) -> tuple[bytes, int]:
     parts: list[bytes | memoryview] = []
     records = 0
     for change in changes:
-        if change.kind is FlowChange.PUT:
-            parts += (_FRAME.pack(FlowChange.PUT, len(change.written)), change.written)
-            records += int(HEADER.unpack_from(change.written)[-1])
-        elif change.kind is FlowChange.DELETE:
-            parts.append(_encode_gone(FlowChange.DELETE, change.keys.key_bytes, change.keys.packed, change.updated))
+        if change.kind is FlowChangeKind.PUT:
+            parts += (_CHANGE_HEADER.pack(FlowChangeKind.PUT, len(change.raw_batch)), change.raw_batch)
+            records += int(HEADER.unpack_from(change.raw_batch)[-1])
+        elif change.kind is FlowChangeKind.DELETE:
+            parts.append(
+                _encode_deletions(
+                    FlowChangeKind.DELETE, change.keys.key_bytes, change.keys.packed, change.removal_times
+                )
+            )
             records += len(change.keys)
     return b"".join(parts), records
 
 
-def checked_changes(changes: bytes) -> bytes:
+def sanitize_changes(changes: bytes) -> bytes:
     """Validates changes received from the network before they are written to the log. A flow batch with an invalid
     record is replaced by an empty one, which counts as rejected when applied. For other changes, only the framing is
     read."""
     parts: list[bytes | memoryview] = []
-    at = kept = 0
+    offset = copied_until = 0
     view = memoryview(changes)
-    for kind, content in read_changes(view):
+    for kind, content in iter_changes(view):
         size = len(content) if content is not None else 0
-        if content is not None and kind == FlowChange.PUT and not _is_sound(content):
-            parts += (view[kept:at], _FRAME.pack(kind, 0))
-            kept = at + _FRAME.size + size
-        at += _FRAME.size + size
-    return b"".join((*parts, view[kept:])) if parts else changes
+        if content is not None and kind == FlowChangeKind.PUT and not _is_valid_batch(content):
+            parts += (view[copied_until:offset], _CHANGE_HEADER.pack(kind, 0))
+            copied_until = offset + _CHANGE_HEADER.size + size
+        offset += _CHANGE_HEADER.size + size
+    return b"".join((*parts, view[copied_until:])) if parts else changes
 
 
-def has_values(changes: bytes) -> bool:
+def has_key_puts(changes: bytes) -> bool:
     """Returns whether the encoded changes write a value to any replicated key, as opposed to only deleting keys."""
-    for kind, content in read_changes(memoryview(changes)):
+    for kind, content in iter_changes(memoryview(changes)):
         if kind == KEYS_KIND and content:
             try:
-                entries = read_frame(content).entries
+                entries = decode_frame(content).entries
             except InvalidArgument:
                 continue  # an invalid frame has no effect
             if any(entry.value is not None for entry in entries):
@@ -172,12 +184,12 @@ def has_values(changes: bytes) -> bool:
     return False
 
 
-def _is_sound(batch: memoryview) -> bool:
+def _is_valid_batch(batch: memoryview) -> bool:
     bounds = {"records_max": limits.FLOW_BATCH_RECORDS_MAX, "bytes_max": limits.FLOW_BATCH_BYTES_MAX}
     try:
-        columns = columns_of(batch, **bounds)
+        columns = parse_packed(batch, **bounds)
         if columns is not None:
-            return not columns.has_suspects()
+            return not columns.has_invalid_records()
         check_records(
             batch,
             validate_batch(batch, **bounds),
@@ -189,169 +201,179 @@ def _is_sound(batch: memoryview) -> bool:
     return True
 
 
-def encode_over(key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
+def encode_over_change(key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
     """Encodes an OVER change, which ends the older records of these flows in all origins."""
-    return _encode_gone(OVER_KIND, key_bytes, keys, updated_ms)
+    return _encode_deletions(OVER_KIND, key_bytes, keys, updated_ms)
 
 
-def encode_keys(frames: Iterable[Frame]) -> bytes:
+def encode_key_changes(frames: Iterable[KeyFrame]) -> bytes:
     """Encodes writes to replicated keys as KEYS changes."""
     contents = map(encode_frame, frames)
-    return b"".join([_FRAME.pack(KEYS_KIND, len(content)) + content for content in contents])
+    return b"".join([_CHANGE_HEADER.pack(KEYS_KIND, len(content)) + content for content in contents])
 
 
-def encode_sticks(changes: Iterable[StickChange]) -> bytes:
+def encode_stick_changes(changes: Iterable[StickTableChange]) -> bytes:
     """Encodes stick table writes as STICKS changes."""
     contents = map(encode_change, changes)
-    return b"".join([_FRAME.pack(STICKS_KIND, len(content)) + content for content in contents])
+    return b"".join([_CHANGE_HEADER.pack(STICKS_KIND, len(content)) + content for content in contents])
 
 
-def _encode_gone(kind: int, key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
+def _encode_deletions(kind: int, key_bytes: int, keys: bytes, updated_ms: bytes) -> bytes:
     size = 1 + len(keys) + len(updated_ms)
-    return b"".join((_FRAME.pack(kind, size), bytes((key_bytes,)), keys, updated_ms))
+    return b"".join((_CHANGE_HEADER.pack(kind, size), bytes((key_bytes,)), keys, updated_ms))
 
 
 def encode_import(
     origin: str,
     source: str,
-    expected: LinkPlace,
-    following: LinkPlace,
+    expected_position: LinkPosition,
+    next_position: LinkPosition,
     *,
     source_ms: int,
-    here_ms: int,
+    local_ms: int,
     flags: ImportFlags,
     changes: bytes,
     source_state: SourceState | None = None,
 ) -> bytes:
     """Encodes the body of a LINK_IMPORT command. The command returns 1, or 0 if the link was not at the expected
     position."""
-    fixed = _IMPORT.pack(*expected, *following, source_ms, here_ms, flags | _HAS_SOURCE_STATE * bool(source_state))
+    fixed = _IMPORT_LAYOUT.pack(
+        *expected_position, *next_position, source_ms, local_ms, flags | _HAS_SOURCE_STATE * bool(source_state)
+    )
     if source_state is not None:
-        *numbers, copy = source_state
-        fixed += _SOURCE_STATE.pack(*numbers, copy.incomplete) + encode_positions(copy.history)
-    return b"".join((write_origin(origin), write_origin(source), fixed, changes))
+        *numbers, replica = source_state
+        fixed += _SOURCE_STATE_LAYOUT.pack(*numbers, replica.incomplete) + encode_positions(replica.history)
+    return b"".join((encode_origin(origin), encode_origin(source), fixed, changes))
 
 
-def encode_incarnation(number: int) -> bytes:
+def encode_incarnation(incarnation: int) -> bytes:
     """Encodes the body of a LINK_INCARNATION command: `u64 incarnation`. The command has no effect if the cluster
     already has an incarnation."""
-    return _NUMBER.pack(number)
+    return _U64.pack(incarnation)
 
 
-def encode_link_set(origin: str, action: LinkSet) -> bytes:
+def encode_link_set(origin: str, action: LinkSetAction) -> bytes:
     """Encodes the body of a LINK_SET command: `u8 action | u8 length | origin`."""
-    return bytes((action,)) + write_origin(origin)
+    return bytes((action,)) + encode_origin(origin)
 
 
-def encode_link_keys(own: str, prefixes: Iterable[bytes]) -> bytes:
+def encode_link_keys(local_datacenter: str, prefixes: Iterable[bytes]) -> bytes:
     """Encodes the body of a LINK_KEYS command: `u8 length | local datacenter | (u16 length | prefix)…`. The prefixes
     must be sorted, and none may start with another."""
-    return write_origin(own) + b"".join(map(write_text, prefixes))
+    return encode_origin(local_datacenter) + b"".join(map(encode_text, prefixes))
 
 
 def encode_link_time(now_ms: int) -> bytes:
     """Encodes the body of a LINK_TIME command: `u64 now_ms`."""
-    return _NUMBER.pack(now_ms)
+    return _U64.pack(now_ms)
 
 
-def encode_sweep(rows: Rows) -> bytes:
+def encode_sweep(rows: RowRange) -> bytes:
     """Encodes the body of a LINK_SWEEP command, which is a row range."""
-    return write_rows(rows)
+    return encode_row_range(rows)
 
 
-def encode_take(rows: Rows, own: str, later_ms: int = 0) -> bytes:
+def encode_takeover(rows: RowRange, local_origin: str, deadline_shift_ms: int = 0) -> bytes:
     """Encodes the body of a LINK_TAKE command: `row range | u8 length | local origin | u64 deadline shift (ms)`.
 
-    `deadline_shift_ms` is how far the cluster time is ahead of the origin's `Links.now_ms`. Deadlines are advanced by
-    it, so that no flow expires early."""
-    return write_rows(rows) + write_origin(own) + _NUMBER.pack(later_ms)
+    `deadline_shift_ms` is how far the cluster time is ahead of the origin's `Links.get_origin_time_ms`. Deadlines are
+    advanced by it, so that no flow expires early."""
+    return encode_row_range(rows) + encode_origin(local_origin) + _U64.pack(deadline_shift_ms)
 
 
 # --- Decoding. Each function raises InvalidArgument for a malformed body.
 
 
-def read_import(body: memoryview, *, causal_links: bool = True) -> ImportCommand:
-    origin, at = read_origin(body, 0)
-    source, at = read_origin(body, at)
+def decode_import(body: memoryview, *, causal_links: bool = True) -> ImportCommand:
+    origin, offset = decode_origin(body, 0)
+    source, offset = decode_origin(body, offset)
     if not origin or not source:
         raise InvalidArgument("origin", "is empty, or the source's name is")
-    if len(body) < at + _IMPORT.size:
+    if len(body) < offset + _IMPORT_LAYOUT.size:
         raise InvalidArgument("place", "is cut off")
-    numbers = _IMPORT.unpack_from(body, at)
-    expected, following, (source_ms, here_ms, flags) = LinkPlace(*numbers[:3]), LinkPlace(*numbers[3:6]), numbers[6:]
-    at, source_state = at + _IMPORT.size, SourceState()
+    numbers = _IMPORT_LAYOUT.unpack_from(body, offset)
+    expected_position, next_position, (source_ms, local_ms, flags) = (
+        LinkPosition(*numbers[:3]),
+        LinkPosition(*numbers[3:6]),
+        numbers[6:],
+    )
+    offset, source_state = offset + _IMPORT_LAYOUT.size, SourceState()
     if causal_links and flags & _HAS_SOURCE_STATE:
-        history, end = read_positions(body, at + _SOURCE_STATE.size)
-        *numbers_and_flags, incomplete = _SOURCE_STATE.unpack_from(body, at)
-        source_state = SourceState._make((*numbers_and_flags, Copy(history, incomplete)))
-        at, flags = end, flags - _HAS_SOURCE_STATE
-    if flags > ImportFlags.BEGIN | ImportFlags.WHOLE:
+        history, end = decode_positions(body, offset + _SOURCE_STATE_LAYOUT.size)
+        *numbers_and_flags, incomplete = _SOURCE_STATE_LAYOUT.unpack_from(body, offset)
+        source_state = SourceState._make((*numbers_and_flags, ReplicaInfo(history, incomplete)))
+        offset, flags = end, flags - _HAS_SOURCE_STATE
+    if flags > ImportFlags.FULL_SYNC_START | ImportFlags.FULL_SYNC_DONE:
         raise InvalidArgument("flags", f"{flags} are not known")
-    changes = body[at:]
-    if following == expected and (changes or flags) and flags != ImportFlags.BEGIN | ImportFlags.WHOLE:
+    changes = body[offset:]
+    if (
+        next_position == expected_position
+        and (changes or flags)
+        and flags != ImportFlags.FULL_SYNC_START | ImportFlags.FULL_SYNC_DONE
+    ):
         raise InvalidArgument("following", "is the place that is expected: it would be applied twice")
     return ImportCommand(
-        origin, source, expected, following, source_ms, here_ms, ImportFlags(flags), changes, source_state
+        origin, source, expected_position, next_position, source_ms, local_ms, ImportFlags(flags), changes, source_state
     )
 
 
-def read_changes(changes: memoryview) -> Iterable[tuple[int, memoryview | None]]:
+def iter_changes(changes: memoryview) -> Iterable[tuple[int, memoryview | None]]:
     """Yields (kind, payload) for each encoded change. The payload is None if the remaining data is truncated."""
-    at, end = 0, len(changes)
-    while at < end:
-        if at + _FRAME.size > end:
+    offset, end = 0, len(changes)
+    while offset < end:
+        if offset + _CHANGE_HEADER.size > end:
             yield 0, None
             return
-        kind, length = _FRAME.unpack_from(changes, at)
-        at += _FRAME.size + length
-        yield kind, changes[at - length : at] if at <= end else None
+        kind, length = _CHANGE_HEADER.unpack_from(changes, offset)
+        offset += _CHANGE_HEADER.size + length
+        yield kind, changes[offset - length : offset] if offset <= end else None
 
 
-def read_incarnation(body: memoryview) -> int:
-    number: int = _NUMBER.unpack(body)[0] if len(body) == _NUMBER.size else 0
-    if not number:
-        raise InvalidArgument("incarnation", f"is not a number of {_NUMBER.size} bytes, or is 0")
-    return number
+def decode_incarnation(body: memoryview) -> int:
+    incarnation: int = _U64.unpack(body)[0] if len(body) == _U64.size else 0
+    if not incarnation:
+        raise InvalidArgument("incarnation", f"is not a number of {_U64.size} bytes, or is 0")
+    return incarnation
 
 
-def read_link_set(body: memoryview) -> tuple[LinkSet, str]:
-    if not body or body[0] not in LinkSet.__members__.values():
+def decode_link_set(body: memoryview) -> tuple[LinkSetAction, str]:
+    if not body or body[0] not in LinkSetAction.__members__.values():
         raise InvalidArgument("action", "is none")
-    origin, end = read_origin(body, 1)
+    origin, end = decode_origin(body, 1)
     if not origin or end != len(body):
         raise InvalidArgument("origin", "is empty, or something follows it")
-    return LinkSet(body[0]), origin
+    return LinkSetAction(body[0]), origin
 
 
-def read_link_keys(body: memoryview) -> tuple[str, tuple[bytes, ...]]:
-    own, at = read_origin(body, 0)
+def decode_link_keys(body: memoryview) -> tuple[str, tuple[bytes, ...]]:
+    local_datacenter, offset = decode_origin(body, 0)
     prefixes: list[bytes] = []
-    while at + _LENGTH.size <= len(body):
-        (length,) = _LENGTH.unpack_from(body, at)
-        at += _LENGTH.size + length
-        prefixes.append(bytes(body[at - length : at]))
-    if not own or at != len(body):
+    while offset + _LENGTH.size <= len(body):
+        (length,) = _LENGTH.unpack_from(body, offset)
+        offset += _LENGTH.size + length
+        prefixes.append(bytes(body[offset - length : offset]))
+    if not local_datacenter or offset != len(body):
         raise InvalidArgument("own", "is empty, or the prefixes are cut off")
     if len(prefixes) > limits.LINK_PREFIXES_MAX or max(map(len, prefixes), default=0) > limits.KEY_BYTES_MAX:
         raise InvalidArgument("prefixes", "are too many, or too long")
-    if any(following.startswith(prefix) or following < prefix for prefix, following in pairwise(prefixes)):
+    if any(next_prefix.startswith(prefix) or next_prefix < prefix for prefix, next_prefix in pairwise(prefixes)):
         raise InvalidArgument("prefixes", "are not in order, or one begins with another")
-    return own, tuple(prefixes)
+    return local_datacenter, tuple(prefixes)
 
 
-def read_link_time(body: memoryview) -> int:
-    now_ms: int = _NUMBER.unpack(body)[0] if len(body) == _NUMBER.size else STAMP_MS_MAX + 1
+def decode_link_time(body: memoryview) -> int:
+    now_ms: int = _U64.unpack(body)[0] if len(body) == _U64.size else STAMP_MS_MAX + 1
     if now_ms > STAMP_MS_MAX:
         raise InvalidArgument("now_ms", "is none")
     return now_ms
 
 
-def read_take(body: bytes | memoryview) -> tuple[Rows, str, int]:
-    rows, at = read_rows(body)
-    own, end = read_origin(body, at)
-    if not own or own == rows.origin or end + _NUMBER.size != len(body):
+def decode_takeover(body: bytes | memoryview) -> tuple[RowRange, str, int]:
+    rows, offset = decode_row_range(body)
+    local_origin, end = decode_origin(body, offset)
+    if not local_origin or local_origin == rows.origin or end + _U64.size != len(body):
         raise InvalidArgument("own", "is empty, the same origin, or not followed by how much later")
-    later_ms: int = _NUMBER.unpack_from(body, end)[0]
-    if later_ms > LATER_MS_MAX:
-        raise InvalidArgument("later_ms", f"{later_ms}; at most {LATER_MS_MAX}")
-    return rows, own, later_ms
+    deadline_shift_ms: int = _U64.unpack_from(body, end)[0]
+    if deadline_shift_ms > DEADLINE_SHIFT_MS_MAX:
+        raise InvalidArgument("later_ms", f"{deadline_shift_ms}; at most {DEADLINE_SHIFT_MS_MAX}")
+    return rows, local_origin, deadline_shift_ms

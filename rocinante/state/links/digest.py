@@ -14,15 +14,15 @@ import numpy as np
 
 from rocinante.native import crc32
 from rocinante.tables.mmap_array import U64
-from rocinante.tables.rows import FREE, OVER, FrozenRows, Piece, Raw, RowStore, deadlines_of
+from rocinante.tables.rows import FREE, SUPERSEDED, FrozenRowView, RawArray, RowChunk, RowStore, get_slot_deadlines
 
 BUCKETS: Final = 1024
 STEP_ROWS: Final = 4096
 """Number of rows hashed per step (about 1 ms)."""
 _STEP_PAUSE_S: Final = 0.005
 _WORD_BYTES: Final = 8
-_HALF: Final = np.uint64(32)
-_FACTORS: Final[U64] = np.arange(1, 64, 2, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
+_HALF_WORD_BITS: Final = np.uint64(32)
+_HASH_MULTIPLIERS: Final[U64] = np.arange(1, 64, 2, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
 """Odd hash multipliers, one for each 64-bit word of a key and slot. They are part of the link protocol."""
 
 
@@ -37,10 +37,10 @@ class FlowDigest:
         `after_ms` are included."""
         self.index, self.after_ms = index, after_ms
         self._lock = lock
-        self._frozen = [FrozenRows(store, np.zeros(0, np.uint32)) for store in stores]
+        self._frozen = [FrozenRowView(store, np.zeros(0, np.uint32)) for store in stores]
         for store, frozen in zip(stores, self._frozen, strict=True):
-            store.frozen.append(frozen)
-        self._row = 0
+            store.frozen_views.append(frozen)
+        self._next_row = 0
         self._sums: U64 = np.zeros(BUCKETS, np.uint64)
         self._has_ended = np.zeros(BUCKETS, np.bool_)
         """Marks the buckets with flows that ended locally, which the source may not know about yet."""
@@ -55,12 +55,12 @@ class FlowDigest:
         with self._lock:
             if self._frozen:
                 frozen = self._frozen[-1]
-                self._add(frozen.piece(self._row, self._row + STEP_ROWS))
-                self._row += STEP_ROWS
-                frozen.leave(self._row)
-                if self._row >= frozen.used:
+                self._hash_chunk(frozen.read_chunk(self._next_row, self._next_row + STEP_ROWS))
+                self._next_row += STEP_ROWS
+                frozen.advance_to(self._next_row)
+                if self._next_row >= frozen.used:
                     self._frozen.pop().close()
-                    self._row = 0
+                    self._next_row = 0
         return bool(self._frozen)
 
     def close(self) -> None:
@@ -73,39 +73,39 @@ class FlowDigest:
         sums: list[int] = self._sums.astype(np.uint32).tolist()
         return sums
 
-    def differences(self, source: Sequence[int]) -> int:
+    def count_differing_buckets(self, source: Sequence[int]) -> int:
         """Returns the number of buckets in which the source's digest differs from this one."""
         is_different = self._sums.astype(np.uint32) != np.array(source, np.uint32)
         return int(np.count_nonzero(is_different & ~self._has_ended))
 
-    def _add(self, piece: Piece) -> None:
-        rows = np.flatnonzero(piece.states != FREE)
+    def _hash_chunk(self, chunk: RowChunk) -> None:
+        rows = np.flatnonzero(chunk.states != FREE)
         if not rows.size:
             return
-        of_keys = _hashes(piece.keys, 0)
-        buckets = ((of_keys >> _HALF) % np.uint64(BUCKETS)).astype(np.intp)
-        hashes = of_keys + _hashes(piece.slots, piece.keys.dtype.itemsize // _WORD_BYTES)
-        if piece.outside:
-            places = np.searchsorted(rows, np.fromiter(piece.outside, np.int64) - piece.first)
-            hashes[places] += np.fromiter(map(crc32, piece.outside.values()), np.uint64)
-        hashes = _mixed(hashes) >> _HALF
-        is_over = piece.states[rows] == OVER
+        key_hashes = _hash_items(chunk.keys, 0)
+        buckets = ((key_hashes >> _HALF_WORD_BITS) % np.uint64(BUCKETS)).astype(np.intp)
+        hashes = key_hashes + _hash_items(chunk.slots, chunk.keys.dtype.itemsize // _WORD_BYTES)
+        if chunk.overflow:
+            indexes = np.searchsorted(rows, np.fromiter(chunk.overflow, np.int64) - chunk.first)
+            hashes[indexes] += np.fromiter(map(crc32, chunk.overflow.values()), np.uint64)
+        hashes = _mix_hashes(hashes) >> _HALF_WORD_BITS
+        is_over = chunk.states[rows] == SUPERSEDED
         self._has_ended[buckets[is_over]] = True
-        hashes[is_over | (deadlines_of(piece.slots) <= np.uint64(self.after_ms))] = 0
+        hashes[is_over | (get_slot_deadlines(chunk.slots) <= np.uint64(self.after_ms))] = 0
         self._sums += np.bincount(buckets, hashes, BUCKETS).astype(np.uint64)  # exact, because the sums are below 2^53
 
 
-def _hashes(items: Raw, first_word: int) -> U64:
+def _hash_items(items: RawArray, first_word: int) -> U64:
     size = items.dtype.itemsize
     padded = np.zeros((len(items), -(-size // _WORD_BYTES) * _WORD_BYTES), np.uint8)
     padded[:, :size] = np.ascontiguousarray(items).view(np.uint8).reshape(len(items), size)
     words: U64 = padded.view("<u8")
-    words ^= words >> _HALF
-    words *= _FACTORS[first_word : first_word + words.shape[1]]
-    words ^= words >> _HALF
-    return _mixed(words.sum(axis=1, dtype=np.uint64))
+    words ^= words >> _HALF_WORD_BITS
+    words *= _HASH_MULTIPLIERS[first_word : first_word + words.shape[1]]
+    words ^= words >> _HALF_WORD_BITS
+    return _mix_hashes(words.sum(axis=1, dtype=np.uint64))
 
 
-def _mixed(hashes: U64) -> U64:
-    mixed: U64 = (hashes ^ (hashes >> _HALF)) * _FACTORS[0]
+def _mix_hashes(hashes: U64) -> U64:
+    mixed: U64 = (hashes ^ (hashes >> _HALF_WORD_BITS)) * _HASH_MULTIPLIERS[0]
     return mixed

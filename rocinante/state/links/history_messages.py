@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.tables.link_history import EPOCHS_MAX, Copy, EpochPosition
+from rocinante.tables.link_history import EPOCHS_MAX, EpochPosition, ReplicaInfo
 
 
 def positions_to_messages(positions: Iterable[EpochPosition]) -> list[pb.LinkEpoch]:
@@ -13,12 +13,12 @@ def positions_to_messages(positions: Iterable[EpochPosition]) -> list[pb.LinkEpo
 
 
 def positions_from_messages(messages: Sequence[pb.LinkEpoch]) -> tuple[EpochPosition, ...]:
-    return tuple(EpochPosition(each.id, each.index) for each in messages[-EPOCHS_MAX - 1 :])
+    return tuple(EpochPosition(message.id, message.index) for message in messages[-EPOCHS_MAX - 1 :])
 
 
-def copy_to_message(copy: Copy) -> pb.LinkCopy:
-    return pb.LinkCopy(history=positions_to_messages(copy.history), incomplete=copy.incomplete)
+def replica_to_message(replica: ReplicaInfo) -> pb.LinkCopy:
+    return pb.LinkCopy(history=positions_to_messages(replica.history), incomplete=replica.incomplete)
 
 
-def copy_from_message(message: pb.LinkCopy, holder: str) -> Copy:
-    return Copy(positions_from_messages(message.history), message.incomplete, holder)
+def replica_from_message(message: pb.LinkCopy, datacenter: str) -> ReplicaInfo:
+    return ReplicaInfo(positions_from_messages(message.history), message.incomplete, datacenter)

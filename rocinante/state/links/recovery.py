@@ -21,23 +21,30 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
-from rocinante.state.links.apply import rewritten
-from rocinante.state.links.commands import LATER_MS_MAX, read_incarnation
-from rocinante.state.state import State
-from rocinante.tables.events import FlowChange, FlowChanges
-from rocinante.tables.flow_commands import Rows, read_last_rows, read_origin, write_origin, write_rows
-from rocinante.tables.flow_rows import are_held, held_rows
+from rocinante.state.links.apply import build_shifted_batches
+from rocinante.state.links.commands import DEADLINE_SHIFT_MS_MAX, decode_incarnation
+from rocinante.state.state import ReplicatedState
+from rocinante.tables.events import FlowChangeKind, FlowChanges
+from rocinante.tables.flow_commands import (
+    RowRange,
+    decode_final_row_range,
+    decode_origin,
+    encode_origin,
+    encode_row_range,
+)
+from rocinante.tables.flow_rows import contains_keys, find_live_rows
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.link_history import Copy, Epoch, EpochPosition, encode_positions, read_positions
-from rocinante.tables.links import LinkPlace, is_copy
+from rocinante.tables.link_history import Epoch, EpochPosition, ReplicaInfo, decode_positions, encode_positions
+from rocinante.tables.links import LinkPosition, is_recovery_origin
 from rocinante.tables.mmap_array import I64, changed_since
-from rocinante.tables.rows import Raw, RowStore
+from rocinante.tables.rows import RawArray, RowStore
 
 _NUMBER_BYTES: Final = 8
 
 
 class RecoveryStep(IntEnum):
     """The steps of merging a replica into the local flow table with LINK_RECOVER commands."""
+
     SWEEP = 1
     """Deletes the outdated local records in a row range whose flow is missing from the replica."""
     MERGE = 2
@@ -46,156 +53,206 @@ class RecoveryStep(IntEnum):
     """Merges the replica's history into the local history, and removes the temporary origin."""
 
 
-def encode_rewind(incarnation: int, copy: Copy) -> bytes:
-    return incarnation.to_bytes(_NUMBER_BYTES) + encode_positions(copy.history)
+def encode_rewind(incarnation: int, replica: ReplicaInfo) -> bytes:
+    return incarnation.to_bytes(_NUMBER_BYTES) + encode_positions(replica.history)
 
 
-def encode_recover(step: RecoveryStep, own: str, label: str, later_ms: int = 0, rows: Rows | None = None) -> bytes:
-    head = bytes((step,)) + write_origin(own) + write_origin(label) + later_ms.to_bytes(_NUMBER_BYTES)
-    return head if rows is None else head + write_rows(rows)
+def encode_recover(
+    step: RecoveryStep, local_origin: str, temp_origin: str, deadline_shift_ms: int = 0, rows: RowRange | None = None
+) -> bytes:
+    header = (
+        bytes((step,))
+        + encode_origin(local_origin)
+        + encode_origin(temp_origin)
+        + deadline_shift_ms.to_bytes(_NUMBER_BYTES)
+    )
+    return header if rows is None else header + encode_row_range(rows)
 
 
-def start_history(state: State, index: int) -> None:
+def init_link_history(state: ReplicatedState, index: int) -> None:
     """Initializes the link history on the upgrade to cluster version 5. The existing log becomes the first epoch, and
     each replica's position is converted to an epoch position."""
     links = state.tables.links
     links.history = links.history._replace(current=links.incarnation)
     end_epoch(state, index)
     for origin, imported in links.imports.items():
-        if not imported.place.is_in_table and not is_copy(origin):
-            links.set(origin, imported._replace(position=EpochPosition(*imported.place[:2])))
+        if not imported.link_position.is_full_sync and not is_recovery_origin(origin):
+            links.set(origin, imported._replace(position=EpochPosition(*imported.link_position[:2])))
 
 
-def start_epoch(state: State, body: memoryview) -> int:
+def start_epoch(state: ReplicatedState, body: memoryview) -> int:
     """Applies a LINK_EPOCH command, which starts a log epoch unless the current term already has one. Returns 1 if it
     started one, otherwise 0."""
-    epoch_id, links = read_incarnation(body), state.tables.links
+    epoch_id, links = decode_incarnation(body), state.tables.links
     if links.history.current:
         return 0
     links.history = links.history._replace(current=epoch_id)
     return 1
 
 
-def end_epoch(state: State, last: int) -> None:
+def end_epoch(state: ReplicatedState, last_index: int) -> None:
     """Closes the current log epoch at `last_index`."""
     links = state.tables.links
     if links.history.current:
-        ended = Epoch(links.history.current, last, links.incarnation, state.keys.count, is_local=True)
-        links.history = links.history.extended([ended])._replace(current=0)
+        ended = Epoch(
+            links.history.current, last_index, links.incarnation, state.replicated_keys.write_sequence, is_local=True
+        )
+        links.history = links.history.with_epochs([ended])._replace(current=0)
 
 
-def rewind(state: State, body: memoryview) -> int:
+def apply_link_rewind(state: ReplicatedState, body: memoryview) -> int:
     """Applies a LINK_REWIND command, which assigns a new incarnation if a replica shows that this cluster's log was
     rewound. Returns 1 if it did, otherwise 0.
 
     The old incarnation cannot be kept, because the lost part of the log already used its positions and key write
     numbers."""
-    incarnation = read_incarnation(body[:_NUMBER_BYTES])
-    copy, links = Copy(read_positions(body, _NUMBER_BYTES)[0]), state.tables.links
-    if any(position.epoch == links.history.current for position in copy.history):
+    incarnation = decode_incarnation(body[:_NUMBER_BYTES])
+    replica, links = ReplicaInfo(decode_positions(body, _NUMBER_BYTES)[0]), state.tables.links
+    if any(position.epoch == links.history.current for position in replica.history):
         end_epoch(state, state.index)
-    fork = links.history.fork(copy)
+    fork = links.history.find_fork_point(replica)
     if fork is None or not links.incarnation or fork.writer != links.incarnation:
         return 0
-    state.store.finish()
-    state.keys.rewind(incarnation, fork.key_writes)
-    links.history = links.history.extended([Epoch(links.incarnation, fork.last)])
-    links.incarnation, links.keys_changed = incarnation, state.entry.index
+    state.store.finish_deletions()
+    state.replicated_keys.rewind(incarnation, fork.key_writes)
+    links.history = links.history.with_epochs([Epoch(links.incarnation, fork.last)])
+    links.incarnation, links.last_key_change_index = incarnation, state.entry.index
     for origin, imported in links.imports.items():  # a full sync restores the lost keys and stick entries
-        links.set(origin, imported._replace(place=LinkPlace()))
+        links.set(origin, imported._replace(link_position=LinkPosition()))
     return 1
 
 
-def recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
+def apply_link_recover(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChanges]]:
     """Applies a LINK_RECOVER command, which is one step of a recovery. Returns (number of local records deleted or
     written, changes)."""
-    own, at = read_origin(body, 1)
-    label, at = read_origin(body, at)
-    later_ms = int.from_bytes(body[at : at + _NUMBER_BYTES])
-    if body[0] not in RecoveryStep.__members__.values() or not own or later_ms > LATER_MS_MAX:
+    local_origin, offset = decode_origin(body, 1)
+    temp_origin, offset = decode_origin(body, offset)
+    deadline_shift_ms = int.from_bytes(body[offset : offset + _NUMBER_BYTES])
+    if (
+        body[0] not in RecoveryStep.__members__.values()
+        or not local_origin
+        or deadline_shift_ms > DEADLINE_SHIFT_MS_MAX
+    ):
         raise InvalidArgument("step", "is unknown, or has an invalid origin or time")
-    tables.check_own(own)
+    tables.check_origin_writable(local_origin)
     links = tables.links
-    imported = links.imports.get(label)
-    if imported is None or imported.place.part:
-        raise FailedPrecondition(f"the copy {label} has not arrived completely")
+    imported = links.imports.get(temp_origin)
+    if imported is None or imported.link_position.part:
+        raise FailedPrecondition(f"the copy {temp_origin} has not arrived completely")
     if body[0] == RecoveryStep.FINISH:
-        links.history = links.history.merged(imported.copy._replace(holder=imported.source))
-        tables.forget_marks(label)
-        links.set(label, None)
+        links.history = links.history.merge_replica(imported.replica_info._replace(datacenter=imported.source))
+        tables.clear_marks(temp_origin)
+        links.set(temp_origin, None)
         return 0, []
-    rows, changes = read_last_rows(body, at + _NUMBER_BYTES), list[FlowChanges]()
+    rows, changes = decode_final_row_range(body, offset + _NUMBER_BYTES), list[FlowChanges]()
     if body[0] == RecoveryStep.SWEEP:
-        count = _sweep(tables, own, label, rows, changes)
+        count = _sweep_outdated_rows(tables, local_origin, temp_origin, rows, changes)
     else:
-        count = _merge(tables, own, label, rows, later_ms, changes)
+        count = _merge_replica_rows(tables, local_origin, temp_origin, rows, deadline_shift_ms, changes)
     return count, [change._replace(is_recovered=True) for change in changes]
 
 
-def _sweep(tables: FlowTables, own: str, label: str, span: Rows, changes: list[FlowChanges]) -> int:
-    store, copied = tables.store(own, span.key_bytes), tables.store(label, span.key_bytes)
+def _sweep_outdated_rows(
+    tables: FlowTables, local_origin: str, temp_origin: str, row_range: RowRange, changes: list[FlowChanges]
+) -> int:
+    store, replica_store = (
+        tables.get_store(local_origin, row_range.key_bytes),
+        tables.get_store(temp_origin, row_range.key_bytes),
+    )
     if store is None:
         return 0
-    rows = store.held(span.first, span.stop)
-    rows = rows[_is_outdated(tables, label, store, rows)]
-    if copied is not None:
-        found, there = held_rows(copied, store.keys[rows])
-        rows = np.delete(rows, found[~copied.are_marked(there)])
-    return tables.drop(own, store, rows, FlowChange.DELETE, changes)
+    rows = store.find_live(row_range.first, row_range.stop)
+    rows = rows[_is_outdated(tables, temp_origin, store, rows)]
+    if replica_store is not None:
+        key_indexes, matched_rows = find_live_rows(replica_store, store.keys[rows])
+        rows = np.delete(rows, key_indexes[~replica_store.are_marked(matched_rows)])
+    return tables.delete_rows(local_origin, store, rows, FlowChangeKind.DELETE, changes)
 
 
-def _merge(tables: FlowTables, own: str, label: str, span: Rows, later_ms: int, changes: list[FlowChanges]) -> int:
-    copied, store = tables.store(label, span.key_bytes), tables.store(own, span.key_bytes)
-    if copied is None:
+def _merge_replica_rows(
+    tables: FlowTables,
+    local_origin: str,
+    temp_origin: str,
+    row_range: RowRange,
+    deadline_shift_ms: int,
+    changes: list[FlowChanges],
+) -> int:
+    replica_store, store = (
+        tables.get_store(temp_origin, row_range.key_bytes),
+        tables.get_store(local_origin, row_range.key_bytes),
+    )
+    if replica_store is None:
         return 0
-    held = copied.held(span.first, span.stop)
-    rows = held[~copied.are_marked(held)]  # marked rows are left over from an earlier attempt
+    live_rows = replica_store.find_live(row_range.first, row_range.stop)
+    rows = live_rows[~replica_store.are_marked(live_rows)]  # marked rows are left over from an earlier attempt
     if store is not None:
-        found, there = held_rows(store, copied.keys[rows])
-        rows = np.delete(rows, found[_is_kept(tables, own, label, store, there, copied.updated_ms(rows[found]))])
-    batches = rewritten(copied, rows, 0, later_ms)
-    tables.check_room(own, batches)
-    changes += [tables.write(own, batch) for batch in batches]
+        key_indexes, matched_rows = find_live_rows(store, replica_store.keys[rows])
+        rows = np.delete(
+            rows,
+            key_indexes[
+                _local_record_wins(
+                    tables,
+                    local_origin,
+                    temp_origin,
+                    store,
+                    matched_rows,
+                    replica_store.get_updated_ms(rows[key_indexes]),
+                )
+            ],
+        )
+    batches = build_shifted_batches(replica_store, rows, 0, deadline_shift_ms)
+    tables.check_capacity(local_origin, batches)
+    changes += [tables.write(local_origin, batch) for batch in batches]
     if rows.size:
-        store = tables.tables[own].stores[span.key_bytes]
-        store.mark_rows(store.find(copied.keys[rows]))
-    ended = copied.ended_over(span.first, span.stop)
-    _keep_tombstones(tables, own, copied, ended)
-    tables.drop(label, copied, np.concatenate((held, ended)), FlowChange.DELETE, changes)
+        store = tables.tables[local_origin].stores[row_range.key_bytes]
+        store.mark_rows(store.find(replica_store.keys[rows]))
+    ended = replica_store.find_superseded(row_range.first, row_range.stop)
+    _add_ended_tombstones(tables, local_origin, replica_store, ended)
+    tables.delete_rows(temp_origin, replica_store, np.concatenate((live_rows, ended)), FlowChangeKind.DELETE, changes)
     return len(rows)
 
 
-def _is_kept(tables: FlowTables, own: str, label: str, store: RowStore, rows: I64, copied_ms: Raw) -> NDArray[np.bool_]:
+def _local_record_wins(
+    tables: FlowTables, local_origin: str, temp_origin: str, store: RowStore, rows: I64, replica_ms: RawArray
+) -> NDArray[np.bool_]:
     """Returns a mask of the local records that win over the replica's records of the same flows, whose timestamps are
     `replica_ms`."""
-    own_ms = store.updated_ms(rows)
-    outdated = _is_outdated(tables, label, store, rows)
-    is_kept: NDArray[np.bool_] = (own_ms >= copied_ms) & ~outdated
+    local_ms = store.get_updated_ms(rows)
+    outdated = _is_outdated(tables, temp_origin, store, rows)
+    is_kept: NDArray[np.bool_] = (local_ms >= replica_ms) & ~outdated
     # A write made during recovery can expire, be restored from one replica, and then appear outdated to the next. Its
     # tombstone ends older records, as it would if the flow were not in the table (`flow_order.end_late_records`).
-    if (newer := np.flatnonzero(outdated & (own_ms > copied_ms))).size:
-        for _, found, traced_ms in tables.traces.find(store.keys[rows[newer]], 0, lambda origin: origin == own):
-            is_kept[newer[found]] = traced_ms > copied_ms[newer[found]]
+    if (newer := np.flatnonzero(outdated & (local_ms > replica_ms))).size:
+        for _, key_indexes, tombstone_ms in tables.tombstones.find(
+            store.keys[rows[newer]], 0, lambda origin: origin == local_origin
+        ):
+            is_kept[newer[key_indexes]] = tombstone_ms > replica_ms[newer[key_indexes]]
     return is_kept
 
 
-def _keep_tombstones(tables: FlowTables, own: str, copied: RowStore, ended: I64) -> None:
+def _add_ended_tombstones(tables: FlowTables, local_origin: str, replica_store: RowStore, ended: I64) -> None:
     """Adds local tombstones for the replica's flows that ended during its transfer. If they were merely missing from
     the next full sync, subscribers would expose an older record from another origin until that origin's deletion
     arrived."""
-    ended = ended[~are_held(tables.stores(own), copied.keys[ended])]
-    if ended.size and tables.entry.change is not None:
-        flows = sum(each.live for each in tables.stores(own) if each.key_bytes == copied.key_bytes)
-        tables.traces.add_tombstones(own, copied.keys[ended], copied.updated_ms(ended), tables.entry, flows)
+    ended = ended[~contains_keys(tables.get_stores(local_origin), replica_store.keys[ended])]
+    if ended.size and tables.entry.change_index is not None:
+        flows = sum(
+            local_store.live
+            for local_store in tables.get_stores(local_origin)
+            if local_store.key_bytes == replica_store.key_bytes
+        )
+        tables.tombstones.add_deletions(
+            local_origin, replica_store.keys[ended], replica_store.get_updated_ms(ended), tables.entry, flows
+        )
 
 
-def _is_outdated(tables: FlowTables, label: str, store: RowStore, rows: I64) -> NDArray[np.bool_]:
-    history, copy = tables.links.history, tables.links.imports[label].copy
+def _is_outdated(tables: FlowTables, temp_origin: str, store: RowStore, rows: I64) -> NDArray[np.bool_]:
+    history, replica = tables.links.history, tables.links.imports[temp_origin].replica_info
     outdated = np.zeros(len(rows), np.bool_)
-    if copy.incomplete or not copy.history:
+    if replica.incomplete or not replica.history:
         return outdated
-    if all(map(copy.covers, history.inherited)):
+    if all(map(replica.covers, history.inherited)):
         outdated |= store.are_marked(rows)
-    if (fork := history.fork(copy)) is not None:
-        outdated |= ~changed_since(store.changed[rows], fork.last, tables.entry.index)
+    if (fork := history.find_fork_point(replica)) is not None:
+        outdated |= ~changed_since(store.change_indexes[rows], fork.last, tables.entry.index)
     return outdated

@@ -10,51 +10,58 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from rocinante.state.kv.versions import FROM_KEY
-from rocinante.state.replicated_keys.writes import LateDeletions, Name, Stamp, packed_over, renamed, unpack
+from rocinante.state.replicated_keys.writes import (
+    DeferredTombstones,
+    WriteId,
+    WriteStamp,
+    make_packed_overwrite_stamp,
+    replace_writer,
+    unpack_stamp,
+)
 
-SHARDS: Final = 1024
+SHARD_COUNT: Final = 1024
 
 
-class Shards:
+class ShardedDict:
     """Copy-on-write bytes-to-bytes dict that can be frozen in constant time. It consists of many small shards, and a
     frozen shard is copied before it is modified."""
 
     __slots__ = ("_frozen", "_shards", "count")
 
     def __init__(self) -> None:
-        nothing: dict[bytes, bytes] = {}
-        self._shards = [nothing] * SHARDS
-        self._frozen = bytearray(b"\1" * SHARDS)
+        empty_shard: dict[bytes, bytes] = {}
+        self._shards = [empty_shard] * SHARD_COUNT
+        self._frozen = bytearray(b"\1" * SHARD_COUNT)
         self.count = 0
 
     def get(self, key: bytes) -> bytes | None:
-        return self._shards[crc32(key) % SHARDS].get(key)
+        return self._shards[crc32(key) % SHARD_COUNT].get(key)
 
     def set(self, key: bytes, value: bytes) -> None:
-        shard = self._own(crc32(key) % SHARDS)
+        shard = self._get_writable_shard(crc32(key) % SHARD_COUNT)
         self.count += key not in shard
         shard[key] = value
 
-    def drop(self, key: bytes) -> bytes | None:
+    def pop(self, key: bytes) -> bytes | None:
         """Removes `key` and returns its value, or None if it is missing."""
-        number = crc32(key) % SHARDS
-        if key not in self._shards[number]:
+        shard_index = crc32(key) % SHARD_COUNT
+        if key not in self._shards[shard_index]:
             return None
         self.count -= 1
-        return self._own(number).pop(key)
+        return self._get_writable_shard(shard_index).pop(key)
 
-    def _own(self, number: int) -> dict[bytes, bytes]:
-        if self._frozen[number]:
-            self._shards[number] = dict(self._shards[number])
-            self._frozen[number] = 0
-        return self._shards[number]
+    def _get_writable_shard(self, shard_index: int) -> dict[bytes, bytes]:
+        if self._frozen[shard_index]:
+            self._shards[shard_index] = dict(self._shards[shard_index])
+            self._frozen[shard_index] = 0
+        return self._shards[shard_index]
 
-    def freeze(self) -> Shards:
+    def freeze(self) -> ShardedDict:
         """Returns an immutable copy that any thread may read."""
-        self._frozen = bytearray(b"\1" * SHARDS)
-        made = Shards()
-        made._shards, made.count = self._shards.copy(), self.count
-        return made
+        self._frozen = bytearray(b"\1" * SHARD_COUNT)
+        frozen = ShardedDict()
+        frozen._shards, frozen.count = self._shards.copy(), self.count
+        return frozen
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the items in an order that is the same on all nodes: by shard, and in each shard by key."""
@@ -63,160 +70,178 @@ class Shards:
                 yield key, shard[key]
 
 
-_LAST: Final = 0xFF
-_MS: Final = struct.Struct(">Q")
+_BYTE_MAX: Final = 0xFF
+_STAMP_TIME: Final = struct.Struct(">Q")
 """The leading time field of a packed stamp."""
-_SPARED: Final = 8
+_SPARED_TOMBSTONES_MAX: Final = 8
 
 
-class Bulk:
+class BulkTombstones:
     """The tombstones of one large deletion (`BulkDeletion`), which are discarded together."""
 
-    __slots__ = ("count", "dead", "latest_ms")
+    __slots__ = ("count", "latest_ms", "tombstones")
 
     def __init__(self, count: int, latest_ms: int) -> None:
         self.count = count
         """Number of deleted keys. Keys that have since been rewritten have no tombstone here."""
         self.latest_ms = latest_ms
         """Upper bound on the time of the tombstones' stamps."""
-        self.dead: dict[bytes, bytes] = {}
+        self.tombstones: dict[bytes, bytes] = {}
 
 
-class Region:
+class PrefixState:
     """Stamps, tombstones and per-writer progress of one replicated prefix.
 
     Every live key has a stamp. A key with no stored stamp existed before its prefix was replicated, and is older than
     every write since."""
 
-    __slots__ = ("bulks", "dead", "floor", "live", "prefix", "seen", "since", "stop", "writer")
+    __slots__ = (
+        "bulk_tombstones",
+        "floor",
+        "initial_sequence",
+        "live_stamps",
+        "prefix",
+        "seen",
+        "stop",
+        "tombstones",
+        "writer",
+    )
 
-    def __init__(self, prefix: bytes, writer: int, since: int) -> None:
+    def __init__(self, prefix: bytes, writer: int, initial_sequence: int) -> None:
         self.prefix = prefix
-        self.stop = end_of(prefix)
+        self.stop = prefix_range_end(prefix)
         self.writer = writer
         """Writer of all keys with no stored stamp. `initial_sequence` is the sequence number of their write."""
-        self.since = since
+        self.initial_sequence = initial_sequence
         self.floor = 0
         """The latest stamp time of any discarded tombstone."""
         self.seen: dict[int, int] = {}
         """For each other writer, the sequence number up to which all of its writes have been merged. A key that was
         written up to that point and is missing locally has been deleted."""
-        self.live = Shards()
-        self.dead: dict[bytes, bytes] = {}
+        self.live_stamps = ShardedDict()
+        self.tombstones: dict[bytes, bytes] = {}
         """Stamps of deleted keys, in deletion order."""
-        self.bulks: list[Bulk] = []
+        self.bulk_tombstones: list[BulkTombstones] = []
         """Tombstones of large deletions, oldest first."""
 
-    def stamp_of(self, key: bytes, *, is_live: bool) -> Stamp | None:
+    def get_stamp(self, key: bytes, *, is_live: bool) -> WriteStamp | None:
         if is_live:
-            return self.live_stamp(key)
-        packed = self._holder(key).get(key)
-        return None if packed is None else unpack(packed)
+            return self.get_live_stamp(key)
+        packed = self._find_tombstone_dict(key).get(key)
+        return None if packed is None else unpack_stamp(packed)
 
-    def live_stamp(self, key: bytes) -> Stamp:
-        packed = self.live.get(key)
-        return self.first if packed is None else unpack(packed)
+    def get_live_stamp(self, key: bytes) -> WriteStamp:
+        packed = self.live_stamps.get(key)
+        return self.initial_stamp if packed is None else unpack_stamp(packed)
 
     @property
-    def first(self) -> Stamp:
+    def initial_stamp(self) -> WriteStamp:
         """Returns the stamp shared by all live keys that have no stored stamp."""
-        return Stamp(0, self.writer, self.since)
+        return WriteStamp(0, self.writer, self.initial_sequence)
 
-    def _holder(self, key: bytes) -> dict[bytes, bytes]:
+    def _find_tombstone_dict(self, key: bytes) -> dict[bytes, bytes]:
         """Returns the dict that holds the tombstone of `key`, defaulting to `tombstones`."""
-        return next((bulk.dead for bulk in self.bulks if key in bulk.dead), self.dead)
+        return next((bulk.tombstones for bulk in self.bulk_tombstones if key in bulk.tombstones), self.tombstones)
 
-    def put(self, key: bytes, stamp: Stamp) -> None:
-        self.live.set(key, stamp.pack())
-        self._holder(key).pop(key, None)
+    def put(self, key: bytes, stamp: WriteStamp) -> None:
+        self.live_stamps.set(key, stamp.pack())
+        self._find_tombstone_dict(key).pop(key, None)
 
-    def bury(self, key: bytes, stamp: Stamp, most: int) -> None:
+    def add_tombstone(self, key: bytes, stamp: WriteStamp, tombstones_max: int) -> None:
         """Records a tombstone for `key`, discarding the oldest one if there are more than `tombstones_max`.
 
         A tombstone is temporarily spared if its deletion has seen a write that may still arrive here."""
-        self.live.drop(key)
-        self._holder(key).pop(key, None)
-        self.dead[key] = stamp.pack()
-        tries = _SPARED
-        while len(self.dead) > most:
-            oldest = next(iter(self.dead))
-            packed = self.dead.pop(oldest)
-            gone = unpack(packed)
-            if tries and any(self.seen.get(writer, number) < number for writer, number in gone.saw):
-                self.dead[oldest] = packed
-                tries -= 1
+        self.live_stamps.pop(key)
+        self._find_tombstone_dict(key).pop(key, None)
+        self.tombstones[key] = stamp.pack()
+        spares_left = _SPARED_TOMBSTONES_MAX
+        while len(self.tombstones) > tombstones_max:
+            oldest = next(iter(self.tombstones))
+            packed = self.tombstones.pop(oldest)
+            oldest_stamp = unpack_stamp(packed)
+            if spares_left and any(
+                self.seen.get(writer, sequence) < sequence for writer, sequence in oldest_stamp.seen_writes
+            ):
+                self.tombstones[oldest] = packed
+                spares_left -= 1
             else:
-                self.floor = max(self.floor, gone.ms)
+                self.floor = max(self.floor, oldest_stamp.ms)
 
-    def begin_bulk(self, count: int, latest_ms: int, most: int) -> Bulk:
+    def begin_bulk(self, count: int, latest_ms: int, tombstones_max: int) -> BulkTombstones:
         """Creates the tombstone group for a large deletion. The oldest group is discarded, regardless of its size, once
         the later groups total `tombstones_max` keys."""
-        bulk = Bulk(count, latest_ms)
-        self.bulks.append(bulk)
-        while len(self.bulks) > 1 and sum([later.count for later in self.bulks[1:]]) >= most:
-            self.floor = max(self.floor, self.bulks.pop(0).latest_ms)
+        bulk = BulkTombstones(count, latest_ms)
+        self.bulk_tombstones.append(bulk)
+        while (
+            len(self.bulk_tombstones) > 1 and sum([later.count for later in self.bulk_tombstones[1:]]) >= tombstones_max
+        ):
+            self.floor = max(self.floor, self.bulk_tombstones.pop(0).latest_ms)
         return bulk
 
-    def bury_in(self, bulk: Bulk, key: bytes, stamp: Stamp) -> None:
+    def add_bulk_tombstone(self, bulk: BulkTombstones, key: bytes, stamp: WriteStamp) -> None:
         """Records a tombstone for `key` as part of a large deletion."""
-        self.live.drop(key)
-        self._holder(key).pop(key, None)
-        bulk.dead[key] = stamp.pack()
+        self.live_stamps.pop(key)
+        self._find_tombstone_dict(key).pop(key, None)
+        bulk.tombstones[key] = stamp.pack()
 
-    def amend(self, key: bytes, stamp: Stamp, *, is_live: bool) -> None:
+    def update_stamp(self, key: bytes, stamp: WriteStamp, *, is_live: bool) -> None:
         """Replaces the stamp of a key with one for the same write that has seen more writes."""
         if is_live:
-            self.live.set(key, stamp.pack())
+            self.live_stamps.set(key, stamp.pack())
         else:
-            self._holder(key)[key] = stamp.pack()
+            self._find_tombstone_dict(key)[key] = stamp.pack()
 
-    def rename(self, old: int, new: int) -> None:
+    def rename_writer(self, old: int, new: int) -> None:
         """Replaces writer ID `old` with `new` in all stamps."""
         if self.writer == old:
             self.writer = new
-        self.restamp(lambda stamp: renamed(stamp, old, new))
+        self.transform_stamps(lambda stamp: replace_writer(stamp, old, new))
 
-    def restamp(self, change: Callable[[Stamp], Stamp]) -> None:
+    def transform_stamps(self, transform: Callable[[WriteStamp], WriteStamp]) -> None:
         """Replaces every stamp with the result of `transform`."""
-        for key, packed in self.live.freeze().items():
-            stamp = unpack(packed)
-            if stamp != (other := change(stamp)):
-                self.live.set(key, other.pack())
-        for dead in (self.dead, *(bulk.dead for bulk in self.bulks)):
-            dead.update({key: change(unpack(packed)).pack() for key, packed in dead.items()})
+        for key, packed in self.live_stamps.freeze().items():
+            stamp = unpack_stamp(packed)
+            if stamp != (new_stamp := transform(stamp)):
+                self.live_stamps.set(key, new_stamp.pack())
+        for tombstones in (self.tombstones, *(bulk.tombstones for bulk in self.bulk_tombstones)):
+            tombstones.update({key: transform(unpack_stamp(packed)).pack() for key, packed in tombstones.items()})
 
-    def latest_ms(self) -> int:
+    def max_stamp_ms(self) -> int:
         """Returns the latest time in the stamps of live keys and individual tombstones."""
-        stamps = chain(self.live.items(), self.dead.items())
-        return max([_MS.unpack_from(packed)[0] for _, packed in stamps], default=0)
+        stamps = chain(self.live_stamps.items(), self.tombstones.items())
+        return max([_STAMP_TIME.unpack_from(packed)[0] for _, packed in stamps], default=0)
 
-    def freeze(self) -> Region:
+    def freeze(self) -> PrefixState:
         """Returns an immutable copy that any thread may read."""
-        made = copy(self)
-        made.seen, made.live, made.dead = dict(self.seen), self.live.freeze(), dict(self.dead)
-        made.bulks = list(map(copy, self.bulks))
-        for bulk in made.bulks:
-            bulk.dead = dict(bulk.dead)
-        return made
+        frozen = copy(self)
+        frozen.seen, frozen.live_stamps, frozen.tombstones = (
+            dict(self.seen),
+            self.live_stamps.freeze(),
+            dict(self.tombstones),
+        )
+        frozen.bulk_tombstones = list(map(copy, self.bulk_tombstones))
+        for bulk in frozen.bulk_tombstones:
+            bulk.tombstones = dict(bulk.tombstones)
+        return frozen
 
-    def has(self, first: bytes, stop: bytes) -> bool:
+    def contains_range(self, start: bytes, stop: bytes) -> bool:
         """Returns whether a key range lies entirely within this prefix."""
         is_open = self.stop == FROM_KEY
-        return self.prefix <= first and (stop == self.stop or (stop != FROM_KEY and (is_open or stop <= self.stop)))
+        return self.prefix <= start and (stop == self.stop or (stop != FROM_KEY and (is_open or stop <= self.stop)))
 
 
-def end_of(prefix: bytes) -> bytes:
+def prefix_range_end(prefix: bytes) -> bytes:
     """Returns the range end that covers all keys with `prefix`, computed as in etcd clients."""
-    kept = prefix.rstrip(bytes((_LAST,)))
-    return kept[:-1] + bytes((kept[-1] + 1,)) if kept else FROM_KEY
+    stripped = prefix.rstrip(bytes((_BYTE_MAX,)))
+    return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else FROM_KEY
 
 
-class Part(NamedTuple):
+class BulkDeletionPart(NamedTuple):
     """The part of a large deletion that falls under one replicated prefix."""
 
-    region: Region
-    bulk: Bulk
-    told: LateDeletions
+    prefix_state: PrefixState
+    bulk: BulkTombstones
+    exported: DeferredTombstones
 
 
 class BulkDeletion:
@@ -234,33 +259,44 @@ class BulkDeletion:
     - Snapshots, and anything else that needs all stamps, complete the remaining steps first.
     """
 
-    def __init__(self, name: Name, now_ms: int, parts: Mapping[bytes, Part], settled: Iterable[bytes]) -> None:
+    def __init__(
+        self, write_id: WriteId, now_ms: int, parts: Mapping[bytes, BulkDeletionPart], settled: Iterable[bytes]
+    ) -> None:
         """Initializes the deletion. `settled` lists keys that the same revision also changed directly, which already
         have their stamps."""
-        self._name, self._now_ms, self._parts = name, now_ms, parts
-        self._settled = set(settled)
+        self._write_id, self._now_ms, self._parts = write_id, now_ms, parts
+        self._stamped_keys = set(settled)
 
-    def settle(self, key: bytes) -> None:
+    def stamp_key(self, key: bytes) -> None:
         """Generates the deletion stamp of one key ahead of its step."""
-        if key not in self._settled:
-            self._settled.add(key)
+        if key not in self._stamped_keys:
+            self._stamped_keys.add(key)
             for prefix, part in self._parts.items():
                 if key.startswith(prefix):
-                    self._bury(part, [key])
+                    self._add_tombstones(part, [key])
 
-    def bury(self, keys: Collection[bytes]) -> None:
+    def stamp_deleted_keys(self, keys: Collection[bytes]) -> None:
         """Generates the stamps of the keys that a step has deleted."""
         for prefix, part in self._parts.items():
-            self._bury(part, [key for key in keys if key.startswith(prefix) and key not in self._settled])
+            self._add_tombstones(
+                part, [key for key in keys if key.startswith(prefix) and key not in self._stamped_keys]
+            )
 
-    def _bury(self, part: Part, keys: Collection[bytes]) -> None:
-        region, bulk, told = part
-        drop, first, now_ms, (writer, number) = region.live.drop, region.first.pack(), self._now_ms, self._name
-        made = [(key, packed_over(drop(key) or first, now_ms, writer, number)) for key in keys]
-        bulk.dead.update(made)
-        told.made += made
+    def _add_tombstones(self, part: BulkDeletionPart, keys: Collection[bytes]) -> None:
+        prefix_state, bulk, exported = part
+        pop_live, initial_stamp, now_ms, (writer, sequence) = (
+            prefix_state.live_stamps.pop,
+            prefix_state.initial_stamp.pack(),
+            self._now_ms,
+            self._write_id,
+        )
+        stamps = [
+            (key, make_packed_overwrite_stamp(pop_live(key) or initial_stamp, now_ms, writer, sequence)) for key in keys
+        ]
+        bulk.tombstones.update(stamps)
+        exported.stamps += stamps
 
-    def end(self) -> None:
+    def mark_complete(self) -> None:
         """Marks the deletion's stamps as complete after the last step."""
         for part in self._parts.values():
-            part.told.is_complete = True
+            part.exported.is_complete = True

@@ -8,151 +8,153 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from rocinante.state import bounds
-from rocinante.state.replicated_keys.keys import Conflict, LinkedKeys, Side
-from rocinante.state.replicated_keys.prefix import Bulk, Region
-from rocinante.state.replicated_keys.writes import unpack
+from rocinante.state.replicated_keys.keys import ConflictSide, ReplicatedKeys, WriteConflict
+from rocinante.state.replicated_keys.prefix import BulkTombstones, PrefixState
+from rocinante.state.replicated_keys.writes import unpack_stamp
 from rocinante.state.snapshot.format import Tag
-from rocinante.state.versions import Rules
-from rocinante.tables.flow_commands import read_origin, read_text, write_origin, write_text
+from rocinante.state.versions import ClusterVersion
+from rocinante.tables.flow_commands import decode_origin, decode_text, encode_origin, encode_text
 
-_HEAD: Final = struct.Struct(">QQQ")
-_PAIR: Final = struct.Struct(">QQ")
-_NUMBER: Final = struct.Struct(">Q")
-_SIDE: Final = struct.Struct(">QqI")
-_PIECE_RECORDS: Final = 4096
+_HEADER: Final = struct.Struct(">QQQ")
+_U64_PAIR: Final = struct.Struct(">QQ")
+_U64: Final = struct.Struct(">Q")
+_CONFLICT_SIDE: Final = struct.Struct(">QqI")
+_SECTION_RECORDS: Final = 4096
 
 
-def key_sections(frozen: LinkedKeys, rules: Rules) -> Iterator[tuple[int, bytes]]:
-    if not frozen.own:
+def encode_key_sections(frozen: ReplicatedKeys, cluster_version: ClusterVersion) -> Iterator[tuple[int, bytes]]:
+    if not frozen.local_datacenter:
         return
-    names = [_NUMBER.pack(writer) + write_origin(name) for writer, name in sorted(frozen.names.items())]
-    head = _HEAD.pack(frozen.now_ms, frozen.count, frozen.since)
-    yield Tag.LINKED_KEYS, b"".join((write_origin(frozen.own), head, *names))
-    if rules.stamps_in_steps:
-        yield Tag.LATEST, _NUMBER.pack(frozen.latest_ms)
-    for region in frozen.regions.values():
-        seen = [_PAIR.pack(*pair) for pair in sorted(region.seen.items())]
+    names = [_U64.pack(writer) + encode_origin(name) for writer, name in sorted(frozen.writer_datacenters.items())]
+    header = _HEADER.pack(frozen.now_ms, frozen.write_sequence, frozen.prefixes_changed_index)
+    yield Tag.LINKED_KEYS, b"".join((encode_origin(frozen.local_datacenter), header, *names))
+    if cluster_version.incremental_stamps:
+        yield Tag.LATEST, _U64.pack(frozen.latest_ms)
+    for prefix_state in frozen.prefix_states.values():
+        seen = [_U64_PAIR.pack(*pair) for pair in sorted(prefix_state.seen.items())]
         yield (
             Tag.REGION,
-            write_text(region.prefix) + _HEAD.pack(region.writer, region.since, region.floor) + b"".join(seen),
+            encode_text(prefix_state.prefix)
+            + _HEADER.pack(prefix_state.writer, prefix_state.initial_sequence, prefix_state.floor)
+            + b"".join(seen),
         )
-        yield from _records(Tag.STAMPS, region.live.items())
-        yield from _records(Tag.DELETIONS, region.dead.items())
-        for bulk in region.bulks:
-            yield Tag.BULK, _PAIR.pack(bulk.count, bulk.latest_ms)
-            yield from _records(Tag.BULK_DELETIONS, sorted(bulk.dead.items()))
+        yield from _encode_stamp_sections(Tag.STAMPS, prefix_state.live_stamps.items())
+        yield from _encode_stamp_sections(Tag.DELETIONS, prefix_state.tombstones.items())
+        for bulk in prefix_state.bulk_tombstones:
+            yield Tag.BULK, _U64_PAIR.pack(bulk.count, bulk.latest_ms)
+            yield from _encode_stamp_sections(Tag.BULK_DELETIONS, sorted(bulk.tombstones.items()))
     for conflict in frozen.conflicts:
         sides = _encode_side(conflict.won) + _encode_side(conflict.lost)
-        yield Tag.CONFLICT, write_text(conflict.key) + _NUMBER.pack(conflict.seen_ms) + sides
+        yield Tag.CONFLICT, encode_text(conflict.key) + _U64.pack(conflict.seen_ms) + sides
     if frozen.conflict_counts:
         counts = sorted(frozen.conflict_counts.items())
-        yield Tag.COUNTS, b"".join([_NUMBER.pack(count) + write_origin(name) for name, count in counts])
+        yield Tag.COUNTS, b"".join([_U64.pack(count) + encode_origin(name) for name, count in counts])
 
 
-def _records(tag: int, records: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
+def _encode_stamp_sections(tag: int, records: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
     parts: list[bytes] = []
     for key, stamp in records:
-        parts.append(write_text(key) + bytes((len(stamp),)) + stamp)
-        if len(parts) == _PIECE_RECORDS:
+        parts.append(encode_text(key) + bytes((len(stamp),)) + stamp)
+        if len(parts) == _SECTION_RECORDS:
             yield tag, b"".join(parts)
             parts = []
     if parts:
         yield tag, b"".join(parts)
 
 
-def _encode_side(side: Side) -> bytes:
-    return write_origin(side.datacenter) + _SIDE.pack(side.ms, side.size, len(side.value)) + side.value
+def _encode_side(side: ConflictSide) -> bytes:
+    return encode_origin(side.datacenter) + _CONFLICT_SIDE.pack(side.ms, side.size, len(side.value)) + side.value
 
 
-class KeysLoader:
+class ReplicatedKeysLoader:
     """Loads the replicated-key sections of a snapshot, in order (`sections.takers`). An invalid section raises
     struct.error, ValueError or InvalidArgument."""
 
-    def __init__(self, keys: LinkedKeys) -> None:
+    def __init__(self, keys: ReplicatedKeys) -> None:
         self._keys = keys
-        self._region: Region | None = None
+        self._prefix_state: PrefixState | None = None
 
-    def take_linked_keys(self, payload: bytes) -> None:
+    def load_linked_keys(self, payload: bytes) -> None:
         keys = self._keys
-        if keys.own:
+        if keys.local_datacenter:
             raise ValueError("duplicate replicated keys section")
-        keys.own, at = read_origin(payload, 0)
-        keys.now_ms, keys.count, keys.since = _HEAD.unpack_from(payload, at)
-        at += _HEAD.size
-        keys.names.update(_read_names(payload, at))
+        keys.local_datacenter, offset = decode_origin(payload, 0)
+        keys.now_ms, keys.write_sequence, keys.prefixes_changed_index = _HEADER.unpack_from(payload, offset)
+        offset += _HEADER.size
+        keys.writer_datacenters.update(_read_names(payload, offset))
 
-    def take_region(self, payload: bytes) -> None:
-        prefix, at = read_text(payload, 0)
-        writer, since, floor = _HEAD.unpack_from(payload, at)
-        self._region = region = Region(prefix, writer, since)
-        region.floor = floor
-        region.seen = dict(_PAIR.iter_unpack(payload[at + _HEAD.size :]))
+    def load_region(self, payload: bytes) -> None:
+        prefix, offset = decode_text(payload, 0)
+        writer, since, floor = _HEADER.unpack_from(payload, offset)
+        self._prefix_state = prefix_state = PrefixState(prefix, writer, since)
+        prefix_state.floor = floor
+        prefix_state.seen = dict(_U64_PAIR.iter_unpack(payload[offset + _HEADER.size :]))
         keys = self._keys
-        if not keys.own or (keys.prefixes and prefix <= keys.prefixes[-1]):
+        if not keys.local_datacenter or (keys.prefixes and prefix <= keys.prefixes[-1]):
             raise ValueError("replicated prefix is out of order")
-        keys.regions[prefix] = region
-        keys.prefixes = tuple(keys.regions)
+        keys.prefix_states[prefix] = prefix_state
+        keys.prefixes = tuple(keys.prefix_states)
 
-    def _due(self) -> Region:
-        if self._region is None:
+    def _require_prefix_state(self) -> PrefixState:
+        if self._prefix_state is None:
             raise ValueError("section is not preceded by a replicated prefix")
-        return self._region
+        return self._prefix_state
 
-    def take_stamps(self, payload: bytes) -> None:
-        live = self._due().live
-        for key, stamp in _read_records(payload):
+    def load_stamps(self, payload: bytes) -> None:
+        live = self._require_prefix_state().live_stamps
+        for key, stamp in _read_stamps(payload):
             live.set(key, stamp)
 
-    def take_deletions(self, payload: bytes) -> None:
-        self._due().dead.update(_read_records(payload))
+    def load_deletions(self, payload: bytes) -> None:
+        self._require_prefix_state().tombstones.update(_read_stamps(payload))
 
-    def take_latest(self, payload: bytes) -> None:
-        (self._keys.latest_ms,) = _NUMBER.unpack(payload)
+    def load_latest(self, payload: bytes) -> None:
+        (self._keys.latest_ms,) = _U64.unpack(payload)
 
-    def take_bulk(self, payload: bytes) -> None:
-        self._due().bulks.append(Bulk(*_PAIR.unpack(payload)))
+    def load_bulk(self, payload: bytes) -> None:
+        self._require_prefix_state().bulk_tombstones.append(BulkTombstones(*_U64_PAIR.unpack(payload)))
 
-    def take_bulk_deletions(self, payload: bytes) -> None:
-        if not (bulks := self._due().bulks):
+    def load_bulk_deletions(self, payload: bytes) -> None:
+        if not (bulks := self._require_prefix_state().bulk_tombstones):
             raise ValueError("bulk tombstones are not preceded by their bulk deletion section")
-        bulks[-1].dead.update(_read_records(payload))
+        bulks[-1].tombstones.update(_read_stamps(payload))
 
-    def take_conflict(self, payload: bytes) -> None:
-        key, at = read_text(payload, 0)
-        (seen_ms,) = _NUMBER.unpack_from(payload, at)
-        won, at = _read_side(payload, at + _NUMBER.size)
-        lost, at = _read_side(payload, at)
-        if at != len(payload) or len(self._keys.conflicts) == bounds.LINK_CONFLICTS_MAX:
+    def load_conflict(self, payload: bytes) -> None:
+        key, offset = decode_text(payload, 0)
+        (seen_ms,) = _U64.unpack_from(payload, offset)
+        won, offset = _read_side(payload, offset + _U64.size)
+        lost, offset = _read_side(payload, offset)
+        if offset != len(payload) or len(self._keys.conflicts) == bounds.LINK_CONFLICTS_MAX:
             raise ValueError("conflict record has an invalid length, or there are too many conflicts")
-        self._keys.conflicts.append(Conflict(key, seen_ms, won, lost))
+        self._keys.conflicts.append(WriteConflict(key, seen_ms, won, lost))
 
-    def take_counts(self, payload: bytes) -> None:
+    def load_counts(self, payload: bytes) -> None:
         self._keys.conflict_counts = {name: count for count, name in _read_names(payload, 0)}
 
 
-def _read_names(payload: bytes, at: int) -> Iterator[tuple[int, str]]:
-    while at < len(payload):
-        (number,) = _NUMBER.unpack_from(payload, at)
-        name, at = read_origin(payload, at + _NUMBER.size)
+def _read_names(payload: bytes, offset: int) -> Iterator[tuple[int, str]]:
+    while offset < len(payload):
+        (number,) = _U64.unpack_from(payload, offset)
+        name, offset = decode_origin(payload, offset + _U64.size)
         yield number, name
 
 
-def _read_records(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
-    at = 0
-    while at < len(payload):
-        key, at = read_text(payload, at)
-        end = at + 1 + payload[at]
-        stamp = payload[at + 1 : end]
-        if unpack(stamp).pack() != stamp:
+def _read_stamps(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
+    offset = 0
+    while offset < len(payload):
+        key, offset = decode_text(payload, offset)
+        end = offset + 1 + payload[offset]
+        stamp = payload[offset + 1 : end]
+        if unpack_stamp(stamp).pack() != stamp:
             raise ValueError("write stamp is truncated")
         yield key, stamp
-        at = end
+        offset = end
 
 
-def _read_side(payload: bytes, at: int) -> tuple[Side, int]:
-    name, at = read_origin(payload, at)
-    ms, size, length = _SIDE.unpack_from(payload, at)
-    at += _SIDE.size + length
-    if at > len(payload):
+def _read_side(payload: bytes, offset: int) -> tuple[ConflictSide, int]:
+    name, offset = decode_origin(payload, offset)
+    ms, size, length = _CONFLICT_SIDE.unpack_from(payload, offset)
+    offset += _CONFLICT_SIDE.size + length
+    if offset > len(payload):
         raise ValueError("conflict value is truncated")
-    return Side(name, ms, payload[at - length : at], size), at
+    return ConflictSide(name, ms, payload[offset - length : offset], size), offset

@@ -20,128 +20,156 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from rocinante.errors import InvalidArgument, OutOfRange
-from rocinante.tables.flow_commands import read_origin, read_text, write_origin, write_text
+from rocinante.tables.flow_commands import decode_origin, decode_text, encode_origin, encode_text
 
 _STAMP: Final = struct.Struct(">QQQ?")
-_STAMP_NAME: Final = struct.Struct(">QQ")
-SAW_MAX: Final = 8
+_WRITE_ID: Final = struct.Struct(">QQ")
+SEEN_WRITES_MAX: Final = 8
 """Maximum number of other writers that a stamp tracks. If more writers take turns writing one key, a false conflict may
 be reported."""
 STAMP_MS_MAX: Final = 1 << 62
 """Writes with a later time are rejected, because every subsequent write to the key would need an even later one."""
-Name = tuple[int, int]
+WriteId = tuple[int, int]
 """Identifies a write as (writer, sequence number)."""
-_FIXED: Final = struct.Struct(">QH")
+_FRAME_HEADER: Final = struct.Struct(">QH")
 _WRITER: Final = struct.Struct(">QQ")
-_ENTRY: Final = struct.Struct(">BHBI")
-ENTRY_BYTES_BESIDE: Final = 64
+_ENTRY_HEADER: Final = struct.Struct(">BHBI")
+ENTRY_OVERHEAD_BYTES: Final = 64
 """Approximate size of an entry, excluding its key and value."""
-_NOTHING: Final[Mapping[int, int]] = {}
+_NO_PROGRESS: Final[Mapping[int, int]] = {}
 
 
-class Stamp(NamedTuple):
+class WriteStamp(NamedTuple):
     """Timestamp, ID and causal history of one write to a replicated key."""
+
     ms: int
     """Cluster time of the write, at least 1 ms after the write that it replaces."""
     writer: int
-    number: int
-    saw: tuple[Name, ...] = ()
+    sequence: int
+    seen_writes: tuple[WriteId, ...] = ()
     """For each other writer, its last write to this key that this writer had seen. For a deletion inferred from a
     missing key (`as_inferred_deletion`), it may also contain a later write of this writer."""
-    again: Name | None = None
+    reissue_of: WriteId | None = None
     """The write that this one reissues with a later stamp. A writer that has seen the original also counts as having
     seen this one."""
 
     @property
-    def name(self) -> Name:
-        return self.writer, self.number
+    def write_id(self) -> WriteId:
+        return self.writer, self.sequence
 
-    def has_seen(self, other: Stamp) -> bool:
-        return self._knows(other.name) or (other.again is not None and self._knows(other.again))
+    def has_seen(self, other: WriteStamp) -> bool:
+        return self._has_seen_id(other.write_id) or (
+            other.reissue_of is not None and self._has_seen_id(other.reissue_of)
+        )
 
-    def _knows(self, name: Name) -> bool:
-        writer, number = name
-        if writer == self.writer and number <= self.number:
+    def _has_seen_id(self, write_id: WriteId) -> bool:
+        writer, sequence = write_id
+        if writer == self.writer and sequence <= self.sequence:
             return True
-        return bool(self.saw) and any(writer == other and number <= up_to for other, up_to in self.saw)
+        return bool(self.seen_writes) and any(
+            writer == other_writer and sequence <= last_seen for other_writer, last_seen in self.seen_writes
+        )
 
-    def beside(self, other: Stamp) -> Stamp:
+    def with_concurrent(self, other: WriteStamp) -> WriteStamp:
         """Returns this stamp with the concurrent write `other` added to its history, so that a later write that
         replaces it has seen both."""
-        return self._replace(saw=_joined(self.name, self.saw, other.saw, (other.name,)))
+        return self._replace(
+            seen_writes=_merge_write_ids(self.write_id, self.seen_writes, other.seen_writes, (other.write_id,))
+        )
 
-    def ended(self, seen: Mapping[int, int]) -> Stamp:
+    def as_inferred_deletion(self, seen: Mapping[int, int]) -> WriteStamp:
         """Returns the stamp for a deletion inferred from this write being missing at a datacenter that had all writes
         up to `seen`.
 
         One of those writes deleted the key, so a later write to the key counts as having seen all of them."""
-        return self._replace(saw=_joined(self.name, self.saw, seen.items()))
+        return self._replace(seen_writes=_merge_write_ids(self.write_id, self.seen_writes, seen.items()))
 
     def pack(self) -> bytes:
-        names = self.saw if self.again is None else (self.again, *self.saw)
-        return _STAMP.pack(*self[:3], self.again is not None) + b"".join([_STAMP_NAME.pack(*name) for name in names])
+        write_ids = self.seen_writes if self.reissue_of is None else (self.reissue_of, *self.seen_writes)
+        return _STAMP.pack(*self[:3], self.reissue_of is not None) + b"".join(
+            [_WRITE_ID.pack(*write_id) for write_id in write_ids]
+        )
 
 
-def over(before: Stamp, now_ms: int, writer: int, number: int) -> Stamp:
+def make_overwrite_stamp(previous: WriteStamp, now_ms: int, writer: int, sequence: int) -> WriteStamp:
     """Returns the stamp for a write that replaces the write stamped `previous`."""
-    return Stamp(max(now_ms, before.ms + 1), writer, number, _joined((writer, number), before.saw, (before.name,)))
+    return WriteStamp(
+        max(now_ms, previous.ms + 1),
+        writer,
+        sequence,
+        _merge_write_ids((writer, sequence), previous.seen_writes, (previous.write_id,)),
+    )
 
 
-def packed_over(before: bytes, now_ms: int, writer: int, number: int) -> bytes:
+def make_packed_overwrite_stamp(previous: bytes, now_ms: int, writer: int, sequence: int) -> bytes:
     """Returns the packed stamp for a write that replaces the packed stamp `previous`. Has a fast path for keys with a
     single writer."""
-    if len(before) == _STAMP.size:
-        ms, other, earlier, _ = _STAMP.unpack(before)
-        if other == writer and earlier <= number:
-            return _STAMP.pack(max(now_ms, ms + 1), writer, number, False)
-    return over(unpack(before), now_ms, writer, number).pack()
+    if len(previous) == _STAMP.size:
+        ms, previous_writer, previous_sequence, _ = _STAMP.unpack(previous)
+        if previous_writer == writer and previous_sequence <= sequence:
+            return _STAMP.pack(max(now_ms, ms + 1), writer, sequence, False)
+    return make_overwrite_stamp(unpack_stamp(previous), now_ms, writer, sequence).pack()
 
 
-def again(said: Stamp, beyond: Stamp | None, ms: int, writer: int, number: int) -> Stamp:
+def make_reissue_stamp(
+    original: WriteStamp, superseded: WriteStamp | None, ms: int, writer: int, sequence: int
+) -> WriteStamp:
     """Returns the stamp for a write that reissues `original` and has also seen `superseded`."""
-    more = () if beyond is None else (*beyond.saw, beyond.name)
-    return Stamp(ms, writer, number, _joined((writer, number), said.saw, more, (said.name,)), said.again or said.name)
+    superseded_ids = () if superseded is None else (*superseded.seen_writes, superseded.write_id)
+    return WriteStamp(
+        ms,
+        writer,
+        sequence,
+        _merge_write_ids((writer, sequence), original.seen_writes, superseded_ids, (original.write_id,)),
+        original.reissue_of or original.write_id,
+    )
 
 
-def _joined(own: Name, *some: Iterable[Name]) -> tuple[Name, ...]:
+def _merge_write_ids(own_id: WriteId, *groups: Iterable[WriteId]) -> tuple[WriteId, ...]:
     """Merges write IDs, keeping the latest for each writer. Omits earlier writes by the writer of `own_id`, which a
     write has always seen."""
-    known: dict[int, int] = {}
-    for names in some:
-        for other, number in names:
-            known[other] = max(number, known.pop(other, 0))
-    if known.get(own[0], 0) <= own[1]:
-        known.pop(own[0], None)
-    return tuple(known.items())[-SAW_MAX:]
+    latest: dict[int, int] = {}
+    for write_ids in groups:
+        for writer, sequence in write_ids:
+            latest[writer] = max(sequence, latest.pop(writer, 0))
+    if latest.get(own_id[0], 0) <= own_id[1]:
+        latest.pop(own_id[0], None)
+    return tuple(latest.items())[-SEEN_WRITES_MAX:]
 
 
-def unpack(packed: bytes | memoryview) -> Stamp:
+def unpack_stamp(packed: bytes | memoryview) -> WriteStamp:
     """Decodes a packed stamp. Raises struct.error or ValueError if it is malformed."""
-    ms, writer, number, is_again = _STAMP.unpack_from(packed)
-    names: tuple[Name, ...] = tuple(_STAMP_NAME.iter_unpack(packed[_STAMP.size :]))
-    if len(names) > SAW_MAX + is_again or len(names) < is_again:
+    ms, writer, sequence, is_reissue = _STAMP.unpack_from(packed)
+    write_ids: tuple[WriteId, ...] = tuple(_WRITE_ID.iter_unpack(packed[_STAMP.size :]))
+    if len(write_ids) > SEEN_WRITES_MAX + is_reissue or len(write_ids) < is_reissue:
         raise ValueError("stamp lists too many seen writes, or lacks the ID of the write that it reissues")
-    return Stamp(ms, writer, number, names[is_again:], names[0] if is_again else None)
+    return WriteStamp(ms, writer, sequence, write_ids[is_reissue:], write_ids[0] if is_reissue else None)
 
 
-def renamed(stamp: Stamp, old: int, new: int) -> Stamp:
+def replace_writer(stamp: WriteStamp, old: int, new: int) -> WriteStamp:
     """Returns `stamp` with writer ID `old` replaced by `new`."""
 
-    def name(writer: int, number: int) -> Name:
-        return new if writer == old else writer, number
+    def map_write_id(writer: int, sequence: int) -> WriteId:
+        return new if writer == old else writer, sequence
 
-    said = None if stamp.again is None else name(*stamp.again)
-    return Stamp(stamp.ms, *name(*stamp.name), tuple([name(*saw) for saw in stamp.saw]), said)
+    reissue_of = None if stamp.reissue_of is None else map_write_id(*stamp.reissue_of)
+    return WriteStamp(
+        stamp.ms,
+        *map_write_id(*stamp.write_id),
+        tuple([map_write_id(*write_id) for write_id in stamp.seen_writes]),
+        reissue_of,
+    )
 
 
-def order(stamp: Stamp, names: Mapping[int, str]) -> tuple[int, str, int, int]:
+def stamp_sort_key(stamp: WriteStamp, names: Mapping[int, str]) -> tuple[int, str, int, int]:
     """Returns the sort key that decides between two concurrent writes: the greater key wins. Compares the time first,
     then the datacenter name."""
-    return stamp.ms, names.get(stamp.writer, ""), stamp.writer, stamp.number
+    return stamp.ms, names.get(stamp.writer, ""), stamp.writer, stamp.sequence
 
 
-class Told(IntEnum):
+class KeyFrameKind(IntEnum):
     """The type of a frame of replicated keys."""
+
     WRITES = 0
     """The writes of one revision, in order."""
     LISTING = 1
@@ -154,37 +182,37 @@ class Told(IntEnum):
 
 class KeyEntry(NamedTuple):
     key: bytes
-    stamp: Stamp
+    stamp: WriteStamp
     value: bytes | None
     """The value, or None if the write deletes the key."""
 
 
-class LateDeletions:
+class DeferredTombstones:
     """The tombstones of a deferred deletion under one prefix, for export to other datacenters. Some stamps may not have
     been generated yet. Usable from any thread."""
 
-    def __init__(self, size_bytes: int, delete_some: Callable[[], bool]) -> None:
+    def __init__(self, size_bytes: int, run_deletion_step: Callable[[], bool]) -> None:
         self.size_bytes = size_bytes
         self.is_complete = False
-        self.made: list[tuple[bytes, bytes]] = []
+        self.stamps: list[tuple[bytes, bytes]] = []
         """The (key, packed stamp) pairs generated so far."""
-        self._delete_some = delete_some
+        self._run_deletion_step = run_deletion_step
 
-    def parts(self, most: int) -> Iterator[list[KeyEntry]]:
+    def iter_batches(self, batch_size: int) -> Iterator[list[KeyEntry]]:
         """Yields all tombstones in batches of up to `batch_size`, generating missing stamps as needed.
 
         Raises OutOfRange if that is no longer possible because a snapshot from the leader has replaced this node's
         state."""
-        at = 0
+        offset = 0
         while True:
             is_complete = self.is_complete  # read first: stamps may be added concurrently
-            some = self.made[at : at + most]
-            if len(some) == most or (some and is_complete):
-                yield [KeyEntry(key, unpack(packed), None) for key, packed in some]
-                at += len(some)
+            batch = self.stamps[offset : offset + batch_size]
+            if len(batch) == batch_size or (batch and is_complete):
+                yield [KeyEntry(key, unpack_stamp(packed), None) for key, packed in batch]
+                offset += len(batch)
             elif is_complete:
                 return
-            elif not self._delete_some() and not self.is_complete:
+            elif not self._run_deletion_step() and not self.is_complete:
                 raise OutOfRange("cannot export the deletion: this node's state was replaced by a snapshot")
 
 
@@ -195,88 +223,88 @@ class KeyWrites(NamedTuple):
     origin: str
     prefix: bytes
     entries: Sequence[KeyEntry] = ()
-    seen: Mapping[int, int] = _NOTHING
+    seen: Mapping[int, int] = _NO_PROGRESS
     """For each writer, the sequence number up to which all of its writes are known."""
     floor: int = 0
-    late: LateDeletions | None = None
+    deferred: DeferredTombstones | None = None
     """Additional deletions, whose stamps may not have been generated yet."""
 
     @property
     def size_bytes(self) -> int:
-        late = 0 if self.late is None else self.late.size_bytes
-        return late + sum(ENTRY_BYTES_BESIDE + len(entry.key) + len(entry.value or b"") for entry in self.entries)
+        deferred = 0 if self.deferred is None else self.deferred.size_bytes
+        return deferred + sum(ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.value or b"") for entry in self.entries)
 
 
-class Frame(NamedTuple):
+class KeyFrame(NamedTuple):
     """A message between datacenters with writes, a key listing or replication progress for one prefix."""
 
-    kind: Told
+    kind: KeyFrameKind
     prefix: bytes
     entries: Sequence[KeyEntry] = ()
     names: Mapping[int, str] = {}
     """The datacenter of each writer in `entries` and `seen`."""
-    seen: Mapping[int, int] = _NOTHING
+    seen: Mapping[int, int] = _NO_PROGRESS
     floor: int = 0
     """The latest stamp time of any tombstone that the source has discarded."""
     first: bytes = b""
     stop: bytes = b""
 
 
-def encode_frame(frame: Frame) -> bytes:
+def encode_frame(frame: KeyFrame) -> bytes:
     parts = [bytes((frame.kind,))]
-    parts += map(write_text, (frame.prefix, frame.first, frame.stop))
-    parts.append(_FIXED.pack(frame.floor, len(frame.names)))
+    parts += map(encode_text, (frame.prefix, frame.first, frame.stop))
+    parts.append(_FRAME_HEADER.pack(frame.floor, len(frame.names)))
     for writer, name in frame.names.items():
-        parts += (_WRITER.pack(writer, frame.seen.get(writer, 0)), write_origin(name))
+        parts += (_WRITER.pack(writer, frame.seen.get(writer, 0)), encode_origin(name))
     for key, stamp, value in frame.entries:
         packed, content = stamp.pack(), value or b""
-        parts += (_ENTRY.pack(value is None, len(key), len(packed), len(content)), packed, key, content)
+        parts += (_ENTRY_HEADER.pack(value is None, len(key), len(packed), len(content)), packed, key, content)
     return b"".join(parts)
 
 
-def read_frame(data: memoryview) -> Frame:
+def decode_frame(data: memoryview) -> KeyFrame:
     """Decodes a frame of replicated keys. Raises InvalidArgument if it is malformed in any way."""
     try:
-        return _read(data)
+        return _decode_frame(data)
     except (struct.error, ValueError, IndexError, InvalidArgument) as error:
         raise InvalidArgument("keys", "are damaged") from error
 
 
-def _read(data: memoryview) -> Frame:
-    kind, at = Told(data[0]), 1
-    texts: list[bytes] = []
+def _decode_frame(data: memoryview) -> KeyFrame:
+    kind, offset = KeyFrameKind(data[0]), 1
+    key_fields: list[bytes] = []
     for _ in range(3):
-        text, at = read_text(data, at)
-        texts.append(text)
-    floor, count = _FIXED.unpack_from(data, at)
-    at += _FIXED.size
+        key_field, offset = decode_text(data, offset)
+        key_fields.append(key_field)
+    floor, count = _FRAME_HEADER.unpack_from(data, offset)
+    offset += _FRAME_HEADER.size
     names: dict[int, str] = {}
     seen: dict[int, int] = {}
     for _ in range(count):
-        writer, index = _WRITER.unpack_from(data, at)
-        name, at = read_origin(data, at + _WRITER.size)
+        writer, sequence = _WRITER.unpack_from(data, offset)
+        name, offset = decode_origin(data, offset + _WRITER.size)
         if not writer or not name or writer in names:
             raise ValueError("writer ID is zero or duplicated, or has no datacenter name")
         names[writer] = name
-        if index:
-            seen[writer] = index
+        if sequence:
+            seen[writer] = sequence
     entries: list[KeyEntry] = []
-    while at < len(data):
-        is_dead, key_bytes, stamp_bytes, value_bytes = _ENTRY.unpack_from(data, at)
-        at += _ENTRY.size
-        stamp = unpack(_piece(data, at, stamp_bytes))
-        key = _piece(data, at := at + stamp_bytes, key_bytes)
-        value = _piece(data, at := at + key_bytes, value_bytes)
-        at += value_bytes
-        if stamp.writer not in names or stamp.ms > STAMP_MS_MAX or is_dead > bool(not value):
+    while offset < len(data):
+        is_deletion, key_bytes, stamp_bytes, value_bytes = _ENTRY_HEADER.unpack_from(data, offset)
+        offset += _ENTRY_HEADER.size
+        stamp = unpack_stamp(_read_bytes(data, offset, stamp_bytes))
+        key = _read_bytes(data, offset := offset + stamp_bytes, key_bytes)
+        value = _read_bytes(data, offset := offset + key_bytes, value_bytes)
+        offset += value_bytes
+        if stamp.writer not in names or stamp.ms > STAMP_MS_MAX or is_deletion > bool(not value):
             raise ValueError("entry has an unknown writer, an out-of-range time or an invalid deletion flag")
-        entries.append(KeyEntry(key, stamp, None if is_dead else value))
+        entries.append(KeyEntry(key, stamp, None if is_deletion else value))
     if floor > STAMP_MS_MAX:
         raise ValueError("tombstone floor is out of range")
-    return Frame(kind, texts[0], entries, names, seen, floor, texts[1], texts[2])
+    return KeyFrame(kind, key_fields[0], entries, names, seen, floor, key_fields[1], key_fields[2])
 
 
-def _piece(data: memoryview, at: int, length: int) -> bytes:
-    if at + length > len(data):
+def _read_bytes(data: memoryview, offset: int, length: int) -> bytes:
+    if offset + length > len(data):
         raise ValueError("frame is truncated")
-    return bytes(data[at : at + length])
+    return bytes(data[offset : offset + length])

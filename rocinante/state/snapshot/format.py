@@ -21,8 +21,8 @@ VERSION: Final = 3
 """The current snapshot format version. A cluster that is still at cluster version 1 writes the previous format, which
 older releases can read."""
 VERSION_OLDEST: Final = 2
-_START: Final = struct.Struct(">6sH")
-_HEADER: Final = struct.Struct(">BI")
+_CONTENT_HEADER: Final = struct.Struct(">6sH")
+_SECTION_HEADER: Final = struct.Struct(">BI")
 _CRC: Final = struct.Struct(">I")
 
 
@@ -65,7 +65,7 @@ class Tag(IntEnum):
     """One replicated prefix, in prefix order and followed by its stamps and tombstones: `u16 length | prefix | u64
     writer | u64 since | u64 floor | (u64 writer | u64 seen)…`."""
     STAMPS = 15
-    """The stamps of a prefix's keys, in the order of `Shards.items`: `(u16 length | key | u8 length | stamp)…`."""
+    """The stamps of a prefix's keys, in the order of `ShardedDict.items`: `(u16 length | key | u8 length | stamp)…`."""
     DELETIONS = 16
     """The tombstones of a prefix's keys, in deletion order. The layout is that of STAMPS."""
     BULK = 32
@@ -138,9 +138,9 @@ class Tag(IntEnum):
     """The last section, with totals for verification: `u64 versions | u64 sessions | u64 outcomes | u64 tables`."""
 
 
-def takers(*loaders: object) -> dict[int, Callable[[bytes], None]]:
+def find_section_loaders(*loaders: object) -> dict[int, Callable[[bytes], None]]:
     """Maps each section tag to the method of `loaders` that loads it, which is found by the tag's lowercase name."""
-    names = {tag: f"take_{tag.name.lower()}" for tag in Tag}
+    names = {tag: f"load_{tag.name.lower()}" for tag in Tag}
     return {tag: getattr(loader, names[tag]) for tag in Tag for loader in loaders if hasattr(loader, names[tag])}
 
 
@@ -148,12 +148,12 @@ class SnapshotError(ValueError):
     """Raised when snapshot content is corrupt or has an unsupported format version."""
 
 
-def frame(version: int, sections: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:
+def frame_sections(version: int, sections: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:
     """Yields the byte strings that make up the snapshot content: the header, and each section with its length and
     checksum."""
-    yield _START.pack(MAGIC, version)
+    yield _CONTENT_HEADER.pack(MAGIC, version)
     for tag, payload in sections:
-        header = _HEADER.pack(tag, len(payload))
+        header = _SECTION_HEADER.pack(tag, len(payload))
         yield header
         yield payload
         yield _CRC.pack(crc32(payload, crc32(header)))
@@ -167,76 +167,78 @@ def rechunk(parts: Iterable[bytes], chunk_bytes: int) -> Iterator[bytes]:
     for part in parts:
         buffer += part
         if len(buffer) >= chunk_bytes:
-            at = 0
-            while len(buffer) - at >= chunk_bytes:
-                yield bytes(buffer[at : at + chunk_bytes])
-                at += chunk_bytes
-            del buffer[:at]
+            offset = 0
+            while len(buffer) - offset >= chunk_bytes:
+                yield bytes(buffer[offset : offset + chunk_bytes])
+                offset += chunk_bytes
+            del buffer[:offset]
     if buffer:
         yield bytes(buffer)
 
 
-def unframe(chunks: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
+def parse_sections(chunks: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
     """Yields (tag, payload) for each snapshot section after verifying its checksum. Raises `SnapshotError`."""
-    check = FrameCheck()
+    parser = SectionParser()
     for chunk in chunks:
-        yield from check.feed(chunk)
-    check.end()
+        yield from parser.feed(chunk)
+    parser.finish()
 
 
-class FrameCheck:
+class SectionParser:
     """An incremental parser that splits snapshot content into sections and verifies their checksums. `feed` and
     `finish` raise `SnapshotError`."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         """The bytes received so far of the current, incomplete section."""
-        self._begun = False
-        self._sections = 0
+        self._has_header = False
+        self._section_count = 0
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
         """Consumes more content, and returns (tag, payload) for each section that is now complete. Payloads are not
         decoded."""
-        buffer, found, at = self._buffer, list[tuple[int, bytes]](), 0
+        buffer, sections, offset = self._buffer, list[tuple[int, bytes]](), 0
         buffer += data
-        if not self._begun:
-            if len(buffer) < _START.size:
-                return found
-            _check_start(buffer)
-            self._begun, at = True, _START.size
-        while len(buffer) - at >= _HEADER.size:
-            where = f"section {self._sections}"
-            header = bytes(buffer[at : at + _HEADER.size])
-            length = _section_length(header, where)
-            begin, end = at + _HEADER.size, at + _HEADER.size + length
+        if not self._has_header:
+            if len(buffer) < _CONTENT_HEADER.size:
+                return sections
+            _check_content_header(buffer)
+            self._has_header, offset = True, _CONTENT_HEADER.size
+        while len(buffer) - offset >= _SECTION_HEADER.size:
+            section_label = f"section {self._section_count}"
+            header = bytes(buffer[offset : offset + _SECTION_HEADER.size])
+            length = _parse_section_length(header, section_label)
+            begin, end = offset + _SECTION_HEADER.size, offset + _SECTION_HEADER.size + length
             if len(buffer) < end + _CRC.size:
                 break
             payload = bytes(buffer[begin:end])
             if _CRC.unpack_from(buffer, end)[0] != crc32(payload, crc32(header)):
                 raise SnapshotError(
-                    f"snapshot: {where} (tag {header[0]}, {length} bytes) is corrupt: its checksum is wrong"
+                    f"snapshot: {section_label} (tag {header[0]}, {length} bytes) is corrupt: its checksum is wrong"
                 )
-            found.append((header[0], payload))
-            self._sections += 1
-            at = end + _CRC.size
-        del buffer[:at]
-        return found
+            sections.append((header[0], payload))
+            self._section_count += 1
+            offset = end + _CRC.size
+        del buffer[:offset]
+        return sections
 
-    def end(self) -> None:
-        if self._buffer or not self._sections:
-            raise SnapshotError(f"snapshot: the content is truncated, it ends within section {self._sections}")
+    def finish(self) -> None:
+        if self._buffer or not self._section_count:
+            raise SnapshotError(f"snapshot: the content is truncated, it ends within section {self._section_count}")
 
 
-def _check_start(content: bytearray) -> None:
-    magic, version = _START.unpack_from(content)
+def _check_content_header(content: bytearray) -> None:
+    magic, version = _CONTENT_HEADER.unpack_from(content)
     if magic != MAGIC:
         raise SnapshotError(f"snapshot: invalid magic bytes {magic!r}, expected {MAGIC!r}")
     if not VERSION_OLDEST <= version <= VERSION:
-        raise SnapshotError(f"snapshot: unsupported format version {version}; this software reads {VERSION_OLDEST} to {VERSION}")
+        raise SnapshotError(
+            f"snapshot: unsupported format version {version}; this software reads {VERSION_OLDEST} to {VERSION}"
+        )
 
 
-def _section_length(header: bytes, where: str) -> int:
-    length: int = _HEADER.unpack(header)[1]
+def _parse_section_length(header: bytes, section_label: str) -> int:
+    length: int = _SECTION_HEADER.unpack(header)[1]
     if length > bounds.STATE_SECTION_BYTES_MAX:
-        raise SnapshotError(f"snapshot: {where} is corrupt: its length of {length} bytes exceeds the limit")
+        raise SnapshotError(f"snapshot: {section_label} is corrupt: its length of {length} bytes exceeds the limit")
     return length

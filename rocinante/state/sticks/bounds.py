@@ -14,16 +14,16 @@ SLOT_BYTES_MAX: Final = 512
 """Maximum slot width of a row. Longer data goes to overflow storage."""
 TABLE_IDLE_MS: Final = 600_000
 """An empty table is removed after this long without a write."""
-CLEARED_MS: Final = 7 * 86_400_000
+TOMBSTONE_RETENTION_MS: Final = 7 * 86_400_000
 """How long the tombstone of a cleared entry is kept in a table whose entries never expire."""
-CLEARED_BEYOND_MS: Final = 60_000
+TOMBSTONE_GRACE_MS: Final = 60_000
 """How long the tombstone of a cleared entry is kept beyond the entry's expiry."""
 CLEAR_AHEAD_MS: Final = 300_000
 """How far in the future a clear is timestamped. A write that had not seen the clear may arrive up to this much
 later."""
 PAGE_ENTRIES: Final = 4_096
 """Number of entries that a reader scans before it briefly releases the state machine lock (about 1 ms)."""
-DUE_ROWS: Final = 524_288
+EXPIRY_SCAN_ROWS: Final = 524_288
 """Number of rows that an expiry scan checks before it briefly releases the state machine lock. It reads only
 deadlines."""
 SCAN_ENTRIES_MAX: Final = 200_000

@@ -22,11 +22,11 @@ from rocinante.sticks import StickError, StickTable, read_table, table_bytes
 from rocinante.sticks import bounds as stick_bounds
 from rocinante.sticks.batch import Buffer
 from rocinante.tables import bounds as table_bounds
-from rocinante.tables.flow_commands import read_text, write_text
+from rocinante.tables.flow_commands import decode_text, encode_text
 
-_NOW: Final = struct.Struct(">Q")
-_ROWS: Final = struct.Struct(">QII")
-_HAS_SEEN: Final = 1 << 63
+_U64: Final = struct.Struct(">Q")
+_EXPIRE_HEADER: Final = struct.Struct(">QII")
+_HAS_SEEN_FLAG: Final = 1 << 63
 """Flag in the time field of a put that indicates that `seen` follows."""
 
 
@@ -61,7 +61,7 @@ class StickExpire(NamedTuple):
     stop: int
 
 
-def table_of(definition: Buffer) -> StickTable:
+def decode_definition(definition: Buffer) -> StickTable:
     """Decodes a stick table definition. Raises InvalidArgument if it is invalid or not in the canonical encoding
     produced by `table_bytes`."""
     try:
@@ -92,79 +92,89 @@ def check_name(name: str, field: str) -> bytes:
 
 def encode_put(now_ms: int, definition: bytes, source: str, writer: str, batch: Buffer, seen: int = 0) -> bytes:
     """Encodes the body of a stick table put command. `StickPut` describes `seen`."""
-    names = (write_text(definition), write_text(check_name(source, "source")), write_text(check_name(writer, "writer")))
-    head = _NOW.pack(now_ms | _HAS_SEEN) + _NOW.pack(seen) if seen else _NOW.pack(now_ms)
+    names = (
+        encode_text(definition),
+        encode_text(check_name(source, "source")),
+        encode_text(check_name(writer, "writer")),
+    )
+    head = _U64.pack(now_ms | _HAS_SEEN_FLAG) + _U64.pack(seen) if seen else _U64.pack(now_ms)
     return b"".join((head, *names, batch))
 
 
-def read_put(body: memoryview, *, may_have_seen: bool = True) -> StickPut:
-    (first,) = _unpack(_NOW, body, 0)
-    has_seen, at = may_have_seen and first >= _HAS_SEEN, _NOW.size
-    now_ms, seen = _check_now(first - _HAS_SEEN if has_seen else first), 0
+def decode_put(body: memoryview, *, allow_seen: bool = True) -> StickPut:
+    (time_field,) = _unpack(_U64, body, 0)
+    has_seen, offset = allow_seen and time_field >= _HAS_SEEN_FLAG, _U64.size
+    now_ms, seen = _check_now(time_field - _HAS_SEEN_FLAG if has_seen else time_field), 0
     if has_seen:
-        (seen,) = _unpack(_NOW, body, at)
-        at += _NOW.size
-    definition, at = read_text(body, at)
-    source, at = read_name(body, at, "source")
-    writer, at = read_name(body, at, "writer")
-    return StickPut(now_ms, definition, source, writer, body[at:], seen)
+        (seen,) = _unpack(_U64, body, offset)
+        offset += _U64.size
+    definition, offset = decode_text(body, offset)
+    source, offset = read_name(body, offset, "source")
+    writer, offset = read_name(body, offset, "writer")
+    return StickPut(now_ms, definition, source, writer, body[offset:], seen)
 
 
-def encode_clear(asked: StickClear) -> bytes:
-    if len(asked.keys) > bounds.CLEAR_KEYS_MAX:
-        raise InvalidArgument("key", f"has {len(asked.keys)} keys; at most {bounds.CLEAR_KEYS_MAX} can be cleared in one request")
-    source = check_name(asked.source or "", "source")
-    parts = [_NOW.pack(asked.now_ms), write_text(check_name(asked.name, "table")), bytes((asked.source is not None,))]
-    parts += (write_text(source), bytes((len(asked.keys),)))
-    parts += [bytes((kind,)) + write_text(key) for kind, key in asked.keys]
-    parts += [_NOW.pack(stamp) for stamp in asked.stamps]
+def encode_clear(command: StickClear) -> bytes:
+    if len(command.keys) > bounds.CLEAR_KEYS_MAX:
+        raise InvalidArgument(
+            "key", f"has {len(command.keys)} keys; at most {bounds.CLEAR_KEYS_MAX} can be cleared in one request"
+        )
+    source = check_name(command.source or "", "source")
+    parts = [
+        _U64.pack(command.now_ms),
+        encode_text(check_name(command.name, "table")),
+        bytes((command.source is not None,)),
+    ]
+    parts += (encode_text(source), bytes((len(command.keys),)))
+    parts += [bytes((kind,)) + encode_text(key) for kind, key in command.keys]
+    parts += [_U64.pack(stamp) for stamp in command.stamps]
     return b"".join(parts)
 
 
-def read_clear(body: memoryview, *, as_seen: bool = True) -> StickClear:
+def decode_clear(body: memoryview, *, allow_stamps: bool = True) -> StickClear:
     """Decodes the body of a stick table clear command. `allow_stamps` specifies whether it may contain timestamps."""
-    now_ms = _check_now(_unpack(_NOW, body, 0)[0])
-    name, at = read_name(body, _NOW.size, "table")
-    is_one = _byte(body, at)
-    source, at = read_name(body, at + 1, "source")
-    keys, at = _read_keys(bytes(body), at + 1, _byte(body, at))
+    now_ms = _check_now(_unpack(_U64, body, 0)[0])
+    name, offset = read_name(body, _U64.size, "table")
+    is_single_source = _read_byte(body, offset)
+    source, offset = read_name(body, offset + 1, "source")
+    keys, offset = _read_keys(bytes(body), offset + 1, _read_byte(body, offset))
     stamps: tuple[int, ...] = ()
-    if as_seen and len(body) == at + _NOW.size * len(keys):
-        stamps, at = struct.unpack_from(f">{len(keys)}Q", body, at), len(body)
-    if at != len(body):
-        raise InvalidArgument("body", f"has {len(body)} bytes, {at} are expected")
-    return StickClear(now_ms, name, source if is_one else None, keys, stamps)
+    if allow_stamps and len(body) == offset + _U64.size * len(keys):
+        stamps, offset = struct.unpack_from(f">{len(keys)}Q", body, offset), len(body)
+    if offset != len(body):
+        raise InvalidArgument("body", f"has {len(body)} bytes, {offset} are expected")
+    return StickClear(now_ms, name, source if is_single_source else None, keys, stamps)
 
 
-def _read_keys(body: bytes, at: int, count: int) -> tuple[list[tuple[int, bytes]], int]:
+def _read_keys(body: bytes, offset: int, count: int) -> tuple[list[tuple[int, bytes]], int]:
     """Decodes `count` typed keys and returns them with the next offset. Takes bytes rather than a memoryview for speed,
     because a drained server may have many keys."""
     keys: list[tuple[int, bytes]] = []
     for _ in range(count):
-        key, end = read_text(body, at + 1)
-        keys.append((body[at], key))
-        at = end
-    return keys, at
+        key, end = decode_text(body, offset + 1)
+        keys.append((body[offset], key))
+        offset = end
+    return keys, offset
 
 
-def encode_expire(asked: StickExpire) -> bytes:
-    rows = _ROWS.pack(asked.now_ms, asked.first, asked.stop)
-    return rows + write_text(asked.definition) + write_text(asked.source.encode())
+def encode_expire(command: StickExpire) -> bytes:
+    rows = _EXPIRE_HEADER.pack(command.now_ms, command.first, command.stop)
+    return rows + encode_text(command.definition) + encode_text(command.source.encode())
 
 
-def read_expire(body: memoryview) -> StickExpire:
-    now_ms, first, stop = _unpack(_ROWS, body, 0)
-    definition, at = read_text(body, _ROWS.size)
-    source, at = read_name(body, at, "source")
-    if at != len(body) or not 0 <= stop - first <= table_bounds.FLOW_EXPIRE_ROWS_MAX:
+def decode_expire(body: memoryview) -> StickExpire:
+    now_ms, first, stop = _unpack(_EXPIRE_HEADER, body, 0)
+    definition, offset = decode_text(body, _EXPIRE_HEADER.size)
+    source, offset = read_name(body, offset, "source")
+    if offset != len(body) or not 0 <= stop - first <= table_bounds.FLOW_EXPIRE_ROWS_MAX:
         raise InvalidArgument("rows", f"{first} to {stop} cannot be")
     return StickExpire(now_ms, definition, source, first, stop)
 
 
-def _unpack(layout: struct.Struct, body: memoryview, at: int) -> tuple[int, ...]:
-    if len(body) < at + layout.size:
+def _unpack(layout: struct.Struct, body: memoryview, offset: int) -> tuple[int, ...]:
+    if len(body) < offset + layout.size:
         raise InvalidArgument("body", "is cut off")
-    return layout.unpack_from(body, at)
+    return layout.unpack_from(body, offset)
 
 
 def _check_now(now_ms: int) -> int:
@@ -173,24 +183,25 @@ def _check_now(now_ms: int) -> int:
     return now_ms
 
 
-def _byte(body: memoryview, at: int) -> int:
-    if at >= len(body):
+def _read_byte(body: memoryview, offset: int) -> int:
+    if offset >= len(body):
         raise InvalidArgument("body", "is cut off")
-    return body[at]
+    return body[offset]
 
 
-def read_name(body: memoryview, at: int, field: str) -> tuple[str, int]:
-    data, at = read_text(body, at)
+def read_name(body: memoryview, offset: int, field: str) -> tuple[str, int]:
+    data, offset = decode_text(body, offset)
     if len(data) > stick_bounds.SOURCE_BYTES_MAX:
         raise InvalidArgument(field, f"has {len(data)} bytes; at most {stick_bounds.SOURCE_BYTES_MAX}")
     try:
-        return data.decode(), at
+        return data.decode(), offset
     except UnicodeDecodeError:
         raise InvalidArgument(field, "is not UTF-8") from None
 
 
-class StickChange(NamedTuple):
+class StickTableChange(NamedTuple):
     """A write to or clear of one stick table, as sent to watchers and other datacenters."""
+
     table: StickTable
     definition: bytes
     """The encoded form of `table` (`table_bytes`)."""
@@ -204,27 +215,31 @@ class StickChange(NamedTuple):
     """The writer's self-reported name."""
     via: str = ""
     """The datacenter that the change was received from, or "" for a local change."""
-    by_anybody: bool = False
+    from_full_sync: bool = False
     """Whether the change arrived in a full sync, in which case it may have originated in any datacenter."""
     incarnation: int = 0
     """The incarnation of the cluster that the change was received from, or 0 for a local change."""
-    gone: Sequence[bytes] | None = None
+    removed_batches: Sequence[bytes] | None = None
     """Batches of the removed entries, if a table clear kept newer ones. Other datacenters receive the timestamp
     instead, because their entries may differ."""
 
     @property
     def size_bytes(self) -> int:
-        return len(self.batch) + len(self.definition) + sum(map(len, self.gone or ()))
+        return len(self.batch) + len(self.definition) + sum(map(len, self.removed_batches or ()))
 
     @property
-    def told_as(self) -> str:
+    def export_origin(self) -> str:
         """Returns the datacenter in whose change stream this change is exported, or "" for the local stream, which all
         datacenters subscribe to.
 
         Changes from a full sync go in the local stream. They may have originated in any datacenter, including one whose
         stream the subscriber does not request from this cluster."""
-        return "" if self.by_anybody else self.via
+        return "" if self.from_full_sync else self.via
 
-    def watched(self) -> Sequence[StickChange]:
+    def to_watch_changes(self) -> Sequence[StickTableChange]:
         """Returns the change in the form sent to watchers, which do not compare timestamps."""
-        return (self,) if self.gone is None else [self._replace(batch=batch, gone=None) for batch in self.gone]
+        return (
+            (self,)
+            if self.removed_batches is None
+            else [self._replace(batch=batch, removed_batches=None) for batch in self.removed_batches]
+        )

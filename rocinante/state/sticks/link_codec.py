@@ -19,90 +19,92 @@ import numpy as np
 
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError
 from rocinante.state.sticks import bounds
-from rocinante.state.sticks.commands import StickChange, read_name, table_of
-from rocinante.state.sticks.rows import padded_keys
-from rocinante.state.sticks.tables import StickStore, StickTables, joined, read_stamped
-from rocinante.sticks.batch import batch_count
-from rocinante.tables.flow_commands import read_text, write_text
+from rocinante.state.sticks.commands import StickTableChange, decode_definition, read_name
+from rocinante.state.sticks.rows import pad_keys
+from rocinante.state.sticks.tables import StickStore, StickTables, concat_entries, decode_stamped_entries
+from rocinante.sticks.batch import get_batch_entry_count
+from rocinante.tables.flow_commands import decode_text, encode_text
 from rocinante.tables.mmap_array import I64, U64, changed_since
-from rocinante.tables.rows import Raw, last_of
+from rocinante.tables.rows import RawArray, find_last_occurrences
 
 _STAMP: Final = struct.Struct(">Q")
 _FIRST_STAMP: Final = slice(5, 13)
 """Location of the first timestamp in a batch that has timestamps."""
 _LATE_MS: Final = 1_000
 """A change younger than this is sent exactly as it was written."""
-PIECE_ROWS: Final = 8_192
+SYNC_CHUNK_ROWS: Final = 8_192
 """Number of table rows sent in one chunk. The receiver takes about 20 ms to determine that it already has all of
 them."""
 
 
-def encode_change(change: StickChange) -> bytes:
-    names = [write_text(name) for name in (change.definition, change.source.encode(), change.writer.encode())]
+def encode_change(change: StickTableChange) -> bytes:
+    names = [encode_text(name) for name in (change.definition, change.source.encode(), change.writer.encode())]
     return b"".join((_STAMP.pack(change.stamp), *names, change.batch))
 
 
-def read_change(content: memoryview, origin: str) -> StickChange:
+def decode_change(content: memoryview, origin: str) -> StickTableChange:
     """Decodes a stick table change without decoding its batch. Raises InvalidArgument if it is malformed."""
     if len(content) < _STAMP.size:
         raise InvalidArgument("stamp", "is cut off")
-    definition, at = read_text(content, _STAMP.size)
-    source, at = read_name(content, at, "source")
-    writer, at = read_name(content, at, "writer")
+    definition, offset = decode_text(content, _STAMP.size)
+    source, offset = read_name(content, offset, "source")
+    writer, offset = read_name(content, offset, "writer")
     (stamp,) = _STAMP.unpack_from(content)
     if stamp > bounds.STAMP_MAX:
         raise InvalidArgument("stamp", f"{stamp} is of no time")
-    return StickChange(table_of(definition), definition, source, content[at:], stamp, writer, origin)
+    return StickTableChange(decode_definition(definition), definition, source, content[offset:], stamp, writer, origin)
 
 
-def check_room(tables: StickTables, changes: Iterable[StickChange]) -> None:
+def check_capacity(tables: StickTables, changes: Iterable[StickTableChange]) -> None:
     """Raises ResourceExhausted if applying `changes` could exceed the entry limit."""
-    more = sum(batch_count(change.batch) for change in changes if len(change.batch) >= 5)
-    if tables.count() + more > bounds.ENTRIES_MAX:
+    new_entries = sum(get_batch_entry_count(change.batch) for change in changes if len(change.batch) >= 5)
+    if tables.count() + new_entries > bounds.ENTRIES_MAX:
         raise ResourceExhausted(f"sticks: the stick tables hold at most {bounds.ENTRIES_MAX} entries")
 
 
-def take(tables: StickTables, changes: Iterable[StickChange], now_ms: int) -> tuple[int, list[StickChange]]:
+def merge_changes(
+    tables: StickTables, changes: Iterable[StickTableChange], now_ms: int
+) -> tuple[int, list[StickTableChange]]:
     """Merges stick table changes from another datacenter. Returns the number of rejected changes and the changes that
     took effect."""
-    refused, taken = 0, []
+    rejected, applied = 0, []
     for change in changes:
         try:
-            told = tables.merge(change, now_ms)
+            merged = tables.merge(change, now_ms)
         except RocinanteError:
-            refused += 1
+            rejected += 1
             continue
-        if told is not None:
-            taken.append(told)
-    return refused, taken
+        if merged is not None:
+            applied.append(merged)
+    return rejected, applied
 
 
-def table_piece(
-    tables: StickTables, place: tuple[bytes, str, int] | None, now_ms: int, since: int = 0, index: int = 0
-) -> tuple[list[StickChange], tuple[bytes, str, int] | None]:
+def read_sync_chunk(
+    tables: StickTables, position: tuple[bytes, str, int] | None, now_ms: int, since: int = 0, index: int = 0
+) -> tuple[list[StickTableChange], tuple[bytes, str, int] | None]:
     """Returns the next chunk of a full sync, including cleared entries, and the position to continue from (None at the
     end).
 
     With `since`, includes only entries changed after that log index. `index` is the last applied log index."""
-    after, row = ((b"", ""), 0) if place is None else (place[:2], place[2])
-    for store in tables.named(""):
-        name = (store.definition, store.source)
-        if name < after:
+    resume_at, row = ((b"", ""), 0) if position is None else (position[:2], position[2])
+    for store in tables.find_by_name(""):
+        table_id = (store.definition, store.source)
+        if table_id < resume_at:
             continue
-        first = row if name == after else 0
-        made: list[StickChange] = []
-        if not first and store.cleared:
-            made.append(store.change(stamp=store.cleared))
-        made += _rows(store, first, now_ms, since, index)
-        stop = first + PIECE_ROWS
+        first = row if table_id == resume_at else 0
+        changes: list[StickTableChange] = []
+        if not first and store.clear_stamp:
+            changes.append(store.make_change(stamp=store.clear_stamp))
+        changes += _export_rows(store, first, now_ms, since, index)
+        stop = first + SYNC_CHUNK_ROWS
         if stop < store.rows.used:
-            return made, (*name, stop)
-        if made:
-            return made, (store.definition, store.source + "\0", 0)
+            return changes, (*table_id, stop)
+        if changes:
+            return changes, (store.definition, store.source + "\0", 0)
     return [], None
 
 
-def is_late(change: StickChange, now_ms: int) -> bool:
+def is_late(change: StickTableChange, now_ms: int) -> bool:
     """Returns whether a change is old enough that its entries may have noticeably less time to live than it states.
 
     After a recent clear, the timestamp does not reflect the time of the write (`rows.py`), so such a change also counts
@@ -111,66 +113,70 @@ def is_late(change: StickChange, now_ms: int) -> bool:
     return bool(change.batch) and abs(now_ms - stamp // 1000) > _LATE_MS
 
 
-class Written(NamedTuple):
+class LastWrites(NamedTuple):
     """The distinct keys written by the late changes of one table, with the last write of each."""
 
-    keys: Raw
+    keys: RawArray
     """The keys, padded as in the table's rows."""
     stamps: U64
-    numbers: I64
+    change_indexes: I64
     """For each key, the index of the change that last wrote it."""
 
-    def piece(self, first: int) -> Written:
+    def get_chunk(self, first: int) -> LastWrites:
         """Returns up to `SYNC_CHUNK_ROWS` keys, starting at index `first`."""
-        some = slice(first, first + PIECE_ROWS)
-        return Written(self.keys[some], self.stamps[some], self.numbers[some])
+        chunk = slice(first, first + SYNC_CHUNK_ROWS)
+        return LastWrites(self.keys[chunk], self.stamps[chunk], self.change_indexes[chunk])
 
 
-def last_written(changes: Sequence[StickChange]) -> Written:
+def find_last_writes(changes: Sequence[StickTableChange]) -> LastWrites:
     """Returns the distinct keys in `changes` with the last write of each. All changes must belong to the same table."""
-    parts = [read_stamped(change) for change in changes]
-    entries = joined(parts)
+    parts = [decode_stamped_entries(change) for change in changes]
+    entries = concat_entries(parts)
     assert entries.stamps is not None
-    keys = padded_keys(changes[0].table, entries)
-    last = last_of(keys)
-    numbers = np.repeat(np.arange(len(parts)), [part.size for part in parts])
-    return Written(keys[last], entries.stamps[last], numbers[last])
+    keys = pad_keys(changes[0].table, entries)
+    last = find_last_occurrences(keys)
+    change_indexes = np.repeat(np.arange(len(parts)), [part.size for part in parts])
+    return LastWrites(keys[last], entries.stamps[last], change_indexes[last])
 
 
-class Late(NamedTuple):
+class RefreshedEntries(NamedTuple):
     """The current entries for the keys of late changes."""
 
-    same: list[StickChange]
+    unchanged: list[StickTableChange]
     """Entries that are unchanged since a late change wrote them. They carry the name of that change's writer."""
-    since: list[StickChange]
+    rewritten: list[StickTableChange]
     """Entries that have been rewritten since. They are sent after the unchanged ones, which carry the writer names."""
 
 
-def as_now(tables: StickTables, changes: Sequence[StickChange], written: Written, now_ms: int) -> Late:
+def refresh_entries(
+    tables: StickTables, changes: Sequence[StickTableChange], last_writes: LastWrites, now_ms: int
+) -> RefreshedEntries:
     """Returns the current entries for the keys of late changes.
 
     Omits entries that have since expired, because the receiver may no longer know that they were cleared or
     rewritten."""
     store = tables.stores.get((changes[0].definition, changes[0].source))
     if store is None:
-        return Late([], [])
-    found = store.rows.find(written.keys)
-    there = np.flatnonzero(found >= 0)
-    there = there[np.isin(found[there], store.rows.told(found[there], now_ms))]
-    is_same = store.rows.updated_ms(found[there]).astype(np.uint64) == written.stamps[there]
+        return RefreshedEntries([], [])
+    rows = store.rows.find(last_writes.keys)
+    present = np.flatnonzero(rows >= 0)
+    present = present[np.isin(rows[present], store.rows.filter_exportable(rows[present], now_ms))]
+    is_same = store.rows.get_updated_ms(rows[present]).astype(np.uint64) == last_writes.stamps[present]
     by_writer: dict[str, list[int]] = {}
-    for row, number in zip(found[there[is_same]].tolist(), written.numbers[there[is_same]].tolist(), strict=True):
-        by_writer.setdefault(changes[number].writer, []).append(row)
-    same = [
-        each._replace(writer=writer)
-        for writer, rows in by_writer.items()
-        for each in store.entries(np.array(rows, np.int64), now_ms)
+    for row, change_index in zip(
+        rows[present[is_same]].tolist(), last_writes.change_indexes[present[is_same]].tolist(), strict=True
+    ):
+        by_writer.setdefault(changes[change_index].writer, []).append(row)
+    unchanged = [
+        change._replace(writer=writer)
+        for writer, writer_rows in by_writer.items()
+        for change in store.export_entries(np.array(writer_rows, np.int64), now_ms)
     ]
-    return Late(same, store.entries(found[there[~is_same]], now_ms))
+    return RefreshedEntries(unchanged, store.export_entries(rows[present[~is_same]], now_ms))
 
 
-def _rows(store: StickStore, first: int, now_ms: int, since: int, index: int) -> list[StickChange]:
-    there = store.rows.kept(first, first + PIECE_ROWS, now_ms)
+def _export_rows(store: StickStore, first: int, now_ms: int, since: int, index: int) -> list[StickTableChange]:
+    rows = store.rows.exportable_in_range(first, first + SYNC_CHUNK_ROWS, now_ms)
     if since:
-        there = there[changed_since(store.rows.changed[there], since, index)]
-    return store.entries(there, now_ms)
+        rows = rows[changed_since(store.rows.change_indexes[rows], since, index)]
+    return store.export_entries(rows, now_ms)

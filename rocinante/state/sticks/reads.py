@@ -15,22 +15,28 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.errors import InvalidArgument
-from rocinante.state.state import State
+from rocinante.state.state import ReplicatedState
 from rocinante.state.sticks import bounds
-from rocinante.state.sticks.commands import StickChange
-from rocinante.state.sticks.rows import HEAD_BYTES, StickRows, ahead_from, clears_of, remembered_ms
-from rocinante.state.sticks.tables import StickDue, StickStore
+from rocinante.state.sticks.commands import StickTableChange
+from rocinante.state.sticks.rows import (
+    SLOT_HEADER_BYTES,
+    StickRows,
+    future_stamp_threshold,
+    round_to_clear_stamps,
+    tombstone_retention_ms,
+)
+from rocinante.state.sticks.tables import StickExpiryRange, StickStore
 from rocinante.sticks import StickError, StickTable
-from rocinante.sticks.batch import write_columns
-from rocinante.sticks.values import Selection, read_server
-from rocinante.sticks.varint import BYTES_MAX, ONE_BYTE, varint
+from rocinante.sticks.batch import encode_stick_columns
+from rocinante.sticks.values import StickEntryFilter, parse_server
+from rocinante.sticks.varint import SINGLE_BYTE_LIMIT, VARINT_BYTES_MAX, varint
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.rows import OUTSIDE, OVER
+from rocinante.tables.rows import OVERFLOW, SUPERSEDED
 
 _CURSOR: Final = struct.Struct(">IH")
 
 
-class StickView(NamedTuple):
+class StickTableSummary(NamedTuple):
     """Definition and statistics of one source's stick table."""
 
     table: StickTable
@@ -43,11 +49,11 @@ class StickView(NamedTuple):
     """Cluster time of the last write."""
 
 
-class StickPage(NamedTuple):
+class StickEntryPage(NamedTuple):
     """One page of a stick entry listing. An empty `cursor` marks the end. A page may be short or even empty and still
     have a cursor, in which case the caller must continue from it."""
 
-    pieces: list[StickChange]
+    changes: list[StickTableChange]
     """Batches of timestamped entries, each from one table of one source."""
     cursor: bytes
 
@@ -56,74 +62,74 @@ class StickReads:
     """Mixin that provides the stick table read methods of `StateMachine`."""
 
     lock: AbstractContextManager[object]
-    _state: State
+    _state: ReplicatedState
 
-    def sticks_count(self) -> int:
+    def count_stick_entries(self) -> int:
         """Returns the number of entries in all stick tables. Does not acquire the lock."""
         return self._state.sticks.count()
 
-    def sticks_known(self) -> bool:
+    def has_stick_tables(self) -> bool:
         """Returns whether any stick table exists. Does not acquire the lock."""
         return bool(self._state.sticks.stores)
 
-    def sticks_tables(self, name: str = "") -> list[StickView]:
+    def list_stick_tables(self, name: str = "") -> list[StickTableSummary]:
         """Returns a summary of each stick table named `name`, or of all tables if `name` is empty."""
         with self.lock:
             return [
-                StickView(
+                StickTableSummary(
                     store.table,
                     store.definition,
                     store.source,
-                    store.live,
+                    store.live_count,
                     store.rows.live_bytes,
                     store.written_ms,
                 )
-                for store in self._state.sticks.named(name)
+                for store in self._state.sticks.find_by_name(name)
             ]
 
-    def sticks_keys(self, name: str, key: str) -> list[tuple[int, bytes]]:
+    def parse_stick_key(self, name: str, key: str) -> list[tuple[int, bytes]]:
         """Parses a key from text for each key type used by the tables named `name`, and returns (key type, key) pairs.
         Raises InvalidArgument if the text is not a valid key for any of them."""
-        found: dict[tuple[int, bytes], None] = {}
-        refusal: StickError | None = None
+        parsed: dict[tuple[int, bytes], None] = {}
+        last_error: StickError | None = None
         with self.lock:
-            tables = dict.fromkeys(store.table for store in self._state.sticks.named(name))
+            tables = dict.fromkeys(store.table for store in self._state.sticks.find_by_name(name))
         for table in tables:
             try:
-                found.update(dict.fromkeys([(int(table.key_type), each) for each in table.keys(key)]))
+                parsed.update(dict.fromkeys([(int(table.key_type), encoded) for encoded in table.keys(key)]))
             except StickError as error:
-                refusal = error
-        if refusal is not None and not found:
-            raise InvalidArgument(refusal.field, refusal.problem)
-        return list(found)
+                last_error = error
+        if last_error is not None and not parsed:
+            raise InvalidArgument(last_error.field, last_error.problem)
+        return list(parsed)
 
-    def sticks_get(self, name: str, keys: Iterable[tuple[int, bytes]], now_ms: int) -> list[StickChange]:
+    def get_stick_entries(self, name: str, keys: Iterable[tuple[int, bytes]], now_ms: int) -> list[StickTableChange]:
         """Returns the entries for `keys` (from `parse_stick_key`) in the tables named `name`, across all sources."""
-        wanted = list(keys)
-        pieces: list[StickChange] = []
+        typed_keys = list(keys)
+        changes: list[StickTableChange] = []
         with self.lock:
-            for store in self._state.sticks.named(name):
+            for store in self._state.sticks.find_by_name(name):
                 rows, table = store.rows, store.table
-                asked = [key for kind, key in wanted if kind == table.key_type and table.has(key)]
-                joined = b"".join([key.ljust(rows.key_bytes, b"\0") for key in dict.fromkeys(asked)])
-                if not joined:
+                matching = [key for kind, key in typed_keys if kind == table.key_type and table.has(key)]
+                padded = b"".join([key.ljust(rows.key_bytes, b"\0") for key in dict.fromkeys(matching)])
+                if not padded:
                     continue
-                found = rows.find(np.frombuffer(joined, rows.keys.dtype))
-                found = found[found >= 0]
-                pieces += store.entries(found[rows.deadlines(found) > np.uint64(now_ms)], now_ms)
-        return pieces
+                row_ids = rows.find(np.frombuffer(padded, rows.keys.dtype))
+                row_ids = row_ids[row_ids >= 0]
+                changes += store.export_entries(row_ids[rows.get_deadlines(row_ids) > np.uint64(now_ms)], now_ms)
+        return changes
 
-    def sticks_cleared(self, name: str, now_ms: int) -> list[StickChange]:
+    def list_stick_table_clears(self, name: str, now_ms: int) -> list[StickTableChange]:
         """Returns a change without a batch for each fully cleared table named `name` (empty for all tables). A clear is
         listed for as long as an older entry may still exist elsewhere."""
         with self.lock:
             return [
-                store.change(stamp=store.cleared)
-                for store in self._state.sticks.named(name)
-                if store.cleared // 1000 + remembered_ms(store.table) > now_ms
+                store.make_change(stamp=store.clear_stamp)
+                for store in self._state.sticks.find_by_name(name)
+                if store.clear_stamp // 1000 + tombstone_retention_ms(store.table) > now_ms
             ]
 
-    def sticks_list(
+    def list_stick_entries(
         self,
         name: str,
         source: str | None,
@@ -133,135 +139,137 @@ class StickReads:
         server: str | None = None,
         *,
         cleared: bool = False,
-    ) -> StickPage:
+    ) -> StickEntryPage:
         """Returns a page of about `limit` entries from the tables named `name` (empty for all tables) of `source` (None
         for all sources).
 
         `server` selects the entries that stick to that server. With `cleared`, the page also includes cleared entries,
         even if they have since been rewritten, in which case the new entry follows the clear. Raises InvalidArgument
         for an invalid cursor."""
-        pieces: list[StickChange] = []
-        found = looked_at = 0
-        while found < limit and looked_at < bounds.SCAN_ENTRIES_MAX:
+        changes: list[StickTableChange] = []
+        entry_count = scanned = 0
+        while entry_count < limit and scanned < bounds.SCAN_ENTRIES_MAX:
             with self.lock:
-                place = _resume(self._state.sticks.named(name, source), cursor)
-                if place is None:
-                    return StickPage(pieces, b"")
-                store, rows, first = place
+                position = _resolve_cursor(self._state.sticks.find_by_name(name, source), cursor)
+                if position is None:
+                    return StickEntryPage(changes, b"")
+                store, rows, first = position
                 stop = min(first + bounds.PAGE_ENTRIES, rows.used)
                 if cleared:
-                    there = rows.kept(first, stop, now_ms)
+                    row_ids = rows.exportable_in_range(first, stop, now_ms)
                 else:
-                    there = rows.held(first, stop)
-                    there = there[rows.deadlines(there) > np.uint64(now_ms)]
+                    row_ids = rows.find_live(first, stop)
+                    row_ids = row_ids[rows.get_deadlines(row_ids) > np.uint64(now_ms)]
                 if server is not None:
-                    there = rows_of_server(rows, there, server)
-                there = there[: limit - found]
-                if found + len(there) >= limit:
-                    stop = int(there[-1]) + 1
+                    row_ids = filter_rows_by_server(rows, row_ids, server)
+                row_ids = row_ids[: limit - entry_count]
+                if entry_count + len(row_ids) >= limit:
+                    stop = int(row_ids[-1]) + 1
                 if cleared:
-                    pieces += _clears(store, rows, there, now_ms)
-                pieces += store.entries(there, now_ms)
+                    changes += _build_clear_changes(store, rows, row_ids, now_ms)
+                changes += store.export_entries(row_ids, now_ms)
             cursor = _CURSOR.pack(stop, len(store.definition)) + store.definition + store.source.encode()
-            found += len(there)
-            looked_at += stop - first
-        return StickPage(pieces, cursor)
+            entry_count += len(row_ids)
+            scanned += stop - first
+        return StickEntryPage(changes, cursor)
 
-    def sticks_due(self, now_ms: int, rows_max: int) -> Sequence[StickDue]:
+    def find_expired_sticks(self, now_ms: int, rows_max: int) -> Sequence[StickExpiryRange]:
         """Returns the pending work for `STICK_EXPIRE` commands, in ranges of `rows_max` rows."""
-        found: list[StickDue] = []
+        expired: list[StickExpiryRange] = []
         for store in list(self._state.sticks.stores.values()):
             first = 0
             while True:
                 with self.lock:
-                    some, first = self._state.sticks.due(store, first, now_ms, rows_max)
-                found += some
+                    batch, first = self._state.sticks.find_expired(store, first, now_ms, rows_max)
+                expired += batch
                 if not first:
                     break
-        return found
+        return expired
 
 
-def _clears(store: StickStore, rows: StickRows, there: I64, now_ms: int) -> list[StickChange]:
+def _build_clear_changes(store: StickStore, rows: StickRows, row_ids: I64, now_ms: int) -> list[StickTableChange]:
     """Returns changes with the clears of those given rows that were recently cleared and then rewritten."""
-    stamps = rows.updated_ms(there).astype(np.uint64)
-    again = there[(stamps > np.uint64(ahead_from(now_ms))) & (rows.states[there] != OVER)]
-    if not again.size:
+    stamps = rows.get_updated_ms(row_ids).astype(np.uint64)
+    rewritten = row_ids[(stamps > np.uint64(future_stamp_threshold(now_ms))) & (rows.states[row_ids] != SUPERSEDED)]
+    if not rewritten.size:
         return []
-    gone = rows.cleared(again, 0)
-    stamps = rows.updated_ms(again).astype(np.uint64)
-    return [store.change(write_columns(gone._replace(stamps=clears_of(stamps))))]
+    tombstones = rows.to_cleared_columns(rewritten, 0)
+    stamps = rows.get_updated_ms(rewritten).astype(np.uint64)
+    return [store.make_change(encode_stick_columns(tombstones._replace(stamps=round_to_clear_stamps(stamps))))]
 
 
-def _resume(stores: Sequence[StickStore], cursor: bytes) -> tuple[StickStore, StickRows, int] | None:
+def _resolve_cursor(stores: Sequence[StickStore], cursor: bytes) -> tuple[StickStore, StickRows, int] | None:
     """Returns the next table to scan, its rows and the row to start from, or None at the end. Skips a table that has
     been removed since the previous page."""
-    behind, row = (b"", ""), 0
+    resume_at, row = (b"", ""), 0
     if cursor:
         try:
             row, length = _CURSOR.unpack_from(cursor)
             definition = cursor[_CURSOR.size : _CURSOR.size + length]
-            behind = (definition, cursor[_CURSOR.size + length :].decode())
+            resume_at = (definition, cursor[_CURSOR.size + length :].decode())
         except (struct.error, UnicodeDecodeError):
             raise InvalidArgument("cursor", "is not a cursor returned by a previous list request") from None
     for store in stores:
-        name = (store.definition, store.source)
-        first = row if name == behind else 0
-        if name >= behind and first < store.rows.used:
+        table_id = (store.definition, store.source)
+        first = row if table_id == resume_at else 0
+        if table_id >= resume_at and first < store.rows.used:
             return store, store.rows, first
     return None
 
 
-_Slots = NDArray[np.uint8]
-_Bools = NDArray[np.bool_]
-_LAST: Final = 0x80
+_SlotArray = NDArray[np.uint8]
+_BoolArray = NDArray[np.bool_]
+_VARINT_CONTINUATION: Final = 0x80
 """A multi-byte varint ends with the first byte below this value."""
 
 
-def rows_of_server(rows: StickRows, there: I64, text: str) -> I64:
+def filter_rows_by_server(rows: StickRows, row_ids: I64, server_name: str) -> I64:
     """Returns the given rows that stick to the server `server_name`. Every row must hold an entry. Raises StickError if
     the name is invalid."""
-    server, names = read_server(text), [column.type.name for column in rows.table.columns]
-    if not there.size or not {"server_key", "server_id"} & set(names):
-        return there[:0]
-    slots = rows.slots[there].view(np.uint8).reshape(len(there), -1)
-    found = np.zeros(len(there), np.bool_)
-    start = np.full(len(there), HEAD_BYTES)
+    server, names = parse_server(server_name), [column.type.name for column in rows.table.columns]
+    if not row_ids.size or not {"server_key", "server_id"} & set(names):
+        return row_ids[:0]
+    slots = rows.slots[row_ids].view(np.uint8).reshape(len(row_ids), -1)
+    matches = np.zeros(len(row_ids), np.bool_)
+    start = np.full(len(row_ids), SLOT_HEADER_BYTES)
     if "server_key" in names:
-        before = rows.table.columns[: names.index("server_key")]
-        behind = _behind(slots, start, sum(column.numbers for column in before))
+        preceding_columns = rows.table.columns[: names.index("server_key")]
+        name_offsets = _skip_varints(slots, start, sum(column.numbers for column in preceding_columns))
         for name in server.names:
-            found |= _has(slots, behind, varint(len(name)) + name)
-    if server.number is not None and "server_id" in names:  # always the first column
-        found |= _has(slots, start, varint(server.number))
+            matches |= _match_bytes(slots, name_offsets, varint(len(name)) + name)
+    if server.server_id is not None and "server_id" in names:  # always the first column
+        matches |= _match_bytes(slots, start, varint(server.server_id))
     # A slot holds only the start of an oversized entry, and the server ID matters only if the entry has no server name.
     # Both cases need a full comparison.
-    unsure = np.flatnonzero((rows.states[there] == OUTSIDE) | (found & (server.number is not None)))
-    if unsure.size:
-        asked, data = Selection(text), rows.data_of(there[unsure])
-        found[unsure] = [each is not None and asked.means(rows.table, each, 0) for each in data]
-    return there[found]
+    ambiguous = np.flatnonzero((rows.states[row_ids] == OVERFLOW) | (matches & (server.server_id is not None)))
+    if ambiguous.size:
+        selection, data = StickEntryFilter(server_name), rows.get_entry_data(row_ids[ambiguous])
+        matches[ambiguous] = [
+            entry_data is not None and selection.matches(rows.table, entry_data, 0) for entry_data in data
+        ]
+    return row_ids[matches]
 
 
-def _behind(slots: _Slots, at: I64, numbers: int) -> I64:
+def _skip_varints(slots: _SlotArray, offsets: I64, count: int) -> I64:
     """Returns the offset in each slot after skipping `count` varints. Invalid data yields a wrong offset, but never one
     outside the slot."""
-    each, last = np.arange(len(slots)), slots.shape[1] - 1
-    for _ in range(numbers):
-        more = slots[each, at] >= ONE_BYTE
-        at = np.minimum(at + 1, last)
-        for _ in range(BYTES_MAX):
-            if not more.any():
+    slot_indexes, last = np.arange(len(slots)), slots.shape[1] - 1
+    for _ in range(count):
+        has_more = slots[slot_indexes, offsets] >= SINGLE_BYTE_LIMIT
+        offsets = np.minimum(offsets + 1, last)
+        for _ in range(VARINT_BYTES_MAX):
+            if not has_more.any():
                 break
-            goes_on = slots[each, at] >= _LAST
-            at = np.minimum(at + more, last)
-            more &= goes_on
-    return at
+            continues = slots[slot_indexes, offsets] >= _VARINT_CONTINUATION
+            offsets = np.minimum(offsets + has_more, last)
+            has_more &= continues
+    return offsets
 
 
-def _has(slots: _Slots, at: I64, wanted: bytes) -> _Bools:
+def _match_bytes(slots: _SlotArray, offsets: I64, expected: bytes) -> _BoolArray:
     """Returns a mask of the slots that contain `expected` at their offset."""
-    fits: _Bools = at + len(wanted) <= slots.shape[1]
-    for number, byte in enumerate(wanted):
-        some = np.flatnonzero(fits)
-        fits[some] = slots[some, at[some] + number] == byte
-    return fits
+    matches: _BoolArray = offsets + len(expected) <= slots.shape[1]
+    for index, byte in enumerate(expected):
+        candidates = np.flatnonzero(matches)
+        matches[candidates] = slots[candidates, offsets[candidates] + index] == byte
+    return matches

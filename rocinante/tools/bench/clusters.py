@@ -25,7 +25,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from rocinante.agents.control_client import ask
+from rocinante.agents.control_client import send_request
 from rocinante.agents.errors import AgentError
 from rocinante.client import Client
 from rocinante.errors import Unavailable
@@ -37,26 +37,26 @@ from rocinante.tools.bench.bounds import (
     BENCH_STOP_TIMEOUT_S,
     BENCH_TABLE_MAX,
 )
-from rocinante.tools.bench.stats import Rest
-from rocinante.tools.bench.worker_pool import Began, until
-from rocinante.tools.dev.layout import ADDRESS, NodePlace, next_free, write_config
-from rocinante.tools.dev.process import Child
+from rocinante.tools.bench.stats import RestReader
+from rocinante.tools.bench.worker_pool import ProcessOwner, wait_until
+from rocinante.tools.dev.layout import ADDRESS, NodeLayout, next_free_port, write_config
+from rocinante.tools.dev.process import ChildProcess
 
-_PORTS: Final = range(20_000, 32_000)
+_PORT_RANGE: Final = range(20_000, 32_000)
 _FLOW_BYTES_MAX: Final = 16 * 1024 * MIB
-_REDIS: Final = "redis-server"
-_LOOK_S: Final = 0.005
-_given: Final[set[int]] = set()
+_REDIS_PROGRAM: Final = "redis-server"
+_READY_POLL_S: Final = 0.005
+_allocated_ports: Final[set[int]] = set()
 """Ports that `allocate_port` has already returned."""
 
 
-def free_port() -> int:
+def allocate_port() -> int:
     """Returns a free port that no earlier call has returned. The search starts at a random port, so that concurrent
     benchmarks do not collide."""
-    return next_free(random.Random().choice(_PORTS), _given)
+    return next_free_port(random.Random().choice(_PORT_RANGE), _allocated_ports)
 
 
-class OwnCluster(Began):
+class LocalCluster(ProcessOwner):
     """A cluster of child processes on this host, used as a context manager.
 
     Starting it raises `Unavailable`, with the last line of the node's log, if a node fails to start."""
@@ -64,36 +64,36 @@ class OwnCluster(Began):
     def __init__(self, directory: Path, nodes: int = 3, *, datacenter: str = "dc1") -> None:
         self.datacenter = datacenter
         self.nodes = {
-            f"node{n}": NodePlace(n, free_port(), free_port(), directory, datacenter=datacenter)
+            f"node{n}": NodeLayout(n, allocate_port(), allocate_port(), directory, datacenter=datacenter)
             for n in range(1, nodes + 1)
         }
-        self._children = {name: node.child() for name, node in self.nodes.items()}
-        self.know(())
-        self._rest = Rest()
+        self._children = {name: node.create_process() for name, node in self.nodes.items()}
+        self.configure_links(())
+        self._rest = RestReader()
         self.client = Client(self.endpoints, timeout_s=BENCH_STOP_TIMEOUT_S)
 
-    def know(self, others: Iterable[OwnCluster]) -> None:
+    def configure_links(self, others: Iterable[LocalCluster]) -> None:
         """Writes the cluster configuration with links to the `others` datacenters. Must be called before the nodes
         start."""
-        places = list(self.nodes.values())
+        layouts = list(self.nodes.values())
         linked = {other.datacenter: [node.port for node in other.nodes.values()] for other in others}
         flows = {"max": BENCH_TABLE_MAX, "maxBytes": _FLOW_BYTES_MAX}
-        write_config(places[0].directory, places, others=linked, flows=flows)
+        write_config(layouts[0].directory, layouts, others=linked, flows=flows)
 
-    def launch(self) -> None:
+    def spawn_nodes(self) -> None:
         """Starts the node processes without waiting for them to become ready."""
         for child in self._children.values():
             if not child.alive:
                 child.start()
 
-    def begin(self) -> None:
-        self.launch()
+    def start_processes(self) -> None:
+        self.spawn_nodes()
         for name in self.nodes:
             self.wait_ready(name)
 
     def close(self) -> None:
         self.client.close()
-        end(*self._children.values())
+        kill_processes(*self._children.values())
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -103,66 +103,68 @@ class OwnCluster(Began):
         """Kills the named node with SIGKILL."""
         self._children[name].kill()
 
-    def stop(self, name: str) -> float:
+    def stop_node(self, name: str) -> float:
         """Stops the named node gracefully and returns the shutdown time in seconds."""
-        child, began_s = self._children[name], time.monotonic()
+        child, started_s = self._children[name], time.monotonic()
         child.terminate()
         if not child.wait(BENCH_STOP_TIMEOUT_S):
-            raise Unavailable(f"{name} did not exit within {BENCH_STOP_TIMEOUT_S:g} s: {child.last_line()}")
-        return time.monotonic() - began_s
+            raise Unavailable(f"{name} did not exit within {BENCH_STOP_TIMEOUT_S:g} s: {child.last_log_line()}")
+        return time.monotonic() - started_s
 
     def start(self, name: str) -> None:
         self._children[name].start()
 
     def wait_ready(self, name: str) -> None:
         """Waits until the node's `/readyz` succeeds, which means that it has loaded its data and knows a leader."""
-        self._wait(name, lambda: self._rest.get(self.nodes[name].rest_endpoint, "/readyz") is not None, "ready")
+        self._wait_for_node(
+            name, lambda: self._rest.get(self.nodes[name].rest_endpoint, "/readyz") is not None, "ready"
+        )
 
     def wait_applied(self, name: str, index: int) -> None:
-        self._wait(name, lambda: self.applied(name) >= index, f"at log index {index}")
+        self._wait_for_node(name, lambda: self.applied_index(name) >= index, f"at log index {index}")
 
-    def _wait(self, name: str, reached: Callable[[], bool], what: str) -> None:
+    def _wait_for_node(self, name: str, condition: Callable[[], bool], description: str) -> None:
         """Polls until `condition` is true. Raises `Unavailable` immediately if the named node exits."""
 
-        def there() -> bool:
+        def check_condition() -> bool:
             check_alive(self._children[name])
-            return reached()
+            return condition()
 
-        until(there, f"{name} is {what}")
+        wait_until(check_condition, f"{name} is {description}")
 
     def status(self, name: str) -> dict[str, Any]:
         """Returns the node's `/v1/status` response, or an empty dict if the node does not respond."""
-        found: dict[str, Any] = json.loads(self._rest.get(self.nodes[name].rest_endpoint, "/v1/status") or "{}")
-        return found
+        document: dict[str, Any] = json.loads(self._rest.get(self.nodes[name].rest_endpoint, "/v1/status") or "{}")
+        return document
 
-    def applied(self, name: str) -> int:
+    def applied_index(self, name: str) -> int:
         """Returns the node's applied log index, or -1 if the node does not respond."""
         return int(self.status(name).get("applied", -1))
 
     def wait_leader(self) -> str:
         """Waits until a node reports that it is the leader, and returns its name."""
-        found: list[str] = []
+        leaders: list[str] = []
 
-        def there() -> bool:
-            found[:] = [name for name in self.nodes if self.status(name).get("role") == "leader"]
-            return bool(found)
+        def has_leader() -> bool:
+            leaders[:] = [name for name in self.nodes if self.status(name).get("role") == "leader"]
+            return bool(leaders)
 
-        until(there, "a leader is elected")
-        return found[0]
+        wait_until(has_leader, "a leader is elected")
+        return leaders[0]
 
     def wait_linked(self, datacenter: str) -> None:
         """Waits until this cluster's link to `datacenter` is live."""
-        seen: list[LinkView] = []
+        links: list[LinkView] = []
 
-        def live() -> bool:
-            seen[:] = [each for each in self.client.links() if each.datacenter == datacenter]
-            return any(each.state is LinkState.LIVE for each in seen)
+        def is_link_live() -> bool:
+            links[:] = [link for link in self.client.links() if link.datacenter == datacenter]
+            return any(link.state is LinkState.LIVE for link in links)
 
-        what = f"{self.datacenter} has a live link to {datacenter}"
-        until(live, lambda: f"{what}: {seen}", timeout_s=BENCH_FILL_TIMEOUT_S)
+        description = f"{self.datacenter} has a live link to {datacenter}"
+        wait_until(is_link_live, lambda: f"{description}: {links}", timeout_s=BENCH_FILL_TIMEOUT_S)
 
 
-class Program(Began):
+class ServiceProcess(ProcessOwner):
     """A child process that is ready some time after it starts: by default, when its port accepts connections.
 
     `command` holds the arguments for `program`, which defaults to the current Python interpreter."""
@@ -170,84 +172,84 @@ class Program(Began):
     def __init__(
         self, directory: Path, name: str, command: Sequence[str], port: int = 0, program: str = sys.executable
     ) -> None:
-        self.child, self.port = Child(name, command, directory / f"{name}.log", program), port
+        self.child, self.port = ChildProcess(name, command, directory / f"{name}.log", program), port
 
     @property
     def is_ready(self) -> bool:
         with socket.socket() as probe:
             return probe.connect_ex((ADDRESS, self.port)) == 0
 
-    def begin(self) -> None:
+    def start_processes(self) -> None:
         """Starts the process and waits until it is ready. Raises `Unavailable` if it exits or times out."""
         self.child.start()
 
-        def there() -> bool:
+        def check_ready() -> bool:
             check_alive(self.child)
             return self.is_ready
 
-        until(there, lambda: f"{self.child.name} is ready: {self.child.last_line()}", _LOOK_S)
+        wait_until(check_ready, lambda: f"{self.child.name} is ready: {self.child.last_log_line()}", _READY_POLL_S)
 
     def close(self) -> None:
-        end(self.child)
+        kill_processes(self.child)
 
 
-class AgentProcess(Program):
+class AgentProcess(ServiceProcess):
     """A `rocinante agent KIND` process connected to a local cluster. `options` are additional command-line options."""
 
-    def __init__(self, directory: Path, kind: str, name: str, cluster: OwnCluster, *options: str) -> None:
+    def __init__(self, directory: Path, kind: str, name: str, cluster: LocalCluster, *options: str) -> None:
         self._control = directory / f"{name}.control"
         command = ["-m", "rocinante.cli.main", "--cluster", ",".join(cluster.endpoints), "agent", kind, "--quiet"]
         super().__init__(directory, name, [*command, "--control", str(self._control), *options])
 
     @property
     def is_ready(self) -> bool:
-        return self._ask("/ready")[0] == HTTPStatus.OK
+        return self._query_control_socket("/ready")[0] == HTTPStatus.OK
 
-    def figure(self, name: str) -> float:
+    def read_metric(self, name: str) -> float:
         """Returns the named value from the agent's `/status` response, or 0 if the agent is not running."""
-        status, figures = self._ask("/status")
-        return float(figures[name]) if status == HTTPStatus.OK else 0.0
+        status, metrics = self._query_control_socket("/status")
+        return float(metrics[name]) if status == HTTPStatus.OK else 0.0
 
-    def _ask(self, what: str) -> tuple[int, Any]:
+    def _query_control_socket(self, path: str) -> tuple[int, Any]:
         try:
-            return ask(self._control, "GET", what, BENCH_READY_TIMEOUT_S)
+            return send_request(self._control, "GET", path, BENCH_READY_TIMEOUT_S)
         except AgentError:
             return HTTPStatus.SERVICE_UNAVAILABLE, ""
 
 
-class Redis(Program):
+class RedisServer(ServiceProcess):
     """A Redis server process with persistence disabled."""
 
     def __init__(self, directory: Path) -> None:
-        port = free_port()
+        port = allocate_port()
         command = ["--port", str(port), "--bind", ADDRESS, "--save", "", "--dir", str(directory)]
-        super().__init__(directory, "redis", command, port, shutil.which(_REDIS) or _REDIS)
+        super().__init__(directory, "redis", command, port, shutil.which(_REDIS_PROGRAM) or _REDIS_PROGRAM)
 
     @staticmethod
-    def can_be_measured() -> bool:
+    def is_installed() -> bool:
         """Returns whether both redis-server and the Python Redis client are installed."""
-        return shutil.which(_REDIS) is not None and find_spec("redis") is not None
+        return shutil.which(_REDIS_PROGRAM) is not None and find_spec("redis") is not None
 
 
-def own_datacenters(directory: Path, names: Sequence[str], *, nodes: int = 3) -> list[OwnCluster]:
+def create_datacenters(directory: Path, names: Sequence[str], *, nodes: int = 3) -> list[LocalCluster]:
     """Creates one local cluster per datacenter name and links them to each other, without starting them."""
-    made = []
+    clusters = []
     for name in names:
         (directory / name).mkdir()
-        made.append(OwnCluster(directory / name, nodes, datacenter=name))
-    for one in made:
-        one.know(other for other in made if other is not one)
-    return made
+        clusters.append(LocalCluster(directory / name, nodes, datacenter=name))
+    for cluster in clusters:
+        cluster.configure_links(other for other in clusters if other is not cluster)
+    return clusters
 
 
-def end(*children: Child) -> None:
+def kill_processes(*children: ChildProcess) -> None:
     """Kills those of the child processes that are still running."""
     for child in children:
         if child.alive:
             child.kill()
 
 
-def check_alive(child: Child) -> None:
+def check_alive(child: ChildProcess) -> None:
     """Raises `Unavailable`, with the last line of its log, if the child process has exited."""
     if child.poll() or not child.alive:
-        raise Unavailable(f"{child.name} exited ({child.describe_end()}): {child.last_line()}")
+        raise Unavailable(f"{child.name} exited ({child.describe_exit()}): {child.last_log_line()}")

@@ -28,26 +28,32 @@ from numpy.typing import NDArray
 from rocinante.client import Client, EventKind, FlowChange, PutFlowsResult
 from rocinante.errors import OutOfRange, RocinanteError
 from rocinante.tools.bench import bounds, options
-from rocinante.tools.bench.bounds import BENCH_POLL_S, BENCH_READY_TIMEOUT_S, BENCH_WATCH_END_S, BENCH_WRITE_TIMEOUT_S
-from rocinante.tools.bench.clusters import OwnCluster
-from rocinante.tools.bench.flows import FlowPlan, fresh
-from rocinante.tools.bench.harness import Run
-from rocinante.tools.bench.options import Option, lasting
-from rocinante.tools.bench.payloads import FlowKind, Pattern
-from rocinante.tools.bench.stats import Report, fields_of, latency_of, longest_gap_s
-from rocinante.tools.bench.watch import close_at
-from rocinante.tools.bench.worker_pool import Control, Crew, until
+from rocinante.tools.bench.bounds import (
+    BENCH_POLL_S,
+    BENCH_READY_TIMEOUT_S,
+    BENCH_WATCH_DRAIN_TIMEOUT_S,
+    BENCH_WRITE_TIMEOUT_S,
+)
+from rocinante.tools.bench.clusters import LocalCluster
+from rocinante.tools.bench.flows import FlowPlan, with_current_times
+from rocinante.tools.bench.harness import BenchContext
+from rocinante.tools.bench.options import BenchOption, duration_option
+from rocinante.tools.bench.payloads import BatchGenerator, FlowKind
+from rocinante.tools.bench.stats import BenchReport, longest_gap_s, select_fields, summarize_latency
+from rocinante.tools.bench.watch import close_when_caught_up
+from rocinante.tools.bench.worker_pool import JobControl, WorkerPool, wait_until
 
-_READ_KEYS: Final = 8_192
-_REFUSED_S: Final = 5.0
+_VERIFY_BATCH_KEYS: Final = 8_192
+_WATCH_RETRY_TIMEOUT_S: Final = 5.0
 """If a watch from a log index is rejected for this long, the watcher treats that index as no longer available."""
-_SETTLE_S: Final = 1.0
+_ROUND_PAUSE_S: Final = 1.0
 """Delay between the end of a round and the next kill."""
 
 
 @dataclass(slots=True)
-class Written:
+class WriterResult:
     """The writes that were acknowledged or failed during the failover benchmark."""
+
     acknowledged: NDArray[np.int64]
     """Highest acknowledged stamp of each flow, or 0 if there is none."""
     due_s: list[float] = field(default_factory=list)
@@ -58,128 +64,142 @@ class Written:
     retries: int = 0
 
 
-def write(endpoints: tuple[str, ...], plan: FlowPlan, control: Control) -> Written:
+def run_writer(endpoints: tuple[str, ...], plan: FlowPlan, control: JobControl) -> WriterResult:
     """Writes flows with `client.flows.writer()` at a fixed rate (open loop). Runs as a worker job."""
-    supply, written, lock = plan.supply(request=False), Written(np.zeros(plan.table, np.int64)), threading.Lock()
+    supply, writer_result, lock = (
+        plan.create_supply(request=False),
+        WriterResult(np.zeros(plan.table, np.int64)),
+        threading.Lock(),
+    )
     supply.prepare(itertools.count())
 
-    def note(flows: slice, stamp: int, due_s: float, future: Future[PutFlowsResult]) -> None:
+    def record_result(flows: slice, stamp: int, due_s: float, future: Future[PutFlowsResult]) -> None:
         error, now_s = future.exception(), time.monotonic()
         with lock:
             if error is not None:
-                written.errors.append(str(error))
+                writer_result.errors.append(str(error))
                 return
-            known = written.acknowledged[flows]
-            np.maximum(known, stamp, out=known)
-            written.due_s.append(due_s)
-            written.ended_s.append(now_s)
-            written.last_index = max(written.last_index, future.result().index)
+            acked_stamps = writer_result.acknowledged[flows]
+            np.maximum(acked_stamps, stamp, out=acked_stamps)
+            writer_result.due_s.append(due_s)
+            writer_result.ended_s.append(now_s)
+            writer_result.last_index = max(writer_result.last_index, future.result().index)
 
     assert plan.rate is not None
     with Client(endpoints, timeout_s=BENCH_WRITE_TIMEOUT_S) as client:
         client.cluster.members()
         # The client's writer always packs its batches, regardless of the plan's encoding.
         with client.flows.writer(timeout_s=BENCH_WRITE_TIMEOUT_S, when_unavailable="fail") as writer:
-            control.ready()
+            control.wait_for_start()
             due_s = time.monotonic()
-            for turn in control.while_needed(itertools.count()):
+            for batch_number in control.until_stopped(itertools.count()):
                 control.stopping.wait(max(0.0, due_s - time.monotonic()))
-                first, stamp = turn % plan.batches_of_table * plan.batch, turn // plan.batches_of_table + 1
+                first, stamp = (
+                    batch_number % plan.batches_per_round * plan.batch,
+                    batch_number // plan.batches_per_round + 1,
+                )
                 flows = slice(first, first + plan.batch)
-                writer.submit(supply.take(turn, stamp)).add_done_callback(partial(note, flows, stamp, due_s))
+                writer.submit(supply.take_batch(batch_number, stamp)).add_done_callback(
+                    partial(record_result, flows, stamp, due_s)
+                )
                 due_s += plan.batch / plan.rate
-                control.note(turn + 1, each=plan.batch)
+                control.report_progress(batch_number + 1, unit_size=plan.batch)
             try:
                 writer.flush()
             except RocinanteError as error:
-                written.errors.append(error.message)
-            written.retries = writer.counters.retries
-    return written
+                writer_result.errors.append(error.message)
+            writer_result.retries = writer.counters.retries
+    return writer_result
 
 
 @dataclass(slots=True)
-class Checked:
+class CheckerResult:
     """Counts of the received, duplicate and missed changes that the failover benchmark's watcher observed."""
 
     changes: int = 0
-    twice: int = 0
-    unseen: int = 0
+    duplicates: int = 0
+    missed_ranges: int = 0
     """Number of log ranges that the watcher missed."""
-    reached: int = 0
-    refused: int = 0
+    reached_index: int = 0
+    rejections: int = 0
     """Number of times that a watch on another node was rejected temporarily, without any loss of changes."""
 
 
-def check(endpoints: tuple[str, ...], plan: FlowPlan, control: Control) -> Checked:
+def run_checker(endpoints: tuple[str, ...], plan: FlowPlan, control: JobControl) -> CheckerResult:
     """Watches all flow changes and counts duplicates. Runs as a worker job until it reaches the log index in the
     parent's stop message."""
-    seen, pattern, last = Checked(), plan.pattern(), np.zeros(plan.table, np.int64)
-    refused_at, refused_s = -1, 0.0
+    result, generator, last_stamps = CheckerResult(), plan.create_generator(), np.zeros(plan.table, np.int64)
+    rejected_index, rejected_since_s = -1, 0.0
     with Client(endpoints, timeout_s=BENCH_WRITE_TIMEOUT_S) as client:
-        seen.reached = client.cluster.status().applied
-        control.ready()
+        result.reached_index = client.cluster.status().applied
+        control.wait_for_start()
         while True:
-            with client.flows.watch(from_index=seen.reached, batches=True) as changes:
-                close_at(control, changes)
+            with client.flows.watch(from_index=result.reached_index, batches=True) as changes:
+                close_when_caught_up(control, changes)
                 try:
-                    read(changes, pattern, last, seen)
+                    count_changes(changes, generator, last_stamps, result)
                 except OutOfRange:
                     # A node that has not yet applied what was read from another node also rejects the index. The index
                     # is really unavailable only if it is rejected for a long time.
-                    if changes.index != refused_at:
-                        refused_at, refused_s = changes.index, time.monotonic()
-                    seen.reached = changes.index
-                    if time.monotonic() - refused_s < _REFUSED_S:
-                        seen.refused += 1
+                    if changes.index != rejected_index:
+                        rejected_index, rejected_since_s = changes.index, time.monotonic()
+                    result.reached_index = changes.index
+                    if time.monotonic() - rejected_since_s < _WATCH_RETRY_TIMEOUT_S:
+                        result.rejections += 1
                         time.sleep(BENCH_POLL_S)
                     else:
-                        seen.unseen += 1
-                        seen.reached = max(seen.reached, client.cluster.status().applied)
+                        result.missed_ranges += 1
+                        result.reached_index = max(result.reached_index, client.cluster.status().applied)
                     continue
-                seen.reached = changes.index
-                return seen
+                result.reached_index = changes.index
+                return result
 
 
-def read(changes: Iterable[FlowChange], pattern: Pattern, last: NDArray[np.int64], seen: Checked) -> None:
+def count_changes(
+    changes: Iterable[FlowChange], generator: BatchGenerator, last_stamps: NDArray[np.int64], result: CheckerResult
+) -> None:
     """Adds the changes and duplicates in a watch stream to `result`. `last_stamps` holds the latest stamp of each flow
     and is updated in place."""
     for change in changes:
         if change.kind is EventKind.PUT and change.batch:
-            numbers, stamps = pattern.read(change.batch)
-            seen.twice += int((stamps <= last[numbers]).sum())
-            seen.changes += len(numbers)
-            last[numbers] = stamps
+            numbers, stamps = generator.parse_batch(change.batch)
+            result.duplicates += int((stamps <= last_stamps[numbers]).sum())
+            result.changes += len(numbers)
+            last_stamps[numbers] = stamps
 
 
 @dataclass(frozen=True, slots=True)
-class _Kill:
+class _FailoverRound:
     """The killed node and the timestamps of one kill-and-rejoin round."""
-    name: str
-    at_s: float
-    started_s: float
-    back_s: float
 
-    def document(self, ended_s: list[float]) -> dict[str, Any]:
+    name: str
+    killed_s: float
+    restarted_s: float
+    rejoined_s: float
+
+    def to_json(self, ack_times_s: list[float]) -> dict[str, Any]:
         """Returns the JSON results of this round. `ack_times_s` holds the times at which writes were acknowledged."""
         return {
             "killed": self.name,
-            "gap_s": round(longest_gap_s(ended_s, self.at_s, self.started_s), 4),
-            "rejoin_gap_s": round(longest_gap_s(ended_s, self.started_s, self.back_s), 4),
-            "rejoin_s": round(self.back_s - self.started_s, 4),
+            "gap_s": round(longest_gap_s(ack_times_s, self.killed_s, self.restarted_s), 4),
+            "rejoin_gap_s": round(longest_gap_s(ack_times_s, self.restarted_s, self.rejoined_s), 4),
+            "rejoin_s": round(self.rejoined_s - self.restarted_s, 4),
         }
 
 
 def failover(
-    run: Run,
-    rounds: Annotated[int, Option("Number of times to kill the leader.", 1, bounds.BENCH_ROUNDS_MAX)] = 10,
+    run: BenchContext,
+    rounds: Annotated[int, BenchOption("Number of times to kill the leader.", 1, bounds.BENCH_ROUNDS_MAX)] = 10,
     rate: Annotated[
-        float, Option("Updates per second. The rate is maintained even if responses are slow.", 1, 1e9)
+        float, BenchOption("Updates per second. The rate is maintained even if responses are slow.", 1, 1e9)
     ] = 100_000,
-    batch: Annotated[int, Option("Number of records per put.")] = 1_000,
-    table: Annotated[int, Option("Number of distinct flows to update.")] = 100_000,
-    down: Annotated[float, lasting("Time to wait before restarting the killed node.", 0.1, BENCH_READY_TIMEOUT_S)] = 2.0,
-    kind: options.Kind = FlowKind.IPV4,
-) -> Report:
+    batch: Annotated[int, BenchOption("Number of records per put.")] = 1_000,
+    table: Annotated[int, BenchOption("Number of distinct flows to update.")] = 100_000,
+    down: Annotated[
+        float, duration_option("Time to wait before restarting the killed node.", 0.1, BENCH_READY_TIMEOUT_S)
+    ] = 2.0,
+    kind: options.KindOption = FlowKind.IPV4,
+) -> BenchReport:
     """Repeatedly kill the leader (SIGKILL) under load.
 
     Reports how long no write was acknowledged. Exits with status 1 if an acknowledged write was lost or applied twice.
@@ -189,90 +209,106 @@ def failover(
         rocinante bench failover --rounds 20 --rate 200000 -o json
     """
     table = table // batch * batch or table
-    plan = fresh(FlowPlan(kind=kind, batch=batch, rate=rate, updates=True, table=table))
+    plan = with_current_times(FlowPlan(kind=kind, batch=batch, rate=rate, updates=True, table=table))
     with (
-        run.own_nodes() as (bench, own),
-        Crew("checker", [partial(check, own.endpoints, plan)]) as checker,
-        Crew("writer", [partial(write, own.endpoints, plan)]) as load,
+        run.start_local_cluster() as (bench, cluster),
+        WorkerPool("checker", [partial(run_checker, cluster.endpoints, plan)]) as checker,
+        WorkerPool("writer", [partial(run_writer, cluster.endpoints, plan)]) as load,
     ):
-        checker.go()
-        load.go()
-        began_s = time.monotonic()
-        until(lambda: load.done() >= 2 * batch, "the load has started")
+        checker.start_jobs()
+        load.start_jobs()
+        started_s = time.monotonic()
+        wait_until(lambda: load.poll_progress() >= 2 * batch, "the load has started")
         kills = []
         for number in range(rounds):
             run.progress(f"round {number + 1} of {rounds}", number, rounds)
-            kills.append(_kill(own, load, down))
+            kills.append(_run_round(cluster, load, down))
         load.stop()
         ended_s = time.monotonic()
-        written: Written = load.results(timeout_s=BENCH_WRITE_TIMEOUT_S + BENCH_READY_TIMEOUT_S)[0]
-        checker.stop(written.last_index)
+        writer_result: WriterResult = load.results(timeout_s=BENCH_WRITE_TIMEOUT_S + BENCH_READY_TIMEOUT_S)[0]
+        checker.stop(writer_result.last_index)
         run.progress("verifying the writes", rounds, rounds)
-        checked: Checked = checker.results(timeout_s=2 * BENCH_WATCH_END_S)[0]
-        lost = _lost(own, bench.client, plan.pattern(), written)
-    found = [kill.document(written.ended_s) for kill in kills]
-    return _report(plan, found, written, checked, lost, len(written.ended_s) * batch / (ended_s - began_s))
+        checker_result: CheckerResult = checker.results(timeout_s=2 * BENCH_WATCH_DRAIN_TIMEOUT_S)[0]
+        lost = _count_lost_flows(cluster, bench.client, plan.create_generator(), writer_result)
+    round_results = [kill.to_json(writer_result.ended_s) for kill in kills]
+    return _build_report(
+        plan,
+        round_results,
+        writer_result,
+        checker_result,
+        lost,
+        len(writer_result.ended_s) * batch / (ended_s - started_s),
+    )
 
 
-def _kill(own: OwnCluster, load: Crew, down_s: float) -> _Kill:
+def _run_round(cluster: LocalCluster, load: WorkerPool, down_s: float) -> _FailoverRound:
     """Kills the leader, restarts it after `down_s` seconds, and waits until it has caught up."""
-    name = own.wait_leader()
-    at_s = time.monotonic()
-    own.kill(name)
-    load.watch_for(down_s)
-    leader = own.wait_leader()
-    started_s = time.monotonic()
-    own.start(name)
-    own.wait_ready(name)
-    own.wait_applied(name, own.applied(leader))
-    back_s = time.monotonic()
-    load.watch_for(_SETTLE_S)
-    return _Kill(name, at_s, started_s, back_s)
+    name = cluster.wait_leader()
+    killed_s = time.monotonic()
+    cluster.kill(name)
+    load.run_for(down_s)
+    leader = cluster.wait_leader()
+    restarted_s = time.monotonic()
+    cluster.start(name)
+    cluster.wait_ready(name)
+    cluster.wait_applied(name, cluster.applied_index(leader))
+    rejoined_s = time.monotonic()
+    load.run_for(_ROUND_PAUSE_S)
+    return _FailoverRound(name, killed_s, restarted_s, rejoined_s)
 
 
-def _lost(own: OwnCluster, client: Client, pattern: Pattern, written: Written) -> int:
+def _count_lost_flows(
+    cluster: LocalCluster, client: Client, generator: BatchGenerator, writer_result: WriterResult
+) -> int:
     """Returns the number of flows for which any node has an older stamp than the last acknowledged one."""
-    lost = np.zeros(len(written.acknowledged), bool)
-    index = max(own.applied(name) for name in own.nodes)
-    for name, node in own.nodes.items():
-        own.wait_applied(name, index)
-        for first in range(0, len(lost), _READ_KEYS):
-            numbers = np.arange(first, min(first + _READ_KEYS, len(lost)))
-            answer = client.flows.get_many(pattern.keys(numbers), stale=True, endpoint=node.endpoint)
+    lost = np.zeros(len(writer_result.acknowledged), bool)
+    index = max(cluster.applied_index(name) for name in cluster.nodes)
+    for name, node in cluster.nodes.items():
+        cluster.wait_applied(name, index)
+        for first in range(0, len(lost), _VERIFY_BATCH_KEYS):
+            numbers = np.arange(first, min(first + _VERIFY_BATCH_KEYS, len(lost)))
+            response = client.flows.get_many(generator.pack_keys(numbers), stale=True, endpoint=node.endpoint)
             stamps = np.zeros(len(numbers), np.int64)
-            for batch in filter(None, (answer.packed.batch, answer.packed.variable)):
-                found, theirs = pattern.read(batch)
-                stamps[found - first] = theirs
-            lost[numbers] |= stamps < written.acknowledged[numbers]
+            for batch in filter(None, (response.packed.batch, response.packed.variable)):
+                found_numbers, stored_stamps = generator.parse_batch(batch)
+                stamps[found_numbers - first] = stored_stamps
+            lost[numbers] |= stamps < writer_result.acknowledged[numbers]
     return int(lost.sum())
 
 
-def _report(
-    plan: FlowPlan, rounds: list[dict[str, Any]], written: Written, checked: Checked, lost: int, per_second: float
-) -> Report:
-    unseen = checked.unseen + (checked.reached < written.last_index)
-    gaps = [one["gap_s"] for one in rounds]
-    figures = {
-        **fields_of(plan, "kind", "rate", "batch", "table"),
+def _build_report(
+    plan: FlowPlan,
+    rounds: list[dict[str, Any]],
+    writer_result: WriterResult,
+    checker_result: CheckerResult,
+    lost: int,
+    per_second: float,
+) -> BenchReport:
+    missed_ranges = checker_result.missed_ranges + (checker_result.reached_index < writer_result.last_index)
+    gaps = [round_result["gap_s"] for round_result in rounds]
+    results = {
+        **select_fields(plan, "kind", "rate", "batch", "table"),
         "per_second": round(per_second, 1),
         "gap_median_s": round(statistics.median(gaps), 4),
         "gap_max_s": max(gaps),
-        "rejoin_gap_max_s": max(one["rejoin_gap_s"] for one in rounds),
+        "rejoin_gap_max_s": max(round_result["rejoin_gap_s"] for round_result in rounds),
         "lost": lost,
-        "unseen": unseen,
-        "twice": checked.twice,
-        "puts_acknowledged": len(written.ended_s),
-        "puts_failed": len(written.errors),
-        "changes_seen": checked.changes,
-        "watch_refusals": checked.refused,
-        "retries": written.retries,
-        "latency": latency_of(np.array(written.ended_s) - np.array(written.due_s)),
+        "unseen": missed_ranges,
+        "twice": checker_result.duplicates,
+        "puts_acknowledged": len(writer_result.ended_s),
+        "puts_failed": len(writer_result.errors),
+        "changes_seen": checker_result.changes,
+        "watch_refusals": checker_result.rejections,
+        "retries": writer_result.retries,
+        "latency": summarize_latency(np.array(writer_result.ended_s) - np.array(writer_result.due_s)),
         "rounds": rounds,
     }
-    wrong = f"lost {lost}, duplicated {checked.twice}, missed log ranges {unseen}"
-    passed = bool(written.ended_s) and not (lost or checked.twice or unseen or written.errors)
-    return Report(
-        figures,
+    summary = f"lost {lost}, duplicated {checker_result.duplicates}, missed log ranges {missed_ranges}"
+    passed = bool(writer_result.ended_s) and not (
+        lost or checker_result.duplicates or missed_ranges or writer_result.errors
+    )
+    return BenchReport(
+        results,
         {
             "killed": "{killed}",
             "write gap s": "{gap_s:.3f}",
@@ -280,9 +316,12 @@ def _report(
             "rejoin time s": "{rejoin_s:.1f}",
         },
         rounds,
-        words=("killed",),
+        text_columns=("killed",),
         notes=(
-            f"write gap: median {figures['gap_median_s']:.3f} s, max {max(gaps):.3f} s; {per_second:,.0f} updates/s overall; {wrong}",
+            f"write gap: median {results['gap_median_s']:.3f} s, max {max(gaps):.3f} s; "
+            f"{per_second:,.0f} updates/s overall; {summary}",
         ),
-        failed="" if passed else f"{wrong}, failed puts {len(written.errors)}: {'; '.join(written.errors[:3]) or '-'}",
+        failure=""
+        if passed
+        else f"{summary}, failed puts {len(writer_result.errors)}: {'; '.join(writer_result.errors[:3]) or '-'}",
     )

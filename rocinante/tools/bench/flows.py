@@ -21,14 +21,21 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tools.bench import bounds
-from rocinante.tools.bench.bounds import within
-from rocinante.tools.bench.load import CallFailed, Calls, LoadChannel, closed_loop, open_channels, open_loop
-from rocinante.tools.bench.payloads import Encoding, FlowKind, Made, Pattern, Supply, moment
-from rocinante.tools.bench.stats import Latency, Stretch, fields_of, latency_of
-from rocinante.tools.bench.worker_pool import Control, Crew
+from rocinante.tools.bench.bounds import check_range
+from rocinante.tools.bench.load import CallFailed, CallStats, LoadChannel, open_channels, run_closed_loop, run_open_loop
+from rocinante.tools.bench.payloads import (
+    BatchEncoding,
+    BatchGenerator,
+    BatchSupply,
+    BatchTemplate,
+    FlowKind,
+    time_to_stamp,
+)
+from rocinante.tools.bench.stats import LatencySummary, MeasuredInterval, select_fields, summarize_latency
+from rocinante.tools.bench.worker_pool import JobControl, WorkerPool
 
-PUT: Final = "/rocinante.v1.Flow/Put"
-TURNS: Final = 4
+PUT_METHOD: Final = "/rocinante.v1.Flow/Put"
+UPDATE_ROUNDS: Final = 4
 """Number of update rounds with distinct records. Later rounds reuse the same records with new stamps."""
 
 
@@ -56,7 +63,7 @@ class FlowPlan:
     """If set, stop after this many records (in complete batches), all of which must succeed. Used to preload a
     table."""
     processes: int = 1
-    encoding: Encoding = Encoding.PACKED
+    encoding: BatchEncoding = BatchEncoding.PACKED
     """Batch encoding: packed (as sent by the client's writer) or plain."""
     prepare: int = 0
     """Number of records to prepare before the load starts."""
@@ -65,62 +72,66 @@ class FlowPlan:
     updated_ms: int = 0
 
     def __post_init__(self) -> None:
-        within("batch", self.batch, 1, limits.FLOW_BATCH_RECORDS_MAX)
-        within("writers", self.writers, 1, bounds.BENCH_CLIENTS_MAX)
-        within("in-flight", self.in_flight, 1, bounds.BENCH_IN_FLIGHT_MAX)
+        check_range("batch", self.batch, 1, limits.FLOW_BATCH_RECORDS_MAX)
+        check_range("writers", self.writers, 1, bounds.BENCH_CLIENTS_MAX)
+        check_range("in-flight", self.in_flight, 1, bounds.BENCH_IN_FLIGHT_MAX)
         if self.rate is not None:
-            within("rate", self.rate, 1, 1e9)
-        within("table", self.table, 0, bounds.BENCH_TABLE_MAX)
-        within("processes", self.processes, 1, min(self.writers, bounds.BENCH_PROCESSES_MAX))
-        within("timeout", self.timeout, 0.001, limits.REQUEST_TIMEOUT_S_MAX)
+            check_range("rate", self.rate, 1, 1e9)
+        check_range("table", self.table, 0, bounds.BENCH_TABLE_MAX)
+        check_range("processes", self.processes, 1, min(self.writers, bounds.BENCH_PROCESSES_MAX))
+        check_range("timeout", self.timeout, 0.001, limits.REQUEST_TIMEOUT_S_MAX)
         if self.updates and self.table < self.batch:
-            raise InvalidArgument("table", f"must have at least one batch of flows to update ({self.batch}), got {self.table}")
-        self.pattern()
+            raise InvalidArgument(
+                "table", f"must have at least one batch of flows to update ({self.batch}), got {self.table}"
+            )
+        self.create_generator()
 
-    def pattern(self) -> Pattern:
+    def create_generator(self) -> BatchGenerator:
         times = {"deadline_ms": self.deadline_ms, "updated_ms": self.updated_ms}
-        return Pattern(self.kind, self.batch, encoding=self.encoding, **times)
+        return BatchGenerator(self.kind, self.batch, encoding=self.encoding, **times)
 
     @property
-    def batches_of_table(self) -> int:
+    def batches_per_round(self) -> int:
         return -(-self.table // self.batch)
 
-    def supply(self, *, request: bool = True) -> Supply:
+    def create_supply(self, *, request: bool = True) -> BatchSupply:
         """Returns a `BatchSupply` that produces this plan's batches by sequence number.
 
         For updates, the last batch of a round wraps around to the first flows, and the batches repeat after
         `UPDATE_ROUNDS` rounds."""
-        pattern = self.pattern()
-        period = TURNS * self.batches_of_table if self.updates else None
+        generator = self.create_generator()
+        period = UPDATE_ROUNDS * self.batches_per_round if self.updates else None
 
-        def make(number: int) -> Made:
+        def build_batch(number: int) -> BatchTemplate:
             if period is None:
-                return pattern.made(self.first + number * self.batch, request=request)
-            turn, place = divmod(number % period, self.batches_of_table)
-            return pattern.made(turn * self.table + place * self.batch, self.table, request=request)
+                return generator.build_template(self.first + number * self.batch, request=request)
+            round_number, position = divmod(number % period, self.batches_per_round)
+            return generator.build_template(
+                round_number * self.table + position * self.batch, self.table, request=request
+            )
 
-        return Supply(make, period)
+        return BatchSupply(build_batch, period)
 
-    def load(self, seconds: float = 0.0) -> Crew:
+    def create_pool(self, seconds: float = 0.0) -> WorkerPool:
         """Returns a worker pool that executes this plan. Its processes prepare enough requests for `seconds` of
         load."""
         rate = self.rate or min(bounds.BENCH_PREPARED_RECORDS_PER_S, bounds.BENCH_PREPARED_BATCHES_PER_S * self.batch)
-        plan = replace(fresh(self), prepare=self.prepare or int(rate * seconds))
-        return Crew("load process", [partial(send, plan, number) for number in range(self.processes)])
+        plan = replace(with_current_times(self), prepare=self.prepare or int(rate * seconds))
+        return WorkerPool("load process", [partial(send_batches, plan, number) for number in range(self.processes)])
 
     def __str__(self) -> str:
         load = f"{self.writers} × {self.in_flight} batches" if self.rate is None else f"{self.rate:,.0f}/s in batches"
         return f"{load} of {self.batch:,}"
 
 
-def fresh(plan: FlowPlan) -> FlowPlan:
+def with_current_times(plan: FlowPlan) -> FlowPlan:
     """Returns a copy of the plan whose records have the current time as their update time and expire in one hour."""
     now_ms = time.time_ns() // 1_000_000
-    return replace(plan, updated_ms=now_ms, deadline_ms=now_ms + bounds.BENCH_FLOW_LIFE_MS)
+    return replace(plan, updated_ms=now_ms, deadline_ms=now_ms + bounds.BENCH_FLOW_TTL_MS)
 
 
 @dataclass(slots=True)
-class FlowCalls(Calls):
+class FlowCallStats(CallStats):
     """Call statistics of a flow write load, in which each call is one batch."""
 
     indexes: array[int] = field(default_factory=lambda: array("Q"))
@@ -137,24 +148,24 @@ class FlowCalls(Calls):
         return max(self.indexes, default=0)
 
 
-async def send(plan: FlowPlan, number: int, control: Control) -> FlowCalls:
+async def send_batches(plan: FlowPlan, number: int, control: JobControl) -> FlowCallStats:
     """Sends one worker process's share of the plan's batches. Together, the processes send every batch once."""
-    calls, supply = FlowCalls(), plan.supply()
+    calls, supply = FlowCallStats(), plan.create_supply()
     writers = range(number, plan.writers, plan.processes)
     channels = await open_channels([plan.endpoints[writer % len(plan.endpoints)] for writer in writers], plan.timeout)
     supply.prepare(range(number, -(-plan.prepare // plan.batch), plan.processes))
 
     async def put(channel: LoadChannel, number: int, due_s: float) -> bool:
-        request = supply.take(number, moment(due_s))
+        request = supply.take_batch(number, time_to_stamp(due_s))
         calls.begun = max(calls.begun, number + 1)
         calls.sent_bytes += len(request)
-        answer = await channel.ask(PUT, request, flow_pb2.PutFlowsResponse.FromString, plan.timeout)
-        if answer.records != plan.batch:
+        response = await channel.unary_call(PUT_METHOD, request, flow_pb2.PutFlowsResponse.FromString, plan.timeout)
+        if response.records != plan.batch:
             return False
-        calls.indexes.append(answer.index)
+        calls.indexes.append(response.index)
         return True
 
-    async def put_surely(channel: LoadChannel, number: int, due_s: float) -> bool:
+    async def put_with_retry(channel: LoadChannel, number: int, due_s: float) -> bool:
         while not control.stopping.is_set():
             with suppress(CallFailed):
                 if await put(channel, number, due_s):
@@ -162,74 +173,80 @@ async def send(plan: FlowPlan, number: int, control: Control) -> FlowCalls:
             await asyncio.sleep(bounds.BENCH_ERROR_PAUSE_S)
         return False
 
-    last = bounds.BENCH_FLOWS_MAX if plan.records is None else -(-plan.records // plan.batch)
-    numbers, note = control.while_needed(range(number, last, plan.processes)), partial(control.note, each=plan.batch)
-    control.ready()
+    batch_count = bounds.BENCH_FLOWS_MAX if plan.records is None else -(-plan.records // plan.batch)
+    numbers, report_progress = (
+        control.until_stopped(range(number, batch_count, plan.processes)),
+        partial(control.report_progress, unit_size=plan.batch),
+    )
+    control.wait_for_start()
     if plan.rate is None:
-        ask = put if plan.records is None else put_surely
-        await closed_loop(calls, ask, numbers, channels, len(writers) * plan.in_flight, note)
+        send_call = put if plan.records is None else put_with_retry
+        await run_closed_loop(calls, send_call, numbers, channels, len(writers) * plan.in_flight, report_progress)
     else:
         step_s = plan.batch / plan.rate
-        await open_loop(calls, put, numbers, channels, step_s * plan.processes, note, step_s * number)
+        await run_open_loop(calls, put, numbers, channels, step_s * plan.processes, report_progress, step_s * number)
     for channel in channels:
         channel.close()
-    calls.made_late = supply.made_late
+    calls.made_late = supply.unprepared_batches
     return calls
 
 
 @dataclass(frozen=True, slots=True)
-class Stage:
+class StageResult:
     """The result of one timed stage of flow writes.
 
     Throughput counts the batches that were acknowledged in the measured interval. Latency counts the batches that were
     scheduled in it."""
 
     plan: FlowPlan
-    written: FlowCalls
-    stretch: Stretch
+    written: FlowCallStats
+    interval: MeasuredInterval
     leader: str
     """Name of the leader at the end of the stage."""
 
     @property
     def batches(self) -> int:
-        return int(self.stretch.has(self.written.ended_s).sum())
+        return int(self.interval.contains(self.written.ended_s).sum())
 
     @property
     def per_second(self) -> float:
-        return self.batches * self.plan.batch / self.stretch.seconds
+        return self.batches * self.plan.batch / self.interval.seconds
 
     @property
-    def latency(self) -> Latency:
+    def latency(self) -> LatencySummary:
         due, ended, waited = map(np.array, (self.written.due_s, self.written.ended_s, self.written.waited_s))
-        given_up = waited[self.stretch.has(self.written.given_up_s)]
-        return latency_of(np.concatenate([(ended - due)[self.stretch.has(due)], given_up]))
+        abandoned_waits = waited[self.interval.contains(self.written.given_up_s)]
+        return summarize_latency(np.concatenate([(ended - due)[self.interval.contains(due)], abandoned_waits]))
 
-    def _answered(self, since_s: float, until_s: float) -> int:
+    def _count_acked_records(self, since_s: float, until_s: float) -> int:
         """Returns the number of records that were acknowledged between the two times."""
-        return int(Stretch(since_s, until_s, []).has(self.written.ended_s).sum()) * self.plan.batch
+        return int(MeasuredInterval(since_s, until_s, []).contains(self.written.ended_s).sum()) * self.plan.batch
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         plan, written = self.plan, self.written
         acknowledged = max(1, len(written.ended_s) * plan.batch)
         sent = max(1, (len(written.ended_s) + written.errors.total()) * plan.batch)
-        sizes = {each: len(replace(plan, encoding=each).pattern().made(0, request=False)) for each in Encoding}
+        sizes = {
+            encoding: len(replace(plan, encoding=encoding).create_generator().build_template(0, request=False))
+            for encoding in BatchEncoding
+        }
         return {
-            **fields_of(plan, "kind", "batch", "writers", "rate", "updates", "table", "encoding"),
+            **select_fields(plan, "kind", "batch", "writers", "rate", "updates", "table", "encoding"),
             "in_flight": plan.in_flight if plan.rate is None else None,
-            "seconds": round(self.stretch.seconds, 3),
+            "seconds": round(self.interval.seconds, 3),
             "batches": self.batches,
             "records": self.batches * plan.batch,
-            "given_up": int(self.stretch.has(written.given_up_s).sum()),
+            "given_up": int(self.interval.contains(written.given_up_s).sum()),
             "leader": self.leader,
             "per_second": round(self.per_second, 1),
             "latency": self.latency,
             "errors": dict(written.errors),
             "sent_late": written.late,
-            "record_bytes": {each.value: round(size / plan.batch, 2) for each, size in sizes.items()},
+            "record_bytes": {encoding.value: round(size / plan.batch, 2) for encoding, size in sizes.items()},
             "client": {
                 "cpu_s_per_million": round(1e6 * written.cpu_s / acknowledged, 3),
                 "sent_bytes_per_million": round(1e6 * written.sent_bytes / sent),
                 "batches_made_late": written.made_late,
             },
-            "nodes": self.stretch.costs(self._answered),
+            "nodes": self.interval.node_costs(self._count_acked_records),
         }

@@ -20,19 +20,19 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from rocinante.agents.conntrack.bounds import INSTALL_TOGETHER
-from rocinante.agents.conntrack.ctnetlink import Events, Installer
-from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.netlink_requests import changing, creating
+from rocinante.agents.conntrack.bounds import REQUESTS_PER_SEND
+from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, CtnetlinkClient
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.netlink_requests import encode_create, encode_update
 from rocinante.flows import TcpState
 
-_SERVER: Final = bytes((10, 2, 0, 9))
-_OUTSIDE: Final = bytes((10, 2, 0, 1))
-_PORTS: Final = 32_768
+_SERVER_ADDRESS: Final = bytes((10, 2, 0, 9))
+_NAT_ADDRESS: Final = bytes((10, 2, 0, 1))
+_PORTS_PER_ADDRESS: Final = 32_768
 _FIRST_PORT: Final = 1_024
-PATIENCE_S: Final = 10.0
+ARRIVAL_TIMEOUT_S: Final = 10.0
 """If no new connection arrives for this long, the remaining ones are considered lost."""
-_HANDSHAKE: Final = (
+_HANDSHAKE_STEPS: Final = (
     (TcpState.SYN_SENT, 0, 120),
     (TcpState.SYN_RECV, 2, 60),
     (TcpState.ESTABLISHED, 6, 432_000),
@@ -40,68 +40,81 @@ _HANDSHAKE: Final = (
 """TCP state, conntrack status and kernel timeout in seconds for each step of the handshake."""
 
 
-def connection(number: int) -> Entry:
+def build_entry(number: int) -> ConntrackEntry:
     """Returns the conntrack entry of the NATed test connection with the given sequence number."""
-    user, port = bytes((10, 1, 1, 2 + number // _PORTS)), _FIRST_PORT + number % _PORTS
-    server_port = 443 + number // _PORTS
-    ends = (user, _SERVER, port, server_port, _SERVER, _OUTSIDE, server_port, port)
-    return Entry(*ends, 6, status=8, timeout_s=3_600, tcp_state=1)
+    client_address, port = (
+        bytes((10, 1, 1, 2 + number // _PORTS_PER_ADDRESS)),
+        _FIRST_PORT + number % _PORTS_PER_ADDRESS,
+    )
+    server_port = 443 + number // _PORTS_PER_ADDRESS
+    tuple_fields = (
+        client_address,
+        _SERVER_ADDRESS,
+        port,
+        server_port,
+        _SERVER_ADDRESS,
+        _NAT_ADDRESS,
+        server_port,
+        port,
+    )
+    return ConntrackEntry(*tuple_fields, 6, status=8, timeout_s=3_600, tcp_state=1)
 
 
-def handshake(number: int) -> Iterator[bytes]:
+def handshake_messages(number: int) -> Iterator[bytes]:
     """Yields the netlink messages for the TCP handshake of the connection with the given sequence number."""
-    entry = connection(number)
-    for state, status, timeout_s in _HANDSHAKE:
-        seen = entry._replace(tcp_state=int(state), status=status, timeout_s=timeout_s)
-        yield creating(seen, 0) if state is TcpState.SYN_SENT else changing(seen, 0)
+    entry = build_entry(number)
+    for state, status, timeout_s in _HANDSHAKE_STEPS:
+        updated = entry._replace(tcp_state=int(state), status=status, timeout_s=timeout_s)
+        yield encode_create(updated, 0) if state is TcpState.SYN_SENT else encode_update(updated, 0)
 
 
-def number_of(entry: Entry) -> int:
-    return (entry.source[3] - 2) * _PORTS + entry.source_port - _FIRST_PORT
+def connection_number(entry: ConntrackEntry) -> int:
+    return (entry.source[3] - 2) * _PORTS_PER_ADDRESS + entry.source_port - _FIRST_PORT
 
 
-def flood(count: int) -> None:
-    made = [order for number in range(count) for order in handshake(number)]
-    kernel = Installer()
+def flood_connections(count: int) -> None:
+    messages = [message for number in range(count) for message in handshake_messages(number)]
+    kernel = CtnetlinkClient()
     print("ready", flush=True)
     sys.stdin.readline()
-    for at in range(0, len(made), INSTALL_TOGETHER):
-        kernel.send(made[at : at + INSTALL_TOGETHER])
+    for offset in range(0, len(messages), REQUESTS_PER_SEND):
+        kernel.send(messages[offset : offset + REQUESTS_PER_SEND])
     print("done", flush=True)
 
 
-def pulse(count: int, pause_s: float) -> None:
-    kernel = Installer()
+def create_paced_connections(count: int, pause_s: float) -> None:
+    kernel = CtnetlinkClient()
     for number in range(count):
-        orders = list(handshake(number))
+        messages = list(handshake_messages(number))
         print(number, time.monotonic_ns(), flush=True)
-        kernel.send(orders)
+        kernel.send(messages)
         time.sleep(pause_s)
 
 
-def watch(count: int) -> None:
-    events, seen, came_s = Events(0), set[int](), time.monotonic()
+def watch_connections(count: int) -> None:
+    events, seen, last_arrival_s = ConntrackEventReader(0), set[int](), time.monotonic()
     print("ready", flush=True)
 
-    def note(entry: Entry) -> None:
-        nonlocal came_s
-        if entry.destination == _SERVER and (number := number_of(entry)) not in seen:
+    def print_new_connection(entry: ConntrackEntry) -> None:
+        nonlocal last_arrival_s
+        if entry.destination == _SERVER_ADDRESS and (number := connection_number(entry)) not in seen:
             seen.add(number)
-            came_s = time.monotonic()
+            last_arrival_s = time.monotonic()
             print(number, time.monotonic_ns(), flush=True)
 
-    waiting = select.poll()  # Block until the kernel has events: busy polling would slow down the agents.
-    waiting.register(events, select.POLLIN)
-    while len(seen) < count and (left_s := came_s + PATIENCE_S - time.monotonic()) > 0:  # unrelated events do not extend the timeout
-        waiting.poll(1000 * left_s)
-        events.read(note, lambda _entry, _by: None)
+    poller = select.poll()  # Block until the kernel has events: busy polling would slow down the agents.
+    poller.register(events, select.POLLIN)
+    # Unrelated events do not extend the timeout.
+    while len(seen) < count and (remaining_s := last_arrival_s + ARRIVAL_TIMEOUT_S - time.monotonic()) > 0:
+        poller.poll(1000 * remaining_s)
+        events.read(print_new_connection, lambda _entry, _by: None)
 
 
 def main() -> None:
     if sys.argv[1] == "pulse":
-        pulse(int(sys.argv[2]), float(sys.argv[3]))
+        create_paced_connections(int(sys.argv[2]), float(sys.argv[3]))
     else:
-        {"flood": flood, "watch": watch}[sys.argv[1]](int(sys.argv[2]))
+        {"flood": flood_connections, "watch": watch_connections}[sys.argv[1]](int(sys.argv[2]))
 
 
 if __name__ == "__main__":

@@ -18,21 +18,21 @@ from typing import Annotated, Final
 
 import psutil
 
-from rocinante.agents.control_client import ask
-from rocinante.tools.bench.bounds import BENCH_FILL_TIMEOUT_S, BENCH_POLL_S, within
-from rocinante.tools.bench.gateway_load import PATIENCE_S
-from rocinante.tools.bench.harness import Run
-from rocinante.tools.bench.options import Option
-from rocinante.tools.bench.stats import Columns, Latency, Report, latency_of
-from rocinante.tools.netns.gateway import Gateway
-from rocinante.tools.netns.topology import Stage
+from rocinante.agents.control_client import send_request
+from rocinante.tools.bench.bounds import BENCH_FILL_TIMEOUT_S, BENCH_POLL_S, check_range
+from rocinante.tools.bench.gateway_load import ARRIVAL_TIMEOUT_S
+from rocinante.tools.bench.harness import BenchContext
+from rocinante.tools.bench.options import BenchOption
+from rocinante.tools.bench.stats import BenchReport, Columns, LatencySummary, summarize_latency
+from rocinante.tools.netns.gateway import LabGateway
+from rocinante.tools.netns.topology import GatewayLab
 
-_LOAD: Final = "rocinante.tools.bench.gateway_load"
+_LOAD_MODULE: Final = "rocinante.tools.bench.gateway_load"
 _PAUSE_S: Final = 0.02
 _DATACENTER: Final = "dc1"
-_ROOM: Final = 2_000
+_RESERVED_ENTRIES: Final = 2_000
 """Conntrack table capacity reserved for entries that are not part of the benchmark."""
-_CONFIG: Final = """
+_CONNTRACKD_CONFIG: Final = """
 Sync {{
  Mode FTFW {{
   DisableExternalCache {direct}
@@ -73,79 +73,84 @@ General {{
 """
 
 
-class Agents:
+class AgentReplication:
     """Runs and controls a pair of gateways that replicate connections with Rocinante's conntrack agent."""
 
-    def __init__(self, stage: Stage) -> None:
-        self._stage = stage
+    def __init__(self, lab: GatewayLab) -> None:
+        self._lab = lab
 
-    def start(self, *, direct: bool) -> list[Gateway]:
+    def start(self, *, direct: bool) -> list[LabGateway]:
         """Starts two new gateways. If `direct` is true, each installs the other's connections in its kernel
         immediately. Otherwise they are cached until a takeover."""
         options = ("--quiet", "--install", "always" if direct else "on-takeover")
-        return self._stage.add_gateways(_DATACENTER, _DATACENTER, moves=False, options=options)
+        return self._lab.add_gateways(_DATACENTER, _DATACENTER, keepalived=False, options=options)
 
-    def publisher(self, gateway: Gateway) -> int:
+    def publisher_pid(self, gateway: LabGateway) -> int:
         """Returns the PID of the process that publishes the gateway's connections."""
         return gateway.agent_pid
 
-    def known(self, gateway: Gateway) -> int:
+    def count_replicated(self, gateway: LabGateway) -> int:
         """Returns how many of the other gateway's connections are cached on `gateway`."""
-        return int(ask(gateway.control, "GET", "/status", BENCH_FILL_TIMEOUT_S)[1]["others"])
+        return int(send_request(gateway.control_socket, "GET", "/status", BENCH_FILL_TIMEOUT_S)[1]["others"])
 
-    def take_over(self, gateway: Gateway) -> None:
+    def take_over(self, gateway: LabGateway) -> None:
         """Installs the other gateway's connections in the kernel of `gateway`."""
-        ask(gateway.control, "POST", "/takeover", BENCH_FILL_TIMEOUT_S)
+        send_request(gateway.control_socket, "POST", "/takeover", BENCH_FILL_TIMEOUT_S)
 
 
-class Conntrackd:
+class ConntrackdReplication:
     """Runs and controls a pair of gateways that replicate connections with Debian's conntrackd. Has the same interface
     as `AgentReplication`."""
 
-    def __init__(self, stage: Stage) -> None:
-        self._stage = stage
+    def __init__(self, lab: GatewayLab) -> None:
+        self._lab = lab
         self._pids: dict[str, int] = {}
 
-    def start(self, *, direct: bool) -> list[Gateway]:
-        made = self._stage.add_gateways(_DATACENTER, _DATACENTER, agents=False, moves=False)
-        for gateway, other in (made, made[::-1]):
+    def start(self, *, direct: bool) -> list[LabGateway]:
+        gateways = self._lab.add_gateways(_DATACENTER, _DATACENTER, agents=False, keepalived=False)
+        for gateway, other in (gateways, gateways[::-1]):
             for name in ("control", "lock"):
                 (gateway.directory / name).unlink(missing_ok=True)
-            text = _CONFIG.format(
-                direct="On" if direct else "Off", here=gateway.admin, there=other.admin, directory=gateway.directory
+            text = _CONNTRACKD_CONFIG.format(
+                direct="On" if direct else "Off",
+                here=gateway.admin_address,
+                there=other.admin_address,
+                directory=gateway.directory,
             )
-            self._config(gateway).write_text(text)
-            command = ["conntrackd", "-C", str(self._config(gateway))]
+            self._config_path(gateway).write_text(text)
+            command = ["conntrackd", "-C", str(self._config_path(gateway))]
             log = gateway.directory / "output.log"
             self._pids[gateway.name] = gateway.host.start(*command, log=log).pid
-        self._stage.wait("conntrackd is running", lambda: all((each.directory / "control").exists() for each in made))
-        return made
+        self._lab.wait_until(
+            "conntrackd is running", lambda: all((gateway.directory / "control").exists() for gateway in gateways)
+        )
+        return gateways
 
-    def publisher(self, gateway: Gateway) -> int:
+    def publisher_pid(self, gateway: LabGateway) -> int:
         return self._pids[gateway.name]
 
-    def known(self, gateway: Gateway) -> int:
-        text = gateway.host.run("conntrackd", "-C", str(self._config(gateway)), "-s")
-        found = re.search(r"cache external:\s+current active connections:\s+(\d+)", text)
-        return int(found[1]) if found else 0
+    def count_replicated(self, gateway: LabGateway) -> int:
+        text = gateway.host.run("conntrackd", "-C", str(self._config_path(gateway)), "-s")
+        match = re.search(r"cache external:\s+current active connections:\s+(\d+)", text)
+        return int(match[1]) if match else 0
 
-    def take_over(self, gateway: Gateway) -> None:
-        gateway.host.run("conntrackd", "-C", str(self._config(gateway)), "-c")
+    def take_over(self, gateway: LabGateway) -> None:
+        gateway.host.run("conntrackd", "-C", str(self._config_path(gateway)), "-c")
 
     @staticmethod
-    def _config(gateway: Gateway) -> Path:
+    def _config_path(gateway: LabGateway) -> Path:
         return gateway.directory / "conntrackd.conf"
 
 
 def conntrack(
-    run: Run,
+    run: BenchContext,
     flows: Annotated[
-        int, Option("Number of new connections to create for the other gateway to take over.")
+        int, BenchOption("Number of new connections to create for the other gateway to take over.")
     ] = 200_000,
     pulses: Annotated[
-        int, Option("Number of connections to create one at a time to measure the latency.", 10, 10_000)
+        int, BenchOption("Number of connections to create one at a time to measure the latency.", 10, 10_000)
     ] = 250,
-) -> Report:
+) -> BenchReport:
     """Measure connection replication between two Linux gateways in network namespaces.
 
     If conntrackd is installed, it is also measured (in FTFW mode) for comparison with the agent. Requires root.
@@ -154,69 +159,76 @@ def conntrack(
         rocinante bench conntrack
         rocinante bench conntrack --flows 100000 -o json
     """
-    run.refuse_cluster("starts its own cluster")
-    within("flows", flows, 100, int(Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text()) - _ROOM)
-    found = {}
-    with Stage(run.directory) as stage:
-        stage.add_datacenters(_DATACENTER)
-        systems: dict[str, Agents | Conntrackd] = {"agent": Agents(stage)}
+    run.reject_cluster_option("starts its own cluster")
+    check_range(
+        "flows", flows, 100, int(Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text()) - _RESERVED_ENTRIES
+    )
+    results = {}
+    with GatewayLab(run.directory) as lab:
+        lab.add_datacenters(_DATACENTER)
+        systems: dict[str, AgentReplication | ConntrackdReplication] = {"agent": AgentReplication(lab)}
         if shutil.which("conntrackd"):
-            systems["conntrackd"] = Conntrackd(stage)
+            systems["conntrackd"] = ConntrackdReplication(lab)
         for name, system in systems.items():
             run.progress(f"{name}: latency of single connections")
-            delays = _delays(system.start(direct=True), pulses)
-            stage.remove_gateways()
+            delays = _measure_latency(system.start(direct=True), pulses)
+            lab.remove_gateways()
             run.progress(f"{name}: burst of {flows:,} connections")
-            cpu_s, takeover_s = _flood(system, flows)
-            found[name] = {"delays": delays, "publisher_cpu_s": cpu_s, "takeover_s": takeover_s}
-            stage.remove_gateways()
+            cpu_s, takeover_s = _measure_burst(system, flows)
+            results[name] = {"delays": delays, "publisher_cpu_s": cpu_s, "takeover_s": takeover_s}
+            lab.remove_gateways()
     lines: Columns = {
         "kernel-to-kernel latency (p50, p99)": "{delays[p50_ms]:.1f} ms, {delays[p99_ms]:.1f} ms",
-        "new connections published/s per core": lambda one: f"{flows / max(one['publisher_cpu_s'], 0.01):,.0f}",
+        "new connections published/s per core": lambda result: f"{flows / max(result['publisher_cpu_s'], 0.01):,.0f}",
         f"takeover of {flows:,} flows": "{takeover_s:.1f} s",
     }
-    return Report.compared({"flows": flows}, found, lines)
+    return BenchReport.from_comparison({"flows": flows}, results, lines)
 
 
-def _delays(gateways: list[Gateway], pulses: int) -> Latency:
-    here, there = gateways
-    watching = _load(there, "watch", pulses)
-    assert watching.stdout is not None
-    watching.stdout.readline()
-    pulsing = _load(here, "pulse", pulses, _PAUSE_S)
-    sent, _ = pulsing.communicate()
-    seen, _ = watching.communicate()
-    began, came = _times_of(sent), _times_of(seen)
-    return latency_of([(came[number] - began[number]) / 1e9 for number in began if number in came])
+def _measure_latency(gateways: list[LabGateway], pulses: int) -> LatencySummary:
+    source, target = gateways
+    watcher = _start_load(target, "watch", pulses)
+    assert watcher.stdout is not None
+    watcher.stdout.readline()
+    sender = _start_load(source, "pulse", pulses, _PAUSE_S)
+    sender_output, _ = sender.communicate()
+    watcher_output, _ = watcher.communicate()
+    sent_ns, arrived_ns = _parse_timestamps(sender_output), _parse_timestamps(watcher_output)
+    return summarize_latency(
+        [(arrived_ns[number] - sent_ns[number]) / 1e9 for number in sent_ns if number in arrived_ns]
+    )
 
 
-def _times_of(text: bytes) -> dict[int, int]:
+def _parse_timestamps(text: bytes) -> dict[int, int]:
     return {int(number): int(time_ns) for number, time_ns in map(bytes.split, text.splitlines())}
 
 
-def _flood(system: Agents | Conntrackd, flows: int) -> tuple[float, float]:
+def _measure_burst(system: AgentReplication | ConntrackdReplication, flows: int) -> tuple[float, float]:
     """Creates a burst of `flows` connections. Returns the publisher's CPU time and the duration of the other gateway's
     takeover, in seconds."""
-    here, there = system.start(direct=False)
-    load = _load(here, "flood", flows)
+    source, target = system.start(direct=False)
+    load = _start_load(source, "flood", flows)
     assert load.stdout is not None
     assert load.stdin is not None
     load.stdout.readline()
-    publisher = psutil.Process(system.publisher(here))
-    before = sum(publisher.cpu_times()[:2])
+    publisher = psutil.Process(system.publisher_pid(source))
+    cpu_before_s = sum(publisher.cpu_times()[:2])
     load.stdin.write(b"go\n")
     load.stdin.flush()
-    known, came_s = 0, time.monotonic()
-    while known < flows and time.monotonic() < came_s + PATIENCE_S:  # conntrackd may drop connections
+    replicated, last_arrival_s = 0, time.monotonic()
+    # Conntrackd may drop connections.
+    while replicated < flows and time.monotonic() < last_arrival_s + ARRIVAL_TIMEOUT_S:
         time.sleep(BENCH_POLL_S)
-        if (now := system.known(there)) != known:
-            known, came_s = now, time.monotonic()
-    cpu_s = sum(publisher.cpu_times()[:2]) - before
+        if (current := system.count_replicated(target)) != replicated:
+            replicated, last_arrival_s = current, time.monotonic()
+    cpu_s = sum(publisher.cpu_times()[:2]) - cpu_before_s
     load.communicate()
-    began_s = time.monotonic()
-    system.take_over(there)
-    return cpu_s, time.monotonic() - began_s
+    started_s = time.monotonic()
+    system.take_over(target)
+    return cpu_s, time.monotonic() - started_s
 
 
-def _load(gateway: Gateway, *arguments: object) -> subprocess.Popen[bytes]:
-    return gateway.host.python("-m", _LOAD, *map(str, arguments), log=gateway.directory / "load.log", pipe=True)
+def _start_load(gateway: LabGateway, *arguments: object) -> subprocess.Popen[bytes]:
+    return gateway.host.start_python(
+        "-m", _LOAD_MODULE, *map(str, arguments), log=gateway.directory / "load.log", pipe=True
+    )

@@ -24,68 +24,70 @@ import numpy as np
 
 from rocinante.errors import Unavailable
 from rocinante.net.client import CallFailed as CallFailed  # re-exported for callers of a channel
-from rocinante.net.client import ClientCarrier
-from rocinante.net.codes import Status
+from rocinante.net.client import GrpcClientProtocol
+from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import dial
-from rocinante.net.tls import Tls, own_files
-from rocinante.net.tokens import own_metadata
-from rocinante.tools.bench.bounds import BENCH_CALLS_MAX, BENCH_ERROR_PAUSE_S, BENCH_OPEN_IN_FLIGHT_MAX
-from rocinante.tools.bench.stats import Latency, Stretch, latency_of
+from rocinante.net.tls import TlsManager, client_tls_files
+from rocinante.net.tokens import env_token_metadata
+from rocinante.tools.bench.bounds import BENCH_CALLS_MAX, BENCH_ERROR_PAUSE_S, BENCH_OPEN_LOOP_IN_FLIGHT_MAX
+from rocinante.tools.bench.stats import LatencySummary, MeasuredInterval, summarize_latency
 
-Answer = TypeVar("Answer")
-_AT_ONCE: Final = frozenset({"seconds", "begun"})
+ResponseT = TypeVar("ResponseT")
+_MERGE_BY_MAX: Final = frozenset({"seconds", "begun"})
 """Fields that are merged across concurrent processes by taking the maximum instead of the sum."""
 
 
 class LoadChannel:
     """A gRPC connection to a node that uses the access token from the environment. Calls may raise `CallFailed`."""
 
-    def __init__(self, carrier: ClientCarrier) -> None:
-        self._carrier = carrier
-        self._metadata = own_metadata()
+    def __init__(self, transport: GrpcClientProtocol) -> None:
+        self._transport = transport
+        self._metadata = env_token_metadata()
 
-    async def ask(self, path: str, request: bytes, parse: Callable[[bytes], Answer], timeout_s: float) -> Answer:
-        return parse(await self._carrier.ask(path, request, self._metadata, timeout_s=timeout_s))
+    async def unary_call(
+        self, path: str, request: bytes, parse: Callable[[bytes], ResponseT], timeout_s: float
+    ) -> ResponseT:
+        return parse(await self._transport.unary_call(path, request, self._metadata, timeout_s=timeout_s))
 
     def close(self) -> None:
-        self._carrier.close()
+        self._transport.close()
 
 
 async def open_channels(endpoints: Sequence[str], timeout_s: float) -> list[LoadChannel]:
     """Opens one connection to each endpoint, with TLS if the environment specifies a CA.
 
     Raises `Unavailable`, `ConfigError` or `InvalidArgument`."""
-    files = own_files()
-    tls = Tls(files) if files else None
+    files = client_tls_files()
+    tls = TlsManager(files) if files else None
     try:
         async with asyncio.timeout(timeout_s):
             channels = await asyncio.gather(*(dial(endpoint, tls=tls) for endpoint in endpoints))
     except OSError:  # includes TimeoutError
         raise Unavailable(f"cannot connect to {', '.join(dict.fromkeys(endpoints))}") from None
-    return [LoadChannel(channel) for channel in channels if isinstance(channel, ClientCarrier)]
+    return [LoadChannel(channel) for channel in channels if isinstance(channel, GrpcClientProtocol)]
 
 
-Channel = TypeVar("Channel")
-Ask = Callable[[Channel, int, float], Coroutine[Any, Any, bool]]
+ChannelT = TypeVar("ChannelT")
+SendCall = Callable[[ChannelT, int, float], Coroutine[Any, Any, bool]]
 """A coroutine function that sends one call, given its channel, sequence number and scheduled time, and returns whether
 the response is correct. May raise `CallFailed`."""
 
 
-def _times() -> array[float]:
+def _new_time_array() -> array[float]:
     return array("d")
 
 
 @dataclass(slots=True)
-class Calls:
+class CallStats:
     """Timing and error statistics for the calls of one load process, or of several concurrent ones."""
 
-    due_s: array[float] = field(default_factory=_times)
+    due_s: array[float] = field(default_factory=_new_time_array)
     """Scheduled time of each successful call (in a closed loop, its send time)."""
-    ended_s: array[float] = field(default_factory=_times)
+    ended_s: array[float] = field(default_factory=_new_time_array)
     """Completion time of each successful call."""
-    given_up_s: array[float] = field(default_factory=_times)
+    given_up_s: array[float] = field(default_factory=_new_time_array)
     """Scheduled time of each call that timed out, or that was due but never sent."""
-    waited_s: array[float] = field(default_factory=_times)
+    waited_s: array[float] = field(default_factory=_new_time_array)
     """Time that each call in `given_up_s` had waited when it was abandoned."""
     errors: Counter[str] = field(default_factory=Counter)
     """Number of failed calls by gRPC status."""
@@ -98,108 +100,108 @@ class Calls:
 
     def add(self, other: Self) -> None:
         """Merges the statistics of another process into this object."""
-        for name in (each.name for each in fields(self)):
-            mine, theirs = getattr(self, name), getattr(other, name)
-            if isinstance(mine, array):
-                mine.extend(theirs)
-            elif isinstance(mine, Counter):
-                mine.update(theirs)
+        for name in (stats_field.name for stats_field in fields(self)):
+            own_value, other_value = getattr(self, name), getattr(other, name)
+            if isinstance(own_value, array):
+                own_value.extend(other_value)
+            elif isinstance(own_value, Counter):
+                own_value.update(other_value)
             else:
-                setattr(self, name, max(mine, theirs) if name in _AT_ONCE else mine + theirs)
+                setattr(self, name, max(own_value, other_value) if name in _MERGE_BY_MAX else own_value + other_value)
 
-    def answered_in(self, stretch: Stretch) -> Calls:
+    def completed_in(self, interval: MeasuredInterval) -> CallStats:
         """Returns the statistics of the successful calls that completed in `interval`."""
-        inside = stretch.has(self.ended_s)
-        due_s, ended_s = (array("d", np.array(times)[inside].tobytes()) for times in (self.due_s, self.ended_s))
-        return Calls(due_s, ended_s, seconds=stretch.seconds)
+        in_interval = interval.contains(self.ended_s)
+        due_s, ended_s = (array("d", np.array(times)[in_interval].tobytes()) for times in (self.due_s, self.ended_s))
+        return CallStats(due_s, ended_s, seconds=interval.seconds)
 
     @property
-    def latency(self) -> Latency:
+    def latency(self) -> LatencySummary:
         """Latency percentiles of the successful calls."""
-        return latency_of(np.array(self.ended_s) - np.array(self.due_s))
+        return summarize_latency(np.array(self.ended_s) - np.array(self.due_s))
 
     @property
     def per_second(self) -> float:
         return len(self.ended_s) / self.seconds if self.seconds else 0.0
 
 
-def numbers_for(seconds: float, most: int = BENCH_CALLS_MAX) -> Iterator[int]:
+def call_numbers(seconds: float, max_calls: int = BENCH_CALLS_MAX) -> Iterator[int]:
     """Returns an iterator of call sequence numbers that ends after `seconds` from now, or after `max_calls`."""
-    until_s = time.monotonic() + seconds
-    return takewhile(lambda _: time.monotonic() < until_s, range(most))
+    deadline_s = time.monotonic() + seconds
+    return takewhile(lambda _: time.monotonic() < deadline_s, range(max_calls))
 
 
-async def closed_loop(
-    calls: Calls,
-    ask: Ask[Channel],
+async def run_closed_loop(
+    calls: CallStats,
+    send_call: SendCall[ChannelT],
     numbers: Iterator[int],
-    channels: Sequence[Channel],
+    channels: Sequence[ChannelT],
     clients: int,
-    note: Callable[[int], None] = lambda _: None,
+    on_progress: Callable[[int], None] = lambda _: None,
 ) -> None:
     """Sends one call per sequence number, with one call in flight per client.
 
     The clients are distributed over the channels. `on_progress` is called with the number of successful calls so
     far."""
 
-    async def client(channel: Channel) -> None:
+    async def run_client(channel: ChannelT) -> None:
         for number in numbers:
-            is_right = await _call(calls, ask(channel, number, due_s := time.monotonic()), due_s)
-            note(len(calls.ended_s))
-            if not is_right:
+            succeeded = await _record_call(calls, send_call(channel, number, due_s := time.monotonic()), due_s)
+            on_progress(len(calls.ended_s))
+            if not succeeded:
                 await asyncio.sleep(BENCH_ERROR_PAUSE_S)
 
-    with _timed(calls):
-        await asyncio.gather(*(client(channels[number % len(channels)]) for number in range(clients)))
+    with _record_duration(calls):
+        await asyncio.gather(*(run_client(channels[number % len(channels)]) for number in range(clients)))
 
 
-async def open_loop(
-    calls: Calls,
-    ask: Ask[Channel],
+async def run_open_loop(
+    calls: CallStats,
+    send_call: SendCall[ChannelT],
     numbers: Iterator[int],
-    channels: Sequence[Channel],
+    channels: Sequence[ChannelT],
     interval_s: float,
-    note: Callable[[int], None] = lambda _: None,
-    first_after_s: float = 0.0,
+    on_progress: Callable[[int], None] = lambda _: None,
+    initial_delay_s: float = 0.0,
 ) -> None:
     """Sends one call per sequence number every `interval_s`, using the channels round-robin. The first call is due
     after `initial_delay_s`."""
-    due_s, under_way = time.monotonic() + first_after_s, set[asyncio.Task[bool]]()
-    with _timed(calls):
-        for turn, number in enumerate(numbers):
+    due_s, in_flight = time.monotonic() + initial_delay_s, set[asyncio.Task[bool]]()
+    with _record_duration(calls):
+        for position, number in enumerate(numbers):
             if (pause_s := due_s - time.monotonic()) > 0:
                 await asyncio.sleep(pause_s)
-            if len(under_way) >= BENCH_OPEN_IN_FLIGHT_MAX * len(channels):
+            if len(in_flight) >= BENCH_OPEN_LOOP_IN_FLIGHT_MAX * len(channels):
                 calls.late += 1
-                await asyncio.wait(under_way, return_when=asyncio.FIRST_COMPLETED)
-            asked = ask(channels[turn % len(channels)], number, due_s)
-            task = asyncio.create_task(_call(calls, asked, due_s), name="bench-put")
-            under_way.add(task)
-            task.add_done_callback(under_way.discard)
-            note(len(calls.ended_s))
+                await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
+            call = send_call(channels[position % len(channels)], number, due_s)
+            task = asyncio.create_task(_record_call(calls, call, due_s), name="bench-put")
+            in_flight.add(task)
+            task.add_done_callback(in_flight.discard)
+            on_progress(len(calls.ended_s))
             due_s += interval_s
         while due_s < (now_s := time.monotonic()):
-            _give_up(calls, due_s, now_s)
+            _record_abandoned(calls, due_s, now_s)
             due_s += interval_s
-        await asyncio.gather(*under_way)
+        await asyncio.gather(*in_flight)
 
 
 @contextmanager
-def _timed(calls: Calls) -> Iterator[None]:
-    began_s, busy_s = time.monotonic(), time.process_time()
+def _record_duration(calls: CallStats) -> Iterator[None]:
+    started_s, cpu_start_s = time.monotonic(), time.process_time()
     try:
         yield
     finally:
-        calls.seconds, calls.cpu_s = time.monotonic() - began_s, time.process_time() - busy_s
+        calls.seconds, calls.cpu_s = time.monotonic() - started_s, time.process_time() - cpu_start_s
 
 
-async def _call(calls: Calls, asked: Coroutine[Any, Any, bool], due_s: float) -> bool:
+async def _record_call(calls: CallStats, call: Coroutine[Any, Any, bool], due_s: float) -> bool:
     try:
-        error = "" if await asked else "WRONG_ANSWER"
+        error = "" if await call else "WRONG_ANSWER"
     except CallFailed as failure:
         error = failure.status.name
-        if failure.status is Status.DEADLINE_EXCEEDED:
-            _give_up(calls, due_s, time.monotonic())
+        if failure.status is GrpcStatus.DEADLINE_EXCEEDED:
+            _record_abandoned(calls, due_s, time.monotonic())
     if error:
         calls.errors[error] += 1
         return False
@@ -208,6 +210,6 @@ async def _call(calls: Calls, asked: Coroutine[Any, Any, bool], due_s: float) ->
     return True
 
 
-def _give_up(calls: Calls, due_s: float, now_s: float) -> None:
+def _record_abandoned(calls: CallStats, due_s: float, now_s: float) -> None:
     calls.given_up_s.append(due_s)
     calls.waited_s.append(now_s - due_s)

@@ -24,85 +24,85 @@ from rocinante.errors import Unavailable
 from rocinante.flows import unpack_key
 from rocinante.limits import REQUEST_TIMEOUT_S_MAX
 from rocinante.tools.bench import bounds, options
-from rocinante.tools.bench.clusters import Redis
-from rocinante.tools.bench.flows import FlowCalls, FlowPlan
-from rocinante.tools.bench.harness import Bench, Run
-from rocinante.tools.bench.options import Option, lasting
-from rocinante.tools.bench.payloads import HEADER_BYTES, FlowKind, Pattern
-from rocinante.tools.bench.stats import Report, Stretch, fields_of, latency_of
-from rocinante.tools.bench.worker_pool import Control, Crew
+from rocinante.tools.bench.clusters import RedisServer
+from rocinante.tools.bench.flows import FlowCallStats, FlowPlan
+from rocinante.tools.bench.harness import BenchContext, MeasuredCluster
+from rocinante.tools.bench.options import BenchOption, duration_option
+from rocinante.tools.bench.payloads import HEADER_BYTES, BatchGenerator, FlowKind
+from rocinante.tools.bench.stats import BenchReport, MeasuredInterval, select_fields, summarize_latency
+from rocinante.tools.bench.worker_pool import JobControl, WorkerPool
 from rocinante.tools.dev.layout import ADDRESS
 
 T = TypeVar("T")
-_FLOWS: Final = FlowSelection(zone=bounds.BENCH_ZONE)
-_BATCH: Final = 1_000
+_BENCH_FLOWS: Final = FlowSelection(zone=bounds.BENCH_ZONE)
+_REDIS_BATCH: Final = 1_000
 """Number of records per Redis write."""
 
 
-def look_up(endpoints: tuple[str, ...], table: int, seconds: float, control: Control) -> dict[str, float]:
+def time_lookups(endpoints: tuple[str, ...], table: int, seconds: float, control: JobControl) -> dict[str, float]:
     """Loads a mirror and times random lookups in it, first without updates and then under write load. Runs as a worker
     job."""
-    keys, flows = drawn(table)
-    process, found = psutil.Process(), dict[str, float]()
+    keys, flows = random_keys(table)
+    process, results = psutil.Process(), dict[str, float]()
 
-    def us(get: Callable[[Any], object]) -> float:
-        return round(1e6 * each_s(get, flows, seconds, make=unpack_key), 3)
+    def time_call_us(get: Callable[[Any], object]) -> float:
+        return round(1e6 * time_per_call_s(get, flows, seconds, prepare=unpack_key), 3)
 
     with Client(endpoints, timeout_s=bounds.BENCH_START_TIMEOUT_S) as client:
         # Open a throwaway mirror first to exclude import time from the results.
         client.flows.mirror(FlowSelection(zone=0, port=1)).close()
-        before, began_s = process.memory_info().rss, time.monotonic()
-        with client.flows.mirror(_FLOWS, bytes_max=1 << 40) as mirror:
-            found["load_s"] = round(time.monotonic() - began_s, 3)
-            found["flow_bytes"] = round((process.memory_info().rss - before) / max(1, len(mirror)), 1)
-            found["get_us"] = us(mirror.get)
-            found["backend_us"] = us(lambda flow: mirror.get(flow).backend)  # type: ignore[union-attr]
+        rss_before, started_s = process.memory_info().rss, time.monotonic()
+        with client.flows.mirror(_BENCH_FLOWS, bytes_max=1 << 40) as mirror:
+            results["load_s"] = round(time.monotonic() - started_s, 3)
+            results["flow_bytes"] = round((process.memory_info().rss - rss_before) / max(1, len(mirror)), 1)
+            results["get_us"] = time_call_us(mirror.get)
+            results["backend_us"] = time_call_us(lambda flow: mirror.get(flow).backend)  # type: ignore[union-attr]
             columns = ("backend", "backend_port")
-            took_s = each_s(lambda some: mirror.get_columns(some, columns), keys, seconds, 1)
-            found["columns_per_second"] = round(bounds.BENCH_COLUMN_KEYS / took_s)
-            control.ready()
-            found["get_while_updated_us"] = us(mirror.get)
-        with client.flows.mirror(_FLOWS, bytes_max=1 << 40, shared=True) as mirror:
-            found["shared_get_us"] = us(mirror.get)
-    return found
+            call_s = time_per_call_s(lambda chunk: mirror.get_columns(chunk, columns), keys, seconds, 1)
+            results["columns_per_second"] = round(bounds.BENCH_COLUMN_KEYS / call_s)
+            control.wait_for_start()
+            results["get_while_updated_us"] = time_call_us(mirror.get)
+        with client.flows.mirror(_BENCH_FLOWS, bytes_max=1 << 40, shared=True) as mirror:
+            results["shared_get_us"] = time_call_us(mirror.get)
+    return results
 
 
-def drawn(flows: int) -> tuple[list[bytes], list[bytes]]:
+def random_keys(flows: int) -> tuple[list[bytes], list[bytes]]:
     """Returns random keys from a table of `flows` flows, both as packed batches for columnar lookups and as single
     keys."""
-    pattern = Pattern(FlowKind.IPV4, 1)
-    rng, width = np.random.default_rng(1), pattern.key_bytes
-    keys = [pattern.keys(rng.integers(0, flows, bounds.BENCH_COLUMN_KEYS)) for _ in range(20)]
-    return keys, [some[at : at + width] for some in keys for at in range(0, len(some), width)]
+    generator = BatchGenerator(FlowKind.IPV4, 1)
+    rng, width = np.random.default_rng(1), generator.key_bytes
+    keys = [generator.pack_keys(rng.integers(0, flows, bounds.BENCH_COLUMN_KEYS)) for _ in range(20)]
+    return keys, [chunk[offset : offset + width] for chunk in keys for offset in range(0, len(chunk), width)]
 
 
-def each_s(
-    do: Callable[[Any], object],
-    what: Sequence[T],
+def time_per_call_s(
+    function: Callable[[Any], object],
+    arguments: Sequence[T],
     seconds: float,
-    calls: int = bounds.BENCH_TURN_CALLS,
-    make: Callable[[T], Any] | None = None,
+    calls: int = bounds.BENCH_CALLS_PER_SAMPLE,
+    prepare: Callable[[T], Any] | None = None,
 ) -> float:
     """Returns the time per call of `function` in seconds, as the median over many short samples. The median discards
     samples in which another process had the CPU.
 
     `prepare` builds the arguments just before they are used, as an application that has just read a packet would."""
-    stretches: list[float] = []
-    at, until_s = 0, time.perf_counter() + seconds
-    while not stretches or time.perf_counter() < until_s:
-        some: Sequence[Any] = what[at : at + calls]
-        if make is not None:
-            some = list(map(make, some))
-        began_s = time.perf_counter()
-        for one in some:
-            do(one)
-        stretches.append((time.perf_counter() - began_s) / len(some))
-        at = (at + len(some)) % len(what)
-    return median(stretches)
+    samples: list[float] = []
+    offset, deadline_s = 0, time.perf_counter() + seconds
+    while not samples or time.perf_counter() < deadline_s:
+        chunk: Sequence[Any] = arguments[offset : offset + calls]
+        if prepare is not None:
+            chunk = list(map(prepare, chunk))
+        started_s = time.perf_counter()
+        for argument in chunk:
+            function(argument)
+        samples.append((time.perf_counter() - started_s) / len(chunk))
+        offset = (offset + len(chunk)) % len(arguments)
+    return median(samples)
 
 
 @dataclass(slots=True)
-class Copied:
+class MirrorTimeline:
     """The times at which one mirror advanced, and the log indexes that it reached."""
 
     seen_s: array[float] = field(default_factory=lambda: array("d"))
@@ -111,81 +111,89 @@ class Copied:
     cpu_s: float = 0.0
 
 
-def copy(endpoints: tuple[str, ...], shared: bool, control: Control) -> Copied:
+def run_mirror(endpoints: tuple[str, ...], shared: bool, control: JobControl) -> MirrorTimeline:
     """Maintains a flow mirror, private or `shared` with other processes, and records when it advances. Runs as a worker
     job until it reaches the log index in the parent's stop message."""
-    found = Copied()
+    timeline = MirrorTimeline()
     with (
         Client(endpoints, timeout_s=bounds.BENCH_START_TIMEOUT_S) as client,
-        client.flows.mirror(_FLOWS, shared=shared, columns_only=not shared) as mirror,
+        client.flows.mirror(_BENCH_FLOWS, shared=shared, columns_only=not shared) as mirror,
     ):
-        control.ready()
-        busy_s, index = time.process_time(), mirror.index
-        while not control.stopping.is_set() or index < (control.last_word or 0):
+        control.wait_for_start()
+        cpu_start_s, index = time.process_time(), mirror.index
+        while not control.stopping.is_set() or index < (control.stop_value or 0):
             try:
-                index = mirror.wait(index + 1, timeout_s=bounds.BENCH_COPY_WAIT_S)
+                index = mirror.wait(index + 1, timeout_s=bounds.BENCH_MIRROR_WAIT_S)
             except Unavailable:
                 continue  # no write arrived before the timeout
-            found.seen_s.append(time.monotonic())
-            found.indexes.append(index)
-        found.cpu_s = time.process_time() - busy_s
-    return found
+            timeline.seen_s.append(time.monotonic())
+            timeline.indexes.append(index)
+        timeline.cpu_s = time.process_time() - cpu_start_s
+    return timeline
 
 
-def delays_s(written: FlowCalls, copies: Sequence[Copied], stretch: Stretch) -> list[float]:
+def propagation_delays_s(
+    written: FlowCallStats, timelines: Sequence[MirrorTimeline], interval: MeasuredInterval
+) -> list[float]:
     """Returns the propagation delay in seconds of each batch acknowledged in `interval`, for each mirror that received
     it."""
-    inside = stretch.has(written.ended_s)
-    ended_s, indexes = np.array(written.ended_s)[inside], np.array(written.indexes, np.int64)[inside]
+    in_interval = interval.contains(written.ended_s)
+    ended_s, indexes = np.array(written.ended_s)[in_interval], np.array(written.indexes, np.int64)[in_interval]
     delays: list[float] = []
-    for copy in copies:
-        first = np.searchsorted(np.array(copy.indexes, np.int64), indexes)
-        there = first < len(copy.indexes)
-        delays += np.maximum(0.0, np.array(copy.seen_s)[first[there]] - ended_s[there]).tolist()
+    for timeline in timelines:
+        first = np.searchsorted(np.array(timeline.indexes, np.int64), indexes)
+        received = first < len(timeline.indexes)
+        delays += np.maximum(0.0, np.array(timeline.seen_s)[first[received]] - ended_s[received]).tolist()
     return delays
 
 
-def _copies(bench: Bench, plan: FlowPlan, processes: int, seconds: float, *, shared: bool) -> dict[str, Any]:
+def _measure_propagation(
+    bench: MeasuredCluster, plan: FlowPlan, processes: int, seconds: float, *, shared: bool
+) -> dict[str, Any]:
     """Measures how quickly writes reach many processes that have a private mirror each or share one."""
-    bench.fill(plan.kind, plan.table)
-    crew = Crew(f"{'shared ' * shared}mirror process", [partial(copy, bench.members(), shared)] * processes)
-    what = f"{processes} mirrors at {plan.rate:,.0f}/s"
-    stretch, written, copies = bench.beside(crew, plan, what, seconds, warm_up=1)
-    delays = delays_s(written, copies, stretch)
-    batches = int(stretch.has(written.ended_s).sum())
+    bench.preload_flows(plan.kind, plan.table)
+    pool = WorkerPool(
+        f"{'shared ' * shared}mirror process", [partial(run_mirror, bench.member_endpoints(), shared)] * processes
+    )
+    activity = f"{processes} mirrors at {plan.rate:,.0f}/s"
+    interval, written, timelines = bench.run_with_readers(pool, plan, activity, seconds, warm_up=1)
+    delays = propagation_delays_s(written, timelines, interval)
+    batches = int(interval.contains(written.ended_s).sum())
     return {
         "processes": processes,
         "table": plan.table,
-        "written_per_second": round(batches * plan.batch / stretch.seconds, 1),
-        "delay": latency_of(delays),
+        "written_per_second": round(batches * plan.batch / interval.seconds, 1),
+        "delay": summarize_latency(delays),
         "missed": batches * processes - len(delays),
-        "cpu_s": round(sum(copy.cpu_s for copy in copies), 3),
-        "nodes": stretch.shares(),
+        "cpu_s": round(sum(timeline.cpu_s for timeline in timelines), 3),
+        "nodes": interval.cpu_shares(),
     }
 
 
-def _lookups(bench: Bench, plan: FlowPlan, seconds: float) -> dict[str, float]:
-    bench.fill(plan.kind, plan.table)
-    load = replace(plan, endpoints=(bench.leader,)).load(2 * seconds)
-    job = partial(look_up, bench.endpoints, plan.table, seconds)
-    with Crew("lookup process", [job]) as crew, load:
-        load.go()
-        crew.go()
-        found: dict[str, float] = crew.results()[0]
+def _measure_lookups(bench: MeasuredCluster, plan: FlowPlan, seconds: float) -> dict[str, float]:
+    bench.preload_flows(plan.kind, plan.table)
+    load = replace(plan, endpoints=(bench.leader_endpoint,)).create_pool(2 * seconds)
+    job = partial(time_lookups, bench.endpoints, plan.table, seconds)
+    with WorkerPool("lookup process", [job]) as pool, load:
+        load.start_jobs()
+        pool.start_jobs()
+        results: dict[str, float] = pool.results()[0]
         load.finish(plan.timeout)
-    return found
+    return results
 
 
 def mirror(
-    run: Run,
-    flows: Annotated[int, Option("Number of flows in the table.", 1_000, bounds.BENCH_TABLE_MAX)] = 1_000_000,
-    processes: Annotated[int, Option("Number of processes that mirror the table.", 1, bounds.BENCH_PROCESSES_MAX)] = 50,
-    rate: options.Rate = 50_000,
-    batch: options.Batch = 1_000,
-    seconds: Annotated[float, lasting("Duration of each measurement.")] = 5.0,
-    keep: options.Keep = False,
-    own_cluster: options.Own = False,
-) -> Report:
+    run: BenchContext,
+    flows: Annotated[int, BenchOption("Number of flows in the table.", 1_000, bounds.BENCH_TABLE_MAX)] = 1_000_000,
+    processes: Annotated[
+        int, BenchOption("Number of processes that mirror the table.", 1, bounds.BENCH_PROCESSES_MAX)
+    ] = 50,
+    rate: options.RateOption = 50_000,
+    batch: options.BatchOption = 1_000,
+    seconds: Annotated[float, duration_option("Duration of each measurement.")] = 5.0,
+    keep: options.KeepOption = False,
+    own_cluster: options.OwnClusterOption = False,
+) -> BenchReport:
     """Measure lookups in a local mirror of the flow table (`client.flows.mirror`).
 
     Reports the lookup time, the mirror's load time and memory usage, and how quickly a write reaches all processes.
@@ -197,16 +205,20 @@ def mirror(
         rocinante bench mirror --flows 100000 --processes 4 -o json
     """
     timeout = run.timeout_s or REQUEST_TIMEOUT_S_MAX
-    plan = FlowPlan(batch=batch, rate=rate, updates=True, table=min(flows, bounds.BENCH_COPIED_FLOWS), timeout=timeout)
-    with run.cluster(own=own_cluster, keep=keep) as bench:
-        copies, shared = (_copies(bench, plan, processes, seconds, shared=shared) for shared in (False, True))
-        lookups = _lookups(bench, replace(plan, table=flows), seconds)
-    redis_us = _redis_get_us(run.directory, flows, seconds) if Redis.can_be_measured() else None
-    missed = copies["missed"] + shared["missed"]
-    figures = {
+    plan = FlowPlan(
+        batch=batch, rate=rate, updates=True, table=min(flows, bounds.BENCH_MIRRORED_FLOWS), timeout=timeout
+    )
+    with run.open_cluster(force_local=own_cluster, keep=keep) as bench:
+        private, shared = (
+            _measure_propagation(bench, plan, processes, seconds, shared=shared) for shared in (False, True)
+        )
+        lookups = _measure_lookups(bench, replace(plan, table=flows), seconds)
+    redis_us = _redis_get_us(run.directory, flows, seconds) if RedisServer.is_installed() else None
+    missed = private["missed"] + shared["missed"]
+    results = {
         "flows": flows,
-        **fields_of(plan, "rate", "batch"),
-        "copies": copies,
+        **select_fields(plan, "rate", "batch"),
+        "copies": private,
         "shared": shared,
         "lookups": lookups,
         "redis_get_us": redis_us,
@@ -219,15 +231,15 @@ def mirror(
         f"load time for {flows:,} flows": f"{lookups['load_s']:.2f} s",
         "memory per flow": f"{lookups['flow_bytes']:.0f} bytes",
         "lookup in a shared mirror": f"{lookups['shared_get_us']:.2f} µs",
-        f"write propagation to {processes} processes, shared mirror (p99)": _delay(shared),
-        "write propagation, private mirrors (p99)": _delay(copies),
+        f"write propagation to {processes} processes, shared mirror (p99)": _format_delay(shared),
+        "write propagation, private mirrors (p99)": _format_delay(private),
         "Redis GET": "not installed" if redis_us is None else f"{redis_us:.1f} µs",
     }
-    return Report.of(figures, lines, failed=f"the mirrors missed {missed} batches" if missed else "")
+    return BenchReport.from_lines(results, lines, failure=f"the mirrors missed {missed} batches" if missed else "")
 
 
-def _delay(copies: dict[str, Any]) -> str:
-    return f"{copies['delay']['p99_ms']:.1f} ms at {copies['written_per_second']:,.0f}/s"
+def _format_delay(result: dict[str, Any]) -> str:
+    return f"{result['delay']['p99_ms']:.1f} ms at {result['written_per_second']:,.0f}/s"
 
 
 def _redis_get_us(directory: Path, flows: int, seconds: float) -> float:
@@ -235,12 +247,12 @@ def _redis_get_us(directory: Path, flows: int, seconds: float) -> float:
     them."""
     import redis
 
-    pattern = Pattern(FlowKind.IPV4, _BATCH, deadline_ms=1 << 42, updated_ms=1 << 41)
-    with Redis(directory) as server, redis.Redis(ADDRESS, server.port) as client:
-        for first in range(0, flows, _BATCH):
-            batch = pattern.batch(first, 0)
-            starts = range(HEADER_BYTES, len(batch), pattern.record_bytes)
-            rows = [batch[at : at + pattern.record_bytes] for at in starts]
-            client.mset({row[: pattern.key_bytes]: row[pattern.key_bytes :] for row in rows})
-        keys = drawn(flows)[1][: bounds.BENCH_COLUMN_KEYS]
-        return round(1e6 * each_s(client.get, keys, seconds), 3)
+    generator = BatchGenerator(FlowKind.IPV4, _REDIS_BATCH, deadline_ms=1 << 42, updated_ms=1 << 41)
+    with RedisServer(directory) as server, redis.Redis(ADDRESS, server.port) as client:
+        for first in range(0, flows, _REDIS_BATCH):
+            batch = generator.build_batch(first, 0)
+            starts = range(HEADER_BYTES, len(batch), generator.record_bytes)
+            rows = [batch[offset : offset + generator.record_bytes] for offset in starts]
+            client.mset({row[: generator.key_bytes]: row[generator.key_bytes :] for row in rows})
+        keys = random_keys(flows)[1][: bounds.BENCH_COLUMN_KEYS]
+        return round(1e6 * time_per_call_s(client.get, keys, seconds), 3)

@@ -9,54 +9,56 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
-from rocinante.agents.ratelimit.server import DECIDE
+from rocinante.agents.ratelimit.server import RATE_LIMIT_METHOD
 from rocinante.limits import KIB
 from rocinante.pb.envoy import ratelimit_pb2 as pb
-from rocinante.tools.bench.load import Calls, LoadChannel, closed_loop, numbers_for, open_channels
-from rocinante.tools.bench.worker_pool import Control, together
+from rocinante.tools.bench.load import CallStats, LoadChannel, call_numbers, open_channels, run_closed_loop
+from rocinante.tools.bench.worker_pool import JobControl, merge_results
 from rocinante.tools.dev.layout import ADDRESS
 
-_ANSWER_S: Final = 30.0
+_RESPONSE_TIMEOUT_S: Final = 30.0
 _USERS: Final = 1_000
 _IN_FLIGHT: Final = 32
 _CONNECTIONS: Final = 8
 
 
-def visit(port: int, user: str, rate: float, seconds: float, control: Control) -> Calls:
+def send_http_load(port: int, user: str, rate: float, seconds: float, control: JobControl) -> CallStats:
     """Sends HTTP requests for one user to one port at a fixed rate, over several connections. Runs as a worker job.
 
     Requests that were not allowed are counted as errors by HTTP status, or as "failed" if the connection broke."""
-    control.ready()
-    began_s, step_s = time.monotonic(), _CONNECTIONS / rate
+    control.wait_for_start()
+    started_s, step_s = time.monotonic(), _CONNECTIONS / rate
     with ThreadPoolExecutor(_CONNECTIONS) as pool:
-        first_s = (began_s + number / rate for number in range(_CONNECTIONS))
-        found: Calls = together(list(pool.map(partial(_visit, port, user, step_s, seconds), first_s)))
-    return found
+        first_due_times_s = (started_s + number / rate for number in range(_CONNECTIONS))
+        stats: CallStats = merge_results(
+            list(pool.map(partial(_run_connection, port, user, step_s, seconds), first_due_times_s))
+        )
+    return stats
 
 
-def _visit(port: int, user: str, step_s: float, seconds: float, due_s: float) -> Calls:
+def _run_connection(port: int, user: str, step_s: float, seconds: float, due_s: float) -> CallStats:
     """Sends a request every `step_s` over one connection. The first request is due at `due_s`."""
-    found, ends_s, place = Calls(), due_s + seconds, (ADDRESS, port)
+    stats, end_s, address = CallStats(), due_s + seconds, (ADDRESS, port)
     request = f"GET / HTTP/1.1\r\nHost: shop\r\nx-user: {user}\r\n\r\n".encode()
-    connection = socket.create_connection(place, _ANSWER_S)
-    while due_s < ends_s:
+    connection = socket.create_connection(address, _RESPONSE_TIMEOUT_S)
+    while due_s < end_s:
         time.sleep(max(0.0, due_s - time.monotonic()))
         try:
-            status = _ask(connection, request)
+            status = _send_request(connection, request)
         except OSError:
             status = "failed"
             connection.close()
-            connection = socket.create_connection(place, _ANSWER_S)
-        found.due_s.append(due_s)
-        found.ended_s.append(time.monotonic())
+            connection = socket.create_connection(address, _RESPONSE_TIMEOUT_S)
+        stats.due_s.append(due_s)
+        stats.ended_s.append(time.monotonic())
         if status != "200":
-            found.errors[status] += 1
+            stats.errors[status] += 1
         due_s += step_s
     connection.close()
-    return found
+    return stats
 
 
-def _ask(connection: socket.socket, request: bytes) -> str:
+def _send_request(connection: socket.socket, request: bytes) -> str:
     """Sends an HTTP request and returns the response status. Raises `OSError` if the connection breaks.
 
     Python's HTTP client would use several times as much CPU time, which the services under test need because they share
@@ -72,20 +74,20 @@ def _ask(connection: socket.socket, request: bytes) -> str:
     raise ConnectionError("connection closed before the response was complete")
 
 
-async def question(port: int, seconds: float, control: Control) -> Calls:
+async def send_decision_load(port: int, seconds: float, control: JobControl) -> CallStats:
     """Requests decisions from a rate limit service as fast as it responds, without reaching any limit. Runs as a worker
     job."""
-    calls, requests = Calls(), []
+    calls, requests = CallStats(), []
     for number in range(_USERS):
-        asked = pb.RateLimitRequest(domain=b"shop")
-        asked.descriptors.add().entries.add(key=b"many", value=b"%d" % number)
-        requests.append(asked.SerializeToString())
-    channels = await open_channels([f"{ADDRESS}:{port}"], _ANSWER_S)
+        request = pb.RateLimitRequest(domain=b"shop")
+        request.descriptors.add().entries.add(key=b"many", value=b"%d" % number)
+        requests.append(request.SerializeToString())
+    channels = await open_channels([f"{ADDRESS}:{port}"], _RESPONSE_TIMEOUT_S)
 
-    async def ask(channel: LoadChannel, number: int, _due_s: float) -> bool:
-        return bool(await channel.ask(DECIDE, requests[number % _USERS], bytes, _ANSWER_S))
+    async def request_decision(channel: LoadChannel, number: int, _due_s: float) -> bool:
+        return bool(await channel.unary_call(RATE_LIMIT_METHOD, requests[number % _USERS], bytes, _RESPONSE_TIMEOUT_S))
 
-    control.ready()
-    await closed_loop(calls, ask, numbers_for(seconds), channels, _IN_FLIGHT)
+    control.wait_for_start()
+    await run_closed_loop(calls, request_decision, call_numbers(seconds), channels, _IN_FLIGHT)
     channels[0].close()
     return calls

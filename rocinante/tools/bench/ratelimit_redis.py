@@ -15,11 +15,11 @@ from typing import Any, cast
 import uvloop
 
 from rocinante.agents.ratelimit.config import load_rules
-from rocinante.agents.ratelimit.metrics import RatelimitTally
-from rocinante.agents.ratelimit.priority import come_first
-from rocinante.agents.ratelimit.server import Answers, Port
-from rocinante.agents.ratelimit.service import Decider
-from rocinante.client.limits import Limits
+from rocinante.agents.ratelimit.metrics import RatelimitCounters
+from rocinante.agents.ratelimit.priority import enable_realtime_priority
+from rocinante.agents.ratelimit.server import RatelimitHttpHandler, RatelimitServer
+from rocinante.agents.ratelimit.service import RatelimitDecider
+from rocinante.client.limits import RateLimitClient
 from rocinante.tools.dev.layout import ADDRESS
 
 
@@ -50,14 +50,14 @@ class RedisLimits:
 
 
 async def _serve(port: int, redis: int, limits: Path) -> None:
-    tally = RatelimitTally()
-    decider = Decider(cast(Limits, RedisLimits(redis)), load_rules([limits]), tally)
-    server = Port(decider, Answers(decider, tally, str, str))
+    tally = RatelimitCounters()
+    decider = RatelimitDecider(cast(RateLimitClient, RedisLimits(redis)), load_rules([limits]), tally)
+    server = RatelimitServer(decider, RatelimitHttpHandler(decider, tally, str, str))
     server.listen(ADDRESS, port)
     await server.start()
     await asyncio.get_running_loop().create_future()
 
 
 if __name__ == "__main__":
-    come_first()
+    enable_realtime_priority()
     uvloop.run(_serve(int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3])))

@@ -23,9 +23,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from rocinante.client import Client
 from rocinante.errors import HTTP_STATUS, Code, PermissionDenied, Unavailable
-from rocinante.identity import endpoint
-from rocinante.net.tls import client_context, own_files
-from rocinante.net.tokens import bearer, own_token
+from rocinante.identity import format_endpoint
+from rocinante.net.tls import client_context, client_tls_files
+from rocinante.net.tokens import bearer_header, resolve_client_token
 
 QUANTILES: Final = {"p50_ms": 0.5, "p90_ms": 0.9, "p99_ms": 0.99, "p99_9_ms": 0.999, "max_ms": 1.0}
 _REST_TIMEOUT_S: Final = 10.0
@@ -39,19 +39,19 @@ _COUNTERS: Final = {
 }
 """Maps Prometheus counter names to result names. Samples with different labels, such as peers, are summed."""
 _GAUGES: Final = {"process_resident_memory_bytes": "memory_bytes", "rocinante_flow_records": "flows"}
-_PER_MILLION: Final = ("cpu_s", "disk_bytes", "log_bytes", "sent_bytes")
+_COST_METRICS: Final = ("cpu_s", "disk_bytes", "log_bytes", "sent_bytes")
 
 
-Latency = dict[str, float]
+LatencySummary = dict[str, float]
 """Percentiles and mean of a set of latencies in milliseconds, keyed by their JSON names."""
 
 
-def latency_of(seconds: Sequence[float] | NDArray[np.float64]) -> Latency:
+def summarize_latency(seconds: Sequence[float] | NDArray[np.float64]) -> LatencySummary:
     """Returns the percentiles and mean in milliseconds of latencies given in seconds. All values are 0 for empty
     input."""
     values = np.asarray(seconds if len(seconds) else [0.0], np.float64)
-    found = dict(zip(QUANTILES, np.quantile(values, [*QUANTILES.values()], method="inverted_cdf"), strict=True))
-    return {name: round(1000 * float(value), 3) for name, value in {**found, "mean_ms": values.mean()}.items()}
+    quantiles = dict(zip(QUANTILES, np.quantile(values, [*QUANTILES.values()], method="inverted_cdf"), strict=True))
+    return {name: round(1000 * float(value), 3) for name, value in {**quantiles, "mean_ms": values.mean()}.items()}
 
 
 def longest_gap_s(times_s: Iterable[float], begin_s: float, end_s: float) -> float:
@@ -64,46 +64,46 @@ def longest_gap_s(times_s: Iterable[float], begin_s: float, end_s: float) -> flo
 
 
 @dataclass(slots=True)
-class NodeFigures:
+class NodeMetricsSample:
     """The metrics of one node at one point in time, or the difference between two such samples."""
 
     name: str
     values: dict[str, float] = field(default_factory=dict)
-    at_s: float = 0.0
+    sampled_s: float = 0.0
     """`time.monotonic()` at which the sample was taken."""
     since_s: float = 0.0
     """Time from which the counters count, or 0 for the start of the node."""
 
-    def since(self, before: NodeFigures) -> NodeFigures:
+    def delta_since(self, before: NodeMetricsSample) -> NodeMetricsSample:
         counters = set(_COUNTERS.values())
         values = {
             name: value - before.values[name] if name in counters else value
             for name, value in self.values.items()
             if name not in counters or name in before.values
         }
-        return NodeFigures(self.name, values, self.at_s, before.at_s)
+        return NodeMetricsSample(self.name, values, self.sampled_s, before.sampled_s)
 
     @property
     def cpu_share(self) -> float:
         """The node's CPU usage as a fraction of one core."""
-        return self.values.get("cpu_s", 0.0) / (self.at_s - self.since_s)
+        return self.values.get("cpu_s", 0.0) / (self.sampled_s - self.since_s)
 
     def per_million(self, records: int) -> dict[str, float]:
         """Returns the node's CPU, disk and network usage per million records."""
         if not records:
             return {}
-        return {name: round(1e6 * self.values[name] / records, 3) for name in _PER_MILLION if name in self.values}
+        return {name: round(1e6 * self.values[name] / records, 3) for name in _COST_METRICS if name in self.values}
 
 
-class Rest:
+class RestReader:
     """An HTTP client for the REST API of nodes that uses the access token and TLS files from the environment."""
 
     def __init__(self) -> None:
-        files = own_files()
+        files = client_tls_files()
         self._scheme = "https" if files else "http"
-        by_tls = [HTTPSHandler(context=client_context(files))] if files else []
-        self._opener = build_opener(ProxyHandler({}), *by_tls)
-        self._opener.addheaders = [*bearer(own_token(None)).items()]
+        tls_handlers = [HTTPSHandler(context=client_context(files))] if files else []
+        self._opener = build_opener(ProxyHandler({}), *tls_handlers)
+        self._opener.addheaders = [*bearer_header(resolve_client_token(None)).items()]
 
     def get(self, endpoint: str, path: str, *, plain: bool = False) -> str | None:
         """Returns the response body of a GET, or None if `endpoint` (IP:PORT) is unreachable or returns an error.
@@ -111,8 +111,8 @@ class Rest:
         `plain` disables TLS. Raises `PermissionDenied` if the token lacks the required permission."""
         url = f"{'http' if plain else self._scheme}://{endpoint}{path}"
         try:
-            with self._opener.open(url, timeout=_REST_TIMEOUT_S) as answer:
-                text: str = answer.read().decode()
+            with self._opener.open(url, timeout=_REST_TIMEOUT_S) as response:
+                text: str = response.read().decode()
                 return text
         except HTTPError as error:
             error.close()
@@ -125,30 +125,34 @@ class Rest:
         return None
 
 
-class Nodes:
+class MetricsScraper:
     """Scrapes the metrics of all members of a cluster."""
 
     def __init__(self, client: Client) -> None:
-        self._client, self._rest = client, Rest()
+        self._client, self._rest = client, RestReader()
 
-    def figures(self) -> dict[str, NodeFigures]:
+    def scrape_all(self) -> dict[str, NodeMetricsSample]:
         """Returns the metrics of every responding node by name. Raises `Unavailable` if no node responds."""
-        found: dict[str, NodeFigures] = {}
+        samples: dict[str, NodeMetricsSample] = {}
         for member in self._client.cluster.members().members:
-            if (figures := self.of(member.name, endpoint(member.address, member.rest))) is not None:
-                found[member.name] = figures
-        if not found:
+            if (sample := self.scrape_node(member.name, format_endpoint(member.address, member.rest))) is not None:
+                samples[member.name] = sample
+        if not samples:
             raise Unavailable("cannot read node metrics: no node's REST API responds")
-        return found
+        return samples
 
-    def of(self, name: str, rest: str) -> NodeFigures | None:
+    def scrape_node(self, name: str, rest_endpoint: str) -> NodeMetricsSample | None:
         """Returns the metrics of the node whose REST API is at `rest_endpoint`, or None if it does not respond. May
         raise `PermissionDenied`."""
-        asked_s, text = time.monotonic(), self._rest.get(rest, "/metrics")
-        return None if text is None else NodeFigures(name, _parse(text), (asked_s + time.monotonic()) / 2)
+        requested_s, text = time.monotonic(), self._rest.get(rest_endpoint, "/metrics")
+        return (
+            None
+            if text is None
+            else NodeMetricsSample(name, _parse_metrics(text), (requested_s + time.monotonic()) / 2)
+        )
 
 
-def _parse(text: str) -> dict[str, float]:
+def _parse_metrics(text: str) -> dict[str, float]:
     values: dict[str, float] = {}
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
@@ -158,37 +162,39 @@ def _parse(text: str) -> dict[str, float]:
     return values
 
 
-def differences(before: Mapping[str, NodeFigures], after: Mapping[str, NodeFigures]) -> list[NodeFigures]:
+def diff_metrics(
+    before: Mapping[str, NodeMetricsSample], after: Mapping[str, NodeMetricsSample]
+) -> list[NodeMetricsSample]:
     """Returns the change in metrics for each node that is in both samples."""
-    return [figures.since(before[name]) for name, figures in after.items() if name in before]
+    return [sample.delta_since(before[name]) for name, sample in after.items() if name in before]
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch:
+class MeasuredInterval:
     """The time span of a measurement, between two scrapes of the node metrics."""
 
-    began_s: float
+    started_s: float
     ended_s: float
-    nodes: list[NodeFigures]
+    nodes: list[NodeMetricsSample]
     """Change in each node's metrics between the two scrapes."""
 
     @property
     def seconds(self) -> float:
-        return self.ended_s - self.began_s
+        return self.ended_s - self.started_s
 
-    def has(self, times_s: Sequence[float] | NDArray[np.float64]) -> NDArray[np.bool_]:
+    def contains(self, times_s: Sequence[float] | NDArray[np.float64]) -> NDArray[np.bool_]:
         """Returns a mask of the times that fall within the interval."""
         times = np.asarray(times_s, np.float64)
-        inside: NDArray[np.bool_] = (times >= self.began_s) & (times < self.ended_s)
-        return inside
+        mask: NDArray[np.bool_] = (times >= self.started_s) & (times < self.ended_s)
+        return mask
 
-    def shares(self) -> list[dict[str, Any]]:
+    def cpu_shares(self) -> list[dict[str, Any]]:
         """Returns each node's CPU usage as a fraction of one core, for the JSON output."""
         return [
             {"name": node.name, "cpu_share": round(node.cpu_share, 3)} for node in self.nodes if "cpu_s" in node.values
         ]
 
-    def costs(self, records: Callable[[float, float], int]) -> list[dict[str, Any]]:
+    def node_costs(self, count_records: Callable[[float, float], int]) -> list[dict[str, Any]]:
         """Returns each node's resource usage per million records and its current gauges, for the JSON output.
 
         `count_records` returns the number of records between two times, because the nodes are not all scraped at the
@@ -196,7 +202,7 @@ class Stretch:
         return [
             {
                 "name": node.name,
-                "per_million": node.per_million(records(node.since_s, node.at_s)),
+                "per_million": node.per_million(count_records(node.since_s, node.sampled_s)),
                 **{name: int(node.values[name]) for name in _GAUGES.values() if name in node.values},
                 **{name: int(node.values.get(name, 0)) for name in ("elections", "snapshots")},
             }
@@ -204,7 +210,7 @@ class Stretch:
         ]
 
 
-def machine() -> dict[str, Any]:
+def describe_host() -> dict[str, Any]:
     """Returns the description of this host for a benchmark's JSON output.
 
     The interpreter path distinguishes a distribution's Python from other builds. A build without optimizations is 10 to
@@ -219,52 +225,57 @@ row."""
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class BenchReport:
     """The results of a benchmark, as JSON fields and as a human-readable table."""
 
-    figures: dict[str, Any]
+    results: dict[str, Any]
     """Benchmark-specific fields of the JSON output. They follow the fields that all benchmarks share."""
     columns: Columns
     """Columns of the human-readable table."""
-    found: Sequence[Mapping[str, Any]]
+    row_data: Sequence[Mapping[str, Any]]
     """Data for the table, one mapping per row."""
-    words: Sequence[str] = ()
+    text_columns: Sequence[str] = ()
     """Titles of the text columns, which are left-aligned."""
-    spare: Sequence[str] = ()
+    optional_columns: Sequence[str] = ()
     """Titles of the columns to omit on a narrow terminal, in the order in which they are dropped."""
     notes: Sequence[str] = ()
     """Lines to print after the table."""
-    failed: str = ""
+    failure: str = ""
     """Reason for exiting with status 1, or "" if the benchmark passed."""
 
     @classmethod
-    def of(cls, figures: dict[str, Any], lines: Mapping[str, str], failed: str = "") -> Self:
+    def from_lines(cls, results: dict[str, Any], lines: Mapping[str, str], failure: str = "") -> Self:
         """Creates a report with one row per measurement."""
-        return cls._lines(figures, [{"measurement": name, "result": figure} for name, figure in lines.items()], failed)
+        return cls._from_rows(
+            results, [{"measurement": name, "result": value} for name, value in lines.items()], failure
+        )
 
     @classmethod
-    def compared(cls, figures: dict[str, Any], systems: dict[str, Any], lines: Columns) -> Self:
+    def from_comparison(cls, results: dict[str, Any], systems: dict[str, Any], lines: Columns) -> Self:
         """Creates a report that compares several systems, with one row per measurement and one column per system."""
-        rows = [{"measurement": name} | {one: cell(how, systems[one]) for one in systems} for name, how in lines.items()]
-        return cls._lines(figures | systems, rows)
+        rows = [
+            {"measurement": name} | {system: format_cell(formatter, systems[system]) for system in systems}
+            for name, formatter in lines.items()
+        ]
+        return cls._from_rows(results | systems, rows)
 
     @classmethod
-    def _lines(cls, figures: dict[str, Any], rows: Sequence[Mapping[str, str]], failed: str = "") -> Self:
-        return cls(figures, {title: itemgetter(title) for title in rows[0]}, rows, tuple(rows[0]), failed=failed)
+    def _from_rows(cls, results: dict[str, Any], rows: Sequence[Mapping[str, str]], failure: str = "") -> Self:
+        return cls(results, {title: itemgetter(title) for title in rows[0]}, rows, tuple(rows[0]), failure=failure)
 
     @property
     def rows(self) -> list[list[str]]:
-        return [[cell(how, one) for how in self.columns.values()] for one in self.found]
+        return [[format_cell(formatter, row) for formatter in self.columns.values()] for row in self.row_data]
 
 
-def cell(how: str | Callable[[Any], str], row: Mapping[str, Any]) -> str:
-    return how.format(**row) if isinstance(how, str) else how(row)
+def format_cell(formatter: str | Callable[[Any], str], row: Mapping[str, Any]) -> str:
+    return formatter.format(**row) if isinstance(formatter, str) else formatter(row)
 
 
-def fields_of(of: object, *names: str) -> dict[str, Any]:
+def select_fields(source: object, *names: str) -> dict[str, Any]:
     """Returns the named attributes of a plan or result as a dict for the JSON output."""
-    return {name: getattr(of, name) for name in names}
+    return {name: getattr(source, name) for name in names}
 
 
-def errors_text(errors: Mapping[str, int]) -> str:
+def format_errors(errors: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {name}" for name, count in errors.items()) or "0"

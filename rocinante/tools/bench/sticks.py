@@ -10,31 +10,32 @@ import re
 import shutil
 import socket
 import time
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
 from rocinante.tools.bench.bounds import BENCH_FILL_TIMEOUT_S
-from rocinante.tools.bench.clusters import AgentProcess, OwnCluster, Program, free_port
-from rocinante.tools.bench.harness import Run, needs
-from rocinante.tools.bench.options import Option
-from rocinante.tools.bench.stats import Columns, Latency, Report, latency_of
-from rocinante.tools.bench.worker_pool import Began, until
+from rocinante.tools.bench.clusters import AgentProcess, LocalCluster, ServiceProcess, allocate_port
+from rocinante.tools.bench.harness import BenchContext, require_program
+from rocinante.tools.bench.options import BenchOption
+from rocinante.tools.bench.stats import BenchReport, Columns, LatencySummary, summarize_latency
+from rocinante.tools.bench.worker_pool import ProcessOwner, wait_until
 from rocinante.tools.dev.layout import ADDRESS
 
 TABLE: Final = "bench"
-_TOGETHER: Final = 200
+_COMMANDS_PER_REQUEST: Final = 200
 """Number of commands per admin socket request. HAProxy accepts at most 16 KiB."""
-_POLL_S: Final = 0.000_2
-_LOOK_S: Final = 0.01
-_SETTLED_S: Final = 1.0
+_FAST_POLL_S: Final = 0.000_2
+_SLOW_POLL_S: Final = 0.01
+_INITIAL_SYNC_S: Final = 1.0
 """Time after connecting during which HAProxy instances request full tables from each other, and agents from their
 HAProxy."""
-_PULSE_S: Final = 0.05
+_ENTRY_INTERVAL_S: Final = 0.05
 """Delay between single entries, so that the host is idle most of the time."""
-_QUIET_SHARE: Final = 0.75
+_POLL_DELAY_FRACTION: Final = 0.75
 """Polling for an entry starts after this fraction of the lowest latency so far, because every poll takes CPU time from
 the processes under test."""
-_CONFIG: Final = """
+_HAPROXY_CONFIG: Final = """
 global
   localpeer {name}
   stats socket {socket} mode 600 level admin
@@ -49,7 +50,7 @@ backend {table}
 """
 
 
-class Balancer(Program):
+class HaproxyProcess(ServiceProcess):
     """An unmodified HAProxy process whose stick table is read and written through its admin socket.
 
     `peers` maps the name of every peer in its peers section, including itself, to its address."""
@@ -58,111 +59,123 @@ class Balancer(Program):
         self.name = name
         self._socket = directory / f"{name}.sock"
         config = directory / f"{name}.cfg"
-        lines = "\n".join(f"  peer {each} {address}" for each, address in peers.items())
-        config.write_text(_CONFIG.format(name=name, socket=self._socket, peers=lines, table=TABLE))
+        lines = "\n".join(f"  peer {peer_name} {address}" for peer_name, address in peers.items())
+        config.write_text(_HAPROXY_CONFIG.format(name=name, socket=self._socket, peers=lines, table=TABLE))
         program = shutil.which("haproxy") or "haproxy"
         super().__init__(directory, name, ["-db", "-f", str(config)], program=program)
 
     @property
     def is_ready(self) -> bool:
         try:
-            return bool(self.ask("show info"))
+            return bool(self.run_command("show info"))
         except OSError:
             return False
 
-    def ask(self, command: str) -> str:
+    def run_command(self, command: str) -> str:
         with socket.socket(socket.AF_UNIX) as admin:
             admin.connect(str(self._socket))
             admin.sendall(command.encode() + b"\n")
-            with admin.makefile("rb") as answer:
-                return answer.read().decode()
+            with admin.makefile("rb") as response:
+                return response.read().decode()
 
     @property
     def is_connected(self) -> bool:
         """Whether this HAProxy is connected to all other peers in its peers section."""
-        others = re.findall(r"id=(\S+)\([^)]*\) addr=\S+ .*?last_status=(\w+)", self.ask("show peers"), re.DOTALL)
+        others = re.findall(
+            r"id=(\S+)\([^)]*\) addr=\S+ .*?last_status=(\w+)", self.run_command("show peers"), re.DOTALL
+        )
         return all(status == "ESTA" for name, status in others if name != self.name)
 
     @property
-    def entries(self) -> int:
-        found = re.search(r"used:(\d+)", self.ask("show table"))
-        return int(found[1]) if found else 0
+    def entry_count(self) -> int:
+        match = re.search(r"used:(\d+)", self.run_command("show table"))
+        return int(match[1]) if match else 0
 
-    def write(self, first: int, count: int) -> None:
+    def write_entries(self, first: int, count: int) -> None:
         """Writes `count` stick table entries, numbered from `first`."""
-        for start in range(first, first + count, _TOGETHER):
-            some = range(start, min(start + _TOGETHER, first + count))
-            self.ask(";".join(f"set table {TABLE} key {_address(number)} data.gpc0 1" for number in some))
+        for start in range(first, first + count, _COMMANDS_PER_REQUEST):
+            numbers = range(start, min(start + _COMMANDS_PER_REQUEST, first + count))
+            self.run_command(
+                ";".join(f"set table {TABLE} key {_entry_address(number)} data.gpc0 1" for number in numbers)
+            )
 
-    def has(self, number: int) -> bool:
-        return "key=" in self.ask(f"show table {TABLE} key {_address(number)}")
+    def has_entry(self, number: int) -> bool:
+        return "key=" in self.run_command(f"show table {TABLE} key {_entry_address(number)}")
 
 
-def _address(number: int) -> str:
+def _entry_address(number: int) -> str:
     return f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
 
 
-class System(Began):
+class HaproxyPair(ProcessOwner):
     """Two HAProxy processes, `source` and `target`, that replicate a stick table.
 
     With a `cluster`, each has its own agent, as on separate hosts. Without one, they use HAProxy's native peers
     protocol."""
 
-    def __init__(self, directory: Path, cluster: OwnCluster | None) -> None:
+    def __init__(self, directory: Path, cluster: LocalCluster | None) -> None:
         directory.mkdir()
-        ports = {name: f"{ADDRESS}:{free_port()}" for name in ("one", "two")}
+        ports = {name: f"{ADDRESS}:{allocate_port()}" for name in ("one", "two")}
         self.agents: list[AgentProcess] = []
         peers = dict.fromkeys(ports, ports)
         if cluster is not None:
             for name, port in ports.items():
-                listen = f"{ADDRESS}:{free_port()}"
+                listen = f"{ADDRESS}:{allocate_port()}"
                 peers[name] = {name: port, "rocinante": listen}
                 self.agents.append(AgentProcess(directory, "haproxy", f"agent-{name}", cluster, "--listen", listen))
-        self.one, self.two = (Balancer(directory, name, known) for name, known in peers.items())
+        self.source, self.target = (
+            HaproxyProcess(directory, name, section_peers) for name, section_peers in peers.items()
+        )
 
-    def begin(self) -> None:
-        for each in (*self.agents, self.one, self.two):
-            each.begin()
-        self.settle()
+    def start_processes(self) -> None:
+        for process in (*self.agents, self.source, self.target):
+            process.start_processes()
+        self.wait_until_idle()
 
     def close(self) -> None:
-        for each in (self.one, self.two, *self.agents):
-            each.close()
+        for process in (self.source, self.target, *self.agents):
+            process.close()
 
-    def settle(self) -> None:
+    def wait_until_idle(self) -> None:
         """Waits until both HAProxy processes are connected and the agents are idle. A restarted agent first requests
         the table from its HAProxy."""
-        until(lambda: self.one.is_connected and self.two.is_connected, "both HAProxy processes are connected", _LOOK_S)
+        wait_until(
+            lambda: self.source.is_connected and self.target.is_connected,
+            "both HAProxy processes are connected",
+            _SLOW_POLL_S,
+        )
         before = -1.0
-        while (now := sum(agent.figure("updates") for agent in self.agents)) != before:
+        while (now := sum(agent.read_metric("updates") for agent in self.agents)) != before:
             before = now
-            time.sleep(_SETTLED_S)
+            time.sleep(_INITIAL_SYNC_S)
 
-    def part(self) -> None:
+    def disconnect(self) -> None:
         """Interrupts replication by stopping the target HAProxy and the agents."""
-        for each in (self.two, *self.agents):
-            each.close()
+        for process in (self.target, *self.agents):
+            process.close()
 
-    def join(self) -> float:
+    def reconnect(self) -> float:
         """Restarts the stopped processes and returns the time at which the first entry was transferred."""
         if not self.agents:
-            self.two.begin()
-            return until(lambda: self.two.entries > 0, "the first entry has arrived", _POLL_S)
+            self.target.start_processes()
+            return wait_until(lambda: self.target.entry_count > 0, "the first entry has arrived", _FAST_POLL_S)
         writer, reader = self.agents
-        reader.begin()
-        self.two.begin()
-        writer.begin()  # last, because its HAProxy starts sending immediately
-        return until(lambda: writer.figure("updates") > 0, "the first update has arrived", _POLL_S)
+        reader.start_processes()
+        self.target.start_processes()
+        writer.start_processes()  # last, because its HAProxy starts sending immediately
+        return wait_until(lambda: writer.read_metric("updates") > 0, "the first update has arrived", _FAST_POLL_S)
 
 
 def stick(
-    run: Run,
-    entries: Annotated[int, Option("Number of entries to replicate to the second HAProxy.", 1_000, 1_000_000)] = 200_000,
+    run: BenchContext,
+    entries: Annotated[
+        int, BenchOption("Number of entries to replicate to the second HAProxy.", 1_000, 1_000_000)
+    ] = 200_000,
     pulses: Annotated[
-        int, Option("Number of entries to write one at a time to measure the latency.", 10, 10_000)
+        int, BenchOption("Number of entries to write one at a time to measure the latency.", 10, 10_000)
     ] = 250,
-    nodes: Annotated[int, Option("Number of nodes in the cluster.", 1, 5)] = 3,
-) -> Report:
+    nodes: Annotated[int, BenchOption("Number of nodes in the cluster.", 1, 5)] = 3,
+) -> BenchReport:
     """Measure stick table replication between two local HAProxy instances.
 
     Compares the agent with HAProxy's native peers protocol. Requires haproxy.
@@ -171,48 +184,51 @@ def stick(
         rocinante bench stick
         rocinante bench stick --entries 1000000 --nodes 1 -o json
     """
-    run.refuse_cluster("starts its own cluster")
-    needs(shutil.which("haproxy"), "haproxy is not installed (apt-get install haproxy)")
-    found = {}
-    with OwnCluster(run.directory, nodes) as cluster:
-        for name, own in (("agent", cluster), ("peers", None)):
-            with System(run.directory / name, own) as system:
+    run.reject_cluster_option("starts its own cluster")
+    require_program(shutil.which("haproxy"), "haproxy is not installed (apt-get install haproxy)")
+    results = {}
+    with LocalCluster(run.directory, nodes) as cluster:
+        for name, backing_cluster in (("agent", cluster), ("peers", None)):
+            with HaproxyPair(run.directory / name, backing_cluster) as system:
                 run.progress(f"{name}: latency of single entries")
-                delays = _delays(system, pulses)
+                delays = _measure_latency(system, pulses)
                 run.progress(f"{name}: bulk transfer of {entries:,} entries")
-                flood_s, restart_s = _flood(system, pulses, entries)
-                found[name] = {"delays": delays, "flood_s": flood_s, "restart_s": restart_s}
+                flood_s, restart_s = _measure_bulk_transfer(system, pulses, entries)
+                results[name] = {"delays": delays, "flood_s": flood_s, "restart_s": restart_s}
     lines: Columns = {
         "table-to-table latency (p50, p99)": "{delays[p50_ms]:.1f} ms, {delays[p99_ms]:.1f} ms",
-        "updates/s": lambda one: f"{entries / one['flood_s']:,.0f}",
+        "updates/s": lambda result: f"{entries / result['flood_s']:,.0f}",
         f"resync of {entries:,} entries after a restart": "{restart_s:.1f} s",
     }
-    return Report.compared({"entries": entries, "nodes": nodes}, found, lines)
+    return BenchReport.from_comparison({"entries": entries, "nodes": nodes}, results, lines)
 
 
-def _delays(system: System, pulses: int) -> Latency:
+def _measure_latency(system: HaproxyPair, pulses: int) -> LatencySummary:
     delays_s: list[float] = []
     for number in range(pulses):
-        began_s = time.monotonic()
-        system.one.write(number, 1)
-        time.sleep(max(began_s + _QUIET_SHARE * min(delays_s, default=0.0) - time.monotonic(), 0.0))
-        delays_s.append(until(lambda at=number: system.two.has(at), "the entry has arrived", _POLL_S) - began_s)  # type: ignore[misc]
-        time.sleep(_PULSE_S)
-    return latency_of(delays_s)
+        started_s = time.monotonic()
+        system.source.write_entries(number, 1)
+        time.sleep(max(started_s + _POLL_DELAY_FRACTION * min(delays_s, default=0.0) - time.monotonic(), 0.0))
+        arrived_s = wait_until(partial(system.target.has_entry, number), "the entry has arrived", _FAST_POLL_S)
+        delays_s.append(arrived_s - started_s)
+        time.sleep(_ENTRY_INTERVAL_S)
+    return summarize_latency(delays_s)
 
 
-def _flood(system: System, first: int, entries: int) -> tuple[float, float]:
+def _measure_bulk_transfer(system: HaproxyPair, first: int, entries: int) -> tuple[float, float]:
     """Writes `entries` additional entries. Returns the seconds until the target HAProxy has all of them, and the
     seconds until it has them again after a restart."""
 
-    def whole_at(what: str) -> float:
-        return until(lambda: system.two.entries >= first + entries, what, _LOOK_S, BENCH_FILL_TIMEOUT_S)
+    def wait_for_all_entries(description: str) -> float:
+        return wait_until(
+            lambda: system.target.entry_count >= first + entries, description, _SLOW_POLL_S, BENCH_FILL_TIMEOUT_S
+        )
 
-    system.part()
-    system.one.write(first, entries)
-    flood_s = -system.join() + whole_at("all entries have arrived")
-    system.settle()
-    system.two.close()
-    began_s = time.monotonic()
-    system.two.begin()
-    return flood_s, whole_at("all entries are restored after the restart") - began_s
+    system.disconnect()
+    system.source.write_entries(first, entries)
+    flood_s = -system.reconnect() + wait_for_all_entries("all entries have arrived")
+    system.wait_until_idle()
+    system.target.close()
+    started_s = time.monotonic()
+    system.target.start_processes()
+    return flood_s, wait_for_all_entries("all entries are restored after the restart") - started_s

@@ -15,15 +15,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch
-from rocinante.flows.batch import HEADER_BYTES, KEY_FIELDS
+from rocinante.flows.batch import HEADER_BYTES, KEY_DTYPES
 from rocinante.flows.key import KEY_V4_BYTES
 from rocinante.tools.bench.bounds import BENCH_FLOWS_MAX
 
 SEED: Final = 20_261
-SLOTS: Final = 1_024
+SERVICE_SLOTS: Final = 1_024
 """Number of consecutive flow numbers after which the service (protocol, server, port) repeats."""
-_ROW_BITS: Final = 12
-ROWS: Final = 1 << _ROW_BITS
+_SAMPLE_BITS: Final = 12
+SAMPLE_COUNT: Final = 1 << _SAMPLE_BITS
 AGE_MS_MAX: Final = 5_000
 """Maximum age of a record when its batch is written. Models flows that changed since the writer's previous scan."""
 _TCP, _UDP, _ICMP, _ICMPV6 = 6, 17, 1, 58
@@ -46,127 +46,146 @@ TCP_STATES: Final = {
     TcpState.SYN_RECV: (1, 60), TcpState.LAST_ACK: (1, 30),
 }  # fmt: skip
 """For each TCP state, its percentage of the TCP flows and its idle timeout in seconds (docs/flows.md)."""
-UDP_S, UDP_STREAM_S, ICMP_S = 30, 120, 30
+UDP_TIMEOUT_S, UDP_STREAM_TIMEOUT_S, ICMP_TIMEOUT_S = 30, 120, 30
 SERVERS: Final = range(1, 65)
 """Numbers of the servers behind each service. Traffic is proportional to 1/rank, so the busiest one has about a fifth
 of the flows."""
 _ADDRESS_BITS: Final = 4
-_ADDRESSES: Final = 1 << _ADDRESS_BITS
+_ADDRESSES_PER_SAMPLE: Final = 1 << _ADDRESS_BITS
 """Number of client addresses per sample. They differ in the lowest bits."""
-_PORTS_FROM, _PORTS = 32_768, BENCH_FLOWS_MAX // ROWS // _ADDRESSES
-_SCATTER: Final = 40_503
+_FIRST_PORT, _PORT_COUNT = 32_768, BENCH_FLOWS_MAX // SAMPLE_COUNT // _ADDRESSES_PER_SAMPLE
+_PORT_STRIDE: Final = 40_503
 """Multiplier that gives consecutive flows widely separated client ports."""
 FRAME_BYTES: Final = 3
 """Size of the framing that precedes the key in a variable-size record."""
-_OUTSIDE_V4, _INSIDE_V4 = 0xCB00_7100, 0x0A00_0000
+_EXTERNAL_V4, _INTERNAL_V4 = 0xCB00_7100, 0x0A00_0000
 """The server networks. A key stores the lower address first. External servers (203.0.113.0/24) sort above all clients
 and internal ones (10.0.0.0/24) below, so the key shows which endpoint is the client."""
-_OUTSIDE_V6, _INSIDE_V6 = 0x2001_0DB8_FFFF_0000, 0x2001_0DB8_0000_0000
-_PREFIXES: Final = Random(SEED).sample(
-    [*range(0x0A_0100, 0x0A_FEE8), *range(0x64_4000, 0x64_8000), *range(0xAC_1000, 0xAC_2000)], ROWS // 4
+_EXTERNAL_V6, _INTERNAL_V6 = 0x2001_0DB8_FFFF_0000, 0x2001_0DB8_0000_0000
+_CLIENT_PREFIXES: Final = Random(SEED).sample(
+    [*range(0x0A_0100, 0x0A_FEE8), *range(0x64_4000, 0x64_8000), *range(0xAC_1000, 0xAC_2000)], SAMPLE_COUNT // 4
 )
 """The client networks: /24 prefixes within 10.0.0.0/8, 100.64.0.0/10 and 172.16.0.0/12, with four samples each."""
 
 Array = NDArray[Any]
 
 
-class Traffic:
+class TrafficModel:
     """Generates the keys and records of synthetic flows of one kind. With `with_backend_names`, records include a
     backend name, which makes their batches variable-size."""
 
-    def __init__(self, key_bytes: int, *, is_named: bool = False) -> None:
+    def __init__(self, key_bytes: int, *, with_backend_names: bool = False) -> None:
         is_ipv4 = key_bytes == KEY_V4_BYTES
-        samples = [_sample(row, is_ipv4=is_ipv4, is_named=is_named) for row in range(ROWS)]
-        self._keys = np.frombuffer(b"".join(each.key for each in samples), KEY_FIELDS[key_bytes])
-        self._client = np.array([int.from_bytes(each.original.source[-8:]) for each in samples], np.uint64)
+        samples = [
+            _generate_sample(row, is_ipv4=is_ipv4, with_backend_names=with_backend_names) for row in range(SAMPLE_COUNT)
+        ]
+        self._keys = np.frombuffer(b"".join(sample.key for sample in samples), KEY_DTYPES[key_bytes])
+        self._client_addresses = np.array(
+            [int.from_bytes(sample.original.source[-8:]) for sample in samples], np.uint64
+        )
         """Low 64 bits of each sample's client address."""
-        self._ends = ("a", "b") if is_ipv4 else ("a_low", "b_low")
-        self._is_first = self._keys[self._ends[0]] == self._client
+        self._address_fields = ("a", "b") if is_ipv4 else ("a_low", "b_low")
+        self._client_is_first = self._keys[self._address_fields[0]] == self._client_addresses
         """For each sample, whether the client is the first endpoint in the key."""
-        self._order = np.argsort(self._client)
+        self._client_order = np.argsort(self._client_addresses)
         (batch,) = encode_batch(samples)
-        head = [("frame", f"V{FRAME_BYTES}")] if is_named else []
-        fields = [*head, ("key", f"V{key_bytes}"), ("deadline", ">u8"), ("updated", ">u8"), ("mark", ">u4")]
-        rest = (len(batch) - HEADER_BYTES) // ROWS - np.dtype(fields).itemsize
-        self.records = np.frombuffer(bytes(batch), [*fields, ("rest", f"V{rest}")], offset=HEADER_BYTES)
+        frame_fields = [("frame", f"V{FRAME_BYTES}")] if with_backend_names else []
+        fields = [*frame_fields, ("key", f"V{key_bytes}"), ("deadline", ">u8"), ("updated", ">u8"), ("mark", ">u4")]
+        remaining_bytes = (len(batch) - HEADER_BYTES) // SAMPLE_COUNT - np.dtype(fields).itemsize
+        self.records = np.frombuffer(bytes(batch), [*fields, ("rest", f"V{remaining_bytes}")], offset=HEADER_BYTES)
         """The encoded sample records. Their times are relative: the latest update is `AGE_MS_MAX` after the epoch."""
 
-    def take(self, rows: Array) -> Array:
+    def copy_samples(self, rows: Array) -> Array:
         """Returns copies of the sample records at `rows`."""
         copied = self.records.view(f"V{self.records.itemsize}")[rows]  # copy entire records rather than field by field
-        found: Array = copied.view(self.records.dtype)
-        return found
+        records: Array = copied.view(self.records.dtype)
+        return records
 
-    def rows_of(self, numbers: Array, written: Array) -> Array:
+    def sample_rows(self, numbers: Array, write_numbers: Array) -> Array:
         """Returns the sample row for each record. Each further write of a flow uses a different sample of the same
         service."""
-        rows: Array = numbers & SLOTS - 1 | written & ROWS - SLOTS
+        rows: Array = numbers & SERVICE_SLOTS - 1 | write_numbers & SAMPLE_COUNT - SERVICE_SLOTS
         return rows
 
-    def keys_of(self, numbers: Array, zone: int) -> Array:
+    def flow_keys(self, numbers: Array, zone: int) -> Array:
         """Returns the packed keys of the flows with the given numbers."""
-        row, copy = numbers & ROWS - 1, numbers >> _ROW_BITS
-        keys, is_first = self._keys[row], self._is_first[row]
-        address = self._client[row] | (copy & _ADDRESSES - 1).astype(np.uint64)
-        port = _PORTS_FROM | _SCATTER * row + (copy >> _ADDRESS_BITS) & _PORTS - 1
-        is_lone = keys["a_port"] == keys["b_port"]  # ICMP has one identifier instead of two ports
+        row, variant = numbers & SAMPLE_COUNT - 1, numbers >> _SAMPLE_BITS
+        keys, is_first = self._keys[row], self._client_is_first[row]
+        address = self._client_addresses[row] | (variant & _ADDRESSES_PER_SAMPLE - 1).astype(np.uint64)
+        port = _FIRST_PORT | _PORT_STRIDE * row + (variant >> _ADDRESS_BITS) & _PORT_COUNT - 1
+        is_icmp = keys["a_port"] == keys["b_port"]  # ICMP has one identifier instead of two ports
         keys["zone"] = zone
-        for end, field, is_client in zip("ab", self._ends, (is_first, ~is_first), strict=True):
+        for end, field, is_client in zip("ab", self._address_fields, (is_first, ~is_first), strict=True):
             keys[field] = np.where(is_client, address, keys[field])
-            keys[f"{end}_port"] = np.where(is_client | is_lone, port, keys[f"{end}_port"])
+            keys[f"{end}_port"] = np.where(is_client | is_icmp, port, keys[f"{end}_port"])
         packed: Array = keys.view(f"V{keys.itemsize}")
         return packed
 
-    def numbers_of(self, packed: Array) -> Array:
+    def flow_numbers(self, packed: Array) -> Array:
         """Returns the flow number of each packed key. This is the inverse of `flow_keys`."""
         keys = np.ascontiguousarray(packed).view(self._keys.dtype)
-        is_second = keys["a"] < _INSIDE_V4 + 256 if self._ends[0] == "a" else keys["a"] == _INSIDE_V6
-        address = np.where(is_second, keys[self._ends[1]], keys[self._ends[0]]).astype(np.uint64)
-        port = np.where(is_second, keys["b_port"], keys["a_port"]).astype(np.int64)
-        among = (address % _ADDRESSES).astype(np.int64)
-        row = self._order[np.searchsorted(self._client, address - address % _ADDRESSES, sorter=self._order)]
-        copy = (port - _PORTS_FROM - _SCATTER * row) % _PORTS * _ADDRESSES + among
-        numbers: Array = row + ROWS * copy
+        client_is_second = (
+            keys["a"] < _INTERNAL_V4 + 256 if self._address_fields[0] == "a" else keys["a"] == _INTERNAL_V6
+        )
+        address = np.where(client_is_second, keys[self._address_fields[1]], keys[self._address_fields[0]]).astype(
+            np.uint64
+        )
+        port = np.where(client_is_second, keys["b_port"], keys["a_port"]).astype(np.int64)
+        address_index = (address % _ADDRESSES_PER_SAMPLE).astype(np.int64)
+        row = self._client_order[
+            np.searchsorted(
+                self._client_addresses, address - address % _ADDRESSES_PER_SAMPLE, sorter=self._client_order
+            )
+        ]
+        variant = (port - _FIRST_PORT - _PORT_STRIDE * row) % _PORT_COUNT * _ADDRESSES_PER_SAMPLE + address_index
+        numbers: Array = row + SAMPLE_COUNT * variant
         return numbers
 
 
-def _sample(row: int, *, is_ipv4: bool, is_named: bool) -> FlowRecord:
+def _generate_sample(row: int, *, is_ipv4: bool, with_backend_names: bool) -> FlowRecord:
     """Generates the sample flow for `row`, as a load balancer would report it. All samples in the same slot share one
     service."""
-    slot, draw = Random(row % SLOTS), Random(SEED + row)
-    ((_, protocol, port, is_balanced),) = slot.choices(SERVICES, [share for share, *_ in SERVICES])
-    (server,) = slot.choices(SERVERS, [1 / rank for rank in SERVERS])
-    state, life_s, has_answers = TcpState.NONE, ICMP_S, draw.random() < 0.6
+    slot_rng, rng = Random(row % SERVICE_SLOTS), Random(SEED + row)
+    ((_, protocol, port, is_balanced),) = slot_rng.choices(SERVICES, [share for share, *_ in SERVICES])
+    (server,) = slot_rng.choices(SERVERS, [1 / rank for rank in SERVERS])
+    state, timeout_s, has_replies = TcpState.NONE, ICMP_TIMEOUT_S, rng.random() < 0.6
     if protocol == _TCP:
-        (state,) = draw.choices([*TCP_STATES], [share for share, _ in TCP_STATES.values()])
-        life_s, has_answers = TCP_STATES[state][1], state is not TcpState.SYN_SENT
+        (state,) = rng.choices([*TCP_STATES], [share for share, _ in TCP_STATES.values()])
+        timeout_s, has_replies = TCP_STATES[state][1], state is not TcpState.SYN_SENT
     elif protocol == _UDP:
-        life_s = UDP_STREAM_S if has_answers else UDP_S
-    is_assured = state is not TcpState.SYN_RECV if protocol == _TCP else draw.random() < 0.5
-    prefix, host = _PREFIXES[row % len(_PREFIXES)], 64 + _ADDRESSES * (row // len(_PREFIXES))
+        timeout_s = UDP_STREAM_TIMEOUT_S if has_replies else UDP_TIMEOUT_S
+    is_assured = state is not TcpState.SYN_RECV if protocol == _TCP else rng.random() < 0.5
+    prefix, host = (
+        _CLIENT_PREFIXES[row % len(_CLIENT_PREFIXES)],
+        64 + _ADDRESSES_PER_SAMPLE * (row // len(_CLIENT_PREFIXES)),
+    )
     if is_ipv4:
-        ends = [(prefix << 8) + host, (_OUTSIDE_V4 if is_balanced else _INSIDE_V4) + server]
+        addresses = [(prefix << 8) + host, (_EXTERNAL_V4 if is_balanced else _INTERNAL_V4) + server]
     else:
         protocol = _ICMPV6 if protocol == _ICMP else protocol
-        interface = draw.getrandbits(60) << _ADDRESS_BITS
-        ends = [(_INSIDE_V6 + prefix) << 64 | interface, (_OUTSIDE_V6 if is_balanced else _INSIDE_V6) << 64 | server]
-    source, destination = (end.to_bytes(4 if is_ipv4 else 16) for end in ends)
-    client_port = _PORTS_FROM + _SCATTER * row % _PORTS
-    packets = 1 if state is TcpState.SYN_SENT else int(4 * draw.paretovariate(1.2))  # heavy tail: a few flows carry most of the packets
-    answers = int(packets * draw.uniform(0.5, 2.5)) if has_answers else 0
-    updated_ms = AGE_MS_MAX - draw.randrange(AGE_MS_MAX)
-    web = (server * 7 + draw.randrange(4)) % 32
-    has_backend = is_balanced or is_named
+        interface = rng.getrandbits(60) << _ADDRESS_BITS
+        addresses = [
+            (_INTERNAL_V6 + prefix) << 64 | interface,
+            (_EXTERNAL_V6 if is_balanced else _INTERNAL_V6) << 64 | server,
+        ]
+    source, destination = (end.to_bytes(4 if is_ipv4 else 16) for end in addresses)
+    client_port = _FIRST_PORT + _PORT_STRIDE * row % _PORT_COUNT
+    # Heavy tail: a few flows carry most of the packets.
+    packets = 1 if state is TcpState.SYN_SENT else int(4 * rng.paretovariate(1.2))
+    reply_packets = int(packets * rng.uniform(0.5, 2.5)) if has_replies else 0
+    updated_ms = AGE_MS_MAX - rng.randrange(AGE_MS_MAX)
+    backend_number = (server * 7 + rng.randrange(4)) % 32
+    has_backend = is_balanced or with_backend_names
     return FlowRecord(
         FlowTuple(0, protocol, source, client_port, destination, port or client_port),
         tcp_state=state,
-        flags=FlowFlag(FlowFlag.SEEN_REPLY * has_answers | FlowFlag.ASSURED * (has_answers and is_assured)),
-        deadline_ms=updated_ms + 1_000 * life_s,
+        flags=FlowFlag(FlowFlag.SEEN_REPLY * has_replies | FlowFlag.ASSURED * (has_replies and is_assured)),
+        deadline_ms=updated_ms + 1_000 * timeout_s,
         updated_ms=updated_ms,
-        backend=Backend(bytes((10, 0, 100, 1 + web)), 8_000 + port % 1_000) if has_backend else None,
-        backend_name=f"pool-{web % 4}/web-{web % 10}.example.net" if is_named else "",
+        backend=Backend(bytes((10, 0, 100, 1 + backend_number)), 8_000 + port % 1_000) if has_backend else None,
+        backend_name=f"pool-{backend_number % 4}/web-{backend_number % 10}.example.net" if with_backend_names else "",
         packets_original=packets,
-        bytes_original=packets * draw.randrange(52, 700),
-        packets_reply=answers,
-        bytes_reply=answers * draw.randrange(52, 1_460),
+        bytes_original=packets * rng.randrange(52, 700),
+        packets_reply=reply_packets,
+        bytes_reply=reply_packets * rng.randrange(52, 1_460),
     )

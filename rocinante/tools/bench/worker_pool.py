@@ -30,24 +30,24 @@ import uvloop
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.tools.bench import bounds
 
-PROGRESS_S: Final = 0.1
-_MANY: Final = 16
+PROGRESS_INTERVAL_S: Final = 0.1
+_FORKSERVER_JOBS_MIN: Final = 16
 
 
-class Began(ABC):
+class ProcessOwner(ABC):
     """Base class for context managers that start child processes on entry and stop them on exit.
 
     `close` must stop all processes that have started so far. It is always called, even if startup fails partway."""
 
     @abstractmethod
-    def begin(self) -> None: ...
+    def start_processes(self) -> None: ...
 
     @abstractmethod
     def close(self) -> None: ...
 
     def __enter__(self) -> Self:
         try:
-            self.begin()
+            self.start_processes()
         except BaseException:
             self.close()
             raise
@@ -57,9 +57,9 @@ class Began(ABC):
         self.close()
 
 
-def until(
-    reached: Callable[[], object],
-    what: str | Callable[[], str],
+def wait_until(
+    condition: Callable[[], object],
+    description: str | Callable[[], str],
     pause_s: float = bounds.BENCH_POLL_S,
     timeout_s: float = bounds.BENCH_READY_TIMEOUT_S,
 ) -> float:
@@ -67,57 +67,60 @@ def until(
 
     Raises `Unavailable` after `timeout_s`. `description` is the text of the condition for that error."""
     deadline_s = time.monotonic() + timeout_s
-    while not reached():
+    while not condition():
         if time.monotonic() > deadline_s:
-            raise Unavailable(f"timed out after {timeout_s:g} s waiting until {what if isinstance(what, str) else what()}")
+            raise Unavailable(
+                f"timed out after {timeout_s:g} s waiting until "
+                f"{description if isinstance(description, str) else description()}"
+            )
         time.sleep(pause_s)
     return time.monotonic()
 
 
-class Gone(Exception):
+class ParentExited(Exception):
     """Raised in a worker process if the parent has exited or no longer needs the load."""
 
 
-class Control:
+class JobControl:
     """A worker job's channel to the parent process, for the start signal, progress reports and the stop message."""
 
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
-        self._told_s = 0.0
+        self._last_report_s = 0.0
         self.stopping = threading.Event()
         """Set when the parent asks the job to stop."""
-        self.last_word: Any = None
+        self.stop_value: Any = None
         """The value that the parent sent with its stop request."""
-        self.began_s = 0.0
+        self.started_s = 0.0
         """Time at which the jobs were started."""
 
-    def ready(self) -> None:
+    def wait_for_start(self) -> None:
         """Reports that this job is ready and blocks until the parent starts all jobs. Raises `ParentExited` if the
         parent closes the pipe."""
         self._pipe.send(("ready", None))
         try:
             self._pipe.recv()
         except (EOFError, OSError):
-            raise Gone from None
-        self.began_s = time.monotonic()
-        threading.Thread(target=self._listen, name="bench-control", daemon=True).start()
+            raise ParentExited from None
+        self.started_s = time.monotonic()
+        threading.Thread(target=self._wait_for_stop, name="bench-control", daemon=True).start()
 
-    def while_needed(self, numbers: Iterable[int]) -> Iterator[int]:
+    def until_stopped(self, numbers: Iterable[int]) -> Iterator[int]:
         """Returns an iterator over `numbers` that ends when the parent asks the job to stop."""
         return itertools.takewhile(lambda _: not self.stopping.is_set(), numbers)
 
-    def note(self, done: int, each: int = 1) -> None:
+    def report_progress(self, done: int, unit_size: int = 1) -> None:
         """Reports the amount of completed work to the parent, at most ten times per second. More frequent reports are
         dropped."""
         now_s = time.monotonic()
-        if now_s - self._told_s >= PROGRESS_S:
-            self._told_s = now_s
-            self._pipe.send(("note", done * each))
+        if now_s - self._last_report_s >= PROGRESS_INTERVAL_S:
+            self._last_report_s = now_s
+            self._pipe.send(("note", done * unit_size))
 
-    def _listen(self) -> None:
+    def _wait_for_stop(self) -> None:
         """Sets `stopping` when the parent sends any message or exits. Runs in the `bench-control` thread."""
         try:
-            self.last_word = self._pipe.recv()
+            self.stop_value = self._pipe.recv()
         except (EOFError, OSError):
             pass
         self.stopping.set()
@@ -125,21 +128,21 @@ class Control:
 
 Job = partial[Any]
 """The work of one worker process: a function that takes a `JobControl` as its last argument."""
-Told = Callable[[int], None]
+ProgressListener = Callable[[int], None]
 """A callback that receives the amount of completed work several times per second."""
 
 
 @dataclass(slots=True)
-class _Worker:
+class _WorkerProcess:
     process: BaseProcess
     pipe: Connection
     ready: bool = False
-    note: int = 0
+    progress: int = 0
     done: bool = False
     result: Any = None
 
 
-class Crew(Began):
+class WorkerPool(ProcessOwner):
     """Runs benchmark jobs in one process each. Entering the context starts the processes and waits until all are ready.
     Leaving it terminates them.
 
@@ -148,25 +151,25 @@ class Crew(Began):
 
     def __init__(self, name: str, jobs: Sequence[Job]) -> None:
         self._name, self._jobs = name, jobs
-        self._workers: list[_Worker] = []
+        self._workers: list[_WorkerProcess] = []
 
-    def begin(self) -> None:
+    def start_processes(self) -> None:
         context: SpawnContext | ForkServerContext = multiprocessing.get_context("spawn")
-        if len(self._jobs) >= _MANY:
+        if len(self._jobs) >= _FORKSERVER_JOBS_MIN:
             context = multiprocessing.get_context("forkserver")
             context.set_forkserver_preload([self._jobs[0].func.__module__])
         for number, job in enumerate(self._jobs, 1):
-            ours, theirs = context.Pipe()
+            parent_end, child_end = context.Pipe()
             name = f"{self._name} {number}" if len(self._jobs) > 1 else self._name
-            process = context.Process(target=_work, args=(theirs, job), name=name, daemon=True)
+            process = context.Process(target=_run_job, args=(child_end, job), name=name, daemon=True)
             process.start()
-            theirs.close()
-            self._workers.append(_Worker(process, ours))
+            child_end.close()
+            self._workers.append(_WorkerProcess(process, parent_end))
         deadline_s = time.monotonic() + bounds.BENCH_START_TIMEOUT_S
         while not all(worker.ready for worker in self._workers):
             if time.monotonic() > deadline_s:
                 raise Unavailable("timed out waiting for a load process to connect")
-            self._receive()
+            self._receive_messages()
 
     def close(self) -> None:
         for worker in self._workers:
@@ -176,53 +179,53 @@ class Crew(Began):
             worker.pipe.close()
         self._workers.clear()
 
-    def go(self) -> None:
+    def start_jobs(self) -> None:
         for worker in self._workers:
             worker.pipe.send("go")
 
-    def done(self) -> int:
+    def poll_progress(self) -> int:
         """Returns the total amount of work that the workers have reported. Blocks for at most 0.1 s."""
-        self._receive()
-        return sum(worker.note for worker in self._workers)
+        self._receive_messages()
+        return sum(worker.progress for worker in self._workers)
 
-    def watch_for(self, seconds: float, told: Told = lambda _: None) -> None:
+    def run_for(self, seconds: float, on_progress: ProgressListener = lambda _: None) -> None:
         """Lets the workers run for `seconds` and passes their progress to `on_progress`."""
-        until_s = time.monotonic() + seconds
-        while time.monotonic() < until_s:
-            told(self.done())
+        deadline_s = time.monotonic() + seconds
+        while time.monotonic() < deadline_s:
+            on_progress(self.poll_progress())
 
-    def stop(self, last_word: Any = None) -> None:
+    def stop(self, stop_value: Any = None) -> None:
         """Asks the workers to finish, without waiting for them. Use `results` to wait."""
         for worker in self._workers:
             if not worker.done:
                 try:
-                    worker.pipe.send(last_word)
+                    worker.pipe.send(stop_value)
                 except OSError:
                     pass  # `results` reports how the process exited
 
-    def results(self, told: Told = lambda _: None, timeout_s: float | None = None) -> list[Any]:
+    def results(self, on_progress: ProgressListener = lambda _: None, timeout_s: float | None = None) -> list[Any]:
         """Waits for all jobs to finish and returns their results."""
         deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
         while not all(worker.done for worker in self._workers):
-            told(self.done())
+            on_progress(self.poll_progress())
             if deadline_s is not None and time.monotonic() > deadline_s:
                 raise Unavailable(f"a load process did not finish within {timeout_s:g} s")
         return [worker.result for worker in self._workers]
 
-    def total(self, told: Told = lambda _: None, timeout_s: float | None = None) -> Any:
+    def merged_result(self, on_progress: ProgressListener = lambda _: None, timeout_s: float | None = None) -> Any:
         """Waits for all jobs to finish and returns their merged result."""
-        return together(self.results(told, timeout_s))
+        return merge_results(self.results(on_progress, timeout_s))
 
     def finish(self, timeout_s: float) -> Any:
         """Stops the workers and returns their merged result. `timeout_s` is the timeout of the load's calls."""
         self.stop()
-        return self.total(timeout_s=timeout_s + bounds.BENCH_START_TIMEOUT_S)
+        return self.merged_result(timeout_s=timeout_s + bounds.BENCH_START_TIMEOUT_S)
 
-    def _receive(self) -> None:
+    def _receive_messages(self) -> None:
         waiting = {worker.pipe: worker for worker in self._workers if not worker.done}
         if not waiting:
-            time.sleep(PROGRESS_S)
-        for pipe in wait(list(waiting), PROGRESS_S):
+            time.sleep(PROGRESS_INTERVAL_S)
+        for pipe in wait(list(waiting), PROGRESS_INTERVAL_S):
             assert isinstance(pipe, Connection)
             worker = waiting[pipe]
             try:
@@ -234,19 +237,19 @@ class Crew(Began):
                 raise Unavailable(f"{worker.process.name}: {value}")
             worker.ready = True
             if kind == "note":
-                worker.note = value
+                worker.progress = value
             elif kind == "result":
                 worker.done, worker.result = True, value
 
 
-def _work(pipe: Connection, job: Job) -> None:
+def _run_job(pipe: Connection, job: Job) -> None:
     """Runs a job in a worker process and sends its result to the parent. Ignores Ctrl-C, which the parent handles by
     terminating the worker."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
-        found = job(Control(pipe))
-        pipe.send(("result", uvloop.run(found) if isinstance(found, Coroutine) else found))
-    except Gone:
+        result = job(JobControl(pipe))
+        pipe.send(("result", uvloop.run(result) if isinstance(result, Coroutine) else result))
+    except ParentExited:
         return
     except RocinanteError as error:
         pipe.send(("failed", error.message))
@@ -254,7 +257,7 @@ def _work(pipe: Connection, job: Job) -> None:
         pipe.send(("failed", "timed out connecting to the cluster"))
 
 
-def together(results: Sequence[Any]) -> Any:
+def merge_results(results: Sequence[Any]) -> Any:
     """Merges results into the first one with its `add` method, and returns it."""
     first, *others = results
     for other in others:
@@ -262,6 +265,6 @@ def together(results: Sequence[Any]) -> Any:
     return first
 
 
-def share(total: int, number: int, parts: int) -> int:
+def split_evenly(total: int, number: int, parts: int) -> int:
     """Returns the share of `total` for process `number` when it is split evenly among `parts` processes."""
     return total // parts + (number < total % parts)

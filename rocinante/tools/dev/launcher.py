@@ -25,30 +25,38 @@ from rocinante.config.node_lock import default_interface
 from rocinante.errors import EXIT_OK, RocinanteError
 from rocinante.identity import server_id
 from rocinante.tools.dev import layout
-from rocinante.tools.dev.forwarder import Forwarder, Route
-from rocinante.tools.dev.layout import DevError, NodePlace
+from rocinante.tools.dev.forwarder import ForwardedPort, LinkForwarder
+from rocinante.tools.dev.layout import DevError, NodeLayout
 from rocinante.tools.dev.line_editor import CommandInput
-from rocinante.tools.dev.process import Child, Condition
+from rocinante.tools.dev.process import ChildProcess, ProcessState
 from rocinante.tools.dev.status_poller import StatusPoller
-from rocinante.tools.dev.view import EXPLAINED, EXPLAINED_LINKED, HELP, HELP_LINKED, LinkRow, Row, View
+from rocinante.tools.dev.view import (
+    DETAILED_HELP,
+    DETAILED_HELP_MULTI_DC,
+    HELP,
+    HELP_MULTI_DC,
+    DevView,
+    LinkRow,
+    NodeRow,
+)
 
 REFRESH_INTERVAL_S: Final = 0.25
 STOP_TIMEOUT_S: Final = 10.0
 """Time allowed for the nodes to exit before they are killed."""
-STOP_PATIENCE_S: Final = 2.0
+SECOND_SIGTERM_DELAY_S: Final = 2.0
 SNIFFER_STOP_TIMEOUT_S: Final = 3.0
 LOG_BYTES_MAX: Final = 16 << 20
 """A log that exceeds this size is rotated when its node starts. One old log is kept."""
 TRANSFER_TIMEOUT_S: Final = 5.0
-_END_POLL_S: Final = 0.05
+_EXIT_POLL_S: Final = 0.05
 _LEADER: Final = "leader"
 """Keyword that selects the current leader in commands, in place of a node number."""
-_CUT: Final = "x"
-_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_PARTITION_COMMAND: Final = "x"
+_QUIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class DevOptions:
     directory: Path
     nodes: int = 3
     storage: StorageEngine = StorageEngine.LEVELDB
@@ -60,38 +68,38 @@ class Options:
 
     @property
     def help(self) -> str:
-        return HELP if self.datacenters == 1 else HELP_LINKED
+        return HELP if self.datacenters == 1 else HELP_MULTI_DC
 
 
 @dataclass(slots=True)
-class _Node:
-    place: NodePlace
-    child: Child
+class _DevNode:
+    layout: NodeLayout
+    child: ChildProcess
     poller: StatusPoller
 
 
-class Launcher:
+class DevLauncher:
     """Starts, supervises and stops the processes of a development cluster, and executes the user's commands."""
 
-    def __init__(self, options: Options, view: View) -> None:
+    def __init__(self, options: DevOptions, view: DevView) -> None:
         self._options = options
         self._view = view
-        self._nodes: list[_Node] = []
+        self._nodes: list[_DevNode] = []
         self._datacenters: tuple[str, ...] = ()
-        self._forwarder: Forwarder | None = None
-        self._cut: list[str] = []
-        self._sniffer: Child | None = None
-        self._quitting = 0
+        self._forwarder: LinkForwarder | None = None
+        self._partitioned: list[str] = []
+        self._sniffer: ChildProcess | None = None
+        self._quit_requests = 0
         self._messages: queue.Queue[str] = queue.Queue()
         self._transfer: threading.Thread | None = None
         self._wake_reader, self._wake_writer = os.pipe()
         os.set_blocking(self._wake_writer, False)
-        self._commands: dict[str, Callable[[_Node], None]] = {
-            "k": self._kill,
-            "s": self._start,
-            "t": self._make_leader,
+        self._commands: dict[str, Callable[[_DevNode], None]] = {
+            "k": self._kill_node,
+            "s": self._start_node,
+            "t": self._transfer_leadership,
             "p": lambda node: node.child.pause(),
-            "c": self._resume,
+            "c": self._resume_node,
         }
 
     def run(self, *, interactive: bool) -> int:
@@ -99,242 +107,271 @@ class Launcher:
         start.
 
         `interactive` means that standard input is a terminal, which is read key by key."""
-        with layout.locked(self._options.directory):
+        with layout.lock_directory(self._options.directory):
             if self._options.fresh:
-                layout.wipe(self._options.directory)
-            places = self._lay_out()
-            with self._signals():
+                layout.wipe_directory(self._options.directory)
+            layouts = self._prepare_layout()
+            with self._handle_quit_signals():
                 try:
                     self._view.start()
-                    self._begin(places)
+                    self._start_cluster(layouts)
                     with CommandInput(sys.stdin.fileno(), self._wake_reader, interactive=interactive) as commands:
-                        self._loop(commands)
+                        self._run_main_loop(commands)
                 except OSError as error:
                     # If the terminal was closed (EIO, EPIPE), nothing can be printed, but all processes must still be
                     # stopped.
-                    if not _is_terminal_gone(error):
+                    if not _is_terminal_closed(error):
                         raise
                 finally:
-                    self._end()
+                    self._shut_down()
         return EXIT_OK
 
-    def _lay_out(self) -> list[NodePlace]:
+    def _prepare_layout(self) -> list[NodeLayout]:
         options = self._options
-        places, routes = layout.lay_out(
+        layouts, routes = layout.plan_layout(
             options.directory, options.datacenters, options.nodes, options.storage, options.base_port
         )
-        self._datacenters = tuple(dict.fromkeys(place.datacenter for place in places))
-        self._forwarder = _open(routes) if routes else None
-        return places
+        self._datacenters = tuple(dict.fromkeys(node_layout.datacenter for node_layout in layouts))
+        self._forwarder = _start_forwarder(routes) if routes else None
+        return layouts
 
-    def _begin(self, places: Sequence[NodePlace]) -> None:
-        for place in places:
-            child = place.child()
-            _bound(place.log)
+    def _start_cluster(self, layouts: Sequence[NodeLayout]) -> None:
+        for node_layout in layouts:
+            child = node_layout.create_process()
+            _rotate_log(node_layout.log_path)
             child.start()
-            self._nodes.append(_Node(place, child, StatusPoller(place.name, place.url, linked=bool(place.datacenter))))
-        self._view.say(f"data, logs and cluster.yaml are in {self._options.directory}")
-        if taken := layout.passed_over(places, self._options.base_port):
-            self._view.say(f"skipped ports that are already in use: {', '.join(map(str, taken))}")
-        for place in places:
-            self._view.say(f"{place.name}: gRPC {place.endpoint}, web UI {place.url}")
+            self._nodes.append(
+                _DevNode(
+                    node_layout,
+                    child,
+                    StatusPoller(node_layout.name, node_layout.url, linked=bool(node_layout.datacenter)),
+                )
+            )
+        self._view.show_message(f"data, logs and cluster.yaml are in {self._options.directory}")
+        if skipped_ports := layout.find_skipped_ports(layouts, self._options.base_port):
+            self._view.show_message(f"skipped ports that are already in use: {', '.join(map(str, skipped_ports))}")
+        for node_layout in layouts:
+            self._view.show_message(f"{node_layout.name}: gRPC {node_layout.endpoint}, web UI {node_layout.url}")
         for datacenter in self._datacenters:
-            own = [place for place in places if place.datacenter == datacenter]
-            others = [place for place in places if place.datacenter != datacenter]
-            if not layout.is_usual(own, others):
-                endpoints = ",".join(place.endpoint for place in own)
-                whose = f"{datacenter}, " if datacenter else ""
-                self._view.say(f"{whose}to use this cluster from another terminal: export ROCINANTE_CLUSTER={endpoints}")
+            local_nodes = [node_layout for node_layout in layouts if node_layout.datacenter == datacenter]
+            other_nodes = [node_layout for node_layout in layouts if node_layout.datacenter != datacenter]
+            if not layout.uses_default_ports(local_nodes, other_nodes):
+                endpoints = ",".join(node_layout.endpoint for node_layout in local_nodes)
+                prefix = f"{datacenter}, " if datacenter else ""
+                self._view.show_message(
+                    f"{prefix}to use this cluster from another terminal: export ROCINANTE_CLUSTER={endpoints}"
+                )
         if self._options.sniff:
-            self._begin_sniffer([place for place in places if place.datacenter == self._datacenters[0]])
+            self._start_sniffer(
+                [node_layout for node_layout in layouts if node_layout.datacenter == self._datacenters[0]]
+            )
 
-    def _begin_sniffer(self, places: Sequence[NodePlace]) -> None:
-        names = interfaces()
-        endpoints = ",".join(place.endpoint for place in places)
-        if not may_capture():
-            shown = " ".join(f"-i {name}" for name in names)
-            self._view.say("the sniffer requires root and was not started. To capture this host's connections, run in another terminal:")
-            self._view.say(f"sudo {_own_command()} -c {places[0].endpoint} agent sniff {shown}")
+    def _start_sniffer(self, layouts: Sequence[NodeLayout]) -> None:
+        names = capture_interfaces()
+        endpoints = ",".join(node_layout.endpoint for node_layout in layouts)
+        if not can_capture():
+            interface_flags = " ".join(f"-i {name}" for name in names)
+            self._view.show_message(
+                "the sniffer requires root and was not started. To capture this host's connections, "
+                "run in another terminal:"
+            )
+            self._view.show_message(
+                f"sudo {_rocinante_command()} -c {layouts[0].endpoint} agent sniff {interface_flags}"
+            )
             return
         command = ["-m", "rocinante.cli.main", "-c", endpoints, "agent", "sniff"]
         for name in names:
             command += ["-i", name]
         log = self._options.directory / "sniffer.log"
-        _bound(log)
-        self._sniffer = Child("sniffer", command, log)
+        _rotate_log(log)
+        self._sniffer = ChildProcess("sniffer", command, log)
         self._sniffer.start()
-        self._view.say(f"the sniffer is capturing on {' and '.join(names)}")
+        self._view.show_message(f"the sniffer is capturing on {' and '.join(names)}")
 
-    def _loop(self, commands: CommandInput) -> None:
-        while not self._quitting:
-            self._reap()
+    def _run_main_loop(self, commands: CommandInput) -> None:
+        while not self._quit_requests:
+            self._report_dead_children()
             while not self._messages.empty():
-                self._view.say(self._messages.get())
-            self._view.show(self._rows(), commands.typed, self._links())
+                self._view.show_message(self._messages.get())
+            self._view.show_status(self._build_node_rows(), commands.typed, self._build_link_rows())
             for line in commands.read(REFRESH_INTERVAL_S):
-                self._obey(line)
+                self._execute_command(line)
 
-    def _reap(self) -> None:
+    def _report_dead_children(self) -> None:
         for child in self._children():
             if child.poll():
-                self._view.say(f"{child.name} died: {child.describe_end()}: {child.last_line()}")
+                self._view.show_message(f"{child.name} died: {child.describe_exit()}: {child.last_log_line()}")
 
-    def _rows(self) -> list[Row]:
+    def _build_node_rows(self) -> list[NodeRow]:
         rows = []
         for node in self._nodes:
-            health = node.poller.latest if node.child.condition is Condition.RUNNING else None
-            child, place = node.child, node.place
-            rows.append(Row(place.name, child.pid, child.condition, health, place.url, _note(child), place.datacenter))
+            status = node.poller.latest if node.child.state is ProcessState.RUNNING else None
+            child, node_layout = node.child, node.layout
+            rows.append(
+                NodeRow(
+                    node_layout.name,
+                    child.pid,
+                    child.state,
+                    status,
+                    node_layout.url,
+                    _describe_crash(child),
+                    node_layout.datacenter,
+                )
+            )
         if self._sniffer is not None:
             child = self._sniffer
-            note = child.last_line() if child.alive else _note(child)
-            rows.append(Row("sniffer", child.pid, child.condition, None, "", note))
+            note = child.last_log_line() if child.alive else _describe_crash(child)
+            rows.append(NodeRow("sniffer", child.pid, child.state, None, "", note))
         return rows
 
-    def _links(self) -> list[LinkRow]:
+    def _build_link_rows(self) -> list[LinkRow]:
         """Returns a table row for each link, as reported by its datacenter's leader, or by another node if the leader
         does not respond."""
         rows = []
         for datacenter in self._datacenters:
-            leader, all_of_it = self._leader(datacenter), self._of(datacenter)
-            asked = [leader, *all_of_it] if leader is not None else all_of_it
-            healths = (node.poller.latest for node in asked if node.child.condition is Condition.RUNNING)
-            for link in next((health.links for health in healths if health is not None and health.links), ()):
-                cut = [name for name in self._cut if name in (datacenter, link.datacenter)]
-                rows.append(LinkRow(datacenter, link, " and ".join(cut)))
+            leader, members = self._find_leader(datacenter), self._nodes_in(datacenter)
+            candidates = [leader, *members] if leader is not None else members
+            statuses = (node.poller.latest for node in candidates if node.child.state is ProcessState.RUNNING)
+            for link in next((status.links for status in statuses if status is not None and status.links), ()):
+                partitioned = [name for name in self._partitioned if name in (datacenter, link.datacenter)]
+                rows.append(LinkRow(datacenter, link, " and ".join(partitioned)))
         return rows
 
-    def _obey(self, line: str) -> None:
-        verb, *arguments = line.split()
-        if verb in ("q", "quit", "exit"):
-            self._quitting += 1
-        elif verb in ("?", "h", "help"):
-            for explained in EXPLAINED if self._forwarder is None else EXPLAINED_LINKED:
-                self._view.say(explained)
-        elif verb == _CUT and self._forwarder is not None and len(arguments) == 1:
-            self._cut_or_mend(self._forwarder, arguments[0])
-        elif verb not in self._commands or not 1 <= len(arguments) <= self._words_max(arguments):
-            self._view.say(f"unknown command {line!r}: {self._options.help}")
+    def _execute_command(self, line: str) -> None:
+        command, *arguments = line.split()
+        if command in ("q", "quit", "exit"):
+            self._quit_requests += 1
+        elif command in ("?", "h", "help"):
+            for help_line in DETAILED_HELP if self._forwarder is None else DETAILED_HELP_MULTI_DC:
+                self._view.show_message(help_line)
+        elif command == _PARTITION_COMMAND and self._forwarder is not None and len(arguments) == 1:
+            self._toggle_partition(self._forwarder, arguments[0])
+        elif command not in self._commands or not 1 <= len(arguments) <= self._max_arguments(arguments):
+            self._view.show_message(f"unknown command {line!r}: {self._options.help}")
         else:
             try:
-                nodes = self._meant(*arguments)
+                nodes = self._select_nodes(*arguments)
             except ValueError as error:
-                self._view.say(f"{line!r}: {error}")
+                self._view.show_message(f"{line!r}: {error}")
             else:
                 for node in nodes:
-                    self._act(verb, node)
+                    self._run_node_command(command, node)
 
-    def _words_max(self, arguments: Sequence[str]) -> int:
+    def _max_arguments(self, arguments: Sequence[str]) -> int:
         """Returns the maximum number of arguments that select a node. With several datacenters, `leader` also takes a
         datacenter name."""
         return 2 if self._forwarder is not None and arguments[:1] == [_LEADER] else 1
 
-    def _act(self, verb: str, node: _Node) -> None:
+    def _run_node_command(self, command: str, node: _DevNode) -> None:
         try:
-            self._commands[verb](node)
+            self._commands[command](node)
         except ValueError as error:
-            self._view.say(str(error))
+            self._view.show_message(str(error))
         else:
-            if verb in "kpc":
-                self._view.say(f"{node.place.name} {node.child.condition}")
+            if command in "kpc":
+                self._view.show_message(f"{node.layout.name} {node.child.state}")
 
-    def _cut_or_mend(self, forwarder: Forwarder, datacenter: str) -> None:
+    def _toggle_partition(self, forwarder: LinkForwarder, datacenter: str) -> None:
         if datacenter not in self._datacenters:
-            self._view.say(f"'x {datacenter}': unknown datacenter; the datacenters are {self._listed()}")
+            self._view.show_message(
+                f"'x {datacenter}': unknown datacenter; the datacenters are {self._format_datacenters()}"
+            )
             return
-        mended = datacenter in self._cut
-        if mended:
-            self._cut.remove(datacenter)
+        was_partitioned = datacenter in self._partitioned
+        if was_partitioned:
+            self._partitioned.remove(datacenter)
         else:
-            self._cut.append(datacenter)
-        forwarder.cut_off(self._cut)
-        self._view.say(f"{datacenter} is {'reconnected' if mended else 'partitioned from the others'}")
+            self._partitioned.append(datacenter)
+        forwarder.set_partitioned(self._partitioned)
+        self._view.show_message(
+            f"{datacenter} is {'reconnected' if was_partitioned else 'partitioned from the others'}"
+        )
 
-    def _meant(self, what: str, where: str = "") -> list[_Node]:
+    def _select_nodes(self, selector: str, datacenter: str = "") -> list[_DevNode]:
         """Returns the nodes that a command's arguments select. Raises `ValueError` if they select none."""
-        if what == _LEADER:
-            if where not in self._datacenters:
-                raise ValueError(f"specify the leader's datacenter; the datacenters are {self._listed()}")
-            if (leader := self._leader(where)) is None:
+        if selector == _LEADER:
+            if datacenter not in self._datacenters:
+                raise ValueError(f"specify the leader's datacenter; the datacenters are {self._format_datacenters()}")
+            if (leader := self._find_leader(datacenter)) is None:
                 raise ValueError("there is currently no leader")
             return [leader]
-        if self._forwarder is not None and what in self._datacenters:
-            return self._of(what)
-        if (node := self._named(what)) is not None:
+        if self._forwarder is not None and selector in self._datacenters:
+            return self._nodes_in(selector)
+        if (node := self._find_node(selector)) is not None:
             return [node]
-        others = "" if self._forwarder is None else f", or one of the datacenters {self._listed()}"
-        raise ValueError(f"expected a node number from 1 to {len(self._nodes)} or {_LEADER!r}{others}")
+        datacenter_hint = "" if self._forwarder is None else f", or one of the datacenters {self._format_datacenters()}"
+        raise ValueError(f"expected a node number from 1 to {len(self._nodes)} or {_LEADER!r}{datacenter_hint}")
 
-    def _listed(self) -> str:
+    def _format_datacenters(self) -> str:
         return " and ".join(self._datacenters)
 
-    def _of(self, datacenter: str) -> list[_Node]:
-        return [node for node in self._nodes if node.place.datacenter == datacenter]
+    def _nodes_in(self, datacenter: str) -> list[_DevNode]:
+        return [node for node in self._nodes if node.layout.datacenter == datacenter]
 
-    def _leader(self, datacenter: str) -> _Node | None:
+    def _find_leader(self, datacenter: str) -> _DevNode | None:
         """Returns the running node of `datacenter` that last reported the leader role. If there are several, the
         highest term wins."""
-        found = [
-            (health.term, node)
-            for node in self._of(datacenter)
-            if (health := node.poller.latest) is not None and health.role == _LEADER and node.child.alive
+        leaders = [
+            (status.term, node)
+            for node in self._nodes_in(datacenter)
+            if (status := node.poller.latest) is not None and status.role == _LEADER and node.child.alive
         ]
-        return max(found, key=lambda each: each[0])[1] if found else None
+        return max(leaders, key=lambda candidate: candidate[0])[1] if leaders else None
 
-    def _named(self, text: str) -> _Node | None:
-        if named := [node for node in self._nodes if node.place.name == text]:
-            return named[0]
+    def _find_node(self, text: str) -> _DevNode | None:
+        if matches := [node for node in self._nodes if node.layout.name == text]:
+            return matches[0]
         number = text.removeprefix("node")
         if not number.isdecimal() or not 1 <= int(number) <= len(self._nodes):
             return None
         return self._nodes[int(number) - 1]
 
-    def _kill(self, node: _Node) -> None:
+    def _kill_node(self, node: _DevNode) -> None:
         node.child.kill()
-        node.poller.forget()
+        node.poller.discard_status()
 
-    def _start(self, node: _Node) -> None:
+    def _start_node(self, node: _DevNode) -> None:
         if not node.child.alive:
-            _bound(node.place.log)
-            node.poller.forget()  # the last status is stale, regardless of how the node exited
+            _rotate_log(node.layout.log_path)
+            node.poller.discard_status()  # the last status is stale, regardless of how the node exited
         node.child.start()
-        self._view.say(f"{node.place.name} started, pid {node.child.pid}")
+        self._view.show_message(f"{node.layout.name} started, pid {node.child.pid}")
 
-    def _resume(self, node: _Node) -> None:
-        if node.child.condition is not Condition.PAUSED:
-            raise ValueError(f"{node.place.name} is not paused")
+    def _resume_node(self, node: _DevNode) -> None:
+        if node.child.state is not ProcessState.PAUSED:
+            raise ValueError(f"{node.layout.name} is not paused")
         node.child.resume()
 
-    def _make_leader(self, node: _Node) -> None:
+    def _transfer_leadership(self, node: _DevNode) -> None:
         if self._transfer is not None and self._transfer.is_alive():
             raise ValueError("another leadership transfer is in progress")
-        endpoints = [other.place.endpoint for other in self._of(node.place.datacenter) if other.child.alive]
-        target = server_id(layout.ADDRESS, node.place.port)
+        endpoints = [other.layout.endpoint for other in self._nodes_in(node.layout.datacenter) if other.child.alive]
+        target = server_id(layout.ADDRESS, node.layout.port)
 
         def transfer() -> None:
             try:
                 with Client(endpoints) as client:
                     client.cluster.transfer(target, timeout_s=TRANSFER_TIMEOUT_S)
             except RocinanteError as error:
-                self._messages.put(f"leadership transfer to {node.place.name} failed: {error.message}")
+                self._messages.put(f"leadership transfer to {node.layout.name} failed: {error.message}")
             else:
-                self._messages.put(f"{node.place.name} is now the leader")
+                self._messages.put(f"{node.layout.name} is now the leader")
 
         self._transfer = threading.Thread(target=transfer, name="transfer", daemon=True)
         self._transfer.start()
 
-    def _children(self) -> list[Child]:
+    def _children(self) -> list[ChildProcess]:
         nodes = [node.child for node in self._nodes]
         return nodes if self._sniffer is None else [*nodes, self._sniffer]
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         """Stops the sniffer and then the nodes, gracefully and within a time limit. A second signal kills them
         immediately."""
         for node in self._nodes:
             node.poller.close()
-        self._say_safely(f"stopping {len([child for child in self._children() if child.alive])} processes")
-        self._end_all([self._sniffer] if self._sniffer else [], SNIFFER_STOP_TIMEOUT_S)
-        self._end_all([node.child for node in self._nodes], STOP_TIMEOUT_S)
+        self._try_show_message(f"stopping {len([child for child in self._children() if child.alive])} processes")
+        self._stop_children([self._sniffer] if self._sniffer else [], SNIFFER_STOP_TIMEOUT_S)
+        self._stop_children([node.child for node in self._nodes], STOP_TIMEOUT_S)
         for node in self._nodes:
             node.poller.join()
         if self._forwarder is not None:
@@ -343,68 +380,71 @@ class Launcher:
             self._view.stop()
         except OSError:
             pass
-        _let_go_of_a_terminal_that_is_gone()
+        _discard_unwritable_output()
         os.close(self._wake_reader)
         os.close(self._wake_writer)
 
-    def _end_all(self, children: Sequence[Child], timeout_s: float) -> None:
+    def _stop_children(self, children: Sequence[ChildProcess], timeout_s: float) -> None:
         """Stops child processes with SIGTERM, escalating to SIGKILL after `timeout_s` or if the user interrupts again.
 
         A second SIGTERM after `SECOND_SIGTERM_DELAY_S` makes a node exit immediately. The last nodes need it because
         they have no peer to transfer leadership to."""
-        began, insisted = time.monotonic(), self._quitting
-        asked_again = False
+        started_s, initial_quit_requests = time.monotonic(), self._quit_requests
+        sent_second_sigterm = False
         for child in children:
             child.terminate()
-        while left := [child for child in children if not child.wait(0)]:
-            waited_s = time.monotonic() - began
-            if waited_s >= STOP_PATIENCE_S and not asked_again:
-                asked_again = True
-                for child in left:
+        while running := [child for child in children if not child.wait(0)]:
+            waited_s = time.monotonic() - started_s
+            if waited_s >= SECOND_SIGTERM_DELAY_S and not sent_second_sigterm:
+                sent_second_sigterm = True
+                for child in running:
                     child.terminate()
-            if waited_s >= timeout_s or self._quitting > max(insisted, 1):
-                for child in left:
-                    self._say_safely(f"{child.name} did not exit in time and was killed")
+            if waited_s >= timeout_s or self._quit_requests > max(initial_quit_requests, 1):
+                for child in running:
+                    self._try_show_message(f"{child.name} did not exit in time and was killed")
                     child.kill()
-            left[0].wait(_END_POLL_S)
+            running[0].wait(_EXIT_POLL_S)
 
-    def _say_safely(self, message: str) -> None:
+    def _try_show_message(self, message: str) -> None:
         try:
-            self._view.say(message)
+            self._view.show_message(message)
         except OSError:  # the terminal was closed
             pass
 
     @contextmanager
-    def _signals(self) -> Iterator[None]:
-        def quit_on(_number: int, _frame: FrameType | None) -> None:
-            self._quitting += 1
+    def _handle_quit_signals(self) -> Iterator[None]:
+        def request_quit(_number: int, _frame: FrameType | None) -> None:
+            self._quit_requests += 1
 
-        before = {number: signal.signal(number, quit_on) for number in _SIGNALS}
-        wake = signal.set_wakeup_fd(self._wake_writer, warn_on_full_buffer=False)
+        previous_handlers = {number: signal.signal(number, request_quit) for number in _QUIT_SIGNALS}
+        previous_wakeup_fd = signal.set_wakeup_fd(self._wake_writer, warn_on_full_buffer=False)
         try:
             yield
         finally:
-            signal.set_wakeup_fd(wake)
-            for number, old in before.items():
-                signal.signal(number, old)
+            signal.set_wakeup_fd(previous_wakeup_fd)
+            for number, handler in previous_handlers.items():
+                signal.signal(number, handler)
 
 
-def _open(routes: Sequence[Route]) -> Forwarder:
+def _start_forwarder(routes: Sequence[ForwardedPort]) -> LinkForwarder:
     """Starts a forwarder for `routes` and returns it. Raises `DevError` if a port is in use."""
-    opened = Forwarder(routes)
+    forwarder = LinkForwarder(routes)
     try:
-        opened.start()
+        forwarder.start()
     except OSError as error:
-        raise DevError(f"cannot open a port for a datacenter link: {error.strerror}: stop the process that uses it, or use --fresh or another --dir") from error
-    return opened
+        raise DevError(
+            f"cannot open a port for a datacenter link: {error.strerror}: stop the process that uses it, "
+            "or use --fresh or another --dir"
+        ) from error
+    return forwarder
 
 
-def _note(child: Child) -> str:
+def _describe_crash(child: ChildProcess) -> str:
     """Returns the exit status and last log line of a process that died unexpectedly, or "" for any other process."""
-    return f"{child.describe_end()}: {child.last_line()}" if child.condition is Condition.DIED else ""
+    return f"{child.describe_exit()}: {child.last_log_line()}" if child.state is ProcessState.DIED else ""
 
 
-def _own_command() -> str:
+def _rocinante_command() -> str:
     """Returns the shortest shell command that runs `rocinante` from the current directory."""
     script = Path(sys.executable).with_name("rocinante")
     if not script.exists():
@@ -412,23 +452,23 @@ def _own_command() -> str:
     return str(script.relative_to(Path.cwd()) if script.is_relative_to(Path.cwd()) else script)
 
 
-def _is_terminal_gone(error: OSError) -> bool:
+def _is_terminal_closed(error: OSError) -> bool:
     return isinstance(error, BrokenPipeError) or error.errno == 5  # EIO
 
 
-def _let_go_of_a_terminal_that_is_gone() -> None:
+def _discard_unwritable_output() -> None:
     """Discards buffered output if the terminal was closed. Otherwise the interpreter would retry the write at exit and
     fail with status 120."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
         except OSError:
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nowhere, stream.fileno())
-            os.close(nowhere)
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, stream.fileno())
+            os.close(devnull)
 
 
-def _bound(log: Path) -> None:
+def _rotate_log(log: Path) -> None:
     """Rotates the log file if it exceeds `LOG_BYTES_MAX`, keeping one old log."""
     if log.exists() and log.stat().st_size > LOG_BYTES_MAX:
         log.replace(log.with_suffix(".log.1"))
@@ -438,7 +478,7 @@ CAP_NET_RAW: Final = 13
 """Capability number from linux/capability.h."""
 
 
-def may_capture(status: str | None = None) -> bool:
+def can_capture(status: str | None = None) -> bool:
     """Returns whether this process has the effective capability CAP_NET_RAW. `status` overrides the contents of
     /proc/self/status."""
     text = Path("/proc/self/status").read_text() if status is None else status
@@ -448,7 +488,7 @@ def may_capture(status: str | None = None) -> bool:
     return False
 
 
-def interfaces() -> list[str]:
+def capture_interfaces() -> list[str]:
     """Returns the interfaces to capture on: loopback and the interface of the default route."""
-    found = default_interface()
-    return ["lo", found] if found and found != "lo" else ["lo"]
+    default = default_interface()
+    return ["lo", default] if default and default != "lo" else ["lo"]

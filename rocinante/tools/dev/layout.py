@@ -31,19 +31,19 @@ import yaml
 
 from rocinante.config import StorageEngine, load_config
 from rocinante.errors import EXIT_FAILED, EXIT_USAGE, ConfigError
-from rocinante.tools.dev.forwarder import Route
-from rocinante.tools.dev.process import Child
+from rocinante.tools.dev.forwarder import ForwardedPort
+from rocinante.tools.dev.process import ChildProcess
 
 ADDRESS: Final = "127.0.0.1"
 GRPC_PORT: Final = 35_001
 REST_PORT: Final = 8_001
 _PORT_MAX: Final = 65_535
-_ASKED: Final = 3
-_DATA: Final = "identity.json"
+_DEFAULT_PORT_COUNT: Final = 3
+_IDENTITY_FILE: Final = "identity.json"
 """File that identifies a data directory, regardless of the node's name."""
-_CLUSTER: Final = "dev"
-_OF_DATACENTERS: Final = re.compile(r"dc\d+")
-_OF_NODES: Final = re.compile(rf"({_CLUSTER}-)?node\d+([.-].*)?")
+_CLUSTER_NAME: Final = "dev"
+_DATACENTER_DIR_PATTERN: Final = re.compile(r"dc\d+")
+_NODE_PATH_PATTERN: Final = re.compile(rf"({_CLUSTER_NAME}-)?node\d+([.-].*)?")
 """Matches node data directories (including those moved aside) and logs. The prefixed names are created by `rocinante
 node` or by a restore."""
 
@@ -57,20 +57,21 @@ class DevError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class NodePlace:
+class NodeLayout:
     """The name, ports and file paths of one node of a local cluster."""
+
     number: int
     port: int
-    rest: int
+    rest_port: int
     directory: Path
-    called: str = ""
+    custom_name: str = ""
     """The node's name in the YAML, if it differs from the default."""
     datacenter: str = ""
     """The node's datacenter, or "" if there is only one."""
 
     @property
     def name(self) -> str:
-        return self.called or f"node{self.number}"
+        return self.custom_name or f"node{self.number}"
 
     @property
     def endpoint(self) -> str:
@@ -78,21 +79,21 @@ class NodePlace:
 
     @property
     def rest_endpoint(self) -> str:
-        return f"{ADDRESS}:{self.rest}"
+        return f"{ADDRESS}:{self.rest_port}"
 
     @property
     def url(self) -> str:
         return f"http://{self.rest_endpoint}/"
 
     @property
-    def data(self) -> Path:
+    def data_dir(self) -> Path:
         return self.directory / self.name
 
     @property
-    def log(self) -> Path:
+    def log_path(self) -> Path:
         return self.directory / f"{self.name}.log"
 
-    def child(self) -> Child:
+    def create_process(self) -> ChildProcess:
         """Creates the node's child process without starting it."""
         command = [
             "-m",
@@ -103,7 +104,7 @@ class NodePlace:
             "--name",
             self.name,
         ]
-        return Child(self.name, [*command, "--data-dir", str(self.data)], self.log)
+        return ChildProcess(self.name, [*command, "--data-dir", str(self.data_dir)], self.log_path)
 
 
 def config_path(directory: Path) -> Path:
@@ -111,7 +112,7 @@ def config_path(directory: Path) -> Path:
 
 
 @contextmanager
-def locked(directory: Path) -> Iterator[None]:
+def lock_directory(directory: Path) -> Iterator[None]:
     """Holds an exclusive lock on the directory. Raises `DevError` if the directory cannot be created or written, or if
     another launcher holds the lock."""
     try:
@@ -123,9 +124,9 @@ def locked(directory: Path) -> Iterator[None]:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            holder = os.read(file, 32).decode(errors="replace").strip()
+            holder_pid = os.read(file, 32).decode(errors="replace").strip()
             raise DevError(
-                f"--dir {directory}: in use by another `rocinante dev` (pid {holder}): quit it or use another --dir"
+                f"--dir {directory}: in use by another `rocinante dev` (pid {holder_pid}): quit it or use another --dir"
             ) from None
         os.ftruncate(file, 0)
         os.write(file, str(os.getpid()).encode())
@@ -134,14 +135,14 @@ def locked(directory: Path) -> Iterator[None]:
         os.close(file)
 
 
-def wipe(directory: Path) -> None:
+def wipe_directory(directory: Path) -> None:
     """Deletes the data, logs and YAML of earlier runs. Other files are left untouched."""
     for path in list(directory.iterdir()):
-        if _OF_DATACENTERS.fullmatch(path.name) and config_path(path).is_file() and not path.is_symlink():
-            wipe(path)
+        if _DATACENTER_DIR_PATTERN.fullmatch(path.name) and config_path(path).is_file() and not path.is_symlink():
+            wipe_directory(path)
             if not any(path.iterdir()):
                 path.rmdir()
-    for path in _of_nodes(directory):
+    for path in _list_node_paths(directory):
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
         elif path.is_file() and ".log" in path.suffixes:
@@ -150,26 +151,32 @@ def wipe(directory: Path) -> None:
         (directory / name).unlink(missing_ok=True)
 
 
-def _of_nodes(directory: Path) -> list[Path]:
-    return [path for path in directory.iterdir() if _OF_NODES.fullmatch(path.name) or (path / _DATA).is_file()]
+def _list_node_paths(directory: Path) -> list[Path]:
+    return [
+        path
+        for path in directory.iterdir()
+        if _NODE_PATH_PATTERN.fullmatch(path.name) or (path / _IDENTITY_FILE).is_file()
+    ]
 
 
-def is_usual(places: Sequence[NodePlace], others: Sequence[NodePlace] = ()) -> bool:
+def uses_default_ports(layouts: Sequence[NodeLayout], others: Sequence[NodeLayout] = ()) -> bool:
     """Returns whether the `rocinante` command, which tries the first three default ports, reaches this cluster and none
     of the nodes in `others` without options."""
-    asked = range(GRPC_PORT, GRPC_PORT + _ASKED)
-    first = [place.port for place in places[:_ASKED]]
-    return first == list(asked[: len(first)]) and not any(place.port in asked for place in others)
+    default_ports = range(GRPC_PORT, GRPC_PORT + _DEFAULT_PORT_COUNT)
+    first_ports = [node_layout.port for node_layout in layouts[:_DEFAULT_PORT_COUNT]]
+    return first_ports == list(default_ports[: len(first_ports)]) and not any(
+        node_layout.port in default_ports for node_layout in others
+    )
 
 
-def passed_over(places: Sequence[NodePlace], base_port: int | None) -> list[int]:
+def find_skipped_ports(layouts: Sequence[NodeLayout], base_port: int | None) -> list[int]:
     """Returns the ports from `base_port` upward that were skipped for these nodes because they are in use."""
-    used = {port for place in places for port in (place.port, place.rest)}
-    asked = range(max(used) if base_port is None else base_port, max(used))
-    return [port for port in asked if port not in used and not is_free(port)]
+    used = {port for node_layout in layouts for port in (node_layout.port, node_layout.rest_port)}
+    candidates = range(max(used) if base_port is None else base_port, max(used))
+    return [port for port in candidates if port not in used and not is_port_free(port)]
 
 
-def is_free(port: int) -> bool:
+def is_port_free(port: int) -> bool:
     """Returns whether no process listens on the port. Lingering connections are ignored because the probe sets
     SO_REUSEADDR, as servers do."""
     with socket.socket() as probe:
@@ -182,59 +189,64 @@ def is_free(port: int) -> bool:
     return True
 
 
-def next_free(first: int, taken: set[int]) -> int:
+def next_free_port(first: int, taken: set[int]) -> int:
     """Returns the first free port at or above `first` that is not in `taken`, and adds it to `taken`."""
     for port in range(first, _PORT_MAX + 1):
-        if port not in taken and is_free(port):
+        if port not in taken and is_port_free(port):
             taken.add(port)
             return port
     raise DevError(f"no free port at or above {first}")
 
 
-def kept_nodes(directory: Path, datacenter: str = "", first: int = 1) -> list[NodePlace]:
+def load_existing_nodes(directory: Path, datacenter: str = "", first: int = 1) -> list[NodeLayout]:
     """Returns the nodes of an earlier run if their data still exists, numbered from `first`."""
     path = config_path(directory)
-    if not path.exists() or not any(child.is_dir() for child in _of_nodes(directory)):
+    if not path.exists() or not any(child.is_dir() for child in _list_node_paths(directory)):
         return []
     try:
         config, _ = load_config(path)
     except ConfigError as error:
         raise DevError(f"{path}: {error.problems[0]}; fix it or use --fresh", EXIT_USAGE) from error
     return [
-        NodePlace(number, controller.port, controller.rest, directory, _other_name(number, controller.name), datacenter)
+        NodeLayout(
+            number, controller.port, controller.rest, directory, _custom_name(number, controller.name), datacenter
+        )
         for number, controller in enumerate(config.controllers, first)
     ]
 
 
-def _other_name(number: int, name: str) -> str:
+def _custom_name(number: int, name: str) -> str:
     return "" if name == f"node{number}" else name
 
 
-def check_kept(
-    directory: Path, kept: list[NodePlace], nodes: int, storage: StorageEngine, base_port: int | None
+def check_existing_nodes(
+    directory: Path, existing: list[NodeLayout], nodes: int, storage: StorageEngine, base_port: int | None
 ) -> None:
     """Raises `DevError` unless the existing nodes match the requested options and their ports are free."""
     engine = load_config(config_path(directory))[0].storage.engine
-    differs = ""
-    if len(kept) != nodes:
-        differs = f"{len(kept)} nodes, not {nodes}"
+    mismatch = ""
+    if len(existing) != nodes:
+        mismatch = f"{len(existing)} nodes, not {nodes}"
     elif engine is not storage:
-        differs = f"storage {engine}, not {storage}"
-    elif base_port is not None and kept[0].port < base_port:
-        differs = f"ports starting at {kept[0].port}, not {base_port}"
-    if differs:
-        raise DevError(f"{directory} contains data of a cluster with {differs}: use --fresh or another --dir", EXIT_USAGE)
-    for node in kept:
-        for port, what in ((node.port, "gRPC"), (node.rest, "REST")):
-            if not is_free(port):
+        mismatch = f"storage {engine}, not {storage}"
+    elif base_port is not None and existing[0].port < base_port:
+        mismatch = f"ports starting at {existing[0].port}, not {base_port}"
+    if mismatch:
+        raise DevError(
+            f"{directory} contains data of a cluster with {mismatch}: use --fresh or another --dir", EXIT_USAGE
+        )
+    for node in existing:
+        for port, protocol in ((node.port, "gRPC"), (node.rest_port, "REST")):
+            if not is_port_free(port):
                 raise DevError(
-                    f"port {port} ({what} of {node.name}, whose data is in {node.data}) is in use: stop the process that uses it, or use --fresh or another --dir"
+                    f"port {port} ({protocol} of {node.name}, whose data is in {node.data_dir}) is in use: "
+                    "stop the process that uses it, or use --fresh or another --dir"
                 )
 
 
 def write_config(
     directory: Path,
-    places: Sequence[NodePlace],
+    layouts: Sequence[NodeLayout],
     storage: StorageEngine = StorageEngine.LEVELDB,
     others: Mapping[str, Sequence[int]] | None = None,
     **options: Any,
@@ -249,10 +261,16 @@ def write_config(
         "artifact": {
             "cleanupOnFailure": True,
             "cluster": {
-                "name": _CLUSTER,
-                **({"datacenter": places[0].datacenter} if places[0].datacenter else {}),
+                "name": _CLUSTER_NAME,
+                **({"datacenter": layouts[0].datacenter} if layouts[0].datacenter else {}),
                 "controllers": [
-                    {"name": place.name, "address": ADDRESS, "port": place.port, "rest": place.rest} for place in places
+                    {
+                        "name": node_layout.name,
+                        "address": ADDRESS,
+                        "port": node_layout.port,
+                        "rest": node_layout.rest_port,
+                    }
+                    for node_layout in layouts
                 ],
                 "storage": {"engine": str(storage), "dataDir": str(directory.absolute())},
                 **({"datacenters": linked} if linked else {}),
@@ -267,59 +285,71 @@ def write_config(
         raise DevError(f"{config_path(directory)}: {error.strerror}") from error
 
 
-_Ports = dict[str, list[int]]
+_ForwardedPorts = dict[str, list[int]]
 """Maps each other datacenter to the forwarded ports of its nodes."""
 
 
-def lay_out(
+def plan_layout(
     directory: Path, datacenters: int, nodes: int, storage: StorageEngine, base_port: int | None
-) -> tuple[list[NodePlace], list[Route]]:
+) -> tuple[list[NodeLayout], list[ForwardedPort]]:
     """Assigns ports and directories to the nodes of all datacenters and writes their YAML. Returns the nodes, numbered
     consecutively, and the forwarded ports between the datacenters.
 
     A single cluster has no datacenter name and uses `directory` itself. Raises `DevError` if the layout is not
     possible."""
     names = [f"dc{number}" for number in range(1, datacenters + 1)] if datacenters > 1 else [""]
-    places: dict[str, list[NodePlace]] = {}
-    routes: dict[str, _Ports] = {}
-    for at, name in enumerate(names):
-        if kept := kept_nodes(directory / name, name, 1 + at * nodes):
-            check_kept(directory / name, kept, nodes, storage, base_port)
-            places[name] = kept
+    layouts: dict[str, list[NodeLayout]] = {}
+    routes: dict[str, _ForwardedPorts] = {}
+    for index, name in enumerate(names):
+        if existing := load_existing_nodes(directory / name, name, 1 + index * nodes):
+            check_existing_nodes(directory / name, existing, nodes, storage, base_port)
+            layouts[name] = existing
             others = [other for other in names if other != name]
-            routes[name] = _kept_routes(directory / name, others, nodes) if others else {}
-    taken = {port for kept in places.values() for node in kept for port in (node.port, node.rest)}
+            routes[name] = _load_existing_routes(directory / name, others, nodes) if others else {}
+    taken = {port for existing in layouts.values() for node in existing for port in (node.port, node.rest_port)}
     taken |= {port for others in routes.values() for ports in others.values() for port in ports}
-    new = {name: 1 + at * nodes for at, name in enumerate(names) if name not in places}
-    first = (GRPC_PORT, REST_PORT) if base_port is None else (base_port, base_port + datacenters * nodes)
-    grpc, rest = ({name: [next_free(port, taken) for _ in range(nodes)] for name in new} for port in first)
-    for name, number in new.items():
-        places[name] = [
-            NodePlace(number + at, grpc[name][at], rest[name][at], directory / name, datacenter=name)
-            for at in range(nodes)
+    new_datacenters = {name: 1 + index * nodes for index, name in enumerate(names) if name not in layouts}
+    first_ports = (GRPC_PORT, REST_PORT) if base_port is None else (base_port, base_port + datacenters * nodes)
+    grpc_ports, rest_ports = (
+        {name: [next_free_port(port, taken) for _ in range(nodes)] for name in new_datacenters} for port in first_ports
+    )
+    for name, number in new_datacenters.items():
+        layouts[name] = [
+            NodeLayout(
+                number + index, grpc_ports[name][index], rest_ports[name][index], directory / name, datacenter=name
+            )
+            for index in range(nodes)
         ]
-        routes[name] = {other: [next_free(first[0], taken) for _ in range(nodes)] for other in names if other != name}
-        write_config(directory / name, places[name], storage, routes[name])
-    return [place for name in names for place in places[name]], [
-        Route(name, other, port, place.port)
+        routes[name] = {
+            other: [next_free_port(first_ports[0], taken) for _ in range(nodes)] for other in names if other != name
+        }
+        write_config(directory / name, layouts[name], storage, routes[name])
+    return [node_layout for name in names for node_layout in layouts[name]], [
+        ForwardedPort(name, other, port, node_layout.port)
         for name in names
         for other, ports in routes[name].items()
-        for port, place in zip(ports, places[other], strict=True)
+        for port, node_layout in zip(ports, layouts[other], strict=True)
     ]
 
 
-def _kept_routes(home: Path, others: list[str], nodes: int) -> _Ports:
+def _load_existing_routes(directory: Path, others: list[str], nodes: int) -> _ForwardedPorts:
     """Returns the forwarded ports from a datacenter's existing YAML. Raises `DevError` if its linked datacenters or
     node counts differ from the requested ones."""
-    config, _ = load_config(config_path(home))
-    found = {each.name: [int(place.rpartition(":")[2]) for place in each.endpoints] for each in config.datacenters}
-    if sorted(found) != sorted(others) or any(len(ports) != nodes for ports in found.values()):
+    config, _ = load_config(config_path(directory))
+    ports_by_datacenter = {
+        datacenter.name: [int(endpoint.rpartition(":")[2]) for endpoint in datacenter.endpoints]
+        for datacenter in config.datacenters
+    }
+    if sorted(ports_by_datacenter) != sorted(others) or any(
+        len(ports) != nodes for ports in ports_by_datacenter.values()
+    ):
         raise DevError(
-            f"{home} contains data of a datacenter that is linked to {_listed(found)}, but the options require {_listed(others)} with {nodes} nodes each: use --fresh or another --dir",
+            f"{directory} contains data of a datacenter that is linked to {_format_names(ports_by_datacenter)}, "
+            f"but the options require {_format_names(others)} with {nodes} nodes each: use --fresh or another --dir",
             EXIT_USAGE,
         )
-    return found
+    return ports_by_datacenter
 
 
-def _listed(names: dict[str, list[int]] | list[str]) -> str:
+def _format_names(names: dict[str, list[int]] | list[str]) -> str:
     return ", ".join(names) or "none"

@@ -25,25 +25,25 @@ class CommandInput:
     On a terminal, it disables line buffering and echo, and restores them on exit. Data on the file descriptor
     `wakeup_fd` interrupts `read`."""
 
-    def __init__(self, descriptor: int, wake: int, *, interactive: bool) -> None:
-        self._descriptor: int | None = descriptor
-        self._wake = wake
+    def __init__(self, input_fd: int, wakeup_fd: int, *, interactive: bool) -> None:
+        self._input_fd: int | None = input_fd
+        self._wakeup_fd = wakeup_fd
         self._interactive = interactive
-        self._saved: list[Any] | None = None
+        self._saved_termios: list[Any] | None = None
         self._pending = b""
         self.typed = ""
         """The command typed so far, before Enter."""
 
     def __enter__(self) -> CommandInput:
-        if self._interactive and self._descriptor is not None:
-            self._saved = termios.tcgetattr(self._descriptor)
-            tty.setcbreak(self._descriptor, termios.TCSANOW)  # cbreak mode keeps signals such as Ctrl-C enabled
+        if self._interactive and self._input_fd is not None:
+            self._saved_termios = termios.tcgetattr(self._input_fd)
+            tty.setcbreak(self._input_fd, termios.TCSANOW)  # cbreak mode keeps signals such as Ctrl-C enabled
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._saved is not None and self._descriptor is not None:
+        if self._saved_termios is not None and self._input_fd is not None:
             try:
-                termios.tcsetattr(self._descriptor, termios.TCSANOW, self._saved)
+                termios.tcsetattr(self._input_fd, termios.TCSANOW, self._saved_termios)
             except termios.error:  # the terminal was closed
                 pass
 
@@ -51,27 +51,27 @@ class CommandInput:
         """Waits up to `timeout_s` for input and returns the completed commands.
 
         EOF on a terminal is returned as the quit command. EOF on a pipe or file only ends the input."""
-        watched = [self._wake] if self._descriptor is None else [self._wake, self._descriptor]
-        ready, _, _ = select.select(watched, [], [], timeout_s)
-        if self._wake in ready:
-            os.read(self._wake, LINE_BYTES_MAX)
-        if self._descriptor is None or self._descriptor not in ready:
+        watched_fds = [self._wakeup_fd] if self._input_fd is None else [self._wakeup_fd, self._input_fd]
+        ready, _, _ = select.select(watched_fds, [], [], timeout_s)
+        if self._wakeup_fd in ready:
+            os.read(self._wakeup_fd, LINE_BYTES_MAX)
+        if self._input_fd is None or self._input_fd not in ready:
             return []
         try:
-            data = os.read(self._descriptor, LINE_BYTES_MAX)
+            data = os.read(self._input_fd, LINE_BYTES_MAX)
         except OSError:
             data = b""
         if not data:
-            self._descriptor = None
-            return [QUIT] if self._interactive else self._take_lines(b"\n")
-        return self._take_keys(data.decode(errors="ignore")) if self._interactive else self._take_lines(data)
+            self._input_fd = None
+            return [QUIT] if self._interactive else self._split_lines(b"\n")
+        return self._handle_keys(data.decode(errors="ignore")) if self._interactive else self._split_lines(data)
 
-    def _take_lines(self, data: bytes) -> list[str]:
+    def _split_lines(self, data: bytes) -> list[str]:
         *lines, self._pending = (self._pending + data).split(b"\n")
         self._pending = self._pending[-LINE_BYTES_MAX:]
         return [text for line in lines if (text := line.decode(errors="replace").strip())]
 
-    def _take_keys(self, keys: str) -> list[str]:
+    def _handle_keys(self, keys: str) -> list[str]:
         commands = []
         if keys.startswith(_ESCAPE):  # ignore arrow keys and other escape sequences
             return []

@@ -19,10 +19,10 @@ from typing import Final
 
 LOG_TAIL_BYTES: Final = 4_096
 _EXEC_WAIT_S: Final = 5.0
-_SHIM: Final = Path(__file__).with_name("pdeathsig.py")
+_PDEATHSIG_SCRIPT: Final = Path(__file__).with_name("pdeathsig.py")
 
 
-class Condition(StrEnum):
+class ProcessState(StrEnum):
     NEW = "new"
     RUNNING = "running"
     PAUSED = "paused"
@@ -34,7 +34,7 @@ class Condition(StrEnum):
     """Exited unexpectedly."""
 
 
-class Child:
+class ChildProcess:
     """A restartable child process whose output goes to a log file.
 
     `command` holds the arguments for `program`, which is a path and defaults to the current Python interpreter."""
@@ -44,13 +44,13 @@ class Child:
         self.log = log
         self._command = [program, *command]
         self._process: subprocess.Popen[bytes] | None = None
-        self.condition = Condition.NEW
-        self.status: int | None = None
+        self.state = ProcessState.NEW
+        self.exit_status: int | None = None
         """The last exit status, or the negated number of the signal that killed the process."""
 
     @property
     def alive(self) -> bool:
-        return self.condition in (Condition.RUNNING, Condition.PAUSED)
+        return self.state in (ProcessState.RUNNING, ProcessState.PAUSED)
 
     @property
     def pid(self) -> int:
@@ -61,15 +61,15 @@ class Child:
     def cpu_s(self) -> float:
         """The CPU time that the process has used, in seconds. The process must be running."""
         return time.clock_gettime(
-            (~self._running().pid << 3) | 2
+            (~self._require_running().pid << 3) | 2
         )  # the kernel's CPU clock ID for the process (clock_getcpuclockid)
 
     def start(self) -> None:
         """Starts the process. Its output is appended to its log."""
         if self.alive:
             raise ValueError(f"{self.name} is already running")
-        reading, writing = os.pipe()
-        command = [sys.executable, "-I", "-S", str(_SHIM), str(os.getpid()), str(writing), *self._command]
+        read_fd, write_fd = os.pipe()
+        command = [sys.executable, "-I", "-S", str(_PDEATHSIG_SCRIPT), str(os.getpid()), str(write_fd), *self._command]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 command,
@@ -77,43 +77,43 @@ class Child:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
-                pass_fds=(writing,),
+                pass_fds=(write_fd,),
                 env={**os.environ, "PYTHONUNBUFFERED": "1"},
             )
         # Wait until the child has set its parent-death signal. It must not be paused before then.
-        os.close(writing)
-        select.select([reading], [], [], _EXEC_WAIT_S)
-        os.close(reading)
-        self.condition = Condition.RUNNING
-        self.status = None
+        os.close(write_fd)
+        select.select([read_fd], [], [], _EXEC_WAIT_S)
+        os.close(read_fd)
+        self.state = ProcessState.RUNNING
+        self.exit_status = None
 
     def poll(self) -> bool:
         """Returns whether the process has exited since the last call, and marks it as dead if so."""
-        if self._process is None or not self.alive or (status := self._process.poll()) is None:
+        if self._process is None or not self.alive or (exit_status := self._process.poll()) is None:
             return False
-        self.status = status
-        self.condition = Condition.DIED
+        self.exit_status = exit_status
+        self.state = ProcessState.DIED
         return True
 
     def kill(self) -> None:
         """Kills the process with SIGKILL, even if it is paused, and waits for it to exit."""
-        process = self._running()
+        process = self._require_running()
         process.kill()
-        self.status = process.wait()
-        self.condition = Condition.KILLED
+        self.exit_status = process.wait()
+        self.state = ProcessState.KILLED
 
     def pause(self) -> None:
-        self._running().send_signal(signal.SIGSTOP)
-        self.condition = Condition.PAUSED
+        self._require_running().send_signal(signal.SIGSTOP)
+        self.state = ProcessState.PAUSED
 
     def resume(self) -> None:
-        self._running().send_signal(signal.SIGCONT)
-        self.condition = Condition.RUNNING
+        self._require_running().send_signal(signal.SIGCONT)
+        self.state = ProcessState.RUNNING
 
     def terminate(self) -> None:
         """Sends SIGTERM without waiting. `poll` and `wait` detect when the process has exited."""
         if self.alive:
-            process = self._running()
+            process = self._require_running()
             process.terminate()
             process.send_signal(signal.SIGCONT)
 
@@ -122,13 +122,13 @@ class Child:
         if self._process is None or not self.alive:
             return True
         try:
-            self.status = self._process.wait(max(timeout_s, 0.0))
+            self.exit_status = self._process.wait(max(timeout_s, 0.0))
         except subprocess.TimeoutExpired:
             return False
-        self.condition = Condition.ENDED if self.status == 0 else Condition.DIED
+        self.state = ProcessState.ENDED if self.exit_status == 0 else ProcessState.DIED
         return True
 
-    def last_line(self) -> str:
+    def last_log_line(self) -> str:
         try:
             with self.log.open("rb") as file:
                 size = file.seek(0, os.SEEK_END)
@@ -138,18 +138,18 @@ class Child:
             return ""
         return next((line.strip() for line in reversed(lines) if line.strip()), "")
 
-    def describe_end(self) -> str:
+    def describe_exit(self) -> str:
         """Describes how the process exited, for example `exit status 74` or `signal SIGKILL`."""
-        if self.status is None:
+        if self.exit_status is None:
             return ""
-        if self.status >= 0:
-            return f"exit status {self.status}"
+        if self.exit_status >= 0:
+            return f"exit status {self.exit_status}"
         try:
-            return f"signal {signal.Signals(-self.status).name}"
+            return f"signal {signal.Signals(-self.exit_status).name}"
         except ValueError:
-            return f"signal {-self.status}"
+            return f"signal {-self.exit_status}"
 
-    def _running(self) -> subprocess.Popen[bytes]:
+    def _require_running(self) -> subprocess.Popen[bytes]:
         if self._process is None or not self.alive:
             raise ValueError(f"{self.name} is not running")
         return self._process

@@ -15,11 +15,11 @@ from rocinante.formats.links import LinkView, link_from_json
 
 STATUS_INTERVAL_S: Final = 0.5
 STATUS_TIMEOUT_S: Final = 1.0
-_JOIN_S: Final = 2.0
+_JOIN_TIMEOUT_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Health:
+class PolledStatus:
     """The fields of a node's latest status that the `rocinante dev` table displays."""
 
     role: str
@@ -41,27 +41,27 @@ class StatusPoller:
         self._url = f"{url}v1/status"
         self._links_url = f"{url}v1/links" if linked else ""
         self._stop = threading.Event()
-        self._latest: Health | None = None
-        self._life = 0
-        self._before: tuple[float, int] | None = None
+        self._latest: PolledStatus | None = None
+        self._generation = 0
+        self._previous_sample: tuple[float, int] | None = None
         self._thread = threading.Thread(target=self._run, name=f"status-{name}", daemon=True)
         self._thread.start()
 
     @property
-    def latest(self) -> Health | None:
+    def latest(self) -> PolledStatus | None:
         """The most recent status, or None if the node does not respond."""
         return self._latest
 
-    def forget(self) -> None:
+    def discard_status(self) -> None:
         """Discards the latest status and any response still in flight. Call this when the node has exited."""
-        self._life += 1
+        self._generation += 1
         self._latest = None
 
     def close(self) -> None:
         self._stop.set()
 
     def join(self) -> None:
-        self._thread.join(_JOIN_S)
+        self._thread.join(_JOIN_TIMEOUT_S)
 
     def _run(self) -> None:
         # If the node is not listening yet, the kernel may connect this socket to itself on the node's port.
@@ -69,35 +69,35 @@ class StatusPoller:
         transport = httpx.HTTPTransport(socket_options=[(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)], trust_env=False)
         with httpx.Client(timeout=STATUS_TIMEOUT_S, trust_env=False, transport=transport) as client:
             while not self._stop.is_set():
-                life, answer = self._life, self._ask(client)
-                if life == self._life:
-                    self._latest = answer
+                generation, status = self._generation, self._fetch_status(client)
+                if generation == self._generation:
+                    self._latest = status
                 self._stop.wait(STATUS_INTERVAL_S)
 
-    def _ask(self, client: httpx.Client) -> Health | None:
+    def _fetch_status(self, client: httpx.Client) -> PolledStatus | None:
         try:
-            answer = client.get(self._url)
-            answer.raise_for_status()
-            return self._health(answer.json(), self._ask_links(client) if self._links_url else ())
+            response = client.get(self._url)
+            response.raise_for_status()
+            return self._parse_status(response.json(), self._fetch_links(client) if self._links_url else ())
         except (httpx.HTTPError, ValueError, KeyError, TypeError):
             # The node is not running or not ready to respond, or another program is listening on its port.
-            self._before = None
+            self._previous_sample = None
             return None
 
-    def _ask_links(self, client: httpx.Client) -> tuple[LinkView, ...]:
+    def _fetch_links(self, client: httpx.Client) -> tuple[LinkView, ...]:
         """Returns the node's links to other datacenters, or an empty tuple if it responds with an error."""
-        answer = client.get(self._links_url)
-        if not answer.is_success:
+        response = client.get(self._links_url)
+        if not response.is_success:
             return ()
-        return tuple(map(link_from_json, answer.json()["links"]))
+        return tuple(map(link_from_json, response.json()["links"]))
 
-    def _health(self, status: dict[str, Any], links: tuple[LinkView, ...]) -> Health:
+    def _parse_status(self, status: dict[str, Any], links: tuple[LinkView, ...]) -> PolledStatus:
         now, applied = time.monotonic(), int(status["applied"])
         rate = 0.0
-        if self._before is not None and applied >= self._before[1]:
-            rate = (applied - self._before[1]) / max(now - self._before[0], 1e-3)
-        self._before = (now, applied)
-        return Health(
+        if self._previous_sample is not None and applied >= self._previous_sample[1]:
+            rate = (applied - self._previous_sample[1]) / max(now - self._previous_sample[0], 1e-3)
+        self._previous_sample = (now, applied)
+        return PolledStatus(
             role=str(status["role"]),
             term=int(status["term"]),
             commit=int(status["commit"]),

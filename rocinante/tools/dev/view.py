@@ -9,32 +9,32 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from rocinante.formats.links import LinkView
-from rocinante.tools.dev.process import Condition
-from rocinante.tools.dev.status_poller import Health
+from rocinante.tools.dev.process import ProcessState
+from rocinante.tools.dev.status_poller import PolledStatus
 
 HELP = "k N kill -9   s N start   t N make leader   p N pause   c N continue   q quit   ? help   (N: number or leader)"
-HELP_LINKED = (
+HELP_MULTI_DC = (
     "k N kill  s N start  t N make leader  p N pause  c N continue  x DC cut/restore  q quit  ? help  (N: node or DC)"
 )
 """The one-line command summary for a cluster with several datacenters."""
-EXPLAINED = (
+DETAILED_HELP = (
     "k 2, k leader: kill node 2 or the leader with SIGKILL to simulate a crash.   s 2: restart it",
     "p 2: pause node 2 to simulate a hang.   c 2: resume it.   t 2: transfer leadership to it",
     "q or Ctrl-C: stop the cluster. The next run reuses its data unless you pass --fresh",
     "in another terminal: `rocinante status`, `rocinante flow list`, `rocinante help`",
 )
 """The help lines that the `?` command prints."""
-EXPLAINED_LINKED = (*EXPLAINED, "x dc1: cut or restore the links of dc1.   k dc1: kill all of its nodes")
+DETAILED_HELP_MULTI_DC = (*DETAILED_HELP, "x dc1: cut or restore the links of dc1.   k dc1: kill all of its nodes")
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class NodeRow:
     """A table row for one node, or for the sniffer, which has no URL or status."""
 
     name: str
     pid: int
-    condition: Condition
-    health: Health | None
+    process_state: ProcessState
+    status: PolledStatus | None
     url: str
     note: str = ""
     datacenter: str = ""
@@ -43,25 +43,25 @@ class Row:
     @property
     def state(self) -> str:
         """The node's Raft role if it is running and responding, otherwise the state of its process."""
-        if self.condition is not Condition.RUNNING:
-            return str(self.condition)
+        if self.process_state is not ProcessState.RUNNING:
+            return str(self.process_state)
         if not self.url:
             return "running"
-        return self.health.role if self.health is not None else "starting"
+        return self.status.role if self.status is not None else "starting"
 
     def cells(self) -> tuple[str, ...]:
-        health = self.health if self.condition is Condition.RUNNING else None
+        status = self.status if self.process_state is ProcessState.RUNNING else None
         numbers: tuple[str, ...] = ("",) * 6
-        if health is not None:
+        if status is not None:
             numbers = (
-                str(health.term),
-                f"{health.commit:,}",
-                f"{health.applied:,}",
-                f"{health.entries_per_s:,.0f}/s",
-                f"{health.flows:,}",
-                f"{health.keys:,}",
+                str(status.term),
+                f"{status.commit:,}",
+                f"{status.applied:,}",
+                f"{status.entries_per_s:,.0f}/s",
+                f"{status.flows:,}",
+                f"{status.keys:,}",
             )
-        note = self.note or (health.reason if health is not None else "")
+        note = self.note or (status.reason if status is not None else "")
         return (self.datacenter, self.name, str(self.pid or ""), self.state, *numbers, note or self.url)
 
 
@@ -69,32 +69,32 @@ class Row:
 class LinkRow:
     """A table row for one link, over which a datacenter replicates the flows of another."""
 
-    into: str
-    health: LinkView
-    cut: str = ""
+    target_datacenter: str
+    link: LinkView
+    partitioned: str = ""
     """The datacenter that the user has partitioned, if any."""
 
     @property
     def name(self) -> str:
-        return f"{self.health.datacenter} → {self.into}"
+        return f"{self.link.datacenter} → {self.target_datacenter}"
 
     def cells(self) -> tuple[str, ...]:
-        health = self.health
-        note = f"partitioned: x {self.cut} restores the link" if self.cut else health.problem
-        return (self.name, health.state, f"{health.lag_ms:,} ms", f"{health.lag_records:,}", f"{health.flows:,}", note)
+        link = self.link
+        note = f"partitioned: x {self.partitioned} restores the link" if self.partitioned else link.problem
+        return (self.name, link.state, f"{link.lag_ms:,} ms", f"{link.lag_records:,}", f"{link.flows:,}", note)
 
 
 LINK_COLUMNS = ("link", "state", "behind", "records", "flows", "note")
-COLUMNS = ("dc", "node", "pid", "state", "term", "commit", "applied", "rate", "flows", "keys", "page")
+NODE_COLUMNS = ("dc", "node", "pid", "state", "term", "commit", "applied", "rate", "flows", "keys", "page")
 
 
-class View(Protocol):
+class DevView(Protocol):
     def start(self) -> None: ...
 
-    def say(self, message: str) -> None:
+    def show_message(self, message: str) -> None:
         """Displays a one-line event message."""
 
-    def show(self, rows: Sequence[Row], typed: str, links: Sequence[LinkRow] = ()) -> None:
+    def show_status(self, rows: Sequence[NodeRow], typed: str, links: Sequence[LinkRow] = ()) -> None:
         """Displays the current state of the nodes and links. `typed` is the partially entered command."""
 
     def stop(self) -> None: ...

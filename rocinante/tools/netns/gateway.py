@@ -14,17 +14,17 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from rocinante.tools.netns.network import Host, Network
+from rocinante.tools.netns.network import NamespaceHost, NamespaceNetwork
 
 SERVER: Final = "10.2.0.9"
 SERVER_V6: Final = "fd00:2::9"
 FORWARDED_PORT: Final = 8080
-VIRTUAL: Final = ("10.1.0.1", "10.2.0.1", "fd00:1::1", "fd00:2::1")
+VIRTUAL_ADDRESSES: Final = ("10.1.0.1", "10.2.0.1", "fd00:1::1", "fd00:2::1")
 """The virtual addresses: the users' default gateway on the LAN, and the source address of NATed connections on the
 WAN."""
 _PID_FILES: Final = ("pid", "vrrp_pid", "checkers_pid")
-ADVERT_S: Final = 0.1
-_RULES: Final = """
+VRRP_ADVERT_INTERVAL_S: Final = 0.1
+_NFTABLES_RULES: Final = """
 table inet gateway {
  chain input {
   type filter hook input priority 0; policy accept;
@@ -50,10 +50,10 @@ table inet gateway {
  }
 }
 """
-_SETTINGS: Final = (
+_SYSCTLS: Final = (
     "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1", "net.netfilter.nf_conntrack_tcp_loose=0",
 )  # fmt: skip
-_KEEPALIVED: Final = """
+_KEEPALIVED_CONFIG: Final = """
 global_defs {{
  router_id {name}
  vrrp_version 3
@@ -79,7 +79,7 @@ vrrp_instance gateway {{
 {track}
 }}
 """
-_CHECK: Final = """
+_AGENT_CHECK_CONFIG: Final = """
 vrrp_script has_the_flows {{
  script "/usr/bin/curl -fs --unix-socket {control} http://agent/ready"
  interval 1
@@ -90,22 +90,22 @@ vrrp_script has_the_flows {{
 """
 
 
-def user(network: Network) -> Host:
+def add_user_host(network: NamespaceNetwork) -> NamespaceHost:
     """Adds the client host on the LAN, whose connections must survive a failover."""
-    made = network.host("user", eth0=("lan", "10.1.0.2/24", "fd00:1::2/64"))
-    _believe_at_once(made)
-    made.ip("route add default via 10.1.0.1", "route add ::/0 via fd00:1::1")
-    return made
+    host = network.add_host("user", eth0=("lan", "10.1.0.2/24", "fd00:1::2/64"))
+    _disable_arp_locktime(host)
+    host.run_ip_batch("route add default via 10.1.0.1", "route add ::/0 via fd00:1::1")
+    return host
 
 
-def server(network: Network) -> Host:
+def add_server_host(network: NamespaceNetwork) -> NamespaceHost:
     """Adds the server host on the WAN. It has no route to the LAN."""
-    made = network.host("server", eth0=("wan", f"{SERVER}/24", f"{SERVER_V6}/64"))
-    _believe_at_once(made)
-    return made
+    host = network.add_host("server", eth0=("wan", f"{SERVER}/24", f"{SERVER_V6}/64"))
+    _disable_arp_locktime(host)
+    return host
 
 
-def _believe_at_once(host: Host) -> None:
+def _disable_arp_locktime(host: NamespaceHost) -> None:
     """Makes a host accept a new owner of an IP address immediately.
 
     By default, a host that has sent an ARP request within the last second ignores another gateway's announcement, and
@@ -113,62 +113,73 @@ def _believe_at_once(host: Host) -> None:
     host.run("sysctl", "-qw", "net.ipv4.neigh.eth0.locktime=0")
 
 
-class Gateway:
+class LabGateway:
     """A NAT gateway in a network namespace that can run keepalived and the conntrack agent.
 
     `number` is 1 to 9. The running gateway with the lowest number holds the virtual addresses."""
 
-    def __init__(self, network: Network, number: int, directory: Path) -> None:
+    def __init__(self, network: NamespaceNetwork, number: int, directory: Path) -> None:
         self.name = f"gateway{number}"
         self._network, self.number = network, number
         self.directory = directory / self.name
         self.directory.mkdir(exist_ok=True)
-        self.control = self.directory / "control"
-        self.admin = f"10.9.0.{10 + number}"
+        self.control_socket = self.directory / "control"
+        self.admin_address = f"10.9.0.{10 + number}"
         """The gateway's address on the admin network, which it shares with the cluster's nodes."""
         self.agent_pid = 0
         self.alive = True
-        self.host = network.host(
+        self.host = network.add_host(
             self.name,
             lan0=("lan", f"10.1.0.{10 + number}/24", f"fd00:1::{10 + number}/64"),
             wan0=("wan", f"10.2.0.{10 + number}/24", f"fd00:2::{10 + number}/64"),
-            admin0=("admin", f"{self.admin}/24"),
+            admin0=("admin", f"{self.admin_address}/24"),
         )
-        self.host.run("sysctl", "-qw", *_SETTINGS)
-        self.host.run("nft", "-f", "-", text=_RULES)
+        self.host.run("sysctl", "-qw", *_SYSCTLS)
+        self.host.run("nft", "-f", "-", text=_NFTABLES_RULES)
 
     @property
     def active(self) -> bool:
         """Whether this gateway holds the virtual address."""
-        return f" {VIRTUAL[0]}/" in self.host.run("ip", "-4", "address", "show", "dev", "lan0")
+        return f" {VIRTUAL_ADDRESSES[0]}/" in self.host.run("ip", "-4", "address", "show", "dev", "lan0")
 
-    def start_keepalived(self, *, asks: bool = False) -> None:
+    def start_keepalived(self, *, track_agent: bool = False) -> None:
         """Starts keepalived. With `track_agent`, it prefers a gateway whose agent has the flows of the other
         gateways."""
         config, priority = self.directory / "keepalived.conf", 150 - 20 * self.number
-        check = _CHECK.format(control=self.control) if asks else ""
-        track = " track_script {\n  has_the_flows\n }" if asks else ""
-        text = _KEEPALIVED.format(name=self.name, priority=priority, advert_s=ADVERT_S, check=check, track=track)
+        check = _AGENT_CHECK_CONFIG.format(control=self.control_socket) if track_agent else ""
+        track = " track_script {\n  has_the_flows\n }" if track_agent else ""
+        text = _KEEPALIVED_CONFIG.format(
+            name=self.name, priority=priority, advert_s=VRRP_ADVERT_INTERVAL_S, check=check, track=track
+        )
         config.write_text(text)
-        files = [f"--{name}={self.directory / name}" for name in _PID_FILES]
+        pid_options = [f"--{name}={self.directory / name}" for name in _PID_FILES]
         for name in _PID_FILES:  # a freshly booted host has no PID files
             (self.directory / name).unlink(missing_ok=True)
-        command = ["keepalived", "--dont-fork", "--log-console", "--vrrp", "--use-file", str(config), *files]
+        command = ["keepalived", "--dont-fork", "--log-console", "--vrrp", "--use-file", str(config), *pid_options]
         self.host.start(*command, log=self.directory / "keepalived.log")
 
     def start_agent(self, cluster: str, *options: str) -> None:
         """Starts the conntrack agent. `cluster` is the HOST:PORT of a node."""
-        command = ["-m", "rocinante.cli.main", "-c", cluster, "agent", "conntrack", "--control", str(self.control)]
-        command += [part for address in VIRTUAL for part in ("--virtual-address", address)]
-        self.agent_pid = self.host.python(*command, *options, log=self.directory / "agent.log").pid
+        command = [
+            "-m",
+            "rocinante.cli.main",
+            "-c",
+            cluster,
+            "agent",
+            "conntrack",
+            "--control",
+            str(self.control_socket),
+        ]
+        command += [part for address in VIRTUAL_ADDRESSES for part in ("--virtual-address", address)]
+        self.agent_pid = self.host.start_python(*command, *options, log=self.directory / "agent.log").pid
 
-    def log(self) -> str:
+    def read_agent_log(self) -> str:
         path = self.directory / "agent.log"
         return path.read_text() if path.exists() else ""
 
-    def die(self) -> None:
+    def power_off(self) -> None:
         """Simulates a power failure: removes the gateway's processes, links and kernel state immediately.
         Idempotent."""
         if self.alive:
             self.alive = False
-            self._network.remove(self.host)
+            self._network.remove_host(self.host)

@@ -17,13 +17,13 @@ from typing import Final, Self
 
 from rocinante.errors import EXIT_USAGE
 
-PREFIX: Final = "roci-"
-NETNS: Final = Path("/run/netns")
-_NEEDS: Final = {"ip": "iproute2", "nft": "nftables", "nsenter": "util-linux", "setpriv": "util-linux"}
-_COMMAND_S: Final = 20.0
+NAMESPACE_PREFIX: Final = "roci-"
+NETNS_DIR: Final = Path("/run/netns")
+_REQUIRED_PROGRAMS: Final = {"ip": "iproute2", "nft": "nftables", "nsenter": "util-linux", "setpriv": "util-linux"}
+_COMMAND_TIMEOUT_S: Final = 20.0
 
 
-class DemoError(Exception):
+class NetnsError(Exception):
     """The network namespaces could not be created, or a command in one of them failed. The message is a single line
     that includes the remedy."""
 
@@ -32,81 +32,83 @@ class DemoError(Exception):
         self.status = status
 
 
-def run(*command: str, text: str = "") -> str:
+def run_command(*command: str, text: str = "") -> str:
     """Runs a command and returns its output. Raises `NetnsError` with the command's error output if it fails."""
-    done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=_COMMAND_S, check=False)
-    if done.returncode:
-        raise DemoError(f"{' '.join(command)}: {done.stderr.strip() or done.returncode}")
-    return done.stdout
+    result = subprocess.run(
+        command, input=text, capture_output=True, text=True, timeout=_COMMAND_TIMEOUT_S, check=False
+    )
+    if result.returncode:
+        raise NetnsError(f"{' '.join(command)}: {result.stderr.strip() or result.returncode}")
+    return result.stdout
 
 
-class Host:
+class NamespaceHost:
     """A simulated host: a network namespace and the processes started in it."""
 
     def __init__(self, name: str, namespace: str) -> None:
         self.name, self.namespace = name, namespace
         self.ports: list[str] = []
         """The switch-side interfaces of this host's veth pairs."""
-        self._started: list[subprocess.Popen[bytes]] = []
+        self._processes: list[subprocess.Popen[bytes]] = []
 
-    def command(self, *command: str) -> list[str]:
+    def wrap_command(self, *command: str) -> list[str]:
         """Returns the command line that runs `command` in this namespace. The process dies with the thread that starts
         it."""
         return [
-            "setpriv", "--pdeathsig", "KILL", "--", "nsenter", f"--net={NETNS / self.namespace}", "--", *command
+            "setpriv", "--pdeathsig", "KILL", "--", "nsenter", f"--net={NETNS_DIR / self.namespace}", "--", *command
         ]  # fmt: skip
 
     def run(self, *command: str, text: str = "") -> str:
-        return run(*self.command(*command), text=text)
+        return run_command(*self.wrap_command(*command), text=text)
 
-    def ip(self, *lines: str) -> None:
+    def run_ip_batch(self, *lines: str) -> None:
         """Runs several `ip` commands in this namespace as one batch."""
-        run("ip", "-netns", self.namespace, "-batch", "-", text="\n".join(lines))
+        run_command("ip", "-netns", self.namespace, "-batch", "-", text="\n".join(lines))
 
     def start(self, *command: str, log: Path, pipe: bool = False) -> subprocess.Popen[bytes]:
         """Starts a background process that runs until it exits or `kill` is called. Its output goes to `log`, unless
         `pipe` connects stdin and stdout to pipes."""
         with log.open("ab") as file:
             process = subprocess.Popen(
-                self.command(*command),
+                self.wrap_command(*command),
                 stdin=subprocess.PIPE if pipe else subprocess.DEVNULL,
                 stdout=subprocess.PIPE if pipe else file,
                 stderr=file,
                 start_new_session=True,
             )
-        self._started.append(process)
+        self._processes.append(process)
         return process
 
-    def python(self, *command: str, log: Path, pipe: bool = False) -> subprocess.Popen[bytes]:
+    def start_python(self, *command: str, log: Path, pipe: bool = False) -> subprocess.Popen[bytes]:
         return self.start(sys.executable, *command, log=log, pipe=pipe)
 
     def kill(self) -> None:
         """Kills all processes in this namespace without notifying their network peers."""
-        for pid in _processes_of(self.namespace):
+        for pid in _list_namespace_pids(self.namespace):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        for process in self._started:
-            process.wait(_COMMAND_S)
+        for process in self._processes:
+            process.wait(_COMMAND_TIMEOUT_S)
             for stream in (process.stdin, process.stdout):
                 if stream is not None:
                     stream.close()
-        self._started.clear()
+        self._processes.clear()
 
 
-class Network:
+class NamespaceNetwork:
     """A set of namespace hosts attached to the bridges of one virtual switch. As a context manager, it removes all of
     them on exit."""
 
     def __init__(self) -> None:
-        self._prefix = f"{PREFIX}{os.getpid()}-{id(self) & 0xFFFF:x}-"
-        self._hosts: list[Host] = []
-        self._ports = 0
+        self._prefix = f"{NAMESPACE_PREFIX}{os.getpid()}-{id(self) & 0xFFFF:x}-"
+        self._hosts: list[NamespaceHost] = []
+        self._port_count = 0
 
     def __enter__(self) -> Self:
-        check()
+        check_requirements()
         remove_leftovers()
         try:
-            self._switch = self.host("switch")
+            self._switch = self.add_host("switch")
         except BaseException:
             self.close()
             raise
@@ -115,71 +117,74 @@ class Network:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def lan(self, *names: str) -> None:
+    def add_bridges(self, *names: str) -> None:
         for name in names:
-            self._switch.ip(f"link add {name} type bridge mcast_snooping 0", f"link set {name} up")
+            self._switch.run_ip_batch(f"link add {name} type bridge mcast_snooping 0", f"link set {name} up")
 
-    def host(self, name: str, **cables: Sequence[str]) -> Host:
+    def add_host(self, name: str, **interfaces: Sequence[str]) -> NamespaceHost:
         """Adds a host. Each keyword argument defines an interface by its network and addresses, as in `lan0=("lan",
         "10.1.0.2/24", …)`."""
-        made = Host(name, self._prefix + name)
-        self._hosts.append(made)
-        run("ip", "netns", "add", made.namespace)
-        made.ip("link set lo up")
-        for interface, (network, *addresses) in cables.items():
-            self._ports += 1
-            port = f"port{self._ports}"
-            made.ports.append(port)
-            self._switch.ip(
-                f"link add {port} type veth peer name {interface} netns {made.namespace}",
+        host = NamespaceHost(name, self._prefix + name)
+        self._hosts.append(host)
+        run_command("ip", "netns", "add", host.namespace)
+        host.run_ip_batch("link set lo up")
+        for interface, (network, *addresses) in interfaces.items():
+            self._port_count += 1
+            port = f"port{self._port_count}"
+            host.ports.append(port)
+            self._switch.run_ip_batch(
+                f"link add {port} type veth peer name {interface} netns {host.namespace}",
                 f"link set {port} master {network} up",
             )
-            made.ip(
+            host.run_ip_batch(
                 f"link set {interface} up",
                 *(f"address add {address} dev {interface}{' nodad' * (':' in address)}" for address in addresses),
             )
-        return made
+        return host
 
-    def remove(self, host: Host) -> None:
+    def remove_host(self, host: NamespaceHost) -> None:
         """Removes a host with its links, processes and kernel state.
 
         The links go down first. During namespace teardown, the kernel drops its connections before its interfaces and
         would respond to their packets with resets."""
         if host.ports:
-            self._switch.ip(*(f"link set {port} down" for port in host.ports))
+            self._switch.run_ip_batch(*(f"link set {port} down" for port in host.ports))
         host.kill()
-        if (NETNS / host.namespace).exists():
-            run("ip", "netns", "delete", host.namespace)
+        if (NETNS_DIR / host.namespace).exists():
+            run_command("ip", "netns", "delete", host.namespace)
         self._hosts.remove(host)
 
     def close(self) -> None:
         for host in reversed(self._hosts.copy()):
-            self.remove(host)
+            self.remove_host(host)
 
 
-def check() -> None:
+def check_requirements() -> None:
     """Raises `NetnsError` unless this process runs as root and the required programs are installed."""
     if os.geteuid() != 0:
-        raise DemoError("network namespaces require root: run the command with sudo", EXIT_USAGE)
-    if missing := sorted({package for name, package in _NEEDS.items() if shutil.which(name) is None}):
-        raise DemoError(f"required programs are missing: install the Debian packages {' '.join(missing)} or their equivalents", EXIT_USAGE)
+        raise NetnsError("network namespaces require root: run the command with sudo", EXIT_USAGE)
+    if missing := sorted({package for name, package in _REQUIRED_PROGRAMS.items() if shutil.which(name) is None}):
+        raise NetnsError(
+            f"required programs are missing: install the Debian packages {' '.join(missing)} or their equivalents",
+            EXIT_USAGE,
+        )
 
 
 def remove_leftovers() -> None:
     """Removes the namespaces and processes that killed runs left behind."""
-    for path in sorted(NETNS.iterdir()) if NETNS.is_dir() else []:
-        pid = path.name.removeprefix(PREFIX).partition("-")[0]
+    for path in sorted(NETNS_DIR.iterdir()) if NETNS_DIR.is_dir() else []:
+        pid = path.name.removeprefix(NAMESPACE_PREFIX).partition("-")[0]
         if (
-            path.name.startswith(PREFIX)
+            path.name.startswith(NAMESPACE_PREFIX)
             and path.name.count("-") > 2
             and pid.isdigit()
             and not Path("/proc", pid).exists()
         ):
-            Host("", path.name).kill()
-            run("ip", "netns", "delete", path.name)
+            NamespaceHost("", path.name).kill()
+            run_command("ip", "netns", "delete", path.name)
 
 
-def _processes_of(namespace: str) -> list[int]:
-    if not (NETNS / namespace).exists():
+def _list_namespace_pids(namespace: str) -> list[int]:
+    if not (NETNS_DIR / namespace).exists():
         return []
-    return [int(pid) for pid in run("ip", "netns", "pids", namespace).split()]
+    return [int(pid) for pid in run_command("ip", "netns", "pids", namespace).split()]

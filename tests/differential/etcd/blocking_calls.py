@@ -13,14 +13,14 @@ import grpc
 
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.rest.etcd_gateway import METHODS
-from tests.differential.etcd.normalize import plain
-from tests.differential.etcd.target import Answer, Place, failure
+from tests.differential.etcd.normalize import normalize_message
+from tests.differential.etcd.target import CallResult, Target, error_to_result
 
 WAIT_S: Final = 20.0
-_LOOK_S: Final = 0.002
+_POLL_INTERVAL_S: Final = 0.002
 
 
-class _Waiting(NamedTuple):
+class _BlockedCall(NamedTuple):
     method: str
     name: bytes
     key: bytes
@@ -28,56 +28,56 @@ class _Waiting(NamedTuple):
     """The future of the call."""
 
 
-class Queues:
-    def __init__(self, place: Place) -> None:
-        self._place = place
-        self._waiting: list[_Waiting] = []
+class BlockingCalls:
+    def __init__(self, target: Target) -> None:
+        self._target = target
+        self._waiting: list[_BlockedCall] = []
 
-    def join(self, method: str, request: Any) -> None:
+    def start_call(self, method: str, request: Any) -> None:
         """Starts a blocking call, and returns once it has joined the queue or completed."""
-        found = METHODS[method]
-        call = self._place.wire.future(found.path, request, found.response, 10 * WAIT_S)
+        spec = METHODS[method]
+        call = self._target.grpc_client.future(spec.path, request, spec.response, 10 * WAIT_S)
         key = b"%s/%x" % (request.name, request.lease)
-        self._waiting.append(_Waiting(method, request.name, key, call))
-        self._until(lambda: call.done() or key in self._queue(request.name))
+        self._waiting.append(_BlockedCall(method, request.name, key, call))
+        self._wait_until(lambda: call.done() or key in self._read_queue(request.name))
 
-    def answers(self) -> list[tuple[str, Answer]]:
+    def collect_results(self) -> list[tuple[str, CallResult]]:
         """Returns the results of the calls that have been unblocked since the last invocation, in the order in which
         they were started."""
-        found = []
+        results = []
         for waiting in list(self._waiting):
-            queue = self._queue(waiting.name)
+            queue = self._read_queue(waiting.name)
             if waiting.call.done() or waiting.key not in queue or queue[0] == waiting.key:
                 self._waiting.remove(waiting)
-                found.append((waiting.method, self._answer(waiting)))
-        return found
+                results.append((waiting.method, self._wait_for_result(waiting)))
+        return results
 
     def end(self) -> None:
         """Cancels the calls that are still blocked and waits until they have left their queues."""
         for waiting in self._waiting:
             waiting.call.cancel()
         for waiting in self._waiting:
-            self._until(lambda waiting=waiting: waiting.key not in self._queue(waiting.name))
+            self._wait_until(lambda waiting=waiting: waiting.key not in self._read_queue(waiting.name))
 
-    def _answer(self, waiting: _Waiting) -> Answer:
+    def _wait_for_result(self, waiting: _BlockedCall) -> CallResult:
         try:
-            return Answer("OK", plain(waiting.call.result(timeout=WAIT_S), self._place.base))
+            return CallResult("OK", normalize_message(waiting.call.result(timeout=WAIT_S), self._target.base))
         except grpc.FutureTimeoutError:
             waiting.call.cancel()
-            return Answer("", f"no response within {WAIT_S:g} s")
+            return CallResult("", f"no response within {WAIT_S:g} s")
         except grpc.RpcError as error:
-            return failure(error)
+            return error_to_result(error)
 
-    def _queue(self, name: bytes) -> list[bytes]:
+    def _read_queue(self, name: bytes) -> list[bytes]:
         """Returns the keys in a queue, oldest first."""
         request = pb.RangeRequest(
             key=name + b"/", range_end=name + b"0", sort_order="ASCEND", sort_target="CREATE", keys_only=True
         )
-        return [each.key for each in self._place.do("kv/range", request, self._place.admin).kvs]
+        return [kv.key for kv in self._target.call_raw("kv/range", request, self._target.admin).kvs]
 
-    def _until(self, holds: Any) -> None:
-        until_s = time.monotonic() + WAIT_S
-        while not holds():
-            if time.monotonic() > until_s:
-                raise AssertionError(f"{self._place.name}: timed out waiting for a lock or election queue to change")
-            time.sleep(_LOOK_S)
+    def _wait_until(self, predicate: Any) -> None:
+        deadline_s = time.monotonic() + WAIT_S
+        while not predicate():
+            if time.monotonic() > deadline_s:
+                raise AssertionError(f"{self._target.name}: timed out waiting for a lock or election queue to change")
+            time.sleep(_POLL_INTERVAL_S)

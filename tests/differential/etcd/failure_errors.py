@@ -18,13 +18,13 @@ from google.protobuf import json_format
 from rocinante.pb.etcd import election_pb2, lock_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.rest.etcd_gateway import METHODS
-from tests.differential.etcd.target import Place, failure
+from tests.differential.etcd.target import Target, error_to_result
 from tests.integration.grpc.watch_client import WatchClient
 
-CALL_S: Final = 30.0
+CALL_TIMEOUT_S: Final = 30.0
 HAS_LEADER: Final = (("hasleader", "true"),)
 LEASE: Final = 7
-_CALLS: Final[dict[str, Any]] = {
+_REQUESTS: Final[dict[str, Any]] = {
     "kv/put": pb.PutRequest(key=b"k"),
     "kv/range": pb.RangeRequest(key=b"k"),
     "kv/deleterange": pb.DeleteRangeRequest(key=b"k"),
@@ -41,81 +41,89 @@ _CALLS: Final[dict[str, Any]] = {
     "maintenance/status": pb.StatusRequest(),
     "cluster/member/list": pb.MemberListRequest(),
 }
-_DROPPED: Final = {"UNKNOWN": "UNAVAILABLE", 2: 14}
+_DROPPED_PROPOSAL_CODES: Final = {"UNKNOWN": "UNAVAILABLE", 2: 14}
 """Maps etcd's code for a write without a leader to ours. etcd returns UNKNOWN ("raft proposal dropped"), which no
 client retries. Rocinante returns the code that etcd uses for reads."""
 
 
-def without_a_leader(place: Place, *, at_once: bool) -> dict[str, Any]:
+def collect_leaderless_codes(target: Target, *, immediate_only: bool) -> dict[str, Any]:
     """Calls all methods concurrently and returns their status codes. With `immediate_only`, skips the calls that would
     wait for a leader."""
-    asked: dict[str, Callable[[], Any]] = {"serializable read": _call(place, "kv/range", pb.RangeRequest(serializable=True))}
-    for method, request in _CALLS.items():
-        asked[f"{method} with hasleader"] = _call(place, method, request, HAS_LEADER)
-        if not at_once or request in (pb.StatusRequest(), pb.MemberListRequest()):
-            asked[method] = _call(place, method, request)
-            asked[f"{method} via JSON"] = _post(place, method, request)
-    with ThreadPoolExecutor(len(asked)) as pool:
-        found = dict(zip(asked, pool.map(lambda ask: ask(), asked.values()), strict=True))
-    return {name: _DROPPED.get(code, code) for name, code in found.items()}
+    calls: dict[str, Callable[[], Any]] = {
+        "serializable read": _make_grpc_call(target, "kv/range", pb.RangeRequest(serializable=True))
+    }
+    for method, request in _REQUESTS.items():
+        calls[f"{method} with hasleader"] = _make_grpc_call(target, method, request, HAS_LEADER)
+        if not immediate_only or request in (pb.StatusRequest(), pb.MemberListRequest()):
+            calls[method] = _make_grpc_call(target, method, request)
+            calls[f"{method} via JSON"] = _make_json_call(target, method, request)
+    with ThreadPoolExecutor(len(calls)) as pool:
+        status_codes = dict(zip(calls, pool.map(lambda send: send(), calls.values()), strict=True))
+    return {name: _DROPPED_PROPOSAL_CODES.get(code, code) for name, code in status_codes.items()}
 
 
-def _code(answer: Callable[[], object]) -> str:
+def _get_status_code(call: Callable[[], object]) -> str:
     try:
-        answer()
+        call()
     except grpc.RpcError as error:
-        return failure(error).code
+        return error_to_result(error).code
     return "OK"
 
 
-def _call(place: Place, method: str, request: Any, metadata: Any = ()) -> Callable[[], Any]:
-    found, wire = METHODS[method], place.wire
-    if found.is_stream:
-        ask = wire.duplex
-        return lambda: _code(lambda: next(ask(found.path, iter([request]), found.response, CALL_S, metadata=metadata)))
-    return lambda: _code(lambda: wire.call(found.path, request, found.response, metadata=metadata, timeout_s=CALL_S))
+def _make_grpc_call(target: Target, method: str, request: Any, metadata: Any = ()) -> Callable[[], Any]:
+    spec, grpc_client = METHODS[method], target.grpc_client
+    if spec.is_stream:
+        send = grpc_client.duplex
+        return lambda: _get_status_code(
+            lambda: next(send(spec.path, iter([request]), spec.response, CALL_TIMEOUT_S, metadata=metadata))
+        )
+    return lambda: _get_status_code(
+        lambda: grpc_client.call(spec.path, request, spec.response, metadata=metadata, timeout_s=CALL_TIMEOUT_S)
+    )
 
 
-def _post(place: Place, method: str, request: Any) -> Callable[[], Any]:
+def _make_json_call(target: Target, method: str, request: Any) -> Callable[[], Any]:
     """Returns a function that calls a method through the JSON gateway. That function returns the gRPC code from the
     body if the HTTP status agrees with it, and otherwise the HTTP status and the body."""
 
-    def ask() -> Any:
+    def send() -> Any:
         body = json.dumps(json_format.MessageToDict(request))
-        answer = httpx.post(f"{place.url}/v3/{method}", content=body, timeout=CALL_S, trust_env=False)
-        value = answer.json()
+        response = httpx.post(f"{target.url}/v3/{method}", content=body, timeout=CALL_TIMEOUT_S, trust_env=False)
+        value = response.json()
         error = value["error"] if isinstance(value.get("error"), dict) else value
         code = error.get("grpc_code", error.get("code"))
-        return code if answer.status_code == {None: 200, 2: 500, 14: 503}.get(code) else (answer.status_code, value)
+        return code if response.status_code == {None: 200, 2: 500, 14: 503}.get(code) else (response.status_code, value)
 
-    return ask
+    return send
 
 
-class Waiting:
+class PendingCalls:
     """Blocking watch, lock and observe calls that are started while there is still a leader."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, target: Target) -> None:
         for lease in (LEASE, LEASE + 1):
-            place.do("lease/grant", pb.LeaseGrantRequest(ID=lease, TTL=600))
-        place.do("lock/lock", lock_pb2.LockRequest(name=b"held", lease=LEASE))
-        self._watching = WatchClient(place.wire)
-        self._watching.create(key=b"k")
+            target.call_raw("lease/grant", pb.LeaseGrantRequest(ID=lease, TTL=600))
+        target.call_raw("lock/lock", lock_pb2.LockRequest(name=b"held", lease=LEASE))
+        self._watch_client = WatchClient(target.grpc_client)
+        self._watch_client.create(key=b"k")
         second, observe = lock_pb2.LockRequest(name=b"held", lease=LEASE + 1), METHODS["election/observe"]
-        nobody = place.wire.stream(observe.path, election_pb2.LeaderRequest(name=b"nobody"), observe.response, CALL_S)
+        observation = target.grpc_client.stream(
+            observe.path, election_pb2.LeaderRequest(name=b"nobody"), observe.response, CALL_TIMEOUT_S
+        )
         waiting: dict[str, Callable[[], object]] = {
-            "watch": self._watching.next,
-            "lock": lambda: place.do("lock/lock", second),
-            "observe": lambda: next(nobody),
+            "watch": self._watch_client.next,
+            "lock": lambda: target.call_raw("lock/lock", second),
+            "observe": lambda: next(observation),
         }
         self._pool = ThreadPoolExecutor(len(waiting))
-        self._calls = {name: self._pool.submit(_code, ask) for name, ask in waiting.items()}
+        self._calls = {name: self._pool.submit(_get_status_code, send) for name, send in waiting.items()}
         queue = pb.RangeRequest(key=b"held/", range_end=b"held0", count_only=True)
-        while place.do("kv/range", queue).count < 2:
+        while target.call_raw("kv/range", queue).count < 2:
             time.sleep(0.01)
 
-    def codes(self) -> dict[str, str]:
+    def collect_codes(self) -> dict[str, str]:
         """Waits for the calls to end, which happens when the server stops, and returns their status codes."""
-        found = {name: call.result() for name, call in self._calls.items()}
-        self._watching.done()
+        status_codes = {name: call.result() for name, call in self._calls.items()}
+        self._watch_client.half_close()
         self._pool.shutdown()
-        return found
+        return status_codes

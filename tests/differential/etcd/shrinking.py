@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tests.differential.etcd.steps import Life
+from tests.differential.etcd.steps import Scenario
 
 
-def shrink(life: Life, differs: Callable[[Life], bool]) -> Life:
+def shrink(scenario: Scenario, still_fails: Callable[[Scenario], bool]) -> Scenario:
     """Returns a minimal scenario that still fails, by removing progressively smaller chunks of steps."""
-    size = max(1, len(life) // 2)
+    size = max(1, len(scenario) // 2)
     while True:
-        at, shorter = 0, False
-        while at < len(life):
-            left = life[:at] + life[at + size :]
-            if left and differs(left):
-                life, shorter = left, True
+        offset, has_shrunk = 0, False
+        while offset < len(scenario):
+            candidate = scenario[:offset] + scenario[offset + size :]
+            if candidate and still_fails(candidate):
+                scenario, has_shrunk = candidate, True
             else:
-                at += size
-        if size == 1 and not shorter:
-            return life
+                offset += size
+        if size == 1 and not has_shrunk:
+            return scenario
         size = max(1, size // 2)

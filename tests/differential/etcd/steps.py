@@ -9,46 +9,46 @@ from typing import Any
 from google.protobuf.message import Message
 
 from rocinante.pb.etcd import rpc_pb2 as pb
-from tests.differential.etcd.normalize import plain
+from tests.differential.etcd.normalize import normalize_message
 
 
 @dataclass(frozen=True)
 class Step:
     def __str__(self) -> str:
         """Formats the step as one human-readable line."""
-        shown = []
+        parts = []
         for field in fields(self):
             value: Any = getattr(self, field.name)
             if value or field.name in ("stream", "watch_id"):
-                shown.append(f"{field.name}={plain(value) if isinstance(value, Message) else value!r}")
-        return f"{type(self).__name__}({', '.join(shown)})"
+                parts.append(f"{field.name}={normalize_message(value) if isinstance(value, Message) else value!r}")
+        return f"{type(self).__name__}({', '.join(parts)})"
 
 
 @dataclass(frozen=True)
-class Ask(Step):
+class UnaryCall(Step):
     """A call with one request and one response."""
 
     method: str
     """The method's path in the JSON gateway, such as "kv/put"."""
     request: Message
     user: str = ""
-    by_json: bool = False
+    via_json: bool = False
 
 
 @dataclass(frozen=True)
-class Post(Step):
+class RawPost(Step):
     """A raw POST to the JSON gateway, with a body that no client library would send."""
 
     path: str
     body: str
 
     @classmethod
-    def of(cls, path: str, **body: Any) -> Post:
+    def from_fields(cls, path: str, **body: Any) -> RawPost:
         return cls(path, json.dumps(body))
 
 
 @dataclass(frozen=True)
-class Queue(Step):
+class BlockingCall(Step):
     """A lock or campaign call, which returns once the caller is first in the queue."""
 
     method: str
@@ -74,8 +74,8 @@ class Progress(Step):
 
 
 @dataclass(frozen=True)
-class Read(Step):
+class ReadEvents(Step):
     """A step that collects the events that all watches have received since the last read."""
 
 
-Life = list[Step]
+Scenario = list[Step]

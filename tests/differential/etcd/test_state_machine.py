@@ -18,12 +18,12 @@ from google.protobuf.message import Message
 
 from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import kv_pb2, rpc_pb2
-from rocinante.server.api.grpc.etcd.snapshot_db import SnapshotAnswers, hash_of_keys
+from rocinante.server.api.grpc.etcd.snapshot_db import EtcdSnapshotStream, compute_keys_hash
 from rocinante.state.kv.validation import txn_is_readonly
 from tests.support.etcd import EtcdProcess
 from tests.support.tools import requires
 from tests.unit.state.harness import Driver
-from tests.unit.state.requests import KINDS, Request, Requests
+from tests.unit.state.requests import KINDS, Request, RequestGenerator
 
 pytestmark = requires("etcd", "etcdctl")
 
@@ -36,7 +36,7 @@ METHODS: dict[type[Message], tuple[str, type[Message]]] = {
 }
 
 
-class Etcd:
+class EtcdServer:
     """An etcd process with a raw gRPC client that uses our protobuf messages."""
 
     def __init__(self, directory: Path) -> None:
@@ -57,81 +57,81 @@ class Etcd:
             response = self._calls[type(request)](request, timeout=60)
         except grpc.RpcError as error:
             return error.code().name, error.details()
-        _forget_ids(response)
+        _strip_header_ids(response)
         return response
 
     def hash(self, revision: int = 0) -> object:
         """Returns etcd's hash of all key versions with the compacted revision, or (code, message) on failure."""
-        ask = self._channel.unary_unary(
+        call_hash_kv = self._channel.unary_unary(
             "/etcdserverpb.Maintenance/HashKV",
             request_serializer=rpc_pb2.HashKVRequest.SerializeToString,
             response_deserializer=rpc_pb2.HashKVResponse.FromString,
         )
         try:
-            answer = ask(rpc_pb2.HashKVRequest(revision=revision), timeout=60)
+            response = call_hash_kv(rpc_pb2.HashKVRequest(revision=revision), timeout=60)
         except grpc.RpcError as error:
             return error.code().name, error.details()
-        return answer.hash, answer.compact_revision
+        return response.hash, response.compact_revision
 
     def close(self) -> None:
         self._channel.close()
         self._process.close()
 
 
-def _forget_ids(response: object) -> None:
+def _strip_header_ids(response: object) -> None:
     header = response.header  # type: ignore[attr-defined]
     header.CopyFrom(rpc_pb2.ResponseHeader(revision=header.revision))
 
 
-def ours(driver: Driver, request: Request) -> object:
+def call_state_machine(driver: Driver, request: Request) -> object:
     try:
         if isinstance(request, rpc_pb2.RangeRequest):
             return driver.machine.kv_range(request)
         if isinstance(request, rpc_pb2.TxnRequest) and txn_is_readonly(request):
-            answer = driver.machine.kv_txn_read(request)
+            response = driver.machine.kv_txn_read(request)
             proposed = driver.txn(request)
-            assert proposed == answer, "a read-only transaction must return the same response when it is proposed"
-            return answer
+            assert proposed == response, "a read-only transaction must return the same response when it is proposed"
+            return response
         return driver.do(KINDS[type(request)], request.SerializeToString())
     except RocinanteError as error:
         return error.code.value, error.message
 
 
 @pytest.fixture
-def etcd(tmp_path: Path) -> Iterator[Etcd]:
-    server = Etcd(tmp_path)
+def etcd(tmp_path: Path) -> Iterator[EtcdServer]:
+    server = EtcdServer(tmp_path)
     yield server
     server.close()
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_random_requests_get_the_answers_of_etcd(etcd: Etcd, seed: int) -> None:
-    driver, requests = Driver(), Requests(Random(seed))
+def test_random_requests_match_etcd(etcd: EtcdServer, seed: int) -> None:
+    driver, requests = Driver(), RequestGenerator(Random(seed))
     for number in range(1000):
         request = requests.next()
-        expected, found = etcd.call(request), ours(driver, request)
-        where = f"seed {seed}, request {number}: {type(request).__name__} {{{request}}}"
-        assert found == expected, where
+        expected, actual = etcd.call(request), call_state_machine(driver, request)
+        context = f"seed {seed}, request {number}: {type(request).__name__} {{{request}}}"
+        assert actual == expected, context
         requests.revision = driver.machine.revision
 
 
-def _op(**which: object) -> rpc_pb2.RequestOp:
-    return rpc_pb2.RequestOp(**which)  # type: ignore[arg-type]
+def _make_op(**fields: object) -> rpc_pb2.RequestOp:
+    return rpc_pb2.RequestOp(**fields)  # type: ignore[arg-type]
 
 
-def _put(key: bytes, **more: object) -> rpc_pb2.RequestOp:
-    return _op(request_put=rpc_pb2.PutRequest(key=key, **more))  # type: ignore[arg-type]
+def _put(key: bytes, **fields: object) -> rpc_pb2.RequestOp:
+    return _make_op(request_put=rpc_pb2.PutRequest(key=key, **fields))  # type: ignore[arg-type]
 
 
 def _delete(key: bytes, range_end: bytes = b"") -> rpc_pb2.RequestOp:
-    return _op(request_delete_range=rpc_pb2.DeleteRangeRequest(key=key, range_end=range_end))
+    return _make_op(request_delete_range=rpc_pb2.DeleteRangeRequest(key=key, range_end=range_end))
 
 
 def _nested(*success: rpc_pb2.RequestOp, failure: tuple[rpc_pb2.RequestOp, ...] = ()) -> rpc_pb2.RequestOp:
-    return _op(request_txn=rpc_pb2.TxnRequest(success=success, failure=failure))
+    return _make_op(request_txn=rpc_pb2.TxnRequest(success=success, failure=failure))
 
 
-CORNERS: dict[str, Request] = {
+EDGE_CASES: dict[str, Request] = {
     "empty operation": rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp()]),
     "128 operations are allowed": rpc_pb2.TxnRequest(success=[_put(b"k%d" % n) for n in range(128)]),
     "129 operations are rejected": rpc_pb2.TxnRequest(success=[_put(b"k%d" % n) for n in range(129)]),
@@ -167,31 +167,31 @@ CORNERS: dict[str, Request] = {
 }
 
 
-def test_corners_get_the_answers_of_etcd(etcd: Etcd) -> None:
+def test_edge_cases_match_etcd(etcd: EtcdServer) -> None:
     driver = Driver()
     for put in (rpc_pb2.PutRequest(key=b"a", value=b"1"), rpc_pb2.PutRequest(key=b"b", value=b"2")):
-        assert ours(driver, put) == etcd.call(put)
-    everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
-    for name, request in CORNERS.items():
-        assert (name, ours(driver, request)) == (name, etcd.call(request))
-        assert (name, ours(driver, everything)) == (name, etcd.call(everything))
+        assert call_state_machine(driver, put) == etcd.call(put)
+    all_keys = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
+    for name, request in EDGE_CASES.items():
+        assert (name, call_state_machine(driver, request)) == (name, etcd.call(request))
+        assert (name, call_state_machine(driver, all_keys)) == (name, etcd.call(all_keys))
 
 
-def test_events_are_those_of_an_etcd_watch(etcd: Etcd) -> None:
-    driver, requests = Driver(), Requests(Random(99))
+def test_watch_events_match_etcd(etcd: EtcdServer) -> None:
+    driver, requests = Driver(), RequestGenerator(Random(99))
     for _ in range(400):
         request = requests.next()
         if not isinstance(request, rpc_pb2.CompactionRequest):
-            assert ours(driver, request) == etcd.call(request)
+            assert call_state_machine(driver, request) == etcd.call(request)
             requests.revision = driver.machine.revision
     last = driver.machine.revision
     page = driver.machine.kv_events_since(1)
-    found = [event for changes in page.changes for event in changes.events]
-    assert found == _watched(etcd, last)
+    events = [event for changes in page.changes for event in changes.events]
+    assert events == _read_watch_events(etcd, last)
     assert page.next_revision == last + 1
 
 
-def _watched(etcd: Etcd, last: int) -> list[kv_pb2.Event]:
+def _read_watch_events(etcd: EtcdServer, last: int) -> list[kv_pb2.Event]:
     watch = etcd._channel.stream_stream(
         "/etcdserverpb.Watch/Watch",
         request_serializer=rpc_pb2.WatchRequest.SerializeToString,
@@ -208,33 +208,33 @@ def _watched(etcd: Etcd, last: int) -> list[kv_pb2.Event]:
     return events
 
 
-def _restore(driver: Driver, directory: Path) -> str:
+def _restore_snapshot(driver: Driver, directory: Path) -> str:
     """Saves a snapshot and restores it into a data directory with etcdctl. Returns the output of `etcdctl snapshot
     status`."""
-    file, answers = directory / "etcd.db", SnapshotAnswers()
-    answers.begin(driver.machine)
+    file, stream = directory / "etcd.db", EtcdSnapshotStream()
+    stream.prepare(driver.machine)
     with file.open("wb") as out:
-        while answer := answers.next():
-            out.write(rpc_pb2.SnapshotResponse.FromString(answer).blob)
-    answers.close()
+        while chunk := stream.next_response():
+            out.write(rpc_pb2.SnapshotResponse.FromString(chunk).blob)
+    stream.close()
     commands = (
         ("etcdctl", "snapshot", "status", str(file)),
         ("etcdctl", "snapshot", "restore", str(file), "--data-dir", str(directory / "etcd")),
     )
-    said = [
+    results = [
         subprocess.run(command, env={"ETCDCTL_API": "3"}, capture_output=True, text=True, timeout=60, check=False)
         for command in commands
     ]
-    assert [done.returncode for done in said] == [0, 0], said
-    return said[0].stdout
+    assert [result.returncode for result in results] == [0, 0], results
+    return results[0].stdout
 
 
-def test_hashes_are_those_of_etcd(etcd: Etcd) -> None:
-    driver, requests = Driver(), Requests(Random(11))
+def test_key_hashes_match_etcd(etcd: EtcdServer) -> None:
+    driver, requests = Driver(), RequestGenerator(Random(11))
 
     def hash_at(revision: int) -> object:
         try:
-            return tuple(hash_of_keys(driver.machine, revision, Event()))
+            return tuple(compute_keys_hash(driver.machine, revision, Event()))
         except RocinanteError as error:
             return error.code.value, error.message
 
@@ -243,41 +243,41 @@ def test_hashes_are_those_of_etcd(etcd: Etcd) -> None:
         request = requests.next()
         if isinstance(request, rpc_pb2.CompactionRequest):
             request.physical = True  # otherwise etcd's hash may include versions that it has not removed yet
-        assert ours(driver, request) == etcd.call(request)
-        now, compacted = driver.machine.revision, driver.machine.compacted_revision
-        requests.revision = now
+        assert call_state_machine(driver, request) == etcd.call(request)
+        current, compacted = driver.machine.revision, driver.machine.compacted_revision
+        requests.revision = current
         if number % 10 == 0:
-            for revision in (0, compacted - 1, compacted + 1, (compacted + now) // 2, now, now + 1):
+            for revision in (0, compacted - 1, compacted + 1, (compacted + current) // 2, current, current + 1):
                 assert (number, revision, hash_at(revision)) == (number, revision, etcd.hash(revision))
-    everything = rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
-    assert ours(driver, everything) == etcd.call(everything)
+    all_keys = rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
+    assert call_state_machine(driver, all_keys) == etcd.call(all_keys)
     assert hash_at(0) == etcd.hash()
 
 
-def test_an_etcd_goes_on_with_our_snapshot(etcd: Etcd, tmp_path: Path) -> None:
+def test_etcd_restores_our_snapshot(etcd: EtcdServer, tmp_path: Path) -> None:
     """The restored etcd has all versions of all keys, byte-identical to those of an etcd with the same history."""
-    driver, requests = Driver(), Requests(Random(7))
+    driver, requests = Driver(), RequestGenerator(Random(7))
     for _ in range(300):
         request = requests.next()
-        assert ours(driver, request) == etcd.call(request)
+        assert call_state_machine(driver, request) == etcd.call(request)
         requests.revision = driver.machine.revision
     # Enough data for a three-level B+ tree, and a value that spans many pages.
     values = [b"x" * 500_000, *(b"%d" % number * 100 for number in range(1200))]
     for first in range(0, len(values), 100):
-        puts = [_put(b"many/%d" % at, value=values[at]) for at in range(first, min(first + 100, len(values)))]
+        puts = [_put(b"many/%d" % index, value=values[index]) for index in range(first, min(first + 100, len(values)))]
         request = rpc_pb2.TxnRequest(success=puts)
-        assert ours(driver, request) == etcd.call(request)
+        assert call_state_machine(driver, request) == etcd.call(request)
     directory = tmp_path / "restored"
     directory.mkdir()
-    said = _restore(driver, directory)
-    assert re.match(rf"\w+, {driver.machine.revision}, \d+, ", said), said
-    restored = Etcd(directory)
+    status_output = _restore_snapshot(driver, directory)
+    assert re.match(rf"\w+, {driver.machine.revision}, \d+, ", status_output), status_output
+    restored = EtcdServer(directory)
     try:
         assert restored.hash() == etcd.hash()
         for revision in (driver.machine.compacted_revision, driver.machine.revision - 5, 0):
-            everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", revision=revision)
-            assert restored.call(everything) == ours(driver, everything)
+            all_keys = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", revision=revision)
+            assert restored.call(all_keys) == call_state_machine(driver, all_keys)
         put = rpc_pb2.PutRequest(key=b"a", prev_kv=True)
-        assert restored.call(put) == ours(driver, put)
+        assert restored.call(put) == call_state_machine(driver, put)
     finally:
         restored.close()

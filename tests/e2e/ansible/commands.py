@@ -15,8 +15,8 @@ from tests.support.tools import ROOT
 
 COLLECTION: Final = ROOT / "ansible"
 BIN: Final = Path(sys.executable).parent
-INTERPRETER: Final = "ansible_python_interpreter={{ ansible_playbook_python }}"
-RENDER: Final = """\
+INTERPRETER_OPTION: Final = "ansible_python_interpreter={{ ansible_playbook_python }}"
+RENDER_PLAYBOOK: Final = """\
 - hosts: rocinante
   connection: local
   gather_facts: false
@@ -41,7 +41,7 @@ RENDER: Final = """\
 """
 
 
-def call(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
+def run_ansible(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
     """Runs an Ansible command in the collection directory, with its home, cache and temporary files in `directory`."""
     environment = {
         **os.environ,
@@ -60,17 +60,26 @@ def call(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def loaded(*parts: str) -> Any:
+def load_yaml(*parts: str) -> Any:
     return yaml.safe_load(COLLECTION.joinpath(*parts).read_text())
 
 
-def render(tmp_path: Path, *extra: str) -> subprocess.CompletedProcess[str]:
+def render_configs(tmp_path: Path, *extra_args: str) -> subprocess.CompletedProcess[str]:
     """Renders each node's configuration from the example inventory, using the templates of the configure role."""
-    variables = loaded("roles", "configure", "defaults", "main.yml") | loaded("roles", "configure", "vars", "main.yml")
-    play = tmp_path / "render.yml"
-    text = RENDER.replace("ROLE", str(COLLECTION / "roles" / "configure")).replace("OUT", str(tmp_path))
+    variables = load_yaml("roles", "configure", "defaults", "main.yml") | load_yaml(
+        "roles", "configure", "vars", "main.yml"
+    )
+    playbook = tmp_path / "render.yml"
+    text = RENDER_PLAYBOOK.replace("ROLE", str(COLLECTION / "roles" / "configure")).replace("OUT", str(tmp_path))
     text = text.replace("VARS", json.dumps(variables)).replace("PYTHON", sys.executable)
-    play.write_text(text.replace("ALONE", json.dumps(variables | {"configure_datacenters": []})))
-    return call(
-        tmp_path, str(BIN / "ansible-playbook"), "-i", "inventories/example", "-e", INTERPRETER, *extra, str(play)
+    playbook.write_text(text.replace("ALONE", json.dumps(variables | {"configure_datacenters": []})))
+    return run_ansible(
+        tmp_path,
+        str(BIN / "ansible-playbook"),
+        "-i",
+        "inventories/example",
+        "-e",
+        INTERPRETER_OPTION,
+        *extra_args,
+        str(playbook),
     )

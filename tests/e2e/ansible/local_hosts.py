@@ -14,11 +14,11 @@ from typing import Any, Final
 import yaml
 
 from rocinante.client import Client
-from tests.e2e.ansible.commands import BIN, call
+from tests.e2e.ansible.commands import BIN, run_ansible
 from tests.support.ports import free_ports
 from tests.support.tools import ROOT
 
-FAULTS: Final = """
+FAULT_CHECK_SCRIPT: Final = """
 for fault in {root}/faults/*; do
     if [ -f "$fault" ] && echo "$(basename "$0") $*" | grep -Eq "$(head -n 1 "$fault")"; then
         case "$fault" in *.once) rm "$fault" ;; esac
@@ -26,7 +26,7 @@ for fault in {root}/faults/*; do
     fi
 done
 """
-SYSTEMCTL: Final = """
+FAKE_SYSTEMCTL: Final = """
 echo "$*" >>{root}/systemctl.log
 for word; do case "$word" in rocinante@*) name=${{word#rocinante@}} ;; esac; done
 host={root}/$name
@@ -54,35 +54,35 @@ class LocalHosts:
         """The inventory variables of each host."""
         for name in ("bin", "faults"):
             (root / name).mkdir()
-        self._program("systemctl", SYSTEMCTL.format(root=root, python=sys.executable))
-        self._program("rocinante", f'exec {sys.executable} -m rocinante.cli.main "$@"\n')
+        self._write_script("systemctl", FAKE_SYSTEMCTL.format(root=root, python=sys.executable))
+        self._write_script("rocinante", f'exec {sys.executable} -m rocinante.cli.main "$@"\n')
         for datacenter, names in datacenters.items():
-            controllers = [self._add(name, datacenter) for name in names]
-            cluster = {"name": "shop", "datacenter": datacenter, "controllers": controllers}
+            nodes = [self._add_host(name, datacenter) for name in names]
+            cluster = {"name": "shop", "datacenter": datacenter, "controllers": nodes}
             for name in names:
                 (root / name / "rocinante.yaml").write_text(yaml.safe_dump({"artifact": {"cluster": cluster}}))
 
-    def _program(self, name: str, script: str) -> None:
+    def _write_script(self, name: str, script: str) -> None:
         file = self.root / "bin" / name
-        file.write_text(f"#!/bin/sh\nexport PYTHONPATH={ROOT}\n{FAULTS.format(root=self.root)}{script}")
+        file.write_text(f"#!/bin/sh\nexport PYTHONPATH={ROOT}\n{FAULT_CHECK_SCRIPT.format(root=self.root)}{script}")
         file.chmod(0o755)
 
-    def _add(self, name: str, datacenter: str) -> dict[str, object]:
-        port, rest = free_ports(2)
+    def _add_host(self, name: str, datacenter: str) -> dict[str, object]:
+        port, rest_port = free_ports(2)
         address = f"127.0.0.{len(self.hosts) + 1}"
         (self.root / name / "lib").mkdir(parents=True)
         self.hosts[name] = {
             "rocinante_datacenter": datacenter,
             "rocinante_address": address,
             "rocinante_port": port,
-            "rocinante_rest_port": rest,
+            "rocinante_rest_port": rest_port,
             "backup_scratch": str(self.root / name / "lib"),
-            "backup_data": str(self.data(name)),
+            "backup_data": str(self.data_dir(name)),
             "ansible_connection": "local",
         }
-        return {"name": name, "address": address, "port": port, "rest": rest}
+        return {"name": name, "address": address, "port": port, "rest": rest_port}
 
-    def data(self, name: str) -> Path:
+    def data_dir(self, name: str) -> Path:
         return self.root / name / "lib" / name
 
     def endpoint(self, name: str) -> str:
@@ -95,16 +95,16 @@ class LocalHosts:
         for name in names:
             subprocess.run([self.root / "bin" / "systemctl", action, f"rocinante@{name}"], check=True)
 
-    def fail(self, pattern: str, *, once: bool = True) -> None:
+    def inject_fault(self, pattern: str, *, once: bool = True) -> None:
         """Injects a failure into the `systemctl` or `rocinante` command whose command line matches the regex
         `pattern`."""
         faults = self.root / "faults"
         (faults / f"{len(list(faults.iterdir()))}.{'once' if once else 'always'}").write_text(pattern)
 
-    def play(self, playbook: str, **variables: object) -> tuple[int, str]:
+    def run_playbook(self, playbook: str, **variables: object) -> tuple[int, str]:
         """Runs a playbook and returns its exit status and last fatal message (its full output if it did not fail with
         one)."""
-        common = {
+        group_vars = {
             "rocinante_cluster": "shop",
             "rocinante_backups": str(self.root / "backups"),
             "ansible_become": False,
@@ -113,14 +113,17 @@ class LocalHosts:
             "ansible_remote_tmp": str(self.root / "remote"),
         }
         inventory = self.root / "hosts.yml"
-        inventory.write_text(yaml.safe_dump({"rocinante": {"vars": common, "hosts": self.hosts}}))
-        own = {"backup_config": f"{self.root}/{{{{ inventory_hostname }}}}/rocinante.yaml", "backup_owner": os.getuid()}
+        inventory.write_text(yaml.safe_dump({"rocinante": {"vars": group_vars, "hosts": self.hosts}}))
+        backup_vars = {
+            "backup_config": f"{self.root}/{{{{ inventory_hostname }}}}/rocinante.yaml",
+            "backup_owner": os.getuid(),
+        }
         path = f"PATH={self.root / 'bin'}:{BIN}:{os.environ['PATH']}"
-        command = ("ansible-playbook", "-i", str(inventory), "-e", json.dumps(own | variables), playbook)
-        done = call(self.root, "env", path, *command)
-        (self.root / "play.log").write_text(done.stdout + done.stderr)
-        failures = [line for line in done.stdout.splitlines() if line.startswith("fatal:")]
-        return done.returncode, failures[-1] if failures and done.returncode else done.stdout + done.stderr
+        command = ("ansible-playbook", "-i", str(inventory), "-e", json.dumps(backup_vars | variables), playbook)
+        result = run_ansible(self.root, "env", path, *command)
+        (self.root / "play.log").write_text(result.stdout + result.stderr)
+        failures = [line for line in result.stdout.splitlines() if line.startswith("fatal:")]
+        return result.returncode, failures[-1] if failures and result.returncode else result.stdout + result.stderr
 
     def close(self) -> None:
         for name in self.hosts:

@@ -21,7 +21,7 @@ import yaml
 from tests.support.tools import ROOT
 
 BIN: Final = Path(sys.executable).parent
-SYSTEMCTL: Final = """\
+FAKE_SYSTEMCTL: Final = """\
 #!/bin/sh
 cd /run/test
 [ "$1" != --no-block ] || shift
@@ -36,7 +36,7 @@ start* | restart*)
     rocinante node && echo active >state ;;
 esac
 """
-COMMAND: Final = """\
+FAKE_ROCINANTE: Final = """\
 #!/bin/sh
 cd /run/test
 node() {
@@ -59,7 +59,7 @@ INVENTORY: Final = {
         "hosts": {name: {"rocinante_address": f"127.0.0.{number}"} for number, name in enumerate("abc", 1)},
     },
 }
-_MOUNT: Final = """\
+_MOUNT_SCRIPT: Final = """\
 set -e
 place=$1; shift
 mount -t tmpfs none "$place"; cd "$place"; mkdir upper work root
@@ -77,7 +77,7 @@ def build_package(
     """Builds a stub Debian package. `fault` selects what fails: `start`, `serve`, `depends`, or a maintainer script by
     name."""
     tree = directory / f"tree-{name}-{version}-{fault}"
-    command = COMMAND.replace("VERSION", version).replace("NODE_STATUS", "1" if fault == "start" else "0")
+    command = FAKE_ROCINANTE.replace("VERSION", version).replace("NODE_STATUS", "1" if fault == "start" else "0")
     control = f"Package: {name}\nVersion: {version}\nArchitecture: amd64\nMaintainer: none\nDescription: none\n"
     files = {
         "DEBIAN/control": control + ("Depends: python3 (>= 99)\n" if fault == "depends" else ""),
@@ -117,20 +117,20 @@ class OverlayHost:
         ]  # fmt: skip
 
     def sh(self, script: str) -> str:
-        done = subprocess.run([*self._prefix, "sh", "-ec", script], capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout.strip()
+        result = subprocess.run([*self._prefix, "sh", "-ec", script], capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout.strip()
 
-    def write(self, path: str, text: str) -> None:
+    def write_file(self, path: str, text: str) -> None:
         file = self._root / path.lstrip("/")
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
         file.chmod(0o755 if text.startswith("#!") else 0o644)
 
-    def existing(self, *paths: str) -> list[str]:
+    def existing_paths(self, *paths: str) -> list[str]:
         return self.sh(f"ls -d {' '.join(paths)} 2>/dev/null || true").split()
 
-    def start(self, *command: str) -> subprocess.Popen[str]:
+    def start_process(self, *command: str) -> subprocess.Popen[str]:
         """Starts a process that runs until the end of the test, and waits for its first line of output."""
         process = subprocess.Popen([*self._prefix, *command], stdout=subprocess.PIPE, text=True)
         self._stack.enter_context(process)
@@ -139,10 +139,12 @@ class OverlayHost:
         assert process.stdout.readline()
         return process
 
-    def installed(self) -> str:
+    def package_status(self) -> str:
         return self.sh("dpkg-query --show --showformat='${db:Status-Status} ${Version}' rocinante || true")
 
-    def play(self, playbook: str | list[dict[str, object]], *options: str, **variables: object) -> tuple[int, str]:
+    def run_playbook(
+        self, playbook: str | list[dict[str, object]], *options: str, **variables: object
+    ) -> tuple[int, str]:
         """Runs a playbook of the collection or a list of plays, and returns the exit status and the output."""
         if isinstance(playbook, str):
             file = ROOT / "ansible" / "playbooks" / playbook
@@ -151,28 +153,30 @@ class OverlayHost:
             file.write_text(yaml.safe_dump(playbook))
         extra = json.dumps({"ansible_python_interpreter": "/usr/bin/python3", "gate_patience_s": 0} | variables)
         command = [str(BIN / "ansible-playbook"), "-i", "/run/test/hosts.yml", "-e", extra, *options, str(file)]
-        done = subprocess.run(
+        result = subprocess.run(
             [*self._prefix, *command], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
         )
-        return done.returncode, " ".join((done.stdout + done.stderr).split())
+        return result.returncode, " ".join((result.stdout + result.stderr).split())
 
 
 @contextmanager
 def overlay_host(directory: Path) -> Iterator[OverlayHost]:
-    place, shared = directory / "host", directory / "shared"
-    place.mkdir()
+    mount_point, shared = directory / "host", directory / "shared"
+    mount_point.mkdir()
     shared.mkdir()
-    arguments = [str(path) for path in (place, ROOT, Path(sys.prefix).resolve(), shared)]
-    command = ["unshare", "--mount", "--net", "sh", "-c", _MOUNT, "sh", *arguments]
+    arguments = [str(path) for path in (mount_point, ROOT, Path(sys.prefix).resolve(), shared)]
+    command = ["unshare", "--mount", "--net", "sh", "-c", _MOUNT_SCRIPT, "sh", *arguments]
     with ExitStack() as stack:
-        holder = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
-        assert holder.stdout is not None
-        assert holder.stdout.readline() == b"ready\n"
-        host = OverlayHost(holder.pid, shared, stack)
-        host.write("/usr/local/bin/systemctl", SYSTEMCTL)
+        namespace_process = stack.enter_context(
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        )
+        assert namespace_process.stdout is not None
+        assert namespace_process.stdout.readline() == b"ready\n"
+        host = OverlayHost(namespace_process.pid, shared, stack)
+        host.write_file("/usr/local/bin/systemctl", FAKE_SYSTEMCTL)
         state = {"state": "active", "rules": "4", "peers": "0.4.0", "log": "", "hosts.yml": yaml.safe_dump(INVENTORY)}
         for name, text in state.items():
-            host.write(f"/run/test/{name}", text)
+            host.write_file(f"/run/test/{name}", text)
         # Hide the local package lists, as on an offline host, because apt takes seconds to read them.
         host.sh("mkdir -p /run/systemd/system; mount -t tmpfs none /var/lib/apt/lists")
         yield host

@@ -6,22 +6,22 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-CA: Final = ("basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign")
+CA_EXTENSIONS: Final = ("basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign")
 
 
 class OperatorPki:
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True)
         self.directory = directory
-        self.root = self._sign("root", None, 3650, CA)
-        self.intermediate = self._sign("intermediate", self.root, 1000, CA)
+        self.root = self._create_certificate("root", None, 3650, CA_EXTENSIONS)
+        self.intermediate = self._create_certificate("intermediate", self.root, 1000, CA_EXTENSIONS)
 
     def issue(
         self, name: str, names: str = "IP:127.0.0.1", usages: str = "serverAuth,clientAuth", days: int = 90
     ) -> dict[str, Path]:
         """Issues a node certificate and returns its files, keyed by the suffix of their `rocinante_tls_*` variable."""
         extensions = ["basicConstraints=CA:FALSE", f"extendedKeyUsage={usages}", f"subjectAltName={names}"]
-        path = self._sign(name, self.intermediate, days, tuple(extensions))
+        path = self._create_certificate(name, self.intermediate, days, tuple(extensions))
         return {
             "authority": self.root,
             "certificate": path,
@@ -29,16 +29,16 @@ class OperatorPki:
             "chain": self.intermediate,
         }
 
-    def _sign(self, name: str, issuer: Path | None, days: int, extensions: tuple[str, ...]) -> Path:
+    def _create_certificate(self, name: str, issuer: Path | None, days: int, extensions: tuple[str, ...]) -> Path:
         path = self.directory / f"{name}.crt"
-        key, request, settings = (path.with_suffix(suffix) for suffix in (".key", ".csr", ".ext"))
-        settings.write_text("\n".join(extensions))
+        key, request, extensions_file = (path.with_suffix(suffix) for suffix in (".key", ".csr", ".ext"))
+        extensions_file.write_text("\n".join(extensions))
         new_key = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", key)
-        openssl("req", "-new", *new_key, "-subj", f"/O={self.directory.name}/CN={name}", "-out", request)
+        run_openssl("req", "-new", *new_key, "-subj", f"/O={self.directory.name}/CN={name}", "-out", request)
         signer = ("-CA", issuer, "-CAkey", issuer.with_suffix(".key")) if issuer else ("-signkey", key)
-        openssl("x509", "-req", "-in", request, *signer, "-days", days, "-extfile", settings, "-out", path)
+        run_openssl("x509", "-req", "-in", request, *signer, "-days", days, "-extfile", extensions_file, "-out", path)
         return path
 
 
-def openssl(*arguments: object) -> str:
+def run_openssl(*arguments: object) -> str:
     return subprocess.run(["openssl", *map(str, arguments)], capture_output=True, text=True, check=True).stdout

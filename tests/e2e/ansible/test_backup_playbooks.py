@@ -12,9 +12,9 @@ import pytest
 import yaml
 
 from rocinante.formats.snapshot_file import read_header
-from rocinante.storage import found_identity
+from rocinante.storage import read_identity
 from tests.e2e.ansible.local_hosts import LocalHosts
-from tests.support.ports import refusing
+from tests.support.ports import refused_endpoint
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 DC1: Final = ("a", "b", "c")
@@ -29,7 +29,7 @@ def hosts(tmp_path: Path) -> Iterator[LocalHosts]:
         with hosts.client(*DC1) as client:
             client.kv.put("k", "saved")
             leader = client.cluster.status().leader_endpoint
-            save: list[str | Path] = [
+            save_command: list[str | Path] = [
                 tmp_path / "bin/rocinante",
                 "snapshot",
                 "save",
@@ -37,26 +37,28 @@ def hosts(tmp_path: Path) -> Iterator[LocalHosts]:
                 leader,
                 tmp_path / "dc1.snap",
             ]
-            subprocess.run(save, check=True)
+            subprocess.run(save_command, check=True)
             client.kv.put("k", "current")
         yield hosts
 
 
-def restore(hosts: LocalHosts, file: str = "dc1.snap", **variables: object) -> tuple[int, str]:
-    return hosts.play("playbooks/restore.yml", backup_confirm="dc1", backup_file=str(hosts.root / file), **variables)
+def run_restore(hosts: LocalHosts, file: str = "dc1.snap", **variables: object) -> tuple[int, str]:
+    return hosts.run_playbook(
+        "playbooks/restore.yml", backup_confirm="dc1", backup_file=str(hosts.root / file), **variables
+    )
 
 
 def assert_serves(hosts: LocalHosts, value: bytes, *names: str) -> None:
     for name in names or DC1:
         with hosts.client(name) as client:
-            found = client.kv.get("k")
-            assert found is not None
-            assert found.value == value
-    assert len({identity.lineage for name in DC1 if (identity := found_identity(hosts.data(name)))}) == 1
+            entry = client.kv.get("k")
+            assert entry is not None
+            assert entry.value == value
+    assert len({identity.lineage for name in DC1 if (identity := read_identity(hosts.data_dir(name)))}) == 1
     assert not [
         path
-        for left in ("*.snap", ".restoring", "RESTORING")
-        for path in hosts.root.glob(f"*/lib/**/{left}")
+        for pattern in ("*.snap", ".restoring", "RESTORING")
+        for path in hosts.root.glob(f"*/lib/**/{pattern}")
         if path.parent.name != "snapshots"
     ]
 
@@ -71,9 +73,11 @@ def assert_serves(hosts: LocalHosts, value: bytes, *names: str) -> None:
     ],
     ids=["datacenter", "cluster", "foreign", "corrupt"],
 )
-def test_restore_refuses_wrong_file_before_stop(hosts: LocalHosts, old: bytes, new: bytes, message: str) -> None:
+def test_restore_rejects_invalid_file_before_stopping_nodes(
+    hosts: LocalHosts, old: bytes, new: bytes, message: str
+) -> None:
     (hosts.root / "wrong.snap").write_bytes((hosts.root / "dc1.snap").read_bytes().replace(old, new, 1))
-    status, failure = restore(hosts, "wrong.snap")
+    status, failure = run_restore(hosts, "wrong.snap")
     assert status != 0
     assert message in failure
     assert "No node was stopped" in failure
@@ -86,41 +90,43 @@ def test_restore_refuses_wrong_file_before_stop(hosts: LocalHosts, old: bytes, n
     [({"storage": {"diskReserveBytes": 2**50}}, "the restore needs"), ({"name": "other"}, "describes other/dc1")],
     ids=["space", "configuration"],
 )
-def test_restore_refuses_unfit_host_before_stop(hosts: LocalHosts, setting: dict[str, object], message: str) -> None:
+def test_restore_rejects_unsuitable_host_before_stopping_nodes(
+    hosts: LocalHosts, setting: dict[str, object], message: str
+) -> None:
     file = hosts.root / "b" / "rocinante.yaml"
     document = yaml.safe_load(file.read_text())
     document["artifact"]["cluster"] |= setting
     file.write_text(yaml.safe_dump(document))
-    status, failure = restore(hosts)
+    status, failure = run_restore(hosts)
     assert status != 0
     assert "failed. b: " in failure
     assert message in failure
     assert "stop" not in (hosts.root / "systemctl.log").read_text()
 
 
-def test_restore_rolls_back_all_nodes_and_second_run_finishes(hosts: LocalHosts) -> None:
-    hosts.fail("snapshot restore .*--name b .*--force")
-    status, failure = restore(hosts)
+def test_failed_restore_rolls_back_and_rerun_succeeds(hosts: LocalHosts) -> None:
+    hosts.inject_fault("snapshot restore .*--name b .*--force")
+    status, failure = run_restore(hosts)
     assert status != 0
     assert "b: injected fault. dc1 serves its previous data again." in failure
     assert "is down" not in failure
     assert_serves(hosts, b"current")
-    status, output = restore(hosts)
+    status, output = run_restore(hosts)
     assert status == 0, output
     assert_serves(hosts, b"saved")
 
 
-def test_restore_names_node_that_does_not_start(hosts: LocalHosts) -> None:
-    hosts.fail("systemctl .*start rocinante@b", once=False)
-    status, failure = restore(hosts, gate_patience_s=15)
+def test_restore_reports_node_that_fails_to_start(hosts: LocalHosts) -> None:
+    hosts.inject_fault("systemctl .*start rocinante@b", once=False)
+    status, failure = run_restore(hosts, gate_patience_s=15)
     assert status != 0
     assert "dc1 serves the restored data. b is down. Run on b: systemctl start rocinante@b" in failure
     assert_serves(hosts, b"saved", "a", "c")
 
 
-def test_restore_reports_datacenter_that_stays_down(hosts: LocalHosts) -> None:
-    hosts.fail("systemctl .*start rocinante@[bc]", once=False)
-    status, failure = restore(hosts, gate_patience_s=1)
+def test_restore_reports_datacenter_outage(hosts: LocalHosts) -> None:
+    hosts.inject_fault("systemctl .*start rocinante@[bc]", once=False)
+    status, failure = run_restore(hosts, gate_patience_s=1)
     assert status != 0
     assert "dc1 is down. Remove the cause, then run: ansible-playbook -i " in failure
     assert f"playbooks/restore.yml -e backup_confirm=dc1 -e backup_file={hosts.root}/dc1.snap" in failure
@@ -129,7 +135,7 @@ def test_restore_reports_datacenter_that_stays_down(hosts: LocalHosts) -> None:
     assert_serves(hosts, b"current")
 
 
-SALVAGE: Final = """\
+SALVAGE_PLAYBOOK: Final = """\
 - hosts: a,b,c
   gather_facts: false
   any_errors_fatal: true
@@ -142,32 +148,32 @@ SALVAGE: Final = """\
 """
 
 
-def test_salvage_failure_starts_no_empty_node_and_second_run_finishes(hosts: LocalHosts) -> None:
+def test_failed_salvage_starts_no_empty_node(hosts: LocalHosts) -> None:
     assert_serves(hosts, b"current")
     hosts.systemctl("stop", "b", "c")
     for name in "bc":
-        hosts.data(name).rename(hosts.root / name / "lost")
+        hosts.data_dir(name).rename(hosts.root / name / "lost")
     playbook = hosts.root / "salvage.yml"
-    playbook.write_text(SALVAGE)
-    hosts.fail("snapshot restore .*--name b .*--force")
-    status, failure = hosts.play(str(playbook))
+    playbook.write_text(SALVAGE_PLAYBOOK)
+    hosts.inject_fault("snapshot restore .*--name b .*--force")
+    status, failure = hosts.run_playbook(str(playbook))
     assert status != 0
     assert "dc1 is down" in failure
     assert "playbooks/lost_majority.yml -e backup_confirm=dc1" in failure
-    assert [name for name in DC1 if found_identity(hosts.data(name))] == ["a"]
-    status, output = hosts.play(str(playbook))
+    assert [name for name in DC1 if read_identity(hosts.data_dir(name))] == ["a"]
+    status, output = hosts.run_playbook(str(playbook))
     assert status == 0, output
     assert_serves(hosts, b"current")
 
 
-def test_backup_saves_datacenter_with_leader_and_names_the_others(hosts: LocalHosts) -> None:
+def test_backup_saves_available_datacenters_and_reports_others(hosts: LocalHosts) -> None:
     """The first host of dc1 is unreachable, the node on its second host is stopped, and dc2 has no leader."""
     hosts.systemctl("stop", "b")
     assert_serves(hosts, b"current", "a", "c")
-    with refusing() as endpoint:
+    with refused_endpoint() as endpoint:
         address, port = endpoint.split(":")
         hosts.hosts["a"] |= {"ansible_connection": "ssh", "ansible_host": address, "ansible_port": port}
-        status, failure = hosts.play("playbooks/backup.yml")
+        status, failure = hosts.run_playbook("playbooks/backup.yml")
         assert status != 0
         assert "No backup of dc2. z: " in failure
         (file,) = (hosts.root / "backups").iterdir()
@@ -175,17 +181,17 @@ def test_backup_saves_datacenter_with_leader_and_names_the_others(hosts: LocalHo
         hosts.systemctl("start", "z")
         with hosts.client("z") as client:
             client.kv.put("k", "z")
-        status, output = hosts.play("playbooks/backup.yml")
+        status, output = hosts.run_playbook("playbooks/backup.yml")
     assert status == 0, output
     assert sorted(read_header(file).datacenter for file in (hosts.root / "backups").iterdir()) == ["dc1", "dc1", "dc2"]
 
 
-def test_backup_uses_next_host_after_failure(hosts: LocalHosts) -> None:
+def test_backup_falls_back_to_next_host(hosts: LocalHosts) -> None:
     del hosts.hosts["z"]
-    hosts.fail("snapshot save .*/a/lib/")
-    status, failure = hosts.play("playbooks/backup.yml")
+    hosts.inject_fault("snapshot save .*/a/lib/")
+    status, failure = hosts.run_playbook("playbooks/backup.yml")
     assert status != 0
     assert "a could not save dc1: injected fault" in failure
     (file,) = (hosts.root / "backups").iterdir()
     assert read_header(file).datacenter == "dc1"
-    assert not [path for name in DC1 for path in hosts.data(name).parent.iterdir() if path.name != name]
+    assert not [path for name in DC1 for path in hosts.data_dir(name).parent.iterdir() if path.name != name]

@@ -12,12 +12,12 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from tests.e2e.ansible.commands import BIN, INTERPRETER, call, loaded
-from tests.e2e.ansible.node_files import ADDRESSES, write_data, write_yaml
+from tests.e2e.ansible.commands import BIN, INTERPRETER_OPTION, load_yaml, run_ansible
+from tests.e2e.ansible.node_files import ADDRESSES, create_data_directory, write_config
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
-SYSTEMCTL: Final = """\
+FAKE_SYSTEMCTL: Final = """\
 #!/bin/sh
 cd "$(dirname "$0")/.."
 case "$1" in
@@ -28,7 +28,7 @@ start | restart)
     echo active >state ;;
 esac
 """
-ROCINANTE: Final = """\
+FAKE_ROCINANTE: Final = """\
 #!/bin/sh
 cd "$(dirname "$0")/.."
 [ "$1" = status ] || exit 3
@@ -43,25 +43,25 @@ echo "{\\"nodes\\": [$(node a follower $own), $(node b leader true), $(node c fo
 """
 
 
-def play(root: Path, plays: list[dict[str, Any]], variables: dict[str, Any], *options: str) -> tuple[int, str]:
+def run_plays(root: Path, plays: list[dict[str, Any]], variables: dict[str, Any], *options: str) -> tuple[int, str]:
     """Runs plays on the hosts a, b and c, and returns the exit status and the output."""
     (root / "bin").mkdir(exist_ok=True)
-    for name, script in {"systemctl": SYSTEMCTL, "rocinante": ROCINANTE}.items():
+    for name, script in {"systemctl": FAKE_SYSTEMCTL, "rocinante": FAKE_ROCINANTE}.items():
         (root / "bin" / name).write_text(script)
         (root / "bin" / name).chmod(0o755)
-    common = {"rocinante_cluster": "shop", "rocinante_datacenter": "dc1", "ansible_connection": "local"}
+    group_vars = {"rocinante_cluster": "shop", "rocinante_datacenter": "dc1", "ansible_connection": "local"}
     hosts = {name: {"rocinante_address": address} for name, address in ADDRESSES.items()}
-    (root / "hosts.yml").write_text(yaml.safe_dump({"rocinante": {"vars": common, "hosts": hosts}}))
+    (root / "hosts.yml").write_text(yaml.safe_dump({"rocinante": {"vars": group_vars, "hosts": hosts}}))
     (root / "play.yml").write_text(yaml.safe_dump(plays))
-    read = [
+    read_command = [
         "python3",
         "-",
-        *(f"{root}/{{{{ item | default(inventory_hostname) }}}}/{each}" for each in ("etc", "data")),
+        *(f"{root}/{{{{ item | default(inventory_hostname) }}}}/{subdir}" for subdir in ("etc", "data")),
     ]
-    extra = json.dumps({"facts_read_command": read, "ansible_become": False, "gate_patience_s": 0} | variables)
-    command = ("ansible-playbook", "-i", str(root / "hosts.yml"), "-e", INTERPRETER, "-e", extra, *options)
-    done = call(root, "env", f"PATH={root}/bin:{BIN}:{os.environ['PATH']}", *command, str(root / "play.yml"))
-    return done.returncode, " ".join((done.stdout + done.stderr).split())
+    extra = json.dumps({"facts_read_command": read_command, "ansible_become": False, "gate_patience_s": 0} | variables)
+    command = ("ansible-playbook", "-i", str(root / "hosts.yml"), "-e", INTERPRETER_OPTION, "-e", extra, *options)
+    result = run_ansible(root, "env", f"PATH={root}/bin:{BIN}:{os.environ['PATH']}", *command, str(root / "play.yml"))
+    return result.returncode, " ".join((result.stdout + result.stderr).split())
 
 
 @pytest.mark.parametrize(
@@ -78,28 +78,28 @@ def test_site_validates_before_any_change(
     tmp_path: Path, variables: dict[str, Any], options: str, message: str
 ) -> None:
     for name in "ab":
-        write_yaml(tmp_path / name)
-        write_data(tmp_path / name, name)
-    first = loaded("playbooks", "site.yml")[0]
-    first["roles"].remove("preflight")
-    status, output = play(tmp_path, [first], variables, *options.split())
+        write_config(tmp_path / name)
+        create_data_directory(tmp_path / name, name)
+    first_play = load_yaml("playbooks", "site.yml")[0]
+    first_play["roles"].remove("preflight")
+    status, output = run_plays(tmp_path, [first_play], variables, *options.split())
     assert (status != 0) == bool(message), output
     assert message in output
     assert "changed=0" in output
 
 
 @pytest.mark.parametrize(("limit", "message"), [("b", ""), ("c", "a cannot be reached, and may have a cluster")])
-def test_site_with_limit_tolerates_lost_host_except_for_a_new_one(tmp_path: Path, limit: str, message: str) -> None:
+def test_limited_site_rejects_new_host_if_peer_unreachable(tmp_path: Path, limit: str, message: str) -> None:
     """A fake ssh script is used, so no connection is made."""
     if not message:
-        write_data(tmp_path / "b", "b")
+        create_data_directory(tmp_path / "b", "b")
     (tmp_path / "ssh").write_text("#!/bin/sh\nexit 255\n")
     (tmp_path / "ssh").chmod(0o755)
     (tmp_path / "host_vars").mkdir()
     (tmp_path / "host_vars/a.yml").write_text(f"ansible_connection: ssh\nansible_ssh_executable: {tmp_path}/ssh\n")
-    first = loaded("playbooks", "site.yml")[0]
-    first["roles"].remove("preflight")
-    status, output = play(tmp_path, [first], {}, f"--limit={limit}")
+    first_play = load_yaml("playbooks", "site.yml")[0]
+    first_play["roles"].remove("preflight")
+    status, output = run_plays(tmp_path, [first_play], {}, f"--limit={limit}")
     assert '"unreachable": true' in output
     assert (status != 0) == bool(message), output
     assert message in output
@@ -115,14 +115,18 @@ def test_site_with_limit_tolerates_lost_host_except_for_a_new_one(tmp_path: Path
         ("broken before", "broken", "broken before", 3, "a is down."),
     ],
 )
-def test_roll_brings_node_back(tmp_path: Path, old: str, new: str, kept: str, starts: int, message: str) -> None:
+def test_rolling_restart_recovers_node_after_failure(
+    tmp_path: Path, old: str, new: str, kept: str, starts: int, message: str
+) -> None:
     file = tmp_path / "rocinante.yaml"
     file.write_text(old)
     (tmp_path / "rocinante.yaml.next").write_text(new)
     (tmp_path / "state").write_text("active")
-    roll = next(each for each in loaded("playbooks", "site.yml") if each["hosts"] == "rocinante_roll")
+    roll_play = next(
+        candidate for candidate in load_yaml("playbooks", "site.yml") if candidate["hosts"] == "rocinante_roll"
+    )
     variables = {"configure_staged": True, "configure_staged_files": [str(file)]}
-    status, output = play(tmp_path, [{"hosts": "a", "roles": ["facts"]}, roll | {"hosts": "a"}], variables)
+    status, output = run_plays(tmp_path, [{"hosts": "a", "roles": ["facts"]}, roll_play | {"hosts": "a"}], variables)
     assert (status != 0) == bool(message), output
     assert message in output
     assert file.read_text() == kept
@@ -132,7 +136,7 @@ def test_roll_brings_node_back(tmp_path: Path, old: str, new: str, kept: str, st
         assert list(tmp_path.glob("rocinante.yaml.*")) == []
 
 
-def test_roll_has_printed_recovery_command_when_connection_is_lost(tmp_path: Path) -> None:
+def test_roll_prints_recovery_command_before_connection_loss(tmp_path: Path) -> None:
     """The rolled task stops the node and then switches to a fake ssh that simulates a lost connection."""
     (tmp_path / "state").write_text("active")
     (tmp_path / "ssh").write_text("#!/bin/sh\nexit 255\n")
@@ -143,8 +147,11 @@ def test_roll_has_printed_recovery_command_when_connection_is_lost(tmp_path: Pat
     ]
     (tmp_path / "roles/lost/tasks").mkdir(parents=True)
     (tmp_path / "roles/lost/tasks/main.yml").write_text(yaml.safe_dump(tasks))
-    roll = {"hosts": "a", "roles": ["facts", {"role": "roll", "vars": {"roll_role": "lost", "roll_tasks": "main"}}]}
-    status, output = play(tmp_path, [roll], {})
+    roll_play = {
+        "hosts": "a",
+        "roles": ["facts", {"role": "roll", "vars": {"roll_role": "lost", "roll_tasks": "main"}}],
+    }
+    status, output = run_plays(tmp_path, [roll_play], {})
     assert status != 0
     last_message, _, rest = output.rpartition("systemctl start rocinante@a")
     assert last_message.endswith("a may stay stopped. Then run on a: ")

@@ -12,39 +12,41 @@ import pytest
 import yaml
 
 from rocinante.config import AuditTarget, AuthOptions, LinkOptions, load_config
-from tests.e2e.ansible.commands import BIN, COLLECTION, INTERPRETER, call, loaded, render
+from tests.e2e.ansible.commands import BIN, COLLECTION, INTERPRETER_OPTION, load_yaml, render_configs, run_ansible
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
 
 
-def test_the_linter_finds_nothing(tmp_path: Path) -> None:
-    done = call(tmp_path, str(BIN / "ansible-lint"), "--offline", "--profile=production", "--strict", "-q")
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_ansible_lint_passes(tmp_path: Path) -> None:
+    result = run_ansible(tmp_path, str(BIN / "ansible-lint"), "--offline", "--profile=production", "--strict", "-q")
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_the_others_of_a_hub_get_all_flows_from_there(tmp_path: Path) -> None:
+def test_hub_settings_route_spokes_through_hub(tmp_path: Path) -> None:
     """Uses the example settings from the README."""
     readme = (COLLECTION / "README.md").read_text()
     settings = yaml.safe_load(readme[readme.index("    rocinante_settings:\n") :].split("\n\n")[0])
-    done = render(tmp_path, "--extra-vars", json.dumps(settings))
-    assert done.returncode == 0, done.stdout + done.stderr
-    found = {host: load_config(tmp_path / f"{host}.yaml")[0].links for host in ("dc1a", "dc2a")}
-    assert found == {"dc1a": LinkOptions(hold_seconds=300), "dc2a": LinkOptions(hold_seconds=300, via="dc1")}
+    result = render_configs(tmp_path, "--extra-vars", json.dumps(settings))
+    assert result.returncode == 0, result.stdout + result.stderr
+    link_options = {host: load_config(tmp_path / f"{host}.yaml")[0].links for host in ("dc1a", "dc2a")}
+    assert link_options == {"dc1a": LinkOptions(hold_seconds=300), "dc2a": LinkOptions(hold_seconds=300, via="dc1")}
 
 
-def test_who_may_do_what_is_a_file_of_its_own_and_needs_no_restart(tmp_path: Path) -> None:
-    without = render(tmp_path, "--extra-vars", '{"rocinante_settings": {}}')
-    assert without.returncode == 0, without.stdout + without.stderr
+def test_access_policy_change_needs_no_restart(tmp_path: Path) -> None:
+    baseline = render_configs(tmp_path, "--extra-vars", '{"rocinante_settings": {}}')
+    assert baseline.returncode == 0, baseline.stdout + baseline.stderr
     settings = (tmp_path / "dc1a.settings").read_text()
-    wanted = {"rocinante_access": [{"name": "a", "token": "0" * 64, "may": "admin"}]}
-    done = render(tmp_path, "--extra-vars", json.dumps(wanted | {"rocinante_settings": {"auth": {"audit": "log"}}}))
-    assert done.returncode == 0, done.stdout + done.stderr
+    access_vars = {"rocinante_access": [{"name": "a", "token": "0" * 64, "may": "admin"}]}
+    result = render_configs(
+        tmp_path, "--extra-vars", json.dumps(access_vars | {"rocinante_settings": {"auth": {"audit": "log"}}})
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
     files = Path("/etc/rocinante/tokens"), Path("/etc/rocinante/access.yaml")
     assert load_config(tmp_path / "dc1a.yaml")[0].auth == AuthOptions(*files, AuditTarget.LOG)
     assert (tmp_path / "dc1a.settings").read_text() == settings
 
 
-WHOLE: Final = """\
+ALL_NODES_PLAYBOOK: Final = """\
 - hosts: rocinante
   connection: local
   gather_facts: false
@@ -53,33 +55,44 @@ WHOLE: Final = """\
     - ansible.builtin.import_role: {name: facts, tasks_from: whole}
       vars: {facts_common: rocinante_tokens, facts_playbook: playbooks/rotate_secrets.yml}
 """
-TOKENS: Final = """{{ ['first-0123456789abcdef'] if rocinante_datacenter == 'dc1' else ['other-0123456789abcdef'] }}"""
+PER_DATACENTER_TOKENS: Final = (
+    """{{ ['first-0123456789abcdef'] if rocinante_datacenter == 'dc1' else ['other-0123456789abcdef'] }}"""
+)
 
 
 @pytest.mark.parametrize(
-    ("limit", "tokens", "left_out"),
+    ("limit", "tokens", "excluded"),
     [
         ("all", None, ""),
         ("dc1a", None, "dc1b, dc1c, dc2a, dc2b, dc2c"),
         ("dc1", None, "dc2a, dc2b, dc2c"),
-        ("dc1", TOKENS, ""),
-        ("dc1:!dc1c", TOKENS, "dc1c"),
+        ("dc1", PER_DATACENTER_TOKENS, ""),
+        ("dc1:!dc1c", PER_DATACENTER_TOKENS, "dc1c"),
     ],
 )
-def test_a_run_that_would_cut_nodes_off_is_refused(
-    limit: str, tokens: str | None, left_out: str, tmp_path: Path
+def test_limit_that_would_disconnect_nodes_is_rejected(
+    limit: str, tokens: str | None, excluded: str, tmp_path: Path
 ) -> None:
     """Datacenters that have their own tokens can be changed one at a time."""
     play = tmp_path / "whole.yml"
-    play.write_text(WHOLE)
+    play.write_text(ALL_NODES_PLAYBOOK)
     extra = ["-e", json.dumps({"rocinante_tokens": tokens})] if tokens else []
-    command = (str(BIN / "ansible-playbook"), "-i", "inventories/example", "-e", INTERPRETER, *extra, "--limit", limit)
-    done = call(tmp_path, *command, str(play))
-    said = " ".join((done.stdout + done.stderr).split())
-    assert (done.returncode == 0) == (not left_out), said
-    if left_out:
-        assert f"{left_out} would be disconnected" in said
-        assert "without --limit: ansible-playbook playbooks/rotate_secrets.yml" in said
+    command = (
+        str(BIN / "ansible-playbook"),
+        "-i",
+        "inventories/example",
+        "-e",
+        INTERPRETER_OPTION,
+        *extra,
+        "--limit",
+        limit,
+    )
+    result = run_ansible(tmp_path, *command, str(play))
+    output = " ".join((result.stdout + result.stderr).split())
+    assert (result.returncode == 0) == (not excluded), output
+    if excluded:
+        assert f"{excluded} would be disconnected" in output
+        assert "without --limit: ansible-playbook playbooks/rotate_secrets.yml" in output
 
 
 @pytest.mark.parametrize(
@@ -90,30 +103,30 @@ def test_a_run_that_would_cut_nodes_off_is_refused(
         ("all", "{{ rocinante_datacenter == 'dc1' }}", ["dc2a", "dc2b", "dc2c"]),
     ],
 )
-def test_plain_text_is_taken_until_all_nodes_speak_tls(
-    limit: str, tls: str, without: list[str], tmp_path: Path
+def test_plaintext_allowed_until_all_nodes_use_tls(
+    limit: str, tls: str, without_tls: list[str], tmp_path: Path
 ) -> None:
-    play = next(play for play in loaded("playbooks", "site.yml") if play["name"].startswith("Disable plaintext"))
-    finish = next(task for task in play["tasks"] if task["name"] == "Finish the migration to TLS")
-    assert "site_without_tls | length == 0" in finish["when"]
-    show = {
+    play = next(play for play in load_yaml("playbooks", "site.yml") if play["name"].startswith("Disable plaintext"))
+    finish_task = next(task for task in play["tasks"] if task["name"] == "Finish the migration to TLS")
+    assert "site_without_tls | length == 0" in finish_task["when"]
+    dump_task = {
         "ansible.builtin.copy": {
             "content": "{{ site_without_tls | to_json }}",
             "dest": f"{tmp_path}/without",
             "mode": "0600",
         }
     }
-    play |= {"connection": "local", "become": False, "tasks": [show | {"run_once": True}]}
+    play |= {"connection": "local", "become": False, "tasks": [dump_task | {"run_once": True}]}
     (tmp_path / "last.yml").write_text(yaml.safe_dump([play]))
-    extra = ("-e", INTERPRETER, "-e", json.dumps({"rocinante_tls": tls}), "--limit", limit)
-    done = call(
+    extra = ("-e", INTERPRETER_OPTION, "-e", json.dumps({"rocinante_tls": tls}), "--limit", limit)
+    result = run_ansible(
         tmp_path, str(BIN / "ansible-playbook"), "-i", "inventories/example", *extra, str(tmp_path / "last.yml")
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert json.loads((tmp_path / "without").read_text()) == without
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert json.loads((tmp_path / "without").read_text()) == without_tls
 
 
-FACTS: Final = """\
+FACTS_PLAYBOOK: Final = """\
 - hosts: rocinante
   connection: local
   gather_facts: false
@@ -125,7 +138,7 @@ FACTS: Final = """\
 
 
 @pytest.mark.parametrize(
-    ("variables", "refused", "said"),
+    ("variables", "rejected", "message"),
     [
         ({"rocinante_setings": {}}, True, "rocinante_setings (did you mean rocinante_settings?)"),
         ({"rocinante_version": "1"}, False, "does not read rocinante_version"),
@@ -137,24 +150,26 @@ FACTS: Final = """\
         ),
     ],
 )
-def test_the_inventory_is_read_as_it_is_meant(
-    variables: dict[str, object], refused: bool, said: str, tmp_path: Path
+def test_facts_role_validates_inventory_variables(
+    variables: dict[str, object], rejected: bool, message: str, tmp_path: Path
 ) -> None:
     """A near miss of a known variable is rejected. Other unknown variables are allowed for the inventory's own use."""
-    done = play(FACTS, tmp_path, "-e", json.dumps(variables), "--limit", "dc1a")
-    assert (done.returncode != 0) == refused, done.stdout + done.stderr
-    assert said in " ".join((done.stdout + done.stderr).split())
+    result = run_playbook(FACTS_PLAYBOOK, tmp_path, "-e", json.dumps(variables), "--limit", "dc1a")
+    assert (result.returncode != 0) == rejected, result.stdout + result.stderr
+    assert message in " ".join((result.stdout + result.stderr).split())
 
 
-def play(text: str, directory: Path, *extra: str, programs: Path | None = None) -> subprocess.CompletedProcess[str]:
+def run_playbook(
+    text: str, directory: Path, *extra: str, programs: Path | None = None
+) -> subprocess.CompletedProcess[str]:
     """Runs a playbook on the example inventory. The directory `programs`, if set, is prepended to PATH."""
     (directory / "play.yml").write_text(text)
     path = [f"PATH={programs}:{BIN}:{os.environ['PATH']}"] if programs else []
-    command = (str(BIN / "ansible-playbook"), "-i", "inventories/example", "-e", INTERPRETER, *extra)
-    return call(directory, "env", *path, *command, str(directory / "play.yml"))
+    command = (str(BIN / "ansible-playbook"), "-i", "inventories/example", "-e", INTERPRETER_OPTION, *extra)
+    return run_ansible(directory, "env", *path, *command, str(directory / "play.yml"))
 
 
-VALID: Final = """\
+VALIDATE_PLAYBOOK: Final = """\
 - hosts: dc1a
   connection: local
   gather_facts: false
@@ -168,18 +183,20 @@ VALID: Final = """\
 """
 
 
-def test_check_mode_refuses_a_wrong_setting(tmp_path: Path) -> None:
-    variables = loaded("roles", "configure", "defaults", "main.yml") | loaded("roles", "configure", "vars", "main.yml")
-    text = VALID.replace("VARS", json.dumps(variables | {"configure_tls_plain": True}))
+def test_check_mode_rejects_invalid_setting(tmp_path: Path) -> None:
+    variables = load_yaml("roles", "configure", "defaults", "main.yml") | load_yaml(
+        "roles", "configure", "vars", "main.yml"
+    )
+    text = VALIDATE_PLAYBOOK.replace("VARS", json.dumps(variables | {"configure_tls_plain": True}))
     settings = {"timers": {"electoinMs": 1000}}
-    done = play(text, tmp_path, "--check", "-e", json.dumps({"rocinante_settings": settings}))
-    assert done.returncode != 0
-    assert "did you mean electionMs?" in " ".join((done.stdout + done.stderr).split())
-    done = play(text, tmp_path, "--check", "-e", json.dumps({"rocinante_tls": True}))
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = run_playbook(text, tmp_path, "--check", "-e", json.dumps({"rocinante_settings": settings}))
+    assert result.returncode != 0
+    assert "did you mean electionMs?" in " ".join((result.stdout + result.stderr).split())
+    result = run_playbook(text, tmp_path, "--check", "-e", json.dumps({"rocinante_tls": True}))
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-INSTALL: Final = """\
+INSTALL_PLAYBOOK: Final = """\
 - hosts: dc1a
   connection: local
   gather_facts: false
@@ -187,23 +204,30 @@ INSTALL: Final = """\
     - ansible.builtin.set_fact: {gate_rules: 3, facts_node: {name: none}}
     - ansible.builtin.include_role: {name: install, tasks_from: ENTRY}
 """
-BUILD: Final = "0.4.0~dev0.202612231200"
+DEV_VERSION: Final = "0.4.0~dev0.202612231200"
 
 
 @pytest.mark.parametrize(
-    ("entry", "installed", "package", "data_format", "refused", "said"),
+    ("entry", "installed", "package", "data_format", "rejected", "message"),
     [
-        ("main", BUILD, BUILD, 5, False, "ok="),
-        ("main", "0.3.0", BUILD, 5, True, "which is newer: ansible-playbook playbooks/upgrade.yml"),
-        ("main", "0.4.0", BUILD, 5, True, "which is older: set rocinante_package in the inventory"),
-        ("plan", "0.4.0~dev0.202612231159", BUILD, 5, False, f"0.4.0~dev0.202612231159 will be replaced with {BUILD}"),
-        ("plan", BUILD, BUILD, 5, False, f"{BUILD} is already running: nothing to do"),
-        ("plan", BUILD, "0.3.0", 5, False, f"{BUILD} will be replaced with 0.3.0"),
-        ("plan", BUILD, "0.1.0", 4, True, "cannot read the data that dc1 now has"),
+        ("main", DEV_VERSION, DEV_VERSION, 5, False, "ok="),
+        ("main", "0.3.0", DEV_VERSION, 5, True, "which is newer: ansible-playbook playbooks/upgrade.yml"),
+        ("main", "0.4.0", DEV_VERSION, 5, True, "which is older: set rocinante_package in the inventory"),
+        (
+            "plan",
+            "0.4.0~dev0.202612231159",
+            DEV_VERSION,
+            5,
+            False,
+            f"0.4.0~dev0.202612231159 will be replaced with {DEV_VERSION}",
+        ),
+        ("plan", DEV_VERSION, DEV_VERSION, 5, False, f"{DEV_VERSION} is already running: nothing to do"),
+        ("plan", DEV_VERSION, "0.3.0", 5, False, f"{DEV_VERSION} will be replaced with 0.3.0"),
+        ("plan", DEV_VERSION, "0.1.0", 4, True, "cannot read the data that dc1 now has"),
     ],
 )
-def test_versions_are_compared_as_debian_has_them(
-    entry: str, installed: str, package: str, data_format: int, refused: bool, said: str, tmp_path: Path
+def test_install_compares_versions_by_debian_rules(
+    entry: str, installed: str, package: str, data_format: int, rejected: bool, message: str, tmp_path: Path
 ) -> None:
     """Uses a package that contains only version numbers, and fake commands that report the installed version."""
     tree = tmp_path / "tree"
@@ -213,19 +237,19 @@ def test_versions_are_compared_as_debian_has_them(
     (tree / "DEBIAN").mkdir()
     control = f"Package: rocinante\nVersion: {package}\nArchitecture: all\nMaintainer: none\nDescription: none\n"
     (tree / "DEBIAN" / "control").write_text(control)
-    call(tmp_path, "dpkg-deb", "--build", str(tree), str(tmp_path / "rocinante.deb"))
+    run_ansible(tmp_path, "dpkg-deb", "--build", str(tree), str(tmp_path / "rocinante.deb"))
     programs = tmp_path / "programs"
     programs.mkdir()
-    for name, answer in {"dpkg-query": f"installed/{installed}", "systemctl": "@99999999999"}.items():
-        (programs / name).write_text(f"#!/bin/sh\nprintf %s '{answer}'\n")
+    for name, stdout in {"dpkg-query": f"installed/{installed}", "systemctl": "@99999999999"}.items():
+        (programs / name).write_text(f"#!/bin/sh\nprintf %s '{stdout}'\n")
         (programs / name).chmod(0o755)
     extra = ("-e", json.dumps({"rocinante_package": str(tmp_path / "rocinante.deb")}))
-    done = play(INSTALL.replace("ENTRY", entry), tmp_path, *extra, programs=programs)
-    assert (done.returncode != 0) == refused, done.stdout + done.stderr
-    assert said in " ".join((done.stdout + done.stderr).split())
+    result = run_playbook(INSTALL_PLAYBOOK.replace("ENTRY", entry), tmp_path, *extra, programs=programs)
+    assert (result.returncode != 0) == rejected, result.stdout + result.stderr
+    assert message in " ".join((result.stdout + result.stderr).split())
 
 
-CHECK: Final = """\
+MEMBERSHIP_PLAYBOOK: Final = """\
 - hosts: rocinante
   connection: local
   gather_facts: false
@@ -237,9 +261,11 @@ CHECK: Final = """\
 
 
 @pytest.mark.parametrize(
-    ("limit", "status", "refused"), [("dc1a", 0, False), ("dc1b", 0, True), ("dc1a,dc1b", 0, True), ("dc1b", 3, False)]
+    ("limit", "status", "rejected"), [("dc1a", 0, False), ("dc1b", 0, True), ("dc1a,dc1b", 0, True), ("dc1b", 3, False)]
 )
-def test_a_new_host_of_a_cluster_that_runs_is_refused(limit: str, status: int, refused: bool, tmp_path: Path) -> None:
+def test_membership_check_rejects_new_host_of_running_cluster(
+    limit: str, status: int, rejected: bool, tmp_path: Path
+) -> None:
     """This also applies if the run is limited to the new host. If no cluster responds, the hosts bootstrap one."""
     members = json.dumps({"members": [{"endpoint": "10.81.1.11:7400"}]})
     programs = tmp_path / "programs"
@@ -251,13 +277,15 @@ def test_a_new_host_of_a_cluster_that_runs_is_refused(limit: str, status: int, r
         (programs / name).write_text(f"#!/bin/sh\n{script}\n")
         (programs / name).chmod(0o755)
     # A delegated task uses the connection of the host that it is delegated to.
-    done = play(CHECK, tmp_path, "--limit", limit, "-e", "ansible_connection=local", programs=programs)
-    assert (done.returncode != 0) == refused, done.stdout + done.stderr
-    said = " ".join((done.stdout + done.stderr).split())
-    assert ("playbooks/add_node.yml -e membership_host=dc1b" in said) == refused
+    result = run_playbook(
+        MEMBERSHIP_PLAYBOOK, tmp_path, "--limit", limit, "-e", "ansible_connection=local", programs=programs
+    )
+    assert (result.returncode != 0) == rejected, result.stdout + result.stderr
+    output = " ".join((result.stdout + result.stderr).split())
+    assert ("playbooks/add_node.yml -e membership_host=dc1b" in output) == rejected
 
 
-GATE: Final = """\
+GATE_PLAYBOOK: Final = """\
 - hosts: dc1a
   connection: local
   gather_facts: false
@@ -268,7 +296,7 @@ GATE: Final = """\
 """
 
 
-def test_the_gate_says_which_node_is_not_well(tmp_path: Path) -> None:
+def test_health_gate_reports_unhealthy_nodes(tmp_path: Path) -> None:
     alarm = "the certificate ends in 9 days: /etc/rocinante/tls/node.crt"
     node = {"answered": True, "role": "follower", "leader": 1, "term": 2, "applied": 9, "commit": 9, "rules": 3}
     nodes = [
@@ -278,7 +306,7 @@ def test_the_gate_says_which_node_is_not_well(tmp_path: Path) -> None:
     ]
     (tmp_path / "rocinante").write_text(f"#!/bin/sh\necho '{json.dumps({'nodes': nodes})}'\n")
     (tmp_path / "rocinante").chmod(0o755)
-    done = play(GATE, tmp_path, programs=tmp_path)
-    said = " ".join((done.stdout + done.stderr).split())
-    assert done.returncode != 0
-    assert f"no response from dc1c; alarms: dc1b: {alarm} (site.yml renews certificates)" in said
+    result = run_playbook(GATE_PLAYBOOK, tmp_path, programs=tmp_path)
+    output = " ".join((result.stdout + result.stderr).split())
+    assert result.returncode != 0
+    assert f"no response from dc1c; alarms: dc1b: {alarm} (site.yml renews certificates)" in output

@@ -16,15 +16,15 @@ from typing import Any, Final
 
 import pytest
 
-from rocinante.net.ca import make_authority
-from rocinante.net.tls import Tls, TlsFiles, refusal
+from rocinante.net.ca import create_ca
+from rocinante.net.tls import TlsFiles, TlsManager, handshake_error
 from tests.support.tools import ROOT
 
 GROUP: Final = grp.getgrgid(os.getgid()).gr_name
-NAMES: Final = ("authority.crt", "node.crt", "node.key")
+TLS_FILE_NAMES: Final = ("authority.crt", "node.crt", "node.key")
 
 
-def load(name: str) -> Any:
+def import_role_script(name: str) -> Any:
     """Imports a script of the configure role without writing bytecode into the collection."""
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(ROOT / "ansible" / "roles" / "configure" / "files")
@@ -32,14 +32,18 @@ def load(name: str) -> Any:
         return importlib.import_module(name)
 
 
-tls_plan, node_files, certificates = load("tls_plan"), load("node_files"), load("certificates")
+tls_plan, node_files, certificates = (
+    import_role_script("tls_plan"),
+    import_role_script("node_files"),
+    import_role_script("certificates"),
+)
 
 
-class Refused(Exception):
+class TlsPlanError(Exception):
     """An error reported by the `tls_plan` script."""
 
 
-class Site:
+class TlsSite:
     """A simulated inventory of two single-host datacenters that runs the TLS actions in the same order as the
     playbooks."""
 
@@ -63,7 +67,7 @@ class Site:
         request = {"host": host, "name": host, "address": "127.0.0.1", "directory": str(self.directory)}
         result = tls_plan.run(action, request | self.settings | {"hosts": hosts, "provided": provided})
         if "error" in result:
-            raise Refused(result["error"])
+            raise TlsPlanError(result["error"])
         if result.get("files"):
             node_files.install(self.hosts[host], GROUP, result["files"])
         return result
@@ -75,7 +79,7 @@ class Site:
             self.run("create")
         return {name for host in hosts for name in self.run("configure", host)["files"]}
 
-    def rotation(self, clients_know: bool) -> Iterator[None]:
+    def rotation_steps(self, clients_know: bool) -> Iterator[None]:
         """Runs the steps of rotate_authority.yml, yielding after each change."""
         self.settings["clients_know"] = clients_know
         for host in self.hosts:
@@ -86,32 +90,32 @@ class Site:
             yield
 
     def rotate(self, clients_know: bool) -> None:
-        for _ in self.rotation(clients_know):
+        for _ in self.rotation_steps(clients_know):
             self.assert_connected()
 
     def files(self, host: str = "a") -> TlsFiles:
-        return TlsFiles(*(self.hosts[host] / name for name in NAMES))
+        return TlsFiles(*(self.hosts[host] / name for name in TLS_FILE_NAMES))
 
-    def contents(self) -> dict[Path, bytes]:
+    def read_tls_files(self) -> dict[Path, bytes]:
         return {path: path.read_bytes() for host in self.hosts.values() for path in host.glob("*")}
 
     def assert_connected(self) -> None:
         """Asserts that the hosts complete TLS handshakes with each other, using the node's TLS code."""
-        for server, client in itertools.permutations([Tls(self.files(host)) for host in self.hosts], 2):
-            assert refusal(server.server, client.client, "127.0.0.1") == ""
+        for server, client in itertools.permutations([TlsManager(self.files(host)) for host in self.hosts], 2):
+            assert handshake_error(server.server, client.client, "127.0.0.1") == ""
 
 
-def replace_with_other(directory: Path, *names: str) -> None:
-    other = make_authority(directory.with_name("other"), "other").parent
+def replace_with_foreign_ca(directory: Path, *names: str) -> None:
+    other = create_ca(directory.with_name("other"), "other").parent
     for name in names:
         shutil.copy(other / name, directory / name)
 
 
-DAMAGES: Final[dict[str, Callable[[Path], object]]] = {
+CA_CORRUPTIONS: Final[dict[str, Callable[[Path], object]]] = {
     "no directory": shutil.rmtree,
     "no key": lambda directory: (directory / "authority.key").unlink(),
     "no certificate": lambda directory: (directory / "authority.crt").unlink(),
     "empty certificate": lambda directory: (directory / "authority.crt").write_text(""),
-    "other key": lambda directory: replace_with_other(directory, "authority.key"),
-    "other CA": lambda directory: replace_with_other(directory, "authority.key", "authority.crt"),
+    "other key": lambda directory: replace_with_foreign_ca(directory, "authority.key"),
+    "other CA": lambda directory: replace_with_foreign_ca(directory, "authority.key", "authority.crt"),
 }

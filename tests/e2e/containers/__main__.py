@@ -15,10 +15,10 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tests.e2e.containers.network import make_hub, remove
+from tests.e2e.containers.network import create_hub, delete_namespace
 from tests.e2e.kubernetes import kustomize
 
-TOOLS: Final = ("podman", "runc", "haproxy", "ip", "nsenter", "unshare")
+REQUIRED_TOOLS: Final = ("podman", "runc", "haproxy", "ip", "nsenter", "unshare")
 
 
 def main() -> int:
@@ -26,26 +26,30 @@ def main() -> int:
     parser.add_argument("overlays", nargs="*", default=["base"], help="overlays to test: base (default), secured")
     parser.add_argument("--keep", action="store_true", help="keep the pods' volumes and logs")
     options = parser.parse_args()
-    missing = [f"{name} is not installed" for name in TOOLS if not shutil.which(name)]
-    if why := "running containers requires root" if os.geteuid() else ", ".join(missing) or kustomize.missing():
-        print(why, file=sys.stderr)
+    missing = [f"{name} is not installed" for name in REQUIRED_TOOLS if not shutil.which(name)]
+    if (
+        reason := "running containers requires root"
+        if os.geteuid()
+        else ", ".join(missing) or kustomize.unavailable_reason()
+    ):
+        print(reason, file=sys.stderr)
         return 1
     for overlay in options.overlays:
-        if status := _run(overlay, keep=options.keep):
+        if status := _run_overlay(overlay, keep=options.keep):
             return status
     return 0
 
 
-def _run(overlay: str, *, keep: bool) -> int:
+def _run_overlay(overlay: str, *, keep: bool) -> int:
     directory = Path(tempfile.mkdtemp(prefix="rocinante-containers-"))
-    hub = make_hub()
+    hub = create_hub()
     print(f"{overlay}: logs are in {directory}", flush=True)
     try:
         command = ["unshare", "--mount", "--propagation", "slave", "nsenter", f"--net=/run/netns/{hub}"]
         command += [sys.executable, "-m", "tests.e2e.containers.scenario", hub, str(directory), overlay]
         status = subprocess.run(command, check=False).returncode
     finally:
-        remove(hub)
+        delete_namespace(hub)
     if keep or status:
         print(f"kept volumes and logs in {directory}", flush=True)
     else:

@@ -19,39 +19,39 @@ from typing import Any, Final
 
 import httpx
 
-from rocinante.tools.bench.worker_pool import until
-from tests.e2e.containers.network import Network, run
+from rocinante.tools.bench.worker_pool import wait_until
+from tests.e2e.containers.network import PodNetwork, run_command
 from tests.e2e.kubernetes import kustomize
-from tests.unit.kubernetes.fake_api import Api
+from tests.unit.kubernetes.fake_api import FakeKubernetesApi
 
-READY_S: Final = 240.0
+READY_TIMEOUT_S: Final = 240.0
 IMAGE: Final = "rocinante:latest"
-ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
+SERVICE_ACCOUNT_DIR: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
 PODMAN: Final = ("podman", "--runtime", "runc", "--cgroup-manager", "cgroupfs")
 
 
-def manifests(overlay: str) -> list[dict[str, Any]]:
+def build_manifests(overlay: str) -> list[dict[str, Any]]:
     """Returns the objects that `kubectl apply -k` would send for `overlay`."""
-    return list(kustomize.built(overlay))
+    return list(kustomize.build_overlay(overlay))
 
 
-def find(objects: list[dict[str, Any]], kind: str, name: str) -> dict[str, Any]:
+def find_object(objects: list[dict[str, Any]], kind: str, name: str) -> dict[str, Any]:
     """Returns the object with the given kind and name, ignoring the hash suffix of generated names."""
     return next(
-        each
-        for each in objects
-        if each["kind"] == kind and re.fullmatch(rf"{name}(-[0-9a-z]{{10}})?", each["metadata"]["name"])
+        obj
+        for obj in objects
+        if obj["kind"] == kind and re.fullmatch(rf"{name}(-[0-9a-z]{{10}})?", obj["metadata"]["name"])
     )
 
 
-class Pods:
+class FakeStatefulSet:
     """Runs the pods of the StatefulSet in `objects` with podman."""
 
     def __init__(
         self,
         objects: list[dict[str, Any]],
-        network: Network,
-        api: Api,
+        network: PodNetwork,
+        api: FakeKubernetesApi,
         directory: Path,
         secrets: Mapping[str, dict[str, str]],
     ) -> None:
@@ -68,19 +68,19 @@ class Pods:
     def apply(self, objects: list[dict[str, Any]]) -> None:
         """Replaces the manifests. The change affects only pods that start afterwards."""
         self.objects = objects
-        self._set = find(objects, "StatefulSet", "rocinante")
-        self.name: str = self._set["metadata"]["name"]
-        self.namespace: str = self._set["metadata"]["namespace"]
-        self.spec: dict[str, Any] = self._set["spec"]["template"]["spec"]
+        self._stateful_set = find_object(objects, "StatefulSet", "rocinante")
+        self.name: str = self._stateful_set["metadata"]["name"]
+        self.namespace: str = self._stateful_set["metadata"]["namespace"]
+        self.spec: dict[str, Any] = self._stateful_set["spec"]["template"]["spec"]
 
     def scale(self, replicas: int) -> None:
         """Scales the StatefulSet. Waits for removed pods to exit, but not for new pods to become ready."""
         self._api.replicas = replicas
-        self._at_once(self.end, [each for each in self.running if each >= replicas])
-        self._at_once(self.start, [each for each in range(replicas) if each not in self.running])
+        self._run_concurrently(self.end, [ordinal for ordinal in self.running if ordinal >= replicas])
+        self._run_concurrently(self.start, [ordinal for ordinal in range(replicas) if ordinal not in self.running])
 
     def start(self, ordinal: int) -> None:
-        name = self.pod(ordinal)
+        name = self.pod_name(ordinal)
         container = self.spec["containers"][0]
         security = self.spec["securityContext"]
         command = ["--user", f"{security['runAsUser']}:{security['runAsGroup']}"]
@@ -90,138 +90,148 @@ class Pods:
             command += ["--volume", mount]
         if "command" in container:
             command += ["--entrypoint", json.dumps(container["command"])]
-        self.run(name, self.network.attach(self.host(ordinal)), container, command)
+        self.run_container(name, self.network.attach(self.host_name(ordinal)), container, command)
         self.running.add(ordinal)
 
-    def run(self, name: str, namespace: str, container: dict[str, Any], options: list[str]) -> None:
+    def run_container(self, name: str, namespace: str, container: dict[str, Any], options: list[str]) -> None:
         """Starts a container from the manifests in the network namespace `namespace`."""
-        command = [*PODMAN, "run", "--detach", "--log-driver", "k8s-file", "--name", self.label(name)]
+        command = [*PODMAN, "run", "--detach", "--log-driver", "k8s-file", "--name", self.container_name(name)]
         command += ["--hostname", name, "--network", f"ns:{namespace}", "--no-hosts", "--cap-drop", "ALL"]
         command += ["--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096", "--security-opt=no-new-privileges"]
         command += [f"--env={key}={value}" for key, value in self._environment(name, container).items()]
-        run(*command, *options, IMAGE, *container.get("args", ()))
+        run_command(*command, *options, IMAGE, *container.get("args", ()))
 
     def end(self, ordinal: int) -> None:
         """Stops a pod with SIGTERM, and asserts that it exits before the grace period ends with SIGKILL."""
-        name, grace_s = self.pod(ordinal), self.spec["terminationGracePeriodSeconds"]
-        began_s = time.monotonic()
-        run(*PODMAN, "stop", "--time", str(grace_s), self.label(name))
+        name, grace_s = self.pod_name(ordinal), self.spec["terminationGracePeriodSeconds"]
+        started_s = time.monotonic()
+        run_command(*PODMAN, "stop", "--time", str(grace_s), self.container_name(name))
         if "args" in self.spec["containers"][0]:
-            assert time.monotonic() - began_s < grace_s, f"{name} did not exit within the grace period\n{self.log(ordinal)}"
+            assert time.monotonic() - started_s < grace_s, (
+                f"{name} did not exit within the grace period\n{self.log(ordinal)}"
+            )
         self._remove(ordinal)
 
     def execute(self, ordinal: int, *command: str) -> str:
         """Runs a command in a pod and returns its output, like `kubectl exec`."""
-        return run(*PODMAN, "exec", self.label(self.pod(ordinal)), *command)
+        return run_command(*PODMAN, "exec", self.container_name(self.pod_name(ordinal)), *command)
 
-    def copy(self, file: str, *, to: int, of: int) -> None:
+    def copy(self, file: str, *, target: int, source: int) -> None:
         """Copies a file from one pod's volume to another's, like `kubectl cp`."""
-        if to != of:
-            copied = shutil.copy(self._claim(of) / file, self._claim(to) / file)
+        if target != source:
+            copied = shutil.copy(self._claim_dir(source) / file, self._claim_dir(target) / file)
             os.chown(copied, self.spec["securityContext"]["runAsUser"], self.spec["securityContext"]["fsGroup"])
 
     def is_ready(self, ordinal: int) -> bool:
         """Returns whether a pod passes the readiness probe from the manifests."""
         probe = self.spec["containers"][0]["readinessProbe"]["httpGet"]
-        place = f"{self.network.addresses[self.host(ordinal)]}:8001{probe['path']}"
+        address = f"{self.network.addresses[self.host_name(ordinal)]}:8001{probe['path']}"
         try:  # The kubelet does not verify the certificate either.
-            url = f"{probe.get('scheme', 'HTTP').lower()}://{place}"
+            url = f"{probe.get('scheme', 'HTTP').lower()}://{address}"
             return httpx.get(url, verify=False, timeout=5, trust_env=False).is_success
         except httpx.HTTPError:
             return False
 
     # --- Queries for tests
 
-    def pod(self, ordinal: int) -> str:
+    def pod_name(self, ordinal: int) -> str:
         return f"{self.name}-{ordinal}"
 
-    def host(self, ordinal: int) -> str:
-        return f"{self.pod(ordinal)}.{self._set['spec']['serviceName']}.{self.namespace}.svc"
+    def host_name(self, ordinal: int) -> str:
+        return f"{self.pod_name(ordinal)}.{self._stateful_set['spec']['serviceName']}.{self.namespace}.svc"
 
     def log(self, ordinal: int) -> str:
-        return run(*PODMAN, "logs", "--tail", "60", self.label(self.pod(ordinal)))
+        return run_command(*PODMAN, "logs", "--tail", "60", self.container_name(self.pod_name(ordinal)))
 
     def wait_ready(self) -> None:
         self.wait(lambda: all(map(self.is_ready, self.running)), "every pod is ready")
 
-    def wait(self, reached: Callable[[], bool], what: str) -> None:
-        def logs() -> str:
-            return "\n".join([what, *(f"--- {self.pod(each)}\n{self.log(each)}" for each in sorted(self.running))])
+    def wait(self, predicate: Callable[[], bool], description: str) -> None:
+        def format_logs() -> str:
+            return "\n".join(
+                [
+                    description,
+                    *(f"--- {self.pod_name(ordinal)}\n{self.log(ordinal)}" for ordinal in sorted(self.running)),
+                ]
+            )
 
-        until(reached, logs, timeout_s=READY_S)
+        wait_until(predicate, format_logs, timeout_s=READY_TIMEOUT_S)
 
     def close(self) -> None:
         for ordinal in list(self.running):
-            subprocess.run([*PODMAN, "kill", self.label(self.pod(ordinal))], capture_output=True, check=False)
+            subprocess.run(
+                [*PODMAN, "kill", self.container_name(self.pod_name(ordinal))], capture_output=True, check=False
+            )
             self._remove(ordinal)
 
     # --- Pod internals
 
-    def _at_once(self, act: Callable[[int], None], ordinals: list[int]) -> None:
+    def _run_concurrently(self, action: Callable[[int], None], ordinals: list[int]) -> None:
         if ordinals:
             with ThreadPoolExecutor(len(ordinals)) as pool:
-                list(pool.map(act, ordinals))
+                list(pool.map(action, ordinals))
 
-    def label(self, name: str) -> str:
+    def container_name(self, name: str) -> str:
         return f"{name}-{os.getpid()}"
 
     def _remove(self, ordinal: int) -> None:
-        text = subprocess.run(
-            [*PODMAN, "logs", self.label(self.pod(ordinal))], capture_output=True, text=True, check=False
+        logs = subprocess.run(
+            [*PODMAN, "logs", self.container_name(self.pod_name(ordinal))], capture_output=True, text=True, check=False
         )
-        with (self.directory / f"{self.pod(ordinal)}.log").open("a") as file:
-            file.write(text.stdout + text.stderr)
-        run(*PODMAN, "rm", "--force", "--volumes", self.label(self.pod(ordinal)))
-        self.network.detach(self.host(ordinal))
+        with (self.directory / f"{self.pod_name(ordinal)}.log").open("a") as file:
+            file.write(logs.stdout + logs.stderr)
+        run_command(*PODMAN, "rm", "--force", "--volumes", self.container_name(self.pod_name(ordinal)))
+        self.network.detach(self.host_name(ordinal))
         self.running.discard(ordinal)
 
     def _environment(self, name: str, container: dict[str, Any]) -> dict[str, str]:
         """Returns the environment variables of `container` in the pod `name`."""
         fields = {"metadata.name": name, "metadata.namespace": self.namespace}
-        found = dict(self._api.environment)
-        for each in container["env"]:
-            value = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-            found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda match: found[match[1]], value)
-        return found
+        variables = dict(self._api.environment)
+        for variable in container["env"]:
+            value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+            variables[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], value)
+        return variables
 
-    def _claim(self, ordinal: int) -> Path:
+    def _claim_dir(self, ordinal: int) -> Path:
         return (
-            self.directory / f"{self._set['spec']['volumeClaimTemplates'][0]['metadata']['name']}-{self.pod(ordinal)}"
+            self.directory
+            / f"{self._stateful_set['spec']['volumeClaimTemplates'][0]['metadata']['name']}-{self.pod_name(ordinal)}"
         )
 
     def _mounts(self, ordinal: int, container: dict[str, Any]) -> list[str]:
         """Returns SOURCE:TARGET[:ro] for each volume mount and for the files that Kubernetes adds to every pod."""
-        claim = self._claim(ordinal)
+        claim = self._claim_dir(ordinal)
         if not claim.exists():
             claim.mkdir()
             os.chown(claim, 0, self.spec["securityContext"]["fsGroup"])
             claim.chmod(0o2775)
-        sources = {each["name"]: self._source(ordinal, each) for each in self.spec["volumes"]}
-        sources[self._set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"]] = claim
-        found = [
-            f"{sources[each['name']]}:{each['mountPath']}{':ro' if each.get('readOnly') else ''}"
-            for each in container["volumeMounts"]
+        sources = {item["name"]: self._volume_source(ordinal, item) for item in self.spec["volumes"]}
+        sources[self._stateful_set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"]] = claim
+        mounts = [
+            f"{sources[item['name']]}:{item['mountPath']}{':ro' if item.get('readOnly') else ''}"
+            for item in container["volumeMounts"]
         ]
-        return [*found, f"{self.network.hosts}:/etc/hosts:ro", f"{self._api.account}:{ACCOUNT}:ro"]
+        return [*mounts, f"{self.network.hosts}:/etc/hosts:ro", f"{self._api.account_dir}:{SERVICE_ACCOUNT_DIR}:ro"]
 
-    def _source(self, ordinal: int, volume: dict[str, Any]) -> Path:
+    def _volume_source(self, ordinal: int, volume: dict[str, Any]) -> Path:
         if "projected" in volume:
-            return self.projected(volume["name"], volume["projected"])
+            return self.write_projected_volume(volume["name"], volume["projected"])
         assert "emptyDir" in volume, volume
-        empty = self.directory / f"{volume['name']}-{self.pod(ordinal)}"
+        empty = self.directory / f"{volume['name']}-{self.pod_name(ordinal)}"
         shutil.rmtree(empty, ignore_errors=True)
         empty.mkdir()
         empty.chmod(0o777)
         return empty
 
-    def projected(self, name: str, volume: dict[str, Any]) -> Path:
+    def write_projected_volume(self, name: str, volume: dict[str, Any]) -> Path:
         """Creates the directory `name` with the files of a projected volume, readable only by the pod's group."""
         directory = self.directory / name
         directory.mkdir(exist_ok=True)
         group = self.spec["securityContext"]["fsGroup"]
         for source in volume["sources"]:
             if "configMap" in source:
-                files = find(self.objects, "ConfigMap", source["configMap"]["name"])["data"]
+                files = find_object(self.objects, "ConfigMap", source["configMap"]["name"])["data"]
             elif (secret := source["secret"])["name"] in self._secrets:
                 files = {item["path"]: self._secrets[secret["name"]][item["key"]] for item in secret["items"]}
             else:

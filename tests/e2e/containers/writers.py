@@ -10,36 +10,36 @@ from typing import Final
 from rocinante.client import Client
 from rocinante.errors import RocinanteError
 
-PREFIX: Final = "written/"
+KEY_PREFIX: Final = "written/"
 
 
-class Writers:
+class BackgroundWriters:
     """Writer threads with one client each. After `stop`, `missing_keys` returns the acknowledged writes that were
     lost."""
 
-    def __init__(self, connect: Callable[[], Client], number: int = 2) -> None:
+    def __init__(self, connect: Callable[[], Client], thread_count: int = 2) -> None:
         self._connect = connect
-        self._ended = threading.Event()
-        self.acknowledged: list[set[str]] = [set() for _ in range(number)]
+        self._stopped = threading.Event()
+        self.acknowledged: list[set[str]] = [set() for _ in range(thread_count)]
         self.failed = 0
-        self.longest_s = 0.0
+        self.max_latency_s = 0.0
         """Maximum latency of one write, including its retries."""
-        self._threads = [threading.Thread(target=self._write, args=(each,)) for each in range(number)]
+        self._threads = [threading.Thread(target=self._write_loop, args=(index,)) for index in range(thread_count)]
         for thread in self._threads:
             thread.start()
 
-    def _write(self, writer: int) -> None:
+    def _write_loop(self, writer: int) -> None:
         number = 0
         with self._connect() as client:
-            while not self._ended.is_set():
+            while not self._stopped.is_set():
                 number += 1
-                key, began_s = f"{PREFIX}{writer}/{number:07}", time.monotonic()
+                key, started_s = f"{KEY_PREFIX}{writer}/{number:07}", time.monotonic()
                 try:
                     client.kv.put(key, str(number))
                     self.acknowledged[writer].add(key)
                 except RocinanteError:
                     self.failed += 1
-                self.longest_s = max(self.longest_s, time.monotonic() - began_s)
+                self.max_latency_s = max(self.max_latency_s, time.monotonic() - started_s)
                 time.sleep(0.02)
 
     @property
@@ -47,24 +47,24 @@ class Writers:
         return sum(map(len, self.acknowledged))
 
     def stop(self) -> None:
-        self._ended.set()
+        self._stopped.set()
         for thread in self._threads:
             thread.join()
 
-    def missing(self) -> set[str]:
+    def missing_keys(self) -> set[str]:
         with self._connect() as client:
-            there = {item.key.decode() for item in client.kv.prefix(PREFIX, keys_only=True)}
-        return set().union(*self.acknowledged) - there
+            stored = {item.key.decode() for item in client.kv.prefix(KEY_PREFIX, keys_only=True)}
+        return set().union(*self.acknowledged) - stored
 
 
-def judge(writers: Writers, when: str) -> None:
-    missing = writers.missing()
-    print(f"{when}: {writers.count} writes acknowledged, {len(missing)} of them missing;", end=" ")
-    print(f"{writers.failed} timed out after 30 s; max latency {writers.longest_s:.1f} s", flush=True)
+def assert_no_lost_writes(writers: BackgroundWriters, phase: str) -> None:
+    missing = writers.missing_keys()
+    print(f"{phase}: {writers.count} writes acknowledged, {len(missing)} of them missing;", end=" ")
+    print(f"{writers.failed} timed out after 30 s; max latency {writers.max_latency_s:.1f} s", flush=True)
     assert not missing, sorted(missing)[:10]
 
 
-def voters(connect: Callable[[], Client]) -> int:
+def count_voters(connect: Callable[[], Client]) -> int:
     """Returns the number of voters, or 0 if the cluster has no leader."""
     try:
         with connect() as client:

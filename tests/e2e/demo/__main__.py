@@ -10,105 +10,118 @@ import sys
 import tempfile
 from pathlib import Path
 
-from rocinante.tools.netns.network import DemoError
+from rocinante.tools.netns.network import NetnsError
 from tests.e2e.demo import balancers
-from tests.e2e.demo.scenes import Act, Stage, Transfer
-from tests.e2e.demo.screen import Screen
+from tests.e2e.demo.scenes import DemoLab, FailoverResult, Transfer
+from tests.e2e.demo.screen import DemoScreen
 
 _INTRODUCTION = """\
-A user receives from a server, in four ways. Between them are Linux gateways that translate addresses, and keepalived, \
-which moves the users' gateway address to the next one when one dies. Each place below is a tenth of a second: in █ \
-something came, in · nothing.
+A client runs four downloads from a server through Linux NAT gateways. When a gateway fails, keepalived moves the \
+virtual address to the next one. Each character below is a tenth of a second: \
+█ means that data arrived, and · that none did.
 """
-_PLAYED_MB = 1.7
+_DOWNLOAD_MB = 1.7
 """Size of each download, which takes about five seconds."""
 
 
 def main() -> int:
     """Runs the demo and returns the exit status."""
-    for ends in (signal.SIGTERM, signal.SIGHUP):  # Handle them like Ctrl-C, so that the namespaces are removed.
-        signal.signal(ends, signal.default_int_handler)
-    screen = Screen()
+    # Handle them like Ctrl-C, so that the namespaces are removed.
+    for signal_number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signal_number, signal.default_int_handler)
+    screen = DemoScreen()
     directory = Path(tempfile.mkdtemp(prefix="rocinante-demo-"))
     try:
         (directory / "balancers").mkdir()
-        good = balancers.play(directory / "balancers", screen)
-        screen.say("How to write such a balancer: docs/balancer.md.\n")
+        succeeded = balancers.run_balancer_scenarios(directory / "balancers", screen)
+        screen.print_line("How to write such a balancer: docs/balancer.md.\n")
         if os.geteuid() == 0:
-            good = gateways(directory, screen) and good
+            succeeded = run_gateway_scenarios(directory, screen) and succeeded
         else:
-            screen.say("`sudo make demo` continues with gateways, whose forwarded connections survive.")
-    except DemoError as error:
+            screen.print_line("`sudo make demo` continues with gateways, whose forwarded connections survive.")
+    except NetnsError as error:
         screen.close()
         print(f"demo: {error}; logs are in {directory}", file=sys.stderr)
         return error.status
     except KeyboardInterrupt:
         screen.close()
-        good = True
-    if good:
+        succeeded = True
+    if succeeded:
         shutil.rmtree(directory)
     else:
         print(f"demo: a scenario did not end as expected; logs are in {directory}", file=sys.stderr)
-    return 0 if good else 1
+    return 0 if succeeded else 1
 
 
-def gateways(directory: Path, screen: Screen) -> bool:
+def run_gateway_scenarios(directory: Path, screen: DemoScreen) -> bool:
     """Runs the gateway scenarios, which require root. Returns whether all ended as expected."""
-    screen.say(_INTRODUCTION)
-    with Stage(directory) as stage:
-        good = all([without(stage, screen), with_agents(stage, screen), datacenter(stage, screen)])
-    screen.say("How to set this up: docs/conntrack.md. The demo's namespaces and processes have been removed.")
-    return good
+    screen.print_line(_INTRODUCTION)
+    with DemoLab(directory) as lab:
+        succeeded = all(
+            [run_without_agents(lab, screen), run_with_agents(lab, screen), run_datacenter_failure(lab, screen)]
+        )
+    screen.print_line("How to set this up: docs/conntrack.md. The demo's namespaces and processes have been removed.")
+    return succeeded
 
 
-def without(stage: Stage, screen: Screen) -> bool:
+def run_without_agents(lab: DemoLab, screen: DemoScreen) -> bool:
     """Kills a gateway that runs no agent. Returns whether all connections broke, as expected."""
-    screen.begin("3  Without Rocinante, a gateway is killed")
-    first, _ = stage.add_gateways("", "", agents=False)
-    act = stage.play(first.die, megabytes=_PLAYED_MB, patience_s=3.0, show=screen.show)
-    broken = [each for each in act.transfers if not each.whole]
-    text = (
-        f"gateway2 took over after {_taken_s(act):.1f} s without their state: {_count(broken, act)} connections broke."
+    screen.start_scenario("3  Without Rocinante, a gateway is killed")
+    first, _ = lab.add_gateways("", "", agents=False)
+    result = lab.run_failover(
+        first.power_off, megabytes=_DOWNLOAD_MB, idle_timeout_s=3.0, on_progress=screen.print_progress
     )
-    screen.end(act, text, good=False)
-    stage.remove_gateways()
-    return len(broken) == len(act.transfers)
+    broken = [transfer for transfer in result.transfers if not transfer.is_complete]
+    text = (
+        f"gateway2 took over after {_takeover_s(result):.1f} s without their state: "
+        f"{_format_count(broken, result)} connections broke."
+    )
+    screen.end(result, text, is_success=False)
+    lab.remove_gateways()
+    return len(broken) == len(result.transfers)
 
 
-def with_agents(stage: Stage, screen: Screen) -> bool:
-    screen.begin("4  With Rocinante's agent, a gateway is killed")
-    stage.add_datacenters("dc1", "dc2")
-    first, *_ = stage.add_gateways("dc1", "dc1", "dc2")
-    act = stage.play(first.die, megabytes=_PLAYED_MB, show=screen.show)
-    return _lived(act, screen, "gateway2")
+def run_with_agents(lab: DemoLab, screen: DemoScreen) -> bool:
+    screen.start_scenario("4  With Rocinante's agent, a gateway is killed")
+    lab.add_datacenters("dc1", "dc2")
+    first, *_ = lab.add_gateways("dc1", "dc1", "dc2")
+    result = lab.run_failover(first.power_off, megabytes=_DOWNLOAD_MB, on_progress=screen.print_progress)
+    return _report_survival(result, screen, "gateway2")
 
 
-def datacenter(stage: Stage, screen: Screen) -> bool:
-    screen.begin("5  A datacenter is killed: gateway2 and the Rocinante cluster in dc1")
+def run_datacenter_failure(lab: DemoLab, screen: DemoScreen) -> bool:
+    screen.start_scenario("5  A datacenter is killed: gateway2 and the Rocinante cluster in dc1")
 
-    def death() -> None:
-        stage.gateways[1].die()
-        stage.kill_datacenter("dc1")
+    def kill_dc1() -> None:
+        lab.gateways[1].power_off()
+        lab.kill_datacenter("dc1")
 
-    act = stage.play(death, megabytes=_PLAYED_MB, show=screen.show)
-    return _lived(act, screen, "gateway3 in dc2")
-
-
-def _lived(act: Act, screen: Screen, gateway: str) -> bool:
-    whole = [each for each in act.transfers if each.whole]
-    good = len(whole) == len(act.transfers)
-    text = f"{_count(whole, act).capitalize()} connections survived on {gateway} after a pause of {act.gap_s:.2f} s."
-    screen.end(act, text, good=good)
-    return good
+    result = lab.run_failover(kill_dc1, megabytes=_DOWNLOAD_MB, on_progress=screen.print_progress)
+    return _report_survival(result, screen, "gateway3 in dc2")
 
 
-def _count(some: list[Transfer], act: Act) -> str:
-    return f"all {len(some)}" if len(some) == len(act.transfers) else f"{len(some)} of {len(act.transfers)}"
+def _report_survival(result: FailoverResult, screen: DemoScreen, gateway: str) -> bool:
+    survivors = [transfer for transfer in result.transfers if transfer.is_complete]
+    succeeded = len(survivors) == len(result.transfers)
+    text = (
+        f"{_format_count(survivors, result).capitalize()} connections survived on {gateway} after a pause of "
+        f"{result.gap_s:.2f} s."
+    )
+    screen.end(result, text, is_success=succeeded)
+    return succeeded
 
 
-def _taken_s(act: Act) -> float:
+def _format_count(transfers: list[Transfer], result: FailoverResult) -> str:
+    return (
+        f"all {len(transfers)}"
+        if len(transfers) == len(result.transfers)
+        else f"{len(transfers)} of {len(result.transfers)}"
+    )
+
+
+def _takeover_s(result: FailoverResult) -> float:
     """Returns the seconds from the gateway failure until the next gateway held the virtual address."""
-    return next((since_s - act.died_s for since_s, name in act.held[1:] if name), 0.0)
+    return next((since_s - result.failed_at_s for since_s, name in result.address_owners[1:] if name), 0.0)
 
 
 if __name__ == "__main__":

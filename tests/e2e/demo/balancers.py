@@ -14,7 +14,7 @@ from rich.rule import Rule
 from rich.text import Text
 
 from tests.e2e.demo.loopback import BalancerProcess, Datacenter, EchoBackend, EchoClient, start_datacenters, wait_until
-from tests.e2e.demo.screen import Screen
+from tests.e2e.demo.screen import DemoScreen
 from tests.support.ports import HOST, free_port
 
 CLIENTS: Final = 36
@@ -30,9 +30,9 @@ A capital letter is a wrong backend; · is an idle client.
 Assignments = Mapping[EchoClient, str]
 
 
-def play(directory: Path, screen: Screen) -> bool:
+def run_balancer_scenarios(directory: Path, screen: DemoScreen) -> bool:
     """Runs the scenario twice. Returns whether clients lost their backend without Rocinante and none did with it."""
-    screen.say(_INTRODUCTION)
+    screen.print_line(_INTRODUCTION)
     with ExitStack() as stack:
         datacenters = start_datacenters(stack, directory)
         backends = [stack.enter_context(closing(EchoBackend(name))).endpoint for name in "abc"]
@@ -41,14 +41,18 @@ def play(directory: Path, screen: Screen) -> bool:
             for number in range(CLIENTS)
         ]
         screen.console.print(Rule(Text("1  Without Rocinante: each balancer has its own table", "bold"), align="left"))
-        moved_without = _run(directory, screen, backends, clients, ())
+        moved_without = _run_scenario(directory, screen, backends, clients, ())
         screen.console.print(Rule(Text("2  With Rocinante: three nodes in each datacenter", "bold"), align="left"))
-        moved_with = _run(directory, screen, backends, clients, datacenters)
+        moved_with = _run_scenario(directory, screen, backends, clients, datacenters)
     return moved_without > 0 and moved_with == 0
 
 
-def _run(
-    directory: Path, screen: Screen, backends: list[str], clients: list[EchoClient], datacenters: Sequence[Datacenter]
+def _run_scenario(
+    directory: Path,
+    screen: DemoScreen,
+    backends: list[str],
+    clients: list[EchoClient],
+    datacenters: Sequence[Datacenter],
 ) -> int:
     """Runs the scenario once and returns the number of clients that reached a different backend.
 
@@ -58,15 +62,17 @@ def _run(
         datacenter.wait_linked()
     clusters = [datacenter.endpoints for datacenter in datacenters] or [f"{HOST}:{free_port()}"] * 2
     with ExitStack() as stack:
-        lb1, lb2 = (BalancerProcess(stack, directory, each, *backends, "--service", _SERVICE) for each in clusters)
+        lb1, lb2 = (
+            BalancerProcess(stack, directory, cluster, *backends, "--service", _SERVICE) for cluster in clusters
+        )
         lb1.wait_ready()
         lb2.wait_ready()
-        first = {client: client.request(lb1.port) for client in clients}
+        initial = {client: client.request(lb1.port) for client in clients}
         assigned_at = time.monotonic()
         if datacenters:
             wait_until("dc2 has all flows", lambda: datacenters[1].client.flows.count().flows >= len(clients))
-        copied_ms = 1000 * (time.monotonic() - assigned_at)
-        _show(screen, "all connect to lb1", first, first)
+        replication_ms = 1000 * (time.monotonic() - assigned_at)
+        _print_assignments(screen, "all connect to lb1", initial, initial)
         connection = stack.enter_context(clients[0].connect(lb1.port))
         connection.recv(2, socket.MSG_WAITALL)
 
@@ -74,33 +80,38 @@ def _run(
         # their backends from its own traffic.
         returning = random.Random(1).sample(clients, len(clients))
         lb1.child.kill()
-        half = {client: client.request(lb2.port) for client in returning[: len(clients) // 2]}
-        _show(screen, "lb1 killed, half use lb2", first, half)
+        after_lb1_kill = {client: client.request(lb2.port) for client in returning[: len(clients) // 2]}
+        _print_assignments(screen, "lb1 killed, half use lb2", initial, after_lb1_kill)
         if datacenters:
             datacenters[0].kill()
-        last = {client: client.request(lb2.port) for client in returning}
-        _show(screen, "dc1 killed, all use lb2", first, last)
+        after_dc1_kill = {client: client.request(lb2.port) for client in returning}
+        _print_assignments(screen, "dc1 killed, all use lb2", initial, after_dc1_kill)
         is_closed = connection.recv(1) == b""
 
-    moved = sum(last[client] != name or half.get(client, name) != name or not name for client, name in first.items())
+    moved = sum(
+        after_dc1_kill[client] != name or after_lb1_kill.get(client, name) != name or not name
+        for client, name in initial.items()
+    )
     if moved:
-        screen.say(f"{moved} of {len(clients)} clients lost their backend.\n", "bold red")
+        screen.print_line(f"{moved} of {len(clients)} clients lost their backend.\n", "bold red")
     else:
-        screen.say(f"All {len(clients)} clients kept their backend.", "bold green")
-        screen.say(f"Before the kills, dc2 had all flows within {copied_ms:.0f} ms of the last claim.")
-        screen.say(f"A TCP connection that was open through lb1 {'died with it' if is_closed else 'stayed open'}.\n")
+        screen.print_line(f"All {len(clients)} clients kept their backend.", "bold green")
+        screen.print_line(f"Before the kills, dc2 had all flows within {replication_ms:.0f} ms of the last claim.")
+        screen.print_line(
+            f"A TCP connection that was open through lb1 {'died with it' if is_closed else 'stayed open'}.\n"
+        )
     return moved
 
 
-def _show(screen: Screen, label: str, first: Assignments, now: Assignments) -> None:
+def _print_assignments(screen: DemoScreen, label: str, initial: Assignments, current: Assignments) -> None:
     line = Text(f" {label:<{_LABEL_WIDTH}}")
-    for client, name in first.items():
-        if client not in now:
+    for client, name in initial.items():
+        if client not in current:
             line.append("·", "dim")
-        elif now[client] == name:
+        elif current[client] == name:
             line.append(name or "✗", "green")
         else:
-            line.append(now[client].upper() or "✗", "bold red")
-    if now is not first:
-        line.append(f"  {sum(first[client] == name for client, name in now.items()):>2} of {len(now)} kept")
+            line.append(current[client].upper() or "✗", "bold red")
+    if current is not initial:
+        line.append(f"  {sum(initial[client] == name for client, name in current.items()):>2} of {len(current)} kept")
     screen.console.print(line)

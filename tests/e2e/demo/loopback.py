@@ -14,9 +14,9 @@ from typing import Final
 
 from rocinante.client import Client
 from rocinante.errors import RocinanteError
-from rocinante.tools.dev.layout import NodePlace, write_config
-from rocinante.tools.dev.process import Child
-from rocinante.tools.netns.network import DemoError
+from rocinante.tools.dev.layout import NodeLayout, write_config
+from rocinante.tools.dev.process import ChildProcess
+from rocinante.tools.netns.network import NetnsError
 from tests.support.ports import HOST, free_port
 
 ROOT: Final = Path(__file__).resolve().parents[3]
@@ -25,7 +25,7 @@ TIMEOUT_S: Final = 60.0
 _RETRY_S: Final = 0.5
 
 
-def wait_until(what: str, condition: Callable[[], object]) -> None:
+def wait_until(description: str, condition: Callable[[], object]) -> None:
     """Polls `condition`, ignoring cluster errors. Raises `NetnsError` after `TIMEOUT_S`."""
     deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
@@ -33,7 +33,7 @@ def wait_until(what: str, condition: Callable[[], object]) -> None:
             if condition():
                 return
         time.sleep(0.02)
-    raise DemoError(f"timed out waiting until {what}")
+    raise NetnsError(f"timed out waiting until {description}")
 
 
 class _TcpServer(socketserver.ThreadingTCPServer):
@@ -50,18 +50,18 @@ class EchoBackend:
         prefix, port = f"{name}:".encode(), free_port()
         self.name, self.endpoint = name, f"{HOST}:{port}"
 
-        class Tcp(socketserver.StreamRequestHandler):
+        class TcpHandler(socketserver.StreamRequestHandler):
             def handle(self) -> None:
                 with suppress(OSError):
                     self.wfile.write(prefix)
                     self.wfile.write(self.rfile.read())
 
-        class Udp(socketserver.BaseRequestHandler):
+        class UdpHandler(socketserver.BaseRequestHandler):
             def handle(self) -> None:
                 data, listener = self.request
                 listener.sendto(prefix + data, self.client_address)
 
-        self._servers = [_TcpServer((HOST, port), Tcp), socketserver.UDPServer((HOST, port), Udp)]
+        self._servers = [_TcpServer((HOST, port), TcpHandler), socketserver.UDPServer((HOST, port), UdpHandler)]
         for server in self._servers:
             threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
 
@@ -80,7 +80,7 @@ class EchoClient:
         self._udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._udp.bind((self.address, 0))
         self._udp.settimeout(_RETRY_S)
-        self._requests = 0
+        self._request_count = 0
 
     def connect(self, port: int, host: str = HOST) -> socket.socket:
         return socket.create_connection((host, port), TIMEOUT_S, source_address=(self.address, 0))
@@ -88,8 +88,8 @@ class EchoClient:
     def request(self, port: int, host: str = HOST) -> str:
         """Sends a request through the balancer on `port`. Returns the backend's name, or "" if the connection was
         closed."""
-        self._requests += 1
-        payload = str(self._requests).encode()
+        self._request_count += 1
+        payload = str(self._request_count).encode()
         if self.protocol == "tcp":
             with self.connect(port, host) as connection, connection.makefile("rb") as response:
                 connection.sendall(payload)
@@ -103,9 +103,9 @@ class EchoClient:
                     name, _, echo = self._udp.recv(65536).partition(b":")
                     if echo == payload:
                         return name.decode()
-        raise DemoError(f"no UDP response from port {port}")
+        raise NetnsError(f"no UDP response from port {port}")
 
-    def race(self, ports: Sequence[int]) -> list[str]:
+    def request_concurrently(self, ports: Sequence[int]) -> list[str]:
         """Sends a datagram to all balancers on `ports` concurrently. Returns the names of the backends that
         responded."""
         self._udp.settimeout(TIMEOUT_S)
@@ -120,7 +120,7 @@ class EchoClient:
 
 
 @contextmanager
-def running(child: Child) -> Iterator[Child]:
+def running_process(child: ChildProcess) -> Iterator[ChildProcess]:
     child.start()
     try:
         yield child
@@ -139,22 +139,24 @@ class BalancerProcess:
         environment = [f"ROCINANTE_CLUSTER={cluster}", f"PYTHONPATH={ROOT}"]
         command = [*environment, sys.executable, str(BALANCER), listen.format(self.port), *arguments]
         log = directory / f"balancer-{self.port}.log"
-        self.child = stack.enter_context(running(Child("balancer", command, log, program="/usr/bin/env")))
+        self.child = stack.enter_context(
+            running_process(ChildProcess("balancer", command, log, program="/usr/bin/env"))
+        )
 
     def wait_ready(self) -> None:
         wait_until("the balancer listens", lambda: self.child.poll() or "listening" in self.child.log.read_text())
         if not self.child.alive:
-            raise DemoError(f"the balancer did not start: {self.child.last_line()}")
+            raise NetnsError(f"the balancer did not start: {self.child.last_log_line()}")
 
 
 class Datacenter:
     """The node processes of one cluster, and a client connected to it."""
 
-    def __init__(self, stack: ExitStack, places: Sequence[NodePlace]) -> None:
-        self.places = places
-        self.endpoints = ",".join(place.endpoint for place in places)
-        self._nodes = [stack.enter_context(running(place.child())) for place in places]
-        self.client = stack.enter_context(closing(Client([place.endpoint for place in places])))
+    def __init__(self, stack: ExitStack, layouts: Sequence[NodeLayout]) -> None:
+        self.layouts = layouts
+        self.endpoints = ",".join(layout.endpoint for layout in layouts)
+        self._nodes = [stack.enter_context(running_process(layout.create_process())) for layout in layouts]
+        self.client = stack.enter_context(closing(Client([layout.endpoint for layout in layouts])))
 
     def wait_linked(self) -> None:
         wait_until("the link is live", lambda: [link.state for link in self.client.links()] == ["live"])
@@ -166,13 +168,14 @@ class Datacenter:
 
 def start_datacenters(stack: ExitStack, directory: Path, nodes: int = 3) -> tuple[Datacenter, Datacenter]:
     """Starts two linked clusters, dc1 and dc2, without waiting for them to become ready."""
-    places = {
+    layouts = {
         name: [
-            NodePlace(first + at, free_port(), free_port(), directory / name, datacenter=name) for at in range(nodes)
+            NodeLayout(first + index, free_port(), free_port(), directory / name, datacenter=name)
+            for index in range(nodes)
         ]
         for name, first in (("dc1", 1), ("dc2", 1 + nodes))
     }
-    for name, own in places.items():
-        others = {other: [place.port for place in places[other]] for other in places if other != name}
-        write_config(directory / name, own, others=others)
-    return Datacenter(stack, places["dc1"]), Datacenter(stack, places["dc2"])
+    for name, own_layouts in layouts.items():
+        remote_ports = {other: [layout.port for layout in layouts[other]] for other in layouts if other != name}
+        write_config(directory / name, own_layouts, others=remote_ports)
+    return Datacenter(stack, layouts["dc1"]), Datacenter(stack, layouts["dc2"])

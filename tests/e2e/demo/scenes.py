@@ -13,17 +13,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
 
-from rocinante.tools.netns.gateway import FORWARDED_PORT, SERVER, SERVER_V6, VIRTUAL, Gateway
-from rocinante.tools.netns.network import Host
+from rocinante.tools.netns.gateway import FORWARDED_PORT, SERVER, SERVER_V6, VIRTUAL_ADDRESSES, LabGateway
+from rocinante.tools.netns.network import NamespaceHost
 from rocinante.tools.netns.topology import POLL_S
-from rocinante.tools.netns.topology import Stage as Gateways
+from rocinante.tools.netns.topology import GatewayLab as Gateways
 from tests.e2e.demo import transfer
 
 _SCRIPT: Final = transfer.__file__
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class TransferSpec:
     """The destination and protocol of a transfer. A `u` prefix on `port` selects UDP."""
 
     title: str
@@ -31,11 +31,11 @@ class Way:
     port: str
 
 
-WAYS: Final = (
-    Way("TCP", SERVER, "80"),
-    Way("TCP, IPv6", SERVER_V6, "80"),
-    Way("TCP, forwarded port", VIRTUAL[0], str(FORWARDED_PORT)),
-    Way("UDP", SERVER, "u53"),
+TRANSFER_SPECS: Final = (
+    TransferSpec("TCP", SERVER, "80"),
+    TransferSpec("TCP, IPv6", SERVER_V6, "80"),
+    TransferSpec("TCP, forwarded port", VIRTUAL_ADDRESSES[0], str(FORWARDED_PORT)),
+    TransferSpec("UDP", SERVER, "u53"),
 )
 """The transfers of a scenario. All use source NAT, and the third also uses destination NAT."""
 
@@ -43,14 +43,16 @@ WAYS: Final = (
 class Transfer:
     """A download that runs as a process on the client host."""
 
-    def __init__(self, host: Host, way: Way, megabytes: float, patience_s: float, log: Path) -> None:
-        self.way = way
-        wanted = int(megabytes * 1e6 * (0.25 if way.port.startswith("u") else 1))
-        command = ["-I", "-S", _SCRIPT, "load", way.address, way.port, str(wanted), str(patience_s)]
-        self._process = host.python(*command, log=log, pipe=True)
+    def __init__(
+        self, host: NamespaceHost, spec: TransferSpec, megabytes: float, idle_timeout_s: float, log: Path
+    ) -> None:
+        self.spec = spec
+        size_bytes = int(megabytes * 1e6 * (0.25 if spec.port.startswith("u") else 1))
+        command = ["-I", "-S", _SCRIPT, "load", spec.address, spec.port, str(size_bytes), str(idle_timeout_s)]
+        self._process = host.start_python(*command, log=log, pipe=True)
         assert self._process.stdout is not None
         os.set_blocking(self._process.stdout.fileno(), False)
-        self._text = b""
+        self._buffer = b""
         self.bytes: list[int] = []
         """Total bytes received at each tick."""
         self.end: dict[str, Any] | None = None
@@ -58,15 +60,15 @@ class Transfer:
         data."""
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         return self.end is not None and not self.end["why"]
 
     def poll_output(self) -> bool:
         """Reads new output from the download process. Returns whether the transfer is still running."""
         assert self._process.stdout is not None
-        while part := self._process.stdout.read():
-            self._text += part
-        *lines, self._text = self._text.split(b"\n")
+        while chunk := self._process.stdout.read():
+            self._buffer += chunk
+        *lines, self._buffer = self._buffer.split(b"\n")
         for line in lines:
             if line.startswith(b"{"):
                 self.end = json.loads(line)
@@ -78,77 +80,82 @@ class Transfer:
 
 
 @dataclass(slots=True)
-class Act:
+class FailoverResult:
     """The timeline of a failover scenario. Times are in seconds since the transfers started."""
 
     transfers: list[Transfer]
-    died_s: float = 0.0
-    held: list[tuple[float, str]] = field(default_factory=list)
+    failed_at_s: float = 0.0
+    address_owners: list[tuple[float, str]] = field(default_factory=list)
     """(time, gateway name) for each change of the virtual address's owner. The name is "" while no gateway holds it."""
 
     @property
     def gap_s(self) -> float:
         """The longest time for which any transfer received no data."""
-        return max(float(each.end["gap_s"]) for each in self.transfers if each.end is not None)
+        return max(float(download.end["gap_s"]) for download in self.transfers if download.end is not None)
 
 
-class Stage(Gateways):
+class DemoLab(Gateways):
     """A gateway lab whose server host serves downloads."""
 
     def __enter__(self) -> Self:
         super().__enter__()
         for address, port in ((SERVER, "80"), (SERVER_V6, "80"), (SERVER, "u53")):
             command = ["-I", "-S", _SCRIPT, "serve", address, port]
-            self._server.python(*command, log=self.directory / "server.log")
+            self._server.start_python(*command, log=self.directory / "server.log")
         return self
 
-    def steer(self, there: Gateway, back: Gateway) -> None:
+    def route_asymmetrically(self, outbound: LabGateway, inbound: LabGateway) -> None:
         """Routes client packets through one gateway and responses through another, without moving the virtual address.
 
         This simulates asymmetric routing."""
-        for host, gateway, network, some in (
-            (self._user, there, 1, ("default", "::/0", f"{VIRTUAL[0]}/32")),
-            (self._server, back, 2, (f"{VIRTUAL[1]}/32", f"{VIRTUAL[3]}/128")),
+        for host, gateway, network, destinations in (
+            (self._user, outbound, 1, ("default", "::/0", f"{VIRTUAL_ADDRESSES[0]}/32")),
+            (self._server, inbound, 2, (f"{VIRTUAL_ADDRESSES[1]}/32", f"{VIRTUAL_ADDRESSES[3]}/128")),
         ):
-            own = 10 + gateway.number
-            ways = {each: f"fd00:{network}::{own}" if ":" in each else f"10.{network}.0.{own}" for each in some}
-            host.ip(*(f"route replace {each} via {way}" for each, way in ways.items()))
+            host_number = 10 + gateway.number
+            next_hops = {
+                destination: f"fd00:{network}::{host_number}" if ":" in destination else f"10.{network}.0.{host_number}"
+                for destination in destinations
+            }
+            host.run_ip_batch(
+                *(f"route replace {destination} via {next_hop}" for destination, next_hop in next_hops.items())
+            )
 
-    def bring_back(self, number: int, datacenter: str) -> Gateway:
+    def restart_gateway(self, number: int, datacenter: str) -> LabGateway:
         """Restarts a failed gateway, starting keepalived and the agent at the same time."""
-        gateway = self.gateways[number - 1] = Gateway(self._network, number, self.directory)
-        gateway.start_keepalived(asks=True)
+        gateway = self.gateways[number - 1] = LabGateway(self._network, number, self.directory)
+        gateway.start_keepalived(track_agent=True)
         gateway.start_agent(self.endpoint(datacenter))
         return gateway
 
     def kill_datacenter(self, name: str) -> None:
-        self._network.remove(self._nodes[name])
+        self._network.remove_host(self._nodes[name])
 
-    def play(
+    def run_failover(
         self,
-        death: Callable[[], None],
+        inject_failure: Callable[[], None],
         *,
-        ways: Sequence[Way] = WAYS,
+        specs: Sequence[TransferSpec] = TRANSFER_SPECS,
         megabytes: float = 2.0,
         after_s: float = 1.5,
-        patience_s: float = 4.0,
-        show: Callable[[Act], None] = lambda _: None,
-    ) -> Act:
+        idle_timeout_s: float = 4.0,
+        on_progress: Callable[[FailoverResult], None] = lambda _: None,
+    ) -> FailoverResult:
         """Starts the transfers, calls `inject_failure` once all have received data for `after_s`, and waits until each
         has completed or failed."""
         log = self.directory / "user.log"
-        act = Act([Transfer(self._user, way, megabytes, patience_s, log) for way in ways])
-        began, flowing_s = time.monotonic(), 0.0
-        while sum(each.poll_output() for each in act.transfers):
-            now_s = time.monotonic() - began
-            if not all(each.bytes and each.bytes[-1] for each in act.transfers):
+        result = FailoverResult([Transfer(self._user, spec, megabytes, idle_timeout_s, log) for spec in specs])
+        started_s, flowing_s = time.monotonic(), 0.0
+        while sum(download.poll_output() for download in result.transfers):
+            now_s = time.monotonic() - started_s
+            if not all(download.bytes and download.bytes[-1] for download in result.transfers):
                 flowing_s = now_s
-            elif not act.died_s and now_s >= flowing_s + after_s:
-                act.died_s = now_s
-                death()
-            holder = next((gateway.name for gateway in self.gateways if gateway.alive and gateway.active), "")
-            if not act.held or act.held[-1][1] != holder:
-                act.held.append((time.monotonic() - began, holder))
-            show(act)
+            elif not result.failed_at_s and now_s >= flowing_s + after_s:
+                result.failed_at_s = now_s
+                inject_failure()
+            owner = next((gateway.name for gateway in self.gateways if gateway.alive and gateway.active), "")
+            if not result.address_owners or result.address_owners[-1][1] != owner:
+                result.address_owners.append((time.monotonic() - started_s, owner))
+            on_progress(result)
             time.sleep(POLL_S)
-        return act
+        return result

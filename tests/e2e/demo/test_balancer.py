@@ -17,21 +17,21 @@ import pytest
 
 from rocinante.client import Client
 from tests.e2e.demo.loopback import BALANCER, ROOT, TIMEOUT_S, BalancerProcess, EchoBackend, EchoClient, wait_until
-from tests.integration.client.servers import Cluster, serving
+from tests.integration.client.servers import InProcessCluster, in_process_cluster
 from tests.support.ports import HOST, free_port
 
-PATIENT = ("--timeout", str(TIMEOUT_S))
+LONG_TIMEOUT_OPTIONS = ("--timeout", str(TIMEOUT_S))
 """Options for a long timeout. With the default, balancers on a busy host would fall back to their local choice."""
-SERVICE = ("--service", "192.0.2.80:80", *PATIENT)
+SERVICE_OPTIONS = ("--service", "192.0.2.80:80", *LONG_TIMEOUT_OPTIONS)
 
 
 @dataclass
-class Site:
+class BalancerSite:
     """Test environment with a cluster, three backends, and three clients per protocol."""
 
     stack: ExitStack
     directory: Path
-    cluster: Cluster
+    cluster: InProcessCluster
 
     def __post_init__(self) -> None:
         self.backends = {name: self.stack.enter_context(closing(EchoBackend(name))) for name in "abc"}
@@ -41,20 +41,21 @@ class Site:
         clients = [EchoClient(protocol, 1 + number) for protocol in ("tcp", "udp") for number in range(count)]
         return [self.stack.enter_context(closing(client)) for client in clients]
 
-    def start(
-        self, *lists: str, options: tuple[str, ...] = SERVICE, listen: str = HOST + ":{}"
+    def start_balancers(
+        self, *backend_lists: str, options: tuple[str, ...] = SERVICE_OPTIONS, listen: str = HOST + ":{}"
     ) -> list[BalancerProcess]:
         """Starts one balancer for each string of backend names."""
-        endpoints = [[self.backends[name].endpoint for name in names] for names in lists]
+        endpoints = [[self.backends[name].endpoint for name in names] for names in backend_lists]
         cluster = self.cluster.endpoints[0]
         started = [
-            BalancerProcess(self.stack, self.directory, cluster, *each, *options, listen=listen) for each in endpoints
+            BalancerProcess(self.stack, self.directory, cluster, *backends, *options, listen=listen)
+            for backends in endpoints
         ]
         for balancer in started:
             balancer.wait_ready()
         return started
 
-    def requests(self, balancer: BalancerProcess) -> str:
+    def request_all(self, balancer: BalancerProcess) -> str:
         """Sends one request from each client and returns the names of the responding backends."""
         return "".join(client.request(balancer.port) for client in self.clients)
 
@@ -66,74 +67,76 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
-    with serving() as cluster, ExitStack() as stack:
-        yield Site(stack, tmp_path, cluster)
+def site(tmp_path: Path) -> Iterator[BalancerSite]:
+    with in_process_cluster() as cluster, ExitStack() as stack:
+        yield BalancerSite(stack, tmp_path, cluster)
     for log in tmp_path.glob("balancer-*.log"):
         assert "Traceback" not in log.read_text(), log.read_text()
 
 
-def test_clients_keep_backend_when_balancer_is_replaced(site: Site) -> None:
-    first, second = site.start("ab", "cba")
-    assert site.requests(first) == "ababab"
+def test_clients_keep_backend_when_balancer_is_replaced(site: BalancerSite) -> None:
+    first, second = site.start_balancers("ab", "cba")
+    assert site.request_all(first) == "ababab"
     site.wait_stored("ababab")
     first.child.kill()
-    assert site.requests(second) == "ababab"
+    assert site.request_all(second) == "ababab"
 
 
-def test_services_do_not_share_backends(site: Site) -> None:
-    one, other = site.start("a", "b", options=PATIENT)
-    assert [site.requests(each) for each in (one, other, one)] == ["aaaaaa", "bbbbbb", "aaaaaa"]
+def test_services_do_not_share_backends(site: BalancerSite) -> None:
+    one, other = site.start_balancers("a", "b", options=LONG_TIMEOUT_OPTIONS)
+    assert [site.request_all(balancer) for balancer in (one, other, one)] == ["aaaaaa", "bbbbbb", "aaaaaa"]
     site.wait_stored("ab" * 6)
 
 
-def test_clients_leave_removed_backend(site: Site) -> None:
-    old, new = site.start("ab", "bc")
-    assert site.requests(old) == "ababab"
+def test_clients_leave_removed_backend(site: BalancerSite) -> None:
+    old, new = site.start_balancers("ab", "bc")
+    assert site.request_all(old) == "ababab"
     site.wait_stored("ababab")
     old.child.kill()
-    after = site.requests(new)
+    after = site.request_all(new)
     assert (set(after), after[1::2]) == ({"b", "c"}, "bbb")
     site.wait_stored(after)
 
 
-def test_clients_leave_dead_backend_at_all_instances(site: Site) -> None:
-    first, second = site.start("abc", "cba")
-    assert site.requests(first) == "abcabc"
+def test_clients_leave_dead_backend_at_all_instances(site: BalancerSite) -> None:
+    first, second = site.start_balancers("abc", "cba")
+    assert site.request_all(first) == "abcabc"
     site.backends["a"].close()
-    after = site.requests(first)
+    after = site.request_all(first)
     assert (after[1:3], after[4:], set(after)) == ("bc", "bc", {"b", "c"})
     site.wait_stored(after)
-    assert site.requests(second) == after
+    assert site.request_all(second) == after
     for backend in site.backends.values():
         backend.close()
     with site.clients[0].connect(first.port) as connection:
         assert connection.recv(1) == b""
 
 
-def test_racing_instances_agree_on_backend(site: Site) -> None:
+def test_racing_instances_agree_on_backend(site: BalancerSite) -> None:
     """The instances start at different positions in the list, so their own choices differ."""
-    balancers = site.start("abc", "bca")
+    balancers = site.start_balancers("abc", "bca")
     names = ""
     with ThreadPoolExecutor(2) as pool:
         for client in site.make_clients(10):
             ports = [balancer.port for balancer in balancers]
-            one, other = pool.map(client.request, ports) if client.protocol == "tcp" else client.race(ports)
+            one, other = (
+                pool.map(client.request, ports) if client.protocol == "tcp" else client.request_concurrently(ports)
+            )
             assert one == other != ""
             names += one
     site.wait_stored(names)
 
 
-def test_balancer_starts_during_outage_and_stores_flows_afterwards(site: Site) -> None:
-    site.cluster.shut(0)
-    (balancer,) = site.start("abc", options=())
-    assert site.requests(balancer) == site.requests(balancer) == "abcabc"
-    site.cluster.open(0)
+def test_balancer_started_during_outage_stores_flows_later(site: BalancerSite) -> None:
+    site.cluster.stop_server(0)
+    (balancer,) = site.start_balancers("abc", options=())
+    assert site.request_all(balancer) == site.request_all(balancer) == "abcabc"
+    site.cluster.start_server(0)
     site.wait_stored("abcabc")
 
 
-def test_bare_port_listens_on_all_addresses_and_half_close_keeps_response(site: Site) -> None:
-    (balancer,) = site.start("a", listen="{}")
+def test_bare_port_binds_all_addresses_and_supports_half_close(site: BalancerSite) -> None:
+    (balancer,) = site.start_balancers("a", listen="{}")
     request = os.urandom(1 << 20)
     with site.clients[0].connect(balancer.port, "127.0.0.2") as connection, connection.makefile("rb") as response:
         connection.sendall(request)
@@ -141,8 +144,8 @@ def test_bare_port_listens_on_all_addresses_and_half_close_keeps_response(site: 
         assert response.read() == b"a:" + request
 
 
-def test_listen_address_is_the_only_one(site: Site) -> None:
-    (balancer,) = site.start("a", listen="127.0.0.2:{}")
+def test_balancer_binds_only_listen_address(site: BalancerSite) -> None:
+    (balancer,) = site.start_balancers("a", listen="127.0.0.2:{}")
     assert [client.request(balancer.port, "127.0.0.2") for client in site.clients] == ["a"] * 6
     with pytest.raises(ConnectionRefusedError):
         site.clients[0].connect(balancer.port)
@@ -159,11 +162,13 @@ def test_listen_address_is_the_only_one(site: Site) -> None:
         ("{taken} {taken}", 1, "Address already in use"),
     ],
 )
-def test_usage_has_no_traceback(arguments: str, status: int, message: str) -> None:
+def test_usage_errors_print_no_traceback(arguments: str, status: int, message: str) -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "ROCINANTE_CLUSTER": f"{HOST}:{free_port()}"}
     with closing(EchoBackend("a")) as taken:
         command = [sys.executable, str(BALANCER), *arguments.format(taken=taken.endpoint).split()]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert done.returncode == status
-    assert message in done.stdout + done.stderr
-    assert "Traceback" not in done.stderr
+        process = subprocess.run(
+            command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+        )
+    assert process.returncode == status
+    assert message in process.stdout + process.stderr
+    assert "Traceback" not in process.stderr

@@ -20,7 +20,7 @@ READ_ANY_FILE = ["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
 """Capabilities needed if the checkout or the interpreter is in root's home directory."""
 
 
-def unprivileged() -> list[str]:
+def unprivileged_prefix() -> list[str]:
     """Returns the command prefix that runs a program as a non-root user."""
     if os.geteuid() != 0:
         return []
@@ -31,17 +31,19 @@ def unprivileged() -> list[str]:
     pytest.skip("no other user can read this checkout")
 
 
-def test_demo_without_root_shows_that_clients_keep_their_backend() -> None:
+def test_unprivileged_demo_shows_clients_keep_backend() -> None:
     with tempfile.TemporaryDirectory() as directory:  # Other users cannot access pytest's temporary directories.
         Path(directory).chmod(0o777)
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "TMPDIR": directory, "HOME": directory}
-        command = [*unprivileged(), sys.executable, "-m", "tests.e2e.demo"]
-        done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-        assert (done.returncode, done.stderr) == (0, ""), done.stdout
+        command = [*unprivileged_prefix(), sys.executable, "-m", "tests.e2e.demo"]
+        process = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+        assert (process.returncode, process.stderr) == (0, ""), process.stdout
         assert list(Path(directory).iterdir()) == []
-    kept = [(int(some), int(total)) for some, total in re.findall(r"(\d+) of (\d+) kept", done.stdout)]
-    assert [some < total for some, total in kept[:2]] == [True, True], "some clients must lose their backend without Rocinante"
+    kept = [(int(count), int(total)) for count, total in re.findall(r"(\d+) of (\d+) kept", process.stdout)]
+    assert [count < total for count, total in kept[:2]] == [True, True], (
+        "some clients must lose their backend without Rocinante"
+    )
     assert kept[2:] == [(CLIENTS // 2, CLIENTS // 2), (CLIENTS, CLIENTS)]
-    assert "was open through lb1 died with it" in done.stdout
-    assert "`sudo make demo` continues" in done.stdout
-    assert max(map(len, done.stdout.splitlines())) <= 80
+    assert "was open through lb1 died with it" in process.stdout
+    assert "`sudo make demo` continues" in process.stdout
+    assert max(map(len, process.stdout.splitlines())) <= 80

@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from rocinante.client import Client
-from tests.integration.client.servers import serving
-from tests.support.doc_examples import PASTED
+from tests.integration.client.servers import in_process_cluster
+from tests.support.doc_examples import INLINE_EXAMPLES
 
 
 def test_sharding_example_stores_each_flow_in_one_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (program,) = [text for text in PASTED.values() if "CLUSTER_A" in text]
+    (program,) = [text for text in INLINE_EXAMPLES.values() if "CLUSTER_A" in text]
     script = tmp_path / "example.py"
     script.write_text(program)
-    with serving() as a, serving() as b:
+    with in_process_cluster() as a, in_process_cluster() as b:
         monkeypatch.setenv("CLUSTER_A", a.endpoints[0])
         monkeypatch.setenv("CLUSTER_B", b.endpoints[0])
         cluster_of = runpy.run_path(str(script))["cluster_of"]

@@ -16,18 +16,18 @@ import sys
 import time
 from typing import NoReturn
 
-PIECE_BYTES = 4_096
+CHUNK_BYTES = 4_096
 DATAGRAM_BYTES = 1_024
 TICK_S = 0.05
 PAUSE_S = 0.01
 """Pause between two chunks, short enough to make an interruption visible."""
 
 
-def piece(number: int) -> bytes:
-    return number.to_bytes(4, "big") * (PIECE_BYTES // 4)
+def build_chunk(number: int) -> bytes:
+    return number.to_bytes(4, "big") * (CHUNK_BYTES // 4)
 
 
-def opened(address: str, port: str) -> tuple[socket.socket, tuple[str, int]]:
+def open_socket(address: str, port: str) -> tuple[socket.socket, tuple[str, int]]:
     """Returns a TCP or UDP socket, depending on the `u` prefix of `port`, and the socket address."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     kind = socket.SOCK_DGRAM if port.startswith("u") else socket.SOCK_STREAM
@@ -35,44 +35,44 @@ def opened(address: str, port: str) -> tuple[socket.socket, tuple[str, int]]:
 
 
 def serve(address: str, port: str) -> NoReturn:
-    listening, where = opened(address, port)
-    listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    listening.bind(where)
+    listener, socket_address = open_socket(address, port)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    listener.bind(socket_address)
     if port.startswith("u"):
-        push(listening)
-    stream(listening)
+        serve_udp(listener)
+    serve_tcp(listener)
 
 
-def push(listening: socket.socket) -> NoReturn:
+def serve_udp(listener: socket.socket) -> NoReturn:
     """Streams datagrams to every client that has sent one."""
     clients: dict[tuple[str, int], int] = {}
-    listening.settimeout(PAUSE_S)
+    listener.settimeout(PAUSE_S)
     while True:
         try:
-            clients[listening.recvfrom(64)[1]] = 0
+            clients[listener.recvfrom(64)[1]] = 0
         except OSError:  # No request arrived, or a client has exited.
             pass
         for client, number in clients.items():
             try:
-                listening.sendto(piece(number)[:DATAGRAM_BYTES], client)
+                listener.sendto(build_chunk(number)[:DATAGRAM_BYTES], client)
             except OSError:
                 continue
             clients[client] = number + 1
 
 
-def stream(listening: socket.socket) -> NoReturn:
-    listening.listen()
+def serve_tcp(listener: socket.socket) -> NoReturn:
+    listener.listen()
     sending: dict[socket.socket, tuple[int, bytes]] = {}
     while True:
-        if select.select([listening], [], [], PAUSE_S)[0]:
-            connection, _ = listening.accept()
+        if select.select([listener], [], [], PAUSE_S)[0]:
+            connection, _ = listener.accept()
             connection.setblocking(False)
             sending[connection] = (0, b"")
-        for connection, (number, waiting) in list(sending.items()):
-            text = waiting or piece(number)
+        for connection, (number, unsent) in list(sending.items()):
+            data = unsent or build_chunk(number)
             try:
-                rest = text[connection.send(text) :]
-                sending[connection] = (number + (not rest), rest)
+                remainder = data[connection.send(data) :]
+                sending[connection] = (number + (not remainder), remainder)
             except BlockingIOError:
                 pass
             except OSError:
@@ -80,61 +80,61 @@ def stream(listening: socket.socket) -> NoReturn:
                 del sending[connection]
 
 
-class Received:
+class DownloadProgress:
     """Verifies received data and tracks the byte count and the longest gap."""
 
-    def __init__(self, datagrams: bool) -> None:
-        self.datagrams = datagrams
-        self.bytes, self.gap_s, self.why = 0, 0.0, ""
-        self.last = self.told = time.monotonic()
-        self.number, self.rest = 0, b""
+    def __init__(self, is_udp: bool) -> None:
+        self.is_udp = is_udp
+        self.bytes, self.gap_s, self.error = 0, 0.0, ""
+        self.last_data_s = self.reported_s = time.monotonic()
+        self.chunk_number, self.buffer = 0, b""
 
-    def add(self, got: bytes) -> None:
+    def add(self, data: bytes) -> None:
         now = time.monotonic()
-        self.gap_s, self.last = max(self.gap_s, now - self.last), now
-        self.bytes += len(got)
-        if self.datagrams:
-            if got != piece(int.from_bytes(got[:4], "big"))[:DATAGRAM_BYTES]:
-                self.why = "received corrupt data"
+        self.gap_s, self.last_data_s = max(self.gap_s, now - self.last_data_s), now
+        self.bytes += len(data)
+        if self.is_udp:
+            if data != build_chunk(int.from_bytes(data[:4], "big"))[:DATAGRAM_BYTES]:
+                self.error = "received corrupt data"
             return
-        self.rest += got
-        while len(self.rest) >= PIECE_BYTES:
-            if self.rest[:PIECE_BYTES] != piece(self.number):
-                self.why = "received corrupt data"
-            self.number, self.rest = self.number + 1, self.rest[PIECE_BYTES:]
+        self.buffer += data
+        while len(self.buffer) >= CHUNK_BYTES:
+            if self.buffer[:CHUNK_BYTES] != build_chunk(self.chunk_number):
+                self.error = "received corrupt data"
+            self.chunk_number, self.buffer = self.chunk_number + 1, self.buffer[CHUNK_BYTES:]
 
-    def tell(self) -> None:
-        while time.monotonic() - self.told >= TICK_S:
-            self.told += TICK_S
+    def report_progress(self) -> None:
+        while time.monotonic() - self.reported_s >= TICK_S:
+            self.reported_s += TICK_S
             print(self.bytes, flush=True)
 
 
-def load(address: str, port: str, wanted: int, patience_s: float) -> None:
-    made, where = opened(address, port)
-    made.settimeout(patience_s)
-    made.connect(where)
-    received = Received(port.startswith("u"))
-    if received.datagrams:
-        made.send(b"please")
-    made.settimeout(PAUSE_S)
-    while received.bytes < wanted and not received.why:
+def download(address: str, port: str, size_bytes: int, idle_timeout_s: float) -> None:
+    sock, socket_address = open_socket(address, port)
+    sock.settimeout(idle_timeout_s)
+    sock.connect(socket_address)
+    progress = DownloadProgress(port.startswith("u"))
+    if progress.is_udp:
+        sock.send(b"please")
+    sock.settimeout(PAUSE_S)
+    while progress.bytes < size_bytes and not progress.error:
         try:
-            if got := made.recv(65_536):
-                received.add(got)
+            if data := sock.recv(65_536):
+                progress.add(data)
             else:
-                received.why = "the server closed the connection"
+                progress.error = "the server closed the connection"
         except TimeoutError:
-            if time.monotonic() - received.last > patience_s:
-                received.why = f"no data received for {patience_s:g} s"
+            if time.monotonic() - progress.last_data_s > idle_timeout_s:
+                progress.error = f"no data received for {idle_timeout_s:g} s"
         except OSError as error:
-            received.why = str(error.strerror)
-        received.tell()
-    end = {"why": received.why, "bytes": received.bytes, "gap_s": round(received.gap_s, 3)}
-    print(json.dumps(end), flush=True)
+            progress.error = str(error.strerror)
+        progress.report_progress()
+    result = {"why": progress.error, "bytes": progress.bytes, "gap_s": round(progress.gap_s, 3)}
+    print(json.dumps(result), flush=True)
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
         serve(sys.argv[2], sys.argv[3])
     else:
-        load(sys.argv[2], sys.argv[3], int(sys.argv[4]), float(sys.argv[5]))
+        download(sys.argv[2], sys.argv[3], int(sys.argv[4]), float(sys.argv[5]))

@@ -8,11 +8,11 @@ compiler. Only Ansible modules and `compileall` use it. Nodes and commands run a
 
 import sys
 
-DIRECTORY = "/var/cache/lab-bytecode"
+MOUNT_POINT = "/var/cache/lab-bytecode"
 """The mount point of the cache on each host."""
 
 
-def install(directory: str) -> None:
+def install_cache(directory: str) -> None:
     """Routes the compilation of zip imports and source files through the cache in `directory`."""
     import _imp
     import marshal
@@ -21,7 +21,7 @@ def install(directory: str) -> None:
     from importlib.machinery import SourceFileLoader
     from types import CodeType
 
-    def cached(path: str, source: bytes, optimize: int = -1) -> CodeType:
+    def compile_cached(path: str, source: bytes, optimize: int = -1) -> CodeType:
         level = sys.flags.optimize if optimize < 0 else optimize
         entry = f"{directory}/{sys.hexversion:x}-{level}-{len(source)}-{_imp.source_hash(0, source).hex()}"
         try:
@@ -29,25 +29,25 @@ def install(directory: str) -> None:
                 code: CodeType = marshal.loads(reader.read())
         except (OSError, EOFError, ValueError):
             code = compile(source, path, "exec", dont_inherit=True, optimize=level)
-            partial = f"{entry}.{os.urandom(8).hex()}"
+            temp_path = f"{entry}.{os.urandom(8).hex()}"
             try:
-                with open(partial, "wb") as writer:
+                with open(temp_path, "wb") as writer:
                     writer.write(marshal.dumps(code))
-                os.replace(partial, entry)
+                os.replace(temp_path, entry)
             except OSError:  # only root can write to the cache
                 return code
         _imp._fix_co_filename(code, path)  # type: ignore[attr-defined]
         return code
 
     def source_to_code(loader: object, data: bytes, path: str, *_: object, _optimize: int = -1) -> CodeType:
-        return cached(path, data, _optimize)
+        return compile_cached(path, data, _optimize)
 
-    zipimport._compile_source = lambda path, source, *_: cached(path, source)  # type: ignore[attr-defined]
+    zipimport._compile_source = lambda path, source, *_: compile_cached(path, source)  # type: ignore[attr-defined]
     SourceFileLoader.source_to_code = source_to_code  # type: ignore[assignment]
 
 
 # With pipelining, Ansible sends the module on stdin and the interpreter has no arguments.
 if __name__ == "sitecustomize" and (
-    len(sys.orig_argv) == 1 or any(word == "compileall" or "/AnsiballZ_" in word for word in sys.orig_argv)
+    len(sys.orig_argv) == 1 or any(arg == "compileall" or "/AnsiballZ_" in arg for arg in sys.orig_argv)
 ):
-    install(DIRECTORY)
+    install_cache(MOUNT_POINT)

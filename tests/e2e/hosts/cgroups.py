@@ -15,83 +15,85 @@ from tests.e2e.hosts.names import LabError
 
 KILL_TIMEOUT_S: Final = 30.0
 _DEPTH_MAX: Final = 6
-_REALTIME_US: Final = "50000"
+_REALTIME_RUNTIME_US: Final = "50000"
 """Real-time CPU budget of a host in microseconds per second, on kernels that allocate it per cgroup."""
 
 
-def _mounts() -> list[tuple[str, Path]]:
+def _list_hierarchies() -> list[tuple[str, Path]]:
     """Returns (controllers, mount point) for each cgroup hierarchy. The unified hierarchy has "" as its controllers."""
-    found = []
+    hierarchies = []
     for line in Path("/proc/self/mounts").read_text().splitlines():
-        _, place, kind, options, *_ = line.split()
-        if kind == "cgroup2":
-            found.append(("", Path(place)))
-        elif kind == "cgroup":
-            found.append((options, Path(place)))
-    return found
+        _, mount_point, fs_type, options, *_ = line.split()
+        if fs_type == "cgroup2":
+            hierarchies.append(("", Path(mount_point)))
+        elif fs_type == "cgroup":
+            hierarchies.append((options, Path(mount_point)))
+    return hierarchies
 
 
-def make(name: str) -> list[Path]:
+def create(name: str) -> list[Path]:
     """Creates the cgroup `name` under this process's cgroup in each hierarchy, and returns the directories."""
-    own = {}
+    own_cgroups = {}
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, controllers, path = line.split(":", 2)
-        own[frozenset(filter(None, controllers.split(",")))] = path.lstrip("/")
-    made = []
-    for options, place in _mounts():
-        words = set(filter(None, options.split(",")))
-        mine = [path for names, path in own.items() if (names <= words if names else not words)]
-        if not mine:
+        own_cgroups[frozenset(filter(None, controllers.split(",")))] = path.lstrip("/")
+    created = []
+    for options, mount_point in _list_hierarchies():
+        mount_options = set(filter(None, options.split(",")))
+        parents = [
+            path for names, path in own_cgroups.items() if (names <= mount_options if names else not mount_options)
+        ]
+        if not parents:
             continue
-        directory = place / mine[0] / name
+        directory = mount_point / parents[0] / name
         directory.mkdir(exist_ok=True)
         for setting in ("cpuset.cpus", "cpuset.mems"):  # a new v1 cgroup rejects processes until these are set
             if (directory / setting).exists() and not (directory / setting).read_text().strip():
                 (directory / setting).write_text((directory.parent / setting).read_text())
         _allow_realtime(directory / "cpu.rt_runtime_us")
-        made.append(directory)
-    if not made:
+        created.append(directory)
+    if not created:
         raise LabError("no cgroups are mounted")
-    return made
+    return created
 
 
-def _allow_realtime(share: Path) -> None:
+def _allow_realtime(runtime_file: Path) -> None:
     """Grants a cgroup real-time CPU time. A new v1 cgroup has none, so its processes could not use the real-time
     priority that they have on a real host."""
-    if share.exists():
+    if runtime_file.exists():
         with suppress(OSError):  # the parent cgroup has no real-time budget
-            share.write_text(_REALTIME_US)
+            runtime_file.write_text(_REALTIME_RUNTIME_US)
 
 
 def remove(prefix: str) -> None:
     """Kills all processes in the cgroups whose names start with `prefix`, and removes the cgroups. Raises LabError on
     timeout."""
     deadline = time.monotonic() + KILL_TIMEOUT_S
-    while found := named(prefix):
-        for path in found:
-            _empty(path)
+    while remaining := find_by_prefix(prefix):
+        for path in remaining:
+            _kill_and_remove(path)
         if time.monotonic() > deadline:
-            raise LabError(f"timed out removing cgroups: {', '.join(map(str, found))}")
+            raise LabError(f"timed out removing cgroups: {', '.join(map(str, remaining))}")
         time.sleep(0.05)  # poll: there is no notification when a killed process leaves its cgroup
 
 
-def named(prefix: str) -> list[Path]:
+def find_by_prefix(prefix: str) -> list[Path]:
     """Returns the cgroups in all hierarchies whose names start with `prefix`."""
-    return [path for _, place in _mounts() for path in _named(place, prefix)]
+    return [path for _, mount_point in _list_hierarchies() for path in _find_in_hierarchy(mount_point, prefix)]
 
 
-def _named(place: Path, prefix: str) -> list[Path]:
-    found = []
-    for directory, names, _ in os.walk(place):
-        if len(Path(directory).relative_to(place).parts) >= _DEPTH_MAX:
+def _find_in_hierarchy(mount_point: Path, prefix: str) -> list[Path]:
+    matches = []
+    for directory, names, _ in os.walk(mount_point):
+        if len(Path(directory).relative_to(mount_point).parts) >= _DEPTH_MAX:
             names.clear()
         for name in [name for name in names if name.startswith(prefix)]:
-            found.append(Path(directory, name))
+            matches.append(Path(directory, name))
             names.remove(name)
-    return found
+    return matches
 
 
-def _empty(top: Path) -> None:
+def _kill_and_remove(top: Path) -> None:
     try:
         if (top / "cgroup.kill").exists():
             (top / "cgroup.kill").write_text("1")

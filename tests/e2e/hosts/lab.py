@@ -26,13 +26,23 @@ from typing import Final, Self
 
 from tests.e2e.hosts import bytecode, cgroups
 from tests.e2e.hosts.machine import Machine
-from tests.e2e.hosts.names import BYTECODE, NETNS, OPERATOR, STATE, LabError, checked_name, run, scope, state_of
-from tests.e2e.hosts.tree import tree
+from tests.e2e.hosts.names import (
+    BYTECODE_DIR,
+    NETNS_DIR,
+    OPERATOR,
+    STATE_DIR,
+    LabError,
+    lab_state_dir,
+    resource_name,
+    run_command,
+    validate_name,
+)
+from tests.e2e.hosts.tree import ensure_tree
 
 NETWORK: Final = "10.81"
-FIRST_HOST: Final = 11
+FIRST_HOST_OCTET: Final = 11
 ROUTER: Final = "router"
-END_TIMEOUT_S: Final = 20.0
+KILL_TIMEOUT_S: Final = 20.0
 BYTECODE_AGE_MAX_S: Final = 30 * 86400
 TWO_DATACENTERS: Final = {"dc1": ["dc1a", "dc1b", "dc1c"], "dc2": ["dc2a", "dc2b", "dc2c"]}
 
@@ -48,12 +58,12 @@ class Lab:
 
     @property
     def directory(self) -> Path:
-        return state_of(self.name)
+        return lab_state_dir(self.name)
 
     @property
     def machines(self) -> dict[str, Machine]:
         return {
-            host: Machine(self.name, host, f"{NETWORK}.{number}.{FIRST_HOST + position}")
+            host: Machine(self.name, host, f"{NETWORK}.{number}.{FIRST_HOST_OCTET + position}")
             for number, hosts in enumerate(self.layout.values(), 1)
             for position, host in enumerate(hosts)
         }
@@ -67,7 +77,7 @@ class Lab:
     @property
     def prefix(self) -> list[str]:
         """The command prefix that runs a command in the operator's network namespace."""
-        return ["nsenter", f"--net={NETNS / scope(self.name, OPERATOR)}", "--"]
+        return ["nsenter", f"--net={NETNS_DIR / resource_name(self.name, OPERATOR)}", "--"]
 
     @property
     def ssh(self) -> Path:
@@ -76,21 +86,21 @@ class Lab:
 
     def up(self) -> None:
         """Creates the network and the hosts, and waits until every host has booted."""
-        _check_names(self)
-        base = tree()
+        _validate_lab(self)
+        base = ensure_tree()
         _prepare_bytecode_cache()
         self.directory.mkdir(parents=True)
         try:
             (self.directory / "layout.json").write_text(json.dumps(self.layout))
-            self._network()
-            files = self._keys() | _tuning(base)
+            self._create_network()
+            files = self._create_ssh_keys() | _speedup_files(base)
             for machine in self.machines.values():
                 machine.prepare(base, files)
                 if self.data_disks:
                     machine.add_data_disk()
                 machine.start()
             for machine in self.machines.values():
-                machine.wait()
+                machine.wait_for_boot()
         except BaseException:
             remove(self.name)
             raise
@@ -99,50 +109,50 @@ class Lab:
         """Closes Ansible's persistent ssh connections, which would hang after a host is powered off."""
         for control in self.directory.glob("control/*"):
             with suppress(LabError):  # the connection has already closed
-                run(self.ssh, "-S", control, "-O", "exit", "host")
+                run_command(self.ssh, "-S", control, "-O", "exit", "host")
 
-    def _network(self) -> None:
-        self._namespace(ROUTER)
-        run(*_inside(self.name, ROUTER), "sysctl", "-qw", "net.ipv4.ip_forward=1")
-        self._segment(OPERATOR, 0, {OPERATOR: f"{NETWORK}.0.2"})
+    def _create_network(self) -> None:
+        self._create_namespace(ROUTER)
+        run_command(*_netns_exec_prefix(self.name, ROUTER), "sysctl", "-qw", "net.ipv4.ip_forward=1")
+        self._create_segment(OPERATOR, 0, {OPERATOR: f"{NETWORK}.0.2"})
         machines = self.machines
         for number, (datacenter, hosts) in enumerate(self.layout.items(), 1):
-            self._segment(datacenter, number, {host: machines[host].address for host in hosts})
+            self._create_segment(datacenter, number, {host: machines[host].address for host in hosts})
 
-    def _segment(self, name: str, number: int, hosts: dict[str, str]) -> None:
+    def _create_segment(self, name: str, number: int, hosts: dict[str, str]) -> None:
         """Creates a bridge in the router's namespace and attaches `hosts` to it."""
         bridge, gateway = f"br-{name}"[:15], f"{NETWORK}.{number}.1"
-        self._ip(ROUTER, "link", "add", bridge, "type", "bridge", "stp_state", "0", "mcast_snooping", "0")
-        self._ip(ROUTER, "address", "add", f"{gateway}/24", "dev", bridge)
-        self._ip(ROUTER, "link", "set", bridge, "up")
+        self._run_ip(ROUTER, "link", "add", bridge, "type", "bridge", "stp_state", "0", "mcast_snooping", "0")
+        self._run_ip(ROUTER, "address", "add", f"{gateway}/24", "dev", bridge)
+        self._run_ip(ROUTER, "link", "set", bridge, "up")
         for host, address in hosts.items():
-            self._namespace(host)
+            self._create_namespace(host)
             port = f"p-{host}"[:15]
-            self._ip(
-                ROUTER, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", scope(self.name, host)
+            self._run_ip(
+                ROUTER, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", resource_name(self.name, host)
             )  # fmt: skip
-            self._ip(ROUTER, "link", "set", port, "master", bridge, "up")
-            self._ip(host, "address", "add", f"{address}/24", "dev", "eth0")
-            by_ipv6 = f"fd81:0:0:{number}::{address.rpartition('.')[2]}/64"
-            self._ip(host, "address", "add", by_ipv6, "dev", "eth0", "nodad")
-            self._ip(host, "link", "set", "eth0", "up")
-            self._ip(host, "route", "add", "default", "via", gateway)
+            self._run_ip(ROUTER, "link", "set", port, "master", bridge, "up")
+            self._run_ip(host, "address", "add", f"{address}/24", "dev", "eth0")
+            ipv6_address = f"fd81:0:0:{number}::{address.rpartition('.')[2]}/64"
+            self._run_ip(host, "address", "add", ipv6_address, "dev", "eth0", "nodad")
+            self._run_ip(host, "link", "set", "eth0", "up")
+            self._run_ip(host, "route", "add", "default", "via", gateway)
 
-    def _namespace(self, part: str) -> None:
-        run("ip", "netns", "add", scope(self.name, part))
-        self._ip(part, "link", "set", "lo", "up")
+    def _create_namespace(self, part: str) -> None:
+        run_command("ip", "netns", "add", resource_name(self.name, part))
+        self._run_ip(part, "link", "set", "lo", "up")
 
-    def _ip(self, part: str, *arguments: str) -> None:
-        run("ip", "-netns", scope(self.name, part), *arguments)
+    def _run_ip(self, part: str, *arguments: str) -> None:
+        run_command("ip", "-netns", resource_name(self.name, part), *arguments)
 
-    def _keys(self) -> dict[str, str]:
+    def _create_ssh_keys(self) -> dict[str, str]:
         """Generates the operator's key, one shared host key and the ssh wrappers. Returns the files to install on each
         host."""
         for name in ("key", "lab_host_key"):
-            run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", name, "-f", self.directory / name)
-        known = (self.directory / "lab_host_key.pub").read_text().split()[:2]
+            run_command("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", name, "-f", self.directory / name)
+        host_key = (self.directory / "lab_host_key.pub").read_text().split()[:2]
         machines = self.machines.values()
-        lines = "".join(f"{machine.address} {' '.join(known)}\n" for machine in machines)
+        lines = "".join(f"{machine.address} {' '.join(host_key)}\n" for machine in machines)
         (self.directory / "known_hosts").write_text(lines)
         options = (
             f"-i {self.directory}/key -o UserKnownHostsFile={self.directory}/known_hosts -o StrictHostKeyChecking=yes "
@@ -164,7 +174,7 @@ class Lab:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         remove(self.name)
 
@@ -172,41 +182,45 @@ class Lab:
 def find(name: str) -> Lab:
     """Returns the running lab called `name`. Raises LabError if it does not exist."""
     try:
-        return Lab(name, json.loads((state_of(checked_name(name)) / "layout.json").read_text()))
+        return Lab(name, json.loads((lab_state_dir(validate_name(name)) / "layout.json").read_text()))
     except OSError:
         raise LabError(f"lab {name!r} not found") from None
 
 
 def remove(name: str) -> None:
     """Removes all resources of the lab called `name`, if any. Raises LabError if some remain."""
-    prefix = scope(checked_name(name))
+    prefix = resource_name(validate_name(name))
     cgroups.remove(prefix)
-    _end_processes(prefix)
-    for path in _namespaces(prefix):
-        run("ip", "netns", "delete", path.name)
-    if state_of(name).exists():
-        shutil.rmtree(state_of(name))
-    if left := leftovers(name):
-        raise LabError(f"failed to remove resources of lab {name}: {', '.join(left)}")
+    _kill_processes(prefix)
+    for path in _list_namespaces(prefix):
+        run_command("ip", "netns", "delete", path.name)
+    if lab_state_dir(name).exists():
+        shutil.rmtree(lab_state_dir(name))
+    if remaining := list_resources(name):
+        raise LabError(f"failed to remove resources of lab {name}: {', '.join(remaining)}")
 
 
-def leftovers(name: str) -> list[str]:
+def list_resources(name: str) -> list[str]:
     """Returns a description of each existing resource of a lab: namespaces, processes, mounts, cgroups and files."""
-    prefix = scope(checked_name(name))
-    found = [f"namespace {path.name}" for path in _namespaces(prefix)]
-    found += [f"process {pid}" for path in _namespaces(prefix) for pid in _pids(path.name)]
-    found += [f"mount {line.split()[1]}" for line in Path("/proc/mounts").read_text().splitlines() if _of(name, line)]
-    found += [f"cgroup {path}" for path in cgroups.named(prefix)]
-    return found + ([f"directory {state_of(name)}"] if state_of(name).exists() else [])
+    prefix = resource_name(validate_name(name))
+    resources = [f"namespace {path.name}" for path in _list_namespaces(prefix)]
+    resources += [f"process {pid}" for path in _list_namespaces(prefix) for pid in _list_pids(path.name)]
+    resources += [
+        f"mount {line.split()[1]}"
+        for line in Path("/proc/mounts").read_text().splitlines()
+        if _is_lab_mount(name, line)
+    ]
+    resources += [f"cgroup {path}" for path in cgroups.find_by_prefix(prefix)]
+    return resources + ([f"directory {lab_state_dir(name)}"] if lab_state_dir(name).exists() else [])
 
 
-def labs() -> list[str]:
+def list_labs() -> list[str]:
     """Returns the names of all labs that are running or have leftover resources."""
-    names = {path.name for path in STATE.iterdir()} if STATE.is_dir() else set()
-    return sorted(names | {path.name.split("-")[1] for path in _namespaces(scope("")[:-1])})
+    names = {path.name for path in STATE_DIR.iterdir()} if STATE_DIR.is_dir() else set()
+    return sorted(names | {path.name.split("-")[1] for path in _list_namespaces(resource_name("")[:-1])})
 
 
-def _tuning(base: Path) -> dict[str, str]:
+def _speedup_files(base: Path) -> dict[str, str]:
     """Returns the host files that enable the bytecode cache and stop dpkg from syncing every file that it unpacks."""
     hook = Path(bytecode.__file__).read_text()
     files = {f"etc/{python.name}/sitecustomize.py": hook for python in base.glob("etc/python3.*")}
@@ -215,30 +229,30 @@ def _tuning(base: Path) -> dict[str, str]:
 
 def _prepare_bytecode_cache() -> None:
     """Creates the bytecode cache and expires old entries, since each changed source file adds one."""
-    BYTECODE.mkdir(parents=True, exist_ok=True)
-    for entry in BYTECODE.iterdir():
+    BYTECODE_DIR.mkdir(parents=True, exist_ok=True)
+    for entry in BYTECODE_DIR.iterdir():
         with suppress(FileNotFoundError):  # another lab renamed or expired it
             if entry.stat().st_mtime < time.time() - BYTECODE_AGE_MAX_S:
                 entry.unlink()
 
 
-def _of(name: str, line: str) -> bool:
-    return line.split()[1].startswith(f"{state_of(name)}/")
+def _is_lab_mount(name: str, line: str) -> bool:
+    return line.split()[1].startswith(f"{lab_state_dir(name)}/")
 
 
-def _namespaces(prefix: str) -> list[Path]:
-    return sorted(path for path in NETNS.iterdir() if path.name.startswith(prefix)) if NETNS.is_dir() else []
+def _list_namespaces(prefix: str) -> list[Path]:
+    return sorted(path for path in NETNS_DIR.iterdir() if path.name.startswith(prefix)) if NETNS_DIR.is_dir() else []
 
 
-def _pids(namespace: str) -> list[int]:
-    return [int(word) for word in run("ip", "netns", "pids", namespace).split()]
+def _list_pids(namespace: str) -> list[int]:
+    return [int(pid) for pid in run_command("ip", "netns", "pids", namespace).split()]
 
 
-def _end_processes(prefix: str) -> None:
+def _kill_processes(prefix: str) -> None:
     """Kills the processes still running in the lab's namespaces, such as persistent ssh connections and test
     clients."""
-    deadline = time.monotonic() + END_TIMEOUT_S
-    while pids := [pid for path in _namespaces(prefix) for pid in _pids(path.name)]:
+    deadline = time.monotonic() + KILL_TIMEOUT_S
+    while pids := [pid for path in _list_namespaces(prefix) for pid in _list_pids(path.name)]:
         if time.monotonic() > deadline:
             raise LabError(f"timed out killing processes: {pids}")
         for pid in pids:
@@ -251,16 +265,16 @@ def _end_processes(prefix: str) -> None:
         time.sleep(0.05)  # poll: there is no notification when they exit
 
 
-def _check_names(lab: Lab) -> None:
-    checked_name(lab.name)
+def _validate_lab(lab: Lab) -> None:
+    validate_name(lab.name)
     names = [name for datacenter, hosts in lab.layout.items() for name in (datacenter, *hosts)]
     for name in names:
-        checked_name(name)
+        validate_name(name)
     if len(set(names)) != len(names) or {ROUTER, OPERATOR} & set(names):
         raise LabError(f"names must be unique and must not be {ROUTER} or {OPERATOR}: {', '.join(names)}")
-    if leftovers(lab.name):
+    if list_resources(lab.name):
         raise LabError(f"lab {lab.name!r} already exists or has leftover resources: remove it first")
 
 
-def _inside(lab: str, part: str) -> list[str]:
-    return ["ip", "netns", "exec", scope(lab, part)]
+def _netns_exec_prefix(lab: str, part: str) -> list[str]:
+    return ["ip", "netns", "exec", resource_name(lab, part)]

@@ -39,90 +39,97 @@ import httpx
 
 from rocinante.client import Client
 from rocinante.errors import RocinanteError
-from rocinante.net.tls import AUTHORITY
+from rocinante.net.tls import CA_CERT_ENV_VAR
 
-WRITERS: Final = 8
+WRITER_COUNT: Final = 8
 VALUE: Final = "x" * 100
 PAUSE_S: Final = 0.01
-POLL_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 POLL_TIMEOUT_S: Final = 2.0
-SHOWN_MAX: Final = 20
-_COUNTS: Final = {"acknowledged": "writes acknowledged", "lost": "lost", "twice": "duplicated", "errors": "failed"}
+EXAMPLES_MAX: Final = 20
+_COUNT_LABELS: Final = {
+    "acknowledged": "writes acknowledged",
+    "lost": "lost",
+    "twice": "duplicated",
+    "errors": "failed",
+}
 
 
 @dataclass(slots=True)
-class Writer:
+class KeyWriter:
     """Writes keys in a loop and records the acknowledged keys, the acknowledgment times and the errors."""
 
     number: int
     prefix: str
     acknowledged: dict[str, str] = field(default_factory=dict)
-    acks: list[float] = field(default_factory=list)
+    ack_times: list[float] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
 
-    def write(self, endpoints: list[str], stop: threading.Event) -> None:
+    def write_loop(self, endpoints: list[str], stop: threading.Event) -> None:
         with Client(endpoints) as client:
-            turn = 0
+            sequence = 0
             while not stop.is_set():
-                turn += 1
-                key, value = f"{self.prefix}{self.number}/{turn:08}", f"{turn} {VALUE}"
+                sequence += 1
+                key, value = f"{self.prefix}{self.number}/{sequence:08}", f"{sequence} {VALUE}"
                 try:
                     client.kv.put(key, value)
                 except RocinanteError as error:
                     self.errors.append(f"{key}: {type(error).__name__}: {error}")
                 else:
                     self.acknowledged[key] = value
-                    self.acks.append(time.monotonic())
+                    self.ack_times.append(time.monotonic())
                 stop.wait(PAUSE_S)
 
 
 @dataclass(slots=True)
-class Watched:
+class NodeMonitor:
     """Polls a node's REST API and records when the node is down and when it is the leader."""
 
-    rest: str
+    rest_endpoint: str
     name: str = ""
-    away: list[tuple[float, float]] = field(default_factory=list)
+    outages: list[tuple[float, float]] = field(default_factory=list)
     led: list[float] = field(default_factory=list)
-    gone: float | None = None
+    down_since: float | None = None
     """The time of the first failed request since the node was last ready."""
 
     def watch(self, stop: threading.Event) -> None:
-        authority = os.environ.get(AUTHORITY)
+        ca_file = os.environ.get(CA_CERT_ENV_VAR)
         while not stop.is_set():
-            verify = ssl.create_default_context(cafile=authority) if authority else False
-            scheme = "https" if authority else "http"
-            with httpx.Client(base_url=f"{scheme}://{self.rest}", timeout=POLL_TIMEOUT_S, verify=verify) as http:
-                self._watch(http, stop)
+            verify = ssl.create_default_context(cafile=ca_file) if ca_file else False
+            scheme = "https" if ca_file else "http"
+            with httpx.Client(
+                base_url=f"{scheme}://{self.rest_endpoint}", timeout=POLL_TIMEOUT_S, verify=verify
+            ) as http:
+                self._poll_until_failure(http, stop)
 
-    def _watch(self, http: httpx.Client, stop: threading.Event) -> None:
+    def _poll_until_failure(self, http: httpx.Client, stop: threading.Event) -> None:
         """Polls until a request fails. The caller then reconnects, because the CA may have changed."""
         status: dict[str, Any] | None = {}
-        while status is not None and not stop.wait(POLL_S):
-            asked = time.monotonic()
+        while status is not None and not stop.wait(POLL_INTERVAL_S):
+            sent_at = time.monotonic()
             try:
-                answer = http.get("/v1/status")
-                status = answer.json() if answer.is_success else None  # 503 while the node is starting
+                response = http.get("/v1/status")
+                status = response.json() if response.is_success else None  # 503 while the node is starting
             except (httpx.HTTPError, ValueError):
                 status = None
-            self.note(asked, time.monotonic(), status)
+            self.record_poll(sent_at, time.monotonic(), status)
 
-    def note(self, asked: float, now: float, status: dict[str, Any] | None) -> None:
+    def record_poll(self, sent_at: float, now: float, status: dict[str, Any] | None) -> None:
         """Records the result of one poll. `status` is None if the request failed."""
         if status is None:
-            self.gone = asked if self.gone is None else self.gone
+            self.down_since = sent_at if self.down_since is None else self.down_since
             return
         self.name = status["name"]
         if status["role"] == "leader":
-            self.led.append(asked)
-        if status["ready"] and self.gone is not None:
-            if status["uptime_ms"] < 1000 * (now - self.gone):  # otherwise it did not restart and was only slow
-                self.away.append((self.gone, now))
-            self.gone = None
+            self.led.append(sent_at)
+        if status["ready"] and self.down_since is not None:
+            if status["uptime_ms"] < 1000 * (now - self.down_since):  # otherwise it did not restart and was only slow
+                self.outages.append((self.down_since, now))
+            self.down_since = None
 
 
 @dataclass(slots=True)
-class Turn:
+class RestartImpact:
     """The impact of one node's restart on the writers."""
 
     node: str
@@ -131,84 +138,87 @@ class Turn:
     gap_ms: int
 
 
-def longest_gap(acks: list[float], since: float, until: float) -> float:
+def longest_gap(ack_times: list[float], since: float, until: float) -> float:
     """Returns the longest time without an acknowledgment between `since` and `until`, in seconds."""
-    moments = [since, *(ack for ack in acks if since < ack < until), until]
-    return max(after - before for before, after in pairwise(moments))
+    times = [since, *(ack for ack in ack_times if since < ack < until), until]
+    return max(after - before for before, after in pairwise(times))
 
 
-def turns(nodes: list[Watched], acks: list[float], began: float, ended: float) -> list[Turn]:
+def measure_restarts(nodes: list[NodeMonitor], ack_times: list[float], start: float, end: float) -> list[RestartImpact]:
     """Returns the downtime and the longest write gap of each node restart, in chronological order."""
-    found = []
-    since = began
-    times = sorted((back, left, number) for number, node in enumerate(nodes) for left, back in node.away)
-    for position, (back, left, number) in enumerate(times):
+    restarts = []
+    since = start
+    outages = sorted((up_at, down_at, number) for number, node in enumerate(nodes) for down_at, up_at in node.outages)
+    for position, (up_at, down_at, number) in enumerate(outages):
         # A gap caused by a node's return counts toward its restart. The last window extends to the end of the run.
-        until = ended if position + 1 == len(times) else back
-        led = any(since <= moment <= back for moment in nodes[number].led)
-        gap = longest_gap(acks, since, until)
-        found.append(Turn(nodes[number].name, led, round(1000 * (back - left)), round(1000 * gap)))
-        since = back
-    return found
+        until = end if position + 1 == len(outages) else up_at
+        was_leader = any(since <= timestamp <= up_at for timestamp in nodes[number].led)
+        gap = longest_gap(ack_times, since, until)
+        restarts.append(
+            RestartImpact(nodes[number].name, was_leader, round(1000 * (up_at - down_at)), round(1000 * gap))
+        )
+        since = up_at
+    return restarts
 
 
-def held(endpoints: list[str], prefix: str) -> dict[str, tuple[str, int]]:
+def read_back_keys(endpoints: list[str], prefix: str) -> dict[str, tuple[str, int]]:
     """Returns the value and version of every key that the writers stored in the cluster."""
-    found: dict[str, tuple[str, int]] = {}
+    stored: dict[str, tuple[str, int]] = {}
     with Client(endpoints, timeout_s=60.0) as client:
-        for writer in range(WRITERS):
+        for writer in range(WRITER_COUNT):
             for kv in client.kv.prefix(f"{prefix}{writer}/"):
-                found[kv.key.decode()] = (kv.value.decode(), kv.version)
-    return found
+                stored[kv.key.decode()] = (kv.value.decode(), kv.version)
+    return stored
 
 
-def run(endpoints: list[str], rests: list[str], stop: threading.Event, seconds: float) -> dict[str, Any]:
+def run_load(endpoints: list[str], rest_endpoints: list[str], stop: threading.Event, seconds: float) -> dict[str, Any]:
     """Runs the writers until `stop` is set or `seconds` have elapsed, and returns the report."""
     prefix = f"load/{time.time_ns()}/"
-    writers = [Writer(number, prefix) for number in range(WRITERS)]
-    nodes = [Watched(rest) for rest in rests]
-    threads = [threading.Thread(target=writer.write, args=(endpoints, stop)) for writer in writers]
+    writers = [KeyWriter(number, prefix) for number in range(WRITER_COUNT)]
+    nodes = [NodeMonitor(rest) for rest in rest_endpoints]
+    threads = [threading.Thread(target=writer.write_loop, args=(endpoints, stop)) for writer in writers]
     threads += [threading.Thread(target=node.watch, args=(stop,)) for node in nodes]
-    began = time.monotonic()
+    start = time.monotonic()
     for thread in threads:
         thread.start()
     stop.wait(seconds)
-    ended = time.monotonic()
+    end = time.monotonic()
     stop.set()
     for thread in threads:
         thread.join()
-    acks = sorted(ack for writer in writers for ack in writer.acks)
-    there = held(endpoints, prefix)
-    asked = {key: value for writer in writers for key, value in writer.acknowledged.items()}
+    ack_times = sorted(ack for writer in writers for ack in writer.ack_times)
+    stored = read_back_keys(endpoints, prefix)
+    acknowledged = {key: value for writer in writers for key, value in writer.acknowledged.items()}
     errors = [error for writer in writers for error in writer.errors]
-    lost = [key for key, value in asked.items() if there.get(key, ("", 0))[0] != value]
-    twice = [key for key, (_, version) in there.items() if version != 1]
+    lost = [key for key, value in acknowledged.items() if stored.get(key, ("", 0))[0] != value]
+    duplicated = [key for key, (_, version) in stored.items() if version != 1]
     return {
-        "seconds": round(ended - began, 1),
-        "acknowledged": len(asked),
+        "seconds": round(end - start, 1),
+        "acknowledged": len(acknowledged),
         "errors": len(errors),
         "lost": len(lost),
-        "twice": len(twice),
-        "examples": [*errors[:SHOWN_MAX], *lost[:SHOWN_MAX], *twice[:SHOWN_MAX]],
-        "gap_ms": round(1000 * longest_gap(acks, began, ended)),
-        "nodes": [asdict(turn) for turn in turns(nodes, acks, began, ended)],
+        "twice": len(duplicated),
+        "examples": [*errors[:EXAMPLES_MAX], *lost[:EXAMPLES_MAX], *duplicated[:EXAMPLES_MAX]],
+        "gap_ms": round(1000 * longest_gap(ack_times, start, end)),
+        "nodes": [asdict(restart) for restart in measure_restarts(nodes, ack_times, start, end)],
     }
 
 
-def in_words(report: dict[str, Any]) -> str:
+def format_report(report: dict[str, Any]) -> str:
     """Formats a report as one line."""
-    turns = ", ".join(
-        f"{turn['gap_ms']} ms ({turn['node']}{', leader' if turn['led'] else ''}, down {turn['away_ms'] / 1000:.0f} s)"
-        for turn in report["nodes"]
+    restarts = ", ".join(
+        f"{restart['gap_ms']} ms ({restart['node']}{', leader' if restart['led'] else ''}, "
+        f"down {restart['away_ms'] / 1000:.0f} s)"
+        for restart in report["nodes"]
     )
-    counts = ", ".join(f"{report[name]} {what}" for name, what in _COUNTS.items())
+    counts = ", ".join(f"{report[name]} {label}" for name, label in _COUNT_LABELS.items())
     link = f"; links down for {report['cut_s']} s, recovery {report['joined_s']} s" if "cut_s" in report else ""
-    return f"{counts}; longest gap {turns or str(report['gap_ms']) + ' ms'}{link}"
+    return f"{counts}; longest gap {restarts or str(report['gap_ms']) + ' ms'}{link}"
 
 
-def wait_for(path: Path, stop: threading.Event) -> None:
+def watch_stop_file(path: Path, stop: threading.Event) -> None:
     """Sets `stop` when the file at `path` exists."""
-    while not stop.wait(POLL_S):
+    while not stop.wait(POLL_INTERVAL_S):
         if path.exists():
             stop.set()
 
@@ -224,19 +234,23 @@ def main() -> int:
     parser.add_argument("--stop-file", type=Path, help="also stop when this file exists")
     arguments = parser.parse_args()
     stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stop.set())
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signum, lambda *_: stop.set())
     if arguments.stop_file is not None:
-        threading.Thread(target=wait_for, args=(arguments.stop_file, stop), daemon=True).start()
-    report = run(arguments.endpoints.split(","), arguments.rest.split(","), stop, arguments.seconds)
-    bounds = {False: arguments.follower_gap_ms, True: arguments.leader_gap_ms}
-    late = [f"{turn['node']}: {turn['gap_ms']} ms" for turn in report["nodes"] if turn["gap_ms"] > bounds[turn["led"]]]
-    report["too_late"] = late
-    scratch = arguments.report.with_suffix(".part")
-    scratch.write_text(json.dumps(report, indent=2))
-    scratch.rename(arguments.report)  # the report appears atomically
-    bad = report["errors"] or report["lost"] or report["twice"] or late or not report["acknowledged"]
-    return 1 if bad else 0
+        threading.Thread(target=watch_stop_file, args=(arguments.stop_file, stop), daemon=True).start()
+    report = run_load(arguments.endpoints.split(","), arguments.rest.split(","), stop, arguments.seconds)
+    gap_limits = {False: arguments.follower_gap_ms, True: arguments.leader_gap_ms}
+    over_limit = [
+        f"{restart['node']}: {restart['gap_ms']} ms"
+        for restart in report["nodes"]
+        if restart["gap_ms"] > gap_limits[restart["led"]]
+    ]
+    report["too_late"] = over_limit
+    temp_path = arguments.report.with_suffix(".part")
+    temp_path.write_text(json.dumps(report, indent=2))
+    temp_path.rename(arguments.report)  # the report appears atomically
+    failed = report["errors"] or report["lost"] or report["twice"] or over_limit or not report["acknowledged"]
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":

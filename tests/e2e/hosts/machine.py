@@ -20,10 +20,18 @@ from pathlib import Path
 from typing import Final
 
 from tests.e2e.hosts import bytecode, cgroups
-from tests.e2e.hosts.names import BYTECODE, NETNS, LabError, checked_name, run, scope, state_of
+from tests.e2e.hosts.names import (
+    BYTECODE_DIR,
+    NETNS_DIR,
+    LabError,
+    lab_state_dir,
+    resource_name,
+    run_command,
+    validate_name,
+)
 
 BOOT_TIMEOUT_S: Final = 90.0
-_LAUNCH: Final = """\
+_LAUNCH_SCRIPT: Final = """\
 set -e
 for directory in {cgroups}; do echo $$ >$directory/cgroup.procs; done
 mount -t overlay overlay -o lowerdir={lower},upperdir={upper},workdir={work} {root}
@@ -50,11 +58,11 @@ class Machine:
 
     @property
     def directory(self) -> Path:
-        return state_of(self.lab) / "hosts" / self.name
+        return lab_state_dir(self.lab) / "hosts" / self.name
 
     @property
     def netns(self) -> Path:
-        return NETNS / scope(self.lab, self.name)
+        return NETNS_DIR / resource_name(self.lab, self.name)
 
     @property
     def disk(self) -> Path:
@@ -70,7 +78,7 @@ class Machine:
 
     def prepare(self, tree: Path, files: dict[str, str]) -> None:
         """Creates the host's overlay directories and writes `files` (path to content). Key files get mode 0600."""
-        checked_name(self.name)
+        validate_name(self.name)
         for part in ("upper", "work", "root"):
             (self.directory / part).mkdir(parents=True)
         (self.directory / "tree").write_text(str(tree))
@@ -79,25 +87,25 @@ class Machine:
             target = self.directory / "upper" / path
             # overlayfs takes a directory's owner and mode from the upper layer.
             for parent in reversed(target.relative_to(self.directory / "upper").parents[:-1]):
-                made = self.directory / "upper" / parent
-                made.mkdir(exist_ok=True)
-                made.chmod((tree / parent).stat().st_mode & 0o7777 if (tree / parent).is_dir() else 0o755)
+                upper_dir = self.directory / "upper" / parent
+                upper_dir.mkdir(exist_ok=True)
+                upper_dir.chmod((tree / parent).stat().st_mode & 0o7777 if (tree / parent).is_dir() else 0o755)
             target.write_text(content)
             target.chmod(0o600 if path.endswith("key") else 0o644)
 
     def start(self) -> None:
         """Powers on the host without waiting for it to boot."""
-        cgroup = scope(self.lab, self.name)
+        cgroup = resource_name(self.lab, self.name)
         cgroups.remove(cgroup + ".")
-        script = _LAUNCH.format(
-            cgroups=" ".join(str(path) for path in cgroups.make(cgroup + ".")),
+        script = _LAUNCH_SCRIPT.format(
+            cgroups=" ".join(str(path) for path in cgroups.create(cgroup + ".")),
             lower=(self.directory / "tree").read_text(),
             upper=self.directory / "upper",
             work=self.directory / "work",
             root=self.directory / "root",
             name=self.name,
             netns=self.netns,
-            binds=" ".join(f"--bind={source}:{target}" for source, target in self._mounts().items()),
+            binds=" ".join(f"--bind={source}:{target}" for source, target in self._bind_mounts().items()),
         )
         with (self.directory / "console").open("ab") as console:
             process = subprocess.Popen(
@@ -106,16 +114,16 @@ class Machine:
             )  # fmt: skip
         (self.directory / "pid").write_text(str(process.pid))
 
-    def _mounts(self) -> dict[Path, str]:
+    def _bind_mounts(self) -> dict[Path, str]:
         """Returns the directories that are bind-mounted at each boot, mapped to their mount points."""
         disk = {self.disk: f"/var/lib/rocinante/{self.name}"} if self.disk.is_dir() else {}
-        return {BYTECODE: bytecode.DIRECTORY} | disk
+        return {BYTECODE_DIR: bytecode.MOUNT_POINT} | disk
 
-    def leader(self) -> int | None:
+    def init_pid(self) -> int | None:
         """Returns the PID of the host's init process in the caller's PID namespace, or None if it is not running."""
         try:
             pid = int((self.directory / "pid").read_text())
-            children = [grandchild for child in _children(pid) for grandchild in _children(child)]
+            children = [grandchild for child in _child_pids(pid) for grandchild in _child_pids(child)]
         except (OSError, ValueError):
             return None
         for child in children:
@@ -133,12 +141,12 @@ class Machine:
                 continue
         return None
 
-    def wait(self, timeout_s: float = BOOT_TIMEOUT_S) -> None:
+    def wait_for_boot(self, timeout_s: float = BOOT_TIMEOUT_S) -> None:
         """Waits until the host has booted. On timeout, raises LabError with the last lines of the console."""
         deadline = time.monotonic() + timeout_s
         state = "no init process"
         while time.monotonic() < deadline:
-            if self.leader() is not None:
+            if self.init_pid() is not None:
                 try:
                     if (state := self.system_state()) in {"running", "degraded"}:
                         return
@@ -154,60 +162,60 @@ class Machine:
 
     def run(self, *command: str, stdin: str | None = None, timeout_s: float = 60.0) -> str:
         """Runs a command on the host as root and returns its stdout. Raises LabError with the output if it fails."""
-        leader = self.leader()
-        if leader is None:
+        init_pid = self.init_pid()
+        if init_pid is None:
             raise LabError(f"{self.name} is powered off")
-        return run("nsenter", "--all", f"--target={leader}", "--", *command, stdin=stdin, timeout_s=timeout_s)
+        return run_command("nsenter", "--all", f"--target={init_pid}", "--", *command, stdin=stdin, timeout_s=timeout_s)
 
     def stop(self) -> None:
         """Kills all processes of the host to simulate a power loss. Its files are kept."""
-        cgroups.remove(scope(self.lab, self.name) + ".")
+        cgroups.remove(resource_name(self.lab, self.name) + ".")
 
     def has_checkpoint(self, checkpoint: str) -> bool:
         return (self.directory / "checkpoints" / checkpoint / "tree").exists()
 
-    def restore(self, checkpoint: str) -> None:
+    def restore_checkpoint(self, checkpoint: str) -> None:
         """Powers off the host and resets its files to a checkpoint."""
         self.stop()
-        place = self.directory / "checkpoints" / checkpoint
+        checkpoint_dir = self.directory / "checkpoints" / checkpoint
         for part in ("upper", "work"):
             shutil.rmtree(self.directory / part)
             (self.directory / part).mkdir()
         shutil.rmtree(self.disk, ignore_errors=True)
-        run("cp", "--archive", place / "tree", *place.glob(self.disk.name), self.directory)
+        run_command("cp", "--archive", checkpoint_dir / "tree", *checkpoint_dir.glob(self.disk.name), self.directory)
 
     def __str__(self) -> str:
         return f"{self.name} {self.address}"
 
 
-def save(machines: Collection[Machine], checkpoint: str) -> None:
+def save_checkpoint(machines: Collection[Machine], checkpoint: str) -> None:
     """Copies the files of running hosts to a checkpoint. Only their data disks may be in active use.
 
     All data disks are copied during a single pause, which is equivalent to a simultaneous power loss. Copies taken at
     different times could lack writes that a majority has acknowledged. The pause must be shorter than the nodes'
     watchdog timeout."""
-    places = {machine: machine.directory / "checkpoints" / checkpoint for machine in machines}
-    for machine, place in places.items():
-        shutil.rmtree(place, ignore_errors=True)
-        place.mkdir(parents=True)
-        run("cp", "--archive", machine.directory / "upper", place)
+    checkpoint_dirs = {machine: machine.directory / "checkpoints" / checkpoint for machine in machines}
+    for machine, checkpoint_dir in checkpoint_dirs.items():
+        shutil.rmtree(checkpoint_dir, ignore_errors=True)
+        checkpoint_dir.mkdir(parents=True)
+        run_command("cp", "--archive", machine.directory / "upper", checkpoint_dir)
         # The copy becomes a read-only overlay layer, so a restore does not need to copy it back.
-        (place / "tree").write_text(f"{place / 'upper'}:{(machine.directory / 'tree').read_text()}")
-    pids = [int(pid) for machine in machines for pid in run("ip", "netns", "pids", machine.netns.name).split()]
-    _signal(pids, signal.SIGSTOP)
+        (checkpoint_dir / "tree").write_text(f"{checkpoint_dir / 'upper'}:{(machine.directory / 'tree').read_text()}")
+    pids = [int(pid) for machine in machines for pid in run_command("ip", "netns", "pids", machine.netns.name).split()]
+    _send_signal(pids, signal.SIGSTOP)
     try:
-        for machine, place in places.items():
+        for machine, checkpoint_dir in checkpoint_dirs.items():
             if machine.disk.is_dir():
-                run("cp", "--archive", machine.disk, place)
+                run_command("cp", "--archive", machine.disk, checkpoint_dir)
     finally:
-        _signal(pids, signal.SIGCONT)
+        _send_signal(pids, signal.SIGCONT)
 
 
-def _signal(pids: list[int], number: signal.Signals) -> None:
+def _send_signal(pids: list[int], signum: signal.Signals) -> None:
     for pid in pids:
         with suppress(ProcessLookupError):
-            os.kill(pid, number)
+            os.kill(pid, signum)
 
 
-def _children(pid: int) -> list[int]:
-    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+def _child_pids(pid: int) -> list[int]:
+    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]

@@ -13,90 +13,90 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tests.e2e.hosts.names import STATE, LabError, run
+from tests.e2e.hosts.names import STATE_DIR, LabError, run_command
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-PLACE: Final = STATE.parent / "rocinante-lab-packages"
+PACKAGE_DIR: Final = STATE_DIR.parent / "rocinante-lab-packages"
 """The directory where scenarios look for the packages (see
 ansible/extensions/molecule/inventory/group_vars/all.yml)."""
-NEXT: Final = "99.0.0"
-BAD: Final = "99.0.1"
+NEXT_VERSION: Final = "99.0.0"
+BAD_VERSION: Final = "99.0.1"
 BUILD_TIMEOUT_S: Final = 600.0
-_MODULE: Final = Path("opt/rocinante/lib/python3/rocinante")
+_PYTHON_PACKAGE_DIR: Final = Path("opt/rocinante/lib/python3/rocinante")
 _VERSION_LINE: Final = "__version__: Final = "
 
 
-def make_newest(dist: Path) -> Path:
+def build_from_newest(dist: Path) -> Path:
     """Builds the scenario packages from the newest package in `dist`, and returns their directory.
 
     If `dist` has no package, the last ones built are reused. Raises LabError if there are none."""
-    built = max(dist.glob("rocinante_*.deb"), key=lambda path: path.stat().st_mtime, default=None)
-    if built is not None:
-        make(built)
-    elif not (PLACE / "rocinante_now.deb").exists():
+    source_package = max(dist.glob("rocinante_*.deb"), key=lambda path: path.stat().st_mtime, default=None)
+    if source_package is not None:
+        build_variants(source_package)
+    elif not (PACKAGE_DIR / "rocinante_now.deb").exists():
         raise LabError(f"no package found in {dist}: run `make package` first")
-    return PLACE
+    return PACKAGE_DIR
 
 
-def make(built: Path) -> None:
+def build_variants(source_package: Path) -> None:
     """Builds rocinante_now.deb, rocinante_next.deb and rocinante_bad.deb, unless they are newer than
     `source_package`."""
-    PLACE.mkdir(parents=True, exist_ok=True)
-    with (PLACE / "lock").open("w") as lock:
+    PACKAGE_DIR.mkdir(parents=True, exist_ok=True)
+    with (PACKAGE_DIR / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # scenarios may run concurrently
-        _make(built)
+        _build_variants(source_package)
 
 
-def make_previous() -> None:
+def build_previous() -> None:
     """Links rocinante_previous.deb to the package of the latest release, building it if necessary. Raises LabError."""
     from tests.compatibility.released import COMMITS  # imports pytest, which the other commands do not need
 
     version, commit = list(COMMITS.items())[-1]
-    cached = PLACE / f"release-{commit}.deb"
-    PLACE.mkdir(parents=True, exist_ok=True)
-    with (PLACE / "lock").open("w") as lock:
+    cached = PACKAGE_DIR / f"release-{commit}.deb"
+    PACKAGE_DIR.mkdir(parents=True, exist_ok=True)
+    with (PACKAGE_DIR / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not cached.exists():
             _build_release(version, commit, cached)
-        link = PLACE / "rocinante_previous.deb"
+        link = PACKAGE_DIR / "rocinante_previous.deb"
         if link.resolve() != cached.resolve():
             link.unlink(missing_ok=True)
             link.symlink_to(cached.name)
 
 
 def _build_release(version: str, commit: str, path: Path) -> None:
-    for stale in PLACE.glob("building-*"):  # left by an interrupted build
+    for stale in PACKAGE_DIR.glob("building-*"):  # left by an interrupted build
         shutil.rmtree(stale)
-    with tempfile.TemporaryDirectory(prefix="building-", dir=PLACE) as scratch:
+    with tempfile.TemporaryDirectory(prefix="building-", dir=PACKAGE_DIR) as scratch:
         source = Path(scratch, "source")
         try:
-            run("git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, source)
-            run("git", "-C", source, "checkout", "--quiet", "--detach", commit)
+            run_command("git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, source)
+            run_command("git", "-C", source, "checkout", "--quiet", "--detach", commit)
         except LabError as error:
             raise LabError(f"release {version} is not in the git history (is this a shallow clone?): {error}") from None
         for tools in (".venv", ".deps"):
             if (ROOT / tools).exists():
                 (source / tools).symlink_to(ROOT / tools)
-        run(sys.executable, source / "packaging/deb/build.py", "--out", scratch, timeout_s=BUILD_TIMEOUT_S)
+        run_command(sys.executable, source / "packaging/deb/build.py", "--out", scratch, timeout_s=BUILD_TIMEOUT_S)
         next(Path(scratch).glob("*.deb")).rename(path)
 
 
-def _make(built: Path) -> None:
-    made = {name: PLACE / f"rocinante_{name}.deb" for name in ("now", "next", "bad")}
-    if all(path.exists() and path.stat().st_mtime >= built.stat().st_mtime for path in made.values()):
+def _build_variants(source_package: Path) -> None:
+    outputs = {name: PACKAGE_DIR / f"rocinante_{name}.deb" for name in ("now", "next", "bad")}
+    if all(path.exists() and path.stat().st_mtime >= source_package.stat().st_mtime for path in outputs.values()):
         return
     with tempfile.TemporaryDirectory(prefix="rocinante-packages-") as scratch:
         tree = Path(scratch, "tree")
-        run("dpkg-deb", "--raw-extract", built, tree, timeout_s=BUILD_TIMEOUT_S)
-        _set_version(tree, NEXT)
-        _build(tree, made["next"])
-        _set_version(tree, BAD)
-        command = tree / _MODULE / "cli" / "node.py"
+        run_command("dpkg-deb", "--raw-extract", source_package, tree, timeout_s=BUILD_TIMEOUT_S)
+        _set_version(tree, NEXT_VERSION)
+        _build_deb(tree, outputs["next"])
+        _set_version(tree, BAD_VERSION)
+        command = tree / _PYTHON_PACKAGE_DIR / "cli" / "node.py"
         text = command.read_text()
-        place = text.index("    raise SystemExit(run(config")
-        command.write_text(text[:place] + '    raise SystemExit("this package cannot start")\n' + text[place:])
-        _build(tree, made["bad"])
-    shutil.copy(built, made["now"])
+        offset = text.index("    raise SystemExit(run(config")
+        command.write_text(text[:offset] + '    raise SystemExit("this package cannot start")\n' + text[offset:])
+        _build_deb(tree, outputs["bad"])
+    shutil.copy(source_package, outputs["now"])
 
 
 def _set_version(tree: Path, version: str) -> None:
@@ -105,17 +105,17 @@ def _set_version(tree: Path, version: str) -> None:
         f"Version: {version}" if line.startswith("Version:") else line for line in control.read_text().splitlines()
     ]
     control.write_text("\n".join(lines) + "\n")
-    module = tree / _MODULE / "version.py"
+    module = tree / _PYTHON_PACKAGE_DIR / "version.py"
     lines = module.read_text().splitlines()
-    found = [number for number, line in enumerate(lines) if line.startswith(_VERSION_LINE)]
-    if len(found) != 1:
+    matches = [number for number, line in enumerate(lines) if line.startswith(_VERSION_LINE)]
+    if len(matches) != 1:
         raise LabError(f"{module}: expected exactly one __version__ line")
-    lines[found[0]] = f'{_VERSION_LINE}"{version}"'
+    lines[matches[0]] = f'{_VERSION_LINE}"{version}"'
     module.write_text("\n".join(lines) + "\n")
     (tree / "DEBIAN" / "md5sums").unlink(missing_ok=True)
 
 
-def _build(tree: Path, path: Path) -> None:
+def _build_deb(tree: Path, path: Path) -> None:
     scratch = path.with_suffix(".part")
-    run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z1", "--build", tree, scratch, timeout_s=BUILD_TIMEOUT_S)
+    run_command("dpkg-deb", "--root-owner-group", "-Zgzip", "-z1", "--build", tree, scratch, timeout_s=BUILD_TIMEOUT_S)
     scratch.rename(path)

@@ -24,35 +24,35 @@ from typing import Final, NamedTuple
 
 from tests.e2e.hosts import lab, load, packages
 from tests.e2e.hosts.names import LabError
-from tests.e2e.hosts.tree import SYSTEMS, VARIABLE, tree
+from tests.e2e.hosts.tree import SYSTEM_ENV_VAR, SYSTEMS, ensure_tree
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 COLLECTION: Final = ROOT / "ansible"
-SCENARIOS: Final = COLLECTION / "extensions" / "molecule"
-LOGS: Final = ROOT / ".molecule"
+SCENARIO_DIR: Final = COLLECTION / "extensions" / "molecule"
+LOG_DIR: Final = ROOT / ".molecule"
 TIMEOUT_S: Final = 1500.0
 TOGETHER: Final = "together"
 FAILURE_LINES_MAX: Final = 60
 FAILURE_COLUMNS_MAX: Final = 400
-_MISSING: Final = re.compile(r"missing[=: ]+(\d+)", re.IGNORECASE)
-_COLOR: Final = re.compile(r"\x1b\[[0-9;]*m")
+_MISSING_PATTERN: Final = re.compile(r"missing[=: ]+(\d+)", re.IGNORECASE)
+_COLOR_PATTERN: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
-class Outcome(NamedTuple):
+class ScenarioResult(NamedTuple):
     name: str
     seconds: float
-    problem: str
+    error: str
     """The reason for the failure, or "" if the scenario passed."""
-    seen: str
+    load_report: str
     """The one-line report of the scenario's writers, if it has any."""
-    log: str
+    failed_task: str
     """The failed task and its output, or "" if the scenario passed or the log shows no failed task."""
 
 
-def names() -> list[str]:
+def list_scenarios() -> list[str]:
     """Returns the names of all scenarios, with `default` first."""
-    found = sorted(path.parent.name for path in SCENARIOS.glob("*/molecule.yml"))
-    return sorted(found, key=lambda name: name != "default")
+    scenarios = sorted(path.parent.name for path in SCENARIO_DIR.glob("*/molecule.yml"))
+    return sorted(scenarios, key=lambda name: name != "default")
 
 
 def lab_name(scenario: str) -> str:
@@ -60,11 +60,11 @@ def lab_name(scenario: str) -> str:
     return "m" + scenario
 
 
-def problem_of(status: int, output: str) -> str:
+def find_run_error(status: int, output: str) -> str:
     """Returns the reason why a finished molecule run counts as failed, or "" if it passed."""
     if status:
         return f"molecule: exit status {status}"
-    missing = [int(number) for number in _MISSING.findall(_COLOR.sub("", output))]
+    missing = [int(number) for number in _MISSING_PATTERN.findall(_COLOR_PATTERN.sub("", output))]
     if any(missing):
         return "a playbook in the test sequence is missing"
     if "PLAY RECAP" not in output:
@@ -72,9 +72,9 @@ def problem_of(status: int, output: str) -> str:
     return ""
 
 
-def failure_of(output: str) -> str:
+def last_failed_task(output: str) -> str:
     """Returns the output of the last failed task."""
-    tasks = re.split(r"^(?=TASK \[|PLAY \[|PLAY RECAP)", _COLOR.sub("", output), flags=re.MULTILINE)
+    tasks = re.split(r"^(?=TASK \[|PLAY \[|PLAY RECAP)", _COLOR_PATTERN.sub("", output), flags=re.MULTILINE)
     failed = [
         task for task in tasks if re.search(r"^(fatal|failed): ", task, re.MULTILINE) and "...ignoring" not in task
     ]
@@ -82,10 +82,10 @@ def failure_of(output: str) -> str:
     return "\n".join(line[:FAILURE_COLUMNS_MAX] for line in lines)
 
 
-def run(name: str, molecule: Path, timeout_s: float) -> Outcome:
+def run_scenario(name: str, molecule: Path, timeout_s: float) -> ScenarioResult:
     """Runs one scenario from the creation of its hosts to their removal."""
-    began = time.monotonic()
-    log, report = LOGS / f"{name}.log", LOGS / f"{name}.json"
+    start = time.monotonic()
+    log, report = LOG_DIR / f"{name}.log", LOG_DIR / f"{name}.json"
     report.unlink(missing_ok=True)
     environment = {
         **os.environ,
@@ -94,7 +94,7 @@ def run(name: str, molecule: Path, timeout_s: float) -> Outcome:
         "ANSIBLE_FORCE_COLOR": "0",
         "NO_COLOR": "1",
     }
-    problem = ""
+    error = ""
     with log.open("w") as file:
         process = subprocess.Popen(
             [molecule, "test", "--scenario-name", name],
@@ -103,7 +103,7 @@ def run(name: str, molecule: Path, timeout_s: float) -> Outcome:
         try:
             status = process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            problem = f"timed out after {timeout_s:.0f} s"
+            error = f"timed out after {timeout_s:.0f} s"
             os.killpg(process.pid, signal.SIGKILL)
             status = process.wait()
         except BaseException:
@@ -112,51 +112,57 @@ def run(name: str, molecule: Path, timeout_s: float) -> Outcome:
             lab.remove(lab_name(name))
             raise
     output = log.read_text()
-    problem = problem or problem_of(status, output)
-    left = lab.leftovers(lab_name(name))
-    if left and not problem:
-        problem = f"the destroy step left resources behind: {', '.join(left)}"
-    if left:
+    error = error or find_run_error(status, output)
+    leftovers = lab.list_resources(lab_name(name))
+    if leftovers and not error:
+        error = f"the destroy step left resources behind: {', '.join(leftovers)}"
+    if leftovers:
         lab.remove(lab_name(name))
-    seen = load.in_words(json.loads(report.read_text())) if report.exists() else ""
-    if not problem:
-        return Outcome(name, time.monotonic() - began, "", seen, "")
-    return Outcome(name, time.monotonic() - began, f"{problem}; see {log.relative_to(ROOT)}", seen, failure_of(output))
+    load_report = load.format_report(json.loads(report.read_text())) if report.exists() else ""
+    if not error:
+        return ScenarioResult(name, time.monotonic() - start, "", load_report, "")
+    return ScenarioResult(
+        name, time.monotonic() - start, f"{error}; see {log.relative_to(ROOT)}", load_report, last_failed_task(output)
+    )
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.hosts.scenarios", description=__doc__.partition("\n")[0])
-    parser.add_argument("scenario", nargs="*", help=f"one or more of {', '.join(names())}; default: all except {TOGETHER}")
+    parser.add_argument(
+        "scenario", nargs="*", help=f"one or more of {', '.join(list_scenarios())}; default: all except {TOGETHER}"
+    )
     parser.add_argument("--package", type=Path, required=True, help="the .deb to install")
     parser.add_argument("--molecule", type=Path, default=ROOT / ".venv/bin/molecule", help="path of molecule")
     parser.add_argument("--on", choices=list(SYSTEMS), default=next(iter(SYSTEMS)), help="system image of the hosts")
     parser.add_argument("--jobs", type=int, default=1, help="number of concurrent scenarios (default: 1)")
     parser.add_argument("--timeout", type=float, default=TIMEOUT_S, help="timeout per scenario in seconds")
     arguments = parser.parse_args()
-    wanted = arguments.scenario or [name for name in names() if name != TOGETHER]
-    if unknown := set(wanted) - set(names()):
+    selected = arguments.scenario or [name for name in list_scenarios() if name != TOGETHER]
+    if unknown := set(selected) - set(list_scenarios()):
         parser.error(f"no such scenario: {', '.join(sorted(unknown))}")
-    LOGS.mkdir(exist_ok=True)
-    os.environ[VARIABLE] = arguments.on  # read by all code that creates hosts, including molecule's playbooks
+    LOG_DIR.mkdir(exist_ok=True)
+    os.environ[SYSTEM_ENV_VAR] = arguments.on  # read by all code that creates hosts, including molecule's playbooks
     try:
-        tree()
-        packages.make(arguments.package)
+        ensure_tree()
+        packages.build_variants(arguments.package)
     except LabError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
     with ThreadPoolExecutor(arguments.jobs) as pool:
-        outcomes = list(pool.map(lambda name: _say(run(name, arguments.molecule, arguments.timeout)), wanted))
-    failed = sum(bool(outcome.problem) for outcome in outcomes)
+        outcomes = list(
+            pool.map(lambda name: _print_result(run_scenario(name, arguments.molecule, arguments.timeout)), selected)
+        )
+    failed = sum(bool(outcome.error) for outcome in outcomes)
     print(f"{len(outcomes) - failed} passed, {failed} failed")
     return 1 if failed else 0
 
 
-def _say(outcome: Outcome) -> Outcome:
-    print(f"{outcome.name:15} {outcome.seconds:6.0f} s  {outcome.problem or 'passed'}", flush=True)
-    if outcome.seen:
-        print(f"{'':15} {outcome.seen}", flush=True)
-    if outcome.log:
-        print(textwrap.indent(outcome.log, " " * 16), flush=True)
+def _print_result(outcome: ScenarioResult) -> ScenarioResult:
+    print(f"{outcome.name:15} {outcome.seconds:6.0f} s  {outcome.error or 'passed'}", flush=True)
+    if outcome.load_report:
+        print(f"{'':15} {outcome.load_report}", flush=True)
+    if outcome.failed_task:
+        print(textwrap.indent(outcome.failed_task, " " * 16), flush=True)
     return outcome
 
 

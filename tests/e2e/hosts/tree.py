@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import httpx
 
-from tests.e2e.hosts.names import CACHE, USER, LabError, run
+from tests.e2e.hosts.names import CACHE_DIR, USER, LabError, run_command
 
 
 class System(NamedTuple):
@@ -50,7 +50,7 @@ SYSTEMS: Final = {
         "usr/share/keyrings/ubuntu-archive-keyring.gpg",
     ),
 }  # fmt: skip
-VARIABLE: Final = "ROCINANTE_LAB_SYSTEM"
+SYSTEM_ENV_VAR: Final = "ROCINANTE_LAB_SYSTEM"
 PACKAGES: Final = (
     "adduser",
     "dbus",
@@ -63,7 +63,7 @@ PACKAGES: Final = (
     "systemd",
     "systemd-sysv",
 )
-MORE: Final = {
+EXTRA_PACKAGES: Final = {
     "debian13": ("python3-plyvel",),  # a dependency on this release; hosts cannot reach a mirror
     "gateways": ("curl", "keepalived", "kmod", "nftables"),
     "balancers": ("haproxy",),
@@ -80,7 +80,7 @@ FILES: Final = {
     "etc/apt/apt.conf.d/99lab": 'APT::Periodic::Enable "0";\n',
 }
 """The files to write into the tree, as a mapping from path to content."""
-SCRIPT: Final = f"""\
+SETUP_SCRIPT: Final = f"""\
 set -e
 useradd --create-home --shell /bin/bash {USER}
 chmod 0440 /etc/sudoers.d/admin
@@ -95,107 +95,109 @@ systemctl disable ssh.socket # Ubuntu's way to start it
 systemctl enable ssh.service
 rm -rf /var/lib/apt/lists/* /var/cache/apt/archives/*.deb /usr/share/doc/* /usr/share/locale/*
 """
-MAKE_TIMEOUT_S: Final = 3600.0
-KEPT_MAX: Final = 2 * len(SYSTEMS)
+BUILD_TIMEOUT_S: Final = 3600.0
+CACHED_TREES_MAX: Final = 2 * len(SYSTEMS)
 
 
-def system() -> System:
+def selected_system() -> System:
     """Returns the system selected by `ROCINANTE_LAB_SYSTEM`. Raises LabError if it is unknown."""
-    name = os.environ.get(VARIABLE) or next(iter(SYSTEMS))
+    name = os.environ.get(SYSTEM_ENV_VAR) or next(iter(SYSTEMS))
     if name not in SYSTEMS:
-        raise LabError(f"{VARIABLE} is {name!r}, expected {' or '.join(SYSTEMS)}")
+        raise LabError(f"{SYSTEM_ENV_VAR} is {name!r}, expected {' or '.join(SYSTEMS)}")
     return SYSTEMS[name]
 
 
-def packages() -> tuple[str, ...]:
+def selected_packages() -> tuple[str, ...]:
     """Returns the packages to install for the selected system."""
-    return PACKAGES + MORE.get(os.environ.get(VARIABLE, ""), ())
+    return PACKAGES + EXTRA_PACKAGES.get(os.environ.get(SYSTEM_ENV_VAR, ""), ())
 
 
-def place(made: System) -> Path:
+def tree_path(system: System) -> Path:
     """Returns the cache directory of the tree, which is named after the digest of its recipe."""
-    recipe = repr((made, packages(), sorted(FILES.items()), SCRIPT))
-    return CACHE / f"{made.suite}-{hashlib.sha256(recipe.encode()).hexdigest()[:16]}"
+    recipe = repr((system, selected_packages(), sorted(FILES.items()), SETUP_SCRIPT))
+    return CACHE_DIR / f"{system.suite}-{hashlib.sha256(recipe.encode()).hexdigest()[:16]}"
 
 
-def tree() -> Path:
+def ensure_tree() -> Path:
     """Returns the path of the base file system, building it if necessary. Raises LabError."""
     if os.getuid():
         raise LabError("creating test hosts requires root")
-    made = system()
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with _lock():
-        path = place(made)
+    system = selected_system()
+    CACHE_DIR.mkdir(parents=True, exist_ok=True)
+    with _lock_cache():
+        path = tree_path(system)
         if not path.is_dir():
-            _make(made, path)
+            _build_tree(system, path)
         os.utime(path)
-        _remove_old(path)
+        _prune_trees(path)
     return path
 
 
 @contextmanager
-def _lock() -> Iterator[None]:
-    with (CACHE / "lock").open("w") as file:
+def _lock_cache() -> Iterator[None]:
+    with (CACHE_DIR / "lock").open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
 
-def _make(made: System, path: Path) -> None:
+def _build_tree(system: System, path: Path) -> None:
     if shutil.which("debootstrap") is None and not Path("/usr/sbin/debootstrap").exists():
         raise LabError("debootstrap is missing: apt-get install debootstrap")
-    scratch = Path(tempfile.mkdtemp(prefix="making-", dir=CACHE))
+    scratch = Path(tempfile.mkdtemp(prefix="making-", dir=CACHE_DIR))
     try:
-        options = ["--variant=minbase", f"--include={','.join(packages())}"]
-        where = [made.suite, str(scratch), made.mirror, *([made.script] if made.script else [])]
+        options = ["--variant=minbase", f"--include={','.join(selected_packages())}"]
+        positional_args = [system.suite, str(scratch), system.mirror, *([system.script] if system.script else [])]
         with tempfile.TemporaryDirectory(prefix="rocinante-keys-") as keys:
-            if made.keyring:
-                options.append(f"--keyring={_keyring(made, Path(keys))}")
+            if system.keyring:
+                options.append(f"--keyring={_download_keyring(system, Path(keys))}")
             # Skipping the sync after each file is safe, because an interrupted build is never renamed to its final
             # path.
-            run("env", "DPKG_FORCE=unsafe-io", "debootstrap", *options, *where, timeout_s=MAKE_TIMEOUT_S)
+            run_command(
+                "env", "DPKG_FORCE=unsafe-io", "debootstrap", *options, *positional_args, timeout_s=BUILD_TIMEOUT_S
+            )
         for name, content in FILES.items():
             target = scratch / name
             target.parent.mkdir(parents=True, exist_ok=True)
             target.write_text(content)
-        run("chroot", scratch, "/bin/sh", stdin=SCRIPT)
+        run_command("chroot", scratch, "/bin/sh", stdin=SETUP_SCRIPT)
         scratch.chmod(0o755)
         scratch.rename(path)
     finally:
         if scratch.exists():
-            _remove(scratch)
+            _remove_incomplete_tree(scratch)
 
 
-def _remove(scratch: Path) -> None:
+def _remove_incomplete_tree(scratch: Path) -> None:
     """Removes an incomplete tree, first unmounting the kernel file systems that a killed debootstrap leaves in it."""
     mounts = [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
-    for place in reversed(mounts):
-        if place.startswith(f"{scratch}/"):
-            run("umount", place)
+    for mount_point in reversed(mounts):
+        if mount_point.startswith(f"{scratch}/"):
+            run_command("umount", mount_point)
     shutil.rmtree(scratch)
 
 
-def _keyring(made: System, directory: Path) -> Path:
+def _download_keyring(system: System, directory: Path) -> Path:
     """Downloads and verifies the mirror's keyring package, and returns the path of the keyring file."""
     try:
-        content = httpx.get(f"{made.mirror}/{made.keyring}", follow_redirects=True).raise_for_status().content
+        content = httpx.get(f"{system.mirror}/{system.keyring}", follow_redirects=True).raise_for_status().content
     except httpx.HTTPError as error:
-        raise LabError(f"{made.mirror}/{made.keyring}: {error}") from None
-    if hashlib.sha256(content).hexdigest() != made.keyring_sha256:
-        raise LabError(f"{made.mirror}/{made.keyring} does not have the expected SHA-256 digest")
+        raise LabError(f"{system.mirror}/{system.keyring}: {error}") from None
+    if hashlib.sha256(content).hexdigest() != system.keyring_sha256:
+        raise LabError(f"{system.mirror}/{system.keyring} does not have the expected SHA-256 digest")
     package = directory / "keyring.deb"
     package.write_bytes(content)
-    run("dpkg-deb", "--extract", package, directory)
-    return directory / made.keyring_file
+    run_command("dpkg-deb", "--extract", package, directory)
+    return directory / system.keyring_file
 
 
-def _remove_old(current: Path) -> None:
+def _prune_trees(current: Path) -> None:
     """Removes trees of older recipes and the leftovers of interrupted builds.
 
     The most recent older trees are kept, because a running lab may have one mounted and would lose all files that are
     not open."""
-    for path in CACHE.glob("making-*"):
-        _remove(path)
-    trees = sorted((path for path in CACHE.iterdir() if path.is_dir()), key=lambda path: path.stat().st_mtime)
-    for path in trees[:-KEPT_MAX]:
+    for path in CACHE_DIR.glob("making-*"):
+        _remove_incomplete_tree(path)
+    trees = sorted((path for path in CACHE_DIR.iterdir() if path.is_dir()), key=lambda path: path.stat().st_mtime)
+    for path in trees[:-CACHED_TREES_MAX]:
         if path != current:
             shutil.rmtree(path)

@@ -17,20 +17,23 @@ MANIFESTS: Final = "manifests"
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", type=Path, help="directory with kube-apiserver and the other Kubernetes binaries")
-    parts = (*control_plane.PARTS, MANIFESTS)
-    parser.add_argument("--only", choices=parts, action="append", help="run only this scenario; may be repeated")
+    scenarios = (*control_plane.SCENARIOS, MANIFESTS)
+    parser.add_argument("--only", choices=scenarios, action="append", help="run only this scenario; may be repeated")
     parser.add_argument(
-        "--store", choices=control_plane.SYSTEMS, action="append", help="run the control plane only on this store; may be repeated"
+        "--store",
+        choices=control_plane.SYSTEMS,
+        action="append",
+        help="run the control plane only on this store; may be repeated",
     )
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="rocinante-kubernetes-"))
     print(f"logs are in {directory}", flush=True)
-    chosen = options.only or parts
+    selected = options.only or scenarios
     failed = []
-    if compared := [part for part in chosen if part != MANIFESTS]:
+    if store_scenarios := [scenario for scenario in selected if scenario != MANIFESTS]:
         stores = options.store or control_plane.SYSTEMS
-        failed += control_plane.run(options.programs / "kube-apiserver", directory, compared, stores)
-    if MANIFESTS in chosen and manifests.run_in_hub(options.programs, directory):
+        failed += control_plane.run_scenarios(options.programs / "kube-apiserver", directory, store_scenarios, stores)
+    if MANIFESTS in selected and manifests.run_in_hub(options.programs, directory):
         failed.append(MANIFESTS)
     if not failed:
         shutil.rmtree(directory)

@@ -15,34 +15,34 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from rocinante.tools.bench.clusters import check_alive, end
-from rocinante.tools.bench.worker_pool import Began, until
-from rocinante.tools.dev.process import Child
+from rocinante.tools.bench.clusters import check_alive, kill_processes
+from rocinante.tools.bench.worker_pool import ProcessOwner, wait_until
+from rocinante.tools.dev.process import ChildProcess
 from tests.support.ports import HOST, free_port
 
 TOKEN: Final = "kubernetes-test"
-START_S: Final = 240.0
-CALL_S: Final = 60.0
-_DURATION: Final = re.compile(
+START_TIMEOUT_S: Final = 240.0
+CALL_TIMEOUT_S: Final = 60.0
+_DURATION_BUCKET: Final = re.compile(
     r'^etcd_request_duration_seconds_bucket\{.*?operation="(\w+)".*?le="([^"]+)".*?\} (\S+)$', re.MULTILINE
 )
-_AGAIN: Final = frozenset({429, 500, 503, 504})
+_RETRYABLE_STATUSES: Final = frozenset({429, 500, 503, 504})
 
-Buckets = dict[str, Counter[float]]
+LatencyBuckets = dict[str, Counter[float]]
 """Cumulative Prometheus histogram of store request latency, by operation and upper bound in seconds."""
 
 
-class ApiServer(Began):
+class ApiServer(ProcessOwner):
     """A kube-apiserver process and its HTTPS client. Thread-safe: each thread uses its own connection."""
 
     def __init__(self, program: Path, directory: Path, endpoints: Sequence[str]) -> None:
         self.port = free_port()
         directory.mkdir(parents=True, exist_ok=True)
-        tokens, key, public = directory / "tokens.csv", directory / "key.pem", directory / "public.pem"
+        tokens, key, public_key = directory / "tokens.csv", directory / "key.pem", directory / "public.pem"
         tokens.write_text(f'{TOKEN},test,test,"system:masters"\n')
         for command in (
             ["genpkey", "-algorithm", "RSA", "-out", str(key)],
-            ["pkey", "-in", str(key), "-pubout", "-out", str(public)],
+            ["pkey", "-in", str(key), "-pubout", "-out", str(public_key)],
         ):
             subprocess.run(["openssl", *command], check=True, capture_output=True)
         # The address advertised for the `kubernetes` service must not be a loopback address. Nothing connects to it.
@@ -51,28 +51,32 @@ class ApiServer(Began):
             "--etcd-compaction-interval=10s",
             *(f"--bind-address={HOST}", f"--secure-port={self.port}", "--advertise-address=192.0.2.1"),
             *(f"--cert-dir={directory}", f"--token-auth-file={tokens}", "--authorization-mode=RBAC"),
-            *(f"--service-account-key-file={public}", f"--service-account-signing-key-file={key}"),
+            *(f"--service-account-key-file={public_key}", f"--service-account-signing-key-file={key}"),
             *("--service-account-issuer=https://kubernetes.default.svc", "--service-cluster-ip-range=10.96.0.0/16"),
             "--endpoint-reconciler-type=none",
         ]
-        self._child = Child("kube-apiserver", arguments, directory / "kube-apiserver.log", str(program))
+        self._child = ChildProcess("kube-apiserver", arguments, directory / "kube-apiserver.log", str(program))
         self._tls = ssl.create_default_context()
         self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE  # The certificate is self-signed.
         self._local = threading.local()
 
-    def begin(self) -> None:
+    def start_processes(self) -> None:
         self._child.start()
-        until(self._is_ready, lambda: f"the API server is ready; last log line: {self._child.last_line()}", timeout_s=START_S)
+        wait_until(
+            self._is_ready,
+            lambda: f"the API server is ready; last log line: {self._child.last_log_line()}",
+            timeout_s=START_TIMEOUT_S,
+        )
 
     def close(self) -> None:
-        end(self._child)
+        kill_processes(self._child)
 
     def restart(self) -> float:
         """Restarts the API server and returns the seconds until it is ready."""
         self.close()
-        began_s = time.monotonic()
-        self.begin()
-        return time.monotonic() - began_s
+        started_s = time.monotonic()
+        self.start_processes()
+        return time.monotonic() - started_s
 
     def _is_ready(self) -> bool:
         check_alive(self._child)
@@ -86,7 +90,7 @@ class ApiServer(Began):
         there is no response."""
         connection: http.client.HTTPSConnection | None = getattr(self._local, "connection", None)
         if connection is None:
-            connection = http.client.HTTPSConnection(HOST, self.port, context=self._tls, timeout=CALL_S)
+            connection = http.client.HTTPSConnection(HOST, self.port, context=self._tls, timeout=CALL_TIMEOUT_S)
         self._local.connection = None
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": kind}
@@ -99,23 +103,25 @@ class ApiServer(Began):
 
     def call(self, method: str, path: str, body: object = None) -> Any:
         """Sends a request and returns the response body, retrying while the API server is overloaded or unavailable."""
-        until_s = time.monotonic() + START_S
+        deadline_s = time.monotonic() + START_TIMEOUT_S
         while True:
             try:
-                status, answer = self.send_request(method, path, body)
+                status, response = self.send_request(method, path, body)
             except (OSError, http.client.HTTPException) as error:
-                status, answer = 503, str(error)
+                status, response = 503, str(error)
             # A retried write may already have been applied.
             if status < 300 or (method, status) in {("POST", 409), ("DELETE", 404)}:
-                return answer
-            if status not in _AGAIN or time.monotonic() > until_s:
-                raise RuntimeError(f"{method} {path}: {status} {str(answer)[:500]}")
+                return response
+            if status not in _RETRYABLE_STATUSES or time.monotonic() > deadline_s:
+                raise RuntimeError(f"{method} {path}: {status} {str(response)[:500]}")
             time.sleep(0.2)
 
-    def watch(self, path: str, revision: str, lasts_s: int) -> Iterator[dict[str, Any]]:
+    def watch(self, path: str, revision: str, duration_s: int) -> Iterator[dict[str, Any]]:
         """Yields the events of a watch that starts at `revision` and lasts `duration_s` seconds."""
-        connection = http.client.HTTPSConnection(HOST, self.port, context=self._tls, timeout=lasts_s + CALL_S)
-        query = f"?watch=1&resourceVersion={revision}&timeoutSeconds={lasts_s}"
+        connection = http.client.HTTPSConnection(
+            HOST, self.port, context=self._tls, timeout=duration_s + CALL_TIMEOUT_S
+        )
+        query = f"?watch=1&resourceVersion={revision}&timeoutSeconds={duration_s}"
         connection.request("GET", path + query, headers={"Authorization": f"Bearer {TOKEN}"})
         with connection.getresponse() as response:
             if response.status != 200:
@@ -124,16 +130,16 @@ class ApiServer(Began):
                 yield json.loads(line)
         connection.close()
 
-    def store_times(self) -> Buckets:
+    def store_latencies(self) -> LatencyBuckets:
         """Returns the store latency histograms from the API server's metrics."""
-        found: Buckets = defaultdict(Counter)
-        for operation, bound, count in _DURATION.findall(self.call("GET", "/metrics")):
-            found[operation][float(bound)] += float(count)  # type: ignore[assignment]
-        return found
+        buckets: LatencyBuckets = defaultdict(Counter)
+        for operation, bound, count in _DURATION_BUCKET.findall(self.call("GET", "/metrics")):
+            buckets[operation][float(bound)] += float(count)  # type: ignore[assignment]
+        return buckets
 
 
-def quantile_ms(before: Counter[float], after: Counter[float], share: float) -> float:
+def quantile_ms(before: Counter[float], after: Counter[float], quantile: float) -> float:
     """Returns the upper bound, in milliseconds, of a latency quantile of the requests between two histogram samples."""
     counts = {bound: after[bound] - before[bound] for bound in sorted(after)}
-    least = share * max(counts.values(), default=0)
-    return next((1000 * bound for bound, count in counts.items() if count >= least), math.nan)
+    threshold = quantile * max(counts.values(), default=0)
+    return next((1000 * bound for bound, count in counts.items() if count >= threshold), math.nan)

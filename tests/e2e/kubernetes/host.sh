@@ -1,5 +1,5 @@
 #!/bin/bash
-# A host for pods: containerd, kube-proxy and a kubelet in namespaces of their own. `hosts.py` writes their settings and starts it:
+# Runs a Kubernetes node (containerd, kube-proxy and a kubelet) in its own namespaces. `hosts.py` configures and starts it:
 #   host.sh NAME DIRECTORY NETWORK-NAMESPACE CGROUP PROGRAMS
 set -euo pipefail
 name=$1 directory=$2 network=$3 cgroup=$4 programs=$5
@@ -32,7 +32,7 @@ for controller in $controllers; do
     mkdir "/sys/fs/cgroup/$controller"
     mount -t cgroup -o "$([ "$controller" = systemd ] && echo none,name=systemd || echo "$controller")" cgroup "/sys/fs/cgroup/$controller"
 done
-# The kubelet wants these settings of the whole machine. It sees them in files, and the machine keeps its own.
+# The kubelet requires these host-wide sysctls. Bind-mount files over them so that the host's values stay unchanged.
 for setting in vm/overcommit_memory=1 kernel/panic=10 kernel/panic_on_oops=1; do
     file=$directory/$(basename "${setting%=*}")
     echo "${setting#*=}" >"$file"

@@ -12,29 +12,32 @@ from typing import Final
 import yaml
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-CONTAINER: Final = ROOT / "packaging" / "container"
+CONTAINER_DIR: Final = ROOT / "packaging" / "container"
 
 
-def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, str(CONTAINER / "rocinante"), *arguments]
+def run_entry_point(*arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, str(CONTAINER_DIR / "rocinante"), *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def test_a_nodes_lines_go_to_standard_output_and_those_of_other_commands_do_not() -> None:
-    node, other = run("node", "--config", "/nonexistent.yaml"), run("config", "check", "/nonexistent.yaml")
+def test_only_node_command_logs_to_stdout() -> None:
+    node, other = (
+        run_entry_point("node", "--config", "/nonexistent.yaml"),
+        run_entry_point("config", "check", "/nonexistent.yaml"),
+    )
     assert (node.returncode, node.stderr) == (2, "")
     assert "/nonexistent.yaml" in node.stdout
     assert (other.returncode, other.stdout) == (2, "")
     assert "/nonexistent.yaml" in other.stderr
 
 
-def test_the_manifests_know_the_images_user_ports_and_volume() -> None:
-    file = (CONTAINER / "Containerfile").read_text()
-    said = dict(re.findall(r"^(USER|VOLUME|EXPOSE) (.+)$", file, re.M))
+def test_manifests_match_image_user_ports_and_volume() -> None:
+    containerfile = (CONTAINER_DIR / "Containerfile").read_text()
+    instructions = dict(re.findall(r"^(USER|VOLUME|EXPOSE) (.+)$", containerfile, re.M))
     manifest = ROOT / "packaging" / "kubernetes" / "base" / "statefulset.yaml"
     pod = yaml.safe_load(manifest.read_text())["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     security = pod["securityContext"]
-    assert said["USER"] == f"{security['runAsUser']}:{security['runAsGroup']}"
-    assert said["EXPOSE"].split() == [str(port["containerPort"]) for port in container["ports"]]
-    assert said["VOLUME"] in {mount["mountPath"] for mount in container["volumeMounts"]}
+    assert instructions["USER"] == f"{security['runAsUser']}:{security['runAsGroup']}"
+    assert instructions["EXPOSE"].split() == [str(port["containerPort"]) for port in container["ports"]]
+    assert instructions["VOLUME"] in {mount["mountPath"] for mount in container["volumeMounts"]}

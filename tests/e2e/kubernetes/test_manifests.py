@@ -15,62 +15,66 @@ import yaml
 from rocinante.config import load_config
 from rocinante.kubernetes import bounds
 from tests.e2e.kubernetes import kustomize
-from tests.e2e.kubernetes.kustomize import DIRECTORY
+from tests.e2e.kubernetes.kustomize import MANIFESTS_DIR
 
-VERSIONS: Final = ("1.29", "1.35")
+KUBERNETES_VERSIONS: Final = ("1.29", "1.35")
 """Kubernetes versions to validate against: the oldest that supports all features used, and a recent one."""
-WITHOUT_SCHEMA: Final = {"PodMonitor"}
+KINDS_WITHOUT_SCHEMA: Final = {"PodMonitor"}
 """Kinds defined by the Prometheus operator, which have no Kubernetes schema."""
 OVERLAYS: Final = (".", "secured", "haproxy", "restore")
 
 
-def documents() -> list[tuple[str, dict[str, Any]]]:
+def load_manifests() -> list[tuple[str, dict[str, Any]]]:
     """Returns (file, object) for every manifest except kustomize's own configuration files."""
     return [
-        (str(path.relative_to(DIRECTORY)), document)
-        for path in sorted(DIRECTORY.rglob("*.yaml"))
+        (str(path.relative_to(MANIFESTS_DIR)), document)
+        for path in sorted(MANIFESTS_DIR.rglob("*.yaml"))
         for document in yaml.safe_load_all(path.read_text())
         if isinstance(document, dict) and document.get("kind", "Kustomization") not in ("Kustomization", "Component")
     ]
 
 
 @cache
-def built(overlay: str) -> tuple[dict[str, Any], ...]:
+def build_or_skip(overlay: str) -> tuple[dict[str, Any], ...]:
     """Returns the objects that `kubectl apply -k` sends. Skips the test if kubectl is missing or too old."""
-    if why := kustomize.missing():
-        pytest.skip(why)
-    return kustomize.built(overlay)
+    if reason := kustomize.unavailable_reason():
+        pytest.skip(reason)
+    return kustomize.build_overlay(overlay)
 
 
-def check(document: dict[str, Any], *versions: str) -> None:
-    if document["kind"] not in WITHOUT_SCHEMA:
+def validate_schema(document: dict[str, Any], *versions: str) -> None:
+    if document["kind"] not in KINDS_WITHOUT_SCHEMA:
         for version in versions:
             kubernetes_validate.validate(document, version, strict=True)
 
 
-def test_every_manifest_is_as_kubernetes_expects_it() -> None:
-    found = documents()
-    assert {"StatefulSet", "PodDisruptionBudget", "Role", "Deployment"} <= {document["kind"] for _, document in found}
-    for _, document in found:
-        check(document, *VERSIONS)
+def test_manifests_match_kubernetes_schemas() -> None:
+    manifests = load_manifests()
+    assert {"StatefulSet", "PodDisruptionBudget", "Role", "Deployment"} <= {
+        document["kind"] for _, document in manifests
+    }
+    for _, document in manifests:
+        validate_schema(document, *KUBERNETES_VERSIONS)
 
 
 @pytest.mark.parametrize("overlay", OVERLAYS)
-def test_what_kustomize_makes_of_them_is_valid_and_whole(overlay: str) -> None:
-    objects = built(overlay)
-    names = {(each["kind"], each["metadata"]["name"]) for each in objects}
-    for each in objects:
-        check(each, VERSIONS[0])
-        for volume in _pod(each).get("volumes", ()):
+def test_overlay_is_valid_and_references_resolve(overlay: str) -> None:
+    objects = build_or_skip(overlay)
+    names = {(item["kind"], item["metadata"]["name"]) for item in objects}
+    for item in objects:
+        validate_schema(item, KUBERNETES_VERSIONS[0])
+        for volume in _pod_spec(item).get("volumes", ()):
             for source in [volume, *volume.get("projected", {}).get("sources", ())]:
                 if "configMap" in source:
-                    assert ("ConfigMap", source["configMap"]["name"]) in names, "reference lacks the generated ConfigMap name"
+                    assert ("ConfigMap", source["configMap"]["name"]) in names, (
+                        "reference lacks the generated ConfigMap name"
+                    )
 
 
-def test_the_kustomization_of_the_manual_has_its_own_files_and_image(tmp_path: Path) -> None:
-    if why := kustomize.missing():
-        pytest.skip(why)
-    root = DIRECTORY.parents[1]
+def test_documented_kustomization_overrides_files_and_image(tmp_path: Path) -> None:
+    if reason := kustomize.unavailable_reason():
+        pytest.skip(reason)
+    root = MANIFESTS_DIR.parents[1]
     blocks = re.findall(
         r"^ +(?:apiVersion: kustomize|configMapGenerator).*?(?=\n\n)",
         (root / "docs/kubernetes.md").read_text(),
@@ -80,101 +84,104 @@ def test_the_kustomization_of_the_manual_has_its_own_files_and_image(tmp_path: P
     (tmp_path / "kustomization.yaml").write_text("\n".join(map(textwrap.dedent, blocks)))
     (tmp_path / "haproxy.cfg").write_text("# mine\n")
     (tmp_path / "rocinante.yaml").write_text("# mine\n")
-    objects = kustomize.built(str(tmp_path))
-    pods = [_pod(each) for each in objects if _pod(each)]
-    images = {each["image"] for pod in pods for each in (*pod["containers"], *pod.get("initContainers", ()))}
+    objects = kustomize.build_overlay(str(tmp_path))
+    pods = [_pod_spec(item) for item in objects if _pod_spec(item)]
+    images = {item["image"] for pod in pods for item in (*pod["containers"], *pod.get("initContainers", ()))}
     assert images == {"registry.example.net/rocinante:1", "haproxy:3.0"}
-    changed = [each["data"] for each in objects if each["kind"] == "ConfigMap" and "data" in each]
+    changed = [item["data"] for item in objects if item["kind"] == "ConfigMap" and "data" in item]
     assert changed == [{"haproxy.cfg": "# mine\n"}, {"rocinante.yaml": "# mine\n"}]
 
 
-def _pod(document: dict[str, Any]) -> dict[str, Any]:
-    found: dict[str, Any] = document.get("spec", {}).get("template", {}).get("spec", {})
-    return found
+def _pod_spec(document: dict[str, Any]) -> dict[str, Any]:
+    spec: dict[str, Any] = document.get("spec", {}).get("template", {}).get("spec", {})
+    return spec
 
 
 def stateful_set(overlay: str = "secured") -> dict[str, Any]:
-    return next(each for each in built(overlay) if each["kind"] == "StatefulSet")
+    return next(item for item in build_or_skip(overlay) if item["kind"] == "StatefulSet")
 
 
 @pytest.mark.parametrize("name", ["base", "secured"])
-def test_the_cluster_file_names_the_first_pods_by_the_names_that_kubernetes_gives_them(name: str) -> None:
-    config, warnings = load_config(DIRECTORY / name / "rocinante.yaml")
+def test_cluster_config_matches_pod_names_and_ports(name: str) -> None:
+    config, warnings = load_config(MANIFESTS_DIR / name / "rocinante.yaml")
     assert not warnings
-    found = {(each["kind"], each["metadata"]["name"]): each for _, each in documents()}
-    pods = found["StatefulSet", "rocinante"]
-    namespace = found["Namespace", "rocinante"]["metadata"]["name"]
-    assert [controller.name for controller in config.controllers] == [
-        f"rocinante-{n}" for n in range(pods["spec"]["replicas"])
-    ]
-    for controller in config.controllers:
-        assert controller.address == f"{controller.name}.{pods['spec']['serviceName']}.{namespace}.svc"
-    (container,) = _pod(pods)["containers"]
+    manifests = {(item["kind"], item["metadata"]["name"]): item for _, item in load_manifests()}
+    pods = manifests["StatefulSet", "rocinante"]
+    namespace = manifests["Namespace", "rocinante"]["metadata"]["name"]
+    assert [node.name for node in config.controllers] == [f"rocinante-{n}" for n in range(pods["spec"]["replicas"])]
+    for node in config.controllers:
+        assert node.address == f"{node.name}.{pods['spec']['serviceName']}.{namespace}.svc"
+    (container,) = _pod_spec(pods)["containers"]
     assert {port["containerPort"] for port in container["ports"]} == {
         config.controllers[0].port,
         config.controllers[0].rest,
     }
 
 
-def test_the_secured_cluster_is_the_same_but_for_its_locks() -> None:
-    texts = [(DIRECTORY / name / "rocinante.yaml").read_text() for name in ("base", "secured")]
+def test_secured_config_extends_base_config() -> None:
+    texts = [(MANIFESTS_DIR / name / "rocinante.yaml").read_text() for name in ("base", "secured")]
     assert texts[1].startswith(texts[0])
     assert texts[1].removeprefix(texts[0]).split()[0] == "auth:"
 
 
-def test_a_pod_has_the_time_to_leave_the_cluster_and_to_stop() -> None:
-    pods = next(each for _, each in documents() if each["kind"] == "StatefulSet")
-    assert _pod(pods)["terminationGracePeriodSeconds"] > bounds.LEAVE_S + bounds.LEFT_S + bounds.STOP_S
+def test_grace_period_covers_leave_and_shutdown() -> None:
+    pods = next(item for _, item in load_manifests() if item["kind"] == "StatefulSet")
+    assert (
+        _pod_spec(pods)["terminationGracePeriodSeconds"]
+        > bounds.LEAVE_TIMEOUT_S + bounds.DRAIN_TIMEOUT_S + bounds.STOP_TIMEOUT_S
+    )
 
 
-def test_the_files_that_the_secured_cluster_names_are_mounted() -> None:
-    config, _ = load_config(DIRECTORY / "secured" / "rocinante.yaml")
+def test_secured_overlay_mounts_referenced_files() -> None:
+    config, _ = load_config(MANIFESTS_DIR / "secured" / "rocinante.yaml")
     files = config.tls.files
     assert files is not None
-    (volume,) = [volume for volume in _pod(stateful_set())["volumes"] if volume["name"] == "config"]
+    (volume,) = [volume for volume in _pod_spec(stateful_set())["volumes"] if volume["name"] == "config"]
     mounted = {
         item["path"] for source in volume["projected"]["sources"] for item in source.get("secret", {}).get("items", ())
     }
-    named = {path.name for path in (files.authority, files.certificate, files.key, config.auth.token_file) if path}
-    assert mounted == named
-    probes = [_pod(stateful_set())["containers"][0][f"{kind}Probe"] for kind in ("startup", "liveness", "readiness")]
+    referenced = {path.name for path in (files.authority, files.certificate, files.key, config.auth.token_file) if path}
+    assert mounted == referenced
+    probes = [
+        _pod_spec(stateful_set())["containers"][0][f"{kind}Probe"] for kind in ("startup", "liveness", "readiness")
+    ]
     assert {probe["httpGet"]["scheme"] for probe in probes} == {"HTTPS"}
 
 
-def find(kind: str, name: str) -> dict[str, Any]:
+def find_manifest(kind: str, name: str) -> dict[str, Any]:
     """Returns the manifest with the given kind and name, as written in its file."""
-    (found,) = (each for _, each in documents() if (each["kind"], each["metadata"]["name"]) == (kind, name))
-    return found
+    (manifest,) = (item for _, item in load_manifests() if (item["kind"], item["metadata"]["name"]) == (kind, name))
+    return manifest
 
 
-def test_hosts_that_take_no_pods_leave_no_pod_pending() -> None:
+def test_topology_spread_ignores_tainted_hosts() -> None:
     """By default, Kubernetes counts a tainted control plane node or a failed host as an empty topology domain, which
     prevents every other host from running a second pod."""
     (strict,) = (
-        each
-        for each in _pod(find("StatefulSet", "rocinante"))["topologySpreadConstraints"]
-        if each["whenUnsatisfiable"] == "DoNotSchedule"
+        item
+        for item in _pod_spec(find_manifest("StatefulSet", "rocinante"))["topologySpreadConstraints"]
+        if item["whenUnsatisfiable"] == "DoNotSchedule"
     )
     assert (strict["topologyKey"], strict["nodeTaintsPolicy"]) == ("kubernetes.io/hostname", "Honor")
 
 
 @pytest.mark.parametrize(("kind", "name"), [("StatefulSet", "rocinante"), ("Deployment", "haproxy")])
-def test_two_drains_at_a_time_take_one_pod(kind: str, name: str) -> None:
-    budget = find("PodDisruptionBudget", name)["spec"]
+def test_disruption_budget_allows_one_unavailable_pod(kind: str, name: str) -> None:
+    budget = find_manifest("PodDisruptionBudget", name)["spec"]
     assert budget["maxUnavailable"] == 1
-    assert budget["selector"] == find(kind, name)["spec"]["selector"]
+    assert budget["selector"] == find_manifest(kind, name)["spec"]["selector"]
 
 
-def test_the_operator_names_the_job_as_the_manual_says() -> None:
-    monitor = find("PodMonitor", "rocinante")["spec"]
-    labels = find("StatefulSet", "rocinante")["spec"]["template"]["metadata"]["labels"]
+def test_pod_monitor_uses_documented_job_name() -> None:
+    monitor = find_manifest("PodMonitor", "rocinante")["spec"]
+    labels = find_manifest("StatefulSet", "rocinante")["spec"]["template"]["metadata"]["labels"]
     assert labels[monitor["jobLabel"]] == "rocinante"
 
 
-def test_prometheus_presents_one_token_also_while_tokens_are_changed() -> None:
+def test_prometheus_uses_dedicated_token_secret() -> None:
     """During a token rotation, the nodes' own secret has two lines, which is invalid in an HTTP header."""
-    component = yaml.safe_load((DIRECTORY / "monitoring" / "secured" / "kustomization.yaml").read_text())
-    ((change,),) = (yaml.safe_load(each["patch"]) for each in component["patches"])
+    component = yaml.safe_load((MANIFESTS_DIR / "monitoring" / "secured" / "kustomization.yaml").read_text())
+    ((change,),) = (yaml.safe_load(item["patch"]) for item in component["patches"])
     secret = change["value"]["authorization"]["credentials"]
     command = f"create secret generic {secret['name']} --from-literal {secret['key']}="
-    assert command in (DIRECTORY.parents[1] / "docs" / "kubernetes.md").read_text()
+    assert command in (MANIFESTS_DIR.parents[1] / "docs" / "kubernetes.md").read_text()

@@ -14,30 +14,38 @@ from pathlib import Path
 from typing import Final
 
 from tests.e2e.operator import scenario
-from tests.sim.runner import Lived, live, parser_for
+from tests.sim.runner import RunResult, build_parser, run_from_args
 
-from .balancers import Balancers
-from .gateways import Gateways
+from .balancers import BalancerDeployment
+from .gateways import GatewayDeployment
 
-PARTS: Final[Mapping[str, scenario.Make]] = {"gateways": Gateways, "balancers": Balancers}
+DEPLOYMENTS: Final[Mapping[str, scenario.DeploymentFactory]] = {
+    "gateways": GatewayDeployment,
+    "balancers": BalancerDeployment,
+}
 
 
-def run(only: str | None, seed: int, *, verbose: bool = False) -> Lived:
+def run_seed(only: str | None, seed: int, *, verbose: bool = False) -> RunResult:
     """Runs one scenario on the deployment named by `only`, or on the one that the seed selects if `only` is None."""
-    name = only or list(PARTS)[seed % len(PARTS)]
+    name = only or list(DEPLOYMENTS)[seed % len(DEPLOYMENTS)]
     print(f"{name}, seed {seed}", flush=True)
     with tempfile.TemporaryDirectory(prefix="operations-") as directory:
-        scenario.live(PARTS[name], seed, Path(directory), partial(print, flush=True))
-    return Lived(1, counts=Counter({name: 1}))
+        scenario.run_scenario(DEPLOYMENTS[name], seed, Path(directory), partial(print, flush=True))
+    return RunResult(1, counts=Counter({name: 1}))
 
 
 def main() -> int:
-    parser = parser_for("operations", __doc__, processes=1)
-    parser.add_argument("--only", choices=PARTS, metavar="PART", help=f"one of {', '.join(PARTS)} (default: alternate between them)")
-    first = time.time_ns() // 1_000_000 % 1_000_000
-    parser.set_defaults(seeds=range(first, first + 1_000_000), minutes=30.0)
-    chosen = parser.parse_args()
-    return live("operations", partial(run, chosen.only), chosen)
+    parser = build_parser("operations", __doc__, processes=1)
+    parser.add_argument(
+        "--only",
+        choices=DEPLOYMENTS,
+        metavar="PART",
+        help=f"one of {', '.join(DEPLOYMENTS)} (default: alternate between them)",
+    )
+    first_seed = time.time_ns() // 1_000_000 % 1_000_000
+    parser.set_defaults(seeds=range(first_seed, first_seed + 1_000_000), minutes=30.0)
+    options = parser.parse_args()
+    return run_from_args("operations", partial(run_seed, options.only), options)
 
 
 if __name__ == "__main__":

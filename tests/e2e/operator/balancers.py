@@ -16,37 +16,37 @@ from pathlib import Path
 from random import Random
 from typing import Final, Self
 
-from rocinante.agents.control_client import ask
+from rocinante.agents.control_client import send_request
 from rocinante.agents.errors import AgentError
 from rocinante.client import Client
-from rocinante.state.versions import NEWEST
-from tests.integration.agents.haproxy.processes import ADDRESS, STICKY, LoadBalancer, servers
+from rocinante.state.versions import LATEST_CLUSTER_VERSION
+from tests.integration.agents.haproxy.processes import ADDRESS, STICKY_CONFIG, LoadBalancer, create_backend_servers
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 
-from .scenario import Broken
+from .scenario import UserVisibleFailure
 
 _TABLE: Final = "app"
-_BALANCERS: Final = 3
-_SERVERS: Final = 4
+_BALANCER_COUNT: Final = 3
+_SERVER_COUNT: Final = 4
 _CLIENTS: Final = [f"127.0.1.{number}" for number in range(1, 121)]
 _PAUSES_S: Final = (0.02, 0.1, 0.3)
 """Possible intervals between two client requests."""
-_WAIT_S: Final = 90.0
+_WAIT_TIMEOUT_S: Final = 90.0
 """Timeout that is only reached on failure."""
 _POLL_S: Final = 0.1
 
 
-def _wait(noise: Callable[[], str]) -> None:
+def _wait_until_clear(pending_reason: Callable[[], str]) -> None:
     """Polls until `pending_reason` returns "". Raises `UserVisibleFailure` with the last reason on timeout."""
-    deadline = time.monotonic() + _WAIT_S
-    while why := noise():
+    deadline = time.monotonic() + _WAIT_TIMEOUT_S
+    while reason := pending_reason():
         if time.monotonic() > deadline:
-            raise Broken(f"after {_WAIT_S:.0f} s: {why}")
+            raise UserVisibleFailure(f"after {_WAIT_TIMEOUT_S:.0f} s: {reason}")
         time.sleep(_POLL_S)
 
 
-class _Agent:
+class _AgentProcess:
     """An HAProxy agent running as a separate process, as in production."""
 
     def __init__(self, directory: Path, name: str, cluster: Cluster) -> None:
@@ -79,10 +79,12 @@ class _Agent:
         socket behind."""
         assert self._process is not None
         self._process.terminate()
-        status = self._process.wait(_WAIT_S)
+        status = self._process.wait(_WAIT_TIMEOUT_S)
         self._process = None
         if status or self.control.exists():
-            raise Broken(f"{self.name} exited with status {status}; control socket left behind: {self.control.exists()}")
+            raise UserVisibleFailure(
+                f"{self.name} exited with status {status}; control socket left behind: {self.control.exists()}"
+            )
 
     def heal(self) -> None:
         if self._process is None:
@@ -91,131 +93,137 @@ class _Agent:
             self._process.send_signal(signal.SIGCONT)
             self.is_paused = False
 
-    def noise(self) -> str:
+    def pending_reason(self) -> str:
         """Returns the reason why the agent is not up to date, or "" if it is."""
         if self._process is None or self._process.poll() is not None:
             return f"{self.name} is not running"
         try:
-            _, figures = ask(self.control, "GET", "/status", 5.0)
+            _, status = send_request(self.control, "GET", "/status", 5.0)
         except AgentError as error:
             return str(error)
-        if not figures["ready"] or figures["waiting"] or figures["load_balancers"] != 1:
-            return f"{self.name} is not up to date: {figures}"
+        if not status["ready"] or status["waiting"] or status["load_balancers"] != 1:
+            return f"{self.name} is not up to date: {status}"
         return ""
 
     def wait_ready(self) -> None:
-        _wait(self._unready)
+        _wait_until_clear(self._not_ready_reason)
 
-    def _unready(self) -> str:
+    def _not_ready_reason(self) -> str:
         with suppress(AgentError):
-            if ask(self.control, "GET", "/ready", 5.0)[0] == 200:
+            if send_request(self.control, "GET", "/ready", 5.0)[0] == 200:
                 return ""
         return f"{self.name} is not ready"
 
 
-class _Balancer(LoadBalancer):
+class _ReloadableBalancer(LoadBalancer):
     """An HAProxy that supports reloads and draining a server."""
 
-    def __init__(self, directory: Path, name: str, agent: _Agent, ports: Mapping[str, int]) -> None:
-        super().__init__(directory, name, agent.port, STICKY, ports)
+    def __init__(self, directory: Path, name: str, agent: _AgentProcess, ports: Mapping[str, int]) -> None:
+        super().__init__(directory, name, agent.port, STICKY_CONFIG, ports)
         self.agent, self.log = agent, self._log
-        self._whole = self._config.read_text()
-        self._old: list[subprocess.Popen[bytes]] = []
+        self._base_config = self._config_path.read_text()
+        self._old_processes: list[subprocess.Popen[bytes]] = []
 
     def configure(self, drained: str) -> None:
         """Rewrites the configuration so that the server `drained` gets no new clients after the next start."""
         line = f"  server {drained} "
-        lines = (f"{each} weight 0" if each.startswith(line) else each for each in self._whole.splitlines())
-        self._config.write_text("\n".join(lines) + "\n")
+        lines = (
+            f"{config_line} weight 0" if config_line.startswith(line) else config_line
+            for config_line in self._base_config.splitlines()
+        )
+        self._config_path.write_text("\n".join(lines) + "\n")
 
     def reload(self) -> None:
         """Starts a new HAProxy process that takes over from the old one, which then exits by itself."""
         assert self._process is not None
-        self._old.append(self._process)
+        self._old_processes.append(self._process)
         with self._log.open("ab") as log:
-            command = ["haproxy", "-db", "-f", str(self._config), "-sf", str(self._process.pid)]
+            command = ["haproxy", "-db", "-f", str(self._config_path), "-sf", str(self._process.pid)]
             self._process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
         pid = f"\nPid: {self._process.pid}\n"
-        _wait(lambda: "" if self._says(pid) else f"{self.name} has not finished reloading")
+        _wait_until_clear(lambda: "" if self._info_contains(pid) else f"{self.name} has not finished reloading")
 
-    def _says(self, text: str) -> bool:
+    def _info_contains(self, text: str) -> bool:
         with suppress(OSError):
-            return text in self.ask("show info")
+            return text in self.run_command("show info")
         return False
 
     def terminate(self) -> None:
         assert self._process is not None
         self._process.terminate()
-        self._process.wait(_WAIT_S)
+        self._process.wait(_WAIT_TIMEOUT_S)
 
     def stop(self) -> None:
         super().stop()
-        for each in self._old:
-            each.kill()
-            each.wait()
-        self._old.clear()
+        for process in self._old_processes:
+            process.kill()
+            process.wait()
+        self._old_processes.clear()
 
-    def homes(self) -> dict[str, str]:
+    def sticky_servers(self) -> dict[str, str]:
         """Returns the server that each client sticks to, skipping entries without a server.
 
         When a cleared client returns, its entry has no server until one responds. A reload at that moment preserves the
         incomplete entry."""
         return {key: server for key, columns in self.table(_TABLE).items() if (server := columns["server_key"])}
 
-    def noise(self) -> str:
-        if "last_status=ESTA" not in self.ask("show peers"):
+    def pending_reason(self) -> str:
+        if "last_status=ESTA" not in self.run_command("show peers"):
             return f"{self.name} is not connected to its agent"
-        if any(each.poll() is None for each in self._old):
+        if any(process.poll() is None for process in self._old_processes):
             return f"an old process of {self.name} is still running"
         return ""
 
 
-class _Clients:
+class _ClientTraffic:
     """Sends periodic requests from random clients to random load balancers, and counts the outcomes, including no
     response."""
 
-    def __init__(self, random: Random, balancers: list[_Balancer]) -> None:
+    def __init__(self, random: Random, balancers: list[_ReloadableBalancer]) -> None:
         self._random, self._balancers = random, balancers
         self._pause_s = random.choice(_PAUSES_S)
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._come, name="clients", daemon=True)
-        self.found: Counter[str] = Counter()
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._send_requests, name="clients", daemon=True)
+        self.outcomes: Counter[str] = Counter()
 
     def start(self) -> None:
         self._thread.start()
 
     def stop(self) -> None:
-        self._ended.set()
+        self._stopped.set()
         if self._thread.is_alive():
             self._thread.join()
 
-    def _come(self) -> None:
-        while not self._ended.wait(self._pause_s):
+    def _send_requests(self) -> None:
+        while not self._stopped.wait(self._pause_s):
             balancer = self._random.choice(self._balancers)
             try:
                 status, _ = balancer.get(self._random.choice(_CLIENTS))
-                self.found[f"{status}"] += 1
+                self.outcomes[f"{status}"] += 1
             except (OSError, http.client.HTTPException):
-                self.found["no answer"] += 1
+                self.outcomes["no answer"] += 1
 
 
-class Balancers:
+class BalancerDeployment:
     """Load balancer deployment for operator scenarios: HAProxys with agents, a cluster, backend servers and clients."""
 
     def __init__(self, random: Random, directory: Path) -> None:
         self._random, self._directory = random, directory
         self._stack = ExitStack()
         self._cluster = Cluster(directory / "nodes")
-        self._servers, self._ports = servers(directory, _SERVERS)
-        self._agents = [_Agent(directory, f"agent{number + 1}", self._cluster) for number in range(_BALANCERS)]
-        self._balancers = [
-            _Balancer(directory, f"lb{number + 1}", agent, self._ports) for number, agent in enumerate(self._agents)
+        self._servers, self._ports = create_backend_servers(directory, _SERVER_COUNT)
+        self._agents = [
+            _AgentProcess(directory, f"agent{number + 1}", self._cluster) for number in range(_BALANCER_COUNT)
         ]
-        self._clients = _Clients(Random(random.random()), self._balancers)
-        self._homes: dict[str, str] = {}
+        self._balancers = [
+            _ReloadableBalancer(directory, f"lb{number + 1}", agent, self._ports)
+            for number, agent in enumerate(self._agents)
+        ]
+        self._clients = _ClientTraffic(Random(random.random()), self._balancers)
+        self._expected_servers: dict[str, str] = {}
         """Expected server by client. Clients whose entry was cleared are absent."""
         self._drained = ""
-        self._acts = (
+        self._actions = (
             self._restart_balancer, self._restart_balancer, self._reload_balancer, self._restart_agent,
             self._pause_agent, self._kill_agent, self._kill_node, self._cut_power, self._clear_client, self._drain,
         )  # fmt: skip
@@ -224,18 +232,20 @@ class Balancers:
         with ExitStack() as stack:
             stack.enter_context(self._cluster)
             self._cluster.start()
-            self._cluster.wait_rules(NEWEST.number)
+            self._cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
             for agent in self._agents:
                 stack.callback(agent.kill)
                 agent.start()
             for agent in self._agents:
                 agent.wait_ready()
-            for each in (self._servers, *self._balancers):
-                stack.callback(each.stop)
-                each.start()
+            for process in (self._servers, *self._balancers):
+                stack.callback(process.stop)
+                process.start()
             self._client = stack.enter_context(Client(self._cluster.endpoints()))
-            self._homes = {client: self._random.choice(self._balancers).get(client)[1] for client in _CLIENTS}
-            self._calm()
+            self._expected_servers = {
+                client: self._random.choice(self._balancers).get(client)[1] for client in _CLIENTS
+            }
+            self._wait_converged()
             stack.callback(self._clients.stop)
             self._clients.start()
             self._stack = stack.pop_all()
@@ -244,25 +254,25 @@ class Balancers:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def act(self) -> str:
-        return self._random.choice(self._acts)()
+    def perform_action(self) -> str:
+        return self._random.choice(self._actions)()
 
-    def settle(self) -> None:
+    def heal_and_check(self) -> None:
         self._clients.stop()
-        if refused := self._clients.found.keys() - {"200", "no answer"}:
-            raise Broken(f"clients received unexpected statuses: {refused}")
+        if unexpected := self._clients.outcomes.keys() - {"200", "no answer"}:
+            raise UserVisibleFailure(f"clients received unexpected statuses: {unexpected}")
         self._heal()
-        self._calm()
+        self._wait_converged()
         if self._drained:
             self._clear_drained()
-            self._calm()
-        self._check()
-        self._end()
+            self._wait_converged()
+        self._check_stickiness()
+        self._check_cleanup()
 
-    def logs(self) -> str:
-        files = [log for each in self._balancers for log in (each.agent.log, each.log)]
+    def collect_logs(self) -> str:
+        files = [log for balancer in self._balancers for log in (balancer.agent.log, balancer.log)]
         texts = [f"{file.name}\n{file.read_text(errors='replace')}" for file in files if file.exists()]
-        return "\n".join([*texts, f"responses: {dict(self._clients.found)}"])
+        return "\n".join([*texts, f"responses: {dict(self._clients.outcomes)}"])
 
     # --- Operator actions and faults
 
@@ -321,20 +331,23 @@ class Balancers:
 
     def _clear_client(self) -> str:
         client = self._random.choice(_CLIENTS)
-        self._homes.pop(client, None)
+        self._expected_servers.pop(client, None)
         self._client.sticks.clear(_TABLE, client)
         return f"stick clear {_TABLE} {client}"
 
     def _drain(self) -> str:
         """Drains a random server and re-enables the previously drained one."""
-        before, self._drained = self._drained, self._random.choice(list(self._ports))
+        previous, self._drained = self._drained, self._random.choice(list(self._ports))
         for balancer in self._balancers:
             balancer.configure(self._drained)
-            if before:
-                balancer.ask(f"set server {_TABLE}/{before} state ready")
-                balancer.ask(f"set server {_TABLE}/{before} weight 1")  # Its weight is 0 if HAProxy has restarted.
-            balancer.ask(f"set server {_TABLE}/{self._drained} state drain")
-        self._homes = {client: server for client, server in self._homes.items() if server != self._drained}
+            if previous:
+                balancer.run_command(f"set server {_TABLE}/{previous} state ready")
+                # Its weight is 0 if HAProxy has restarted.
+                balancer.run_command(f"set server {_TABLE}/{previous} weight 1")
+            balancer.run_command(f"set server {_TABLE}/{self._drained} state drain")
+        self._expected_servers = {
+            client: server for client, server in self._expected_servers.items() if server != self._drained
+        }
         return f"stick clear {_TABLE} --server {self._drained}: {self._clear_drained()} entries"
 
     # --- Helpers
@@ -342,8 +355,8 @@ class Balancers:
     def _clear_drained(self) -> int:
         """Clears the entries of the drained server until none remains, and returns their number."""
         cleared = 0
-        while found := self._client.sticks.clear(_TABLE, server=self._drained).cleared:
-            cleared += found
+        while count := self._client.sticks.clear(_TABLE, server=self._drained).cleared:
+            cleared += count
         return cleared
 
     def _heal_nodes(self) -> None:
@@ -357,46 +370,46 @@ class Balancers:
         for agent in self._agents:
             agent.heal()
 
-    def _calm(self) -> None:
+    def _wait_converged(self) -> None:
         """Waits until no updates are pending and every HAProxy's table matches the cluster."""
-        _wait(self._noise)
+        _wait_until_clear(self._pending_reason)
 
-    def _noise(self) -> str:
+    def _pending_reason(self) -> str:
         for balancer in self._balancers:
-            if why := balancer.agent.noise() or balancer.noise():
-                return why
-        there = {entry.key_text: str(entry.values().get("server_key")) for entry in self._client.sticks.list(_TABLE)}
+            if reason := balancer.agent.pending_reason() or balancer.pending_reason():
+                return reason
+        stored = {entry.key_text: str(entry.values().get("server_key")) for entry in self._client.sticks.list(_TABLE)}
         for balancer in self._balancers:
-            if others := there.items() ^ balancer.homes().items():
-                return f"{balancer.name} and the cluster differ: {sorted(others)[:6]}"
+            if differences := stored.items() ^ balancer.sticky_servers().items():
+                return f"{balancer.name} and the cluster differ: {sorted(differences)[:6]}"
         return ""
 
-    def _check(self) -> None:
+    def _check_stickiness(self) -> None:
         """Checks that every client reaches its expected server, first through one load balancer and then through
         all."""
         for client in _CLIENTS:
-            self._ask(client, self._random.choice(self._balancers))
-        self._calm()
+            self._check_request(client, self._random.choice(self._balancers))
+        self._wait_converged()
         for client in _CLIENTS:
             for balancer in self._balancers:
-                self._ask(client, balancer)
+                self._check_request(client, balancer)
 
-    def _ask(self, client: str, balancer: _Balancer) -> None:
+    def _check_request(self, client: str, balancer: _ReloadableBalancer) -> None:
         status, server = balancer.get(client)
         if status != 200:
-            raise Broken(f"{balancer.name} responded to {client} with status {status}")
-        home = self._homes.setdefault(client, server)
-        if server != home:
-            raise Broken(f"{client} is assigned to {home}, but {balancer.name} sent it to {server}")
+            raise UserVisibleFailure(f"{balancer.name} responded to {client} with status {status}")
+        expected = self._expected_servers.setdefault(client, server)
+        if server != expected:
+            raise UserVisibleFailure(f"{client} is assigned to {expected}, but {balancer.name} sent it to {server}")
         if server == self._drained:
-            raise Broken(f"{balancer.name} sent {client} to the drained server {server}")
+            raise UserVisibleFailure(f"{balancer.name} sent {client} to the drained server {server}")
 
-    def _end(self) -> None:
+    def _check_cleanup(self) -> None:
         """Checks that clearing the table leaves no entries and that stopped agents leave nothing behind."""
-        self._calm()
+        self._wait_converged()
         self._client.sticks.clear(_TABLE)
-        self._calm()
-        if left := self._balancers[0].homes():
-            raise Broken(f"{_TABLE} still has {len(left)} entries after being cleared")
+        self._wait_converged()
+        if remaining := self._balancers[0].sticky_servers():
+            raise UserVisibleFailure(f"{_TABLE} still has {len(remaining)} entries after being cleared")
         for agent in self._agents:
             agent.stop()

@@ -10,15 +10,15 @@ from typing import Final, Protocol, Self
 
 from tests.sim.scheduler import SimulationFailure
 
-ACTS: Final = (4, 6, 10)
-RESTS_S: Final = (0.2, 1.0, 3.0, 8.0)
+ACTION_COUNTS: Final = (4, 6, 10)
+PAUSES_S: Final = (0.2, 1.0, 3.0, 8.0)
 
 
-class Broken(SimulationFailure):
+class UserVisibleFailure(SimulationFailure):
     """A user-visible failure. The one-line message names the affected client and what happened."""
 
 
-class Part(Protocol):
+class Deployment(Protocol):
     """A system to operate (gateways or load balancers) and its clients. Exiting the context removes everything it
     created."""
 
@@ -27,34 +27,34 @@ class Part(Protocol):
 
     def __exit__(self, *_: object) -> None: ...
 
-    def act(self) -> str:
+    def perform_action(self) -> str:
         """Performs one operator action or injects one fault, and returns its description. Raises
         `UserVisibleFailure`."""
 
-    def settle(self) -> None:
+    def heal_and_check(self) -> None:
         """Repairs all faults, waits for the system to converge, and checks it. Raises `UserVisibleFailure`."""
 
-    def logs(self) -> str:
+    def collect_logs(self) -> str:
         """Returns the logs to print when a scenario fails."""
 
 
-Make = Callable[[Random, Path], Part]
+DeploymentFactory = Callable[[Random, Path], Deployment]
 """Creates a deployment from a random generator and a directory for logs and data, which is removed after a successful
 run."""
 
 
-def live(make: Make, seed: int, directory: Path, say: Callable[[str], None]) -> None:
+def run_scenario(factory: DeploymentFactory, seed: int, directory: Path, log: Callable[[str], None]) -> None:
     """Runs the scenario for `seed`. On failure, prints the logs and re-raises the error, usually
     `UserVisibleFailure`."""
     random = Random(seed)
-    with make(random, directory) as part:
-        began = time.monotonic()
+    with factory(random, directory) as deployment:
+        started_s = time.monotonic()
         try:
-            for _ in range(random.choice(ACTS)):
-                say(f"{time.monotonic() - began:6.1f} s  {part.act()}")
-                time.sleep(random.choice(RESTS_S))
-            part.settle()
-            say(f"{time.monotonic() - began:6.1f} s  all checks passed")
+            for _ in range(random.choice(ACTION_COUNTS)):
+                log(f"{time.monotonic() - started_s:6.1f} s  {deployment.perform_action()}")
+                time.sleep(random.choice(PAUSES_S))
+            deployment.heal_and_check()
+            log(f"{time.monotonic() - started_s:6.1f} s  all checks passed")
         except Exception:
-            say(part.logs())
+            log(deployment.collect_logs())
             raise

@@ -18,8 +18,8 @@ import time
 from contextlib import suppress
 
 PORTS = {"chat": 22, "load": 81, "call": 54}
-PIECE = 20_000
-REST_S = 0.02
+CHUNK_BYTES = 20_000
+POLL_INTERVAL_S = 0.02
 
 
 def serve(address: str) -> None:
@@ -27,95 +27,95 @@ def serve(address: str) -> None:
     selector = selectors.DefaultSelector()
     for kind, port in PORTS.items():
         if kind == "call":
-            listening = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-            listening.bind((address, port))
+            listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+            listener.bind((address, port))
         else:
-            listening = socket.create_server((address, port))
-        selector.register(listening, selectors.EVENT_READ, kind)
-    loads: list[socket.socket] = []
+            listener = socket.create_server((address, port))
+        selector.register(listener, selectors.EVENT_READ, kind)
+    streams: list[socket.socket] = []
     while True:
-        for key, _ in selector.select(REST_S):
-            one = key.fileobj
-            assert isinstance(one, socket.socket)
+        for key, _ in selector.select(POLL_INTERVAL_S):
+            sock = key.fileobj
+            assert isinstance(sock, socket.socket)
             if key.data == "call":
-                data, user = one.recvfrom(100)
-                one.sendto(data, user)
+                data, peer = sock.recvfrom(100)
+                sock.sendto(data, peer)
             elif key.data == "talk":
                 try:
-                    said = one.recv(100)
+                    said = sock.recv(100)
                 except OSError:
                     said = b""
                 if said:
-                    one.send(said)
+                    sock.send(said)
                 else:
-                    selector.unregister(one)
-                    one.close()
+                    selector.unregister(sock)
+                    sock.close()
             else:
-                made, _ = one.accept()
-                made.setblocking(False)
+                connection, _ = sock.accept()
+                connection.setblocking(False)
                 if key.data == "load":
-                    loads.append(made)
+                    streams.append(connection)
                 else:
-                    selector.register(made, selectors.EVENT_READ, "talk")
-        for each in loads:
+                    selector.register(connection, selectors.EVENT_READ, "talk")
+        for stream in streams:
             with suppress(OSError):
-                each.send(bytes(PIECE))
+                stream.send(bytes(CHUNK_BYTES))
 
 
-def use(address: str) -> None:
+def run_client(address: str) -> None:
     """Executes client commands from stdin until EOF."""
-    talks: dict[str, tuple[str, socket.socket]] = {}
+    connections: dict[str, tuple[str, socket.socket]] = {}
     for line in sys.stdin:
-        command, *words = line.split()
+        command, *args = line.split()
         if command == "open":
-            name, kind = words
+            name, kind = args
             try:
                 if kind == "call":
-                    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-                    made.connect((address, PORTS[kind]))
+                    connection = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+                    connection.connect((address, PORTS[kind]))
                 else:
-                    made = socket.create_connection((address, PORTS[kind]), 10)
-                made.setblocking(False)
-                talks[name] = kind, made
+                    connection = socket.create_connection((address, PORTS[kind]), 10)
+                connection.setblocking(False)
+                connections[name] = kind, connection
                 print(json.dumps(True), flush=True)
             except OSError:
                 print(json.dumps(False), flush=True)
         elif command == "port":
-            print(json.dumps(talks[words[0]][1].getsockname()[1]), flush=True)
+            print(json.dumps(connections[args[0]][1].getsockname()[1]), flush=True)
         else:
-            print(json.dumps(ask(talks, float(words[0]))), flush=True)
+            print(json.dumps(probe_connections(connections, float(args[0]))), flush=True)
 
 
-def ask(talks: dict[str, tuple[str, socket.socket]], seconds: float) -> dict[str, str]:
+def probe_connections(connections: dict[str, tuple[str, socket.socket]], seconds: float) -> dict[str, str]:
     """Probes all connections and returns, by name, "answered", "no answer" or the reason why the connection ended."""
-    found = dict.fromkeys(talks, "no answer")
-    for name, (_, one) in talks.items():  # Discard data that arrived before the probe.
+    outcomes = dict.fromkeys(connections, "no answer")
+    for name, (_, sock) in connections.items():  # Discard data that arrived before the probe.
         with suppress(BlockingIOError):
             try:
-                while one.recv(1 << 20):
+                while sock.recv(1 << 20):
                     pass
-                found[name] = "closed"
+                outcomes[name] = "closed"
             except ConnectionError as error:
-                found[name] = str(error)
-    begun = time.monotonic()
-    asked = begun - 1
-    while time.monotonic() < begun + seconds and "no answer" in found.values():
-        is_first, is_due = asked < begun, time.monotonic() >= asked + 1
-        for name, (kind, one) in talks.items():
-            if found[name] != "no answer":
+                outcomes[name] = str(error)
+    started_s = time.monotonic()
+    probed_s = started_s - 1
+    while time.monotonic() < started_s + seconds and "no answer" in outcomes.values():
+        is_first, is_due = probed_s < started_s, time.monotonic() >= probed_s + 1
+        for name, (kind, sock) in connections.items():
+            if outcomes[name] != "no answer":
                 continue
             if is_due and (kind == "call" or (kind == "chat" and is_first)):  # TCP retransmits by itself.
                 with suppress(OSError):
-                    one.send(b"?")
+                    sock.send(b"?")
             with suppress(BlockingIOError):
                 try:
-                    found[name] = "answered" if one.recv(1 << 20) else "closed"
+                    outcomes[name] = "answered" if sock.recv(1 << 20) else "closed"
                 except ConnectionError as error:
-                    found[name] = str(error)
-        asked = time.monotonic() if is_due else asked
+                    outcomes[name] = str(error)
+        probed_s = time.monotonic() if is_due else probed_s
         time.sleep(0.01)
-    return found
+    return outcomes
 
 
 if __name__ == "__main__":
-    {"serve": serve, "use": use}[sys.argv[1]](sys.argv[2])
+    {"serve": serve, "use": run_client}[sys.argv[1]](sys.argv[2])

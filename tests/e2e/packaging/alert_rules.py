@@ -9,16 +9,16 @@ import yaml
 
 from tests.support.tools import ROOT
 
-RULES: Final = ROOT / "packaging" / "prometheus" / "rocinante.rules.yml"
+RULES_FILE: Final = ROOT / "packaging" / "prometheus" / "rocinante.rules.yml"
 
 
-def alerts() -> dict[str, dict[str, Any]]:
-    (group,) = yaml.safe_load(RULES.read_text())["groups"]
+def load_alerts() -> dict[str, dict[str, Any]]:
+    (group,) = yaml.safe_load(RULES_FILE.read_text())["groups"]
     return {rule["alert"]: rule for rule in group["rules"]}
 
 
-def promtool(*arguments: str, text: str | None = None) -> tuple[int, str]:
-    done = subprocess.run(
+def run_promtool(*arguments: str, text: str | None = None) -> tuple[int, str]:
+    result = subprocess.run(
         ["promtool", *arguments], input=text, text=True, capture_output=True, timeout=300, check=False
     )
-    return done.returncode, done.stdout + done.stderr
+    return result.returncode, result.stdout + result.stderr

@@ -9,9 +9,9 @@ from pathlib import Path
 from tests.support.tools import ROOT
 
 
-def build(out: Path, *arguments: str) -> Path:
-    command = [sys.executable, str(ROOT / "packaging" / "deb" / "build.py"), "--out", str(out), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    (package,) = out.glob("*.deb")
+def build_deb(output_dir: Path, *arguments: str) -> Path:
+    command = [sys.executable, str(ROOT / "packaging" / "deb" / "build.py"), "--out", str(output_dir), *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    (package,) = output_dir.glob("*.deb")
     return package

@@ -7,7 +7,7 @@ from typing import Final
 
 import yaml
 
-from tests.e2e.packaging.alert_rules import alerts, promtool
+from tests.e2e.packaging.alert_rules import load_alerts, run_promtool
 from tests.support.tools import requires
 
 ALERT: Final = "RocinanteBackupOverdue"
@@ -41,7 +41,7 @@ def test_backup_alert_fires_per_datacenter(tmp_path: Path) -> None:
     inputs = [{"series": name, "values": values} for name, values in series]
     test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [firing]}
     rules, file = tmp_path / "rules.yml", tmp_path / "test.yml"
-    rules.write_text(yaml.safe_dump({"groups": [{"name": "one", "rules": [alerts()[ALERT]]}]}))
+    rules.write_text(yaml.safe_dump({"groups": [{"name": "one", "rules": [load_alerts()[ALERT]]}]}))
     file.write_text(yaml.safe_dump({"rule_files": [str(rules)], "evaluation_interval": "1m", "tests": [test]}))
-    status, output = promtool("test", "rules", str(file))
+    status, output = run_promtool("test", "rules", str(file))
     assert status == 0, output

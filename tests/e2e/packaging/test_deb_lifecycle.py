@@ -10,30 +10,30 @@ from pathlib import Path
 import pytest
 
 from rocinante.version import __version__
-from tests.e2e.packaging.debian_package import build
+from tests.e2e.packaging.debian_package import build_deb
 
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(600)]
-NEXT = "99.0.0"
+NEXT_VERSION = "99.0.0"
 
 
 @pytest.fixture(scope="module")
 def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build(tmp_path_factory.mktemp("package"))
+    return build_deb(tmp_path_factory.mktemp("package"))
 
 
 @pytest.fixture(scope="module")
 def names(package: Path) -> list[str]:
-    listed = subprocess.run(["dpkg-deb", "--contents", package], capture_output=True, text=True, check=True).stdout
-    return [line.split(maxsplit=5)[5].removeprefix(".") for line in listed.splitlines()]
+    listing = subprocess.run(["dpkg-deb", "--contents", package], capture_output=True, text=True, check=True).stdout
+    return [line.split(maxsplit=5)[5].removeprefix(".") for line in listing.splitlines()]
 
 
-def test_the_same_commit_gives_the_same_bytes(package: Path, tmp_path: Path) -> None:
-    assert build(tmp_path).read_bytes() == package.read_bytes()
+def test_package_build_is_reproducible(package: Path, tmp_path: Path) -> None:
+    assert build_deb(tmp_path).read_bytes() == package.read_bytes()
 
 
-def test_what_is_in_it(names: list[str]) -> None:
+def test_package_contains_expected_files(names: list[str]) -> None:
     text = "\n".join(names)
-    for wanted in (
+    for path in (
         "/usr/bin/rocinante",
         "/lib/systemd/system/rocinante@.service",
         "/usr/share/man/man1/rocinante-node.1.gz",
@@ -43,62 +43,64 @@ def test_what_is_in_it(names: list[str]) -> None:
         "/opt/rocinante/lib/python3/rocinante/www/index.html",
         "/opt/rocinante/lib/python3/rocinante/native/_compiled.abi3.so",
     ):
-        assert wanted in names, wanted
+        assert path in names, path
     for version in ("311", "312", "313"):
         assert re.search(rf"^/opt/rocinante/lib/python3.../site-packages/.*cpython-{version}-x86_64.*\.so$", text, re.M)
-    assert not re.search(r"\.pyc|__pycache__|\.venv|/tests/", text), "the package must not contain bytecode or library tests"
+    assert not re.search(r"\.pyc|__pycache__|\.venv|/tests/", text), (
+        "the package must not contain bytecode or library tests"
+    )
 
 
-def test_lintian_finds_nothing_but_what_is_overridden_with_a_reason(package: Path) -> None:
+def test_lintian_reports_no_errors_or_warnings(package: Path) -> None:
     command = ["lintian", "--allow-root", "--tag-display-limit", "0", "--fail-on", "error,warning", str(package)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (0, ""), done.stdout + done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout) == (0, ""), result.stdout + result.stderr
 
 
-class Host:
+class ChrootHost:
     """An in-memory overlay on the local file system in a private mount namespace. Changes are discarded with the
     namespace."""
 
-    def __init__(self, place: Path) -> None:
-        self.place = place
+    def __init__(self, mount_point: Path) -> None:
+        self.mount_point = mount_point
 
     def run(self, script: str) -> str:
         """Runs a script as root on the host, without network access, and returns its output."""
         prepare = (
-            f"set -e; mount -t tmpfs -o size=1g none {self.place}; cd {self.place}; mkdir upper work root; "
+            f"set -e; mount -t tmpfs -o size=1g none {self.mount_point}; cd {self.mount_point}; mkdir upper work root; "
             "mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work overlay root; "
             "mount -t proc proc root/proc; mount -t tmpfs tmpfs root/run; mount -t tmpfs tmpfs root/tmp; "
             "mount --rbind /dev root/dev; cp '"
-            f"{self.place.parent}/packages'/*.deb root/tmp; "
+            f"{self.mount_point.parent}/packages'/*.deb root/tmp; "
             "exec chroot root /bin/bash -euo pipefail"
         )
-        done = subprocess.run(
+        result = subprocess.run(
             ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "/bin/sh", "-c", prepare],
             input=script, capture_output=True, text=True, check=False,
             env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"},
         )  # fmt: skip
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
 
 @pytest.fixture
-def host(package: Path, tmp_path: Path) -> Host:
+def host(package: Path, tmp_path: Path) -> ChrootHost:
     (tmp_path / "packages").mkdir()
     (tmp_path / "packages" / "rocinante.deb").hardlink_to(package)
     # The upgrade package has the same content with a higher version, which avoids a second build.
     subprocess.run(["dpkg-deb", "--raw-extract", package, tmp_path / "next"], check=True)
     control = tmp_path / "next" / "DEBIAN" / "control"
-    control.write_text(re.sub(r"(?m)^Version: .*$", f"Version: {NEXT}", control.read_text()))
+    control.write_text(re.sub(r"(?m)^Version: .*$", f"Version: {NEXT_VERSION}", control.read_text()))
     (tmp_path / "next" / "etc/default/rocinante").write_text("# another default\n")
     subprocess.run(
         ["dpkg-deb", "-Znone", "--root-owner-group", "--build", tmp_path / "next", tmp_path / "packages" / "next.deb"],
         check=True, capture_output=True,
     )  # fmt: skip
     (tmp_path / "host").mkdir()
-    return Host(tmp_path / "host")
+    return ChrootHost(tmp_path / "host")
 
 
-LIFE = f"""
+LIFECYCLE_SCRIPT = f"""
 dpkg --install /tmp/rocinante.deb >/dev/null
 rocinante version | grep -q '^rocinante {__version__} '
 rocinante version -o json | grep -q '"compiled": true'
@@ -118,7 +120,7 @@ echo mine >/etc/rocinante/rocinante.yaml
 echo ROCINANTE_OPTIONS=--join >/etc/default/rocinante
 ln -s /lib/systemd/system/rocinante@.service /etc/systemd/system/multi-user.target.wants/rocinante@node1.service
 dpkg --install --force-confdef --force-confold /tmp/next.deb >/dev/null
-[ "$(dpkg-query -W -f '${{Version}}' rocinante)" = {NEXT} ]
+[ "$(dpkg-query -W -f '${{Version}}' rocinante)" = {NEXT_VERSION} ]
 grep -q join /etc/default/rocinante
 grep -q data /var/lib/rocinante/node1/log
 grep -q mine /etc/rocinante/rocinante.yaml
@@ -144,5 +146,5 @@ echo purged
 """
 
 
-def test_the_life_of_the_package_on_a_host_without_a_network(host: Host) -> None:
-    assert host.run(LIFE).split() == ["installed", "upgraded", "removed", "purged"]
+def test_package_lifecycle_on_offline_host(host: ChrootHost) -> None:
+    assert host.run(LIFECYCLE_SCRIPT).split() == ["installed", "upgraded", "removed", "purged"]

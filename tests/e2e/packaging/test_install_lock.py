@@ -18,9 +18,9 @@ def make_wheel(shelf: Path, name: str, version: str, *metadata: str) -> str:
     """Builds an empty wheel and returns its lock file entry."""
     info = f"{name}-{version}.dist-info"
     path = shelf / f"{name}-{version}-py3-none-any.whl"
-    head = ("Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", *metadata)
+    headers = ("Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}", *metadata)
     with zipfile.ZipFile(path, "w") as wheel:
-        wheel.writestr(f"{info}/METADATA", "\n".join(head) + "\n")
+        wheel.writestr(f"{info}/METADATA", "\n".join(headers) + "\n")
         wheel.writestr(
             f"{info}/WHEEL", "Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
         )
@@ -29,27 +29,27 @@ def make_wheel(shelf: Path, name: str, version: str, *metadata: str) -> str:
 
 
 @pytest.mark.parametrize("installer", ["uv", "pip"])
-def test_a_lock_older_than_the_registry_is_installed_as_it_stands(tmp_path: Path, who: str) -> None:
+def test_locked_versions_installed_despite_newer_releases(tmp_path: Path, installer: str) -> None:
     """`browser` requires `http` with an extra, and `http` has a newer release than the locked one."""
-    shelf = tmp_path / "shelf"
-    shelf.mkdir()
+    wheelhouse = tmp_path / "shelf"
+    wheelhouse.mkdir()
     lock = tmp_path / "old.lock"
     lock.write_text(
-        make_wheel(shelf, "browser", "1.0", "Requires-Dist: http[socks]<3,>=2.6")
-        + make_wheel(shelf, "http", "2.8.0", "Provides-Extra: socks")
+        make_wheel(wheelhouse, "browser", "1.0", "Requires-Dist: http[socks]<3,>=2.6")
+        + make_wheel(wheelhouse, "http", "2.8.0", "Provides-Extra: socks")
     )
-    make_wheel(shelf, "http", "2.8.1", "Provides-Extra: socks")
+    make_wheel(wheelhouse, "http", "2.8.1", "Provides-Extra: socks")
     venv.create(tmp_path / "venv", with_pip=True, symlinks=True)
     python = tmp_path / "venv" / "bin" / "python"
-    places = {"UV_NO_INDEX": "1", "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(shelf)}
-    if who == "uv":  # without this, uv finds nothing and the script falls back to pip
-        places["UV_FIND_LINKS"] = str(shelf)
-    done = subprocess.run(
+    index_env = {"UV_NO_INDEX": "1", "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(wheelhouse)}
+    if installer == "uv":  # without this, uv finds nothing and the script falls back to pip
+        index_env["UV_FIND_LINKS"] = str(wheelhouse)
+    result = subprocess.run(
         [ROOT / "packaging" / "install-lock.sh", python, lock],
-        env={**os.environ, **places}, capture_output=True, text=True, check=False,
+        env={**os.environ, **index_env}, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert ("trying with pip" in done.stderr) == (who == "pip")
-    there = {path.name for path in (tmp_path / "venv").glob("lib/python*/site-packages/*.dist-info")}
-    assert {"browser-1.0.dist-info", "http-2.8.0.dist-info"} <= there
-    assert "http-2.8.1.dist-info" not in there
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert ("trying with pip" in result.stderr) == (installer == "pip")
+    installed = {path.name for path in (tmp_path / "venv").glob("lib/python*/site-packages/*.dist-info")}
+    assert {"browser-1.0.dist-info", "http-2.8.0.dist-info"} <= installed
+    assert "http-2.8.1.dist-info" not in installed

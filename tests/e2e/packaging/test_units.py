@@ -10,7 +10,7 @@ import pytest
 from rocinante.errors import EXIT_DATA, EXIT_STORAGE, EXIT_USAGE
 from tests.support.tools import ROOT, requires
 
-UNITS = ROOT / "systemd"
+UNIT_DIR = ROOT / "systemd"
 EXPOSURE_MAX = {
     "rocinante@.service": 1.5,
     "rocinante-sniffer@.service": 2.0,
@@ -23,34 +23,34 @@ EXPOSURE_MAX = {
 
 @requires("systemd-analyze")
 @pytest.mark.parametrize("unit", EXPOSURE_MAX)
-def test_exposure(unit: str) -> None:
-    command = ["systemd-analyze", "--no-pager", "security", "--offline=true", str(UNITS / unit)]
-    said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    found = re.search(r"Overall exposure level for .*: ([0-9.]+)", said)
-    assert found is not None, said
-    assert float(found[1]) <= EXPOSURE_MAX[unit], said
+def test_unit_exposure_within_limit(unit: str) -> None:
+    command = ["systemd-analyze", "--no-pager", "security", "--offline=true", str(UNIT_DIR / unit)]
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    match = re.search(r"Overall exposure level for .*: ([0-9.]+)", output)
+    assert match is not None, output
+    assert float(match[1]) <= EXPOSURE_MAX[unit], output
 
 
 @requires("systemd-analyze")
 @pytest.mark.parametrize("unit", [*EXPOSURE_MAX, "rocinante.target", "rocinante-backup.timer"])
-def test_systemd_understands_every_line(unit: str) -> None:
-    command = ["systemd-analyze", "--man=no", "verify", str(UNITS / unit)]
-    said = subprocess.run(command, capture_output=True, text=True, check=False).stderr
-    wrong = [line for line in said.splitlines() if "rocinante" in line and "is not executable" not in line]
-    assert not wrong
+def test_unit_passes_systemd_verify(unit: str) -> None:
+    command = ["systemd-analyze", "--man=no", "verify", str(UNIT_DIR / unit)]
+    output = subprocess.run(command, capture_output=True, text=True, check=False).stderr
+    errors = [line for line in output.splitlines() if "rocinante" in line and "is not executable" not in line]
+    assert not errors
 
 
-def test_what_a_restart_does_not_mend_is_not_restarted() -> None:
-    text = (UNITS / "rocinante@.service").read_text()
-    found = re.search(r"^RestartPreventExitStatus=(.*)$", text, re.MULTILINE)
-    assert found is not None
-    assert {int(word) for word in found[1].split()} == {EXIT_USAGE, EXIT_DATA, EXIT_STORAGE}
+def test_permanent_failures_prevent_restart() -> None:
+    text = (UNIT_DIR / "rocinante@.service").read_text()
+    match = re.search(r"^RestartPreventExitStatus=(.*)$", text, re.MULTILINE)
+    assert match is not None
+    assert {int(status) for status in match[1].split()} == {EXIT_USAGE, EXIT_DATA, EXIT_STORAGE}
 
 
 @pytest.mark.parametrize("unit", ["rocinante@.service", "rocinante-haproxy.service"])
-def test_who_asks_which_host_this_is_gets_an_answer(unit: str) -> None:
+def test_unit_allows_host_identity_lookup(unit: str) -> None:
     """getifaddrs uses netlink, and the boot ID is in /proc/sys. Without them, the HAProxy agent exits immediately."""
-    lines = (UNITS / unit).read_text().splitlines()
+    lines = (UNIT_DIR / unit).read_text().splitlines()
     (families,) = (line for line in lines if line.startswith("RestrictAddressFamilies="))
     assert "AF_NETLINK" in families.split()
     assert "ProcSubset=all" in lines

@@ -12,15 +12,15 @@ from rocinante.version import __version__
 from tests.support.tools import ROOT
 
 
-def test_the_collection_and_its_example_name_this_version() -> None:
+def test_collection_and_example_match_package_version() -> None:
     collection = yaml.safe_load((ROOT / "ansible/galaxy.yml").read_text())["version"]
     assert collection.replace("-dev.", ".dev") == __version__  # Galaxy accepts only semantic versions
     example = (ROOT / "ansible/inventories/example/group_vars/rocinante.yml").read_text()
     assert f"/dist/rocinante_{__version__}_amd64.deb" in example
 
 
-def test_a_later_build_is_newer_for_debian() -> None:
+def test_debian_versions_sort_in_build_order() -> None:
     debian_version = runpy.run_path(str(ROOT / "packaging/deb/build.py"))["debian_version"]
-    built = [("0.3.0", 9), ("0.4.0.dev0", 0), ("0.4.0.dev0", 7 * 86_400), ("0.4.0rc1", 3), ("0.4.0", 2), ("0.4.1", 1)]
-    for older, newer in pairwise([debian_version(*each) for each in built]):
+    builds = [("0.3.0", 9), ("0.4.0.dev0", 0), ("0.4.0.dev0", 7 * 86_400), ("0.4.0rc1", 3), ("0.4.0", 2), ("0.4.1", 1)]
+    for older, newer in pairwise([debian_version(*build) for build in builds]):
         subprocess.run(["dpkg", "--compare-versions", older, "lt", newer], check=True)

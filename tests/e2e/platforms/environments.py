@@ -12,27 +12,27 @@ from typing import Final
 from tests.support.ports import free_ports
 from tests.support.tools import ROOT
 
-HERE: Final = Path(__file__).resolve().parent
+PLATFORMS_DIR: Final = Path(__file__).resolve().parent
 OUTPUT_CHARACTERS_MAX: Final = 8_000
 
 
-def run(*command: str | Path, cwd: Path = Path("/"), **variables: str) -> str:
+def run_isolated(*command: str | Path, cwd: Path = Path("/"), **variables: str) -> str:
     """Runs a command without this checkout on its Python path, and returns its stdout."""
     inherited = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "ROCINANTE_COMPILED")}
-    done = subprocess.run(
+    result = subprocess.run(
         command, cwd=cwd, env=inherited | variables, stdin=subprocess.DEVNULL, capture_output=True, text=True
     )
-    output = done.stdout[-OUTPUT_CHARACTERS_MAX:] + done.stderr[-OUTPUT_CHARACTERS_MAX:]
-    assert done.returncode == 0, f"exit status {done.returncode}\n{output}"
-    return done.stdout
+    output = result.stdout[-OUTPUT_CHARACTERS_MAX:] + result.stderr[-OUTPUT_CHARACTERS_MAX:]
+    assert result.returncode == 0, f"exit status {result.returncode}\n{output}"
+    return result.stdout
 
 
 @cache
-def uv() -> str:
-    return run(ROOT / "packaging" / "uv.sh").strip()
+def find_uv() -> str:
+    return run_isolated(ROOT / "packaging" / "uv.sh").strip()
 
 
-def interpreter(version: str) -> Path:
+def find_interpreter(version: str) -> Path:
     """Returns the path of the Python interpreter of `version` that the Makefile installed."""
     path = ROOT / ".deps" / f"python-{version}" / "bin" / "python"
     assert path.exists(), f"Python {version} is missing: make {path.relative_to(ROOT)}"
@@ -41,38 +41,40 @@ def interpreter(version: str) -> Path:
 
 def copy_checkout(target: Path) -> Path:
     """Copies the files that git tracks or would add, which excludes the output of earlier builds."""
-    for name in run("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=ROOT).split("\0"):
+    for name in run_isolated("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=ROOT).split(
+        "\0"
+    ):
         if (ROOT / name).is_file():
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, target / name)
     return target
 
 
-class Environment:
+class VirtualEnv:
     """A fresh virtual environment for a specific Python version."""
 
     def __init__(self, directory: Path, version: str) -> None:
-        run(uv(), "venv", "--quiet", "--no-project", "--python", interpreter(version), directory)
+        run_isolated(find_uv(), "venv", "--quiet", "--no-project", "--python", find_interpreter(version), directory)
         self.python = directory / "bin" / "python"
         self.rocinante = directory / "bin" / "rocinante"
 
     def install(self, *arguments: str | Path) -> None:
-        run(uv(), "pip", "install", "--quiet", "--no-config", "--python", self.python, *arguments)
+        run_isolated(find_uv(), "pip", "install", "--quiet", "--no-config", "--python", self.python, *arguments)
 
-    def versions(self) -> dict[str, str]:
+    def installed_versions(self) -> dict[str, str]:
         """Returns the version of each installed package."""
-        lines = run(uv(), "pip", "list", "--format", "freeze", "--python", self.python).split()
+        lines = run_isolated(find_uv(), "pip", "list", "--format", "freeze", "--python", self.python).split()
         return dict(line.split("==") for line in lines)
 
-    def build_wheel(self, project: Path, out: Path, **variables: str) -> Path:
+    def build_wheel(self, project: Path, output_dir: Path, **variables: str) -> Path:
         """Builds a project's wheel with this environment's setuptools, and returns its path."""
         script = "import sys; from setuptools import build_meta; build_meta.build_wheel(sys.argv[1])"
-        run(self.python, "-I", "-c", script, out, cwd=project, **variables)
-        (wheel,) = out.glob("*.whl")
+        run_isolated(self.python, "-I", "-c", script, output_dir, cwd=project, **variables)
+        (wheel,) = output_dir.glob("*.whl")
         return wheel
 
-    def smoke_test(self, client: Environment | None = None) -> None:
+    def smoke_test(self, client: VirtualEnv | None = None) -> None:
         """Runs a node from this environment and tests it with the Python client from `client` (default: this
         environment)."""
         ports = map(str, free_ports(2))
-        run(self.python, "-I", HERE / "smoke.py", self.rocinante, (client or self).python, *ports)
+        run_isolated(self.python, "-I", PLATFORMS_DIR / "smoke.py", self.rocinante, (client or self).python, *ports)

@@ -12,10 +12,10 @@ from packaging.version import Version
 
 from tests.support.tools import ROOT
 
-CLIENT: Final = ROOT / "packaging" / "client"
+CLIENT_PROJECT: Final = ROOT / "packaging" / "client"
 
 
-def declared(project: Path) -> list[Requirement]:
+def declared_requirements(project: Path) -> list[Requirement]:
     """Returns a project's dependencies, including those of its extras and its build system."""
     tables = tomllib.loads((project / "pyproject.toml").read_text())
     extras = [line for lines in tables["project"]["optional-dependencies"].values() for line in lines]
@@ -23,7 +23,7 @@ def declared(project: Path) -> list[Requirement]:
     return [Requirement(line) for line in lines]
 
 
-def ansible_core() -> Requirement:
+def ansible_core_requirement() -> Requirement:
     runtime = yaml.safe_load((ROOT / "ansible" / "meta" / "runtime.yml").read_text())
     return Requirement(f"ansible-core{runtime['requires_ansible']}")
 

@@ -21,11 +21,11 @@ from typing import Final
 
 TIMEOUT_S: Final = 120
 CLIENT_SCRIPT: Final = Path(__file__).resolve().with_name("smoke_client.py")
-AUTHORITY, CERTIFICATE, KEY = "certificates/authority.crt", "certificates/lb1.crt", "certificates/lb1.key"
+CA_FILE, CERT_FILE, KEY_FILE = "certificates/authority.crt", "certificates/lb1.crt", "certificates/lb1.key"
 TOKEN: Final = "smoke-0123456789abcdef0123456789abcdef"
 
 
-def run(*command: str | Path) -> str:
+def run_command(*command: str | Path) -> str:
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=2 * TIMEOUT_S).stdout
 
 
@@ -47,7 +47,7 @@ def running_node(command: str) -> Iterator[None]:
 
 
 def check_rest(url: str) -> None:
-    context = ssl.create_default_context(cafile=AUTHORITY)
+    context = ssl.create_default_context(cafile=CA_FILE)
 
     def get(path: str) -> tuple[int, str]:
         handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
@@ -58,7 +58,7 @@ def check_rest(url: str) -> None:
             return error.code, error.read().decode()
 
     assert get("/v1/kv/greeting")[0] == 401
-    context.load_cert_chain(CERTIFICATE, KEY)
+    context.load_cert_chain(CERT_FILE, KEY_FILE)
     for path, expected in (("/v1/kv/greeting", "hello"), ("/metrics", "\nrocinante_"), ("/", "<html")):
         status, body = get(path)
         assert status == 200, (path, status, body)
@@ -66,31 +66,31 @@ def check_rest(url: str) -> None:
 
 
 def main(command: str, client_python: str, grpc_port: str, rest_port: str) -> None:
-    assert json.loads(run(command, "version", "-o", "json"))["compiled"]
-    assert "Examples:" in run(command, "--help")
+    assert json.loads(run_command(command, "version", "-o", "json"))["compiled"]
+    assert "Examples:" in run_command(command, "--help")
     write_config(grpc_port, rest_port)
     for arguments in (("authority",), ("nodes", "cluster.yaml"), ("client", "lb1")):
-        run(command, "certificate", *arguments)
+        run_command(command, "certificate", *arguments)
     Path("tokens").write_text(TOKEN)
     Path("access.yaml").write_text("callers: [{name: lb1, certificate: lb1, may: admin}]")
-    files = {"authority": AUTHORITY, "certificate": "certificates/node1.crt", "key": "certificates/node1.key"}
+    files = {"authority": CA_FILE, "certificate": "certificates/node1.crt", "key": "certificates/node1.key"}
     tls = {name: str(Path(path).resolve()) for name, path in files.items()}
     auth = {"tokenFile": str(Path("tokens").resolve()), "accessFile": str(Path("access.yaml").resolve())}
     endpoint, url = f"127.0.0.1:{grpc_port}", f"https://127.0.0.1:{rest_port}"
-    cli = (command, "--cluster", endpoint, "--timeout", f"{TIMEOUT_S}s", "--cacert", AUTHORITY)
+    cli = (command, "--cluster", endpoint, "--timeout", f"{TIMEOUT_S}s", "--cacert", CA_FILE)
 
     write_config(grpc_port, rest_port, tls=tls, auth=auth)
     with running_node(command):
-        with_certificate = (*cli, "--cert", CERTIFICATE, "--key", KEY)
-        run(*with_certificate, "kv", "put", "greeting", "hello")
-        assert "node1" in run(*with_certificate, "status")
+        with_certificate = (*cli, "--cert", CERT_FILE, "--key", KEY_FILE)
+        run_command(*with_certificate, "kv", "put", "greeting", "hello")
+        assert "node1" in run_command(*with_certificate, "status")
         check_rest(url)
-        run(client_python, "-I", CLIENT_SCRIPT, endpoint, url, AUTHORITY, CERTIFICATE, KEY)
-        run(*with_certificate, "snapshot", "save", "backup")
+        run_command(client_python, "-I", CLIENT_SCRIPT, endpoint, url, CA_FILE, CERT_FILE, KEY_FILE)
+        run_command(*with_certificate, "snapshot", "save", "backup")
 
     write_config(grpc_port, rest_port, tls=tls, auth=auth, grpc={"transport": "grpcio"})
     with running_node(command):
-        assert run(*cli, "--token-file", "tokens", "kv", "get", "--raw", "greeting").strip() == "hello"
+        assert run_command(*cli, "--token-file", "tokens", "kv", "get", "--raw", "greeting").strip() == "hello"
 
 
 if __name__ == "__main__":

@@ -17,12 +17,12 @@ from typing import Final
 import pytest
 
 from tests.e2e.hosts import tree
-from tests.e2e.platforms.environments import HERE, copy_checkout, run
+from tests.e2e.platforms.environments import PLATFORMS_DIR, copy_checkout, run_isolated
 
 SYSTEMS: Final = ("debian", "debian13", "ubuntu")
 PACKAGE_BUILDERS: Final = {"debian": "debian13", "debian13": "debian", "ubuntu": "ubuntu"}
 """The system that builds the package for each target. The oldest and the newest systems build for each other."""
-TESTS: Final = (
+SELECTED_TESTS: Final = (
     "test_leveldb.py", "test_migrate_v3.py", "test_wheel.py", "test_wal_writer.py", "test_etcdctl.py", "test_certificate.py",
     "test_playbooks_pass_syntax_check",
 )  # fmt: skip
@@ -30,7 +30,7 @@ TESTS: Final = (
 them."""
 NETWORK_VARIABLES: Final = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "UV_DEFAULT_INDEX")
 CA_BUNDLE: Final = "/etc/host-ca-certificates.crt"
-ENTER: Final = """
+ENTER_ROOT_SCRIPT: Final = """
 mount -t overlay -o "lowerdir=$1,upperdir=upper,workdir=work" overlay root
 mount -t proc proc root/proc
 mount -t tmpfs tmpfs root/run
@@ -42,7 +42,7 @@ pivot_root . .host
 umount --lazy /.host
 exec /bin/bash -euo pipefail -c "$2"
 """
-MAKE_RUN: Final = """
+MAKE_RUN_SCRIPT: Final = """
 cd /src
 mkfifo /run/keyboard
 exec 3<>/run/keyboard
@@ -55,14 +55,14 @@ kill -0 $!
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(7200)]
 
 
-class System:
+class ChrootSystem:
     """A freshly installed distribution that uses the local host's DNS server and CA certificates. Files persist between
     scripts, but processes and mounts do not."""
 
     def __init__(self, name: str, directory: Path) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setenv(tree.VARIABLE, name)
-            self._tree, recipe = tree.tree(), tree.system()
+            patch.setenv(tree.SYSTEM_ENV_VAR, name)
+            self._tree, recipe = tree.ensure_tree(), tree.selected_system()
         self._directory = directory
         self.files = directory / "upper"
         for part in ("upper/etc/apt/apt.conf.d", "work", "root"):
@@ -88,13 +88,13 @@ class System:
         if not network:
             unshare, script = [*unshare, "--net"], f"ip link set lo up\n{script}"
         # Keep a shell as PID 1, even during the last command, so that orphans are reaped.
-        command = [*unshare, "/bin/sh", "-ec", ENTER, "enter", str(self._tree), f"{script}\nexit"]
-        done = subprocess.run(
+        command = [*unshare, "/bin/sh", "-ec", ENTER_ROOT_SCRIPT, "enter", str(self._tree), f"{script}\nexit"]
+        result = subprocess.run(
             command, cwd=self._directory, env=variables, text=True,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )  # fmt: skip
-        assert done.returncode == 0, f"{script}\n{done.stdout[-20_000:]}"
-        return done.stdout
+        assert result.returncode == 0, f"{script}\n{result.stdout[-20_000:]}"
+        return result.stdout
 
 
 @pytest.fixture(scope="module")
@@ -106,37 +106,39 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 @pytest.fixture(scope="module")
-def developer_system(directory: Path) -> Callable[[str], System]:
+def developer_system(directory: Path) -> Callable[[str], ChrootSystem]:
     """Returns a factory for systems with the README's prerequisites (python3, make, git) and this checkout in /src."""
 
     @cache
-    def make(name: str) -> System:
-        system = System(name, directory / f"developer-{name}")
+    def create_system(name: str) -> ChrootSystem:
+        system = ChrootSystem(name, directory / f"developer-{name}")
         source = copy_checkout(system.files / "src")
-        run("git", "clone", "--quiet", "--bare", HERE.parents[2], source / ".git")
+        run_isolated("git", "clone", "--quiet", "--bare", PLATFORMS_DIR.parents[2], source / ".git")
         system.run(
             "apt-get -q -y install --no-install-recommends make git\n"
             "cd /src; git config core.bare false; git reset --quiet"
         )
         return system
 
-    return make
+    return create_system
 
 
 @pytest.mark.parametrize("name", SYSTEMS)
-def test_make_run_serves_put_and_get(developer_system: Callable[[str], System], name: str) -> None:
+def test_make_run_serves_put_and_get(developer_system: Callable[[str], ChrootSystem], name: str) -> None:
     system = developer_system(name)
     system.run("make -C /src setup")  # the first step of `make run`, and the only one that needs the network
-    system.run(MAKE_RUN, network=False)
+    system.run(MAKE_RUN_SCRIPT, network=False)
 
 
 @pytest.mark.parametrize("name", SYSTEMS)
-def test_package_installs_and_runs_node(developer_system: Callable[[str], System], directory: Path, name: str) -> None:
+def test_package_installs_and_runs_node(
+    developer_system: Callable[[str], ChrootSystem], directory: Path, name: str
+) -> None:
     builder = developer_system(PACKAGE_BUILDERS[name])
     builder.run("make -C /src package")
     (package,) = (builder.files / "src" / "dist").glob("*.deb")
-    host = System(name, directory / f"host-{name}")
-    shutil.copytree(HERE, host.files / "srv")
+    host = ChrootSystem(name, directory / f"host-{name}")
+    shutil.copytree(PLATFORMS_DIR, host.files / "srv")
     shutil.copy(package, host.files / "srv" / "rocinante.deb")
     host.run("apt-get -q -y install --no-install-recommends /srv/rocinante.deb")
     python = "/opt/rocinante/bin/python3"
@@ -147,8 +149,8 @@ def test_package_installs_and_runs_node(developer_system: Callable[[str], System
 
 
 @pytest.mark.parametrize("name", SYSTEMS)
-def test_make_test_installs_tools_and_passes(developer_system: Callable[[str], System], name: str) -> None:
-    arguments = os.environ.get("ROCINANTE_TEST_ARGS", f"-q -k '{' or '.join(TESTS)}'")
+def test_make_test_installs_tools_and_passes(developer_system: Callable[[str], ChrootSystem], name: str) -> None:
+    arguments = os.environ.get("ROCINANTE_TEST_ARGS", f"-q -k '{' or '.join(SELECTED_TESTS)}'")
     # With CI=true, a missing tool fails its tests. Use one process, because each worker would collect all tests.
     output = developer_system(name).run(f"CI=true make -C /src test-all PARALLEL= ARGS={shlex.quote(arguments)}")
     print(output[-2_000:])

@@ -9,15 +9,20 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.version import Version
 
-from tests.e2e.platforms.environments import Environment, copy_checkout, run
-from tests.e2e.platforms.requirements import CLIENT, ansible_core, declared, lower_bound
+from tests.e2e.platforms.environments import VirtualEnv, copy_checkout, run_isolated
+from tests.e2e.platforms.requirements import (
+    CLIENT_PROJECT,
+    ansible_core_requirement,
+    declared_requirements,
+    lower_bound,
+)
 from tests.support.tools import ROOT
 
-PYTHON: Final = "3.11"
+OLDEST_PYTHON: Final = "3.11"
 TEST_TOOLS: Final = ("hypothesis", "pytest-timeout", "packaging")
-PYTEST: Final = ("-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "-p", "no:anyio")
+PYTEST_ARGS: Final = ("-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "-p", "no:anyio")
 """httpx pulls in the newest anyio, whose pytest plugin may not support the oldest pytest."""
-TESTS: Final = {
+TESTS_BY_LIBRARY: Final = {
     "grpcio-protobuf": ("tests/integration/grpc/test_server.py", "-k", "health_watch or reflection or oversized"),
     "h2-hyperframe": ("tests/unit/net/test_calls.py", "tests/unit/net/test_direct_frames.py", "-k", "not ngh2"),
     "bottle-waitress": (
@@ -32,7 +37,7 @@ TESTS: Final = {
     "cypcap-dpkt": ("tests/integration/agents/test_sniff_file.py",),
     "plyvel": ("tests/unit/storage/test_leveldb.py", "tests/unit/storage/test_migrate_v3.py"),
     "psutil": ("tests/integration/dev/test_process.py",),
-    "matplotlib": ("tests/integration/bench/test_bench_flows.py", "-k", "every_combination"),
+    "matplotlib": ("tests/integration/bench/test_bench_flows.py", "-k", "each_combination"),
     "ansible-core": ("tests/e2e/ansible/test_collection.py", "-k", "playbooks_pass_syntax_check or example_inventory"),
 }
 """pytest arguments, keyed by the libraries that the selected tests exercise."""
@@ -50,42 +55,44 @@ def test_redis(tmp_path):
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
 
 
-def install_oldest(directory: Path, project: Path, *more: Requirement) -> Environment:
+def install_oldest(directory: Path, project: Path, *extra: Requirement) -> VirtualEnv:
     """Installs a project's dependencies at exactly their lower bounds, then builds and installs the project with
     them."""
-    requirements = [each for each in (*declared(project), *more) if each.marker is None or each.marker.evaluate()]
-    environment = Environment(directory / "venv", PYTHON)
+    requirements = [
+        req for req in (*declared_requirements(project), *extra) if req.marker is None or req.marker.evaluate()
+    ]
+    environment = VirtualEnv(directory / "venv", OLDEST_PYTHON)
     environment.install("--resolution", "lowest-direct", *map(str, requirements))
-    installed = environment.versions()
-    found = {each.name: Version(installed[each.name]) for each in requirements}
-    assert found == {each.name: lower_bound(each) for each in requirements}, "a lower bound cannot be installed"
+    installed = environment.installed_versions()
+    resolved = {req.name: Version(installed[req.name]) for req in requirements}
+    assert resolved == {req.name: lower_bound(req) for req in requirements}, "a lower bound cannot be installed"
     source = copy_checkout(directory / "source") / project.relative_to(ROOT)
     environment.install("--no-deps", environment.build_wheel(source, directory / "dist", ROCINANTE_COMPILED="yes"))
     return environment
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Environment:
-    return install_oldest(tmp_path_factory.mktemp("server"), ROOT, ansible_core())
+def server(tmp_path_factory: pytest.TempPathFactory) -> VirtualEnv:
+    return install_oldest(tmp_path_factory.mktemp("server"), ROOT, ansible_core_requirement())
 
 
 @pytest.fixture(scope="module")
-def tester(server: Environment) -> Environment:
+def tester(server: VirtualEnv) -> VirtualEnv:
     """Returns the `server` environment with the test tools added."""
-    pins = [f"{name}=={version}" for name, version in server.versions().items() if name != "rocinante"]
+    pins = [f"{name}=={version}" for name, version in server.installed_versions().items() if name != "rocinante"]
     server.install(*TEST_TOOLS, *pins)
     return server
 
 
-def test_node_command_and_client_work(server: Environment, tmp_path: Path) -> None:
-    server.smoke_test(client=install_oldest(tmp_path, CLIENT))
+def test_node_cli_and_client_pass_smoke_test(server: VirtualEnv, tmp_path: Path) -> None:
+    server.smoke_test(client=install_oldest(tmp_path, CLIENT_PROJECT))
 
 
-def test_extras_work(server: Environment, tmp_path: Path) -> None:
+def test_optional_extras_work(server: VirtualEnv, tmp_path: Path) -> None:
     (tmp_path / "test_extras.py").write_text(EXTRAS_TEST)
-    assert "2 passed" in run(server.python, *PYTEST, cwd=tmp_path)
+    assert "2 passed" in run_isolated(server.python, *PYTEST_ARGS, cwd=tmp_path)
 
 
-@pytest.mark.parametrize("libraries", TESTS)
-def test_library_passes_its_tests(tester: Environment, libraries: str) -> None:
-    run(tester.python, *PYTEST, *TESTS[libraries], cwd=ROOT)
+@pytest.mark.parametrize("libraries", TESTS_BY_LIBRARY)
+def test_oldest_library_passes_related_tests(tester: VirtualEnv, libraries: str) -> None:
+    run_isolated(tester.python, *PYTEST_ARGS, *TESTS_BY_LIBRARY[libraries], cwd=ROOT)

@@ -9,25 +9,25 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.hosts.lab import Lab
-from tests.e2e.packaging.debian_package import build
-from tests.e2e.systemd.systemd_host import Host
+from tests.e2e.packaging.debian_package import build_deb
+from tests.e2e.systemd.systemd_host import SystemdHost
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with Lab("systemd", {"dc1": ["dc1a"]}) as found:
-        yield found
+    with Lab("systemd", {"dc1": ["dc1a"]}) as running_lab:
+        yield running_lab
 
 
 @pytest.fixture(scope="module")
-def host(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Host:
+def host(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> SystemdHost:
     """Returns a host with the package installed. The package is built unless ROCINANTE_PACKAGE points to an existing
     one."""
-    named = os.environ.get("ROCINANTE_PACKAGE")
-    package = Path(named) if named else build(tmp_path_factory.mktemp("package"))
-    found = Host(lab.machine("dc1a"))
-    into = Path("/proc", str(found.machine.leader()), "root", "var/tmp/rocinante.deb")
-    into.write_bytes(package.read_bytes())
-    found.sh("dpkg --install /var/tmp/rocinante.deb; rm /var/tmp/rocinante.deb")
-    found.configure()
-    return found
+    prebuilt = os.environ.get("ROCINANTE_PACKAGE")
+    package = Path(prebuilt) if prebuilt else build_deb(tmp_path_factory.mktemp("package"))
+    systemd_host = SystemdHost(lab.machine("dc1a"))
+    target = Path("/proc", str(systemd_host.machine.init_pid()), "root", "var/tmp/rocinante.deb")
+    target.write_bytes(package.read_bytes())
+    systemd_host.sh("dpkg --install /var/tmp/rocinante.deb; rm /var/tmp/rocinante.deb")
+    systemd_host.configure()
+    return systemd_host

@@ -9,8 +9,8 @@ from tests.e2e.hosts.machine import Machine
 from tests.support.polling import wait_until
 
 UNIT = "rocinante@node1"
-EVENT_S = 60.0
-CONFIG = """
+WAIT_TIMEOUT_S = 60.0
+CONFIG_TEMPLATE = """
 artifact:
   cluster:
     name: test
@@ -20,7 +20,7 @@ artifact:
 """
 
 
-class Host:
+class SystemdHost:
     """A test host with helpers that control and inspect the node's systemd unit."""
 
     def __init__(self, machine: Machine) -> None:
@@ -29,24 +29,25 @@ class Host:
     def sh(self, script: str) -> str:
         return self.machine.run("/bin/sh", "-euc", script, timeout_s=300.0).strip()
 
-    def show(self, key: str, unit: str = UNIT) -> str:
+    def unit_property(self, key: str, unit: str = UNIT) -> str:
         return self.sh(f"systemctl show -P {key} {unit}")
 
     def configure(self, options: str = "") -> None:
-        text = CONFIG.format(options=options)
+        text = CONFIG_TEMPLATE.format(options=options)
         self.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=text)
 
-    def journal(self, *matches: str) -> list[dict[str, str]]:
+    def read_journal(self, *matches: str) -> list[dict[str, str]]:
         lines = self.sh(f"journalctl --sync; journalctl --no-pager -o json {' '.join(matches)}").splitlines()
         return [json.loads(line) for line in lines]
 
-    def wait(self, reached: Callable[[], bool], what: str) -> None:
+    def wait(self, predicate: Callable[[], bool], description: str) -> None:
         def describe() -> str:
-            return f"{what}: {self.sh(f'systemctl status -n20 {UNIT} || true')}"
+            return f"{description}: {self.sh(f'systemctl status -n20 {UNIT} || true')}"
 
-        wait_until(reached, describe, timeout_s=EVENT_S, poll_s=0.2)
+        wait_until(predicate, describe, timeout_s=WAIT_TIMEOUT_S, poll_s=0.2)
 
-    def wait_restart(self, pid: str) -> None:
+    def wait_for_restart(self, pid: str) -> None:
         self.wait(
-            lambda: self.show("ActiveState") == "active" and self.show("MainPID") not in ("0", pid), "the node restarts with a new PID"
+            lambda: self.unit_property("ActiveState") == "active" and self.unit_property("MainPID") not in ("0", pid),
+            "the node restarts with a new PID",
         )

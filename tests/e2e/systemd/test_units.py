@@ -12,83 +12,87 @@ from pathlib import Path
 import pytest
 
 from rocinante.errors import EXIT_DATA, EXIT_STORAGE
-from tests.e2e.ansible.commands import BIN, call
+from tests.e2e.ansible.commands import BIN, run_ansible
 from tests.e2e.hosts.lab import Lab
-from tests.e2e.hosts.load import in_words
+from tests.e2e.hosts.load import format_report
 from tests.e2e.hosts.names import LabError
-from tests.e2e.systemd.systemd_host import CONFIG, EVENT_S, UNIT, Host
+from tests.e2e.systemd.systemd_host import CONFIG_TEMPLATE, UNIT, WAIT_TIMEOUT_S, SystemdHost
 from tests.support.tools import ROOT
 
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(600)]
-DATA = "/var/lib/rocinante/node1"
-WRITES_BEFORE = 200
-TRIES = 5
+DATA_DIR = "/var/lib/rocinante/node1"
+WRITES_MIN = 200
+ATTEMPTS_MAX = 5
 
 
-def test_start_returns_when_the_node_is_ready_and_status_says_what_it_is(host: Host) -> None:
+def test_start_waits_for_readiness_and_reports_status(host: SystemdHost) -> None:
     host.sh(f"systemctl enable {UNIT}; systemctl start {UNIT}")
     assert "not ready" not in host.sh("curl -s 127.0.0.1:8001/v1/role || rocinante -c 127.0.0.1:25001 status")
-    host.wait(lambda: host.show("StatusText").startswith("leader, term "), "the status line reports the leader role")
-    assert ", leader node1, commit " in host.show("StatusText")
+    host.wait(
+        lambda: host.unit_property("StatusText").startswith("leader, term "), "the status line reports the leader role"
+    )
+    assert ", leader node1, commit " in host.unit_property("StatusText")
 
 
-def test_the_process_has_no_privileges(host: Host) -> None:
-    status = host.sh(f"cat /proc/{host.show('MainPID')}/status")
+def test_node_process_has_no_privileges(host: SystemdHost) -> None:
+    status = host.sh(f"cat /proc/{host.unit_property('MainPID')}/status")
     assert "CapEff:\t0000000000000000" in status
     assert "NoNewPrivs:\t1" in status
     assert "Seccomp:\t2" in status
-    assert host.sh(f"stat -c '%U %a' {DATA}") == "rocinante 700"
+    assert host.sh(f"stat -c '%U %a' {DATA_DIR}") == "rocinante 700"
 
 
-def test_a_line_in_the_journal_has_fields(host: Host) -> None:
-    line = host.journal("NODE=node1", "ROLE=leader")[-1]
+def test_journal_entries_have_structured_fields(host: SystemdHost) -> None:
+    line = host.read_journal("NODE=node1", "ROLE=leader")[-1]
     assert (line["CLUSTER"], line["DATACENTER"], line["LEADER"]) == ("test", "dc1", "node1")
     assert int(line["TERM"]) > 0
     assert line["_SYSTEMD_UNIT"] == f"{UNIT}.service"
 
 
-def test_a_reload_adopts_what_it_can_and_fails_on_a_wrong_file(host: Host) -> None:
-    pid = host.show("MainPID")
+def test_reload_applies_changes_and_rejects_invalid_config(host: SystemdHost) -> None:
+    pid = host.unit_property("MainPID")
     host.configure("timers: {electionMs: 2000, tickMs: 10}")
     host.sh(f"systemctl reload {UNIT}")
 
-    said = [line["MESSAGE"] for line in host.journal("NODE=node1")]
-    assert any("configuration reloaded: timers.electionMs (1000 -> 2000)" in line for line in said), "reload must be synchronous"
-    assert any("these changes require a restart: timers.tickMs (20 -> 10)" in line for line in said)
+    messages = [line["MESSAGE"] for line in host.read_journal("NODE=node1")]
+    assert any("configuration reloaded: timers.electionMs (1000 -> 2000)" in line for line in messages), (
+        "reload must be synchronous"
+    )
+    assert any("these changes require a restart: timers.tickMs (20 -> 10)" in line for line in messages)
     host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin="artifact: [")
     with pytest.raises(LabError):
         host.sh(f"systemctl reload {UNIT}")
-    assert (host.show("ActiveState"), host.show("MainPID")) == ("active", pid)
+    assert (host.unit_property("ActiveState"), host.unit_property("MainPID")) == ("active", pid)
     host.configure()
 
 
-def test_a_killed_node_is_started_again(host: Host) -> None:
-    pid = host.show("MainPID")
+def test_killed_node_is_restarted(host: SystemdHost) -> None:
+    pid = host.unit_property("MainPID")
     host.sh(f"kill -KILL {pid}")
-    host.wait_restart(pid)
-    assert int(host.show("NRestarts")) >= 1
+    host.wait_for_restart(pid)
+    assert int(host.unit_property("NRestarts")) >= 1
 
 
-def test_a_node_that_stands_still_is_killed_and_started_again(host: Host) -> None:
-    pid = host.show("MainPID")
+def test_watchdog_restarts_stalled_node(host: SystemdHost) -> None:
+    pid = host.unit_property("MainPID")
     host.sh(f"kill -STOP {pid}")
-    host.wait_restart(pid)
-    assert any("watchdog" in line["MESSAGE"] for line in host.journal(f"-u {UNIT}", "_PID=1"))
+    host.wait_for_restart(pid)
+    assert any("watchdog" in line["MESSAGE"] for line in host.read_journal(f"-u {UNIT}", "_PID=1"))
 
 
-def test_a_reload_in_the_first_moment_does_not_end_it(host: Host) -> None:
+def test_node_recovers_from_sighup_during_startup(host: SystemdHost) -> None:
     """SIGHUP kills a process that has not installed its handler yet. systemd must then restart it."""
     host.sh(
         f"systemctl stop {UNIT}; systemctl start --no-block {UNIT}; for each in $(seq 20); do "
         f"pid=$(systemctl show -P MainPID {UNIT}); [ $pid = 0 ] || kill -HUP $pid || true; done"
     )
-    host.wait(lambda: host.show("ActiveState") == "active", "the node is active")
+    host.wait(lambda: host.unit_property("ActiveState") == "active", "the node is active")
     assert "node1" in host.sh("rocinante -c 127.0.0.1:25001 status")
 
 
-def test_a_renamed_node_takes_its_data_along(host: Host) -> None:
+def test_renamed_node_keeps_data(host: SystemdHost) -> None:
     host.sh(f"rocinante -c 127.0.0.1:25001 kv put greeting hello; systemctl stop {UNIT}")
-    renamed = CONFIG.format(options="").replace("{address", "{name: alpha, address")
+    renamed = CONFIG_TEMPLATE.format(options="").replace("{address", "{name: alpha, address")
     host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=renamed)
     host.sh("systemctl start rocinante@alpha")
     assert host.sh("rocinante -c 127.0.0.1:25001 kv get --raw greeting") == "hello"
@@ -99,7 +103,7 @@ def test_a_renamed_node_takes_its_data_along(host: Host) -> None:
     assert host.sh("rocinante -c 127.0.0.1:25001 kv get --raw greeting; ls /var/lib/rocinante") == "hellonode1"
 
 
-def test_the_unit_goes_on_with_what_was_restored(host: Host) -> None:
+def test_unit_starts_from_restored_snapshot(host: SystemdHost) -> None:
     restore = "rocinante snapshot restore /var/tmp/b.snap --config /etc/rocinante/rocinante.yaml --name node1"
     host.sh(f"rocinante -c 127.0.0.1:25001 snapshot save /var/tmp/b.snap; systemctl stop {UNIT}")
     host.sh(f"{restore} --lineage second --force; systemctl start {UNIT}")
@@ -109,19 +113,19 @@ def test_the_unit_goes_on_with_what_was_restored(host: Host) -> None:
     assert host.sh("rocinante -c 127.0.0.1:25001 kv get --raw greeting; ls /var/lib/rocinante") == "hellonode1"
 
 
-def test_a_stop_is_clean(host: Host) -> None:
+def test_stop_exits_cleanly(host: SystemdHost) -> None:
     host.sh(f"systemctl stop {UNIT}")
-    assert (host.show("Result"), host.show("ExecMainStatus")) == ("success", "0")
+    assert (host.unit_property("Result"), host.unit_property("ExecMainStatus")) == ("success", "0")
 
 
-def test_data_of_a_newer_format_is_not_tried_again(host: Host) -> None:
-    identity = f"{DATA}/identity.json"
+def test_newer_data_format_prevents_restart(host: SystemdHost) -> None:
+    identity = f"{DATA_DIR}/identity.json"
     host.sh(f'cp -p {identity} /tmp/identity; sed -i \'s/"format": [0-9]*/"format": 99/\' {identity}')
-    check_not_restarted(host, EXIT_DATA)
+    assert_not_restarted(host, EXIT_DATA)
     host.sh(f"cp -p /tmp/identity {identity}; systemctl reset-failed {UNIT}; systemctl start {UNIT}")
 
 
-def test_a_failing_disk_is_not_tried_again(host: Host) -> None:
+def test_disk_failure_prevents_restart(host: SystemdHost) -> None:
     """The first WAL file grows until the file size limit makes a write fail, which simulates a disk error."""
     host.sh(f"systemctl stop {UNIT}; systemctl reset-failed {UNIT} || true")
     host.sh(f"mkdir -p /run/systemd/system/{UNIT}.service.d")
@@ -131,65 +135,65 @@ def test_a_failing_disk_is_not_tried_again(host: Host) -> None:
         "head -c 400000 /dev/urandom >/tmp/value; for i in $(seq 20); do "
         "rocinante --timeout 3 -c 127.0.0.1:25001 kv put key$i --file /tmp/value || break; done"
     )
-    host.wait(lambda: host.show("ActiveState") == "failed", "the unit fails")
-    assert (host.show("ExecMainStatus"), host.show("NRestarts")) == (str(EXIT_STORAGE), "0")
+    host.wait(lambda: host.unit_property("ActiveState") == "failed", "the unit fails")
+    assert (host.unit_property("ExecMainStatus"), host.unit_property("NRestarts")) == (str(EXIT_STORAGE), "0")
     host.sh(f"rm -r /run/systemd/system/{UNIT}.service.d; systemctl daemon-reload; systemctl reset-failed {UNIT}")
 
 
-def check_not_restarted(host: Host, status: int) -> None:
+def assert_not_restarted(host: SystemdHost, status: int) -> None:
     with pytest.raises(LabError):
         host.sh(f"systemctl start {UNIT}")
-    assert host.show("ActiveState") == "failed", "the unit must not be restarted in a loop"
-    assert (host.show("ExecMainStatus"), host.show("NRestarts")) == (str(status), "0")
+    assert host.unit_property("ActiveState") == "failed", "the unit must not be restarted in a loop"
+    assert (host.unit_property("ExecMainStatus"), host.unit_property("NRestarts")) == (str(status), "0")
 
 
-def test_the_sniffer_runs_with_its_one_capability(host: Host) -> None:
+def test_sniffer_runs_with_only_cap_net_raw(host: SystemdHost) -> None:
     unit = "rocinante-sniffer@br-lan"  # the hyphen must not be unescaped to a slash
     host.sh("ip link add br-lan type bridge && ip link set br-lan up")
     host.sh(f"systemctl start {unit}")
-    pid = host.show("MainPID", unit)
+    pid = host.unit_property("MainPID", unit)
     assert "CapEff:\t0000000000002000" in host.sh(f"cat /proc/{pid}/status")
-    host.wait(lambda: "flows, " in host.show("StatusText", unit), "the sniffer reports its status")
+    host.wait(lambda: "flows, " in host.unit_property("StatusText", unit), "the sniffer reports its status")
     host.sh(f"systemctl stop {unit}; ip link delete br-lan")
 
 
-def test_the_agent_for_gateways_runs_with_its_one_capability(host: Host) -> None:
+def test_conntrack_agent_runs_with_only_cap_net_admin(host: SystemdHost) -> None:
     unit = "rocinante-conntrack"
     host.sh(f"systemctl start {unit}")
-    pid = host.show("MainPID", unit)
+    pid = host.unit_property("MainPID", unit)
     assert "CapEff:\t0000000000001000" in host.sh(f"cat /proc/{pid}/status")
     assert '"flows": ' in host.sh("rocinante agent conntrack status -o json")
     host.sh(f"systemctl stop {unit}")
 
 
-def test_the_agent_for_haproxy_runs_without_any_capability(host: Host) -> None:
+def test_haproxy_agent_runs_without_capabilities(host: SystemdHost) -> None:
     unit = "rocinante-haproxy"
     host.sh(f"systemctl start {unit}")
-    pid = host.show("MainPID", unit)
+    pid = host.unit_property("MainPID", unit)
     assert "CapEff:\t0000000000000000" in host.sh(f"cat /proc/{pid}/status")
     assert '"load_balancers": 0' in host.sh("rocinante agent haproxy status -o json")
     host.sh(f"systemctl stop {unit}")
 
 
-def test_the_agent_for_rate_limits_runs_without_any_capability(host: Host) -> None:
+def test_ratelimit_agent_runs_without_capabilities(host: SystemdHost) -> None:
     unit = "rocinante-ratelimit"
-    ask = 'python3 -c \'import http.client as c; h = c.HTTPConnection("127.0.0.1", 8081); '
-    ask += 'h.request("GET", "/limit/shop?user=ann"); print(h.getresponse().status)\''
+    request_command = 'python3 -c \'import http.client as c; h = c.HTTPConnection("127.0.0.1", 8081); '
+    request_command += 'h.request("GET", "/limit/shop?user=ann"); print(h.getresponse().status)\''
     limits = "domain: shop\ndescriptors: [{key: user, rate_limit: {unit: year, requests_per_unit: %d}}]\n"
     host.machine.run("tee", "/etc/rocinante/limits.yaml", stdin=limits % 1)
     host.sh(f"systemctl start {unit}")
-    pid = host.show("MainPID", unit)
+    pid = host.unit_property("MainPID", unit)
     assert "CapEff:\t0000000000000000" in host.sh(f"cat /proc/{pid}/status")
-    assert host.sh(f"{ask}; {ask}").split() == ["200", "429"]
+    assert host.sh(f"{request_command}; {request_command}").split() == ["200", "429"]
     host.machine.run("tee", "/etc/rocinante/limits.yaml", stdin=limits % 2)
     host.sh(f"systemctl reload {unit}")
-    host.wait(lambda: host.sh(ask) == "200", "the new limit applies")
-    assert host.show("MainPID", unit) == pid
+    host.wait(lambda: host.sh(request_command) == "200", "the new limit applies")
+    assert host.unit_property("MainPID", unit) == pid
     assert '"limits": 1' in host.sh("rocinante agent ratelimit status -o json")
     host.sh(f"systemctl stop {unit}")
 
 
-def test_only_the_thread_that_decides_about_limits_comes_before_ordinary_programs(host: Host) -> None:
+def test_only_ratelimit_main_thread_has_realtime_priority(host: SystemdHost) -> None:
     """A container may be unable to raise the unit's real-time priority limit. In that case, a capability replaces it,
     so that the unit's other restrictions are still tested."""
     if host.sh("chrt --rr 1 true 2>/dev/null || echo refused"):
@@ -197,12 +201,12 @@ def test_only_the_thread_that_decides_about_limits_comes_before_ordinary_program
     unit = "rocinante-ratelimit"
     drop_in = f"/run/systemd/system/{unit}.service.d"
     host.sh(f"systemctl start {unit}")
-    if host.sh(f"awk '/realtime priority/ {{ print $4 }}' /proc/{host.show('MainPID', unit)}/limits") == "0":
-        capable = "CapabilityBoundingSet=CAP_SYS_NICE\nAmbientCapabilities=CAP_SYS_NICE\nPrivateUsers=no\n"
+    if host.sh(f"awk '/realtime priority/ {{ print $4 }}' /proc/{host.unit_property('MainPID', unit)}/limits") == "0":
+        capability_settings = "CapabilityBoundingSet=CAP_SYS_NICE\nAmbientCapabilities=CAP_SYS_NICE\nPrivateUsers=no\n"
         host.sh(f"mkdir -p {drop_in}")
-        host.machine.run("tee", f"{drop_in}/nice.conf", stdin=f"[Service]\n{capable}")
+        host.machine.run("tee", f"{drop_in}/nice.conf", stdin=f"[Service]\n{capability_settings}")
         host.sh(f"systemctl daemon-reload; systemctl restart {unit}")
-    pid = host.show("MainPID", unit)
+    pid = host.unit_property("MainPID", unit)
     policies = [line for line in host.sh(f"chrt --all-tasks --pid {pid}").splitlines() if "policy" in line]
     assert len(policies) > 1
     assert [line for line in policies if "SCHED_RR" in line] == [policies[0]]
@@ -210,26 +214,28 @@ def test_only_the_thread_that_decides_about_limits_comes_before_ordinary_program
     host.sh(f"systemctl stop {unit}; rm -rf {drop_in}; systemctl daemon-reload")
 
 
-def test_a_sniffer_lives_through_every_sighup(host: Host) -> None:
+def test_sniffer_survives_sighup_and_reload(host: SystemdHost) -> None:
     """A SIGHUP that arrives before the handler is installed kills the sniffer. systemd must then restart it."""
     unit = "rocinante-sniffer@lo"
     host.sh(
         f"systemctl start --no-block {unit}; until [ $(systemctl show -P MainPID {unit}) != 0 ]; do sleep 0.02; done; "
         f"systemctl kill --signal=HUP {unit}"
     )
-    host.wait(lambda: host.show("ActiveState", unit) == "active", "the sniffer is ready")
-    pid = host.show("MainPID", unit)
+    host.wait(lambda: host.unit_property("ActiveState", unit) == "active", "the sniffer is ready")
+    pid = host.unit_property("MainPID", unit)
     host.sh(f"systemctl reload {unit}")
     host.wait(
-        lambda: any("configuration reloaded" in line["MESSAGE"] for line in host.journal(f"_SYSTEMD_UNIT={unit}.service")),
+        lambda: any(
+            "configuration reloaded" in line["MESSAGE"] for line in host.read_journal(f"_SYSTEMD_UNIT={unit}.service")
+        ),
         "the reload finishes",
     )
-    assert (host.show("ActiveState", unit), host.show("MainPID", unit)) == ("active", pid)
+    assert (host.unit_property("ActiveState", unit), host.unit_property("MainPID", unit)) == ("active", pid)
     host.sh(f"systemctl stop {unit}")
-    assert host.show("ActiveState", unit) == "inactive"
+    assert host.unit_property("ActiveState", unit) == "inactive"
 
 
-THREE = """
+THREE_NODE_CONFIG = """
 artifact:
   cluster:
     name: three
@@ -238,74 +244,74 @@ artifact:
       - {name: b, address: 10.81.1.11, port: 25012, rest: 8012}
       - {name: c, address: 10.81.1.11, port: 25013, rest: 8013}
 """
-NAMES = ("a", "b", "c")
+NODE_NAMES = ("a", "b", "c")
 
 
-def test_a_leader_that_is_stopped_hands_over_before_its_process_ends(
-    host: Host, lab: Lab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_stopping_leader_transfers_leadership_before_exit(
+    host: SystemdHost, lab: Lab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With eight concurrent writers, no write may be lost. The longest gap and any timeouts are printed but not
     asserted, because the host may be busy."""
     host.sh(f"systemctl stop {UNIT} || true")
-    host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=THREE)
-    host.sh(f"systemctl start {' '.join(f'rocinante@{name}' for name in NAMES)}")
-    host.wait(lambda: leader_of(host) != "", "a leader is elected")
-    with load(lab, tmp_path) as report:
-        before = commit_of(host)
-        host.wait(lambda: commit_of(host) > before + WRITES_BEFORE, "writes are committed")
-        leader = stop_the_leader(host)
-        host.wait(lambda: leader_of(host) not in ("", leader), "a new leader is elected")
-        after = commit_of(host)
-        host.wait(lambda: commit_of(host) > after + WRITES_BEFORE, "writes are committed under the new leader")
-    said = [line["MESSAGE"] for line in host.journal(f"NODE={leader}")]
-    assert any("transferred leadership to" in line for line in said), said
-    assert any(line.endswith("stopped") for line in said), "the node must shut down cleanly"
-    assert host.show("Result", f"rocinante@{leader}") == "success"
-    seen = json.loads(report.read_text())
+    host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=THREE_NODE_CONFIG)
+    host.sh(f"systemctl start {' '.join(f'rocinante@{name}' for name in NODE_NAMES)}")
+    host.wait(lambda: find_leader(host) != "", "a leader is elected")
+    with background_load(lab, tmp_path) as report:
+        before = max_commit_index(host)
+        host.wait(lambda: max_commit_index(host) > before + WRITES_MIN, "writes are committed")
+        leader = stop_leader(host)
+        host.wait(lambda: find_leader(host) not in ("", leader), "a new leader is elected")
+        after = max_commit_index(host)
+        host.wait(lambda: max_commit_index(host) > after + WRITES_MIN, "writes are committed under the new leader")
+    messages = [line["MESSAGE"] for line in host.read_journal(f"NODE={leader}")]
+    assert any("transferred leadership to" in line for line in messages), messages
+    assert any(line.endswith("stopped") for line in messages), "the node must shut down cleanly"
+    assert host.unit_property("Result", f"rocinante@{leader}") == "success"
+    load_report = json.loads(report.read_text())
     with capsys.disabled():
-        print(f"\nsystemctl stop of the leader: {in_words(seen | {'nodes': []})}")
-    assert (seen["lost"], seen["twice"]) == (0, 0), seen["examples"]
+        print(f"\nsystemctl stop of the leader: {format_report(load_report | {'nodes': []})}")
+    assert (load_report["lost"], load_report["twice"]) == (0, 0), load_report["examples"]
     host.sh("systemctl stop 'rocinante@*'")
 
 
-def stop_the_leader(host: Host) -> str:
+def stop_leader(host: SystemdHost) -> str:
     """Stops the leader and returns its name. Retries if leadership has moved first, which can happen on a busy host."""
-    for _ in range(TRIES):
-        host.wait(lambda: leader_of(host) != "", "a leader is elected")
-        leader = leader_of(host)
+    for _ in range(ATTEMPTS_MAX):
+        host.wait(lambda: find_leader(host) != "", "a leader is elected")
+        leader = find_leader(host)
         if not leader:
             continue
         host.sh(f"systemctl stop rocinante@{leader}")
-        roles = [line["ROLE"] for line in host.journal(f"NODE={leader}") if line["MESSAGE"].endswith("stopping")]
+        roles = [line["ROLE"] for line in host.read_journal(f"NODE={leader}") if line["MESSAGE"].endswith("stopping")]
         if roles[-1] == "leader":
             return leader
         host.sh(f"systemctl start rocinante@{leader}")
-    raise AssertionError(f"the leader changed before it was stopped in all {TRIES} attempts")
+    raise AssertionError(f"the leader changed before it was stopped in all {ATTEMPTS_MAX} attempts")
 
 
-def status_of(host: Host, name: str) -> dict[str, str]:
+def read_status(host: SystemdHost, name: str) -> dict[str, str]:
     """Returns the fields of a node's systemd status line (role, term, leader, commit), or {} if it is not running."""
     unit = f"rocinante@{name}"
-    if host.show("ActiveState", unit) != "active":
+    if host.unit_property("ActiveState", unit) != "active":
         return {}
-    role, *pairs = host.show("StatusText", unit).split(", ")
+    role, *pairs = host.unit_property("StatusText", unit).split(", ")
     return {"role": role, **dict(pair.split(" ", 1) for pair in pairs if " " in pair)}
 
 
-def leader_of(host: Host) -> str:
+def find_leader(host: SystemdHost) -> str:
     """Returns the name of the leader if all running nodes agree on it, and "" otherwise."""
-    seen = [status for name in NAMES if (status := status_of(host, name))]
-    leaders = {status.get("leader", "none") for status in seen}
-    found = leaders.pop() if len(leaders) == 1 else "none"
-    return found if found in NAMES and status_of(host, found).get("role") == "leader" else ""
+    statuses = [status for name in NODE_NAMES if (status := read_status(host, name))]
+    leaders = {status.get("leader", "none") for status in statuses}
+    leader = leaders.pop() if len(leaders) == 1 else "none"
+    return leader if leader in NODE_NAMES and read_status(host, leader).get("role") == "leader" else ""
 
 
-def commit_of(host: Host) -> int:
-    return max(int(status_of(host, name).get("commit", 0)) for name in NAMES)
+def max_commit_index(host: SystemdHost) -> int:
+    return max(int(read_status(host, name).get("commit", 0)) for name in NODE_NAMES)
 
 
 @contextmanager
-def load(lab: Lab, directory: Path) -> Iterator[Path]:
+def background_load(lab: Lab, directory: Path) -> Iterator[Path]:
     """Runs eight writers in the operator's network during the block. Yields the path of the report that is written on
     exit."""
     report, stop = directory / "report.json", directory / "stop"
@@ -318,44 +324,44 @@ def load(lab: Lab, directory: Path) -> Iterator[Path]:
     try:
         yield report
         stop.touch()
-        process.wait(EVENT_S)
+        process.wait(WAIT_TIMEOUT_S)
     finally:
         process.kill()
         process.wait()
 
 
-MOUNT = "var-lib-rocinante-node1.mount"
-LATE_DISK = {
-    MOUNT: f"[Unit]\nRequires=late-disk.service\nAfter=late-disk.service\n"
-    f"[Mount]\nWhat=/srv/disk\nWhere={DATA}\nOptions=bind,nofail\n",
+MOUNT_UNIT = "var-lib-rocinante-node1.mount"
+LATE_DISK_UNITS = {
+    MOUNT_UNIT: f"[Unit]\nRequires=late-disk.service\nAfter=late-disk.service\n"
+    f"[Mount]\nWhat=/srv/disk\nWhere={DATA_DIR}\nOptions=bind,nofail\n",
     "late-disk.service": "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nRemainAfterExit=yes\n"
     "ExecStart=/bin/sh -c 'until [ -e /run/attached ]; do sleep 0.1; done'\n",
 }
 
 
-def test_unit_leaves_unmounted_directory_to_root(host: Host) -> None:
+def test_unmounted_data_directory_stays_owned_by_root(host: SystemdHost) -> None:
     """A node that could write there would start empty while its disk is missing."""
-    host.sh(f"systemctl stop 'rocinante@*'; rm -rf /var/lib/rocinante/*; mkdir {DATA}")
+    host.sh(f"systemctl stop 'rocinante@*'; rm -rf /var/lib/rocinante/*; mkdir {DATA_DIR}")
     host.configure()
     with pytest.raises(LabError):
         host.sh(f"systemctl start {UNIT}")
-    assert host.sh(f"systemctl stop {UNIT}; stat -c %U {DATA}; ls -A {DATA}") == "root"
+    assert host.sh(f"systemctl stop {UNIT}; stat -c %U {DATA_DIR}; ls -A {DATA_DIR}") == "root"
 
 
-def test_unit_waits_for_new_disk_and_takes_it_over(host: Host) -> None:
-    host.sh(f"chown rocinante {DATA}; mkdir -p /srv/disk; mkdir -m 0700 /srv/disk/lost+found")
-    for name, text in LATE_DISK.items():
+def test_unit_waits_for_disk_and_takes_ownership(host: SystemdHost) -> None:
+    host.sh(f"chown rocinante {DATA_DIR}; mkdir -p /srv/disk; mkdir -m 0700 /srv/disk/lost+found")
+    for name, text in LATE_DISK_UNITS.items():
         host.machine.run("tee", f"/etc/systemd/system/{name}", stdin=text)
     host.sh(f"systemctl daemon-reload; systemctl enable --now --no-block {UNIT}")
-    host.wait(lambda: host.show("ActiveState", "late-disk") == "activating", "the disk is requested")
+    host.wait(lambda: host.unit_property("ActiveState", "late-disk") == "activating", "the disk is requested")
     assert host.sh(f"systemctl list-jobs --no-legend {UNIT}.service").split()[-1] == "waiting"
     host.sh("touch /run/attached")
-    host.wait(lambda: host.show("ActiveState") == "active", "the node is active")
+    host.wait(lambda: host.unit_property("ActiveState") == "active", "the node is active")
     host.sh("rocinante kv put greeting hello; test -s /srv/disk/identity.json")
     assert host.sh("stat -c %U /srv/disk /srv/disk/lost+found").split() == ["rocinante", "root"]
 
 
-def test_uninstall_refuses_member_and_removes_datacenter(host: Host, lab: Lab, tmp_path: Path) -> None:
+def test_uninstall_rejects_member_and_removes_datacenter(host: SystemdHost, lab: Lab, tmp_path: Path) -> None:
     variables = {
         "ansible_host": host.machine.address,
         "ansible_user": "admin",
@@ -367,11 +373,13 @@ def test_uninstall_refuses_member_and_removes_datacenter(host: Host, lab: Lab, t
     (tmp_path / "hosts.json").write_text(json.dumps({"rocinante": {"hosts": {"dc1a": variables}}}))
     command = (str(BIN / "ansible-playbook"), "-i", str(tmp_path / "hosts.json"), "playbooks/uninstall.yml", "-e")
     host.sh("systemctl enable --now rocinante-haproxy")
-    done = call(tmp_path, *command, "uninstall_confirm=dc1a")
-    assert "dc1a is still a member of dc1" in " ".join(done.stdout.split()), done.stdout + done.stderr
-    assert host.show("ActiveState") == "active"
-    done = call(tmp_path, *command, "uninstall_confirm=dc1")
-    assert done.returncode == 0, done.stdout + done.stderr
-    left = host.sh("find /etc /opt /run /usr -xdev -name '*rocinante*' ! -name '*.mount'; pgrep -ax rocinante || true")
-    assert (left, host.sh("systemctl list-units --all --no-legend 'rocinante*'")) == ("", "")
-    host.sh(f"test -s {DATA}/identity.json; ! dpkg --status rocinante")
+    result = run_ansible(tmp_path, *command, "uninstall_confirm=dc1a")
+    assert "dc1a is still a member of dc1" in " ".join(result.stdout.split()), result.stdout + result.stderr
+    assert host.unit_property("ActiveState") == "active"
+    result = run_ansible(tmp_path, *command, "uninstall_confirm=dc1")
+    assert result.returncode == 0, result.stdout + result.stderr
+    leftovers = host.sh(
+        "find /etc /opt /run /usr -xdev -name '*rocinante*' ! -name '*.mount'; pgrep -ax rocinante || true"
+    )
+    assert (leftovers, host.sh("systemctl list-units --all --no-legend 'rocinante*'")) == ("", "")
+    host.sh(f"test -s {DATA_DIR}/identity.json; ! dpkg --status rocinante")

@@ -21,9 +21,9 @@ from typing import Final
 from google.protobuf.message import Message
 
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.tools.bench.kv import PUT, RANGE
-from tests.benchmarks.keys import KEY, spread
-from tests.integration.node.helpers import rest
+from rocinante.tools.bench.kv import PUT_METHOD, RANGE_METHOD
+from tests.benchmarks.keys import KEY, run_h2load_across
+from tests.integration.node.helpers import send_rest
 from tests.support.cluster import Cluster
 
 IN_FLIGHT: Final = 100
@@ -36,7 +36,7 @@ def load_keys(cluster: Cluster, method: str, request: Message, until_s: float) -
     """Sends `request` repeatedly until `until_s` and returns the number of calls."""
     calls = 0
     while time.monotonic() < until_s:
-        spread(cluster.endpoints(), method, request, CALLS_PER_RUN, IN_FLIGHT)
+        run_h2load_across(cluster.endpoints(), method, request, CALLS_PER_RUN, IN_FLIGHT)
         calls += CALLS_PER_RUN
     return calls
 
@@ -57,20 +57,24 @@ def run(directory: Path, seconds: float) -> list[str]:
         for number in cluster.nodes:
             cluster.put(number, KEY.decode(), "first")
         term, until_s = cluster.status(leader)["term"], time.monotonic() + seconds
-        puts = pool.submit(load_keys, cluster, PUT, rpc_pb2.PutRequest(key=KEY, value=bytes(100)), until_s)
-        gets = pool.submit(load_keys, cluster, RANGE, rpc_pb2.RangeRequest(key=KEY), until_s)
+        puts = pool.submit(load_keys, cluster, PUT_METHOD, rpc_pb2.PutRequest(key=KEY, value=bytes(100)), until_s)
+        gets = pool.submit(load_keys, cluster, RANGE_METHOD, rpc_pb2.RangeRequest(key=KEY), until_s)
         flows = pool.submit(load_flows, cluster, seconds)
         polls, failed = 0, Counter[str]()
         while not (puts.done() and gets.done() and flows.done()):
             for number, path in product(cluster.nodes, ("/readyz", "/livez")):
                 polls += 1
-                if (response := rest(cluster, number, "GET", path)).status != 200:
+                if (response := send_rest(cluster, number, "GET", path)).status != 200:
                     failed[f"{path} of node{number}: {response.body.decode().splitlines()}"] += 1
             time.sleep(POLL_S)
         print(f"{flows.result()}{puts.result():,} puts, {gets.result():,} gets, {polls:,} probes")
         terms = {number: cluster.status(number)["term"] for number in cluster.nodes}
-        problems = [f"node{number} went from term {term} to {now}" for number, now in terms.items() if now != term]
-        return problems + [f"{count} × {what}" for what, count in failed.items()]
+        problems = [
+            f"node{number} went from term {term} to {final_term}"
+            for number, final_term in terms.items()
+            if final_term != term
+        ]
+        return problems + [f"{count} × {failure}" for failure, count in failed.items()]
 
 
 def main() -> int:

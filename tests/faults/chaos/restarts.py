@@ -20,16 +20,16 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.pb.etcd import rpc_pb2
-from tests.benchmarks.systems import Etcd, Rocinante, System
-from tests.faults.chaos.round_robin_writers import LibraryWriters, Outcomes
-from tests.support.rpc import Rpc
+from tests.benchmarks.systems import BenchmarkCluster, EtcdCluster, RocinanteCluster
+from tests.faults.chaos.round_robin_writers import RoundRobinWriters, WriteOutcomes
+from tests.support.rpc import RawRpcClient
 
 PAUSE_S: Final = 2.0
 """Time for which the writers run undisturbed between two restarts."""
 
 
 @dataclass(slots=True)
-class Result:
+class PhaseResult:
     system: str
     acknowledged: int
     lost: int
@@ -45,7 +45,7 @@ class Result:
         )
 
 
-def kill_leaders(system: System, times: int) -> None:
+def kill_leaders(system: BenchmarkCluster, times: int) -> None:
     for _ in range(times):
         leader = system.wait_leader()
         time.sleep(PAUSE_S)
@@ -55,40 +55,44 @@ def kill_leaders(system: System, times: int) -> None:
     system.wait_leader()
 
 
-def restart_all(system: System, times: int) -> None:
+def restart_all(system: BenchmarkCluster, times: int) -> None:
     """Restarts every node `times` times, starting each round with the leader."""
     for _ in range(times):
         leader = system.wait_leader()
         for node in range(leader, leader + len(system.endpoints())):
             system.wait_leader()
             time.sleep(PAUSE_S)
-            system.stop(node % len(system.endpoints()))
+            system.stop_node(node % len(system.endpoints()))
             system.start(node % len(system.endpoints()))
     system.wait_leader()
 
 
-def lost(endpoint: str, outcomes: Outcomes) -> int:
+def count_lost_writes(endpoint: str, outcomes: WriteOutcomes) -> int:
     """Returns the number of acknowledged keys that are missing from the cluster."""
-    everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)
-    there = Rpc().call(endpoint, "/etcdserverpb.KV/Range", everything, rpc_pb2.RangeResponse, timeout_s=60).kvs
-    return len(outcomes.acknowledged.keys() - {each.key.decode() for each in there})
+    request = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)
+    stored = RawRpcClient().call(endpoint, "/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse, timeout_s=60).kvs
+    return len(outcomes.acknowledged.keys() - {kv.key.decode() for kv in stored})
 
 
-def measured(begin: Callable[[list[str]], LibraryWriters], disturb: Callable[[System], None], system: System) -> Result:
+def run_phase(
+    start_writers: Callable[[list[str]], RoundRobinWriters],
+    disturb: Callable[[BenchmarkCluster], None],
+    system: BenchmarkCluster,
+) -> PhaseResult:
     """Runs `disturb` on a system under the writers that `start_writers` creates for its endpoints, and returns the
     results."""
     system.wait_leader()
-    writing = begin(system.endpoints())
+    writers = start_writers(system.endpoints())
     try:
         time.sleep(PAUSE_S)
         disturb(system)
         time.sleep(PAUSE_S)
     finally:
-        outcomes = writing.stop()
-    return Result(
+        outcomes = writers.stop()
+    return PhaseResult(
         system.name,
         len(outcomes.acknowledged),
-        lost(system.endpoints()[0], outcomes),
+        count_lost_writes(system.endpoints()[0], outcomes),
         Counter(outcomes.failed.values()),
         outcomes.longest_gap_s(),
     )
@@ -102,16 +106,16 @@ def main() -> int:
     arguments = parser.parse_args()
     # The kernel kills an etcd process when the thread that started it exits, so the pool must outlive all etcd
     # processes.
-    with tempfile.TemporaryDirectory(prefix="rocinante-restarts-") as place, ThreadPoolExecutor(2) as pool:
-        directory = Path(place)
+    with tempfile.TemporaryDirectory(prefix="rocinante-restarts-") as temp_dir, ThreadPoolExecutor(2) as pool:
+        directory = Path(temp_dir)
         is_worse = False
-        with Rocinante(directory / "rocinante") as rocinante, Etcd(directory / "etcd") as etcd:
+        with RocinanteCluster(directory / "rocinante") as rocinante, EtcdCluster(directory / "etcd") as etcd:
             for name, disturb in (
                 (f"{arguments.kills} leaders killed", partial(kill_leaders, times=arguments.kills)),
                 (f"each node restarted {arguments.restarts} times", partial(restart_all, times=arguments.restarts)),
             ):
-                begin = partial(LibraryWriters, prefix=name.replace(" ", "-"), count=arguments.writers)
-                ours, theirs = pool.map(partial(measured, begin, disturb), (rocinante, etcd))
+                start_writers = partial(RoundRobinWriters, prefix=name.replace(" ", "-"), count=arguments.writers)
+                ours, theirs = pool.map(partial(run_phase, start_writers, disturb), (rocinante, etcd))
                 print(name, ours, theirs, sep="\n", flush=True)
                 for result in (ours, theirs):
                     for error, count in result.failed.most_common(5):

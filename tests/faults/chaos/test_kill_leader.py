@@ -7,5 +7,5 @@ from pathlib import Path
 from tests.faults.chaos.kill_leader import run
 
 
-def test_nothing_acknowledged_is_lost_or_applied_twice_when_leaders_are_killed(tmp_path: Path) -> None:
-    assert len(run(tmp_path, seconds=6.0, writers=4, every_s=1.0, kills_min=3)) >= 3
+def test_repeated_leader_kills_apply_writes_exactly_once(tmp_path: Path) -> None:
+    assert len(run(tmp_path, seconds=6.0, writers=4, interval_s=1.0, kills_min=3)) >= 3

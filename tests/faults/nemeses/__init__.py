@@ -18,10 +18,10 @@ MODULES: Final = (
     "stalls",
 )
 
-__all__ = ["load"]
+__all__ = ["import_fault_modules"]
 
 
-def load() -> None:
+def import_fault_modules() -> None:
     """Imports all fault modules, which registers their faults."""
     for name in MODULES:
         import_module(f"{__name__}.{name}")

@@ -9,76 +9,79 @@ from functools import partial
 from typing import Final
 
 from rocinante.errors import EXIT_DATA
-from tests.faults.faulty_disks import OPTIONS, alarms, own_disks, refuses_to_start
-from tests.faults.registry import Expect, Scene, fault
+from tests.faults.faulty_disks import DISK_OPTIONS, faulty_disk_rig, format_alarms, start_expecting_failure
+from tests.faults.registry import FaultContext, LogPattern, fault
 
-damage_fault = partial(fault, options=OPTIONS, rig=own_disks)
-VOTES_AGAIN: Final = r"this node started without data and can now vote: caught up to entry \d+"
-ADVICE: Final = r"a damaged node must not vote: move its directory away and start it again"
+corruption_fault = partial(fault, options=DISK_OPTIONS, rig=faulty_disk_rig)
+CAN_VOTE_AGAIN: Final = r"this node started without data and can now vote: caught up to entry \d+"
+CORRUPTION_ADVICE: Final = r"a damaged node must not vote: move its directory away and start it again"
 
 
-def _wait_votes(scene: Scene, number: int) -> None:
+def _wait_can_vote(ctx: FaultContext, number: int) -> None:
     """Waits until a node that started without data has caught up and may vote again."""
-    node = scene.cluster.nodes[number]
+    node = ctx.cluster.nodes[number]
 
     def caught_up() -> bool:
         status = node.status()
-        return status is not None and not alarms(status) and not (node.data / "CATCHING-UP").exists()
+        return status is not None and not format_alarms(status) and not (node.data / "CATCHING-UP").exists()
 
-    scene.cluster.wait_until(caught_up, f"node{number} has caught up and can vote", 60.0)
+    ctx.cluster.wait_until(caught_up, f"node{number} has caught up and can vote", 60.0)
 
 
-@damage_fault(
+@corruption_fault(
     "data-damaged",
     lasts_s=(0.0, 0.5),
-    expects=[Expect("faulted", f"^rocinante: (?:damaged|corrupt) .*; {ADVICE}"), Expect("faulted", VOTES_AGAIN)],
+    expects=[
+        LogPattern("faulted", f"^rocinante: (?:damaged|corrupt) .*; {CORRUPTION_ADVICE}"),
+        LogPattern("faulted", CAN_VOTE_AGAIN),
+    ],
 )
-def data_damaged(scene: Scene) -> Iterator[None]:
+def data_damaged(ctx: FaultContext) -> Iterator[None]:
     """Truncates a stopped node's log or snapshots. The node refuses to start, is wiped and rejoins."""
-    number = scene.fault(scene.follower())
-    scene.cluster.stop(number)
-    data = scene.cluster.nodes[number].data
-    for path in data.glob(scene.random.choice(("log/*", "log/mark", "snapshots/*"))):
+    number = ctx.mark_faulted(ctx.follower())
+    ctx.cluster.stop(number)
+    data = ctx.cluster.nodes[number].data
+    for path in data.glob(ctx.random.choice(("log/*", "log/mark", "snapshots/*"))):
         if path.is_file():
             os.truncate(path, path.stat().st_size // 2)
     yield
-    status, said = refuses_to_start(scene, number)
+    status, output = start_expecting_failure(ctx, number)
     if status != EXIT_DATA:
-        raise AssertionError(f"node{number} exited with status {status}: {said}")
-    scene.hit(1)
-    scene.cluster.wipe(number)
-    scene.cluster.start(number, wait=False)
-    _wait_votes(scene, number)
+        raise AssertionError(f"node{number} exited with status {status}: {output}")
+    ctx.record_hits(1)
+    ctx.cluster.wipe(number)
+    ctx.cluster.start(number, wait=False)
+    _wait_can_vote(ctx, number)
 
 
-@damage_fault("data-gone", lasts_s=(0.0, 1.0), expects=[Expect("faulted", VOTES_AGAIN)], gap_s_max=5.0)
-def data_gone(scene: Scene) -> Iterator[None]:
+@corruption_fault("data-gone", lasts_s=(0.0, 1.0), expects=[LogPattern("faulted", CAN_VOTE_AGAIN)], gap_s_max=5.0)
+def data_gone(ctx: FaultContext) -> Iterator[None]:
     """Wipes a follower. It rejoins at the same address and votes only after recovering all it had acknowledged."""
-    number = scene.fault(scene.follower())
-    scene.cluster.kill(number)
-    scene.cluster.wipe(number)
-    scene.hit(1)
+    number = ctx.mark_faulted(ctx.follower())
+    ctx.cluster.kill(number)
+    ctx.cluster.wipe(number)
+    ctx.record_hits(1)
     yield
-    scene.cluster.start(number, wait=False)
-    _wait_votes(scene, number)
+    ctx.cluster.start(number, wait=False)
+    _wait_can_vote(ctx, number)
 
 
-@damage_fault("data-gone-and-leader-killed", lasts_s=(2.0, 4.0), expects=[Expect("faulted", VOTES_AGAIN)])
-def data_gone_and_leader_killed(scene: Scene) -> Iterator[None]:
+@corruption_fault("data-gone-and-leader-killed", lasts_s=(2.0, 4.0), expects=[LogPattern("faulted", CAN_VOTE_AGAIN)])
+def data_gone_and_leader_killed(ctx: FaultContext) -> Iterator[None]:
     """Wipes a follower and kills the leader. The wiped node must not help elect a node that lacks entries."""
-    leader = scene.leader()
-    number = scene.fault(scene.follower())
+    leader = ctx.leader()
+    number = ctx.mark_faulted(ctx.follower())
     # Make the other nodes miss entries that only the leader and the node to be wiped have acknowledged.
-    behind = scene.others(leader, number)[: (len(scene.numbers) - 1) // 2]
-    for other in behind:
-        scene.cluster.pause(other)
-    scene.wait(scene.random.uniform(0.1, 0.5))
-    scene.cluster.kill_at_once([leader, number])
-    scene.cluster.wipe(number)
-    scene.hit(1)
-    for other in behind:
-        scene.cluster.resume(other)
-    scene.cluster.start(number, wait=False)
+    lagging = ctx.others(leader, number)[: (len(ctx.numbers) - 1) // 2]
+    for other in lagging:
+        ctx.cluster.pause(other)
+    ctx.wait(ctx.random.uniform(0.1, 0.5))
+    ctx.cluster.kill_simultaneously([leader, number])
+    ctx.cluster.wipe(number)
+    ctx.record_hits(1)
+    for other in lagging:
+        ctx.cluster.resume(other)
+    ctx.cluster.start(number, wait=False)
     yield
-    scene.cluster.start(leader, wait=False)
-    _wait_votes(scene, number)
+    ctx.cluster.start(leader, wait=False)
+    _wait_can_vote(ctx, number)

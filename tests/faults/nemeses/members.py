@@ -8,131 +8,143 @@ from typing import Final
 
 from rocinante.client import Client
 from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, OutcomeUnknown, Unavailable
-from tests.faults.faulty_disks import OPTIONS, ask, forget, lead, own_disks
-from tests.faults.registry import Expect, Scene, fault
+from tests.faults.faulty_disks import DISK_OPTIONS, discard_node, faulty_disk_rig, http_request, make_leader
+from tests.faults.registry import FaultContext, LogPattern, fault
 from tests.support.cluster import ClusterFailure
 
-member_fault = partial(fault, options=OPTIONS, rig=own_disks, lasts_s=(0.5, 1.0))
-CHANGE_S: Final = 60.0
+member_fault = partial(fault, options=DISK_OPTIONS, rig=faulty_disk_rig, lasts_s=(0.5, 1.0))
+CHANGE_TIMEOUT_S: Final = 60.0
 REMOVED: Final = "was removed from the cluster"
 
 
-def members(scene: Scene, number: int) -> dict[str, str]:
+def get_members(ctx: FaultContext, number: int) -> dict[str, str]:
     """Returns the members as seen by one node, as a mapping from name to "voter" or "learner"."""
-    status, answer = ask(scene.cluster.nodes[number], "GET", "/v1/members")
+    status, response = http_request(ctx.cluster.nodes[number], "GET", "/v1/members")
     if status != 200:
         return {}
-    return {row["name"]: "learner" if row["learner"] else "voter" for row in answer["members"]}
+    return {row["name"]: "learner" if row["learner"] else "voter" for row in response["members"]}
 
 
-def change(scene: Scene, act: Callable[[Client], object], name: str, becomes: str, asked: list[int]) -> None:
+def change_membership(
+    ctx: FaultContext, send_request: Callable[[Client], object], name: str, role: str, observers: list[int]
+) -> None:
     """Retries a membership change until all `observers` report the member `name` with `role` ("" for not a member)."""
 
-    def done() -> bool:
+    def try_change() -> bool:
         try:
-            act(client)
+            send_request(client)
         except (Unavailable, OutcomeUnknown, AlreadyExists, NotFound, FailedPrecondition):
             pass  # already applied, or not possible yet; the member list decides
-        return all(members(scene, number).get(name, "") == becomes for number in asked)
+        return all(get_members(ctx, number).get(name, "") == role for number in observers)
 
-    with Client([scene.cluster.endpoint(number) for number in asked], timeout_s=15.0) as client:
-        scene.cluster.wait_until(done, f"{name} is {becomes or 'not a member'}", CHANGE_S)
+    with Client([ctx.cluster.endpoint(number) for number in observers], timeout_s=15.0) as client:
+        ctx.cluster.wait_until(try_change, f"{name} is {role or 'not a member'}", CHANGE_TIMEOUT_S)
 
 
-def add(scene: Scene, number: int, asked: list[int]) -> None:
+def add_member(ctx: FaultContext, number: int, observers: list[int]) -> None:
     """Adds an empty node as a learner, and promotes it once it has caught up."""
-    node = scene.cluster.nodes[number]
-    node.config = scene.cluster.directory / f"{node.name}.yaml"
-    scene.cluster.write_config(node.config)
+    node = ctx.cluster.nodes[number]
+    node.config = ctx.cluster.directory / f"{node.name}.yaml"
+    ctx.cluster.write_config(node.config)
     node.arguments = ["--join"]
-    scene.cluster.start(number, wait=False)
+    ctx.cluster.start(number, wait=False)
     address, port, rest = node.address, node.grpc, node.rest
-    change(scene, lambda c: c.cluster.add(address, port, name=node.name, rest=rest), node.name, "learner", asked)
-    identity = scene.cluster.identity(number)
-    change(scene, lambda c: c.cluster.promote(identity), node.name, "voter", asked)
+    change_membership(
+        ctx,
+        lambda client: client.cluster.add(address, port, name=node.name, rest=rest),
+        node.name,
+        "learner",
+        observers,
+    )
+    node_id = ctx.cluster.node_id(number)
+    change_membership(ctx, lambda client: client.cluster.promote(node_id), node.name, "voter", observers)
     node.arguments = []
 
 
-def remove(scene: Scene, number: int, left: list[int]) -> None:
+def remove_member(ctx: FaultContext, number: int, remaining: list[int]) -> None:
     """Removes a node from the cluster, waits until it reports its removal, and stops it gracefully."""
-    node = scene.cluster.nodes[number]
-    identity = scene.cluster.identity(number)
-    change(scene, lambda c: c.cluster.remove(identity), node.name, "", left)
+    node = ctx.cluster.nodes[number]
+    node_id = ctx.cluster.node_id(number)
+    change_membership(ctx, lambda client: client.cluster.remove(node_id), node.name, "", remaining)
 
-    def knows() -> bool:
+    def reports_removal() -> bool:
         status = node.status()
         return status is not None and REMOVED in str(status["not_ready_reason"])
 
-    scene.cluster.wait_until(knows, f"{node.name} reports that it was removed", CHANGE_S)
-    if (status := scene.cluster.stop(number)) != 0:
+    ctx.cluster.wait_until(reports_removal, f"{node.name} reports that it was removed", CHANGE_TIMEOUT_S)
+    if (status := ctx.cluster.stop(number)) != 0:
         raise AssertionError(f"{node.name} exited with status {status} after its removal")
 
 
-def replace(scene: Scene, number: int) -> Iterator[None]:
-    left = scene.others(number)
-    remove(scene, number, left)
-    scene.cluster.wait_leader()
+def replace_member(ctx: FaultContext, number: int) -> Iterator[None]:
+    remaining = ctx.others(number)
+    remove_member(ctx, number, remaining)
+    ctx.cluster.wait_leader()
     yield
-    scene.cluster.wipe(number)
-    add(scene, number, left)
+    ctx.cluster.wipe(number)
+    add_member(ctx, number, remaining)
 
 
-@member_fault("member-replaced", expects=[Expect("faulted", f"membership|{REMOVED}"), Expect("others", "membership: ")])
-def member_replaced(scene: Scene) -> Iterator[None]:
+@member_fault(
+    "member-replaced", expects=[LogPattern("faulted", f"membership|{REMOVED}"), LogPattern("others", "membership: ")]
+)
+def member_replaced(ctx: FaultContext) -> Iterator[None]:
     """Removes a follower and adds it back without data, first as a learner and then as a voter."""
-    yield from replace(scene, scene.fault(scene.follower()))
+    yield from replace_member(ctx, ctx.mark_faulted(ctx.follower()))
 
 
-@member_fault("leader-replaced", expects=[Expect("others", r"leader in term \d+"), Expect("others", "membership: ")])
-def leader_replaced(scene: Scene) -> Iterator[None]:
+@member_fault(
+    "leader-replaced", expects=[LogPattern("others", r"leader in term \d+"), LogPattern("others", "membership: ")]
+)
+def leader_replaced(ctx: FaultContext) -> Iterator[None]:
     """Removes the leader and adds it back without data, first as a learner and then as a voter."""
-    yield from replace(scene, scene.fault(scene.leader()))
+    yield from replace_member(ctx, ctx.mark_faulted(ctx.leader()))
 
 
-@member_fault("grow-and-shrink", sizes=[3], expects=[Expect("others", r"membership: (\w+, ){4}\w+$")])
-def grow_and_shrink(scene: Scene) -> Iterator[None]:
+@member_fault("grow-and-shrink", sizes=[3], expects=[LogPattern("others", r"membership: (\w+, ){4}\w+$")])
+def grow_and_shrink(ctx: FaultContext) -> Iterator[None]:
     """Grows the cluster from three to five nodes and shrinks it again. A removed node may be the leader."""
-    before = scene.numbers
+    original_nodes = ctx.numbers
     for _ in range(2):
-        added = scene.cluster.add()
-        scene.fault(added.number)
-        add(scene, added.number, scene.others(added.number))
+        added = ctx.cluster.add()
+        ctx.mark_faulted(added.number)
+        add_member(ctx, added.number, ctx.others(added.number))
     yield
-    fresh = scene.others(*before)
-    if scene.random.random() < 0.5:
-        lead(scene, scene.random.choice(fresh))
-    for number in fresh:
-        remove(scene, number, scene.others(number))
-        forget(scene, number)
+    added_nodes = ctx.others(*original_nodes)
+    if ctx.random.random() < 0.5:
+        make_leader(ctx, ctx.random.choice(added_nodes))
+    for number in added_nodes:
+        remove_member(ctx, number, ctx.others(number))
+        discard_node(ctx, number)
 
 
-@member_fault("shrink-and-grow", sizes=[5], expects=[Expect("others", r"membership: (\w+, ){2}\w+$")])
-def shrink_and_grow(scene: Scene) -> Iterator[None]:
+@member_fault("shrink-and-grow", sizes=[5], expects=[LogPattern("others", r"membership: (\w+, ){2}\w+$")])
+def shrink_and_grow(ctx: FaultContext) -> Iterator[None]:
     """Shrinks the cluster from five to three nodes and grows it again. A removed node may be the leader."""
-    gone = scene.random.sample(scene.numbers, 2)
-    scene.fault(*gone)
-    for number in gone:
-        remove(scene, number, [left for left in scene.numbers if scene.cluster.nodes[left].running and left != number])
+    removed = ctx.random.sample(ctx.numbers, 2)
+    ctx.mark_faulted(*removed)
+    for number in removed:
+        remove_member(ctx, number, [peer for peer in ctx.numbers if ctx.cluster.nodes[peer].running and peer != number])
     yield
-    for number in gone:
-        scene.cluster.wipe(number)
-        add(scene, number, [other for other in scene.numbers if scene.cluster.nodes[other].running])
+    for number in removed:
+        ctx.cluster.wipe(number)
+        add_member(ctx, number, [other for other in ctx.numbers if ctx.cluster.nodes[other].running])
 
 
-@member_fault("member-added-leader-killed", sizes=[3], expects=[Expect("others", r"leader in term \d+")])
-def member_added_leader_killed(scene: Scene) -> Iterator[None]:
+@member_fault("member-added-leader-killed", sizes=[3], expects=[LogPattern("others", r"leader in term \d+")])
+def member_added_leader_killed(ctx: FaultContext) -> Iterator[None]:
     """Kills the leader while a node is added, promoted and removed. Each change is applied at most once."""
-    added = scene.cluster.add()
-    asked = scene.others(added.number)
-    add(scene, added.number, asked)
-    leader = scene.fault(scene.leader())
-    scene.cluster.kill(leader)
-    left = scene.others(leader, added.number)
-    identity = scene.cluster.identity(added.number)
+    added = ctx.cluster.add()
+    observers = ctx.others(added.number)
+    add_member(ctx, added.number, observers)
+    leader = ctx.mark_faulted(ctx.leader())
+    ctx.cluster.kill(leader)
+    remaining = ctx.others(leader, added.number)
+    node_id = ctx.cluster.node_id(added.number)
     if leader == added.number:
         raise ClusterFailure("the newly added node unexpectedly became the leader")
-    change(scene, lambda c: c.cluster.remove(identity), added.name, "", left)
+    change_membership(ctx, lambda client: client.cluster.remove(node_id), added.name, "", remaining)
     yield
-    scene.cluster.start(leader, wait=False)
-    remove(scene, added.number, asked)
-    forget(scene, added.number)
+    ctx.cluster.start(leader, wait=False)
+    remove_member(ctx, added.number, observers)
+    discard_node(ctx, added.number)

@@ -6,53 +6,65 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from tests.faults.faulty_disks import OPTIONS, cut_power, disks_of, ends_with, own_disks, restore_power
-from tests.faults.nemeses.disks import FATAL
-from tests.faults.nemeses.processes import ELECTED, STARTED
-from tests.faults.preload import Act, Operation
-from tests.faults.registry import Expect, Scene, fault
+from tests.faults.faulty_disks import (
+    DISK_OPTIONS,
+    assert_exit_status,
+    cut_power,
+    faulty_disk_rig,
+    node_disks,
+    restore_power,
+)
+from tests.faults.nemeses.disks import FATAL_DISK_ERROR
+from tests.faults.nemeses.processes import ELECTED, STORAGE_LOADED
+from tests.faults.preload import FaultAction, Operation
+from tests.faults.registry import FaultContext, LogPattern, fault
 
-power_fault = partial(fault, options=OPTIONS, rig=own_disks, tolerates=[FATAL + ".*Input/output error"])
-KILLED: Final = -9
+power_fault = partial(
+    fault, options=DISK_OPTIONS, rig=faulty_disk_rig, tolerates=[FATAL_DISK_ERROR + ".*Input/output error"]
+)
+SIGKILL_STATUS: Final = -9
 
 
-@power_fault("power-cut", expects=[Expect("faulted", STARTED)])
-def power_cut(scene: Scene) -> Iterator[None]:
+@power_fault("power-cut", expects=[LogPattern("faulted", STORAGE_LOADED)])
+def power_cut(ctx: FaultContext) -> Iterator[None]:
     """Cuts the power of one node, which loses its unsynced data."""
-    number = scene.fault(scene.leader() if scene.random.random() < 0.5 else scene.follower())
-    real = cut_power(scene, number)
+    number = ctx.mark_faulted(ctx.leader() if ctx.random.random() < 0.5 else ctx.follower())
+    is_fs_shutdown = cut_power(ctx, number)
     yield
-    restore_power(scene, number, real=real)
-    scene.cluster.start(number, wait=False)
+    restore_power(ctx, number, is_fs_shutdown=is_fs_shutdown)
+    ctx.cluster.start(number, wait=False)
 
 
 @power_fault(
-    "power-cut-all", quick=True, lasts_s=(0.0, 1.0), expects=[Expect("faulted", STARTED), Expect("any", ELECTED)]
+    "power-cut-all",
+    quick=True,
+    lasts_s=(0.0, 1.0),
+    expects=[LogPattern("faulted", STORAGE_LOADED), LogPattern("any", ELECTED)],
 )
-def power_cut_all(scene: Scene) -> Iterator[None]:
+def power_cut_all(ctx: FaultContext) -> Iterator[None]:
     """Cuts the power of all nodes simultaneously."""
-    scene.fault(*scene.numbers)
-    real = cut_power(scene, *scene.numbers)
+    ctx.mark_faulted(*ctx.numbers)
+    is_fs_shutdown = cut_power(ctx, *ctx.numbers)
     yield
-    restore_power(scene, *scene.numbers, real=real)
-    scene.cluster.start(*scene.numbers, wait=False)
+    restore_power(ctx, *ctx.numbers, is_fs_shutdown=is_fs_shutdown)
+    ctx.cluster.start(*ctx.numbers, wait=False)
 
 
-@power_fault("power-cut-twice", lasts_s=(0.2, 1.0), expects=[Expect("any", ELECTED)])
-def power_cut_twice(scene: Scene) -> Iterator[None]:
+@power_fault("power-cut-twice", lasts_s=(0.2, 1.0), expects=[LogPattern("any", ELECTED)])
+def power_cut_twice(ctx: FaultContext) -> Iterator[None]:
     """Cuts the power of all nodes, and again during startup. Data recovered after the first cut must survive."""
-    scene.fault(*scene.numbers)
-    real = cut_power(scene, *scene.numbers)
-    restore_power(scene, *scene.numbers, real=real)
-    scene.cluster.start(*scene.numbers, wait=False)
-    scene.wait(scene.random.uniform(0.3, 2.0))
-    real = cut_power(scene, *scene.numbers)
+    ctx.mark_faulted(*ctx.numbers)
+    is_fs_shutdown = cut_power(ctx, *ctx.numbers)
+    restore_power(ctx, *ctx.numbers, is_fs_shutdown=is_fs_shutdown)
+    ctx.cluster.start(*ctx.numbers, wait=False)
+    ctx.wait(ctx.random.uniform(0.3, 2.0))
+    is_fs_shutdown = cut_power(ctx, *ctx.numbers)
     yield
-    restore_power(scene, *scene.numbers, real=real)
-    scene.cluster.start(*scene.numbers, wait=False)
+    restore_power(ctx, *ctx.numbers, is_fs_shutdown=is_fs_shutdown)
+    ctx.cluster.start(*ctx.numbers, wait=False)
 
 
-MOMENTS: Final = (
+CRASH_POINTS: Final = (
     ("the WAL", Operation.WRITE | Operation.SYNC, "log/", 40),
     ("the high-water mark", Operation.WRITE, "mark", 20),
     (
@@ -63,28 +75,32 @@ MOMENTS: Final = (
     ),
 )
 """Points at which to kill a process, as (description, operations, path substring, limit on the calls to skip)."""
-ACTS: Final = (Act.KILL_BEFORE, Act.KILL_PARTIAL, Act.KILL_AFTER)
+KILL_ACTIONS: Final = (FaultAction.KILL_BEFORE, FaultAction.KILL_PARTIAL, FaultAction.KILL_AFTER)
 
 
-def _arm(scene: Scene, number: int) -> None:
-    what, operations, files, most = scene.random.choice(MOMENTS)
-    act, skip = scene.random.choice(ACTS), scene.random.randrange(most)
-    scene.note(f"node{number}: {act.name} call {skip} on {what}")
-    scene.cluster.may_die(number)
-    disks_of(scene)[number].calls.die(act, operations, match=files, skip=skip)
+def _schedule_crash(ctx: FaultContext, number: int) -> None:
+    description, operations, path_match, skip_limit = ctx.random.choice(CRASH_POINTS)
+    action, skip = ctx.random.choice(KILL_ACTIONS), ctx.random.randrange(skip_limit)
+    ctx.add_note(f"node{number}: {action.name} call {skip} on {description}")
+    ctx.cluster.expect_exit(number)
+    node_disks(ctx)[number].injector.kill_at(action, operations, match=path_match, skip=skip)
 
 
-@power_fault("death-of-all-in-writes", lasts_s=(0.0, 1.0), expects=[Expect("faulted", STARTED), Expect("any", ELECTED)])
-def death_of_all_in_writes(scene: Scene) -> Iterator[None]:
+@power_fault(
+    "death-of-all-in-writes",
+    lasts_s=(0.0, 1.0),
+    expects=[LogPattern("faulted", STORAGE_LOADED), LogPattern("any", ELECTED)],
+)
+def death_of_all_in_writes(ctx: FaultContext) -> Iterator[None]:
     """Kills a minority of the nodes during disk writes, then the rest. All nodes lose their unsynced data."""
-    scene.fault(*scene.numbers)
-    for number in scene.minority(with_leader=scene.random.random() < 0.5):
-        _arm(scene, number)
-        ends_with(scene, number, KILLED, "it should have been killed during a write")
-        scene.hit(1)
-    scene.cluster.kill_at_once([number for number in scene.numbers if scene.cluster.nodes[number].running])
+    ctx.mark_faulted(*ctx.numbers)
+    for number in ctx.minority(with_leader=ctx.random.random() < 0.5):
+        _schedule_crash(ctx, number)
+        assert_exit_status(ctx, number, SIGKILL_STATUS, "it should have been killed during a write")
+        ctx.record_hits(1)
+    ctx.cluster.kill_simultaneously([number for number in ctx.numbers if ctx.cluster.nodes[number].running])
     yield
-    for number in scene.numbers:
-        disks_of(scene)[number].calls.clear()
-        restore_power(scene, number, real=False)
-    scene.cluster.start(*scene.numbers, wait=False)
+    for number in ctx.numbers:
+        node_disks(ctx)[number].injector.clear()
+        restore_power(ctx, number, is_fs_shutdown=False)
+    ctx.cluster.start(*ctx.numbers, wait=False)

@@ -11,77 +11,77 @@ from weakref import WeakKeyDictionary
 
 from rocinante.pb.etcd import rpc_pb2
 from tests.faults.cluster import NetworkCluster
-from tests.faults.faulty_disks import ask, disks_of
-from tests.faults.nemeses.disks import NOT_LIVE, STEPPED_DOWN, disk_fault
+from tests.faults.faulty_disks import http_request, node_disks
+from tests.faults.nemeses.disks import LIVENESS_FAILED, STEPPED_DOWN, disk_fault
 from tests.faults.preload import Operation
-from tests.faults.registry import Expect, Scene, fault
+from tests.faults.registry import FaultContext, LogPattern, fault
 from tests.support.log_pipe import LogPipe
 
 FOREVER_S: Final = 3600.0
-LASTS_S: Final = (7.0, 12.0)
+STALL_DURATION_S: Final = (7.0, 12.0)
 """Longer than a node takes to report a stall."""
 DISK_ALARM: Final = r"ALARM: the disk has stalled: a sync of the log in \S+/data "
-CONFLICT: Final = "ALARM: the committed log conflicts"
-CONNECT_S: Final = 15.0
+CONFLICT_ALARM: Final = "ALARM: the committed log conflicts"
+CONNECT_TIMEOUT_S: Final = 15.0
 WATCHES_MAX: Final = 900
 """More than a node accepts, but below this process's file descriptor limit."""
-WATCHES_AT_ONCE: Final = 50
+WATCH_BATCH_SIZE: Final = 50
 _WATCH_BODY: Final = b'{"create_request": {"key": "cXVpZXQ="}}'
-_WATCH: Final = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(_WATCH_BODY)
+_WATCH_HEADERS: Final = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(_WATCH_BODY)
 _PIPES: Final[WeakKeyDictionary[NetworkCluster, dict[int, LogPipe]]] = WeakKeyDictionary()
 
 
-def _hang(scene: Scene, *numbers: int) -> Iterator[None]:
+def _block_syncs(ctx: FaultContext, *numbers: int) -> Iterator[None]:
     """Blocks all syncs of these nodes until the fault is healed."""
-    scene.fault(*numbers)
-    rules = [disks_of(scene)[number].calls.slow(Operation.SYNC, FOREVER_S) for number in numbers]
+    ctx.mark_faulted(*numbers)
+    rules = [node_disks(ctx)[number].injector.slow(Operation.SYNC, FOREVER_S) for number in numbers]
     yield
     for number in numbers:
-        scene.wait_logged(DISK_ALARM, number)
+        ctx.wait_logged(DISK_ALARM, number)
     for rule in rules:
-        scene.hit(rule.hits)
+        ctx.record_hits(rule.hits)
         rule.clear()
 
 
 @disk_fault(
     "disk-stalls-leader",
-    lasts_s=LASTS_S,
+    lasts_s=STALL_DURATION_S,
     gap_s_max=5.0,
     stalls=True,
-    expects=[Expect("faulted", STEPPED_DOWN)],
-    forbids=[Expect("faulted", r"candidate in term")],
-    tolerates=[NOT_LIVE],
+    expects=[LogPattern("faulted", STEPPED_DOWN)],
+    forbids=[LogPattern("faulted", r"candidate in term")],
+    tolerates=[LIVENESS_FAILED],
 )
-def disk_stalls_leader(scene: Scene) -> Iterator[None]:
+def disk_stalls_leader(ctx: FaultContext) -> Iterator[None]:
     """Blocks the leader's syncs indefinitely. Another node takes over, and leases still expire."""
-    leader = scene.leader()
-    cluster, other = scene.cluster, scene.others(leader)[0]
-    hang = _hang(scene, leader)
-    next(hang)
+    leader = ctx.leader()
+    cluster, other = ctx.cluster, ctx.others(leader)[0]
+    stall = _block_syncs(ctx, leader)
+    next(stall)
     grant = rpc_pb2.LeaseGrantRequest(TTL=2)
     lease = cluster.call(other, "/etcdserverpb.Lease/LeaseGrant", grant, rpc_pb2.LeaseGrantResponse).ID
     yield
     request = rpc_pb2.LeaseLeasesRequest()
-    left = cluster.call(other, "/etcdserverpb.Lease/LeaseLeases", request, rpc_pb2.LeaseLeasesResponse).leases
-    if lease in [each.ID for each in left]:
+    leases = cluster.call(other, "/etcdserverpb.Lease/LeaseLeases", request, rpc_pb2.LeaseLeasesResponse).leases
+    if lease in [remaining.ID for remaining in leases]:
         raise AssertionError(f"a 2 s lease did not expire while the disk of node{leader} was stalled")
-    next(hang, None)
+    next(stall, None)
 
 
 @disk_fault(
     "disk-stalls-followers",
-    lasts_s=LASTS_S,
+    lasts_s=STALL_DURATION_S,
     stalls=True,
-    expects=[Expect("others", "ALARM: the node cannot serve requests")],
-    tolerates=[NOT_LIVE],
+    expects=[LogPattern("others", "ALARM: the node cannot serve requests")],
+    tolerates=[LIVENESS_FAILED],
 )
-def disk_stalls_followers(scene: Scene) -> Iterator[None]:
+def disk_stalls_followers(ctx: FaultContext) -> Iterator[None]:
     """Blocks the syncs of all followers indefinitely. The leader gets heartbeat responses but cannot commit."""
-    yield from _hang(scene, *scene.others(scene.leader()))
+    yield from _block_syncs(ctx, *ctx.others(ctx.leader()))
 
 
 @contextlib.contextmanager
-def log_pipes(cluster: NetworkCluster) -> Iterator[None]:
+def log_pipe_rig(cluster: NetworkCluster) -> Iterator[None]:
     """Test rig that redirects each node's log output to a pipe."""
     with contextlib.ExitStack() as stack:
         pipes = _PIPES[cluster] = {}
@@ -91,63 +91,68 @@ def log_pipes(cluster: NetworkCluster) -> Iterator[None]:
         yield
 
 
-@fault("log-unread", rig=log_pipes, gap_s_max=5.0)
-def log_unread(scene: Scene) -> Iterator[None]:
+@fault("log-unread", rig=log_pipe_rig, gap_s_max=5.0)
+def log_unread(ctx: FaultContext) -> Iterator[None]:
     """Stops reading all log pipes during a leadership transfer. Requests continue, and the lines arrive later."""
-    cluster, leader = scene.cluster, scene.leader()
-    scene.fault(*scene.numbers)
+    cluster, leader = ctx.cluster, ctx.leader()
+    ctx.mark_faulted(*ctx.numbers)
     for pipe in _PIPES[cluster].values():
         pipe.stall()
-    cluster.client.cluster.transfer(cluster.identity(scene.others(leader)[0]))
+    cluster.client.cluster.transfer(cluster.node_id(ctx.others(leader)[0]))
     yield
     for pipe in _PIPES[cluster].values():
         pipe.resume()
-    scene.wait_logged("transferring leadership to", leader)
+    ctx.wait_logged("transferring leadership to", leader)
 
 
 @fault("many-watches", gap_s_max=5.0)
-def many_watches(scene: Scene) -> Iterator[None]:
+def many_watches(ctx: FaultContext) -> Iterator[None]:
     """Opens JSON watches on a node until it rejects one. The node must keep serving other requests."""
-    node = scene.cluster.nodes[scene.fault(scene.random.choice(scene.numbers))]
+    node = ctx.cluster.nodes[ctx.mark_faulted(ctx.random.choice(ctx.numbers))]
     with contextlib.ExitStack() as stack:
-        for _ in range(WATCHES_MAX // WATCHES_AT_ONCE):
+        for _ in range(WATCHES_MAX // WATCH_BATCH_SIZE):
             address = (node.address, node.rest)
-            batch = [stack.enter_context(socket.create_connection(address, CONNECT_S)) for _ in range(WATCHES_AT_ONCE)]
+            batch = [
+                stack.enter_context(socket.create_connection(address, CONNECT_TIMEOUT_S))
+                for _ in range(WATCH_BATCH_SIZE)
+            ]
             for connection in batch:
-                connection.sendall(_WATCH + _WATCH_BODY)
+                connection.sendall(_WATCH_HEADERS + _WATCH_BODY)
             accepted = sum(connection.recv(4096).startswith(b"HTTP/1.1 200") for connection in batch)
-            scene.hit(accepted)
+            ctx.record_hits(accepted)
             if accepted < len(batch):
-                scene.note(f"{scene.hits} watches")
+                ctx.add_note(f"{ctx.hits} watches")
                 break
         else:
             raise AssertionError(f"{node.name} accepted {WATCHES_MAX} watches")
         yield
-        if (status := ask(node, "PUT", "/v1/kv/watched", b"1")[0]) != 200:
+        if (status := http_request(node, "PUT", "/v1/kv/watched", b"1")[0]) != 200:
             raise AssertionError(f"{node.name} responded to a put with {status} while the watches were open")
 
 
-@fault("member-rolled-back", sizes=[3], loses_writes=True, tolerates=[CONFLICT])
-def member_rolled_back(scene: Scene) -> Iterator[None]:
+@fault("member-rolled-back", sizes=[3], loses_writes=True, tolerates=[CONFLICT_ALARM])
+def member_rolled_back(ctx: FaultContext) -> Iterator[None]:
     """Restores a member from an old copy, which helps elect a leader. The node with lost writes reports a conflict."""
-    cluster, holder = scene.cluster, scene.fault(scene.leader())
-    rolled_back, behind = scene.others(holder)
-    cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes can vote")
+    cluster, old_leader = ctx.cluster, ctx.mark_faulted(ctx.leader())
+    rolled_back, lagging = ctx.others(old_leader)
+    cluster.wait_until(
+        lambda: not any(status["alarms"] for status in cluster.statuses().values()), "all nodes can vote"
+    )
     cluster.stop(rolled_back)
     copy = shutil.copytree(cluster.nodes[rolled_back].data, cluster.directory / "old-copy")
     cluster.start(rolled_back)
     cluster.wait_applied()
-    cluster.stop(behind)
+    cluster.stop(lagging)
     for number in range(20):
-        cluster.put(holder, f"lost/{number}", "acknowledged")
-    cluster.kill_at_once([holder, rolled_back])
+        cluster.put(old_leader, f"lost/{number}", "acknowledged")
+    cluster.kill_simultaneously([old_leader, rolled_back])
     cluster.wipe(rolled_back)
     copy.rename(cluster.nodes[rolled_back].data)
-    cluster.start(rolled_back, behind)
+    cluster.start(rolled_back, lagging)
     cluster.wait_leader()
-    cluster.start(holder, wait=False)
-    scene.wait_logged(CONFLICT, holder)
+    cluster.start(old_leader, wait=False)
+    ctx.wait_logged(CONFLICT_ALARM, old_leader)
     yield
-    cluster.stop(holder)
-    cluster.wipe(holder)
-    cluster.start(holder, wait=False)
+    cluster.stop(old_leader)
+    cluster.wipe(old_leader)
+    cluster.start(old_leader, wait=False)

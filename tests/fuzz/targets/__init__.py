@@ -17,15 +17,15 @@ all."""
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class FuzzTarget:
     name: str
-    one: Callable[[bytes], None]
+    run_input: Callable[[bytes], None]
     seeds: Callable[[], list[bytes]]
     bytes_max: int = 4096
     examples: int = 200
     """Number of Hypothesis examples in `make test`."""
 
 
-def kept(target: Target) -> list[Path]:
+def list_corpus_files(target: FuzzTarget) -> list[Path]:
     """Returns the target's files in `CORPUS`, in sorted order."""
     return sorted(path for path in (CORPUS / target.name).glob("*") if path.is_file())

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.fuzz.targets import Target, agents, config, flows, native, peers, rest, storage, texts, wire
+from tests.fuzz.targets import FuzzTarget, agents, config, flows, native, peers, rest, storage, texts, wire
 
-TARGETS: Final[dict[str, Target]] = {
+TARGETS: Final[dict[str, FuzzTarget]] = {
     target.name: target
     for module in (peers, storage, flows, native, config, rest, agents, texts, wire)
     for target in module.TARGETS

@@ -11,14 +11,14 @@ from typing import Final
 from rocinante.config import load_config
 from rocinante.config.bounds import CONFIG_PROBLEMS_MAX
 from rocinante.errors import ConfigError
-from tests.fuzz.targets import Target
-from tests.fuzz.targets.storage import folder
+from tests.fuzz.targets import FuzzTarget
+from tests.fuzz.targets.storage import scratch_directory
 from tests.support.tools import ROOT
 
 EXAMPLE: Final = ROOT / "packaging" / "rocinante.example.yaml"
 SECONDS_MAX: Final = 5.0
 """CPU time limit per file. The slowest file within the size limit takes about one second."""
-SHORT: Final = b"""\
+SHORT_CONFIG: Final = b"""\
 artifact:
   cleanupOnFailure: true
   cluster:
@@ -31,17 +31,17 @@ artifact:
     rotation: {mode: off}
     rest: {allowedHosts: [a.example, 10.0.0.1]}
 """
-BOMB: Final = (
+ALIAS_BOMB: Final = (
     b"a: &a [x,x,x,x,x,x,x,x,x]\n"
     + b"".join(b"%c: &%c [%s]\n" % (98 + n, 98 + n, b",".join([b"*%c" % (97 + n)] * 9)) for n in range(12))
     + b"artifact: *m\n"
 )
 
 
-def one_config(data: bytes) -> None:
-    path = folder() / "cluster.yaml"
+def fuzz_config(data: bytes) -> None:
+    path = scratch_directory() / "cluster.yaml"
     path.write_bytes(data)
-    began = time.process_time()
+    started_s = time.process_time()
     try:
         config, warnings = load_config(path)
     except ConfigError as error:
@@ -59,15 +59,15 @@ def one_config(data: bytes) -> None:
             warning.encode()
     finally:
         path.unlink()
-    assert time.process_time() - began < SECONDS_MAX
+    assert time.process_time() - started_s < SECONDS_MAX
 
 
-def seeds() -> list[bytes]:
+def config_seeds() -> list[bytes]:
     return [
-        SHORT,
+        SHORT_CONFIG,
         EXAMPLE.read_bytes(),
-        b"\xef\xbb\xbf" + SHORT,
-        BOMB,
+        b"\xef\xbb\xbf" + SHORT_CONFIG,
+        ALIAS_BOMB,
         b"[" * 5000,
         b"{a: " * 3000,
         b"artifact: &x {cluster: *x}\n",
@@ -75,9 +75,9 @@ def seeds() -> list[bytes]:
         b"%YAML 1.1\n---\nartifact: {}\n---\n{}\n",
         b"artifact: {cluster: {name: " + b"9" * 5000 + b", controllers: [{port: " + b"9" * 5000 + b"}]}}\n",
         b"? [a, b]\n: {}\n<<: {artifact: 1}\n",
-        SHORT.replace(b"name: test", b"name: test\n    name: test"),
+        SHORT_CONFIG.replace(b"name: test", b"name: test\n    name: test"),
         'artifact: {cluster: {name: "\\ud800", datacenter: é}}'.encode(),
     ]
 
 
-TARGETS: Final = [Target("config", one_config, seeds, 65_536, 150)]
+TARGETS: Final = [FuzzTarget("config", fuzz_config, config_seeds, 65_536, 150)]

@@ -12,36 +12,40 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from rocinante.formats.protobuf_wire import varint
+from rocinante.formats.protobuf_wire import encode_varint
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.raft.types import Config, FatalInconsistency
-from rocinante.server.node.persistence.snapshot_stream import snapshot_head
-from rocinante.server.peers import MalformedMessage
-from rocinante.server.peers.codec import batch_of, decode_batch, decode_message, encode_config, encode_message
+from rocinante.raft.types import FatalInconsistency, MembershipConfig
+from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header
+from rocinante.server.peers import MalformedPeerMessage
+from rocinante.server.peers.codec import decode_batch, decode_message, encode_batch, encode_config, encode_message
 from rocinante.state.snapshot.format import SnapshotError
-from tests.fuzz.manual_node import HandDriven, Refused
-from tests.fuzz.samples import NODE, PEER, THIRD, hello, peer_messages, sample_machine
-from tests.fuzz.targets import Target
+from tests.fuzz.manual_node import ManualNode, StreamRejected
+from tests.fuzz.samples import NODE, PEER, THIRD, make_hello, peer_messages, sample_machine
+from tests.fuzz.targets import FuzzTarget
 
-LIES: Final = ("two leaders in term ", "the leader has committed entry ", "conflicts with a committed one")
-LIVES: Final[list[Callable[[], HandDriven]]] = [HandDriven.follower, HandDriven.leader, HandDriven]
+PROTOCOL_VIOLATIONS: Final = (
+    "two leaders in term ",
+    "the leader has committed entry ",
+    "conflicts with a committed one",
+)
+NODE_FACTORIES: Final[list[Callable[[], ManualNode]]] = [ManualNode.follower, ManualNode.leader, ManualNode]
 
 
-def one_exchange(data: bytes) -> None:
+def fuzz_exchange(data: bytes) -> None:
     """Delivers a batch to a node. The first byte selects the node's role, and whether a valid Hello precedes the
     batch."""
     if not data:
         return
-    with LIVES[data[0] % len(LIVES)]() as node:
+    with NODE_FACTORIES[data[0] % len(NODE_FACTORIES)]() as node:
         batches = [data[1:]]
         if not data[0] & 0x80:
-            batches.insert(0, pb.PeerBatch(hello=hello()).SerializeToString())
+            batches.insert(0, pb.PeerBatch(hello=make_hello()).SerializeToString())
         try:
             node.receive(*batches)
-        except Refused:
+        except StreamRejected:
             pass
         except FatalInconsistency as error:
-            assert any(lie in str(error) for lie in LIES), error
+            assert any(fragment in str(error) for fragment in PROTOCOL_VIOLATIONS), error
             node.check_durable()
             return
         node.check_durable()
@@ -51,26 +55,32 @@ def one_exchange(data: bytes) -> None:
 def exchange_seeds() -> list[bytes]:
     messages = peer_messages()
     seeds = [
-        bytes((life,)) + pb.PeerBatch(messages=[message]).SerializeToString()
-        for life in range(len(LIVES))
+        bytes((selector,)) + pb.PeerBatch(messages=[message]).SerializeToString()
+        for selector in range(len(NODE_FACTORIES))
         for message in messages
     ]
-    return [*seeds, b"\x83" + pb.PeerBatch(hello=hello(), messages=messages[-3:]).SerializeToString()]
+    return [*seeds, b"\x83" + pb.PeerBatch(hello=make_hello(), messages=messages[-3:]).SerializeToString()]
 
 
-def one_message(data: bytes) -> None:
+def fuzz_message(data: bytes) -> None:
     """Checks that a message that the codec accepts survives a round trip, and that the C decoder agrees with
     protobuf."""
-    in_c = decode_batch(b"\x12" + varint(1 + len(varint(len(data))) + len(data)) + b"\x0a" + varint(len(data)) + data)
+    native_result = decode_batch(
+        b"\x12"
+        + encode_varint(1 + len(encode_varint(len(data))) + len(data))
+        + b"\x0a"
+        + encode_varint(len(data))
+        + data
+    )
     try:
         frame = pb.RaftMessage.FromString(data)
         message = decode_message(frame)
-    except (DecodeError, MalformedMessage):
-        assert in_c is None
+    except (DecodeError, MalformedPeerMessage):
+        assert native_result is None
         return
-    assert in_c in (None, [message])
-    again = b"".join(batch_of([encode_message(message)]))
-    (sent,) = pb.PeerBatch.FromString(again).messages
+    assert native_result in (None, [message])
+    reencoded = b"".join(encode_batch([encode_message(message)]))
+    (sent,) = pb.PeerBatch.FromString(reencoded).messages
     assert decode_message(sent.raft) == message
 
 
@@ -79,31 +89,31 @@ def message_seeds() -> list[bytes]:
 
 
 def _snapshot_content() -> bytes:
-    node = HandDriven()
+    node = ManualNode()
     with node, sample_machine().freeze() as frozen:
-        return snapshot_head(node.node.replica.membership.described, node.core.config) + b"".join(
+        return encode_snapshot_header(node.node.replica.membership.known_nodes, node.core.config) + b"".join(
             frozen.chunks(1 << 20)
         )
 
 
-def snapshot_chunk(content: bytes, **changed: object) -> pb.SnapshotChunk:
+def snapshot_chunk(content: bytes, **overrides: object) -> pb.SnapshotChunk:
     """Returns a complete snapshot as one chunk, sent by `PEER` in term 2."""
     from hashlib import blake2b
 
     fields: dict[str, object] = {
-        "hello": hello(),
+        "hello": make_hello(),
         "term": 2,
         "index": 6,
         "index_term": 1,
-        "config": encode_config(Config(voters=frozenset({NODE, PEER, THIRD}))),
+        "config": encode_config(MembershipConfig(voters=frozenset({NODE, PEER, THIRD}))),
         "total_bytes": len(content),
         "digest": blake2b(content, digest_size=32).digest(),
         "data": content,
     }
-    return pb.SnapshotChunk(**{**fields, **changed})  # type: ignore[arg-type]
+    return pb.SnapshotChunk(**{**fields, **overrides})  # type: ignore[arg-type]
 
 
-def one_install(data: bytes) -> None:
+def fuzz_snapshot_install(data: bytes) -> None:
     """Delivers a snapshot chunk. If the first byte is odd, its length and digest are corrected so that invalid content
     gets through."""
     if not data:
@@ -114,20 +124,20 @@ def one_install(data: bytes) -> None:
         return
     raw = data[1:]
     if data[0] & 1:
-        right = snapshot_chunk(chunk.data)
-        chunk.total_bytes, chunk.digest = right.total_bytes, right.digest
+        valid_chunk = snapshot_chunk(chunk.data)
+        chunk.total_bytes, chunk.digest = valid_chunk.total_bytes, valid_chunk.digest
         raw = chunk.SerializeToString()
-    with LIVES[data[0] // 2 % len(LIVES)]() as node:
+    with NODE_FACTORIES[data[0] // 2 % len(NODE_FACTORIES)]() as node:
         try:
             node.receive_snapshot(raw)
-        except Refused:
+        except StreamRejected:
             pass
         except SnapshotError:
             return  # Valid checksums around an invalid state are also a protocol violation.
         except FatalInconsistency as error:
-            assert any(lie in str(error) for lie in LIES), error
+            assert any(fragment in str(error) for fragment in PROTOCOL_VIOLATIONS), error
             return
-        assert not node.node.replica.receiver._receiving
+        assert not node.node.replica.receiver._is_receiving_snapshot
         node.check_durable()
         node.check_serves()
 
@@ -135,17 +145,17 @@ def one_install(data: bytes) -> None:
 def install_seeds() -> list[bytes]:
     content = _snapshot_content()
     return [
-        bytes((life,)) + chunk.SerializeToString()
-        for life in range(2 * len(LIVES))
+        bytes((selector,)) + chunk.SerializeToString()
+        for selector in range(2 * len(NODE_FACTORIES))
         for chunk in (
             snapshot_chunk(content),
-            snapshot_chunk(content, config=encode_config(Config(frozenset({PEER}), frozenset({NODE})))),
+            snapshot_chunk(content, config=encode_config(MembershipConfig(frozenset({PEER}), frozenset({NODE})))),
         )
     ]
 
 
 TARGETS: Final = [
-    Target("peer_exchange", one_exchange, exchange_seeds, 1024, 250),
-    Target("peer_message", one_message, message_seeds, 512),
-    Target("peer_snapshot", one_install, install_seeds, 4096, 100),
+    FuzzTarget("peer_exchange", fuzz_exchange, exchange_seeds, 1024, 250),
+    FuzzTarget("peer_message", fuzz_message, message_seeds, 512),
+    FuzzTarget("peer_snapshot", fuzz_snapshot_install, install_seeds, 4096, 100),
 ]

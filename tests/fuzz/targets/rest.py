@@ -8,23 +8,23 @@ from io import BytesIO, StringIO
 from typing import Any, Final
 
 from rocinante.errors import HTTP_STATUS, Code, InvalidArgument
-from rocinante.server.api.grpc.call import session_of
+from rocinante.server.api.grpc.call import session_from_metadata
 from rocinante.server.api.rest.app import RestApp
-from rocinante.server.api.rest.context import RestContext
-from tests.fuzz.targets import Target
+from rocinante.server.api.rest.context import RestServerState
+from tests.fuzz.targets import FuzzTarget
 from tests.support.local_node import LocalNode
 
-STATUS: Final = {200, 201, 204, 304, 400, 404, 405, 409, 413, 429, 503}
-OWN_STATUS: Final = {405, 413}
+DOCUMENTED_STATUSES: Final = {200, 201, 204, 304, 400, 404, 405, 409, 413, 429, 503}
+HTTP_LEVEL_STATUSES: Final = {405, 413}
 """Status codes that originate in HTTP itself instead of a `Code`."""
 _started: list[tuple[LocalNode, RestApp]] = []
 
 
-def _app() -> RestApp:
+def _shared_app() -> RestApp:
     """Returns the application of one node, which has its own thread and is shared by all runs in this process."""
     if not _started:
         node = LocalNode()
-        _started.append((node, RestApp(RestContext(node, consensus_slots=4))))
+        _started.append((node, RestApp(RestServerState(node, consensus_slots=4))))
     return _started[0][1]
 
 
@@ -41,7 +41,7 @@ HEADERS: Final = {
 }
 
 
-def one_request(data: bytes) -> None:
+def fuzz_request(data: bytes) -> None:
     """Sends a request through the WSGI application's routing, handlers and error mapping.
 
     The input format is `METHOD SP path[?query] LF (header: value LF)… LF body`."""
@@ -70,22 +70,22 @@ def one_request(data: bytes) -> None:
             environ[variable] = value.decode("latin-1")
     environ["bottle.raw_path"] = environ["PATH_INFO"]
     environ["HTTP_ROCINANTE_TIMEOUT_MS"] = environ.get("HTTP_ROCINANTE_TIMEOUT_MS", "1000")
-    seen: list[str] = []
+    statuses: list[str] = []
 
     def start_response(status: str, headers: list[tuple[str, str]], _error: object = None) -> Callable[..., object]:
-        seen.append(status)
+        statuses.append(status)
         for name, value in headers:
             assert "\n" not in name + value
             assert "\r" not in name + value
             value.encode("latin-1")
-        return seen.append
+        return statuses.append
 
-    answer = b"".join(_app().wsgi(environ, start_response))
-    status = int(seen[0].split()[0])
-    assert status in STATUS, (seen, answer)
+    response = b"".join(_shared_app().wsgi(environ, start_response))
+    status = int(statuses[0].split()[0])
+    assert status in DOCUMENTED_STATUSES, (statuses, response)
     if status >= 400:
-        code = Code(json.loads(answer)["error"]["code"])
-        assert HTTP_STATUS[code] == status or status in OWN_STATUS, (seen, answer)
+        code = Code(json.loads(response)["error"]["code"])
+        assert HTTP_STATUS[code] == status or status in HTTP_LEVEL_STATUSES, (statuses, response)
 
 
 def _unquote(path: bytes) -> bytes:
@@ -94,17 +94,17 @@ def _unquote(path: bytes) -> bytes:
     return unquote_to_bytes(path)
 
 
-def one_session(data: bytes) -> None:
+def fuzz_session(data: bytes) -> None:
     """Parses session fields from gRPC metadata, which is given as `key value` lines."""
     metadata = [line.partition(b" ")[::2] for line in data.split(b"\n")]
     try:
-        found = session_of([(key.decode("latin-1"), value.decode("latin-1")) for key, value in metadata])
+        parsed = session_from_metadata([(key.decode("latin-1"), value.decode("latin-1")) for key, value in metadata])
     except InvalidArgument as error:
         assert error.field.startswith("rocinante-")
         return
-    if found is not None:
-        assert 0 < found.session < 2**64
-        assert 0 <= found.ack <= found.seq < 2**64
+    if parsed is not None:
+        assert 0 < parsed.session < 2**64
+        assert 0 <= parsed.ack <= parsed.seq < 2**64
 
 
 def request_seeds() -> list[bytes]:
@@ -143,6 +143,6 @@ def session_seeds() -> list[bytes]:
 
 
 TARGETS: Final = [
-    Target("rest_request", one_request, request_seeds, 2048, 400),
-    Target("session", one_session, session_seeds, 256),
+    FuzzTarget("rest_request", fuzz_request, request_seeds, 2048, 400),
+    FuzzTarget("session", fuzz_session, session_seeds, 256),
 ]

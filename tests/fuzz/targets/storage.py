@@ -13,32 +13,32 @@ from typing import Any, Final
 from rocinante.errors import StorageError
 from rocinante.raft.membership import decode_change, decode_config, encode_change
 from rocinante.raft.types import (
-    Change,
     ChangeKind,
-    Config,
     ConfigChange,
-    Entry,
+    ConfigTransition,
     EntryKind,
     HardState,
     InvalidChange,
+    MembershipConfig,
+    RaftEntry,
+    SingleConfigChange,
     SnapshotMeta,
-    Transition,
 )
-from rocinante.server.interfaces import Member
+from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node.persistence.snapshot_stream import encode_members, split_snapshot
 from rocinante.state.machine import StateMachine
-from rocinante.state.snapshot.format import MAGIC, SnapshotError, frame, unframe
+from rocinante.state.snapshot.format import MAGIC, SnapshotError, frame_sections, parse_sections
 from rocinante.state.snapshot.format import VERSION as STATE_VERSION
 from rocinante.storage import leveldb_log_format, wal_format
-from rocinante.storage.leveldb_log_format import DamagedError
-from rocinante.storage.snapshots import DIGEST_BYTES, FileSnapshots, file_name
-from rocinante.storage.types import Identity
+from rocinante.storage.leveldb_log_format import CorruptionError
+from rocinante.storage.snapshots import DIGEST_BYTES, FileSnapshotStore, format_file_name
+from rocinante.storage.types import NodeIdentity
 from tests.fuzz.samples import sample_machine
-from tests.fuzz.targets import Target
+from tests.fuzz.targets import FuzzTarget
 from tests.unit.storage.legacy_directory import encode_entry, encode_format, encode_numbers
 
-CONFIG: Final = Config(voters=frozenset({1, 2, 2**64 - 1}), learners=frozenset({7}))
-JOINT: Final = Config(frozenset({1, 2}), frozenset({2, 3}), frozenset({9}), frozenset({3}), auto_leave=True)
+CONFIG: Final = MembershipConfig(voters=frozenset({1, 2, 2**64 - 1}), learners=frozenset({7}))
+JOINT: Final = MembershipConfig(frozenset({1, 2}), frozenset({2, 3}), frozenset({9}), frozenset({3}), auto_leave=True)
 
 Codec = tuple[Callable[[bytes], Any], Callable[[Any], bytes]]
 CODECS: Final[list[Codec]] = [
@@ -46,133 +46,139 @@ CODECS: Final[list[Codec]] = [
     (leveldb_log_format.decode_format, encode_format),
     (leveldb_log_format.decode_identity, leveldb_log_format.encode_identity),
     (leveldb_log_format.decode_bounds, encode_numbers),
-    (leveldb_log_format.decode_hard, encode_numbers),
+    (leveldb_log_format.decode_hard_state, encode_numbers),
     (
-        lambda value: leveldb_log_format.decode_meta(leveldb_log_format.unseal(value)),
-        lambda meta: leveldb_log_format.seal(leveldb_log_format.encode_meta(meta)),
+        lambda value: leveldb_log_format.decode_snapshot_meta(leveldb_log_format.verify_checksum(value)),
+        lambda meta: leveldb_log_format.add_checksum(leveldb_log_format.encode_snapshot_meta(meta)),
     ),
 ]
 
 
-def one_record(data: bytes) -> None:
+def fuzz_record(data: bytes) -> None:
     """Decodes a record. The first byte selects the decoder and whether to add a valid checksum, without which the
     decoder stops early."""
     if not data:
         return
     decode, encode = CODECS[data[0] % len(CODECS)]
-    value = data[1:] if data[0] & 0x80 else leveldb_log_format.seal(data[1:])
+    value = data[1:] if data[0] & 0x80 else leveldb_log_format.add_checksum(data[1:])
     try:
-        found = decode(value)
-    except DamagedError:
+        decoded = decode(value)
+    except CorruptionError:
         return
-    again = encode(found)
-    assert decode(again) == found
+    reencoded = encode(decoded)
+    assert decode(reencoded) == decoded
     if decode is not CODECS[5][0]:  # The input may have IDs in any order, and duplicates.
-        assert again == value, (value, found, again)
+        assert reencoded == value, (value, decoded, reencoded)
 
 
 def record_seeds() -> list[bytes]:
     values: list[tuple[int, bytes]] = [
-        (0, encode_entry(Entry(7, 3, EntryKind.NORMAL, b"data"))),
-        (0, encode_entry(Entry(8, 3, EntryKind.CONFIG, b""))),
+        (0, encode_entry(RaftEntry(7, 3, EntryKind.NORMAL, b"data"))),
+        (0, encode_entry(RaftEntry(8, 3, EntryKind.CONFIG, b""))),
         (1, encode_format(1)),
-        (2, leveldb_log_format.encode_identity(Identity(1, 2, "dc1"))),
-        (3, encode_numbers(leveldb_log_format.Bounds(1, 9, 4))),
+        (2, leveldb_log_format.encode_identity(NodeIdentity(1, 2, "dc1"))),
+        (3, encode_numbers(leveldb_log_format.LegacyLogBounds(1, 9, 4))),
         (4, encode_numbers(HardState(3, 2, 9))),
-        (5, leveldb_log_format.seal(leveldb_log_format.encode_meta(SnapshotMeta(9, 3, CONFIG)))),
-        (5, leveldb_log_format.seal(leveldb_log_format.encode_meta(SnapshotMeta(9, 3, JOINT)))),
+        (5, leveldb_log_format.add_checksum(leveldb_log_format.encode_snapshot_meta(SnapshotMeta(9, 3, CONFIG)))),
+        (5, leveldb_log_format.add_checksum(leveldb_log_format.encode_snapshot_meta(SnapshotMeta(9, 3, JOINT)))),
     ]
     return [bytes((kind,)) + value[4:] for kind, value in values] + [
         bytes((0x80 + (kind - 0x80) % len(CODECS),)) + value for kind, value in values
     ]
 
 
-def one_change(data: bytes) -> None:
+def fuzz_config_change(data: bytes) -> None:
     """Decodes the input as the data of a CONFIG entry and checks the round trip."""
     try:
         change, result = decode_change(data), decode_config(data)
     except InvalidChange:
         return
-    again = encode_change(change, result)
-    assert (decode_change(again), decode_config(again)) == (change, result)
+    reencoded = encode_change(change, result)
+    assert (decode_change(reencoded), decode_config(reencoded)) == (change, result)
 
 
 FRAME: Final = struct.Struct(">4sQQQI")
-USE: Final = 7
+SEGMENT_SALT: Final = 7
 
 
-def one_frame(data: bytes) -> None:
+def fuzz_wal_frame(data: bytes) -> None:
     """Decodes the input as the body of a WAL frame with valid checksums."""
-    head = FRAME.pack(b"FRAM", USE, 1, len(data), zlib.crc32(data))
+    head = FRAME.pack(b"FRAM", SEGMENT_SALT, 1, len(data), zlib.crc32(data))
     try:
-        frame = wal_format.frame_at(leveldb_log_format.seal(head) + data, 0, USE, 1)
+        frame = wal_format.decode_frame(leveldb_log_format.add_checksum(head) + data, 0, SEGMENT_SALT, 1)
         assert frame is not None
-        entries = list(wal_format.entries_of(leveldb_log_format.seal(head) + data, frame))
-    except DamagedError:
+        entries = list(wal_format.decode_entries(leveldb_log_format.add_checksum(head) + data, frame))
+    except CorruptionError:
         return
     assert len(entries) == frame.entry_count
-    again = b"".join(
+    reencoded = b"".join(
         wal_format.encode_frame(
-            USE, 1, frame.state, leveldb_log_format.encode_meta(frame.state.snapshot), tuple(entries)
+            SEGMENT_SALT, 1, frame.state, leveldb_log_format.encode_snapshot_meta(frame.state.snapshot), tuple(entries)
         )
     )
-    found = wal_format.frame_at(again, 0, USE, 1)
-    assert found is not None
-    assert (found.state, list(wal_format.entries_of(again, found))) == (frame.state, entries)
+    decoded = wal_format.decode_frame(reencoded, 0, SEGMENT_SALT, 1)
+    assert decoded is not None
+    assert (decoded.state, list(wal_format.decode_entries(reencoded, decoded))) == (frame.state, entries)
 
 
 def frame_seeds() -> list[bytes]:
-    entries = Entry(8, 3, EntryKind.NORMAL, b"data"), Entry(9, 3, EntryKind.CONFIG, b"")
-    state = wal_format.State(4, 1, 5, 9, HardState(3, 2, 8), SnapshotMeta(7, 3, JOINT))
-    meta = leveldb_log_format.encode_meta(state.snapshot)
-    return [b"".join(wal_format.encode_frame(USE, 1, state, meta, some))[36:] for some in (entries, entries[1:], ())]
+    entries = RaftEntry(8, 3, EntryKind.NORMAL, b"data"), RaftEntry(9, 3, EntryKind.CONFIG, b"")
+    state = wal_format.WalState(4, 1, 5, 9, HardState(3, 2, 8), SnapshotMeta(7, 3, JOINT))
+    meta = leveldb_log_format.encode_snapshot_meta(state.snapshot)
+    return [
+        b"".join(wal_format.encode_frame(SEGMENT_SALT, 1, state, meta, subset))[36:]
+        for subset in (entries, entries[1:], ())
+    ]
 
 
 def change_seeds() -> list[bytes]:
-    context = encode_members([Member(0, "node4", "127.0.0.1", 35004, 8004)])
-    add = ConfigChange((Change(ChangeKind.ADD_LEARNER, 7),), context=context)
-    swap = ConfigChange((Change(ChangeKind.ADD_VOTER, 9), Change(ChangeKind.REMOVE, 1)), Transition.JOINT_IMPLICIT)
+    context = encode_members([ClusterMember(0, "node4", "127.0.0.1", 35004, 8004)])
+    add = ConfigChange((SingleConfigChange(ChangeKind.ADD_LEARNER, 7),), context=context)
+    swap = ConfigChange(
+        (SingleConfigChange(ChangeKind.ADD_VOTER, 9), SingleConfigChange(ChangeKind.REMOVE, 1)),
+        ConfigTransition.JOINT_IMPLICIT,
+    )
     return [
         encode_change(add, CONFIG),
         encode_change(add),
         encode_change(swap, JOINT),
-        encode_change(ConfigChange(transition=Transition.LEAVE), CONFIG),
+        encode_change(ConfigChange(transition=ConfigTransition.LEAVE), CONFIG),
     ]
 
 
 META: Final = SnapshotMeta(9, 3, CONFIG)
 _PREFIX: Final = struct.Struct(">8sII")
-_folder: list[TemporaryDirectory[str]] = []
+_scratch_directory: list[TemporaryDirectory[str]] = []
 """The scratch directory, which is removed when the process exits."""
 
 
-def folder() -> Path:
+def scratch_directory() -> Path:
     """Returns a temporary directory shared by all runs in this process, in /dev/shm if that exists."""
-    if not _folder:
+    if not _scratch_directory:
         shared = Path("/dev/shm")
-        _folder.append(TemporaryDirectory(prefix="rocinante-fuzz-", dir=shared if shared.is_dir() else None))
-    return Path(_folder[0].name)
+        _scratch_directory.append(TemporaryDirectory(prefix="rocinante-fuzz-", dir=shared if shared.is_dir() else None))
+    return Path(_scratch_directory[0].name)
 
 
-def one_snapshot_file(data: bytes) -> None:
+def fuzz_snapshot_file(data: bytes) -> None:
     """Reads the input as a snapshot file. If the first byte is odd, its checksum and digest are corrected first."""
     if not data:
         return
-    content = _repair(data[1:]) if data[0] & 1 else data[1:]
-    path = folder() / file_name(META)
+    content = _repair_checksums(data[1:]) if data[0] & 1 else data[1:]
+    path = scratch_directory() / format_file_name(META)
     path.write_bytes(content)
     try:
-        store = FileSnapshots(folder())
+        store = FileSnapshotStore(scratch_directory())
         listed = store.list()
-        problem = store.problem(META)
+        problem = store.check_integrity(META)
         for snapshot in listed:
             if snapshot.meta == META:
-                _read_all(store, snapshot, problem)
+                _check_snapshot_read(store, snapshot, problem)
     finally:
         path.unlink()
 
 
-def _read_all(store: FileSnapshots, snapshot: Any, problem: str | None) -> None:
+def _check_snapshot_read(store: FileSnapshotStore, snapshot: Any, problem: str | None) -> None:
     try:
         read = b"".join(store.read(snapshot, 64))
     except StorageError:
@@ -182,7 +188,7 @@ def _read_all(store: FileSnapshots, snapshot: Any, problem: str | None) -> None:
     assert len(read) == snapshot.size_bytes
 
 
-def _repair(content: bytes) -> bytes:
+def _repair_checksums(content: bytes) -> bytes:
     """Wraps arbitrary metadata and content in valid lengths, checksums and a digest."""
     if len(content) < _PREFIX.size + 12 + DIGEST_BYTES + 4:
         return content
@@ -200,23 +206,23 @@ def _repair(content: bytes) -> bytes:
 def snapshot_file_seeds() -> list[bytes]:
     seeds = []
     for version, content in ((1, b""), (1, b"content " * 20), (2, b""), (2, b"content " * 20)):
-        meta = leveldb_log_format.encode_meta(META)
+        meta = leveldb_log_format.encode_snapshot_meta(META)
         body = _PREFIX.pack(b"ROCISNAP", version, len(meta)) + meta + bytes(12) + content + bytes(DIGEST_BYTES + 4)
-        seeds += [b"\x01" + body, b"\x00" + _repair(body)]
+        seeds += [b"\x01" + body, b"\x00" + _repair_checksums(body)]
     return seeds
 
 
-def one_state(data: bytes) -> None:
+def fuzz_snapshot_state(data: bytes) -> None:
     """Restores a state machine from the input.
 
     If the first byte is 0, the rest is used unchanged. Otherwise it is parsed as sections (u8 tag, u16 length, payload)
     and framed with valid checksums, so that the section decoders are reached."""
     if not data:
         return
-    content = data[1:] if data[0] == 0 else b"".join(frame(STATE_VERSION, _sections(data[1:])))
+    content = data[1:] if data[0] == 0 else b"".join(frame_sections(STATE_VERSION, _parse_sections(data[1:])))
     machine = StateMachine()
     try:
-        position = machine.restore([content[at : at + 50] for at in range(0, len(content), 50)])
+        position = machine.restore([content[offset : offset + 50] for offset in range(0, len(content), 50)])
     except SnapshotError:
         assert machine.position == (0, 0)
         assert machine.revision == 1
@@ -231,13 +237,13 @@ def one_state(data: bytes) -> None:
         assert b"".join(frozen.chunks(1024)) == written
 
 
-def _sections(data: bytes) -> list[tuple[int, bytes]]:
-    found, at = [], 0
-    while at + 3 <= len(data):
-        tag, length = data[at], int.from_bytes(data[at + 1 : at + 3])
-        found.append((tag, data[at + 3 : at + 3 + length]))
-        at += 3 + length
-    return found
+def _parse_sections(data: bytes) -> list[tuple[int, bytes]]:
+    sections, offset = [], 0
+    while offset + 3 <= len(data):
+        tag, length = data[offset], int.from_bytes(data[offset + 1 : offset + 3])
+        sections.append((tag, data[offset + 3 : offset + 3 + length]))
+        offset += 3 + length
+    return sections
 
 
 def state_seeds() -> list[bytes]:
@@ -247,15 +253,17 @@ def state_seeds() -> list[bytes]:
             machine.apply(1, 1, b"")
         with machine.freeze() as frozen:
             content = b"".join(frozen.chunks(1 << 20))
-        sections = b"".join(bytes((tag,)) + len(payload).to_bytes(2) + payload for tag, payload in unframe([content]))
+        sections = b"".join(
+            bytes((tag,)) + len(payload).to_bytes(2) + payload for tag, payload in parse_sections([content])
+        )
         seeds += [b"\x00" + content, b"\x01" + sections]
     return [*seeds, b"\x00" + MAGIC + STATE_VERSION.to_bytes(2) + b"\x01\x7f\xff\xff\xff"]
 
 
-def one_snapshot_head(data: bytes) -> None:
+def fuzz_snapshot_header(data: bytes) -> None:
     """Parses the member list at the start of a snapshot."""
     try:
-        members, rest = split_snapshot([data[at : at + 7] for at in range(0, len(data), 7)])
+        members, rest = split_snapshot([data[offset : offset + 7] for offset in range(0, len(data), 7)])
     except StorageError:
         return
     assert b"".join(rest) == data[4 + int.from_bytes(data[:4]) :]
@@ -266,18 +274,18 @@ def one_snapshot_head(data: bytes) -> None:
     encode_members(members.values())
 
 
-def snapshot_head_seeds() -> list[bytes]:
-    rows = [Member(0, f"node{n}", "127.0.0.1", 35000 + n, 8000 + n) for n in (1, 2, 3)]
-    rows.append(Member(0, "six", "2001:db8::1", 1, 65535))
+def snapshot_header_seeds() -> list[bytes]:
+    rows = [ClusterMember(0, f"node{n}", "127.0.0.1", 35000 + n, 8000 + n) for n in (1, 2, 3)]
+    rows.append(ClusterMember(0, "six", "2001:db8::1", 1, 65535))
     heads = [encode_members(rows[:count]) for count in (0, 1, 4)]
     return [len(head).to_bytes(4) + head + b"RSTATE" for head in heads]
 
 
 TARGETS: Final = [
-    Target("record", one_record, record_seeds, 512, 400),
-    Target("frame", one_frame, frame_seeds, 512),
-    Target("change", one_change, change_seeds, 512),
-    Target("snapshot_file", one_snapshot_file, snapshot_file_seeds, 1024),
-    Target("snapshot_head", one_snapshot_head, snapshot_head_seeds, 1024),
-    Target("state", one_state, state_seeds, 8192, 250),
+    FuzzTarget("record", fuzz_record, record_seeds, 512, 400),
+    FuzzTarget("frame", fuzz_wal_frame, frame_seeds, 512),
+    FuzzTarget("change", fuzz_config_change, change_seeds, 512),
+    FuzzTarget("snapshot_file", fuzz_snapshot_file, snapshot_file_seeds, 1024),
+    FuzzTarget("snapshot_head", fuzz_snapshot_header, snapshot_header_seeds, 1024),
+    FuzzTarget("state", fuzz_snapshot_state, state_seeds, 8192, 250),
 ]

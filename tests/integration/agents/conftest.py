@@ -8,12 +8,12 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.server.api.grpc.server import GrpcServer
-from tests.integration.agents.sniffer_process import Served
+from tests.integration.agents.sniffer_process import FlowServer
 from tests.support.local_node import LocalNode
 
 
 @pytest.fixture
-def served() -> Iterator[Served]:
+def flow_server() -> Iterator[FlowServer]:
     """Serves a flow table over gRPC from a single node without Raft, and provides a client to inspect it."""
     with LocalNode() as node:
         server = GrpcServer(node, host="127.0.0.1", port=0)
@@ -21,5 +21,5 @@ def served() -> Iterator[Served]:
         server.set_serving(True)
         endpoint = f"127.0.0.1:{server.port}"
         with Client(endpoint, discover=False) as client:
-            yield Served(node, server, endpoint, client)
+            yield FlowServer(node, server, endpoint, client)
         server.stop(0.5)

@@ -10,9 +10,9 @@ from contextlib import closing
 import pytest
 
 from rocinante.agents.sniffer.capture import LiveCapture
-from rocinante.agents.sniffer.packet import Packet
+from rocinante.agents.sniffer.packet import CapturedPacket
 
-SENT = 10
+PACKET_COUNT = 10
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ SENT = 10
     ],
     ids=["bridge and its port", "both ends of a veth pair", "one interface"],
 )
-def test_each_packet_counts_once(setup: str, interfaces: list[str]) -> None:
+def test_each_packet_is_counted_once(setup: str, interfaces: list[str]) -> None:
     names = {word for line in setup.splitlines() for word in line.split() if word in ("br0", "p0", "p1")}
     batch = [
         *setup.splitlines(),
@@ -33,17 +33,17 @@ def test_each_packet_counts_once(setup: str, interfaces: list[str]) -> None:
     ]
     batch.append("neigh add 192.0.2.9 lladdr 02:00:00:00:00:09 dev br0")
     subprocess.run(["ip", "-batch", "-"], input="\n".join(batch), text=True, check=True)
-    found: list[Packet] = []
+    captured: list[CapturedPacket] = []
     try:
         with (
             closing(LiveCapture(interfaces, snaplen=128, expression="udp port 53")) as capture,
             socket.socket(type=socket.SOCK_DGRAM) as sender,
         ):
-            for _ in range(SENT):
+            for _ in range(PACKET_COUNT):
                 sender.sendto(bytes(100), ("192.0.2.9", 53))
-            while capture.read(lambda packet, _: found.append(packet), 0.3):
+            while capture.read(lambda packet, _: captured.append(packet), 0.3):
                 pass
     finally:
         for name in names - {"p1"}:
             subprocess.run(["ip", "link", "del", name], check=False)
-    assert len(found) == SENT
+    assert len(captured) == PACKET_COUNT

@@ -21,8 +21,9 @@ WAIT_S = 60.0
 POLL_S = 0.02
 
 
-class Served(NamedTuple):
+class FlowServer(NamedTuple):
     """A flow table served over gRPC, with a client that is connected to it."""
+
     node: LocalNode
     server: GrpcServer
     endpoint: str
@@ -31,25 +32,25 @@ class Served(NamedTuple):
     def flows(self) -> list[FlowRecord]:
         return sorted((entry.record for entry in self.client.flows.list()), key=lambda record: record.original)
 
-    def texts(self) -> list[str]:
+    def format_flows(self) -> list[str]:
         """Returns every flow formatted as `tcp a > b STATE packets/packets`."""
-        return [describe(record) for record in self.flows()]
+        return [format_flow(record) for record in self.flows()]
 
-    def wait_for(self, reached: Callable[[list[str]], bool], timeout_s: float = WAIT_S) -> list[str]:
+    def wait_for(self, condition: Callable[[list[str]], bool], timeout_s: float = WAIT_S) -> list[str]:
         """Polls the table until `condition` holds for its formatted flows, because another process's writes trigger no
         notification."""
         deadline = time.monotonic() + timeout_s
-        while not reached(texts := self.texts()):
+        while not condition(texts := self.format_flows()):
             assert time.monotonic() < deadline, "timed out; the table contains:\n  " + "\n  ".join(texts)
             time.sleep(POLL_S)
         return texts
 
 
-def describe(record: FlowRecord) -> str:
+def format_flow(record: FlowRecord) -> str:
     return f"{record.original} {record.tcp_state.name} {record.packets_original}/{record.packets_reply}"
 
 
-class Sniff:
+class SnifferProcess:
     """A running sniffer process. A background thread reads its standard error continuously."""
 
     def __init__(
@@ -62,10 +63,10 @@ class Sniff:
         )
         self.lines: list[str] = []
         self._queue: queue.Queue[str | None] = queue.Queue()
-        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader = threading.Thread(target=self._read_stderr, daemon=True)
         self._reader.start()
 
-    def _read(self) -> None:
+    def _read_stderr(self) -> None:
         assert self.process.stderr is not None
         for line in self.process.stderr:
             self._queue.put(line.decode().rstrip("\n"))
@@ -80,11 +81,11 @@ class Sniff:
             if part in line:
                 return line
 
-    def end(self, number: int | None = signal.SIGTERM) -> tuple[int, str, str]:
+    def end(self, signal_number: int | None = signal.SIGTERM) -> tuple[int, str, str]:
         """Sends a signal, unless it is None, and waits for the process. Returns its exit status, standard output and
         standard error."""
-        if number is not None:
-            self.process.send_signal(number)
+        if signal_number is not None:
+            self.process.send_signal(signal_number)
         status = self.process.wait(WAIT_S)
         self._reader.join(WAIT_S)
         while (line := self._queue.get()) is not None:
@@ -96,7 +97,7 @@ class Sniff:
         self.process.stderr.close()
         return status, output, "\n".join(self.lines)
 
-    def __enter__(self) -> Sniff:
+    def __enter__(self) -> SnifferProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -106,9 +107,9 @@ class Sniff:
             self.end(None)
 
 
-def sniff(
+def run_sniffer(
     *arguments: str, stdin: int | IO[bytes] = subprocess.DEVNULL, prefix: Sequence[str] = ()
 ) -> tuple[int, str, str]:
     """Runs the sniffer to completion and returns its exit status, standard output and standard error."""
-    with Sniff(*arguments, stdin=stdin, prefix=prefix) as run:
-        return run.end(None)
+    with SnifferProcess(*arguments, stdin=stdin, prefix=prefix) as sniffer:
+        return sniffer.end(None)

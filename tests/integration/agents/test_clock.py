@@ -8,79 +8,84 @@ from io import StringIO
 import pytest
 
 from rocinante.agents.clock import HostClock, PacketClock
-from rocinante.agents.progress import Report
-from rocinante.agents.runner import Frame
+from rocinante.agents.progress import ProgressPrinter
+from rocinante.agents.runner import AgentDriver
 from rocinante.agents.sniffer.cluster import SnifferCluster
-from rocinante.agents.sniffer.sniffer import Options, Sniffer
+from rocinante.agents.sniffer.sniffer import SnifferAgent, SnifferOptions
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.agents.writer import ClusterWriter
 from rocinante.client import Client
-from tests.integration.agents.fakes import Given, Host
-from tests.integration.agents.sniffer_process import Served
+from tests.integration.agents.fakes import FakeHost, ScriptedCapture
+from tests.integration.agents.sniffer_process import FlowServer
 
 HOUR_MS = 3_600_000
 
 
-def test_the_host_s_clock_is_set_back_and_time_goes_on() -> None:
-    host = Host()
+def test_host_clock_ignores_backward_step() -> None:
+    host = FakeHost()
     before_ms = host.clock.now_ms()
-    host.set_by_ms -= HOUR_MS
-    host.passed_ms += 10
+    host.wall_offset_ms -= HOUR_MS
+    host.elapsed_ms += 10
     assert host.clock.now_ms() == host.clock.cluster_ms() == before_ms + 10
 
 
-def test_the_host_s_clock_jumps_ahead_and_comes_back() -> None:
-    host = Host()
+def test_host_clock_follows_forward_jump_and_reversal() -> None:
+    host = FakeHost()
     before_ms = host.clock.now_ms()
-    host.set_by_ms += HOUR_MS
+    host.wall_offset_ms += HOUR_MS
     assert host.clock.now_ms() == before_ms
     assert host.clock.cluster_ms() == before_ms + HOUR_MS, "the first correction after startup is trusted"
-    host.set_by_ms -= HOUR_MS
+    host.wall_offset_ms -= HOUR_MS
     assert host.clock.cluster_ms() == before_ms
 
 
-def test_what_the_cluster_says_counts_more_than_the_host_s_clock() -> None:
-    host = Host()
+def test_cluster_time_overrides_host_clock() -> None:
+    host = FakeHost()
     now_ms = host.clock.now_ms()
-    host.clock.heard(now_ms - HOUR_MS)
-    host.set_by_ms += HOUR_MS
-    host.passed_ms += 10
+    host.clock.set_cluster_time(now_ms - HOUR_MS)
+    host.wall_offset_ms += HOUR_MS
+    host.elapsed_ms += 10
     assert host.clock.cluster_ms() == now_ms - HOUR_MS + 10
-    host.clock.heard(0)
+    host.clock.set_cluster_time(0)
     assert host.clock.cluster_ms() == now_ms - HOUR_MS + 10, "a node that reports no time has no effect"
 
 
 @pytest.mark.parametrize(
-    ("given", "expected"),
+    ("timestamps", "expected"),
     [
         pytest.param([1_000, 2_000, 1_900, 2_100], [1_000, 2_000, 2_000, 2_100], id="out of order"),
         pytest.param([9_000, 1_000, 1_500, 2_500], [9_000, 9_000, 9_500, 10_500], id="set back"),
         pytest.param([1_000, 9_000, 1_500, 2_500], [1_000, 9_000, 9_000, 10_000], id="temporary forward jump"),
-        pytest.param([1_000, 9_000, 1_500, 9_500, 2_000], [1_000, 9_000, 9_000, 9_500, 9_500], id="packets from two hosts"),
+        pytest.param(
+            [1_000, 9_000, 1_500, 9_500, 2_000], [1_000, 9_000, 9_000, 9_500, 9_500], id="packets from two hosts"
+        ),
         pytest.param([9_000, 1_000, 1_500, 60_000], [9_000, 9_000, 9_500, 60_000], id="set back, then corrected"),
     ],
 )
-def test_a_file_s_time(given: list[int], expected: list[int]) -> None:
+def test_packet_clock_is_monotonic(timestamps: list[int], expected: list[int]) -> None:
     clock = PacketClock()
-    assert [clock.at(when) for when in given] == expected
+    assert [clock.advance(time_ms) for time_ms in timestamps] == expected
 
 
 @pytest.mark.parametrize("jumps", [[-HOUR_MS], [HOUR_MS, -HOUR_MS], [-HOUR_MS, HOUR_MS]])
-def test_a_living_flow_goes_on_in_the_cluster(served: Served, jumps: list[int]) -> None:
+def test_active_flow_survives_clock_jumps(flow_server: FlowServer, jumps: list[int]) -> None:
     """An unanswered UDP flow has a 30 s timeout. The cluster must not expire it, and its counters must keep
     increasing."""
     packet = "udp 10.0.0.1:5000 > 10.0.0.2:5001 data=10"
-    host = Host()
-    host.set_by_ms = int(time.time() * 1_000) - host.passed_ms
-    host.clock = HostClock(lambda: host.passed_ms, lambda: host.passed_ms + host.set_by_ms)
+    host = FakeHost()
+    host.wall_offset_ms = int(time.time() * 1_000) - host.elapsed_ms
+    host.clock = HostClock(lambda: host.elapsed_ms, lambda: host.elapsed_ms + host.wall_offset_ms)
     steps: list[str | int] = [packet]
     for jump in jumps:
         steps += [jump, packet, packet]
     tracker = FlowTracker(flows_max=10, refresh_ms=20)
-    writer = ClusterWriter(SnifferCluster(Client(served.endpoint, discover=False), 5.0))
-    report = Report(StringIO(), interval_s=float("inf"))
-    Frame(Sniffer(Given(host, steps), tracker, writer, Options(flush_ms=1, live=True), host.clock), report).run()
-    (record,) = served.flows()
+    writer = ClusterWriter(SnifferCluster(Client(flow_server.endpoint, discover=False), 5.0))
+    report = ProgressPrinter(StringIO(), interval_s=float("inf"))
+    AgentDriver(
+        SnifferAgent(ScriptedCapture(host, steps), tracker, writer, SnifferOptions(flush_ms=1, live=True), host.clock),
+        report,
+    ).run()
+    (record,) = flow_server.flows()
     assert record.packets_original == 1 + 2 * len(jumps)
     now_ms = time.time() * 1_000
     assert abs(record.updated_ms - now_ms) < 10_000

@@ -8,54 +8,54 @@ from collections.abc import Iterator
 
 import pytest
 
-from rocinante.agents.health import Health, Telling
+from rocinante.agents.health import AgentHealth, HealthReporter
 from rocinante.client import AgentState, AgentView, Client, RestClient
 from rocinante.errors import InvalidArgument
-from tests.integration.cli.runner import Run, cli
-from tests.integration.client.servers import PATIENCE_S, Cluster, serving
+from tests.integration.cli.runner import RunCli, cli
+from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster, in_process_cluster
 from tests.support.polling import wait_until
 
 __all__ = ["cli"]
-GOOD = Health(True, "", "3 flows", 0, 0.012, 0.5)
+HEALTHY = AgentHealth(True, "", "3 flows", 0, 0.012, 0.5)
 
 
 @pytest.fixture
-def two() -> Iterator[Cluster]:
-    with serving(2, rest=True) as cluster:
+def cluster() -> Iterator[InProcessCluster]:
+    with in_process_cluster(2, rest=True) as cluster:
         yield cluster
 
 
-def test_it_is_told_at_once_when_it_matters_and_ends_when_it_ends(two: Cluster) -> None:
-    telling = Telling("conntrack", "", lambda: Client(two.endpoints, timeout_s=PATIENCE_S))
-    agents = two.node.agents
-    telling.tell(GOOD)
+def test_reporter_sends_changes_immediately_and_deregisters(cluster: InProcessCluster) -> None:
+    reporter = HealthReporter("conntrack", "", lambda: Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S))
+    agents = cluster.node.agents
+    reporter.report(HEALTHY)
     wait_until(lambda: len(agents.views()) == 1, "the first report arrives")
-    (heard,) = agents.views()
-    assert (heard.kind, heard.about, heard.lag_ms, heard.coverage) == ("conntrack", "3 flows", 12, 0.5)
-    telling.tell(GOOD._replace(about="4 flows"))
-    telling.exchange()
-    telling.tell(GOOD._replace(ready=False, problem="no\x1b[2J", about="5 flows"))
+    (view,) = agents.views()
+    assert (view.kind, view.about, view.lag_ms, view.coverage) == ("conntrack", "3 flows", 12, 0.5)
+    reporter.report(HEALTHY._replace(summary="4 flows"))
+    reporter.reset_client()
+    reporter.report(HEALTHY._replace(ready=False, problem="no\x1b[2J", summary="5 flows"))
     wait_until(lambda: agents.views()[0].state is AgentState.NOT_READY, "the readiness change is reported immediately")
-    telling.close()
+    reporter.close()
     assert agents.views() == ()
 
 
-def test_they_are_listed(two: Cluster, cli: Run) -> None:
-    command = ("-c", two.endpoints[0], "agent", "list")
+def test_agent_list_shows_reported_agents(cluster: InProcessCluster, cli: RunCli) -> None:
+    command = ("-c", cluster.endpoints[0], "agent", "list")
     assert cli(*command).text.startswith("no agents have reported yet")
-    good = AgentView("conntrack", "gateway1", about="81 flows", coverage=0.999, lag_ms=12, instance=2)
-    bad = AgentView("haproxy", "lb1", "127.0.0.1:1", ready=False, problem="no\x1b[2J", instance=1)
-    with Client(two.endpoints, timeout_s=PATIENCE_S) as client, RestClient(two.urls[0]) as rest:
-        for each in (bad, good):
-            client.cluster.tell_agent(each)
-        assert [each.host for each in client.cluster.agents()] == ["gateway1", "lb1"]
-        assert [each.instance for each in rest.agents()] == [2, 1]
-        two.shut(1)
+    ready_agent = AgentView("conntrack", "gateway1", about="81 flows", coverage=0.999, lag_ms=12, instance=2)
+    failing_agent = AgentView("haproxy", "lb1", "127.0.0.1:1", ready=False, problem="no\x1b[2J", instance=1)
+    with Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S) as client, RestClient(cluster.urls[0]) as rest:
+        for view in (failing_agent, ready_agent):
+            client.cluster.report_agent(view)
+        assert [view.host for view in client.cluster.agents()] == ["gateway1", "lb1"]
+        assert [view.instance for view in rest.agents()] == [2, 1]
+        cluster.stop_server(1)
         assert len(client.cluster.agents()) == 2, "the remaining node returns the reports that it has"
         with pytest.raises(InvalidArgument, match=r"agent\.about"):
-            client.cluster.tell_agent(AgentView("haproxy", "lb1", about="x" * 1_001, instance=1))
-    head, first, second, problem = cli(*command).text.splitlines()
-    assert head.split()[:4] == ["AGENT", "HOST", "STATE", "COVERED"]
+            client.cluster.report_agent(AgentView("haproxy", "lb1", about="x" * 1_001, instance=1))
+    header, first, second, problem = cli(*command).text.splitlines()
+    assert header.split()[:4] == ["AGENT", "HOST", "STATE", "COVERED"]
     assert first.split()[:6] == ["conntrack", "gateway1", "ready", "99.9%", "0", "12"]
     assert second.split()[:5] == ["haproxy", "lb1", "127.0.0.1:1", "not", "ready"]
     assert problem == "haproxy on lb1 (127.0.0.1:1): no\\x1b[2J"

@@ -5,17 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from io import StringIO
 
-from rocinante.agents.progress import Report
-from rocinante.agents.runner import Frame
+from rocinante.agents.progress import ProgressPrinter
+from rocinante.agents.runner import AgentDriver
 from rocinante.agents.sniffer.cluster import SnifferCluster
-from rocinante.agents.sniffer.sniffer import Options, Sniffer
+from rocinante.agents.sniffer.sniffer import SnifferAgent, SnifferOptions
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.agents.writer import ClusterWriter
 from rocinante.client import Client
 from rocinante.flows import FlowFlag, FlowRecord
-from tests.integration.agents.fakes import Given, Host
+from tests.integration.agents.fakes import FakeHost, ScriptedCapture
 
-BALANCED = FlowRecord(
+BALANCER_RECORD = FlowRecord(
     "udp 10.0.0.1:5000 > 10.0.0.2:5001",
     backend="10.9.0.1:53",
     reply="udp 10.9.0.1:53 > 10.0.0.1:5000",
@@ -25,18 +25,20 @@ BALANCED = FlowRecord(
 )
 
 
-def test_sniffer_keeps_fields_written_between_its_lookup_and_its_write(served):
-    class Overtaken(SnifferCluster):
+def test_sniffer_keeps_fields_written_after_lookup(flow_server):
+    class RacingCluster(SnifferCluster):
         def submit(self, flows, /):
-            served.client.flows.put(BALANCED)
+            flow_server.client.flows.put(BALANCER_RECORD)
             return super().submit(flows)
 
-    host = Host()
-    writer = ClusterWriter(Overtaken(Client(served.endpoint, discover=False), 5.0))
-    source = Given(host, ["udp 10.0.0.1:5000 > 10.0.0.2:5001 data=10"])
-    sniffer = Sniffer(
-        source, FlowTracker(flows_max=10, refresh_ms=20), writer, Options(flush_ms=1, live=True), host.clock
+    host = FakeHost()
+    writer = ClusterWriter(RacingCluster(Client(flow_server.endpoint, discover=False), 5.0))
+    source = ScriptedCapture(host, ["udp 10.0.0.1:5000 > 10.0.0.2:5001 data=10"])
+    sniffer = SnifferAgent(
+        source, FlowTracker(flows_max=10, refresh_ms=20), writer, SnifferOptions(flush_ms=1, live=True), host.clock
     )
-    Frame(sniffer, Report(StringIO(), interval_s=float("inf"))).run()
-    (record,) = served.flows()
-    assert replace(record, updated_ms=0, deadline_ms=0) == replace(BALANCED, packets_original=1, bytes_original=38)
+    AgentDriver(sniffer, ProgressPrinter(StringIO(), interval_s=float("inf"))).run()
+    (record,) = flow_server.flows()
+    assert replace(record, updated_ms=0, deadline_ms=0) == replace(
+        BALANCER_RECORD, packets_original=1, bytes_original=38
+    )

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from rocinante.net.tokens import Tokens
-from rocinante.server.auth.permissions import parse_right
-from rocinante.server.auth.policy import Listed, hash_of
-from rocinante.server.auth.policy_store import AccessKeyring
-from tests.support.policy_stores import OLD
+from rocinante.net.tokens import TokenSet
+from rocinante.server.auth.permissions import parse_permission
+from rocinante.server.auth.policy import CallerEntry, hash_token
+from rocinante.server.auth.policy_store import PolicyStore
+from tests.support.policy_stores import OLD_TOKEN
 
-ADMIN: Final = OLD
+ADMIN: Final = OLD_TOKEN
 """The admin token in the token file."""
-RIGHTS: Final = {
+PERMISSIONS: Final = {
     "operator": ["admin"],
     "node": ["peer"],
     "dc2": ["link: dc2"],
@@ -27,13 +27,20 @@ RIGHTS: Final = {
     "writes sticks": ["sticks: write"],
 }
 """Maps each caller name to its permissions."""
-TOKENS: Final = {name: f"{number:02}-{name}".replace(" ", ".").ljust(20, "x") for number, name in enumerate(RIGHTS)}
-STRANGERS: Final = {"nobody": "", "unknown": "nobody-has-this-token"}
+TOKENS: Final = {
+    name: f"{number:02}-{name}".replace(" ", ".").ljust(20, "x") for number, name in enumerate(PERMISSIONS)
+}
+UNKNOWN_CALLERS: Final = {"nobody": "", "unknown": "nobody-has-this-token"}
 
 
-def keyring() -> AccessKeyring:
-    listed = [
-        Listed(name, (hash_of(TOKENS[name]),), (f"{name.replace(' ', '-')}.example",), tuple(map(parse_right, rights)))
-        for name, rights in RIGHTS.items()
+def make_policy_store() -> PolicyStore:
+    callers = [
+        CallerEntry(
+            name,
+            (hash_token(TOKENS[name]),),
+            (f"{name.replace(' ', '-')}.example",),
+            tuple(map(parse_permission, permissions)),
+        )
+        for name, permissions in PERMISSIONS.items()
     ]
-    return AccessKeyring(Tokens(ADMIN, (ADMIN,), anonymous=False), listed)
+    return PolicyStore(TokenSet(ADMIN, (ADMIN,), anonymous=False), callers)

@@ -16,15 +16,15 @@ import pytest
 from rocinante.errors import ConfigError
 from rocinante.flows import encode_batch
 from rocinante.formats.flow_json import record_to_json
-from rocinante.net.tokens import bearer, bearer_metadata
+from rocinante.net.tokens import bearer_header, bearer_metadata
 from rocinante.pb.etcd import rpc_pb2 as etcd
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, flow_pb2
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
-from rocinante.server.auth.policy_store import AccessKeyring
-from tests.integration.auth.principals import ADMIN, TOKENS, keyring
-from tests.integration.auth.sample_requests import flow, txn
-from tests.integration.grpc.raw_client import Wire
+from rocinante.server.auth.policy_store import PolicyStore
+from tests.integration.auth.principals import ADMIN, TOKENS, make_policy_store
+from tests.integration.auth.sample_requests import make_flow, make_txn
+from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.integration.grpc.transports import either_transport
 from tests.integration.rest.harness import NO_TLS
 from tests.support.local_node import LocalNode
@@ -33,15 +33,15 @@ SECRET = b"a value that nobody else may see"
 
 
 @pytest.fixture
-def keys(tmp_path: Path) -> AccessKeyring:
-    made = keyring()
-    made.audit.adopt(to_log=False, file=tmp_path / "audit")
-    return made
+def policy_store(tmp_path: Path) -> PolicyStore:
+    store = make_policy_store()
+    store.audit.configure(to_log=False, file=tmp_path / "audit")
+    return store
 
 
-def lines(keys: AccessKeyring, path: Path) -> list[dict[str, Any]]:
+def read_audit_records(policy_store: PolicyStore, path: Path) -> list[dict[str, Any]]:
     """Closes the audit log, checks that it contains no secrets, and returns all of its records."""
-    keys.audit.close()
+    policy_store.audit.close()
     assert SECRET.decode() not in path.read_text()
     assert not any(token in path.read_text() for token in (ADMIN, *TOKENS.values()))
     return [json.loads(line) for line in path.read_text().splitlines()]
@@ -55,10 +55,10 @@ CALLS = [
     ("writes /a/", "etcdserverpb.KV/Put", etcd.PutRequest(key=b"/b/k", value=SECRET), None),
     ("writes /a/", "etcdserverpb.KV/Range", etcd.RangeRequest(key=b"/a/k"), None),
     ("writes /a/", "etcdserverpb.KV/Txn", etcd.TxnRequest(success=[PUT]), "/a/t"),
-    ("writes /a/", "etcdserverpb.KV/Txn", txn(GET), None),
-    ("writes /a/", "etcdserverpb.KV/Txn", txn(PUT), None),
+    ("writes /a/", "etcdserverpb.KV/Txn", make_txn(GET), None),
+    ("writes /a/", "etcdserverpb.KV/Txn", make_txn(PUT), None),
     ("writes /a/", "etcdserverpb.KV/DeleteRange", etcd.DeleteRangeRequest(key=b"/a/", range_end=b"/a0"), "/a/ to /a0"),
-    ("writes zone 7", "rocinante.v1.Flow/Put", flow_pb2.PutFlowsRequest(batch=encode_batch([flow(7)])[0]), ""),
+    ("writes zone 7", "rocinante.v1.Flow/Put", flow_pb2.PutFlowsRequest(batch=encode_batch([make_flow(7)])[0]), ""),
     ("operator", "rocinante.v1.Cluster/RemoveMember", cluster_pb2.RemoveMemberRequest(id=1), None),
     (
         "operator",
@@ -78,61 +78,63 @@ CALLS = [
 
 
 @either_transport
-def test_calls_of_grpc(keys: AccessKeyring, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]) -> None:
-    wire = Wire(f"127.0.0.1:{serve(node, policy_store=keys).port}")
+def test_grpc_writes_are_audited(
+    policy_store: PolicyStore, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]
+) -> None:
+    wire = RawGrpcClient(f"127.0.0.1:{serve(node, policy_store=policy_store).port}")
     for caller, method, request, _ in CALLS:
         call = wire.channel.unary_unary(f"/{method}", type(request).SerializeToString, bytes)
         call.future(request, metadata=bearer_metadata(TOKENS[caller]), timeout=30).exception()
     wire.close()
-    written = lines(keys, tmp_path / "audit")
+    records = read_audit_records(policy_store, tmp_path / "audit")
     expected = [(caller, method, what) for caller, method, _, what in CALLS if what is not None]
-    assert [(line["by"], line["did"], line["what"]) for line in written] == expected
-    assert [line["count"] for line in written] == [1, 1, 2, 1, 1, 1]
-    assert {line["from"].partition(":")[0] for line in written} == {"127.0.0.1"}
-    assert {line["outcome"] for line in written} == {"OK"}
-    assert written[0]["right"] == "keys: write /a/"
+    assert [(line["by"], line["did"], line["what"]) for line in records] == expected
+    assert [line["count"] for line in records] == [1, 1, 2, 1, 1, 1]
+    assert {line["from"].partition(":")[0] for line in records} == {"127.0.0.1"}
+    assert {line["outcome"] for line in records} == {"OK"}
+    assert records[0]["right"] == "keys: write /a/"
 
 
-def test_requests_of_rest(
-    keys: AccessKeyring, tmp_path: Path, node: LocalNode, caplog: pytest.LogCaptureFixture
+def test_rest_writes_are_audited(
+    policy_store: PolicyStore, tmp_path: Path, node: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
-    server = RestServer(node, host="127.0.0.1", port=0, threads=8, keyring=keys)
+    server = RestServer(node, host="127.0.0.1", port=0, threads=8, policy_store=policy_store)
     server.start()
     with httpx.Client(base_url=f"http://127.0.0.1:{server.port}", timeout=30, verify=NO_TLS) as http:
-        http.headers = httpx.Headers(bearer(ADMIN))
-        flows = [record_to_json(flow(zone), "dc1") for zone in (1, 2, 3)]
+        http.headers = httpx.Headers(bearer_header(ADMIN))
+        flows = [record_to_json(make_flow(zone), "dc1") for zone in (1, 2, 3)]
         assert http.put("/v1/kv/%FFk", content=SECRET).status_code == 200
         assert http.put("/v1/kv/k", content=SECRET, headers={"If-Match": "99"}).status_code == 409
         assert http.post("/v1/flows", json=flows).status_code == 200
         assert http.get("/v1/flows").status_code == 200
         assert http.delete("/v1/flows?zone=2").status_code == 200
         with caplog.at_level(logging.INFO):
-            keys.audit.adopt(to_log=True, file=tmp_path / "audit")
+            policy_store.audit.configure(to_log=True, file=tmp_path / "audit")
             assert http.post("/v1/admin/stop", json={}).status_code == 202
-            written = lines(keys, tmp_path / "audit")
+            records = read_audit_records(policy_store, tmp_path / "audit")
     server.stop()
-    assert [(line["did"], line["what"], line["count"]) for line in written] == [
+    assert [(line["did"], line["what"], line["count"]) for line in records] == [
         ("PUT /v1/kv/{key}", "/v1/kv/\\xffk", 1),
         ("POST /v1/flows", "/v1/flows", 3),
         ("DELETE /v1/flows", "/v1/flows?zone=2", 1),
         ("POST /v1/admin/stop", "/v1/admin/stop", 1),
     ]
-    assert {(line["by"], line["shown_by"], line["right"]) for line in written} == {("token 1", "token", "admin")}
+    assert {(line["by"], line["shown_by"], line["right"]) for line in records} == {("token 1", "token", "admin")}
     logged = [record.message for record in caplog.records if record.name == "rocinante.server.auth.audit"]
-    assert json.loads(logged[-1]) == written[-1]
+    assert json.loads(logged[-1]) == records[-1]
 
 
-def test_etcds_api_over_http(
-    keys: AccessKeyring, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]
+def test_etcd_gateway_write_is_audited(
+    policy_store: PolicyStore, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]
 ) -> None:
-    server = RestServer(node, host="127.0.0.1", port=0, threads=8, keyring=keys)
-    server.serve_methods(serve(node, policy_store=keys).methods)
+    server = RestServer(node, host="127.0.0.1", port=0, threads=8, policy_store=policy_store)
+    server.set_grpc_methods(serve(node, policy_store=policy_store).methods)
     server.start()
     body = {"key": base64.b64encode(b"/a/k").decode(), "value": base64.b64encode(SECRET).decode()}
-    url, headers = f"http://127.0.0.1:{server.port}/v3/kv/put", bearer(TOKENS["writes /a/"])
+    url, headers = f"http://127.0.0.1:{server.port}/v3/kv/put", bearer_header(TOKENS["writes /a/"])
     assert httpx.post(url, json=body, headers=headers, timeout=30).status_code == 200
     server.stop()
-    (line,) = lines(keys, tmp_path / "audit")
+    (line,) = read_audit_records(policy_store, tmp_path / "audit")
     assert (line["by"], line["did"], line["what"], line["from"]) == (
         "writes /a/",
         "etcdserverpb.KV/Put",
@@ -141,20 +143,20 @@ def test_etcds_api_over_http(
     )
 
 
-def test_the_file_may_be_moved_away_and_must_be_one(keys: AccessKeyring, tmp_path: Path) -> None:
+def test_audit_file_supports_rotation_and_rejects_directory(policy_store: PolicyStore, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot write the audit log: Is a directory"):
-        keys.audit.adopt(to_log=False, file=tmp_path)
-    assert keys.audit.is_on, "the previous configuration must stay in effect"
+        policy_store.audit.configure(to_log=False, file=tmp_path)
+    assert policy_store.audit.is_enabled, "the previous configuration must stay in effect"
     assert (tmp_path / "audit").stat().st_mode & 0o777 == 0o640
     (tmp_path / "audit").rename(tmp_path / "audit.1")
-    keys.audit.adopt(to_log=False, file=tmp_path / "audit")
-    keys.audit.close()
+    policy_store.audit.configure(to_log=False, file=tmp_path / "audit")
+    policy_store.audit.close()
 
 
-def test_a_client_that_hangs_up(
-    keys: AccessKeyring, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]
+def test_write_is_audited_after_client_cancels(
+    policy_store: PolicyStore, tmp_path: Path, node: LocalNode, serve: Callable[..., GrpcServer]
 ) -> None:
-    wire = Wire(f"127.0.0.1:{serve(node, policy_store=keys).port}")
+    wire = RawGrpcClient(f"127.0.0.1:{serve(node, policy_store=policy_store).port}")
     node.be_slow()
     before = node.proposals
     request = etcd.PutRequest(key=b"/a/k", value=SECRET)
@@ -168,5 +170,5 @@ def test_a_client_that_hangs_up(
         time.sleep(0.01)
     node.be_normal()
     wire.close()
-    (line,) = lines(keys, tmp_path / "audit")
+    (line,) = read_audit_records(policy_store, tmp_path / "audit")
     assert (line["what"], line["outcome"]) == ("/a/k", "DEADLINE_EXCEEDED")

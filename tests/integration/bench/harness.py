@@ -14,13 +14,13 @@ import pytest
 
 from rocinante.client import Client, FlowSelection
 from rocinante.tools.bench.bounds import BENCH_ZONE
-from tests.benchmarks.goals import ROWS
+from tests.benchmarks.goals import GOALS
 from tests.support.cluster import Cluster
 
-QUICK: Final = ("--seconds", "0.5", "--warm-up", "0.2")
-DOCUMENTS: Final = Path(__file__).with_name("documents.txt")
+SHORT_RUN_ARGS: Final = ("--seconds", "0.5", "--warm-up", "0.2")
+EXPECTED_KEYS_FILE: Final = Path(__file__).with_name("documents.txt")
 """File that lists the expected keys of each object in the JSON output of each benchmark."""
-MAPS: Final = {"errors", "parts", "envoy_waited_p99_ms", "decisions_per_core_s"}
+DYNAMIC_KEY_OBJECTS: Final = {"errors", "parts", "envoy_waited_p99_ms", "decisions_per_core_s"}
 """JSON objects whose keys depend on what was measured."""
 
 
@@ -32,44 +32,44 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def bench(*arguments: str, timeout_s: float = 300) -> subprocess.CompletedProcess[str]:
+def run_bench(*arguments: str, timeout_s: float = 300) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "rocinante.cli.main", "bench", *arguments]
     return subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=timeout_s, stdin=subprocess.DEVNULL
     )
 
 
-def measured(verb: str, *arguments: str) -> dict[str, Any]:
+def run_bench_json(subcommand: str, *arguments: str) -> dict[str, Any]:
     """Runs a benchmark with `-o json`, asserts that the output has exactly the expected keys, and returns it."""
-    done = bench(verb, *arguments, "-o", "json")
-    assert done.returncode == 0, done.stderr
-    assert "Traceback" not in done.stderr
-    document: dict[str, Any] = json.loads(done.stdout)
-    expected = [line for line in DOCUMENTS.read_text().splitlines() if re.match(rf"{verb}\b", line)]
-    assert set(members(document, verb)) == set(expected)
+    process = run_bench(subcommand, *arguments, "-o", "json")
+    assert process.returncode == 0, process.stderr
+    assert "Traceback" not in process.stderr
+    document: dict[str, Any] = json.loads(process.stdout)
+    expected = [line for line in EXPECTED_KEYS_FILE.read_text().splitlines() if re.match(rf"{subcommand}\b", line)]
+    assert set(describe_keys(document, subcommand)) == set(expected)
     return document
 
 
-def members(value: Any, path: str) -> Iterator[str]:
+def describe_keys(value: Any, path: str) -> Iterator[str]:
     """Yields one line with the path and keys of each object in `value`, in the format of documents.txt."""
     if isinstance(value, list):
-        for each in value:
-            yield from members(each, f"{path}[]")
+        for item in value:
+            yield from describe_keys(item, f"{path}[]")
     elif isinstance(value, dict):
-        is_map = path.rpartition(".")[2] in MAPS
+        is_map = path.rpartition(".")[2] in DYNAMIC_KEY_OBJECTS
         if not is_map:
             yield f"{path}: {' '.join(sorted(value))}"
-        for name, each in value.items():
-            yield from members(each, f"{path}.{'*' if is_map else name}")
+        for name, item in value.items():
+            yield from describe_keys(item, f"{path}.{'*' if is_map else name}")
 
 
-def shown(document: dict[str, Any], *rows: str) -> None:
+def assert_goals_format(document: dict[str, Any], *rows: str) -> None:
     """Asserts that the named goal rows can format their result from `document`."""
-    for row in ROWS:
+    for row in GOALS:
         if row.name in rows:
-            assert row.figure({row.name: {"document": document, "status": 0}})
+            assert row.format_result({row.name: {"document": document, "status": 0}})
 
 
-def flows_left(nodes: Cluster) -> int:
+def count_bench_flows(nodes: Cluster) -> int:
     with Client(nodes.endpoints()) as client:
         return len(client.flows.page(FlowSelection(zone=BENCH_ZONE)).flows)

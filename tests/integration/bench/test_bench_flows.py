@@ -9,18 +9,25 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.bench.harness import QUICK, bench, flows_left, measured, nodes, shown
-from tests.integration.cli.runner import nobody
+from tests.integration.bench.harness import (
+    SHORT_RUN_ARGS,
+    assert_goals_format,
+    count_bench_flows,
+    nodes,
+    run_bench,
+    run_bench_json,
+)
+from tests.integration.cli.runner import unreachable_endpoint
 from tests.support.cluster import Cluster
 
-__all__ = ["nobody", "nodes"]
+__all__ = ["nodes", "unreachable_endpoint"]
 
 
-def test_every_combination_is_a_stage_and_what_was_written_is_gone_afterwards(nodes: Cluster, tmp_path: Path) -> None:
-    picture = tmp_path / "flows.svg"
-    document = measured(
+def test_flows_runs_each_combination_and_cleans_up(nodes: Cluster, tmp_path: Path) -> None:
+    plot = tmp_path / "flows.svg"
+    document = run_bench_json(
         "flows", "--cluster", ",".join(nodes.endpoints()), "--batch", "50,500", "--in-flight", "2", "--kind", "ipv6",
-        "--plot", str(picture), *QUICK,
+        "--plot", str(plot), *SHORT_RUN_ARGS,
     )  # fmt: skip
     assert document["own_cluster"] is False
     assert [(stage["batch"], stage["in_flight"]) for stage in document["stages"]] == [(50, 2), (500, 2)]
@@ -32,12 +39,12 @@ def test_every_combination_is_a_stage_and_what_was_written_is_gone_afterwards(no
         assert stage["leader"] in {node["name"] for node in stage["nodes"]}
         assert len(stage["nodes"]) == 3
         assert stage["client"]["sent_bytes_per_million"] == pytest.approx(150e6, rel=0.05)
-    assert "<svg" in picture.read_text()
-    shown(document, "cost")
-    assert flows_left(nodes) == 0
+    assert "<svg" in plot.read_text()
+    assert_goals_format(document, "cost")
+    assert count_bench_flows(nodes) == 0
 
 
-WRONG = [
+USAGE_ERRORS = [
     (("flows", "--batch", "0"), 2, "batch"),
     (("flows", "--batch", "10.5"), 2, "batch"),
     (("flows", "--batch", "65536", "--kind", "ipv6"), 2, "batch"),
@@ -86,29 +93,31 @@ WRONG = [
 ]
 
 
-@pytest.mark.parametrize(("arguments", "status", "message"), WRONG, ids=[" ".join(wrong[0]) for wrong in WRONG])
-def test_wrong_use_is_named_before_anything_is_started(
-    arguments: tuple[str, ...], status: int, message: str, capfd: pytest.CaptureFixture[str], nobody: str
+@pytest.mark.parametrize(
+    ("arguments", "status", "message"), USAGE_ERRORS, ids=[" ".join(case[0]) for case in USAGE_ERRORS]
+)
+def test_usage_error_names_option_before_starting(
+    arguments: tuple[str, ...], status: int, message: str, capfd: pytest.CaptureFixture[str], unreachable_endpoint: str
 ) -> None:
     from rocinante.cli.main import run
 
-    assert run(["bench", *(each.replace("UNREACHABLE", nobody) for each in arguments)]) == status
+    assert run(["bench", *(argument.replace("UNREACHABLE", unreachable_endpoint) for argument in arguments)]) == status
     out, err = capfd.readouterr()
     assert out == ""
     assert message in err
     assert len(err.splitlines()) == 1
 
 
-def test_nobody_there(nobody: str) -> None:
-    done = bench("kv", "--cluster", nobody, "--timeout", "0.5", *QUICK)
-    assert (done.returncode, done.stdout, len(done.stderr.splitlines())) == (3, "", 1)
+def test_unreachable_cluster_exits_with_status_3(unreachable_endpoint: str) -> None:
+    process = run_bench("kv", "--cluster", unreachable_endpoint, "--timeout", "0.5", *SHORT_RUN_ARGS)
+    assert (process.returncode, process.stdout, len(process.stderr.splitlines())) == (3, "", 1)
 
 
-def test_a_plot_without_matplotlib_says_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_plot_without_matplotlib_suggests_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     from rocinante.errors import FailedPrecondition
-    from rocinante.tools.bench.throughput import check_plot
+    from rocinante.tools.bench.throughput import check_plot_path
 
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     monkeypatch.delitem(sys.modules, "matplotlib.figure", raising=False)
     with pytest.raises(FailedPrecondition, match=r"rocinante\[bench\]"):
-        check_plot(tmp_path / "x.svg")
+        check_plot_path(tmp_path / "x.svg")

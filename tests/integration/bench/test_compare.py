@@ -12,31 +12,31 @@ import pytest
 
 from rocinante.cli.main import run
 from tests.benchmarks import compare, goals
-from tests.benchmarks.harness import FIGURES, Turn, take_turns
-from tests.integration.cli.runner import nobody
+from tests.benchmarks.harness import METRIC_FORMATS, RunMetrics, run_interleaved
+from tests.integration.cli.runner import unreachable_endpoint
 
-__all__ = ["nobody"]
-ROWS = {row.name: row for row in goals.ROWS}
-RATE = {"writer": {"document": {"results": [{"system": "rocinante", "per_second": 900_001.0}]}, "status": 0}}
+__all__ = ["unreachable_endpoint"]
+GOALS_BY_NAME = {row.name: row for row in goals.GOALS}
+WRITER_RESULTS = {"writer": {"document": {"results": [{"system": "rocinante", "per_second": 900_001.0}]}, "status": 0}}
 
 
-class Slow:
+class SlowTarget:
     """A fake target that responds only after the measured interval has ended."""
 
     name = kind = "etcd"
     system = SimpleNamespace(pids=lambda: [os.getpid()])
 
-    async def connect(self) -> Slow:
+    async def connect(self) -> SlowTarget:
         return self
 
-    def maker(self, _batch: int) -> Callable[[int], list[bytes]]:
+    def request_builder(self, _batch: int) -> Callable[[int], list[bytes]]:
         return lambda _first: []
 
-    async def send(self, _channel: Slow, _requests: Sequence[bytes], _batch: int) -> bool:
+    async def send(self, _channel: SlowTarget, _requests: Sequence[bytes], _batch: int) -> bool:
         await asyncio.sleep(0.3)
         return True
 
-    def records(self) -> list[int]:
+    def record_counts(self) -> list[int]:
         return [20]
 
     def clear(self) -> None:
@@ -46,14 +46,14 @@ class Slow:
         pass
 
 
-def test_a_system_is_measured_until_it_has_answered() -> None:
-    scenario = compare.Scenario("writer", {"etcd": compare.Setting(10, 2)}, seconds=0.05, warm_up=0.0)
-    (row,) = take_turns([cast(Any, Slow())], [scenario], 1, is_quiet=True)
-    assert 0 < row.turns[0]["per_second"] < 20 / 0.25
+def test_slow_system_is_measured_until_it_responds() -> None:
+    workload = compare.WriteWorkload("writer", {"etcd": compare.LoadSetting(10, 2)}, seconds=0.05, warm_up=0.0)
+    (row,) = run_interleaved([cast(Any, SlowTarget())], [workload], 1, is_quiet=True)
+    assert 0 < row.runs[0]["per_second"] < 20 / 0.25
 
 
-def test_the_last_system_is_compared_with_the_others() -> None:
-    class Counting:
+def test_last_system_is_compared_with_others() -> None:
+    class DoublingWorkload:
         """A fake workload whose rate on a system doubles with each run."""
 
         name = "counting"
@@ -61,47 +61,53 @@ def test_the_last_system_is_compared_with_the_others() -> None:
         def __init__(self) -> None:
             self.rate = {"old": 1.0, "new": 3.0}
 
-        def turn(self, system: SimpleNamespace) -> Turn:
+        def run_once(self, system: SimpleNamespace) -> RunMetrics:
             self.rate[system.name] *= 2
-            return {**dict.fromkeys(FIGURES, 1.0), "per_second": self.rate[system.name]}
+            return {**dict.fromkeys(METRIC_FORMATS, 1.0), "per_second": self.rate[system.name]}
 
-    old, new = take_turns([SimpleNamespace(name="old"), SimpleNamespace(name="new")], [Counting()], 3, is_quiet=True)
-    assert (old.document()["per_second"], new.document()["per_second"]) == (4, 12)
-    assert (old.document()["ratio"]["per_second"], new.document()["ratio"]) == (3, {})
+    old, new = run_interleaved(
+        [SimpleNamespace(name="old"), SimpleNamespace(name="new")], [DoublingWorkload()], 3, is_quiet=True
+    )
+    assert (old.to_json()["per_second"], new.to_json()["per_second"]) == (4, 12)
+    assert (old.to_json()["ratio"]["per_second"], new.to_json()["ratio"]) == (3, {})
 
 
-def test_the_document_has_the_rows_that_are_run() -> None:
-    text = goals.DOCUMENT.read_text()
-    written = text.partition(goals.BEGIN)[2].partition(goals.END)[0].strip().splitlines()[2:]
-    cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in written]
-    assert [(measure, command) for measure, _, command in cells] == [
-        (row.measure, f"`{row.call}`") for row in goals.ROWS
+def test_docs_table_matches_goal_rows() -> None:
+    text = goals.BENCHMARKS_DOC.read_text()
+    table_lines = (
+        text.partition(goals.TABLE_START_MARKER)[2].partition(goals.TABLE_END_MARKER)[0].strip().splitlines()[2:]
+    )
+    cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in table_lines]
+    assert [(label, command) for label, _, command in cells] == [
+        (row.label, f"`{row.make_args}`") for row in goals.GOALS
     ]
 
 
-BENCH = [row for row in goals.ROWS if row.words.startswith("bench ")]
+BENCH_GOALS = [row for row in goals.GOALS if row.command_line.startswith("bench ")]
 
 
-@pytest.mark.parametrize("row", BENCH, ids=lambda row: row.name)
-def test_the_options_of_a_row_exist(row: goals.Row, capfd: pytest.CaptureFixture[str], nobody: str) -> None:
+@pytest.mark.parametrize("row", BENCH_GOALS, ids=lambda row: row.name)
+def test_goal_command_uses_valid_options(
+    row: goals.GoalRow, capfd: pytest.CaptureFixture[str], unreachable_endpoint: str
+) -> None:
     """Runs each command without a cluster. A benchmark that starts its own nodes rejects `--cluster`, and the others
     fail to connect."""
-    words = row.command(RATE)[3:]
-    status = run([*words, "--cluster", nobody, "--timeout", "0.2"])
+    args = row.build_command(WRITER_RESULTS)[3:]
+    status = run([*args, "--cluster", unreachable_endpoint, "--timeout", "0.2"])
     error = capfd.readouterr().err
-    starts_its_own = words[1] in {"restart", "snapshot", "failover"}
-    assert status == (2 if starts_its_own else 3), error
-    assert ("starts its own three-node cluster" if starts_its_own else "connection refused") in error
+    starts_own_cluster = args[1] in {"restart", "snapshot", "failover"}
+    assert status == (2 if starts_own_cluster else 3), error
+    assert ("starts its own three-node cluster" if starts_own_cluster else "connection refused") in error
 
 
-def test_half_of_the_rate_is_that_of_the_row_before() -> None:
-    with pytest.raises(goals.CannotRun, match="run the row `writer` first"):
-        ROWS["latency"].command({})
-    words = ROWS["latency"].command(RATE)
-    assert words[words.index("--rate") + 1] == "450000"
+def test_latency_goal_uses_half_writer_rate() -> None:
+    with pytest.raises(goals.RowNotMeasured, match="run the row `writer` first"):
+        GOALS_BY_NAME["latency"].build_command({})
+    args = GOALS_BY_NAME["latency"].build_command(WRITER_RESULTS)
+    assert args[args.index("--rate") + 1] == "450000"
 
 
-def test_a_command_that_failed_says_so() -> None:
+def test_goals_table_shows_failed_and_missing_results() -> None:
     results = {"memory": {"document": {"memory_bytes_per_flow": 100}, "status": 1}}
-    assert ROWS["memory"].figure(results) == "100 bytes; exit status 1"
-    assert "| not measured | `writer latency` |" in goals.table(results)
+    assert GOALS_BY_NAME["memory"].format_result(results) == "100 bytes; exit status 1"
+    assert "| not measured | `writer latency` |" in goals.format_table(results)

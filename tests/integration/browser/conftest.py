@@ -8,16 +8,16 @@ import pytest
 from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
 
-from tests.integration.browser.demo_node import DemoNode, fill
-from tests.integration.browser.pages import Page, serving
-from tests.support.browser import CHROMEDRIVER, CHROMIUM, OPTIONS
+from tests.integration.browser.demo_node import DemoNode, populate_node
+from tests.integration.browser.pages import DemoPage, serve_page
+from tests.support.browser import CHROMEDRIVER, CHROMIUM, CHROMIUM_OPTIONS
 
 
 @pytest.fixture(scope="session")
 def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chrome]:
     options = webdriver.ChromeOptions()
     options.binary_location = str(CHROMIUM)
-    for option in (*OPTIONS, f"--user-data-dir={tmp_path_factory.mktemp('chromium')}"):
+    for option in (*CHROMIUM_OPTIONS, f"--user-data-dir={tmp_path_factory.mktemp('chromium')}"):
         options.add_argument(option)
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     driver = webdriver.Chrome(options=options, service=Service(str(CHROMEDRIVER)))
@@ -28,8 +28,8 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[webdriver.Chr
 
 
 @pytest.fixture
-def page(chromium: webdriver.Chrome) -> Iterator[Page]:
+def page(chromium: webdriver.Chrome) -> Iterator[DemoPage]:
     with DemoNode() as node:
-        fill(node)
-        with serving(chromium, node) as page:
+        populate_node(node)
+        with serve_page(chromium, node) as page:
             yield page

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rocinante.server.interfaces import LinkState, LinkView
 
-DC2 = LinkView(
+DC2_LINK = LinkView(
     "dc2",
     "dc2",
     LinkState.LIVE,

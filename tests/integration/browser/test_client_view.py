@@ -2,54 +2,57 @@
 
 from __future__ import annotations
 
-from tests.integration.browser.demo_node import make_flows, refuse
-from tests.integration.browser.pages import PLACE, Page, search
+from tests.integration.browser.demo_node import make_flows, put_rejections
+from tests.integration.browser.pages import GET_LOCATION_HASH, DemoPage, submit_search
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")
 
 
-def test_an_address_gives_its_flows_its_servers_and_its_limits(page: Page) -> None:
-    who = "192.0.2.7"
+def test_client_view_shows_flows_sticks_and_limits(page: DemoPage) -> None:
+    address = "192.0.2.7"
     flows = make_flows(3)
     page.node.put_flows(flows)
-    refuse(page.node, "lb1", f"address={who}")
+    put_rejections(page.node, "lb1", f"address={address}")
     page.open()
-    search(page, who)
-    page.sees("client-title", who)
-    page.sees("client-no-flows", "No flows.")
-    page.sees("client-sticks", "app3")
-    page.sees("client-limits", "shop.user")
+    submit_search(page, address)
+    page.wait_text("client-title", address)
+    page.wait_text("client-no-flows", "No flows.")
+    page.wait_text("client-sticks", "app3")
+    page.wait_text("client-limits", "shop.user")
     page.click("#client-limits button")
-    page.asks("is cleared on all frontends")
+    page.wait_dialog("is cleared on all frontends")
     page.click("dialog .buttons button:not([type=submit])")
     page.click("#client-sticks button")
-    page.asks("removed in every datacenter")
+    page.wait_dialog("removed in every datacenter")
     page.click("dialog .danger")
-    page.sees("client-no-sticks", "No stick table entries.")
-    assert page.console() == []
+    page.wait_text("client-no-sticks", "No stick table entries.")
+    assert page.console_errors() == []
 
 
-def test_all_flows_of_an_address_are_cut_off_at_once(page: Page) -> None:
-    who = "10.0.0.1"
-    page.open(f"client?address={who}")
-    page.sees("client-flows", who)
-    number = page.count("#client-flows tr")
-    page.sees("client-sub", f"{number} flow")
+def test_client_view_cuts_all_flows_of_address(page: DemoPage) -> None:
+    address = "10.0.0.1"
+    page.open(f"client?address={address}")
+    page.wait_text("client-flows", address)
+    flow_count = page.count("#client-flows tr")
+    page.wait_text("client-sub", f"{flow_count} flow")
     page.click("#client-cut")
-    page.asks(f"Cut all flows of {who}?")
-    page.asks("No gateway is connected to this cluster, so no connection will be closed here.")
+    page.wait_dialog(f"Cut all flows of {address}?")
+    page.wait_dialog("No gateway is connected to this cluster, so no connection will be closed here.")
     page.click("dialog .danger")
-    page.sees("toasts", "marked. No gateway is connected to this cluster")
+    page.wait_text("toasts", "marked. No gateway is connected to this cluster")
 
 
-def test_a_backend_a_network_and_a_key_are_found(page: Page) -> None:
+def test_search_finds_backend_network_and_key(page: DemoPage) -> None:
     page.open()
-    for text, place in (
+    for text, expected_hash in (
         ("10.9.0.3:8443", "#/flows?backend=10.9.0.3:8443"),
         ("10.1.0.0/16", "#/flows?address=10.1.0.0/16"),
         ("services/api", "#/keys?prefix=services/api"),
     ):
-        search(page, text)
-        page.until(lambda place=place: page.run(PLACE) == place, lambda: str(page.run(PLACE)))
-    assert page.console() == []
+        submit_search(page, text)
+        page.wait_until(
+            lambda expected_hash=expected_hash: page.run_script(GET_LOCATION_HASH) == expected_hash,
+            lambda: str(page.run_script(GET_LOCATION_HASH)),
+        )
+    assert page.console_errors() == []

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from rocinante.pb.etcd.rpc_pb2 import PutRequest
-from rocinante.state.command import Kind
-from tests.integration.browser.pages import Page
-from tests.support.browser import PATIENCE_S
+from rocinante.state.command import CommandKind
+from tests.integration.browser.pages import DemoPage
+from tests.support.browser import WAIT_TIMEOUT_S
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")
 
-WATCH = """
+OPEN_EVENT_SOURCE = """
 window.seen = [];
 window.source = new EventSource("/v1/events?types=role,kv&prefix=watched/");
 source.addEventListener("role", () => seen.push("role"));
@@ -20,19 +20,24 @@ source.addEventListener("message", () => seen.push("unexpected message event"));
 """
 
 
-def test_what_happens_while_it_is_away_is_told_though_it_had_seen_no_event(page: Page) -> None:
-    def put(key: str) -> None:
-        page.node.propose(Kind.KV_PUT, PutRequest(key=key.encode(), value=b"1").SerializeToString()).result(PATIENCE_S)
+def test_event_source_resumes_before_first_key_event(page: DemoPage) -> None:
+    def put_key(key: str) -> None:
+        page.node.propose(CommandKind.KV_PUT, PutRequest(key=key.encode(), value=b"1").SerializeToString()).result(
+            WAIT_TIMEOUT_S
+        )
 
-    def sees(*names: str) -> None:
-        page.until(lambda: page.run("return seen") == list(names), f"events {names}, got {page.run('return seen')}")
+    def wait_for_events(*names: str) -> None:
+        page.wait_until(
+            lambda: page.run_script("return seen") == list(names),
+            f"events {names}, got {page.run_script('return seen')}",
+        )
 
     page.open()
-    put("before")
-    page.run(WATCH)
-    sees("role")
-    page.server.end_streams()
-    sees("role", "cut")
-    put("watched/meanwhile")  # the browser reconnects after two seconds
-    sees("role", "cut", "role", "watched/meanwhile")
-    page.run("source.close()")
+    put_key("before")
+    page.run_script(OPEN_EVENT_SOURCE)
+    wait_for_events("role")
+    page.server.close_streams()
+    wait_for_events("role", "cut")
+    put_key("watched/meanwhile")  # the browser reconnects after two seconds
+    wait_for_events("role", "cut", "role", "watched/meanwhile")
+    page.run_script("source.close()")

@@ -11,17 +11,17 @@ import pytest
 import yaml
 from selenium import webdriver
 
-from tests.compatibility.released import released
-from tests.integration.browser.demo_node import WWW
+from tests.compatibility.released import extract_release
+from tests.integration.browser.demo_node import WWW_DIR
 from tests.support.browser import Browser
 from tests.support.cluster import Cluster
-from tests.support.node_versions import use
+from tests.support.node_versions import select_version
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")
 
-NOT_KNOWN = "which does not report the alarms of other nodes"
-OLDER = {
+HEALTH_UNKNOWN_TEXT = "which does not report the alarms of other nodes"
+EXPECTED_VIEWS_0_2 = {
     "": ("health-text", "Health unknown"),
     "history": ("history-error", "This node's version does not record history"),
     "backends": ("backends-empty", "This node's version does not aggregate flows"),
@@ -33,32 +33,35 @@ OLDER = {
 }
 
 
-NEWER = {
+EXPECTED_VIEWS_0_3 = {
     "": ("recent-incidents-rows", "node1 started, version"),
     "history": ("history-events", "node1 started, version"),
     "keys": ("keys-list", "motd"),
 }
 
 
-@pytest.mark.parametrize(("version", "views", "headline"), [("0.2.0", OLDER, NOT_KNOWN), ("0.3.0", NEWER, "Healthy")])
-def test_each_view_works_or_says_why_not(
-    chromium: webdriver.Chrome, tmp_path: Path, version: str, views: dict[str, tuple[str, str]], headline: str
+@pytest.mark.parametrize(
+    ("version", "views", "health_summary"),
+    [("0.2.0", EXPECTED_VIEWS_0_2, HEALTH_UNKNOWN_TEXT), ("0.3.0", EXPECTED_VIEWS_0_3, "Healthy")],
+)
+def test_views_degrade_gracefully_on_older_releases(
+    chromium: webdriver.Chrome, tmp_path: Path, version: str, views: dict[str, tuple[str, str]], health_summary: str
 ) -> None:
     with Cluster(tmp_path / "cluster", nodes=1) as cluster:
-        own = tmp_path / "with-this-page.yaml"
-        cluster.write_config(own)
-        config = yaml.safe_load(own.read_text())
-        config["artifact"]["cluster"]["controllers"][0]["wwwroot"] = str(WWW)
-        own.write_text(yaml.safe_dump(config))
-        cluster.nodes[1].config = own
-        use(cluster, 1, released(version))
+        config_file = tmp_path / "with-this-page.yaml"
+        cluster.write_config(config_file)
+        config = yaml.safe_load(config_file.read_text())
+        config["artifact"]["cluster"]["controllers"][0]["wwwroot"] = str(WWW_DIR)
+        config_file.write_text(yaml.safe_dump(config))
+        cluster.nodes[1].config = config_file
+        select_version(cluster, 1, extract_release(version))
         cluster.start()
         cluster.wait_leader()
         cluster.put(1, "motd", "Don Quijote")
         page = Browser(chromium, cluster.url(1))
-        for view, (identifier, text) in views.items():
+        for view, (element_id, text) in views.items():
             page.driver.get(f"{page.url}/#/{view}")
-            page.sees(identifier, text)
-            page.sees("health", headline)
-        assert page.console("404") == []
+            page.wait_text(element_id, text)
+            page.wait_text("health", health_summary)
+        assert page.console_errors("404") == []
         chromium.get("about:blank")

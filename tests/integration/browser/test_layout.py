@@ -2,34 +2,42 @@
 
 from __future__ import annotations
 
-from tests.integration.browser.pages import Page
+from tests.integration.browser.pages import DemoPage
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")
 
-LINES = "return [...document.querySelectorAll('#backends-rows .name > a')].map((a) => a.getClientRects().length)"
-BOX = "return document.querySelector(arguments[0]).getBoundingClientRect().toJSON()"
+GET_LINE_COUNTS = (
+    "return [...document.querySelectorAll('#backends-rows .name > a')].map((a) => a.getClientRects().length)"
+)
+GET_BOUNDING_BOX = "return document.querySelector(arguments[0]).getBoundingClientRect().toJSON()"
 
 
-def test_services_view_keeps_endpoints_on_one_line(page: Page) -> None:
+def test_services_view_keeps_endpoints_on_one_line(page: DemoPage) -> None:
     page.open("backends?of=services")
-    page.sees("backends-rows", "[2001:db8:ffff::1]:443")
+    page.wait_text("backends-rows", "[2001:db8:ffff::1]:443")
     for width in (1440, 1024, 880):
-        page.look_like(width, "light")
-        assert set(page.run(LINES)) == {1}, width
-        assert page.run("return document.documentElement.scrollWidth <= innerWidth"), width
+        page.emulate_display(width, "light")
+        assert set(page.run_script(GET_LINE_COUNTS)) == {1}, width
+        assert page.run_script("return document.documentElement.scrollWidth <= innerWidth"), width
 
 
-def test_csv_button_is_above_flow_table(page: Page) -> None:
+def test_csv_button_is_above_flow_table(page: DemoPage) -> None:
     page.open("flows")
-    page.sees("flows-range", "1 to 50")
-    assert page.run(BOX, "#flows-copy")["bottom"] < page.run(BOX, "#flows-table")["top"]
+    page.wait_text("flows-range", "1 to 50")
+    assert (
+        page.run_script(GET_BOUNDING_BOX, "#flows-copy")["bottom"]
+        < page.run_script(GET_BOUNDING_BOX, "#flows-table")["top"]
+    )
 
 
-def test_phone_has_labelled_search_field_and_full_width_charts(page: Page) -> None:
+def test_phone_has_search_field_and_wide_charts(page: DemoPage) -> None:
     page.open(width=390)
-    assert page.run("return document.querySelector('#search-box input').placeholder") == "Search"
-    assert page.run(BOX, "#search-box input")["width"] >= 100
-    assert page.run(BOX, ".tile .spark")["width"] > 0.85 * page.run(BOX, ".tile")["width"]
+    assert page.run_script("return document.querySelector('#search-box input').placeholder") == "Search"
+    assert page.run_script(GET_BOUNDING_BOX, "#search-box input")["width"] >= 100
+    assert (
+        page.run_script(GET_BOUNDING_BOX, ".tile .spark")["width"]
+        > 0.85 * page.run_script(GET_BOUNDING_BOX, ".tile")["width"]
+    )
     page.click("#search-box input")
-    assert page.run(BOX, "#search-box input")["width"] > 300
+    assert page.run_script(GET_BOUNDING_BOX, "#search-box input")["width"] > 300

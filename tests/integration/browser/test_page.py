@@ -9,190 +9,219 @@ import pytest
 
 from rocinante.formats.agents import AgentView
 from rocinante.identity import server_id
-from rocinante.net.tokens import Tokens
-from rocinante.server.interfaces import LinkState, LinkView, Member
-from tests.integration.browser.demo_node import FLOWS, HOSTILE, DemoNode, flood, make_flows, refuse, tell_of_agents
-from tests.integration.browser.pages import Page
-from tests.support.policy_stores import NEW, OLD
+from rocinante.net.tokens import TokenSet
+from rocinante.server.interfaces import ClusterMember, LinkState, LinkView
+from tests.integration.browser.demo_node import (
+    FLOW_COUNT,
+    XSS_PAYLOAD,
+    DemoNode,
+    make_flood,
+    make_flows,
+    put_rejections,
+    report_agents,
+)
+from tests.integration.browser.pages import DemoPage
+from tests.support.policy_stores import NEW_TOKEN, OLD_TOKEN
 from tests.support.tools import requires
 
 pytestmark = requires("chromium", "chromedriver")
 
 
-def test_the_overview_shows_the_nodes_and_what_they_do(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overview_shows_nodes_and_their_load(page: DemoPage, monkeypatch: pytest.MonkeyPatch) -> None:
     """The web UI must work without an event stream, so that any number of tabs can be open."""
-    monkeypatch.setattr("rocinante.server.api.rest.bounds.REST_WAITING_CONNECTIONS_MAX", 0)
+    monkeypatch.setattr("rocinante.server.api.rest.bounds.REST_LONG_LIVED_CONNECTIONS_MAX", 0)
     page.open()
-    page.sees("health-text", "Healthy: node1 is the leader in term 2, 3 of 3 nodes connected.")
-    page.until(lambda: page.count(".node") == 3, "three nodes")
+    page.wait_text("health-text", "Healthy: node1 is the leader in term 2, 3 of 3 nodes connected.")
+    page.wait_until(lambda: page.count(".node") == 3, "three nodes")
     assert page.count(".node.is-leader") == 1
-    page.sees("nodes", "127.0.0.1:35003")
-    page.sees("connection", "Live")
-    assert page.run("return document.querySelector('.node:nth-child(2) a').href") == "http://127.0.0.1:8002/"
-    page.sees("nodes", "190 MiB")
-    page.sees("nodes", "61.0 GiB")
+    page.wait_text("nodes", "127.0.0.1:35003")
+    page.wait_text("connection", "Live")
+    assert page.run_script("return document.querySelector('.node:nth-child(2) a').href") == "http://127.0.0.1:8002/"
+    page.wait_text("nodes", "190 MiB")
+    page.wait_text("nodes", "61.0 GiB")
 
-    def rate() -> object:
+    def has_flow_rate() -> object:
         """Writes flows and checks for a nonzero rate. The rate covers only a second or two and a busy browser polls
         rarely, so every attempt writes again."""
         page.node.put_flows(make_flows(2000, seed=3))
-        return re.search(r"[1-9]", page.run("return document.querySelector('.tile.flows strong').innerText"))
+        return re.search(r"[1-9]", page.run_script("return document.querySelector('.tile.flows strong').innerText"))
 
-    page.until(rate, "a flow rate")
-    page.sees("tiles", f"{page.node.state.flows_count():,} in the table")
+    page.wait_until(has_flow_rate, "a flow rate")
+    page.wait_text("tiles", f"{page.node.state.count_flow_records():,} in the table")
     assert "node1 in test" in page.driver.title
-    assert page.console() == []
+    assert page.console_errors() == []
 
 
-def test_trouble_is_said_in_words(page: Page) -> None:
+def test_faults_are_shown_with_their_impact(page: DemoPage) -> None:
     page.open()
-    for trouble, says, effect in (
-        (page.node.be_not_ready, "node1 is not participating in the cluster (replaying the log)", "use the other nodes"),
-        (page.node.be_without_leader, "there is no leader in term 2; writes are blocked", "Critical. Writes are unavailable"),
+    for inject_fault, alert_text, impact in (
+        (
+            page.node.be_not_ready,
+            "node1 is not participating in the cluster (replaying the log)",
+            "use the other nodes",
+        ),
+        (
+            page.node.be_without_leader,
+            "there is no leader in term 2; writes are blocked",
+            "Critical. Writes are unavailable",
+        ),
     ):
-        trouble()
-        page.sees("alerts", says)
-        page.sees("health-text", effect)
-        page.until(lambda says=says: page.driver.title.startswith(f"(1) {says[:20]}"), "the alert in the tab title")
+        inject_fault()
+        page.wait_text("alerts", alert_text)
+        page.wait_text("health-text", impact)
+        page.wait_until(
+            lambda alert_text=alert_text: page.driver.title.startswith(f"(1) {alert_text[:20]}"),
+            "the alert in the tab title",
+        )
         page.node.be_normal()
-        page.sees("health-text", "Healthy")
+        page.wait_text("health-text", "Healthy")
     page.node.storage = "memory"
-    page.sees("notices", "In-memory storage: this node does not persist data.")
+    page.wait_text("notices", "In-memory storage: this node does not persist data.")
 
 
-def test_a_node_that_does_not_answer_is_shown_as_such(page: Page) -> None:
+def test_unresponsive_node_is_shown_as_unreachable(page: DemoPage) -> None:
     page.open()
-    page.sees("connection", "Live")
+    page.wait_text("connection", "Live")
     page.server.stop()
-    page.sees("connection", "Unreachable")
-    page.sees("health-text", "Unreachable: node1 has not responded for")
-    page.until(lambda: page.run("return document.getElementById('act-transfer').disabled"), "the actions disabled")
+    page.wait_text("connection", "Unreachable")
+    page.wait_text("health-text", "Unreachable: node1 has not responded for")
+    page.wait_until(
+        lambda: page.run_script("return document.getElementById('act-transfer').disabled"), "the actions disabled"
+    )
 
 
-def test_every_view_of_a_dead_node_leads_to_the_same_at_a_living_one(page: Page) -> None:
-    page.node.away.add("node3")
+def test_unreachable_node_links_to_view_on_peer(page: DemoPage) -> None:
+    page.node.unreachable_peers.add("node3")
     page.open()
-    page.sees("health", "node3 is not responding")
+    page.wait_text("health", "node3 is not responding")
     assert page.count("#notices a") == 0
     page.server.stop()
-    page.sees("notices", "Open this view on another node: node2")
-    links = "return [...document.querySelectorAll('#notices a')].map((link) => link.href)"
+    page.wait_text("notices", "Open this view on another node: node2")
+    get_links = "return [...document.querySelectorAll('#notices a')].map((link) => link.href)"
     for view in ("", "flows?port=443", "keys?key=motd", "log"):
-        page.run("location.hash = arguments[0]", f"#/{view}")
-        wanted = [f"http://127.0.0.1:8002/#/{view}"]
-        page.until(lambda wanted=wanted: page.run(links) == wanted, lambda: str(page.run(links)))
+        page.run_script("location.hash = arguments[0]", f"#/{view}")
+        expected = [f"http://127.0.0.1:8002/#/{view}"]
+        page.wait_until(
+            lambda expected=expected: page.run_script(get_links) == expected, lambda: str(page.run_script(get_links))
+        )
 
 
-def test_the_curves_have_a_scale_a_time_and_words(page: Page) -> None:
+def test_sparklines_have_axes_and_aria_label(page: DemoPage) -> None:
     page.open()
-    page.sees("tiles", "1 min ago")
+    page.wait_text("tiles", "1 min ago")
 
-    def words() -> str:
+    def get_aria_label() -> str:
         page.node.put_flows(make_flows(2000, seed=3))
-        return str(page.run("return document.querySelector('.tile.flows [role=img]').getAttribute('aria-label')"))
+        return str(
+            page.run_script("return document.querySelector('.tile.flows [role=img]').getAttribute('aria-label')")
+        )
 
-    page.until(
-        lambda: re.search(r"Flow updates in the last minute: between [\d,.]+K? and [\d,.]+[KM]? per second", words()),
+    page.wait_until(
+        lambda: re.search(
+            r"Flow updates in the last minute: between [\d,.]+K? and [\d,.]+[KM]? per second", get_aria_label()
+        ),
         "the range in the ARIA label",
     )
     assert re.search(
-        r"[\d.]+0*(,000)*K?/s", page.run("return document.querySelector('.tile.flows .axis-max').innerText")
+        r"[\d.]+0*(,000)*K?/s", page.run_script("return document.querySelector('.tile.flows .axis-max').innerText")
     )
 
 
-def test_hostile_names_are_inert(page: Page) -> None:
+def test_html_in_names_is_escaped(page: DemoPage) -> None:
     page.open("flows")
     page.type("[name=port]", "40000,32777")
     page.click("#flows-form .primary")
-    page.sees("flows-rows", "<img src=x")
+    page.wait_text("flows-rows", "<img src=x")
     page.open("keys")
     page.click_text(".folder", "<img src=x")
     page.click_text(".folder", "../")
     page.click_text(".key", "..?#%00")
-    page.sees("keys-editor", HOSTILE)
-    page.until(
-        lambda: page.run("return document.querySelector('#keys-editor textarea')?.value") == HOSTILE, "the value"
+    page.wait_text("keys-editor", XSS_PAYLOAD)
+    page.wait_until(
+        lambda: page.run_script("return document.querySelector('#keys-editor textarea')?.value") == XSS_PAYLOAD,
+        "the value",
     )
     page.click("#key-delete")
-    page.asks(HOSTILE)
-    assert page.console() == []
+    page.wait_dialog(XSS_PAYLOAD)
+    assert page.console_errors() == []
 
 
-def test_leadership_is_handed_over_after_a_question(page: Page) -> None:
+def test_leadership_is_transferred_after_confirmation(page: DemoPage) -> None:
     page.open()
     page.click("#act-transfer")
-    page.asks("Transfer leadership?")
+    page.wait_dialog("Transfer leadership?")
     page.click("dialog button[type=button]")
     assert page.node.leader == page.node.member.id
     page.click("#act-transfer")
     page.find("dialog select").send_keys("node3")
     page.click("dialog .primary")
-    page.sees("toasts", "node3 is now the leader.")
-    page.sees("health-text", "node3 is the leader in term 3")
-    page.until(
-        lambda: "node3" in page.run("return document.querySelector('.node.is-leader').innerText"), "node3 marked as the leader"
+    page.wait_text("toasts", "node3 is now the leader.")
+    page.wait_text("health-text", "node3 is the leader in term 3")
+    page.wait_until(
+        lambda: "node3" in page.run_script("return document.querySelector('.node.is-leader').innerText"),
+        "node3 marked as the leader",
     )
 
 
-def test_grpc_is_switched_off_and_on_after_a_question(page: Page) -> None:
+def test_grpc_is_toggled_after_confirmation(page: DemoPage) -> None:
     page.open()
     page.click("#act-grpc")
-    page.asks("Disable gRPC on node1?")
+    page.wait_dialog("Disable gRPC on node1?")
     assert page.node.status().grpc_enabled
     page.click("dialog .danger")
-    page.sees("alerts", "node1 is not participating in the cluster (gRPC is switched off)")
-    page.until(lambda: "Enable gRPC" in page.text("act-grpc"), "the button to re-enable gRPC")
+    page.wait_text("alerts", "node1 is not participating in the cluster (gRPC is switched off)")
+    page.wait_until(lambda: "Enable gRPC" in page.text("act-grpc"), "the button to re-enable gRPC")
     page.click("#act-grpc")
     page.click("dialog .primary")
-    page.sees("health-text", "Healthy")
+    page.wait_text("health-text", "Healthy")
     assert page.node.status().grpc_enabled
 
 
-def test_a_snapshot_is_taken_and_what_fails_is_said_in_the_dialog(page: Page) -> None:
+def test_actions_report_success_and_failure(page: DemoPage) -> None:
     page.open()
     page.click("#act-snapshot")
-    page.sees("toasts", "Snapshot at index")
+    page.wait_text("toasts", "Snapshot at index")
     page.click("#act-transfer")
     page.node.be_without_leader()
     page.click("dialog .primary")
-    page.asks("no leader within the time")
+    page.wait_dialog("no leader within the time")
 
 
-def test_the_log_shows_the_last_entries(page: Page) -> None:
+def test_log_view_shows_latest_entries(page: DemoPage) -> None:
     page.open("log")
-    page.sees("log-rows", "kv_put")
+    page.wait_text("log-rows", "kv_put")
     page.node.put("late", b"")
     index = page.node.status().applied
-    page.sees("log-rows", f"{index:,}")
+    page.wait_text("log-rows", f"{index:,}")
     page.click("#log-committed")
-    page.sees("log-sub", f"committed up to {index:,}")
-    page.until(lambda: page.driver.title.startswith("Log – node1 in test"), "the view name in the tab title")
-    assert page.console() == []
+    page.wait_text("log-sub", f"committed up to {index:,}")
+    page.wait_until(lambda: page.driver.title.startswith("Log – node1 in test"), "the view name in the tab title")
+    assert page.console_errors() == []
 
 
-def test_the_theme_follows_the_system_until_it_is_chosen(page: Page) -> None:
-    colour = "return getComputedStyle(document.documentElement).getPropertyValue('--page')"
+def test_theme_follows_system_until_overridden(page: DemoPage) -> None:
+    get_page_color = "return getComputedStyle(document.documentElement).getPropertyValue('--page')"
     light, dark = "#f4f5f7", "#0f1318"
     page.open(theme="dark")
-    assert page.run(colour) == dark
-    page.look_like(1400, "light")
-    assert page.run(colour) == light
+    assert page.run_script(get_page_color) == dark
+    page.emulate_display(1400, "light")
+    assert page.run_script(get_page_color) == light
     page.click("#theme")
-    assert page.run(colour) == dark
+    assert page.run_script(get_page_color) == dark
     page.driver.refresh()
-    page.sees("health-text", "Healthy")
-    assert page.run(colour) == dark
+    page.wait_text("health-text", "Healthy")
+    assert page.run_script(get_page_color) == dark
     page.click("#theme")
-    assert page.run(colour) == light
-    page.run("localStorage.clear()")
-    assert page.console() == []
+    assert page.run_script(get_page_color) == light
+    page.run_script("localStorage.clear()")
+    assert page.console_errors() == []
 
 
-HIDE = """
+SET_HIDDEN = """
 Object.defineProperty(document, "hidden", {value: arguments[0], configurable: true});
 document.dispatchEvent(new Event("visibilitychange"));
 """
-CONTRAST = """
+FIND_LOW_CONTRAST_TEXT = """
 const luminance = (color) => {
   const linear = (v) => (v <= 0.03928 ? v / 12.92 : ((v + 0.055) / 1.055) ** 2.4);
   const [r, g, b] = color.match(/[\\d.]+/g).map((v) => linear(v / 255));
@@ -210,59 +239,67 @@ return [...document.querySelectorAll("body *")].filter((e) =>
   return [((one + 0.05) / (two + 0.05)), (e.innerText ?? e.textContent).slice(0, 30), e.className];
 }).filter(([ratio]) => ratio < 4.5);
 """
-UNNAMED = """
+FIND_UNLABELED_CONTROLS = """
 return [...document.querySelectorAll("button, input, select, textarea, a")].filter((e) => e.checkVisibility() &&
   !(e.innerText?.trim() || e.getAttribute("aria-label") || e.labels?.length)).map((e) => e.outerHTML.slice(0, 80));
 """
 
 
-SMALL = """
+FIND_SMALL_TEXT = """
 return [...document.querySelectorAll("body *")].filter((e) => e.checkVisibility() && !e.closest("svg") &&
   [...e.childNodes].some((n) => n.nodeType === 3 && n.data.trim()) && parseFloat(getComputedStyle(e).fontSize) < 12
 ).map((e) => [getComputedStyle(e).fontSize, e.innerText.slice(0, 30), e.className]);
 """
-RESTLESS = "return document.querySelectorAll('.view :is([role=status], [aria-live]):not(#history-error)').length"
+COUNT_LIVE_REGIONS = (
+    "return document.querySelectorAll('.view :is([role=status], [aria-live]):not(#history-error)').length"
+)
 """Counts ARIA live regions. A screen reader announces each change in them, and a view's metrics change every two
 seconds."""
 
 
-LONG = "rocinante-{}.rocinante-headless.shop-production-europe-west.svc.cluster.local"
+LONG_HOST_NAME = "rocinante-{}.rocinante-headless.shop-production-europe-west.svc.cluster.local"
 
 
-def join_with_long_names(node: DemoNode) -> None:
+def add_long_names(node: DemoNode) -> None:
     """Adds nodes, an agent and backends with long, Kubernetes-style names."""
     for number in range(4, 8):
-        address = LONG.format(number)
-        member = Member(server_id(address, 4001), f"rocinante-{number}", address, 4001, 8001)
+        address = LONG_HOST_NAME.format(number)
+        member = ClusterMember(server_id(address, 4001), f"rocinante-{number}", address, 4001, 8001)
         node.add_member(member, voter=True).result(30)
-    node.agents.heard(AgentView("haproxy", LONG.format(0), LONG.format(1), instance=9, about=LONG.format(2)))
-    node.put_flows([replace(flow, backend_name=LONG.format(0)) for flow in make_flows(20)])
+    node.agents.record_report(
+        AgentView(
+            "haproxy", LONG_HOST_NAME.format(0), LONG_HOST_NAME.format(1), instance=9, about=LONG_HOST_NAME.format(2)
+        )
+    )
+    node.put_flows([replace(flow, backend_name=LONG_HOST_NAME.format(0)) for flow in make_flows(20)])
 
 
-def test_nodes_with_host_names_are_linked(page: Page) -> None:
-    join_with_long_names(page.node)
+def test_nodes_with_host_names_are_linked(page: DemoPage) -> None:
+    add_long_names(page.node)
     page.open()
-    page.sees("nodes", f"{LONG.format(4)}:4001")
-    links = "return [...document.querySelectorAll('#nodes a')].map((link) => link.href)"
-    page.until(lambda: f"http://{LONG.format(4)}:8001/" in page.run(links), "a link to the node's web UI")
+    page.wait_text("nodes", f"{LONG_HOST_NAME.format(4)}:4001")
+    get_links = "return [...document.querySelectorAll('#nodes a')].map((link) => link.href)"
+    page.wait_until(
+        lambda: f"http://{LONG_HOST_NAME.format(4)}:8001/" in page.run_script(get_links), "a link to the node's web UI"
+    )
     page.click("#act-transfer")
-    page.asks(f"rocinante-4 ({LONG.format(4)}:4001)")
+    page.wait_dialog(f"rocinante-4 ({LONG_HOST_NAME.format(4)}:4001)")
 
 
-LOOKS = ((1400, "light"), (1400, "dark"), (1024, "light"), (360, "light"), (360, "dark"))
+DISPLAYS = ((1400, "light"), (1400, "dark"), (1024, "light"), (360, "light"), (360, "dark"))
 
 
-def test_every_view_fits_is_legible_and_named(page: Page) -> None:
-    page.node.pass_minutes(12)
-    page.node.put_flows(flood())
-    page.node.pass_minutes(1)
-    join_with_long_names(page.node)
-    tell_of_agents(page.node)
-    page.node.links.shown = tuple(
-        LinkView(f"dc{number}", "dc2", state, HOSTILE * (number % 2), out_state=state)
+def test_views_fit_and_are_accessible(page: DemoPage) -> None:
+    page.node.advance_minutes(12)
+    page.node.put_flows(make_flood())
+    page.node.advance_minutes(1)
+    add_long_names(page.node)
+    report_agents(page.node)
+    page.node.links.link_views = tuple(
+        LinkView(f"dc{number}", "dc2", state, XSS_PAYLOAD * (number % 2), out_state=state)
         for number, state in enumerate(LinkState, 2)
     )
-    for view, ready in (
+    for view, ready_selector in (
         ("", "#anomalies-rows tr"),
         ("history", "#history-charts .plot"),
         ("backends", "#backends-rows tr"),
@@ -273,104 +310,110 @@ def test_every_view_fits_is_legible_and_named(page: Page) -> None:
         ("log", "#log-rows tr"),
     ):
         if view == "limits":  # the web UI drops rejections when their one-minute window ends
-            refuse(page.node, LONG.format(0), HOSTILE, LONG.format(1))
+            put_rejections(page.node, LONG_HOST_NAME.format(0), XSS_PAYLOAD, LONG_HOST_NAME.format(1))
         page.open(view)
-        page.find(ready)
+        page.find(ready_selector)
         if view == "keys":
             page.click_text(".key", "binary")
             page.find("#key-delete")
-        for look in LOOKS:
-            page.look_like(*look)
-            assert page.run("return document.documentElement.scrollWidth <= document.documentElement.clientWidth"), (
+        for display in DISPLAYS:
+            page.emulate_display(*display)
+            assert page.run_script(
+                "return document.documentElement.scrollWidth <= document.documentElement.clientWidth"
+            ), (
                 view,
-                *look,
+                *display,
             )
-            assert page.run(CONTRAST) == [], (view, *look)
-        assert page.run(UNNAMED) == [], view
-        assert page.run(SMALL) == [], view
-        assert page.run(RESTLESS) == 0, view
-    assert page.console() == []
+            assert page.run_script(FIND_LOW_CONTRAST_TEXT) == [], (view, *display)
+        assert page.run_script(FIND_UNLABELED_CONTROLS) == [], view
+        assert page.run_script(FIND_SMALL_TEXT) == [], view
+        assert page.run_script(COUNT_LIVE_REGIONS) == 0, view
+    assert page.console_errors() == []
 
 
-def test_the_page_is_used_by_keyboard(page: Page) -> None:
+def test_dialog_is_operable_by_keyboard(page: DemoPage) -> None:
     page.open()
-    assert page.run("return [...document.querySelectorAll('h1')].filter((e) => e.checkVisibility()).length") == 1
+    assert page.run_script("return [...document.querySelectorAll('h1')].filter((e) => e.checkVisibility()).length") == 1
     page.find("#act-grpc").send_keys("\ue007")  # Enter
-    page.asks("Disable gRPC")
-    assert page.run("return document.querySelector('dialog').contains(document.activeElement)")
-    page.run("document.activeElement.dispatchEvent(new KeyboardEvent('keydown'))")
+    page.wait_dialog("Disable gRPC")
+    assert page.run_script("return document.querySelector('dialog').contains(document.activeElement)")
+    page.run_script("document.activeElement.dispatchEvent(new KeyboardEvent('keydown'))")
     page.driver.switch_to.active_element.send_keys("\ue00c")  # Escape
-    page.until(lambda: page.count("dialog") == 0, "the dialog closed")
-    assert page.run("return document.activeElement.id") == "act-grpc"
+    page.wait_until(lambda: page.count("dialog") == 0, "the dialog closed")
+    assert page.run_script("return document.activeElement.id") == "act-grpc"
     assert page.node.status().grpc_enabled
 
 
-def test_a_hidden_page_asks_nothing(page: Page) -> None:
+def test_hidden_tab_sends_no_requests(page: DemoPage) -> None:
     page.open()
-    page.sees("connection", "Live")
-    page.run(HIDE, True)
-    page.run("window.requests = 0; const f = fetch; window.fetch = (...a) => { window.requests += 1; return f(...a); }")
-    page.run("window.ticks = 0; setInterval(() => { window.ticks += 1; }, 1000)")
-    page.until(lambda: page.run("return window.ticks") >= 3, "three timer ticks in the browser")
-    assert page.run("return window.requests") == 0
-    page.run(HIDE, False)
-    page.until(lambda: page.run("return window.requests") > 0, "polling to resume")
+    page.wait_text("connection", "Live")
+    page.run_script(SET_HIDDEN, True)
+    page.run_script(
+        "window.requests = 0; const f = fetch; window.fetch = (...a) => { window.requests += 1; return f(...a); }"
+    )
+    page.run_script("window.ticks = 0; setInterval(() => { window.ticks += 1; }, 1000)")
+    page.wait_until(lambda: page.run_script("return window.ticks") >= 3, "three timer ticks in the browser")
+    assert page.run_script("return window.requests") == 0
+    page.run_script(SET_HIDDEN, False)
+    page.wait_until(lambda: page.run_script("return window.requests") > 0, "polling to resume")
 
 
-def test_no_other_host_is_asked(page: Page) -> None:
+def test_web_ui_loads_no_external_resources(page: DemoPage) -> None:
     page.open("flows")
     page.find("#flows-rows tr")
-    names = page.run("return performance.getEntriesByType('resource').map((entry) => entry.name)")
+    names = page.run_script("return performance.getEntriesByType('resource').map((entry) => entry.name)")
     assert len(names) > 10
     assert [name for name in names if not name.startswith(page.url)] == []
 
 
-def log_in(page: Page, token: str) -> None:
+def log_in(page: DemoPage, token: str) -> None:
     page.type("#token", token)
     page.click("#login button")
 
 
-def test_a_person_logs_in_and_out_and_a_session_ends_with_its_token(page: Page) -> None:
-    keyring = page.server._context.keyring
-    keyring.tokens = Tokens(accepted=(OLD,), anonymous=False)
+def test_session_ends_on_logout_or_token_removal(page: DemoPage) -> None:
+    policy_store = page.server._server_state.policy_store
+    policy_store.tokens = TokenSet(accepted=(OLD_TOKEN,), anonymous=False)
     page.driver.get(f"{page.url}#/flows")
     assert page.count("#health-text") == 0, "the web UI must require a token first"
-    log_in(page, NEW)
-    page.sees("login-error", "Invalid access token.")
-    log_in(page, OLD)
-    page.sees("flows-sub", f"{FLOWS} in the table")
-    page.sees("connection", "Live")
-    assert OLD not in page.driver.current_url + page.run("return document.cookie + JSON.stringify(localStorage)")
+    log_in(page, NEW_TOKEN)
+    page.wait_text("login-error", "Invalid access token.")
+    log_in(page, OLD_TOKEN)
+    page.wait_text("flows-sub", f"{FLOW_COUNT} in the table")
+    page.wait_text("connection", "Live")
+    assert OLD_TOKEN not in page.driver.current_url + page.run_script(
+        "return document.cookie + JSON.stringify(localStorage)"
+    )
     page.open("log")
-    page.until(lambda: page.count("#log-rows tr") > 0, "the log")
+    page.wait_until(lambda: page.count("#log-rows tr") > 0, "the log")
 
     page.open()
-    page.sees("connection", "Live")
-    keyring.tokens = Tokens(accepted=(NEW,), anonymous=False)
-    page.server.end_streams()
-    page.sees("connection", "Unauthorized")
-    page.sees("health-text", "the access tokens have changed")
-    assert page.run("return document.getElementById('act-transfer').disabled")
+    page.wait_text("connection", "Live")
+    policy_store.tokens = TokenSet(accepted=(NEW_TOKEN,), anonymous=False)
+    page.server.close_streams()
+    page.wait_text("connection", "Unauthorized")
+    page.wait_text("health-text", "the access tokens have changed")
+    assert page.run_script("return document.getElementById('act-transfer').disabled")
     page.click_text("#notices a", "Log in")
-    log_in(page, NEW)
-    page.sees("connection", "Live")
+    log_in(page, NEW_TOKEN)
+    page.wait_text("connection", "Live")
     page.click_text("#session", "Log out")
-    page.until(lambda: page.count("#login") == 1, "the login form")
-    assert page.console("401") == []
+    page.wait_until(lambda: page.count("#login") == 1, "the login form")
+    assert page.console_errors("401") == []
 
 
-def test_tab_raises_no_alarm_after_being_hidden(page: Page) -> None:
+def test_tab_raises_no_alarm_after_being_hidden(page: DemoPage) -> None:
     page.open()
-    page.sees("connection", "Live")
-    page.run(HIDE, True)
-    page.run("""
+    page.wait_text("connection", "Live")
+    page.run_script(SET_HIDDEN, True)
+    page.run_script("""
         const now = performance.now.bind(performance), pill = document.getElementById("connection"), send = fetch;
         performance.now = () => now() + 15_000;
         window.states = [];
         new MutationObserver(() => states.push(pill.textContent)).observe(pill, { childList: true });
         window.fetch = (url, options) => send(url, options).finally(() => { window.polled ||= url === "/v1/status"; });
     """)
-    page.run(HIDE, False)
-    page.until(lambda: page.run("return window.polled"), "the next status")
-    assert page.run("return window.states") == []
+    page.run_script(SET_HIDDEN, False)
+    page.wait_until(lambda: page.run_script("return window.polled"), "the next status")
+    assert page.run_script("return window.states") == []
     assert not page.driver.title.startswith("!")

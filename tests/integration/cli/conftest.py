@@ -7,42 +7,42 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cli.runner import COMMAND, Run, cli, nobody
-from tests.integration.client.servers import Cluster, serving
+from tests.integration.cli.runner import CLI_COMMAND, RunCli, cli, unreachable_endpoint
+from tests.integration.client.servers import InProcessCluster, in_process_cluster
 from tests.support.tools import ROOT
 
-__all__ = ["cli", "nobody"]
+__all__ = ["cli", "unreachable_endpoint"]
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    with serving() as cluster:
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessCluster]:
+    with in_process_cluster() as cluster:
         yield cluster
 
 
 @pytest.fixture
-def on(cli: Run, cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Run:
+def cluster_cli(cli: RunCli, cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> RunCli:
     """Like the `cli` fixture, but with `ROCINANTE_CLUSTER` pointing to the test cluster."""
     monkeypatch.setenv("ROCINANTE_CLUSTER", cluster.endpoints[0])
     return cli
 
 
 @pytest.fixture
-def spawn(cluster: Cluster) -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
+def spawn_cli(cluster: InProcessCluster) -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
     """Yields a function that starts the CLI as a subprocess. Processes that are still running at teardown are
     killed."""
     processes: list[subprocess.Popen[bytes]] = []
 
-    def start(*arguments: str, **more: Any) -> subprocess.Popen[bytes]:
-        environment = {**os.environ, "ROCINANTE_CLUSTER": cluster.endpoints[0], **more.pop("env", {})}
+    def start(*arguments: str, **popen_options: Any) -> subprocess.Popen[bytes]:
+        environment = {**os.environ, "ROCINANTE_CLUSTER": cluster.endpoints[0], **popen_options.pop("env", {})}
         process = subprocess.Popen(
-            [*COMMAND, *arguments],
+            [*CLI_COMMAND, *arguments],
             cwd=ROOT,
             env=environment,
-            stdin=more.pop("stdin", subprocess.DEVNULL),
+            stdin=popen_options.pop("stdin", subprocess.DEVNULL),
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            **more,
+            **popen_options,
         )
         processes.append(process)
         return process

@@ -10,15 +10,16 @@ from dataclasses import dataclass
 import pytest
 
 from rocinante.cli.main import run
-from tests.support.ports import refusing
+from tests.support.ports import refused_endpoint
 
-COMMAND = (sys.executable, "-m", "rocinante.cli.main")
-TUPLE = ("--protocol", "tcp", "--source", "192.0.2.1:41234", "--destination", "198.51.100.7:443")
+CLI_COMMAND = (sys.executable, "-m", "rocinante.cli.main")
+TUPLE_OPTIONS = ("--protocol", "tcp", "--source", "192.0.2.1:41234", "--destination", "198.51.100.7:443")
 
 
 @dataclass
-class Ran:
+class CliResult:
     """The exit status and captured output of one CLI invocation."""
+
     status: int
     out: bytes
     err: str
@@ -28,34 +29,34 @@ class Ran:
         return self.out.decode()
 
 
-Run = Callable[..., Ran]
+RunCli = Callable[..., CliResult]
 
 
 @pytest.fixture
-def nobody(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+def unreachable_endpoint(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """Points `ROCINANTE_CLUSTER` to an endpoint that refuses connections, and yields it. A command that wrongly passes
     validation then cannot do any harm."""
-    with refusing() as endpoint:
+    with refused_endpoint() as endpoint:
         monkeypatch.setenv("ROCINANTE_CLUSTER", endpoint)
         yield endpoint
 
 
 @pytest.fixture
-def cli(capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
+def cli(capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch) -> Iterator[RunCli]:
     """Yields a function that runs a command line in this process and asserts that it prints no traceback. The default
     cluster is an endpoint that refuses connections."""
 
-    def call(*arguments: str) -> Ran:
+    def run_cli(*arguments: str) -> CliResult:
         capfdbinary.readouterr()
         status = run(arguments)
         out, err = capfdbinary.readouterr()
         assert b"Traceback" not in err
-        return Ran(status, out, err.decode())
+        return CliResult(status, out, err.decode())
 
-    with refusing() as endpoint:
+    with refused_endpoint() as endpoint:
         monkeypatch.setenv("ROCINANTE_CLUSTER", endpoint)
-        yield call
+        yield run_cli
 
 
-def columns(line: str) -> list[str]:
+def split_columns(line: str) -> list[str]:
     return re.split(r"\s{2,}", line.strip())

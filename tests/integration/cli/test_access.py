@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from rocinante.server.auth.access_file import read_callers
-from rocinante.server.auth.policy import hash_of
-from tests.integration.cli.runner import Run
-from tests.support.policy_stores import OLD
+from rocinante.server.auth.policy import hash_token
+from tests.integration.cli.runner import RunCli
+from tests.support.policy_stores import OLD_TOKEN
 
-CLUSTER = """\
+CLUSTER_YAML = """\
 artifact:
   cluster:
     name: test
@@ -25,35 +25,35 @@ artifact:
 """
 
 
-def test_a_token_and_its_place_in_the_file(cli: Run, tmp_path: Path) -> None:
-    ran = cli("access", "token", "balancer", "--may", "flows: write", "--may", "keys read /a b/*")
-    (secret,) = re.findall(r"roc_[\w-]{43}", ran.err)
-    assert secret not in ran.text
+def test_token_prints_valid_access_file_entry(cli: RunCli, tmp_path: Path) -> None:
+    result = cli("access", "token", "balancer", "--may", "flows: write", "--may", "keys read /a b/*")
+    (secret,) = re.findall(r"roc_[\w-]{43}", result.err)
+    assert secret not in result.text
     file = tmp_path / "access.yaml"
-    file.write_text(f"callers:\n{ran.text}")
-    (listed,) = read_callers(file)
-    assert (listed.name, listed.hashes) == ("balancer", (hash_of(secret),))
-    assert [str(right) for right in listed.rights] == ["flows: write", "keys: read /a b/"]
+    file.write_text(f"callers:\n{result.text}")
+    (caller,) = read_callers(file)
+    assert (caller.name, caller.hashes) == ("balancer", (hash_token(secret),))
+    assert [str(permission) for permission in caller.permissions] == ["flows: write", "keys: read /a b/"]
     assert "balancer token flows: write, keys: read /a b/" in " ".join(cli("access", "check", str(file)).text.split())
-    assert cli("access", "token", "balancer").err != ran.err, "every token must be unique"
+    assert cli("access", "token", "balancer").err != result.err, "every token must be unique"
     file.write_text("callers: 1")
     assert cli("access", "check", str(file)).status == 2
 
 
-def test_a_token_that_is_saved_or_known_is_not_shown(cli: Run, tmp_path: Path) -> None:
+def test_saved_or_existing_token_is_not_printed(cli: RunCli, tmp_path: Path) -> None:
     file = tmp_path / "balancer.token"
-    ran = cli("access", "token", "balancer", "--save", str(file))
-    assert ran.err == ""
+    result = cli("access", "token", "balancer", "--save", str(file))
+    assert result.err == ""
     assert file.stat().st_mode & 0o777 == 0o600
-    assert hash_of(file.read_text().strip()) in ran.text
-    again = cli("access", "token", "balancer", "--of", str(file), "-o", "json")
-    assert json.loads(again.out) == {"name": "balancer", "token": hash_of(file.read_text().strip()), "may": []}
+    assert hash_token(file.read_text().strip()) in result.text
+    json_result = cli("access", "token", "balancer", "--of", str(file), "-o", "json")
+    assert json.loads(json_result.out) == {"name": "balancer", "token": hash_token(file.read_text().strip()), "may": []}
     assert "File exists" in cli("access", "token", "x", "--save", str(file)).err
     assert "--may: expected admin, peer" in cli("access", "token", "x", "--may", "all").err
     assert cli("access", "token", "a b").status == 2
 
 
-CHECKS = [
+CONFIG_CHECK_CASES = [
     # auth section, node address, exit status, expected message
     ("", "127.0.0.1", 0, ""),
     ("", "192.0.2.1", 0, ":5: artifact.cluster.controllers: any client that can reach 192.0.2.1 has full access"),
@@ -67,18 +67,25 @@ CHECKS = [
 ]
 
 
-@pytest.mark.parametrize(("auth", "address", "status", "said"), CHECKS, ids=range(len(CHECKS)))
-def test_config_check_looks_at_who_is_let_in(
-    auth: str, address: str, status: int, said: str, cli: Run, tmp_path: Path
+@pytest.mark.parametrize(
+    ("auth", "address", "status", "message"), CONFIG_CHECK_CASES, ids=range(len(CONFIG_CHECK_CASES))
+)
+def test_config_check_validates_access_control(
+    auth: str, address: str, status: int, message: str, cli: RunCli, tmp_path: Path
 ) -> None:
     files = {name: tmp_path / name for name in ("tokens", "open", "access", "wrong", "none")}
-    texts = (OLD, f"{OLD}\nanonymous", f"callers: [{{name: a, token: {hash_of(OLD)}, may: metrics}}]", "callers: [{}]")
+    texts = (
+        OLD_TOKEN,
+        f"{OLD_TOKEN}\nanonymous",
+        f"callers: [{{name: a, token: {hash_token(OLD_TOKEN)}, may: metrics}}]",
+        "callers: [{}]",
+    )
     for path, text in zip(files.values(), texts, strict=False):
         path.touch(mode=0o600)
         path.write_text(text)
-    yaml = tmp_path / "cluster.yaml"
-    yaml.write_text(CLUSTER.format(auth=auth.format(**files), address=address))
-    ran = cli("config", "check", str(yaml))
-    assert ran.status == status
-    assert said.format(**files) in ran.err
-    assert bool(said) == bool(ran.err)
+    config_file = tmp_path / "cluster.yaml"
+    config_file.write_text(CLUSTER_YAML.format(auth=auth.format(**files), address=address))
+    result = cli("config", "check", str(config_file))
+    assert result.status == status
+    assert message.format(**files) in result.err
+    assert bool(message) == bool(result.err)

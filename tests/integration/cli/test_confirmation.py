@@ -11,12 +11,12 @@ from rocinante.client import Client
 from rocinante.formats.links import LinkAction, LinkState, LinkView
 from rocinante.sticks import KeyType, StickTable
 from rocinante.sticks.batch import StickEntry
-from tests.integration.cli.runner import TUPLE, Ran, Run
-from tests.integration.client.servers import Cluster
+from tests.integration.cli.runner import TUPLE_OPTIONS, CliResult, RunCli
+from tests.integration.client.servers import InProcessCluster
 
-WEB = StickTable("web", KeyType.INT, 4, 0, ())
-DC2 = LinkView("dc2", "dc2", LinkState.LIVE, "", "192.0.2.20:35001")
-LOSING = {
+WEB_TABLE = StickTable("web", KeyType.INT, 4, 0, ())
+DC2_LINK = LinkView("dc2", "dc2", LinkState.LIVE, "", "192.0.2.20:35001")
+DESTRUCTIVE_COMMANDS = {
     "flows": (["flow", "del", "--all", "--origin", "dc2"], "This deletes all flows of dc2. Continue? [y/N] "),
     "keys": (["kv", "del", "--all"], "This deletes all keys (2 in total). Continue? [y/N] "),
     "table": (["stick", "clear", "web"], "This clears all entries in web (2 entries). Continue? [y/N] "),
@@ -28,88 +28,97 @@ LOSING = {
 
 
 @pytest.fixture
-def on_terminal(on: Run, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., tuple[Ran, str]]]:
+def terminal_cli(
+    cluster_cli: RunCli, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[..., tuple[CliResult, str]]]:
     """Yields a function that runs a command on a terminal with the given user input, and returns its result and the
     terminal output."""
-    ends = os.openpty()
+    pty_fds = os.openpty()
 
-    def call(typed: str, *arguments: str) -> tuple[Ran, str]:
-        with os.fdopen(os.dup(ends[1]), "r") as stdin, os.fdopen(os.dup(ends[1]), "w") as stderr:
+    def run_cli(user_input: str, *arguments: str) -> tuple[CliResult, str]:
+        with os.fdopen(os.dup(pty_fds[1]), "r") as stdin, os.fdopen(os.dup(pty_fds[1]), "w") as stderr:
             monkeypatch.setattr("sys.stdin", stdin)
             monkeypatch.setattr("sys.stderr", stderr)
-            os.write(ends[0], typed.encode())
-            ran = on(*arguments)
+            os.write(pty_fds[0], user_input.encode())
+            result = cluster_cli(*arguments)
             stderr.flush()
-            os.write(ends[1], b"\0")
-        shown = b""
-        while not shown.endswith(b"\0"):
-            shown += os.read(ends[0], 4096)
-        return ran, shown.decode()
+            os.write(pty_fds[1], b"\0")
+        terminal_output = b""
+        while not terminal_output.endswith(b"\0"):
+            terminal_output += os.read(pty_fds[0], 4096)
+        return result, terminal_output.decode()
 
-    yield call
-    for each in ends:
-        os.close(each)
+    yield run_cli
+    for fd in pty_fds:
+        os.close(fd)
 
 
 @pytest.fixture
-def full(cluster: Cluster, on: Run) -> Cluster:
+def populated_cluster(cluster: InProcessCluster, cluster_cli: RunCli) -> InProcessCluster:
     with Client(cluster.endpoints) as client:
         for key in ("a", "b"):
             client.kv.put(key, "1")
-        client.sticks.put(WEB, [StickEntry(WEB.key("1"), b"")])
-        client.sticks.put(WEB, [StickEntry(WEB.key("1"), b"")], source="lb1")
-    on("members", "add", "127.0.0.1:35007", "--name", "node7")
-    on("flow", "put", *TUPLE, "--origin", "dc2")
-    cluster.node.links.shown = (DC2,)
+        client.sticks.put(WEB_TABLE, [StickEntry(WEB_TABLE.key("1"), b"")])
+        client.sticks.put(WEB_TABLE, [StickEntry(WEB_TABLE.key("1"), b"")], source="lb1")
+    cluster_cli("members", "add", "127.0.0.1:35007", "--name", "node7")
+    cluster_cli("flow", "put", *TUPLE_OPTIONS, "--origin", "dc2")
+    cluster.node.links.link_views = (DC2_LINK,)
     return cluster
 
 
-def left(cluster: Cluster) -> tuple[int, int, int, int, list[LinkAction]]:
+def get_cluster_state(cluster: InProcessCluster) -> tuple[int, int, int, int, list[LinkAction]]:
     """Returns the numbers of keys, stick table entries, members and flows, and the link actions requested so far."""
     with Client(cluster.endpoints) as client:
         keys = client.kv.range(b"", prefix=True, count_only=True).count
         members = client.cluster.members().members
         entries, flows = len(list(client.sticks.list("web"))), client.flows.count().flows
-        return keys, entries, len(members), flows, [each for _, each in cluster.node.links.asked]
+        return keys, entries, len(members), flows, [action for _, action in cluster.node.links.control_calls]
 
 
-@pytest.mark.parametrize(("command", "question"), LOSING.values(), ids=LOSING)
-def test_it_asks_and_a_no_changes_nothing(
-    full: Cluster, on_terminal: Callable[..., tuple[Ran, str]], command: list[str], question: str
+@pytest.mark.parametrize(("command", "prompt"), DESTRUCTIVE_COMMANDS.values(), ids=DESTRUCTIVE_COMMANDS)
+def test_declined_prompt_changes_nothing(
+    populated_cluster: InProcessCluster,
+    terminal_cli: Callable[..., tuple[CliResult, str]],
+    command: list[str],
+    prompt: str,
 ) -> None:
-    before = left(full)
-    for typed in ("\n", "no\n", "\x04"):
-        ran, shown = on_terminal(typed, *command)
-        assert ran.status == 1
-        assert question in shown
-        assert "canceled, nothing was changed" in shown
-    assert left(full) == before
-    ran, shown = on_terminal("y\n", *command)
-    assert (ran.status, question in shown) == (0, True)
-    assert left(full) != before
+    before = get_cluster_state(populated_cluster)
+    for user_input in ("\n", "no\n", "\x04"):
+        result, terminal_output = terminal_cli(user_input, *command)
+        assert result.status == 1
+        assert prompt in terminal_output
+        assert "canceled, nothing was changed" in terminal_output
+    assert get_cluster_state(populated_cluster) == before
+    result, terminal_output = terminal_cli("y\n", *command)
+    assert (result.status, prompt in terminal_output) == (0, True)
+    assert get_cluster_state(populated_cluster) != before
 
 
-@pytest.mark.parametrize("command", [command for command, _ in LOSING.values()], ids=LOSING)
-def test_yes_asks_nothing(full: Cluster, on_terminal: Callable[..., tuple[Ran, str]], command: list[str]) -> None:
-    before = left(full)
-    ran, shown = on_terminal("", *command, "--yes")
-    assert (ran.status, shown) == (0, "\0")
-    assert left(full) != before
+@pytest.mark.parametrize("command", [command for command, _ in DESTRUCTIVE_COMMANDS.values()], ids=DESTRUCTIVE_COMMANDS)
+def test_yes_option_skips_prompt(
+    populated_cluster: InProcessCluster, terminal_cli: Callable[..., tuple[CliResult, str]], command: list[str]
+) -> None:
+    before = get_cluster_state(populated_cluster)
+    result, terminal_output = terminal_cli("", *command, "--yes")
+    assert (result.status, terminal_output) == (0, "\0")
+    assert get_cluster_state(populated_cluster) != before
 
 
 @pytest.mark.parametrize("name", ["keys", "table", "member"])
-def test_a_script_is_not_asked_and_told_so(full: Cluster, on: Run, name: str) -> None:
-    before = left(full)
-    ran = on(*LOSING[name][0])
-    assert ran.status == 0
-    assert ran.err.startswith("rocinante: this ")
-    assert ran.err.endswith("; continuing without confirmation because there is no terminal (use --yes to suppress this message)\n")
-    assert left(full) != before
+def test_script_continues_with_notice(populated_cluster: InProcessCluster, cluster_cli: RunCli, name: str) -> None:
+    before = get_cluster_state(populated_cluster)
+    result = cluster_cli(*DESTRUCTIVE_COMMANDS[name][0])
+    assert result.status == 0
+    assert result.err.startswith("rocinante: this ")
+    assert result.err.endswith(
+        "; continuing without confirmation because there is no terminal (use --yes to suppress this message)\n"
+    )
+    assert get_cluster_state(populated_cluster) != before
 
 
-def test_one_key_is_cleared_and_deleted_without_a_question(
-    full: Cluster, on_terminal: Callable[..., tuple[Ran, str]]
+def test_single_key_needs_no_confirmation(
+    populated_cluster: InProcessCluster, terminal_cli: Callable[..., tuple[CliResult, str]]
 ) -> None:
-    assert on_terminal("", "kv", "del", "a") == (Ran(0, b"deleted 1\n", ""), "\0")
-    assert on_terminal("", "stick", "clear", "web", "1") == (Ran(0, b"cleared 2 entries in web\n", ""), "\0")
-    assert left(full)[:2] == (1, 0)
+    assert terminal_cli("", "kv", "del", "a") == (CliResult(0, b"deleted 1\n", ""), "\0")
+    assert terminal_cli("", "stick", "clear", "web", "1") == (CliResult(0, b"cleared 2 entries in web\n", ""), "\0")
+    assert get_cluster_state(populated_cluster)[:2] == (1, 0)

@@ -18,30 +18,30 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.sticks import TYPES, Column, KeyType, StickEntry, StickTable, encode_data
-from tests.integration.cli.runner import Run
+from tests.integration.cli.runner import RunCli
 from tests.support.cluster import Cluster
 from tests.support.tools import ROOT, requires
 
-ELSEWHERE: Final = re.compile(
+SKIPPED_COMMAND: Final = re.compile(
     r"rocinante (?:-c \S+ )?(?:bench|dev|node|agent|link|members|snapshot restore|snapshot save left)\b"
     r"|curl .*(?:--unix-socket|--netrc-file|\?links|192\.0\.2\.)"
 )
 """Matches commands that need several hosts, datacenters or load balancers, or that start their own cluster."""
-LINE: Final = re.compile(r"^ {4,}(?:\$ )?((?:rocinante|curl) (?:.*\\\n)*.*)$", re.M)
-GIVEN: Final = {
+COMMAND_LINE: Final = re.compile(r"^ {4,}(?:\$ )?((?:rocinante|curl) (?:.*\\\n)*.*)$", re.M)
+SETUP_COMMANDS: Final = {
     "access.md": f"echo callers: > access.yaml; cp {ROOT}/packaging/rocinante.example.yaml cluster.yaml",
     "kubernetes.md": f"ln -s {ROOT} rocinante",
     "install.md": f"cp {ROOT}/packaging/rocinante.example.yaml rocinante.yaml",
     "operations.md": "rocinante snapshot save state.snap",
 }
 """Maps a document to the setup commands that its text expects the reader to have run first."""
-PLAIN: Final = re.compile(r"(?P<words>rocinante [^|>$]*)(?:(?P<how>>>?) (?P<file>\S+))?")
+SIMPLE_COMMAND: Final = re.compile(r"(?P<words>rocinante [^|>$]*)(?:(?P<how>>>?) (?P<file>\S+))?")
 """Matches command lines that can run without a shell."""
-SHELL: Final = 'rocinante() { "$PYTHON" -m rocinante.cli.main "$@"; }; set -eo pipefail; '
-PAGES: Final = {
-    page.name: lines
-    for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
-    if (lines := [line for line in LINE.findall(page.read_text()) if not ELSEWHERE.match(line)])
+SHELL_PRELUDE: Final = 'rocinante() { "$PYTHON" -m rocinante.cli.main "$@"; }; set -eo pipefail; '
+EXAMPLES_BY_DOCUMENT: Final = {
+    document.name: lines
+    for document in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+    if (lines := [line for line in COMMAND_LINE.findall(document.read_text()) if not SKIPPED_COMMAND.match(line)])
 }
 
 
@@ -49,11 +49,11 @@ PAGES: Final = {
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("one"), 1, storage={"engine": "memory"}) as cluster:
         cluster.start()
-        _make_tables(cluster.endpoint(1))
+        _create_stick_tables(cluster.endpoint(1))
         yield cluster
 
 
-def _make_tables(endpoint: str) -> None:
+def _create_stick_tables(endpoint: str) -> None:
     """Creates the stick tables that HAProxy would have in the examples."""
     with Client(endpoint) as client:
         for name in ("app", "cluster/web"):
@@ -61,34 +61,43 @@ def _make_tables(endpoint: str) -> None:
             client.sticks.put(table, [StickEntry(table.key("192.0.2.7"), encode_data(table, {"gpt0": 1}))])
 
 
-def here(line: str, cluster: Cluster) -> str:
+def adapt_to_test_cluster(line: str, cluster: Cluster) -> str:
     line = re.sub(r" {2,}#.*", "", line.replace("\\\n", ""))
     line = re.sub(r"http://[\w.]+:(?:800\d|35001)", cluster.nodes[1].url, line)
     return re.sub(r"/(?:etc|var/backups)/rocinante/", "", line)
 
 
-def test_there_are_examples() -> None:
-    assert PAGES.keys() >= {"access.md", "etcd.md", "flows.md", "haproxy.md", "install.md", "operations.md"}
-    assert sum(map(len, PAGES.values())) > 25
+def test_documents_contain_examples() -> None:
+    assert EXAMPLES_BY_DOCUMENT.keys() >= {
+        "access.md",
+        "etcd.md",
+        "flows.md",
+        "haproxy.md",
+        "install.md",
+        "operations.md",
+    }
+    assert sum(map(len, EXAMPLES_BY_DOCUMENT.values())) > 25
 
 
 @requires("curl")
-@pytest.mark.parametrize("page", PAGES)
-def test_the_lines_of_a_page_run(
-    page: str, cluster: Cluster, cli: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("document", EXAMPLES_BY_DOCUMENT)
+def test_documented_commands_succeed(
+    document: str, cluster: Cluster, cli: RunCli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("ROCINANTE_CLUSTER", cluster.endpoint(1))
     environment = {**os.environ, "PYTHON": sys.executable, "PYTHONPATH": str(ROOT)}
-    for line in filter(None, (GIVEN.get(page), *PAGES[page])):
-        for command in here(line, cluster).split("; "):
-            if plain := PLAIN.fullmatch(command):
-                ran = cli(*shlex.split(plain["words"])[1:])
-                assert ran.status == 0, f"{command}\n{ran.err}"
-                if plain["file"]:
-                    with Path(plain["file"]).open("ab" if plain["how"] == ">>" else "wb") as written:
-                        written.write(ran.out)
+    for line in filter(None, (SETUP_COMMANDS.get(document), *EXAMPLES_BY_DOCUMENT[document])):
+        for command in adapt_to_test_cluster(line, cluster).split("; "):
+            if simple := SIMPLE_COMMAND.fullmatch(command):
+                result = cli(*shlex.split(simple["words"])[1:])
+                assert result.status == 0, f"{command}\n{result.err}"
+                if simple["file"]:
+                    with Path(simple["file"]).open("ab" if simple["how"] == ">>" else "wb") as output_file:
+                        output_file.write(result.out)
                 continue
-            done = subprocess.run(["bash", "-c", SHELL + command], env=environment, capture_output=True, check=False)
-            assert done.returncode == 0, f"{command}\n{done.stderr.decode()}"
-            assert b'"error"' not in done.stdout, command
+            process = subprocess.run(
+                ["bash", "-c", SHELL_PRELUDE + command], env=environment, capture_output=True, check=False
+            )
+            assert process.returncode == 0, f"{command}\n{process.stderr.decode()}"
+            assert b'"error"' not in process.stdout, command

@@ -9,32 +9,34 @@ from typing import Any
 
 import pytest
 
-from rocinante.cli.members import _check, steps
+from rocinante.cli.members import _check_move_is_safe, format_move_instructions
 from rocinante.client.types import Member, Members
 from rocinante.errors import FailedPrecondition
-from tests.integration.cli.runner import Run
+from tests.integration.cli.runner import RunCli
 
-PLACE = "node3.example:1"
+NEW_ENDPOINT = "node3.example:1"
 
 
-def members(count: int, *, learners: int = 0) -> tuple[Member, ...]:
+def make_members(count: int, *, learners: int = 0) -> tuple[Member, ...]:
     return tuple(
         Member(number, f"node{number}", f"10.0.0.{number}", 1, 2, learner=number > count - learners, leader=number == 1)
         for number in range(1, count + 1)
     )
 
 
-def client(rows: tuple[Member, ...], *, connected: set[int], rules: int = 3) -> Any:
+def make_fake_client(cluster_members: tuple[Member, ...], *, connected: set[int], cluster_version: int = 3) -> Any:
     """Returns a fake client of node 1, which is connected to the peers whose IDs are in `connected`."""
-    peers = [SimpleNamespace(id=each.id, connected=each.id in connected) for each in rows if each.id != 1]
-    status = SimpleNamespace(id=1, rules=rules, peers=peers)
+    peers = [
+        SimpleNamespace(id=member.id, connected=member.id in connected) for member in cluster_members if member.id != 1
+    ]
+    status = SimpleNamespace(id=1, rules=cluster_version, peers=peers)
     return SimpleNamespace(
-        cluster=SimpleNamespace(status=lambda: status, members=lambda: Members(rows, joint=False, index=1))
+        cluster=SimpleNamespace(status=lambda: status, members=lambda: Members(cluster_members, joint=False, index=1))
     )
 
 
 @pytest.mark.parametrize(
-    ("count", "connected", "said"),
+    ("count", "connected", "error"),
     [
         (3, {2, 3}, ""),
         (3, {2}, ""),
@@ -43,35 +45,41 @@ def client(rows: tuple[Member, ...], *, connected: set[int], rules: int = 3) -> 
         (5, {2, 3}, "would have no majority without node3 \\(unreachable: node4, node5\\)"),
     ],
 )
-def test_the_others_must_keep_a_majority(count: int, connected: set[int], said: str) -> None:
-    rows = members(count)
-    if not said:
-        _check(client(rows, connected=connected), rows[2], PLACE)
+def test_move_requires_majority_of_remaining_nodes(count: int, connected: set[int], error: str) -> None:
+    cluster_members = make_members(count)
+    if not error:
+        _check_move_is_safe(make_fake_client(cluster_members, connected=connected), cluster_members[2], NEW_ENDPOINT)
         return
-    with pytest.raises(FailedPrecondition, match=said):
-        _check(client(rows, connected=connected), rows[2], PLACE)
+    with pytest.raises(FailedPrecondition, match=error):
+        _check_move_is_safe(make_fake_client(cluster_members, connected=connected), cluster_members[2], NEW_ENDPOINT)
 
 
-def test_what_else_is_refused() -> None:
-    alone, old = members(1), members(3)
+def test_move_rejects_unsupported_cases() -> None:
+    single_node, three_nodes = make_members(1), make_members(3)
     with pytest.raises(FailedPrecondition, match="node1 is the only voter"):
-        _check(client(alone, connected=set()), alone[0], PLACE)
+        _check_move_is_safe(make_fake_client(single_node, connected=set()), single_node[0], NEW_ENDPOINT)
     with pytest.raises(FailedPrecondition, match="node1 is the only voter"):
-        _check(client(members(2, learners=1), connected={2}), alone[0], PLACE)
+        _check_move_is_safe(make_fake_client(make_members(2, learners=1), connected={2}), single_node[0], NEW_ENDPOINT)
     with pytest.raises(FailedPrecondition, match="upgrade all nodes first"):
-        _check(client(old, connected={2, 3}, rules=2), old[2], PLACE)
-    _check(client(old, connected={2, 3}, rules=2), old[2], "10.0.0.9:1")
+        _check_move_is_safe(
+            make_fake_client(three_nodes, connected={2, 3}, cluster_version=2), three_nodes[2], NEW_ENDPOINT
+        )
+    _check_move_is_safe(
+        make_fake_client(three_nodes, connected={2, 3}, cluster_version=2), three_nodes[2], "10.0.0.9:1"
+    )
     with pytest.raises(FailedPrecondition, match=r"node3 already has the address 10\.0\.0\.3:1"):
-        _check(client(old, connected={2, 3}), old[2], "10.0.0.3:1")
+        _check_move_is_safe(make_fake_client(three_nodes, connected={2, 3}), three_nodes[2], "10.0.0.3:1")
 
 
-@pytest.mark.parametrize(("port", "said"), [(1, "address: node3.example\n"), (7, "address: node3.example, port: 7\n")])
-def test_the_steps_say_all_that_changes_in_the_file(port: int, said: str) -> None:
-    assert f"on all hosts, set {said}" in steps(members(3)[2], "node3.example", port)
+@pytest.mark.parametrize(
+    ("port", "changed_keys"), [(1, "address: node3.example\n"), (7, "address: node3.example, port: 7\n")]
+)
+def test_instructions_list_changed_config_keys(port: int, changed_keys: str) -> None:
+    assert f"on all hosts, set {changed_keys}" in format_move_instructions(make_members(3)[2], "node3.example", port)
 
 
-def test_an_address_that_is_none(cli: Run) -> None:
-    for verb in (["members", "move", "node3"], ["members", "add"]):
-        said = cli(*verb, "10.1:35001")
-        assert said.status == 2
-        assert "'10.1' is not a valid IP address, and a host name must not end with a numeric label" in said.err
+def test_invalid_address_is_usage_error(cli: RunCli) -> None:
+    for subcommand in (["members", "move", "node3"], ["members", "add"]):
+        result = cli(*subcommand, "10.1:35001")
+        assert result.status == 2
+        assert "'10.1' is not a valid IP address, and a host name must not end with a numeric label" in result.err

@@ -7,7 +7,14 @@ from typing import Any
 import pytest
 import typer
 
-from rocinante.cli.param_types import COUNT_MAX, Seconds, duration, endpoint, ports, whole
+from rocinante.cli.param_types import (
+    COUNT_MAX,
+    DisplaySeconds,
+    duration_parser,
+    integer_parser,
+    parse_ports,
+    resolve_service_port,
+)
 
 
 @pytest.mark.parametrize(
@@ -26,46 +33,46 @@ from rocinante.cli.param_types import COUNT_MAX, Seconds, duration, endpoint, po
         (2.0, 2),
     ],
 )
-def test_durations(text: str | float, seconds: float) -> None:
-    assert duration()(text) == pytest.approx(seconds)
+def test_duration_formats_are_parsed(text: str | float, seconds: float) -> None:
+    assert duration_parser()(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("text", ["0s", "500ms", "2s", "1h30m", "1d", "1d1ms"])
-def test_a_default_is_shown_as_people_write_it(text: str) -> None:
-    assert str(Seconds(duration()(text))) == text
+def test_default_duration_uses_command_line_notation(text: str) -> None:
+    assert str(DisplaySeconds(duration_parser()(text))) == text
 
 
 @pytest.mark.parametrize(
-    ("parser", "text", "says"),
+    ("parser", "text", "message"),
     [
-        (duration(), "soon", "examples: 30s"),
-        (duration(), "", "is not a valid duration"),
-        (duration(), "5x", "is not a valid duration"),
-        (duration(), "5s!", "is not a valid duration"),
-        (duration(), "-1", "at least 0"),
-        (duration(), "nan", "seconds, got nan"),
-        (duration(above_s=0), "0ms", "greater than 0"),
-        (duration(most_s=10), "11s", "at most 10 seconds"),
-        (duration(most_s=10), "inf", "at most 10 seconds"),
-        (whole(), "9" * 23, "is not in the range 0 to"),
-        (whole(), "9" * 5000, "is not in the range 0 to"),
-        (whole(), "-5", "-5 is not in the range 0 to"),
-        (whole(), "1.5", "is not an integer"),
-        (whole(0, 255), "0x100", "is not in the range 0 to 255"),
-        (ports, "65536", "is not in the range 0 to 65535"),
-        (ports, "no-such-service", "separate multiple ports with commas, as in 443,80"),
-        (ports, "443,", "is neither a port"),
-        (ports, "443 80", "separate multiple ports with commas, as in 443,80"),
+        (duration_parser(), "soon", "examples: 30s"),
+        (duration_parser(), "", "is not a valid duration"),
+        (duration_parser(), "5x", "is not a valid duration"),
+        (duration_parser(), "5s!", "is not a valid duration"),
+        (duration_parser(), "-1", "at least 0"),
+        (duration_parser(), "nan", "seconds, got nan"),
+        (duration_parser(above_s=0), "0ms", "greater than 0"),
+        (duration_parser(max_s=10), "11s", "at most 10 seconds"),
+        (duration_parser(max_s=10), "inf", "at most 10 seconds"),
+        (integer_parser(), "9" * 23, "is not in the range 0 to"),
+        (integer_parser(), "9" * 5000, "is not in the range 0 to"),
+        (integer_parser(), "-5", "-5 is not in the range 0 to"),
+        (integer_parser(), "1.5", "is not an integer"),
+        (integer_parser(0, 255), "0x100", "is not in the range 0 to 255"),
+        (parse_ports, "65536", "is not in the range 0 to 65535"),
+        (parse_ports, "no-such-service", "separate multiple ports with commas, as in 443,80"),
+        (parse_ports, "443,", "is neither a port"),
+        (parse_ports, "443 80", "separate multiple ports with commas, as in 443,80"),
     ],
 )
-def test_what_is_none_names_the_right_form(parser: Any, text: str, says: str) -> None:
+def test_invalid_value_error_shows_expected_format(parser: Any, text: str, message: str) -> None:
     with pytest.raises(typer.BadParameter) as caught:
         parser(text)
-    assert says in caught.value.message
+    assert message in caught.value.message
 
 
-def test_numbers_and_ports() -> None:
-    assert [whole()(text) for text in ("0x1F", "1_000", "+7", "5.0", str(COUNT_MAX), 3)] == [
+def test_integers_and_ports_are_parsed() -> None:
+    assert [integer_parser()(text) for text in ("0x1F", "1_000", "+7", "5.0", str(COUNT_MAX), 3)] == [
         31,
         1000,
         7,
@@ -73,12 +80,12 @@ def test_numbers_and_ports() -> None:
         COUNT_MAX,
         3,
     ]
-    assert ports("443, 80") == (443, 80)
-    assert ports("HTTPS") == (443,)
+    assert parse_ports("443, 80") == (443, 80)
+    assert parse_ports("HTTPS") == (443,)
 
 
 @pytest.mark.parametrize(
-    ("text", "meant"),
+    ("text", "expected"),
     [
         ("192.0.2.1:https", "192.0.2.1:443"),
         ("[2001:db8::1]:HTTPS", "[2001:db8::1]:443"),
@@ -89,10 +96,10 @@ def test_numbers_and_ports() -> None:
         ("2001:db8::1:https", "2001:db8::1:https"),
     ],
 )
-def test_an_endpoint_may_name_a_service(text: str, meant: str) -> None:
-    assert endpoint(text) == meant
+def test_endpoint_service_name_is_resolved(text: str, expected: str) -> None:
+    assert resolve_service_port(text) == expected
 
 
-def test_an_endpoint_with_an_unknown_service() -> None:
+def test_endpoint_with_unknown_service_is_rejected() -> None:
     with pytest.raises(typer.BadParameter, match=r"'nonsense' is neither a port number \(0 to 65535\) nor a service"):
-        endpoint("192.0.2.1:nonsense")
+        resolve_service_port("192.0.2.1:nonsense")

@@ -9,85 +9,85 @@ import subprocess
 import time
 
 from rocinante.server.interfaces import LinkState, LinkView
-from tests.integration.cli.runner import COMMAND, Run
-from tests.integration.client.servers import Cluster
+from tests.integration.cli.runner import CLI_COMMAND, RunCli
+from tests.integration.client.servers import InProcessCluster
 
 
-def test_status_says_what_is_wrong_anywhere_and_what_to_do(on: Run, cluster: Cluster) -> None:
-    cluster.node.links.shown = (LinkView("dc2", "dc2", LinkState.DOWN, "connection refused", since_ms=85_000),)
-    lines = on("status").text.splitlines()
+def test_status_shows_alert_with_advice_and_command(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
+    cluster.node.links.link_views = (LinkView("dc2", "dc2", LinkState.DOWN, "connection refused", since_ms=85_000),)
+    lines = cluster_cli("status").text.splitlines()
     assert lines[1].startswith(
         "Critical: replication from dc2 is down: connection refused. Service remains available. If dc2 fails now, "
     )
     assert lines[2].startswith("ALARM dc2: replication from dc2 is down: connection refused, for 8")
     assert lines[3].endswith(f"(http://{cluster.endpoints[0]}/docs/operations.md#rocinantelinkdown)")
     assert lines[4].strip() == f"$ rocinante -c {cluster.node.member.endpoint} link list"
-    problems = on("status", "--check")
-    assert (problems.status, problems.text.splitlines()) == (1, lines[1:5])
-    headline = json.loads(on("status", "-o", "json").out)["headline"]
-    assert (headline["level"], headline["concerns"][0]["kind"]) == ("bad", "link-down")
+    check_result = cluster_cli("status", "--check")
+    assert (check_result.status, check_result.text.splitlines()) == (1, lines[1:5])
+    health_summary = json.loads(cluster_cli("status", "-o", "json").out)["headline"]
+    assert (health_summary["level"], health_summary["concerns"][0]["kind"]) == ("bad", "link-down")
 
 
-def test_what_happened_has_its_time_and_its_node(on: Run, cluster: Cluster) -> None:
-    assert on("events").text == "no events in this period\n"
-    cluster.node.monitor.note("reload", "the configuration was reloaded: no change")
-    cluster.node.monitor.look()
-    lines = on("events", "--since", "2h").text.splitlines()
+def test_events_show_time_and_node(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
+    assert cluster_cli("events").text == "no events in this period\n"
+    cluster.node.monitor.queue_event("reload", "the configuration was reloaded: no change")
+    cluster.node.monitor.run_checks()
+    lines = cluster_cli("events", "--since", "2h").text.splitlines()
     assert lines[0].split() == ["TIME", f"({time.strftime('%Z')})", "UNTIL", "TIMES", "LEVEL", "WHAT", "HAPPENED"]
     assert lines[1].split()[2] == "info"
     assert lines[1].endswith("node1: the configuration was reloaded: no change")
-    found = json.loads(on("events", "-o", "json").out)
-    assert [(each["kind"], each["node_name"]) for each in found["events"]] == [("reload", "node1")]
-    assert [each["text"] for each in found["incidents"]] == ["node1: the configuration was reloaded: no change"]
+    document = json.loads(cluster_cli("events", "-o", "json").out)
+    assert [(item["kind"], item["node_name"]) for item in document["events"]] == [("reload", "node1")]
+    assert [item["text"] for item in document["incidents"]] == ["node1: the configuration was reloaded: no change"]
 
 
-def test_times_go_by_the_clusters_clock(on: Run, cluster: Cluster) -> None:
+def test_durations_use_cluster_time(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
     """The clock of the operator's host may be wrong, so the commands use the cluster time."""
     day_ms, now_ms = 86_400_000, cluster.node.now_ms
-    cluster.node.links.shown = (LinkView("dc2", "dc2", LinkState.DOWN, "connection refused", since_ms=85_000),)
+    cluster.node.links.link_views = (LinkView("dc2", "dc2", LinkState.DOWN, "connection refused", since_ms=85_000),)
     for days in (10, 11):
         cluster.node.now_ms = lambda days=days: now_ms() + days * day_ms  # type: ignore[method-assign, misc]
-        cluster.node.monitor.note("reload", f"day {days}")
-        cluster.node.monitor.look()
-    told = on("events", "--since", "1h").text
-    assert "day 11" in told
-    assert "day 10" not in told
-    assert "connection refused, for 8" in on("status").text
+        cluster.node.monitor.queue_event("reload", f"day {days}")
+        cluster.node.monitor.run_checks()
+    output = cluster_cli("events", "--since", "1h").text
+    assert "day 11" in output
+    assert "day 10" not in output
+    assert "connection refused, for 8" in cluster_cli("status").text
 
 
-def test_top_shows_each_node_once_where_there_is_no_terminal(on: Run, cluster: Cluster) -> None:
-    cluster.node.monitor.look()
-    cluster.node.monitor.look()
-    text = on("top").text
+def test_top_prints_once_without_terminal(cluster_cli: RunCli, cluster: InProcessCluster) -> None:
+    cluster.node.monitor.run_checks()
+    cluster.node.monitor.run_checks()
+    text = cluster_cli("top").text
     assert text.startswith("Healthy: node1 is the leader in term 2")
     assert "CPU" in text
-    figures = json.loads(on("top", "-o", "json").out)["figures"]
-    assert next(iter(figures.values()))["memory_bytes"] > 1 << 20
+    metrics = json.loads(cluster_cli("top", "-o", "json").out)["figures"]
+    assert next(iter(metrics.values()))["memory_bytes"] > 1 << 20
 
 
-def test_status_is_shown_again_until_it_is_interrupted(cluster: Cluster) -> None:
-    command = [*COMMAND, "status", "--watch", "--interval", "100ms", "-c", cluster.endpoints[0]]
+def test_status_watch_repeats_until_sigint(cluster: InProcessCluster) -> None:
+    command = [*CLI_COMMAND, "status", "--watch", "--interval", "100ms", "-c", cluster.endpoints[0]]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ) as process:
         assert process.stdout is not None
-        seen = 0
+        refreshes = 0
         for line in process.stdout:
-            seen += line.startswith("Cluster test")
-            if seen == 3:
+            refreshes += line.startswith("Cluster test")
+            if refreshes == 3:
                 process.send_signal(signal.SIGINT)
                 break
         process.stdout.read()
         assert process.wait(30) == 0
 
 
-def test_new_events_are_followed(cluster: Cluster) -> None:
-    cluster.node.monitor.note("reload", "the first")
-    cluster.node.monitor.look()
-    command = [*COMMAND, "events", "--follow", "-o", "json", "-c", cluster.endpoints[0]]
+def test_events_follow_streams_new_events(cluster: InProcessCluster) -> None:
+    cluster.node.monitor.queue_event("reload", "the first")
+    cluster.node.monitor.run_checks()
+    command = [*CLI_COMMAND, "events", "--follow", "-o", "json", "-c", cluster.endpoints[0]]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ) as process:
         assert process.stdout is not None
         assert json.loads(process.stdout.readline())["text"] == "the first"
-        cluster.node.monitor.note("reload", "the second")
-        cluster.node.monitor.look()
+        cluster.node.monitor.queue_event("reload", "the second")
+        cluster.node.monitor.run_checks()
         assert json.loads(process.stdout.readline())["text"] == "the second"
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 0

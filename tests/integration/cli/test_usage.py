@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from rocinante.cli import common
-from rocinante.cli.main import VERBS, load_verb
-from tests.integration.cli.runner import COMMAND, Run
+from rocinante.cli.main import SUBCOMMANDS, load_subcommand
+from tests.integration.cli.runner import CLI_COMMAND, RunCli
 from tests.support.tools import ROOT
 
-WRONG = [
+USAGE_ERRORS = [
     (["nonsense"], "unknown command 'nonsense'; see `rocinante --help`"),
     (["statsu"], "unknown command 'statsu', did you mean 'status'?"),
     (["--nonsense"], "unknown option '--nonsense'"),
@@ -89,113 +89,124 @@ WRONG = [
 ]
 
 
-@pytest.mark.parametrize(("arguments", "message"), WRONG, ids=[" ".join(arguments) for arguments, _ in WRONG])
-def test_wrong_use_is_one_line_and_status_2(
-    cli: Run, nobody: str, arguments: list[str], message: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+@pytest.mark.parametrize(
+    ("arguments", "message"), USAGE_ERRORS, ids=[" ".join(arguments) for arguments, _ in USAGE_ERRORS]
+)
+def test_usage_error_prints_one_line_exits_2(
+    cli: RunCli,
+    unreachable_endpoint: str,
+    arguments: list[str],
+    message: str,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    ran = cli(*(each.replace("UNREACHABLE", nobody) for each in arguments))
-    assert ran.status == 2, ran.err
-    assert message in ran.err
-    assert (ran.out, ran.err.count("\n")) == (b"", 1)
-    assert ran.err.startswith("rocinante: ")
+    result = cli(*(argument.replace("UNREACHABLE", unreachable_endpoint) for argument in arguments))
+    assert result.status == 2, result.err
+    assert message in result.err
+    assert (result.out, result.err.count("\n")) == (b"", 1)
+    assert result.err.startswith("rocinante: ")
 
 
-def commands(command: Any, *path: str) -> Iterator[tuple[tuple[str, ...], bool]]:
+def walk_commands(command: Any, *path: str) -> Iterator[tuple[tuple[str, ...], bool]]:
     """Yields the path of a command and of each of its subcommands, and whether it is a group."""
-    below = getattr(command, "commands", {})
-    yield path, bool(below)
-    for name, each in below.items():
-        yield from commands(each, *path, name)
+    children = getattr(command, "commands", {})
+    yield path, bool(children)
+    for name, child in children.items():
+        yield from walk_commands(child, *path, name)
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_every_help_has_examples_that_begin_with_the_command(cli: Run, verb: str) -> None:
-    for command, is_group in commands(load_verb(verb), verb):
-        ran = cli(*command, "--help")
-        assert (ran.status, ran.err) == (0, "")
-        assert "Usage: rocinante " + " ".join(command) in ran.text
-        assert not re.search(r"<|list\[|\[OPTIONS\] \{", ran.text.partition("Options:")[2]), "the help must not show Python types"
-        assert "--cacert" not in ran.text, "global options belong only in `rocinante --help`"
-        assert not re.search(r"default: \d+\.\d", ran.text), "durations must be shown with units"
-        examples = ran.text.partition("Examples:")[2].partition("Options:")[0]
+@pytest.mark.parametrize("subcommand", SUBCOMMANDS)
+def test_every_help_has_matching_examples(cli: RunCli, subcommand: str) -> None:
+    for command, is_group in walk_commands(load_subcommand(subcommand), subcommand):
+        result = cli(*command, "--help")
+        assert (result.status, result.err) == (0, "")
+        assert "Usage: rocinante " + " ".join(command) in result.text
+        assert not re.search(r"<|list\[|\[OPTIONS\] \{", result.text.partition("Options:")[2]), (
+            "the help must not show Python types"
+        )
+        assert "--cacert" not in result.text, "global options belong only in `rocinante --help`"
+        assert not re.search(r"default: \d+\.\d", result.text), "durations must be shown with units"
+        examples = result.text.partition("Examples:")[2].partition("Options:")[0]
         assert is_group or f"rocinante {' '.join(command)}" in examples
-    assert cli(verb, "-h").text == cli(verb, "--help").text
+    assert cli(subcommand, "-h").text == cli(subcommand, "--help").text
 
 
-def test_every_verb_is_in_the_help_and_has_its_place(cli: Run) -> None:
+def test_root_help_lists_all_subcommands(cli: RunCli) -> None:
     text = cli("--help").text
-    for name in VERBS:
+    for name in SUBCOMMANDS:
         assert f"\n  {name} " in text
-        assert load_verb(name).name == name
+        assert load_subcommand(name).name == name
 
 
-def test_help_is_quick_because_it_loads_no_verb() -> None:
+def test_root_help_imports_no_subcommand() -> None:
     code = "import sys; from rocinante.cli.main import run; run(['--help']); print(*sys.modules, file=sys.stderr)"
-    done = subprocess.run([COMMAND[0], "-c", code], capture_output=True, cwd=ROOT, check=True)
-    loaded = done.stderr.decode().split()
+    process = subprocess.run([CLI_COMMAND[0], "-c", code], capture_output=True, cwd=ROOT, check=True)
+    loaded = process.stderr.decode().split()
     assert not {"grpc", "httpx", "plyvel", "yaml", "google.protobuf", "rocinante.client.client"} & set(loaded)
-    assert not [name for name in loaded if name.startswith("rocinante.cli.") and name.endswith(tuple(VERBS))]
+    assert not [name for name in loaded if name.startswith("rocinante.cli.") and name.endswith(tuple(SUBCOMMANDS))]
 
 
-def test_no_arguments_show_the_help_and_are_wrong_use(cli: Run) -> None:
-    ran = cli()
-    assert (ran.status, "Usage: rocinante" in ran.text) == (2, True)
+def test_no_arguments_prints_help_and_exits_2(cli: RunCli) -> None:
+    result = cli()
+    assert (result.status, "Usage: rocinante" in result.text) == (2, True)
 
 
-def test_help_is_a_verb_everywhere(cli: Run) -> None:
+def test_help_subcommand_works_at_every_level(cli: RunCli) -> None:
     assert cli("help").text == cli("--help").text
     assert cli("help", "kv", "get").text == cli("kv", "help", "get").text == cli("kv", "get", "--help").text
 
 
-def test_a_short_command_loads_neither_pydantic_nor_rich() -> None:
+def test_short_command_avoids_slow_imports() -> None:
     code = "import sys; from rocinante.cli.main import run; run(['version']); print(*sys.modules, file=sys.stderr)"
-    done = subprocess.run([COMMAND[0], "-c", code], capture_output=True, cwd=ROOT, check=True)
-    assert not {"pydantic", "rich", "ssl"} & set(done.stderr.decode().split())
+    process = subprocess.run([CLI_COMMAND[0], "-c", code], capture_output=True, cwd=ROOT, check=True)
+    assert not {"pydantic", "rich", "ssl"} & set(process.stderr.decode().split())
 
 
-def test_command_uses_no_private_api_of_typer() -> None:
+def test_cli_uses_no_private_typer_api() -> None:
     private = re.compile(r"typer(\.\w+)*\._|type_descriptor|runtime_param|\._add_completion")
     files = [*(ROOT / "rocinante").rglob("*.py"), *(ROOT / "packaging").rglob("*.py")]
     assert [str(file) for file in files if private.search(file.read_text())] == []
 
 
-def test_the_package_is_the_command_too() -> None:
-    done = subprocess.run([COMMAND[0], "-m", "rocinante", "--version"], capture_output=True, cwd=ROOT, check=True)
-    assert done.stdout.startswith(b"rocinante 0.")
+def test_package_is_runnable_as_module() -> None:
+    process = subprocess.run(
+        [CLI_COMMAND[0], "-m", "rocinante", "--version"], capture_output=True, cwd=ROOT, check=True
+    )
+    assert process.stdout.startswith(b"rocinante 0.")
 
 
-def test_version(cli: Run) -> None:
+def test_version_is_printed_as_text_and_json(cli: RunCli) -> None:
     assert cli("--version").text.startswith("rocinante 0.")
-    shown = {"version", "protocol_version", "data_format", "python", "compiled"}
-    assert set(json.loads(cli("version", "-o", "json").out)) == shown
+    expected_fields = {"version", "protocol_version", "data_format", "python", "compiled"}
+    assert set(json.loads(cli("version", "-o", "json").out)) == expected_fields
 
 
 @pytest.mark.parametrize("arguments", [["status"], ["kv", "put", "a", "b"], ["members"], ["flow", "list"], ["log"]])
-def test_nobody_there_is_status_3(cli: Run, nobody: str, arguments: list[str]) -> None:
-    ran = (
-        cli(*arguments, "-c", nobody) if arguments != ["members"] else cli("-c", nobody, "--timeout", "0.3", *arguments)
+def test_unreachable_cluster_exits_3(cli: RunCli, unreachable_endpoint: str, arguments: list[str]) -> None:
+    result = (
+        cli(*arguments, "-c", unreachable_endpoint)
+        if arguments != ["members"]
+        else cli("-c", unreachable_endpoint, "--timeout", "0.3", *arguments)
     )
-    assert (ran.status, ran.out, ran.err.count("\n")) == (3, b"", 1)
-    assert "connection refused: is the node running" in ran.err
+    assert (result.status, result.out, result.err.count("\n")) == (3, b"", 1)
+    assert "connection refused: is the node running" in result.err
 
 
-def test_on_a_nodes_host_its_cluster_is_asked(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_local_config_supplies_default_endpoints(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("ROCINANTE_CLUSTER", raising=False)
     file = tmp_path / "rocinante.yaml"
-    monkeypatch.setattr(common, "HOSTS_CLUSTER", file)
-    assert common.Settings().endpoints()[0] == "127.0.0.1:35001"
+    monkeypatch.setattr(common, "LOCAL_CONFIG_FILE", file)
+    assert common.CliSettings().resolve_endpoints()[0] == "127.0.0.1:35001"
     controllers = "[{address: 10.1.0.11, port: 7400, rest: 7401}]"
     file.write_text(f"artifact: {{cluster: {{name: shop, controllers: {controllers}}}}}")
-    assert common.Settings().endpoints() == ("10.1.0.11:7400",)
-    assert common.Settings(cluster="10.1.0.12:7400").endpoints() == ("10.1.0.12:7400",)
+    assert common.CliSettings().resolve_endpoints() == ("10.1.0.11:7400",)
+    assert common.CliSettings(cluster="10.1.0.12:7400").resolve_endpoints() == ("10.1.0.12:7400",)
     monkeypatch.setenv("ROCINANTE_CLUSTER", "10.1.0.13:7400")
-    assert common.Settings().endpoints() == ("10.1.0.13:7400",)
+    assert common.CliSettings().resolve_endpoints() == ("10.1.0.13:7400",)
 
 
-def test_on_a_nodes_host_commands_use_the_files_that_everybody_may_read(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_local_token_and_ca_files_are_used(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The configuration refers to the node's private copies of the TLS files, which other users may not be able to
     read."""
     for name in ("ROCINANTE_CLUSTER", "ROCINANTE_TOKEN", "ROCINANTE_CACERT"):
@@ -215,23 +226,24 @@ def test_on_a_nodes_host_commands_use_the_files_that_everybody_may_read(
     (tmp_path / "rocinante.yaml").write_text(
         f"artifact: {{cluster: {{name: shop, tls: {tls}, controllers: {controllers}}}}}"
     )
-    assert common.Settings().endpoints() == ("10.1.0.11:7400",)
+    assert common.CliSettings().resolve_endpoints() == ("10.1.0.11:7400",)
     assert os.environ["ROCINANTE_TOKEN"] == "a-token-that-is-for-commands-on-this-host"
     assert os.environ["ROCINANTE_CACERT"] == str(tmp_path / "authority.crt")
     monkeypatch.delenv("ROCINANTE_CACERT")
-    common.Settings(config=common.HOSTS_CLUSTER).endpoints()  # the agents' systemd units pass --config like this
+    # The agents' systemd units pass --config like this.
+    common.CliSettings(config=common.LOCAL_CONFIG_FILE).resolve_endpoints()
     assert os.environ["ROCINANTE_CACERT"] == str(tmp_path / "authority.crt")
 
 
 @pytest.mark.parametrize(
-    ("shell", "words"), [("bash", "complete -o default -F"), ("zsh", "compdef"), ("fish", "complete --command")]
+    ("shell", "expected"), [("bash", "complete -o default -F"), ("zsh", "compdef"), ("fish", "complete --command")]
 )
-def test_completion_scripts(shell: str, words: str, tmp_path: Path) -> None:
+def test_completion_script_is_printed(shell: str, expected: str, tmp_path: Path) -> None:
     environment = {**os.environ, "_ROCINANTE_COMPLETE": f"source_{shell}", "HOME": str(tmp_path)}
-    done = subprocess.run(
-        [*COMMAND, "--show-completion", shell], capture_output=True, cwd=ROOT, env=environment, check=False
+    process = subprocess.run(
+        [*CLI_COMMAND, "--show-completion", shell], capture_output=True, cwd=ROOT, env=environment, check=False
     )
-    assert words in done.stdout.decode()
+    assert expected in process.stdout.decode()
 
 
 @pytest.mark.parametrize(
@@ -244,7 +256,7 @@ def test_completion_scripts(shell: str, words: str, tmp_path: Path) -> None:
         ("rocinante status --ou", "--output"),
     ],
 )
-def test_completion_completes(line: str, expected: str, tmp_path: Path) -> None:
+def test_completion_suggests_subcommands_and_options(line: str, expected: str, tmp_path: Path) -> None:
     words = line.split(" ")
     environment = {
         **os.environ,
@@ -253,27 +265,31 @@ def test_completion_completes(line: str, expected: str, tmp_path: Path) -> None:
         "COMP_CWORD": str(len(words) - 1),
         "HOME": str(tmp_path),
     }
-    done = subprocess.run([*COMMAND], capture_output=True, cwd=ROOT, env=environment, check=False)
-    assert expected in done.stdout.decode().split()
+    process = subprocess.run([*CLI_COMMAND], capture_output=True, cwd=ROOT, env=environment, check=False)
+    assert expected in process.stdout.decode().split()
 
 
-def test_names_of_the_cluster_are_completed(spawn: Callable[..., subprocess.Popen[bytes]]) -> None:
-    words = {"COMP_WORDS": "rocinante leader transfer ", "COMP_CWORD": "3", "_ROCINANTE_COMPLETE": "complete_bash"}
-    assert b"node1" in spawn(env=words).communicate()[0].split()
+def test_completion_suggests_member_names(spawn_cli: Callable[..., subprocess.Popen[bytes]]) -> None:
+    environment = {
+        "COMP_WORDS": "rocinante leader transfer ",
+        "COMP_CWORD": "3",
+        "_ROCINANTE_COMPLETE": "complete_bash",
+    }
+    assert b"node1" in spawn_cli(env=environment).communicate()[0].split()
 
 
 @pytest.mark.parametrize("arguments", [["--install-completion", "bash"], ["--install-completion=bash"]])
-def test_completion_is_installed_where_the_shell_looks(tmp_path: Path, arguments: list[str]) -> None:
+def test_completion_is_installed_in_home_directory(tmp_path: Path, arguments: list[str]) -> None:
     """Installation must also work in a process with no shell among its ancestors, as under systemd or in a
     container."""
     environment = {**os.environ, "HOME": str(tmp_path)}
-    command = ["setsid", "--fork", "--wait", *COMMAND, *arguments]
-    done = subprocess.run(command, capture_output=True, cwd=ROOT, env=environment, check=False)
-    assert done.returncode == 0, done.stderr
+    command = ["setsid", "--fork", "--wait", *CLI_COMMAND, *arguments]
+    process = subprocess.run(command, capture_output=True, cwd=ROOT, env=environment, check=False)
+    assert process.returncode == 0, process.stderr
     assert any("rocinante" in path.read_text() for path in tmp_path.rglob("*") if path.is_file())
 
 
-GOOD = """\
+VALID_CONFIG = """\
 artifact:
   cleanupOnFailure: true
   cluster:
@@ -284,15 +300,15 @@ artifact:
 """
 
 
-def test_config_check(cli: Run, tmp_path: Path) -> None:
+def test_config_check_reports_summary_or_errors(cli: RunCli, tmp_path: Path) -> None:
     file = tmp_path / "cluster.yaml"
-    file.write_text(GOOD)
+    file.write_text(VALID_CONFIG)
     assert cli("config", "check", str(file)).text == f"{file}: valid; cluster test in dc1, 2 nodes\n"
-    found = json.loads(cli("config", "check", str(file), "-o", "json").out)
-    assert (found["valid"], [one["name"] for one in found["controllers"]]) == (True, ["node1", "node2"])
-    file.write_text(GOOD.replace("35002", "99999").replace("name: test", "nmae: test"))
-    ran = cli("config", "check", str(file))
-    assert ran.status == 2
-    assert ran.err.count("\n") >= 2, "one line per error"
-    assert all(str(file) in line for line in ran.err.splitlines())
+    document = json.loads(cli("config", "check", str(file), "-o", "json").out)
+    assert (document["valid"], [node["name"] for node in document["controllers"]]) == (True, ["node1", "node2"])
+    file.write_text(VALID_CONFIG.replace("35002", "99999").replace("name: test", "nmae: test"))
+    result = cli("config", "check", str(file))
+    assert result.status == 2
+    assert result.err.count("\n") >= 2, "one line per error"
+    assert all(str(file) in line for line in result.err.splitlines())
     assert json.loads(cli("-o", "json", "config", "check", str(file)).out)["valid"] is False

@@ -12,66 +12,66 @@ from typing import Any
 
 from rocinante.client import Client
 from rocinante.client.aio import Client as AsyncClient
-from rocinante.client.aio.client import Opening
-from tests.integration.client.servers import PATIENCE_S
+from rocinante.client.aio.client import AsyncOpener
+from tests.integration.client.servers import WAIT_TIMEOUT_S
 
 
-class Blocking:
+class BlockingProxy:
     """Blocking proxy for any object of `rocinante.client.aio`."""
 
-    def __init__(self, meant: Any, loop: asyncio.AbstractEventLoop) -> None:
-        self._meant, self._loop = meant, loop
+    def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:
+        self._target, self._loop = target, loop
 
-    def _given(self, found: Any) -> Any:
+    def _to_blocking(self, result: Any) -> Any:
         """Converts the result of an asyncio method to what the blocking client would return."""
-        if inspect.iscoroutine(found):
-            return self._given(asyncio.run_coroutine_threadsafe(found, self._loop).result(2 * PATIENCE_S))
-        if isinstance(found, Opening):
-            return self._given(_wait(found))
-        if isinstance(found, asyncio.Future):
-            return asyncio.run_coroutine_threadsafe(_wait(found), self._loop)
-        if type(found).__module__.startswith("rocinante.client.aio"):
-            return self if found is self._meant else Blocking(found, self._loop)
-        return found
+        if inspect.iscoroutine(result):
+            return self._to_blocking(asyncio.run_coroutine_threadsafe(result, self._loop).result(2 * WAIT_TIMEOUT_S))
+        if isinstance(result, AsyncOpener):
+            return self._to_blocking(_await_result(result))
+        if isinstance(result, asyncio.Future):
+            return asyncio.run_coroutine_threadsafe(_await_result(result), self._loop)
+        if type(result).__module__.startswith("rocinante.client.aio"):
+            return self if result is self._target else BlockingProxy(result, self._loop)
+        return result
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._meant, name)
-        if not callable(found) or type(found).__module__.startswith("rocinante"):
-            return self._given(found)
-        return lambda *arguments, **named: self._given(found(*arguments, **named))
+        attribute = getattr(self._target, name)
+        if not callable(attribute) or type(attribute).__module__.startswith("rocinante"):
+            return self._to_blocking(attribute)
+        return lambda *args, **kwargs: self._to_blocking(attribute(*args, **kwargs))
 
     def __enter__(self) -> Any:
-        return self._given(self._meant.__aenter__())
+        return self._to_blocking(self._target.__aenter__())
 
     def __exit__(self, *error: object) -> None:
-        self._given(self._meant.__aexit__(*error))
+        self._to_blocking(self._target.__aexit__(*error))
 
     def __iter__(self) -> Any:
-        return self if hasattr(self._meant, "__anext__") else iter(self._meant)
+        return self if hasattr(self._target, "__anext__") else iter(self._target)
 
     def __next__(self) -> Any:
         try:
-            return self._given(_next(self._meant))
+            return self._to_blocking(_await_next(self._target))
         except StopAsyncIteration:
             raise StopIteration from None
 
     def __len__(self) -> int:
-        return len(self._meant)
+        return len(self._target)
 
     def __contains__(self, item: object) -> bool:
-        return item in self._meant
+        return item in self._target
 
 
-async def _next(source: Any) -> Any:
+async def _await_next(source: Any) -> Any:
     return await anext(source)
 
 
-async def _wait(future: Awaitable[Any]) -> Any:
+async def _await_result(future: Awaitable[Any]) -> Any:
     return await future
 
 
 @contextmanager
-def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
+def background_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
     """Runs a new event loop on a background thread for the duration of the context."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="test-loop")
@@ -87,7 +87,7 @@ def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 @contextmanager
 def blocking_client(endpoints: list[str]) -> Iterator[Client]:
-    with event_loop() as loop:
-        client: Any = Blocking(AsyncClient(endpoints, timeout_s=PATIENCE_S), loop)
+    with background_event_loop() as loop:
+        client: Any = BlockingProxy(AsyncClient(endpoints, timeout_s=WAIT_TIMEOUT_S), loop)
         with client:
             yield client

@@ -20,7 +20,7 @@ BATCH_FLOWS = 100
 TIMEOUT_S = 120.0
 
 
-def columns(numbers: NDArray[np.int64], backend_port: int = 0) -> FlowColumns:
+def make_columns(numbers: NDArray[np.int64], backend_port: int = 0) -> FlowColumns:
     return FlowColumns(
         source=numbers + (10 << 24),
         destination="192.0.2.1",
@@ -32,7 +32,7 @@ def columns(numbers: NDArray[np.int64], backend_port: int = 0) -> FlowColumns:
     )
 
 
-def race(endpoints: str, port: int, flows: int, rounds: int, file: str) -> None:
+def claim_flows(endpoints: str, port: int, flows: int, rounds: int, file: str) -> None:
     applied, winners = np.zeros(flows, bool), np.zeros(flows, int)
     with Client(endpoints, timeout_s=TIMEOUT_S) as client:
         for numbers in np.array_split(np.arange(flows), rounds):
@@ -45,11 +45,11 @@ def race(endpoints: str, port: int, flows: int, rounds: int, file: str) -> None:
                     print("racing", flush=True)
                 if position == len(batches) - 1:
                     input()
-                outcomes = client.flows.put(columns(batch, port), if_absent=True, ttl="1h")
+                outcomes = client.flows.put(make_columns(batch, port), if_absent=True, ttl="1h")
                 applied[batch] = outcomes.applied
                 winners[batch] = [outcome.backend.port if outcome.backend else 0 for outcome in outcomes]
     np.savez(file, applied=applied, winners=winners)
 
 
 if __name__ == "__main__":
-    race(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]), sys.argv[5])
+    claim_flows(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]), sys.argv[5])

@@ -5,34 +5,34 @@ from collections.abc import Iterator
 import pytest
 
 from rocinante.client import Client, RestClient
-from tests.integration.client.servers import PATIENCE_S, Cluster, serving
+from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster, in_process_cluster
 
 
 @pytest.fixture
-def one() -> Iterator[Cluster]:
-    with serving() as cluster:
+def single_node() -> Iterator[InProcessCluster]:
+    with in_process_cluster() as cluster:
         yield cluster
 
 
 @pytest.fixture
-def three() -> Iterator[Cluster]:
-    with serving(3) as cluster:
+def three_nodes() -> Iterator[InProcessCluster]:
+    with in_process_cluster(3) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def client(one: Cluster) -> Iterator[Client]:
-    with Client(one.endpoints, timeout_s=PATIENCE_S) as client:
+def client(single_node: InProcessCluster) -> Iterator[Client]:
+    with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         yield client
 
 
 @pytest.fixture
-def rest_cluster() -> Iterator[Cluster]:
-    with serving(2, rest=True) as cluster:
+def rest_cluster() -> Iterator[InProcessCluster]:
+    with in_process_cluster(2, rest=True) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def rest(rest_cluster: Cluster) -> Iterator[RestClient]:
-    with RestClient(rest_cluster.urls[0], timeout_s=PATIENCE_S) as client:
+def rest(rest_cluster: InProcessCluster) -> Iterator[RestClient]:
+    with RestClient(rest_cluster.urls[0], timeout_s=WAIT_TIMEOUT_S) as client:
         yield client

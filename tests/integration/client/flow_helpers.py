@@ -8,12 +8,12 @@ from rocinante.client import Client, FlowChange, FlowSelection
 from rocinante.client.mirror.flow_mirror import FlowMirror
 from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch
 from rocinante.formats.flow_json import record_to_json
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.tables.flow_commands import encode_put
-from tests.integration.client.servers import PATIENCE_S, Cluster
+from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 
 NOW_MS = int(time.time() * 1000)
-FULL = FlowRecord(
+FULL_RECORD = FlowRecord(
     FlowTuple.from_text("udp", "[2001:db8::2]:5353", "[2001:db8::1]:53", zone=7),
     tcp_state=TcpState.NONE,
     flags=FlowFlag.SEEN_REPLY | FlowFlag.ASSURED,
@@ -31,32 +31,32 @@ FULL = FlowRecord(
 )
 
 
-def tcp(number: int, **fields: object) -> FlowRecord:
+def tcp_record(number: int, **fields: object) -> FlowRecord:
     original = FlowTuple.from_text("tcp", f"192.0.2.{number % 250 + 1}:{40000 + number}", "198.51.100.7:443")
     return FlowRecord(original, updated_ms=NOW_MS, **{"tcp_state": TcpState.ESTABLISHED, **fields})  # type: ignore[arg-type]
 
 
-def same(found: FlowRecord, wanted: FlowRecord) -> bool:
+def records_equal(actual: FlowRecord, expected: FlowRecord) -> bool:
     """Returns whether two records are equal, ignoring flags that only describe the encoding."""
-    return record_to_json(found, "") == record_to_json(wanted, "")
+    return record_to_json(actual, "") == record_to_json(expected, "")
 
 
-def rows(client: Client | FlowMirror, selection: FlowSelection | None = None) -> list[tuple[str, str, object]]:
+def sorted_rows(client: Client | FlowMirror, selection: FlowSelection | None = None) -> list[tuple[str, str, object]]:
     """Returns all selected flows as sorted, comparable rows."""
     flows = client.flows if hasattr(client, "flows") else client
     return sorted((entry.origin, entry.id, repr(entry.record)) for entry in flows.list(selection))
 
 
-def write(cluster: Cluster, *records: FlowRecord) -> int:
+def write_to_node(cluster: InProcessCluster, *records: FlowRecord) -> int:
     """Writes records directly to the node, which works even while its servers are stopped. Returns the log index."""
     (batch,) = encode_batch(records)
-    return cluster.node.propose(Kind.FLOW_PUT, encode_put("dc1", batch)).result(PATIENCE_S).index
+    return cluster.node.propose(CommandKind.FLOW_PUT, encode_put("dc1", batch)).result(WAIT_TIMEOUT_S).index
 
 
-def ports(changes: list[FlowChange]) -> list[int]:
+def source_ports(changes: list[FlowChange]) -> list[int]:
     return [entry.record.original.source_port for change in changes for entry in change.flows]
 
 
-def number_of(change: FlowChange) -> int:
-    (port,) = ports([change])
+def flow_number(change: FlowChange) -> int:
+    (port,) = source_ports([change])
     return port - 40000

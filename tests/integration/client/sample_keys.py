@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rocinante.limits import KEY_BYTES_MAX
 
-HARD_KEYS = [
+EDGE_CASE_KEYS = [
     b"plain",
     "grün".encode(),
     b"\x00",

@@ -15,29 +15,29 @@ from unittest import mock
 import pytest
 
 from rocinante.client import AffinityConflict, Client, FlowAffinity, aio
-from rocinante.client.mirror.flow_mirror import FlowFollower
-from rocinante.client.sync import result_of
+from rocinante.client.mirror.flow_mirror import StreamingFlowMirror
+from rocinante.client.sync import wait_for_result
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.server.interfaces import Outcome
-from rocinante.state.command import Kind
-from tests.integration.client.affinity_helpers import A, B, C, flow, stored
-from tests.integration.client.servers import PATIENCE_S, Cluster
+from rocinante.server.interfaces import ProposalOutcome
+from rocinante.state.command import CommandKind
+from tests.integration.client.affinity_helpers import A, B, C, make_flow, stored_backend
+from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until
 
 SHORT_S = 0.2
 
 
-def never() -> str:
+def must_not_choose() -> str:
     raise AssertionError("`choose` must not be called for a known flow")
 
 
-def patient(client: Client, **options: Any) -> FlowAffinity:
+def open_affinity(client: Client, **options: Any) -> FlowAffinity:
     """Returns an affinity with a timeout long enough not to fall back on a loaded host."""
-    return client.flows.affinity(timeout_s=PATIENCE_S, **options)
+    return client.flows.affinity(timeout_s=WAIT_TIMEOUT_S, **options)
 
 
-def wait_mirror(client: Client, affinity: FlowAffinity) -> None:
+def wait_for_mirror(client: Client, affinity: FlowAffinity) -> None:
     """Waits until the affinity has seen all earlier writes."""
     marker = FlowTuple.from_text("udp", f"192.0.2.2:{next(_markers)}", "198.51.100.7:443")
     client.flows.put(FlowRecord(marker, backend=A, deadline_ms=2**64 - 1))
@@ -50,14 +50,14 @@ _markers = itertools.count(1)
 @contextmanager
 def stale_mirrors() -> Iterator[None]:
     """Delays updates to all mirrors for the duration of the context."""
-    resumed, take = threading.Event(), FlowFollower._take
+    resumed, apply_response = threading.Event(), StreamingFlowMirror._apply_response
 
-    def held(mirror: FlowFollower, response: Any) -> None:
-        resumed.wait(PATIENCE_S)
-        take(mirror, response)
+    def delayed_apply(mirror: StreamingFlowMirror, response: Any) -> None:
+        resumed.wait(WAIT_TIMEOUT_S)
+        apply_response(mirror, response)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(FlowFollower, "_apply_response", held)
+        patch.setattr(StreamingFlowMirror, "_apply_response", delayed_apply)
         try:
             yield
         finally:
@@ -65,12 +65,12 @@ def stale_mirrors() -> Iterator[None]:
 
 
 @contextmanager
-def rejecting_updates(cluster: Cluster, error: Exception) -> Iterator[None]:
+def rejecting_updates(cluster: InProcessCluster, error: Exception) -> Iterator[None]:
     """Makes the node reject conditional writes, while unconditional writes and reads still work."""
     propose = cluster.node.propose
 
-    def reject(kind: Kind, body: bytes, **options: Any) -> Future[Outcome]:
-        if kind is Kind.FLOW_UPDATE:
+    def reject(kind: CommandKind, body: bytes, **options: Any) -> Future[ProposalOutcome]:
+        if kind is CommandKind.FLOW_UPDATE:
             raise error
         return propose(kind, body, **options)
 
@@ -80,297 +80,320 @@ def rejecting_updates(cluster: Cluster, error: Exception) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("given", "backend"),
+    ("flow_arg", "backend"),
     [
-        (flow(), A),
-        (str(flow()), "10.0.0.1:0"),
+        (make_flow(), A),
+        (str(make_flow()), "10.0.0.1:0"),
         ("udp [2001:db8::1]:5 > [2001:db8::2]:53", "[2001:db8::9]:53"),
-        (flow(), "[2001:db8::9]:53"),
+        (make_flow(), "[2001:db8::9]:53"),
     ],
 )
-def test_affinity_assigns_reassigns_and_releases(client: Client, given: FlowTuple | str, backend: str) -> None:
-    with patient(client) as affinity:
-        assert affinity.get(given) is None
-        assert affinity.get_or_assign(given, choose=lambda: backend) == backend
-        assert client.flows.get(given).backend == affinity.get_or_assign(given, choose=never) == backend
-        assert affinity.reassign(given, failed=backend, choose=lambda: B) == B == client.flows.get(given).backend
-        affinity.release(given)
-        assert (affinity.get(given), client.flows.get(given)) == (None, None)
+def test_affinity_assigns_reassigns_and_releases(client: Client, flow_arg: FlowTuple | str, backend: str) -> None:
+    with open_affinity(client) as affinity:
+        assert affinity.get(flow_arg) is None
+        assert affinity.get_or_assign(flow_arg, choose=lambda: backend) == backend
+        assert client.flows.get(flow_arg).backend == affinity.get_or_assign(flow_arg, choose=must_not_choose) == backend
+        assert affinity.reassign(flow_arg, failed=backend, choose=lambda: B) == B == client.flows.get(flow_arg).backend
+        affinity.release(flow_arg)
+        assert (affinity.get(flow_arg), client.flows.get(flow_arg)) == (None, None)
         stats = affinity.stats
     assert (stats.hits, stats.claims, stats.reassignments, stats.releases) == (1, 1, 1, 1)
     assert (stats.conflicts, stats.fallbacks, stats.errors) == (0, 0, 0)
     assert stats.metrics()["flow_affinity_claims_total"] == 1
     with pytest.raises(Closed):
-        affinity.get(given)
+        affinity.get(flow_arg)
 
 
-def test_affinity_racing_balancers_agree(client: Client, one: Cluster) -> None:
-    with Client(one.endpoints) as other, ThreadPoolExecutor(8) as pool:
-        balancers = [(patient(client), A), (patient(other), B)]
+def test_affinity_racing_balancers_agree(client: Client, single_node: InProcessCluster) -> None:
+    with Client(single_node.endpoints) as other, ThreadPoolExecutor(8) as pool:
+        balancers = [(open_affinity(client), A), (open_affinity(other), B)]
 
         def race(number: int) -> list[str]:
             affinity, backend = balancers[number % 2]
-            return [str(affinity.get_or_assign(flow(n), choose=lambda: backend)) for n in range(100)]
+            return [str(affinity.get_or_assign(make_flow(n), choose=lambda: backend)) for n in range(100)]
 
         results = list(pool.map(race, range(8)))
-        assert results == [[stored(client, n) for n in range(100)]] * 8
+        assert results == [[stored_backend(client, n) for n in range(100)]] * 8
         assert [affinity.stats.conflicts for affinity, _ in balancers] == [0, 0]
 
 
-def test_affinity_asyncio_batches_and_shares_claims(one: Cluster) -> None:
+def test_affinity_asyncio_batches_and_shares_claims(single_node: InProcessCluster) -> None:
     choices = itertools.count(1)
 
     async def main() -> None:
-        async with aio.Client(one.endpoints) as client, client.flows.affinity(timeout_s=PATIENCE_S) as affinity:
-            await affinity.get_or_assign(flow(999), choose=lambda: A)
-            index = one.node.status().applied
-            one.node.be_slow()
-            calls = [affinity.get_or_assign(flow(n % 200), lambda: f"10.0.0.1:{next(choices)}") for n in range(600)]
+        async with (
+            aio.Client(single_node.endpoints) as client,
+            client.flows.affinity(timeout_s=WAIT_TIMEOUT_S) as affinity,
+        ):
+            await affinity.get_or_assign(make_flow(999), choose=lambda: A)
+            index = single_node.node.status().applied
+            single_node.node.be_slow()
+            calls = [
+                affinity.get_or_assign(make_flow(n % 200), lambda: f"10.0.0.1:{next(choices)}") for n in range(600)
+            ]
             gathered = asyncio.gather(*calls)
             await asyncio.sleep(0)
-            one.node.be_normal()
+            single_node.node.be_normal()
             backends = await gathered
             assert backends == [f"10.0.0.1:{1 + n % 200}" for n in range(600)]
             assert affinity.stats.claims == 201
-            assert one.node.status().applied - index < 10
-            assert await affinity.reassign(flow(), failed=backends[0], choose=lambda: B) == B == affinity.get(flow())
-            await affinity.release(flow())
-            assert await client.flows.get(flow()) is None
+            assert single_node.node.status().applied - index < 10
+            assert (
+                await affinity.reassign(make_flow(), failed=backends[0], choose=lambda: B)
+                == B
+                == affinity.get(make_flow())
+            )
+            await affinity.release(make_flow())
+            assert await client.flows.get(make_flow()) is None
 
     asyncio.run(main())
 
 
-def test_affinity_known_flow_needs_no_cluster(client: Client, one: Cluster) -> None:
-    client.flows.put(FlowRecord(flow(), backend=B))
-    with patient(client) as affinity:
-        wait_mirror(client, affinity)
-        one.shut(0)
-        assert affinity.get_or_assign(flow().turned(), choose=never) == B
+def test_affinity_serves_known_flow_without_cluster(client: Client, single_node: InProcessCluster) -> None:
+    client.flows.put(FlowRecord(make_flow(), backend=B))
+    with open_affinity(client) as affinity:
+        wait_for_mirror(client, affinity)
+        single_node.stop_server(0)
+        assert affinity.get_or_assign(make_flow().turned(), choose=must_not_choose) == B
 
 
 @pytest.mark.parametrize("outage", ["at startup", "down", "hanging"])
-def test_affinity_falls_back_and_reconciles(client: Client, one: Cluster, outage: str) -> None:
+def test_affinity_falls_back_and_reconciles(client: Client, single_node: InProcessCluster, outage: str) -> None:
     conflicts: list[AffinityConflict] = []
-    client.flows.put(FlowRecord(flow(1), backend=B))
+    client.flows.put(FlowRecord(make_flow(1), backend=B))
     if outage == "at startup":
-        one.shut(0)
+        single_node.stop_server(0)
     # The selection keeps the competing record out of the mirror, as if it had been written during the outage.
     with client.flows.affinity(protocol="udp", timeout_s=SHORT_S, on_conflict=conflicts.append) as affinity:
         if outage != "at startup":
-            wait_mirror(client, affinity)
-            one.shut(0) if outage == "down" else one.node.be_slow()
-        with mock.patch("rocinante.client.affinity.affinity.result_of", wraps=result_of) as wait:
-            assert [affinity.get_or_assign(flow(n), choose=lambda: A) for n in range(500)] == [A] * 500
+            wait_for_mirror(client, affinity)
+            single_node.stop_server(0) if outage == "down" else single_node.node.be_slow()
+        with mock.patch("rocinante.client.affinity.affinity.wait_for_result", wraps=wait_for_result) as wait:
+            assert [affinity.get_or_assign(make_flow(n), choose=lambda: A) for n in range(500)] == [A] * 500
         assert wait.call_count <= 1, "only the first new flow waits for the timeout"
-        assert affinity.get_or_assign(flow(1), choose=never) == A
+        assert affinity.get_or_assign(make_flow(1), choose=must_not_choose) == A
         assert (affinity.stats.fallbacks, affinity.stats.pending) == (500, 500)
-        one.node.be_normal() if outage == "hanging" else one.open(0)
+        single_node.node.be_normal() if outage == "hanging" else single_node.start_server(0)
         wait_until(lambda: affinity.stats.pending == 0 and bool(conflicts))
-        assert [(c.flow, c.local, c.winner) for c in conflicts] == [(flow(1), A, B)]
-        assert affinity.get(flow(1)) == B
+        assert [(c.flow, c.local, c.winner) for c in conflicts] == [(make_flow(1), A, B)]
+        assert affinity.get(make_flow(1)) == B
         assert client.flows.count(protocol="tcp", backend=A).flows == 499
 
         def waits_for_claims(numbers: Iterator[int] = itertools.count(500)) -> bool:  # noqa: B008
             fallbacks = affinity.stats.fallbacks
-            affinity.get_or_assign(flow(next(numbers)), choose=lambda: A)
+            affinity.get_or_assign(make_flow(next(numbers)), choose=lambda: A)
             return affinity.stats.fallbacks == fallbacks
 
         wait_until(waits_for_claims)
 
 
 @pytest.mark.parametrize("error", [FailedPrecondition("a node is older"), ResourceExhausted("larger than max")])
-def test_affinity_falls_back_while_claims_are_rejected(client: Client, one: Cluster, error: Exception) -> None:
+def test_affinity_falls_back_on_rejected_claims(
+    client: Client, single_node: InProcessCluster, error: Exception
+) -> None:
     conflicts: list[AffinityConflict] = []
-    with patient(client, on_conflict=conflicts.append) as affinity:
-        with rejecting_updates(one, error):
-            assert [affinity.get_or_assign(flow(n), choose=lambda: A) for n in range(2)] == [A, A]
+    with open_affinity(client, on_conflict=conflicts.append) as affinity:
+        with rejecting_updates(single_node, error):
+            assert [affinity.get_or_assign(make_flow(n), choose=lambda: A) for n in range(2)] == [A, A]
             assert isinstance(affinity.problem, type(error))
-            client.flows.put(FlowRecord(flow(1), backend=B))  # a load balancer that does not claim
+            client.flows.put(FlowRecord(make_flow(1), backend=B))  # a load balancer that does not claim
             wait_until(lambda: bool(conflicts))
-            assert affinity.get(flow(1)) == B
-        wait_until(lambda: stored(client) == A and affinity.problem is None)
-        assert (stored(client, 1), len(conflicts)) == (B, 1)
+            assert affinity.get(make_flow(1)) == B
+        wait_until(lambda: stored_backend(client) == A and affinity.problem is None)
+        assert (stored_backend(client, 1), len(conflicts)) == (B, 1)
 
 
 def test_affinity_renews_only_flows_in_use(client: Client) -> None:
-    client.flows.put(FlowRecord(flow(3), backend=B, deadline_ms=2**64 - 1))
-    with patient(client, ttl=3) as affinity:
-        wait_mirror(client, affinity)
-        client.flows.put(FlowRecord(flow(2), backend=B, mark=7), ttl=3)
-        wait_until(lambda: affinity.get(flow(2)) == B)
+    client.flows.put(FlowRecord(make_flow(3), backend=B, deadline_ms=2**64 - 1))
+    with open_affinity(client, ttl=3) as affinity:
+        wait_for_mirror(client, affinity)
+        client.flows.put(FlowRecord(make_flow(2), backend=B, mark=7), ttl=3)
+        wait_until(lambda: affinity.get(make_flow(2)) == B)
         for number in (0, 1):
-            affinity.get_or_assign(flow(number), choose=lambda: A)
-        deadline_ms = client.flows.get(flow(1)).record.deadline_ms
+            affinity.get_or_assign(make_flow(number), choose=lambda: A)
+        deadline_ms = client.flows.get(make_flow(1)).record.deadline_ms
 
-        def use() -> bool:
-            assert [affinity.get(flow(n)) for n in (0, 2, 3)] == [A, B, B]
-            return time.time() * 1000 > deadline_ms + 500 and stored(client, 1) is None
+        def use_flows() -> bool:
+            assert [affinity.get(make_flow(n)) for n in (0, 2, 3)] == [A, B, B]
+            return time.time() * 1000 > deadline_ms + 500 and stored_backend(client, 1) is None
 
-        wait_until(use)
-        own, adopted, forever = (entry.record for entry in client.flows.get([flow(0), flow(2), flow(3)]))
+        wait_until(use_flows)
+        own, adopted, forever = (entry.record for entry in client.flows.get([make_flow(0), make_flow(2), make_flow(3)]))
         assert (own.backend, adopted.mark, forever.deadline_ms) == (A, 7, 2**64 - 1)
         assert affinity.stats.renewals >= 2
 
 
 def test_affinity_frees_idle_flows(client: Client) -> None:
-    with patient(client, ttl=1) as affinity:
-        affinity.get_or_assign(flow(), choose=lambda: A)
-        wait_until(lambda: affinity.stats.flows == 0 and stored(client) is None)
+    with open_affinity(client, ttl=1) as affinity:
+        affinity.get_or_assign(make_flow(), choose=lambda: A)
+        wait_until(lambda: affinity.stats.flows == 0 and stored_backend(client) is None)
         assert affinity.stats.renewals == 0
 
 
 @pytest.mark.parametrize("selection", [{}, {"port": 1}], ids=["mirrored", "not mirrored"])
-def test_affinity_claims_vanished_flow_again(client: Client, selection: dict[str, Any]) -> None:
-    with patient(client, ttl=2, **selection) as affinity:
-        affinity.get_or_assign(flow(), choose=lambda: A)
-        client.flows.put(FlowRecord(flow(), backend=A, deadline_ms=1))
-        wait_until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) == A)
+def test_affinity_reclaims_vanished_flow(client: Client, selection: dict[str, Any]) -> None:
+    with open_affinity(client, ttl=2, **selection) as affinity:
+        affinity.get_or_assign(make_flow(), choose=lambda: A)
+        client.flows.put(FlowRecord(make_flow(), backend=A, deadline_ms=1))
+        wait_until(
+            lambda: affinity.get_or_assign(make_flow(), choose=must_not_choose) == A and stored_backend(client) == A
+        )
 
 
-def test_affinity_claims_flow_again_that_expired_during_outage(client: Client, one: Cluster) -> None:
-    with patient(client, ttl=1) as affinity:
-        affinity.get_or_assign(flow(), choose=lambda: A)
-        with rejecting_updates(one, FailedPrecondition("not now")):
-            wait_until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) is None)
-        wait_until(lambda: affinity.get_or_assign(flow(), choose=never) == A and stored(client) == A)
+def test_affinity_reclaims_flow_expired_during_outage(client: Client, single_node: InProcessCluster) -> None:
+    with open_affinity(client, ttl=1) as affinity:
+        affinity.get_or_assign(make_flow(), choose=lambda: A)
+        with rejecting_updates(single_node, FailedPrecondition("not now")):
+            wait_until(
+                lambda: (
+                    affinity.get_or_assign(make_flow(), choose=must_not_choose) == A and stored_backend(client) is None
+                )
+            )
+        wait_until(
+            lambda: affinity.get_or_assign(make_flow(), choose=must_not_choose) == A and stored_backend(client) == A
+        )
 
 
-def test_affinity_reassignments_agree(client: Client) -> None:
-    with patient(client) as first, patient(client) as second:
-        client.flows.put(FlowRecord(flow(), backend=A, mark=7))
-        wait_mirror(client, first)
-        wait_mirror(client, second)
+def test_affinity_concurrent_reassignments_agree(client: Client) -> None:
+    with open_affinity(client) as first, open_affinity(client) as second:
+        client.flows.put(FlowRecord(make_flow(), backend=A, mark=7))
+        wait_for_mirror(client, first)
+        wait_for_mirror(client, second)
         with stale_mirrors():
-            assert first.reassign(flow(), failed=A, choose=iter([A, B]).__next__) == B
-            assert second.get(flow()) == A
-            assert second.reassign(flow(), failed=A, choose=lambda: C) == B
-            assert second.reassign(flow(), failed=A, choose=never) == B
-            assert (first.get(flow()), second.get(flow())) == (B, B)
-        assert client.flows.get(flow()).record.mark == 7
+            assert first.reassign(make_flow(), failed=A, choose=iter([A, B]).__next__) == B
+            assert second.get(make_flow()) == A
+            assert second.reassign(make_flow(), failed=A, choose=lambda: C) == B
+            assert second.reassign(make_flow(), failed=A, choose=must_not_choose) == B
+            assert (first.get(make_flow()), second.get(make_flow())) == (B, B)
+        assert client.flows.get(make_flow()).record.mark == 7
 
 
 def test_affinity_reports_reassignment_by_another_balancer(client: Client) -> None:
     conflicts: list[AffinityConflict] = []
 
-    def note_and_fail(conflict: AffinityConflict) -> None:
+    def record_and_raise(conflict: AffinityConflict) -> None:
         conflicts.append(conflict)
         raise RuntimeError("bug in the application's callback")
 
-    with patient(client) as first, patient(client, on_conflict=note_and_fail) as second:
-        second.get_or_assign(flow(), choose=lambda: A)
-        first.reassign(flow(), failed=A, choose=lambda: B)
+    with open_affinity(client) as first, open_affinity(client, on_conflict=record_and_raise) as second:
+        second.get_or_assign(make_flow(), choose=lambda: A)
+        first.reassign(make_flow(), failed=A, choose=lambda: B)
         wait_until(lambda: len(conflicts) == 1)
-        first.reassign(flow(), failed=B, choose=lambda: C)
+        first.reassign(make_flow(), failed=B, choose=lambda: C)
         wait_until(lambda: len(conflicts) == 2)
         assert [(c.local, c.winner) for c in conflicts] == [(A, B), (B, C)]
-        assert (second.get(flow()), first.stats.conflicts) == (C, 0)
+        assert (second.get(make_flow()), first.stats.conflicts) == (C, 0)
 
 
-def test_affinity_stale_mirror_undoes_nothing(client: Client) -> None:
-    with patient(client) as affinity:
-        client.flows.put([FlowRecord(flow(n), backend=A) for n in range(3)])
-        wait_mirror(client, affinity)
+def test_affinity_stale_mirror_keeps_local_changes(client: Client) -> None:
+    with open_affinity(client) as affinity:
+        client.flows.put([FlowRecord(make_flow(n), backend=A) for n in range(3)])
+        wait_for_mirror(client, affinity)
         with stale_mirrors():
-            client.flows.renew([flow(n) for n in range(3)], "1h")
-            affinity.release(flow(0))
-            affinity.reassign(flow(1), failed=A, choose=lambda: B)
-            affinity.release(flow(2))
-            affinity.get_or_assign(flow(2), choose=lambda: C)
-            assert [affinity.get(flow(n)) for n in range(3)] == [None, B, C]
-        wait_mirror(client, affinity)
-        assert [affinity.get(flow(n)) for n in range(3)] == [stored(client, n) for n in range(3)] == [None, B, C]
+            client.flows.renew([make_flow(n) for n in range(3)], "1h")
+            affinity.release(make_flow(0))
+            affinity.reassign(make_flow(1), failed=A, choose=lambda: B)
+            affinity.release(make_flow(2))
+            affinity.get_or_assign(make_flow(2), choose=lambda: C)
+            assert [affinity.get(make_flow(n)) for n in range(3)] == [None, B, C]
+        wait_for_mirror(client, affinity)
+        assert (
+            [affinity.get(make_flow(n)) for n in range(3)]
+            == [stored_backend(client, n) for n in range(3)]
+            == [None, B, C]
+        )
         assert affinity.stats.conflicts == 0
 
 
-def test_affinity_late_renewal_undoes_nothing(client: Client) -> None:
-    with patient(client) as first, patient(client, ttl=3) as second:
-        wait_mirror(client, second)
+def test_affinity_late_renewal_keeps_newer_changes(client: Client) -> None:
+    with open_affinity(client) as first, open_affinity(client, ttl=3) as second:
+        wait_for_mirror(client, second)
         for number in (0, 1):
-            second.get_or_assign(flow(number), choose=lambda: A)
+            second.get_or_assign(make_flow(number), choose=lambda: A)
         with stale_mirrors():
-            first.release(flow(0))
-            first.reassign(flow(1), failed=A, choose=lambda: B)
+            first.release(make_flow(0))
+            first.reassign(make_flow(1), failed=A, choose=lambda: B)
             # wait until a renewal has detected both changes
-            wait_until(lambda: second.get(flow(0)) == A and second.get(flow(1)) == B)
-        wait_until(lambda: second.get(flow(0)) is None)
-        assert (stored(client, 0), stored(client, 1)) == (None, B)
+            wait_until(lambda: second.get(make_flow(0)) == A and second.get(make_flow(1)) == B)
+        wait_until(lambda: second.get(make_flow(0)) is None)
+        assert (stored_backend(client, 0), stored_backend(client, 1)) == (None, B)
 
 
-def test_affinity_keeps_order_of_changes_during_outage(client: Client, one: Cluster) -> None:
-    client.flows.put([FlowRecord(flow(n), backend=A) for n in range(4)])
+def test_affinity_preserves_change_order_during_outage(client: Client, single_node: InProcessCluster) -> None:
+    client.flows.put([FlowRecord(make_flow(n), backend=A) for n in range(4)])
     with client.flows.affinity(timeout_s=SHORT_S) as affinity:
-        wait_mirror(client, affinity)
-        one.node.be_slow()
-        affinity.get_or_assign(flow(9), choose=lambda: A)
-        affinity.release(flow(9))
-        affinity.release(flow(0))
-        affinity.reassign(flow(1), failed=A, choose=lambda: B)
-        affinity.reassign(flow(1), failed=B, choose=lambda: C)
-        affinity.release(flow(2))
-        affinity.get_or_assign(flow(2), choose=lambda: B)
+        wait_for_mirror(client, affinity)
+        single_node.node.be_slow()
+        affinity.get_or_assign(make_flow(9), choose=lambda: A)
+        affinity.release(make_flow(9))
+        affinity.release(make_flow(0))
+        affinity.reassign(make_flow(1), failed=A, choose=lambda: B)
+        affinity.reassign(make_flow(1), failed=B, choose=lambda: C)
+        affinity.release(make_flow(2))
+        affinity.get_or_assign(make_flow(2), choose=lambda: B)
         expected = [None, C, B, A, None]
-        assert [affinity.get(flow(n)) for n in (0, 1, 2, 3, 9)] == expected
-        one.node.be_normal()
+        assert [affinity.get(make_flow(n)) for n in (0, 1, 2, 3, 9)] == expected
+        single_node.node.be_normal()
         wait_until(lambda: affinity.stats.pending == 0)
-        wait_mirror(client, affinity)
-        assert [stored(client, n) for n in (0, 1, 2, 3, 9)] == expected
-        assert [affinity.get(flow(n)) for n in (0, 1, 2, 3, 9)] == expected
+        wait_for_mirror(client, affinity)
+        assert [stored_backend(client, n) for n in (0, 1, 2, 3, 9)] == expected
+        assert [affinity.get(make_flow(n)) for n in (0, 1, 2, 3, 9)] == expected
 
 
-def test_affinity_delayed_release_spares_new_assignment(client: Client, one: Cluster) -> None:
-    client.flows.put(FlowRecord(flow(), backend=A))
+def test_affinity_delayed_release_keeps_new_assignment(client: Client, single_node: InProcessCluster) -> None:
+    client.flows.put(FlowRecord(make_flow(), backend=A))
     with client.flows.affinity(timeout_s=SHORT_S) as affinity:
-        wait_mirror(client, affinity)
-        one.node.be_refusing(FailedPrecondition("not now"))
+        wait_for_mirror(client, affinity)
+        single_node.node.be_refusing(FailedPrecondition("not now"))
         with pytest.MonkeyPatch.context() as patch:
-            affinity.release(flow())
-            released_s, propose = time.monotonic(), one.node.propose
+            affinity.release(make_flow())
+            released_s, propose = time.monotonic(), single_node.node.propose
 
-            def reject_deletes(kind: Kind, body: bytes, **options: Any) -> Future[Outcome]:
-                if kind not in (Kind.FLOW_PUT, Kind.SESSION_OPEN):
+            def reject_deletes(kind: CommandKind, body: bytes, **options: Any) -> Future[ProposalOutcome]:
+                if kind not in (CommandKind.FLOW_PUT, CommandKind.SESSION_OPEN):
                     raise FailedPrecondition("not now")
                 return propose(kind, body, **options)
 
-            patch.setattr(one.node, "propose", reject_deletes)
-            one.node.be_normal()
-            client.flows.put(FlowRecord(flow(), backend=B))
+            patch.setattr(single_node.node, "propose", reject_deletes)
+            single_node.node.be_normal()
+            client.flows.put(FlowRecord(make_flow(), backend=B))
             wait_until(lambda: time.monotonic() - released_s > SHORT_S and affinity.stats.pending == 0)
-        wait_until(lambda: affinity.get(flow()) == B)
-        assert stored(client) == B
+        wait_until(lambda: affinity.get(make_flow()) == B)
+        assert stored_backend(client) == B
 
 
-def test_affinity_adds_backend_to_record_without_one(client: Client) -> None:
-    client.flows.put(FlowRecord(flow(), tcp_state="ESTABLISHED"))
-    with patient(client) as affinity:
-        assert affinity.get_or_assign(flow(), choose=lambda: A) == A
-    record = client.flows.get(flow()).record
+def test_affinity_fills_in_missing_backend(client: Client) -> None:
+    client.flows.put(FlowRecord(make_flow(), tcp_state="ESTABLISHED"))
+    with open_affinity(client) as affinity:
+        assert affinity.get_or_assign(make_flow(), choose=lambda: A) == A
+    record = client.flows.get(make_flow()).record
     assert (record.backend, record.tcp_state) == (A, "ESTABLISHED")
 
 
-def test_affinity_memory_is_bounded(client: Client, one: Cluster) -> None:
-    with patient(client, flows_max=10) as affinity:
+def test_affinity_memory_is_bounded(client: Client, single_node: InProcessCluster) -> None:
+    with open_affinity(client, flows_max=10) as affinity:
         for number in range(50):
-            affinity.get_or_assign(flow(number), choose=lambda: A)
-        wait_mirror(client, affinity)
-        assert [affinity.get_or_assign(flow(n), choose=never) for n in range(50)] == [A] * 50
-        with rejecting_updates(one, FailedPrecondition("a node is older")):
+            affinity.get_or_assign(make_flow(number), choose=lambda: A)
+        wait_for_mirror(client, affinity)
+        assert [affinity.get_or_assign(make_flow(n), choose=must_not_choose) for n in range(50)] == [A] * 50
+        with rejecting_updates(single_node, FailedPrecondition("a node is older")):
             for number in range(50, 500):
-                affinity.get_or_assign(flow(number), choose=lambda: B)
-                affinity.release(flow(number + 1000))
+                affinity.get_or_assign(make_flow(number), choose=lambda: B)
+                affinity.release(make_flow(number + 1000))
             stats = affinity.stats
         assert stats.flows == 10
         assert stats.pending <= 20, "the queue and one batch in flight"
         assert stats.evictions > 900
 
 
-def test_affinity_works_when_its_mirror_exceeds_bytes_max(client: Client) -> None:
-    client.flows.put(FlowRecord(flow(), backend=B))
-    affinity = patient(client, bytes_max=1)
+def test_affinity_works_when_mirror_exceeds_bytes_max(client: Client) -> None:
+    client.flows.put(FlowRecord(make_flow(), backend=B))
+    affinity = open_affinity(client, bytes_max=1)
     wait_until(lambda: isinstance(affinity.problem, ResourceExhausted))
-    assert [affinity.get_or_assign(flow(n), choose=lambda: A) for n in range(2)] == [B, A]
+    assert [affinity.get_or_assign(make_flow(n), choose=lambda: A) for n in range(2)] == [B, A]
     client.close()
     with pytest.raises(Closed):
-        affinity.get(flow())
+        affinity.get(make_flow())
 
 
 @pytest.mark.parametrize(
@@ -379,17 +402,17 @@ def test_affinity_works_when_its_mirror_exceeds_bytes_max(client: Client) -> Non
         (lambda affinity: affinity.get("tcp nowhere"), "flow"),
         (lambda affinity: affinity.get_or_assign(None, lambda: A), "flow"),
         (lambda affinity: affinity.get_or_assign(FlowTuple(0, 6, b"123", 1, b"4567", 2), lambda: A), "flow"),
-        (lambda affinity: affinity.get_or_assign(flow(), lambda: "web1.example.com:80"), "choose"),
-        (lambda affinity: affinity.get_or_assign(flow(), lambda: None), "choose"),
-        (lambda affinity: affinity.get_or_assign(flow(), lambda: ("10.0.0.1", 80)), "choose"),
-        (lambda affinity: affinity.reassign(flow(), None, lambda: A), "failed"),
+        (lambda affinity: affinity.get_or_assign(make_flow(), lambda: "web1.example.com:80"), "choose"),
+        (lambda affinity: affinity.get_or_assign(make_flow(), lambda: None), "choose"),
+        (lambda affinity: affinity.get_or_assign(make_flow(), lambda: ("10.0.0.1", 80)), "choose"),
+        (lambda affinity: affinity.reassign(make_flow(), None, lambda: A), "failed"),
     ],
 )
 def test_affinity_rejects_bad_input(client: Client, call: Callable[[FlowAffinity], object], field: str) -> None:
-    with patient(client) as affinity:
+    with open_affinity(client) as affinity:
         with pytest.raises(InvalidArgument, match=f"^{field}"):
             call(affinity)
-        assert affinity.get_or_assign(flow(), choose=lambda: B) == B == stored(client)
+        assert affinity.get_or_assign(make_flow(), choose=lambda: B) == B == stored_backend(client)
 
 
 @pytest.mark.parametrize(

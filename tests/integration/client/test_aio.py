@@ -16,51 +16,53 @@ from rocinante.client.aio import Client
 from rocinante.client.txn import put, version
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.limits import SESSION_WINDOW_MAX
-from tests.integration.client.flow_helpers import tcp
-from tests.integration.client.servers import PATIENCE_S, Cluster
+from tests.integration.client.flow_helpers import tcp_record
+from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 
-PARTS = ("kv", "flows", "cluster", "admin", "sticks", "limits")
-ONLY_THREADS = {("RateLimitClient", name) for name in ("after_fork", "finish", "now_ms", "decide", "credit", "refused")}
+SUBCLIENTS = ("kv", "flows", "cluster", "admin", "sticks", "limits")
+BLOCKING_ONLY = {
+    ("RateLimitClient", name) for name in ("after_fork", "finish", "now_ms", "decide", "credit", "refused")
+}
 """Methods that only the blocking client has, for in-process callers that make rate limit decisions on behalf of many
 clients."""
 
 
-def with_client(cluster: Cluster, work: Callable[[Client], Awaitable[None]], **options: Any) -> None:
+def run_with_client(cluster: InProcessCluster, work: Callable[[Client], Awaitable[None]], **options: Any) -> None:
     """Runs `work` with an asyncio client in a new event loop."""
 
     async def main() -> None:
-        async with Client(cluster.endpoints, **{"timeout_s": PATIENCE_S, **options}) as client:
+        async with Client(cluster.endpoints, **{"timeout_s": WAIT_TIMEOUT_S, **options}) as client:
             await work(client)
 
     asyncio.run(main())
 
 
-def test_the_parts_have_the_methods_of_the_other_client() -> None:
+def test_async_api_matches_blocking_api() -> None:
     """The methods of both clients must have the same parameters and be documented alike."""
-    with threads.Client("127.0.0.1:1") as other:  # connects lazily, on first use
+    with threads.Client("127.0.0.1:1") as blocking:  # connects lazily, on first use
         client = Client("127.0.0.1:1")
-        pairs = [(other, client), *((getattr(other, name), getattr(client, name)) for name in PARTS)]
-        for theirs, ours in pairs:
-            for name, method in inspect.getmembers(type(theirs), inspect.isfunction):
-                if not name.startswith("_") and (type(theirs).__name__, name) not in ONLY_THREADS:
-                    mine = inspect.signature(getattr(type(ours), name))
-                    assert mine.parameters == inspect.signature(method).parameters, name
-                    assert getattr(ours, name).__doc__ or not method.__doc__
+        pairs = [(blocking, client), *((getattr(blocking, name), getattr(client, name)) for name in SUBCLIENTS)]
+        for blocking_api, async_api in pairs:
+            for name, method in inspect.getmembers(type(blocking_api), inspect.isfunction):
+                if not name.startswith("_") and (type(blocking_api).__name__, name) not in BLOCKING_ONLY:
+                    signature = inspect.signature(getattr(type(async_api), name))
+                    assert signature.parameters == inspect.signature(method).parameters, name
+                    assert getattr(async_api, name).__doc__ or not method.__doc__
 
 
-def test_the_first_program(one: Cluster) -> None:
+def test_basic_operations(single_node: InProcessCluster) -> None:
     async def work(client: Client) -> None:
         assert (await client.kv.put("greeting", "hello")).revision > 0
-        found = await client.kv.get("greeting")
-        assert found is not None
-        assert found.value == b"hello"
+        greeting = await client.kv.get("greeting")
+        assert greeting is not None
+        assert greeting.value == b"hello"
         assert (await client.kv.txn().when(version("lock") == 0).then(put("lock", "me")).commit()).succeeded
         assert [item.key async for item in client.kv.prefix()] == [b"greeting", b"lock"]
         async with client.flows.writer() as writer, client.flows.mirror(FlowSelection(port=443)) as mirror:
-            await writer.put([tcp(number) for number in range(10)])
+            await writer.put([tcp_record(number) for number in range(10)])
             await mirror.wait(await writer.flush())
             assert len(mirror) == 10
-            assert tcp(3) in mirror
+            assert tcp_record(3) in mirror
             assert len([entry async for entry in client.flows.list()]) == 10
         assert (await client.cluster.status()).flows == 10
         chunks = client.admin.save()
@@ -68,66 +70,66 @@ def test_the_first_program(one: Cluster) -> None:
         with pytest.raises(InvalidArgument, match="key"):
             await client.kv.put("", "x")
 
-    with_client(one, work)
+    run_with_client(single_node, work)
 
 
-def test_the_event_loop_goes_on_while_calls_wait(one: Cluster) -> None:
+def test_waiting_call_does_not_block_event_loop(single_node: InProcessCluster) -> None:
     async def work(client: Client) -> None:
         await client.kv.put("a", "1")
-        turns = 0
+        ticks = 0
 
-        async def turn() -> None:
-            nonlocal turns
+        async def tick() -> None:
+            nonlocal ticks
             while True:
                 await asyncio.sleep(0.01)
-                turns += 1
+                ticks += 1
 
-        turning = asyncio.create_task(turn())
-        one.node.be_slow()  # the node does not respond
+        ticker = asyncio.create_task(tick())
+        single_node.node.be_slow()  # the node does not respond
         with pytest.raises(RocinanteError):
             await client.kv.get("a", timeout_s=1)
-        assert turns > 3
-        turning.cancel()
-        one.node.be_normal()
+        assert ticks > 3
+        ticker.cancel()
+        single_node.node.be_normal()
 
-    with_client(one, work)
+    run_with_client(single_node, work)
 
 
-def test_many_tasks_write_at_a_time_and_each_write_is_done_once(one: Cluster) -> None:
+def test_concurrent_writes_apply_exactly_once(single_node: InProcessCluster) -> None:
     async def work(client: Client) -> None:
         await asyncio.gather(*(client.kv.put(f"{number % 10}", "x") for number in range(500)))
         assert [item.version async for item in client.kv.prefix()] == [50] * 10
 
-    with_client(one, work)
+    run_with_client(single_node, work)
 
 
-def test_a_cancelled_write_ends_at_once_and_hinders_no_other(one: Cluster) -> None:
+def test_canceled_writes_do_not_block_later_writes(single_node: InProcessCluster) -> None:
     """Cancels more writes than fit in a session's window while the node is unresponsive."""
 
     async def work(client: Client) -> None:
         await client.kv.put("a", "0")
-        one.node.be_slow()
+        single_node.node.be_slow()
         for _ in range(3):
             writes = [asyncio.create_task(client.kv.put("a", "lost")) for _ in range(100)]
             await asyncio.sleep(0.05)
             for write in writes:
                 write.cancel()
-            ended = await asyncio.gather(*writes, return_exceptions=True)
-            assert {type(each) for each in ended} == {asyncio.CancelledError}
-        one.node.be_normal()
-        before = one.version(b"b")
+            results = await asyncio.gather(*writes, return_exceptions=True)
+            assert {type(result) for result in results} == {asyncio.CancelledError}
+        single_node.node.be_normal()
+        before = single_node.key_version(b"b")
         for _ in range(5):
             await client.kv.put("b", "1")
-        assert one.version(b"b") == before + 5
-        connection = client._part._connection
+        assert single_node.key_version(b"b") == before + 5
+        connection = client._wrapped._connection
         assert connection._sessions._current is not None
-        assert not connection._sessions._current.open_seqs, "canceled writes must not stay in flight"
+        assert not connection._sessions._current.in_flight_seqs, "canceled writes must not stay in flight"
         assert connection._sessions._current.next_seq < SESSION_WINDOW_MAX
 
-    with_client(one, work)
+    run_with_client(single_node, work)
 
 
-def test_a_cancelled_step_of_a_watch_loses_nothing(one: Cluster) -> None:
+def test_canceled_watch_read_loses_no_events(single_node: InProcessCluster) -> None:
     async def work(client: Client) -> None:
         async with client.kv.watch("a", from_revision=1) as events, client.flows.watch(snapshot=True) as changes:
             for _ in range(3):
@@ -143,45 +145,47 @@ def test_a_cancelled_step_of_a_watch_loses_nothing(one: Cluster) -> None:
             events.close()
             assert await waiting is None
 
-    with_client(one, work)
+    run_with_client(single_node, work)
 
 
-def test_a_closed_watch_leaves_no_thread_behind(one: Cluster) -> None:
+def test_closed_watch_leaks_no_thread(single_node: InProcessCluster) -> None:
     async def work(client: Client) -> None:
-        await client.flows.put(tcp(0))
+        await client.flows.put(tcp_record(0))
         before = set(threading.enumerate())
         changes = client.flows.watch(snapshot=True)
         await anext(changes)
         reader = next(thread for thread in set(threading.enumerate()) - before if thread.name == "client-answer")
-        await client.flows.put(tcp(1))
+        await client.flows.put(tcp_record(1))
         changes.close()
-        await asyncio.to_thread(reader.join, PATIENCE_S)
+        await asyncio.to_thread(reader.join, WAIT_TIMEOUT_S)
         assert not reader.is_alive()
 
-    with_client(one, work)
+    run_with_client(single_node, work)
 
 
-def test_a_mirror_that_is_not_awaited_says_so() -> None:
+def test_unawaited_mirror_raises_helpful_error() -> None:
     async def read() -> None:
         async with Client("127.0.0.1:1") as client:
-            with pytest.raises(AttributeError, match="cannot access 'get' before the object is open: `await` it or use `async with`"):
+            with pytest.raises(
+                AttributeError, match="cannot access 'get' before the object is open: `await` it or use `async with`"
+            ):
                 client.kv.mirror("pools/").get("pools/a")  # type: ignore[attr-defined]
 
     asyncio.run(read())
 
 
-def test_a_cancelled_mirror_leaves_no_thread_behind(one: Cluster) -> None:
+def test_canceled_mirror_leaks_no_thread(single_node: InProcessCluster) -> None:
     async def work(client: Client) -> None:
-        one.shut(0)
-        opening = asyncio.create_task(_open(client))
+        single_node.stop_server(0)
+        opening = asyncio.create_task(open_mirror(client))
         await asyncio.sleep(0.1)
         opening.cancel()
         with pytest.raises(asyncio.CancelledError):
             await opening
-        one.open(0)
+        single_node.start_server(0)
 
-    async def _open(client: Client) -> None:
+    async def open_mirror(client: Client) -> None:
         async with client.flows.mirror():
             raise AssertionError("the mirror must not open without a running node")
 
-    with_client(one, work)
+    run_with_client(single_node, work)

@@ -14,9 +14,9 @@ from tests.integration.client import test_flow_mirror, test_key_mirror, test_kv,
 from tests.integration.client import test_flow_watch as flow_watch
 from tests.integration.client import test_flow_writer as flow_writer
 from tests.integration.client.aio_adapter import blocking_client
-from tests.integration.client.servers import Cluster
+from tests.integration.client.servers import InProcessCluster
 
-LEFT_OUT: Final = {
+EXCLUDED_TESTS: Final = {
     "test_writer_backs_off_from_busy_cluster": "inspects the writer thread, which both clients share",
     "test_writer_reopens_evicted_session": "inspects the writer thread, which both clients share",
     "test_concurrent_threads_share_writers": "specific to threads",
@@ -27,19 +27,23 @@ LEFT_OUT: Final = {
 
 
 @pytest.fixture
-def client(one: Cluster) -> Iterator[Client]:
-    with blocking_client(one.endpoints) as client:
+def client(single_node: InProcessCluster) -> Iterator[Client]:
+    with blocking_client(single_node.endpoints) as client:
         yield client
 
 
-def borrow(*modules: ModuleType) -> None:
+def import_tests(*modules: ModuleType) -> None:
     """Adds to this module all tests of `modules` that use the `client` or `mirror` fixture."""
     for module in modules:
-        for name, found in vars(module).items():
-            is_test = name.startswith("test_") and inspect.isfunction(found) and found.__module__ == module.__name__
-            if is_test and name not in LEFT_OUT and {"client", "mirror"} & set(inspect.signature(found).parameters):
-                globals()[f"{name}_of_{module.__name__.removeprefix('tests.integration.client.test_')}"] = found
+        for name, member in vars(module).items():
+            is_test = name.startswith("test_") and inspect.isfunction(member) and member.__module__ == module.__name__
+            if (
+                is_test
+                and name not in EXCLUDED_TESTS
+                and {"client", "mirror"} & set(inspect.signature(member).parameters)
+            ):
+                globals()[f"{name}_of_{module.__name__.removeprefix('tests.integration.client.test_')}"] = member
 
 
-borrow(test_kv, test_kv_watch, flow_watch, flow_writer, test_flow_mirror, test_key_mirror)
+import_tests(test_kv, test_kv_watch, flow_watch, flow_writer, test_flow_mirror, test_key_mirror)
 mirror = test_flow_mirror.mirror

@@ -21,7 +21,7 @@ from rocinante.errors import ConfigError, InvalidArgument, NotApplied
 from rocinante.flows import Backend, FlowColumns, FlowError, FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch
 from rocinante.limits import VALUE_BYTES_MAX
 from rocinante.sticks import StickError
-from tests.integration.client.servers import PATIENCE_S, serving
+from tests.integration.client.servers import WAIT_TIMEOUT_S, in_process_cluster
 
 FLOW = FlowTuple.from_text("tcp", "192.0.2.1:41234", "198.51.100.7:443")
 OTHER = FlowTuple.from_text("tcp", "192.0.2.2:41234", "198.51.100.7:443")
@@ -29,109 +29,121 @@ BACKEND = Backend(bytes([10, 0, 0, 5]), 8443)
 
 
 @pytest.fixture(scope="module", params=["grpc", "rest"])
-def either(request: pytest.FixtureRequest) -> Iterator[Client | RestClient]:
-    with serving(rest=True) as cluster:
-        make: Callable[..., Client | RestClient] = Client if request.param == "grpc" else RestClient
-        with make(cluster.endpoints if request.param == "grpc" else cluster.urls, timeout_s=PATIENCE_S) as client:
+def any_client(request: pytest.FixtureRequest) -> Iterator[Client | RestClient]:
+    with in_process_cluster(rest=True) as cluster:
+        client_class: Callable[..., Client | RestClient] = Client if request.param == "grpc" else RestClient
+        with client_class(
+            cluster.endpoints if request.param == "grpc" else cluster.urls, timeout_s=WAIT_TIMEOUT_S
+        ) as client:
             yield client
 
 
-def test_a_client_finds_its_cluster_as_the_command_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    with serving() as cluster:
+def test_client_reads_default_endpoints_from_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    with in_process_cluster() as cluster:
         monkeypatch.setenv("ROCINANTE_CLUSTER", cluster.endpoints[0])
-        with Client(timeout_s=PATIENCE_S) as client:
+        with Client(timeout_s=WAIT_TIMEOUT_S) as client:
             assert client.kv.get("nothing") is None
     monkeypatch.delenv("ROCINANTE_CLUSTER")
     client = Client()
     assert client.endpoints == tuple(f"127.0.0.1:{port}" for port in (35001, 35002, 35003))
-    assert "ROCINANTE_CLUSTER is not set" in client._connection.router.why_these
+    assert "ROCINANTE_CLUSTER is not set" in client._connection.router.default_endpoints_hint
 
 
-def test_one_flow_is_taken_where_several_are(either: Client | RestClient) -> None:
+def test_flow_calls_accept_single_flow(any_client: Client | RestClient) -> None:
     record = FlowRecord(FLOW, backend="10.0.0.5:8443")
-    assert either.flows.put(record).records == 1
-    found = either.flows.get(FLOW)
-    assert found is not None
-    assert found.record.backend == BACKEND
-    for name in (FLOW.turned(), record, found, record.key, found.id, str(FLOW), "tcp 192.0.2.1:41234 198.51.100.7:443"):
-        assert either.flows.get(name) == found
-    assert either.flows.get([FLOW, OTHER]) == (found, None)
-    assert either.flows.get(OTHER) is None
-    assert either.flows.delete(OTHER).deleted == 0
-    assert either.flows.delete(found).deleted == 1
+    assert any_client.flows.put(record).records == 1
+    entry = any_client.flows.get(FLOW)
+    assert entry is not None
+    assert entry.record.backend == BACKEND
+    for flow_arg in (
+        FLOW.turned(),
+        record,
+        entry,
+        record.key,
+        entry.id,
+        str(FLOW),
+        "tcp 192.0.2.1:41234 198.51.100.7:443",
+    ):
+        assert any_client.flows.get(flow_arg) == entry
+    assert any_client.flows.get([FLOW, OTHER]) == (entry, None)
+    assert any_client.flows.get(OTHER) is None
+    assert any_client.flows.delete(OTHER).deleted == 0
+    assert any_client.flows.delete(entry).deleted == 1
 
 
-def test_one_condition_is_taken_where_several_are(either: Client | RestClient) -> None:
-    either.flows.put([FlowRecord(FLOW), FlowRecord(OTHER)])
-    one = FlowSelection(address="192.0.2.1", port=443, protocol="tcp", tcp_state="NONE")
-    assert [entry.record.original for entry in either.flows.list(one)] == [FLOW]
-    assert len(list(either.flows.list(FlowSelection(protocol=6, tcp_state=0)))) == 2
-    assert len(list(either.flows.list(FlowSelection(address=ip_network("192.0.2.0/31"), port={443, 80})))) == 1
+def test_selection_accepts_single_values(any_client: Client | RestClient) -> None:
+    any_client.flows.put([FlowRecord(FLOW), FlowRecord(OTHER)])
+    selection = FlowSelection(address="192.0.2.1", port=443, protocol="tcp", tcp_state="NONE")
+    assert [entry.record.original for entry in any_client.flows.list(selection)] == [FLOW]
+    assert len(list(any_client.flows.list(FlowSelection(protocol=6, tcp_state=0)))) == 2
+    assert len(list(any_client.flows.list(FlowSelection(address=ip_network("192.0.2.0/31"), port={443, 80})))) == 1
 
 
 @pytest.mark.parametrize(
     "backend",
     ["10.0.0.5:8443", BACKEND, ("10.0.0.5", 8443), Backend("10.0.0.5", 8443), Backend(ip_address("10.0.0.5"), 8443)],  # type: ignore[arg-type]
 )
-def test_a_backend_may_be_text(backend: Any) -> None:
+def test_record_accepts_all_backend_forms(backend: Any) -> None:
     assert encode_batch([FlowRecord(FLOW, backend=backend)]) == encode_batch([FlowRecord(FLOW, backend=BACKEND)])
 
 
-def test_a_record_may_have_an_empty_backend() -> None:
+def test_record_treats_empty_backend_as_none() -> None:
     """An empty backend is what an empty cell in an input file yields."""
     assert FlowRecord(FLOW, backend="").backend is None
 
 
-def test_a_record_may_be_all_text(either: Client | RestClient) -> None:
+def test_record_accepts_string_fields(any_client: Client | RestClient) -> None:
     text = "tcp 192.0.2.1:41234 > 198.51.100.7:443"
     record = FlowRecord(text, backend="10.0.0.5:8443", tcp_state="established")
     assert (record.original.source_port, record.backend and record.backend.port) == (41234, 8443)
     assert record.tcp_state is TcpState.ESTABLISHED
-    either.flows.put(record)
-    found = either.flows.get(record)
-    assert found is not None
-    assert (found.record.original, found.backend, found.record.tcp_state) == (FLOW, BACKEND, TcpState.ESTABLISHED)
+    any_client.flows.put(record)
+    entry = any_client.flows.get(record)
+    assert entry is not None
+    assert (entry.record.original, entry.backend, entry.record.tcp_state) == (FLOW, BACKEND, TcpState.ESTABLISHED)
     assert FlowTuple.from_text(text) == FLOW == FlowTuple.from_text(f"{text} zone 0")
-    assert either.flows.delete(record).deleted == 1
-    if isinstance(either, Client):
-        with either.flows.writer() as writer, either.flows.mirror() as mirror:
+    assert any_client.flows.delete(record).deleted == 1
+    if isinstance(any_client, Client):
+        with any_client.flows.writer() as writer, any_client.flows.mirror() as mirror:
             mirror.wait(writer.put([record, FlowRecord(str(OTHER), backend_name="web")], until="committed").index)
             assert [entry.backend for entry in mirror.list(port=443, backend="10.0.0.5:8443")] == [BACKEND]
             assert mirror.count(backend="web").flows == len(mirror.first("bytes", address="192.0.2.2")) == 1
 
 
-def test_records_are_shown_shortly() -> None:
+def test_record_repr_is_compact() -> None:
     record = FlowRecord(FLOW, TcpState.ESTABLISHED, FlowFlag.SEEN_REPLY, backend=BACKEND, mark=7)
-    shown = "tcp 192.0.2.1:41234 > 198.51.100.7:443"
-    more = "tcp_state='ESTABLISHED', flags='SEEN_REPLY', mark=7, backend='10.0.0.5:8443'"
-    assert repr(record) == f"FlowRecord({shown!r}, {more})"
+    flow_text = "tcp 192.0.2.1:41234 > 198.51.100.7:443"
+    fields_text = "tcp_state='ESTABLISHED', flags='SEEN_REPLY', mark=7, backend='10.0.0.5:8443'"
+    assert repr(record) == f"FlowRecord({flow_text!r}, {fields_text})"
     assert repr(FlowRecord("tcp", backend="10.0.0.5:1")) == "FlowRecord('tcp', backend='10.0.0.5:1')"
-    assert repr(FLOW) == f"FlowTuple.from_text({shown!r})"
+    assert repr(FLOW) == f"FlowTuple.from_text({flow_text!r})"
     assert repr(FLOW._replace(source=b"x")).startswith("FlowTuple(zone=0, protocol=6, source=b'x'")
 
 
-def test_to_delete_all_the_message_names_the_argument(either: Client | RestClient) -> None:
+def test_delete_all_error_suggests_everything_argument(any_client: Client | RestClient) -> None:
     with pytest.raises(InvalidArgument, match=r"^selection: is empty: pass everything=True to delete all flows"):
-        either.flows.delete_where()
+        any_client.flows.delete_where()
     with pytest.raises(TypeError, match=r"unexpected keyword argument 'all': .*; everything=True deletes all flows"):
-        either.flows.delete_where(all=True)  # type: ignore[call-arg]
+        any_client.flows.delete_where(all=True)  # type: ignore[call-arg]
 
 
-def test_records_whose_deadline_is_past_are_told(either: Client | RestClient) -> None:
+def test_put_counts_already_expired_records(any_client: Client | RestClient) -> None:
     now_ms = int(time.time() * 1000)
-    done = either.flows.put([FlowRecord(FLOW, deadline_ms=now_ms), FlowRecord(OTHER, deadline_ms=now_ms + 3_600_000)])
-    assert (done.records, done.ended) == (2, 1)
-    assert either.flows.get([FLOW, OTHER])[0] is None
-    assert either.flows.put(FlowRecord(FLOW)).ended == 0
+    result = any_client.flows.put(
+        [FlowRecord(FLOW, deadline_ms=now_ms), FlowRecord(OTHER, deadline_ms=now_ms + 3_600_000)]
+    )
+    assert (result.records, result.ended) == (2, 1)
+    assert any_client.flows.get([FLOW, OTHER])[0] is None
+    assert any_client.flows.put(FlowRecord(FLOW)).ended == 0
 
 
-def test_large_values_come_by_smaller_pages(either: Client | RestClient) -> None:
+def test_prefix_reduces_page_size_for_large_values(any_client: Client | RestClient) -> None:
     value = b"v" * VALUE_BYTES_MAX
     names = [f"large/{number:02}" for number in range(12)]
     for name in names:
-        either.kv.put(name, value)
-    found = [(item.key.decode(), len(item.value)) for item in either.kv.prefix("large/")]
-    assert found == [(name, VALUE_BYTES_MAX) for name in names]
+        any_client.kv.put(name, value)
+    sizes = [(item.key.decode(), len(item.value)) for item in any_client.kv.prefix("large/")]
+    assert sizes == [(name, VALUE_BYTES_MAX) for name in names]
 
 
 @pytest.mark.parametrize(
@@ -143,41 +155,47 @@ def test_large_values_come_by_smaller_pages(either: Client | RestClient) -> None
         (FlowSelection(address=None), r"^address\[0\]: 'None' is not"),  # type: ignore[arg-type]
     ],
 )
-def test_what_selects_no_flows_is_refused_by_name(either: Client | RestClient, selection: Any, message: str) -> None:
-    for ask in (either.flows.list, either.flows.delete_where):
+def test_invalid_selection_error_names_field(any_client: Client | RestClient, selection: Any, message: str) -> None:
+    for operation in (any_client.flows.list, any_client.flows.delete_where):
         with pytest.raises(InvalidArgument, match=message):
-            list(ask(selection))  # type: ignore[call-overload]
+            list(operation(selection))  # type: ignore[call-overload]
 
 
-def test_a_time_is_a_number_of_seconds(either: Client | RestClient) -> None:
-    for wrong in ("5s", timedelta(seconds=5)):
+def test_timeout_must_be_number_of_seconds(any_client: Client | RestClient) -> None:
+    for invalid in ("5s", timedelta(seconds=5)):
         with pytest.raises(InvalidArgument, match=r"^timeout_s: is .* must be a number of seconds"):
-            either.kv.get("x", timeout_s=wrong)  # type: ignore[arg-type]
+            any_client.kv.get("x", timeout_s=invalid)  # type: ignore[arg-type]
 
 
-def test_a_mirror_waits_for_an_answer_or_says_which(either: Client | RestClient) -> None:
-    if isinstance(either, Client):
-        with either.flows.writer() as writer, either.flows.mirror() as flows, either.kv.mirror() as keys:
+def test_mirror_wait_rejects_invalid_position(any_client: Client | RestClient) -> None:
+    if isinstance(any_client, Client):
+        with any_client.flows.writer() as writer, any_client.flows.mirror() as flows, any_client.kv.mirror() as keys:
             with pytest.raises(InvalidArgument, match=r"^written: must be the index .* not NoneType.*`flush`"):
                 flows.wait(writer.put(FlowRecord(FLOW)))  # type: ignore[arg-type]
             with pytest.raises(InvalidArgument, match=r"^written: must be the revision .* not str"):
                 keys.wait("x")  # type: ignore[arg-type]
 
 
-WRONG_RECORDS: list[tuple[Any, str]] = [
+INVALID_RECORDS: list[tuple[Any, str]] = [
     (None, r"^flows: must be a FlowRecord, an iterable of them, .* not None"),
     (FLOW, r"^flows: must be a FlowRecord, an iterable of them, .* not FlowTuple"),
     ("192.0.2.1", r"^flows: must be a FlowRecord, .* not str"),
     ([FLOW], r"^flows\[0\]: is FlowTuple.*must be a FlowRecord"),
     ([FlowRecord(FLOW), 7], r"^flows\[1\]: is 7 \(int\), must be a FlowRecord"),
-    (FlowRecord("tcp"), r"^flows\[0\].original: 'tcp' is not a flow tuple, such as 'tcp 192.0.2.1:41234 > 198.51.100.7:443'"),
+    (
+        FlowRecord("tcp"),
+        r"^flows\[0\].original: 'tcp' is not a flow tuple, such as 'tcp 192.0.2.1:41234 > 198.51.100.7:443'",
+    ),
     (FlowRecord(7), r"^flows\[0\].original: is 7 \(int\), must be a FlowTuple"),  # type: ignore[arg-type]
     (FlowRecord(FLOW, backend="10.0.0.5:x"), r"^flows\[0\].backend: port 'x'"),
     (
         FlowRecord(FLOW, backend="web-1"),
         r"^flows\[0\].backend: 'web-1' is not an IP address \(for a name, use backend_name\)",
     ),
-    (FlowRecord(FLOW, backend=8443), r'^flows\[0\].backend: is 8443 \(int\), must be a Backend or a string such as "10.0.0.5:8443"'),  # type: ignore[arg-type]
+    (
+        FlowRecord(FLOW, backend=8443),
+        r'^flows\[0\].backend: is 8443 \(int\), must be a Backend or a string such as "10.0.0.5:8443"',
+    ),  # type: ignore[arg-type]
     (FlowRecord(FLOW, backend=Backend(b"\n\0\0\5", "x")), r"^flows\[0\].backend.port: is 'x'"),  # type: ignore[arg-type]
     (FlowRecord(FLOW, backend=Backend(b"\n", 1)), r"^flows\[0\].backend.address: has 1 bytes"),
     (FlowRecord(FLOW, tcp_state="UP"), r"^flows\[0\].tcp_state: 'UP' is not one of NONE, SYN_SENT"),
@@ -189,17 +207,17 @@ WRONG_RECORDS: list[tuple[Any, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("given", "message"), WRONG_RECORDS)
-def test_what_is_no_record_is_refused_by_name(either: Client | RestClient, given: Any, message: str) -> None:
+@pytest.mark.parametrize(("value", "message"), INVALID_RECORDS)
+def test_invalid_record_error_names_field(any_client: Client | RestClient, value: Any, message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
-        either.flows.put(given)
-    if isinstance(either, Client):
-        with either.flows.writer() as writer, pytest.raises(InvalidArgument, match=message):
-            writer.put(given)
+        any_client.flows.put(value)
+    if isinstance(any_client, Client):
+        with any_client.flows.writer() as writer, pytest.raises(InvalidArgument, match=message):
+            writer.put(value)
 
 
 @pytest.mark.parametrize(
-    ("given", "message"),
+    ("value", "message"),
     [
         (None, r"^flows: must be a FlowTuple, .* or an iterable of them, not None"),
         (7, r"^flows: .* not int"),
@@ -209,51 +227,51 @@ def test_what_is_no_record_is_refused_by_name(either: Client | RestClient, given
         (FLOW._replace(source="192.0.2.1"), r"^flows.source: is '192.0.2.1'.*from_text"),  # type: ignore[arg-type]
     ],
 )
-def test_what_names_no_flow_is_refused_by_name(either: Client | RestClient, given: Any, message: str) -> None:
-    asks: list[Callable[[Any], object]] = [either.flows.get, either.flows.delete]
-    if isinstance(either, Client):
-        asks += [either.flows.get_many, either.flows.look_up]
-    for ask in asks:
+def test_invalid_flow_argument_error_names_field(any_client: Client | RestClient, value: Any, message: str) -> None:
+    operations: list[Callable[[Any], object]] = [any_client.flows.get, any_client.flows.delete]
+    if isinstance(any_client, Client):
+        operations += [any_client.flows.get_many, any_client.flows.lookup]
+    for operation in operations:
         with pytest.raises(InvalidArgument, match=message):
-            ask(given)
+            operation(value)
 
 
-def test_conditions_may_be_given_by_their_names(either: Client | RestClient) -> None:
-    either.flows.delete_where(everything=True)
-    either.flows.put([FlowRecord(FLOW, backend=BACKEND), FlowRecord(OTHER)])
-    assert [entry.record.original for entry in either.flows.list(backend="10.0.0.5:8443")] == [FLOW]
-    assert len(either.flows.page(port=443, limit=1).flows) == 1
+def test_conditions_accepted_as_keyword_arguments(any_client: Client | RestClient) -> None:
+    any_client.flows.delete_where(everything=True)
+    any_client.flows.put([FlowRecord(FLOW, backend=BACKEND), FlowRecord(OTHER)])
+    assert [entry.record.original for entry in any_client.flows.list(backend="10.0.0.5:8443")] == [FLOW]
+    assert len(any_client.flows.page(port=443, limit=1).flows) == 1
     with pytest.raises(InvalidArgument, match="use either a selection or keyword arguments"):
-        list(either.flows.list(FlowSelection(port=443), backend="10.0.0.5:8443"))
-    assert either.flows.delete_where(backend="10.0.0.5:8443").deleted == 1
-    assert either.flows.delete_where(port=443, origin="*").deleted == 1
+        list(any_client.flows.list(FlowSelection(port=443), backend="10.0.0.5:8443"))
+    assert any_client.flows.delete_where(backend="10.0.0.5:8443").deleted == 1
+    assert any_client.flows.delete_where(port=443, origin="*").deleted == 1
 
 
-def test_columns_are_taken_where_records_are(either: Client | RestClient) -> None:
+def test_put_accepts_columns(any_client: Client | RestClient) -> None:
     columns = FlowColumns(source=["192.0.2.1", "2001:db8::1"], destination=["198.51.100.7", "2001:db8::7"], protocol=6)
-    assert either.flows.put(columns).records == 2
-    assert either.flows.delete_where(protocol="tcp", address=["192.0.2.1", "2001:db8::1"]).deleted == 2
+    assert any_client.flows.put(columns).records == 2
+    assert any_client.flows.delete_where(protocol="tcp", address=["192.0.2.1", "2001:db8::1"]).deleted == 2
 
 
 @pytest.mark.parametrize("ttl", [100, 99.5, timedelta(seconds=100)])
-def test_a_key_may_have_a_time_to_live(either: Client | RestClient, ttl: Any) -> None:
-    either.kv.put("session", "1", ttl=ttl)
-    found = either.kv.get("session")
-    assert found is not None
-    assert found.lease != 0
-    either.kv.put("session", "2")
-    found = either.kv.get("session")
-    assert (found and found.lease) == 0, "a put without a TTL removes the lease, as in etcd"
+def test_put_with_ttl_attaches_lease(any_client: Client | RestClient, ttl: Any) -> None:
+    any_client.kv.put("session", "1", ttl=ttl)
+    item = any_client.kv.get("session")
+    assert item is not None
+    assert item.lease != 0
+    any_client.kv.put("session", "2")
+    item = any_client.kv.get("session")
+    assert (item and item.lease) == 0, "a put without a TTL removes the lease, as in etcd"
 
 
 @pytest.mark.parametrize("ttl", [0, -1, "soon", float("nan"), float("inf")])
-def test_a_time_to_live_is_checked(either: Client | RestClient, ttl: Any) -> None:
+def test_put_rejects_invalid_ttl(any_client: Client | RestClient, ttl: Any) -> None:
     with pytest.raises(InvalidArgument, match="ttl"):
-        either.kv.put("session", "1", ttl=ttl)
+        any_client.kv.put("session", "1", ttl=ttl)
 
 
-def test_a_watch_names_the_flows_that_went() -> None:
-    with serving() as cluster, Client(cluster.endpoints, timeout_s=PATIENCE_S) as client:
+def test_watch_reports_deleted_flows() -> None:
+    with in_process_cluster() as cluster, Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         client.flows.put(FlowRecord(FLOW, TcpState.ESTABLISHED))
         with client.flows.watch(snapshot=True) as watch:
             changes = iter(watch)
@@ -261,17 +279,17 @@ def test_a_watch_names_the_flows_that_went() -> None:
                 pass
             client.flows.delete(FLOW)
             change = next(changes)
-    assert change.gone in ((FLOW,), (FLOW.turned(),))
-    assert str(change) == f"DELETE at {change.index}: {change.gone[0]}"
+    assert change.deleted in ((FLOW,), (FLOW.turned(),))
+    assert str(change) == f"DELETE at {change.index}: {change.deleted[0]}"
 
 
-def test_states_and_flags_print_as_words() -> None:
+def test_states_and_flags_format_as_names() -> None:
     record = FlowRecord(FLOW, TcpState.ESTABLISHED, FlowFlag.SEEN_REPLY | FlowFlag.ASSURED)
     assert f"{record.tcp_state} {record.flags}" == "ESTABLISHED SEEN_REPLY|ASSURED"
     assert json.dumps([record.tcp_state, record.flags]) == "[3, 6]"
 
 
-def test_what_prints_as_text_equals_that_text() -> None:
+def test_values_equal_their_string_form() -> None:
     for value, text, number in (
         (EventKind.PUT, "PUT", 0),
         (TcpState.ESTABLISHED, "ESTABLISHED", 3),
@@ -288,7 +306,7 @@ def test_what_prints_as_text_equals_that_text() -> None:
     assert EventKind.PUT, "every event kind must be truthy"
 
 
-_MADE_OF: dict[type[Exception], tuple[Any, ...]] = {
+_ERROR_ARGS: dict[type[Exception], tuple[Any, ...]] = {
     InvalidArgument: ("key", "is empty"),
     NotApplied: (7, {"node2": "is away"}),
     FlowError: ("tcp_state", "200 is not in 0 to 9", 57),
@@ -299,29 +317,29 @@ _MADE_OF: dict[type[Exception], tuple[Any, ...]] = {
 
 
 @pytest.mark.parametrize(
-    "kind",
+    "error_type",
     [
         *(kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, Exception)),
         *(FlowError, StickError),
     ],
     ids=lambda kind: kind.__name__,
 )
-def test_errors_survive_the_way_from_a_worker_process(kind: type[Exception]) -> None:
-    error = kind(*_MADE_OF.get(kind, ("text",)))
+def test_errors_survive_pickle_and_copy(error_type: type[Exception]) -> None:
+    error = error_type(*_ERROR_ARGS.get(error_type, ("text",)))
     error.__dict__["leader"] = 7
-    for again in (pickle.loads(pickle.dumps(error)), copy(error)):
-        assert type(again) is kind
-        assert (str(again), vars(again)) == (str(error), vars(error))
+    for restored in (pickle.loads(pickle.dumps(error)), copy(error)):
+        assert type(restored) is error_type
+        assert (str(restored), vars(restored)) == (str(error), vars(error))
 
 
-def test_text_that_is_no_flow_is_an_invalid_argument() -> None:
+def test_invalid_flow_string_raises_invalid_argument() -> None:
     with pytest.raises(InvalidArgument, match=r"source: '10\.0\.0' is not an IP address") as raised:
         FlowTuple.from_text("tcp", "10.0.0:1", "10.0.0.1:2")
     assert isinstance(raised.value, ValueError), "must stay compatible with earlier releases"
 
 
-def test_seconds_where_milliseconds_belong_are_named(caplog: pytest.LogCaptureFixture) -> None:
-    with serving() as cluster, Client(cluster.endpoints, timeout_s=PATIENCE_S) as client:
+def test_timestamp_in_seconds_logs_warning(caplog: pytest.LogCaptureFixture) -> None:
+    with in_process_cluster() as cluster, Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         client.flows.put(FlowRecord(FLOW, updated_ms=int(time.time() * 1000)))
         assert not caplog.records
         client.flows.put([FlowRecord(flow, updated_ms=1_790_000_000) for flow in (FLOW, OTHER)])
@@ -330,15 +348,15 @@ def test_seconds_where_milliseconds_belong_are_named(caplog: pytest.LogCaptureFi
     ]
 
 
-def test_numbers_pass_through_javascript_unchanged() -> None:
+def test_large_integers_are_json_strings() -> None:
     """Lease IDs and the maximum deadline exceed 2^53, so JSON must encode them as strings."""
-    with serving(rest=True) as cluster, RestClient(cluster.urls, timeout_s=PATIENCE_S) as client:
+    with in_process_cluster(rest=True) as cluster, RestClient(cluster.urls, timeout_s=WAIT_TIMEOUT_S) as client:
         client.kv.put("session", "1", ttl=3600)
         client.flows.put(FlowRecord(FLOW, deadline_ms=2**64 - 1))
-        found = client.kv.get("session")
+        item = client.kv.get("session")
         (key,) = httpx.get(f"{cluster.urls[0]}/v1/kv").json()["keys"]
-        assert found is not None
-        assert key["lease"] == str(found.lease)
+        assert item is not None
+        assert key["lease"] == str(item.lease)
         (flow,) = httpx.get(f"{cluster.urls[0]}/v1/flows").json()["flows"]
         assert flow["deadline_ms"] == str(2**64 - 1)
         assert httpx.post(f"{cluster.urls[0]}/v1/flows", json=[flow]).status_code == 200

@@ -20,13 +20,15 @@ DIGEST = blake2b(b"".join(CHUNKS), digest_size=32).digest()
 
 
 @contextmanager
-def sending(*answers: admin_pb2.SaveResponse, then: grpc.StatusCode | None = None) -> Iterator[str]:
+def fake_backup_server(
+    *responses: admin_pb2.SaveResponse, abort_status: grpc.StatusCode | None = None
+) -> Iterator[str]:
     """Runs a server whose Admin.Save streams `responses` and then, if `abort_status` is set, fails with that status."""
 
     def save(_request: Any, context: grpc.ServicerContext) -> Iterator[admin_pb2.SaveResponse]:
-        yield from answers
-        if then is not None:
-            context.abort(then, "aborted by the test")
+        yield from responses
+        if abort_status is not None:
+            context.abort(abort_status, "aborted by the test")
 
     handler = grpc.unary_stream_rpc_method_handler(
         save, admin_pb2.SaveRequest.FromString, admin_pb2.SaveResponse.SerializeToString
@@ -40,31 +42,35 @@ def sending(*answers: admin_pb2.SaveResponse, then: grpc.StatusCode | None = Non
         server.stop(0).wait()
 
 
-HEAD = admin_pb2.SaveResponse(index=7, term=2, total_bytes=16, digest=DIGEST)
-PARTS = [admin_pb2.SaveResponse(chunk=chunk) for chunk in CHUNKS]
+HEADER = admin_pb2.SaveResponse(index=7, term=2, total_bytes=16, digest=DIGEST)
+CHUNK_RESPONSES = [admin_pb2.SaveResponse(chunk=chunk) for chunk in CHUNKS]
 
 
-def test_what_was_announced_came() -> None:
-    with sending(HEAD, *PARTS) as endpoint, Client(endpoint) as client:
+def test_backup_matching_header_is_accepted() -> None:
+    with fake_backup_server(HEADER, *CHUNK_RESPONSES) as endpoint, Client(endpoint) as client:
         backup = client.admin.save()
         assert list(backup) == CHUNKS
         assert (backup.index, backup.term, backup.total_bytes, backup.digest) == (7, 2, 16, DIGEST)
 
 
 @pytest.mark.parametrize(
-    ("answers", "then", "message"),
+    ("responses", "abort_status", "message"),
     [
-        ([HEAD, *PARTS[:-1]], None, "corrupted in transit: received 11 bytes"),
-        ([HEAD, PARTS[0], PARTS[2], PARTS[1]], None, "corrupted in transit: received 16 bytes"),
-        ([HEAD, PARTS[0]], grpc.StatusCode.UNAVAILABLE, "aborted by the test"),
+        ([HEADER, *CHUNK_RESPONSES[:-1]], None, "corrupted in transit: received 11 bytes"),
+        (
+            [HEADER, CHUNK_RESPONSES[0], CHUNK_RESPONSES[2], CHUNK_RESPONSES[1]],
+            None,
+            "corrupted in transit: received 16 bytes",
+        ),
+        ([HEADER, CHUNK_RESPONSES[0]], grpc.StatusCode.UNAVAILABLE, "aborted by the test"),
     ],
     ids=["truncated", "reordered", "aborted"],
 )
-def test_what_was_announced_did_not_come(
-    answers: list[admin_pb2.SaveResponse], then: grpc.StatusCode | None, message: str
+def test_corrupt_or_aborted_backup_raises(
+    responses: list[admin_pb2.SaveResponse], abort_status: grpc.StatusCode | None, message: str
 ) -> None:
     with (
-        sending(*answers, then=then) as endpoint,
+        fake_backup_server(*responses, abort_status=abort_status) as endpoint,
         Client(endpoint) as client,
         pytest.raises(Unavailable, match=message),
     ):

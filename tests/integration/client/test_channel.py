@@ -13,17 +13,17 @@ from typing import Any
 import pytest
 
 from rocinante.client import Client, EventKind
-from rocinante.client.bounds import CLIENT_IDLE_S, CLIENT_STREAMS_MAX
-from rocinante.client.channel import Call, Channel
-from rocinante.client.streams import Watch
+from rocinante.client.bounds import CLIENT_IDLE_TIMEOUT_S, CLIENT_STREAMS_MAX
+from rocinante.client.channel import ClientCall, ClientChannel
+from rocinante.client.streams import ResumableWatch
 from rocinante.errors import OutcomeUnknown
 from rocinante.flows import FlowRecord, FlowTuple
-from rocinante.net.codes import Status
+from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallEnded
-from rocinante.net.resolver import Resolver
+from rocinante.net.resolver import HostResolver
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
-from tests.integration.client.servers import PATIENCE_S, Cluster
+from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.forwarder import Network
 
 FLOW = FlowRecord(FlowTuple.from_text("tcp", "192.0.2.1:1", "192.0.2.2:2"))
@@ -32,73 +32,73 @@ WATCH_ALL = flow_pb2.WatchFlowsRequest(snapshot=True).SerializeToString()
 
 
 @pytest.fixture
-def channel(one: Cluster) -> Iterator[Channel]:
-    made = Channel.open(one.endpoints[0], PATIENCE_S, Resolver())
-    yield made
-    made.cut()
+def channel(single_node: InProcessCluster) -> Iterator[ClientChannel]:
+    opened = ClientChannel.open(single_node.endpoints[0], WAIT_TIMEOUT_S, HostResolver())
+    yield opened
+    opened.close()
 
 
-def begin(channel: Channel, path: str, request: bytes, **options: Any) -> Call:
+def start_call(channel: ClientChannel, path: str, request: bytes, **options: Any) -> ClientCall:
     call = channel.call(path, request, **options)
     assert call is not None
     return call
 
 
-def ask(channel: Channel, path: str, request: bytes) -> tuple[bytes, CallEnded]:
-    call, answer = begin(channel, path, request, timeout_s=PATIENCE_S), b""
-    while isinstance(found := call.next(), bytes):
-        answer = found
-    return answer, found
+def unary_call(channel: ClientChannel, path: str, request: bytes) -> tuple[bytes, CallEnded]:
+    call, response = start_call(channel, path, request, timeout_s=WAIT_TIMEOUT_S), b""
+    while isinstance(message := call.receive(), bytes):
+        response = message
+    return response, message
 
 
-def test_calls_follow_each_other(channel: Channel) -> None:
+def test_channel_serves_consecutive_calls(channel: ClientChannel) -> None:
     for number in range(3):
         value = bytes([number]) * 500_000 * (number + 1)  # larger than the buffers on both sides
-        _, end = ask(channel, PUT, rpc_pb2.PutRequest(key=b"a", value=value).SerializeToString())
-        assert end.status is Status.OK
-        answer, end = ask(channel, RANGE, rpc_pb2.RangeRequest(key=b"a").SerializeToString())
-        assert end.status is Status.OK
-        assert rpc_pb2.RangeResponse.FromString(answer).kvs[0].value == value
+        _, end = unary_call(channel, PUT, rpc_pb2.PutRequest(key=b"a", value=value).SerializeToString())
+        assert end.status is GrpcStatus.OK
+        response, end = unary_call(channel, RANGE, rpc_pb2.RangeRequest(key=b"a").SerializeToString())
+        assert end.status is GrpcStatus.OK
+        assert rpc_pb2.RangeResponse.FromString(response).kvs[0].value == value
 
 
-def test_a_refusal_has_the_servers_status_and_metadata(channel: Channel) -> None:
-    _, end = ask(channel, PUT, rpc_pb2.PutRequest().SerializeToString())
-    assert end.status is Status.INVALID_ARGUMENT
+def test_rejection_carries_server_status_and_metadata(channel: ClientChannel) -> None:
+    _, end = unary_call(channel, PUT, rpc_pb2.PutRequest().SerializeToString())
+    assert end.status is GrpcStatus.INVALID_ARGUMENT
     assert "rocinante-leader" in dict(end.metadata)
 
 
-def test_a_call_ends_with_its_time(one: Cluster, channel: Channel) -> None:
-    one.node.be_slow()
+def test_call_fails_at_deadline(single_node: InProcessCluster, channel: ClientChannel) -> None:
+    single_node.node.be_slow()
     request = rpc_pb2.PutRequest(key=b"a").SerializeToString()
-    for is_read_aside in (False, True):
-        end = begin(channel, PUT, request, timeout_s=0.05, is_background_read=is_read_aside).next()
+    for is_background_read in (False, True):
+        end = start_call(channel, PUT, request, timeout_s=0.05, is_background_read=is_background_read).receive()
         assert isinstance(end, CallEnded)
-        assert end.status is Status.DEADLINE_EXCEEDED
+        assert end.status is GrpcStatus.DEADLINE_EXCEEDED
 
 
 @pytest.mark.parametrize("readers", [1, 3])
-def test_another_thread_ends_the_calls_of_a_connection(channel: Channel, readers: int) -> None:
+def test_close_from_other_thread_ends_calls(channel: ClientChannel, readers: int) -> None:
     ends: list[bytes | CallEnded] = []
-    calls = [begin(channel, WATCH, WATCH_ALL) for _ in range(readers)]
-    assert all(isinstance(call.next(), bytes) for call in calls)
-    threads = [threading.Thread(target=lambda call=call: ends.append(call.next())) for call in calls]
+    calls = [start_call(channel, WATCH, WATCH_ALL) for _ in range(readers)]
+    assert all(isinstance(call.receive(), bytes) for call in calls)
+    threads = [threading.Thread(target=lambda call=call: ends.append(call.receive())) for call in calls]
     for thread in threads:
         thread.start()
-    channel.cut()
+    channel.close()
     for thread in threads:
-        thread.join(PATIENCE_S)
-    assert [isinstance(end, CallEnded) and end.status for end in ends] == [Status.UNAVAILABLE] * readers
+        thread.join(WAIT_TIMEOUT_S)
+    assert [isinstance(end, CallEnded) and end.status for end in ends] == [GrpcStatus.UNAVAILABLE] * readers
     assert channel.call(WATCH, WATCH_ALL) is None
 
 
-def test_a_server_that_left_takes_no_call(one: Cluster, channel: Channel) -> None:
-    one.shut(0)
+def test_channel_rejects_calls_after_server_stops(single_node: InProcessCluster, channel: ClientChannel) -> None:
+    single_node.stop_server(0)
     request = rpc_pb2.RangeRequest(key=b"a").SerializeToString()
-    assert one.node.wait_until(lambda: channel.call(RANGE, request, timeout_s=0.1) is None, PATIENCE_S)
+    assert single_node.node.wait_until(lambda: channel.call(RANGE, request, timeout_s=0.1) is None, WAIT_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("greeting", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x15\x03\x01\x00\x02\x02\x46", b""])
-def test_a_server_of_another_protocol_is_refused(greeting: bytes) -> None:
+def test_open_fails_on_other_protocol(greeting: bytes) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def greet() -> None:
@@ -112,32 +112,32 @@ def test_a_server_of_another_protocol_is_refused(greeting: bytes) -> None:
         thread = threading.Thread(target=greet)
         thread.start()
         with pytest.raises(OSError, match=r"\w"):
-            Channel.open(f"127.0.0.1:{server.getsockname()[1]}", PATIENCE_S, Resolver())
-        thread.join(PATIENCE_S)
+            ClientChannel.open(f"127.0.0.1:{server.getsockname()[1]}", WAIT_TIMEOUT_S, HostResolver())
+        thread.join(WAIT_TIMEOUT_S)
 
 
-def test_a_silent_server_is_given_up() -> None:
+def test_open_times_out_on_unresponsive_server() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(TimeoutError):
-        Channel.open(f"127.0.0.1:{server.getsockname()[1]}", 0.05, Resolver())
+        ClientChannel.open(f"127.0.0.1:{server.getsockname()[1]}", 0.05, HostResolver())
 
 
-def test_all_addresses_of_a_name_are_tried(one: Cluster) -> None:
-    resolver = Resolver(lambda _host: ("127.0.0.9", "127.0.0.1", "127.0.0.8"))
+def test_open_tries_all_resolved_addresses(single_node: InProcessCluster) -> None:
+    resolver = HostResolver(lambda _host: ("127.0.0.9", "127.0.0.1", "127.0.0.8"))
     for _ in range(5):
-        Channel.open(f"nodes.example:{one.grpc_ports[0]}", PATIENCE_S, resolver).cut()
+        ClientChannel.open(f"nodes.example:{single_node.grpc_ports[0]}", WAIT_TIMEOUT_S, resolver).close()
 
 
 # --- client connections
 
 
-def channels(client: Client) -> list[Channel]:
+def shared_channels(client: Client) -> list[ClientChannel]:
     return list(client._connection.transport._channels.values())
 
 
-def test_one_connection_carries_all_calls(one: Cluster) -> None:
-    with Client(one.endpoints, timeout_s=PATIENCE_S) as client, client.flows.writer() as writer:
+def test_calls_share_one_connection(single_node: InProcessCluster) -> None:
+    with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client, client.flows.writer() as writer:
         client.kv.put("a", "1")
-        (channel,) = channels(client)
+        (channel,) = shared_channels(client)
         threads = [
             threading.Thread(target=lambda name=name: [client.kv.put(name, "x") for _ in range(20)])
             for name in "abcdefgh"
@@ -146,84 +146,84 @@ def test_one_connection_carries_all_calls(one: Cluster) -> None:
             thread.start()
         for number in range(20):
             writer.put(FlowRecord(FlowTuple.from_text("tcp", f"192.0.2.1:{number}", "192.0.2.2:2")))
-            client.flows.look_up(FLOW).result(PATIENCE_S)
+            client.flows.lookup(FLOW).result(WAIT_TIMEOUT_S)
         for thread in threads:
-            thread.join(PATIENCE_S)
+            thread.join(WAIT_TIMEOUT_S)
         writer.flush()
-        assert [one.version(name.encode()) for name in "abcdefgh"] == [21] + [20] * 7
-        assert one.node.state.flows_count() == 20
-        assert channels(client) == [channel]
-    assert channel.is_cut
+        assert [single_node.key_version(name.encode()) for name in "abcdefgh"] == [21] + [20] * 7
+        assert single_node.node.state.count_flow_records() == 20
+        assert shared_channels(client) == [channel]
+    assert channel.is_closed
 
 
-def test_an_idle_connection_is_not_used_again(one: Cluster) -> None:
-    with Client(one.endpoints) as client:
+def test_idle_connection_is_not_reused(single_node: InProcessCluster) -> None:
+    with Client(single_node.endpoints) as client:
         client.kv.put("a", "1")
-        (first,) = channels(client)
-        first._used_s -= CLIENT_IDLE_S
+        (first,) = shared_channels(client)
+        first._last_used_s -= CLIENT_IDLE_TIMEOUT_S
         client.kv.put("a", "2")
-        assert first.is_cut
-        assert one.version(b"a") == 2
+        assert first.is_closed
+        assert single_node.key_version(b"a") == 2
 
 
-def test_a_silent_connection_is_not_used_again(one: Cluster) -> None:
+def test_unresponsive_connection_is_not_reused(single_node: InProcessCluster) -> None:
     with closing(Network()) as network:
-        way = network.forward(one.grpc_ports[0])
-        with Client(f"127.0.0.1:{way.port}", discover=False, timeout_s=PATIENCE_S) as client:
+        route = network.forward(single_node.grpc_ports[0])
+        with Client(f"127.0.0.1:{route.port}", discover=False, timeout_s=WAIT_TIMEOUT_S) as client:
             client.kv.put("a", "1")
-            (first,) = channels(client)
-            network.silence([way])
+            (first,) = shared_channels(client)
+            network.stall([route])
             with pytest.raises(OutcomeUnknown):
                 client.kv.put("a", "2", timeout_s=1)
-            network.open([way])
+            network.open([route])
             client.kv.put("a", "3")
-            assert first.is_cut
+            assert first.is_closed
 
 
 # --- watches
 
 
-def own_channel(watch: Watch[Any]) -> Channel | None:
+def dedicated_channel(watch: ResumableWatch[Any]) -> ClientChannel | None:
     assert watch.stream._call is not None
     return watch.stream._call._channel
 
 
 @pytest.mark.parametrize(
-    "end", [lambda client, _: client.close(), lambda _, watch: watch.close()], ids=["client", "watch"]
+    "close", [lambda client, _: client.close(), lambda _, watch: watch.close()], ids=["client", "watch"]
 )
-def test_a_watch_has_a_connection_of_its_own(one: Cluster, end: Callable[[Client, Any], None]) -> None:
-    client = Client(one.endpoints)
+def test_watch_uses_dedicated_connection(single_node: InProcessCluster, close: Callable[[Client, Any], None]) -> None:
+    client = Client(single_node.endpoints)
     watch = client.flows.watch(snapshot=True)
     assert [next(watch).kind, next(watch).kind] == [EventKind.RESET, EventKind.SYNCED]
-    channel = own_channel(watch)
+    channel = dedicated_channel(watch)
     written = client.flows.put(FLOW)
     assert next(watch).index == written.index
-    end(client, watch)
+    close(client, watch)
     assert list(watch) == []
     assert channel is not None
-    assert channel.is_cut
+    assert channel.is_closed
     client.close()
 
 
-def test_a_forgotten_watch_ends_its_call(one: Cluster) -> None:
-    with Client(one.endpoints) as client:
+def test_garbage_collected_watch_cancels_call(single_node: InProcessCluster) -> None:
+    with Client(single_node.endpoints) as client:
         watches = [client.flows.watch(snapshot=True) for _ in range(CLIENT_STREAMS_MAX + 1)]
         assert all(next(watch).kind is EventKind.RESET for watch in watches)
-        assert one.node.watchers == len(watches)
+        assert single_node.node.watchers == len(watches)
         del watches
         gc.collect()
-        assert one.node.wait_until(lambda: one.node.watchers == 0, PATIENCE_S)
+        assert single_node.node.wait_until(lambda: single_node.node.watchers == 0, WAIT_TIMEOUT_S)
 
 
-def test_many_watches_share_a_connection(one: Cluster) -> None:
-    with Client(one.endpoints, timeout_s=PATIENCE_S) as client:
+def test_watches_beyond_limit_share_connection(single_node: InProcessCluster) -> None:
+    with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         watches = [client.flows.watch(snapshot=True) for _ in range(CLIENT_STREAMS_MAX + 3)]
         for watch in watches:
             assert [next(watch).kind, next(watch).kind] == [EventKind.RESET, EventKind.SYNCED]
-        assert [own_channel(watch) is None for watch in watches] == [False] * CLIENT_STREAMS_MAX + [True] * 3
+        assert [dedicated_channel(watch) is None for watch in watches] == [False] * CLIENT_STREAMS_MAX + [True] * 3
         client.flows.put(FLOW)
         assert {next(watch).kind for watch in watches} == {EventKind.PUT}
-        channels(client)[0].cut()
+        shared_channels(client)[0].close()
         client.flows.put(FLOW)
         assert {next(watch).kind for watch in watches} == {EventKind.PUT}
         ends: list[list[Any]] = []
@@ -231,9 +231,9 @@ def test_many_watches_share_a_connection(one: Cluster) -> None:
         reader.start()
         time.sleep(0.05)
         watches[-1].close()
-        reader.join(PATIENCE_S)
+        reader.join(WAIT_TIMEOUT_S)
         assert ends == [[]]
         watches[0].close()
         watches.append(client.flows.watch(snapshot=True))
         assert next(watches[-1]).kind is EventKind.RESET
-        assert own_channel(watches[-1]) is not None
+        assert dedicated_channel(watches[-1]) is not None

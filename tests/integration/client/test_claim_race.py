@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from rocinante.client import Client
-from tests.integration.client.claim_racer import TIMEOUT_S, columns
+from tests.integration.client.claim_racer import TIMEOUT_S, make_columns
 from tests.support.cluster import Cluster
 
 PORTS = range(1, 9)
@@ -44,18 +44,18 @@ def run_race(cluster: Cluster, directory: Path) -> None:
         assert [racer.wait(TIMEOUT_S) for racer in racers] == [0] * len(racers)
 
 
-def test_claims_give_each_flow_one_backend_while_leaders_are_killed(tmp_path: Path) -> None:
+def test_claims_have_one_winner_despite_leader_kills(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.start()
-        cluster.wait_rules(5)
+        cluster.wait_cluster_version(5)
         run_race(cluster, tmp_path)
         with Client(cluster.endpoints(), timeout_s=TIMEOUT_S) as client:
             assert client.flows.count().flows == FLOWS
             parts = np.array_split(np.arange(FLOWS), 4)
-            stored = np.concatenate([client.flows.get_columns(columns(part))[1].backend_port for part in parts])
+            stored = np.concatenate([client.flows.get_columns(make_columns(part))[1].backend_port for part in parts])
         cluster.wait_equal_digests()
     assert set(stored.tolist()) <= set(PORTS)
     for port in PORTS:
-        with np.load(tmp_path / f"{port}.npz") as seen:
-            assert (seen["winners"] == stored).all(), "every process learns the same winner"
-            assert (seen["applied"] == (stored == port)).all(), "only the winner's claim is applied"
+        with np.load(tmp_path / f"{port}.npz") as outcomes:
+            assert (outcomes["winners"] == stored).all(), "every process learns the same winner"
+            assert (outcomes["applied"] == (stored == port)).all(), "only the winner's claim is applied"

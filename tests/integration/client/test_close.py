@@ -12,14 +12,16 @@ import pytest
 from rocinante.client import Client, RestClient
 from rocinante.errors import Closed, OutcomeUnknown, Unavailable
 from rocinante.flows import FlowRecord, FlowTuple
-from tests.integration.client.servers import PATIENCE_S, Cluster
+from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 
 RECORD = FlowRecord(FlowTuple.from_text("tcp", "192.0.2.1:41234", "198.51.100.7:443"))
 
 
-@pytest.mark.parametrize("over", ["grpc", "rest"])
-def test_calls_of_other_threads_end_with_an_error_of_ours(rest_cluster: Cluster, over: str) -> None:
-    client: Client | RestClient = Client(rest_cluster.endpoints) if over == "grpc" else RestClient(rest_cluster.urls)
+@pytest.mark.parametrize("transport", ["grpc", "rest"])
+def test_close_fails_concurrent_calls_with_client_error(rest_cluster: InProcessCluster, transport: str) -> None:
+    client: Client | RestClient = (
+        Client(rest_cluster.endpoints) if transport == "grpc" else RestClient(rest_cluster.urls)
+    )
     calls: list[Callable[[], object]] = [
         lambda: client.kv.put("a", "1"),
         lambda: client.kv.get("a"),
@@ -29,22 +31,22 @@ def test_calls_of_other_threads_end_with_an_error_of_ours(rest_cluster: Cluster,
     ]
     if isinstance(client, Client):
         writer = client.flows.writer()
-        calls += [lambda: writer.put(RECORD, until="committed"), lambda: client.flows.look_up(RECORD).result()]
-    under_way = threading.Barrier(len(calls) + 1)
+        calls += [lambda: writer.put(RECORD, until="committed"), lambda: client.flows.lookup(RECORD).result()]
+    all_started = threading.Barrier(len(calls) + 1)
 
-    def use(call: Callable[[], object]) -> None:
+    def call_repeatedly(call: Callable[[], object]) -> None:
         call()
-        under_way.wait(PATIENCE_S)
+        all_started.wait(WAIT_TIMEOUT_S)
         while True:
             call()
 
     mirrors = [client.flows.mirror(), client.kv.mirror()] if isinstance(client, Client) else []
     with ThreadPoolExecutor(len(calls)) as threads:
-        ends = [threads.submit(use, call) for call in calls]
-        under_way.wait(PATIENCE_S)
+        futures = [threads.submit(call_repeatedly, call) for call in calls]
+        all_started.wait(WAIT_TIMEOUT_S)
         client.close()
-        for end in ends:
-            error = end.exception(PATIENCE_S)
+        for future in futures:
+            error = future.exception(WAIT_TIMEOUT_S)
             assert isinstance(error, Closed | Unavailable | OutcomeUnknown), error
             assert "closed" in error.message
     for call in [*calls[:5], *(partial(len, mirror) for mirror in mirrors)]:

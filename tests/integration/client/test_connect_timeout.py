@@ -7,41 +7,41 @@ from typing import Any
 import pytest
 
 from rocinante.client import Client
-from rocinante.client.bounds import CLIENT_CONNECT_S
-from rocinante.client.channel import Channel
-from rocinante.client.retry import Failed
-from tests.integration.client.servers import PATIENCE_S, serving
+from rocinante.client.bounds import CLIENT_CONNECT_TIMEOUT_S
+from rocinante.client.channel import ClientChannel
+from rocinante.client.retry import AttemptFailed
+from tests.integration.client.servers import WAIT_TIMEOUT_S, in_process_cluster
 
 
-def slow_down(monkeypatch: pytest.MonkeyPatch, needed_s: float) -> list[float]:
+def simulate_slow_connect(monkeypatch: pytest.MonkeyPatch, required_s: float) -> list[float]:
     """Makes connection attempts with a timeout below `required_s` fail immediately. Returns the list that records the
     timeout of each attempt."""
-    timeouts_s, connect = list[float](), Channel.open
+    timeouts_s, connect = list[float](), ClientChannel.open
 
-    def slow(endpoint: str, timeout_s: float, *more: Any) -> Channel:
+    def slow_open(endpoint: str, timeout_s: float, *args: Any) -> ClientChannel:
         timeouts_s.append(timeout_s)
-        if timeout_s < needed_s:
+        if timeout_s < required_s:
             raise TimeoutError
-        return connect(endpoint, timeout_s, *more)
+        return connect(endpoint, timeout_s, *args)
 
-    monkeypatch.setattr(Channel, "open", slow)
+    monkeypatch.setattr(ClientChannel, "open", slow_open)
     return timeouts_s
 
 
-def test_client_reaches_node_that_needs_over_a_second_to_connect(monkeypatch: pytest.MonkeyPatch) -> None:
-    with serving() as cluster:
-        timeouts_s = slow_down(monkeypatch, 1.5)
-        with Client(cluster.endpoints[:1], timeout_s=PATIENCE_S) as client:
+def test_connect_timeout_grows_for_slow_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    with in_process_cluster() as cluster:
+        timeouts_s = simulate_slow_connect(monkeypatch, 1.5)
+        with Client(cluster.endpoints[:1], timeout_s=WAIT_TIMEOUT_S) as client:
             client.kv.put("key", "value")
-    assert timeouts_s[0] == CLIENT_CONNECT_S
+    assert timeouts_s[0] == CLIENT_CONNECT_TIMEOUT_S
     assert max(timeouts_s) >= 1.5
 
 
-def test_timeout_for_dead_node_stays_short_while_another_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:
-    with serving() as cluster, Client(cluster.endpoints, timeout_s=PATIENCE_S) as client:
+def test_connect_timeout_stays_short_for_dead_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    with in_process_cluster() as cluster, Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         client.kv.put("key", "value")
-        timeouts_s = slow_down(monkeypatch, float("inf"))
+        timeouts_s = simulate_slow_connect(monkeypatch, float("inf"))
         for _ in range(3):
-            with pytest.raises(Failed):
-                client._connection.transport._open("127.0.0.1:1", PATIENCE_S)
-        assert timeouts_s == [CLIENT_CONNECT_S] * 3
+            with pytest.raises(AttemptFailed):
+                client._connection.transport._open_shared_channel("127.0.0.1:1", WAIT_TIMEOUT_S)
+        assert timeouts_s == [CLIENT_CONNECT_TIMEOUT_S] * 3

@@ -6,65 +6,65 @@ import random
 
 import pytest
 
-from rocinante.client.endpoints import Router, parse_endpoint, parse_endpoints
+from rocinante.client.endpoints import EndpointSelector, parse_endpoint, parse_endpoints
 from rocinante.errors import InvalidArgument
 
 
-class Clock:
+class FakeClock:
     now_s = 0.0
 
     def __call__(self) -> float:
         return self.now_s
 
 
-def router(*seeds: str, discover: bool = True) -> tuple[Router, Clock]:
-    clock = Clock()
-    return Router(seeds, discover=discover, clock=clock, rng=random.Random(3)), clock
+def make_selector(*seeds: str, discover: bool = True) -> tuple[EndpointSelector, FakeClock]:
+    clock = FakeClock()
+    return EndpointSelector(seeds, discover=discover, clock=clock, rng=random.Random(3)), clock
 
 
-def test_the_leader_is_asked_first_and_forgotten_when_it_fails() -> None:
-    found, _ = router("a:1", "b:1", "c:1")
-    found.saw_leader("b:1")
-    assert [found.pick() for _ in range(5)] == ["b:1"] * 5
-    found.failed("b:1")
-    assert found.leader == ""
-    assert {found.pick() for _ in range(50)} == {"a:1", "c:1"}
+def test_selector_prefers_leader_until_it_fails() -> None:
+    selector, _ = make_selector("a:1", "b:1", "c:1")
+    selector.record_leader("b:1")
+    assert [selector.pick() for _ in range(5)] == ["b:1"] * 5
+    selector.record_failure("b:1")
+    assert selector.leader == ""
+    assert {selector.pick() for _ in range(50)} == {"a:1", "c:1"}
 
 
-def test_a_node_that_failed_rests_and_is_still_asked_when_there_is_nobody_else() -> None:
-    found, clock = router("a:1", "b:1")
-    found.failed("a:1")
-    assert {found.pick() for _ in range(20)} == {"b:1"}
-    found.failed("b:1")
-    assert found.pick() in ("a:1", "b:1")
-    assert found.pick({"a:1"}) == "b:1"
-    assert found.pick({"a:1", "b:1"}) is None
+def test_selector_uses_failed_node_as_last_resort() -> None:
+    selector, clock = make_selector("a:1", "b:1")
+    selector.record_failure("a:1")
+    assert {selector.pick() for _ in range(20)} == {"b:1"}
+    selector.record_failure("b:1")
+    assert selector.pick() in ("a:1", "b:1")
+    assert selector.pick({"a:1"}) == "b:1"
+    assert selector.pick({"a:1", "b:1"}) is None
     clock.now_s = 10
-    assert {found.pick() for _ in range(50)} == {"a:1", "b:1"}
-    found.worked("a:1")
+    assert {selector.pick() for _ in range(50)} == {"a:1", "b:1"}
+    selector.record_success("a:1")
 
 
-def test_members_are_discovered_and_seeds_never_forgotten() -> None:
-    found, clock = router("a:1")
-    assert found.discovery_due()
-    assert not found.discovery_due(), "only one caller runs discovery"
-    found.discovered(["a:1", "b:1", "c:1"])
-    assert found.endpoints == ("a:1", "b:1", "c:1")
-    found.saw_leader("c:1")
-    found.discovered(["b:1"])
-    assert (found.endpoints, found.leader) == (("a:1", "b:1"), "")
+def test_discovery_updates_members_and_keeps_seeds() -> None:
+    selector, clock = make_selector("a:1")
+    assert selector.claim_discovery()
+    assert not selector.claim_discovery(), "only one caller runs discovery"
+    selector.set_discovered(["a:1", "b:1", "c:1"])
+    assert selector.endpoints == ("a:1", "b:1", "c:1")
+    selector.record_leader("c:1")
+    selector.set_discovered(["b:1"])
+    assert (selector.endpoints, selector.leader) == (("a:1", "b:1"), "")
     clock.now_s = 31
-    assert found.discovery_due()
+    assert selector.claim_discovery()
 
 
-def test_without_discovery_only_what_was_given_is_used() -> None:
-    found, _ = router("proxy:1", discover=False)
-    found.saw_leader("10.0.0.1:35001")
-    assert (found.leader, found.endpoints, found.discovery_due()) == ("", ("proxy:1",), False)
+def test_selector_uses_only_seeds_without_discovery() -> None:
+    selector, _ = make_selector("proxy:1", discover=False)
+    selector.record_leader("10.0.0.1:35001")
+    assert (selector.leader, selector.endpoints, selector.claim_discovery()) == ("", ("proxy:1",), False)
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1:35001", "[::1]:1", "node1.example:65535", " a:1 "])
-def test_endpoints(text: str) -> None:
+def test_parse_endpoint_accepts_valid_forms(text: str) -> None:
     assert parse_endpoint(text) == text.strip()
 
 
@@ -83,10 +83,10 @@ def test_endpoints(text: str) -> None:
         (",".join(f"a:{port}" for port in range(1, 66)), "the maximum is 64"),
     ],
 )
-def test_wrong_endpoints(text: str, message: str) -> None:
+def test_parse_endpoints_rejects_invalid_input(text: str, message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
         parse_endpoints(text)
 
 
-def test_several_in_one_text_each_once() -> None:
+def test_parse_endpoints_splits_and_deduplicates() -> None:
     assert parse_endpoints("a:1, b:2,a:1") == ("a:1", "b:2")

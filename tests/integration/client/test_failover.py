@@ -10,65 +10,65 @@ import pytest
 from rocinante.client import Client
 from rocinante.errors import Closed, FailedPrecondition, OutcomeUnknown, ResourceExhausted, Unavailable
 from rocinante.identity import server_id
-from rocinante.server.interfaces import SessionRef
-from rocinante.state.command import Kind
-from tests.integration.client.servers import HOST, PATIENCE_S, WHILE_S, Cluster, serving
+from rocinante.server.interfaces import SessionRequestId
+from rocinante.state.command import CommandKind
+from tests.integration.client.servers import HOST, SHORT_TIMEOUT_S, WAIT_TIMEOUT_S, InProcessCluster, in_process_cluster
 from tests.support.forwarder import Network
 from tests.support.ports import free_port
 
 
-def test_all_members_are_found_from_any_one_node(three: Cluster) -> None:
-    with Client(three.endpoints[2]) as client:
+def test_client_discovers_all_members_from_one_seed(three_nodes: InProcessCluster) -> None:
+    with Client(three_nodes.endpoints[2]) as client:
         client.kv.put("a", "1")
-        assert sorted(client.endpoints) == sorted(three.endpoints)
-        assert client.leader == three.endpoints[0]
+        assert sorted(client.endpoints) == sorted(three_nodes.endpoints)
+        assert client.leader == three_nodes.endpoints[0]
 
 
-def test_the_leader_is_followed(three: Cluster) -> None:
-    with Client(three.endpoints[0]) as client:
+def test_client_follows_leader_change(three_nodes: InProcessCluster) -> None:
+    with Client(three_nodes.endpoints[0]) as client:
         client.kv.put("a", "1")
-        three.lead(2)
-        three.grpc[0].set_serving(False, "disabled by the test")
+        three_nodes.transfer_leadership(2)
+        three_nodes.grpc[0].set_serving(False, "disabled by the test")
         client.kv.put("a", "2")
-        assert client.leader == three.endpoints[2]
+        assert client.leader == three_nodes.endpoints[2]
 
 
-def test_the_death_of_the_only_node_that_was_given_does_not_matter_once_the_others_are_known(three: Cluster) -> None:
-    with Client(three.endpoints[0]) as client:
+def test_client_survives_loss_of_only_seed(three_nodes: InProcessCluster) -> None:
+    with Client(three_nodes.endpoints[0]) as client:
         client.kv.put("a", "1")
-        three.shut(0)
+        three_nodes.stop_server(0)
         assert client.kv.put("a", "2").revision == 3
         assert client.kv.get("a").version == 2
 
 
-def test_a_node_is_reached_whose_connections_take_long_to_make(one: Cluster) -> None:
+def test_client_reaches_node_with_slow_handshake(single_node: InProcessCluster) -> None:
     with closing(Network()) as network:
-        way = network.forward(one.grpc_ports[0])
-        network.delay([way], 0.35)
-        with Client(f"{HOST}:{way.port}", discover=False) as client:
-            assert client.cluster.status(f"{HOST}:{way.port}").role  # this call is not retried
+        route = network.forward(single_node.grpc_ports[0])
+        network.delay([route], 0.35)
+        with Client(f"{HOST}:{route.port}", discover=False) as client:
+            assert client.cluster.status(f"{HOST}:{route.port}").role  # this call is not retried
 
 
-def test_a_call_waits_for_a_node_that_comes_back(one: Cluster) -> None:
-    with Client(one.endpoints, timeout_s=PATIENCE_S) as client:
+def test_call_waits_for_node_restart(single_node: InProcessCluster) -> None:
+    with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         client.kv.put("a", "1")
-        one.shut(0)
-        back = threading.Timer(0.3, one.open, [0])
-        back.start()
+        single_node.stop_server(0)
+        restart = threading.Timer(0.3, single_node.start_server, [0])
+        restart.start()
         assert client.kv.put("a", "2").revision == 3
-        back.join()
+        restart.join()
 
 
-def test_nobody_there() -> None:
+def test_calls_report_connection_refused() -> None:
     with Client(f"{HOST}:{free_port()}", timeout_s=1.5) as client:
         for call in (lambda: client.kv.put("a", "1"), lambda: client.kv.get("a"), client.cluster.members):
             with pytest.raises(Unavailable, match="connection refused: is the node running"):
                 call()
 
 
-def test_a_rest_port_is_named_as_what_it_is() -> None:
+def test_grpc_client_detects_rest_port() -> None:
     with (
-        serving(rest=True) as cluster,
+        in_process_cluster(rest=True) as cluster,
         Client(f"{HOST}:{cluster.rest_ports[0]}", timeout_s=3) as client,
         pytest.raises(Unavailable, match="not gRPC"),
     ):
@@ -84,69 +84,71 @@ def test_a_rest_port_is_named_as_what_it_is() -> None:
         ("be_slow", OutcomeUnknown, "may or may not have been applied"),
     ],
 )
-def test_a_cluster_that_cannot(state: str, error: type[Exception], message: str, one: Cluster) -> None:
-    with Client(one.endpoints, timeout_s=PATIENCE_S) as client:
+def test_degraded_cluster_raises_specific_error(
+    state: str, error: type[Exception], message: str, single_node: InProcessCluster
+) -> None:
+    with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         client.kv.put("a", "1")
         if state == "full":
-            one.node.be_refusing(ResourceExhausted("the ingress buffer is full (0 proposals)"))
+            single_node.node.be_refusing(ResourceExhausted("the ingress buffer is full (0 proposals)"))
         else:
-            getattr(one.node, state)()
+            getattr(single_node.node, state)()
         with pytest.raises(error, match=message):
-            client.kv.put("a", "2", timeout_s=WHILE_S)
-        one.node.be_normal()
+            client.kv.put("a", "2", timeout_s=SHORT_TIMEOUT_S)
+        single_node.node.be_normal()
         client.kv.put("b", "1")
         if state != "be_slow":
             assert client.kv.get("a").version == 1, "a write reported as rejected must not be applied"
 
 
-def test_a_busy_cluster_is_asked_again_until_it_has_room(one: Cluster) -> None:
-    with Client(one.endpoints, timeout_s=PATIENCE_S) as client:
+def test_write_retries_until_cluster_has_capacity(single_node: InProcessCluster) -> None:
+    with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
         client.kv.put("a", "1")
-        one.node.be_refusing(ResourceExhausted("the ingress buffer is full"))
-        later = threading.Timer(0.2, one.node.be_normal)
-        later.start()
+        single_node.node.be_refusing(ResourceExhausted("the ingress buffer is full"))
+        recovery = threading.Timer(0.2, single_node.node.be_normal)
+        recovery.start()
         assert client.kv.put("a", "2").revision == 3
-        later.join()
+        recovery.join()
 
 
-def end_session(client: Client, cluster: Cluster) -> None:
+def evict_session(client: Client, cluster: InProcessCluster) -> None:
     """Closes the client's session without its knowledge, as the cluster does when there are too many sessions."""
     current = client._connection._sessions._current
     assert current is not None
-    cluster.node.propose(Kind.SESSION_CLOSE, b"", session=SessionRef(current.id, 0)).result(PATIENCE_S)
+    cluster.node.propose(CommandKind.SESSION_CLOSE, b"", session=SessionRequestId(current.id, 0)).result(WAIT_TIMEOUT_S)
 
 
-def test_a_session_that_the_cluster_forgot_is_opened_again(one: Cluster) -> None:
-    with Client(one.endpoints) as client:
+def test_client_reopens_evicted_session(single_node: InProcessCluster) -> None:
+    with Client(single_node.endpoints) as client:
         client.kv.put("a", "1")
-        end_session(client, one)
+        evict_session(client, single_node)
         client.kv.put("a", "2")
-        assert one.version(b"a") == 2
+        assert single_node.key_version(b"a") == 2
 
 
-def test_closing_ends_the_session_on_the_cluster_and_all_calls(one: Cluster) -> None:
-    client = Client(one.endpoints)
+def test_close_ends_session_and_rejects_calls(single_node: InProcessCluster) -> None:
+    client = Client(single_node.endpoints)
     client.kv.put("a", "1")
-    before = one.node.state_machine.sessions_count()
+    before = single_node.node.state_machine.sessions_count()
     client.close()
     client.close()
-    assert one.node.state_machine.sessions_count() == before - 1
+    assert single_node.node.state_machine.sessions_count() == before - 1
     with pytest.raises(Closed, match="create a new client"):
         client.kv.put("a", "2")
 
 
-def test_calls_to_one_node_go_to_that_node_only(three: Cluster) -> None:
-    with Client(three.endpoints) as client:
-        assert client.cluster.status(three.endpoints[1]).name == "node1"  # all servers share one node
-        three.shut(1)
-        with pytest.raises(Unavailable, match=three.endpoints[1]):
-            client.cluster.status(three.endpoints[1])
-        with pytest.raises(Unavailable, match=three.endpoints[1]):
-            client.admin.log(endpoint=three.endpoints[1])
+def test_node_specific_calls_do_not_fail_over(three_nodes: InProcessCluster) -> None:
+    with Client(three_nodes.endpoints) as client:
+        assert client.cluster.status(three_nodes.endpoints[1]).name == "node1"  # all servers share one node
+        three_nodes.stop_server(1)
+        with pytest.raises(Unavailable, match=three_nodes.endpoints[1]):
+            client.cluster.status(three_nodes.endpoints[1])
+        with pytest.raises(Unavailable, match=three_nodes.endpoints[1]):
+            client.admin.log(endpoint=three_nodes.endpoints[1])
 
 
-def test_members_are_added_promoted_removed_and_leadership_moves(one: Cluster) -> None:
-    with Client(one.endpoints) as client:
+def test_membership_changes_and_leadership_transfer(single_node: InProcessCluster) -> None:
+    with Client(single_node.endpoints) as client:
         added = client.cluster.add(HOST, 35077, name="node7", rest=8077)
         seventh = next(member for member in added.members if member.name == "node7")
         assert (seventh.id, seventh.learner, seventh.endpoint) == (server_id(HOST, 35077), True, f"{HOST}:35077")
@@ -158,8 +160,8 @@ def test_members_are_added_promoted_removed_and_leadership_moves(one: Cluster) -
         assert [member.name for member in client.cluster.remove(seventh.id).members] == ["node1"]
 
 
-def test_admin_calls(one: Cluster) -> None:
-    with Client(one.endpoints) as client:
+def test_admin_calls(single_node: InProcessCluster) -> None:
+    with Client(single_node.endpoints) as client:
         client.kv.put("a", "1")
         entries = client.admin.log(5, committed=True)
         assert [entry.index for entry in entries] == sorted(entry.index for entry in entries)
@@ -168,4 +170,4 @@ def test_admin_calls(one: Cluster) -> None:
         assert (len(digest.digest), digest.revision) == (32, 2)
         assert client.admin.snapshot().index == digest.index
         client.admin.stop()
-        assert one.node.stopped.wait(PATIENCE_S)
+        assert single_node.node.stopped.wait(WAIT_TIMEOUT_S)

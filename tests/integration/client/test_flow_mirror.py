@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 
 from rocinante.client import Client, EventKind, FlowChange, FlowSelection
-from rocinante.client.mirror.flow_mirror import FlowMirror, joined_batch, together
+from rocinante.client.mirror.flow_mirror import FlowMirror, group_mergeable_events, merge_batches
 from rocinante.client.mirror.table import MirrorTable
 from rocinante.errors import Closed, FailedPrecondition, InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import Backend, FlowColumns, FlowFilter, FlowRecord, FlowTuple, TcpState, encode_batch, encode_keys
 from rocinante.pb.v1 import flow_pb2
 from rocinante.server.api.grpc.bounds import FLOW_WATCH_RESPONSE_BYTES_MAX
-from tests.integration.client.flow_helpers import FULL, NOW_MS, rows, tcp, write
-from tests.integration.client.servers import PATIENCE_S, WHILE_S, Cluster
+from tests.integration.client.flow_helpers import FULL_RECORD, NOW_MS, sorted_rows, tcp_record, write_to_node
+from tests.integration.client.servers import SHORT_TIMEOUT_S, WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.forwarder import Network
 from tests.support.polling import wait_until
 
@@ -35,7 +35,7 @@ def mirror(request: pytest.FixtureRequest, client: Client, tmp_path: Path) -> It
         yield mirror
 
 
-def replayed(changes: list[FlowChange]) -> dict[str, FlowRecord]:
+def replay_changes(changes: list[FlowChange]) -> dict[str, FlowRecord]:
     """Returns the table that an application would build from the changes alone."""
     table: dict[str, FlowRecord] = {}
     for change in changes:
@@ -47,108 +47,117 @@ def replayed(changes: list[FlowChange]) -> dict[str, FlowRecord]:
     return table
 
 
-def test_it_is_equal_to_the_table_at_each_index(client: Client, mirror: FlowMirror) -> None:
+def test_flow_mirror_equals_table_at_each_index(client: Client, mirror: FlowMirror) -> None:
     rng = random.Random(7)
-    known = [*(tcp(number) for number in range(40)), FULL, FlowRecord(V6, updated_ms=NOW_MS, backend="10.0.0.1:80")]
+    candidates = [
+        *(tcp_record(number) for number in range(40)),
+        FULL_RECORD,
+        FlowRecord(V6, updated_ms=NOW_MS, backend="10.0.0.1:80"),
+    ]
     for step in range(30):
-        some = rng.sample(known, rng.randint(1, 12))
+        records = rng.sample(candidates, rng.randint(1, 12))
         if rng.random() < 0.6:
-            for number, record in enumerate(some):
+            for number, record in enumerate(records):
                 state, name = rng.choice(list(TcpState)), rng.choice(["", "", "", "web-1"])
-                some[number] = replace(record, updated_ms=NOW_MS + step, tcp_state=state, backend_name=name)
-            index = client.flows.put(some, origin=rng.choice(["", "", "dc9"])).index
+                records[number] = replace(record, updated_ms=NOW_MS + step, tcp_state=state, backend_name=name)
+            index = client.flows.put(records, origin=rng.choice(["", "", "dc9"])).index
         else:
-            index = client.flows.delete(some).index
+            index = client.flows.delete(records).index
         assert mirror.wait(index) == index
-        assert rows(mirror) == rows(client)
-        assert mirror.get(some[0]) == client.flows.get(some[0])
+        assert sorted_rows(mirror) == sorted_rows(client)
+        assert mirror.get(records[0]) == client.flows.get(records[0])
     assert len(mirror) == client.flows.count().flows
 
 
-def test_it_begins_with_the_table_and_tells_each_change_once(one: Cluster, client: Client) -> None:
-    client.flows.put([tcp(number) for number in range(3000)])
+def test_on_change_gets_snapshot_then_each_change(single_node: InProcessCluster, client: Client) -> None:
+    client.flows.put([tcp_record(number) for number in range(3000)])
     changes: list[FlowChange] = []
     with client.flows.mirror(on_change=changes.append) as mirror:
-        client.flows.put([tcp(number, mark=1) for number in range(10)])
-        client.flows.delete([tcp(5), tcp(6)])
-        index = client.flows.put(tcp(5, mark=2)).index
+        client.flows.put([tcp_record(number, mark=1) for number in range(10)])
+        client.flows.delete([tcp_record(5), tcp_record(6)])
+        index = client.flows.put(tcp_record(5, mark=2)).index
         mirror.wait(index)
         wait_until(lambda: bool(changes) and changes[-1].index == index)
-        assert replayed(changes) == {entry.id: entry.record for entry in client.flows.list()}
+        assert replay_changes(changes) == {entry.id: entry.record for entry in client.flows.list()}
     kinds = [change.kind for change in changes]
     assert kinds[0] is EventKind.RESET
     assert kinds[kinds.index(EventKind.SYNCED) + 1 :] == [EventKind.PUT, EventKind.DELETE, EventKind.PUT]
 
 
-def test_what_the_application_raises_does_not_stop_the_copy(client: Client) -> None:
+def test_flow_mirror_survives_callback_exception(client: Client) -> None:
     with client.flows.mirror(on_change=lambda change: {}[change]) as mirror:  # type: ignore[index]
-        mirror.wait(client.flows.put(tcp(1)))
-        mirror.wait(client.flows.put(tcp(2)))
-        assert tcp(2) in mirror
+        mirror.wait(client.flows.put(tcp_record(1)))
+        mirror.wait(client.flows.put(tcp_record(2)))
+        assert tcp_record(2) in mirror
 
 
-def test_flows_that_stop_to_meet_the_selection_go(client: Client) -> None:
+def test_flow_mirror_drops_flows_leaving_selection(client: Client) -> None:
     """The flows' keys still match the selection, but their updated state or backend does not."""
-    chosen = FlowSelection(port=443, tcp_state="ESTABLISHED", backend="10.0.0.0/24")
-    meant = {"tcp_state": TcpState.ESTABLISHED, "backend": Backend(b"\n\0\0\5", 80)}
+    selection = FlowSelection(port=443, tcp_state="ESTABLISHED", backend="10.0.0.0/24")
+    matching = {"tcp_state": TcpState.ESTABLISHED, "backend": Backend(b"\n\0\0\5", 80)}
     changes: list[FlowChange] = []
-    with client.flows.mirror(chosen, on_change=changes.append) as mirror:
-        client.flows.put([tcp(number, **meant) for number in range(6)])
-        client.flows.put([tcp(7, **meant, backend_name="by name"), FULL])
-        client.flows.put([tcp(0, **(meant | {"tcp_state": TcpState.CLOSE})), tcp(1, **meant), tcp(8)])
-        client.flows.put(tcp(2, **(meant | {"backend": Backend(b"\n\0\1\5", 80)})))
-        client.flows.put(tcp(3, **(meant | {"tcp_state": TcpState.CLOSE}), backend_name="now by name"))
-        client.flows.put([tcp(4), tcp(4, **meant), tcp(5, **meant), tcp(5)])
-        index = client.flows.put(tcp(7, backend_name="by name")).index
+    with client.flows.mirror(selection, on_change=changes.append) as mirror:
+        client.flows.put([tcp_record(number, **matching) for number in range(6)])
+        client.flows.put([tcp_record(7, **matching, backend_name="by name"), FULL_RECORD])
+        client.flows.put(
+            [tcp_record(0, **(matching | {"tcp_state": TcpState.CLOSE})), tcp_record(1, **matching), tcp_record(8)]
+        )
+        client.flows.put(tcp_record(2, **(matching | {"backend": Backend(b"\n\0\1\5", 80)})))
+        client.flows.put(tcp_record(3, **(matching | {"tcp_state": TcpState.CLOSE}), backend_name="now by name"))
+        client.flows.put([tcp_record(4), tcp_record(4, **matching), tcp_record(5, **matching), tcp_record(5)])
+        index = client.flows.put(tcp_record(7, backend_name="by name")).index
         mirror.wait(index)
-        assert rows(mirror) == rows(client, chosen)
+        assert sorted_rows(mirror) == sorted_rows(client, selection)
         assert sorted(entry.record.original.source_port for entry in mirror) == [40001, 40004]
         wait_until(lambda: changes[-1].index == index)
-        assert replayed(changes).keys() == {entry.id for entry in mirror}
+        assert replay_changes(changes).keys() == {entry.id for entry in mirror}
         assert sum(len(change.keys) for change in changes) == 5, "only mirrored flows are reported as deleted"
 
 
-def test_one_datacenters_flows_or_the_newest_of_all(client: Client, mirror: FlowMirror) -> None:
-    here, there = tcp(1, mark=1), tcp(1, mark=2)
-    there.updated_ms += 1
-    client.flows.put(here)
-    mirror.wait(client.flows.put(there, origin="dc2"))
-    with client.flows.mirror(FlowSelection(origin="dc1")) as own:
-        for copy, mark in ((mirror, 2), (own, 1)):
-            found = copy.get(here)
-            assert found is not None
-            assert found.record.mark == mark
-        mirror.wait(client.flows.delete(here, origin="dc2"))
-        found = mirror.get(here)
-        assert found is not None
-        assert (found.record.mark, found.origin) == (1, "dc1")
+def test_flow_mirror_selects_origin_or_newest_record(client: Client, mirror: FlowMirror) -> None:
+    local, remote = tcp_record(1, mark=1), tcp_record(1, mark=2)
+    remote.updated_ms += 1
+    client.flows.put(local)
+    mirror.wait(client.flows.put(remote, origin="dc2"))
+    with client.flows.mirror(FlowSelection(origin="dc1")) as local_mirror:
+        for current_mirror, mark in ((mirror, 2), (local_mirror, 1)):
+            entry = current_mirror.get(local)
+            assert entry is not None
+            assert entry.record.mark == mark
+        mirror.wait(client.flows.delete(local, origin="dc2"))
+        entry = mirror.get(local)
+        assert entry is not None
+        assert (entry.record.mark, entry.origin) == (1, "dc1")
 
 
-def test_look_ups_in_all_their_forms(client: Client, mirror: FlowMirror) -> None:
-    wanted = tcp(1, backend=Backend(b"\n\0\0\5", 8443))
-    mirror.wait(client.flows.put([wanted, tcp(2), FULL, FlowRecord(V6, updated_ms=NOW_MS)]))
-    for name in (wanted, wanted.original, wanted.original.turned(), wanted.key, wanted.key.hex()):
-        found = mirror.get(name)
-        assert found is not None
-        assert (found, found.id) == (client.flows.get(name), wanted.key.hex())
-        assert str(found.backend) == "10.0.0.5:8443"
-        assert mirror.get(found) == found
-    plain, full = mirror.get(tcp(2)), mirror.get(FULL)
+def test_flow_mirror_supports_all_lookup_forms(client: Client, mirror: FlowMirror) -> None:
+    record = tcp_record(1, backend=Backend(b"\n\0\0\5", 8443))
+    mirror.wait(client.flows.put([record, tcp_record(2), FULL_RECORD, FlowRecord(V6, updated_ms=NOW_MS)]))
+    for flow_arg in (record, record.original, record.original.turned(), record.key, record.key.hex()):
+        entry = mirror.get(flow_arg)
+        assert entry is not None
+        assert (entry, entry.id) == (client.flows.get(flow_arg), record.key.hex())
+        assert str(entry.backend) == "10.0.0.5:8443"
+        assert mirror.get(entry) == entry
+    plain, full = mirror.get(tcp_record(2)), mirror.get(FULL_RECORD)
     assert plain is not None
     assert full is not None
-    assert (plain.backend, full.backend, full.record.backend_name) == (None, FULL.backend, "web-1")
+    assert (plain.backend, full.backend, full.record.backend_name) == (None, FULL_RECORD.backend, "web-1")
     assert V6.turned() in mirror
-    assert tcp(3) not in mirror
-    assert [entry and entry.record for entry in mirror.get_many([tcp(2), tcp(3)]).entries()] == [plain.record, None]
+    assert tcp_record(3) not in mirror
+    assert [entry and entry.record for entry in mirror.get_many([tcp_record(2), tcp_record(3)]).entries()] == [
+        plain.record,
+        None,
+    ]
     assert mirror.count(by_backend=True, by_tcp_state=True) == client.flows.count(by_backend=True, by_tcp_state=True)
     assert mirror.first("packets", limit=1) == client.flows.first("packets", limit=1)
     with pytest.raises(InvalidArgument, match="must be a FlowTuple"):
         mirror.get(None)  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match=r"destination\.address"):
-        mirror.get(wanted.original._replace(destination=V6.destination))
+        mirror.get(record.original._replace(destination=V6.destination))
 
 
-def test_a_flow_with_mapped_addresses_is_found_by_its_own(one: Cluster, client: Client, mirror: FlowMirror) -> None:
+def test_flow_mirror_finds_ipv4_mapped_flow(single_node: InProcessCluster, client: Client, mirror: FlowMirror) -> None:
     """A batch that mixes IPv4-mapped and IPv6 addresses keeps the mapped form."""
     columns = FlowColumns(
         source=[MAPPED.source, V6.source],
@@ -167,11 +176,13 @@ def test_a_flow_with_mapped_addresses_is_found_by_its_own(one: Cluster, client: 
     assert mirror.get(plain) is not None
 
 
-def test_columns(client: Client, mirror: FlowMirror) -> None:
-    mirror.wait(client.flows.put([tcp(number, backend=Backend(b"\n\0\0\5", number + 1)) for number in range(50)]))
-    asked = encode_keys(
+def test_flow_mirror_returns_columns(client: Client, mirror: FlowMirror) -> None:
+    mirror.wait(
+        client.flows.put([tcp_record(number, backend=Backend(b"\n\0\0\5", number + 1)) for number in range(50)])
+    )
+    keys = encode_keys(
         FlowColumns(
-            source=[tcp(number).original.source for number in (7, 99, 8)],
+            source=[tcp_record(number).original.source for number in (7, 99, 8)],
             destination="198.51.100.7",
             protocol=6,
             source_port=[40007, 40099, 40008],
@@ -179,123 +190,126 @@ def test_columns(client: Client, mirror: FlowMirror) -> None:
         )
     )
     for only in ((), ("backend", "backend_port")):
-        numbers, found = mirror.get_columns(asked, only)
-        assert found is not None
+        numbers, columns = mirror.get_columns(keys, only)
+        assert columns is not None
         assert numbers.tolist() == [0, 2]
-        assert found.backend.tolist() == [0x0A000005] * 2
-        assert found.backend_port.tolist() == [8, 9]
-    mirror.wait(client.flows.put(FULL))  # the mirror now has a flow that cannot be represented as columns
-    assert mirror.get_columns(asked, ["backend_port"])[0].tolist() == [0, 2]
+        assert columns.backend.tolist() == [0x0A000005] * 2
+        assert columns.backend_port.tolist() == [8, 9]
+    mirror.wait(client.flows.put(FULL_RECORD))  # the mirror now has a flow that cannot be represented as columns
+    assert mirror.get_columns(keys, ["backend_port"])[0].tolist() == [0, 2]
     assert mirror.get_columns(b"", ["mark"])[1] is None
     with pytest.raises(InvalidArgument, match="has 32769 keys, but a lookup accepts at most 32768"):
-        mirror.get_columns(tcp(1).key * 32_769, ["mark"])
+        mirror.get_columns(tcp_record(1).key * 32_769, ["mark"])
     with pytest.raises(InvalidArgument, match="only: 'backends' is not one of"):
-        mirror.get_columns(asked, ["backends"])
+        mirror.get_columns(keys, ["backends"])
 
 
-def test_many_small_writes_are_taken_together() -> None:
+def test_merged_events_yield_same_table() -> None:
     """Merging events yields the same table as applying them one by one: the last record of each flow wins."""
     rng = random.Random(7)
     events = []
     for number in range(400):
-        records = [tcp(rng.randint(0, 30), mark=number) for _ in range(rng.randint(1, 5))]
+        records = [tcp_record(rng.randint(0, 30), mark=number) for _ in range(rng.randint(1, 5))]
         if not number % 11:
-            records = [replace(FULL, mark=number)]
+            records = [replace(FULL_RECORD, mark=number)]
         if not number % 13:
             records = [FlowRecord(V6, mark=number)]
         (batch,) = encode_batch(records)
         events.append(flow_pb2.FlowEvent(index=number, origin=f"dc{number // 7 % 2}", batch=batch))
-    found = []
-    for parts in (list(together(events)), [[event] for event in events]):
+    tables = []
+    for groups in (list(group_mergeable_events(events)), [[event] for event in events]):
         table = MirrorTable(FlowFilter(), columns_only=False)
-        for some in parts:
-            table.put(some[0].origin, joined_batch([event.batch for event in some]))
-        found.append(sorted(table.flows_list(FlowFilter(), 1000, b"", 0).flows))
-    assert found[0] == found[1]
-    assert len(list(together(events))) < len(events) / 2
-    assert [event for some in together(events) for event in some] == events
+        for group in groups:
+            table.put(group[0].origin, merge_batches([event.batch for event in group]))
+        tables.append(sorted(table.list_flows(FlowFilter(), 1000, b"", 0).flows))
+    assert tables[0] == tables[1]
+    assert len(list(group_mergeable_events(events))) < len(events) / 2
+    assert [event for group in group_mergeable_events(events) for event in group] == events
 
 
-def test_an_entry_that_comes_in_parts_is_taken_as_a_whole(
-    one: Cluster, client: Client, mirror: FlowMirror, monkeypatch: pytest.MonkeyPatch
+def test_flow_mirror_applies_split_entry_atomically(
+    single_node: InProcessCluster, client: Client, mirror: FlowMirror, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """When a write is too large for one response, readers of the mirror see either all of it or none of it."""
     count = FLOW_WATCH_RESPONSE_BYTES_MAX // 90 + 1000
     sources = [(10 << 24 | number).to_bytes(4, "big") for number in range(count)]
     records = [FlowRecord(FlowTuple(0, 6, source, 7, b"\xc0\0\2\1", 443), updated_ms=1) for source in sources]
-    seen, over = set(), threading.Event()
+    observed_counts, stop = set(), threading.Event()
 
     def read() -> None:
-        while not over.is_set():
-            seen.add(mirror.count().flows)
+        while not stop.is_set():
+            observed_counts.add(mirror.count().flows)
 
     reader = threading.Thread(target=read)
     reader.start()
     try:
-        mirror.wait(write(one, *records), timeout_s=PATIENCE_S)
+        mirror.wait(write_to_node(single_node, *records), timeout_s=WAIT_TIMEOUT_S)
     finally:
-        over.set()
+        stop.set()
         reader.join()
-    assert seen <= {0, count}
+    assert observed_counts <= {0, count}
     assert len(mirror) == count
 
 
-def test_it_goes_on_over_the_death_of_nodes_and_says_how_old_it_is(three: Cluster) -> None:
+def test_flow_mirror_survives_outage_and_reports_age(three_nodes: InProcessCluster) -> None:
     with (
-        Client(three.endpoints, timeout_s=PATIENCE_S) as client,
+        Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as client,
         client.flows.mirror(FlowSelection(port=443)) as mirror,
     ):
-        mirror.wait(write(three, tcp(1)))
-        assert mirror.age_s < PATIENCE_S
-        for door in range(3):
-            three.shut(door)
-        began_s = time.monotonic()
-        index = write(three, tcp(2))
+        mirror.wait(write_to_node(three_nodes, tcp_record(1)))
+        assert mirror.age_s < WAIT_TIMEOUT_S
+        for node_index in range(3):
+            three_nodes.stop_server(node_index)
+        start_s = time.monotonic()
+        index = write_to_node(three_nodes, tcp_record(2))
         wait_until(lambda: mirror.age_s > 1 and mirror.problem is not None)
-        assert mirror.get(tcp(1)) is not None, "the mirror must keep serving stale data"
+        assert mirror.get(tcp_record(1)) is not None, "the mirror must keep serving stale data"
         with pytest.raises(Unavailable, match=f"has not reached position {index}"):
             mirror.wait(index, timeout_s=0.1)
-        three.open(2)
+        three_nodes.start_server(2)
         mirror.wait(index)
-        assert tcp(2) in mirror
-        wait_until(lambda: mirror.age_s < time.monotonic() - began_s - 1)
+        assert tcp_record(2) in mirror
+        wait_until(lambda: mirror.age_s < time.monotonic() - start_s - 1)
         assert mirror.problem is None
 
 
-def test_where_no_node_keeps_what_follows_the_table_is_read_anew(three: Cluster) -> None:
+def test_flow_mirror_reloads_after_log_compaction(three_nodes: InProcessCluster) -> None:
     changes: list[FlowChange] = []
     with (
-        Client(three.endpoints, timeout_s=PATIENCE_S) as client,
+        Client(three_nodes.endpoints, timeout_s=WAIT_TIMEOUT_S) as client,
         client.flows.mirror(on_change=changes.append) as mirror,
     ):
-        mirror.wait(write(three, tcp(1), tcp(2)))
-        for door in range(3):
-            three.shut(door)
-        three.node.forget_history()
-        write(three, tcp(3))
-        three.node.state_machine.flows_count()
-        three.node.forget_history()
-        assert tcp(1) in mirror
-        three.open(1)
-        index = client.flows.delete(tcp(1)).index
+        mirror.wait(write_to_node(three_nodes, tcp_record(1), tcp_record(2)))
+        for node_index in range(3):
+            three_nodes.stop_server(node_index)
+        three_nodes.node.clear_watch_history()
+        write_to_node(three_nodes, tcp_record(3))
+        three_nodes.node.state_machine.count_flow_records()
+        three_nodes.node.clear_watch_history()
+        assert tcp_record(1) in mirror
+        three_nodes.start_server(1)
+        index = client.flows.delete(tcp_record(1)).index
         mirror.wait(index)
-        assert rows(mirror) == rows(client)
-        wait_until(lambda: replayed(changes).keys() == {entry.id for entry in mirror})
+        assert sorted_rows(mirror) == sorted_rows(client)
+        wait_until(lambda: replay_changes(changes).keys() == {entry.id for entry in mirror})
 
 
-def test_a_cluster_that_was_restored_is_read_anew(one: Cluster) -> None:
+def test_flow_mirror_reloads_after_cluster_restore(single_node: InProcessCluster) -> None:
     """After a restore, the cluster's commit index is lower than the mirror's position."""
     changes: list[FlowChange] = []
-    with Client(one.endpoints, timeout_s=PATIENCE_S) as client, client.flows.mirror(on_change=changes.append) as mirror:
-        mirror.wait(client.flows.put(tcp(1)))
+    with (
+        Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client,
+        client.flows.mirror(on_change=changes.append) as mirror,
+    ):
+        mirror.wait(client.flows.put(tcp_record(1)))
         mirror._cluster_position = mirror._position = 1 << 40  # type: ignore[attr-defined]
         wait_until(lambda: sum(change.kind is EventKind.SYNCED for change in changes) == 2)
-        index = client.flows.put(tcp(2)).index
+        index = client.flows.put(tcp_record(2)).index
         assert mirror.wait(index) == index
-        assert rows(mirror) == rows(client)
+        assert sorted_rows(mirror) == sorted_rows(client)
 
 
-def test_a_callback_cannot_wait_for_its_own_mirror(one: Cluster) -> None:
+def test_callback_cannot_wait_for_own_mirror(single_node: InProcessCluster) -> None:
     raised: list[Exception] = []
 
     def wait(change: FlowChange) -> None:
@@ -305,76 +319,80 @@ def test_a_callback_cannot_wait_for_its_own_mirror(one: Cluster) -> None:
             raised.append(error)
 
     with (
-        Client(one.endpoints, timeout_s=PATIENCE_S) as client,
+        Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client,
         client.flows.mirror(timeout_s=0, on_change=wait) as mirror,
     ):
         wait_until(lambda: bool(raised))
         assert isinstance(raised[0], FailedPrecondition)
 
 
-def test_it_leaves_a_node_that_is_cut_off(three: Cluster) -> None:
+def test_flow_mirror_fails_over_from_partitioned_node(three_nodes: InProcessCluster) -> None:
     """A partitioned node does not close its connections; it just stops responding."""
     with closing(Network()) as network:
-        ways = {f"127.0.0.1:{way.port}": way for way in map(network.forward, three.grpc_ports)}
+        routes = {f"127.0.0.1:{route.port}": route for route in map(network.forward, three_nodes.grpc_ports)}
         with (
-            Client(ways, discover=False, timeout_s=PATIENCE_S, try_timeout_s=0.3) as client,
+            Client(routes, discover=False, timeout_s=WAIT_TIMEOUT_S, try_timeout_s=0.3) as client,
             client.flows.mirror() as mirror,
             client.kv.mirror() as keys,
         ):
-            mirror.wait(write(three, tcp(1)))
-            network.silence([ways[mirror._stream.endpoint]])
-            mirror.wait(write(three, tcp(2)))
-            assert tcp(2) in mirror
+            mirror.wait(write_to_node(three_nodes, tcp_record(1)))
+            network.stall([routes[mirror._stream.endpoint]])
+            mirror.wait(write_to_node(three_nodes, tcp_record(2)))
+            assert tcp_record(2) in mirror
             keys.wait(client.kv.put("a", "1"))
 
 
-def test_it_may_begin_before_the_cluster_does(one: Cluster) -> None:
-    one.shut(0)
-    with Client(one.endpoints, timeout_s=0.3) as client:
-        with pytest.raises(Unavailable, match=r"the mirror is still not loaded after 2 s: no node responded \(127.*refused"):
-            client.flows.mirror(timeout_s=WHILE_S)
+def test_flow_mirror_can_start_before_cluster(single_node: InProcessCluster) -> None:
+    single_node.stop_server(0)
+    with Client(single_node.endpoints, timeout_s=0.3) as client:
+        with pytest.raises(
+            Unavailable, match=r"the mirror is still not loaded after 2 s: no node responded \(127.*refused"
+        ):
+            client.flows.mirror(timeout_s=SHORT_TIMEOUT_S)
         with client.flows.mirror(timeout_s=0) as mirror:
             assert mirror.age_s == float("inf")
             with pytest.raises(Unavailable):
-                mirror.get(tcp(1))
-            one.open(0)
-            mirror.wait(write(one, tcp(1)), timeout_s=PATIENCE_S)
+                mirror.get(tcp_record(1))
+            single_node.start_server(0)
+            mirror.wait(write_to_node(single_node, tcp_record(1)), timeout_s=WAIT_TIMEOUT_S)
             assert len(mirror) == 1
         with pytest.raises(Closed, match="this mirror is closed"):
-            mirror.get(tcp(1))
+            mirror.get(tcp_record(1))
         with pytest.raises(Closed, match="this mirror is closed"):
             mirror.wait()
 
 
-def test_its_memory_is_bounded(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    client.flows.put([tcp(number) for number in range(100)])
+def test_flow_mirror_enforces_memory_limit(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    client.flows.put([tcp_record(number) for number in range(100)])
     with pytest.raises(ResourceExhausted, match="increase bytes_max or narrow the selection"):
         client.flows.mirror(bytes_max=10_000)
     with pytest.raises(InvalidArgument, match="bytes_max: is 0"):
         client.flows.mirror(bytes_max=0)
-    monkeypatch.setattr("rocinante.client.bounds.MIRROR_FULL_PAUSE_S", 0.01)
+    monkeypatch.setattr("rocinante.client.bounds.MIRROR_OVERFLOW_RETRY_S", 0.01)
     with client.flows.mirror(FlowSelection(address="192.0.2.1"), bytes_max=10_000) as mirror:
-        more = [FlowRecord(FlowTuple.from_text("tcp", f"192.0.2.1:{port}", "192.0.2.9:1")) for port in range(1, 100)]
-        client.flows.put(more)
+        extra_records = [
+            FlowRecord(FlowTuple.from_text("tcp", f"192.0.2.1:{port}", "192.0.2.9:1")) for port in range(1, 100)
+        ]
+        client.flows.put(extra_records)
         wait_until(lambda: isinstance(mirror.problem, ResourceExhausted))
-        client.flows.delete(more)
+        client.flows.delete(extra_records)
         wait_until(lambda: mirror.problem is None)
-        mirror.wait(client.flows.put(tcp(0)))
+        mirror.wait(client.flows.put(tcp_record(0)))
         assert len(mirror) == 1
 
 
-def test_a_refusal_is_told_at_once(client: Client) -> None:
+def test_flow_mirror_rejects_invalid_selection_immediately(client: Client) -> None:
     with pytest.raises(InvalidArgument, match="address"):
         client.flows.mirror(FlowSelection(address="nowhere"))
 
 
-def test_it_ends_with_its_client(one: Cluster) -> None:
-    client = Client(one.endpoints, timeout_s=PATIENCE_S)
+def test_flow_mirror_stops_when_client_closes(single_node: InProcessCluster) -> None:
+    client = Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S)
     mirror = client.flows.mirror()
     client.close()
     with pytest.raises(RocinanteError):
         mirror.wait(1 << 40)
     thread = mirror._thread
     assert thread is not None
-    thread.join(PATIENCE_S)
+    thread.join(WAIT_TIMEOUT_S)
     assert not thread.is_alive()

@@ -16,27 +16,27 @@ from rocinante.formats.flow_messages import record_to_message
 from rocinante.limits import FLOW_UPDATE_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 from tests.integration.client.aio_adapter import blocking_client
-from tests.integration.client.servers import PATIENCE_S, serving
+from tests.integration.client.servers import WAIT_TIMEOUT_S, in_process_cluster
 
 A, B, C = "10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"
 
 
-def record(number, backend=None, **fields):
+def make_record(number, backend=None, **fields):
     return FlowRecord(f"tcp 192.0.2.1:{1000 + number} > 198.51.100.7:443", backend=backend, **fields)
 
 
 @pytest.fixture
 def cluster():
-    with serving(rest=True) as cluster:
+    with in_process_cluster(rest=True) as cluster:
         yield cluster
 
 
 @pytest.fixture(params=["grpc", "asyncio", "rest"])
 def flows(request, cluster):
     clients = {
-        "grpc": lambda: Client(cluster.endpoints, timeout_s=PATIENCE_S),
+        "grpc": lambda: Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S),
         "asyncio": lambda: blocking_client(cluster.endpoints),
-        "rest": lambda: RestClient(cluster.urls[0], timeout_s=PATIENCE_S),
+        "rest": lambda: RestClient(cluster.urls[0], timeout_s=WAIT_TIMEOUT_S),
     }
     with clients[request.param]() as client:
         yield client.flows
@@ -44,79 +44,89 @@ def flows(request, cluster):
 
 @pytest.fixture
 def http(cluster):
-    with httpx.Client(base_url=cluster.urls[0], trust_env=False, timeout=PATIENCE_S) as client:
+    with httpx.Client(base_url=cluster.urls[0], trust_env=False, timeout=WAIT_TIMEOUT_S) as client:
         yield client
 
 
-def test_claim_returns_the_winning_record(flows):
-    first = flows.put(record(1, A), if_absent=True)
-    second = flows.put(FlowRecord(record(1).original.turned(), backend=B), if_absent=True)
+def test_claim_returns_winning_record(flows):
+    first = flows.put(make_record(1, A), if_absent=True)
+    second = flows.put(FlowRecord(make_record(1).original.turned(), backend=B), if_absent=True)
     assert (first.applied, first.backend, second.applied, second.backend) == (True, A, False, A)
-    assert second.entry == first.entry == flows.get(record(1))
+    assert second.entry == first.entry == flows.get(make_record(1))
     assert second.index > first.index
 
 
-def test_claim_of_mixed_records_keeps_the_order_of_the_request(flows):
+def test_mixed_claim_preserves_request_order(flows):
     v6 = FlowRecord("udp [2001:db8::1]:1 > [2001:db8::2]:2", backend=B)
-    flows.put([record(2, A), replace(v6, backend=C)])
-    outcomes = flows.put([record(1, B, backend_name="web"), v6, record(2, B), record(3, B)], if_absent=True)
-    assert [(each.applied, each.backend) for each in outcomes] == [(True, B), (False, C), (False, A), (True, B)]
+    flows.put([make_record(2, A), replace(v6, backend=C)])
+    outcomes = flows.put(
+        [make_record(1, B, backend_name="web"), v6, make_record(2, B), make_record(3, B)], if_absent=True
+    )
+    assert [(outcome.applied, outcome.backend) for outcome in outcomes] == [
+        (True, B),
+        (False, C),
+        (False, A),
+        (True, B),
+    ]
     assert (outcomes.applied.tolist(), outcomes.records) == ([True, False, False, True], 2)
     assert outcomes[-4].record.backend_name == "web"
     assert list(flows.put([], if_absent=True)) == []
 
 
 @pytest.mark.parametrize("form", [list, bytes, decode_columns])
-def test_claim_splits_a_large_batch(client, form):
-    records = [record(number, A) for number in range(FLOW_UPDATE_RECORDS_MAX + 50)]
+def test_claim_splits_large_batch(client, form):
+    records = [make_record(number, A) for number in range(FLOW_UPDATE_RECORDS_MAX + 50)]
     client.flows.put(replace(records[-2], backend=B))
     outcomes = client.flows.put(records if form is list else form(encode_batch(records)[0]), if_absent=True)
     assert (len(outcomes), outcomes.records) == (len(records), len(records) - 1)
-    assert [each.backend for each in outcomes[-3:]] == [A, B, A]
+    assert [outcome.backend for outcome in outcomes[-3:]] == [A, B, A]
     assert outcomes[-1].record.original == records[-1].original
 
 
-def test_compare_and_set_moves_a_flow_once(flows):
-    dead = flows.put(record(1, A), if_absent=True).backend
-    outcomes = [flows.put(record(1, new), if_backend=dead) for new in (B, C)]
-    assert [(each.applied, each.backend) for each in outcomes] == [(True, B), (False, B)]
-    missing = flows.put(record(2, B), if_backend=A)
+def test_compare_and_set_moves_flow_once(flows):
+    failed_backend = flows.put(make_record(1, A), if_absent=True).backend
+    outcomes = [flows.put(make_record(1, new), if_backend=failed_backend) for new in (B, C)]
+    assert [(outcome.applied, outcome.backend) for outcome in outcomes] == [(True, B), (False, B)]
+    missing = flows.put(make_record(2, B), if_backend=A)
     assert (missing.applied, missing.entry) == (False, None)
-    assert flows.put(record(2, B), if_backend=A, if_absent=True).applied
+    assert flows.put(make_record(2, B), if_backend=A, if_absent=True).applied
 
 
-def test_update_changes_only_the_named_fields(flows):
-    stored = flows.put(record(1, A, mark=7, application_data=b"x"), if_absent=True).record
-    given = record(1, B, tcp_state="ESTABLISHED", bytes_reply=9)
-    updated = flows.update(given, fields=["tcp_state", "bytes_reply"]).record
+def test_update_changes_only_named_fields(flows):
+    stored = flows.put(make_record(1, A, mark=7, application_data=b"x"), if_absent=True).record
+    update = make_record(1, B, tcp_state="ESTABLISHED", bytes_reply=9)
+    updated = flows.update(update, fields=["tcp_state", "bytes_reply"]).record
     assert updated == replace(stored, tcp_state=TcpState.ESTABLISHED, bytes_reply=9, updated_ms=updated.updated_ms)
-    assert not flows.update(given, fields="backend", if_backend=C).applied
-    assert flows.update(record(2, B), fields="mark").entry is None
-    assert flows.update(record(2, B), fields="mark", create=True).backend == B
+    assert not flows.update(update, fields="backend", if_backend=C).applied
+    assert flows.update(make_record(2, B), fields="mark").entry is None
+    assert flows.update(make_record(2, B), fields="mark", create=True).backend == B
 
 
-def test_record_without_a_backend_is_claimed_once(flows):
-    flows.put(record(1, bytes_reply=9))
-    outcomes = [flows.update(record(1, new), fields="backend", if_unassigned=True) for new in (A, B)]
-    assert [(each.applied, each.backend, each.record.bytes_reply) for each in outcomes] == [(True, A, 9), (False, A, 9)]
+def test_unassigned_record_is_claimed_once(flows):
+    flows.put(make_record(1, bytes_reply=9))
+    outcomes = [flows.update(make_record(1, new), fields="backend", if_unassigned=True) for new in (A, B)]
+    assert [(outcome.applied, outcome.backend, outcome.record.bytes_reply) for outcome in outcomes] == [
+        (True, A, 9),
+        (False, A, 9),
+    ]
 
 
-def test_renew_sets_the_deadline_and_creates_nothing(flows):
-    flows.put(record(1, A), ttl=60)
+def test_renew_sets_deadline_without_creating_flows(flows):
+    flows.put(make_record(1, A), ttl=60)
     before_ms = time.time() * 1000
-    assert 0 < flows.get(record(1)).record.deadline_ms - before_ms < 61_000
-    renewed, missing = flows.renew([record(1).original, record(2).original], "1h")
+    assert 0 < flows.get(make_record(1)).record.deadline_ms - before_ms < 61_000
+    renewed, missing = flows.renew([make_record(1).original, make_record(2).original], "1h")
     assert 3_599_000 < renewed.record.deadline_ms - before_ms < 3_700_000
     assert (renewed.backend, missing.applied, missing.entry) == (A, False, None)
-    assert not flows.renew(record(1).key, "2h", if_backend=B).applied
+    assert not flows.renew(make_record(1).key, "2h", if_backend=B).applied
 
 
-def test_writer_with_fields_keeps_the_other_fields(client):
-    client.flows.put(record(0, A))
+def test_writer_with_fields_preserves_other_fields(client):
+    client.flows.put(make_record(0, A))
     count = FLOW_UPDATE_RECORDS_MAX + 1
     with client.flows.writer(fields=["mark"], batch_records=10_000) as writer:
-        writer.put([record(number, B, mark=9) for number in range(count)])
-    kept, created = client.flows.get([record(0), record(count - 1)])
+        writer.put([make_record(number, B, mark=9) for number in range(count)])
+    kept, created = client.flows.get([make_record(0), make_record(count - 1)])
     assert (kept.backend, kept.record.mark, created.backend, created.record.mark) == (A, 9, B, 9)
     with pytest.raises(InvalidArgument, match="early"):
         client.flows.writer(fields=["mark"], early=True)
@@ -135,16 +145,16 @@ def test_writer_with_fields_keeps_the_other_fields(client):
 )
 def test_update_rejects_invalid_options(client, options, message):
     with pytest.raises(InvalidArgument, match=message):
-        client.flows.update(record(1), create=True, **options)
-    assert client.flows.get(record(1)) is None
+        client.flows.update(make_record(1), create=True, **options)
+    assert client.flows.get(make_record(1)) is None
 
 
-def test_grpc_request_with_objects_gets_objects(client):
-    messages = [record_to_message(record(1, backend)) for backend in (A, B)]
+def test_grpc_update_with_messages_returns_messages(client):
+    messages = [record_to_message(make_record(1, backend)) for backend in (A, B)]
     response = client._connection.write(FLOW_UPDATE, flow_pb2.UpdateFlowsRequest(flows=messages, if_absent=True))
     assert [result.applied for result in response.results] == [True, False]
     assert [result.flow.backend for result in response.results] == [messages[0].backend] * 2
-    (large,) = encode_batch([record(number) for number in range(FLOW_UPDATE_RECORDS_MAX + 1)])
+    (large,) = encode_batch([make_record(number) for number in range(FLOW_UPDATE_RECORDS_MAX + 1)])
     with pytest.raises(InvalidArgument, match="at most 4096"):
         client._connection.write(FLOW_UPDATE, flow_pb2.UpdateFlowsRequest(batch=large, if_absent=True))
 
@@ -152,7 +162,7 @@ def test_grpc_request_with_objects_gets_objects(client):
 FLOW = {"protocol": "tcp", "source": "192.0.2.1:1000", "destination": "198.51.100.7:443"}
 
 
-def test_rest_patch_changes_the_members_of_the_json_objects(http):
+def test_rest_patch_updates_only_present_fields(http):
     assert http.post("/v1/flows?if_absent&ttl=10m", json=[FLOW | {"backend": A}]).json()["records"] == 1
     (patched,) = http.patch("/v1/flows", json=[FLOW | {"mark": 5}]).json()["results"]
     assert (patched["applied"], patched["flow"]["mark"], patched["flow"]["backend"]["port"]) == (True, 5, 80)
@@ -179,7 +189,7 @@ def test_rest_rejects_ambiguous_requests(http, method, query, body, message):
     assert http.get("/v1/flows").json()["flows"] == []
 
 
-def test_retried_claim_gets_its_first_result(http):
+def test_retried_claim_returns_original_result(http):
     headers = {"Rocinante-Session": http.post("/v1/sessions", json={}).json()["session"], "Rocinante-Seq": "1"}
     first, retry = (http.post("/v1/flows?if_absent", json=[FLOW], headers=headers).json() for _ in range(2))
     assert first["results"][0]["applied"]

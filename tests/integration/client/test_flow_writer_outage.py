@@ -10,10 +10,10 @@ import pytest
 from rocinante.client import BatchReport, Client
 from rocinante.errors import OutcomeUnknown, ResourceExhausted, RocinanteError
 from rocinante.flows import decode_batch
-from rocinante.server.interfaces import Outcome
-from rocinante.state.command import Kind
-from tests.integration.client.servers import PATIENCE_S, Cluster
-from tests.integration.client.writer_helpers import batches, counts, record
+from rocinante.server.interfaces import ProposalOutcome
+from rocinante.state.command import CommandKind
+from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
+from tests.integration.client.writer_helpers import make_record, stored_counts, written_batches
 from tests.support.polling import wait_until
 
 SHORT_S = 0.3
@@ -21,66 +21,66 @@ SHORT_S = 0.3
 
 @pytest.mark.parametrize("has_session", [True, False], ids=["later", "at startup"])
 def test_writer_keeps_records_in_order(
-    client: Client, one: Cluster, has_session: bool, caplog: pytest.LogCaptureFixture
+    client: Client, single_node: InProcessCluster, has_session: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     reports: list[BatchReport] = []
     writer = client.flows.writer(timeout_s=SHORT_S, batch_records=2, on_batch=reports.append)
     if has_session:
-        writer.put(record(0), until="committed", timeout_s=PATIENCE_S)
-    one.shut(0)
+        writer.put(make_record(0), until="committed", timeout_s=WAIT_TIMEOUT_S)
+    single_node.stop_server(0)
     for count in (1, 2):
-        future = writer.submit([record(at, count) for at in range(30)])
-        assert isinstance(future.exception(PATIENCE_S), OutcomeUnknown)
+        future = writer.submit([make_record(number, count) for number in range(30)])
+        assert isinstance(future.exception(WAIT_TIMEOUT_S), OutcomeUnknown)
     with pytest.raises(OutcomeUnknown, match="keeps retrying"):
         writer.flush()
     assert "flow writer is buffering records" in caplog.text
-    one.open(0)
-    writer.close(timeout_s=PATIENCE_S)
-    assert counts(client) == dict.fromkeys(range(30), 2)
+    single_node.start_server(0)
+    writer.close(timeout_s=WAIT_TIMEOUT_S)
+    assert stored_counts(client) == dict.fromkeys(range(30), 2)
     assert [report.error for report in reports if report.error] == []
-    written = [flow for batch in batches(one) for flow in batch]
-    for at in range(1, 30):
-        assert [flow.packets_original for flow in written if flow.key == record(at).key] in ([1, 2], [2])
+    written = [flow for batch in written_batches(single_node) for flow in batch]
+    for number in range(1, 30):
+        assert [flow.packets_original for flow in written if flow.key == make_record(number).key] in ([1, 2], [2])
 
 
-def test_writer_applies_batch_once_when_responses_are_lost(
-    client: Client, one: Cluster, monkeypatch: pytest.MonkeyPatch
+def test_writer_applies_batch_once_despite_lost_responses(
+    client: Client, single_node: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    propose = one.node.propose
+    propose = single_node.node.propose
 
-    def lose_response(kind: Kind, body: bytes, **options: Any) -> Future[Outcome]:
+    def lose_response(kind: CommandKind, body: bytes, **options: Any) -> Future[ProposalOutcome]:
         outcome = propose(kind, body, **options)
-        return Future() if record(1).key in body else outcome
+        return Future() if make_record(1).key in body else outcome
 
     writer = client.flows.writer(timeout_s=SHORT_S)
-    monkeypatch.setattr(one.node, "propose", lose_response)
-    assert isinstance(writer.submit(record(1)).exception(PATIENCE_S), OutcomeUnknown)
-    wait_until(lambda: counts(client) == {1: 1})
-    assert isinstance(writer.submit(record(1, 2)).exception(PATIENCE_S), OutcomeUnknown)
+    monkeypatch.setattr(single_node.node, "propose", lose_response)
+    assert isinstance(writer.submit(make_record(1)).exception(WAIT_TIMEOUT_S), OutcomeUnknown)
+    wait_until(lambda: stored_counts(client) == {1: 1})
+    assert isinstance(writer.submit(make_record(1, 2)).exception(WAIT_TIMEOUT_S), OutcomeUnknown)
     monkeypatch.undo()
-    writer.close(timeout_s=PATIENCE_S)
-    assert [flow.packets_original for batch in batches(one) for flow in batch] == [1, 2]
+    writer.close(timeout_s=WAIT_TIMEOUT_S)
+    assert [flow.packets_original for batch in written_batches(single_node) for flow in batch] == [1, 2]
 
 
-def test_writer_stays_within_bounds_during_outage(client: Client, one: Cluster) -> None:
-    one.shut(0)
+def test_writer_stays_within_bounds_during_outage(client: Client, single_node: InProcessCluster) -> None:
+    single_node.stop_server(0)
     writer = client.flows.writer(timeout_s=SHORT_S, records_max=10, when_full="raise")
-    assert writer.submit([record(at) for at in range(10)]).exception(PATIENCE_S)
+    assert writer.submit([make_record(number) for number in range(10)]).exception(WAIT_TIMEOUT_S)
     with pytest.raises(ResourceExhausted, match="the writer's buffer is full"):
-        writer.put(record(10))
-    one.open(0)
-    writer.close(timeout_s=PATIENCE_S)
-    assert counts(client) == dict.fromkeys(range(10), 1)
+        writer.put(make_record(10))
+    single_node.start_server(0)
+    writer.close(timeout_s=WAIT_TIMEOUT_S)
+    assert stored_counts(client) == dict.fromkeys(range(10), 1)
 
 
-def test_writer_close_returns_all_unwritten_records_to_on_batch(client: Client, one: Cluster) -> None:
-    one.shut(0)
+def test_writer_close_reports_all_unwritten_records(client: Client, single_node: InProcessCluster) -> None:
+    single_node.stop_server(0)
     reports: list[BatchReport] = []
     writer = client.flows.writer(timeout_s=SHORT_S, batch_records=2, in_flight=2, on_batch=reports.append)
-    writer.put([record(at) for at in range(30)])
+    writer.put([make_record(number) for number in range(30)])
     with pytest.raises(RocinanteError):
         writer.close()
     wait_until(lambda: sum(report.records for report in reports) == 30)
     returned = {flow.key for report in reports for flow in decode_batch(report.batch)}
-    assert returned == {record(at).key for at in range(30)}
+    assert returned == {make_record(number).key for number in range(30)}
     assert writer.counters.failed_records == 30

@@ -9,22 +9,26 @@ from rocinante.client.flow_messages import entry_from_json, entry_to_json
 from rocinante.errors import InvalidArgument, OutOfRange
 from rocinante.flows import FlowRecord, FlowTuple, decode_batch, encode_batch
 from rocinante.formats.flow_json import record_from_json, record_to_json
-from tests.integration.client.flow_helpers import FULL, NOW_MS, same, tcp
-from tests.integration.client.servers import Cluster
+from tests.integration.client.flow_helpers import FULL_RECORD, NOW_MS, records_equal, tcp_record
+from tests.integration.client.servers import InProcessCluster
 
 
-def test_records_of_every_kind_come_back_as_they_were(client: Client) -> None:
+def test_all_record_kinds_round_trip(client: Client) -> None:
     v6 = FlowRecord(FlowTuple.from_text("tcp", "[2001:db8::1]:1", "[2001:db8::2]:2"), updated_ms=NOW_MS)
-    records = [tcp(1), v6, FULL]
+    records = [tcp_record(1), v6, FULL_RECORD]
     assert client.flows.put(records).records == 3
-    found = client.flows.get([tcp(1).original, v6.original.turned(), FULL.key, FULL.key.hex(), tcp(2)])
-    assert [entry and entry.origin for entry in found] == ["dc1", "dc1", "dc1", "dc1", None]
-    assert all(same(entry.record, record) for entry, record in zip(found, [*records, FULL], strict=False))
-    assert found[0].id == tcp(1).key.hex()
+    entries = client.flows.get(
+        [tcp_record(1).original, v6.original.turned(), FULL_RECORD.key, FULL_RECORD.key.hex(), tcp_record(2)]
+    )
+    assert [entry and entry.origin for entry in entries] == ["dc1", "dc1", "dc1", "dc1", None]
+    assert all(
+        records_equal(entry.record, record) for entry, record in zip(entries, [*records, FULL_RECORD], strict=False)
+    )
+    assert entries[0].id == tcp_record(1).key.hex()
 
 
-def test_an_encoded_batch_is_kept_as_it_is(client: Client) -> None:
-    (batch,) = encode_batch([tcp(number) for number in range(10)])
+def test_encoded_batch_is_stored_unchanged(client: Client) -> None:
+    (batch,) = encode_batch([tcp_record(number) for number in range(10)])
     with client.flows.watch(from_index=1, batches=True) as changes:
         client.flows.put(batch)
         change = next(changes)
@@ -32,15 +36,15 @@ def test_an_encoded_batch_is_kept_as_it_is(client: Client) -> None:
     assert len(decode_batch(change.batch)) == 10
 
 
-def test_origins(client: Client) -> None:
-    client.flows.put([tcp(1)], origin="dc2")
-    assert client.flows.get([tcp(1)])[0].origin == "dc2"
-    assert client.flows.delete([tcp(1)]).deleted == 0, "the flow belongs to another datacenter"
-    assert client.flows.delete([tcp(1)], origin="dc2").deleted == 1
+def test_flows_are_scoped_by_origin(client: Client) -> None:
+    client.flows.put([tcp_record(1)], origin="dc2")
+    assert client.flows.get([tcp_record(1)])[0].origin == "dc2"
+    assert client.flows.delete([tcp_record(1)]).deleted == 0, "the flow belongs to another datacenter"
+    assert client.flows.delete([tcp_record(1)], origin="dc2").deleted == 1
 
 
-def test_list_pages_and_selects(client: Client) -> None:
-    client.flows.put([tcp(number) for number in range(25)] + [FULL])
+def test_list_paginates_and_filters(client: Client) -> None:
+    client.flows.put([tcp_record(number) for number in range(25)] + [FULL_RECORD])
     assert len(list(client.flows.list(page=7))) == 26
     assert len(client.flows.page(limit=7).flows) == 7
     for selection, count in [
@@ -56,16 +60,16 @@ def test_list_pages_and_selects(client: Client) -> None:
         assert len(list(client.flows.list(selection, stale=True))) == count, selection
 
 
-def test_no_records_is_nothing_to_do(client: Client, one: Cluster) -> None:
-    before = one.node.status().last_index
+def test_empty_put_appends_no_log_entry(client: Client, single_node: InProcessCluster) -> None:
+    before = single_node.node.status().last_index
     assert client.flows.put([]).records == 0
-    assert one.node.status().last_index == before
+    assert single_node.node.status().last_index == before
 
 
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda flows: flows.put([tcp(1), FlowRecord(tcp(1).original, mark=-1)]), r"flows\[1\].mark"),
+        (lambda flows: flows.put([tcp_record(1), FlowRecord(tcp_record(1).original, mark=-1)]), r"flows\[1\].mark"),
         (lambda flows: flows.put(b"nonsense"), "batch"),
         (lambda flows: flows.get(["zz"]), r"flows\[0\]: 'zz' is neither a flow ID"),
         (lambda flows: flows.get([b"short"]), r"flows\[0\].key"),
@@ -74,63 +78,63 @@ def test_no_records_is_nothing_to_do(client: Client, one: Cluster) -> None:
         (lambda flows: flows.page(limit=0), "limit"),
         (lambda flows: flows.watch(from_index=-1), "from_index"),
         (lambda flows: flows.watch(from_index=5, snapshot=True), "from_index"),
-        (lambda flows: flows.put([tcp(1)], origin="x" * 64), "origin"),
+        (lambda flows: flows.put([tcp_record(1)], origin="x" * 64), "origin"),
     ],
 )
-def test_wrong_use_names_the_field_and_changes_nothing(client: Client, one: Cluster, call, message: str) -> None:
+def test_invalid_flow_call_names_field(client: Client, single_node: InProcessCluster, call, message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
         call(client.flows)
-    assert one.node.state_machine.flows_count() == 0
+    assert single_node.node.state_machine.count_flow_records() == 0
 
 
 @pytest.mark.parametrize(
     ("name", "hint"),
     [("state", "did you mean 'tcp_state'"), ("ports", "did you mean 'port'"), ("vlan", "selected by address, port, ")],
 )
-def test_an_argument_that_is_no_condition_says_what_there_is(client: Client, name: str, hint: str) -> None:
+def test_unknown_condition_error_suggests_valid_names(client: Client, name: str, hint: str) -> None:
     for method in (client.flows.page, client.flows.count, client.flows.watch, client.flows.delete_where):
         with pytest.raises(TypeError, match=f"unexpected keyword argument '{name}': .*{hint}"):
             method(**{name: "ESTABLISHED"})
 
 
-def test_a_watch_begins_with_the_table_and_goes_on_with_changes(client: Client) -> None:
-    client.flows.put([tcp(1), tcp(2)])
+def test_watch_delivers_snapshot_then_changes(client: Client) -> None:
+    client.flows.put([tcp_record(1), tcp_record(2)])
     with client.flows.watch(snapshot=True) as changes:
         assert next(changes).kind is EventKind.RESET
         table = next(changes)
         assert (table.kind, len(table.flows)) == (EventKind.PUT, 2)
         synced = next(changes)
         assert synced.kind is EventKind.SYNCED
-        client.flows.put([tcp(3)])
-        client.flows.delete([tcp(1)])
+        client.flows.put([tcp_record(3)])
+        client.flows.delete([tcp_record(1)])
         written, deleted = next(changes), next(changes)
-    assert same(written.flows[0].record, tcp(3))
+    assert records_equal(written.flows[0].record, tcp_record(3))
     assert written.index > synced.index
-    assert (deleted.kind, deleted.keys, deleted.origin) == (EventKind.DELETE, (tcp(1).key,), "dc1")
+    assert (deleted.kind, deleted.keys, deleted.origin) == (EventKind.DELETE, (tcp_record(1).key,), "dc1")
     assert changes.index == written.index, "the index is that of the last fully consumed change"
 
 
-def test_an_empty_table_is_a_snapshot_too(client: Client) -> None:
+def test_watch_delivers_snapshot_of_empty_table(client: Client) -> None:
     with client.flows.watch(snapshot=True) as changes:
         assert [next(changes).kind for _ in range(2)] == [EventKind.RESET, EventKind.SYNCED]
 
 
-def test_a_watch_selects(client: Client) -> None:
+def test_watch_applies_selection(client: Client) -> None:
     with client.flows.watch(FlowSelection(port=[40002]), from_index=1) as changes:
-        client.flows.put([tcp(1), tcp(2), tcp(3)])
+        client.flows.put([tcp_record(1), tcp_record(2), tcp_record(3)])
         assert [entry.record.original.source_port for entry in next(changes).flows] == [40002]
 
 
-def test_a_watch_that_cannot_go_on_begins_anew_or_says_so(client: Client) -> None:
-    client.flows.put([tcp(1)])
+def test_watch_from_unavailable_index_raises(client: Client) -> None:
+    client.flows.put([tcp_record(1)])
     with pytest.raises(OutOfRange, match="restart the watch with a snapshot"):
         next(client.flows.watch(from_index=10_000))
 
 
-@pytest.mark.parametrize("record", [tcp(1), FULL], ids=["plain", "full"])
-def test_json_says_all_of_a_record(record: FlowRecord) -> None:
+@pytest.mark.parametrize("record", [tcp_record(1), FULL_RECORD], ids=["plain", "full"])
+def test_record_round_trips_through_json(record: FlowRecord) -> None:
     text = record_to_json(record, "dc1")
-    assert same(record_from_json(text, "flow", 0), record)
+    assert records_equal(record_from_json(text, "flow", 0), record)
     assert entry_to_json(entry_from_json(text)) == text
 
 
@@ -157,6 +161,6 @@ def test_json_says_all_of_a_record(record: FlowRecord) -> None:
         ({"protocol": "tcp", "source": "1.2.3.4:1", "destination": "1.2.3.4:2", "application_data": "%"}, "base64"),
     ],
 )
-def test_wrong_json_names_the_field(item: object, message: str) -> None:
+def test_invalid_json_error_names_field(item: object, message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
         record_from_json(item, "flow", 0)

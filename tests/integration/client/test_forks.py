@@ -29,13 +29,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def client(cluster: Cluster) -> Iterator[Client]:
-    with Client(cluster.endpoint(1), timeout_s=fork_programs.PATIENCE_S) as client:
+    with Client(cluster.endpoint(1), timeout_s=fork_programs.WAIT_TIMEOUT_S) as client:
         client.kv.delete("", prefix=True)
         client.flows.delete_where(everything=True)
         yield client
 
 
-def run(name: str, cluster: Cluster) -> None:
+def run_program(name: str, cluster: Cluster) -> None:
     command = [
         sys.executable,
         "-m",
@@ -55,8 +55,8 @@ def run(name: str, cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("name", ["keys", "keys-rest"])
-def test_every_write_of_every_child_is_there_once(name: str, cluster: Cluster, client: Client) -> None:
-    run(name, cluster)
+def test_child_writes_apply_exactly_once(name: str, cluster: Cluster, client: Client) -> None:
+    run_program(name, cluster)
     writers = ["after", *(f"child-{number}" for number in range(fork_programs.CHILDREN)), "parent"]
     expected = {}
     for writer in writers:
@@ -68,37 +68,37 @@ def test_every_write_of_every_child_is_there_once(name: str, cluster: Cluster, c
 
 
 @pytest.mark.parametrize("name", ["processes", "processes-rest"])
-def test_workers_of_multiprocessing_write_flows(name: str, cluster: Cluster, client: Client) -> None:
-    run(name, cluster)
-    found = {entry.id for entry in client.flows.list()}
-    assert found == {
-        fork_programs.record(number).key.hex() for number in (*range(1, fork_programs.CHILDREN + 1), 200, 201)
+def test_multiprocessing_workers_write_flows(name: str, cluster: Cluster, client: Client) -> None:
+    run_program(name, cluster)
+    flow_ids = {entry.id for entry in client.flows.list()}
+    assert flow_ids == {
+        fork_programs.make_record(number).key.hex() for number in (*range(1, fork_programs.CHILDREN + 1), 200, 201)
     }
 
 
-def test_forks_in_the_midst_of_other_threads_writes(cluster: Cluster, client: Client) -> None:
-    run("busy", cluster)
-    found = {item.key.decode(): item.version for item in client.kv.prefix("busy-")}
-    assert found == {f"busy-{number}": 2 for number in range(1, 17)}
+def test_fork_is_safe_during_concurrent_writes(cluster: Cluster, client: Client) -> None:
+    run_program("busy", cluster)
+    versions = {item.key.decode(): item.version for item in client.kv.prefix("busy-")}
+    assert versions == {f"busy-{number}": 2 for number in range(1, 17)}
     assert len(list(client.flows.list())) == 17
 
 
-def test_a_fork_waits_for_an_import_in_another_thread(cluster: Cluster) -> None:
-    run("importing", cluster)
+def test_fork_waits_for_concurrent_import(cluster: Cluster) -> None:
+    run_program("importing", cluster)
 
 
-def test_records_that_wait_at_the_fork_are_written_by_the_parent_only(cluster: Cluster) -> None:
-    run("waiting", cluster)
+def test_buffered_records_stay_with_parent(cluster: Cluster) -> None:
+    run_program("waiting", cluster)
 
 
-def test_a_watch_stays_with_the_process_that_began_it(cluster: Cluster, client: Client) -> None:
-    run("watching", cluster)
+def test_watch_stays_with_parent(cluster: Cluster, client: Client) -> None:
+    run_program("watching", cluster)
 
 
-def test_a_mirror_goes_on_in_the_children(cluster: Cluster, client: Client) -> None:
-    run("mirroring", cluster)
+def test_mirror_resumes_in_forked_children(cluster: Cluster, client: Client) -> None:
+    run_program("mirroring", cluster)
 
 
 def test_affinity_works_in_forked_children(cluster: Cluster, client: Client) -> None:
-    run("assigning", cluster)
+    run_program("assigning", cluster)
     assert client.flows.count().flows == 20

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.client.servers import Cluster
+from tests.integration.client.servers import InProcessCluster
 
 ROOT = Path(__file__).parents[3]
-PROGRAM = """
+CONCURRENT_PROGRAM = """
 from gevent import monkey
 monkey.patch_all()
 import gevent.event, sys
@@ -41,7 +41,7 @@ with Client(sys.argv[1]) as client, client.flows.mirror() as mirror:
 print("done")
 """
 
-PRELOADED = """
+PRELOADED_PROGRAM = """
 from gevent import monkey
 monkey.patch_all()
 import os, sys
@@ -67,7 +67,7 @@ client.close()
 print("done")
 """
 
-PATCHED_LATE = """
+PATCHED_AFTER_FORK_PROGRAM = """
 import os, sys
 import gevent
 from gevent import monkey
@@ -95,12 +95,14 @@ os._exit(0)
 
 
 @pytest.mark.parametrize(
-    "program", [PROGRAM, PRELOADED, PATCHED_LATE], ids=["concurrent", "forked", "patched after fork"]
+    "program",
+    [CONCURRENT_PROGRAM, PRELOADED_PROGRAM, PATCHED_AFTER_FORK_PROGRAM],
+    ids=["concurrent", "forked", "patched after fork"],
 )
-def test_watches_writers_and_mirrors_go_on(three: Cluster, tmp_path: Path, program: str) -> None:
+def test_client_works_under_gevent(three_nodes: InProcessCluster, tmp_path: Path, program: str) -> None:
     script = tmp_path / "program.py"
     script.write_text(program)
-    command = [sys.executable, str(script), three.endpoints[0]]
+    command = [sys.executable, str(script), three_nodes.endpoints[0]]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=120)
-    assert (done.returncode, done.stdout) == (0, "done\n"), done.stderr
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=120)
+    assert (result.returncode, result.stdout) == (0, "done\n"), result.stderr

@@ -14,13 +14,13 @@ from rocinante.client.txn import create_revision, delete, get, mod_revision, nes
 from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange, ResourceExhausted, Unavailable
 from rocinante.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from rocinante.pb.etcd.rpc_pb2 import LeaseRevokeRequest
-from tests.integration.client.sample_keys import HARD_KEYS
-from tests.integration.client.servers import PATIENCE_S, Cluster
+from tests.integration.client.sample_keys import EDGE_CASE_KEYS
+from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until
 
 
-@pytest.mark.parametrize("key", HARD_KEYS)
-def test_keys_and_values_are_bytes(client: Client, key: bytes) -> None:
+@pytest.mark.parametrize("key", EDGE_CASE_KEYS)
+def test_keys_and_values_are_binary_safe(client: Client, key: bytes) -> None:
     content = bytes(range(256))
     client.kv.put(key, content)
     assert client.kv.get(key) == KeyValue(key, content, 2, 2, 1)
@@ -28,12 +28,12 @@ def test_keys_and_values_are_bytes(client: Client, key: bytes) -> None:
     assert client.kv.get(key) is None
 
 
-def test_text_is_utf8(client: Client) -> None:
+def test_strings_are_encoded_as_utf8(client: Client) -> None:
     client.kv.put("grün", "ja")
     assert client.kv.get("grün".encode()).value == b"ja"
 
 
-def test_what_it_was_before(client: Client) -> None:
+def test_previous_values_are_available(client: Client) -> None:
     assert client.kv.put("a", "1", previous=True).previous is None
     assert client.kv.put("a", "2", previous=True).previous == KeyValue(b"a", b"1", 2, 2, 1)
     assert client.kv.put("a", "", keep_value=True).revision == 4
@@ -42,7 +42,7 @@ def test_what_it_was_before(client: Client) -> None:
     assert client.kv.delete("a", previous=True).previous[0].value == b"2"
 
 
-def test_ranges(client: Client) -> None:
+def test_range_supports_limit_sort_and_count(client: Client) -> None:
     for key in "abcde":
         client.kv.put(key, key.upper())
     kv = client.kv
@@ -50,13 +50,13 @@ def test_ranges(client: Client) -> None:
     assert kv.range("a", range_end="\0", count_only=True).count == 5
     limited = kv.range("a", range_end="\0", limit=2)
     assert (len(limited.items), limited.more, limited.count, limited.revision) == (2, True, 5, 6)
-    down = kv.range("a", range_end="z", sort=SortTarget.MOD, descending=True, keys_only=True)
-    assert [(item.key, item.value) for item in down.items][:2] == [(b"e", b""), (b"d", b"")]
+    descending = kv.range("a", range_end="z", sort=SortTarget.MOD, descending=True, keys_only=True)
+    assert [(item.key, item.value) for item in descending.items][:2] == [(b"e", b""), (b"d", b"")]
     assert kv.delete("b", range_end="d").deleted == 2
     assert kv.range("a", range_end="z", serializable=True).count == 3
 
 
-def test_prefix_iterates_by_pages_at_one_revision(client: Client) -> None:
+def test_prefix_paginates_at_fixed_revision(client: Client) -> None:
     for number in range(7):
         client.kv.put(f"p/{number}", str(number))
     client.kv.put("q", "outside")
@@ -70,7 +70,7 @@ def test_prefix_iterates_by_pages_at_one_revision(client: Client) -> None:
 
 
 @pytest.mark.parametrize(("prefix", "end"), [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", b"\0"), (b"", b"\0")])
-def test_the_end_of_a_prefix(prefix: bytes, end: bytes) -> None:
+def test_prefix_end_increments_last_byte(prefix: bytes, end: bytes) -> None:
     assert prefix_end(prefix) == end
 
 
@@ -94,13 +94,13 @@ def test_the_end_of_a_prefix(prefix: bytes, end: bytes) -> None:
         (lambda kv: kv.txn().then(put("a", "1"), put("a", "2")).commit(), "duplicate key"),
     ],
 )
-def test_wrong_use_names_the_field_and_changes_nothing(client: Client, one: Cluster, call, message: str) -> None:
+def test_invalid_kv_call_names_field(client: Client, single_node: InProcessCluster, call, message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
         call(client.kv)
-    assert one.node.state_machine.revision == 1
+    assert single_node.node.state_machine.revision == 1
 
 
-def test_compaction(client: Client) -> None:
+def test_compacted_revisions_are_out_of_range(client: Client) -> None:
     for number in range(5):
         client.kv.put("a", str(number))
     client.kv.compact(4)
@@ -114,7 +114,7 @@ def test_compaction(client: Client) -> None:
         next(client.kv.watch("a", from_revision=2))
 
 
-def test_too_large_an_answer_is_refused_at_once_and_comes_by_pages(client: Client) -> None:
+def test_oversized_range_fails_fast_but_paginates(client: Client) -> None:
     for number in range(40):
         client.kv.put(f"big/{number:02}", b"x" * 512 * 1024)
     with pytest.raises(ResourceExhausted, match="larger than max"):
@@ -122,10 +122,10 @@ def test_too_large_an_answer_is_refused_at_once_and_comes_by_pages(client: Clien
     assert sum(1 for _ in client.kv.prefix("big/", page=10)) == 40
 
 
-def test_transactions(client: Client) -> None:
+def test_transactions_compare_branch_and_nest(client: Client) -> None:
     kv = client.kv
-    done = kv.txn().when(version("lock") == 0).then(put("lock", "me"), put("n", "1")).otherwise(get("lock")).commit()
-    assert (done.succeeded, [type(one).__name__ for one in done.responses], done.revision) == (
+    won = kv.txn().when(version("lock") == 0).then(put("lock", "me"), put("n", "1")).otherwise(get("lock")).commit()
+    assert (won.succeeded, [type(response).__name__ for response in won.responses], won.revision) == (
         True,
         ["PutResult", "PutResult"],
         2,
@@ -135,26 +135,26 @@ def test_transactions(client: Client) -> None:
     inner = kv.txn().when(value("n") == "1").then(put("n", "2", previous=True))
     deep = kv.txn().when(mod_revision("lock") < 3, version("n") > 0, value("n") != b"7").then(nested(inner)).commit()
     assert deep.responses[0].responses[0].previous.value == b"1"
-    gone = kv.txn().then(delete("n", previous=True)).commit()
-    assert (gone.responses[0].deleted, gone.responses[0].previous[0].value) == (1, b"2")
+    deleted = kv.txn().then(delete("n", previous=True)).commit()
+    assert (deleted.responses[0].deleted, deleted.responses[0].previous[0].value) == (1, b"2")
     assert not kv.txn().when(version("", prefix=True) > 5).commit().succeeded
 
 
-def test_a_reading_transaction_is_not_written_to_the_log(client: Client, one: Cluster) -> None:
+def test_read_only_transaction_appends_no_entry(client: Client, single_node: InProcessCluster) -> None:
     client.kv.put("a", "1")
-    before = one.node.status().last_index
+    before = single_node.node.status().last_index
     assert client.kv.txn().then(get("a")).commit().responses[0].count == 1
-    assert one.node.status().last_index == before
+    assert single_node.node.status().last_index == before
 
 
-def test_key_range() -> None:
+def test_key_range_computes_bounds() -> None:
     assert key_range("a", prefix=True) == (b"a", b"b")
     assert key_range("", prefix=True) == (b"\0", b"\0")
     assert key_range("a", range_end="c") == (b"a", b"c")
     assert key_range("a") == (b"a", b"")
 
 
-def test_the_first_one_to_write_a_key_wins(client: Client) -> None:
+def test_put_if_absent_first_writer_wins(client: Client) -> None:
     assert client.kv.put("server/42", "lb1", if_absent=True)
     second = client.kv.put("server/42", "lb2", if_absent=True, ttl="10m")
     assert not second
@@ -164,61 +164,62 @@ def test_the_first_one_to_write_a_key_wins(client: Client) -> None:
         client.kv.put("other", "", keep_value=True, if_absent=True)
 
 
-def test_a_key_ends_after_its_ttl_also_in_a_transaction(client: Client, one: Cluster) -> None:
+def test_ttl_creates_leases_in_transactions(client: Client, single_node: InProcessCluster) -> None:
     client.kv.put("put", "1", ttl="1h30m")
     inner = client.kv.txn().then(put("nested", "1", ttl=timedelta(minutes=5)))
     client.kv.txn().then(
         put("txn", "1", ttl="5m"), put("other", "1", ttl=60), put("plain", "1"), nested(inner)
     ).commit()
-    state = one.node.state
-    ttls = {key: state.lease(client.kv.get(key).lease).ttl_s for key in ("put", "txn", "other", "nested")}
+    state = single_node.node.state
+    ttls = {key: state.get_lease(client.kv.get(key).lease).ttl_s for key in ("put", "txn", "other", "nested")}
     assert ttls == {"put": 5400, "txn": 300, "other": 60, "nested": 300}
     assert client.kv.get("plain").lease == 0
-    refused = client.kv.txn().when(version("plain") == 0).then(put("plain", "2", ttl=60)).commit()
-    assert not refused.succeeded
-    assert len(state.leases()) == 3, "an unused lease was leaked"
+    failed = client.kv.txn().when(version("plain") == 0).then(put("plain", "2", ttl=60)).commit()
+    assert not failed.succeeded
+    assert len(state.list_leases()) == 3, "an unused lease was leaked"
     with pytest.raises(
         InvalidArgument, match=r"^ttl: is 'soon', must be a positive number of seconds or a duration such as 30s"
     ):
         put("key", "1", ttl="soon")
 
 
-def test_a_lock_has_one_holder_at_a_time(client: Client, one: Cluster) -> None:
+def test_lock_is_mutually_exclusive(client: Client, single_node: InProcessCluster) -> None:
     other = client.kv.lock("import")
     with client.kv.lock("import", ttl=30) as lock:
         assert lock.is_held
         assert not other.acquire(wait_s=0)
         assert not other.acquire(wait_s=0.05)
         with pytest.raises(
-            Unavailable, match=r"^could not acquire lock 'import' within 0.01 s: it is held by the key 'import/[0-9a-f]+'$"
+            Unavailable,
+            match=r"^could not acquire lock 'import' within 0.01 s: it is held by the key 'import/[0-9a-f]+'$",
         ):
             client.kv.lock("import", wait_s=0.01).__enter__()
         assert not client.kv.lock("import", wait_s=0.01).acquire()
         keys = client.kv.range("import/", prefix=True).items
         assert [item.key for item in keys] == [lock.key], "a waiter that times out must remove its key"
-        own = client.kv.txn().when(create_revision(lock.key) == lock.fence)
-        assert own.then(put("done", "1")).commit().succeeded
+        fenced = client.kv.txn().when(create_revision(lock.key) == lock.fence)
+        assert fenced.then(put("done", "1")).commit().succeeded
         with ThreadPoolExecutor() as pool:
             waiting = pool.submit(other.acquire)
             wait_until(lambda: client.kv.range("import/", prefix=True, count_only=True).count == 2)
             assert not waiting.done()
             lock.release()
-            assert waiting.result(PATIENCE_S)
+            assert waiting.result(WAIT_TIMEOUT_S)
         assert not lock.is_held
     assert other.fence > lock.fence
     other.release()
-    assert not one.node.state.leases()
+    assert not single_node.node.state.leases()
 
 
-def test_a_holder_is_told_that_it_lost_the_lock(client: Client) -> None:
-    told = threading.Event()
-    lock = client.kv.lock("import", ttl=2, on_lost=told.set)
+def test_lock_holder_is_notified_of_loss(client: Client) -> None:
+    lock_lost = threading.Event()
+    lock = client.kv.lock("import", ttl=2, on_lost=lock_lost.set)
     assert lock.acquire()
     with Client(list(client.endpoints)) as operator:
         operator._connection.read(KV_END_LEASE, LeaseRevokeRequest(ID=client.kv.get(lock.key).lease))
-    assert told.wait(PATIENCE_S)
+    assert lock_lost.wait(WAIT_TIMEOUT_S)
     assert not lock.is_held
-    with client.kv.lock("import") as next_one:
-        assert next_one.fence > lock.fence
+    with client.kv.lock("import") as next_lock:
+        assert next_lock.fence > lock.fence
     with pytest.raises(FailedPrecondition, match=r"^lock 'import' was lost"):
         lock.release()

@@ -16,7 +16,7 @@ from rocinante.client import (
 )
 from rocinante.errors import InvalidArgument, NotFound, OutcomeUnknown
 from rocinante.formats.links import LinkDone
-from tests.integration.client.servers import Cluster
+from tests.integration.client.servers import InProcessCluster
 
 LINK = LinkView(
     "dc2",
@@ -51,18 +51,18 @@ CONFLICTS = KeyConflicts(
 )
 
 
-def test_both_clients_list_the_same_conflicts(rest: RestClient, rest_cluster: Cluster) -> None:
+def test_both_clients_list_same_conflicts(rest: RestClient, rest_cluster: InProcessCluster) -> None:
     with Client(rest_cluster.endpoints) as grpc:
         assert grpc.link_conflicts() == rest.link_conflicts() == KeyConflicts((), 0)
-        rest_cluster.node.links.found = CONFLICTS
+        rest_cluster.node.links.key_conflicts = CONFLICTS
         assert grpc.link_conflicts() == rest.link_conflicts() == CONFLICTS
 
 
-def test_both_clients_see_all_and_act_alike(rest: RestClient, rest_cluster: Cluster) -> None:
+def test_both_clients_list_and_control_links(rest: RestClient, rest_cluster: InProcessCluster) -> None:
     links = rest_cluster.node.links
-    links.shown = (LINK, LinkView("dc3", "dc3"))
+    links.link_views = (LINK, LinkView("dc3", "dc3"))
     with Client(rest_cluster.endpoints) as grpc:
-        assert grpc.links() == rest.links() == links.shown
+        assert grpc.links() == rest.links() == links.link_views
         for client in (grpc, rest):
             assert client.control_link("dc2", "takeover").flows == 3
             assert client.control_link("dc3", LinkAction.PAUSE).flows == 0
@@ -70,19 +70,19 @@ def test_both_clients_see_all_and_act_alike(rest: RestClient, rest_cluster: Clus
                 client.control_link("dc9", "pause")
             with pytest.raises(InvalidArgument, match="action: 'stop' is not one of pause, resume"):
                 client.control_link("dc2", "stop")
-    assert links.asked == [("dc2", LinkAction.TAKEOVER), ("dc3", LinkAction.PAUSE)] * 2
+    assert links.control_calls == [("dc2", LinkAction.TAKEOVER), ("dc3", LinkAction.PAUSE)] * 2
 
 
-def test_what_takes_several_steps_is_asked_for_until_nothing_is_left(rest: RestClient, rest_cluster: Cluster) -> None:
+def test_multi_step_action_repeats_until_complete(rest: RestClient, rest_cluster: InProcessCluster) -> None:
     links = rest_cluster.node.links
-    links.shown = (LINK,)
+    links.link_views = (LINK,)
     with Client(rest_cluster.endpoints) as grpc:
         for client in (grpc, rest):
-            links.steps = [LinkDone(1, 5, 7), LinkDone(2, 4, 3)]
-            told: list[LinkDone] = []
-            done = client.control_link("dc2", "takeover", on_step=told.append)
-            assert (done.flows, done.left) == (12, 0)
-            assert [(step.flows, step.left) for step in told] == [(5, 7), (9, 3), (12, 0)]
-        links.steps = [LinkDone(1, 1, 9)] * 10_000
+            links.control_results = [LinkDone(1, 5, 7), LinkDone(2, 4, 3)]
+            steps: list[LinkDone] = []
+            result = client.control_link("dc2", "takeover", on_step=steps.append)
+            assert (result.flows, result.left) == (12, 0)
+            assert [(step.flows, step.left) for step in steps] == [(5, 7), (9, 3), (12, 0)]
+        links.control_results = [LinkDone(1, 1, 9)] * 10_000
         with pytest.raises(OutcomeUnknown, match=r"processed \d+ flows, about 9 remain: repeat the command"):
             grpc.control_link("dc2", "takeover", timeout_s=0.3)

@@ -12,17 +12,17 @@ from pathlib import Path
 import pytest
 
 from rocinante.client import Client
-from tests.integration.client.servers import Cluster
+from tests.integration.client.servers import InProcessCluster
 
 ROOT = Path(__file__).parents[3]
-MANY = 20_000
-WRITE = f"""
+FLOW_COUNT = 20_000
+PROGRAM_PRELUDE = f"""
 import multiprocessing, os, signal, sys, threading, time
 from rocinante.client import Client
 from rocinante.flows import FlowColumns
 
 def columns():
-    return FlowColumns(source=list(range(10 << 24, (10 << 24) + {MANY})), destination=(198 << 24) + 7, protocol=6,
+    return FlowColumns(source=list(range(10 << 24, (10 << 24) + {FLOW_COUNT})), destination=(198 << 24) + 7, protocol=6,
                        source_port=1000, destination_port=443, tcp_state=3, updated_ms=1)
 
 def write(endpoint):
@@ -31,7 +31,7 @@ def write(endpoint):
     writer = client.flows.writer()
     writer.put(columns())
 """
-ENDS = {
+EXIT_MODES = {
     "end of script": "write(sys.argv[1])",
     "sys.exit": "write(sys.argv[1]); sys.exit(0)",
     "thread outlives main thread": """
@@ -52,25 +52,25 @@ write(sys.argv[1])""",
 }
 
 
-def program(tmp_path: Path, end: str, endpoint: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def run_program(tmp_path: Path, exit_mode: str, endpoint: str, **environment: str) -> subprocess.CompletedProcess[str]:
     script = tmp_path / "program.py"
-    script.write_text(WRITE + ENDS[end] + "\n")
+    script.write_text(PROGRAM_PRELUDE + EXIT_MODES[exit_mode] + "\n")
     return subprocess.run(
         [sys.executable, str(script), endpoint],
         env={**os.environ, "PYTHONPATH": str(ROOT), **environment}, capture_output=True, text=True, check=False,
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("end", ENDS)
-def test_all_is_written_however_a_program_ends(one: Cluster, tmp_path: Path, end: str) -> None:
-    done = program(tmp_path, end, one.endpoints[0])
-    assert done.stderr == ""
-    assert done.returncode == (-signal.SIGTERM if end == "SIGTERM" else 0)
-    with Client(one.endpoints) as client:
-        assert client.flows.count().flows == MANY
+@pytest.mark.parametrize("exit_mode", EXIT_MODES)
+def test_buffered_records_are_written_on_exit(single_node: InProcessCluster, tmp_path: Path, exit_mode: str) -> None:
+    result = run_program(tmp_path, exit_mode, single_node.endpoints[0])
+    assert result.stderr == ""
+    assert result.returncode == (-signal.SIGTERM if exit_mode == "SIGTERM" else 0)
+    with Client(single_node.endpoints) as client:
+        assert client.flows.count().flows == FLOW_COUNT
 
 
-def test_a_program_that_cannot_write_says_so_when_it_ends(free_port: int, tmp_path: Path) -> None:
-    done = program(tmp_path, "end of script", f"127.0.0.1:{free_port}", PATIENCE="0.5")
-    assert "flow writer could not write all buffered records before exit" in done.stderr
-    assert len(done.stderr.splitlines()) == 1
+def test_unwritten_records_are_logged_on_exit(free_port: int, tmp_path: Path) -> None:
+    result = run_program(tmp_path, "end of script", f"127.0.0.1:{free_port}", PATIENCE="0.5")
+    assert "flow writer could not write all buffered records before exit" in result.stderr
+    assert len(result.stderr.splitlines()) == 1

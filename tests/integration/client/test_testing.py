@@ -11,10 +11,10 @@ pytest_plugins = ["rocinante.testing"]
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_each_test_has_an_empty_cluster(rocinante_client: Client, number: int) -> None:
-    with Client() as tested:  # the code under test specifies no endpoints
-        assert list(tested.kv.prefix()) == []
-        assert tested.flows.count().flows == 0
-        tested.kv.put("flags/new", "on")
-        tested.flows.put(FlowRecord("tcp 192.0.2.1:41234 > 198.51.100.7:443"))
+def test_each_test_gets_empty_cluster(rocinante_client: Client, number: int) -> None:
+    with Client() as client:  # the code under test specifies no endpoints
+        assert list(client.kv.prefix()) == []
+        assert client.flows.count().flows == 0
+        client.kv.put("flags/new", "on")
+        client.flows.put(FlowRecord("tcp 192.0.2.1:41234 > 198.51.100.7:443"))
     assert rocinante_client.kv.get("flags/new") is not None

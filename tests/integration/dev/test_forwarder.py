@@ -9,37 +9,37 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from rocinante.tools.dev.forwarder import ADDRESS, WAITING_BYTES, Forwarder, Route
+from rocinante.tools.dev.forwarder import ADDRESS, BUFFER_BYTES, ForwardedPort, LinkForwarder
 from tests.support.ports import free_ports
 
-WAIT_S = 30.0
-MUCH = 200 * WAITING_BYTES
+TIMEOUT_S = 30.0
+SEND_BYTES_MAX = 200 * BUFFER_BYTES
 
 
 @pytest.fixture
-def node() -> Iterator[socket.socket]:
+def node_socket() -> Iterator[socket.socket]:
     with socket.create_server((ADDRESS, 0)) as server:
-        server.settimeout(WAIT_S)
+        server.settimeout(TIMEOUT_S)
         yield server
 
 
 @pytest.fixture
-def opened() -> Iterator[Callable[..., Forwarder]]:
-    ways: list[Forwarder] = []
+def start_forwarder() -> Iterator[Callable[..., LinkForwarder]]:
+    forwarders: list[LinkForwarder] = []
 
-    def open_(*each: Route) -> Forwarder:
-        ways.append(Forwarder(each))
-        ways[-1].start()
-        return ways[-1]
+    def start(*routes: ForwardedPort) -> LinkForwarder:
+        forwarders.append(LinkForwarder(routes))
+        forwarders[-1].start()
+        return forwarders[-1]
 
-    yield open_
-    for each in ways:
-        each.close()
+    yield start
+    for forwarder in forwarders:
+        forwarder.close()
     assert "forwarder" not in {thread.name for thread in threading.enumerate()}
 
 
 def connect(port: int) -> socket.socket:
-    return socket.create_connection((ADDRESS, port), timeout=WAIT_S)
+    return socket.create_connection((ADDRESS, port), timeout=TIMEOUT_S)
 
 
 def is_closed(connection: socket.socket) -> bool:
@@ -50,92 +50,101 @@ def is_closed(connection: socket.socket) -> bool:
         return True
 
 
-def send_until_stuck(connection: socket.socket) -> int:
+def send_until_blocked(connection: socket.socket) -> int:
     """Sends data until a send blocks for a second, and returns the number of bytes sent."""
     connection.settimeout(1)
     sent = 0
     try:
-        while sent < MUCH:
-            sent += connection.send(bytes(WAITING_BYTES))
+        while sent < SEND_BYTES_MAX:
+            sent += connection.send(bytes(BUFFER_BYTES))
     except TimeoutError:
         pass
     return sent
 
 
-def test_only_the_ways_of_who_is_cut_off_are_cut(node: socket.socket, opened: Callable[..., Forwarder]) -> None:
-    port = node.getsockname()[1]
-    pairs = [("dc1", "dc2"), ("dc2", "dc1"), ("dc2", "dc3")]
-    found = [Route(*pair, way, port) for pair, way in zip(pairs, free_ports(3), strict=True)]
-    ways = opened(*found)
-    held = []
-    for way in found:
-        near = connect(way.port)
-        far, _ = node.accept()
-        near.sendall(b"request")
-        assert far.recv(10) == b"request"
-        far.sendall(b"response")
-        assert near.recv(10) == b"response"
-        held.append((near, far))
-    ways.cut_off(["dc1"])
-    for near, far in held[:2]:
-        assert is_closed(near)
-        assert is_closed(far)
-    for way in found[:2]:
-        with connect(way.port) as refused:
-            assert is_closed(refused)
-    near, far = held[2]
-    near.sendall(b"still")
-    assert far.recv(10) == b"still"
-    ways.cut_off([])
-    with connect(found[0].port) as mended:
-        again, _ = node.accept()
-        mended.sendall(b"again")
-        assert again.recv(10) == b"again"
-        again.close()
-        assert is_closed(mended)
-    for pair in held:
-        for each in pair:
-            each.close()
-
-
-def test_a_node_that_does_not_run_closes_and_one_side_may_end_first(
-    node: socket.socket, opened: Callable[..., Forwarder]
+def test_partition_affects_only_routes_of_datacenter(
+    node_socket: socket.socket, start_forwarder: Callable[..., LinkForwarder]
 ) -> None:
-    gone, to_gone, to_node = free_ports(3)
-    opened(Route("dc1", "dc2", to_gone, gone), Route("dc1", "dc2", to_node, node.getsockname()[1]))
-    with connect(to_gone) as refused:
-        assert is_closed(refused)
-    with connect(to_node) as near:
-        far, _ = node.accept()
-        with far:
-            near.sendall(b"the last of it")
-            near.shutdown(socket.SHUT_WR)
-            assert b"".join(iter(lambda: far.recv(5), b"")) == b"the last of it"
-            far.sendall(b"heard")
-        assert near.recv(10) == b"heard"
-        assert is_closed(near)
+    port = node_socket.getsockname()[1]
+    pairs = [("dc1", "dc2"), ("dc2", "dc1"), ("dc2", "dc3")]
+    routes = [ForwardedPort(*pair, route, port) for pair, route in zip(pairs, free_ports(3), strict=True)]
+    forwarder = start_forwarder(*routes)
+    connections = []
+    for route in routes:
+        client_side = connect(route.port)
+        server_side, _ = node_socket.accept()
+        client_side.sendall(b"request")
+        assert server_side.recv(10) == b"request"
+        server_side.sendall(b"response")
+        assert client_side.recv(10) == b"response"
+        connections.append((client_side, server_side))
+    forwarder.set_partitioned(["dc1"])
+    for client_side, server_side in connections[:2]:
+        assert is_closed(client_side)
+        assert is_closed(server_side)
+    for route in routes[:2]:
+        with connect(route.port) as rejected:
+            assert is_closed(rejected)
+    client_side, server_side = connections[2]
+    client_side.sendall(b"still")
+    assert server_side.recv(10) == b"still"
+    forwarder.set_partitioned([])
+    with connect(routes[0].port) as restored:
+        accepted, _ = node_socket.accept()
+        restored.sendall(b"again")
+        assert accepted.recv(10) == b"again"
+        accepted.close()
+        assert is_closed(restored)
+    for pair in connections:
+        for connection in pair:
+            connection.close()
 
 
-def test_what_is_not_read_does_not_pile_up(node: socket.socket, opened: Callable[..., Forwarder]) -> None:
+def test_connection_refusal_and_half_close_propagate(
+    node_socket: socket.socket, start_forwarder: Callable[..., LinkForwarder]
+) -> None:
+    closed_port, to_closed_port, to_node = free_ports(3)
+    start_forwarder(
+        ForwardedPort("dc1", "dc2", to_closed_port, closed_port),
+        ForwardedPort("dc1", "dc2", to_node, node_socket.getsockname()[1]),
+    )
+    with connect(to_closed_port) as rejected:
+        assert is_closed(rejected)
+    with connect(to_node) as client_side:
+        server_side, _ = node_socket.accept()
+        with server_side:
+            client_side.sendall(b"the last of it")
+            client_side.shutdown(socket.SHUT_WR)
+            assert b"".join(iter(lambda: server_side.recv(5), b"")) == b"the last of it"
+            server_side.sendall(b"heard")
+        assert client_side.recv(10) == b"heard"
+        assert is_closed(client_side)
+
+
+def test_slow_reader_causes_backpressure(
+    node_socket: socket.socket, start_forwarder: Callable[..., LinkForwarder]
+) -> None:
     (port,) = free_ports(1)
-    opened(Route("dc1", "dc2", port, node.getsockname()[1]))
-    node.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
-    with connect(port) as near:
-        near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
-        far, _ = node.accept()
-        sent = send_until_stuck(near)
-        assert 0 < sent < MUCH
-        near.close()
-        with far:
-            received = sum(map(len, iter(lambda: far.recv(1 << 20), b"")))
+    start_forwarder(ForwardedPort("dc1", "dc2", port, node_socket.getsockname()[1]))
+    node_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+    with connect(port) as client_side:
+        client_side.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
+        server_side, _ = node_socket.accept()
+        sent = send_until_blocked(client_side)
+        assert 0 < sent < SEND_BYTES_MAX
+        client_side.close()
+        with server_side:
+            received = sum(map(len, iter(lambda: server_side.recv(1 << 20), b"")))
         assert received == sent, "no data may be lost, however late it is read"
 
 
-def test_a_taken_port_opens_nothing(node: socket.socket) -> None:
-    free, taken = free_ports(1)[0], node.getsockname()[1]
-    ways = Forwarder([Route("dc1", "dc2", free, taken), Route("dc2", "dc1", taken, free)])
-    with pytest.raises(OSError, match=str(taken)) as raised:
-        ways.start()
+def test_port_conflict_leaves_no_listener(node_socket: socket.socket) -> None:
+    free_port, used_port = free_ports(1)[0], node_socket.getsockname()[1]
+    forwarder = LinkForwarder(
+        [ForwardedPort("dc1", "dc2", free_port, used_port), ForwardedPort("dc2", "dc1", used_port, free_port)]
+    )
+    with pytest.raises(OSError, match=str(used_port)) as raised:
+        forwarder.start()
     assert raised.value.errno == errno.EADDRINUSE
-    socket.create_server((ADDRESS, free)).close()
-    ways.close()
+    socket.create_server((ADDRESS, free_port)).close()
+    forwarder.close()

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.tools.bench.worker_pool import until
-from rocinante.tools.dev.process import Child, Condition
+from rocinante.tools.bench.worker_pool import wait_until
+from rocinante.tools.dev.process import ChildProcess, ProcessState
 
-WAIT_S = 60.0
-
-
-def child(tmp_path: Path, program: str) -> Child:
-    return Child("node1", ["-c", program], tmp_path / "node1.log")
+TIMEOUT_S = 60.0
 
 
-def state(pid: int) -> str:
+def make_child(tmp_path: Path, program: str) -> ChildProcess:
+    return ChildProcess("node1", ["-c", program], tmp_path / "node1.log")
+
+
+def read_proc_state(pid: int) -> str:
     """Returns the state letter of a process from /proc, such as `R`, `S` or `T`, or "" if the process does not
     exist."""
     try:
@@ -28,58 +28,58 @@ def state(pid: int) -> str:
         return ""
 
 
-SLEEP = "print('here', flush=True); import time; time.sleep(60)"
+SLEEP_PROGRAM = "print('here', flush=True); import time; time.sleep(60)"
 
 
-def started(tmp_path: Path, program: str = SLEEP) -> Child:
-    made = child(tmp_path, program)
-    made.start()
-    until(lambda: made.last_line() == "here", "the child's first line")
-    return made
+def start_child(tmp_path: Path, program: str = SLEEP_PROGRAM) -> ChildProcess:
+    process = make_child(tmp_path, program)
+    process.start()
+    wait_until(lambda: process.last_log_line() == "here", "the child's first line")
+    return process
 
 
-def test_kill_and_start_again(tmp_path: Path) -> None:
-    made = started(tmp_path)
-    first = made.pid
-    made.kill()
-    assert (made.condition, made.pid, made.describe_end()) == (Condition.KILLED, 0, "signal SIGKILL")
-    assert state(first) == ""
-    made.start()
-    assert made.condition is Condition.RUNNING
-    assert made.pid not in (0, first)
-    made.kill()
+def test_killed_child_can_be_restarted(tmp_path: Path) -> None:
+    process = start_child(tmp_path)
+    first_pid = process.pid
+    process.kill()
+    assert (process.state, process.pid, process.describe_exit()) == (ProcessState.KILLED, 0, "signal SIGKILL")
+    assert read_proc_state(first_pid) == ""
+    process.start()
+    assert process.state is ProcessState.RUNNING
+    assert process.pid not in (0, first_pid)
+    process.kill()
 
 
-def test_a_paused_one_ends_when_it_is_asked_to(tmp_path: Path) -> None:
-    made = started(tmp_path)
-    made.pause()
-    made.terminate()
-    assert made.wait(WAIT_S)
-    assert made.describe_end() == "signal SIGTERM"
+def test_paused_child_can_be_terminated(tmp_path: Path) -> None:
+    process = start_child(tmp_path)
+    process.pause()
+    process.terminate()
+    assert process.wait(TIMEOUT_S)
+    assert process.describe_exit() == "signal SIGTERM"
 
 
-def test_its_own_death_is_noticed_with_status_and_last_line(tmp_path: Path) -> None:
-    made = child(tmp_path, "import sys; print('the disk is broken'); print(); sys.exit(74)")
-    made.start()
-    until(made.poll, "the child's exit")
-    assert made.condition is Condition.DIED
-    assert (made.describe_end(), made.last_line()) == ("exit status 74", "the disk is broken")
-    assert not made.poll(), "an exit must be reported only once"
+def test_exit_is_detected_with_status_and_log(tmp_path: Path) -> None:
+    process = make_child(tmp_path, "import sys; print('the disk is broken'); print(); sys.exit(74)")
+    process.start()
+    wait_until(process.poll, "the child's exit")
+    assert process.state is ProcessState.DIED
+    assert (process.describe_exit(), process.last_log_line()) == ("exit status 74", "the disk is broken")
+    assert not process.poll(), "an exit must be reported only once"
 
 
-def test_it_is_not_started_twice(tmp_path: Path) -> None:
-    made = started(tmp_path)
+def test_running_child_cannot_be_started(tmp_path: Path) -> None:
+    process = start_child(tmp_path)
     with pytest.raises(ValueError, match="node1 is already running"):
-        made.start()
-    made.kill()
+        process.start()
+    process.kill()
 
 
-LAUNCHER = """
+LAUNCHER_PROGRAM = """
 import pathlib, sys, time
 from rocinante.tools.bench.worker_pool import wait_until
 from rocinante.tools.dev.process import ChildProcess
 child = ChildProcess("node1", ["-c", "import time; time.sleep(60)"], pathlib.Path(sys.argv[1]))
-child.start_node()
+child.start()
 if sys.argv[2] == "paused":
     child.pause()
 print(child.pid, flush=True)
@@ -87,21 +87,21 @@ time.sleep(60)
 """
 
 
-@pytest.mark.parametrize("condition", ["running", "paused"])
-def test_it_dies_with_a_launcher_that_was_killed(condition: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("child_state", ["running", "paused"])
+def test_child_dies_with_killed_launcher(child_state: str, tmp_path: Path) -> None:
     launcher = subprocess.Popen(
-        [sys.executable, "-c", LAUNCHER, str(tmp_path / "log"), condition], stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", LAUNCHER_PROGRAM, str(tmp_path / "log"), child_state], stdout=subprocess.PIPE, text=True
     )
     assert launcher.stdout is not None
     pid = int(launcher.stdout.readline())
     launcher.kill()
     launcher.wait()
     launcher.stdout.close()
-    until(lambda: state(pid) in ("", "Z"), "the child ended")
+    wait_until(lambda: read_proc_state(pid) in ("", "Z"), "the child ended")
 
 
-def test_a_parent_that_died_before_the_start_is_noticed() -> None:
-    shim = Path(sys.modules[Child.__module__].__file__ or "").with_name("pdeathsig.py")
+def test_shim_detects_already_exited_parent() -> None:
+    shim = Path(sys.modules[ChildProcess.__module__].__file__ or "").with_name("pdeathsig.py")
     run = subprocess.run(
         [sys.executable, "-I", "-S", str(shim), str(os.getpid() + 1), "1", sys.executable, "-c", "print('started')"],
         capture_output=True,

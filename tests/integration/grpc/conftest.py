@@ -7,7 +7,7 @@ import pytest
 
 from rocinante.server.api.grpc.server import GrpcServer
 from tests.integration.grpc.fixtures import lean, node, serve
-from tests.integration.grpc.raw_client import Wire
+from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.support.etcd import EtcdProcess
 from tests.support.local_node import LocalNode
 
@@ -20,18 +20,18 @@ def server(node: LocalNode, serve: Callable[[LocalNode], GrpcServer]) -> GrpcSer
 
 
 @pytest.fixture
-def both(server: GrpcServer, tmp_path: Path) -> Iterator[list[Wire]]:
+def both_clients(server: GrpcServer, tmp_path: Path) -> Iterator[list[RawGrpcClient]]:
     """Raw gRPC clients of the server under test and of a real etcd, in that order."""
     etcd = EtcdProcess(tmp_path)
-    wires = [Wire(f"127.0.0.1:{server.port}"), Wire(etcd.endpoint)]
-    yield wires
-    for wire in wires:
-        wire.close()
+    clients = [RawGrpcClient(f"127.0.0.1:{server.port}"), RawGrpcClient(etcd.endpoint)]
+    yield clients
+    for grpc_client in clients:
+        grpc_client.close()
     etcd.close()
 
 
 @pytest.fixture
-def wire(server: GrpcServer) -> Iterator[Wire]:
-    made = Wire(f"127.0.0.1:{server.port}")
-    yield made
-    made.close()
+def grpc_client(server: GrpcServer) -> Iterator[RawGrpcClient]:
+    client = RawGrpcClient(f"127.0.0.1:{server.port}")
+    yield client
+    client.close()

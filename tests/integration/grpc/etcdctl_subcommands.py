@@ -13,7 +13,7 @@ from rocinante.server.api.grpc.server import GrpcServer
 from tests.support.local_node import LocalNode
 
 WAIT_S: Final = 60.0
-ROOT: Final = "--user=root:secret"
+ROOT_USER_FLAG: Final = "--user=root:secret"
 STEPS: Final = (
     # (subcommand, arguments, output regex). Later steps can use the value of a named group as {name}.
     ("put", "k1 one", "OK"),
@@ -57,93 +57,97 @@ STEPS: Final = (
     ("role grant-permission", "orders readwrite /orders/ --prefix", "Role orders updated"),
     ("user grant-role", "shop orders", "Role orders is granted to user shop"),
     ("auth enable", "", "Authentication Enabled"),
-    ("auth status", ROOT, "Authentication Status: true"),
+    ("auth status", ROOT_USER_FLAG, "Authentication Status: true"),
     ("put", "/orders/1 x", "user name is empty"),
     ("put", "--user=shop:other /orders/1 x", "authentication failed, invalid user ID or password"),
     ("put", "--user=shop:secret /orders/1 x", "OK"),
     ("put", "--user=shop:secret /config x", "permission denied"),
     ("lock", "--user=shop:secret /orders/lock true", ""),
     ("endpoint health", "--user=shop:secret", "is healthy"),
-    ("user passwd", f"{ROOT} shop --interactive=false < better\n", "Password updated"),
+    ("user passwd", f"{ROOT_USER_FLAG} shop --interactive=false < better\n", "Password updated"),
     ("get", "--user=shop:better /orders/1", "x"),
-    ("user get", f"{ROOT} shop --detail", r"User: shop\s+Role orders\s+KV Read:\s+\[/orders/, /orders0\)"),
-    ("user list", ROOT, "root\nshop"),
-    ("role get", f"{ROOT} orders", r"\[/orders/, /orders0\) \(prefix /orders/\)"),
-    ("role list", ROOT, "orders\nroot"),
-    ("role revoke-permission", f"{ROOT} orders /orders/ --prefix", "is revoked from role orders"),
-    ("user revoke-role", f"{ROOT} shop orders", "Role orders is revoked from user shop"),
-    ("role delete", f"{ROOT} orders", "Role orders deleted"),
-    ("user delete", f"{ROOT} shop", "User shop deleted"),
-    ("auth disable", ROOT, "Authentication Disabled"),
+    ("user get", f"{ROOT_USER_FLAG} shop --detail", r"User: shop\s+Role orders\s+KV Read:\s+\[/orders/, /orders0\)"),
+    ("user list", ROOT_USER_FLAG, "root\nshop"),
+    ("role get", f"{ROOT_USER_FLAG} orders", r"\[/orders/, /orders0\) \(prefix /orders/\)"),
+    ("role list", ROOT_USER_FLAG, "orders\nroot"),
+    ("role revoke-permission", f"{ROOT_USER_FLAG} orders /orders/ --prefix", "is revoked from role orders"),
+    ("user revoke-role", f"{ROOT_USER_FLAG} shop orders", "Role orders is revoked from user shop"),
+    ("role delete", f"{ROOT_USER_FLAG} orders", "Role orders deleted"),
+    ("user delete", f"{ROOT_USER_FLAG} shop", "User shop deleted"),
+    ("auth disable", ROOT_USER_FLAG, "Authentication Disabled"),
 )
-ENDLESS: Final = {"watch", "elect", "make-mirror"}
+LONG_RUNNING: Final = {"watch", "elect", "make-mirror"}
 """Subcommands that run until they are killed."""
-OF_FILES: Final = {
+OFFLINE_SUBCOMMANDS: Final = {
     "completion bash", "completion fish", "completion powershell", "completion zsh", "help", "version", "migrate",
     "snapshot restore",
 }  # fmt: skip
 """Subcommands that do not contact a server."""
 VERSION_SPECIFIC: Final = {"migrate", "auth status"}
 """`migrate` exists only in etcdctl 3.4, and `auth status` only in 3.5."""
-ELSEWHERE: Final = {
+TESTED_ELSEWHERE: Final = {
     "check perf": "takes a minute; run by `make etcd-clients`",
     "check datascale": "takes several seconds and needs metrics; run by `make etcd-clients`",
 }
 
 
-def subcommands(program: str) -> set[str]:
+def list_subcommands(program: str) -> set[str]:
     """Returns the subcommands that `program --help` lists."""
-    said = subprocess.run([program, "--help"], capture_output=True, text=True, env=_environment(), check=True).stdout
-    listed = said.partition("COMMANDS:")[2].partition("OPTIONS:")[0]
+    output = subprocess.run(
+        [program, "--help"], capture_output=True, text=True, env=_etcdctl_environment(), check=True
+    ).stdout
+    listed = output.partition("COMMANDS:")[2].partition("OPTIONS:")[0]
     return {re.split(r"\t+", line.strip())[0] for line in listed.splitlines() if line.strip()}
 
 
-def run_all(program: str, node: LocalNode, server: GrpcServer, mirror: LocalNode, other: GrpcServer) -> None:
+def run_all_subcommands(
+    program: str, node: LocalNode, server: GrpcServer, mirror: LocalNode, mirror_server: GrpcServer
+) -> None:
     with tempfile.TemporaryDirectory() as directory:
         # If the endpoint has a scheme, etcdctl 3.4 also includes it in the server name of its requests (see
         # `net/http2_ngh2.py`).
-        known = {"endpoint": f"http://127.0.0.1:{server.port}", "other": f"127.0.0.1:{other.port}"}
-        _run_steps(program, known | {"own": f"{node.member.id:x}", "file": f"{directory}/etcd.db"}, mirror)
+        variables = {"endpoint": f"http://127.0.0.1:{server.port}", "other": f"127.0.0.1:{mirror_server.port}"}
+        _run_steps(program, variables | {"own": f"{node.member.id:x}", "file": f"{directory}/etcd.db"}, mirror)
 
 
-def _run_steps(program: str, known: dict[str, str], mirror: LocalNode) -> None:
-    missing = VERSION_SPECIFIC - subcommands(program)
-    for subcommand, rest, expected in (step for step in STEPS if step[0] not in missing):
-        words, _, typed = _filled(rest, known).partition("< ")
-        command = [program, f"--endpoints={known['endpoint']}", *subcommand.split(), *words.split()]
-        pattern = _filled(expected, known)
-        if subcommand in ENDLESS:
-            said = _until(command, pattern, mirror)
+def _run_steps(program: str, variables: dict[str, str], mirror: LocalNode) -> None:
+    missing = VERSION_SPECIFIC - list_subcommands(program)
+    for subcommand, arguments, expected in (step for step in STEPS if step[0] not in missing):
+        argument_text, _, stdin = _substitute_variables(arguments, variables).partition("< ")
+        command = [program, f"--endpoints={variables['endpoint']}", *subcommand.split(), *argument_text.split()]
+        pattern = _substitute_variables(expected, variables)
+        if subcommand in LONG_RUNNING:
+            output = _run_until_match(command, pattern, mirror)
         else:
-            done = run(command, typed)
-            said = done.stdout + done.stderr
-        found = re.search(pattern, said)
-        assert found is not None, f"{' '.join(command)}: {said}"
-        known |= found.groupdict()
+            result = run_etcdctl(command, stdin)
+            output = result.stdout + result.stderr
+        match = re.search(pattern, output)
+        assert match is not None, f"{' '.join(command)}: {output}"
+        variables |= match.groupdict()
 
 
-def _filled(text: str, known: dict[str, str]) -> str:
-    for name, value in known.items():
+def _substitute_variables(text: str, variables: dict[str, str]) -> str:
+    for name, value in variables.items():
         text = text.replace(f"{{{name}}}", value)
     return text
 
 
-def run(command: list[str], typed: str = "") -> subprocess.CompletedProcess[str]:
+def run_etcdctl(command: list[str], stdin: str = "") -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        command, input=typed, capture_output=True, text=True, timeout=WAIT_S, env=_environment(), check=False
+        command, input=stdin, capture_output=True, text=True, timeout=WAIT_S, env=_etcdctl_environment(), check=False
     )
 
 
-def _until(command: list[str], pattern: str, mirror: LocalNode) -> str:
+def _run_until_match(command: list[str], pattern: str, mirror: LocalNode) -> str:
     """Runs a long-running command and returns its output. Stops it when the output matches `pattern` or, if the pattern
     is empty, when the mirror has a key."""
-    said = ""
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=_environment()) as process:
+    output = ""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=_etcdctl_environment()) as process:
         timer = threading.Timer(WAIT_S, process.kill)
         timer.start()
         assert process.stdout is not None
-        while pattern and not re.search(pattern, said) and (line := process.stdout.readline()):
-            said += line
+        while pattern and not re.search(pattern, output) and (line := process.stdout.readline()):
+            output += line
         if not pattern:
             watch = mirror.watch()
             while not mirror.state.keys_count() and watch.get(WAIT_S):
@@ -151,8 +155,8 @@ def _until(command: list[str], pattern: str, mirror: LocalNode) -> str:
             watch.close()
         timer.cancel()
         process.kill()
-    return said
+    return output
 
 
-def _environment() -> dict[str, str]:
+def _etcdctl_environment() -> dict[str, str]:
     return {**os.environ, "ETCDCTL_API": "3"}

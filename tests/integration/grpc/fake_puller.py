@@ -9,32 +9,32 @@ from typing import Any
 
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.futures import FutureBridge
-from rocinante.server.api.grpc.link import VERSION, LinkService
-from rocinante.server.auth.principal import ANYBODY
+from rocinante.server.api.grpc.link import LINK_PROTOCOL_VERSION, LinkService
+from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ReadPoint
 from tests.support.local_node import LocalNode
 
-ANSWER_S = 30
+RESPONSE_TIMEOUT_S = 30
 
 
-async def first_answer(
-    node: LocalNode, place: pb.LinkPlace | None = None, *, origin: str = "dc1", incarnation: int = 0
+async def pull_first_response(
+    node: LocalNode, position: pb.LinkPlace | None = None, *, origin: str = "dc1", incarnation: int = 0
 ) -> pb.PullResponse:
     """Pulls as dc2 from the position `position` and returns the first response. Raises the service's error if the pull
     is rejected."""
-    return (await answers(node, place, lambda _: True, origin=origin, incarnation=incarnation))[0]
+    return (await pull_responses(node, position, lambda _: True, origin=origin, incarnation=incarnation))[0]
 
 
-async def answers(
+async def pull_responses(
     node: LocalNode,
-    place: pb.LinkPlace | None,
+    position: pb.LinkPlace | None,
     is_last: Callable[[pb.PullResponse], bool],
     *,
     origin: str = "dc1",
     incarnation: int = 0,
     prefixes: tuple[bytes, ...] = (),
     step: pb.LinkStep | None = None,
-    asker: str = "dc2",
+    subscriber: str = "dc2",
     catch_up: Callable[[], Awaitable[object]] | None = None,
 ) -> list[pb.PullResponse]:
     """Pulls from the node and returns the responses up to the first one that satisfies `is_last`. Raises the service's
@@ -43,15 +43,15 @@ async def answers(
     `catch_up` runs before the node returns a read index, to simulate a node that lags behind its cluster."""
     status, sent = node.status(), asyncio.Queue[pb.PullResponse]()
 
-    async def asks() -> AsyncIterator[pb.PullRequest]:
+    async def generate_requests() -> AsyncIterator[pb.PullRequest]:
         yield pb.PullRequest(
-            cluster=status.cluster, datacenter=asker, origin=origin, link_version=VERSION, place=place,
+            cluster=status.cluster, datacenter=subscriber, origin=origin, link_version=LINK_PROTOCOL_VERSION, place=position,
             incarnation=incarnation, prefixes=prefixes, step=step,
         )  # fmt: skip
         await asyncio.Event().wait()
 
-    async def offload(work: Any, *arguments: Any, **_: Any) -> Any:
-        return work(*arguments)
+    async def offload(function: Any, *arguments: Any, **_: Any) -> Any:
+        return function(*arguments)
 
     async def read(**_: Any) -> ReadPoint:
         if catch_up is not None:
@@ -59,19 +59,19 @@ async def answers(
         return ReadPoint(node.state.position.index, 0)
 
     leader, bridge = SimpleNamespace(status=lambda: status), FutureBridge(asyncio.get_running_loop())
-    calls: Any = SimpleNamespace(node=node, leader=leader, bridge=bridge, offload=offload, read_keys=offload)
-    call: Any = SimpleNamespace(principal=ANYBODY, read=read, write=sent.put)
-    pull, found = asyncio.create_task(LinkService(calls).pull(call, asks())), list[pb.PullResponse]()
+    shared: Any = SimpleNamespace(node=node, leader=leader, bridge=bridge, offload=offload, read_keys=offload)
+    call: Any = SimpleNamespace(principal=UNRESTRICTED_PRINCIPAL, read=read, write=sent.put)
+    pull, responses = asyncio.create_task(LinkService(shared).pull(call, generate_requests())), list[pb.PullResponse]()
     try:
-        while not (found and is_last(found[-1])):
-            answer = asyncio.create_task(sent.get())
-            await asyncio.wait({pull, answer}, timeout=ANSWER_S, return_when=asyncio.FIRST_COMPLETED)
-            if not answer.done():
-                answer.cancel()
+        while not (responses and is_last(responses[-1])):
+            next_response = asyncio.create_task(sent.get())
+            await asyncio.wait({pull, next_response}, timeout=RESPONSE_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+            if not next_response.done():
+                next_response.cancel()
                 if pull.done():
                     pull.result()
                 raise AssertionError("the link service sent no response")
-            found.append(answer.result())
-        return found
+            responses.append(next_response.result())
+        return responses
     finally:
         pull.cancel()

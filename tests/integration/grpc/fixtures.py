@@ -7,21 +7,21 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from rocinante.server.api.grpc.server import GrpcServer
-from tests.integration.grpc.transports import FALLBACK
+from tests.integration.grpc.transports import USE_GRPCIO
 from tests.support.local_node import LocalNode
 
 
 @pytest.fixture
 def node() -> Iterator[LocalNode]:
-    with LocalNode() as made:
-        yield made
+    with LocalNode() as local_node:
+        yield local_node
 
 
 @pytest.fixture
 def lean(request: pytest.FixtureRequest) -> bool:
     """Whether to use the built-in (lean) transport instead of grpcio. See `tests/integration/grpc/transports.py`."""
-    chosen: bool = getattr(request, "param", not FALLBACK)
-    return chosen
+    is_lean: bool = getattr(request, "param", not USE_GRPCIO)
+    return is_lean
 
 
 @pytest.fixture

@@ -20,18 +20,18 @@ aetcd: Any = pytest.importorskip("aetcd", reason="aetcd is a development depende
 WAIT_S = 60.0
 
 
-def test_both_have_their_own_messages_of_the_same_name() -> None:
-    theirs = descriptor_pool.Default().FindMessageTypeByName("etcdserverpb.PutRequest")
-    ours = POOL.FindMessageTypeByName("etcdserverpb.PutRequest")
-    assert theirs is not ours
-    assert rpc_pb2.PutRequest.DESCRIPTOR is ours
+def test_same_message_names_coexist_in_separate_pools() -> None:
+    aetcd_descriptor = descriptor_pool.Default().FindMessageTypeByName("etcdserverpb.PutRequest")
+    our_descriptor = POOL.FindMessageTypeByName("etcdserverpb.PutRequest")
+    assert aetcd_descriptor is not our_descriptor
+    assert rpc_pb2.PutRequest.DESCRIPTOR is our_descriptor
     request = rpc_pb2.PutRequest(key=b"k", value=b"v", prev_kv=True)
     message = aetcd.rpc.PutRequest.FromString(request.SerializeToString())
     assert (message.key, message.value, message.prev_kv) == (b"k", b"v", True)
 
 
-def test_it_writes_reads_and_watches(server: GrpcServer) -> None:
-    async def steps() -> None:
+def test_aetcd_writes_reads_and_watches(server: GrpcServer) -> None:
+    async def scenario() -> None:
         async with aetcd.Client(host="127.0.0.1", port=server.port) as client, asyncio.timeout(WAIT_S):
             watch = await client.watch(b"k")
             await client.put(b"k", b"1")
@@ -48,4 +48,4 @@ def test_it_writes_reads_and_watches(server: GrpcServer) -> None:
             with pytest.raises(Exception, match="key is not provided"):
                 await client.put(b"", b"v")
 
-    asyncio.run(steps())
+    asyncio.run(scenario())

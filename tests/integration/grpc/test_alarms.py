@@ -8,10 +8,10 @@ import grpc
 from google.protobuf.message import Message
 
 from rocinante.pb.etcd import rpc_pb2 as pb
-from tests.integration.grpc.raw_client import Wire
+from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.support.local_node import LocalNode
 from tests.support.tools import requires
-from tests.unit.state.harness import copy
+from tests.unit.state.harness import copy_machine
 
 GET, ACTIVATE, DEACTIVATE = pb.AlarmRequest.GET, pb.AlarmRequest.ACTIVATE, pb.AlarmRequest.DEACTIVATE
 PUT, DELETE = pb.PutRequest(key=b"a", value=b"1"), pb.DeleteRangeRequest(key=b"b")
@@ -27,15 +27,17 @@ REQUESTS: list[tuple[str, Message]] = [
 ]
 
 
-def alarm(wire: Wire, action: int, member: int = 0, kind: int = pb.NONE) -> list[tuple[int, int]]:
-    request = pb.AlarmRequest(action=action, memberID=member, alarm=kind)  # type: ignore[arg-type]
-    response = wire.call("/etcdserverpb.Maintenance/Alarm", request, pb.AlarmResponse)
-    return sorted((each.memberID, each.alarm) for each in response.alarms)
+def call_alarm(
+    grpc_client: RawGrpcClient, action: int, member: int = 0, alarm_kind: int = pb.NONE
+) -> list[tuple[int, int]]:
+    request = pb.AlarmRequest(action=action, memberID=member, alarm=alarm_kind)  # type: ignore[arg-type]
+    response = grpc_client.call("/etcdserverpb.Maintenance/Alarm", request, pb.AlarmResponse)
+    return sorted((entry.memberID, entry.alarm) for entry in response.alarms)
 
 
-def outcome(wire: Wire, method: str, request: Message) -> tuple[str, str]:
+def call_status(grpc_client: RawGrpcClient, method: str, request: Message) -> tuple[str, str]:
     try:
-        wire.call(
+        grpc_client.call(
             f"/etcdserverpb.{method}", request, getattr(pb, type(request).__name__.replace("Request", "Response"))
         )
     except grpc.RpcError as error:
@@ -43,24 +45,27 @@ def outcome(wire: Wire, method: str, request: Message) -> tuple[str, str]:
     return "OK", ""
 
 
-def scenario(wire: Wire) -> Iterator[object]:
-    for kind in (pb.NOSPACE, pb.CORRUPT):
-        yield outcome(wire, "Lease/LeaseGrant", pb.LeaseGrantRequest(ID=5, TTL=600))
-        yield [alarm(wire, ACTIVATE, member, kind) for member in (0, 7, 7)]
-        yield [alarm(wire, GET, 9, wanted) for wanted in (pb.NONE, pb.NOSPACE, pb.CORRUPT)]
-        yield alarm(wire, DEACTIVATE, 0, kind)
-        yield [outcome(wire, *each) for each in REQUESTS]
-        yield [alarm(wire, DEACTIVATE, 7, kind) for _ in range(2)]
-        yield [outcome(wire, *each) for each in REQUESTS]
+def scenario(grpc_client: RawGrpcClient) -> Iterator[object]:
+    for alarm_kind in (pb.NOSPACE, pb.CORRUPT):
+        yield call_status(grpc_client, "Lease/LeaseGrant", pb.LeaseGrantRequest(ID=5, TTL=600))
+        yield [call_alarm(grpc_client, ACTIVATE, member, alarm_kind) for member in (0, 7, 7)]
+        yield [call_alarm(grpc_client, GET, 9, alarm_type) for alarm_type in (pb.NONE, pb.NOSPACE, pb.CORRUPT)]
+        yield call_alarm(grpc_client, DEACTIVATE, 0, alarm_kind)
+        yield [call_status(grpc_client, *case) for case in REQUESTS]
+        yield [call_alarm(grpc_client, DEACTIVATE, 7, alarm_kind) for _ in range(2)]
+        yield [call_status(grpc_client, *case) for case in REQUESTS]
 
 
 @requires("etcd")
-def test_alarms_behave_as_in_etcd(both: list[Wire]) -> None:
-    for ours, theirs in zip(*map(scenario, both), strict=True):
-        assert ours == theirs
+def test_alarms_behave_as_in_etcd(both_clients: list[RawGrpcClient]) -> None:
+    for actual, expected in zip(*map(scenario, both_clients), strict=True):
+        assert actual == expected
 
 
-def test_alarm_blocks_puts_and_survives_a_snapshot(node: LocalNode, wire: Wire) -> None:
-    assert alarm(wire, ACTIVATE, 7, pb.NOSPACE) == alarm(wire, GET) == [(7, pb.NOSPACE)]
-    assert outcome(wire, "KV/Put", PUT) == ("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded")
-    assert copy(node.state).etcd_alarms == {(7, pb.NOSPACE)}
+def test_alarm_blocks_puts_and_survives_snapshot(node: LocalNode, grpc_client: RawGrpcClient) -> None:
+    assert call_alarm(grpc_client, ACTIVATE, 7, pb.NOSPACE) == call_alarm(grpc_client, GET) == [(7, pb.NOSPACE)]
+    assert call_status(grpc_client, "KV/Put", PUT) == (
+        "RESOURCE_EXHAUSTED",
+        "etcdserver: mvcc: database space exceeded",
+    )
+    assert copy_machine(node.state).etcd_alarms == {(7, pb.NOSPACE)}

@@ -15,114 +15,114 @@ import grpc
 import pytest
 
 from rocinante.errors import InvalidArgument
-from rocinante.net.tokens import Tokens
+from rocinante.net.tokens import TokenSet
 from rocinante.pb.etcd import auth_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.raft.types import Entry, EntryKind
-from rocinante.server.api.grpc.etcd.auth import token_for
+from rocinante.raft.types import EntryKind, RaftEntry
+from rocinante.server.api.grpc.etcd.auth import verify_password
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.handlers import context
 from rocinante.server.auth.permissions import (
     ADMIN,
-    INSPECT,
-    KNOWN,
+    ADMIN_READ_ONLY,
+    ANY_PERMISSION,
     LINK,
     METRICS,
     PEER,
     READ_ALL_KEYS,
     WRITE_FLOWS,
     WRITE_STICKS,
-    parse_right,
+    parse_permission,
 )
-from rocinante.server.auth.policy import Listed, hash_of
-from rocinante.server.auth.policy_store import AccessKeyring
-from rocinante.server.node.consensus.log_view import describe
-from rocinante.state.auth_store import encode_change
-from rocinante.state.command import Kind, as_of
-from rocinante.state.versions import FIRST
-from tests.integration.grpc.raw_client import Wire, failure
+from rocinante.server.auth.policy import CallerEntry, hash_token
+from rocinante.server.auth.policy_store import PolicyStore
+from rocinante.server.node.consensus.log_view import describe_entry
+from rocinante.state.auth_store import encode_auth_request
+from rocinante.state.command import CommandKind, wrap_with_auth_revision
+from rocinante.state.versions import FIRST_CLUSTER_VERSION
+from tests.integration.grpc.raw_client import RawGrpcClient, parse_rpc_error
 from tests.integration.grpc.watch_client import WatchClient
 from tests.support.local_node import LocalNode
 from tests.support.tools import requires
 
 Serve = Callable[..., GrpcServer]
 AUTH, KV = "/etcdserverpb.Auth/", "/etcdserverpb.KV/"
-READ, WRITE, BOTH = auth_pb2.Permission.READ, auth_pb2.Permission.WRITE, auth_pb2.Permission.READWRITE
+READ, WRITE, READ_WRITE = auth_pb2.Permission.READ, auth_pb2.Permission.WRITE, auth_pb2.Permission.READWRITE
 
 
-class Client:
+class AuthClient:
     """An etcd client with an optional token. Calls return the response without its header, or (code, message) on
     failure."""
 
-    def __init__(self, wire: Wire, token: str = "") -> None:
-        self._wire = wire
+    def __init__(self, grpc_client: RawGrpcClient, token: str = "") -> None:
+        self._grpc_client = grpc_client
         self._metadata = (("token", token),) if token else ()
 
-    def ask(self, path: str, request: Any, response: Any) -> Any:
+    def call(self, path: str, request: Any, response_type: Any) -> Any:
         try:
-            answer = self._wire.call(path, request, response, metadata=self._metadata)
+            reply = self._grpc_client.call(path, request, response_type, metadata=self._metadata)
         except grpc.RpcError as error:
-            found = failure(error)
-            return found.code, found.text
-        answer.ClearField("header")
-        return answer
+            status = parse_rpc_error(error)
+            return status.code, status.text
+        reply.ClearField("header")
+        return reply
 
     def auth(self, method: str, **fields: Any) -> Any:
         stem = method if method.startswith("Auth") else f"Auth{method}"
-        return self.ask(AUTH + method, getattr(pb, f"{stem}Request")(**fields), getattr(pb, f"{stem}Response"))
+        return self.call(AUTH + method, getattr(pb, f"{stem}Request")(**fields), getattr(pb, f"{stem}Response"))
 
     def grant(self, role: str, kind: int, key: bytes, end: bytes = b"") -> Any:
         permission = auth_pb2.Permission(permType=kind, key=key, range_end=end)  # type: ignore[arg-type]
         return self.auth("RoleGrantPermission", name=role, perm=permission)
 
-    def put(self, key: bytes, **more: Any) -> Any:
-        return self.ask(f"{KV}Put", pb.PutRequest(key=key, **more), pb.PutResponse)
+    def put(self, key: bytes, **fields: Any) -> Any:
+        return self.call(f"{KV}Put", pb.PutRequest(key=key, **fields), pb.PutResponse)
 
-    def get(self, key: bytes, end: bytes = b"", **more: Any) -> Any:
-        return self.ask(f"{KV}Range", pb.RangeRequest(key=key, range_end=end, **more), pb.RangeResponse)
+    def get(self, key: bytes, end: bytes = b"", **fields: Any) -> Any:
+        return self.call(f"{KV}Range", pb.RangeRequest(key=key, range_end=end, **fields), pb.RangeResponse)
 
-    def delete(self, key: bytes, end: bytes = b"", **more: Any) -> Any:
-        return self.ask(
-            f"{KV}DeleteRange", pb.DeleteRangeRequest(key=key, range_end=end, **more), pb.DeleteRangeResponse
+    def delete(self, key: bytes, end: bytes = b"", **fields: Any) -> Any:
+        return self.call(
+            f"{KV}DeleteRange", pb.DeleteRangeRequest(key=key, range_end=end, **fields), pb.DeleteRangeResponse
         )
 
     def txn(self, **fields: Any) -> Any:
-        return self.ask(f"{KV}Txn", pb.TxnRequest(**fields), pb.TxnResponse)
+        return self.call(f"{KV}Txn", pb.TxnRequest(**fields), pb.TxnResponse)
 
     def watch(self, key: bytes, end: bytes = b"") -> Any:
         """Creates a watch and returns (created, canceled, cancel_reason) of the first response, or (code, message) on
         failure."""
         create = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=key, range_end=end))
-        answers = self._wire.duplex(
+        responses = self._grpc_client.duplex(
             "/etcdserverpb.Watch/Watch", iter([create]), pb.WatchResponse, metadata=self._metadata
         )
         try:
-            first = next(answers)
+            first = next(responses)
         except grpc.RpcError as error:
-            return failure(error)[:2]
-        answers.cancel()
+            return parse_rpc_error(error)[:2]
+        responses.cancel()
         return first.created, first.canceled, first.cancel_reason
 
-    def login(self, name: str, password: str) -> Client:
-        answer = self._wire.call(
+    def login(self, name: str, password: str) -> AuthClient:
+        reply = self._grpc_client.call(
             f"{AUTH}Authenticate", pb.AuthenticateRequest(name=name, password=password), pb.AuthenticateResponse
         )
-        return Client(self._wire, answer.token)
+        return AuthClient(self._grpc_client, reply.token)
 
-    def fail_login(self, name: str, password: str) -> Any:
-        return self.ask(
+    def try_login(self, name: str, password: str) -> Any:
+        return self.call(
             f"{AUTH}Authenticate", pb.AuthenticateRequest(name=name, password=password), pb.AuthenticateResponse
         )
 
 
-def _range(key: bytes, end: bytes = b"") -> pb.RequestOp:
+def _range_op(key: bytes, end: bytes = b"") -> pb.RequestOp:
     return pb.RequestOp(request_range=pb.RangeRequest(key=key, range_end=end))
 
 
-def users_and_roles(client: Client) -> Iterator[object]:
+def manage_users_and_roles(client: AuthClient) -> Iterator[object]:
     yield client.auth("AuthEnable")
     yield client.auth("AuthDisable")
-    yield client.fail_login("root", "x")
+    yield client.try_login("root", "x")
     yield client.auth("UserAdd", name="", password="x")
     yield client.auth("UserAdd", name="root", password="x")
     yield client.auth("UserAdd", name="root", password="x")
@@ -147,7 +147,7 @@ def users_and_roles(client: Client) -> Iterator[object]:
     yield client.grant("r", READ, b"m", b"n")
     yield client.grant("r", WRITE, b"a", b"c")
     yield client.grant("r", READ, b"a", b"c")
-    yield client.grant("r", BOTH, b"b")
+    yield client.grant("r", READ_WRITE, b"b")
     yield client.auth("RoleGet", role="r")
     yield client.auth("RoleRevokePermission", role="r", key=b"a", range_end=b"b")
     yield client.auth("RoleRevokePermission", role="s", key=b"a")
@@ -169,14 +169,14 @@ def users_and_roles(client: Client) -> Iterator[object]:
     yield client.auth("UserGrantRole", user="root", role="root")
 
 
-def keys_of_a_user(client: Client) -> Iterator[object]:
+def access_keys_as_user(client: AuthClient) -> Iterator[object]:
     """Yields the results of requests with authentication enabled. Must run after `manage_users_and_roles`, which
     creates the user root and the role q."""
     for key in (b"a", b"b", b"c", b"d", b"m"):
         client.put(key, value=b"1")
     for kind, key, end in (
-        (BOTH, b"a", b"b"),
-        (BOTH, b"b", b"c"),
+        (READ_WRITE, b"a", b"b"),
+        (READ_WRITE, b"b", b"c"),
         (READ, b"c", b""),
         (WRITE, b"d", b""),
         (READ, b"m", b"\0"),
@@ -189,15 +189,15 @@ def keys_of_a_user(client: Client) -> Iterator[object]:
         client.put(b"a"),
         client.get(b"a"),
         client.delete(b"a"),
-        client.txn(success=[_range(b"a")]),
+        client.txn(success=[_range_op(b"a")]),
         client.watch(b"a"),
     )
     yield client.auth("UserList"), client.auth("UserGet", name="a"), client.auth("RoleGet", role="q")
     yield (
-        client.fail_login("a", "y"),
-        client.fail_login("b", "x"),
+        client.try_login("a", "y"),
+        client.try_login("b", "x"),
     )
-    yield Client(client._wire, "unknown.1").get(b"a")
+    yield AuthClient(client._grpc_client, "unknown.1").get(b"a")
     root, user = client.login("root", "x"), client.login("a", "x")
     yield root.auth("UserDelete", name="root"), root.auth("RoleDelete", role="root")
     yield root.auth("UserRevokeRole", name="root", role="root")
@@ -209,93 +209,103 @@ def keys_of_a_user(client: Client) -> Iterator[object]:
     yield user.put(b"a"), user.get(b"a")
     yield root.auth("UserChangePassword", name="a", password="z")
     yield user.get(b"a")
-    yield client.fail_login("a", "x")
-    again = client.login("a", "z")
-    yield again.get(b"a")
+    yield client.try_login("a", "x")
+    new_login = client.login("a", "z")
+    yield new_login.get(b"a")
     yield root.auth("UserDelete", name="a")
-    yield again.get(b"a")
+    yield new_login.get(b"a")
     yield root.auth("AuthDisable")
     yield client.get(b"a")
 
 
 @requires("etcd")
-def test_the_same_as_at_a_real_etcd(both: list[Wire]) -> None:
-    plays: tuple[Callable[[Client], Iterator[object]], ...] = (users_and_roles, keys_of_a_user)
-    for play in plays:
-        ours, theirs = (play(Client(wire)) for wire in both)
-        differ = [
-            f"{play.__name__}, step {number}: {found!r}\n  etcd: {expected!r}"
-            for number, (found, expected) in enumerate(zip(ours, theirs, strict=True), 1)
-            if found != expected
+def test_auth_api_matches_etcd(both_clients: list[RawGrpcClient]) -> None:
+    scenarios: tuple[Callable[[AuthClient], Iterator[object]], ...] = (manage_users_and_roles, access_keys_as_user)
+    for scenario in scenarios:
+        ours, theirs = (scenario(AuthClient(grpc_client)) for grpc_client in both_clients)
+        mismatches = [
+            f"{scenario.__name__}, step {number}: {actual!r}\n  etcd: {expected!r}"
+            for number, (actual, expected) in enumerate(zip(ours, theirs, strict=True), 1)
+            if actual != expected
         ]
-        assert not differ, "\n".join(differ)
+        assert not mismatches, "\n".join(mismatches)
 
 
-READER, OPERATOR = "a-reader-of-the-file", "an-operators-own-token"
+READER_TOKEN, OPERATOR_TOKEN = "a-reader-of-the-file", "an-operators-own-token"
 
 
-def _with_root(client: Client, *users: str) -> None:
+def _enable_auth(client: AuthClient, *users: str) -> None:
     for name in ("root", *users):
         assert client.auth("UserAdd", name=name, password=f"{name}'s") == pb.AuthUserAddResponse()
     client.auth("UserGrantRole", user="root", role="root")
     client.auth("RoleAdd", name="r")
-    client.grant("r", BOTH, b"/a/", b"/a0")
+    client.grant("r", READ_WRITE, b"/a/", b"/a0")
     for name in users:
         client.auth("UserGrantRole", user=name, role="r")
     assert client.auth("AuthEnable") == pb.AuthEnableResponse()
 
 
-def test_a_token_holds_at_every_node_and_until_the_password_changes(node: LocalNode, serve: Serve) -> None:
-    first, second = (Client(Wire(f"127.0.0.1:{serve(node).port}")) for _ in range(2))
-    _with_root(first, "a")
+def test_token_valid_on_all_nodes_until_password_change(node: LocalNode, serve: Serve) -> None:
+    first, second = (AuthClient(RawGrpcClient(f"127.0.0.1:{serve(node).port}")) for _ in range(2))
+    _enable_auth(first, "a")
     root, user = first.login("root", "root's"), first.login("a", "a's")
-    there = Client(second._wire, user._metadata[0][1])
-    assert there.put(b"/a/k") == pb.PutResponse()
-    assert there.put(b"/b/k") == ("PERMISSION_DENIED", "etcdserver: permission denied")
+    second_node_user = AuthClient(second._grpc_client, user._metadata[0][1])
+    assert second_node_user.put(b"/a/k") == pb.PutResponse()
+    assert second_node_user.put(b"/b/k") == ("PERMISSION_DENIED", "etcdserver: permission denied")
     root.auth("UserChangePassword", name="a", password="another")
-    assert there.put(b"/a/k") == ("UNAUTHENTICATED", "etcdserver: invalid auth token")
+    assert second_node_user.put(b"/a/k") == ("UNAUTHENTICATED", "etcdserver: invalid auth token")
     assert second.login("a", "another").put(b"/a/k") == pb.PutResponse()
 
 
-def test_callers_of_the_files_go_on(node: LocalNode, serve: Serve) -> None:
-    listed = [
-        Listed("reader", (hash_of(READER),), rights=(parse_right("keys: read /b/"),)),
-        Listed("anonymous", rights=(parse_right("keys: read /public/"),)),
+def test_access_file_callers_work_with_auth_enabled(node: LocalNode, serve: Serve) -> None:
+    entries = [
+        CallerEntry("reader", (hash_token(READER_TOKEN),), permissions=(parse_permission("keys: read /b/"),)),
+        CallerEntry("anonymous", permissions=(parse_permission("keys: read /public/"),)),
     ]
-    server = serve(node, policy_store=AccessKeyring(Tokens(OPERATOR, (OPERATOR,), anonymous=False), listed))
-    wire = Wire(f"127.0.0.1:{server.port}")
-    nobody, operator, reader = Client(wire), Client(wire, OPERATOR), Client(wire, READER)
-    _with_root(operator, "a")
+    server = serve(
+        node, policy_store=PolicyStore(TokenSet(OPERATOR_TOKEN, (OPERATOR_TOKEN,), anonymous=False), entries)
+    )
+    grpc_client = RawGrpcClient(f"127.0.0.1:{server.port}")
+    anonymous, operator, reader = (
+        AuthClient(grpc_client),
+        AuthClient(grpc_client, OPERATOR_TOKEN),
+        AuthClient(grpc_client, READER_TOKEN),
+    )
+    _enable_auth(operator, "a")
     assert operator.put(b"/b/k") == pb.PutResponse()
     assert reader.get(b"/b/k").count == 1
     assert reader.get(b"/a/k")[1] == "reader lacks the required permission `keys: read /a/k`"
-    assert nobody.get(b"/public/k") == pb.RangeResponse()
-    user = nobody.login("a", "a's")
+    assert anonymous.get(b"/public/k") == pb.RangeResponse()
+    user = anonymous.login("a", "a's")
     assert user.put(b"/a/k") == pb.PutResponse()
     assert user.get(b"/public/k")[0] == "PERMISSION_DENIED", "a user must have only the key ranges of its roles"
-    assert nobody.login("whoever", READER).get(b"/b/k").count == 1, "an access token must still work as the password of any user name"
+    assert anonymous.login("whoever", READER_TOKEN).get(b"/b/k").count == 1, (
+        "an access token must still work as the password of any user name"
+    )
 
 
-def test_who_shows_nothing_keeps_all_but_keys_and_administration(node: LocalNode, serve: Serve) -> None:
+def test_anonymous_caller_loses_only_key_and_admin_access(node: LocalNode, serve: Serve) -> None:
     """Nodes without tokens, and load balancers that write flows, must keep working when etcd authentication is
     enabled."""
     server = serve(node)
-    keyring = server._keyring
-    _with_root(Client(Wire(f"127.0.0.1:{server.port}")), "n1")
-    for holder in (keyring.policy.holder(""), keyring.policy.holder("", ["n1"])):
-        assert {PEER, LINK, WRITE_FLOWS, WRITE_STICKS, METRICS, KNOWN} <= holder.met
-        assert not {ADMIN, INSPECT, READ_ALL_KEYS} & holder.met
-        holder.check_link("dc2")
-    assert keyring.policy.holder("", ["root"]).is_admin, "a certificate name must authenticate a user, like a password"
+    policy_store = server._policy_store
+    _enable_auth(AuthClient(RawGrpcClient(f"127.0.0.1:{server.port}")), "n1")
+    for principal in (policy_store.policy.authenticate(""), policy_store.policy.authenticate("", ["n1"])):
+        assert {PEER, LINK, WRITE_FLOWS, WRITE_STICKS, METRICS, ANY_PERMISSION} <= principal.satisfied
+        assert not {ADMIN, ADMIN_READ_ONLY, READ_ALL_KEYS} & principal.satisfied
+        principal.check_link("dc2")
+    assert policy_store.policy.authenticate("", ["root"]).is_admin, (
+        "a certificate name must authenticate a user, like a password"
+    )
 
 
-def test_what_was_let_in_before_a_right_was_taken_is_not_written_after_it(node: LocalNode, serve: Serve) -> None:
-    client = Client(Wire(f"127.0.0.1:{serve(node).port}"))
-    _with_root(client, "a")
+def test_write_authorized_before_revocation_is_rejected(node: LocalNode, serve: Serve) -> None:
+    client = AuthClient(RawGrpcClient(f"127.0.0.1:{serve(node).port}"))
+    _enable_auth(client, "a")
     root, user = client.login("root", "root's"), client.login("a", "a's")
     put = pb.PutRequest(key=b"/a/k").SerializeToString()
-    revision = node.state.accounts.revision
-    kind, body = as_of(revision, Kind.KV_PUT, put)
+    revision = node.state.auth_store.revision
+    kind, body = wrap_with_auth_revision(revision, CommandKind.KV_PUT, put)
     node.propose(kind, body, session=None).result(10)
     root.auth("RoleRevokePermission", role="r", key=b"/a/", range_end=b"/a0")
     with pytest.raises(InvalidArgument, match="revision of auth store is old"):
@@ -303,96 +313,100 @@ def test_what_was_let_in_before_a_right_was_taken_is_not_written_after_it(node: 
     assert user.put(b"/a/k") == ("PERMISSION_DENIED", "etcdserver: permission denied")
 
 
-def test_a_write_is_looked_at_again_where_users_changed_meanwhile(
+def test_write_is_reauthorized_after_concurrent_auth_change(
     node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server reauthorizes and retries the write without reporting an error to the client."""
-    client = Client(Wire(f"127.0.0.1:{serve(node).port}"))
-    _with_root(client, "a")
+    client = AuthClient(RawGrpcClient(f"127.0.0.1:{serve(node).port}"))
+    _enable_auth(client, "a")
     user, propose = client.login("a", "a's"), node.propose
-    role = encode_change(pb.AuthRoleAddRequest(name="other"))
+    role = encode_auth_request(pb.AuthRoleAddRequest(name="other"))
 
-    def late(kind: Kind, body: bytes, **more: Any) -> Any:
+    def propose_after_role_change(kind: CommandKind, body: bytes, **fields: Any) -> Any:
         monkeypatch.setattr(node, "propose", propose)
-        propose(Kind.AUTH, role)
-        return propose(kind, body, **more)
+        propose(CommandKind.AUTH, role)
+        return propose(kind, body, **fields)
 
-    monkeypatch.setattr(node, "propose", late)
+    monkeypatch.setattr(node, "propose", propose_after_role_change)
     assert user.put(b"/a/k") == pb.PutResponse()
-    assert "other" in node.state.accounts.roles
+    assert "other" in node.state.auth_store.roles
     assert client.login("root", "root's").get(b"/a/k").kvs[0].version == 1
 
 
-def test_a_watch_ends_with_the_right_to_its_keys(node: LocalNode, serve: Serve) -> None:
+def test_watch_is_canceled_when_permission_is_revoked(node: LocalNode, serve: Serve) -> None:
     server = serve(node)
-    client = Client(Wire(f"127.0.0.1:{server.port}"))
-    _with_root(client, "a")
+    client = AuthClient(RawGrpcClient(f"127.0.0.1:{server.port}"))
+    _enable_auth(client, "a")
     root, user = client.login("root", "root's"), client.login("a", "a's")
     create = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"/a/", range_end=b"/a0"))
-    asked: Queue[pb.WatchRequest] = Queue()
-    asked.put(create)
-    answers = user._wire.duplex(
-        "/etcdserverpb.Watch/Watch", iter(asked.get, None), pb.WatchResponse, metadata=user._metadata
+    requests: Queue[pb.WatchRequest] = Queue()
+    requests.put(create)
+    responses = user._grpc_client.duplex(
+        "/etcdserverpb.Watch/Watch", iter(requests.get, None), pb.WatchResponse, metadata=user._metadata
     )
-    assert next(answers).created
+    assert next(responses).created
     root.put(b"/a/k")
-    assert len(next(answers).events) == 1
+    assert len(next(responses).events) == 1
     root.auth("UserRevokeRole", name="a", role="r")
     root.put(b"/a/secret")
-    last = next(answers)
+    last = next(responses)
     assert (last.canceled, list(last.events)) == (True, [])
-    answers.cancel()
+    responses.cancel()
 
 
-def test_passwords_stand_nowhere(node: LocalNode, serve: Serve, tmp_path: Path) -> None:
+def test_passwords_are_never_stored_or_logged(node: LocalNode, serve: Serve, tmp_path: Path) -> None:
     """Passwords must not appear in the Raft log, a snapshot, the audit log or the descriptions of log entries."""
-    keyring = AccessKeyring()
-    keyring.audit.adopt(to_log=False, file=tmp_path / "audit.log")
-    client = Client(Wire(f"127.0.0.1:{serve(node, policy_store=keyring).port}"))
+    policy_store = PolicyStore()
+    policy_store.audit.configure(to_log=False, file=tmp_path / "audit.log")
+    client = AuthClient(RawGrpcClient(f"127.0.0.1:{serve(node, policy_store=policy_store).port}"))
     entries: list[bytes] = []
     apply = node.state_machine.apply
     node.state_machine.apply = lambda index, term, data: (entries.append(data), apply(index, term, data))[1]  # type: ignore[method-assign]
     client.auth("UserAdd", name="alice", password="correct horse")
     client.auth("UserChangePassword", name="alice", password="battery staple")
-    keyring.audit.close()
+    policy_store.audit.close()
     _, content = node.save()
     audit = (tmp_path / "audit.log").read_text()
     lines = [
-        text for data in entries for text in describe(Entry(1, 1, EntryKind.NORMAL, data), committed=True).commands
+        text
+        for data in entries
+        for text in describe_entry(RaftEntry(1, 1, EntryKind.NORMAL, data), committed=True).commands
     ]
     assert lines == ["auth: user add alice", "auth: user change password alice"]
     assert '"what": "name: alice"' in audit
-    secret = node.state.accounts.users["alice"].secret
-    everything = b"".join((*entries, *content))
-    assert secret.encode() in everything
+    password_hash = node.state.auth_store.users["alice"].password_hash
+    stored_bytes = b"".join((*entries, *content))
+    assert password_hash.encode() in stored_bytes
     for word in ("horse", "staple"):
-        assert word.encode() not in everything
+        assert word.encode() not in stored_bytes
         assert word not in audit
-    assert secret not in audit
-    assert token_for(secret, "correct horse") == ""
-    assert hash_of(token_for(secret, "battery staple")) in secret
+    assert password_hash not in audit
+    assert verify_password(password_hash, "correct horse") == ""
+    assert hash_token(verify_password(password_hash, "battery staple")) in password_hash
 
 
-def test_a_half_upgraded_cluster_has_none_yet(node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(context, "_NEW_CLUSTER_S", 0.0)
-    node.state._state.rules = FIRST
-    client = Client(Wire(f"127.0.0.1:{serve(node).port}"))
+def test_partially_upgraded_cluster_rejects_user_creation(
+    node: LocalNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(context, "_CLUSTER_VERSION_WAIT_S", 0.0)
+    node.state._state.cluster_version = FIRST_CLUSTER_VERSION
+    client = AuthClient(RawGrpcClient(f"127.0.0.1:{serve(node).port}"))
     code, text = client.auth("UserAdd", name="a", password="x")
     assert (code, "supports users and roles only when all of its nodes run" in text) == ("FAILED_PRECONDITION", True)
     assert client.auth("UserList") == pb.AuthUserListResponse()
 
 
-def test_a_refused_watch_has_all_that_gos_client_reads(node: LocalNode, serve: Serve) -> None:
+def test_rejected_watch_response_has_header(node: LocalNode, serve: Serve) -> None:
     """The Go client reads the header of every response and panics if it is missing. The stream stays open for another
     attempt."""
-    wire = Wire(f"127.0.0.1:{serve(node).port}")
-    _with_root(Client(wire))
-    watching = WatchClient(wire)
+    grpc_client = RawGrpcClient(f"127.0.0.1:{serve(node).port}")
+    _enable_auth(AuthClient(grpc_client))
+    watch_client = WatchClient(grpc_client)
     for _ in range(2):
-        refused = watching.create(key=b"k")
-        assert (refused.created, refused.canceled, refused.watch_id) == (True, True, -1)
-        assert (refused.header.member_id, refused.header.revision) == (node.member.id, 1)
-    watching.end()
+        rejected = watch_client.create(key=b"k")
+        assert (rejected.created, rejected.canceled, rejected.watch_id) == (True, True, -1)
+        assert (rejected.header.member_id, rejected.header.revision) == (node.member.id, 1)
+    watch_client.end()
 
 
 LEASE = "/etcdserverpb.Lease/"
@@ -400,10 +414,10 @@ DENIED = ("PERMISSION_DENIED", "etcdserver: permission denied")
 
 
 @pytest.fixture
-def callers(server: GrpcServer) -> dict[str, Client]:
+def callers(server: GrpcServer) -> dict[str, AuthClient]:
     """Logged-in clients for root, a user who can write under `/a/`, a user who can only read there, and a user without
     a role. Lease 7 has the key `/a/k` attached, and lease 8 has no keys."""
-    client = Client(Wire(f"127.0.0.1:{server.port}"))
+    client = AuthClient(RawGrpcClient(f"127.0.0.1:{server.port}"))
     for name in ("root", "writer", "reader", "nobody"):
         client.auth("UserAdd", name=name, password=name)
     client.auth("UserGrantRole", user="root", role="root")
@@ -412,63 +426,67 @@ def callers(server: GrpcServer) -> dict[str, Client]:
         client.grant(role, kind, b"/a/", b"/a0")
         client.auth("UserGrantRole", user=role, role=role)
     client.auth("AuthEnable")
-    found = {name: client.login(name, name) for name in ("root", "writer", "reader", "nobody")}
+    clients = {name: client.login(name, name) for name in ("root", "writer", "reader", "nobody")}
     for lease in (7, 8):
-        found["root"].ask(f"{LEASE}LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=100), pb.LeaseGrantResponse)
-    found["root"].put(b"/a/k", lease=7)
-    found["root"].grant("reader", auth_pb2.Permission.READWRITE, b"/r")
-    return found
+        clients["root"].call(f"{LEASE}LeaseGrant", pb.LeaseGrantRequest(ID=lease, TTL=100), pb.LeaseGrantResponse)
+    clients["root"].put(b"/a/k", lease=7)
+    clients["root"].grant("reader", auth_pb2.Permission.READWRITE, b"/r")
+    return clients
 
 
-def renew(client: Client, lease: int) -> Any:
+def renew_lease(client: AuthClient, lease: int) -> Any:
     requests = iter([pb.LeaseKeepAliveRequest(ID=lease)])
-    answers = client._wire.duplex(
+    responses = client._grpc_client.duplex(
         f"{LEASE}LeaseKeepAlive", requests, pb.LeaseKeepAliveResponse, metadata=client._metadata
     )
     try:
-        return next(answers).TTL
+        return next(responses).TTL
     except grpc.RpcError as error:
-        return failure(error)[:2]
+        return parse_rpc_error(error)[:2]
 
 
-def list_all(client: Client, _lease: int) -> Any:
-    answer = client.ask(f"{LEASE}LeaseLeases", pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)
-    return answer if isinstance(answer, tuple) else [each.ID for each in answer.leases]
+def list_leases(client: AuthClient, _lease: int) -> Any:
+    reply = client.call(f"{LEASE}LeaseLeases", pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)
+    return reply if isinstance(reply, tuple) else [entry.ID for entry in reply.leases]
 
 
-def look_at(client: Client, lease: int) -> Any:
+def list_lease_keys(client: AuthClient, lease: int) -> Any:
     request = pb.LeaseTimeToLiveRequest(ID=lease, keys=True)
-    answer = client.ask(f"{LEASE}LeaseTimeToLive", request, pb.LeaseTimeToLiveResponse)
-    return answer if isinstance(answer, tuple) else list(answer.keys)
+    reply = client.call(f"{LEASE}LeaseTimeToLive", request, pb.LeaseTimeToLiveResponse)
+    return reply if isinstance(reply, tuple) else list(reply.keys)
 
 
-def put(client: Client, lease: int) -> Any:
-    answer = client.put(b"/r", lease=lease)
-    return answer if isinstance(answer, tuple) else "put"
+def put_with_lease(client: AuthClient, lease: int) -> Any:
+    reply = client.put(b"/r", lease=lease)
+    return reply if isinstance(reply, tuple) else "put"
 
 
-def put_within(client: Client, lease: int) -> Any:
+def put_in_nested_txn(client: AuthClient, lease: int) -> Any:
     operation = pb.RequestOp(request_put=pb.PutRequest(key=b"/r", lease=lease))
     inner = pb.RequestOp(request_txn=pb.TxnRequest(success=[operation]))
-    answer = client.txn(success=[inner])
-    return answer if isinstance(answer, tuple) else "put"
+    reply = client.txn(success=[inner])
+    return reply if isinstance(reply, tuple) else "put"
 
 
 @pytest.mark.parametrize(
-    ("act", "lease", "answers"),
+    ("action", "lease", "expected_by_user"),
     [
-        (renew, 7, {"root": 100, "writer": 100, "reader": DENIED, "nobody": DENIED}),
-        (renew, 8, {"root": 100, "writer": 100, "reader": 100, "nobody": 100}),
-        (list_all, 7, {"root": [7, 8], "writer": [7, 8], "reader": [7, 8], "nobody": DENIED}),
-        (look_at, 7, {"root": [b"/a/k"], "writer": [b"/a/k"], "reader": [b"/a/k"], "nobody": DENIED}),
-        (put, 7, {"root": "put", "reader": DENIED}),
-        (put, 8, {"reader": "put", "nobody": DENIED}),
-        (put_within, 7, {"root": "put", "reader": DENIED}),
-        (put_within, 8, {"reader": "put", "nobody": DENIED}),
+        (renew_lease, 7, {"root": 100, "writer": 100, "reader": DENIED, "nobody": DENIED}),
+        (renew_lease, 8, {"root": 100, "writer": 100, "reader": 100, "nobody": 100}),
+        (list_leases, 7, {"root": [7, 8], "writer": [7, 8], "reader": [7, 8], "nobody": DENIED}),
+        (list_lease_keys, 7, {"root": [b"/a/k"], "writer": [b"/a/k"], "reader": [b"/a/k"], "nobody": DENIED}),
+        (put_with_lease, 7, {"root": "put", "reader": DENIED}),
+        (put_with_lease, 8, {"reader": "put", "nobody": DENIED}),
+        (put_in_nested_txn, 7, {"root": "put", "reader": DENIED}),
+        (put_in_nested_txn, 8, {"reader": "put", "nobody": DENIED}),
     ],
 )
-def test_a_lease_is_for_who_may_have_its_keys(
-    callers: dict[str, Client], act: Callable[[Client, int], Any], lease: int, answers: dict[str, Any]
+def test_lease_access_requires_permission_for_attached_keys(
+    callers: dict[str, AuthClient],
+    action: Callable[[AuthClient, int], Any],
+    lease: int,
+    expected_by_user: dict[str, Any],
 ) -> None:
-    for name, expected in reversed(answers.items()):  # root goes last, because it attaches another key to the lease
-        assert act(callers[name], lease) == expected, name
+    # Root goes last, because it attaches another key to the lease.
+    for name, expected in reversed(expected_by_user.items()):
+        assert action(callers[name], lease) == expected, name

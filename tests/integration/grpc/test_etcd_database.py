@@ -13,44 +13,44 @@ from threading import Event
 import pytest
 
 from rocinante import native
-from rocinante.server.api.grpc.etcd.snapshot_db import SnapshotAnswers, hash_of_keys
-from rocinante.server.node.persistence.key_writer import DiskSource
-from rocinante.state.kv.disk import DiskKeys
+from rocinante.server.api.grpc.etcd.snapshot_db import EtcdSnapshotStream, compute_keys_hash
+from rocinante.server.node.persistence.key_writer import DiskKeySource
+from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.machine import StateMachine
-from rocinante.storage.leveldb import OrderedStores
-from tests.unit.state.harness import Driver, content
+from rocinante.storage.leveldb import KeyStoreManager
+from tests.unit.state.harness import Driver, snapshot_chunks
 
 
-def on_disk(directory: Path, near_bytes_max: int) -> Driver:
-    machine = StateMachine(DiskSource(OrderedStores(directory), near_bytes_max))
-    machine.restore(content(StateMachine()))
+def make_disk_driver(directory: Path, cache_bytes_max: int) -> Driver:
+    machine = StateMachine(DiskKeySource(KeyStoreManager(directory), cache_bytes_max))
+    machine.restore(snapshot_chunks(StateMachine()))
     return Driver(machine)
 
 
-def keys_of(driver: Driver) -> DiskKeys:
-    keys = driver.machine.stored_keys
+def get_disk_keys(driver: Driver) -> DiskBackend:
+    keys = driver.machine.disk_keys
     assert keys is not None
     return keys
 
 
-def answers(machine: StateMachine) -> Iterator[bytes]:
-    made = SnapshotAnswers()
+def stream_snapshot(machine: StateMachine) -> Iterator[bytes]:
+    stream = EtcdSnapshotStream()
     try:
-        made.begin(machine)
-        while answer := made.next():
-            yield answer
+        stream.prepare(machine)
+        while response := stream.next_response():
+            yield response
     finally:
-        made.close()
+        stream.close()
 
 
-@pytest.mark.parametrize("is_written", [False, True])
-@pytest.mark.parametrize("near", [0, 1 << 20])
-def test_it_is_the_same_whether_keys_are_in_memory_or_on_the_disk(near: int, is_written: bool, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("cache_bytes_max", [0, 1 << 20])
+def test_snapshot_and_hash_match_across_backends(cache_bytes_max: int, is_flushed: bool, tmp_path: Path) -> None:
     """The C extension scans the keys only once all of them have been flushed to disk."""
-    random, plain, disk = Random(1), Driver(), on_disk(tmp_path / "keys", near)
+    random, memory, disk = Random(1), Driver(), make_disk_driver(tmp_path / "keys", cache_bytes_max)
     for number in range(600):
         key, value = b"key-%d" % random.randrange(80), random.randbytes(random.choice((0, 10, 300, 9000)))
-        for driver in (plain, disk):
+        for driver in (memory, disk):
             if number % 7 == 0:
                 driver.delete(key, key + b"5")
             elif number in (200, 400):
@@ -58,30 +58,32 @@ def test_it_is_the_same_whether_keys_are_in_memory_or_on_the_disk(near: int, is_
             else:
                 driver.put(key, value)
         if number % 3 == 0:
-            keys_of(disk).backlog.write_some()
+            get_disk_keys(disk).flush_queue.flush_step()
         if number % 150 == 149:
-            if is_written:
-                keys_of(disk).backlog.write_until(disk.machine.revision)
-            assert (keys_of(disk).walks(disk.machine.revision) is not None) is (is_written and native.in_use)
-            assert list(answers(plain.machine)) == list(answers(disk.machine))
-            for revision in (0, plain.machine.compacted_revision, plain.machine.revision - 5):
-                found = [hash_of_keys(driver.machine, revision, Event()) for driver in (plain, disk)]
-                assert found[0] == found[1]
+            if is_flushed:
+                get_disk_keys(disk).flush_queue.flush_until(disk.machine.revision)
+            assert (get_disk_keys(disk).get_scanners(disk.machine.revision) is not None) is (
+                is_flushed and native.in_use
+            )
+            assert list(stream_snapshot(memory.machine)) == list(stream_snapshot(disk.machine))
+            for revision in (0, memory.machine.compacted_revision, memory.machine.revision - 5):
+                hashes = [compute_keys_hash(driver.machine, revision, Event()) for driver in (memory, disk)]
+                assert hashes[0] == hashes[1]
     assert not disk.machine._state.store.pins
 
 
-def test_a_table_larger_than_the_memory_for_it(tmp_path: Path) -> None:
+def test_snapshot_and_hash_use_bounded_memory(tmp_path: Path) -> None:
     """Only a few of the 300 versions (30 MB in total) are in memory at any time."""
-    disk = on_disk(tmp_path / "keys", 0)
+    disk = make_disk_driver(tmp_path / "keys", 0)
     for number in range(300):
         disk.put(b"key-%d" % (number % 250), bytes((number % 256,)) * 100_000)
-        keys_of(disk).backlog.write_some()
+        get_disk_keys(disk).flush_queue.flush_step()
     disk.log.clear()
     tracemalloc.start()
     try:
         before = tracemalloc.get_traced_memory()[0]
-        size = sum(map(len, answers(disk.machine)))
-        hash_of_keys(disk.machine, 0, Event())
+        size = sum(map(len, stream_snapshot(disk.machine)))
+        compute_keys_hash(disk.machine, 0, Event())
         with disk.machine.freeze() as frozen:
             frozen.digest()
         peak = tracemalloc.get_traced_memory()[1] - before
@@ -91,38 +93,38 @@ def test_a_table_larger_than_the_memory_for_it(tmp_path: Path) -> None:
     assert peak < 15_000_000
 
 
-def test_compaction_waits_for_a_reader_and_no_longer(tmp_path: Path) -> None:
-    disk = on_disk(tmp_path / "keys", 0)
+def test_compaction_waits_until_snapshot_stream_closes(tmp_path: Path) -> None:
+    disk = make_disk_driver(tmp_path / "keys", 0)
     for _ in range(50):
         disk.put(b"key", bytes(20_000))
-    expected = b"".join(answers(disk.machine))
-    made = SnapshotAnswers()
-    made.begin(disk.machine)
+    expected = b"".join(stream_snapshot(disk.machine))
+    stream = EtcdSnapshotStream()
+    stream.prepare(disk.machine)
     store = disk.machine._state.store
     assert len(store.pins) == 1
     disk.compact(disk.machine.revision)
-    store.saved = store.compacted
+    store.snapshot_compacted = store.compacted
 
-    def sweep() -> None:
+    def flush_and_compact() -> None:
         disk.put(b"another")
-        while keys_of(disk).backlog.write_some() or keys_of(disk).sweep_some():
+        while get_disk_keys(disk).flush_queue.flush_step() or get_disk_keys(disk).compact_step():
             pass
 
-    sweep()
-    assert b"".join(iter(made.next, b"")) == expected
-    assert keys_of(disk).size_bytes > 1_000_000
-    made.close()
-    made.close()
+    flush_and_compact()
+    assert b"".join(iter(stream.next_response, b"")) == expected
+    assert get_disk_keys(disk).size_bytes > 1_000_000
+    stream.close()
+    stream.close()
     assert not store.pins
-    sweep()
-    assert keys_of(disk).size_bytes < 100_000
+    flush_and_compact()
+    assert get_disk_keys(disk).size_bytes < 100_000
 
 
-def test_who_gives_up_early_leaves_nothing_held(tmp_path: Path) -> None:
-    disk = on_disk(tmp_path / "keys", 0)
+def test_snapshot_stream_closed_early_leaves_no_pins(tmp_path: Path) -> None:
+    disk = make_disk_driver(tmp_path / "keys", 0)
     disk.put(b"key", b"value")
-    made = SnapshotAnswers()
-    made.close()
+    stream = EtcdSnapshotStream()
+    stream.close()
     with pytest.raises(CancelledError):
-        made.begin(disk.machine)
+        stream.prepare(disk.machine)
     assert not disk.machine._state.store.pins

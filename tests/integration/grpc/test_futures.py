@@ -10,7 +10,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from rocinante.server.api.grpc.futures import FutureBridge, Wake
+from rocinante.server.api.grpc.futures import FutureBridge, WakeupEvent
 from tests.integration.grpc.raw_client import WAIT_S
 
 
@@ -19,16 +19,16 @@ class CountingLoop:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self.wake_ups = 0
+        self.wakeups = 0
         self.create_future = self._loop.create_future
         self.call_soon = self._loop.call_soon
 
     def call_soon_threadsafe(self, *arguments: object) -> None:
-        self.wake_ups += 1
+        self.wakeups += 1
         self._loop.call_soon_threadsafe(*arguments)  # type: ignore[arg-type]
 
 
-def test_what_completes_together_wakes_the_loop_once() -> None:
+def test_futures_completed_together_wake_loop_once() -> None:
     async def scenario() -> None:
         loop = CountingLoop()
         bridge = FutureBridge(loop)  # type: ignore[arg-type]
@@ -44,12 +44,12 @@ def test_what_completes_together_wakes_the_loop_once() -> None:
         thread.start()
         thread.join()  # blocks the event loop until all futures are complete
         assert await asyncio.gather(*waiters) == list(range(1000))
-        assert loop.wake_ups == 1
+        assert loop.wakeups == 1
 
     asyncio.run(scenario())
 
 
-def test_nothing_is_lost_while_threads_and_loop_run_against_each_other() -> None:
+def test_concurrent_completions_are_not_lost() -> None:
     async def scenario() -> None:
         bridge = FutureBridge(asyncio.get_running_loop())
         futures: list[Future[int]] = [Future() for _ in range(4000)]
@@ -71,103 +71,103 @@ def test_nothing_is_lost_while_threads_and_loop_run_against_each_other() -> None
     asyncio.run(scenario())
 
 
-class Caller:
+class FakeCall:
     """A fake incoming call on whose behalf a coroutine runs."""
 
-    on_gone: Callable[[], object] | None = None
+    on_disconnect: Callable[[], object] | None = None
 
 
-def test_a_run_that_waits_for_the_node_alone_has_no_task() -> None:
+def test_coroutine_awaiting_node_futures_needs_no_task() -> None:
     async def scenario() -> None:
-        bridge, caller = FutureBridge(asyncio.get_running_loop()), Caller()
+        bridge, call = FutureBridge(asyncio.get_running_loop()), FakeCall()
         futures: list[Future[int]] = [Future(), Future()]
-        seen: list[object] = []
+        results: list[object] = []
 
-        async def work() -> None:
-            seen.extend([(await bridge.wait(future), asyncio.current_task()) for future in futures])
+        async def handler() -> None:
+            results.extend([(await bridge.wait(future), asyncio.current_task()) for future in futures])
 
-        here = asyncio.current_task()
-        bridge.run(work(), caller)
-        assert not seen
+        current_task = asyncio.current_task()
+        bridge.run(handler(), call)
+        assert not results
         for number, future in enumerate(futures):
             future.set_result(number)
-        while not seen:
+        while not results:
             await asyncio.sleep(0)
-        assert seen == [(0, None), (1, None)]
-        assert asyncio.all_tasks() == {here}
+        assert results == [(0, None), (1, None)]
+        assert asyncio.all_tasks() == {current_task}
 
     asyncio.run(scenario())
 
 
-def test_a_run_that_waits_for_something_else_goes_on_in_a_task() -> None:
+def test_coroutine_awaiting_asyncio_future_moves_to_task() -> None:
     async def scenario() -> None:
-        loop, caller, ended = asyncio.get_running_loop(), Caller(), asyncio.Event()
-        bridge, other = FutureBridge(loop), loop.create_future()
-        later: Future[int] = Future()
+        loop, call, finished = asyncio.get_running_loop(), FakeCall(), asyncio.Event()
+        bridge, asyncio_future = FutureBridge(loop), loop.create_future()
+        node_future: Future[int] = Future()
 
-        async def work() -> None:
-            assert await other == 1
+        async def handler() -> None:
+            assert await asyncio_future == 1
             async with asyncio.timeout(WAIT_S):
-                assert await bridge.wait(later) == 2
-            ended.set()
+                assert await bridge.wait(node_future) == 2
+            finished.set()
 
-        bridge.run(work(), caller)
-        other.set_result(1)
+        bridge.run(handler(), call)
+        asyncio_future.set_result(1)
         await asyncio.sleep(0)
-        later.set_result(2)
-        await ended.wait()
+        node_future.set_result(2)
+        await finished.wait()
 
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("waits_for", ["node future", "asyncio future", "node future in a task"])
-def test_a_run_is_cancelled_when_its_caller_leaves(waits_for: str) -> None:
+@pytest.mark.parametrize("awaited", ["node future", "asyncio future", "node future in a task"])
+def test_coroutine_is_canceled_when_client_disconnects(awaited: str) -> None:
     async def scenario() -> None:
-        loop, caller, ended = asyncio.get_running_loop(), Caller(), asyncio.Event()
+        loop, call, finished = asyncio.get_running_loop(), FakeCall(), asyncio.Event()
         bridge = FutureBridge(loop)
 
-        async def work() -> None:
+        async def handler() -> None:
             try:
-                if waits_for == "asyncio future":
+                if awaited == "asyncio future":
                     await loop.create_future()
-                if waits_for == "node future in a task":
+                if awaited == "node future in a task":
                     await asyncio.sleep(0)
                 await bridge.wait(Future())
             except asyncio.CancelledError:
-                ended.set()
+                finished.set()
                 raise
 
-        bridge.run(work(), caller)
+        bridge.run(handler(), call)
         for _ in range(3):
             await asyncio.sleep(0)
-        assert caller.on_gone is not None
-        caller.on_gone()
-        await ended.wait()
+        assert call.on_disconnect is not None
+        call.on_disconnect()
+        await finished.wait()
 
     asyncio.run(scenario())
 
 
-def test_who_is_cancelled_as_he_is_woken_is_cancelled() -> None:
+def test_cancellation_wins_over_simultaneous_wakeup() -> None:
     """Streams are closed by cancellation, which must also work for a stream that every commit wakes."""
 
     async def scenario() -> bool:
-        wake = Wake()
-        waiting = asyncio.create_task(wake.wait(60.0))
+        wakeup = WakeupEvent()
+        waiter = asyncio.create_task(wakeup.wait(60.0))
         await asyncio.sleep(0)  # let the task start waiting
-        wake()
-        waiting.cancel()
-        await asyncio.gather(waiting, return_exceptions=True)
-        return waiting.cancelled()
+        wakeup()
+        waiter.cancel()
+        await asyncio.gather(waiter, return_exceptions=True)
+        return waiter.cancelled()
 
     assert asyncio.run(scenario())
 
 
-def test_the_wait_ends_with_the_wake_up_or_the_time() -> None:
+def test_wait_returns_on_wakeup_or_timeout() -> None:
     async def scenario() -> None:
-        wake = Wake()
-        wake()
+        wakeup = WakeupEvent()
+        wakeup()
         async with asyncio.timeout(30.0):  # a lost wakeup times out here
-            await wake.wait(None)
-        await wake.wait(0.01)
+            await wakeup.wait(None)
+        await wakeup.wait(0.01)
 
     asyncio.run(scenario())

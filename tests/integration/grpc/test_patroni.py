@@ -20,7 +20,7 @@ import httpx
 import pytest
 import yaml
 
-from tests.integration.grpc.idle_clients import WATCHES, Visitors
+from tests.integration.grpc.idle_clients import WATCHES, IdleClients
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 
@@ -30,17 +30,17 @@ _TTL_S: Final = 20
 """The minimum TTL that Patroni accepts."""
 
 
-class Database:
+class PatroniDatabase:
     """A PostgreSQL instance and the Patroni process that manages it."""
 
-    def __init__(self, name: str, place: Path, hosts: str) -> None:
-        self.name, self._data, self._log = name, place / name, place / f"{name}.log"
-        rest, self.port = free_ports(2)
-        self._url = f"http://127.0.0.1:{rest}/patroni"
+    def __init__(self, name: str, directory: Path, hosts: str) -> None:
+        self.name, self._data, self._log = name, directory / name, directory / f"{name}.log"
+        rest_port, self.port = free_ports(2)
+        self._url = f"http://127.0.0.1:{rest_port}/patroni"
         config = {
             "scope": "demo",
             "name": name,
-            "restapi": {"listen": f"127.0.0.1:{rest}", "connect_address": f"127.0.0.1:{rest}"},
+            "restapi": {"listen": f"127.0.0.1:{rest_port}", "connect_address": f"127.0.0.1:{rest_port}"},
             "etcd3": {"hosts": hosts},
             "bootstrap": {
                 "dcs": {"ttl": _TTL_S, "loop_wait": 2, "retry_timeout": 5},
@@ -57,12 +57,13 @@ class Database:
                     "superuser": {"username": _USER, "password": "x"},
                 },
                 "parameters": {
-                    "unix_socket_directories": str(place),
-                    "dynamic_shared_memory_type": "mmap",  # keep it in the data directory, because a killed process does not clean up
+                    "unix_socket_directories": str(directory),
+                    # Keep it in the data directory, because a killed process does not clean up.
+                    "dynamic_shared_memory_type": "mmap",
                 },
             },
         }
-        file = place / f"{name}.yaml"
+        file = directory / f"{name}.yaml"
         file.write_text(yaml.safe_dump(config))
         file.chmod(0o644)
         with self._log.open("wb") as log:
@@ -71,27 +72,27 @@ class Database:
 
     def state(self) -> dict[str, Any]:
         try:
-            answer: dict[str, Any] = httpx.get(self._url, timeout=2, trust_env=False).json()
+            status: dict[str, Any] = httpx.get(self._url, timeout=2, trust_env=False).json()
         except (httpx.HTTPError, ValueError):
             return {}
-        return answer
+        return status
 
     @property
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         return self.state().get("state") == "running"
 
     @property
-    def leads(self) -> bool:
-        return self.runs and self.state().get("role") in ("master", "primary")
+    def is_primary(self) -> bool:
+        return self.is_running and self.state().get("role") in ("master", "primary")
 
     @property
-    def complaints(self) -> list[str]:
+    def lock_errors(self) -> list[str]:
         """The lines of Patroni's log that indicate trouble with keeping the leader lock."""
-        words = ("demot", "Failed to keepalive", "lost leader lock", "ResourceExhausted")
-        return [line for line in self._log.read_text().splitlines() if any(word in line for word in words)]
+        markers = ("demot", "Failed to keepalive", "lost leader lock", "ResourceExhausted")
+        return [line for line in self._log.read_text().splitlines() if any(marker in line for marker in markers)]
 
-    def ask(self, text: str) -> str:
-        command = ["runuser", "-u", _USER, "--", "psql", "-h", "127.0.0.1", "-p", str(self.port), "-Atqc", text]
+    def run_sql(self, sql: str) -> str:
+        command = ["runuser", "-u", _USER, "--", "psql", "-h", "127.0.0.1", "-p", str(self.port), "-Atqc", sql]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
     def kill(self) -> None:
@@ -111,45 +112,47 @@ class Database:
 
 
 @contextmanager
-def databases(cluster: Cluster) -> Iterator[list[Database]]:
+def run_databases(cluster: Cluster) -> Iterator[list[PatroniDatabase]]:
     """Runs two databases in a temporary directory. They cannot use pytest's directory, because every pytest run makes
     it inaccessible to the PostgreSQL user again."""
-    with TemporaryDirectory(prefix="rocinante-patroni-") as place:
-        shutil.chown(place, _USER, _USER)
-        yield from _databases(cluster, Path(place))
+    with TemporaryDirectory(prefix="rocinante-patroni-") as directory:
+        shutil.chown(directory, _USER, _USER)
+        yield from _start_databases(cluster, Path(directory))
 
 
-def _databases(cluster: Cluster, place: Path) -> Iterator[list[Database]]:
+def _start_databases(cluster: Cluster, directory: Path) -> Iterator[list[PatroniDatabase]]:
     hosts = ",".join(node.url.removeprefix("http://") for node in cluster.nodes.values())
-    made: list[Database] = []
+    started: list[PatroniDatabase] = []
     try:
         for name in ("one", "two"):
-            database = Database(name, place, hosts)
-            made.append(database)
-            cluster.wait_until(lambda: made[-1].runs, f"{name} is running", 60)
-        yield made
+            database = PatroniDatabase(name, directory, hosts)
+            started.append(database)
+            cluster.wait_until(lambda: started[-1].is_running, f"{name} is running", 60)
+        yield started
     finally:
-        for database in made:
+        for database in started:
             database.kill()
 
 
-def test_the_other_database_takes_over(tmp_path: Path) -> None:
+def test_standby_takes_over_when_primary_is_killed(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", nodes=3) as cluster:
         cluster.start()
         cluster.wait_leader()
-        with Visitors(cluster) as visitors, databases(cluster) as (first, second):
-            assert first.leads
-            first.ask("create table t (a int); insert into t values (1)")
-            cluster.wait_until(lambda: second.ask("select to_regclass('t')") == "t\n", "the table has reached the standby")
-            assert all(visitors.watching(number) >= WATCHES for number in cluster.nodes)
-            renewed_s = time.monotonic() + 1.5 * _TTL_S  # a lease that is not renewed has expired by then
-            while time.monotonic() < renewed_s:
-                assert first.leads
+        with IdleClients(cluster) as idle_clients, run_databases(cluster) as (first, second):
+            assert first.is_primary
+            first.run_sql("create table t (a int); insert into t values (1)")
+            cluster.wait_until(
+                lambda: second.run_sql("select to_regclass('t')") == "t\n", "the table has reached the standby"
+            )
+            assert all(idle_clients.count_open_streams(number) >= WATCHES for number in cluster.nodes)
+            deadline_s = time.monotonic() + 1.5 * _TTL_S  # a lease that is not renewed has expired by then
+            while time.monotonic() < deadline_s:
+                assert first.is_primary
                 time.sleep(0.5)
-            assert first.complaints == []
+            assert first.lock_errors == []
             cluster.kill(cluster.wait_leader())
             cluster.wait_leader()
-            assert first.leads, "the primary must stay primary during a Rocinante leader election"
+            assert first.is_primary, "the primary must stay primary during a Rocinante leader election"
             first.kill()
-            cluster.wait_until(lambda: second.leads, "the standby is promoted", 3 * _TTL_S)
-            assert second.ask("insert into t values (2); select a from t order by a") == "1\n2\n"
+            cluster.wait_until(lambda: second.is_primary, "the standby is promoted", 3 * _TTL_S)
+            assert second.run_sql("insert into t values (2); select a from t order by a") == "1\n2\n"

@@ -23,18 +23,18 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 from rocinante import limits
 from rocinante.net import bounds
-from rocinante.net.tokens import bearer
+from rocinante.net.tokens import bearer_header
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.grpc.call import Call
-from rocinante.server.api.grpc.grpcio_transport import GRPC_LOGGER
-from rocinante.server.api.grpc.request import entries_checked
+from rocinante.server.api.grpc.call import GrpcContext
+from rocinante.server.api.grpc.grpcio_transport import GRPC_LOGGER_NAME
+from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.server import SERVICES, GrpcServer
 from rocinante.server.api.handlers import context
-from rocinante.state.versions import FIRST, NEWEST
-from tests.integration.grpc.raw_client import WAIT_S, Wire, failure
+from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
+from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient, parse_rpc_error
 from tests.integration.grpc.transports import either_transport
 from tests.support.local_node import LocalNode
-from tests.support.policy_stores import OLD, ChangesInBetween
+from tests.support.policy_stores import OLD_TOKEN, RotatingPolicyStore
 
 Serve = Callable[..., GrpcServer]
 PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
@@ -42,16 +42,18 @@ CHECK, HEALTH_WATCH, HEALTH_LIST = (f"/grpc.health.v1.Health/{name}" for name in
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
 
 
-def health_of(wire: Wire, service: str = "") -> Any:
-    return wire.call(CHECK, health_pb2.HealthCheckRequest(service=service), health_pb2.HealthCheckResponse).status
+def check_health(grpc_client: RawGrpcClient, service: str = "") -> Any:
+    return grpc_client.call(
+        CHECK, health_pb2.HealthCheckRequest(service=service), health_pb2.HealthCheckResponse
+    ).status
 
 
 # --- start and stop
 
 
-def test_a_taken_port_is_one_clear_line(node: LocalNode) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+def test_port_in_use_gives_one_line_error(node: LocalNode) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as occupied:
+        port = occupied.getsockname()[1]
         server = GrpcServer(node, host="127.0.0.1", port=port)
         with pytest.raises(OSError, match=rf"cannot listen on 127\.0\.0\.1:{port}: Address already in use") as caught:
             server.start()
@@ -59,131 +61,137 @@ def test_a_taken_port_is_one_clear_line(node: LocalNode) -> None:
     assert "grpc" not in [thread.name for thread in threading.enumerate()]
 
 
-def test_an_address_that_is_not_of_this_host(node: LocalNode) -> None:
+def test_bind_to_nonlocal_address_fails(node: LocalNode) -> None:
     with pytest.raises(OSError, match=r"cannot listen on 192\.0\.2\.1:35999: Cannot assign requested address"):
         GrpcServer(node, host="192.0.2.1", port=35999).start()
 
 
-def test_it_listens_on_ipv6(node: LocalNode) -> None:
+def test_server_listens_on_ipv6(node: LocalNode) -> None:
     server = GrpcServer(node, host="::1", port=0)
     server.start()
-    wire = Wire(f"[::1]:{server.port}")
+    grpc_client = RawGrpcClient(f"[::1]:{server.port}")
     try:
-        assert health_of(wire) == NOT_SERVING
+        assert check_health(grpc_client) == NOT_SERVING
     finally:
-        wire.close()
+        grpc_client.close()
         server.stop(0)
 
 
-def test_stop_leaves_neither_thread_nor_port_and_ends_what_waits(node: LocalNode) -> None:
+def test_stop_ends_calls_and_releases_resources(node: LocalNode) -> None:
     server = GrpcServer(node, host="127.0.0.1", port=0)
     server.start()
     server.set_serving(True)
     assert "grpc" in [thread.name for thread in threading.enumerate()]
     assert server.loop.is_running()
-    wire = Wire(f"127.0.0.1:{server.port}")
+    grpc_client = RawGrpcClient(f"127.0.0.1:{server.port}")
     node.be_slow()
-    waiting = wire.future(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    pending = grpc_client.future(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
     stopped = threading.Event()
 
     def requests() -> Iterator[pb.WatchRequest]:
-        yield watch_request()
+        yield make_watch_request()
         stopped.wait(WAIT_S)  # keep the request stream open, because half-closing it could end the watch
 
-    watching = wire.duplex("/etcdserverpb.Watch/Watch", requests(), pb.WatchResponse)
-    assert next(watching).created
+    watch_stream = grpc_client.duplex("/etcdserverpb.Watch/Watch", requests(), pb.WatchResponse)
+    assert next(watch_stream).created
     server.stop(0.2)
     server.stop(0.2)
-    assert waiting.exception(timeout=WAIT_S) is not None
+    assert pending.exception(timeout=WAIT_S) is not None
     with pytest.raises(grpc.RpcError) as caught:
-        next(watching)
+        next(watch_stream)
     assert caught.value.code() == grpc.StatusCode.UNAVAILABLE
     stopped.set()
-    wire.close()
+    grpc_client.close()
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("grpc")]
     with socket.create_server(("127.0.0.1", server.port)):
         pass
 
 
-def watch_request() -> pb.WatchRequest:
+def make_watch_request() -> pb.WatchRequest:
     return pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
 
 
 # --- readiness
 
 
-def test_a_server_starts_closed_and_says_so(node: LocalNode) -> None:
+def test_server_starts_not_ready(node: LocalNode) -> None:
     server = GrpcServer(node, host="127.0.0.1", port=0)
     server.start()
-    wire = Wire(f"127.0.0.1:{server.port}")
+    grpc_client = RawGrpcClient(f"127.0.0.1:{server.port}")
     try:
-        assert wire.fail(PUT, pb.PutRequest(key=b"k"))[:2] == ("UNAVAILABLE", "not ready: starting")
-        assert health_of(wire) == NOT_SERVING
+        assert grpc_client.expect_error(PUT, pb.PutRequest(key=b"k"))[:2] == ("UNAVAILABLE", "not ready: starting")
+        assert check_health(grpc_client) == NOT_SERVING
         server.set_serving(True)
-        wire.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-        assert health_of(wire) == SERVING
-        assert [health_of(wire, name) for name in SERVICES] == [SERVING] * len(SERVICES)
+        grpc_client.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+        assert check_health(grpc_client) == SERVING
+        assert [check_health(grpc_client, name) for name in SERVICES] == [SERVING] * len(SERVICES)
     finally:
-        wire.close()
+        grpc_client.close()
         server.stop(0)
 
 
 @either_transport
-def test_closing_the_gate_refuses_calls_and_ends_streams(wire: Wire, server: GrpcServer, node: LocalNode) -> None:
-    more = threading.Event()
+def test_not_serving_rejects_calls_and_closes_streams(
+    grpc_client: RawGrpcClient, server: GrpcServer, node: LocalNode
+) -> None:
+    finish_requests = threading.Event()
 
     def requests() -> Iterator[pb.WatchRequest]:
-        yield watch_request()
-        more.wait(WAIT_S)
+        yield make_watch_request()
+        finish_requests.wait(WAIT_S)
 
-    watching = wire.duplex("/etcdserverpb.Watch/Watch", requests(), pb.WatchResponse)
-    assert next(watching).created
+    watch_stream = grpc_client.duplex("/etcdserverpb.Watch/Watch", requests(), pb.WatchResponse)
+    assert next(watch_stream).created
     server.set_serving(False, "gRPC is switched off")
     with pytest.raises(grpc.RpcError) as caught:
-        next(watching)
-    more.set()
-    assert failure(caught.value)[:2] == ("UNAVAILABLE", "not ready: gRPC is switched off")
+        next(watch_stream)
+    finish_requests.set()
+    assert parse_rpc_error(caught.value)[:2] == ("UNAVAILABLE", "not ready: gRPC is switched off")
     for path in (PUT, RANGE, "/rocinante.v1.Cluster/Status", "/rocinante.v1.Flow/Watch", "/no.Such/Method"):
-        refused = wire.fail(path, b"")
-        assert refused[:2] == ("UNAVAILABLE", "not ready: gRPC is switched off")
-        assert refused.trailing["rocinante-leader"] == node.member.endpoint
+        rejected = grpc_client.expect_error(path, b"")
+        assert rejected[:2] == ("UNAVAILABLE", "not ready: gRPC is switched off")
+        assert rejected.trailing["rocinante-leader"] == node.member.endpoint
     assert node.watchers == 0
     server.set_serving(True)
-    wire.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    grpc_client.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
     assert server.metrics()["grpc_requests_refused_not_ready_total"] == 5
 
 
 @either_transport
-def test_a_stream_whose_token_is_taken_away_while_it_begins_is_ended(node: LocalNode, serve: Serve) -> None:
-    keyring = ChangesInBetween()
-    wire = Wire(f"127.0.0.1:{serve(node, policy_store=keyring).port}")
-    metadata = tuple(bearer(OLD).items())
-    watching = wire.duplex("/etcdserverpb.Watch/Watch", iter([watch_request()]), pb.WatchResponse, metadata=metadata)
+def test_stream_closes_if_token_revoked_during_start(node: LocalNode, serve: Serve) -> None:
+    policy_store = RotatingPolicyStore()
+    grpc_client = RawGrpcClient(f"127.0.0.1:{serve(node, policy_store=policy_store).port}")
+    metadata = tuple(bearer_header(OLD_TOKEN).items())
+    watch_stream = grpc_client.duplex(
+        "/etcdserverpb.Watch/Watch", iter([make_watch_request()]), pb.WatchResponse, metadata=metadata
+    )
     with pytest.raises(grpc.RpcError) as caught:
-        next(watching)
-    wire.close()
-    assert failure(caught.value)[:2] == ("UNAVAILABLE", "the access tokens have changed")
-    assert keyring.asked == 2
+        next(watch_stream)
+    grpc_client.close()
+    assert parse_rpc_error(caught.value)[:2] == ("UNAVAILABLE", "the access tokens have changed")
+    assert policy_store.lookups == 2
     assert node.watchers == 0
 
 
 @either_transport
-def test_health_watch_follows_the_gate(wire: Wire, server: GrpcServer) -> None:
-    watching = wire.stream(
+def test_health_watch_follows_serving_state(grpc_client: RawGrpcClient, server: GrpcServer) -> None:
+    watch_stream = grpc_client.stream(
         HEALTH_WATCH, health_pb2.HealthCheckRequest(service="etcdserverpb.KV"), health_pb2.HealthCheckResponse
     )
-    assert next(watching).status == SERVING
+    assert next(watch_stream).status == SERVING
     server.set_serving(False, "draining")
-    assert next(watching).status == NOT_SERVING
+    assert next(watch_stream).status == NOT_SERVING
     server.set_serving(True)
-    assert next(watching).status == SERVING
-    watching.cancel()
+    assert next(watch_stream).status == SERVING
+    watch_stream.cancel()
 
 
-def test_health_of_an_unknown_service_and_of_all(wire: Wire) -> None:
-    assert wire.fail(CHECK, health_pb2.HealthCheckRequest(service="no.Such")).code == "NOT_FOUND"
-    listed = wire.call(HEALTH_LIST, health_pb2.HealthListRequest(), health_pb2.HealthListResponse)
-    assert {name: answer.status for name, answer in listed.statuses.items()} == dict.fromkeys(("", *SERVICES), SERVING)
+def test_health_rejects_unknown_service_and_lists_known(grpc_client: RawGrpcClient) -> None:
+    assert grpc_client.expect_error(CHECK, health_pb2.HealthCheckRequest(service="no.Such")).code == "NOT_FOUND"
+    listed = grpc_client.call(HEALTH_LIST, health_pb2.HealthListRequest(), health_pb2.HealthListResponse)
+    assert {name: response.status for name, response in listed.statuses.items()} == dict.fromkeys(
+        ("", *SERVICES), SERVING
+    )
 
 
 # --- peer methods
@@ -194,57 +202,59 @@ async def _echo_all(requests: Any) -> bytes:
 
 
 @either_transport
-def test_methods_for_other_nodes_run_on_the_same_loop_and_behind_the_same_gate(node: LocalNode, serve: Serve) -> None:
+def test_peer_methods_follow_serving_state(node: LocalNode, serve: Serve) -> None:
     server = serve(node, peer_handlers={"/test.Peer/Exchange": _echo_all})
-    wire = Wire(f"127.0.0.1:{server.port}")
-    exchange = wire.channel.stream_unary("/test.Peer/Exchange", bytes, bytes)
+    grpc_client = RawGrpcClient(f"127.0.0.1:{server.port}")
+    exchange = grpc_client.channel.stream_unary("/test.Peer/Exchange", bytes, bytes)
     assert exchange(iter([b"a", b"b"]), timeout=WAIT_S) == b"ab"
 
-    begun, go_on = threading.Event(), threading.Event()
+    started, resume = threading.Event(), threading.Event()
 
     def requests() -> Iterator[bytes]:
         yield b"a"
-        begun.set()
-        go_on.wait(WAIT_S)
+        started.set()
+        resume.wait(WAIT_S)
 
     running = exchange.future(requests(), timeout=WAIT_S)
-    assert begun.wait(WAIT_S)
-    assert health_of(wire) == SERVING  # ensures that the server has processed the earlier messages
+    assert started.wait(WAIT_S)
+    assert check_health(grpc_client) == SERVING  # ensures that the server has processed the earlier messages
     server.set_serving(False, "switched off")
-    assert failure(running.exception(timeout=WAIT_S))[:2] == ("UNAVAILABLE", "not ready: switched off")
-    go_on.set()
+    assert parse_rpc_error(running.exception(timeout=WAIT_S))[:2] == ("UNAVAILABLE", "not ready: switched off")
+    resume.set()
     with pytest.raises(grpc.RpcError) as caught:
         exchange(iter([b"a"]), timeout=WAIT_S)
-    assert failure(caught.value)[:2] == ("UNAVAILABLE", "not ready: switched off")
-    wire.close()
+    assert parse_rpc_error(caught.value)[:2] == ("UNAVAILABLE", "not ready: switched off")
+    grpc_client.close()
 
 
 # --- size and concurrency limits
 
 
 @either_transport
-def test_an_oversized_message_is_refused_and_the_connection_lives(wire: Wire, node: LocalNode) -> None:
-    refused = wire.fail(PUT, bytes(limits.GRPC_MESSAGE_BYTES_MAX + 1))
-    assert refused.code == "RESOURCE_EXHAUSTED"
-    assert "larger than max" in refused.text
+def test_oversized_message_is_rejected_without_disconnect(grpc_client: RawGrpcClient, node: LocalNode) -> None:
+    rejected = grpc_client.expect_error(PUT, bytes(limits.GRPC_MESSAGE_BYTES_MAX + 1))
+    assert rejected.code == "RESOURCE_EXHAUSTED"
+    assert "larger than max" in rejected.text
     assert node.state.keys_count() == 0
-    wire.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    grpc_client.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
 
 
 @either_transport
-def test_oversized_metadata_is_refused_and_the_connection_lives(wire: Wire) -> None:
-    refused = wire.fail(PUT, pb.PutRequest(key=b"k"), metadata=[("x", "y" * 4 * bounds.METADATA_BYTES_MAX)])
-    assert refused.code == "RESOURCE_EXHAUSTED"
-    wire.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+def test_oversized_metadata_is_rejected_without_disconnect(grpc_client: RawGrpcClient) -> None:
+    rejected = grpc_client.expect_error(
+        PUT, pb.PutRequest(key=b"k"), metadata=[("x", "y" * 4 * bounds.METADATA_BYTES_MAX)]
+    )
+    assert rejected.code == "RESOURCE_EXHAUSTED"
+    grpc_client.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
 
 
 @either_transport
-def test_more_calls_than_the_bound_are_refused_at_once(node: LocalNode, serve: Serve) -> None:
+def test_calls_over_concurrency_limit_are_rejected_immediately(node: LocalNode, serve: Serve) -> None:
     server = serve(node, concurrent_rpcs_max=3)
-    wire = Wire(f"127.0.0.1:{server.port}")
+    grpc_client = RawGrpcClient(f"127.0.0.1:{server.port}")
     node.be_slow()
     finished = threading.Semaphore(0)
-    calls = [wire.future(PUT, pb.PutRequest(key=b"k"), pb.PutResponse) for _ in range(5)]
+    calls = [grpc_client.future(PUT, pb.PutRequest(key=b"k"), pb.PutResponse) for _ in range(5)]
     for call in calls:
         call.add_done_callback(lambda _: finished.release())
     assert finished.acquire(timeout=WAIT_S)
@@ -252,12 +262,17 @@ def test_more_calls_than_the_bound_are_refused_at_once(node: LocalNode, serve: S
     assert [call.code().name for call in calls if call.done()] == ["RESOURCE_EXHAUSTED"] * 2
     node.be_normal()
     assert sum(call.exception() is None for call in calls) == 3
-    wire.close()
+    grpc_client.close()
 
 
-def test_a_thousand_calls_at_once_are_all_carried_out_once(wire: Wire, node: LocalNode, server: GrpcServer) -> None:
+def test_thousand_concurrent_puts_apply_exactly_once(
+    grpc_client: RawGrpcClient, node: LocalNode, server: GrpcServer
+) -> None:
     threads_before = threading.active_count()
-    calls = [wire.future(PUT, pb.PutRequest(key=b"k%d" % (number % 100)), pb.PutResponse, 60) for number in range(1000)]
+    calls = [
+        grpc_client.future(PUT, pb.PutRequest(key=b"k%d" % (number % 100)), pb.PutResponse, 60)
+        for number in range(1000)
+    ]
     revisions = sorted(call.result().header.revision for call in calls)
     assert revisions == list(range(2, 1002))
     assert node.state.keys_count() == 100
@@ -271,42 +286,44 @@ def test_a_thousand_calls_at_once_are_all_carried_out_once(wire: Wire, node: Loc
 # --- errors and metrics
 
 
-def test_an_unforeseen_error_is_logged_and_not_told(
-    wire: Wire, node: LocalNode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def test_internal_error_is_logged_but_not_exposed(
+    grpc_client: RawGrpcClient, node: LocalNode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def broken(*_: object, **__: object) -> None:
+    def raise_error(*_: object, **__: object) -> None:
         raise ZeroDivisionError("confidential detail")
 
-    monkeypatch.setattr(node, "propose", broken)
-    refused = wire.fail(PUT, pb.PutRequest(key=b"k"))
-    assert refused[:2] == ("INTERNAL", "internal error; see the node's log for details")
+    monkeypatch.setattr(node, "propose", raise_error)
+    rejected = grpc_client.expect_error(PUT, pb.PutRequest(key=b"k"))
+    assert rejected[:2] == ("INTERNAL", "internal error; see the node's log for details")
     assert "unexpected error in gRPC method /etcdserverpb.KV/Put" in caplog.text
     assert "confidential detail" in caplog.text
 
 
-def test_a_call_that_is_cancelled_before_it_began_is_no_error(
+def test_call_canceled_before_start_is_not_logged(
     node: LocalNode, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Logs the error through grpcio's logger, as grpcio would, because a client cannot trigger the race on demand."""
     serve(node, use_builtin_transport=False)
-    seen: list[BaseException] = [asyncio.CancelledError(), ValueError("unexpected error")]
-    for error in seen:
+    errors: list[BaseException] = [asyncio.CancelledError(), ValueError("unexpected error")]
+    for error in errors:
         try:
             raise error
         except BaseException:
-            logging.getLogger(GRPC_LOGGER).exception("Exception not handled by _handle_exceptions in servicer method")
-    assert [record.exc_info and record.exc_info[1] for record in caplog.records] == seen[1:]
+            logging.getLogger(GRPC_LOGGER_NAME).exception(
+                "Exception not handled by _handle_exceptions in servicer method"
+            )
+    assert [record.exc_info and record.exc_info[1] for record in caplog.records] == errors[1:]
 
 
-def test_an_unknown_method(wire: Wire) -> None:
-    assert wire.fail("/etcdserverpb.Auth/Nothing", b"").code == "UNIMPLEMENTED"
+def test_unknown_method_returns_unimplemented(grpc_client: RawGrpcClient) -> None:
+    assert grpc_client.expect_error("/etcdserverpb.Auth/Nothing", b"").code == "UNIMPLEMENTED"
 
 
 @either_transport
-def test_calls_are_counted_by_code_with_their_latency(wire: Wire, server: GrpcServer) -> None:
-    wire.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-    wire.fail(PUT, pb.PutRequest())
-    wire.fail(PUT, b"\xff")
+def test_metrics_record_status_codes_and_latency(grpc_client: RawGrpcClient, server: GrpcServer) -> None:
+    grpc_client.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    grpc_client.expect_error(PUT, pb.PutRequest())
+    grpc_client.expect_error(PUT, b"\xff")
     metrics = server.metrics()
     method = 'method="etcdserverpb.KV/Put"'
     assert metrics[f"grpc_requests_started_total{{{method}}}"] == 3
@@ -320,32 +337,34 @@ def test_calls_are_counted_by_code_with_their_latency(wire: Wire, server: GrpcSe
 # --- reflection
 
 
-def test_reflection_lists_every_service_and_describes_it(wire: Wire) -> None:
-    database = ProtoReflectionDescriptorDatabase(wire.channel)
+def test_reflection_lists_and_describes_all_services(grpc_client: RawGrpcClient) -> None:
+    database = ProtoReflectionDescriptorDatabase(grpc_client.channel)
     services = set(database.get_services())
     assert services == {*SERVICES, "grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"}
     for service in services:
         file = database.FindFileContainingSymbol(service)
-        assert service.rpartition(".")[2] in [described.name for described in file.service]
+        assert service.rpartition(".")[2] in [descriptor.name for descriptor in file.service]
 
 
-def test_reflection_gives_a_file_with_all_that_it_needs(wire: Wire) -> None:
+def test_reflection_returns_file_with_dependencies(grpc_client: RawGrpcClient) -> None:
     """grpcurl sends a single request, and the response must be enough to build the message types."""
     path = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
     request = reflection_pb2.ServerReflectionRequest(file_containing_symbol="etcdserverpb.KV")
-    answer = next(wire.duplex(path, iter([request]), reflection_pb2.ServerReflectionResponse))
+    response = next(grpc_client.duplex(path, iter([request]), reflection_pb2.ServerReflectionResponse))
     files = [
         descriptor_pb2.FileDescriptorProto.FromString(file)
-        for file in answer.file_descriptor_response.file_descriptor_proto
+        for file in response.file_descriptor_response.file_descriptor_proto
     ]
     assert {file.name for file in files} == {"etcd/rpc.proto", "etcd/kv.proto", "etcd/auth.proto"}
     unknown = reflection_pb2.ServerReflectionRequest(file_containing_symbol="no.Such")
-    assert next(wire.duplex(path, iter([unknown]), reflection_pb2.ServerReflectionResponse)).HasField("error_response")
+    assert next(grpc_client.duplex(path, iter([unknown]), reflection_pb2.ServerReflectionResponse)).HasField(
+        "error_response"
+    )
 
 
 LARGE_BYTES = limits.GRPC_MESSAGE_BYTES_MAX - limits.KIB
 MALFORMED = b"\xff"
-CASES = [
+OVERSIZED_REQUESTS = [
     ("/etcdserverpb.KV/Txn", b"\x12\x00", "etcdserver: request is too large"),
     ("/etcdserverpb.KV/Txn", b"\x0a\x00", "etcdserver: request is too large"),
     ("/etcdserverpb.KV/Range", b"\x0a\x00", "etcdserver: request is too large"),
@@ -356,10 +375,12 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize(("path", "entry", "text"), CASES, ids=lambda value: str(value))
-def test_what_has_too_much_is_not_parsed(wire: Wire, node: LocalNode, path: str, entry: bytes, text: str) -> None:
-    refused = wire.fail(path, entry * (LARGE_BYTES // len(entry)) + MALFORMED)
-    assert refused[:2] == ("INVALID_ARGUMENT", text)
+@pytest.mark.parametrize(("path", "entry", "text"), OVERSIZED_REQUESTS, ids=lambda value: str(value))
+def test_too_large_request_is_rejected_before_parsing(
+    grpc_client: RawGrpcClient, node: LocalNode, path: str, entry: bytes, text: str
+) -> None:
+    rejected = grpc_client.expect_error(path, entry * (LARGE_BYTES // len(entry)) + MALFORMED)
+    assert rejected[:2] == ("INVALID_ARGUMENT", text)
     assert node.state.revision == 1
 
 
@@ -367,26 +388,28 @@ def test_what_has_too_much_is_not_parsed(wire: Wire, node: LocalNode, path: str,
     "entry",
     [b"\x12\x00", b"\x12\x03abc", b"\x12\x80\x01" + bytes(128), b"\x08\x80\x80\x01", b"\x0d1234", b"\x0912345678"],
 )
-def test_fields_of_all_kinds_are_counted(entry: bytes) -> None:
-    check = entries_checked(4, "flows")
+def test_entry_count_check_handles_all_wire_types(entry: bytes) -> None:
+    check = make_entry_count_check(4, "flows")
     check(entry * 20)
     with pytest.raises(Exception, match="flows: must have at most 4 entries"):
         check(entry * 21)
 
 
-def asked(node: LocalNode) -> Any:
-    return SimpleNamespace(node=node, poll_until=lambda holds, most_s: Call.until(None, holds, most_s))  # type: ignore[arg-type]
+def make_fake_context(node: LocalNode) -> Any:
+    return SimpleNamespace(
+        node=node, poll_until=lambda predicate, timeout_s: GrpcContext.poll_until(None, predicate, timeout_s)
+    )  # type: ignore[arg-type]
 
 
-def test_a_new_clusters_first_moments_are_waited_out(node: LocalNode) -> None:
+def test_request_waits_for_initial_cluster_version(node: LocalNode) -> None:
     state = node.state._state
-    state.rules = FIRST
+    state.cluster_version = FIRST_CLUSTER_VERSION
 
     async def scenario() -> None:
-        waiting = asyncio.create_task(context.until_known(asked(node), 2, "leases"))
+        pending = asyncio.create_task(context.require_cluster_version(make_fake_context(node), 2, "leases"))
         await asyncio.sleep(0)
-        assert not waiting.done()
-        state.rules = NEWEST
-        await waiting
+        assert not pending.done()
+        state.cluster_version = LATEST_CLUSTER_VERSION
+        await pending
 
     asyncio.run(scenario())

@@ -12,117 +12,123 @@ import pytest
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2, stick_pb2
-from rocinante.ratelimit import COUNTS
+from rocinante.ratelimit import COUNTS_TABLE
 from rocinante.server.api import grpc
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.log_watch import EarlyChanges
-from rocinante.server.api.grpc.stick import _StickWatch
+from rocinante.server.api.grpc.log_watch import UncommittedPublisher
+from rocinante.server.api.grpc.stick import _StickWatchStream
 from rocinante.state.events import AppliedEvents
-from rocinante.state.sticks.commands import StickChange
-from tests.integration.grpc.flow_calls import PUT, put_batch, record
-from tests.integration.grpc.flow_watch_client import FlowWatch
-from tests.integration.grpc.raw_client import WAIT_S, Wire
+from rocinante.state.sticks.commands import StickTableChange
+from tests.integration.grpc.flow_calls import PUT, make_record, put_batch
+from tests.integration.grpc.flow_watch_client import FlowWatchClient
+from tests.integration.grpc.raw_client import WAIT_S, RawGrpcClient
 from tests.support.local_node import LocalNode
 
 
-class Reader:
+class FakeWatchCall:
     """A fake watch call that records the batches written to it."""
 
     def __init__(self) -> None:
         self.read: list[bytes] = []
-        self.has_room = True
+        self.is_writable = True
 
-    async def write(self, answer: stick_pb2.WatchSticksResponse) -> None:
-        self.read += [each.batch for each in answer.batches]
+    async def write(self, response: stick_pb2.WatchSticksResponse) -> None:
+        self.read += [entry.batch for entry in response.batches]
 
-    async def write_bytes(self, answer: bytes) -> None:
-        await self.write(stick_pb2.WatchSticksResponse.FromString(answer))
+    async def write_bytes(self, response: bytes) -> None:
+        await self.write(stick_pb2.WatchSticksResponse.FromString(response))
 
-    def write_now(self, answer: bytes) -> bool:
-        if self.has_room:
-            self.read += [each.batch for each in stick_pb2.WatchSticksResponse.FromString(answer).batches]
-        return self.has_room
-
-
-def watch(reader: Any, name: str = "") -> _StickWatch:
-    calls: Any = SimpleNamespace(node=SimpleNamespace(state=None))
-    return _StickWatch(calls, reader, COUNTS.name, name, cleared=False)
+    def write_now(self, response: bytes) -> bool:
+        if self.is_writable:
+            self.read += [entry.batch for entry in stick_pb2.WatchSticksResponse.FromString(response).batches]
+        return self.is_writable
 
 
-def early(batch: bytes, index: int) -> stick_pb2.StickBatch:
+def make_stick_watch(reader: Any, name: str = "") -> _StickWatchStream:
+    shared: Any = SimpleNamespace(node=SimpleNamespace(state=None))
+    return _StickWatchStream(shared, reader, COUNTS_TABLE.name, name, cleared=False)
+
+
+def make_uncommitted_batch(batch: bytes, index: int) -> stick_pb2.StickBatch:
     return stick_pb2.StickBatch(batch=batch, index=index, early=True)
 
 
-def committed(batch: bytes, index: int) -> AppliedEvents:
-    return AppliedEvents(index, (), (), 0, sticks=(StickChange(COUNTS, b"", "", batch),))
+def make_committed_events(batch: bytes, index: int) -> AppliedEvents:
+    return AppliedEvents(index, (), (), 0, sticks=(StickTableChange(COUNTS_TABLE, b"", "", batch),))
 
 
-def test_a_change_that_comes_while_others_are_committed_keeps_its_place() -> None:
+def test_uncommitted_change_is_ordered_among_committed_events() -> None:
     """This is the common case, because writers start their next write as soon as the previous one is committed."""
 
     async def main() -> None:
-        reader, entries = Reader(), EarlyChanges[stick_pb2.StickBatch]()
-        stream = watch(reader)
+        reader, publisher = FakeWatchCall(), UncommittedPublisher[stick_pb2.StickBatch]()
+        stream = make_stick_watch(reader)
         with (
-            entries.watching(stream.early),
-            entries.writing(COUNTS.name, early(b"5 or later", 4)),
-            entries.writing(COUNTS.name, early(b"6 or later", 5)),
+            publisher.subscribe(stream.uncommitted),
+            publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"5 or later", 4)),
+            publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"6 or later", 5)),
         ):
-            assert await stream.send([committed(b"4", 4), committed(b"5", 5), committed(b"6", 6)], told=3) == 6
+            assert (
+                await stream.send_events(
+                    [make_committed_events(b"4", 4), make_committed_events(b"5", 5), make_committed_events(b"6", 6)],
+                    sent_index=3,
+                )
+                == 6
+            )
             assert reader.read == [b"4", b"5 or later", b"5", b"6 or later", b"6"]
-            assert not await stream.send_early(told=6), "each change must be sent only once"
+            assert not await stream.send_uncommitted(sent_index=6), "each change must be sent only once"
 
     asyncio.run(main())
 
 
-def test_a_change_does_not_come_after_its_outcome() -> None:
+def test_uncommitted_change_is_not_sent_after_completion() -> None:
     async def main() -> None:
-        reader, entries = Reader(), EarlyChanges[stick_pb2.StickBatch]()
-        stream = watch(reader)
-        with entries.watching(stream.early):
-            with entries.writing(COUNTS.name, early(b"done", 4)):
+        reader, publisher = FakeWatchCall(), UncommittedPublisher[stick_pb2.StickBatch]()
+        stream = make_stick_watch(reader)
+        with publisher.subscribe(stream.uncommitted):
+            with publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"done", 4)):
                 pass
-            assert not await stream.send_early(told=5)
+            assert not await stream.send_uncommitted(sent_index=5)
         assert not reader.read
 
     asyncio.run(main())
 
 
-def test_a_watch_that_rests_sends_a_change_at_once_unless_its_client_has_no_room(
+def test_idle_watch_sends_immediately_unless_backpressured(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The writer yields the CPU to the client only if something was sent."""
-    gave_way: list[bool] = []
-    monkeypatch.setattr(grpc.log_watch, "give_way", lambda: gave_way.append(True))
+    yields: list[bool] = []
+    monkeypatch.setattr(grpc.log_watch, "yield_cpu", lambda: yields.append(True))
 
     async def main() -> None:
-        reader, entries = Reader(), EarlyChanges[stick_pb2.StickBatch]()
-        stream = watch(reader)
-        stream._rests_at = 4
-        with entries.watching(stream.early):
-            with entries.writing(COUNTS.name, early(b"first", 4)):
+        reader, publisher = FakeWatchCall(), UncommittedPublisher[stick_pb2.StickBatch]()
+        stream = make_stick_watch(reader)
+        stream._idle_index = 4
+        with publisher.subscribe(stream.uncommitted):
+            with publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"first", 4)):
                 assert reader.read == [b"first"]
-                reader.has_room = False
-                with entries.writing(COUNTS.name, early(b"second", 4)):
+                reader.is_writable = False
+                with publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"second", 4)):
                     assert reader.read == [b"first"]
-                    assert await stream.send_early(told=4)
+                    assert await stream.send_uncommitted(sent_index=4)
             assert reader.read == [b"first", b"second"]
-            assert len(gave_way) == 1
+            assert len(yields) == 1
 
     asyncio.run(main())
 
 
-def test_a_writer_is_not_told_its_own_entries() -> None:
+def test_writer_does_not_receive_own_uncommitted_entries() -> None:
     async def main() -> None:
-        own, others, entries = Reader(), Reader(), EarlyChanges[stick_pb2.StickBatch]()
-        streams = [watch(own, "me"), watch(others, "you"), watch(others)]
+        own, others, publisher = FakeWatchCall(), FakeWatchCall(), UncommittedPublisher[stick_pb2.StickBatch]()
+        streams = [make_stick_watch(own, "me"), make_stick_watch(others, "you"), make_stick_watch(others)]
         with ExitStack() as stack:
             for stream in streams:
-                stack.enter_context(entries.watching(stream.early))
-            stack.enter_context(entries.writing(COUNTS.name, early(b"mine", 4), "me"))
-            stack.enter_context(entries.writing(COUNTS.name, early(b"of an older client", 4)))
+                stack.enter_context(publisher.subscribe(stream.uncommitted))
+            stack.enter_context(publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"mine", 4), "me"))
+            stack.enter_context(publisher.publish(COUNTS_TABLE.name, make_uncommitted_batch(b"of an older client", 4)))
             for stream in streams:
-                await stream.send_early(told=4)
+                await stream.send_uncommitted(sent_index=4)
         assert own.read == [b"of an older client"]
         assert others.read == 2 * [b"mine", b"of an older client"]
 
@@ -132,44 +138,49 @@ def test_a_writer_is_not_told_its_own_entries() -> None:
 # --- flows, over a real socket
 
 
-def put_early(wire: Wire, node: LocalNode, *numbers: int, objects: bool = False, **more: Any) -> Any:
+def start_uncommitted_put(
+    grpc_client: RawGrpcClient, node: LocalNode, *numbers: int, objects: bool = False, **fields: Any
+) -> Any:
     """Pauses the node and starts a put with `early` set. Returns the future of the call."""
     node.be_slow()
-    flows = [record(number) for number in numbers]
+    flows = [make_record(number) for number in numbers]
     if objects:
-        request = flow_pb2.PutFlowsRequest(flows=map(flow_messages.record_to_message, flows), early=True, **more)
+        request = flow_pb2.PutFlowsRequest(flows=map(flow_messages.record_to_message, flows), early=True, **fields)
     else:
-        request = flow_pb2.PutFlowsRequest(batch=encode_batch(flows)[0], early=True, **more)
-    return wire.future(PUT, request, flow_pb2.PutFlowsResponse)
+        request = flow_pb2.PutFlowsRequest(batch=encode_batch(flows)[0], early=True, **fields)
+    return grpc_client.future(PUT, request, flow_pb2.PutFlowsResponse)
 
 
-def event_of(answer: flow_pb2.WatchFlowsResponse) -> flow_pb2.FlowEvent:
-    (event,) = answer.events
+def get_only_event(response: flow_pb2.WatchFlowsResponse) -> flow_pb2.FlowEvent:
+    (event,) = response.events
     return event
 
 
 @pytest.mark.parametrize("batches", [True, False], ids=["watch batches", "watch objects"])
 @pytest.mark.parametrize("objects", [True, False], ids=["put objects", "put batch"])
-def test_flows_come_early_and_once_more_when_they_are_committed(
-    wire: Wire, node: LocalNode, batches: bool, objects: bool
+def test_flows_are_sent_before_and_after_commit(
+    grpc_client: RawGrpcClient, node: LocalNode, batches: bool, objects: bool
 ) -> None:
-    before = put_batch(wire, record(1)).index
-    asks, does_not = FlowWatch(wire, batches=batches, early=True), FlowWatch(wire, batches=batches)
-    write = put_early(wire, node, 2, 3, objects=objects)
-    told = asks.next()
-    first = event_of(told)
-    assert (first.early, first.index, first.origin, told.index) == (True, before, "dc1", before)
+    before = put_batch(grpc_client, make_record(1)).index
+    subscribed, unsubscribed = (
+        FlowWatchClient(grpc_client, batches=batches, early=True),
+        FlowWatchClient(grpc_client, batches=batches),
+    )
+    write = start_uncommitted_put(grpc_client, node, 2, 3, objects=objects)
+    first_response = subscribed.next()
+    first = get_only_event(first_response)
+    assert (first.early, first.index, first.origin, first_response.index) == (True, before, "dc1", before)
     assert not write.done()
     node.be_normal()
     index = write.result(WAIT_S).index
-    for watch in (asks, does_not):
-        second = event_of(watch.next())
+    for watch in (subscribed, unsubscribed):
+        second = get_only_event(watch.next())
         assert (second.early, second.index) == (False, index)
         assert (second.batch, second.flows) == (first.batch, first.flows)
 
 
 @pytest.mark.parametrize(
-    "what",
+    "watch_fields",
     [
         {"filter": flow_pb2.FlowFilter(zone=7)},
         {"filter": flow_pb2.FlowFilter(address=["192.0.2.3"])},
@@ -178,26 +189,31 @@ def test_flows_come_early_and_once_more_when_they_are_committed(
     ],
     ids=["zone", "address", "origin", "own"],
 )
-def test_early_flows_pass_only_to_watches_that_they_concern(wire: Wire, node: LocalNode, what: dict[str, Any]) -> None:
-    put_batch(wire, record(1))
-    others, all_of_them = FlowWatch(wire, early=True, **what), FlowWatch(wire, early=True)
-    write = put_early(wire, node, 2, reader="me")
-    assert event_of(all_of_them.next()).early
+def test_uncommitted_flows_reach_only_matching_watches(
+    grpc_client: RawGrpcClient, node: LocalNode, watch_fields: dict[str, Any]
+) -> None:
+    put_batch(grpc_client, make_record(1))
+    filtered, unfiltered = (
+        FlowWatchClient(grpc_client, early=True, **watch_fields),
+        FlowWatchClient(grpc_client, early=True),
+    )
+    write = start_uncommitted_put(grpc_client, node, 2, reader="me")
+    assert get_only_event(unfiltered.next()).early
     node.be_normal()
     write.result(WAIT_S)
     original = FlowTuple.from_text("tcp", "192.0.2.3:1", "192.0.2.3:2", zone=7)
-    last = put_batch(wire, FlowRecord(original, updated_ms=5), origin="dc2").index  # matches every filter
+    last = put_batch(grpc_client, FlowRecord(original, updated_ms=5), origin="dc2").index  # matches every filter
     events = []
     while not events or events[-1].index < last:
-        events += others.next().events
+        events += filtered.next().events
     assert not any(event.early for event in events)
 
 
-def test_many_flows_and_refused_ones_are_not_passed_on(wire: Wire, node: LocalNode) -> None:
-    watch = FlowWatch(wire, batches=True, early=True)
-    broken = flow_pb2.PutFlowsRequest(batch=encode_batch([record(1)])[0][:-1], early=True)
-    assert wire.fail(PUT, broken).code == "INVALID_ARGUMENT"
-    write = put_early(wire, node, *range(2, 2 + bounds.FLOW_EARLY_BYTES_MAX // 80))
+def test_large_or_invalid_puts_skip_uncommitted_delivery(grpc_client: RawGrpcClient, node: LocalNode) -> None:
+    watch = FlowWatchClient(grpc_client, batches=True, early=True)
+    truncated = flow_pb2.PutFlowsRequest(batch=encode_batch([make_record(1)])[0][:-1], early=True)
+    assert grpc_client.expect_error(PUT, truncated).code == "INVALID_ARGUMENT"
+    write = start_uncommitted_put(grpc_client, node, *range(2, 2 + bounds.FLOW_UNCOMMITTED_BYTES_MAX // 80))
     node.be_normal()
     write.result(WAIT_S)
-    assert not event_of(watch.next()).early
+    assert not get_only_event(watch.next()).early

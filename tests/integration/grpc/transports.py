@@ -10,6 +10,6 @@ from typing import Final
 
 import pytest
 
-FALLBACK: Final = os.environ.get("ROCINANTE_TEST_TRANSPORT") == "grpcio"
+USE_GRPCIO: Final = os.environ.get("ROCINANTE_TEST_TRANSPORT") == "grpcio"
 
 either_transport: Final = pytest.mark.parametrize("lean", [True, False], ids=["lean", "grpcio"], indirect=True)

@@ -8,5 +8,5 @@ from rocinante.cli.main import main
 from rocinante.kubernetes import stateful_set
 
 if __name__ == "__main__":
-    stateful_set.ACCOUNT = Path(sys.argv.pop(1))  # type: ignore[misc]
+    stateful_set.SERVICE_ACCOUNT_DIR = Path(sys.argv.pop(1))  # type: ignore[misc]
     main()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from rocinante.config import ClusterConfig, Controller, Datacenter
+from rocinante.config import ClusterConfig, DatacenterConfig, NodeConfig
 
-CONFIG: Final = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
-SOURCE: Final = Datacenter("dc2", ("10.0.0.1:35001", "10.0.0.2:35001"))
+CONFIG: Final = ClusterConfig("test", (NodeConfig("node1", "127.0.0.1", 35001, 8001),))
+SOURCE: Final = DatacenterConfig("dc2", ("10.0.0.1:35001", "10.0.0.2:35001"))

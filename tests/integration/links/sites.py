@@ -17,23 +17,23 @@ from typing import Any, Final
 from rocinante.cli.main import run
 from rocinante.client import Client, EventKind
 from rocinante.flows import FlowRecord, FlowTuple
-from tests.integration.links.traffic import id_of, read
+from tests.integration.links.traffic import flow_id, read_events
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters, Link
-from tests.support.link_data import flow
+from tests.support.link_data import make_flow
 
-CONVERGE_S: Final = 30.0
-POLL_S: Final = 0.05
+CONVERGE_TIMEOUT_S: Final = 30.0
+POLL_INTERVAL_S: Final = 0.05
 TIMERS: Final = {"tickMs": 10, "heartbeatMs": 30, "electionMs": 300}
 """Short timers speed up the start, and a single node cannot lose an election."""
-THREE: Final = ("dc1", "dc2", "dc3")
+THREE_SITES: Final = ("dc1", "dc2", "dc3")
 
-Versions = dict[int, int]
+FlowVersions = dict[int, int]
 """Flow number → packet counter."""
 
 
 @contextmanager
-def linked(directory: Path, names: tuple[str, ...] = ("dc1", "dc2"), **options: Any) -> Iterator[Datacenters]:
+def linked_sites(directory: Path, names: tuple[str, ...] = ("dc1", "dc2"), **options: Any) -> Iterator[Datacenters]:
     """Starts datacenters of one node each and waits until all links are live."""
     with Datacenters(directory, names, nodes=1, timers=TIMERS, **options) as sites:
         sites.start()
@@ -41,55 +41,59 @@ def linked(directory: Path, names: tuple[str, ...] = ("dc1", "dc2"), **options: 
         yield sites
 
 
-def versions(numbers: Iterable[int], version: int = 1) -> Versions:
+def flow_versions(numbers: Iterable[int], version: int = 1) -> FlowVersions:
     return dict.fromkeys(numbers, version)
 
 
-def records(flows: Versions, ahead_ms: int = 0) -> list[FlowRecord]:
+def make_records(flows: FlowVersions, ahead_ms: int = 0) -> list[FlowRecord]:
     """Builds flow records as written by a client whose clock is `ahead_ms` ahead."""
-    made = (flow(number, version) for number, version in flows.items())
-    return [replace(record, updated_ms=record.updated_ms + ahead_ms) for record in made]
+    flow_records = (make_flow(number, version) for number, version in flows.items())
+    return [replace(record, updated_ms=record.updated_ms + ahead_ms) for record in flow_records]
 
 
-def tuples(numbers: Iterable[int]) -> list[FlowTuple]:
-    return [flow(number).original for number in numbers]
+def make_tuples(numbers: Iterable[int]) -> list[FlowTuple]:
+    return [make_flow(number).original for number in numbers]
 
 
-def visible(client: Client) -> Versions:
+def visible_flows(client: Client) -> FlowVersions:
     """Returns the version that a lookup finds for each flow in the table, regardless of its origin."""
     listed = {entry.record.original for entry in client.flows.list()}
-    found = [entry.record for entry in client.flows.get(listed) if entry] if listed else []
-    return {int.from_bytes(record.original.source[1:]): record.packets_original for record in found}
+    flow_records = [entry.record for entry in client.flows.get(listed) if entry] if listed else []
+    return {int.from_bytes(record.original.source[1:]): record.packets_original for record in flow_records}
 
 
-def wait_equal(observe: Callable[[], object], expected: object, what: str) -> None:
+def wait_equal(observe: Callable[[], object], expected: object, description: str) -> None:
     """Polls until `observe()` returns `expected`."""
-    deadline = time.monotonic() + CONVERGE_S
+    deadline = time.monotonic() + CONVERGE_TIMEOUT_S
     while (observed := observe()) != expected:
-        assert time.monotonic() < deadline, f"{what}: expected {expected!r}, observed {observed!r}"
-        time.sleep(POLL_S)
+        assert time.monotonic() < deadline, f"{description}: expected {expected!r}, observed {observed!r}"
+        time.sleep(POLL_INTERVAL_S)
 
 
-def wait_flows(clients: Mapping[str, Client], expected: Versions) -> None:
+def wait_flows(clients: Mapping[str, Client], expected: FlowVersions) -> None:
     """Waits until lookups find exactly the expected flows in every datacenter."""
 
     def differences() -> dict[str, str]:
-        found = {name: visible(client) for name, client in clients.items()}
-        return {name: _difference(flows, expected) for name, flows in found.items() if flows != expected}
+        actual = {name: visible_flows(client) for name, client in clients.items()}
+        return {name: _describe_difference(flows, expected) for name, flows in actual.items() if flows != expected}
 
     wait_equal(differences, {}, "differences from the expected flows")
 
 
-def _difference(found: Versions, expected: Versions) -> str:
+def _describe_difference(actual: FlowVersions, expected: FlowVersions) -> str:
     kinds = {
-        "missing": expected.keys() - found.keys(),
-        "unexpected": found.keys() - expected.keys(),
-        "with a different version": {number for number in found.keys() & expected if found[number] != expected[number]},
+        "missing": expected.keys() - actual.keys(),
+        "unexpected": actual.keys() - expected.keys(),
+        "with a different version": {
+            number for number in actual.keys() & expected if actual[number] != expected[number]
+        },
     }
-    return ", ".join(f"{len(some)} {kind} ({min(some)} to {max(some)})" for kind, some in kinds.items() if some)
+    return ", ".join(
+        f"{len(numbers)} {kind} ({min(numbers)} to {max(numbers)})" for kind, numbers in kinds.items() if numbers
+    )
 
 
-def wait_converged(sites: Datacenters, expected: Versions) -> None:
+def wait_converged(sites: Datacenters, expected: FlowVersions) -> None:
     """Waits until all running datacenters have exactly the expected flows."""
     wait_flows({name: sites.clients(name) for name in sites if sites[name].running()}, expected)
 
@@ -109,26 +113,26 @@ def wait_link(sites: Datacenters, name: str, other: str, **expected: object) -> 
 def wait_in_sync(sites: Datacenters) -> None:
     """Waits until all links are live in both directions, with no recovery or repair pending.
 
-    This does not wait for the status Healthy, which follows up to LINK_STEADY_MS later.
+    This does not wait for the status Healthy, which follows up to LINK_RESOLVE_DELAY_MS later.
     """
     for name, other in itertools.permutations(sites, 2):
         wait_link(sites, name, other, state="live", outState="live", outAhead=False, diverged=False)
 
 
-def headline(cluster: Cluster) -> str:
+def get_health_summary(cluster: Cluster) -> str:
     status: Any = cluster.status(1)
     return str(status["headline"]["text"])
 
 
-def assert_undisturbed(
+def assert_no_spurious_events(
     client: Client, since_index: int, *, live: Iterable[int], ended: Iterable[int], last: int
 ) -> None:
     """Asserts that a watch delivered no removal of a live flow and no write of an ended flow before flow `last`
     arrived."""
     with client.flows.watch(from_index=since_index) as changes:
-        events = read(changes, last)
-    removed = [number for number in live if any(kind is not EventKind.PUT for kind, _ in events[id_of(number)])]
-    revived = [number for number in ended if any(kind is EventKind.PUT for kind, _ in events[id_of(number)])]
+        events = read_events(changes, last)
+    removed = [number for number in live if any(kind is not EventKind.PUT for kind, _ in events[flow_id(number)])]
+    revived = [number for number in ended if any(kind is EventKind.PUT for kind, _ in events[flow_id(number)])]
     assert (removed, revived) == ([], [])
 
 
@@ -145,7 +149,7 @@ def preserve_disk(cluster: Cluster, disk: str) -> Callable[[], None]:
         shutil.copytree(data, saved)
         cluster.resume(1)
 
-    def put_back() -> None:
+    def restore_disk() -> None:
         if disk != "unchanged":
             cluster.wipe(1)
         if disk == "backup":
@@ -154,9 +158,9 @@ def preserve_disk(cluster: Cluster, disk: str) -> Callable[[], None]:
         elif disk == "volume":
             saved.rename(data)
 
-    return put_back
+    return restore_disk
 
 
-def start(cluster: Cluster) -> None:
+def start_cluster(cluster: Cluster) -> None:
     cluster.start()
     cluster.wait_leader()

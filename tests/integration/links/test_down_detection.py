@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from rocinante.server.links.puller import End, Tries
+from rocinante.server.links.puller import FailureCounter, PullResult
 
-BROKE = End("Stream removed", broke=True)
-
-
-def test_one_connection_that_breaks_is_no_failure_in_a_row() -> None:
-    tries = Tries()
-    assert [tries.count(BROKE, heard_s) for heard_s in (60.0, 0.5, 60.0)] == [1, 1, 1]
-    assert [tries.count(End("unreachable"), -1.0) for _ in range(3)] == [2, 3, 4]
-    assert tries.count(End("out of capacity"), 60.0) == 1, "a long period of received data resets the count"
+DISCONNECTED = PullResult("Stream removed", disconnected=True)
 
 
-def test_connections_that_break_again_and_again_are_failures() -> None:
-    tries = Tries()
-    counts = [tries.count(BROKE, 0.1) for _ in range(12)]
+def test_single_disconnect_restarts_failure_count() -> None:
+    counter = FailureCounter()
+    assert [counter.record(DISCONNECTED, active_s) for active_s in (60.0, 0.5, 60.0)] == [1, 1, 1]
+    assert [counter.record(PullResult("unreachable"), -1.0) for _ in range(3)] == [2, 3, 4]
+    assert counter.record(PullResult("out of capacity"), 60.0) == 1, "a long period of received data resets the count"
+
+
+def test_repeated_disconnects_count_as_failures() -> None:
+    counter = FailureCounter()
+    counts = [counter.record(DISCONNECTED, 0.1) for _ in range(12)]
     assert counts[:8] == [1] * 8
     assert counts[-1] > 3
 
 
-def test_a_connection_over_which_nothing_came_failed() -> None:
-    tries = Tries()
-    assert [tries.count(BROKE, -1.0) for _ in range(2)] == [1, 2]
+def test_connection_without_data_counts_as_failure() -> None:
+    counter = FailureCounter()
+    assert [counter.record(DISCONNECTED, -1.0) for _ in range(2)] == [1, 2]

@@ -7,52 +7,52 @@ from pathlib import Path
 from typing import Final
 
 from rocinante.client import Client, EventKind
-from tests.integration.links.traffic import APPLIED, Beside
-from tests.support.datacenters import Datacenters, table_of
-from tests.support.link_data import flow
+from tests.integration.links.traffic import APPLIED_IN_DC2, BackgroundWorker
+from tests.support.datacenters import Datacenters, list_origin_flows
+from tests.support.link_data import make_flow
 
-FLOWS: Final = 500
-BATCH: Final = 50
+FLOW_COUNT: Final = 500
+BATCH_SIZE: Final = 50
 
 
-class Load(Beside):
+class FlowUpdateLoad(BackgroundWorker):
     """Repeatedly writes the same flows with an increasing packet counter, as applications do."""
 
     def __init__(self, client: Client) -> None:
         super().__init__()
         self._client = client
-        self.turns = 0
+        self.iterations = 0
 
     def run(self) -> None:
         with self._client.flows.writer(timeout_s=60) as writer:
             while not self._stop.wait(0.005):
-                self.turns += 1
-                for first in range(0, FLOWS, BATCH):
-                    writer.put([flow(number, self.turns) for number in range(first, first + BATCH)])
+                self.iterations += 1
+                for first in range(0, FLOW_COUNT, BATCH_SIZE):
+                    writer.put([make_flow(number, self.iterations) for number in range(first, first + BATCH_SIZE)])
 
 
-class Checker(Beside):
+class UpdateOrderChecker(BackgroundWorker):
     """Watches all changes in the remote datacenter and records any that is not newer than the previous change of its
     flow."""
 
     def __init__(self, client: Client) -> None:
         super().__init__()
         self._changes = client.flows.watch(from_index=client.cluster.status().applied)
-        self._last: dict[str, int] = {}
-        self.backwards: list[str] = []
-        self.ended = False
+        self._last_counters: dict[str, int] = {}
+        self.violations: list[str] = []
+        self.finished = False
 
     def run(self) -> None:
         for change in self._changes:
             if change.kind is not EventKind.PUT:
-                self.backwards.append(f"{change.kind.name} of {len(change.keys)} flows")
+                self.violations.append(f"{change.kind.name} of {len(change.keys)} flows")
             for entry in change.flows:
                 packets = entry.record.packets_original
-                if packets <= self._last.get(entry.id, 0):
-                    self.backwards.append(f"{entry.id}: {packets} after {self._last[entry.id]}")
-                self._last[entry.id] = packets
-                if entry.id == flow(FLOWS).key.hex():
-                    self.ended = True
+                if packets <= self._last_counters.get(entry.id, 0):
+                    self.violations.append(f"{entry.id}: {packets} after {self._last_counters[entry.id]}")
+                self._last_counters[entry.id] = packets
+                if entry.id == make_flow(FLOW_COUNT).key.hex():
+                    self.finished = True
                     return
 
     def __exit__(self, *_: object) -> None:
@@ -62,33 +62,33 @@ class Checker(Beside):
     def wait(self, timeout_s: float = 60) -> None:
         """Waits until the last flow has been read."""
         self._thread.join(timeout_s)
-        assert self.ended
+        assert self.finished
 
 
-def test_leaders_of_both_sides_die_and_fall_silent_under_load(tmp_path: Path) -> None:
+def test_updates_stay_ordered_across_leader_failures(tmp_path: Path) -> None:
     with Datacenters(tmp_path) as datacenters:
         datacenters.start()
         datacenters.wait_links()
-        home, there = datacenters["dc1"], datacenters["dc2"]
+        dc1, dc2 = datacenters["dc1"], datacenters["dc2"]
         client = datacenters.clients("dc1")
-        with Checker(datacenters.clients("dc2")) as checker:
-            with Load(client) as load:
-                for cluster in (home, there):
-                    dead = cluster.wait_leader()
-                    cluster.kill(dead)
-                    silent = cluster.wait_leader(other_than=dead)
-                    cluster.start(dead)
-                    before = load.turns
-                    cluster.wait_until(lambda before=before: load.turns > before + 10, "the writer makes progress")  # type: ignore[misc]
-                    cluster.pause(silent)
-                    cluster.wait_leader(other_than=silent)
-                    cluster.resume(silent)
+        with UpdateOrderChecker(datacenters.clients("dc2")) as checker:
+            with FlowUpdateLoad(client) as load:
+                for cluster in (dc1, dc2):
+                    killed = cluster.wait_leader()
+                    cluster.kill(killed)
+                    paused = cluster.wait_leader(other_than=killed)
+                    cluster.start(killed)
+                    before = load.iterations
+                    cluster.wait_until(lambda before=before: load.iterations > before + 10, "the writer makes progress")  # type: ignore[misc]
+                    cluster.pause(paused)
+                    cluster.wait_leader(other_than=paused)
+                    cluster.resume(paused)
                     datacenters.wait_links()
-            client.flows.put(flow(FLOWS), until=APPLIED, timeout_s=60)
+            client.flows.put(make_flow(FLOW_COUNT), until=APPLIED_IN_DC2, timeout_s=60)
             checker.wait()
-        assert checker.backwards == []
-        table = table_of(datacenters.clients("dc2"), "dc1")
-        assert {record.packets_original for record in table.values()} == {load.turns, 1}
-        assert table == table_of(client, "dc1")
-        home.wait_equal_digests()
-        there.wait_equal_digests()
+        assert checker.violations == []
+        table = list_origin_flows(datacenters.clients("dc2"), "dc1")
+        assert {record.packets_original for record in table.values()} == {load.iterations, 1}
+        assert table == list_origin_flows(client, "dc1")
+        dc1.wait_equal_digests()
+        dc2.wait_equal_digests()

@@ -7,28 +7,28 @@ import asyncio
 from dataclasses import replace
 from typing import Any
 
-from rocinante.server.links import Dialer, Links
+from rocinante.server.links import LinkDialer, LinkManager
 from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.support.local_node import LocalNode
 
 
-async def unanswered(_endpoint: str, **_options: object) -> Any:
+async def dial_unresponsive(_endpoint: str, **_options: object) -> Any:
     await asyncio.Event().wait()
 
 
-async def pulls(node: LocalNode) -> list[bool]:
+async def track_puller_across_leadership(node: LocalNode) -> list[bool]:
     """Toggles leadership and returns whether a puller is running after each change."""
-    links = Links(node, replace(CONFIG, datacenters=(SOURCE,)), Dialer(dial=unanswered), dict)
-    links.start(asyncio.get_running_loop())
-    found = []
-    for leads in (False, True, False, True):
-        links.beat(leads=leads)
+    manager = LinkManager(node, replace(CONFIG, datacenters=(SOURCE,)), LinkDialer(dial=dial_unresponsive), dict)
+    manager.start(asyncio.get_running_loop())
+    is_running = []
+    for is_leader in (False, True, False, True):
+        manager.update_leadership(is_leader=is_leader)
         await asyncio.sleep(0.01)
-        found.append("link-dc2" in {task.get_name() for task in asyncio.all_tasks()})
-    links.stop()
-    return found
+        is_running.append("link-dc2" in {task.get_name() for task in asyncio.all_tasks()})
+    manager.stop()
+    return is_running
 
 
-def test_the_link_comes_back_with_leadership() -> None:
+def test_puller_runs_only_while_leader() -> None:
     with LocalNode() as node:
-        assert asyncio.run(pulls(node)) == [False, True, False, True]
+        assert asyncio.run(track_puller_across_leadership(node)) == [False, True, False, True]

@@ -16,7 +16,7 @@ from tests.support.cluster import ADDRESS, Cluster
 
 
 @pytest.fixture
-def stranger() -> Iterator[int]:
+def legacy_server_port() -> Iterator[int]:
     """The port of a gRPC server without the link service, like a node of an older version."""
     server = grpc.server(ThreadPoolExecutor(1))
     port = server.add_insecure_port(f"{ADDRESS}:0")
@@ -25,23 +25,26 @@ def stranger() -> Iterator[int]:
     server.stop(None)
 
 
-def test_who_cannot_be_linked_is_shown_with_what_to_do(tmp_path: Path, stranger: int) -> None:
-    other, twin = Cluster(tmp_path / "other", 1, name="other"), Cluster(tmp_path / "twin", 1, datacenter="dc1")
-    ports = {"dc2": stranger, "dc3": other.nodes[1].grpc, "dc4": twin.nodes[1].grpc}
+def test_incompatible_datacenters_report_actionable_errors(tmp_path: Path, legacy_server_port: int) -> None:
+    other_cluster, same_name_cluster = (
+        Cluster(tmp_path / "other", 1, name="other"),
+        Cluster(tmp_path / "twin", 1, datacenter="dc1"),
+    )
+    ports = {"dc2": legacy_server_port, "dc3": other_cluster.nodes[1].grpc, "dc4": same_name_cluster.nodes[1].grpc}
     others = [{"name": name, "controllers": [{"address": ADDRESS, "port": port}]} for name, port in ports.items()]
-    with other, twin, Cluster(tmp_path / "own", 1, datacenters=others) as cluster:
-        for each in (other, twin, cluster):
-            each.start()
-            each.wait_leader()
+    with other_cluster, same_name_cluster, Cluster(tmp_path / "own", 1, datacenters=others) as cluster:
+        for site in (other_cluster, same_name_cluster, cluster):
+            site.start()
+            site.wait_leader()
         with Client(cluster.endpoints()) as client:
-            seen: dict[str, LinkView] = {}
+            views: dict[str, LinkView] = {}
 
-            def all_are_refused() -> bool:
-                seen.update({view.datacenter: view for view in client.links()})
-                return all(view.state is LinkState.REFUSED for view in seen.values())
+            def all_links_rejected() -> bool:
+                views.update({view.datacenter: view for view in client.links()})
+                return all(view.state is LinkState.REFUSED for view in views.values())
 
-            cluster.wait_until(all_are_refused, "all links are rejected")
-            assert seen["dc2"].problem == "the remote node runs a version that does not support links: upgrade it"
-            assert seen["dc3"].problem.startswith("name: 'test' does not match the cluster name 'other'")
-            assert seen["dc4"].problem.startswith("datacenter: both datacenters are named 'dc1'")
+            cluster.wait_until(all_links_rejected, "all links are rejected")
+            assert views["dc2"].problem == "the remote node runs a version that does not support links: upgrade it"
+            assert views["dc3"].problem.startswith("name: 'test' does not match the cluster name 'other'")
+            assert views["dc4"].problem.startswith("datacenter: both datacenters are named 'dc1'")
             client.kv.put("k", b"v")

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.namespaces import left_by
+from tests.faults.namespaces import list_namespaces
 from tests.support.tools import ROOT, requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft")]
 
 
-def test_three_sites_converge_after_loss_and_return_over_lossy_links(tmp_path: Path) -> None:
+def test_three_sites_converge_after_lossy_failover(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.integration.links.lossy_sites", str(tmp_path)]
     with subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, cwd=ROOT, text=True
@@ -24,4 +24,4 @@ def test_three_sites_converge_after_loss_and_return_over_lossy_links(tmp_path: P
         finally:
             scenario.terminate()  # unlike SIGKILL, this lets it remove its namespaces
     assert scenario.returncode == 0, output
-    assert left_by(scenario.pid) == []
+    assert list_namespaces(scenario.pid) == []

@@ -7,16 +7,16 @@ from dataclasses import replace
 import pytest
 
 from rocinante.formats.links import LinkState, LinkView
-from rocinante.server.links.subscribers import Arrivals
+from rocinante.server.links.subscribers import InitialSyncTracker
 
 DC2 = LinkView("dc2", "dc2")
 HOLD_S = 120
 
 
-def names(view: LinkView, *, told: tuple[LinkView, ...] = (), led: bool = True) -> set[str]:
-    arrivals = Arrivals(0)
-    arrivals.look(1, HOLD_S, led=led, views=[view], told=told)
-    return set(arrivals.names)
+def synced_datacenters(view: LinkView, *, peer_views: tuple[LinkView, ...] = (), is_current: bool = True) -> set[str]:
+    tracker = InitialSyncTracker(0)
+    tracker.update(1, HOLD_S, is_current=is_current, views=[view], peer_views=peer_views)
+    return set(tracker.synced_datacenters)
 
 
 @pytest.mark.parametrize(
@@ -32,25 +32,25 @@ def names(view: LinkView, *, told: tuple[LinkView, ...] = (), led: bool = True) 
         (replace(DC2, state=LinkState.REFUSED, since_ms=999_000), False),
     ],
 )
-def test_a_link_counts_when_its_flows_are_here_or_nobody_can_bring_them(view: LinkView, has_arrived: bool) -> None:
-    assert names(view) == ({"dc2"} if has_arrived else set())
+def test_link_is_synced_when_current_or_unavailable(view: LinkView, has_arrived: bool) -> None:
+    assert synced_datacenters(view) == ({"dc2"} if has_arrived else set())
 
 
-def test_a_node_that_restarts_takes_the_word_of_its_cluster_once_it_has_what_the_leader_has() -> None:
-    dead = replace(DC2, state=LinkState.DOWN)
-    assert names(dead, told=(dead,)) == set()
-    assert names(dead, told=(dead, replace(dead, arrived=True))) == {"dc2"}
-    assert names(dead, told=(replace(dead, arrived=True),), led=False) == set()
+def test_restarted_node_trusts_peers_once_caught_up() -> None:
+    down = replace(DC2, state=LinkState.DOWN)
+    assert synced_datacenters(down, peer_views=(down,)) == set()
+    assert synced_datacenters(down, peer_views=(down, replace(down, arrived=True))) == {"dc2"}
+    assert synced_datacenters(down, peer_views=(replace(down, arrived=True),), is_current=False) == set()
 
 
-def test_what_has_come_counts_until_the_cluster_stood_still_for_long() -> None:
-    arrivals = Arrivals(0)
-    live, dead = replace(DC2, state=LinkState.LIVE), replace(DC2, state=LinkState.DOWN)
-    arrivals.look(1, HOLD_S, led=True, views=[live], told=())
-    arrivals.look(2, HOLD_S, led=True, views=[dead], told=())
-    arrivals.look(121, HOLD_S, led=False, views=[dead], told=())
-    assert arrivals.names == {"dc2"}
-    arrivals.look(123, HOLD_S, led=False, views=[dead], told=())
-    assert arrivals.names == set()
-    arrivals.look(124, HOLD_S, led=True, views=[dead], told=())
-    assert arrivals.names == set(), "the cluster has recovered and must sync again"
+def test_synced_state_resets_after_long_cluster_stall() -> None:
+    tracker = InitialSyncTracker(0)
+    live, down = replace(DC2, state=LinkState.LIVE), replace(DC2, state=LinkState.DOWN)
+    tracker.update(1, HOLD_S, is_current=True, views=[live], peer_views=())
+    tracker.update(2, HOLD_S, is_current=True, views=[down], peer_views=())
+    tracker.update(121, HOLD_S, is_current=False, views=[down], peer_views=())
+    assert tracker.synced_datacenters == {"dc2"}
+    tracker.update(123, HOLD_S, is_current=False, views=[down], peer_views=())
+    assert tracker.synced_datacenters == set()
+    tracker.update(124, HOLD_S, is_current=True, views=[down], peer_views=())
+    assert tracker.synced_datacenters == set(), "the cluster has recovered and must sync again"

@@ -8,23 +8,23 @@ import signal
 from pathlib import Path
 
 from rocinante.client import Client
-from tests.integration.node.helpers import FAST, log_since, log_size, rest, wait_log
+from tests.integration.node.helpers import FAST_TIMERS, log_since, log_size, send_rest, wait_log
 from tests.support.cluster import Cluster
-from tests.support.datacenters import table_of
-from tests.support.link_data import flow
+from tests.support.datacenters import list_origin_flows
+from tests.support.link_data import make_flow
 
 
-def readiness(cluster: Cluster, number: int) -> tuple[int, str]:
+def get_readiness(cluster: Cluster, number: int) -> tuple[int, str]:
     """Returns the HTTP status of `/readyz?links` and the response line about the link."""
     try:
-        answer = rest(cluster, number, "GET", "/readyz?links")
+        response = send_rest(cluster, number, "GET", "/readyz?links")
     except OSError:
         return 0, ""
-    lines = answer.body.decode().splitlines()
-    return answer.status, next((line for line in lines if "link from" in line), "")
+    lines = response.body.decode().splitlines()
+    return response.status, next((line for line in lines if "link from" in line), "")
 
 
-def reload(cluster: Cluster, **options: object) -> None:
+def reload_config(cluster: Cluster, **options: object) -> None:
     cluster.options |= options
     cluster.write_config(cluster.config)
     for number in cluster.running():
@@ -34,38 +34,38 @@ def reload(cluster: Cluster, **options: object) -> None:
         assert "require a restart" not in log_since(cluster, number, offset)
 
 
-def named(cluster: Cluster, name: str) -> dict[str, object]:
+def datacenter_by_host_name(cluster: Cluster, name: str) -> dict[str, object]:
     """Returns the configuration of a datacenter whose node is addressed by host name."""
     return {"name": name, "controllers": [{"address": "localhost", "port": cluster.nodes[1].grpc}]}
 
 
-def test_a_datacenter_is_linked_and_unlinked_without_a_restart(tmp_path: Path) -> None:
+def test_reload_adds_and_removes_datacenter(tmp_path: Path) -> None:
     with (
-        Cluster(tmp_path / "dc1", 3, timers=FAST, datacenter="dc1") as home,
-        Cluster(tmp_path / "dc2", 1, timers=FAST, datacenter="dc2") as there,
-        Client(home.endpoints()) as client,
-        Client(there.endpoints()) as other,
+        Cluster(tmp_path / "dc1", 3, timers=FAST_TIMERS, datacenter="dc1") as dc1,
+        Cluster(tmp_path / "dc2", 1, timers=FAST_TIMERS, datacenter="dc2") as dc2,
+        Client(dc1.endpoints()) as dc1_client,
+        Client(dc2.endpoints()) as dc2_client,
     ):
-        home.start()
-        home.wait_leader()
-        client.flows.put([flow(number) for number in range(100)])
-        reload(home, datacenters=[named(there, "dc2")])
-        home.wait_until(lambda: "down for" in readiness(home, 1)[1], "dc2 is reported as down")
-        assert readiness(home, 1)[0] == 200, "the node was ready before dc2 was added"
-        home.kill(2)
-        home.start(2)
-        home.wait_until(lambda: readiness(home, 2)[0] == 200, "the restarted node adopts the readiness of its peers")
-        assert readiness(home, 2)[1].startswith("[!]link from dc2 alarm: down for")
-        there.options["datacenters"] = [named(home, "dc1")]
-        there.write_config(there.config)
-        there.start()
-        other.flows.put([flow(number) for number in range(200, 250)])
-        home.wait_until(lambda: len(table_of(client, "dc2")) == 50, "dc1 has the flows of dc2")
-        there.wait_until(lambda: len(table_of(other, "dc1")) == 100, "dc2 has the flows of dc1")
-        assert client.links()[0].endpoint.startswith("localhost:")
-        reload(home, datacenters=[])
-        assert client.links() == ()
-        other.flows.put([flow(300)])
-        there.wait_until(lambda: other.links()[0].out_state == "down", "dc2 has no subscriber any more")
-        assert len(table_of(client, "dc2")) == 50, "replicated flows are kept"
-        assert client.control_link("dc2", "forget").flows == 50
+        dc1.start()
+        dc1.wait_leader()
+        dc1_client.flows.put([make_flow(number) for number in range(100)])
+        reload_config(dc1, datacenters=[datacenter_by_host_name(dc2, "dc2")])
+        dc1.wait_until(lambda: "down for" in get_readiness(dc1, 1)[1], "dc2 is reported as down")
+        assert get_readiness(dc1, 1)[0] == 200, "the node was ready before dc2 was added"
+        dc1.kill(2)
+        dc1.start(2)
+        dc1.wait_until(lambda: get_readiness(dc1, 2)[0] == 200, "the restarted node adopts the readiness of its peers")
+        assert get_readiness(dc1, 2)[1].startswith("[!]link from dc2 alarm: down for")
+        dc2.options["datacenters"] = [datacenter_by_host_name(dc1, "dc1")]
+        dc2.write_config(dc2.config)
+        dc2.start()
+        dc2_client.flows.put([make_flow(number) for number in range(200, 250)])
+        dc1.wait_until(lambda: len(list_origin_flows(dc1_client, "dc2")) == 50, "dc1 has the flows of dc2")
+        dc2.wait_until(lambda: len(list_origin_flows(dc2_client, "dc1")) == 100, "dc2 has the flows of dc1")
+        assert dc1_client.links()[0].endpoint.startswith("localhost:")
+        reload_config(dc1, datacenters=[])
+        assert dc1_client.links() == ()
+        dc2_client.flows.put([make_flow(300)])
+        dc2.wait_until(lambda: dc2_client.links()[0].out_state == "down", "dc2 has no subscriber any more")
+        assert len(list_origin_flows(dc1_client, "dc2")) == 50, "replicated flows are kept"
+        assert dc1_client.control_link("dc2", "forget").flows == 50

@@ -7,19 +7,19 @@ from typing import Any, Final, cast
 
 import pytest
 
-from rocinante.config import ClusterConfig, Controller, Datacenter
+from rocinante.config import ClusterConfig, DatacenterConfig, NodeConfig
 from rocinante.errors import Unavailable
 from rocinante.net.client import CallFailed
-from rocinante.net.codes import Status
+from rocinante.net.codes import GrpcStatus
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.interfaces import LinkPoint, NodePort
-from rocinante.server.links.dialer import LEADER_KEY, Dialer, Reaching
+from rocinante.server.links.dialer import LEADER_METADATA_KEY, LinkDialer, ReplicationWaiter
 
 ENDPOINTS: Final = ("192.0.2.1:35001", "192.0.2.2:35001", "192.0.2.3:35001")
 POINT: Final = LinkPoint(7, 5)
 
 
-class Host:
+class FakeRemoteNode:
     """A fake node of dc2, which also acts as the connection to that node."""
 
     is_usable = True
@@ -30,7 +30,7 @@ class Host:
         self.failure: CallFailed | None = None
         self.requests = self.open_requests = 0
 
-    async def ask(self, *_request: Any, timeout_s: float) -> bytes:
+    async def unary_call(self, *_request: Any, timeout_s: float) -> bytes:
         self.requests += 1
         self.open_requests += 1
         try:
@@ -45,14 +45,14 @@ class Host:
         self.is_usable = False
 
 
-class Site:
+class LocalSite:
     """dc1, linked to a dc2 of three fake hosts."""
 
     def __init__(self) -> None:
-        self.hosts = [Host() for _ in ENDPOINTS]
-        own = (Controller("node1", "127.0.0.1", 35001, 8001),)
-        config = ClusterConfig("test", own, datacenter="dc1", datacenters=(Datacenter("dc2", ENDPOINTS),))
-        self.reaching = Reaching(cast(NodePort, None), config, Dialer(dial=self._dial))
+        self.hosts = [FakeRemoteNode() for _ in ENDPOINTS]
+        local_nodes = (NodeConfig("node1", "127.0.0.1", 35001, 8001),)
+        config = ClusterConfig("test", local_nodes, datacenter="dc1", datacenters=(DatacenterConfig("dc2", ENDPOINTS),))
+        self.waiter = ReplicationWaiter(cast(NodePort, None), config, LinkDialer(dial=self._dial))
 
     async def _dial(self, endpoint: str, **_options: Any) -> Any:
         host = self.hosts[ENDPOINTS.index(endpoint)]
@@ -60,15 +60,15 @@ class Site:
         return host
 
     async def confirm(self, timeout_s: float = 600) -> LinkPoint:
-        self.reaching.start(asyncio.get_running_loop())
+        self.waiter.start(asyncio.get_running_loop())
         async with asyncio.timeout(30):
-            return await asyncio.wrap_future(self.reaching.wait_handed_on("dc2", "dc1", POINT, timeout_s))
+            return await asyncio.wrap_future(self.waiter.wait_handed_on("dc2", "dc1", POINT, timeout_s))
 
 
 @pytest.mark.parametrize("was_in_use", [False, True])
-def test_silent_host_delays_only_one_request(was_in_use: bool) -> None:
+def test_unresponsive_host_delays_only_one_request(was_in_use: bool) -> None:
     async def scenario() -> None:
-        site = Site()
+        site = LocalSite()
         first, second, _ = site.hosts
         if was_in_use:
             await site.confirm()
@@ -84,13 +84,13 @@ def test_silent_host_delays_only_one_request(was_in_use: bool) -> None:
     asyncio.run(scenario())
 
 
-def test_slow_response_counts_after_other_hosts_failed() -> None:
+def test_slow_response_succeeds_after_other_hosts_fail() -> None:
     async def scenario() -> None:
-        site = Site()
+        site = LocalSite()
         first, second, third = site.hosts
         await site.confirm()
         first.responds.clear()
-        second.failure = third.failure = CallFailed(Status.UNAVAILABLE, "the connection is closed")
+        second.failure = third.failure = CallFailed(GrpcStatus.UNAVAILABLE, "the connection is closed")
         confirmation = asyncio.create_task(site.confirm())
         while not (third.requests or confirmation.done()):
             await asyncio.sleep(0.01)
@@ -103,13 +103,13 @@ def test_slow_response_counts_after_other_hosts_failed() -> None:
 @pytest.mark.parametrize(
     ("status", "message"),
     [
-        (Status.UNAVAILABLE, r"is down \(the reason\)"),
-        (Status.PERMISSION_DENIED, "not confirmed .*: the reason"),
+        (GrpcStatus.UNAVAILABLE, r"is down \(the reason\)"),
+        (GrpcStatus.PERMISSION_DENIED, "not confirmed .*: the reason"),
     ],
 )
-def test_failure_of_all_hosts_reports_their_reason(status: Status, message: str) -> None:
-    site = Site()
+def test_failure_of_all_hosts_reports_reason(status: GrpcStatus, message: str) -> None:
+    site = LocalSite()
     for host in site.hosts:
-        host.failure = CallFailed(status, "the reason", ((LEADER_KEY, "1"),))
+        host.failure = CallFailed(status, "the reason", ((LEADER_METADATA_KEY, "1"),))
     with pytest.raises(Unavailable, match=message):
         asyncio.run(site.confirm())

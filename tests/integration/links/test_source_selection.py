@@ -11,57 +11,57 @@ import pytest
 
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.server.interfaces import Outcome, ReadPoint
-from rocinante.server.links.dialer import Dialer
-from rocinante.server.links.progress import PullFigures
-from rocinante.server.links.puller import Puller
+from rocinante.server.interfaces import ProposalOutcome, ReadPoint
+from rocinante.server.links.dialer import LinkDialer
+from rocinante.server.links.progress import InboundLinkMetrics
+from rocinante.server.links.puller import LinkPuller
 from tests.integration.links.sample_config import CONFIG, SOURCE
 from tests.support.local_node import LocalNode
 
-LONG_S: Final = 3600.0
+TIMEOUT_S: Final = 3600.0
 
 
-class _Jumping(selectors.DefaultSelector):
+class _VirtualTimeSelector(selectors.DefaultSelector):
     """A selector that never blocks and instead advances its event loop's clock to the next timer."""
 
-    ahead_s = 0.0
+    skipped_s = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        found = super().select(0)
-        if not found and timeout:
-            self.ahead_s += timeout
-        return found
+        ready = super().select(0)
+        if not ready and timeout:
+            self.skipped_s += timeout
+        return ready
 
 
-class _Loop(asyncio.SelectorEventLoop):
+class _VirtualTimeLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
-        self._jumping = _Jumping()
-        super().__init__(self._jumping)
+        self._virtual_selector = _VirtualTimeSelector()
+        super().__init__(self._virtual_selector)
 
     def time(self) -> float:
-        return super().time() + self._jumping.ahead_s
+        return super().time() + self._virtual_selector.skipped_s
 
 
-class _Node(LocalNode):
+class _SynchronousNode(LocalNode):
     """A node that completes requests synchronously, so that the event loop never waits for another thread."""
 
     def read(self, **_options: Any) -> Future[ReadPoint]:
-        answered: Future[ReadPoint] = Future()
-        answered.set_result(ReadPoint(1, 0))
-        return answered
+        future: Future[ReadPoint] = Future()
+        future.set_result(ReadPoint(1, 0))
+        return future
 
-    def propose(self, *arguments: Any, **options: Any) -> Future[Outcome]:
-        proposed = super().propose(*arguments, **options)
-        proposed.exception(30)
-        return proposed
+    def propose(self, *arguments: Any, **options: Any) -> Future[ProposalOutcome]:
+        future = super().propose(*arguments, **options)
+        future.exception(30)
+        return future
 
 
-class _Silent:
+class _UnresponsiveConnection:
     """A fake connection and call whose peer accepts all messages and never responds."""
 
-    unfinished_bytes = 0
+    partial_message_bytes = 0
 
-    def call(self, *_: object) -> _Silent:
+    def call(self, *_: object) -> _UnresponsiveConnection:
         return self
 
     async def write(self, _message: bytes) -> None:
@@ -78,64 +78,66 @@ class _Silent:
         return
 
 
-def pulled(dial: Any) -> PullFigures:
+def run_puller(dial: Any) -> InboundLinkMetrics:
     """Runs a puller until the state of its link is known, and returns its metrics."""
 
-    async def pull(node: LocalNode) -> PullFigures:
+    async def pull(node: LocalNode) -> InboundLinkMetrics:
         is_known = asyncio.Event()
-        figures = PullFigures(is_known.set)
-        task = asyncio.create_task(Puller(node, CONFIG, "dc2", SOURCE, Dialer(dial=dial), figures).run())
+        metrics = InboundLinkMetrics(is_known.set)
+        task = asyncio.create_task(LinkPuller(node, CONFIG, "dc2", SOURCE, LinkDialer(dial=dial), metrics).run())
         try:
-            async with asyncio.timeout(LONG_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 await is_known.wait()
         finally:
             task.cancel()
-        return figures
+        return metrics
 
-    with _Node() as node, asyncio.Runner(loop_factory=_Loop) as runner:
+    with _SynchronousNode() as node, asyncio.Runner(loop_factory=_VirtualTimeLoop) as runner:
         return runner.run(pull(node))
 
 
-def test_a_source_that_says_nothing_is_gone_and_another_one_is_asked() -> None:
-    asked: list[str] = []
+def test_puller_switches_away_from_unresponsive_node() -> None:
+    dialed: list[str] = []
 
     async def dial(endpoint: str, **_options: object) -> Any:
-        asked.append(endpoint)
-        return _Silent()
+        dialed.append(endpoint)
+        return _UnresponsiveConnection()
 
-    figures = pulled(dial)
-    assert figures.state is LinkState.DOWN
-    assert "has sent no data for" in figures.problem
-    assert set(asked) == set(SOURCE.endpoints)
+    metrics = run_puller(dial)
+    assert metrics.state is LinkState.DOWN
+    assert "has sent no data for" in metrics.problem
+    assert set(dialed) == set(SOURCE.endpoints)
 
 
-class _Talking(_Silent):
+class _SingleResponseConnection(_UnresponsiveConnection):
     """A fake connection whose peer sends its first response and then stops responding."""
 
-    def __init__(self, *, leads: bool) -> None:
-        self._first = pb.PullResponse(version="0", leads=leads, now_ms=1, place=pb.LinkPlace(incarnation=1, index=1))
+    def __init__(self, *, is_leader: bool) -> None:
+        self._first = pb.PullResponse(
+            version="0", leads=is_leader, now_ms=1, place=pb.LinkPlace(incarnation=1, index=1)
+        )
 
-    def call(self, *_: object) -> _Talking:
+    def call(self, *_: object) -> _SingleResponseConnection:
         return self
 
     async def read(self) -> bytes:
         if self._first.version:
-            said, self._first = self._first, pb.PullResponse()
-            return said.SerializeToString()
+            response, self._first = self._first, pb.PullResponse()
+            return response.SerializeToString()
         return await super().read()
 
 
 @pytest.mark.parametrize("leaders", [1, 2])
-def test_who_leads_there_is_left_in_peace_where_another_one_answers(leaders: int) -> None:
+def test_puller_prefers_follower_over_leader(leaders: int) -> None:
     """The puller switches only once, even if leadership moves to the next node, so it does not cycle through the
     nodes."""
-    asked: list[str] = []
+    dialed: list[str] = []
 
     async def dial(endpoint: str, **_options: object) -> Any:
-        asked.append(endpoint)
-        return _Talking(leads=len(asked) <= leaders)
+        dialed.append(endpoint)
+        return _SingleResponseConnection(is_leader=len(dialed) <= leaders)
 
-    figures = pulled(dial)
-    assert figures.state is LinkState.LIVE
-    assert figures.endpoint == asked[1]
-    assert sorted(asked) == sorted(SOURCE.endpoints)
+    metrics = run_puller(dial)
+    assert metrics.state is LinkState.LIVE
+    assert metrics.endpoint == dialed[1]
+    assert sorted(dialed) == sorted(SOURCE.endpoints)

@@ -8,45 +8,45 @@ from pathlib import Path
 
 from rocinante.client import FlowSelection
 from tests.support.cluster import ADDRESS
-from tests.support.datacenters import Datacenters, table_of
-from tests.support.link_data import flow
+from tests.support.datacenters import Datacenters, list_origin_flows
+from tests.support.link_data import make_flow
 
 
-def readiness(datacenters: Datacenters, name: str, path: str = "/readyz?links") -> tuple[int, str]:
+def get_readiness(datacenters: Datacenters, name: str, path: str = "/readyz?links") -> tuple[int, str]:
     connection = http.client.HTTPConnection(ADDRESS, datacenters[name].nodes[1].rest, timeout=30)
     try:
         connection.request("GET", path)
-        answer = connection.getresponse()
-        return answer.status, answer.read().decode()
+        response = connection.getresponse()
+        return response.status, response.read().decode()
     finally:
         connection.close()
 
 
-def test_a_datacenter_is_ready_with_the_flows_of_the_others_and_takes_them_over_when_one_is_lost(
+def test_readiness_and_takeover_across_datacenter_loss(
     tmp_path: Path,
 ) -> None:
     with Datacenters(tmp_path, nodes=1) as datacenters:
-        one, two = datacenters["dc1"], datacenters["dc2"]
-        one.start()
-        one.wait_leader()
-        assert readiness(datacenters, "dc1", "/readyz")[0] == 200
-        status, text = readiness(datacenters, "dc1")
+        dc1, dc2 = datacenters["dc1"], datacenters["dc2"]
+        dc1.start()
+        dc1.wait_leader()
+        assert get_readiness(datacenters, "dc1", "/readyz")[0] == 200
+        status, text = get_readiness(datacenters, "dc1")
         assert (status, "[-]link from dc2 failed: not all of its flows have been received" in text) == (503, True)
-        two.start()
-        datacenters.clients("dc2").flows.put([flow(number) for number in range(500)])
-        one.wait_until(lambda: readiness(datacenters, "dc1")[0] == 200, "dc1 has synchronized with dc2")
+        dc2.start()
+        datacenters.clients("dc2").flows.put([make_flow(number) for number in range(500)])
+        dc1.wait_until(lambda: get_readiness(datacenters, "dc1")[0] == 200, "dc1 has synchronized with dc2")
         client = datacenters.clients("dc1")
-        one.wait_until(lambda: len(table_of(client, "dc2")) == 500, "dc1 has the later writes of dc2")
-        two.kill(1)
-        one.wait_until(lambda: client.links()[0].state == "down", "dc2 is reported as down")
-        assert readiness(datacenters, "dc1")[0] == 200, "dc1 must stay ready"
+        dc1.wait_until(lambda: len(list_origin_flows(client, "dc2")) == 500, "dc1 has the later writes of dc2")
+        dc2.kill(1)
+        dc1.wait_until(lambda: client.links()[0].state == "down", "dc2 is reported as down")
+        assert get_readiness(datacenters, "dc1")[0] == 200, "dc1 must stay ready"
         assert client.control_link("dc2", "takeover").flows == 500
         assert client.flows.count(FlowSelection(origin="dc1")).flows == 500
-        two.start(1)
+        dc2.start(1)
         assert client.links()[0].state != "paused", "the link must resume automatically"
         datacenters.wait_links()
-        assert client.flows.get(flow(7).original) is not None
-        returned = datacenters.clients("dc2")
-        two.wait_until(lambda: len(table_of(returned, "dc1")) == 500, "dc2 has its former flows from dc1")
-        assert {entry.origin for entry in returned.flows.list()} == {"dc1"}
-        assert returned.flows.count().flows == client.flows.count().flows == 500
+        assert client.flows.get(make_flow(7).original) is not None
+        dc2_client = datacenters.clients("dc2")
+        dc2.wait_until(lambda: len(list_origin_flows(dc2_client, "dc1")) == 500, "dc2 has its former flows from dc1")
+        assert {entry.origin for entry in dc2_client.flows.list()} == {"dc1"}
+        assert dc2_client.flows.count().flows == client.flows.count().flows == 500

@@ -5,62 +5,66 @@ from __future__ import annotations
 import time
 
 from rocinante.formats.links import LinkState, LinkView
-from rocinante.server.links.subscribers import IndexTimes, Readers
+from rocinante.server.links.subscribers import LogIndexTimeline, SubscriberRegistry
 
 VIEW = LinkView("dc2", "dc2")
 
 
-def shown(readers: Readers, written: IndexTimes, now_ms: int) -> tuple[LinkState, int, int]:
-    found = readers.shown(VIEW, written, 14, now_ms)
-    return found.out_state, found.out_lag_ms, found.out_lag_records
+def outbound_status(
+    registry: SubscriberRegistry, timeline: LogIndexTimeline, now_ms: int
+) -> tuple[LinkState, int, int]:
+    view = registry.add_outbound_status(VIEW, timeline, 14, now_ms)
+    return view.out_state, view.out_lag_ms, view.out_lag_records
 
 
-def test_the_lag_of_a_reader_grows_also_when_it_is_not_heard_any_more() -> None:
-    readers, written = Readers(), IndexTimes()
-    written.look(14, 1000)
-    assert readers.shown(VIEW, written, 14, 1500) == VIEW
-    reader = readers.add("dc2")
-    reader.told(14)
-    reader.reached(14)
-    assert shown(readers, written, 1500) == (LinkState.LIVE, 0, 0)
-    reader.reached(10)
-    assert shown(readers, written, 1600) == (LinkState.LIVE, 600, 4)
-    reader.heard = time.monotonic() - 6
-    assert shown(readers, written, 1600)[0] is LinkState.DOWN, "an unresponsive subscriber is not live"
-    reader.reached(10)
-    reader.close()
-    assert shown(readers, written, 1700) == (LinkState.LIVE, 700, 4), "the subscriber may still reconnect"
-    reader.heard = reader.left = time.monotonic() - 60
-    state, lag_ms, _ = shown(readers, written, 1700)
+def test_lag_grows_while_subscriber_is_unresponsive() -> None:
+    registry, timeline = SubscriberRegistry(), LogIndexTimeline()
+    timeline.record_sample(14, 1000)
+    assert registry.add_outbound_status(VIEW, timeline, 14, 1500) == VIEW
+    subscriber = registry.add("dc2")
+    subscriber.record_sent(14)
+    subscriber.record_applied(14)
+    assert outbound_status(registry, timeline, 1500) == (LinkState.LIVE, 0, 0)
+    subscriber.record_applied(10)
+    assert outbound_status(registry, timeline, 1600) == (LinkState.LIVE, 600, 4)
+    subscriber.last_ack_s = time.monotonic() - 6
+    assert outbound_status(registry, timeline, 1600)[0] is LinkState.DOWN, "an unresponsive subscriber is not live"
+    subscriber.record_applied(10)
+    subscriber.close()
+    assert outbound_status(registry, timeline, 1700) == (LinkState.LIVE, 700, 4), "the subscriber may still reconnect"
+    subscriber.last_ack_s = subscriber.disconnected_at_s = time.monotonic() - 60
+    state, lag_ms, _ = outbound_status(registry, timeline, 1700)
     assert state is LinkState.DOWN
     assert lag_ms >= 60_000
 
 
-def test_a_reader_that_has_just_connected_is_as_old_as_the_last_copy_that_was_confirmed() -> None:
-    readers, written = Readers(), IndexTimes()
-    reader = readers.add("dc2")
-    reader.told(10)
-    reader.reached(10)
-    reader.close()
-    reader.heard = time.monotonic() - 85
-    written.look(14, 1000)
-    again = readers.add("dc2")
+def test_reconnected_subscriber_keeps_last_confirmed_lag() -> None:
+    registry, timeline = SubscriberRegistry(), LogIndexTimeline()
+    subscriber = registry.add("dc2")
+    subscriber.record_sent(10)
+    subscriber.record_applied(10)
+    subscriber.close()
+    subscriber.last_ack_s = time.monotonic() - 85
+    timeline.record_sample(14, 1000)
+    reconnected = registry.add("dc2")
     for sent in (0, 10):  # a full sync comes first
-        again.told(sent)
-        state, lag_ms, records = shown(readers, written, 1500)
+        reconnected.record_sent(sent)
+        state, lag_ms, records = outbound_status(registry, timeline, 1500)
         assert (state, lag_ms // 1000, records) == (LinkState.SYNCING, 85, 4)
-        again.reached(14)  # an index from a log that has been lost
-    again.told(14)
-    again.reached(14)
-    assert shown(readers, written, 1500) == (LinkState.LIVE, 0, 0)
+        reconnected.record_applied(14)  # an index from a log that has been lost
+    reconnected.record_sent(14)
+    reconnected.record_applied(14)
+    assert outbound_status(registry, timeline, 1500) == (LinkState.LIVE, 0, 0)
 
 
-def test_who_reads_at_another_node_is_not_told_as_cut_off_when_that_one_ends() -> None:
-    readers = Readers()
-    reader = readers.add("dc2")
-    reader.reached(7)
-    reader.close()
-    assert readers.left == ("dc2",)
-    readers.forget("dc2")
+def test_forgotten_subscriber_is_not_reported_as_down() -> None:
+    registry = SubscriberRegistry()
+    subscriber = registry.add("dc2")
+    subscriber.record_applied(7)
+    subscriber.close()
+    assert registry.disconnected_datacenters == ("dc2",)
+    registry.forget("dc2")
     view = LinkView("dc2", "dc2")
-    assert readers.shown(view, IndexTimes(), 9, 1_000_000) == view, "the outbound state must be unknown"
+    assert registry.add_outbound_status(view, LogIndexTimeline(), 9, 1_000_000) == view, (
+        "the outbound state must be unknown"
+    )

@@ -7,14 +7,14 @@ from collections import defaultdict
 from typing import Self
 
 from rocinante.client import EventKind, FlowWatch
-from tests.support.link_data import flow
+from tests.support.link_data import make_flow
 
-APPLIED = "applied:dc2"
-Seen = dict[str, list[tuple[EventKind, int]]]
+APPLIED_IN_DC2 = "applied:dc2"
+FlowEvents = dict[str, list[tuple[EventKind, int]]]
 """The events of each flow by flow ID, each with the flow's packet counter."""
 
 
-class Beside:
+class BackgroundWorker:
     """Base class for a context manager that runs `run` in a background thread during a test."""
 
     def __init__(self) -> None:
@@ -33,18 +33,18 @@ class Beside:
         self._thread.join()
 
 
-def id_of(number: int) -> str:
-    return flow(number).key.hex()
+def flow_id(number: int) -> str:
+    return make_flow(number).key.hex()
 
 
-def read(changes: FlowWatch, last: int) -> Seen:
+def read_events(changes: FlowWatch, last: int) -> FlowEvents:
     """Collects events from a watch, up to the first change of flow number `last`."""
-    seen: Seen = defaultdict(list)
+    events: FlowEvents = defaultdict(list)
     for change in changes:
         for entry in change.flows:
-            seen[entry.id].append((change.kind, entry.record.packets_original))
+            events[entry.id].append((change.kind, entry.record.packets_original))
         for key in change.keys:
-            seen[key.hex()].append((change.kind, 0))
-        if id_of(last) in seen:
+            events[key.hex()].append((change.kind, 0))
+        if flow_id(last) in events:
             break
-    return seen
+    return events

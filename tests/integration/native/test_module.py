@@ -13,7 +13,7 @@ import pytest
 from rocinante import native
 from tests.support.tools import ROOT
 
-SHOW = "from rocinante import native; print(native.in_use, native.fallback_reason)"
+STATUS_PROGRAM = "from rocinante import native; print(native.in_use, native.fallback_reason)"
 
 
 @pytest.fixture
@@ -26,30 +26,30 @@ def clone(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def show(place: Path, wanted: str = "", program: str = SHOW) -> str:
-    environment = {**os.environ, "PYTHONPATH": str(place), native.VARIABLE: wanted}
-    done = subprocess.run(
-        [sys.executable, "-c", program], cwd=place, env=environment, capture_output=True, text=True, check=False
+def run_status(directory: Path, setting: str = "", program: str = STATUS_PROGRAM) -> str:
+    environment = {**os.environ, "PYTHONPATH": str(directory), native.ENV_VAR: setting}
+    result = subprocess.run(
+        [sys.executable, "-c", program], cwd=directory, env=environment, capture_output=True, text=True, check=False
     )
-    return done.stdout.strip() or done.stderr.strip().splitlines()[-1]
+    return result.stdout.strip() or result.stderr.strip().splitlines()[-1]
 
 
-def test_a_module_of_other_sources_is_not_used(clone: Path) -> None:
+def test_outdated_extension_is_not_used(clone: Path) -> None:
     """The extension is outdated after `git pull`, until it is rebuilt."""
-    assert show(clone) == "True"
+    assert run_status(clone) == "True"
     header = clone / "rocinante" / "native" / "index.h"
     header.write_text(header.read_text() + "\n")
-    assert show(clone) == "False the extension is out of date: rebuild it with `make run`"
-    assert "ImportError: rocinante.native: the extension is out of date" in show(clone, "yes")
+    assert run_status(clone) == "False the extension is out of date: rebuild it with `make run`"
+    assert "ImportError: rocinante.native: the extension is out of date" in run_status(clone, "yes")
     for source in [*header.parent.glob("*.[ch]")]:
         source.unlink()
-    assert show(clone) == "True", "an installed package has no sources"
+    assert run_status(clone) == "True", "an installed package has no sources"
 
 
-def test_it_can_be_left_out(clone: Path) -> None:
-    assert show(clone, "no") == "False disabled by ROCINANTE_COMPILED=no"
+def test_disabled_broken_or_missing_extension_falls_back(clone: Path) -> None:
+    assert run_status(clone, "no") == "False disabled by ROCINANTE_COMPILED=no"
     (module,) = (clone / "rocinante" / "native").glob("_compiled*.so")
     module.write_bytes(b"of another machine")
-    assert show(clone).startswith("False ")
+    assert run_status(clone).startswith("False ")
     module.unlink()
-    assert "a C compiler" in show(clone)
+    assert "a C compiler" in run_status(clone)

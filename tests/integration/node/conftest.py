@@ -7,28 +7,28 @@ from typing import Any
 
 import pytest
 
-from tests.integration.node.helpers import FAST, log_since, log_size, settle
+from tests.integration.node.helpers import FAST_TIMERS, log_since, log_size, repair_cluster
 from tests.support.cluster import Cluster
 
 
 @pytest.fixture(scope="package")
-def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("trio"), timers=FAST) as cluster:
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("trio"), timers=FAST_TIMERS) as cluster:
         cluster.start()
         yield cluster
 
 
 @pytest.fixture
-def cluster(trio: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+def cluster(shared_cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """Yields the shared cluster with all nodes running, ready and connected. Attaches the node logs to the report if
     the test fails."""
-    settle(trio)
-    offsets = {number: log_size(trio, number) for number in trio.nodes}
-    yield trio
-    if failed := getattr(request.node, "failed_report", None):
+    repair_cluster(shared_cluster)
+    offsets = {number: log_size(shared_cluster, number) for number in shared_cluster.nodes}
+    yield shared_cluster
+    if report := getattr(request.node, "failed_report", None):
         for number, offset in offsets.items():
-            text = log_since(trio, number, offset)
-            failed.sections.append((f"log of node{number}", "\n".join(text.splitlines()[-60:])))
+            text = log_since(shared_cluster, number, offset)
+            report.sections.append((f"log of node{number}", "\n".join(text.splitlines()[-60:])))
 
 
 @pytest.hookimpl(hookwrapper=True)

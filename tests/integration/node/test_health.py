@@ -15,26 +15,26 @@ import pytest
 from grpc_health.v1 import health_pb2
 
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.raft.types import MessageType, Role
-from rocinante.server.api.rest.health import _checks
+from rocinante.raft.types import MessageType, RaftRole
+from rocinante.server.api.rest.health import _run_node_checks
 from rocinante.server.api.rest.server import RestServer
 from rocinante.server.interfaces import NodeStatus
 from rocinante.server.monitoring.reports import decode_report
-from rocinante.server.node.health import Activity, Scope, StallDetector
-from rocinante.server.node.persistence.apply import Act
-from rocinante.state.command import Kind
+from rocinante.server.node.health import ActivityScope, MonitoredActivity, StallDetector
+from rocinante.server.node.persistence.apply import ApplyCallback
+from rocinante.state.command import CommandKind
 from tests.faults.preload import FaultyDisk, Operation
-from tests.fuzz.manual_node import HandDriven
+from tests.fuzz.manual_node import ManualNode
 from tests.fuzz.samples import raft_message
-from tests.integration.node.helpers import FAST, log_since, metrics, rest, rocinante
-from tests.support.cluster import AGREE_S, Cluster
+from tests.integration.node.helpers import FAST_TIMERS, get_metrics, log_since, run_cli, send_rest
+from tests.support.cluster import WAIT_TIMEOUT_S, Cluster
 from tests.support.local_node import LocalNode
 from tests.support.tools import requires
 
-LIMIT_S: Final = 5
-HEALTH: Final = "/grpc.health.v1.Health/"
+STALL_LIMIT_S: Final = 5
+HEALTH_SERVICE: Final = "/grpc.health.v1.Health/"
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
-PUT: Final = rpc_pb2.PutRequest(key=b"key").SerializeToString()
+PUT_REQUEST: Final = rpc_pb2.PutRequest(key=b"key").SerializeToString()
 
 
 @pytest.mark.parametrize(
@@ -48,31 +48,40 @@ PUT: Final = rpc_pb2.PutRequest(key=b"key").SerializeToString()
         pytest.param("wwwwwwcwwwwwwcwwwwwwc", ".....SSSSSSSSSSSSSSSS", id="always too slow"),
     ],
 )
-def test_detector_reports_pending_work_without_progress(samples: str, expected: str) -> None:
+def test_stall_detector_reports_work_without_progress(samples: str, expected: str) -> None:
     """Each letter is one second: `.` idle, `w` work is pending, `c` some work completed and more is pending. In
     `expected`, `S` means stalled."""
-    past: list[str] = []
-    detector = StallDetector(Activity("", Scope.PROCESS, lambda: past.count("c"), lambda: past[-1] != "."))
-    found = ""
+    history: list[str] = []
+    detector = StallDetector(
+        MonitoredActivity("", ActivityScope.PROCESS, lambda: history.count("c"), lambda: history[-1] != ".")
+    )
+    verdicts = ""
     for sample in samples:
-        past.append(sample)
-        detector.sample(1.0, LIMIT_S)
-        found += "S" if detector.is_stalled else "."
-    assert found == expected
+        history.append(sample)
+        detector.sample(1.0, STALL_LIMIT_S)
+        verdicts += "S" if detector.is_stalled else "."
+    assert verdicts == expected
 
 
-class Leader:
+class ManualLeader:
     """A manually driven leader with a virtual clock. The test controls which responses its peer sends."""
 
-    def __init__(self, driven: HandDriven) -> None:
+    def __init__(self, driven: ManualNode) -> None:
         self.driven, self.node = driven, driven.node
-        self.confirms = self.stores = self.housekeeping_runs = True
+        self.confirms_reads = self.stores_entries = self.housekeeping_runs = True
         replica, health = self.node.replica, self.node.health
-        for part in (replica.admission, replica.proposer, replica.reader, health, health._read, health._write):
-            part._monotonic = lambda: driven.now
-        replica.proposer.gateway.is_open = False
+        for component in (
+            replica.admission,
+            replica.proposer,
+            replica.reader,
+            health,
+            health._read_canary,
+            health._write_canary,
+        ):
+            component._monotonic = lambda: driven.now
+        replica.proposer.node_session.is_open = False
         health._checked_at = health._synced_at = driven.now
-        health.track("/data")
+        health.register_activities("/data")
         self.run(1)
 
     def run(self, seconds: int, step: Callable[[], object] | None = None) -> NodeStatus:
@@ -88,66 +97,66 @@ class Leader:
 
     def step_without_apply(self) -> None:
         replica = self.node.replica
-        replica.driver._one_turn()
-        if replica.disk.waiting:
-            replica.disk._turn()
+        replica.driver._run_iteration()
+        if replica.wal_writer.queue_length:
+            replica.wal_writer._process_queue()
 
     def _step(self) -> None:
         self.driven.settle()
         core = self.driven.core
-        if core.role is Role.LEADER:
-            context = core.behaviour.reads.current if self.confirms else 0  # type: ignore[attr-defined]
+        if core.role is RaftRole.LEADER:
+            context = core.role_state.reads.current_round if self.confirms_reads else 0  # type: ignore[attr-defined]
             self.driven.feed(raft_message(MessageType.HEARTBEAT_RESPONSE, term=core.term, context=context))
-            if self.stores:
+            if self.stores_entries:
                 self.driven.feed(raft_message(MessageType.APPEND_RESPONSE, term=2, log_index=core.log.last_index))
 
 
 @pytest.fixture
-def leader() -> Iterator[Leader]:
-    with HandDriven.leader() as driven:
-        yield Leader(driven)
+def leader() -> Iterator[ManualLeader]:
+    with ManualNode.leader() as driven:
+        yield ManualLeader(driven)
 
 
-def test_idle_node_stays_ready_without_writing_entries(leader: Leader) -> None:
-    before, syncs = leader.run(2).last_index, leader.node.replica.disk.writes
+def test_idle_node_stays_ready_without_writing_entries(leader: ManualLeader) -> None:
+    before, syncs = leader.run(2).last_index, leader.node.replica.wal_writer.write_count
     for _ in range(30):
         assert leader.run(1).unavailable_reason == ""
     assert leader.node.status().last_index == before
-    assert leader.node.replica.disk.writes - syncs == 2
+    assert leader.node.replica.wal_writer.write_count - syncs == 2
 
 
-def test_failing_reads_make_the_node_unready_but_leave_it_live(leader: Leader) -> None:
-    leader.confirms = False
+def test_failing_reads_fail_readiness_not_liveness(leader: ManualLeader) -> None:
+    leader.confirms_reads = False
     assert "no linearizable read has completed" in leader.run(8).unavailable_reason
     assert leader.run(30).local_stall == ""
     report = decode_report(leader.node.monitor.report)
     assert report is not None
-    assert "not-serving" in [concern.kind for concern in report.concerns]
-    leader.confirms = True
+    assert "not-serving" in [alert.kind for alert in report.alerts]
+    leader.confirms_reads = True
     assert leader.run(3).unavailable_reason == ""
 
 
-def test_failing_writes_keep_the_node_unready_after_clients_gave_up(leader: Leader) -> None:
+def test_failing_writes_fail_readiness_after_client_timeout(leader: ManualLeader) -> None:
     """The peer confirms reads but stores no entries, as with a hung disk. The node must recover without client
     traffic."""
-    leader.stores, revision = False, leader.node.status().revision
-    write = leader.node.propose(Kind.KV_PUT, PUT, timeout_s=0.5)
+    leader.stores_entries, revision = False, leader.node.status().revision
+    write = leader.node.propose(CommandKind.KV_PUT, PUT_REQUEST, timeout_s=0.5)
     assert "no write has completed" in leader.run(8).unavailable_reason
     assert write.exception(0) is not None
     for _ in range(20):
         status = leader.run(1)
         assert (bool(status.stall), status.local_stall) == (True, "")
-    leader.stores = True
+    leader.stores_entries = True
     status = leader.run(3)
     assert (status.unavailable_reason, status.revision) == ("", revision + 1)
 
 
-def test_lost_quorum_leaves_the_node_live(leader: Leader) -> None:
+def test_quorum_loss_does_not_fail_liveness(leader: ManualLeader) -> None:
     status = leader.run(60, leader.driven.settle)
     assert (status.unavailable_reason, status.stall, status.local_stall) == ("no leader is known", "", "")
 
 
-def test_node_is_not_ready_with_a_new_leader_before_reads_succeed(leader: Leader) -> None:
+def test_new_leader_alone_does_not_restore_readiness(leader: ManualLeader) -> None:
     """Under packet loss, a node may occasionally receive a heartbeat and still be unable to serve requests."""
     leader.run(8, leader.driven.settle)
     leader.driven.feed(raft_message(MessageType.HEARTBEAT, term=3))
@@ -156,25 +165,27 @@ def test_node_is_not_ready_with_a_new_leader_before_reads_succeed(leader: Leader
     assert status.leader
     assert "no linearizable read has completed" in status.unavailable_reason
     status = leader.run(8, leader.driven.settle)
-    assert (status.leader, status.stall in status.alarms) == (0, True), "the alarm should remain after the leader is lost"
+    assert (status.leader, status.stall in status.alarms) == (0, True), (
+        "the alarm should remain after the leader is lost"
+    )
 
 
-def test_node_is_not_ready_before_its_first_read(leader: Leader) -> None:
+def test_node_not_ready_before_first_read(leader: ManualLeader) -> None:
     """A node that knows the leader may still be waiting for a snapshot."""
-    admission, leader.confirms = leader.node.replica.admission, False
+    admission, leader.confirms_reads = leader.node.replica.admission, False
     admission.enabled = False
     leader.run(1)
     admission.enabled = True
     status = leader.run(2)
     assert (status.leader, status.alarms) == (status.id, ())
     assert status.unavailable_reason.startswith("starting")
-    assert [check.name for check in _checks(status) if check.critical and not check.ok] == ["node"]
-    assert "starting" in [concern.kind for concern in leader.node.monitor.headline().concerns]
-    leader.confirms = True
+    assert [check.name for check in _run_node_checks(status) if check.critical and not check.ok] == ["node"]
+    assert "starting" in [alert.kind for alert in leader.node.monitor.health_summary().concerns]
+    leader.confirms_reads = True
     assert leader.run(2).unavailable_reason == ""
 
 
-def test_paused_process_stays_live_and_is_ready_after_its_next_read(leader: Leader) -> None:
+def test_paused_process_stays_live_and_recovers_readiness(leader: ManualLeader) -> None:
     leader.driven.now += 3600
     before_check = leader.node.status()
     leader.node.health.check()
@@ -184,14 +195,14 @@ def test_paused_process_stays_live_and_is_ready_after_its_next_read(leader: Lead
 
 
 @pytest.mark.parametrize("part", ["the event loop", "the apply thread", "the housekeeping thread", "/data"])
-def test_local_stall_is_named_and_ends_liveness(leader: Leader, part: str) -> None:
+def test_local_stall_is_reported_and_fails_liveness(leader: ManualLeader, part: str) -> None:
     replica = leader.node.replica
 
     steps = {"the event loop": lambda: None, "the apply thread": leader.step_without_apply}
-    step = (steps | {"/data": replica.driver._one_turn}).get(part)
+    step = (steps | {"/data": replica.driver._run_iteration}).get(part)
     leader.housekeeping_runs = part != "the housekeeping thread"
     if part == "the apply thread":
-        replica.apply.put(Act(lambda: None))
+        replica.apply_worker.enqueue(ApplyCallback(lambda: None))
     elif part == "/data":
         leader.driven.core.request_sync()
     status = leader.run(7, step)
@@ -202,31 +213,31 @@ def test_local_stall_is_named_and_ends_liveness(leader: Leader, part: str) -> No
     assert (status.stall, status.local_stall) == ("", "")
 
 
-def test_loading_a_snapshot_does_not_end_liveness(leader: Leader) -> None:
+def test_snapshot_restore_does_not_fail_liveness(leader: ManualLeader) -> None:
     replica = leader.node.replica
-    replica.apply.put(Act(lambda: None))
-    replica.apply.is_restoring, leader.housekeeping_runs = True, False
+    replica.apply_worker.enqueue(ApplyCallback(lambda: None))
+    replica.apply_worker.is_restoring, leader.housekeeping_runs = True, False
     assert leader.run(60, leader.step_without_apply).local_stall == ""
 
 
-def test_blocked_rest_workers_are_detected_and_probes_still_respond(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probes_respond_while_rest_workers_are_saturated(monkeypatch: pytest.MonkeyPatch) -> None:
     release, entered = threading.Event(), threading.Semaphore(0)
 
-    def blocked(*_: object, **__: object) -> list[object]:
+    def blocking_log(*_: object, **__: object) -> list[object]:
         entered.release()
-        release.wait(AGREE_S)
+        release.wait(WAIT_TIMEOUT_S)
         return []
 
     with LocalNode() as node, ThreadPoolExecutor(64) as pool:
-        monkeypatch.setattr(node, "log", blocked)
+        monkeypatch.setattr(node, "log", blocking_log)
         server = RestServer(node, host="127.0.0.1", port=0, threads=2)
         server.start()
         try:
             url = f"http://127.0.0.1:{server.port}"
             requests = []
             while not server.is_saturated():
-                requests.append(pool.submit(httpx.get, f"{url}/v1/log", timeout=AGREE_S))
-                assert entered.acquire(timeout=AGREE_S)
+                requests.append(pool.submit(httpx.get, f"{url}/v1/log", timeout=WAIT_TIMEOUT_S))
+                assert entered.acquire(timeout=WAIT_TIMEOUT_S)
             assert server.requests_finished() == 0
             assert [httpx.get(url + path).status_code for path in ("/readyz", "/health")] == [200, 200]
             release.set()
@@ -237,52 +248,63 @@ def test_blocked_rest_workers_are_detected_and_probes_still_respond(monkeypatch:
             server.stop()
 
 
-def probes(cluster: Cluster, number: int) -> tuple[int, int, int]:
+def get_probe_statuses(cluster: Cluster, number: int) -> tuple[int, int, int]:
     """Returns the statuses of `/readyz`, `/health` and the gRPC health check."""
-    check = cluster.call(number, HEALTH + "Check", health_pb2.HealthCheckRequest(), health_pb2.HealthCheckResponse)
-    return rest(cluster, number, "GET", "/readyz").status, rest(cluster, number, "GET", "/health").status, check.status
+    check = cluster.call(
+        number, HEALTH_SERVICE + "Check", health_pb2.HealthCheckRequest(), health_pb2.HealthCheckResponse
+    )
+    return (
+        send_rest(cluster, number, "GET", "/readyz").status,
+        send_rest(cluster, number, "GET", "/health").status,
+        check.status,
+    )
 
 
-def headline(cluster: Cluster, number: int) -> str:
+def get_health_summary(cluster: Cluster, number: int) -> str:
     return str(cluster.status(number)["headline"])
 
 
 @requires("gcc", "/usr/include/dlfcn.h")
-def test_leader_with_hung_disk_steps_down_and_all_probes_report_it(tmp_path: Path) -> None:
-    with Cluster(tmp_path, timers=FAST) as cluster, ExitStack() as stack:
+def test_hung_disk_deposes_leader_and_fails_probes(tmp_path: Path) -> None:
+    with Cluster(tmp_path, timers=FAST_TIMERS) as cluster, ExitStack() as stack:
         disks = {}
         for number, node in cluster.nodes.items():
             disks[number] = stack.enter_context(closing(FaultyDisk(node.data, node.log.with_suffix(".control"))))
             node.environment.update(disks[number].environment())
         cluster.start()
-        cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes can vote")
+        cluster.wait_until(
+            lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes can vote"
+        )
         hung = cluster.wait_leader()
         other = hung % 3 + 1
         channel = stack.enter_context(grpc.insecure_channel(cluster.endpoint(hung)))
-        watch = channel.unary_stream(HEALTH + "Watch", bytes, health_pb2.HealthCheckResponse.FromString)
-        changes = (each.status for each in watch(b"", timeout=3 * AGREE_S))
+        watch = channel.unary_stream(HEALTH_SERVICE + "Watch", bytes, health_pb2.HealthCheckResponse.FromString)
+        changes = (each.status for each in watch(b"", timeout=3 * WAIT_TIMEOUT_S))
         assert SERVING in changes
 
         disks[hung].slow(Operation.SYNC, 3600)
         cluster.wait_until(
-            lambda: rest(cluster, other, "POST", "/v3/lease/grant", {"TTL": 2}).status == 200, "a lease is granted"
+            lambda: send_rest(cluster, other, "POST", "/v3/lease/grant", {"TTL": 2}).status == 200, "a lease is granted"
         )
         cluster.wait_leader(other_than=hung)
-        cluster.wait_until(lambda: metrics(cluster, other)["state_leases"] == 0, "the lease expires")
+        cluster.wait_until(lambda: get_metrics(cluster, other)["state_leases"] == 0, "the lease expires")
 
         alarm = f"node{hung}: the disk has stalled: a sync of the log in {cluster.nodes[hung].data}"
-        cluster.wait_until(lambda: all(alarm in headline(cluster, each) for each in cluster.nodes), "all nodes report the stalled disk")
-        assert probes(cluster, hung) == (503, 503, NOT_SERVING)
+        cluster.wait_until(
+            lambda: all(alarm in get_health_summary(cluster, each) for each in cluster.nodes),
+            "all nodes report the stalled disk",
+        )
+        assert get_probe_statuses(cluster, hung) == (503, 503, NOT_SERVING)
         assert NOT_SERVING in changes
-        assert metrics(cluster, hung)["storage_sync_pending_seconds"] > LIMIT_S - 1
+        assert get_metrics(cluster, hung)["storage_sync_pending_seconds"] > STALL_LIMIT_S - 1
         assert "stepped down as leader: a WAL sync" in log_since(cluster, hung)
-        checked = rocinante("status", "--check", "-c", cluster.endpoint(other))
-        assert (checked.returncode, "the disk has stalled" in checked.stdout) == (1, True), checked
-        cluster.wait_until(lambda: rest(cluster, hung, "GET", "/livez").status == 503, "the liveness probe fails")
-        assert rest(cluster, other, "GET", "/livez").status == 200
+        result = run_cli("status", "--check", "-c", cluster.endpoint(other))
+        assert (result.returncode, "the disk has stalled" in result.stdout) == (1, True), result
+        cluster.wait_until(lambda: send_rest(cluster, hung, "GET", "/livez").status == 503, "the liveness probe fails")
+        assert send_rest(cluster, other, "GET", "/livez").status == 200
 
         disks[hung].clear()
-        cluster.wait_until(lambda: probes(cluster, hung) == (200, 200, SERVING), "the node is ready again")
+        cluster.wait_until(lambda: get_probe_statuses(cluster, hung) == (200, 200, SERVING), "the node is ready again")
         assert SERVING in changes
-        assert rest(cluster, hung, "GET", "/livez").status == 200
-        cluster.wait_until(lambda: alarm not in headline(cluster, other), "the alarm is cleared")
+        assert send_rest(cluster, hung, "GET", "/livez").status == 200
+        cluster.wait_until(lambda: alarm not in get_health_summary(cluster, other), "the alarm is cleared")

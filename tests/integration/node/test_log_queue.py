@@ -16,12 +16,12 @@ import pytest
 from logging_journald import JournaldTransport
 
 from rocinante import log_queue
-from rocinante.cli.agent.run import Link
+from rocinante.cli.agent.run import AgentRunner
 from rocinante.errors import EXIT_STORAGE
 from rocinante.log_queue import dropped_lines, queued_output
 from rocinante.server.daemon.systemd import JournalHandler
-from tests.integration.node.helpers import metrics, rest, wait_log
-from tests.support.cluster import ADDRESS, AGREE_S, Cluster
+from tests.integration.node.helpers import get_metrics, send_rest, wait_log
+from tests.support.cluster import ADDRESS, WAIT_TIMEOUT_S, Cluster
 from tests.support.log_pipe import LogPipe
 from tests.support.polling import wait_until
 
@@ -36,7 +36,7 @@ def stderr_to(path: Path) -> Iterator[None]:
         yield
 
 
-def test_stalled_reader_loses_oldest_lines_and_gets_their_count(tmp_path: Path) -> None:
+def test_stalled_reader_drops_and_counts_oldest_lines(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with LogPipe(log) as pipe, stderr_to(pipe.path), queued_output("stderr"):
         pipe.stall()
@@ -68,7 +68,7 @@ def test_unread_journal_does_not_block_logging(tmp_path: Path, monkeypatch: pyte
     logger = logging.Logger("rocinante.test")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as journal:
         journal.bind(str(tmp_path / "socket"))
-        journal.settimeout(AGREE_S)
+        journal.settimeout(WAIT_TIMEOUT_S)
         logger.addHandler(JournalHandler())
         with stderr_to(tmp_path / "log"), queued_output("stderr"):
             for _ in range(3_000):
@@ -79,7 +79,7 @@ def test_unread_journal_does_not_block_logging(tmp_path: Path, monkeypatch: pyte
                 pass
 
 
-FATAL = """
+FATAL_EXIT_SCRIPT = """
 import logging, sys
 from pathlib import Path
 from rocinante import log_queue
@@ -96,52 +96,53 @@ with log_queue.queued_output("stderr"):
 
 
 @pytest.mark.parametrize("resumes", [True, False], ids=["reader resumes", "reader stays stalled"])
-def test_fatal_exit_waits_for_the_reader_for_a_limited_time(tmp_path: Path, resumes: bool) -> None:
-    log, dying = tmp_path / "log", tmp_path / "dying"
+def test_fatal_exit_waits_for_reader_with_timeout(tmp_path: Path, resumes: bool) -> None:
+    log, marker = tmp_path / "log", tmp_path / "dying"
     with LogPipe(log) as pipe, pipe.path.open("wb") as output:
         pipe.stall()
-        command = [sys.executable, "-c", FATAL, str(dying), str(AGREE_S if resumes else 0.1)]
+        command = [sys.executable, "-c", FATAL_EXIT_SCRIPT, str(marker), str(WAIT_TIMEOUT_S if resumes else 0.1)]
         with subprocess.Popen(command, stderr=output) as process:
             try:
-                wait_until(dying.exists)
+                wait_until(marker.exists)
                 if resumes:
                     pipe.resume()
                     wait_until(lambda: "the disk has failed" in log.read_text())
-                assert process.wait(AGREE_S) == EXIT_STORAGE
+                assert process.wait(WAIT_TIMEOUT_S) == EXIT_STORAGE
             finally:
                 process.kill()
 
 
 def test_agent_reports_without_blocking(tmp_path: Path) -> None:
-    class Chosen:
+    class FakeCliSettings:
         open = None
 
     log = tmp_path / "log"
     with (
         LogPipe(log) as pipe,
         stderr_to(pipe.path),
-        Link(Chosen(), lambda client, _: client, "sniff", every_s=1, quiet=False) as link,  # type: ignore[arg-type]
+        AgentRunner(FakeCliSettings(), lambda client, _: client, "sniff", report_interval_s=1, quiet=False) as runner,  # type: ignore[arg-type]
     ):
         pipe.stall()
-        link.report.say("still running")
+        runner.report.print_line("still running")
         pipe.resume()
         wait_until(lambda: "still running" in log.read_text())
 
 
-def test_node_serves_while_its_log_is_not_read(tmp_path: Path) -> None:
+def test_node_serves_while_log_reader_stalls(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1) as cluster, LogPipe(cluster.nodes[1].log) as pipe:
         node = cluster.nodes[1]
         node.output = pipe.path
         cluster.start()
         cluster.put(1, "before", "1")
         pipe.stall()
-        with socket.create_connection((ADDRESS, node.grpc), AGREE_S) as wrong:  # the event loop logs this invalid client
-            wrong.sendall(b"\x16\x03\x01\x00\x05hello")
-            wrong.recv(1)
+        # The event loop logs this invalid client.
+        with socket.create_connection((ADDRESS, node.grpc), WAIT_TIMEOUT_S) as tls_client:
+            tls_client.sendall(b"\x16\x03\x01\x00\x05hello")
+            tls_client.recv(1)
         cluster.put(1, "during", "2")
-        assert rest(cluster, 1, "POST", "/v1/admin/snapshot", {}).status == 200
+        assert send_rest(cluster, 1, "POST", "/v1/admin/snapshot", {}).status == 200
         assert cluster.get(1, "during") == "2"
-        assert metrics(cluster, 1)["log_lines_dropped_total"] == 0
+        assert get_metrics(cluster, 1)["log_lines_dropped_total"] == 0
         cluster.terminate(1)
         pipe.resume()
         wait_log(cluster, 1, "stopped")

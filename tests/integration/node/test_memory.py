@@ -5,20 +5,20 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.integration.node.helpers import FAST, Writers, log_since, log_size, others, wait_log
+from tests.integration.node.helpers import FAST_TIMERS, ConcurrentWriters, log_since, log_size, other_nodes, wait_log
 from tests.support.cluster import Cluster
 
 
-def test_a_cluster_in_memory_says_so_and_a_node_that_restarts_catches_up_before_it_votes(tmp_path: Path) -> None:
-    with Cluster(tmp_path, timers=FAST, storage="memory") as cluster:
+def test_restarted_memory_node_catches_up_before_voting(tmp_path: Path) -> None:
+    with Cluster(tmp_path, timers=FAST_TIMERS, storage="memory") as cluster:
         cluster.start()
         leader = cluster.wait_leader()
         for number in cluster.nodes:
             assert "using in-memory storage: nothing is written to disk" in log_since(cluster, number)
             assert cluster.status(number)["storage"] == "memory"
             assert not cluster.nodes[number].data.exists()
-        for killed in (others(cluster, leader)[0], leader):
-            with Writers(cluster, 2, prefix=f"memory/{killed}") as writers:
+        for killed in (other_nodes(cluster, leader)[0], leader):
+            with ConcurrentWriters(cluster, 2, prefix=f"memory/{killed}") as writers:
                 writers.wait_more(30)
                 cluster.kill(killed)
                 cluster.wait_leader()

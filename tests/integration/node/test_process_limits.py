@@ -11,7 +11,7 @@ from pathlib import Path
 from rocinante.client import Client
 from rocinante.errors import EXIT_TEMPORARY
 from rocinante.net.bounds import DESCRIPTORS_MIN
-from tests.integration.node.helpers import FAST, rest
+from tests.integration.node.helpers import FAST_TIMERS, send_rest
 from tests.support.cluster import ADDRESS, Cluster
 
 UNPRIVILEGED = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
@@ -20,7 +20,7 @@ UNPRIVILEGED += ["--inh-caps=+dac_override", "--ambient-caps=+dac_override", "--
 to root's files."""
 
 
-def stream_status(cluster: Cluster) -> int:
+def get_event_stream_status(cluster: Cluster) -> int:
     with closing(HTTPConnection(ADDRESS, cluster.nodes[1].rest, timeout=30)) as connection:
         connection.request("GET", "/v1/events")
         with connection.getresponse() as response:
@@ -28,7 +28,7 @@ def stream_status(cluster: Cluster) -> int:
 
 
 def test_node_starts_only_with_enough_descriptors(tmp_path: Path) -> None:
-    with Cluster(tmp_path, nodes=1, timers=FAST) as cluster:
+    with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster:
         node = cluster.nodes[1]
         node.wrapper = ["prlimit", f"--nofile={DESCRIPTORS_MIN - 1}"]
         cluster.start(wait=False)
@@ -37,26 +37,28 @@ def test_node_starts_only_with_enough_descriptors(tmp_path: Path) -> None:
         node.wrapper = ["prlimit", f"--nofile={DESCRIPTORS_MIN}"]
         cluster.start()
         cluster.wait_leader()
-        assert rest(cluster, 1, "PUT", "/v1/kv/k", {}).status == 200
-        assert stream_status(cluster) == 200
-        assert rest(cluster, 1, "POST", "/v1/admin/snapshot", {}).status == 200
+        assert send_rest(cluster, 1, "PUT", "/v1/kv/k", {}).status == 200
+        assert get_event_stream_status(cluster) == 200
+        assert send_rest(cluster, 1, "POST", "/v1/admin/snapshot", {}).status == 200
         assert not cluster.status(1)["alarms"]
 
 
-def test_node_serves_and_snapshots_when_no_thread_can_start(tmp_path: Path) -> None:
-    with Cluster(tmp_path, nodes=1, timers=FAST, storage={"compactEntries": 100, "keepEntries": 10}) as cluster:
+def test_node_serves_and_snapshots_at_thread_limit(tmp_path: Path) -> None:
+    with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS, storage={"compactEntries": 100, "keepEntries": 10}) as cluster:
         node = cluster.nodes[1]
         node.wrapper = UNPRIVILEGED if os.geteuid() == 0 else []
         cluster.start()
         cluster.wait_leader()
         subprocess.run([*node.wrapper, "prlimit", f"--pid={cluster.pid(1)}", "--nproc=1"], check=True)
-        assert stream_status(cluster) == 429
+        assert get_event_stream_status(cluster) == 429
         initial = set(node.data.rglob("*.snap"))
         with Client(node.endpoint, timeout_s=60) as client:
             for number in range(120):
                 client.kv.put(f"k{number}", bytes(10_000))
             assert len(list(client.kv.prefix("k"))) == 120
         cluster.wait_until(lambda: bool(set(node.data.rglob("*.snap")) - initial), "a snapshot is written")
-        assert rest(cluster, 1, "POST", "/v1/admin/snapshot", {}).status == 503, "computing the digest requires a thread"
-        assert rest(cluster, 1, "PUT", "/v1/kv/k", {}).status == 200
+        assert send_rest(cluster, 1, "POST", "/v1/admin/snapshot", {}).status == 503, (
+            "computing the digest requires a thread"
+        )
+        assert send_rest(cluster, 1, "PUT", "/v1/kv/k", {}).status == 200
         assert "Traceback" not in node.log.read_text()

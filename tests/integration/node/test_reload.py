@@ -13,30 +13,30 @@ import pytest
 
 from rocinante.config import (
     ClusterConfig,
-    Controller,
-    Datacenter,
+    DatacenterConfig,
+    LeaderRotationMode,
     LinkOptions,
-    RotationMode,
+    NodeConfig,
     StorageEngine,
     StorageOptions,
-    Timers,
+    TimerOptions,
 )
-from rocinante.config.model import IngressLimits, LogLevel, LogOptions, RestOptions, Rotation
-from rocinante.config.parsers import META
-from rocinante.server.daemon.reload import NEEDS_RESTART, plan
-from rocinante.server.node.consensus.ticker import core_options
-from tests.integration.node.helpers import FAST, log_size, wait_log
+from rocinante.config.model import IngressLimits, LogLevel, LogOptions, RestOptions, RotationOptions
+from rocinante.config.parsers import OPTION_METADATA_KEY
+from rocinante.server.daemon.reload import RESTART_REQUIRED_OPTIONS, plan_reload
+from rocinante.server.node.consensus.ticker import build_raft_options
+from tests.integration.node.helpers import FAST_TIMERS, log_size, wait_log
 from tests.support.cluster import Cluster
 
-BASE = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
+BASE = ClusterConfig("test", (NodeConfig("node1", "127.0.0.1", 35001, 8001),))
 
 CASES = [
     # Each case: new configuration, applied keys, keys that require a restart.
     (replace(BASE, log=LogOptions(LogLevel.DEBUG)), ["log.level"], []),
-    (replace(BASE, timers=Timers(election_ms=3_000)), ["timers.electionMs"], []),
-    (replace(BASE, timers=Timers(request_timeout_ms=900)), ["timers.requestTimeoutMs"], []),
-    (replace(BASE, timers=Timers(tick_ms=10)), [], ["timers.tickMs"]),
-    (replace(BASE, rotation=Rotation(RotationMode.TRANSFER)), ["rotation.mode"], []),
+    (replace(BASE, timers=TimerOptions(election_ms=3_000)), ["timers.electionMs"], []),
+    (replace(BASE, timers=TimerOptions(request_timeout_ms=900)), ["timers.requestTimeoutMs"], []),
+    (replace(BASE, timers=TimerOptions(tick_ms=10)), [], ["timers.tickMs"]),
+    (replace(BASE, rotation=RotationOptions(LeaderRotationMode.TRANSFER)), ["rotation.mode"], []),
     (replace(BASE, limits=IngressLimits(key_bytes=5_000_000)), ["limits.keyBytes"], []),
     (replace(BASE, storage=StorageOptions(compact_entries=300)), ["storage.compactEntries"], []),
     (replace(BASE, storage=StorageOptions(StorageEngine.MEMORY, keep_entries=9)),
@@ -45,46 +45,48 @@ CASES = [
                                                                     ["rest.allowedHosts"], ["rest.threads"]),
     (replace(BASE, name="other", datacenter="dc2"),                      [], ["name", "datacenter"]),
     (replace(BASE, controllers=()), [], ["controllers"]),
-    (replace(BASE, datacenters=(Datacenter("dc2", ("127.0.0.1:35009",)),), links=LinkOptions(60, 1_000, via="dc2")),
+    (replace(BASE, datacenters=(DatacenterConfig("dc2", ("127.0.0.1:35009",)),), links=LinkOptions(60, 1_000, via="dc2")),
                                     ["datacenters", "links.holdSeconds", "links.bytesPerSecond", "links.via"], []),
     (replace(BASE, links=LinkOptions(verify_seconds=5)), ["links.verifySeconds"], []),
     # The tick stays at 20 ms, so the 25 ms election timeout and the heartbeat would both be one tick, which Raft
     # rejects.
-    (replace(BASE, timers=Timers(tick_ms=5, heartbeat_ms=5, election_ms=25)),
+    (replace(BASE, timers=TimerOptions(tick_ms=5, heartbeat_ms=5, election_ms=25)),
                                         [], ["timers.tickMs", "timers.heartbeatMs", "timers.electionMs"]),
     (BASE, [], []),
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("wanted", "changed", "needs_restart"), CASES)
-def test_each_option_is_named_by_its_key(wanted: ClusterConfig, changed: list[str], needs_restart: list[str]) -> None:
-    planned = plan(BASE, wanted)
-    assert [text.split()[0] for text in planned.changed] == changed
-    assert [text.split()[0] for text in planned.needs_restart] == needs_restart
-    assert planned.core == core_options(planned.running)
-    again = plan(planned.running, wanted)
-    assert again.changed == ()
-    assert again.needs_restart == planned.needs_restart, "should be reported until the node restarts"
+@pytest.mark.parametrize(("new_config", "changed", "needs_restart"), CASES)
+def test_reload_plan_lists_options_by_key(
+    new_config: ClusterConfig, changed: list[str], needs_restart: list[str]
+) -> None:
+    first_plan = plan_reload(BASE, new_config)
+    assert [text.split()[0] for text in first_plan.changed] == changed
+    assert [text.split()[0] for text in first_plan.needs_restart] == needs_restart
+    assert first_plan.raft_options == build_raft_options(first_plan.running)
+    second_plan = plan_reload(first_plan.running, new_config)
+    assert second_plan.changed == ()
+    assert second_plan.needs_restart == first_plan.needs_restart, "should be reported until the node restarts"
 
 
-def test_what_needs_a_restart_are_options() -> None:
+def test_restart_required_keys_are_valid_options() -> None:
     keys = {"cleanupOnFailure"}
     for field in fields(ClusterConfig):
         section = getattr(BASE, field.name)
         keys |= (
-            {f"{field.name}.{item.metadata[META].key}" for item in fields(section)}
+            {f"{field.name}.{item.metadata[OPTION_METADATA_KEY].key}" for item in fields(section)}
             if is_dataclass(section)
             else {field.name}
         )
-    assert keys >= NEEDS_RESTART
+    assert keys >= RESTART_REQUIRED_OPTIONS
 
 
-def test_a_running_cluster_takes_other_times_and_rotates(tmp_path: Path) -> None:
-    with Cluster(tmp_path, nodes=3, timers=FAST) as cluster:
+def test_reload_applies_timers_and_leader_rotation(tmp_path: Path) -> None:
+    with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
         cluster.put(leader, "key", "before")
-        cluster.options["timers"] = {**FAST, "electionMs": 400, "heartbeatMs": 40, "tickMs": 20}
+        cluster.options["timers"] = {**FAST_TIMERS, "electionMs": 400, "heartbeatMs": 40, "tickMs": 20}
         cluster.options["rotation"] = {"mode": "transfer", "minSeconds": 1, "maxSeconds": 1}
         cluster.options["log"] = {"level": "debug"}
         cluster.write_config(cluster.config)
@@ -96,13 +98,13 @@ def test_a_running_cluster_takes_other_times_and_rotates(tmp_path: Path) -> None
             text = cluster.nodes[number].log.read_bytes()[offset:].decode()
             assert all(
                 key in text
-                for key in (f"timers.electionMs ({FAST['electionMs']} -> 400)", "rotation.mode", "log.level")
+                for key in (f"timers.electionMs ({FAST_TIMERS['electionMs']} -> 400)", "rotation.mode", "log.level")
             )
         cluster.wait_leader(other_than=leader)  # only rotation can change the leader
         assert cluster.get(1, "key") == "before"
 
 
-EARLY = """
+EARLY_SIGHUP_SCRIPT = """
 import os, signal
 import rocinante.cli
 os.kill(os.getpid(), signal.SIGHUP)
@@ -112,22 +114,24 @@ main()
 """
 
 
-def test_a_reload_while_the_node_starts(tmp_path: Path) -> None:
+def test_node_survives_sighup_during_startup(tmp_path: Path) -> None:
     """SIGHUP must be safe throughout startup: during Python's imports, and while the node reads its configuration and
     log."""
-    with Cluster(tmp_path, nodes=1, timers=FAST) as cluster:
+    with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster:
         node = cluster.nodes[1]
         arguments = ["node", "--config", str(cluster.config), "--data-dir", str(node.data)]
         with node.log.open("wb") as log:
-            node.process = subprocess.Popen([sys.executable, "-c", EARLY, *arguments], stdout=log, stderr=log)
+            node.process = subprocess.Popen(
+                [sys.executable, "-c", EARLY_SIGHUP_SCRIPT, *arguments], stdout=log, stderr=log
+            )
         node.expected_to_run = True
         pid, status = node.process.pid, node.status
         wait_log(cluster, 1, "survived SIGHUP")
 
-        def leads_under_reloads() -> bool:
+        def reload_and_check_leader() -> bool:
             os.kill(pid, signal.SIGHUP)
             return (status() or {}).get("role") == "leader"
 
-        cluster.wait_until(leads_under_reloads, "the node becomes the leader")
+        cluster.wait_until(reload_and_check_leader, "the node becomes the leader")
         wait_log(cluster, 1, "configuration reloaded: nothing changed")
         assert cluster.stop(1) == 0

@@ -9,16 +9,16 @@ import grpc
 import pytest
 
 from rocinante.errors import EXIT_STORAGE
-from rocinante.server.node.restore import left_behind
-from tests.integration.node.helpers import FAST, rest
+from rocinante.server.node.restore import open_stopped_node
+from tests.integration.node.helpers import FAST_TIMERS, send_rest
 from tests.support.cluster import Cluster
 
-ALARM = "the committed log conflicts with the leader's log"
+LOG_CONFLICT_ALARM = "the committed log conflicts with the leader's log"
 
 
-def copy_of(cluster: Cluster, number: int) -> Path:
+def copy_data_directory(cluster: Cluster, number: int) -> Path:
     """Waits until all nodes have joined, then stops a member, copies its data directory and restarts it."""
-    cluster.wait_until(lambda: not any(each["alarms"] for each in cluster.statuses().values()), "all nodes can vote")
+    cluster.wait_until(lambda: not any(alert["alarms"] for alert in cluster.statuses().values()), "all nodes can vote")
     cluster.stop(number)
     copy = shutil.copytree(cluster.nodes[number].data, cluster.directory / "copy")
     cluster.start(number)
@@ -33,28 +33,28 @@ def roll_back(cluster: Cluster, number: int, copy: Path) -> None:
 def assert_out_of_service(cluster: Cluster, number: int, witness: int) -> None:
     node = cluster.nodes[number]
 
-    def concerns(at: int) -> list[tuple[str, str]]:
-        found = rest(cluster, at, "GET", "/v1/status").json["headline"]["concerns"]
-        return [(each["kind"], each["level"]) for each in found if each["subject"] == node.name]
+    def get_alerts(observer: int) -> list[tuple[str, str]]:
+        alerts = send_rest(cluster, observer, "GET", "/v1/status").json["headline"]["concerns"]
+        return [(alert["kind"], alert["level"]) for alert in alerts if alert["subject"] == node.name]
 
     alarm = [("log-conflict", "bad")]
-    cluster.wait_until(lambda: concerns(number) == concerns(witness) == alarm, "both nodes show the alarm")
-    ready = rest(cluster, number, "GET", "/readyz")
-    assert (ready.status, ALARM.encode() in ready.body) == (503, True)
+    cluster.wait_until(lambda: get_alerts(number) == get_alerts(witness) == alarm, "both nodes show the alarm")
+    ready = send_rest(cluster, number, "GET", "/readyz")
+    assert (ready.status, LOG_CONFLICT_ALARM.encode() in ready.body) == (503, True)
     assert cluster.status(number)["role"] == "not_ready"
-    read = rest(cluster, number, "GET", "/v1/kv/lost/0?serializable=true")
-    assert (read.status, ALARM in read.error[1]) == (503, True)
+    read = send_rest(cluster, number, "GET", "/v1/kv/lost/0?serializable=true")
+    assert (read.status, LOG_CONFLICT_ALARM in read.error[1]) == (503, True)
     with pytest.raises(grpc.RpcError):
         cluster.get(number, "lost/0", serializable=True, timeout_s=0.5)
 
 
 @pytest.mark.parametrize("compacted", [False, True], ids=["log", "snapshot"])
-def test_log_conflict_is_reported_and_remedy_keeps_data(tmp_path: Path, compacted: bool) -> None:
-    with Cluster(tmp_path, timers=FAST, storage={"keepEntries": 0}) as cluster:
+def test_log_conflict_alarms_and_recovery_keeps_data(tmp_path: Path, compacted: bool) -> None:
+    with Cluster(tmp_path, timers=FAST_TIMERS, storage={"keepEntries": 0}) as cluster:
         cluster.start()
         a = cluster.wait_leader()
         b, c = (number for number in cluster.nodes if number != a)
-        copy = copy_of(cluster, b)
+        copy = copy_data_directory(cluster, b)
         cluster.stop(c)
         for number in range(20):
             cluster.put(a, f"lost/{number}", "acknowledged")
@@ -66,10 +66,10 @@ def test_log_conflict_is_reported_and_remedy_keeps_data(tmp_path: Path, compacte
         if compacted:
             for number in range(40):
                 cluster.put(leader, f"new/{number}", "value")
-            assert rest(cluster, leader, "POST", "/v1/admin/snapshot", {}).status == 200
+            assert send_rest(cluster, leader, "POST", "/v1/admin/snapshot", {}).status == 200
             cluster.wait_until(lambda: int(str(cluster.status(leader)["first_index"])) > 40, "the log is compacted")
         cluster.start(a, wait=False)
-        cluster.wait_until(lambda: f"ALARM: {ALARM}" in cluster.nodes[a].tail(), "the conflict is logged")
+        cluster.wait_until(lambda: f"ALARM: {LOG_CONFLICT_ALARM}" in cluster.nodes[a].tail(), "the conflict is logged")
         assert_out_of_service(cluster, a, leader)
         cluster.put(leader, "later", "value")
 
@@ -84,17 +84,17 @@ def test_log_conflict_is_reported_and_remedy_keeps_data(tmp_path: Path, compacte
         cluster.wait_until(lambda: not cluster.status(a)["alarms"], "the node has caught up")
         assert cluster.get(a, "later") == "value"
         cluster.wait_equal_digests()
-    with left_behind(kept, lambda _done, _total: None) as found:
-        _, versions = found.state.kv_newest([f"lost/{number}".encode() for number in range(20)])
+    with open_stopped_node(kept, lambda _done, _total: None) as stopped_node:
+        _, versions = stopped_node.state.kv_latest_versions([f"lost/{number}".encode() for number in range(20)])
         assert [version and version.value for version in versions] == [b"acknowledged"] * 20
 
 
-def test_rolled_back_follower_exits_with_one_remedy(tmp_path: Path) -> None:
-    with Cluster(tmp_path, timers=FAST) as cluster:
+def test_rolled_back_follower_exits_with_advice(tmp_path: Path) -> None:
+    with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
         follower = leader % 3 + 1
-        node, copy = cluster.nodes[follower], copy_of(cluster, follower)
+        node, copy = cluster.nodes[follower], copy_data_directory(cluster, follower)
         for number in range(20):
             cluster.put(follower, f"key/{number}", "value")
         cluster.stop(follower)

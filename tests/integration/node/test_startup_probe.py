@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from rocinante.server.api.rest import RestServer
-from rocinante.server.daemon.startup_probe import EarlyRest, main_addresses
+from rocinante.server.daemon.startup_probe import StartupProbeServer, primary_addresses
 from tests.support.local_node import LocalNode
 from tests.support.ports import free_ports
 
@@ -24,64 +24,67 @@ def port() -> int:
     return free_ports(1)[0]
 
 
-def test_who_sends_much_hears_that_the_node_is_not_ready(port: int) -> None:
+def test_large_request_during_startup_gets_503(port: int) -> None:
     """Without a response, the client would not know whether its write was applied."""
-    with EarlyRest(port, None, "the node is starting", (HOST,)) as early:
-        early.open()
-        asking = http.client.HTTPConnection(HOST, port, timeout=60)
-        asking.request("PUT", "/v1/kv/k", body=bytes(8 << 20))
-        answer = asking.getresponse()
-        assert (answer.status, json.load(answer)["error"]["code"]) == (503, "UNAVAILABLE")
-        asking.close()
+    with StartupProbeServer(port, None, "the node is starting", (HOST,)) as probe_server:
+        probe_server.open()
+        connection = http.client.HTTPConnection(HOST, port, timeout=60)
+        connection.request("PUT", "/v1/kv/k", body=bytes(8 << 20))
+        response = connection.getresponse()
+        assert (response.status, json.load(response)["error"]["code"]) == (503, "UNAVAILABLE")
+        connection.close()
 
 
-def test_rest_answers_who_came_when_it_took_the_port(port: int) -> None:
+def test_rest_serves_connections_opened_during_handover(port: int) -> None:
     hosts = (HOST, "127.0.0.2")
-    with LocalNode() as node, EarlyRest(port, None, "the node is starting", hosts) as early:
-        early.open()
-        before = http.client.HTTPConnection(HOST, port, timeout=60)
-        before.connect()
-        before.request("GET", "/readyz?before")
-        given = early.give()
-        assert before.getresponse().status == 503
-        before.close()
-        waiting = [socket.create_connection((host, port), timeout=60) for host in hosts]
-        for each in waiting:
-            each.sendall(b"GET /readyz HTTP/1.0\r\n\r\n")
-        rest = RestServer(node, host=hosts, port=port, threads=4)
-        rest.start(given)
-        assert [each.recv(12) for each in waiting] == [b"HTTP/1.0 200"] * 2
-        for each in waiting:
-            each.close()
-        rest.stop()
+    with LocalNode() as node, StartupProbeServer(port, None, "the node is starting", hosts) as probe_server:
+        probe_server.open()
+        early_connection = http.client.HTTPConnection(HOST, port, timeout=60)
+        early_connection.connect()
+        early_connection.request("GET", "/readyz?before")
+        sockets = probe_server.detach_sockets()
+        assert early_connection.getresponse().status == 503
+        early_connection.close()
+        pending = [socket.create_connection((host, port), timeout=60) for host in hosts]
+        for client in pending:
+            client.sendall(b"GET /readyz HTTP/1.0\r\n\r\n")
+        rest_server = RestServer(node, host=hosts, port=port, threads=4)
+        rest_server.start(sockets)
+        assert [client.recv(12) for client in pending] == [b"HTTP/1.0 200"] * 2
+        for client in pending:
+            client.close()
+        rest_server.stop()
 
 
-def test_a_port_that_is_taken_at_one_address_is_not_handed_over(port: int) -> None:
+def test_no_handover_if_any_address_is_taken(port: int) -> None:
     """The REST server then reports the error."""
-    with socket.create_server(("127.0.0.2", port)), EarlyRest(port, None, hosts=(HOST, "127.0.0.2")) as early:
-        early.open()
-        assert early.give() == []
+    with (
+        socket.create_server(("127.0.0.2", port)),
+        StartupProbeServer(port, None, hosts=(HOST, "127.0.0.2")) as probe_server,
+    ):
+        probe_server.open()
+        assert probe_server.detach_sockets() == []
         socket.create_server((HOST, port)).close()
 
 
-def test_a_hosts_main_address_is_the_first_of_the_interface_with_the_default_route(
+def test_primary_addresses_prefer_default_route_interface(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def has(**interfaces: str) -> None:
-        found = {
+    def set_interfaces(**interfaces: str) -> None:
+        by_interface = {
             name: [
-                SimpleNamespace(family=socket.AF_INET6 if ":" in each else socket.AF_INET, address=each)
-                for each in addresses.split()
+                SimpleNamespace(family=socket.AF_INET6 if ":" in address else socket.AF_INET, address=address)
+                for address in addresses.split()
             ]
             for name, addresses in interfaces.items()
         }
-        found["eth0"].append(SimpleNamespace(family=socket.AF_PACKET, address="02:00:00:00:00:01"))
-        monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
+        by_interface["eth0"].append(SimpleNamespace(family=socket.AF_PACKET, address="02:00:00:00:00:01"))
+        monkeypatch.setattr(psutil, "net_if_addrs", lambda: by_interface)
 
     monkeypatch.setattr("rocinante.server.daemon.startup_probe.default_interface", lambda: "eth1")
-    has(lo="127.0.0.1 ::1 198.51.100.9", eth0="10.1.0.7 fd00::7", eth1="fe80::1%eth1 10.2.0.7 10.2.0.8")
-    assert main_addresses() == ["10.2.0.7", "fd00::7"]
+    set_interfaces(lo="127.0.0.1 ::1 198.51.100.9", eth0="10.1.0.7 fd00::7", eth1="fe80::1%eth1 10.2.0.7 10.2.0.8")
+    assert primary_addresses() == ["10.2.0.7", "fd00::7"]
     monkeypatch.setattr("rocinante.server.daemon.startup_probe.default_interface", lambda: "")
-    assert main_addresses() == ["10.1.0.7", "fd00::7"]
-    has(lo="127.0.0.1 198.51.100.9", eth0="fe80::1%eth0")
-    assert main_addresses() == ["198.51.100.9"]
+    assert primary_addresses() == ["10.1.0.7", "fd00::7"]
+    set_interfaces(lo="127.0.0.1 198.51.100.9", eth0="fe80::1%eth0")
+    assert primary_addresses() == ["198.51.100.9"]

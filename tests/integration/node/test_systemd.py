@@ -16,12 +16,12 @@ from pathlib import Path
 import pytest
 from logging_journald import JournaldTransport
 
-from rocinante.server.daemon.systemd import JournalHandler, Notifier, journal_handler
-from tests.integration.node.helpers import FAST, log_size, wait_log
+from rocinante.server.daemon.systemd import JournalHandler, SystemdNotifier, create_journal_handler
+from tests.integration.node.helpers import FAST_TIMERS, log_size, wait_log
 from tests.support.cluster import Cluster
 
 
-class Manager:
+class FakeServiceManager:
     """A fake service manager that listens on NOTIFY_SOCKET and records the notifications in order."""
 
     def __init__(self, path: Path) -> None:
@@ -49,32 +49,32 @@ class Manager:
             except BlockingIOError:
                 return
 
-    def wait(self, beginning: str, timeout_s: float = 60.0) -> str:
-        end = time.monotonic() + timeout_s
-        while (left := end - time.monotonic()) > 0:
-            state = self.read(left)
-            if state is not None and state.startswith(beginning):
+    def wait(self, prefix: str, timeout_s: float = 60.0) -> str:
+        deadline = time.monotonic() + timeout_s
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            state = self.read(remaining_s)
+            if state is not None and state.startswith(prefix):
                 return state
-        raise AssertionError(f"did not receive {beginning}; received {self.states}")
+        raise AssertionError(f"did not receive {prefix}; received {self.states}")
 
     def close(self) -> None:
         self._socket.close()
 
 
 @contextmanager
-def managed(tmp_path: Path, **environment: str) -> Iterator[tuple[Cluster, Manager]]:
+def managed_cluster(tmp_path: Path, **environment: str) -> Iterator[tuple[Cluster, FakeServiceManager]]:
     """Yields a single-node cluster and the fake service manager that its node notifies."""
-    manager = Manager(tmp_path / "notify")
+    manager = FakeServiceManager(tmp_path / "notify")
     try:
-        with Cluster(tmp_path / "cluster", nodes=1, timers=FAST) as cluster:
+        with Cluster(tmp_path / "cluster", nodes=1, timers=FAST_TIMERS) as cluster:
             cluster.nodes[1].environment = {"NOTIFY_SOCKET": str(manager.path), **environment}
             yield cluster, manager
     finally:
         manager.close()
 
 
-def test_a_life_under_systemd_from_start_to_stop(tmp_path: Path) -> None:
-    with managed(tmp_path, WATCHDOG_USEC="600000") as (cluster, manager):
+def test_node_notifies_start_reload_and_stop(tmp_path: Path) -> None:
+    with managed_cluster(tmp_path, WATCHDOG_USEC="600000") as (cluster, manager):
         cluster.start()
         manager.wait("READY=1")
         assert cluster.status(1)["role"] != "not_ready", "READY=1 should be sent only when the node is ready"
@@ -108,8 +108,8 @@ def test_a_life_under_systemd_from_start_to_stop(tmp_path: Path) -> None:
         assert "WATCHDOG=1" not in manager.states[manager.states.index("STOPPING=1") :]
 
 
-def test_the_watchdog_is_not_fed_by_a_process_that_stands_still(tmp_path: Path) -> None:
-    with managed(tmp_path, WATCHDOG_USEC="300000") as (cluster, manager):
+def test_paused_process_does_not_ping_watchdog(tmp_path: Path) -> None:
+    with managed_cluster(tmp_path, WATCHDOG_USEC="300000") as (cluster, manager):
         cluster.start()
         manager.wait("WATCHDOG=1")
         cluster.pause(1)
@@ -119,8 +119,8 @@ def test_the_watchdog_is_not_fed_by_a_process_that_stands_still(tmp_path: Path) 
         manager.wait("WATCHDOG=1")
 
 
-def test_a_watchdog_meant_for_another_process_is_not_fed(tmp_path: Path) -> None:
-    with managed(tmp_path, WATCHDOG_USEC="100000", WATCHDOG_PID="1") as (cluster, manager):
+def test_watchdog_for_other_pid_is_ignored(tmp_path: Path) -> None:
+    with managed_cluster(tmp_path, WATCHDOG_USEC="100000", WATCHDOG_PID="1") as (cluster, manager):
         cluster.start()
         manager.wait("READY=1")
         manager.wait("STATUS=leader")
@@ -130,8 +130,8 @@ def test_a_watchdog_meant_for_another_process_is_not_fed(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("path", ["", "/nowhere/at/all"])
-def test_without_a_manager_there_is_silence_and_no_harm(tmp_path: Path, path: str) -> None:
-    with Cluster(tmp_path, nodes=1, timers=FAST) as cluster:
+def test_node_runs_without_service_manager(tmp_path: Path, path: str) -> None:
+    with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster:
         cluster.nodes[1].environment = {"NOTIFY_SOCKET": path} if path else {}
         cluster.start()
         cluster.wait_leader()
@@ -140,58 +140,58 @@ def test_without_a_manager_there_is_silence_and_no_harm(tmp_path: Path, path: st
         assert "Traceback" not in cluster.nodes[1].log.read_text()
 
 
-class Driver:
+class FakeDriver:
     """A fake driver whose iteration counter advances unless `is_stuck` is set."""
 
     def __init__(self) -> None:
-        self.turns = 0
-        self.stuck = False
+        self.iterations = 0
+        self.is_stuck = False
 
-    def turn(self) -> int:
-        if not self.stuck:
-            self.turns += 1
-        return self.turns
+    def get_iterations(self) -> int:
+        if not self.is_stuck:
+            self.iterations += 1
+        return self.iterations
 
 
-def test_the_watchdog_is_fed_only_while_the_driver_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchdog_pings_stop_while_driver_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The watchdog thread keeps running when the driver hangs, and must not hide the hang."""
-    manager, driver = Manager(tmp_path / "notify"), Driver()
+    manager, driver = FakeServiceManager(tmp_path / "notify"), FakeDriver()
     monkeypatch.setenv("NOTIFY_SOCKET", str(manager.path))
     monkeypatch.setenv("WATCHDOG_USEC", "60000")
     monkeypatch.delenv("WATCHDOG_PID", raising=False)
-    notifier = Notifier()
+    notifier = SystemdNotifier()
     try:
-        notifier.start(driver.turn, lambda: f"turn {driver.turns}")
+        notifier.start(driver.get_iterations, lambda: f"turn {driver.iterations}")
         manager.wait("WATCHDOG=1")
-        driver.stuck = True
-        manager.wait(f"STATUS=turn {driver.turns}")
+        driver.is_stuck = True
+        manager.wait(f"STATUS=turn {driver.iterations}")
         manager.drain()
         before = manager.states.count("WATCHDOG=1")
-        end = time.monotonic() + 1.0  # many watchdog intervals; one notification may already be in flight
-        while (left := end - time.monotonic()) > 0:
-            manager.read(left)
+        deadline = time.monotonic() + 1.0  # many watchdog intervals; one notification may already be in flight
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            manager.read(remaining_s)
         assert manager.states.count("WATCHDOG=1") <= before + 1
-        driver.stuck = False
+        driver.is_stuck = False
         manager.wait("WATCHDOG=1")
     finally:
-        notifier.stopping()
+        notifier.notify_stopping()
         manager.close()
 
 
-def test_watchdog_is_not_fed_while_the_node_is_not_live(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    manager, driver, live = Manager(tmp_path / "notify"), Driver(), [False]
+def test_watchdog_pings_require_liveness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    manager, driver, live = FakeServiceManager(tmp_path / "notify"), FakeDriver(), [False]
     monkeypatch.setenv("NOTIFY_SOCKET", str(manager.path))
     monkeypatch.setenv("WATCHDOG_USEC", "60000")
     monkeypatch.delenv("WATCHDOG_PID", raising=False)
-    notifier = Notifier()
+    notifier = SystemdNotifier()
     try:
-        notifier.start(driver.turn, lambda: f"turn {driver.turns}", lambda: live[0])
+        notifier.start(driver.get_iterations, lambda: f"turn {driver.iterations}", lambda: live[0])
         manager.wait("STATUS=turn 5")
         assert "WATCHDOG=1" not in manager.states
         live[0] = True
         manager.wait("WATCHDOG=1")
     finally:
-        notifier.stopping()
+        notifier.notify_stopping()
         manager.close()
 
 
@@ -200,81 +200,77 @@ def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.
     """Yields a socket that replaces the journal's socket."""
     path = tmp_path / "socket"
     monkeypatch.setattr(JournaldTransport, "SOCKET_PATH", path)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
-        listening.bind(str(path))
-        listening.settimeout(10.0)
-        yield listening
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind(str(path))
+        listener.settimeout(10.0)
+        yield listener
 
 
-def log_to(handler: logging.Handler) -> logging.Logger:
+def make_logger(handler: logging.Handler) -> logging.Logger:
     logger = logging.Logger("rocinante.test")
     logger.addHandler(handler)
     return logger
 
 
-def fields(datagram: bytes) -> dict[str, str]:
+def parse_journal_fields(datagram: bytes) -> dict[str, str]:
     """Parses a journal datagram into fields. A field is either NAME=value or, for multiline values, NAME, length and
     value."""
-    found = {}
+    entry = {}
     while datagram:
         line, _, datagram = datagram.partition(b"\n")
-        name, is_short, value = line.partition(b"=")
-        if not is_short:
+        name, separator, value = line.partition(b"=")
+        if not separator:
             length = int.from_bytes(datagram[:8], "little")
             value, datagram = datagram[8 : 8 + length], datagram[9 + length :]
-        found[name.decode()] = value.decode()
-    return found
+        entry[name.decode()] = value.decode()
+    return entry
 
 
-def test_a_line_has_its_fields(journal: socket.socket) -> None:
+def test_journal_entry_has_structured_fields(journal: socket.socket) -> None:
     handler = JournalHandler()
     handler.fields = lambda: {"NODE": "node1", "ROLE": "leader", "TERM": 7}
-    log_to(handler).warning("disk %d%% full", 93)
-    found = fields(journal.recv(65536))
-    assert found["MESSAGE"] == "disk 93% full"
-    assert (found["PRIORITY"], found["NODE"], found["ROLE"], found["TERM"]) == ("4", "node1", "leader", "7")
-    assert found["LOGGER"] == "rocinante.test"
-    assert found["CODE_FUNC"] == "test_journal_entry_has_structured_fields"
+    make_logger(handler).warning("disk %d%% full", 93)
+    entry = parse_journal_fields(journal.recv(65536))
+    assert entry["MESSAGE"] == "disk 93% full"
+    assert (entry["PRIORITY"], entry["NODE"], entry["ROLE"], entry["TERM"]) == ("4", "node1", "leader", "7")
+    assert entry["LOGGER"] == "rocinante.test"
+    assert entry["CODE_FUNC"] == "test_journal_entry_has_structured_fields"
 
 
 @pytest.mark.parametrize(
     ("level", "priority"), [("debug", "7"), ("info", "6"), ("warning", "4"), ("error", "3"), ("critical", "2")]
 )
-def test_the_priority_is_syslogs(journal: socket.socket, level: str, priority: str) -> None:
-    getattr(log_to(JournalHandler()), level)("said")
-    assert fields(journal.recv(65536))["PRIORITY"] == priority
+def test_log_level_maps_to_syslog_priority(journal: socket.socket, level: str, priority: str) -> None:
+    getattr(make_logger(JournalHandler()), level)("said")
+    assert parse_journal_fields(journal.recv(65536))["PRIORITY"] == priority
 
 
-def test_a_traceback_and_a_message_of_several_lines(journal: socket.socket) -> None:
+def test_journal_entry_keeps_traceback_and_newlines(journal: socket.socket) -> None:
     try:
         raise ValueError("wrong")
     except ValueError:
-        log_to(JournalHandler()).exception("two\nlines")
-    found = fields(journal.recv(65536))
-    assert found["MESSAGE"] == "two\nlines: ValueError: wrong"
-    assert found["TRACEBACK"].startswith("Traceback (most recent call last)")
-    assert found["TRACEBACK"].endswith("ValueError: wrong")
+        make_logger(JournalHandler()).exception("two\nlines")
+    entry = parse_journal_fields(journal.recv(65536))
+    assert entry["MESSAGE"] == "two\nlines: ValueError: wrong"
+    assert entry["TRACEBACK"].startswith("Traceback (most recent call last)")
+    assert entry["TRACEBACK"].endswith("ValueError: wrong")
 
 
-def test_no_line_is_lost_while_the_journal_is_away(
+def test_logging_falls_back_to_stderr_without_journal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(JournaldTransport, "SOCKET_PATH", tmp_path / "nobody")
-    log_to(JournalHandler()).error("said")
+    make_logger(JournalHandler()).error("said")
     assert capsys.readouterr().err == "ERROR   rocinante.test: said\n"
 
 
-def test_a_line_that_is_no_utf_8_does_not_end_who_says_it(
-    journal: socket.socket, capfd: pytest.CaptureFixture[str]
-) -> None:
-    log_to(JournalHandler()).error("no file %s", os.fsdecode(b"/srv/\xff"))
+def test_invalid_utf8_message_does_not_raise(journal: socket.socket, capfd: pytest.CaptureFixture[str]) -> None:
+    make_logger(JournalHandler()).error("no file %s", os.fsdecode(b"/srv/\xff"))
     assert capfd.readouterr().err.startswith("ERROR   rocinante.test: no file /srv/")
     assert journal.fileno() >= 0
 
 
-def test_the_journal_is_used_only_where_standard_error_is_its_own(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_journal_used_only_if_stderr_matches_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with (tmp_path / "stderr").open("w") as stderr:
         monkeypatch.setattr(sys, "stderr", stderr)
         state = os.fstat(stderr.fileno())
@@ -285,4 +281,4 @@ def test_the_journal_is_used_only_where_standard_error_is_its_own(
             (f"{state.st_dev}:{state.st_ino}", True),
         ):
             monkeypatch.setenv("JOURNAL_STREAM", value)
-            assert (journal_handler() is not None) is used, value
+            assert (create_journal_handler() is not None) is used, value

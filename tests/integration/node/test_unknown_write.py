@@ -17,7 +17,7 @@ from tests.support.tools import requires
 pytestmark = requires("etcdctl")
 
 NODE_TIMEOUT_S = 3.0
-PATIENCE_S = 1.5 * NODE_TIMEOUT_S
+PAUSE_S = 1.5 * NODE_TIMEOUT_S
 """How long the followers stay paused. If etcdctl retried the write, its second attempt would be pending when they
 resume."""
 
@@ -28,12 +28,12 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     (tmp_path / "sitecustomize.py").write_text(
         f"from rocinante import limits\nlimits.REQUEST_TIMEOUT_S_MAX = {NODE_TIMEOUT_S}\n"
     )
-    with Cluster(tmp_path, environment={"PYTHONPATH": str(tmp_path)}) as made:
-        made.start()
-        yield made
+    with Cluster(tmp_path, environment={"PYTHONPATH": str(tmp_path)}) as started:
+        started.start()
+        yield started
 
 
-def test_etcdctl_put_while_both_followers_are_stopped_is_carried_out_once_at_most(cluster: Cluster) -> None:
+def test_etcdctl_put_without_quorum_never_applies_twice(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     cluster.put(leader, "before", "x")
     followers = [number for number in cluster.nodes if number != leader]
@@ -43,7 +43,7 @@ def test_etcdctl_put_while_both_followers_are_stopped_is_carried_out_once_at_mos
     environment = {**os.environ, "ETCDCTL_API": "3"}
     with subprocess.Popen(command, stderr=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as etcdctl:
         try:
-            etcdctl.wait(PATIENCE_S)
+            etcdctl.wait(PAUSE_S)
         except subprocess.TimeoutExpired:
             pass
         finally:
@@ -52,8 +52,8 @@ def test_etcdctl_put_while_both_followers_are_stopped_is_carried_out_once_at_mos
         _, error = etcdctl.communicate()
     cluster.wait_leader()
     cluster.put(leader, "after", "x", timeout_s=60)
-    found = cluster.call(
+    response = cluster.call(
         leader, "/etcdserverpb.KV/Range", rpc_pb2.RangeRequest(key=b"k"), rpc_pb2.RangeResponse, timeout_s=60
     )
-    assert [kv.version for kv in found.kvs] in ([], [1])
+    assert [kv.version for kv in response.kvs] in ([], [1])
     assert b'"attempt":1' not in error, "etcdctl should not have logged a retry"

@@ -9,46 +9,47 @@ from pathlib import Path
 import pytest
 
 from rocinante.errors import EXIT_DATA
-from rocinante.state.versions import NEWEST
+from rocinante.state.versions import LATEST_CLUSTER_VERSION
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION, __version__
-from tests.integration.node.helpers import FAST, Writers, wait_log
+from tests.integration.node.helpers import FAST_TIMERS, ConcurrentWriters, wait_log
 from tests.support.cluster import Cluster
-from tests.support.node_versions import use
+from tests.support.node_versions import select_version
 from tests.support.tools import ROOT
 
-NEXT = "99.0.0"
+NEXT_RELEASE = "99.0.0"
 
 
 @pytest.fixture(scope="module")
 def next_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Returns a copy of the package with a higher release number, protocol version and data format."""
-    place = tmp_path_factory.mktemp("next")
-    shutil.copytree(ROOT / "rocinante", place / "rocinante")  # includes the compiled bytecode
-    path = place / "rocinante" / "version.py"
+    package_root = tmp_path_factory.mktemp("next")
+    shutil.copytree(ROOT / "rocinante", package_root / "rocinante")  # includes the compiled bytecode
+    path = package_root / "rocinante" / "version.py"
     text = path.read_text()
     for old, new in (
-        (f'__version__: Final = "{__version__}"', f'__version__: Final = "{NEXT}"'),
+        (f'__version__: Final = "{__version__}"', f'__version__: Final = "{NEXT_RELEASE}"'),
         (f"PROTOCOL_VERSION: Final = {PROTOCOL_VERSION}\n", f"PROTOCOL_VERSION: Final = {PROTOCOL_VERSION + 1}\n"),
         (f"DATA_FORMAT: Final = {DATA_FORMAT}\n", f"DATA_FORMAT: Final = {DATA_FORMAT + 1}\n"),
     ):
         assert text.count(old) == 1, old
         text = text.replace(old, new)
     path.write_text(text)
-    return place
+    return package_root
 
 
-def test_a_cluster_rolls_to_the_next_version_and_back_under_writes(tmp_path: Path, next_version: Path) -> None:
-    with Cluster(tmp_path, nodes=3, timers=FAST) as cluster:
+def test_rolling_upgrade_and_downgrade_under_writes(tmp_path: Path, next_version: Path) -> None:
+    with Cluster(tmp_path, nodes=3, timers=FAST_TIMERS) as cluster:
         cluster.start()
-        cluster.wait_rules(NEWEST.number)  # from here on, the data is in this release's format
-        with Writers(cluster, 3, prefix="roll") as writers:
-            for place, version, protocol in (
-                (next_version, NEXT, PROTOCOL_VERSION + 1),
+        # From here on, the data is in this release's format.
+        cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
+        with ConcurrentWriters(cluster, 3, prefix="roll") as writers:
+            for package_root, version, protocol in (
+                (next_version, NEXT_RELEASE, PROTOCOL_VERSION + 1),
                 (None, __version__, PROTOCOL_VERSION),
             ):
                 for number in (1, 2, 3):
                     assert cluster.stop(number) == 0
-                    use(cluster, number, place)
+                    select_version(cluster, number, package_root)
                     cluster.start(number)
                     writers.wait_more(10)
                     cluster.wait_applied()
@@ -58,33 +59,42 @@ def test_a_cluster_rolls_to_the_next_version_and_back_under_writes(tmp_path: Pat
         assert not [node.name for node in cluster.nodes.values() if b"protocol_version" in node.log.read_bytes()]
 
 
-def with_new_rules(place: Path) -> None:
+def add_cluster_version(package_root: Path) -> None:
     """Adds a cluster version to the package at `package_root`. The data format changes when a node applies the upgrade
     entry."""
-    path = place / "rocinante" / "state" / "versions.py"
-    text, last = path.read_text(), "\n)\nLATEST_CLUSTER_VERSION: Final"
-    assert text.count(last) == 1
-    path.write_text(text.replace(last, f"\n    ClusterVersion({NEWEST.number + 1}, *{tuple(NEWEST[1:])}),{last}"))
+    path = package_root / "rocinante" / "state" / "versions.py"
+    text, anchor = path.read_text(), "\n)\nLATEST_CLUSTER_VERSION: Final"
+    assert text.count(anchor) == 1
+    path.write_text(
+        text.replace(
+            anchor,
+            f"\n    ClusterVersion({LATEST_CLUSTER_VERSION.number + 1}, *{tuple(LATEST_CLUSTER_VERSION[1:])}),{anchor}",
+        )
+    )
 
 
-def test_data_of_the_next_version_is_refused_and_kept(tmp_path: Path, next_version: Path) -> None:
+def test_newer_data_format_is_rejected_and_preserved(tmp_path: Path, next_version: Path) -> None:
     shutil.copytree(next_version, tmp_path / "next")
     next_version = tmp_path / "next"
-    with_new_rules(next_version)
-    with Cluster(tmp_path / "cluster", nodes=1, timers=FAST) as cluster:
-        use(cluster, 1, next_version)
+    add_cluster_version(next_version)
+    with Cluster(tmp_path / "cluster", nodes=1, timers=FAST_TIMERS) as cluster:
+        select_version(cluster, 1, next_version)
         cluster.start()
         cluster.wait_leader()
         cluster.put(1, "key", "value")
-        cluster.wait_rules(NEWEST.number + 1)
+        cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number + 1)
         assert cluster.stop(1) == 0
 
-        use(cluster, 1, None)
+        select_version(cluster, 1, None)
         cluster.nodes[1].expected_to_run = False
         cluster.start(1, wait=False)
         assert cluster.wait_exit(1) == EXIT_DATA
-        wait_log(cluster, 1, f"is of data format {DATA_FORMAT + 1}, but this version supports only formats up to {DATA_FORMAT}")
+        wait_log(
+            cluster,
+            1,
+            f"is of data format {DATA_FORMAT + 1}, but this version supports only formats up to {DATA_FORMAT}",
+        )
 
-        use(cluster, 1, next_version)
+        select_version(cluster, 1, next_version)
         cluster.start()
         assert cluster.get(1, "key") == "value"

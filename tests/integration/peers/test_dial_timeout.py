@@ -7,9 +7,9 @@ from typing import Any, NoReturn
 
 import pytest
 
-from rocinante.server.interfaces import Member
+from rocinante.server.interfaces import ClusterMember
 from rocinante.server.peers import bounds
-from rocinante.server.peers.transport import Transport
+from rocinante.server.peers.transport import PeerTransport
 
 
 @pytest.mark.parametrize(("election_ms", "completes"), [(0, False), (600_000, True)])
@@ -25,8 +25,10 @@ def test_dial_timeout_follows_election_timeout(
         completed.append(endpoint)
         raise ConnectionResetError
 
-    own, peer = (Member(number, f"node{number}", "127.0.0.1", 35000 + number, 8000 + number) for number in (1, 2))
-    transport = Transport(cluster_id=1, own=own, rules=1, dial=slow_dial)
+    local, peer = (
+        ClusterMember(number, f"node{number}", "127.0.0.1", 35000 + number, 8000 + number) for number in (1, 2)
+    )
+    transport = PeerTransport(cluster_id=1, local_member=local, max_cluster_version=1, dial=slow_dial)
     transport.election_ms = lambda: election_ms
-    asyncio.run(transport._make_link(peer).append._connect_once())
+    asyncio.run(transport._create_link(peer).append._connect_once())
     assert bool(completed) is completes

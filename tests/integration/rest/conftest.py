@@ -4,13 +4,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.rest.harness import Rest, rest, serving
+from tests.integration.rest.harness import RestHarness, rest, serve_rest
 
 __all__ = ["rest"]
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[Rest]:
+def shared() -> Iterator[RestHarness]:
     """Serves one node per module, for tests with many small cases that do not modify it."""
-    with serving(allowed_hosts=["rocinante.example"]) as made:
-        yield made
+    with serve_rest(allowed_hosts=["rocinante.example"]) as harness:
+        yield harness

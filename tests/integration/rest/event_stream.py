@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 
-class Event(NamedTuple):
+class ServerSentEvent(NamedTuple):
     name: str
     data: dict[str, Any]
     id: str
 
 
-class Events:
+class EventReader:
     """Iterates over a stream of server-sent events, parsed per the standard. `last_id` is the ID from which a browser
     would resume."""
 
@@ -21,10 +21,10 @@ class Events:
         self._lines = lines
         self.last_id = ""
 
-    def __iter__(self) -> Iterator[Event]:
+    def __iter__(self) -> Iterator[ServerSentEvent]:
         return self
 
-    def __next__(self) -> Event:
+    def __next__(self) -> ServerSentEvent:
         fields: dict[str, str] = {}
         for line in self._lines:
             if line and not line.startswith(":"):
@@ -34,10 +34,10 @@ class Events:
             elif not line:
                 self.last_id = fields.get("id", self.last_id)
                 if "data" in fields:
-                    return Event(fields["event"], json.loads(fields["data"]), fields.get("id", ""))
+                    return ServerSentEvent(fields["event"], json.loads(fields["data"]), fields.get("id", ""))
                 fields = {}
         raise StopIteration
 
 
-def parse_events(lines: Iterator[str]) -> Events:
-    return Events(lines)
+def parse_events(lines: Iterator[str]) -> EventReader:
+    return EventReader(lines)

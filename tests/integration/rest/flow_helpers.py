@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 
-def flow(source: str = "192.0.2.1", port: int = 1000, **more: Any) -> dict[str, Any]:
+def make_flow_json(source: str = "192.0.2.1", port: int = 1000, **fields: Any) -> dict[str, Any]:
     destination = {"address": "2001:db8::1" if ":" in source else "198.51.100.7", "port": 443}
-    return {"protocol": "tcp", "source": {"address": source, "port": port}, "destination": destination} | more
+    return {"protocol": "tcp", "source": {"address": source, "port": port}, "destination": destination} | fields
 
 
-FULL = flow(
+FULL_FLOW = make_flow_json(
     zone=7,
     tcp_state="ESTABLISHED",
     flags=["SEEN_REPLY", "NAT_DST"],

@@ -13,7 +13,7 @@ import pytest
 
 from rocinante.errors import Unavailable
 from rocinante.server.api.rest import RestServer
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from tests.support.local_node import LocalNode
 
 NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -21,23 +21,23 @@ NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 @dataclass
-class Rest:
+class RestHarness:
     """A node, its REST server on a free port, and an HTTP client for that server."""
 
     node: LocalNode
     server: RestServer
     http: httpx.Client
 
-    def json(self, method: str, path: str, status: int = 200, **more: Any) -> Any:
-        answer = self.http.request(method, path, **more)
-        assert answer.status_code == status, answer.text
-        return answer.json()
+    def json(self, method: str, path: str, status: int = 200, **kwargs: Any) -> Any:
+        response = self.http.request(method, path, **kwargs)
+        assert response.status_code == status, response.text
+        return response.json()
 
-    def error(self, method: str, path: str, status: int, **more: Any) -> str:
+    def error(self, method: str, path: str, status: int, **kwargs: Any) -> str:
         """Sends a request, checks the status and the format of the error, and returns its code and message."""
-        answer = self.http.request(method, path, **more)
-        assert answer.status_code == status, answer.text
-        error = answer.json()["error"]
+        response = self.http.request(method, path, **kwargs)
+        assert response.status_code == status, response.text
+        error = response.json()["error"]
         assert set(error) <= {"code", "message", "leader"}
         return f"{error['code']} {error['message']}"
 
@@ -53,32 +53,32 @@ class Rest:
 
 
 @contextmanager
-def serving(node: LocalNode | None = None, **options: Any) -> Iterator[Rest]:
+def serve_rest(node: LocalNode | None = None, **options: Any) -> Iterator[RestHarness]:
     """Serves `node`, or a new `LocalNode`, over REST. `options` are passed to `RestServer`."""
-    with ExitStack() as running:
-        made = running.enter_context(LocalNode()) if node is None else node
-        server = RestServer(made, host="127.0.0.1", port=0, **{"threads": 8, **options})
+    with ExitStack() as stack:
+        served_node = stack.enter_context(LocalNode()) if node is None else node
+        server = RestServer(served_node, host="127.0.0.1", port=0, **{"threads": 8, **options})
         server.start()
-        running.callback(server.stop)
+        stack.callback(server.stop)
         client = httpx.Client(base_url=f"http://127.0.0.1:{server.port}", timeout=30, verify=NO_TLS)
-        yield Rest(made, server, running.enter_context(client))
+        yield RestHarness(served_node, server, stack.enter_context(client))
 
 
 @pytest.fixture
-def rest() -> Iterator[Rest]:
-    with serving(allowed_hosts=["rocinante.example"]) as made:
-        yield made
+def rest() -> Iterator[RestHarness]:
+    with serve_rest(allowed_hosts=["rocinante.example"]) as harness:
+        yield harness
 
 
-def interrupt(rest: Rest, monkeypatch: pytest.MonkeyPatch, kind: Kind, after: int = 1) -> None:
+def fail_one_proposal(rest: RestHarness, monkeypatch: pytest.MonkeyPatch, kind: CommandKind, after: int = 1) -> None:
     """Makes the node accept `after` commands of this kind, reject the next one, and accept all others."""
     propose, seen = rest.node.propose, []
 
-    def refusing(asked: Kind, *arguments: Any, **more: Any) -> Any:
-        if asked is kind:
-            seen.append(asked)
+    def propose_or_reject(proposed_kind: CommandKind, *arguments: Any, **kwargs: Any) -> Any:
+        if proposed_kind is kind:
+            seen.append(proposed_kind)
             if len(seen) == after + 1:
                 raise Unavailable("the leader has changed")
-        return propose(asked, *arguments, **more)
+        return propose(proposed_kind, *arguments, **kwargs)
 
-    monkeypatch.setattr(rest.node, "propose", refusing)
+    monkeypatch.setattr(rest.node, "propose", propose_or_reject)

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from rocinante.server.api.handlers.sticks import put_body
-from rocinante.state.command import Kind
+from rocinante.server.api.handlers.sticks import build_put_body
+from rocinante.state.command import CommandKind
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, Value, encode_data, table_bytes
 from rocinante.sticks.batch import StickEntry, encode_entries
-from tests.integration.rest.harness import Rest
+from tests.integration.rest.harness import RestHarness
 
 COLUMNS = (Column(TYPES[4]), Column(TYPES[10], period_ms=10_000), Column(TYPES[19]), Column(TYPES[23], items=2))
-WEB = StickTable("mypeers/wéb <b>", KeyType.IPV4, 4, 3_600_000, COLUMNS)
+WEB_TABLE = StickTable("mypeers/wéb <b>", KeyType.IPV4, 4, 3_600_000, COLUMNS)
 
 
-def entry(address: str, **values: Value) -> StickEntry:
-    return StickEntry(WEB.key(address), encode_data(WEB, values))
+def make_entry(address: str, **values: Value) -> StickEntry:
+    return StickEntry(WEB_TABLE.key(address), encode_data(WEB_TABLE, values))
 
 
-def put(rest: Rest, table: StickTable, *entries: StickEntry, source: str = "") -> None:
-    body = put_body(rest.node, table_bytes(table), source, "", encode_entries(entries))
-    rest.node.propose(Kind.STICK_PUT, body).result(30)
+def put_entries(rest: RestHarness, table: StickTable, *entries: StickEntry, source: str = "") -> None:
+    body = build_put_body(rest.node, table_bytes(table), source, "", encode_entries(entries))
+    rest.node.propose(CommandKind.STICK_PUT, body).result(30)

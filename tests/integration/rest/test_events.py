@@ -9,92 +9,94 @@ from typing import Any
 
 import pytest
 
-from rocinante.net.tokens import bearer
+from rocinante.net.tokens import bearer_header
 from rocinante.server.api.rest import bounds
-from rocinante.server.api.rest.context import Ask, RestContext
-from rocinante.server.api.rest.events import EventStream, Wanted
-from rocinante.server.auth.principal import ANYBODY
-from tests.integration.rest.event_stream import Event, Events, parse_events
-from tests.integration.rest.flow_helpers import flow
-from tests.integration.rest.harness import Rest, serving
+from rocinante.server.api.rest.context import RestContext, RestServerState
+from rocinante.server.api.rest.events import EventStream, EventSubscription
+from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
+from tests.integration.rest.event_stream import EventReader, ServerSentEvent, parse_events
+from tests.integration.rest.flow_helpers import make_flow_json
+from tests.integration.rest.harness import RestHarness, serve_rest
 from tests.support.local_node import LocalNode
-from tests.support.policy_stores import OLD, ChangesInBetween
+from tests.support.policy_stores import OLD_TOKEN, RotatingPolicyStore
 
 
 @contextmanager
-def events(rest: Rest, query: str = "", headers: dict[str, str] | None = None) -> Iterator[Events]:
-    with rest.http.stream("GET", f"/v1/events?{query}", headers=headers or {}) as answer:
-        assert answer.status_code == 200
-        assert answer.headers["content-type"] == "text/event-stream"
-        yield parse_events(answer.iter_lines())
+def open_event_stream(
+    rest: RestHarness, query: str = "", headers: dict[str, str] | None = None
+) -> Iterator[EventReader]:
+    with rest.http.stream("GET", f"/v1/events?{query}", headers=headers or {}) as response:
+        assert response.status_code == 200
+        assert response.headers["content-type"] == "text/event-stream"
+        yield parse_events(response.iter_lines())
 
 
-def test_role_first_then_changes_with_their_index(rest: Rest) -> None:
-    with events(rest) as stream:
-        assert next(stream)[:2] == ("role", {"role": "leader", "term": 2, **leader_of(rest)})
+def test_stream_sends_role_then_indexed_changes(rest: RestHarness) -> None:
+    with open_event_stream(rest) as stream:
+        assert next(stream)[:2] == ("role", {"role": "leader", "term": 2, **get_leader_fields(rest)})
         put = rest.http.put("/v1/kv/a%0Ab", content=b"1\n2")
         event = next(stream)
         assert (event.name, event.id) == ("kv", put.headers["rocinante-index"])
         assert (event.data["type"], event.data["key"], event.data["value"]) == ("put", "a\nb", "1\n2")
         rest.http.delete("/v1/kv/a%0Ab")
         assert next(stream).data["type"] == "delete"
-        written = rest.json("POST", "/v1/flows", json=[flow(), flow(port=2)])
+        written = rest.json("POST", "/v1/flows", json=[make_flow_json(), make_flow_json(port=2)])
         event = next(stream)
         assert (event.name, event.id, event.data["records"]) == ("flow", str(written["index"]), 2)
         assert {item["source"]["port"] for item in event.data["flows"]} == {1000, 2}
         rest.http.delete(f"/v1/flows/{event.data['flows'][0]['id']}")
         assert next(stream).data["ids"] == [event.data["flows"][0]["id"]]
         rest.node.be_without_leader()
-        assert next(stream)[:2] == ("role", {"role": "follower", "term": 2} | dict.fromkeys(leader_of(rest)))
+        assert next(stream)[:2] == ("role", {"role": "follower", "term": 2} | dict.fromkeys(get_leader_fields(rest)))
 
 
-def leader_of(rest: Rest) -> dict[str, Any]:
+def get_leader_fields(rest: RestHarness) -> dict[str, Any]:
     status = rest.json("GET", "/v1/status")
     return {name: status[name] for name in ("leader", "leader_name", "leader_endpoint", "leader_rest")}
 
 
-def test_a_stream_is_resumed_behind_the_last_id(rest: Rest) -> None:
+def test_stream_resumes_after_last_event_id(rest: RestHarness) -> None:
     indexes = [rest.http.put(f"/v1/kv/{name}", content=b"").headers["rocinante-index"] for name in "abcd"]
     for query, headers in (("types=kv", {"Last-Event-ID": indexes[1]}), (f"types=kv&from_index={indexes[1]}", {})):
-        with events(rest, query, headers) as stream:
+        with open_event_stream(rest, query, headers) as stream:
             assert [next(stream).data["key"] for _ in range(2)] == ["c", "d"]
 
 
-def test_a_stream_that_told_nothing_is_resumed_too(rest: Rest) -> None:
+def test_stream_without_matching_events_can_resume(rest: RestHarness) -> None:
     """The stream's ID is first its start index and later the node's applied index, which skips only filtered
     changes."""
-    with events(rest, "types=kv,role&prefix=b") as stream:
+    with open_event_stream(rest, "types=kv,role&prefix=b") as stream:
         assert next(stream).name == "role"
-        begun = stream.last_id
+        start_id = stream.last_id
     written = [rest.http.put(f"/v1/kv/{name}", content=b"").headers["rocinante-index"] for name in "ab"]
-    with events(rest, "types=kv,status&prefix=b", {"Last-Event-ID": begun}) as stream:
+    with open_event_stream(rest, "types=kv,status&prefix=b", {"Last-Event-ID": start_id}) as stream:
         assert next(event for event in stream if event.name == "kv").data["key"] == "b"
         assert stream.last_id == written[-1]
         last = rest.http.put("/v1/kv/a", content=b"").headers["rocinante-index"]
         while stream.last_id != last:
             next(stream)
-    rest.node.forget_history()
+    rest.node.clear_watch_history()
     rest.http.put("/v1/kv/b2", content=b"")
-    with events(rest, "types=kv&prefix=b", {"Last-Event-ID": last}) as stream:
+    with open_event_stream(rest, "types=kv&prefix=b", {"Last-Event-ID": last}) as stream:
         assert next(stream).data["key"] == "b2"
 
 
-def test_a_large_batch_comes_in_parts_and_only_the_last_has_the_id(rest: Rest) -> None:
+def test_large_batch_has_id_only_on_last_part(rest: RestHarness) -> None:
     count = bounds.REST_EVENT_FLOWS_MAX + 10
-    with events(rest, "types=flow") as stream:
-        rest.json("POST", "/v1/flows", json=[flow(port=port) for port in range(1, count + 1)])
+    with open_event_stream(rest, "types=flow") as stream:
+        rest.json("POST", "/v1/flows", json=[make_flow_json(port=port) for port in range(1, count + 1)])
         first, second = next(stream), next(stream)
     assert [len(part.data["flows"]) for part in (first, second)] == [bounds.REST_EVENT_FLOWS_MAX, 10]
     assert first.id == ""
     assert second.id
 
 
-def test_prefix_summary_and_status(rest: Rest) -> None:
-    with events(rest, "types=kv,flow,status&prefix=a/&flows=summary") as stream:
+def test_stream_supports_prefix_summary_and_status(rest: RestHarness) -> None:
+    with open_event_stream(rest, "types=kv,flow,status&prefix=a/&flows=summary") as stream:
         rest.http.put("/v1/kv/b", content=b"")
-        rest.json("POST", "/v1/flows", json=[flow(), flow(port=2)])
+        rest.json("POST", "/v1/flows", json=[make_flow_json(), make_flow_json(port=2)])
         rest.http.put("/v1/kv/a/1", content=b"")
-        seen: list[Event] = []
+        seen: list[ServerSentEvent] = []
         while not seen or seen[-1].name != "kv":
             seen.append(next(stream))
         assert [event.data["key"] for event in seen if event.name == "kv"] == ["a/1"]
@@ -108,7 +110,7 @@ def test_prefix_summary_and_status(rest: Rest) -> None:
 
 
 @pytest.mark.parametrize(
-    ("query", "says"),
+    ("query", "expected"),
     [
         ("types=kv,foo", "types: contains 'foo'"),
         ("flows=some", "flows: must be one of full, summary"),
@@ -116,53 +118,53 @@ def test_prefix_summary_and_status(rest: Rest) -> None:
         ("from=1", "from: is not a parameter"),
     ],
 )
-def test_a_bad_request_is_named(shared: Rest, query: str, says: str) -> None:
-    assert says in shared.error("GET", f"/v1/events?{query}", 400)
+def test_invalid_stream_request_names_parameter(shared: RestHarness, query: str, expected: str) -> None:
+    assert expected in shared.error("GET", f"/v1/events?{query}", 400)
 
 
-def test_what_is_no_longer_kept_is_said_with_the_index_to_go_on_from(rest: Rest) -> None:
-    with events(rest, "types=kv", {"Last-Event-ID": "999999"}) as stream:
+def test_unavailable_history_reports_resume_index(rest: RestHarness) -> None:
+    with open_event_stream(rest, "types=kv", {"Last-Event-ID": "999999"}) as stream:
         (event,) = stream
     assert event.name == "fell-behind"
     assert event.id == str(event.data["index"]) == str(rest.node.status().applied)
 
 
-def test_a_reader_that_is_too_slow_is_told_so() -> None:
-    with LocalNode(watch_events_max=4) as node, serving(node) as rest:
+def test_slow_reader_gets_fell_behind_event() -> None:
+    with LocalNode(watch_events_max=4) as node, serve_rest(node) as rest:
         environ = {"REQUEST_METHOD": "GET", "bottle.raw_path": "/v1/events"}
-        caller = SimpleNamespace(current_principal=lambda: ANYBODY)
-        ask = Ask(RestContext(node, consensus_slots=1), environ, {}, ANYBODY, caller)
-        stream = EventStream(ask, Wanted(frozenset({"kv"})))
+        caller = SimpleNamespace(current_principal=lambda: UNRESTRICTED_PRINCIPAL)
+        ctx = RestContext(RestServerState(node, consensus_slots=1), environ, {}, UNRESTRICTED_PRINCIPAL, caller)
+        stream = EventStream(ctx, EventSubscription(frozenset({"kv"})))
         chunks = stream.chunks()
         next(chunks)
         for number in range(6):
             rest.http.put("/v1/kv/k", content=str(number).encode())
-        *_, answer = chunks
+        *_, last_chunk = chunks
         stream.close()
-    assert b"event: fell-behind" in answer
-    assert b"the watch fell too far behind" in answer
+    assert b"event: fell-behind" in last_chunk
+    assert b"the watch fell too far behind" in last_chunk
 
 
-def test_a_stream_whose_token_is_taken_away_while_it_begins_is_refused() -> None:
-    keyring = ChangesInBetween()
-    with serving(policy_store=keyring) as rest:
-        assert rest.http.get("/v1/events", headers=bearer(OLD)).status_code == 401
-        assert keyring.asked == 2
+def test_stream_is_rejected_if_token_revoked_during_setup() -> None:
+    policy_store = RotatingPolicyStore()
+    with serve_rest(policy_store=policy_store) as rest:
+        assert rest.http.get("/v1/events", headers=bearer_header(OLD_TOKEN)).status_code == 401
+        assert policy_store.lookups == 2
         assert rest.node.watchers == 0
 
 
-def test_stop_ends_the_streams(rest: Rest) -> None:
-    with events(rest) as stream:
+def test_server_stop_closes_streams(rest: RestHarness) -> None:
+    with open_event_stream(rest) as stream:
         next(stream)
         rest.server.stop()
         assert list(stream) == []
     assert rest.node.watchers == 0
 
 
-def test_a_node_that_is_not_ready_streams_its_role_and_status_and_counts_once_it_is(rest: Rest) -> None:
+def test_unready_node_streams_status_and_counts_once_ready(rest: RestHarness) -> None:
     rest.node.be_not_ready("replaying the log")
     assert "not ready: replaying the log" in rest.error("GET", "/v1/events?types=kv,status", 503)
-    with events(rest, "types=role,status") as stream:
+    with open_event_stream(rest, "types=role,status") as stream:
         assert next(stream).data["role"] == "not_ready"
         assert next(stream).data["status"]["not_ready_reason"] == "replaying the log"
         rest.node.be_normal()
@@ -173,17 +175,23 @@ def test_a_node_that_is_not_ready_streams_its_role_and_status_and_counts_once_it
         assert next(event for event in stream if event.name == "status" and event.data["counts"]["kv_events"])
 
 
-def test_flows_are_filtered_as_in_a_list(rest: Rest) -> None:
+def test_flow_events_use_list_filters(rest: RestHarness) -> None:
     query = "types=flow&address=192.0.2.0/30&state=ESTABLISHED&origin=dc1"
-    with events(rest, query) as stream:
-        there = flow("192.0.2.1", tcp_state="ESTABLISHED")
-        others = [flow("192.0.2.9", tcp_state="ESTABLISHED"), flow("192.0.2.2"), flow("2001:db8::1")]
+    with open_event_stream(rest, query) as stream:
+        matching = make_flow_json("192.0.2.1", tcp_state="ESTABLISHED")
+        others = [
+            make_flow_json("192.0.2.9", tcp_state="ESTABLISHED"),
+            make_flow_json("192.0.2.2"),
+            make_flow_json("2001:db8::1"),
+        ]
         rest.json("POST", "/v1/flows", json=others)
-        rest.json("POST", "/v1/flows?origin=dc2", json=[there])
-        rest.json("POST", "/v1/flows", json=[*others, there])
+        rest.json("POST", "/v1/flows?origin=dc2", json=[matching])
+        rest.json("POST", "/v1/flows", json=[*others, matching])
         event = next(stream)
         assert [(item["source"]["address"], item["origin"]) for item in event.data["flows"]] == [("192.0.2.1", "dc1")]
         rest.json("DELETE", "/v1/flows?all")
-        gone = next(stream)
-        assert (gone.data["type"], gone.data["records"]) == ("delete", 2), "the TCP state of a deleted flow is unknown"
+        deletion = next(stream)
+        assert (deletion.data["type"], deletion.data["records"]) == ("delete", 2), (
+            "the TCP state of a deleted flow is unknown"
+        )
     assert "address" in rest.error("GET", "/v1/events?address=x", 400)

@@ -10,28 +10,28 @@ from typing import Any
 import pytest
 
 from rocinante.server.api.rest import bounds
-from rocinante.server.api.rest.context import RestContext
-from rocinante.server.api.rest.flows import _list_in
-from tests.integration.rest.flow_helpers import FULL, flow
-from tests.integration.rest.harness import Rest
+from rocinante.server.api.rest.context import RestServerState
+from rocinante.server.api.rest.flows import _extract_flow_list
+from tests.integration.rest.flow_helpers import FULL_FLOW, make_flow_json
+from tests.integration.rest.harness import RestHarness
 
 
-def test_what_is_written_is_read_back_and_can_be_written_again(rest: Rest) -> None:
-    assert rest.json("POST", "/v1/flows", json=[FULL])["records"] == 1
-    (found,) = rest.json("GET", "/v1/flows")["flows"]
-    assert {name: found[name] for name in FULL} == FULL
-    assert found["origin"] == "dc1"
-    assert rest.json("GET", f"/v1/flows/{found['id']}") == found
-    rest.json("POST", "/v1/flows", json=[found])
-    assert rest.json("GET", "/v1/flows")["flows"] == [found]
-    assert rest.json("DELETE", f"/v1/flows/{found['id']}")["deleted"] == 1
-    assert rest.json("DELETE", f"/v1/flows/{found['id']}")["deleted"] == 0
-    assert "NOT_FOUND" in rest.error("GET", f"/v1/flows/{found['id']}", 404)
+def test_flow_round_trips_through_write_and_read(rest: RestHarness) -> None:
+    assert rest.json("POST", "/v1/flows", json=[FULL_FLOW])["records"] == 1
+    (record,) = rest.json("GET", "/v1/flows")["flows"]
+    assert {name: record[name] for name in FULL_FLOW} == FULL_FLOW
+    assert record["origin"] == "dc1"
+    assert rest.json("GET", f"/v1/flows/{record['id']}") == record
+    rest.json("POST", "/v1/flows", json=[record])
+    assert rest.json("GET", "/v1/flows")["flows"] == [record]
+    assert rest.json("DELETE", f"/v1/flows/{record['id']}")["deleted"] == 1
+    assert rest.json("DELETE", f"/v1/flows/{record['id']}")["deleted"] == 0
+    assert "NOT_FOUND" in rest.error("GET", f"/v1/flows/{record['id']}", 404)
 
 
-def test_an_origin_of_its_own(rest: Rest) -> None:
-    rest.json("POST", "/v1/flows?origin=dc2", json=[flow(mark=2, updated_ms=2)])
-    rest.json("POST", "/v1/flows", json=[flow(mark=1, updated_ms=1)])
+def test_each_origin_has_separate_record(rest: RestHarness) -> None:
+    rest.json("POST", "/v1/flows?origin=dc2", json=[make_flow_json(mark=2, updated_ms=2)])
+    rest.json("POST", "/v1/flows", json=[make_flow_json(mark=1, updated_ms=1)])
     (newest,) = {item["id"] for item in rest.json("GET", "/v1/flows")["flows"]}
     assert rest.json("GET", f"/v1/flows/{newest}")["mark"] == 2
     assert rest.json("GET", f"/v1/flows/{newest}?origin=dc1")["mark"] == 1
@@ -39,8 +39,8 @@ def test_an_origin_of_its_own(rest: Rest) -> None:
     assert rest.json("GET", f"/v1/flows/{newest}")["mark"] == 1
 
 
-def test_a_long_list_is_paged(rest: Rest) -> None:
-    rest.json("POST", "/v1/flows", json=[flow(port=port) for port in range(1, 251)])
+def test_long_flow_list_is_paginated(rest: RestHarness) -> None:
+    rest.json("POST", "/v1/flows", json=[make_flow_json(port=port) for port in range(1, 251)])
     seen = []
     for page in rest.pages("GET", "/v1/flows", limit=100):
         assert len(page["flows"]) <= 100
@@ -48,11 +48,11 @@ def test_a_long_list_is_paged(rest: Rest) -> None:
     assert sorted(seen) == list(range(1, 251))
 
 
-def test_a_list_has_an_order_and_a_count(rest: Rest) -> None:
-    figures = {1000: 5, 2000: 9, 3000: 7, 4000: 1, 5000: 8}
-    flows = [flow(port=port, bytes_original=1, bytes_reply=figure) for port, figure in figures.items()]
+def test_flow_list_supports_order_and_count(rest: RestHarness) -> None:
+    bytes_by_port = {1000: 5, 2000: 9, 3000: 7, 4000: 1, 5000: 8}
+    flows = [make_flow_json(port=port, bytes_original=1, bytes_reply=size) for port, size in bytes_by_port.items()]
     rest.json("POST", "/v1/flows", json=flows)
-    rest.json("POST", "/v1/flows?origin=dc2", json=[flow(port=2000, bytes_reply=90, updated_ms=1)])
+    rest.json("POST", "/v1/flows?origin=dc2", json=[make_flow_json(port=2000, bytes_reply=90, updated_ms=1)])
     ports: list[int] = []
     for page in rest.pages("GET", "/v1/flows", order="bytes", limit=2):
         assert page["matching"] == page["total"] == 6
@@ -65,15 +65,15 @@ def test_a_list_has_an_order_and_a_count(rest: Rest) -> None:
     assert "order" in rest.error("GET", "/v1/flows?order=size", 400)
 
 
-def test_a_batch_in_a_session_is_counted_once(rest: Rest) -> None:
+def test_batch_retried_in_session_returns_same_count(rest: RestHarness) -> None:
     session = rest.json("POST", "/v1/sessions", 201, json={})["session"]
     headers = {"Rocinante-Session": session, "Rocinante-Seq": "1"}
-    first = rest.json("POST", "/v1/flows", json=[flow()], headers=headers)
-    assert rest.json("POST", "/v1/flows", json=[flow()], headers=headers)["records"] == first["records"] == 1
+    first = rest.json("POST", "/v1/flows", json=[make_flow_json()], headers=headers)
+    assert rest.json("POST", "/v1/flows", json=[make_flow_json()], headers=headers)["records"] == first["records"] == 1
 
 
 JSON_HEADERS = {"Content-Type": "application/json"}
-BAD = [
+INVALID_BODIES = [
     ({"json": {}}, "body: must be a list of flows"),
     ({"json": []}, "body: must not be an empty list"),
     ({"json": [1]}, "flows[0]: must be an object"),
@@ -82,32 +82,34 @@ BAD = [
     ({"content": b"[NaN]", "headers": JSON_HEADERS}, "body: is not valid JSON: NaN"),
     ({"content": b"[]", "headers": {"Content-Type": "text/plain"}}, "content-type: must be application/json"),
     ({"content": b"[]"}, "content-type: must be application/json, not 'absent'"),
-    ({"json": [flow(), flow(port=70_000)]}, "flows[1].source.port: 70000 is not in 0 to 65535"),
-    ({"json": [flow(port=True)]}, "flows[0].source.port: must be an integer"),
-    ({"json": [flow("192.0.2.300")]}, "flows[0].source.address"),
-    ({"json": [flow(protocol="tpc")]}, "flows[0].protocol"),
-    ({"json": [flow(protocol=None)]}, "flows[0].protocol: is missing"),
-    ({"json": [flow(tcp_state="OPEN")]}, "flows[0].tcp_state: must be one of NONE"),
-    ({"json": [flow(flags=["HAS_REPLY"])]}, "flows[0].flags: contains 'HAS_REPLY'"),
-    ({"json": [flow(mark=2**32)]}, "flows[0].mark"),
-    ({"json": [flow(bytes_reply=-1)]}, "flows[0].bytes_reply"),
-    ({"json": [flow(colour="red")]}, "flows[0].colour: is not a field of a flow"),
-    ({"json": [flow(destination={"address": "::1", "port": 1})]}, "flows[0].destination.address"),
-    ({"json": [flow(application_data="!")]}, "flows[0].application_data: is not valid base64"),
-    ({"json": [flow(application_data="A" * 1400)]}, "flows[0].application_data: is longer than 1024 bytes"),
-    ({"json": [flow(backend_name="x" * 256)]}, "flows[0].backend_name"),
-    ({"json": [flow(reply=5)]}, "flows[0].reply: must be an object"),
-    ({"json": [flow(reply={"source": {"address": "10.0.0.5"}})]}, "flows[0].reply.destination: is missing"),
+    ({"json": [make_flow_json(), make_flow_json(port=70_000)]}, "flows[1].source.port: 70000 is not in 0 to 65535"),
+    ({"json": [make_flow_json(port=True)]}, "flows[0].source.port: must be an integer"),
+    ({"json": [make_flow_json("192.0.2.300")]}, "flows[0].source.address"),
+    ({"json": [make_flow_json(protocol="tpc")]}, "flows[0].protocol"),
+    ({"json": [make_flow_json(protocol=None)]}, "flows[0].protocol: is missing"),
+    ({"json": [make_flow_json(tcp_state="OPEN")]}, "flows[0].tcp_state: must be one of NONE"),
+    ({"json": [make_flow_json(flags=["HAS_REPLY"])]}, "flows[0].flags: contains 'HAS_REPLY'"),
+    ({"json": [make_flow_json(mark=2**32)]}, "flows[0].mark"),
+    ({"json": [make_flow_json(bytes_reply=-1)]}, "flows[0].bytes_reply"),
+    ({"json": [make_flow_json(colour="red")]}, "flows[0].colour: is not a field of a flow"),
+    ({"json": [make_flow_json(destination={"address": "::1", "port": 1})]}, "flows[0].destination.address"),
+    ({"json": [make_flow_json(application_data="!")]}, "flows[0].application_data: is not valid base64"),
+    ({"json": [make_flow_json(application_data="A" * 1400)]}, "flows[0].application_data: is longer than 1024 bytes"),
+    ({"json": [make_flow_json(backend_name="x" * 256)]}, "flows[0].backend_name"),
+    ({"json": [make_flow_json(reply=5)]}, "flows[0].reply: must be an object"),
+    ({"json": [make_flow_json(reply={"source": {"address": "10.0.0.5"}})]}, "flows[0].reply.destination: is missing"),
 ]
 
 
-@pytest.mark.parametrize(("request_", "says"), BAD, ids=[b[1][:50] for b in BAD])
-def test_a_bad_flow_is_named_and_nothing_is_written(shared: Rest, request_: dict[str, Any], says: str) -> None:
-    assert says in shared.error("POST", "/v1/flows", 400, **request_)
-    assert shared.node.state.flows_count() == 0
+@pytest.mark.parametrize(("request_", "expected"), INVALID_BODIES, ids=[b[1][:50] for b in INVALID_BODIES])
+def test_invalid_flow_names_field_and_writes_nothing(
+    shared: RestHarness, request_: dict[str, Any], expected: str
+) -> None:
+    assert expected in shared.error("POST", "/v1/flows", 400, **request_)
+    assert shared.node.state.count_flow_records() == 0
 
 
-BAD_QUERIES = [
+INVALID_QUERIES = [
     ("/v1/flows?limit=0", "limit: must be between 1"),
     ("/v1/flows?cursor=x", "cursor"),
     ("/v1/flows?address=10.0.0.300", "address"),
@@ -121,55 +123,57 @@ BAD_QUERIES = [
 ]
 
 
-@pytest.mark.parametrize(("path", "says"), BAD_QUERIES)
-def test_a_bad_query_is_named(shared: Rest, path: str, says: str) -> None:
-    assert says in shared.error("GET", path, 400)
+@pytest.mark.parametrize(("path", "expected"), INVALID_QUERIES)
+def test_invalid_query_names_parameter(shared: RestHarness, path: str, expected: str) -> None:
+    assert expected in shared.error("GET", path, 400)
 
 
-def test_a_body_that_is_too_large_is_refused(shared: Rest) -> None:
+def test_oversized_body_is_rejected(shared: RestHarness) -> None:
     body = b" " * (bounds.REST_BODY_BYTES_MAX + 1)
     assert "body: is larger than" in shared.error("POST", "/v1/flows", 413, headers=JSON_HEADERS, content=body)
 
 
-def test_one_who_sends_all_before_reading_sees_the_refusal_too(rest: Rest) -> None:
+def test_client_sending_full_body_first_receives_413(rest: RestHarness) -> None:
     connection = HTTPConnection("127.0.0.1", rest.server.port, timeout=30)
     connection.request("POST", "/v1/flows", body=b" " * (bounds.REST_BODY_BYTES_MAX * 4), headers=JSON_HEADERS)
-    answer = connection.getresponse()
-    assert (answer.status, b"body: is larger than" in answer.read()) == (413, True)
+    response = connection.getresponse()
+    assert (response.status, b"body: is larger than" in response.read()) == (413, True)
     connection.close()
 
 
-def test_an_answer_can_be_posted_again_and_null_says_nothing(rest: Rest) -> None:
-    rest.json("POST", "/v1/flows", json=[FULL, flow("2001:db8::5")])
-    answer = rest.json("GET", "/v1/flows")
-    assert rest.json("POST", "/v1/flows", json=answer)["records"] == 2
-    assert rest.json("GET", "/v1/flows") == answer
-    assert rest.json("POST", "/v1/flows", json=[flow(" 192.0.2.8 ", mark=5.0, zone="7")])["records"] == 1
-    assert 'mark: must be an integer, not "x"' in rest.error("POST", "/v1/flows", 400, json=[flow(mark="x")])
-    nothing = dict.fromkeys(set(FULL) - {"protocol", "source", "destination"})
-    assert rest.json("POST", "/v1/flows", json=[flow("192.0.2.9") | nothing])["records"] == 1
-    assert "protocol: is missing" in rest.error("POST", "/v1/flows", 400, json=[flow() | {"protocol": None}])
+def test_post_accepts_list_response_and_ignores_nulls(rest: RestHarness) -> None:
+    rest.json("POST", "/v1/flows", json=[FULL_FLOW, make_flow_json("2001:db8::5")])
+    response = rest.json("GET", "/v1/flows")
+    assert rest.json("POST", "/v1/flows", json=response)["records"] == 2
+    assert rest.json("GET", "/v1/flows") == response
+    assert rest.json("POST", "/v1/flows", json=[make_flow_json(" 192.0.2.8 ", mark=5.0, zone="7")])["records"] == 1
+    assert 'mark: must be an integer, not "x"' in rest.error("POST", "/v1/flows", 400, json=[make_flow_json(mark="x")])
+    null_fields = dict.fromkeys(set(FULL_FLOW) - {"protocol", "source", "destination"})
+    assert rest.json("POST", "/v1/flows", json=[make_flow_json("192.0.2.9") | null_fields])["records"] == 1
+    assert "protocol: is missing" in rest.error("POST", "/v1/flows", 400, json=[make_flow_json() | {"protocol": None}])
 
 
-@pytest.mark.parametrize("begin", [b"{", b'{"total":', b'{"flows":'])
-def test_a_long_body_that_is_no_such_answer_is_taken_as_it_is(begin: bytes) -> None:
+@pytest.mark.parametrize("prefix", [b"{", b'{"total":', b'{"flows":'])
+def test_extract_flow_list_passes_through_other_bodies(prefix: bytes) -> None:
     """The body is so long that a search from every offset would not finish."""
-    body = begin + b" " * (bounds.REST_BODY_BYTES_MAX - len(begin))
-    assert _list_in(body) is body
+    body = prefix + b" " * (bounds.REST_BODY_BYTES_MAX - len(prefix))
+    assert _extract_flow_list(body) is body
 
 
-def test_a_flow_of_another_datacenter_is_named_when_it_is_not_deleted(rest: Rest) -> None:
-    rest.json("POST", "/v1/flows?origin=dc2", json=[flow()])
-    (found,) = rest.json("GET", "/v1/flows")["flows"]
-    answer = rest.json("DELETE", f"/v1/flows/{found['id']}")
-    assert (answer["deleted"], answer["elsewhere"]) == (0, "dc2")
-    assert rest.json("DELETE", f"/v1/flows/{found['id']}?origin=dc2")["deleted"] == 1
+def test_delete_reports_other_origin_of_flow(rest: RestHarness) -> None:
+    rest.json("POST", "/v1/flows?origin=dc2", json=[make_flow_json()])
+    (record,) = rest.json("GET", "/v1/flows")["flows"]
+    response = rest.json("DELETE", f"/v1/flows/{record['id']}")
+    assert (response["deleted"], response["elsewhere"]) == (0, "dc2")
+    assert rest.json("DELETE", f"/v1/flows/{record['id']}?origin=dc2")["deleted"] == 1
 
 
-def test_counts_by_backend_and_state(rest: Rest) -> None:
+def test_count_groups_by_backend_and_state(rest: RestHarness) -> None:
     backend = {"address": "10.0.0.5", "port": 8443}
-    flows = [flow(port=port, backend=backend, bytes_reply=port, tcp_state="ESTABLISHED") for port in (7, 9, 8)]
-    rest.json("POST", "/v1/flows", json=[*flows, flow(port=1, backend_name="web")])
+    flows = [
+        make_flow_json(port=port, backend=backend, bytes_reply=port, tcp_state="ESTABLISHED") for port in (7, 9, 8)
+    ]
+    rest.json("POST", "/v1/flows", json=[*flows, make_flow_json(port=1, backend_name="web")])
     assert rest.json("GET", "/v1/flows/count") == {
         "flows": 4,
         "counts": [
@@ -177,8 +181,8 @@ def test_counts_by_backend_and_state(rest: Rest) -> None:
             {"flows": 1, "tcp_state": "NONE", "backend_name": "web"},
         ],
     }
-    refused = rest.http.delete("/v1/flows/count")
-    assert (refused.status_code, "GET" in refused.headers["allow"], "DELETE" in refused.headers["allow"]) == (
+    response = rest.http.delete("/v1/flows/count")
+    assert (response.status_code, "GET" in response.headers["allow"], "DELETE" in response.headers["allow"]) == (
         405,
         True,
         False,
@@ -186,23 +190,21 @@ def test_counts_by_backend_and_state(rest: Rest) -> None:
     assert rest.json("GET", "/v1/flows/count?backend=10.0.0.0/24&address=::1")["flows"] == 0
 
 
-def test_a_list_that_is_being_made_takes_no_place_of_those_that_wait(
-    rest: Rest, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    places, list_some = [0], rest.node.state.flows_list
+def test_listing_flows_holds_no_consensus_slot(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    slots_held, list_flows = [0], rest.node.state.list_flows
     seen = []
 
     @contextmanager
-    def place(_context: RestContext) -> Iterator[None]:
-        places[0] += 1
+    def counting_slot(_context: RestServerState) -> Iterator[None]:
+        slots_held[0] += 1
         yield
-        places[0] -= 1
+        slots_held[0] -= 1
 
-    def listed(*arguments: Any) -> Any:
-        seen.append(places[0])
-        return list_some(*arguments)
+    def recording_list_flows(*arguments: Any) -> Any:
+        seen.append(slots_held[0])
+        return list_flows(*arguments)
 
-    monkeypatch.setattr(RestContext, "consensus_slot", place)
-    monkeypatch.setattr(rest.node.state, "flows_list", listed)
+    monkeypatch.setattr(RestServerState, "consensus_slot", counting_slot)
+    monkeypatch.setattr(rest.node.state, "list_flows", recording_list_flows)
     rest.json("GET", "/v1/flows")
     assert seen == [0]

@@ -21,7 +21,7 @@ from tests.support.tools import requires
 
 DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "operations.md"
 CHECK = "option httpchk GET /readyz"
-ALL = {(proxy, f"node{number}") for proxy in ("rocinante", "rocinante-rest") for number in (1, 2, 3)}
+ALL_SERVERS = {(proxy, f"node{number}") for proxy in ("rocinante", "rocinante-rest") for number in (1, 2, 3)}
 pytestmark = requires("haproxy")
 
 
@@ -33,27 +33,27 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def configuration(cluster: Cluster, grpc: int, rest: int) -> str:
+def build_config(cluster: Cluster, grpc: int, rest: int) -> str:
     """Returns the documented configuration with this cluster's ports and a shorter check interval."""
     section = re.search(r"^## Load balancers\n(.*?)^## ", DOCUMENT.read_text(), re.M | re.S)
     assert section
     text = "\n".join(line[4:] for line in section[1].splitlines() if line.startswith("    ") or not line)
     for number in (1, 2, 3):
-        grpc_at, rest_at = cluster.endpoint(number), cluster.url(number).removeprefix("http://")
-        check = f"check port {rest_at.rpartition(':')[2]}"
-        text = text.replace(f"10.1.0.1{number}:35001 check port 8001", f"{grpc_at} {check}")
-        text = text.replace(f"10.1.0.1{number}:8001", rest_at)
+        grpc_address, rest_address = cluster.endpoint(number), cluster.url(number).removeprefix("http://")
+        check = f"check port {rest_address.rpartition(':')[2]}"
+        text = text.replace(f"10.1.0.1{number}:35001 check port 8001", f"{grpc_address} {check}")
+        text = text.replace(f"10.1.0.1{number}:8001", rest_address)
     assert "10.1." not in text
     text = text.replace("bind :35001", f"bind 127.0.0.1:{grpc}").replace("bind :8001", f"bind 127.0.0.1:{rest}")
     return text.replace("defaults\n", "defaults\n    default-server inter 50ms\n")
 
 
-class Balancer:
+class HaproxyInstance:
     def __init__(self, control: Path, grpc: int, rest: int) -> None:
         self.grpc, self.rest = f"127.0.0.1:{grpc}", f"http://127.0.0.1:{rest}"
         self._control = control
 
-    def up(self) -> set[tuple[str, str]]:
+    def healthy_servers(self) -> set[tuple[str, str]]:
         """Returns the (proxy, server) pairs that pass HAProxy's health checks."""
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(str(self._control))
@@ -64,40 +64,42 @@ class Balancer:
 
 
 @contextmanager
-def balancer(text: str, directory: Path, grpc: int, rest: int) -> Iterator[Balancer]:
+def run_haproxy(text: str, directory: Path, grpc: int, rest: int) -> Iterator[HaproxyInstance]:
     control, file = directory / "control", directory / "haproxy.cfg"
     file.write_text(f"global\n    stats socket {control}\n{text}\n")
     process = subprocess.Popen(["haproxy", "-db", "-f", str(file)])
     try:
-        yield Balancer(control, grpc, rest)
+        yield HaproxyInstance(control, grpc, rest)
     finally:
         process.terminate()
         process.wait(30)
 
 
 @pytest.mark.parametrize("check", [CHECK, "option httpchk", "option httpchk /readyz"])
-def test_who_is_ready_is_up(cluster: Cluster, tmp_path: Path, check: str) -> None:
+def test_haproxy_marks_only_ready_nodes_up(cluster: Cluster, tmp_path: Path, check: str) -> None:
     ports = free_ports(2)
-    text = configuration(cluster, *ports)
+    text = build_config(cluster, *ports)
     assert CHECK in text
-    with balancer(text.replace(CHECK, check), tmp_path, *ports) as proxy:
+    with run_haproxy(text.replace(CHECK, check), tmp_path, *ports) as proxy:
 
-        def up(expected: set[tuple[str, str]]) -> Callable[[], bool]:
-            def reached() -> bool:
+        def servers_are_up(expected: set[tuple[str, str]]) -> Callable[[], bool]:
+            def is_reached() -> bool:
                 try:
-                    return proxy.up() == expected
+                    return proxy.healthy_servers() == expected
                 except OSError:  # HAProxy is still starting.
                     return False
 
-            return reached
+            return is_reached
 
-        cluster.wait_until(up(ALL), "all servers are up")
+        cluster.wait_until(servers_are_up(ALL_SERVERS), "all servers are up")
         with Client(proxy.grpc, timeout_s=60) as client:
             client.kv.put("by", b"haproxy")
         assert httpx.get(f"{proxy.rest}/v1/kv/by?raw", timeout=30, verify=NO_TLS).content == b"haproxy"
         follower = cluster.wait_leader() % 3 + 1
         switch = f"{cluster.url(follower)}/v1/admin/grpc"
         httpx.post(switch, json={"enabled": False}, timeout=30, verify=NO_TLS).raise_for_status()
-        cluster.wait_until(up({place for place in ALL if place[1] != f"node{follower}"}), "the follower is down")
+        cluster.wait_until(
+            servers_are_up({server for server in ALL_SERVERS if server[1] != f"node{follower}"}), "the follower is down"
+        )
         httpx.post(switch, json={"enabled": True}, timeout=30, verify=NO_TLS).raise_for_status()
-        cluster.wait_until(up(ALL), "all servers are up again")
+        cluster.wait_until(servers_are_up(ALL_SERVERS), "all servers are up again")

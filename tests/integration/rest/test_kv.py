@@ -17,8 +17,8 @@ from rocinante.errors import StorageError
 from rocinante.formats.snapshot_file import HEADER_BYTES, read_content, read_header
 from rocinante.server.interfaces import SnapshotInfo
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import FIRST, NEWEST
-from tests.integration.rest.harness import NO_TLS, Rest
+from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
+from tests.integration.rest.harness import NO_TLS, RestHarness
 
 KEYS = [
     b"a",
@@ -34,20 +34,20 @@ KEYS = [
 ]
 
 
-def path_of(key: bytes) -> str:
+def key_path(key: bytes) -> str:
     return "/v1/kv/" + quote(key, safe="").replace(".", "%2E")
 
 
 @pytest.mark.parametrize("key", KEYS, ids=repr)
-def test_any_key_can_be_put_read_and_deleted(rest: Rest, key: bytes) -> None:
-    path = path_of(key)
+def test_put_get_delete_accept_any_key(rest: RestHarness, key: bytes) -> None:
+    path = key_path(key)
     if key == b"..":
         path = "/v1/kv/%2E%2E"
     put = rest.json("PUT", path, content=b"one")
-    found = rest.json("GET", path)
-    shown = base64.b64decode(found["key"]) if found["key_encoding"] == "base64" else found["key"].encode()
-    assert shown == key
-    assert (found["value"], found["mod_revision"], found["version"]) == ("one", put["revision"], 1)
+    body = rest.json("GET", path)
+    decoded = base64.b64decode(body["key"]) if body["key_encoding"] == "base64" else body["key"].encode()
+    assert decoded == key
+    assert (body["value"], body["mod_revision"], body["version"]) == ("one", put["revision"], 1)
     assert rest.json("DELETE", path)["deleted"] == 1
     assert rest.json("DELETE", path)["deleted"] == 0
     message = rest.error("GET", path, 404)
@@ -56,29 +56,31 @@ def test_any_key_can_be_put_read_and_deleted(rest: Rest, key: bytes) -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"text", "ñ".encode(), bytes(range(256)), b"v" * limits.VALUE_BYTES_MAX])
-def test_a_value_comes_back_as_it_was(rest: Rest, value: bytes) -> None:
+def test_value_round_trips_unchanged(rest: RestHarness, value: bytes) -> None:
     rest.json("PUT", "/v1/kv/k", content=value)
     assert rest.http.get("/v1/kv/k?raw").content == value
-    found = rest.json("GET", "/v1/kv/k")
-    shown = base64.b64decode(found["value"]) if found["value_encoding"] == "base64" else found["value"].encode()
-    assert shown == value
+    body = rest.json("GET", "/v1/kv/k")
+    decoded = base64.b64decode(body["value"]) if body["value_encoding"] == "base64" else body["value"].encode()
+    assert decoded == value
 
 
-def test_a_new_cluster_takes_a_large_value(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_cluster_accepts_large_value(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """The nodes of a new cluster have not yet reported that they all support large values."""
     state = rest.node.state._state
-    monkeypatch.setattr("rocinante.server.api.rest.context.sleep", lambda _: setattr(state, "cluster_version", NEWEST))
+    monkeypatch.setattr(
+        "rocinante.server.api.rest.context.sleep", lambda _: setattr(state, "cluster_version", LATEST_CLUSTER_VERSION)
+    )
     for headers in ({}, {"If-None-Match": "*"}):
-        state.rules = FIRST
+        state.cluster_version = FIRST_CLUSTER_VERSION
         rest.json("PUT", f"/v1/kv/k{len(headers)}", content=bytes(limits.VALUE_BYTES_MAX), headers=headers)
 
 
-def test_a_chunked_body_is_a_value_too(rest: Rest) -> None:
+def test_put_accepts_chunked_body(rest: RestHarness) -> None:
     rest.json("PUT", "/v1/kv/k", content=iter([b"one ", b"two"]))
     assert rest.http.get("/v1/kv/k?raw").content == b"one two"
 
 
-def test_older_revisions_can_be_read_until_they_are_compacted(rest: Rest) -> None:
+def test_get_reads_past_revision(rest: RestHarness) -> None:
     first = rest.json("PUT", "/v1/kv/k", content=b"1")["revision"]
     rest.json("PUT", "/v1/kv/k", content=b"2")
     assert rest.json("GET", f"/v1/kv/k?revision={first}")["value"] == "1"
@@ -86,7 +88,7 @@ def test_older_revisions_can_be_read_until_they_are_compacted(rest: Rest) -> Non
     assert "OUT_OF_RANGE" in rest.error("GET", "/v1/kv/k?revision=99", 400)
 
 
-def test_conditional_writes_find_what_changed_meanwhile(rest: Rest) -> None:
+def test_conditional_write_detects_concurrent_change(rest: RestHarness) -> None:
     absent, anything = {"If-None-Match": "*"}, {"If-Match": "*"}
     assert "FAILED_PRECONDITION" in rest.error("PUT", "/v1/kv/k", 409, content=b"0", headers=anything)
     put = rest.http.put("/v1/kv/k", content=b"1", headers=absent)
@@ -100,16 +102,16 @@ def test_conditional_writes_find_what_changed_meanwhile(rest: Rest) -> None:
     assert rest.json("DELETE", "/v1/kv/k", headers=anything)["deleted"] == 1
 
 
-def test_a_reader_that_has_this_version_gets_no_body(rest: Rest) -> None:
+def test_get_returns_304_for_current_etag(rest: RestHarness) -> None:
     tag = rest.http.put("/v1/kv/k", content=b"1").headers["etag"]
-    for known in (tag, f"W/{tag}", f'"0", {tag}', "*"):
-        answer = rest.http.get("/v1/kv/k", headers={"If-None-Match": known})
-        assert (answer.status_code, answer.content, answer.headers["etag"]) == (304, b"", tag)
+    for cached_tags in (tag, f"W/{tag}", f'"0", {tag}', "*"):
+        response = rest.http.get("/v1/kv/k", headers={"If-None-Match": cached_tags})
+        assert (response.status_code, response.content, response.headers["etag"]) == (304, b"", tag)
     assert rest.http.get("/v1/kv/k", headers={"If-None-Match": '"0"'}).status_code == 200
     assert "a weak ETag" in rest.error("PUT", "/v1/kv/k", 409, content=b"2", headers={"If-Match": f"W/{tag}"})
 
 
-def test_a_list_is_paged_in_order_and_keeps_to_its_prefix(rest: Rest) -> None:
+def test_list_is_paginated_ordered_and_prefix_limited(rest: RestHarness) -> None:
     names = [f"p/{number:02}" for number in range(25)]
     for name in [*names, "o", "p", "q", "p0"]:
         rest.json("PUT", f"/v1/kv/{name}", content=name.encode())
@@ -118,25 +120,25 @@ def test_a_list_is_paged_in_order_and_keeps_to_its_prefix(rest: Rest) -> None:
         seen.append([key["key"] for key in page["keys"]])
         assert page["remaining"] == 25 - sum(map(len, seen))
     assert seen == [names[:10], names[10:20], names[20:]]
-    everything = rest.json("GET", "/v1/kv?keys_only")
-    assert len(everything["keys"]) == 29
-    assert "value" not in everything["keys"][0]
+    full_listing = rest.json("GET", "/v1/kv?keys_only")
+    assert len(full_listing["keys"]) == 29
+    assert "value" not in full_listing["keys"][0]
 
 
-def test_a_write_in_a_session_applies_once(rest: Rest) -> None:
+def test_write_in_session_applies_once(rest: RestHarness) -> None:
     session = rest.json("POST", "/v1/sessions", 201, json={})["session"]
     headers = {"Rocinante-Session": session, "Rocinante-Seq": "1"}
     first = rest.json("PUT", "/v1/kv/k", content=b"1", headers=headers)
     rest.json("PUT", "/v1/kv/k", content=b"2")
     assert rest.json("PUT", "/v1/kv/k", content=b"1", headers=headers) == first
-    found = rest.json("GET", "/v1/kv/k")
-    assert (found["value"], found["version"]) == ("2", 2)
+    body = rest.json("GET", "/v1/kv/k")
+    assert (body["value"], body["version"]) == ("2", 2)
     rest.json("DELETE", f"/v1/sessions/{session}")
-    answer = rest.error("PUT", "/v1/kv/k", 409, content=b"3", headers=headers | {"Rocinante-Seq": "2"})
-    assert "ABORTED" in answer
+    message = rest.error("PUT", "/v1/kv/k", 409, content=b"3", headers=headers | {"Rocinante-Seq": "2"})
+    assert "ABORTED" in message
 
 
-BAD = [
+INVALID_REQUESTS = [
     # method, path, request arguments, status, expected part of the message
     ("GET", "/v1/kv/", {}, 400, "key: is missing"),
     ("PUT", "/v1/kv/" + "x" * 1025, {"content": b""}, 400, "key"),
@@ -165,73 +167,75 @@ BAD = [
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "more", "status", "says"), BAD, ids=[f"{b[0]} {b[1][:40]} {b[4]}" for b in BAD]
+    ("method", "path", "kwargs", "status", "expected"),
+    INVALID_REQUESTS,
+    ids=[f"{b[0]} {b[1][:40]} {b[4]}" for b in INVALID_REQUESTS],
 )
-def test_bad_input_is_named_and_changes_nothing(
-    shared: Rest, method: str, path: str, more: dict, status: int, says: str
+def test_invalid_request_is_explained_and_changes_nothing(
+    shared: RestHarness, method: str, path: str, kwargs: dict, status: int, expected: str
 ) -> None:
     before = shared.node.state.revision, shared.node.state.position
-    assert says in shared.error(method, path, status, **more)
+    assert expected in shared.error(method, path, status, **kwargs)
     assert (shared.node.state.revision, shared.node.state.position) == before
     assert shared.http.get("/livez").text == "ok\n"
 
 
-def test_what_is_downloaded_is_a_saved_snapshot(rest: Rest, tmp_path: Path) -> None:
+def test_snapshot_download_can_be_restored(rest: RestHarness, tmp_path: Path) -> None:
     rest.json("PUT", "/v1/kv/k", content=b"1")
-    answer = rest.http.get("/v1/snapshot")
-    assert answer.status_code == 200
+    response = rest.http.get("/v1/snapshot")
+    assert response.status_code == 200
     file = tmp_path / "a.snap"
-    file.write_bytes(answer.content)
+    file.write_bytes(response.content)
     saved = read_header(file)
     assert (saved.cluster, saved.datacenter, saved.lineage) == ("test", "dc1", "")
-    assert saved.bytes == int(answer.headers["content-length"]) - HEADER_BYTES
-    assert saved.index == int(answer.headers["rocinante-index"])
+    assert saved.bytes == int(response.headers["content-length"]) - HEADER_BYTES
+    assert saved.index == int(response.headers["rocinante-index"])
     assert abs(saved.taken_ms - time.time() * 1000) < 60_000
     state = StateMachine()
     assert state.restore(read_content(file, saved)) == (saved.index, saved.term)
     assert state.keys_count() == 1
-    assert answer.headers["content-disposition"] == f'attachment; filename="test-{saved.index}.snap"'
+    assert response.headers["content-disposition"] == f'attachment; filename="test-{saved.index}.snap"'
 
 
-def test_a_download_that_breaks_off_is_seen(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = rest.node.save
+def test_truncated_snapshot_download_is_detected(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    original_save = rest.node.save
 
-    def broken() -> tuple[SnapshotInfo, Iterator[bytes]]:
-        info, chunks = whole()
+    def failing_save() -> tuple[SnapshotInfo, Iterator[bytes]]:
+        info, chunks = original_save()
 
-        def some() -> Iterator[bytes]:
+        def failing_chunks() -> Iterator[bytes]:
             yield next(chunks)[:10]
             raise StorageError("simulated disk failure")
 
-        return info, some()
+        return info, failing_chunks()
 
-    monkeypatch.setattr(rest.node, "save", broken)
+    monkeypatch.setattr(rest.node, "save", failing_save)
     with pytest.raises(httpx.RemoteProtocolError, match=r"closed connection without sending complete"):
         rest.http.get("/v1/snapshot")
     monkeypatch.undo()
     assert rest.http.get("/v1/snapshot").status_code == 200
 
 
-def test_head_takes_no_snapshot(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_head_request_creates_no_snapshot(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rest.node, "save", lambda: pytest.fail("a snapshot was created"))
     assert rest.http.head("/v1/snapshot").status_code == 200
 
 
-def test_downloads_are_bounded_and_give_their_place_back(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = rest.node.save
+def test_snapshot_downloads_are_limited_and_release_slots(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    original_save = rest.node.save
 
-    def large() -> tuple[SnapshotInfo, Iterator[bytes]]:
-        info, _ = whole()
+    def large_save() -> tuple[SnapshotInfo, Iterator[bytes]]:
+        info, _ = original_save()
         size = 64 * limits.MIB
         return info._replace(size_bytes=size), iter([bytes(limits.MIB)] * 64)
 
-    monkeypatch.setattr(rest.node, "save", large)
+    monkeypatch.setattr(rest.node, "save", large_save)
     with httpx.Client(base_url=rest.http.base_url, timeout=30, verify=NO_TLS) as http:
         held = [http.send(http.build_request("GET", "/v1/snapshot"), stream=True) for _ in range(16)]
         assert "16 snapshot downloads are running" in rest.error("GET", "/v1/snapshot", 429)
         assert rest.http.get("/livez").status_code == 200
-        for answer in held:
-            answer.close()
+        for response in held:
+            response.close()
     monkeypatch.undo()
     deadline = time.monotonic() + 30
     while rest.http.get("/v1/snapshot").status_code != 200:
@@ -239,22 +243,22 @@ def test_downloads_are_bounded_and_give_their_place_back(rest: Rest, monkeypatch
         time.sleep(0.05)
 
 
-def test_folders_hide_no_key_behind_a_large_one(rest: Rest) -> None:
+def test_large_folder_does_not_hide_later_keys(rest: RestHarness) -> None:
     keys = ["a", "orders/", *(f"orders/{number:03}" for number in range(120)), "session/1", "session/deep/2", "z"]
     for key in keys:
         rest.json("PUT", f"/v1/kv/f/{key}", content=b"x")
-    whole = {"prefix": "f/", "delimiter": "/", "keys_only": True}
-    found = rest.json("GET", "/v1/kv", params=whole)
-    assert [each["key"] for each in found["keys"]] == ["f/a", "f/z"]
-    assert [(each["prefix"], each["keys"]) for each in found["folders"]] == [("f/orders/", 121), ("f/session/", 2)]
-    assert (found["remaining"], found["cursor"]) == (0, "")
+    params = {"prefix": "f/", "delimiter": "/", "keys_only": True}
+    body = rest.json("GET", "/v1/kv", params=params)
+    assert [item["key"] for item in body["keys"]] == ["f/a", "f/z"]
+    assert [(item["prefix"], item["keys"]) for item in body["folders"]] == [("f/orders/", 121), ("f/session/", 2)]
+    assert (body["remaining"], body["cursor"]) == (0, "")
     listed = []
-    for page in rest.pages("GET", "/v1/kv", **whole, limit=1):
-        listed += [each["key"] for each in page["keys"]] + [each["prefix"] for each in page["folders"]]
+    for page in rest.pages("GET", "/v1/kv", **params, limit=1):
+        listed += [item["key"] for item in page["keys"]] + [item["prefix"] for item in page["folders"]]
         assert bool(page["remaining"]) == bool(page["cursor"])
     assert listed == ["f/a", "f/orders/", "f/session/", "f/z"]
-    below = rest.json("GET", "/v1/kv", params=whole | {"prefix": "f/session/"})
-    assert ([each["key"] for each in below["keys"]], below["folders"][0]["prefix"]) == (
+    subfolder = rest.json("GET", "/v1/kv", params=params | {"prefix": "f/session/"})
+    assert ([item["key"] for item in subfolder["keys"]], subfolder["folders"][0]["prefix"]) == (
         ["f/session/1"],
         "f/session/deep/",
     )

@@ -10,12 +10,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from rocinante.identity import server_id
 from rocinante.server.api.rest.metrics import parse_sample
-from rocinante.server.interfaces import LinkState, LinkView, Member
-from tests.integration.rest.harness import Rest, serving
+from rocinante.server.interfaces import ClusterMember, LinkState, LinkView
+from tests.integration.rest.harness import RestHarness, serve_rest
 from tests.support.local_node import LocalNode
 from tests.support.tools import requires
 
-SOURCE = {
+SOURCE_METRICS = {
     'grpc_calls_total{method="Put",code="OK"}': 5.0,
     'grpc_calls_total{method="Put",code="UNAVAILABLE"}': 1.0,
     'grpc_call_seconds_bucket{method="Put",le="0.1"}': 4.0,
@@ -46,9 +46,9 @@ GRPC_LABELS = (
 
 
 @pytest.fixture
-def text() -> str:
+def metrics_text() -> str:
     with LocalNode() as node:
-        node.links.shown = (
+        node.links.link_views = (
             LinkView("dc2", "dc2", LinkState.LIVE, lag_ms=1500, records_total=7, out_lag_ms=250),
             LinkView(
                 "dc3",
@@ -60,20 +60,22 @@ def text() -> str:
                 diverged=True,
             ),
         )
-        node.add_member(Member(server_id("127.0.0.1", 35002), "node2", "127.0.0.1", 35002, 8002), voter=True).result(30)
-        with serving(node, metrics_sources=[lambda: SOURCE]) as rest:
+        node.add_member(
+            ClusterMember(server_id("127.0.0.1", 35002), "node2", "127.0.0.1", 35002, 8002), voter=True
+        ).result(30)
+        with serve_rest(node, metrics_sources=[lambda: SOURCE_METRICS]) as rest:
             rest.http.put("/v1/kv/k", content=b"1")
             rest.http.get("/v1/nothing")
             rest.http.get("/v1/status", headers={"Host": "evil.example"})
-            answer = rest.http.get("/metrics")
+            response = rest.http.get("/metrics")
             accept = {"Accept": "application/openmetrics-text; version=1.0.0"}
             assert [*parse_openmetrics(rest.http.get("/metrics", headers=accept).text)]
-    assert answer.headers["content-type"].startswith("text/plain; version=")
-    return answer.text
+    assert response.headers["content-type"].startswith("text/plain; version=")
+    return response.text
 
 
-def test_it_parses_and_follows_the_conventions(text: str) -> None:
-    families = list(text_string_to_metric_families(text))
+def test_metrics_parse_and_follow_naming_conventions(metrics_text: str) -> None:
+    families = list(text_string_to_metric_families(metrics_text))
     names = [family.name for family in families]
     assert len(names) == len(set(names))
     for family in families:
@@ -120,10 +122,10 @@ EXPECTED = {
 }
 
 
-def test_the_numbers_are_true(text: str) -> None:
+def test_metrics_have_expected_values(metrics_text: str) -> None:
     samples = {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(text)
+        for family in text_string_to_metric_families(metrics_text)
         for sample in family.samples
     }
     assert {key: samples.get(key) for key in EXPECTED} == EXPECTED
@@ -133,23 +135,23 @@ def test_the_numbers_are_true(text: str) -> None:
 
 
 @requires("promtool")
-def test_promtool_finds_nothing_to_criticise(text: str) -> None:
-    done = subprocess.run(
-        ["promtool", "check", "metrics"], input=text, text=True, capture_output=True, timeout=120, check=False
+def test_metrics_pass_promtool_check(metrics_text: str) -> None:
+    result = subprocess.run(
+        ["promtool", "check", "metrics"], input=metrics_text, text=True, capture_output=True, timeout=120, check=False
     )
-    assert (done.returncode, done.stdout + done.stderr) == (0, "")
+    assert (result.returncode, result.stdout + result.stderr) == (0, "")
 
 
 @pytest.mark.parametrize("key", ["", "1a", "a b", "a{", "é"])
-def test_a_name_that_prometheus_would_not_take_is_an_error(key: str) -> None:
+def test_invalid_metric_name_is_rejected(key: str) -> None:
     with pytest.raises(ValueError, match="is not a valid metric name"):
         parse_sample(key, 1.0)
 
 
-def test_without_other_datacenters_there_are_no_metrics_of_links(rest: Rest) -> None:
+def test_link_metrics_are_absent_without_links(rest: RestHarness) -> None:
     assert "rocinante_link" not in rest.http.get("/metrics").text
 
 
-def test_metrics_answer_while_the_node_is_not_ready(rest: Rest) -> None:
+def test_metrics_are_served_while_node_is_unready(rest: RestHarness) -> None:
     rest.node.be_not_ready()
     assert 'rocinante_raft_role{role="not_ready"} 1.0' in rest.http.get("/metrics").text

@@ -12,18 +12,18 @@ from rocinante.formats.agents import AgentView
 from rocinante.formats.links import KeyConflict, KeyConflicts, KeyWrite
 from rocinante.server.api.rest.openapi import build_document
 from rocinante.server.api.rest.routing import all_routes
-from rocinante.server.auth.permissions import EVERYBODY
+from rocinante.server.auth.permissions import PUBLIC
 from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.sticks import Rate
 from rocinante.sticks.batch import StickEntry
-from tests.integration.rest.flow_helpers import FULL, flow
-from tests.integration.rest.harness import Rest
-from tests.integration.rest.stick_helpers import WEB, entry, put
+from tests.integration.rest.flow_helpers import FULL_FLOW, make_flow_json
+from tests.integration.rest.harness import RestHarness
+from tests.integration.rest.stick_helpers import WEB_TABLE, make_entry, put_entries
 
 DOCUMENT = build_document()
 
 
-def operations() -> dict[tuple[str, str], dict[str, Any]]:
+def documented_operations() -> dict[tuple[str, str], dict[str, Any]]:
     return {
         (method.upper(), path): operation
         for path, item in DOCUMENT["paths"].items()
@@ -31,22 +31,26 @@ def operations() -> dict[tuple[str, str], dict[str, Any]]:
     }
 
 
-def test_the_document_is_valid(rest: Rest) -> None:
+def test_openapi_document_is_valid(rest: RestHarness) -> None:
     served = rest.json("GET", "/openapi.json")
     assert served == DOCUMENT
     OpenAPIV31SpecValidator(served).validate()
 
 
-def test_it_has_the_routes_of_the_application_and_no_other() -> None:
-    assert set(operations()) == {(route.method, route.path) for route in all_routes()}
+def test_document_lists_exactly_served_routes() -> None:
+    assert set(documented_operations()) == {(route.method, route.path) for route in all_routes()}
 
 
-def test_it_says_who_needs_no_token() -> None:
-    free = {place for place, operation in operations().items() if operation.get("security") == []}
-    asks_itself = ("POST", "/v3/{method}")  # Each etcd method checks its own permission.
-    assert free | {asks_itself} == {(route.method, route.path) for route in all_routes() if route.need is EVERYBODY}
-    for place, operation in operations().items():
-        assert ({"401", "403"} <= set(operation["responses"])) == (place not in free), place
+def test_document_marks_public_routes() -> None:
+    public_routes = {
+        route_key for route_key, operation in documented_operations().items() if operation.get("security") == []
+    }
+    gateway_route = ("POST", "/v3/{method}")  # Each etcd method checks its own permission.
+    assert public_routes | {gateway_route} == {
+        (route.method, route.path) for route in all_routes() if route.required_permission is PUBLIC
+    }
+    for route_key, operation in documented_operations().items():
+        assert ({"401", "403"} <= set(operation["responses"])) == (route_key not in public_routes), route_key
 
 
 def test_every_schema_is_used_and_operation_ids_are_unique() -> None:
@@ -54,33 +58,33 @@ def test_every_schema_is_used_and_operation_ids_are_unique() -> None:
     unused = [name for name in DOCUMENT["components"]["schemas"] if f"/schemas/{name}'" not in text]
     unused += [name for name in DOCUMENT["components"]["responses"] if f"/responses/{name}'" not in text]
     assert unused == []
-    names = [operation["operationId"] for operation in operations().values()]
+    names = [operation["operationId"] for operation in documented_operations().values()]
     assert len(names) == len(set(names))
 
 
-def test_the_examples_are_as_their_schemas_say() -> None:
+def test_examples_match_their_schemas() -> None:
     checked = 0
-    for operation in operations().values():
-        responses = [_resolved(response) for response in operation["responses"].values()]
+    for operation in documented_operations().values():
+        responses = [_resolve_ref(response) for response in operation["responses"].values()]
         for body in [operation.get("requestBody", {}), *responses]:
-            for kind, content in body.get("content", {}).items():
-                if kind == "application/json" and "example" in content:
-                    check(content["example"], content["schema"])
+            for media_type, content in body.get("content", {}).items():
+                if media_type == "application/json" and "example" in content:
+                    validate_against_schema(content["example"], content["schema"])
                     checked += 1
     assert checked > 20
 
 
-def _resolved(response: dict[str, Any]) -> dict[str, Any]:
+def _resolve_ref(response: dict[str, Any]) -> dict[str, Any]:
     name = response.get("$ref", "").rpartition("/")[2]
     return DOCUMENT["components"]["responses"][name] if name else response
 
 
-def check(value: Any, schema: dict[str, Any]) -> None:
-    whole = {"components": DOCUMENT["components"], **schema}
-    jsonschema.Draft202012Validator(whole).validate(value)
+def validate_against_schema(value: Any, schema: dict[str, Any]) -> None:
+    root_schema = {"components": DOCUMENT["components"], **schema}
+    jsonschema.Draft202012Validator(root_schema).validate(value)
 
 
-SCRIPT = [
+SCENARIO = [
     # method, route, concrete path, request arguments, status
     ("GET", "/livez", "/livez?verbose", {}, 200),
     ("GET", "/readyz", "/readyz", {}, 200),
@@ -122,10 +126,16 @@ SCRIPT = [
     ("GET", "/v1/kv", "/v1/kv", {}, 200),
     ("GET", "/v1/kv", "/v1/kv?keys_only", {}, 200),
     ("DELETE", "/v1/kv/{key}", "/v1/kv/a/b", {}, 200),
-    ("POST", "/v1/flows", "/v1/flows", {"json": [FULL, flow(), flow("2001:db8::9", protocol=99)]}, 200),
+    (
+        "POST",
+        "/v1/flows",
+        "/v1/flows",
+        {"json": [FULL_FLOW, make_flow_json(), make_flow_json("2001:db8::9", protocol=99)]},
+        200,
+    ),
     ("POST", "/v1/flows", "/v1/flows", {"json": []}, 400),
-    ("POST", "/v1/flows", "/v1/flows?if_absent=true", {"json": [FULL]}, 200),
-    ("PATCH", "/v1/flows", "/v1/flows?fields=mark", {"json": [FULL, flow("2001:db8::99")]}, 200),
+    ("POST", "/v1/flows", "/v1/flows?if_absent=true", {"json": [FULL_FLOW]}, 200),
+    ("PATCH", "/v1/flows", "/v1/flows?fields=mark", {"json": [FULL_FLOW, make_flow_json("2001:db8::99")]}, 200),
     ("GET", "/v1/flows", "/v1/flows?limit=2", {}, 200),
     ("GET", "/v1/flows/count", "/v1/flows/count", {}, 200),
     ("POST", "/v1/flows/cut", "/v1/flows/cut?id={flow}", {}, 200),
@@ -175,65 +185,73 @@ SCRIPT = [
 ]
 
 
-def test_real_answers_are_as_the_document_says(rest: Rest) -> None:
+def test_real_responses_match_document(rest: RestHarness) -> None:
     identifier = ""
     write = KeyWrite("dc1", 1, b"1", 1, False)
-    rest.node.links.found = KeyConflicts((KeyConflict(b"\xff", 1, write, write),), 1)
-    rest.node.links.shown = (LinkView("dc2", "dc2", LinkState.LIVE, records_per_second=1.25),)
+    rest.node.links.key_conflicts = KeyConflicts((KeyConflict(b"\xff", 1, write, write),), 1)
+    rest.node.links.link_views = (LinkView("dc2", "dc2", LinkState.LIVE, records_per_second=1.25),)
     for instance, coverage in enumerate((None, 0.5), 1):
-        rest.node.agents.heard(AgentView("conntrack", "gateway1", coverage=coverage, instance=instance))
-    put(rest, WEB._replace(name="web"), entry("192.0.2.7", http_req_rate=Rate(1, 2, 3), gpc=(1, 2)))
-    put(rest, WEB._replace(name="web"), StickEntry(WEB.key("192.0.2.8"), b"\xff"))
-    for method, route, path, more, status in SCRIPT:
+        rest.node.agents.record_report(AgentView("conntrack", "gateway1", coverage=coverage, instance=instance))
+    put_entries(rest, WEB_TABLE._replace(name="web"), make_entry("192.0.2.7", http_req_rate=Rate(1, 2, 3), gpc=(1, 2)))
+    put_entries(rest, WEB_TABLE._replace(name="web"), StickEntry(WEB_TABLE.key("192.0.2.8"), b"\xff"))
+    for method, route, path, kwargs, status in SCENARIO:
         if path == "without leader":
             rest.node.be_without_leader()
             path = "/v1/kv"
-        answer = rest.http.request(method, path.replace("{flow}", identifier), **more)
-        assert answer.status_code == status, f"{method} {path}: {answer.text}"
-        described = _resolved(operations()[method, route]["responses"][str(status)])["content"]
-        kind = answer.headers["content-type"].partition(";")[0]
-        assert kind in described or "*/*" in described, f"{method} {path} returned undocumented media type {kind}"
-        if kind == "application/json" and "application/json" in described:
-            check(answer.json(), described["application/json"]["schema"])
+        response = rest.http.request(method, path.replace("{flow}", identifier), **kwargs)
+        assert response.status_code == status, f"{method} {path}: {response.text}"
+        documented = _resolve_ref(documented_operations()[method, route]["responses"][str(status)])["content"]
+        media_type = response.headers["content-type"].partition(";")[0]
+        assert media_type in documented or "*/*" in documented, (
+            f"{method} {path} returned undocumented media type {media_type}"
+        )
+        if media_type == "application/json" and "application/json" in documented:
+            validate_against_schema(response.json(), documented["application/json"]["schema"])
         if route == "/v1/flows" and method == "GET":
-            identifier = answer.json()["flows"][0]["id"]
+            identifier = response.json()["flows"][0]["id"]
 
 
-def test_every_operation_is_in_the_script_above() -> None:
-    assert {(method, route) for method, route, *_ in SCRIPT} == set(operations())
+def test_scenario_covers_every_operation() -> None:
+    assert {(method, route) for method, route, *_ in SCENARIO} == set(documented_operations())
 
 
-def test_documented_parameters_are_those_that_are_read(rest: Rest) -> None:
+def test_routes_accept_only_documented_query_parameters(rest: RestHarness) -> None:
     """A documented parameter is recognized, even if its value is invalid. An unknown one is rejected by name."""
-    for (method, route), operation in operations().items():
+    for (method, route), operation in documented_operations().items():
         if method != "GET" or route in {"/{file}", "/", "/login", "/login/{file}", "/v1/events"}:
             continue
         path = re.sub(r"\{key\}", "k", route).replace("{table}", "web").replace("{id}", "00000406" + "0" * 24)
         for parameter in operation.get("parameters", []):
             if parameter["in"] == "query":
-                answer = rest.http.get(path, params={parameter["name"]: "1"})
-                assert "is not a parameter" not in answer.text, f"{route} does not read {parameter['name']}"
+                response = rest.http.get(path, params={parameter["name"]: "1"})
+                assert "is not a parameter" not in response.text, f"{route} does not read {parameter['name']}"
         assert "unheard_of: is not a parameter" in rest.http.get(path, params={"unheard_of": "1"}).text
 
 
 def test_request_bodies_have_concrete_media_type() -> None:
     """openapi-python-client omits an operation whose body is only described as `*/*`."""
-    bodies = {place: each["requestBody"]["content"] for place, each in operations().items() if "requestBody" in each}
-    assert [place for place, content in bodies.items() if all("*" in kind for kind in content)] == []
+    bodies = {
+        route_key: operation["requestBody"]["content"]
+        for route_key, operation in documented_operations().items()
+        if "requestBody" in operation
+    }
+    assert [
+        route_key for route_key, content in bodies.items() if all("*" in media_type for media_type in content)
+    ] == []
     assert bodies["PUT", "/v1/kv/{key}"]["application/octet-stream"]["schema"]["format"] == "binary"
 
 
-def test_documented_defaults_are_accepted(rest: Rest) -> None:
+def test_documented_defaults_are_accepted(rest: RestHarness) -> None:
     """Generated clients send the default of every parameter."""
 
-    def status(method: str, path: str, **defaults: Any) -> int:
+    def request_status(method: str, path: str, **defaults: Any) -> int:
         with rest.http.stream(method, re.sub(r"\{\w+\}", "a", path), **defaults) as response:
             return response.status_code
 
-    for (method, path), operation in operations().items():
+    for (method, path), operation in documented_operations().items():
         defaults: dict[str, dict[str, str]] = {"query": {}, "header": {}}
         for parameter in operation.get("parameters", ()):
             if "default" in parameter["schema"]:
                 defaults[parameter["in"]][parameter["name"]] = str(parameter["schema"]["default"]).lower()
-        if status(method, path, params=defaults["query"], headers=defaults["header"]) == 400:
-            assert status(method, path) == 400, (method, path, defaults)
+        if request_status(method, path, params=defaults["query"], headers=defaults["header"]) == 400:
+            assert request_status(method, path) == 400, (method, path, defaults)

@@ -12,61 +12,65 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families
 
 from rocinante.client import Client
-from rocinante.server.api.rest.metrics import HELP
+from rocinante.server.api.rest.metrics import METRIC_HELP
 from tests.integration.rest.event_stream import parse_events
-from tests.integration.rest.flow_helpers import flow
+from tests.integration.rest.flow_helpers import make_flow_json
 from tests.integration.rest.harness import NO_TLS
 from tests.support.cluster import Cluster
 from tests.support.etcd import EtcdProcess
 from tests.support.ports import free_ports
 from tests.support.tools import requires
 
-OTHERS = {"storage_free_bytes", "tls_certificate_ends_timestamp_seconds", "tls_authority_ends_timestamp_seconds"}
+ABSENT_METRICS = {
+    "storage_free_bytes",
+    "tls_certificate_ends_timestamp_seconds",
+    "tls_authority_ends_timestamp_seconds",
+}
 """Metrics that these nodes do not export."""
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    (nobody,) = free_ports(1)
-    other = {"name": "dc2", "controllers": [{"address": "127.0.0.1", "port": nobody}]}
+    (unused_port,) = free_ports(1)
+    other = {"name": "dc2", "controllers": [{"address": "127.0.0.1", "port": unused_port}]}
     with Cluster(tmp_path_factory.mktemp("rest"), nodes=3, datacenters=[other]) as cluster:
         cluster.start()
         cluster.wait_leader()
         yield cluster
 
 
-def client(cluster: Cluster, number: int) -> httpx.Client:
+def make_http_client(cluster: Cluster, number: int) -> httpx.Client:
     return httpx.Client(base_url=cluster.url(number), timeout=30, verify=NO_TLS)
 
 
-def test_every_metric_of_a_node_says_what_it_means(cluster: Cluster) -> None:
+def test_every_node_metric_has_help_text(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
-    with Client(cluster.endpoint(leader), discover=False) as caller, client(cluster, leader) as http:
+    with Client(cluster.endpoint(leader), discover=False) as caller, make_http_client(cluster, leader) as http:
         caller.kv.put("k", "1")
         http.put("/v1/kv/k", content=b"1")
         families = list(text_string_to_metric_families(http.get("/metrics").text))
     assert len(families) > 60
-    mute = [
+    undocumented = [
         family.name for family in families if family.documentation.lower().replace(" ", "_").strip(".") in family.name
     ]
-    assert mute == []
+    assert undocumented == []
     present = {family.name.removeprefix("rocinante_") for family in families}
-    assert present >= set(HELP) - OTHERS, f"missing metrics: {sorted(set(HELP) - present)}"
+    assert present >= set(METRIC_HELP) - ABSENT_METRICS, f"missing metrics: {sorted(set(METRIC_HELP) - present)}"
 
 
-def test_a_strict_reader_of_openmetrics_takes_all_metrics_of_a_node_at_work(cluster: Cluster) -> None:
+def test_openmetrics_output_parses_strictly_under_load(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     accept = {"Accept": "application/openmetrics-text; version=1.0.0"}
-    with Client(cluster.endpoints(), timeout_s=60) as writer, client(cluster, leader) as http:
+    with Client(cluster.endpoints(), timeout_s=60) as writer, make_http_client(cluster, leader) as http:
         stop = threading.Event()
 
-        def write() -> None:
+        def generate_load() -> None:
             while not stop.is_set():
                 writer.kv.put("k", b"1")
                 writer.kv.get("k")
                 writer.flows.list()
 
-        thread = threading.Thread(target=write)
+        thread = threading.Thread(target=generate_load)
         thread.start()
         try:
             texts = [http.get("/metrics", headers=accept).text for _ in range(8)]
@@ -80,28 +84,33 @@ def test_a_strict_reader_of_openmetrics_takes_all_metrics_of_a_node_at_work(clus
 
 
 @requires("etcd")
-def test_metrics_under_etcds_names_are_those_that_etcd_has(cluster: Cluster, tmp_path: Path) -> None:
+def test_etcd_compatible_metrics_match_real_etcd(cluster: Cluster, tmp_path: Path) -> None:
     """Peer metrics are not compared, because a single-node etcd has none."""
     etcd = EtcdProcess(tmp_path, "etcd", "--metrics=extensive")
     try:
-        theirs = _labels_of(httpx.get(f"http://{etcd.endpoint}/metrics").text)
+        etcd_labels = _label_names_by_sample(httpx.get(f"http://{etcd.endpoint}/metrics").text)
     finally:
         etcd.close()
     leader = cluster.wait_leader()
     cluster.put(leader, "k", "v")
-    with client(cluster, leader) as http:
+    with make_http_client(cluster, leader) as http:
         text = http.get("/metrics").text
-    ours = {
-        name: labels for name, labels in _labels_of(text).items() if not name.startswith(("rocinante_", "process_"))
+    node_labels = {
+        name: labels
+        for name, labels in _label_names_by_sample(text).items()
+        if not name.startswith(("rocinante_", "process_"))
     }
-    peers = {name: ours.pop(name) for name in list(ours) if name.startswith("etcd_network_peer_")}
+    peers = {name: node_labels.pop(name) for name in list(node_labels) if name.startswith("etcd_network_peer_")}
     assert set(peers.values()) == {frozenset({"To"})}
-    assert ours.keys() >= {"etcd_disk_backend_commit_duration_seconds_bucket", "grpc_server_handling_seconds_bucket"}
-    assert ours == {name: theirs.get(name) for name in ours}
+    assert node_labels.keys() >= {
+        "etcd_disk_backend_commit_duration_seconds_bucket",
+        "grpc_server_handling_seconds_bucket",
+    }
+    assert node_labels == {name: etcd_labels.get(name) for name in node_labels}
     assert "etcd_server_has_leader 1.0" in text
 
 
-def _labels_of(text: str) -> dict[str, frozenset[str]]:
+def _label_names_by_sample(text: str) -> dict[str, frozenset[str]]:
     """Returns the label names of each sample name."""
     return {
         sample.name: frozenset(sample.labels)
@@ -110,33 +119,34 @@ def _labels_of(text: str) -> dict[str, frozenset[str]]:
     }
 
 
-def test_any_node_takes_writes_names_the_leader_and_streams_what_happens(cluster: Cluster) -> None:
+def test_follower_forwards_writes_and_streams_events(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     follower = leader % 3 + 1
-    with client(cluster, follower) as http, client(cluster, leader) as other:
-        with http.stream("GET", "/v1/events?types=kv,flow") as answer:
-            stream = parse_events(answer.iter_lines())
+    with make_http_client(cluster, follower) as http, make_http_client(cluster, leader) as other:
+        with http.stream("GET", "/v1/events?types=kv,flow") as response:
+            stream = parse_events(response.iter_lines())
             put = http.put("/v1/kv/via/follower", content=b"1")
             assert put.headers["rocinante-leader"] == cluster.endpoint(leader)
-            before = str(int(put.headers["rocinante-index"]) - 1)  # The cluster may write its own entries (clock updates) in between.
+            # The cluster may write its own entries (clock updates) in between.
+            before = str(int(put.headers["rocinante-index"]) - 1)
             assert other.get("/v1/kv/via/follower?raw").content == b"1"
             event = next(stream)
             assert (event.name, event.data["key"], event.id) == ("kv", "via/follower", put.headers["rocinante-index"])
-            written = http.post("/v1/flows", json=[flow(), flow("2001:db8::1")]).json()
+            written = http.post("/v1/flows", json=[make_flow_json(), make_flow_json("2001:db8::1")]).json()
             event = next(stream)
             assert (event.id, len(event.data["flows"])) == (str(written["index"]), 2)
-        with http.stream("GET", "/v1/events?types=kv", headers={"Last-Event-ID": before}) as answer:
-            assert next(parse_events(answer.iter_lines())).data["key"] == "via/follower"
+        with http.stream("GET", "/v1/events?types=kv", headers={"Last-Event-ID": before}) as response:
+            assert next(parse_events(response.iter_lines())).data["key"] == "via/follower"
         assert len(other.get("/v1/flows").json()["flows"]) == 2
 
 
-def test_leadership_is_handed_over_and_grpc_switched(cluster: Cluster) -> None:
+def test_admin_routes_transfer_leadership_and_toggle_grpc(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
-    heir = leader % 3 + 1
-    with client(cluster, heir) as http:
-        done = http.post("/v1/admin/transfer", json={"to": f"node{heir}"})
-        assert (done.status_code, done.json()["leader_name"]) == (200, f"node{heir}")
-        assert cluster.wait_leader() == heir
+    transferee = leader % 3 + 1
+    with make_http_client(cluster, transferee) as http:
+        response = http.post("/v1/admin/transfer", json={"to": f"node{transferee}"})
+        assert (response.status_code, response.json()["leader_name"]) == (200, f"node{transferee}")
+        assert cluster.wait_leader() == transferee
         http.post("/v1/admin/grpc", json={"enabled": False})
         cluster.wait_until(lambda: http.get("/v1/role").json()["role"] == "not_ready", "not ready")
         assert http.get("/readyz").status_code == 503
@@ -146,25 +156,25 @@ def test_leadership_is_handed_over_and_grpc_switched(cluster: Cluster) -> None:
         cluster.wait_until(lambda: http.get("/readyz").status_code == 200, "ready again")
 
 
-def test_a_retried_write_applies_once_over_a_change_of_leader(cluster: Cluster) -> None:
+def test_retried_write_applies_once_across_leader_change(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
-    with client(cluster, leader % 3 + 1) as http:
+    with make_http_client(cluster, leader % 3 + 1) as http:
         session = http.post("/v1/sessions", json={}).json()["session"]
         headers = {"Rocinante-Session": session, "Rocinante-Seq": "1"}
         first = http.put("/v1/kv/once", content=b"1", headers=headers).json()
         cluster.kill(leader)
         cluster.wait_leader(other_than=leader)
-        again = http.put("/v1/kv/once", content=b"1", headers=headers)
-        assert (again.status_code, again.json()) == (200, first)
+        retried = http.put("/v1/kv/once", content=b"1", headers=headers)
+        assert (retried.status_code, retried.json()) == (200, first)
         assert http.get("/v1/kv/once").json()["version"] == 1
     cluster.restart(leader)
 
 
-def test_a_node_that_stops_ends_its_streams_and_its_process(cluster: Cluster) -> None:
+def test_admin_stop_closes_streams_and_exits(cluster: Cluster) -> None:
     number = cluster.wait_leader() % 3 + 1
-    with client(cluster, number) as http:
-        with http.stream("GET", "/v1/events?types=role") as answer:
-            lines = answer.iter_lines()
+    with make_http_client(cluster, number) as http:
+        with http.stream("GET", "/v1/events?types=role") as response:
+            lines = response.iter_lines()
             next(lines)
             assert httpx.post(f"{cluster.url(number)}/v1/admin/stop", json={}, verify=NO_TLS).status_code == 202
             for _ in lines:

@@ -16,14 +16,14 @@ import pytest
 
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import bounds
-from tests.integration.rest.harness import Rest, serving
+from tests.integration.rest.harness import RestHarness, serve_rest
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.tools import requires
 
 WATCH = ("POST", "/v3/watch", '{"create_request": {"key": "aw=="}}')
 EVENTS = ("GET", "/v1/events?types=kv", None)
-NGINX = """
+NGINX_CONFIG = """
 daemon off; master_process off; pid pid; error_log stderr warn; events {}
 http {
     access_log off;
@@ -34,12 +34,12 @@ http {
 
 
 @pytest.fixture
-def rest() -> Iterator[Rest]:
-    with serving(threads=4) as rest:
+def rest() -> Iterator[RestHarness]:
+    with serve_rest(threads=4) as rest:
         grpc = GrpcServer(rest.node, host="127.0.0.1", port=0)
         grpc.start()
         grpc.set_serving(True)
-        rest.server.serve_methods(grpc.methods)
+        rest.server.set_grpc_methods(grpc.methods)
         yield rest
         rest.server.stop()
         grpc.stop(0.5)
@@ -55,13 +55,13 @@ def receives_put(stream: HTTPResponse) -> bool:
     return any(b'"events"' in line or line == b"event: kv\n" for line in stream)
 
 
-def assert_only_streams_refused(rest: Rest, reason: str) -> None:
+def assert_only_streams_rejected(rest: RestHarness, reason: str) -> None:
     assert reason in rest.error("GET", "/v1/events", 429)
     assert reason in rest.error("GET", "/v1/events%ff", 429), "Bottle routes this path to the same handler"
     for path in ("/v3/watch", "/v3/lock/lock"):
-        refusal = rest.json("POST", path, 503)
-        assert refusal["code"] == 14
-        assert reason in refusal["message"]
+        rejection = rest.json("POST", path, 503)
+        assert rejection["code"] == 14
+        assert reason in rejection["message"]
     rest.json("PUT", "/v1/kv/k", content=b"1")
     rest.json("POST", "/v3/lease/grant", content='{"ID": 7, "TTL": 60}')
     renewed = rest.http.post("/v3/lease/keepalive", content='{"ID": 7}')
@@ -69,12 +69,12 @@ def assert_only_streams_refused(rest: Rest, reason: str) -> None:
     assert "content-length" in renewed.headers, "the connection can be reused"
 
 
-def test_watches_and_event_streams_share_one_limit(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "REST_WAITING_CONNECTIONS_MAX", 40)
+def test_watches_and_event_streams_share_one_limit(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bounds, "REST_LONG_LIVED_CONNECTIONS_MAX", 40)
     with ExitStack() as stack:
         streams = [open_stream(stack, rest.server.port, request) for request in 20 * [WATCH, EVENTS]]
         assert {stream.status for stream in streams} == {200}
-        assert_only_streams_refused(rest, "40 watches, event streams and lock requests are open")
+        assert_only_streams_rejected(rest, "40 watches, event streams and lock requests are open")
         assert all(map(receives_put, streams))
         metrics = rest.http.get("/metrics").text
         assert "rocinante_rest_event_streams 40.0" in metrics
@@ -84,10 +84,10 @@ def test_watches_and_event_streams_share_one_limit(rest: Rest, monkeypatch: pyte
     wait_until(lambda: rest.node.watchers == 0)
 
 
-def test_streams_leave_thread_headroom(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_streams_leave_thread_headroom(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     def start_limited(function: Callable[[], None], arguments: tuple[()]) -> int:
         started.append(function)
-        if len(started) > bounds.REST_WAITING_THREADS + bounds.REST_THREAD_HEADROOM:
+        if len(started) > bounds.REST_ON_DEMAND_POOL_THREADS + bounds.REST_THREAD_HEADROOM:
             raise RuntimeError("can't start new thread")
         return start(function, arguments)
 
@@ -95,7 +95,7 @@ def test_streams_leave_thread_headroom(rest: Rest, monkeypatch: pytest.MonkeyPat
     start, before = _thread.start_new_thread, set(threading.enumerate())
     with monkeypatch.context() as patch:
         patch.setattr(_thread, "start_new_thread", start_limited)
-        assert_only_streams_refused(rest, "cannot start a thread")
+        assert_only_streams_rejected(rest, "cannot start a thread")
     assert set(threading.enumerate()) <= before
     monkeypatch.setattr(bounds, "REST_POOL_RETRY_S", 0)
     with ExitStack() as stack:
@@ -103,13 +103,13 @@ def test_streams_leave_thread_headroom(rest: Rest, monkeypatch: pytest.MonkeyPat
 
 
 @requires("nginx")
-def test_streams_pass_nginx_with_default_buffering(rest: Rest, tmp_path: Path) -> None:
+def test_streams_pass_nginx_with_default_buffering(rest: RestHarness, tmp_path: Path) -> None:
     def is_listening() -> bool:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
     (port,) = free_ports(1)
-    (tmp_path / "nginx.conf").write_text(NGINX % (port, rest.server.port))
+    (tmp_path / "nginx.conf").write_text(NGINX_CONFIG % (port, rest.server.port))
     with ExitStack() as stack:
         nginx = stack.enter_context(subprocess.Popen(["nginx", "-p", tmp_path, "-e", "stderr", "-c", "nginx.conf"]))
         stack.callback(nginx.kill)

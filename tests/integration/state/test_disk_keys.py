@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-ENDS: Final = """
+EXIT_PROGRAM: Final = """
 import sys
 from pathlib import Path
 from rocinante.server.node.persistence.key_writer import DiskKeySource
@@ -28,7 +28,7 @@ assert b"value" in b"".join(reader.chunks())
 """
 
 
-def test_a_replaced_store_can_be_read_until_the_process_has_ended(tmp_path: Path) -> None:
+def test_replaced_store_stays_readable_until_exit(tmp_path: Path) -> None:
     """Otherwise a thread that is still reading would find the store closed or deleted, and report a disk failure."""
-    subprocess.run([sys.executable, "-c", ENDS, tmp_path / "keys"], check=True)
+    subprocess.run([sys.executable, "-c", EXIT_PROGRAM, tmp_path / "keys"], check=True)
     assert len(list((tmp_path / "keys").iterdir())) == 2

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from rocinante.storage import DirectoryUnavailableError, open_disk
-from tests.unit.storage.fixtures import used
-from tests.unit.storage.helpers import ME, reloaded, span
+from tests.unit.storage.fixtures import populated_dir
+from tests.unit.storage.helpers import NODE_IDENTITY, index_range, reload_log
 
-__all__ = ["used"]
+__all__ = ["populated_dir"]
 
-HOLDER = """
+LOCK_HOLDER_PROGRAM = """
 import sys
 from rocinante.storage import open_disk
 from tests.unit.storage.helpers import NODE_IDENTITY
@@ -25,13 +25,16 @@ engine.close()
 """
 
 
-def test_two_processes(used: Path) -> None:
+def test_directory_lock_excludes_second_process(populated_dir: Path) -> None:
     holder = subprocess.Popen(
-        [sys.executable, "-c", HOLDER, str(used)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", LOCK_HOLDER_PROGRAM, str(populated_dir)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
     )
     assert holder.stdout is not None
     assert holder.stdout.readline() == "held\n"
     with pytest.raises(DirectoryUnavailableError, match=rf"in use by another process \(pid {holder.pid}\)$"):
-        open_disk(used, ME, cleanup_on_failure=True)
+        open_disk(populated_dir, NODE_IDENTITY, cleanup_on_failure=True)
     holder.communicate()
-    assert span(reloaded(used).entries) == (1, 10)
+    assert index_range(reload_log(populated_dir).entries) == (1, 10)

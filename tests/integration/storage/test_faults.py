@@ -12,11 +12,18 @@ from pathlib import Path
 import pytest
 
 from rocinante.errors import StorageError
-from rocinante.raft.types import Entry, HardState
-from rocinante.storage import DirectoryUnavailableError, Engine, Write
-from tests.unit.storage.helpers import ME, append, entry, opened, reloaded, snapshot
+from rocinante.raft.types import HardState, RaftEntry
+from rocinante.storage import DirectoryUnavailableError, LogWrite, NodeStorage
+from tests.unit.storage.helpers import (
+    NODE_IDENTITY,
+    append_entries,
+    make_entry,
+    open_and_load,
+    reload_log,
+    write_snapshot,
+)
 
-LIMITED = """
+SIZE_LIMIT_PROGRAM = """
 import resource, sys
 from pathlib import Path
 from rocinante.errors import StorageError
@@ -48,21 +55,25 @@ engine.close()
 """
 
 
-def test_a_failed_write_is_final(tmp_path: Path) -> None:
+def test_failed_write_rejects_later_writes(tmp_path: Path) -> None:
     """A file size limit makes the kernel fail a real write (EFBIG) in the middle of a record."""
     path = tmp_path / "data"
-    done = subprocess.run([sys.executable, "-c", LIMITED, str(path)], capture_output=True, text=True, check=True)
-    first, *refusals = done.stdout.splitlines()
+    result = subprocess.run(
+        [sys.executable, "-c", SIZE_LIMIT_PROGRAM, str(path)], capture_output=True, text=True, check=True
+    )
+    first, *later_errors = result.stdout.splitlines()
     acknowledged, message = first.split("|")
     assert 50 < int(acknowledged) < 100
     assert "cannot write to the log in" in message
     assert "File too large" in message
-    assert len(refusals) == 3
-    assert all("rejects writes after an earlier failure" in refusal for refusal in refusals)
-    found = reloaded(path)
-    assert found.entries[: int(acknowledged)] == [entry(i, data=bytes(1000)) for i in range(1, int(acknowledged) + 1)]
-    assert len(found.entries) <= int(acknowledged) + 1
-    assert found.hard_state == HardState(1, 1, 0)
+    assert len(later_errors) == 3
+    assert all("rejects writes after an earlier failure" in later_error for later_error in later_errors)
+    loaded = reload_log(path)
+    assert loaded.entries[: int(acknowledged)] == [
+        make_entry(i, data=bytes(1000)) for i in range(1, int(acknowledged) + 1)
+    ]
+    assert len(loaded.entries) <= int(acknowledged) + 1
+    assert loaded.hard_state == HardState(1, 1, 0)
 
 
 @pytest.fixture
@@ -81,43 +92,45 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(path)], check=True)
 
 
-def fill(engine: Engine) -> tuple[list[Entry], str]:
+def fill_disk(engine: NodeStorage) -> tuple[list[RaftEntry], str]:
     """Writes until the disk is full. Returns the acknowledged entries and the error message."""
-    kept: list[Entry] = []
+    acknowledged_entries: list[RaftEntry] = []
     while True:
-        more = [entry(len(kept) + 1 + i, data=bytes(5000)) for i in range(3)]
+        batch = [make_entry(len(acknowledged_entries) + 1 + i, data=bytes(5000)) for i in range(3)]
         try:
-            engine.log.persist([Write(HardState(1, 1, 0), more)])
+            engine.log.persist([LogWrite(HardState(1, 1, 0), batch)])
         except StorageError as error:
-            return kept, str(error)
-        kept += more
+            return acknowledged_entries, str(error)
+        acknowledged_entries += batch
 
 
 @pytest.mark.root
-def test_a_full_disk(small_disk: Path, tmp_path: Path) -> None:
-    engine, _ = opened(small_disk / "data")
+def test_full_disk_keeps_acknowledged_entries(small_disk: Path, tmp_path: Path) -> None:
+    engine, _ = open_and_load(small_disk / "data")
     free = engine.disk_free_bytes()
     assert free is not None
     assert 3_000_000 < free < 4_200_000
-    kept, message = fill(engine)
+    acknowledged_entries, message = fill_disk(engine)
     assert "No space left on device" in message
     free = engine.disk_free_bytes()
     assert free is not None
     assert free < 20_000
     with pytest.raises(StorageError, match="rejects writes after an earlier failure"):
-        append(engine, len(kept) + 1, len(kept) + 1)
+        append_entries(engine, len(acknowledged_entries) + 1, len(acknowledged_entries) + 1)
     with pytest.raises(StorageError, match="No space left on device"):
-        snapshot(engine, 1, bytes(1_000_000))
+        write_snapshot(engine, 1, bytes(1_000_000))
     assert list((small_disk / "data" / "snapshots").iterdir()) == []
     engine.close()
-    with pytest.raises(DirectoryUnavailableError, match="No space left on device; free up disk space and restart the node"):
-        opened(small_disk / "data")
+    with pytest.raises(
+        DirectoryUnavailableError, match="No space left on device; free up disk space and restart the node"
+    ):
+        open_and_load(small_disk / "data")
     subprocess.run(["mount", "-o", "remount,size=64m", str(small_disk)], check=True)
-    assert reloaded(small_disk / "data").entries[: len(kept)] == kept
+    assert reload_log(small_disk / "data").entries[: len(acknowledged_entries)] == acknowledged_entries
 
 
 @pytest.mark.root
-def test_a_first_start_on_a_full_disk_leaves_nothing(small_disk: Path) -> None:
+def test_first_start_on_full_disk_leaves_nothing(small_disk: Path) -> None:
     from rocinante.storage import open_disk
 
     with (small_disk / "filler").open("wb", buffering=0) as file, contextlib.suppress(OSError):
@@ -125,5 +138,5 @@ def test_a_first_start_on_a_full_disk_leaves_nothing(small_disk: Path) -> None:
             file.write(bytes(4096))
     assert os.statvfs(small_disk).f_bavail == 0
     with pytest.raises(DirectoryUnavailableError, match="No space left on device"):
-        open_disk(small_disk / "data", ME, cleanup_on_failure=True)
-    assert [found.name for found in small_disk.iterdir()] == ["filler"]
+        open_disk(small_disk / "data", NODE_IDENTITY, cleanup_on_failure=True)
+    assert [child.name for child in small_disk.iterdir()] == ["filler"]

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.cli.common import hint
+from rocinante.cli.common import error_hint
 from rocinante.errors import InvalidArgument, Unauthenticated
-from rocinante.net.server import PLAIN_REFUSED
-from rocinante.net.tls import AUTHORITY, CERTIFICATE, KEY, TlsFiles, own_files
+from rocinante.net.server import TLS_REQUIRED_MESSAGE
+from rocinante.net.tls import CA_CERT_ENV_VAR, CERT_ENV_VAR, KEY_ENV_VAR, TlsFiles, client_tls_files
 
 CASES = {
     "nothing": ((None, None, None), ("a", "c", "k")),
@@ -19,17 +19,17 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize(("given", "expected"), CASES.values(), ids=CASES)
-def test_what_is_not_given_is_the_environments(
-    given: tuple[str | None, ...], expected: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("arguments", "expected"), CASES.values(), ids=CASES)
+def test_omitted_files_default_to_environment(
+    arguments: tuple[str | None, ...], expected: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in zip((AUTHORITY, CERTIFICATE, KEY), "ack", strict=True):
+    for name, value in zip((CA_CERT_ENV_VAR, CERT_ENV_VAR, KEY_ENV_VAR), "ack", strict=True):
         monkeypatch.setenv(name, value)
-    assert own_files(*given) == TlsFiles(*map(Path, expected))
+    assert client_tls_files(*arguments) == TlsFiles(*map(Path, expected))
     with pytest.raises(InvalidArgument, match="must be specified together"):
-        own_files(None, "C", None)
+        client_tls_files(None, "C", None)
 
 
-def test_a_plain_client_is_not_asked_for_a_token() -> None:
-    assert hint(Unauthenticated(PLAIN_REFUSED)) == ""
-    assert "--token-file" in hint(Unauthenticated("no token was presented"))
+def test_plaintext_rejection_has_no_token_hint() -> None:
+    assert error_hint(Unauthenticated(TLS_REQUIRED_MESSAGE)) == ""
+    assert "--token-file" in error_hint(Unauthenticated("no token was presented"))

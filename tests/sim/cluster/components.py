@@ -11,24 +11,24 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from rocinante.config import ClusterConfig
 from rocinante.errors import RocinanteError
 from rocinante.raft.options import RaftOptions
-from rocinante.runtime_env import Surroundings
-from rocinante.server.node.bootstrap import Parts
-from rocinante.server.node.consensus.ticker import core_options
+from rocinante.runtime_env import RuntimeEnv
+from rocinante.server.node.bootstrap import NodeDependencies
+from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
-from rocinante.server.node.persistence.apply import Act, Apply, Committed, Restore
-from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
+from rocinante.server.node.persistence.apply import ApplyCallback, ApplyWorker, CommittedEntries, RestoreRequest
+from rocinante.server.node.persistence.key_writer import DiskKeySource, KeyWriter
 from rocinante.server.node.persistence.snapshotter import Snapshotter
-from rocinante.state.command import Applied, Command, CommandError, decoded, unpack
-from rocinante.state.kv.backend import KeySource
-from rocinante.state.kv.disk import DiskKeys
+from rocinante.state.command import AppliedEntry, CommandError, LogCommand, decode_if_encoded, unpack_commands
+from rocinante.state.kv.backend import BackendFactory
+from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.machine import StateMachine
-from rocinante.storage.types import Identity
-from rocinante.tables.flow_reads import Position
-from tests.sim.cluster.disk import SimDisk, SimMarker, Storage
+from rocinante.storage.types import NodeIdentity
+from rocinante.tables.flow_reads import AppliedPosition
+from tests.sim.cluster.disk import SimRecoveryMarker, SimStorage, SimWalWriter
 from tests.sim.cluster.network import SimTransport
-from tests.sim.cluster.state_invariants import Carried
+from tests.sim.cluster.state_invariants import ExecutedCommands
 from tests.sim.cluster.wan import dial
-from tests.sim.scheduler import SimulationFailure, World, current_host
+from tests.sim.scheduler import Scheduler, SimulationFailure, current_host
 
 if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
@@ -38,119 +38,129 @@ class CheckedStateMachine(StateMachine):
     """A state machine that reports every applied entry to the oracle, with the commands that were executed rather than
     served from the session cache."""
 
-    def __init__(self, keys: KeySource | None = None) -> None:
+    def __init__(self, keys: BackendFactory | None = None) -> None:
         super().__init__(keys)
-        self._carried: Carried = []
-        self._name = (0, 0)
+        self._executed: ExecutedCommands = []
+        self._request_id = (0, 0)
         self._bodies: dict[tuple[int, int], tuple[int, bytes]] = {}
         """The commands of the current entry, by session and sequence number."""
-        self._listen()
+        self._install_hooks()
 
-    def _listen(self) -> None:
+    def _install_hooks(self) -> None:
         applier: Any = self._applier
-        carry_out, result_of, keep_all = applier._execute_in_session, applier._execute_command, applier._state.sessions.cache_outcomes
+        execute_in_session, execute_command, cache_outcomes = (
+            applier._execute_in_session,
+            applier._execute_command,
+            applier._state.sessions.cache_outcomes,
+        )
 
-        def command(command: Command) -> object:
-            self._name = (command.session, command.seq)
-            return carry_out(command)
+        def track_request_id(command: LogCommand) -> object:
+            self._request_id = (command.session, command.seq)
+            return execute_in_session(command)
 
-        def result(kind: int, body: memoryview) -> Any:
-            made = result_of(kind, body)
-            if not isinstance(found := decoded(made), RocinanteError):
-                self._carried.append((*self._name, kind, bytes(body), found))
-            return made
+        def execute_and_record(kind: int, body: memoryview) -> Any:
+            raw_result = execute_command(kind, body)
+            if not isinstance(decoded_result := decode_if_encoded(raw_result), RocinanteError):
+                self._executed.append((*self._request_id, kind, bytes(body), decoded_result))
+            return raw_result
 
-        def keep(session: int, seq: int, ack: int, now_ms: int, outcomes: Sequence[bytes]) -> None:
+        def record_and_cache(session: int, seq: int, ack: int, now_ms: int, outcomes: Sequence[bytes]) -> None:
             """Records the single-key writes at the start of an entry, which are executed as one batch."""
             for number, outcome in enumerate(outcomes, seq):
                 kind, body = self._bodies[session, number]
-                if not isinstance(found := decoded(outcome), RocinanteError):
-                    self._carried.append((session, number, kind, body, found))
-            keep_all(session, seq, ack, now_ms, outcomes)
+                if not isinstance(decoded_result := decode_if_encoded(outcome), RocinanteError):
+                    self._executed.append((session, number, kind, body, decoded_result))
+            cache_outcomes(session, seq, ack, now_ms, outcomes)
 
-        applier._execute_in_session, applier._execute_command, applier._state.sessions.cache_outcomes = command, result, keep
+        applier._execute_in_session, applier._execute_command, applier._state.sessions.cache_outcomes = (
+            track_request_id,
+            execute_and_record,
+            record_and_cache,
+        )
 
-    def apply(self, index: int, term: int, data: bytes) -> Applied:
+    def apply(self, index: int, term: int, data: bytes) -> AppliedEntry:
         try:
-            self._bodies = {(each.session, each.seq): (each.kind, bytes(each.body)) for each in unpack(data)}
+            self._bodies = {
+                (command.session, command.seq): (command.kind, bytes(command.body)) for command in unpack_commands(data)
+            }
         except CommandError:
             self._bodies = {}
         applied = super().apply(index, term, data)
-        carried, self._carried = self._carried, []
+        executed, self._executed = self._executed, []
         host: Host = current_host()
-        host.oracle.states.applied(host, index, term, data, applied, carried)
+        host.oracle.states.on_apply(host, index, term, data, applied, executed)
         return applied
 
-    def move_on(self, index: int, term: int, data: bytes) -> None:
-        super().move_on(index, term, data)
+    def upgrade_cluster_version(self, index: int, term: int, data: bytes) -> None:
+        super().upgrade_cluster_version(index, term, data)
         host: Host = current_host()
-        host.oracle.states.applied(host, index, term, data, Applied(index, [], None), [])
+        host.oracle.states.on_apply(host, index, term, data, AppliedEntry(index, [], None), [])
 
-    def restore(self, chunks: Iterable[bytes]) -> Position:
+    def restore(self, chunks: Iterable[bytes]) -> AppliedPosition:
         position = super().restore(chunks)
-        self._listen()
+        self._install_hooks()
         host: Host = current_host()
-        host.oracle.states.restored(host, position)
+        host.oracle.states.on_restore(host, position)
         return position
 
 
-class SimApply(Apply):
+class SimApply(ApplyWorker):
     """Simulates the `apply` thread. Each queued item is processed by one event after a random delay."""
 
     def start(self) -> None:
         return
 
-    def put(self, item: Committed | Restore | Act) -> None:
-        super().put(item)
+    def enqueue(self, item: CommittedEntries | RestoreRequest | ApplyCallback) -> None:
+        super().enqueue(item)
         host: Host = current_host()
-        host.world.at(host.apply_delay(), host, "apply", self._next)
+        host.scheduler.schedule(host.apply_delay(), host, "apply", self._process_next_item)
 
-    def submit(self, item: Committed) -> None:
+    def submit(self, item: CommittedEntries) -> None:
         host: Host = current_host()
-        if host.world.chance() < host.weather.apply_aside:
-            self.put(item)
+        if host.scheduler.random_float() < host.latencies.apply_queue_probability:
+            self.enqueue(item)
         else:
             super().submit(item)
 
-    def _next(self) -> None:
+    def _process_next_item(self) -> None:
         item = self._queue.get_nowait()
         assert item is not None
-        with self._busy:
-            self._handle(item)
+        with self._apply_lock:
+            self._process_item(item)
         with self._lock:
-            self._waiting -= 1
+            self._queue_length -= 1
 
 
 class SimKeyWriter(KeyWriter):
     """Simulates the `keys` thread. Each iteration is an event that runs after a random delay, so a crash may come
     first."""
 
-    def __init__(self, state: StateMachine, source: DiskSource | None) -> None:
+    def __init__(self, state: StateMachine, source: DiskKeySource | None) -> None:
         super().__init__(state, source)
-        self._due = False
+        self._is_scheduled = False
         self._host: Host = current_host()
-        state.on_deferred = self._soon
+        state.on_deferred_deletion = self._schedule_iteration
         if source is not None:
-            source.wake = self._soon
+            source.wake = self._schedule_iteration
 
     def start(self) -> None:
         return
 
-    def _aside(self, keys: DiskKeys) -> None:
-        self._reclaim(keys)
+    def _start_reclaim_thread(self, keys: DiskBackend) -> None:
+        self._reclaim_space(keys)
 
-    def _rest(self, began: float, times: int = 1) -> float:
-        return began
+    def _pause_after_work(self, started_at: float, factor: int = 1) -> float:
+        return started_at
 
-    def _soon(self) -> None:
-        if not self._due:
-            self._due = True
-            self._host.world.at(self._host.apply_delay() * 3, self._host, "keys", self._next)
+    def _schedule_iteration(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._host.scheduler.schedule(self._host.apply_delay() * 3, self._host, "keys", self._run_iteration)
 
-    def _next(self) -> None:
-        self._due = False
-        if self.turn():
-            self._soon()
+    def _run_iteration(self) -> None:
+        self._is_scheduled = False
+        if self.run_once():
+            self._schedule_iteration()
 
 
 class SimSnapshotter(Snapshotter):
@@ -159,24 +169,24 @@ class SimSnapshotter(Snapshotter):
     def start(self) -> None:
         return
 
-    def _freeze(self) -> None:
-        super()._freeze()
+    def _freeze_state(self) -> None:
+        super()._freeze_state()
         host: Host = current_host()
-        host.world.at(host.apply_delay() * 10, host, "snapshot", self._job)
+        host.scheduler.schedule(host.apply_delay() * 10, host, "snapshot", self._write_next_snapshot)
 
-    def _aside(self, act: Callable[[], None]) -> None:
-        act()
+    def _aside(self, callback: Callable[[], None]) -> None:
+        callback()
 
-    def _job(self) -> None:
+    def _write_next_snapshot(self) -> None:
         try:
             job = self._jobs.get_nowait()
         except Empty:
             return  # the state could not be frozen
         assert job is not None
         with job.frozen:
-            self._write(job)
+            self._write_snapshot(job)
         host: Host = current_host()
-        host.world.count("snapshots taken")
+        host.scheduler.count("snapshots taken")
 
 
 class SimHousekeeping(Housekeeping):
@@ -187,45 +197,45 @@ class SimHousekeeping(Housekeeping):
 
     def start(self) -> None:
         host: Host = current_host()
-        host.world.at(self.wait_s() / host.rate, host, "housekeeping", self._again)
+        host.scheduler.schedule(self.next_delay_s() / host.clock_rate, host, "housekeeping", self._run_iteration)
 
-    def _again(self) -> None:
+    def _run_iteration(self) -> None:
         try:
-            self.turn()
+            self.run_once()
         except RocinanteError:
             pass  # the real thread ignores it too
         self.start()
 
 
-def parts_of(world: World) -> Parts:
+def build_node_dependencies(scheduler: Scheduler) -> NodeDependencies:
     """Returns the dependencies that make a node run on this scheduler."""
 
-    def options(config: ClusterConfig) -> RaftOptions:
-        return replace(core_options(config), **world.raft)
+    def raft_options(config: ClusterConfig) -> RaftOptions:
+        return replace(build_raft_options(config), **scheduler.raft_options)
 
-    return Parts(
-        around=Surroundings(world.monotonic, world.wall_ms, world.random),
-        options=options,
+    return NodeDependencies(
+        env=RuntimeEnv(scheduler.monotonic, scheduler.wall_ms, scheduler.random),
+        raft_options=raft_options,
         open_storage=_open_storage,
-        marker=lambda _path: SimMarker(current_host().storage),  # type: ignore[arg-type, return-value]
-        state=CheckedStateMachine,
+        create_marker=lambda _path: SimRecoveryMarker(current_host().storage),  # type: ignore[arg-type, return-value]
+        create_state=CheckedStateMachine,
         transport=SimTransport,
-        disk=SimDisk,
-        apply=SimApply,
+        wal_writer=SimWalWriter,
+        apply_worker=SimApply,
         snapshotter=SimSnapshotter,
         key_writer=SimKeyWriter,
         housekeeping=SimHousekeeping,
         dial=dial,  # type: ignore[arg-type]  # implements the part of a channel that links use
-        die=_die,
+        on_fatal_error=_fail_on_fatal_error,
     )
 
 
-def _open_storage(directory: Path, identity: Identity, *, cleanup_on_failure: bool) -> Storage:
-    storage: Storage = current_host().storage
+def _open_storage(directory: Path, identity: NodeIdentity, *, cleanup_on_failure: bool) -> SimStorage:
+    storage: SimStorage = current_host().storage
     return storage.open(identity)
 
 
-def _die(error: BaseException) -> NoReturn:
+def _fail_on_fatal_error(error: BaseException) -> NoReturn:
     """Fails the run where the product would exit the process."""
     if isinstance(error, SimulationFailure):
         raise error

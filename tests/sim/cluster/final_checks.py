@@ -17,196 +17,204 @@ if TYPE_CHECKING:
     from tests.sim.cluster.cluster import Cluster
     from tests.sim.cluster.host import Host
 
-FAULT_S: Final = 7.0
+FAULT_DURATION_S_MAX: Final = 7.0
 """Maximum duration of a fault."""
-HEAL_S: Final = 60.0
+RECOVERY_TIMEOUT_S: Final = 60.0
 """Time within which a healed cluster must become live and its nodes must converge."""
-FINAL_TRIES_MIN: Final = 3
-AGAIN_S: Final = 0.5
+FINAL_ATTEMPTS_MIN: Final = 3
+RETRY_DELAY_S: Final = 0.5
 """Delay between attempts beyond the minimum number."""
 CHECKER_STEPS_MAX: Final = 500_000
 
 
-class Ending:
+class FinalChecks:
     """Heals a cluster at the end of a run, and checks liveness, convergence and linearizability."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._world = cluster.world
+        self._scheduler = cluster.scheduler
         self._oracle = cluster.oracle
         self._network = cluster.network
 
     def run(self) -> None:
-        if self._world.random.random() < 0.4:
-            self._live_majority()
-        self._heal()
-        self._converge()
-        self._final_calls()
-        self._check_history()
+        if self._scheduler.random.random() < 0.4:
+            self._check_majority_liveness()
+        self._heal_all()
+        self._check_convergence()
+        self._check_all_members_serve()
+        self._check_linearizability()
 
     # --- healing a majority
 
-    def _live_majority(self) -> None:
+    def _check_majority_liveness(self) -> None:
         """Heals a majority and checks that it is live. Waits for all active faults to end first, because the end of a
         fault could change which hosts are running."""
-        cluster, world, random = self._cluster, self._world, self._world.random
-        cluster.members.resting = True
-        world.run_until(world.now + FAULT_S, lambda: not cluster.storm.under_way)
-        hosts = self._some_majority()
+        cluster, scheduler, random = self._cluster, self._scheduler, self._scheduler.random
+        cluster.member_operator.is_suspended = True
+        scheduler.run_until(scheduler.now + FAULT_DURATION_S_MAX, lambda: not cluster.fault_schedule.active_count)
+        hosts = self._pick_majority()
         if not hosts:
             return
-        apart = random.random() < 0.5
+        isolate_others = random.random() < 0.5
         names = ", ".join(host.name for host in hosts)
-        world.note(f"a majority is healed: {names}; the others are {'cut off' if apart else 'left as they are'}")
-        world.count(f"majority healed, other hosts {'partitioned' if apart else 'unchanged'}")
-        if self._oracle.rules.config.joint:
-            world.count("majority healed in a joint configuration")
-        self._network.heal_among({host.id for host in hosts}, apart=apart)
-        cluster.storm.undo(hosts)
+        scheduler.record_trace(
+            f"a majority is healed: {names}; the others are {'cut off' if isolate_others else 'left as they are'}"
+        )
+        scheduler.count(f"majority healed, other hosts {'partitioned' if isolate_others else 'unchanged'}")
+        if self._oracle.membership.config.joint:
+            scheduler.count("majority healed in a joint configuration")
+        self._network.heal_among({host.id for host in hosts}, isolate_others=isolate_others)
+        cluster.fault_schedule.heal_hosts(hosts)
         for host in cluster.hosts:
-            host.storage.full = False  # a leader with a full disk rejects writes, even if it is not one of the healed hosts
-        world.run_until(world.now + HEAL_S, lambda: self._led(hosts))
-        if not self._led(hosts):
-            self._oracle.fail(f"a healed majority is not live after {HEAL_S:g} s: {names}")
+            # A leader with a full disk rejects writes, even if it is not one of the healed hosts.
+            host.storage.full = False
+        scheduler.run_until(scheduler.now + RECOVERY_TIMEOUT_S, lambda: self._has_common_leader(hosts))
+        if not self._has_common_leader(hosts):
+            self._oracle.fail(f"a healed majority is not live after {RECOVERY_TIMEOUT_S:g} s: {names}")
         client = cluster.key_clients[0]
-        for host in self._still_members(hosts):
-            self._final_call(client, host, b"key0", "put")
-            self._final_call(client, host, b"key0", "get")
+        for host in self._filter_members(hosts):
+            self._check_operation_succeeds(client, host, b"key0", "put")
+            self._check_operation_succeeds(client, host, b"key0", "get")
 
-    def _some_majority(self) -> list[Host]:
+    def _pick_majority(self) -> list[Host]:
         """Returns a random majority of the hosts. Returns an empty list if a member has lost its data or if all hosts
         would be needed.
 
         A restarted node may start with an older configuration from its snapshot, and a change in any log may still be
         committed, so the hosts form a majority in each of these configurations."""
-        cluster, rules = self._cluster, self._oracle.rules
-        members = [host for host in cluster.hosts if host.id in rules.config.members]
-        if any(host.gone or host.storage.catching_up for host in members):
+        cluster, membership = self._cluster, self._oracle.membership
+        members = [host for host in cluster.hosts if host.id in membership.config.members]
+        if any(host.is_retired or host.storage.catching_up for host in members):
             return []
-        configs = rules.since(min(host.storage.files.snapshot_index() for host in members))
+        configs = membership.configs_since(min(host.storage.files.snapshot_index() for host in members))
         pending = self._cluster.pending_changes()
         configs += [config for entry in pending if (config := decode_config(entry.data)) is not None]
-        self._world.random.shuffle(members)
-        chosen: list[Host] = []
+        self._scheduler.random.shuffle(members)
+        selected: list[Host] = []
         for host in members:
-            ids = {known.id for known in chosen}
+            ids = {selected_host.id for selected_host in selected}
             halves = [half for config in configs for half in (config.voters, config.voters_outgoing) if half]
             if all(2 * len(ids & half) > len(half) for half in halves):
-                return chosen
-            chosen.append(host)
+                return selected
+            selected.append(host)
         return []  # all members would be needed
 
-    def _still_members(self, hosts: list[Host]) -> list[Host]:
+    def _filter_members(self, hosts: list[Host]) -> list[Host]:
         """Returns the hosts that are still members, since a pending change may have removed some."""
-        return [host for host in hosts if host.id in self._oracle.rules.config.members]
+        return [host for host in hosts if host.id in self._oracle.membership.config.members]
 
-    def _led(self, hosts: list[Host]) -> bool:
+    def _has_common_leader(self, hosts: list[Host]) -> bool:
         """Returns whether all of these hosts follow the same running leader."""
-        hosts = self._still_members(hosts)
+        hosts = self._filter_members(hosts)
         leaders = {host.core.leader if host.up else 0 for host in hosts}
         if len(leaders) > 1 or not all(leaders):
             return False
         leader = self._network.hosts[leaders.pop()]
-        return leader.leads and not any(host.node.replica.admission.refusal for host in hosts)
+        return leader.is_leader and not any(host.node.replica.admission.rejection_reason for host in hosts)
 
     # --- healing all hosts
 
-    def _heal(self) -> None:
-        self._world.note("everything is healed")
-        self._cluster.members.hurried, self._cluster.members.resting = True, False
+    def _heal_all(self) -> None:
+        self._scheduler.record_trace("everything is healed")
+        self._cluster.member_operator.is_finishing, self._cluster.member_operator.is_suspended = True, False
         self._network.heal()
-        self._cluster.storm.undo(self._cluster.hosts)
+        self._cluster.fault_schedule.heal_hosts(self._cluster.hosts)
 
-    def _converged(self) -> bool:
+    def _has_converged(self) -> bool:
         """Returns whether all members follow one leader and have the same applied index, and all clients are idle."""
         cluster = self._cluster
-        leaders = [host for host in cluster.hosts if host.leads]
-        if not leaders or not all(client.idle for client in cluster.clients) or not cluster.members.done():
+        leaders = [host for host in cluster.hosts if host.is_leader]
+        if not leaders or not all(client.idle for client in cluster.clients) or not cluster.member_operator.is_done():
             return False
         leader = max(leaders, key=lambda host: host.core.term)
         core = leader.core
         if core.config.joint or core.log.commit != core.log.last_index:
             return False
-        members = [self._network.hosts[identifier] for identifier in sorted(core.config.members)]
+        members = [self._network.hosts[node_id] for node_id in sorted(core.config.members)]
         return all(
             host.up
             and host.core.leader == core.id
-            and host.node.replica.apply.applied == core.log.last_index
+            and host.node.replica.apply_worker.applied == core.log.last_index
             and not host.node.replica.recovery.active
             for host in members
         )
 
-    def _converge(self) -> None:
-        world = self._world
-        heal_s = HEAL_S + self._replay_s()
-        world.run_until(world.now + heal_s, self._converged)
-        if not self._converged():
-            self._oracle.fail(f"the cluster is not live or has not converged {heal_s:g} s after all faults were healed")
-        self._oracle.states.compare_all([host for host in self._members() if host.up])
+    def _check_convergence(self) -> None:
+        scheduler = self._scheduler
+        timeout_s = RECOVERY_TIMEOUT_S + self._catch_up_time_s()
+        scheduler.run_until(scheduler.now + timeout_s, self._has_converged)
+        if not self._has_converged():
+            self._oracle.fail(
+                f"the cluster is not live or has not converged {timeout_s:g} s after all faults were healed"
+            )
+        self._oracle.states.check_all_digests([host for host in self._member_hosts() if host.up])
         if self._oracle.states.leases is not None:
-            self._end_leases()
+            self._check_leases_expire()
 
-    def _replay_s(self) -> float:
+    def _catch_up_time_s(self) -> float:
         """Returns the time that the slowest node needs to apply all entries. With the smallest limits, it receives and
         applies one entry per tick, or per round trip if that takes longer."""
         entry_s = max(self._cluster.config.timers.tick_ms / 1000, 2 * self._network.rates.delay_max)
         nodes = [host for host in self._cluster.hosts if host.up]
         last = max([host.core.log.last_index for host in nodes], default=0)
-        return max([last - host.node.replica.apply.applied for host in nodes], default=0) * entry_s
+        return max([last - host.node.replica.apply_worker.applied for host in nodes], default=0) * entry_s
 
-    def _end_leases(self) -> None:
+    def _check_leases_expire(self) -> None:
         """Checks that all leases expire once no client renews them, even if leadership rotates."""
-        hosts = [host for host in self._members() if host.up]
-        self._world.run_until(
-            self._world.now + HEAL_S, lambda: not any(host.node.state.leases_count() for host in hosts)
+        hosts = [host for host in self._member_hosts() if host.up]
+        self._scheduler.run_until(
+            self._scheduler.now + RECOVERY_TIMEOUT_S, lambda: not any(host.node.state.leases_count() for host in hosts)
         )
         for host in hosts:
             if host.node.state.leases_count():
-                self._oracle.fail(f"{host.name} still has leases {HEAL_S:g} s after they were last renewed")
+                self._oracle.fail(f"{host.name} still has leases {RECOVERY_TIMEOUT_S:g} s after they were last renewed")
 
-    def _members(self) -> list[Host]:
-        leader = next(host for host in self._cluster.hosts if host.leads)
-        return [self._network.hosts[identifier] for identifier in sorted(leader.core.config.members)]
+    def _member_hosts(self) -> list[Host]:
+        leader = next(host for host in self._cluster.hosts if host.is_leader)
+        return [self._network.hosts[node_id] for node_id in sorted(leader.core.config.members)]
 
-    def _final_calls(self) -> None:
+    def _check_all_members_serve(self) -> None:
         """Checks that each member can read and write every key within the time limit."""
         cluster = self._cluster
         client = cluster.key_clients[0]
-        for host in self._members():
+        for host in self._member_hosts():
             for key in cluster.keys:
-                for verb in ("get", "put"):
-                    self._final_call(client, host, key, verb)
+                for operation in ("get", "put"):
+                    self._check_operation_succeeds(client, host, key, operation)
         for watcher in cluster.watchers:
-            watcher.slow = 0.0
-        until = self._world.now + HEAL_S
-        self._world.run_until(until, lambda: all(watcher.has_all() for watcher in cluster.watchers))
+            watcher.slow_read_probability = 0.0
+        deadline = self._scheduler.now + RECOVERY_TIMEOUT_S
+        self._scheduler.run_until(deadline, lambda: all(watcher.is_caught_up() for watcher in cluster.watchers))
         for watcher in cluster.watchers:
-            if not watcher.has_all():
-                there = self._oracle.states.revision
-                self._oracle.fail(f"a watcher is stuck at revision {watcher.next_revision}; the current revision is {there}")
+            if not watcher.is_caught_up():
+                current_revision = self._oracle.states.revision
+                self._oracle.fail(
+                    f"a watcher is stuck at revision {watcher.next_revision}; the current revision is "
+                    f"{current_revision}"
+                )
 
-    def _final_call(self, client: KeyClient, host: Host, key: bytes, verb: str) -> None:
+    def _check_operation_succeeds(self, client: KeyClient, host: Host, key: bytes, operation: str) -> None:
         """Checks that an operation succeeds on a host. Retries it, because a session may be evicted when the session
         limit is low, and a write that started on a slow disk may outlast the client's timeout."""
-        before = client.tally.done
-        client.only = host
-        until, tries = self._world.now + HEAL_S, 0
-        while tries < FINAL_TRIES_MIN or self._world.now < until:
-            tries += 1
-            self._world.run_until(self._world.now + HEAL_S, lambda: client.idle)
-            client.do(key, verb)
-            self._world.run_until(self._world.now + HEAL_S, lambda: client.idle)
-            if client.tally.done > before:
-                client.only = None
+        completed_before = client.stats.done
+        client.pinned_host = host
+        deadline, attempts = self._scheduler.now + RECOVERY_TIMEOUT_S, 0
+        while attempts < FINAL_ATTEMPTS_MIN or self._scheduler.now < deadline:
+            attempts += 1
+            self._scheduler.run_until(self._scheduler.now + RECOVERY_TIMEOUT_S, lambda: client.idle)
+            client.start_operation(key, operation)
+            self._scheduler.run_until(self._scheduler.now + RECOVERY_TIMEOUT_S, lambda: client.idle)
+            if client.stats.done > completed_before:
+                client.pinned_host = None
                 return
-            if tries >= FINAL_TRIES_MIN:
-                self._world.run_until(self._world.now + AGAIN_S)
-        if host.id not in self._oracle.rules.config.members:
-            client.only = None
+            if attempts >= FINAL_ATTEMPTS_MIN:
+                self._scheduler.run_until(self._scheduler.now + RETRY_DELAY_S)
+        if host.id not in self._oracle.membership.config.members:
+            client.pinned_host = None
             return  # a pending change has removed the host, so it need not respond
-        self._oracle.fail(f"{host.name} did not complete a {verb} in time after it was healed")
+        self._oracle.fail(f"{host.name} did not complete a {operation} in time after it was healed")
 
-    def _check_history(self) -> None:
+    def _check_linearizability(self) -> None:
         for key, operations in self._cluster.history.operations.items():
             verdict = check(operations, steps_max=CHECKER_STEPS_MAX)
             if verdict is not Verdict.LINEARIZABLE:

@@ -11,17 +11,17 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from rocinante.flows.value import widened
-from rocinante.server.api.handlers.flow_updates import live_entries
-from rocinante.state.command import Kind
-from rocinante.state.flow_update import Existence, read_update
+from rocinante.flows.value import widen_value
+from rocinante.server.api.handlers.flow_updates import iter_live_entries
+from rocinante.state.command import CommandKind
+from rocinante.state.flow_update import ExistenceCondition, decode_update
 
-_TIMES: Final = struct.Struct(">QQ")
-_V4: Final = struct.Struct("16s74s")
+_TIMESTAMPS: Final = struct.Struct(">QQ")
+_IPV4_RECORD: Final = struct.Struct("16s74s")
 _HEADER_BYTES: Final = 12
 _NEVER: Final = -1
 
-Change = tuple[int, bytes | None]
+FlowVersion = tuple[int, bytes | None]
 """(index, value from that index on)."""
 ExpiredKeys = tuple[str, tuple[bytes, ...]]
 """(origin, keys) that one command expired."""
@@ -32,7 +32,7 @@ class FlowModel:
     clients write."""
 
     def __init__(self) -> None:
-        self._history: dict[tuple[str, bytes], list[Change]] = {}
+        self._history: dict[tuple[str, bytes], list[FlowVersion]] = {}
         self._now_ms = 0
         self.expired = 0
 
@@ -43,77 +43,87 @@ class FlowModel:
         An expire command refers to rows of the product's tables, so `expired` supplies the keys that it removed. Their
         deadlines must have passed."""
         for kind, body, result in commands:
-            if kind == Kind.CLOCK:
+            if kind == CommandKind.CLOCK:
                 self._now_ms = max(self._now_ms, int.from_bytes(body))
-            elif kind == Kind.FLOW_UPDATE and (wrong := self._update(index, body, result)):
-                return wrong
-            elif kind == Kind.FLOW_PUT:
-                origin, rest = _origin(body)
-                for key, value in _V4.iter_unpack(rest[_HEADER_BYTES:]):
+            elif kind == CommandKind.FLOW_UPDATE and (violation := self._apply_update(index, body, result)):
+                return violation
+            elif kind == CommandKind.FLOW_PUT:
+                origin, rest = _split_origin(body)
+                for key, value in _IPV4_RECORD.iter_unpack(rest[_HEADER_BYTES:]):
                     self._history.setdefault((origin, key), []).append((index, value))
-            elif kind == Kind.FLOW_DELETE:
-                origin, rest = _origin(body)
-                self._delete(index, origin, _keys(rest))
-            elif kind == Kind.FLOW_EXPIRE and (wrong := self._expire(index, int.from_bytes(body[:8]), next(expired))):
-                return wrong
+            elif kind == CommandKind.FLOW_DELETE:
+                origin, rest = _split_origin(body)
+                self._apply_delete(index, origin, _iter_keys(rest))
+            elif kind == CommandKind.FLOW_EXPIRE and (
+                violation := self._apply_expire(index, int.from_bytes(body[:8]), next(expired))
+            ):
+                return violation
         return ""
 
-    def _update(self, index: int, body: bytes, response: Any) -> str:
+    def _apply_update(self, index: int, body: bytes, response: Any) -> str:
         """Applies a claim, compare-and-set or renewal. Returns a description of an error in its response, or an empty
         string."""
-        update, put = read_update(body)
-        (origin, batch), now_ms = _origin(bytes(put)), max(self._now_ms, update.now_ms)
-        records, applied = list(_V4.iter_unpack(batch[_HEADER_BYTES:])), list[bool]()
-        for key, given in records:
-            live = self.at(index, key, now_ms)
-            deadline, updated = _TIMES.unpack_from(given)
+        update, put = decode_update(body)
+        (origin, batch), now_ms = _split_origin(bytes(put)), max(self._now_ms, update.now_ms)
+        records, applied = list(_IPV4_RECORD.iter_unpack(batch[_HEADER_BYTES:])), list[bool]()
+        for key, requested in records:
+            live = self.lookup(index, key, now_ms)
+            deadline, updated = _TIMESTAMPS.unpack_from(requested)
             if live is None:
-                applied.append(Existence.ABSENT in update.existence)
+                applied.append(ExistenceCondition.ABSENT in update.existence)
             else:
                 has_backend = update.if_backend is not None and update.if_backend.port == backend_port(live[1])
-                applied.append(has_backend or Existence.PRESENT in update.existence)
-                updated = max(updated, _TIMES.unpack_from(live[1])[1] + 1)
+                applied.append(has_backend or ExistenceCondition.PRESENT in update.existence)
+                updated = max(updated, _TIMESTAMPS.unpack_from(live[1])[1] + 1)
             if applied[-1]:
-                rest = live[1] if live is not None and update.fields else given
-                value = _TIMES.pack(update.deadline_ms or deadline, updated) + rest[_TIMES.size :]
+                rest = live[1] if live is not None and update.fields else requested
+                value = _TIMESTAMPS.pack(update.deadline_ms or deadline, updated) + rest[_TIMESTAMPS.size :]
                 self._history.setdefault((origin, key), []).append((index, value))
-        expected = [self.at(index, key, now_ms) for key, _ in records]
-        outcome = bytes(applied), [live and (live[0], widened(live[1])) for live in expected]
-        found = response.applied, [live and (live.origin, widened(live.value)) for live in live_entries(response)]
-        return "" if found == outcome else f"the conditional write in entry {index} returned {found}, expected {outcome}"
+        expected = [self.lookup(index, key, now_ms) for key, _ in records]
+        outcome = bytes(applied), [live and (live[0], widen_value(live[1])) for live in expected]
+        actual = (
+            response.applied,
+            [live and (live.origin, widen_value(live.value)) for live in iter_live_entries(response)],
+        )
+        return (
+            "" if actual == outcome else f"the conditional write in entry {index} returned {actual}, expected {outcome}"
+        )
 
-    def _delete(self, index: int, origin: str, keys: Iterable[bytes]) -> None:
+    def _apply_delete(self, index: int, origin: str, keys: Iterable[bytes]) -> None:
         for key in keys:
-            for (name, known), history in self._history.items():
-                if known == key and (not origin or origin == name) and history[-1][1] is not None:
+            for (name, stored_key), history in self._history.items():
+                if stored_key == key and (not origin or origin == name) and history[-1][1] is not None:
                     history.append((index, None))
 
-    def _expire(self, index: int, now_ms: int, dropped: ExpiredKeys) -> str:
+    def _apply_expire(self, index: int, now_ms: int, dropped: ExpiredKeys) -> str:
         origin, keys = dropped
         for key in keys:
             history = self._history.get((origin, key), [(0, None)])
             value = history[-1][1]
-            if value is None or not 0 < _TIMES.unpack_from(value)[0] <= now_ms:
-                return f"entry {index} expired flow {key.hex()} of {origin!r} at {now_ms}, but it is missing or not due: {value!r}"
+            if value is None or not 0 < _TIMESTAMPS.unpack_from(value)[0] <= now_ms:
+                return (
+                    f"entry {index} expired flow {key.hex()} of {origin!r} at {now_ms}, but it is missing or not due: "
+                    f"{value!r}"
+                )
             history.append((index, None))
             self.expired += 1
         return ""
 
-    def at(self, index: int, key: bytes, now_ms: int) -> tuple[str, bytes] | None:
+    def lookup(self, index: int, key: bytes, now_ms: int) -> tuple[str, bytes] | None:
         """Returns (origin, value) of the newest record at `index` whose deadline has not passed at `now_ms`, or
         None."""
-        found, newest = None, _NEVER
-        for (origin, known), history in sorted(self._history.items()):
-            if known != key:
+        result, newest_ms = None, _NEVER
+        for (origin, stored_key), history in sorted(self._history.items()):
+            if stored_key != key:
                 continue
-            place = bisect_right(history, index, key=lambda change: change[0])
-            value = history[place - 1][1] if place else None
+            position = bisect_right(history, index, key=lambda change: change[0])
+            value = history[position - 1][1] if position else None
             if value is None:
                 continue
-            deadline, updated = _TIMES.unpack_from(value)
-            if not 0 < deadline <= now_ms and updated > newest:
-                found, newest = (origin, value), updated
-        return found
+            deadline, updated = _TIMESTAMPS.unpack_from(value)
+            if not 0 < deadline <= now_ms and updated > newest_ms:
+                result, newest_ms = (origin, value), updated
+        return result
 
 
 def backend_port(value: bytes) -> int:
@@ -121,14 +131,14 @@ def backend_port(value: bytes) -> int:
     return int.from_bytes(value[60:62])
 
 
-def _origin(body: bytes) -> tuple[str, bytes]:
+def _split_origin(body: bytes) -> tuple[str, bytes]:
     end = 1 + body[0]
     return body[1:end].decode(), body[end:]
 
 
-def _keys(rest: bytes) -> Iterator[bytes]:
-    at = 4
-    while at < len(rest):
-        end = at + 1 + rest[at]
-        yield rest[at + 1 : end]
-        at = end
+def _iter_keys(payload: bytes) -> Iterator[bytes]:
+    offset = 4
+    while offset < len(payload):
+        end = offset + 1 + payload[offset]
+        yield payload[offset + 1 : end]
+        offset = end

@@ -11,348 +11,393 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
 
 from rocinante.flows import iter_pairs, times_ms, unpacked, validate_batch
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.state.events import AppliedEvents
-from rocinante.state.links.commands import ImportCommand, ImportFlags, LinkSet, read_changes, read_import, read_link_set
+from rocinante.state.links.commands import (
+    ImportCommand,
+    ImportFlags,
+    LinkSetAction,
+    decode_import,
+    decode_link_set,
+    iter_changes,
+)
 from rocinante.state.machine import StateMachine
-from rocinante.tables.events import FlowChange
-from rocinante.tables.flow_commands import read_expire
-from rocinante.tables.links import Imported, LinkPlace
-from tests.sim.cluster.key_invariants import KeyRules, Pasts
-from tests.sim.scheduler import SimulationFailure, World
+from rocinante.tables.events import FlowChangeKind
+from rocinante.tables.flow_commands import decode_expire
+from rocinante.tables.links import ImportState, LinkPosition
+from tests.sim.cluster.key_invariants import KeyInvariants, VersionGraph
+from tests.sim.scheduler import Scheduler, SimulationFailure
 
 if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
-    from tests.sim.cluster.state_invariants import Carried
+    from tests.sim.cluster.state_invariants import ExecutedCommands
 
-Table = dict[bytes, bytes]
-CLOCKS_MS: Final = 2_000
+FlowTable = dict[bytes, bytes]
+CLOCK_SKEW_MS_MAX: Final = 2_000
 """Maximum clock skew between the nodes of one cluster."""
-FASTEST: Final = 1.1
+CLOCK_RATE_MAX: Final = 1.1
 """Speed of the fastest clock relative to true time."""
 BATCH_MAX: Final = 1 << 20
-_LOOKED_AT: Final = frozenset(int(kind) for kind in Kind if kind.name.startswith(("FLOW_", "LINK_")))
+_CHECKED_KINDS: Final = frozenset(int(kind) for kind in CommandKind if kind.name.startswith(("FLOW_", "LINK_")))
 
 
-class Version(NamedTuple):
+class TablesVersion(NamedTuple):
     """The flow tables of a cluster from a given index on."""
 
     index: int  # type: ignore[assignment]  # shadows tuple.index
-    at: float
-    tables: dict[str, Table]
+    time_s: float
+    tables: dict[str, FlowTable]
 
 
-class Datacenters:
+class DatacenterRegistry:
     """All clusters of a run by incarnation, including those that were lost."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.histories: dict[int, LinkRules] = {}
-        self.pasts = Pasts(world)
-        self.now: dict[str, LinkRules] = {}
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.scheduler = scheduler
+        self.histories: dict[int, LinkInvariants] = {}
+        self.version_graph = VersionGraph(scheduler)
+        self.current: dict[str, LinkInvariants] = {}
         """The current cluster of each datacenter."""
-        self.times_ms: dict[tuple[str, str], int] = {}
+        self.expiry_times_ms: dict[tuple[str, str], int] = {}
         """(datacenter, origin) → the latest time that a node of the datacenter has used to expire that origin's
         flows."""
 
-    def time_ms(self, datacenter: str, origin: str) -> int:
+    def expiry_time_ms(self, datacenter: str, origin: str) -> int:
         """Returns the latest time that a node of the datacenter uses to expire an origin's flows."""
-        for host in self.now[datacenter].hosts:
+        for host in self.current[datacenter].hosts:
             if host.up:
-                self.world.seen_by(host, lambda host=host: self.speaks(datacenter, host))  # type: ignore[misc]
-        return self.times_ms.get((datacenter, origin), 0)
+                self.scheduler.call_on_host(host, lambda host=host: self.record_node_times(datacenter, host))  # type: ignore[misc]
+        return self.expiry_times_ms.get((datacenter, origin), 0)
 
-    def speaks(self, datacenter: str, host: Host) -> None:
+    def record_node_times(self, datacenter: str, host: Host) -> None:
         """Records a node's current expiry time for each origin. Other datacenters may learn a later time from it than
         its own cluster has after all nodes restart."""
         now_ms = host.node.now_ms()
-        for origin in self.now:
-            self.ends(datacenter, origin, host.node.state.origin_now_ms(origin, now_ms))
+        for origin in self.current:
+            self.record_expiry_time(datacenter, origin, host.node.state.origin_now_ms(origin, now_ms))
 
-    def ends(self, datacenter: str, origin: str, now_ms: int) -> None:
-        self.times_ms[datacenter, origin] = max(now_ms, self.times_ms.get((datacenter, origin), 0))
+    def record_expiry_time(self, datacenter: str, origin: str, now_ms: int) -> None:
+        self.expiry_times_ms[datacenter, origin] = max(now_ms, self.expiry_times_ms.get((datacenter, origin), 0))
 
-    def moved(self) -> set[bytes]:
+    def moved_flows(self) -> set[bytes]:
         """Returns the flows that several datacenters have written.
 
         If one of them ends such a flow, whether another datacenter's record is superseded depends on the order of
         timestamps from different clocks (ARCHITECTURE)."""
-        found: dict[bytes, str] = {}
+        first_origins: dict[bytes, str] = {}
         moved = set()
-        for history in [*self.histories.values(), *self.now.values()]:
+        for history in [*self.histories.values(), *self.current.values()]:
             for origin, key, _ in history.written:
-                if found.setdefault(key, origin) != origin and origin in self.now:
+                if first_origins.setdefault(key, origin) != origin and origin in self.current:
                     moved.add(key)
         return moved
 
 
-class LinkRules:
+class LinkInvariants:
     """Tracks one cluster's flows at each index and its link positions, and checks them against the source
     datacenters."""
 
-    def __init__(self, datacenters: Datacenters, datacenter: str, hosts: list[Host]) -> None:
+    def __init__(self, registry: DatacenterRegistry, datacenter: str, hosts: list[Host]) -> None:
         self.datacenter, self.hosts = datacenter, hosts
-        self.keys = KeyRules(datacenter, datacenters.pasts)
+        self.keys = KeyInvariants(datacenter, registry.version_graph)
         self.index = 0
         """Highest index that any node has applied."""
-        self.datacenters, self._world = datacenters, datacenters.world
-        self._versions = [Version(0, 0.0, {})]
+        self.registry, self._scheduler = registry, registry.scheduler
+        self._versions = [TablesVersion(0, 0.0, {})]
         self.written: dict[tuple[str, bytes, bytes], int] = {}
         """(origin, key, value) → the first index at which the record was present."""
-        self._places: dict[str, LinkPlace] = {}
-        self._whole: dict[str, list[tuple[int, bool]]] = {}
+        self._positions: dict[str, LinkPosition] = {}
+        self._completeness: dict[str, list[tuple[int, bool]]] = {}
         """Origin → (index, whether the replica was complete from that index on), for each change of its position."""
-        self._highest: dict[tuple[str, int], int] = {}
+        self._highest_imported: dict[tuple[str, int], int] = {}
         """(origin, incarnation) → the highest source index that was imported."""
-        self._syncs: dict[str, Version] = {}
+        self._sync_starts: dict[str, TablesVersion] = {}
         """Origin → the local tables at the start of its current sync."""
-        self._heard: dict[str, float] = {}
+        self._last_import_at: dict[str, float] = {}
         """Origin → time of the last import from it."""
-        self._ended_ms: dict[str, int] = {}
+        self._expired_until_ms: dict[str, int] = {}
         """Origin → the latest time used to expire its flows locally."""
         self._incarnation = 0
-        datacenters.now[datacenter] = self
+        registry.current[datacenter] = self
 
-    def restored(self, state: StateMachine) -> None:
+    def on_restore(self, state: StateMachine) -> None:
         """Initializes the tracked tables and positions from a restored state."""
         self.index = state.position.index
-        self.keys.restored(state)
-        self._versions = [Version(self.index, self._world.now, dump(state)[0])]
-        self._places = {origin: imported.place for origin, imported in state.imports.items()}
-        self._syncs = dict.fromkeys(self._places, self._versions[-1])
-        ended_ms = self.datacenters.times_ms  # flows missing from the backup may have expired before it was taken
-        self._ended_ms = {origin: ended_ms.get((self.datacenter, origin), 0) for origin in self._places}
-        self._note_written(self.index, None)
+        self.keys.on_restore(state)
+        self._versions = [TablesVersion(self.index, self._scheduler.now, dump_flows(state)[0])]
+        self._positions = {origin: imported.link_position for origin, imported in state.imports.items()}
+        self._sync_starts = dict.fromkeys(self._positions, self._versions[-1])
+        # Flows missing from the backup may have expired before it was taken.
+        expired_until_ms = self.registry.expiry_times_ms
+        self._expired_until_ms = {
+            origin: expired_until_ms.get((self.datacenter, origin), 0) for origin in self._positions
+        }
+        self._record_writes(self.index, None)
 
-    def _fail(self, what: str) -> NoReturn:
-        raise SimulationFailure(f"{self.datacenter}: {what}")
+    def _fail(self, message: str) -> NoReturn:
+        raise SimulationFailure(f"{self.datacenter}: {message}")
 
-    def at(self, index: int, origin: str) -> Table:
-        place = bisect_right(self._versions, index, key=lambda version: version.index)
-        return self._versions[place - 1].tables.get(origin, {})
+    def table_at(self, index: int, origin: str) -> FlowTable:
+        position = bisect_right(self._versions, index, key=lambda version: version.index)
+        return self._versions[position - 1].tables.get(origin, {})
 
-    def has(self, origin: str, index: int, puts: Table) -> bool:
+    def has_records(self, origin: str, index: int, puts: FlowTable) -> bool:
         """Returns whether each of these records of an origin is present at `index`, is superseded by a newer one, or
         has expired."""
-        table, now_ms = self.at(index, origin), self._ended_ms.get(origin, 0)
+        table, now_ms = self.table_at(index, origin), self._expired_until_ms.get(origin, 0)
         return all(
-            (key in table and times_ms(table[key])[1] >= times_ms(value)[1]) or _is_past(value, now_ms)
+            (key in table and times_ms(table[key])[1] >= times_ms(value)[1]) or _is_expired(value, now_ms)
             for key, value in puts.items()
         )
 
-    def kept(self, index: int, puts: Table) -> Table:
+    def unchanged_records(self, index: int, puts: FlowTable) -> FlowTable:
         """Returns the records in `puts` that the local table has at `index` and that have not changed since."""
-        since = [version.tables.get(self.datacenter, {}) for version in self._versions if version.index > index]
-        tables = [self.at(index, self.datacenter), *since]
+        later_tables = [version.tables.get(self.datacenter, {}) for version in self._versions if version.index > index]
+        tables = [self.table_at(index, self.datacenter), *later_tables]
         return {key: value for key, value in puts.items() if all(table.get(key) == value for table in tables)}
 
-    def was_whole(self, index: int, origin: str) -> bool:
+    def was_complete(self, index: int, origin: str) -> bool:
         """Returns whether this cluster had all flows of an origin at `index`."""
-        known = self._whole.get(origin, [])
-        place = bisect_right(known, index, key=lambda each: each[0])
-        return origin == self.datacenter or (place > 0 and known[place - 1][1])
+        history = self._completeness.get(origin, [])
+        position = bisect_right(history, index, key=lambda entry: entry[0])
+        return origin == self.datacenter or (position > 0 and history[position - 1][1])
 
     # --- checks for each entry
 
-    def applied(self, host: Host, index: int, carried: Carried, events: AppliedEvents | None) -> None:
+    def on_apply(self, host: Host, index: int, executed: ExecutedCommands, events: AppliedEvents | None) -> None:
         """Checks an entry when the first node applies it."""
         self.index = index
-        self.keys.applied(carried, events)
-        self.datacenters.speaks(self.datacenter, host)
-        if not any(kind in _LOOKED_AT for _, _, kind, _, _ in carried):
+        self.keys.on_apply(executed, events)
+        self.registry.record_node_times(self.datacenter, host)
+        if not any(kind in _CHECKED_KINDS for _, _, kind, _, _ in executed):
             return
         state = host.node.state
-        tables, over = dump(state)
-        for _, _, kind, body, result in carried:
-            if kind == Kind.LINK_IMPORT and result == 1:
-                self._moves(host, read_import(memoryview(body)))
-            elif kind == Kind.LINK_IMPORT:
-                self._world.count("stale link commands ignored")
-            elif kind == Kind.LINK_SWEEP and result:
-                self._world.count("sweeps of flows missing from a full sync")
-            elif kind == Kind.LINK_SET and result == 1:
-                self._set(*read_link_set(memoryview(body)))
-            elif kind == Kind.LINK_KEYS and result == 1:
-                self._places.clear()  # a cluster that has the flows may still lack the newly replicated keys
-            elif kind == Kind.FLOW_EXPIRE:
-                now_ms, rows = read_expire(body)
-                self._ends(host, rows.origin, now_ms)
-        self._versions.append(Version(index, self._world.now, tables))
+        tables, superseded = dump_flows(state)
+        for _, _, kind, body, result in executed:
+            if kind == CommandKind.LINK_IMPORT and result == 1:
+                self._check_import(host, decode_import(memoryview(body)))
+            elif kind == CommandKind.LINK_IMPORT:
+                self._scheduler.count("stale link commands ignored")
+            elif kind == CommandKind.LINK_SWEEP and result:
+                self._scheduler.count("sweeps of flows missing from a full sync")
+            elif kind == CommandKind.LINK_SET and result == 1:
+                self._on_link_set(*decode_link_set(memoryview(body)))
+            elif kind == CommandKind.LINK_KEYS and result == 1:
+                self._positions.clear()  # a cluster that has the flows may still lack the newly replicated keys
+            elif kind == CommandKind.FLOW_EXPIRE:
+                now_ms, rows = decode_expire(body)
+                self._check_expiry(host, rows.origin, now_ms)
+        self._versions.append(TablesVersion(index, self._scheduler.now, tables))
         for origin, imported in state.imports.items():
-            self._whole.setdefault(origin, []).append((index, imported.place.index > 0 and not imported.place.part))
-        self._note_written(index, events)
+            self._completeness.setdefault(origin, []).append(
+                (index, imported.link_position.index > 0 and not imported.link_position.part)
+            )
+        self._record_writes(index, events)
         if state.incarnation != self._incarnation:
             self._incarnation = state.incarnation
-            self.datacenters.histories[state.incarnation] = self
-            self._is_whole()
+            self.registry.histories[state.incarnation] = self
+            self._check_own_flows_recovered()
         for origin, imported in state.imports.items():
-            if {origin, imported.source} <= self.datacenters.now.keys() and not imported.paused:
-                self._compare(host, origin, imported, tables.get(origin, {}), over.get(origin, set()))
+            if {origin, imported.source} <= self.registry.current.keys() and not imported.paused:
+                self._check_replica(host, origin, imported, tables.get(origin, {}), superseded.get(origin, set()))
 
-    def speaks(self, host: Host) -> None:
+    def before_send(self, host: Host) -> None:
         """Records the expiry times of a node that is about to send a message to another datacenter."""
-        self.datacenters.speaks(self.datacenter, host)
+        self.registry.record_node_times(self.datacenter, host)
 
-    def _note_written(self, index: int, events: AppliedEvents | None) -> None:
+    def _record_writes(self, index: int, events: AppliedEvents | None) -> None:
         for origin, table in self._versions[-1].tables.items():
             for key, value in table.items():
                 self.written.setdefault((origin, key, value), index)
-        for change in () if events is None else events.flows:  # flows that were removed again in the same entry are replicated too
-            if change.kind is FlowChange.PUT:
-                for key, value in _records(change.written):
+        # Flows that were removed again in the same entry are replicated too.
+        for change in () if events is None else events.flows:
+            if change.kind is FlowChangeKind.PUT:
+                for key, value in _iter_records(change.raw_batch):
                     self.written.setdefault((change.origin, key, value), index)
 
-    def _set(self, action: LinkSet, origin: str) -> None:
-        if action in (LinkSet.RESYNC, LinkSet.DISCARD, LinkSet.FORGET):
-            self._places.pop(origin, None)
+    def _on_link_set(self, action: LinkSetAction, origin: str) -> None:
+        if action in (LinkSetAction.RESYNC, LinkSetAction.DISCARD, LinkSetAction.FORGET):
+            self._positions.pop(origin, None)
 
-    def _ends(self, host: Host, origin: str, now_ms: int) -> None:
+    def _check_expiry(self, host: Host, origin: str, now_ms: int) -> None:
         imported = host.node.state.imports.get(origin)
-        self.datacenters.ends(self.datacenter, origin, now_ms)
-        self._ended_ms[origin] = max(now_ms, self._ended_ms.get(origin, 0))
-        if imported is None or imported.source not in self.datacenters.now:
+        self.registry.record_expiry_time(self.datacenter, origin, now_ms)
+        self._expired_until_ms[origin] = max(now_ms, self._expired_until_ms.get(origin, 0))
+        if imported is None or imported.source not in self.registry.current:
             return
-        silent_s = self._world.now - self._heard.get(origin, 0.0)
-        there_ms = self.datacenters.time_ms(imported.source, origin.partition("@")[0])  # local flows are recovered under the origin a@b
-        if now_ms > there_ms + CLOCKS_MS and silent_s < host.config.links.hold_seconds / FASTEST:
-            self._fail(f"flows of {origin} were expired at time {now_ms}, but the source's time is {there_ms} and the last import was only {silent_s:g} s ago")
+        since_import_s = self._scheduler.now - self._last_import_at.get(origin, 0.0)
+        # Local flows are recovered under the origin a@b.
+        source_ms = self.registry.expiry_time_ms(imported.source, origin.partition("@")[0])
+        if now_ms > source_ms + CLOCK_SKEW_MS_MAX and since_import_s < host.config.links.hold_seconds / CLOCK_RATE_MAX:
+            self._fail(
+                f"flows of {origin} were expired at time {now_ms}, but the source's time is {source_ms} and the last "
+                f"import was only {since_import_s:g} s ago"
+            )
 
     # --- link positions
 
-    def _moves(self, host: Host, asked: ImportCommand) -> None:
-        origin, expected, following = asked.origin, asked.expected, asked.following
-        place = self._places.get(origin, LinkPlace())
-        if place != expected:
-            self._fail(f"the replica of {origin} is at {place}, but a command that expects {expected} was accepted")
-        self._places[origin] = following
-        late_ms = max(0, host.node.now_ms() - asked.here_ms)  # the command of a deposed leader can be delayed for a long time
-        self._heard[origin] = self._world.now - late_ms / 1000
-        self._world.note(f"{origin} goes from {tuple(expected)} to {tuple(following)}, {len(asked.changes)} bytes")
-        if origin not in self.datacenters.now:
+    def _check_import(self, host: Host, command: ImportCommand) -> None:
+        origin, expected, next_position = command.origin, command.expected_position, command.next_position
+        position = self._positions.get(origin, LinkPosition())
+        if position != expected:
+            self._fail(f"the replica of {origin} is at {position}, but a command that expects {expected} was accepted")
+        self._positions[origin] = next_position
+        # The command of a deposed leader can be delayed for a long time.
+        delay_ms = max(0, host.node.now_ms() - command.local_ms)
+        self._last_import_at[origin] = self._scheduler.now - delay_ms / 1000
+        self._scheduler.record_trace(
+            f"{origin} goes from {tuple(expected)} to {tuple(next_position)}, {len(command.changes)} bytes"
+        )
+        if origin not in self.registry.current:
             return  # the datacenter is recovering its own flows under an origin that no other datacenter sees
-        if asked.flags & ImportFlags.BEGIN:
-            self._world.count("full syncs started")
+        if command.flags & ImportFlags.FULL_SYNC_START:
+            self._scheduler.count("full syncs started")
             if expected.part:
-                self._world.count("full syncs restarted")
-            self._syncs[origin] = self._versions[-1]._replace(at=self._world.now)
-        elif following.part:
-            if expected.is_in_table != following.is_in_table or following[:2] != expected[:2]:
-                self._fail(f"a chunk of a sync of {origin} moved the position from {expected} to {following}")
+                self._scheduler.count("full syncs restarted")
+            self._sync_starts[origin] = self._versions[-1]._replace(time_s=self._scheduler.now)
+        elif next_position.part:
+            if expected.is_full_sync != next_position.is_full_sync or next_position[:2] != expected[:2]:
+                self._fail(f"a chunk of a sync of {origin} moved the position from {expected} to {next_position}")
             if not expected.part:
-                self._world.count("incremental syncs started")
-                self._syncs[origin] = self._versions[-1]._replace(at=self._world.now)
-        if not following.part:
-            self._arrives(asked)
+                self._scheduler.count("incremental syncs started")
+                self._sync_starts[origin] = self._versions[-1]._replace(time_s=self._scheduler.now)
+        if not next_position.part:
+            self._check_final_position(command)
 
-    def _arrives(self, asked: ImportCommand) -> None:
+    def _check_final_position(self, command: ImportCommand) -> None:
         """Checks that a sync ends at a valid position in the source's log."""
-        origin, expected, (incarnation, index, _) = asked.origin, asked.expected, asked.following
-        source = self.datacenters.histories.get(incarnation)
+        origin, expected, (incarnation, index, _) = command.origin, command.expected_position, command.next_position
+        source = self.registry.histories.get(incarnation)
         if source is None or index > source.index:
-            self._fail(f"the replica of {origin} reached {asked.following}, which never existed in {asked.source}")
-        if not asked.flags & ImportFlags.WHOLE:
-            if expected.incarnation != incarnation or expected.is_in_table:
-                self._fail(f"the replica of {origin} continued from {expected} in a different history: {asked.following}")
+            self._fail(
+                f"the replica of {origin} reached {command.next_position}, which never existed in {command.source}"
+            )
+        if not command.flags & ImportFlags.FULL_SYNC_DONE:
+            if expected.incarnation != incarnation or expected.is_full_sync:
+                self._fail(
+                    f"the replica of {origin} continued from {expected} in a different history: {command.next_position}"
+                )
             if not expected.part:
-                self._check_order(asked, source)
+                self._check_order(command, source)
             else:
-                self._world.count("incremental syncs completed")
+                self._scheduler.count("incremental syncs completed")
         else:
-            self._world.count("full syncs completed")
-        if (asked.flags & ImportFlags.WHOLE or expected.part) and not source.was_whole(index, origin):
-            self._fail(f"the replica of {origin} is considered complete, but {asked.source} did not have all its flows at index {index}")
-        highest = self._highest.get((origin, incarnation), 0)
+            self._scheduler.count("full syncs completed")
+        if (command.flags & ImportFlags.FULL_SYNC_DONE or expected.part) and not source.was_complete(index, origin):
+            self._fail(
+                f"the replica of {origin} is considered complete, but {command.source} did not have all its flows at "
+                f"index {index}"
+            )
+        highest = self._highest_imported.get((origin, incarnation), 0)
         if index < highest:
-            self._fail(f"the replica of {origin} regressed from index {highest} to {index} in incarnation {incarnation:x}")
-        self._highest[origin, incarnation] = index
+            self._fail(
+                f"the replica of {origin} regressed from index {highest} to {index} in incarnation {incarnation:x}"
+            )
+        self._highest_imported[origin, incarnation] = index
 
-    def _check_order(self, asked: ImportCommand, source: LinkRules) -> None:
+    def _check_order(self, command: ImportCommand, source: LinkInvariants) -> None:
         """Checks that each imported record was written after the previous position and no later than the new one. A
         record relayed by a hub may arrive again after the hub has repeated a full sync."""
-        for key, value in _puts(asked.changes):
-            index = source.written.get((asked.origin, key, value), 0)
-            is_late = index <= asked.expected.index and asked.source == asked.origin
-            if not index or is_late or index > asked.following.index:
+        for key, value in _iter_puts(command.changes):
+            index = source.written.get((command.origin, key, value), 0)
+            is_late = index <= command.expected_position.index and command.source == command.origin
+            if not index or is_late or index > command.next_position.index:
                 self._fail(
-                    f"flow {key.hex()} of {asked.origin} arrived with indexes {asked.expected.index} to {asked.following.index}, but was written at index {index}"
+                    f"flow {key.hex()} of {command.origin} arrived with indexes {command.expected_position.index} to "
+                    f"{command.next_position.index}, but was written at index {index}"
                 )
-            self._world.count("flow records replicated")
+            self._scheduler.count("flow records replicated")
 
     # --- table contents
 
-    def _compare(self, host: Host, origin: str, imported: Imported, here: Table, over: set[bytes]) -> None:
+    def _check_replica(
+        self, host: Host, origin: str, imported: ImportState, local: FlowTable, superseded: set[bytes]
+    ) -> None:
         """Compares the replica of an origin with the source's flows at the replica's position. Skips flows that are
         superseded locally: they ended in another datacenter, and the source may not know that yet."""
-        now_ms = self._ended_ms.get(origin, 0)
-        source_ms = self.datacenters.time_ms(imported.source, origin)
-        if imported.source_ms > source_ms + CLOCKS_MS:
-            self._fail(f"the time of {origin} is {imported.source_ms} locally, but only {source_ms} in {imported.source}")
-        place = imported.place
-        if place == LinkPlace():
+        now_ms = self._expired_until_ms.get(origin, 0)
+        source_ms = self.registry.expiry_time_ms(imported.source, origin)
+        if imported.source_ms > source_ms + CLOCK_SKEW_MS_MAX:
+            self._fail(
+                f"the time of {origin} is {imported.source_ms} locally, but only {source_ms} in {imported.source}"
+            )
+        position = imported.link_position
+        if position == LinkPosition():
             return
-        if place.part:
-            self._compare_meanwhile(origin, here, over, now_ms)
+        if position.part:
+            self._check_replica_during_sync(origin, local, superseded, now_ms)
             return
-        source = self.datacenters.histories[place.incarnation]
-        there = source.at(place.index, origin)
-        for key, value in there.items():
-            if key not in over and here.get(key) != value and not (key not in here and _is_past(value, now_ms)):
+        source = self.registry.histories[position.incarnation]
+        source_flows = source.table_at(position.index, origin)
+        for key, value in source_flows.items():
+            if (
+                key not in superseded
+                and local.get(key) != value
+                and not (key not in local and _is_expired(value, now_ms))
+            ):
                 self._fail(
-                    f"flow {key.hex()} of {origin} is {shown(here.get(key))} at {place}, but the source had {shown(value)}"
+                    f"flow {key.hex()} of {origin} is {format_flow_value(local.get(key))} at {position}, "
+                    f"but the source had {format_flow_value(value)}"
                 )
         if imported.sweeping:
             return
-        for key, value in here.items():
-            if key not in there and not _is_past(value, source_ms):
-                self._fail(f"flow {key.hex()} of {origin} is still {shown(value)} at {place}, but the source did not have it")
+        for key, value in local.items():
+            if key not in source_flows and not _is_expired(value, source_ms):
+                self._fail(
+                    f"flow {key.hex()} of {origin} is still {format_flow_value(value)} at {position}, "
+                    "but the source did not have it"
+                )
 
-    def _compare_meanwhile(self, origin: str, here: Table, over: set[bytes], now_ms: int) -> None:
+    def _check_replica_during_sync(self, origin: str, local: FlowTable, superseded: set[bytes], now_ms: int) -> None:
         """Checks a replica during a sync: a flow may disappear only if it has ended or the source did not have it."""
-        began = self._syncs[origin]
-        for key, value in began.tables.get(origin, {}).items():
-            if key in here or key in over or _is_past(value, now_ms):
+        at_sync_start = self._sync_starts[origin]
+        for key, value in at_sync_start.tables.get(origin, {}).items():
+            if key in local or key in superseded or _is_expired(value, now_ms):
                 continue
-            if not any(history._was_without(origin, key, began.at) for history in self.datacenters.histories.values()):
-                self._fail(f"flow {key.hex()} of {origin} disappeared during a sync; it was {shown(value)}")
+            if not any(
+                history._lacked_flow_since(origin, key, at_sync_start.time_s)
+                for history in self.registry.histories.values()
+            ):
+                self._fail(f"flow {key.hex()} of {origin} disappeared during a sync; it was {format_flow_value(value)}")
 
-    def _was_without(self, origin: str, key: bytes, since: float) -> bool:
+    def _lacked_flow_since(self, origin: str, key: bytes, since: float) -> bool:
         for version in reversed(self._versions):
             if key not in version.tables.get(origin, {}):
                 return True
-            if version.at < since:
+            if version.time_s < since:
                 break
         return False
 
-    def _is_whole(self) -> None:
+    def _check_own_flows_recovered(self) -> None:
         """Checks that a cluster that announces a new incarnation has recovered its own flows from at least one other
         datacenter."""
         newest_ms: dict[bytes, int] = {}
         """Flow → time of its newest record, either local (even if deleted since) or in another datacenter to which the
         flow moved and where it may have ended."""
-        for history in self.datacenters.now.values():
+        for history in self.registry.current.values():
             for origin, key, value in history.written:
                 if (origin == self.datacenter) == (history is self):
                     newest_ms[key] = max(times_ms(value)[1], newest_ms.get(key, 0))
-        now_ms = self.datacenters.time_ms(self.datacenter, self.datacenter)
+        now_ms = self.registry.expiry_time_ms(self.datacenter, self.datacenter)
         hub = self.hosts[0].config.links.via  # the only datacenter that it recovers from
         missing = [
             [
                 key
-                for key, value in others.items()
-                if not _is_past(value, now_ms) and newest_ms.get(key, -1) < times_ms(value)[1]
+                for key, value in replica.items()
+                if not _is_expired(value, now_ms) and newest_ms.get(key, -1) < times_ms(value)[1]
             ]
-            for name, other in self.datacenters.now.items()
+            for name, other in self.registry.current.items()
             if name != self.datacenter
             and hub in ("", name)
-            and (others := other._versions[-1].tables.get(self.datacenter, {}))
+            and (replica := other._versions[-1].tables.get(self.datacenter, {}))
         ]
         if missing and all(missing):
             self._fail(f"started without its own flows that other datacenters have: {missing[0][0].hex()}")
         if missing:
-            self._world.count("datacenters that recovered their flows")
+            self._scheduler.count("datacenters that recovered their flows")
 
 
-def shown(value: bytes | None) -> str:
+def format_flow_value(value: bytes | None) -> str:
     if value is None:
         return "nothing"
     deadline_ms, updated_ms = times_ms(value)
@@ -360,30 +405,30 @@ def shown(value: bytes | None) -> str:
     return f"{client}-{number} (updated {updated_ms}, deadline {deadline_ms})"
 
 
-def _is_past(value: bytes, now_ms: int) -> bool:
+def _is_expired(value: bytes, now_ms: int) -> bool:
     return 0 < times_ms(value)[0] <= now_ms
 
 
-def _puts(changes: memoryview) -> Iterator[tuple[bytes, bytes]]:
-    for kind, content in read_changes(changes):
-        if kind == FlowChange.PUT and content is not None:
-            yield from _records(content)
+def _iter_puts(changes: memoryview) -> Iterator[tuple[bytes, bytes]]:
+    for kind, content in iter_changes(changes):
+        if kind == FlowChangeKind.PUT and content is not None:
+            yield from _iter_records(content)
 
 
-def _records(given: bytes | memoryview) -> Iterator[tuple[bytes, bytes]]:
-    batch = unpacked(bytes(given))
+def _iter_records(encoded: bytes | memoryview) -> Iterator[tuple[bytes, bytes]]:
+    batch = unpacked(bytes(encoded))
     return iter_pairs(batch, validate_batch(batch, records_max=BATCH_MAX, bytes_max=BATCH_MAX))
 
 
-def dump(state: StateMachine) -> tuple[dict[str, Table], dict[str, set[bytes]]]:
+def dump_flows(state: StateMachine) -> tuple[dict[str, FlowTable], dict[str, set[bytes]]]:
     """Returns all flows by origin, including those past their deadline, and the superseded keys by origin."""
-    found: dict[str, Table] = {}
-    over: dict[str, set[bytes]] = {}
+    tables: dict[str, FlowTable] = {}
+    superseded: dict[str, set[bytes]] = {}
     for origin, table in state._state.tables.tables.items():
         for store in table.stores.values():
-            for row in store.held(0, store.used).tolist():
-                found.setdefault(origin, {})[store.keys[row].tobytes()] = store.value(row)
-            if store.over:
-                ended = store.ended_over(0, store.used).tolist()
-                over.setdefault(origin, set()).update(store.keys[row].tobytes() for row in ended)
-    return found, over
+            for row in store.find_live(0, store.used).tolist():
+                tables.setdefault(origin, {})[store.keys[row].tobytes()] = store.get_value(row)
+            if store.superseded_count:
+                superseded_rows = store.find_superseded(0, store.used).tolist()
+                superseded.setdefault(origin, set()).update(store.keys[row].tobytes() for row in superseded_rows)
+    return tables, superseded

@@ -12,11 +12,11 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
-from tests.sim.scheduler import Handle, Place, World
+from tests.sim.scheduler import EventHandle, ScheduledHost, Scheduler
 
-TASKS_LOOKED_AT: Final = 64
+TASK_PRUNE_THRESHOLD: Final = 64
 """Number of tracked tasks at which finished ones are discarded."""
-CLOSES_MAX: Final = 5
+CLOSE_ATTEMPTS_MAX: Final = 5
 """Maximum number of attempts to close a coroutine that awaits during its cleanup."""
 
 
@@ -24,36 +24,42 @@ class VirtualLoop:
     """The subset of an asyncio event loop that drivers, links and services use. Timers follow the host's clock, which
     may run fast or slow."""
 
-    def __init__(self, world: World, place: Place) -> None:
-        self._world = world
-        self._place, self._life = place, place.life
+    def __init__(self, scheduler: Scheduler, host: ScheduledHost) -> None:
+        self._scheduler = scheduler
+        self._host, self._generation = host, host.generation
         self._tasks: list[asyncio.Task[Any]] = []
-        world.loops.append(self)
+        scheduler.loops.append(self)
 
-    def call_soon(self, callback: Callable[..., object], *arguments: Any, context: object = None) -> Handle:
-        return self._at(0.0, "turn", callback, arguments)
+    def call_soon(self, callback: Callable[..., object], *arguments: Any, context: object = None) -> EventHandle:
+        return self._schedule(0.0, "turn", callback, arguments)
 
-    def call_soon_threadsafe(self, callback: Callable[..., object], *arguments: Any, context: object = None) -> Handle:
-        return self._at(self._world.chance() * 0.0005, "turn", callback, arguments)
+    def call_soon_threadsafe(
+        self, callback: Callable[..., object], *arguments: Any, context: object = None
+    ) -> EventHandle:
+        return self._schedule(self._scheduler.random_float() * 0.0005, "turn", callback, arguments)
 
     def call_later(
         self, delay: float, callback: Callable[..., object], *arguments: Any, context: object = None
-    ) -> Handle:
-        return self._at(delay / self._place.rate, "timer", callback, arguments)
+    ) -> EventHandle:
+        return self._schedule(delay / self._host.clock_rate, "timer", callback, arguments)
 
-    def call_at(self, when: float, callback: Callable[..., object], *arguments: Any, context: object = None) -> Handle:
+    def call_at(
+        self, when: float, callback: Callable[..., object], *arguments: Any, context: object = None
+    ) -> EventHandle:
         return self.call_later(when - self.time(), callback, *arguments)
 
-    def _at(self, delay: float, what: str, callback: Callable[..., object], arguments: tuple[Any, ...]) -> Handle:
-        if self._place.life != self._life:
-            return Handle(set(), 0)  # an object in another process still refers to the loop of this exited process
-        self._world.at(delay, self._place, what, partial(_call, self, callback, arguments))
-        return self._world.handle()
+    def _schedule(
+        self, delay: float, label: str, callback: Callable[..., object], arguments: tuple[Any, ...]
+    ) -> EventHandle:
+        if self._host.generation != self._generation:
+            return EventHandle(set(), 0)  # an object in another process still refers to the loop of this exited process
+        self._scheduler.schedule(delay, self._host, label, partial(_run_callback, self, callback, arguments))
+        return self._scheduler.last_event_handle()
 
     # --- interface used by asyncio
 
     def time(self) -> float:
-        return self._world.monotonic()
+        return self._scheduler.monotonic()
 
     def get_debug(self) -> bool:
         return False
@@ -67,7 +73,7 @@ class VirtualLoop:
     def create_task(
         self, coroutine: Coroutine[Any, Any, Any], *, name: str | None = None, context: object = None
     ) -> asyncio.Task[Any]:
-        if len(self._tasks) >= TASKS_LOOKED_AT:
+        if len(self._tasks) >= TASK_PRUNE_THRESHOLD:
             self._tasks = [task for task in self._tasks if not task.done()]
         task = asyncio.Task(coroutine, loop=self, name=name)  # type: ignore[arg-type]
         self._tasks.append(task)
@@ -78,11 +84,11 @@ class VirtualLoop:
 
     # --- cleanup
 
-    def bury(self) -> None:
+    def close_pending_tasks(self) -> None:
         """Closes the remaining tasks after the simulation has finished."""
         for task in self._tasks:
             coroutine: Any = task.get_coro()
-            for _ in range(CLOSES_MAX if not task.done() else 0):
+            for _ in range(CLOSE_ATTEMPTS_MAX if not task.done() else 0):
                 try:
                     coroutine.close()
                     break
@@ -91,7 +97,7 @@ class VirtualLoop:
         self._tasks.clear()
 
 
-def _call(loop: VirtualLoop, callback: Callable[..., object], arguments: tuple[Any, ...]) -> None:
+def _run_callback(loop: VirtualLoop, callback: Callable[..., object], arguments: tuple[Any, ...]) -> None:
     asyncio.events._set_running_loop(loop)  # type: ignore[arg-type]
     try:
         callback(*arguments)

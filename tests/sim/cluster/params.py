@@ -8,85 +8,87 @@ from typing import Any, Final, NamedTuple
 
 from rocinante.config import (
     ClusterConfig,
-    Controller,
-    Datacenter,
+    DatacenterConfig,
     IngressLimits,
     LinkOptions,
+    NodeConfig,
     StorageOptions,
-    Timers,
+    TimerOptions,
 )
-from rocinante.raft.options import RotationMode
-from tests.sim.cluster.replicated_key_clients import KEYS, PREFIX
+from rocinante.raft.options import RaftRotationMode
+from tests.sim.cluster.replicated_key_clients import REPLICATED_KEYS, REPLICATED_PREFIX
 
-SIZES: Final = (1, 2, 3, 3, 3, 3, 4, 5, 5, 6, 7)
-STORMS_S: Final = (0.5, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 12.0, 25.0)
+CLUSTER_SIZES: Final = (1, 2, 3, 3, 3, 3, 4, 5, 5, 6, 7)
+FAULT_PHASES_S: Final = (0.5, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 12.0, 25.0)
 """Durations of the fault phase in virtual seconds. Most are short and dense, because a run finds more bugs near its
 start."""
-CALM_S_MAX: Final = 2.0
+WARMUP_S_MAX: Final = 2.0
 """Maximum time before the first fault."""
-LINKED_STORMS_S: Final = (3.0, 6.0, 12.0, 20.0)
-INGRESS_MIN: Final = 16
+LINKED_FAULT_PHASES_S: Final = (3.0, 6.0, 12.0, 20.0)
+INGRESS_PROPOSALS_MIN: Final = 16
 """Smallest limit on queued proposals that a configuration allows."""
-CLOCKS_MS: Final = (0, 0, 3_600_000, -3_600_000)
+CLOCK_OFFSETS_MS: Final = (0, 0, 3_600_000, -3_600_000)
 """Possible clock offsets of a datacenter."""
-ROTATION_LINKED: Final = {"rotation_min_ticks": 100, "rotation_max_ticks": 600}
+LINKED_ROTATION_OPTIONS: Final = {"rotation_min_ticks": 100, "rotation_max_ticks": 600}
 """Slower leader rotation, because a full sync in tiny chunks needs stable leaders for several seconds."""
 
 
 @dataclass(slots=True)
-class Weather:
+class HostLatencies:
     """Disk and apply latencies in seconds, and related probabilities, shared by all hosts of a run."""
 
     disk_max: float
     apply_max: float
-    apply_aside: float
+    apply_queue_probability: float
     """Fraction of entries that are queued for the `apply` thread even if they are small."""
     disk_min: float = 0.0005
 
 
 @dataclass(slots=True)
-class Drawn:
+class ClusterParams:
     """The randomly generated parameters of one simulated cluster."""
 
-    tiny: dict[str, int]
+    bound_overrides: dict[str, int]
     """Overrides of the product's bounds, by constant name."""
-    raft: dict[str, Any]
+    raft_options: dict[str, Any]
     """Options of the Raft core, by field name."""
-    weather: Weather
+    latencies: HostLatencies
     config: ClusterConfig
-    calm_s: float
-    storm_s: float
-    keys: int
+    warmup_s: float
+    fault_phase_s: float
+    key_count: int
     key_clients: int
     flow_clients: int
     watchers: int
     stick_clients: int = 0
     lease_clients: int = 0
-    names: bool = False
+    uses_host_names: bool = False
     """Whether the nodes have host names and get a new address at each start."""
     hung_disks: bool = False
     """Whether disks can also stall for several election timeouts."""
 
 
-def draw(random: Random) -> Drawn:
+def generate_params(random: Random) -> ClusterParams:
     choice = random.choice
-    return Drawn(
-        tiny=_limits(random),
-        raft=_options(random),
-        weather=Weather(
-            disk_max=choice((0.001, 0.003, 0.03)), apply_max=choice((0.0005, 0.01)), apply_aside=choice((0.0, 0.2, 1.0))
+    return ClusterParams(
+        bound_overrides=_generate_bounds(random),
+        raft_options=_generate_raft_options(random),
+        latencies=HostLatencies(
+            disk_max=choice((0.001, 0.003, 0.03)),
+            apply_max=choice((0.0005, 0.01)),
+            apply_queue_probability=choice((0.0, 0.2, 1.0)),
         ),
-        config=_config(random),
-        calm_s=random.uniform(0.0, CALM_S_MAX),
-        storm_s=choice(STORMS_S),
-        keys=choice((1, 2, 4)),
+        config=_generate_config(random),
+        warmup_s=random.uniform(0.0, WARMUP_S_MAX),
+        fault_phase_s=choice(FAULT_PHASES_S),
+        key_count=choice((1, 2, 4)),
         key_clients=random.randint(1, 4),
         flow_clients=choice((0, 0, 1, 2)),
         watchers=choice((0, 1, 2)),
     )
 
 
-def _limits(random: Random) -> dict[str, int]:
+def _generate_bounds(random: Random) -> dict[str, int]:
     choice = random.choice
     return {
         "SNAPSHOT_CHUNK_BYTES": choice((256, 4096, 1 << 20)),
@@ -110,7 +112,7 @@ def _limits(random: Random) -> dict[str, int]:
     }
 
 
-def _options(random: Random) -> dict[str, Any]:
+def _generate_raft_options(random: Random) -> dict[str, Any]:
     choice = random.choice
     options = {
         "max_inflight_appends": choice((1, 2, 256)),
@@ -121,7 +123,7 @@ def _options(random: Random) -> dict[str, Any]:
         "max_pending_reads": choice((1, 1 << 16)),
         "lazy_commit": random.random() < 0.7,
         "frugal_reads": random.random() < 0.7,
-        "rotation": choice((RotationMode.OFF, RotationMode.OFF, *RotationMode)),
+        "rotation": choice((RaftRotationMode.OFF, RaftRotationMode.OFF, *RaftRotationMode)),
         "max_late_bytes": choice((1, 200, 1 << 16)),
         "rotation_min_ticks": 30,
         "rotation_max_ticks": 150,
@@ -130,15 +132,15 @@ def _options(random: Random) -> dict[str, Any]:
     return options | {"spare_heartbeats": options["frugal_reads"]}
 
 
-def _config(random: Random) -> ClusterConfig:
+def _generate_config(random: Random) -> ClusterConfig:
     choice = random.choice
-    size, compact = choice(SIZES), choice((3, 5, 20, 100, 20_000))
+    size, compact = choice(CLUSTER_SIZES), choice((3, 5, 20, 100, 20_000))
     return ClusterConfig(
         name="simulated",
         controllers=tuple(
-            Controller(f"node{number}", "127.0.0.1", 35000 + number, 8000 + number) for number in range(1, size + 1)
+            NodeConfig(f"node{number}", "127.0.0.1", 35000 + number, 8000 + number) for number in range(1, size + 1)
         ),
-        timers=Timers(tick_ms=choice((25, 50, 100)), heartbeat_ms=100, election_ms=500, request_timeout_ms=3000),
+        timers=TimerOptions(tick_ms=choice((25, 50, 100)), heartbeat_ms=100, election_ms=500, request_timeout_ms=3000),
         storage=StorageOptions(
             compact_entries=compact, keep_entries=choice((0, 3, compact)), keep_revisions=choice((5, 50, 100_000))
         ),
@@ -149,45 +151,47 @@ def _config(random: Random) -> ClusterConfig:
 # --- several datacenters
 
 
-class LinkedDraw(NamedTuple):
+class SharedLinkParams(NamedTuple):
     """The parameters that the datacenters of one run share."""
 
     names: tuple[str, ...]
     via: dict[str, str]
     """Datacenter → the hub from which it replicates all other datacenters, or "" if it replicates each one directly."""
-    clock_ms: dict[str, int]
+    clock_offsets_ms: dict[str, int]
     """Clock offset of each datacenter."""
-    moves: bool
+    flows_move: bool
     """Whether several datacenters write the same flows and take them over from each other."""
-    storm_s: float
-    keys: tuple[str, ...]
+    fault_phase_s: float
+    key_prefixes: tuple[str, ...]
     """Prefixes of the replicated keys."""
 
 
-def draw_linked(random: Random) -> tuple[LinkedDraw, dict[str, Drawn]]:
+def generate_linked_params(random: Random) -> tuple[SharedLinkParams, dict[str, ClusterParams]]:
     """Returns the shared parameters and those of each cluster. The first cluster's bounds and Raft options apply to
     all."""
     choice = random.choice
     names = ("dc1", "dc2", "dc3")[: choice((2, 2, 3))]
     via = dict.fromkeys(names, "")
-    shape = choice(("mesh", "hub", "ring")) if len(names) > 2 else "mesh"
-    if shape == "hub":
+    topology = choice(("mesh", "hub", "ring")) if len(names) > 2 else "mesh"
+    if topology == "hub":
         via |= {"dc2": "dc1", "dc3": "dc1"}
-    elif shape == "ring":
+    elif topology == "ring":
         via = {"dc1": "dc2", "dc2": "dc3", "dc3": "dc1"}
-    common = LinkedDraw(
+    shared_params = SharedLinkParams(
         names,
         via,
-        {name: choice(CLOCKS_MS) for name in names},
-        moves=random.random() < 0.4,
-        storm_s=choice(LINKED_STORMS_S),
-        keys=choice(((), (PREFIX,), (PREFIX,), tuple(key.decode() for key in KEYS))),
+        {name: choice(CLOCK_OFFSETS_MS) for name in names},
+        flows_move=random.random() < 0.4,
+        fault_phase_s=choice(LINKED_FAULT_PHASES_S),
+        key_prefixes=choice(
+            ((), (REPLICATED_PREFIX,), (REPLICATED_PREFIX,), tuple(key.decode() for key in REPLICATED_KEYS))
+        ),
     )
-    controllers = {name: _controllers(name, choice((1, 1, 2, 3, 3))) for name in names}
+    node_configs = {name: _make_node_configs(name, choice((1, 1, 2, 3, 3))) for name in names}
     hold_s = choice((1, 5, 120))
-    clusters: dict[str, Drawn] = {}
-    tiny = {
-        **_limits(random),
+    clusters: dict[str, ClusterParams] = {}
+    bound_overrides = {
+        **_generate_bounds(random),
         "FLOW_BATCH_ROWS": choice((1, 3, 16_384)),
         "EXPIRE_ROWS": choice((2, 16_384)),
         "KV_CHUNK_KEYS": choice((1, 2, 4096)),
@@ -196,52 +200,56 @@ def draw_linked(random: Random) -> tuple[LinkedDraw, dict[str, Drawn]]:
         "WATCH_HISTORY_ENTRIES_MAX": choice((20, 4096)),  # with fewer, a full sync never completes under writes
     }
     for name in names:
-        drawn = draw(random)
+        params = generate_params(random)
         others = tuple(
-            Datacenter(other, tuple(controller.endpoint for controller in controllers[other]))
+            DatacenterConfig(other, tuple(node_config.endpoint for node_config in node_configs[other]))
             for other in names
             if other != name
         )
-        drawn.config = replace(
-            drawn.config,
-            controllers=controllers[name],
+        params.config = replace(
+            params.config,
+            controllers=node_configs[name],
             datacenter=name,
             datacenters=others,
-            links=LinkOptions(hold_seconds=hold_s, via=via[name], keys=common.keys),
-            limits=IngressLimits(ingress_proposals=choice((INGRESS_MIN, 4096))),
+            links=LinkOptions(hold_seconds=hold_s, via=via[name], keys=shared_params.key_prefixes),
+            limits=IngressLimits(ingress_proposals=choice((INGRESS_PROPOSALS_MIN, 4096))),
         )
-        drawn.tiny, drawn.storm_s = tiny, common.storm_s
-        drawn.raft |= ROTATION_LINKED
-        drawn.key_clients, drawn.keys, drawn.flow_clients, drawn.watchers = 1, 1, choice((1, 2)), 0
-        clusters[name] = drawn
-    return common, clusters
+        params.bound_overrides, params.fault_phase_s = bound_overrides, shared_params.fault_phase_s
+        params.raft_options |= LINKED_ROTATION_OPTIONS
+        params.key_clients, params.key_count, params.flow_clients, params.watchers = 1, 1, choice((1, 2)), 0
+        clusters[name] = params
+    return shared_params, clusters
 
 
-def renamed(common: LinkedDraw, old: str, new: str) -> LinkedDraw:
+def rename_in_params(shared_params: SharedLinkParams, old: str, new: str) -> SharedLinkParams:
     """Returns the shared parameters with one datacenter renamed."""
 
-    def name(known: str) -> str:
-        return new if known == old else known
+    def map_name(original: str) -> str:
+        return new if original == old else original
 
-    return common._replace(
-        names=tuple(map(name, common.names)),
-        via={name(known): name(via) for known, via in common.via.items()},
-        clock_ms={name(known): clock_ms for known, clock_ms in common.clock_ms.items()},
+    return shared_params._replace(
+        names=tuple(map(map_name, shared_params.names)),
+        via={map_name(original): map_name(via) for original, via in shared_params.via.items()},
+        clock_offsets_ms={
+            map_name(original): clock_ms for original, clock_ms in shared_params.clock_offsets_ms.items()
+        },
     )
 
 
-def told_of(config: ClusterConfig, old: str, new: str) -> ClusterConfig:
+def rename_in_config(config: ClusterConfig, old: str, new: str) -> ClusterConfig:
     """Returns a cluster's configuration with one datacenter renamed."""
     return replace(
         config,
         datacenter=new if config.datacenter == old else config.datacenter,
-        datacenters=tuple(replace(each, name=new) if each.name == old else each for each in config.datacenters),
+        datacenters=tuple(
+            replace(datacenter, name=new) if datacenter.name == old else datacenter for datacenter in config.datacenters
+        ),
         links=replace(config.links, via=new) if config.links.via == old else config.links,
     )
 
 
-def _controllers(datacenter: str, size: int) -> tuple[Controller, ...]:
-    place = datacenter.removeprefix("dc")
+def _make_node_configs(datacenter: str, size: int) -> tuple[NodeConfig, ...]:
+    subnet = datacenter.removeprefix("dc")
     return tuple(
-        Controller(f"{datacenter}-{number}", f"10.{place}.0.{number}", 35001, 8001) for number in range(1, size + 1)
+        NodeConfig(f"{datacenter}-{number}", f"10.{subnet}.0.{number}", 35001, 8001) for number in range(1, size + 1)
     )

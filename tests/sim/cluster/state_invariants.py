@@ -9,26 +9,26 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from rocinante.errors import ResourceExhausted
-from rocinante.state.command import Applied, Kind
+from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.events import AppliedEvents
-from rocinante.tables.events import FlowChange
-from rocinante.tables.flow_reads import Position
+from rocinante.tables.events import FlowChangeKind
+from rocinante.tables.flow_reads import AppliedPosition
 from tests.sim.cluster.flow_model import FlowModel
 from tests.sim.cluster.lease_model import LeaseModel
 from tests.sim.cluster.stick_model import StickModel
 
 if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
-    from tests.sim.cluster.link_invariants import LinkRules
+    from tests.sim.cluster.link_invariants import LinkInvariants
     from tests.sim.cluster.oracle import Oracle
 
-Carried = list[tuple[int, int, int, bytes, Any]]
+ExecutedCommands = list[tuple[int, int, int, bytes, Any]]
 """(session, seq, kind, body, result) of each executed command of an entry, in order."""
 KeyEvent = tuple[int, bytes, bytes]
 """(type, key, value)."""
 
 
-class StateRules:
+class StateInvariants:
     """Checks every entry that a node applies, and feeds its first application to the reference models."""
 
     def __init__(self, oracle: Oracle) -> None:
@@ -37,7 +37,7 @@ class StateRules:
         self.sticks = StickModel()
         self.leases: LeaseModel | None = None
         """The lease model, in runs that have leases."""
-        self.links: LinkRules | None = None
+        self.links: LinkInvariants | None = None
         """The link invariants, which replace the flow model in a cluster with links."""
         self.events: dict[int, tuple[KeyEvent, ...]] = {}
         """Revision → its key events."""
@@ -46,52 +46,59 @@ class StateRules:
         """Highest index that any node has applied."""
         self._data: dict[int, bytes] = {}
         self._digests: dict[int, bytes] = {}
-        self._carried: dict[tuple[int, int], int] = {}
-        self._digest_every = oracle.world.random.choice((2, 8, 32))
+        self._executed_at: dict[tuple[int, int], int] = {}
+        self._digest_every = oracle.scheduler.random.choice((2, 8, 32))
 
-    def applied(self, host: Host, index: int, term: int, data: bytes, applied: Applied, carried: Carried) -> None:
+    def on_apply(
+        self, host: Host, index: int, term: int, data: bytes, applied: AppliedEntry, executed: ExecutedCommands
+    ) -> None:
         if not host.up:
             return  # the node is still creating its initial snapshot
         oracle = self._oracle
-        if index != host.seen.position + 1:
-            oracle.fail(f"{host.name} applied entry {index} out of order, after entry {host.seen.position}")
-        host.seen.position = index
-        oracle.commits(host)
-        known = oracle.committed.get(index)
-        if known is None or known.term != term:
-            oracle.fail(f"{host.name} applied entry {index} of term {term}, but the committed entry is {known}")
+        if index != host.observed.position + 1:
+            oracle.fail(f"{host.name} applied entry {index} out of order, after entry {host.observed.position}")
+        host.observed.position = index
+        oracle.check_new_commits(host)
+        committed = oracle.committed.get(index)
+        if committed is None or committed.term != term:
+            oracle.fail(f"{host.name} applied entry {index} of term {term}, but the committed entry is {committed}")
         if self._data.setdefault(index, data) != data:
             oracle.fail(f"{host.name} applied different data than other nodes at index {index}")
-        for session, seq, *_ in carried:
-            if session and self._carried.setdefault((session, seq), index) != index:
+        for session, seq, *_ in executed:
+            if session and self._executed_at.setdefault((session, seq), index) != index:
                 oracle.fail(
-                    f"{host.name} executed request {seq} of session {session:x} twice: at indexes {self._carried[session, seq]} and {index}"
+                    f"{host.name} executed request {seq} of session {session:x} twice: "
+                    f"at indexes {self._executed_at[session, seq]} and {index}"
                 )
         if index > self.index:
-            self._first(host, index, applied, carried)
+            self._on_first_apply(host, index, applied, executed)
         if index % self._digest_every == 0:
-            self._compare(host, index)
+            self._check_digest(host, index)
 
-    def _follow_flows(self, index: int, events: AppliedEvents | None, carried: Carried) -> None:
+    def _update_flow_model(self, index: int, events: AppliedEvents | None, executed: ExecutedCommands) -> None:
         expired = iter(
-            [(change.origin, tuple(change.keys)) for change in events.flows if change.kind is FlowChange.EXPIRE]
+            [(change.origin, tuple(change.keys)) for change in events.flows if change.kind is FlowChangeKind.EXPIRE]
             if events is not None
             else []
         )
-        changed = [(kind, body, result) for _, _, kind, body, result in carried if result or kind != Kind.FLOW_EXPIRE]
-        if wrong := self.flows.apply(index, changed, expired):
-            self._oracle.fail(wrong)
+        changed = [
+            (kind, body, result) for _, _, kind, body, result in executed if result or kind != CommandKind.FLOW_EXPIRE
+        ]
+        if violation := self.flows.apply(index, changed, expired):
+            self._oracle.fail(violation)
 
-    def _first(self, host: Host, index: int, applied: Applied, carried: Carried) -> None:
+    def _on_first_apply(self, host: Host, index: int, applied: AppliedEntry, executed: ExecutedCommands) -> None:
         self.index = index
         events = applied.events
         if self.links is None:
-            self._follow_flows(index, events, carried)
-            self.sticks.apply(index, [(kind, body) for _, _, kind, body, _ in carried])
+            self._update_flow_model(index, events, executed)
+            self.sticks.apply(index, [(kind, body) for _, _, kind, body, _ in executed])
         else:
-            self.links.applied(host, index, carried, events)
-        if self.leases is not None and (wrong := self.leases.apply(host.node.state, self._oracle.world.now, carried)):
-            self._oracle.fail(wrong)
+            self.links.on_apply(host, index, executed, events)
+        if self.leases is not None and (
+            violation := self.leases.apply(host.node.state, self._oracle.scheduler.now, executed)
+        ):
+            self._oracle.fail(violation)
         for change in events.kv if events is not None else ():
             if change.revision != self.revision + 1:
                 self._oracle.fail(f"revision {change.revision} follows {self.revision} at entry {index}")
@@ -100,7 +107,7 @@ class StateRules:
                 (event.type, bytes(event.kv.key), bytes(event.kv.value)) for event in change.events
             )
 
-    def _compare(self, host: Host, index: int) -> None:
+    def _check_digest(self, host: Host, index: int) -> None:
         try:
             with host.node.state.freeze() as frozen:
                 digest = frozen.digest()
@@ -109,15 +116,15 @@ class StateRules:
         if self._digests.setdefault(index, digest) != digest:
             self._oracle.fail(f"the state of {host.name} differs from that of other nodes after entry {index}")
 
-    def restored(self, host: Host, position: Position) -> None:
-        host.seen.position = position.index
-        known = self._oracle.committed.get(position.index)
-        if known is not None and known.term != position.term:
-            self._oracle.fail(f"{host.name} restored a snapshot at {position}, but the committed entry is {known}")
+    def on_restore(self, host: Host, position: AppliedPosition) -> None:
+        host.observed.position = position.index
+        committed = self._oracle.committed.get(position.index)
+        if committed is not None and committed.term != position.term:
+            self._oracle.fail(f"{host.name} restored a snapshot at {position}, but the committed entry is {committed}")
         if host.up and position.index in self._digests:
-            self._compare(host, position.index)
+            self._check_digest(host, position.index)
 
-    def compare_all(self, hosts: list[Host]) -> None:
+    def check_all_digests(self, hosts: list[Host]) -> None:
         """Compares the state digests of the hosts at the end of a run, when all have applied the same entries."""
         for host in hosts:
-            self._compare(host, host.node.replica.apply.applied)
+            self._check_digest(host, host.node.replica.apply_worker.applied)

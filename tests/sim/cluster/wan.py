@@ -21,38 +21,38 @@ from rocinante.net.dial import CallFailed
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.server.api.grpc.futures import FutureBridge
 from rocinante.server.api.grpc.link import LinkService
-from rocinante.server.auth.principal import ANYBODY
+from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.server.interfaces import ReadPoint
-from tests.sim.scheduler import World, current_host
+from tests.sim.scheduler import Scheduler, current_host
 
 if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
 
 
-AGAIN_S: Final = 0.2
+RETRANSMIT_DELAY_S: Final = 0.2
 """Delay until lost data is retransmitted."""
-LOOK_S: Final = 0.5
+LIVENESS_INTERVAL_S: Final = 0.5
 """Interval at which a stream checks that both ends are still running and connected."""
-KEEPALIVE_S: Final = 7.0
+KEEPALIVE_TIMEOUT_S: Final = 7.0
 """A partition that lasts this long breaks the streams on the link."""
 
 
-class Status(NamedTuple):
+class StreamStatus(NamedTuple):
     """The final status of a stream."""
 
     code: Any
     text: str = ""
 
-    def error(self) -> CallFailed:
-        return CallFailed(codes.Status(self.code.value[0]), self.text)
+    def to_error(self) -> CallFailed:
+        return CallFailed(codes.GrpcStatus(self.code.value[0]), self.text)
 
 
 class Wan:
     """The simulated links between all datacenters. `hosts` maps each endpoint to the host that listens on it."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        random = world.random
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.scheduler = scheduler
+        random = scheduler.random
         self.delay_s = random.choice((0.0005, 0.01, 0.04, 0.15))
         """Minimum one-way delay."""
         self.loss = random.choice((0.0, 0.0, 0.01, 0.1))
@@ -60,140 +60,143 @@ class Wan:
         """Maximum number of unread messages in a stream."""
         self.hosts: dict[str, Host] = {}
         """Endpoint → host."""
-        self.cut: set[tuple[str, str]] = set()
+        self.partitioned: set[tuple[str, str]] = set()
         """Partitioned (source, target) pairs of datacenters."""
-        self.later: set[str] = set()
+        self.joined_endpoints: set[str] = set()
         """Endpoints of hosts that joined an existing cluster."""
 
     def delay(self) -> float:
-        late = AGAIN_S if self.world.chance() < self.loss else 0.0
-        return self.delay_s * (1 + 0.5 * self.world.chance()) + late
+        retransmit_s = RETRANSMIT_DELAY_S if self.scheduler.random_float() < self.loss else 0.0
+        return self.delay_s * (1 + 0.5 * self.scheduler.random_float()) + retransmit_s
 
-    def is_cut(self, source: Host, target: Host) -> bool:
-        return (source.config.datacenter, target.config.datacenter) in self.cut
+    def is_partitioned(self, source: Host, target: Host) -> bool:
+        return (source.config.datacenter, target.config.datacenter) in self.partitioned
 
     def heal(self) -> None:
-        self.cut.clear()
+        self.partitioned.clear()
         self.loss = 0.0
 
 
-class Pipe:
+class StreamPipe:
     """One direction of a stream. The source host calls `write`, and the target host calls `read`."""
 
     def __init__(self, wan: Wan, source: Host, target: Host) -> None:
-        self._wan, self._world = wan, wan.world
+        self._wan, self._scheduler = wan, wan.scheduler
         self._source, self._target = source, target
-        self._target_life = target.life
-        self._way: deque[bytes | Status] = deque()
-        self._there: deque[bytes | Status] = deque()
-        self._last = 0.0
+        self._target_generation = target.generation
+        self._in_flight: deque[bytes | StreamStatus] = deque()
+        self._received: deque[bytes | StreamStatus] = deque()
+        self._last_delivery_at = 0.0
         self._reader: asyncio.Future[None] | None = None
         self._writer: asyncio.Future[None] | None = None
-        self._broken: Status | None = None
-        self.other: Pipe | None = None
+        self._abort_status: StreamStatus | None = None
+        self.reverse: StreamPipe | None = None
         """The opposite direction, which closes when this one does."""
 
     async def write(self, message: bytes) -> None:
         """Sends a message, waiting while the window is full. Raises `CallFailed` if the other end has closed the
         stream."""
-        while self._broken is None and len(self._way) + len(self._there) >= self._wan.window:
+        while self._abort_status is None and len(self._in_flight) + len(self._received) >= self._wan.window:
             self._writer = self._source.loop.create_future()
             await self._writer
-        if self._broken is not None:
-            raise self._broken.error()
+        if self._abort_status is not None:
+            raise self._abort_status.to_error()
         self.put(message)
 
-    def break_off(self, status: Status) -> None:
+    def abort_writes(self, status: StreamStatus) -> None:
         """Notifies the sender that the other end has stopped reading."""
-        self._broken = status
-        self._make_room()
+        self._abort_status = status
+        self._wake_writer()
 
-    def put(self, item: bytes | Status) -> None:
-        self._way.append(item)
-        self._last = max(self._last, self._world.now + self._wan.delay())  # preserve order, as TCP does
-        self._world.at(self._last - self._world.now, None, "stream", self._arrive)
+    def put(self, item: bytes | StreamStatus) -> None:
+        self._in_flight.append(item)
+        # Preserve order, as TCP does.
+        self._last_delivery_at = max(self._last_delivery_at, self._scheduler.now + self._wan.delay())
+        self._scheduler.schedule(self._last_delivery_at - self._scheduler.now, None, "stream", self._deliver_next)
 
-    def _arrive(self) -> None:
-        if self._wan.is_cut(self._source, self._target):
-            self._world.at(AGAIN_S, None, "stream", self._arrive)
-        elif self._target.life == self._target_life:
-            item = self._way.popleft()
-            self._world.at(0.0, self._target, "stream", lambda: self.take(item))
+    def _deliver_next(self) -> None:
+        if self._wan.is_partitioned(self._source, self._target):
+            self._scheduler.schedule(RETRANSMIT_DELAY_S, None, "stream", self._deliver_next)
+        elif self._target.generation == self._target_generation:
+            item = self._in_flight.popleft()
+            self._scheduler.schedule(0.0, self._target, "stream", lambda: self.on_message(item))
 
-    def take(self, item: bytes | Status) -> None:
+    def on_message(self, item: bytes | StreamStatus) -> None:
         """Queues an item that has arrived at the receiver."""
-        if isinstance(item, Status) and self.other is not None:
-            self.other.break_off(item)
-        self._there.append(item)
+        if isinstance(item, StreamStatus) and self.reverse is not None:
+            self.reverse.abort_writes(item)
+        self._received.append(item)
         if self._reader is not None and not self._reader.done():
             self._reader.set_result(None)
 
-    async def read(self) -> bytes | Status:
-        while not self._there:
+    async def read(self) -> bytes | StreamStatus:
+        while not self._received:
             self._reader = self._target.loop.create_future()
             await self._reader
-        if isinstance(self._there[0], Status):
-            return self._there[0]  # keep the status, so that later reads return it too
-        self._world.at(self._wan.delay(), self._source, "stream", self._make_room)
-        return self._there.popleft()
+        if isinstance(self._received[0], StreamStatus):
+            return self._received[0]  # keep the status, so that later reads return it too
+        self._scheduler.schedule(self._wan.delay(), self._source, "stream", self._wake_writer)
+        return self._received.popleft()
 
-    def _make_room(self) -> None:
+    def _wake_writer(self) -> None:
         if self._writer is not None and not self._writer.done():
             self._writer.set_result(None)
 
 
-class Stream:
+class WanStream:
     """A bidirectional call in progress, which also serves as the client's call object."""
 
-    unfinished_bytes = 0
+    partial_message_bytes = 0
 
     def __init__(self, wan: Wan, path: str, client: Host, server: Host) -> None:
         self.path = path
         self.client, self.server = client, server
-        self.requests, self.responses = Pipe(wan, client, server), Pipe(wan, server, client)
-        self.responses.other = self.requests
-        self._wan, self._world = wan, wan.world
-        self._lives = (client.life, server.life)
+        self.requests, self.responses = StreamPipe(wan, client, server), StreamPipe(wan, server, client)
+        self.responses.reverse = self.requests
+        self._wan, self._scheduler = wan, wan.scheduler
+        self._generations = (client.generation, server.generation)
         self._task: asyncio.Task[None] | None = None
-        self._ended = False
-        self._cut_s = 0.0
-        self._world.at(wan.delay(), None, "stream", self._open)
-        self._world.at(LOOK_S, None, "stream", self._look)
+        self._is_closed = False
+        self._partitioned_s = 0.0
+        self._scheduler.schedule(wan.delay(), None, "stream", self._open)
+        self._scheduler.schedule(LIVENESS_INTERVAL_S, None, "stream", self._check_liveness)
 
     def _open(self) -> None:
-        if self._ended:
+        if self._is_closed:
             return
-        if self._wan.is_cut(self.client, self.server):
-            self._world.at(AGAIN_S, None, "stream", self._open)
-        elif self.server.up and self.server.life == self._lives[1]:
-            self._world.at(0.0, self.server, "stream", self._serve)
+        if self._wan.is_partitioned(self.client, self.server):
+            self._scheduler.schedule(RETRANSMIT_DELAY_S, None, "stream", self._open)
+        elif self.server.up and self.server.generation == self._generations[1]:
+            self._scheduler.schedule(0.0, self.server, "stream", self._serve)
 
     def _serve(self) -> None:
-        self._task = self.server.loop.create_task(self.server.serve(self))
+        self._task = self.server.loop.create_task(self.server.serve_link(self))
 
-    def _look(self) -> None:
+    def _check_liveness(self) -> None:
         """Breaks the stream if the process at either end has exited or the link has been partitioned for too long."""
-        if self._ended:
+        if self._is_closed:
             return
-        cut = self._wan.is_cut(self.client, self.server) or self._wan.is_cut(self.server, self.client)
-        self._cut_s = self._cut_s + LOOK_S if cut else 0.0
-        gone = (self.client.life, self.server.life) != self._lives
-        if self._cut_s >= KEEPALIVE_S or (gone and not cut):
-            self._break()
+        is_partitioned = self._wan.is_partitioned(self.client, self.server) or self._wan.is_partitioned(
+            self.server, self.client
+        )
+        self._partitioned_s = self._partitioned_s + LIVENESS_INTERVAL_S if is_partitioned else 0.0
+        has_exited = (self.client.generation, self.server.generation) != self._generations
+        if self._partitioned_s >= KEEPALIVE_TIMEOUT_S or (has_exited and not is_partitioned):
+            self._abort()
         else:
-            self._world.at(LOOK_S, None, "stream", self._look)
+            self._scheduler.schedule(LIVENESS_INTERVAL_S, None, "stream", self._check_liveness)
 
-    def _break(self) -> None:
-        self._ended = True
-        if self.server.life == self._lives[1]:
-            self._world.at(0.0, self.server, "stream", self._cancel)
-        if self.client.life == self._lives[0]:
-            self._world.at(0.0, self.client, "stream", self._tell_client)
+    def _abort(self) -> None:
+        self._is_closed = True
+        if self.server.generation == self._generations[1]:
+            self._scheduler.schedule(0.0, self.server, "stream", self._cancel_handler)
+        if self.client.generation == self._generations[0]:
+            self._scheduler.schedule(0.0, self.client, "stream", self._notify_client)
 
-    def _tell_client(self) -> None:
-        self.responses.take(Status(grpc.StatusCode.UNAVAILABLE, "connection lost"))
+    def _notify_client(self) -> None:
+        self.responses.on_message(StreamStatus(grpc.StatusCode.UNAVAILABLE, "connection lost"))
 
-    def _cancel(self) -> None:
+    def _cancel_handler(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
@@ -204,44 +207,44 @@ class Stream:
 
     async def read(self) -> bytes | None:
         item = await self.responses.read()
-        if not isinstance(item, Status):
+        if not isinstance(item, StreamStatus):
             return item
-        self._ended = True
+        self._is_closed = True
         if item.code is not grpc.StatusCode.OK:
-            raise item.error()
+            raise item.to_error()
         return None
 
     def cancel(self) -> None:
-        if not self._ended:
-            self._ended = True
-            if self.server.life == self._lives[1]:
-                self._world.at(self._wan.delay(), self.server, "stream", self._cancel)
+        if not self._is_closed:
+            self._is_closed = True
+            if self.server.generation == self._generations[1]:
+                self._scheduler.schedule(self._wan.delay(), self.server, "stream", self._cancel_handler)
 
 
-class Channel:
+class WanChannel:
     """A fake of `rocinante.net.dial.Channel`, connected to the server process that accepted the dial."""
 
     def __init__(self, client: Host, server: Host) -> None:
         self._client, self._server = client, server
-        self._life = server.life
+        self._generation = server.generation
 
     @property
     def is_usable(self) -> bool:
-        return self._server.up and self._server.life == self._life
+        return self._server.up and self._server.generation == self._generation
 
-    def call(self, path: str, metadata: object = (), *, timeout_s: float | None = None) -> Stream:
-        return Stream(self._client.wan, path, self._client, self._server)
+    def call(self, path: str, metadata: object = (), *, timeout_s: float | None = None) -> WanStream:
+        return WanStream(self._client.wan, path, self._client, self._server)
 
-    async def ask(self, path: str, request: bytes, metadata: object = (), *, timeout_s: float) -> bytes:
+    async def unary_call(self, path: str, request: bytes, metadata: object = (), *, timeout_s: float) -> bytes:
         call = self.call(path)
         try:
             async with asyncio.timeout(timeout_s):
                 await call.write(request)
-                answer = await call.read()
-                assert answer is not None
-                return answer
+                response = await call.read()
+                assert response is not None
+                return response
         except TimeoutError:
-            raise CallFailed(codes.Status.DEADLINE_EXCEEDED, "timed out waiting for the response") from None
+            raise CallFailed(codes.GrpcStatus.DEADLINE_EXCEEDED, "timed out waiting for the response") from None
         finally:
             call.cancel()
 
@@ -249,7 +252,7 @@ class Channel:
         """Does nothing, because the streams close on their own."""
 
 
-async def dial(endpoint: str, **_options: object) -> Channel:
+async def dial(endpoint: str, **_options: object) -> WanChannel:
     """Connects from the current host to an endpoint, replacing `rocinante.net.dial.dial`. Blocks while the link is
     partitioned."""
     client: Host = current_host()
@@ -257,25 +260,25 @@ async def dial(endpoint: str, **_options: object) -> Channel:
     await asyncio.sleep(wan.delay() + wan.delay())
     while True:
         server = wan.hosts.get(endpoint)
-        if server is None or not (wan.is_cut(client, server) or wan.is_cut(server, client)):
+        if server is None or not (wan.is_partitioned(client, server) or wan.is_partitioned(server, client)):
             break
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRANSMIT_DELAY_S)
     if server is None or not server.up or not server.node.replica.admission.enabled:
         raise ConnectionRefusedError
-    if endpoint in wan.later:
-        wan.world.count("connections to hosts that joined later")
-    return Channel(client, server)
+    if endpoint in wan.joined_endpoints:
+        wan.scheduler.count("connections to hosts that joined later")
+    return WanChannel(client, server)
 
 
-PULL: Final = "/rocinante.v1.Link/Pull"
+PULL_PATH: Final = "/rocinante.v1.Link/Pull"
 
 
-class _Call:
+class _FakeCallContext:
     """A fake of the server-side gRPC call context."""
 
-    by = ANYBODY
+    principal = UNRESTRICTED_PRINCIPAL
 
-    def __init__(self, host: Host, stream: Stream) -> None:
+    def __init__(self, host: Host, stream: WanStream) -> None:
         self._host, self._stream = host, stream
 
     def timeout_s(self) -> float:
@@ -286,7 +289,7 @@ class _Call:
 
     async def write(self, message: Message) -> None:
         if (links := self._host.oracle.states.links) is not None:
-            links.speaks(self._host)
+            links.before_send(self._host)
         await self._stream.responses.write(message.SerializeToString())
 
 
@@ -298,8 +301,9 @@ class LinkServer:
         names = {"cluster": host.config.name, "datacenter": host.config.datacenter}
         calls: Any = SimpleNamespace(
             node=host.node,
-            bridge=FutureBridge(host.loop),  # type: ignore[arg-type]  # implements the part of a loop that the bridge uses
-            leader=SimpleNamespace(status=lambda: SimpleNamespace(**names, role=host.core.role.public)),
+            # Implements the part of a loop that the bridge uses.
+            bridge=FutureBridge(host.loop),  # type: ignore[arg-type]
+            leader=SimpleNamespace(status=lambda: SimpleNamespace(**names, role=host.core.role.public_name)),
             offload=self._offload,
             read_keys=self._offload,
         )
@@ -313,30 +317,31 @@ class LinkServer:
         await asyncio.sleep(self._host.apply_delay())
         return result
 
-    async def serve(self, stream: Stream) -> None:
-        end = Status(grpc.StatusCode.OK)
+    async def serve(self, stream: WanStream) -> None:
+        status = StreamStatus(grpc.StatusCode.OK)
         try:
-            await self._answer(stream)
+            await self._dispatch(stream)
         except RocinanteError as error:
-            end = Status(grpc.StatusCode[error.code.value], error.message)
+            status = StreamStatus(grpc.StatusCode[error.code.value], error.message)
         except Exception as error:
-            self._host.world.fail(error)
+            self._host.scheduler.fail(error)
             raise
-        stream.responses.put(end)
+        stream.responses.put(status)
 
-    async def _answer(self, stream: Stream) -> None:
-        call: Any = _Call(self._host, stream)
-        if stream.path == PULL:
-            await self._service.pull(call, self._requests(stream))
+    async def _dispatch(self, stream: WanStream) -> None:
+        call: Any = _FakeCallContext(self._host, stream)
+        if stream.path == PULL_PATH:
+            await self._service.pull(call, self._iter_requests(stream))
             return
-        request = pb.ReachedRequest.FromString(await stream.requests.read())  # type: ignore[arg-type]  # the first item is never a status
-        answer = await self._service.reached(call, request)
-        await stream.responses.write(answer.SerializeToString())
+        # The first item is never a status.
+        request = pb.ReachedRequest.FromString(await stream.requests.read())  # type: ignore[arg-type]
+        response = await self._service.reached(call, request)
+        await stream.responses.write(response.SerializeToString())
 
     @staticmethod
-    async def _requests(stream: Stream) -> AsyncIterator[pb.PullRequest]:
+    async def _iter_requests(stream: WanStream) -> AsyncIterator[pb.PullRequest]:
         while True:
             raw = await stream.requests.read()
-            if isinstance(raw, Status):
+            if isinstance(raw, StreamStatus):
                 return
             yield pb.PullRequest.FromString(raw)

@@ -13,24 +13,24 @@ from rocinante.errors import OutcomeUnknown, Unavailable
 from rocinante.flows import BatchKind, FlowRecord
 from rocinante.pb.v1 import flow_pb2
 from rocinante.server.api.grpc import bounds
-from tests.sim.scheduler import Place, World
+from tests.sim.scheduler import ScheduledHost, Scheduler
 
-from .fake_cluster import Site, batches_of, info_of
+from .fake_cluster import FakeFlowCluster, encode_batches, parse_batch_info
 
 TIMEOUT_S: Final = 5.0
 SETTLED_S: Final = 3.0
 """Time after which an unchanged record is known everywhere, unless a fault is active."""
-_AGAIN_S: Final = 1.0
-_TRIES_S: Final = 0.2
+_RECONNECT_DELAY_S: Final = 1.0
+_RETRY_INTERVAL_S: Final = 0.2
 _QUEUE_MAX: Final = 256
-_COMMITS_S: Final = 0.005
-_FAILS: Final = 0.02
+_COMMIT_LATENCY_S: Final = 0.005
+_LOST_BATCH_PROBABILITY: Final = 0.02
 """Fraction of batches that are forwarded to other agents but never committed."""
-_REPEATED: Final = 0.02
+_DUPLICATE_BATCH_PROBABILITY: Final = 0.02
 """Fraction of batches that are forwarded a second time after their commit, because the response was lost."""
 
 
-class Client:
+class FakeClusterClient:
     """A fake cluster client that implements both `FlowCluster` and `FlowChangeSource`.
 
     `wake` is called when a change arrives. `latency_max_s` is the maximum latency of a message."""
@@ -39,121 +39,130 @@ class Client:
 
     def __init__(
         self,
-        world: World,
-        site: Site,
-        place: Place,
-        slow_s: float,
-        awake: Callable[[], None],
+        scheduler: Scheduler,
+        site: FakeFlowCluster,
+        host: ScheduledHost,
+        latency_max_s: float,
+        wake: Callable[[], None],
         *,
-        early: bool = False,
+        forward_uncommitted: bool = False,
     ) -> None:
-        self._early: list[FlowChange] | None = [] if early else None
+        self._uncommitted: list[FlowChange] | None = [] if forward_uncommitted else None
         """Uncommitted batches that have not been delivered to the agent yet, or None if it does not subscribe to
         them."""
-        self.when_passed_on: Callable[[], None] | None = None
+        self.on_forwarded: Callable[[], None] | None = None
         """Callback that runs once the next batch has been forwarded to other agents, before it is committed."""
-        self._world, self._site, self._place, self._slow_s, self._awake = world, site, place, slow_s, awake
+        self._scheduler, self._site, self._host, self._latency_max_s, self._wake = (
+            scheduler,
+            site,
+            host,
+            latency_max_s,
+            wake,
+        )
         self.reachable = True
-        self.reachable_since = world.now
-        self.answers_s = 0.0
+        self.reachable_since = scheduler.now
+        self.lookup_delay_s = 0.0
         """Additional delay of the response to a lookup."""
-        self._written_at = 0.0
+        self._last_write_at = 0.0
         """Time at which the last batch reaches the cluster. Keeps the batches in order."""
-        self._waiting: deque[Future[PutFlowsResult]] = deque()
+        self._pending_writes: deque[Future[PutFlowsResult]] = deque()
         """Futures of the batches that are not applied yet. Keeps the batches in order while they wait for the
         cluster."""
         self._queue: deque[FlowChange] = deque()
         self._position = -1
         """Position of the watch in the cluster's history, or -1 if the watch has not started."""
-        self._closed = self._looks = False
-        self.live = False
+        self._closed = self._poll_scheduled = False
+        self.is_live = False
         self.synced_since = 0.0
-        self.went_on_at = 0.0
+        self.resumed_at = 0.0
         """Time at which the agent resumed after its last pause."""
         self.problem = ""
-        site.followers[self] = None
-        self.told()
+        site.subscribers[self] = None
+        self.notify_changed()
 
     @property
-    def away(self) -> bool:
+    def is_disconnected(self) -> bool:
         return not (self.reachable and self._site.up)
 
     def set_reachable(self, reachable: bool) -> None:
-        self.reachable, self.reachable_since = reachable, self._world.now
+        self.reachable, self.reachable_since = reachable, self._scheduler.now
 
     # --- writes and lookups
 
     def submit(self, flows: Iterable[FlowRecord] | bytes, /) -> Future[PutFlowsResult]:
         assert isinstance(flows, bytes)
-        answer: Future[PutFlowsResult] = Future()
-        count = info_of(flows).count
-        until, known_until = self._world.now + TIMEOUT_S, self._known_until()
-        is_early = self._early is not None and len(flows) <= bounds.FLOW_EARLY_BYTES_MAX
+        future: Future[PutFlowsResult] = Future()
+        count = parse_batch_info(flows).count
+        deadline, synced_until = self._scheduler.now + TIMEOUT_S, self._get_synced_until()
+        must_forward = self._uncommitted is not None and len(flows) <= bounds.FLOW_UNCOMMITTED_BYTES_MAX
 
         def write() -> None:
-            nonlocal is_early
+            nonlocal must_forward
             if self._closed:
                 return
-            if (self.away or self._waiting[0] is not answer) and self._world.now < until:
-                rest_s = _TRIES_S if self.away or self._early is None else _COMMITS_S
-                self._world.at(rest_s, self._place, "write", write)
+            if (self.is_disconnected or self._pending_writes[0] is not future) and self._scheduler.now < deadline:
+                retry_delay_s = (
+                    _RETRY_INTERVAL_S if self.is_disconnected or self._uncommitted is None else _COMMIT_LATENCY_S
+                )
+                self._scheduler.schedule(retry_delay_s, self._host, "write", write)
                 return
-            self._waiting.remove(answer)
-            if self.away or self._world.now > until + _AGAIN_S:  # a client sends nothing after its deadline
-                answer.set_exception(Unavailable("the cluster is unavailable"))
+            self._pending_writes.remove(future)
+            # A client sends nothing after its deadline.
+            if self.is_disconnected or self._scheduler.now > deadline + _RECONNECT_DELAY_S:
+                future.set_exception(Unavailable("the cluster is unavailable"))
                 return
-            if is_early:  # the cluster may fail, or the agent may crash, before the commit
-                is_early = False
-                self._site.tell_early(self, flows)
-                self._waiting.appendleft(answer)
-                self._later(write)
-                if self.when_passed_on is not None:
-                    act, self.when_passed_on = self.when_passed_on, None
-                    self._world.at(0.0, None, "passed on", act)
+            if must_forward:  # the cluster may fail, or the agent may crash, before the commit
+                must_forward = False
+                self._site.forward_uncommitted(self, flows)
+                self._pending_writes.appendleft(future)
+                self._schedule(write)
+                if self.on_forwarded is not None:
+                    callback, self.on_forwarded = self.on_forwarded, None
+                    self._scheduler.schedule(0.0, None, "passed on", callback)
                 return
-            if self._early is not None and self._world.chance() < _FAILS:
-                answer.set_exception(Unavailable("the leader lost the batch"))
+            if self._uncommitted is not None and self._scheduler.random_float() < _LOST_BATCH_PROBABILITY:
+                future.set_exception(Unavailable("the leader lost the batch"))
                 return
-            index = self._site.put(self._site.name, flows, known_until)
-            if self._early is not None and self._world.chance() < _REPEATED:
-                self._later(lambda: self._site.tell_early(self, flows))
-            if self._world.chance() < 0.01:
-                self._later(lambda: answer.set_exception(OutcomeUnknown("the response was lost")))
+            index = self._site.put(self._site.name, flows, synced_until)
+            if self._uncommitted is not None and self._scheduler.random_float() < _DUPLICATE_BATCH_PROBABILITY:
+                self._schedule(lambda: self._site.forward_uncommitted(self, flows))
+            if self._scheduler.random_float() < 0.01:
+                self._schedule(lambda: future.set_exception(OutcomeUnknown("the response was lost")))
             else:
-                self._later(lambda: answer.set_result(PutFlowsResult(count, index)))
+                self._schedule(lambda: future.set_result(PutFlowsResult(count, index)))
 
-        self._waiting.append(answer)
-        self._in_order(write)
-        return answer
+        self._pending_writes.append(future)
+        self._schedule_in_order(write)
+        return future
 
     def look_up(self, keys: Sequence[bytes], /) -> Future[FlowsFound]:
-        answer: Future[FlowsFound] = Future()
+        future: Future[FlowsFound] = Future()
 
-        def look() -> None:
-            if self.away:
-                answer.set_exception(Unavailable("the cluster is unavailable"))
+        def run_lookup() -> None:
+            if self.is_disconnected:
+                future.set_exception(Unavailable("the cluster is unavailable"))
                 return
-            found = {key: value for key in keys if (value := self._site.get(key)) is not None}
-            batches = batches_of(found)
+            records = {key: value for key in keys if (value := self._site.get(key)) is not None}
+            batches = encode_batches(records)
             variable = batches.pop(BatchKind.VARIABLE, b"")
             packed = flow_pb2.PackedFlows(
-                found=bytes(key in found for key in keys),
+                found=bytes(key in records for key in keys),
                 origins=[self._site.name],
                 batch=b"".join(batches.values()),
                 variable=variable,
             )
-            told = FlowsFound(packed, len(self._site.history), 0, self._site.now_ms())
-            if self.answers_s:
-                self._world.at(self.answers_s, self._place, "answer", lambda: answer.set_result(told))
+            result = FlowsFound(packed, len(self._site.history), 0, self._site.now_ms())
+            if self.lookup_delay_s:
+                self._scheduler.schedule(self.lookup_delay_s, self._host, "answer", lambda: future.set_result(result))
             else:
-                answer.set_result(told)
+                future.set_result(result)
 
-        self._later(look)
-        return answer
+        self._schedule(run_lookup)
+        return future
 
     def close(self) -> None:
         self._closed = True
-        self._site.followers.pop(self, None)
+        self._site.subscribers.pop(self, None)
 
     # --- watch
 
@@ -164,68 +173,73 @@ class Client:
     def ready(self) -> bool:
         return bool(self._queue)
 
-    def changes(self, most: int) -> Iterator[FlowChange]:
-        for _ in range(min(most, len(self._queue))):
+    def read_changes(self, limit: int) -> Iterator[FlowChange]:
+        for _ in range(min(limit, len(self._queue))):
             yield self._queue.popleft()
 
-    def break_off(self) -> None:
+    def interrupt_watch(self) -> None:
         """Interrupts the watch, which then restarts with a full sync."""
-        self._position, self.live = -1, False
-        self.told()
+        self._position, self.is_live = -1, False
+        self.notify_changed()
 
-    def told(self) -> None:
+    def notify_changed(self) -> None:
         """Schedules a poll of the watch because the cluster's state has changed."""
-        if not self._looks:
-            self._looks = True
-            self._later(self._watch)
+        if not self._poll_scheduled:
+            self._poll_scheduled = True
+            self._schedule(self._poll_watch)
 
-    def told_early(self, change: FlowChange) -> None:
+    def notify_uncommitted(self, change: FlowChange) -> None:
         """Queues an uncommitted batch for delivery, if the agent subscribes to them."""
-        if self._early is not None and self._position >= 0:
-            self._early.append(change)
-            self.told()
+        if self._uncommitted is not None and self._position >= 0:
+            self._uncommitted.append(change)
+            self.notify_changed()
 
-    def _watch(self) -> None:
+    def _poll_watch(self) -> None:
         """Moves new changes from the cluster's history to the agent's queue."""
-        self._looks = False
+        self._poll_scheduled = False
         if self._closed:
             return
-        if self.away:
-            self._position, self.live, self.problem = -1, False, "no node can be reached"
-            self._looks = True
-            self._world.at(_AGAIN_S, self._place, "watch", self._watch)
+        if self.is_disconnected:
+            self._position, self.is_live, self.problem = -1, False, "no node can be reached"
+            self._poll_scheduled = True
+            self._scheduler.schedule(_RECONNECT_DELAY_S, self._host, "watch", self._poll_watch)
             return
         if self._position < 0:
-            self._early = None if self._early is None else []
+            self._uncommitted = None if self._uncommitted is None else []
             # A snapshot page is read slightly after the index that it reports, so changes in between are delivered
             # twice.
-            self._position = max(len(self._site.history) - int(3 * self._world.chance()), 0)
+            self._position = max(len(self._site.history) - int(3 * self._scheduler.random_float()), 0)
             self._queue.extend(self._site.snapshot())
-            self.live, self.problem, self.synced_since = True, "", self._world.now
-        new = self._site.history[self._position : self._position + _QUEUE_MAX]
-        self._position += len(new)
-        if self._early:  # merge the uncommitted batches in index order
-            new = sorted(
-                [*new, *(each for each in self._early if each.index <= self._position)], key=attrgetter("index")
+            self.is_live, self.problem, self.synced_since = True, "", self._scheduler.now
+        new_changes = self._site.history[self._position : self._position + _QUEUE_MAX]
+        self._position += len(new_changes)
+        if self._uncommitted:  # merge the uncommitted batches in index order
+            new_changes = sorted(
+                [*new_changes, *(each for each in self._uncommitted if each.index <= self._position)],
+                key=attrgetter("index"),
             )
-            self._early = [each for each in self._early if each.index > self._position]
-        self._queue.extend(new)
+            self._uncommitted = [each for each in self._uncommitted if each.index > self._position]
+        self._queue.extend(new_changes)
         if self._queue:
-            self._awake()
+            self._wake()
         if self._position < len(self._site.history):
-            self.told()
+            self.notify_changed()
 
-    def _known_until(self) -> float:
+    def _get_synced_until(self) -> float:
         """Returns the time up to which the agent is certain to have received other agents' writes, or 0."""
-        settled = self._world.now - SETTLED_S
-        return settled if self.live and max(self.synced_since, self.went_on_at) < settled else 0.0
+        settled_at = self._scheduler.now - SETTLED_S
+        return settled_at if self.is_live and max(self.synced_since, self.resumed_at) < settled_at else 0.0
 
     # --- latency
 
-    def _later(self, act: Callable[[], Any]) -> None:
-        self._world.at(0.0005 + self._slow_s * self._world.chance(), self._place, "cluster", act)
+    def _schedule(self, callback: Callable[[], Any]) -> None:
+        self._scheduler.schedule(
+            0.0005 + self._latency_max_s * self._scheduler.random_float(), self._host, "cluster", callback
+        )
 
-    def _in_order(self, act: Callable[[], None]) -> None:
-        now = self._world.now
-        self._written_at = max(self._written_at, now + 0.0005 + self._slow_s * self._world.chance())
-        self._world.at(self._written_at - now, self._place, "write", act)
+    def _schedule_in_order(self, callback: Callable[[], None]) -> None:
+        now = self._scheduler.now
+        self._last_write_at = max(
+            self._last_write_at, now + 0.0005 + self._latency_max_s * self._scheduler.random_float()
+        )
+        self._scheduler.schedule(self._last_write_at - now, self._host, "write", callback)

@@ -2,30 +2,32 @@
 
 from __future__ import annotations
 
-from rocinante.agents.conntrack.roles import Install
-from tests.sim.scheduler import World
+from rocinante.agents.conntrack.roles import InstallMode
+from tests.sim.scheduler import Scheduler
 
-from .actions import Operators
-from .fake_cluster import Site
-from .gateway import Box, Options
-from .invariants import Rules
-from .kernel.table import Settings
-from .scenario import OUTSIDE
-from .traffic import Traffic
+from .actions import FaultInjector
+from .fake_cluster import FakeFlowCluster
+from .gateway import AgentOptions, GatewayHost
+from .invariants import InvariantChecker
+from .kernel.table import KernelSettings
+from .scenario import SNAT_ADDRESS
+from .traffic import UserTraffic
 
-QUICK = Options(Install.ON_TAKEOVER, 0.0, 0.002, (0,))
+FAST_OPTIONS = AgentOptions(InstallMode.ON_TAKEOVER, 0.0, 0.002, (0,))
 
 
-def two_gateways(settings: Settings, options: Options = QUICK) -> tuple[World, Operators, Traffic]:
+def start_gateway_pair(
+    settings: KernelSettings, options: AgentOptions = FAST_OPTIONS
+) -> tuple[Scheduler, FaultInjector, UserTraffic]:
     """Starts two gateways with their agents, and routes the traffic through the first one."""
-    world = World(1)
-    site, rules = Site(world, "dc1", 0), Rules(world)
-    boxes = [Box(world, name, site, OUTSIDE, settings, options) for name in ("one", "two")]
-    traffic = Traffic(world, rules)
-    operators = Operators(world, boxes, [site], traffic, rules)
-    rules.boxes, rules.sessions = boxes, lambda: traffic.sessions
-    for box in boxes:
-        box.boot()
-        box.agent.start()
-    operators.give(boxes[0])
-    return world, operators, traffic
+    scheduler = Scheduler(1)
+    site, invariants = FakeFlowCluster(scheduler, "dc1", 0), InvariantChecker(scheduler)
+    hosts = [GatewayHost(scheduler, name, site, SNAT_ADDRESS, settings, options) for name in ("one", "two")]
+    traffic = UserTraffic(scheduler, invariants)
+    injector = FaultInjector(scheduler, hosts, [site], traffic, invariants)
+    invariants.hosts, invariants.get_sessions = hosts, lambda: traffic.sessions
+    for host in hosts:
+        host.boot()
+        host.agent.start()
+    injector.move_addresses(hosts[0])
+    return scheduler, injector, traffic

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.sim.conntrack.scenario import run
-from tests.sim.runner import campaign
+from tests.sim.runner import run_seeds
 
 SEEDS = (
     *range(1, 31),
@@ -48,10 +48,10 @@ SEEDS = (
     738440,
 )
 """The first 30 seeds, followed by seeds that have detected bugs that those miss."""
-TWICE = (3, 40)
+REPEATED_SEEDS = (3, 40)
 
 
-def test_lives() -> None:
-    total = campaign(run, SEEDS, twice=TWICE)
+def test_gateway_seeds_satisfy_invariants() -> None:
+    total = run_seeds(run, SEEDS, repeat_seeds=REPEATED_SEEDS)
     assert not total.failures, "\n\n".join(total.failures.values())
     assert total.seeds == len(SEEDS)

@@ -68,10 +68,10 @@ class Item:
     """Site → the writes that it must reflect."""
     last_version: int = 0
 
-    def begin_write(self, site: str, at_s: float, shown: int, *, is_end: bool, is_timed: bool) -> Write:
+    def begin_write(self, site: str, at_s: float, visible_version: int, *, is_end: bool, is_timed: bool) -> Write:
         """Records a write at a site whose lookups currently return `visible_version` (0 if the item is absent)."""
-        had = [*self.known.get(site, ()), *([self.writes[shown]] if shown else [])]
-        past = frozenset(version for write in had for version in (write.version, *write.past))
+        predecessors = [*self.known.get(site, ()), *([self.writes[visible_version]] if visible_version else [])]
+        past = frozenset(version for write in predecessors for version in (write.version, *write.past))
         self.last_version += 1
         write = self.writes[self.last_version] = Write(self.last_version, site, at_s, is_end, past, is_timed)
         return write
@@ -80,37 +80,39 @@ class Item:
         """Records that a site has a write."""
         self.known.setdefault(site, {}).setdefault(write, evidence)
 
-    def observe(self, site: str, shown: int) -> None:
+    def observe(self, site: str, visible_version: int) -> None:
         """Records which write a site must have, given a lookup result that passed `check`."""
-        if shown:
-            self.learn(site, self.writes[shown], Evidence.SAW)
-        elif self.known.get(site) and len(ends := self._possible_ends(site)) == 1:
+        if visible_version:
+            self.learn(site, self.writes[visible_version], Evidence.SAW)
+        elif self.known.get(site) and len(ends := self._possible_end_writes(site)) == 1:
             self.learn(site, ends[0], Evidence.SAW)
 
-    def check(self, site: str, shown: int) -> Violation | None:
+    def check(self, site: str, visible_version: int) -> Violation | None:
         """Checks the result of a lookup (0: nothing was found) against the writes that the site must have."""
         known = self.known.get(site)
         if not known:
             return None
-        if not shown:
-            if self._possible_ends(site):
+        if not visible_version:
+            if self._possible_end_writes(site):
                 return None
-            return self._violation("lost", site, "nothing", max(known, key=lambda write: write.version))
-        found = self.writes[shown]
-        newer = [write for write in known if write.supersedes(found)]
-        if not newer or (found.is_end and self._possible_ends(site)):
+            return self._make_violation("lost", site, "nothing", max(known, key=lambda write: write.version))
+        visible_write = self.writes[visible_version]
+        newer = [write for write in known if write.supersedes(visible_write)]
+        if not newer or (visible_write.is_end and self._possible_end_writes(site)):
             return None
-        write = max(newer, key=lambda write: (shown in write.past, write.version))
+        write = max(newer, key=lambda write: (visible_version in write.past, write.version))
         invariant = "revived" if write.is_end else "rolled back"
-        return self._violation(invariant if shown in write.past else f"{invariant} (by time)", site, str(found), write)
+        return self._make_violation(
+            invariant if visible_version in write.past else f"{invariant} (by time)", site, str(visible_write), write
+        )
 
-    def _possible_ends(self, site: str) -> list[Write]:
+    def _possible_end_writes(self, site: str) -> list[Write]:
         """Returns the deletions and closes that could explain why the site does not have the item."""
         known = self.known[site]
         return [end for end in self.writes.values() if end.is_end and not any(w.supersedes(end) for w in known)]
 
-    def _violation(self, invariant: str, site: str, shown: str, write: Write) -> Violation:
+    def _make_violation(self, invariant: str, site: str, observed: str, write: Write) -> Violation:
         evidence = self.known[site][write]
         if evidence is Evidence.HEALTHY:
             invariant = "stale while healthy"
-        return Violation(f"{self.kind} {invariant}", f"{site} shows {shown} for {self.name}, but {evidence} {write}")
+        return Violation(f"{self.kind} {invariant}", f"{site} shows {observed} for {self.name}, but {evidence} {write}")

@@ -46,7 +46,7 @@ class Plan:
     """(Delay in seconds, site), in the order in which the returned site reaches the others."""
 
 
-def draw_plan(random: Random) -> Plan:
+def generate_plan(random: Random) -> Plan:
     """Generates random parameters for a failover scenario."""
     sites = tuple(f"dc{number + 1}" for number in range(random.choice((2, 2, 3, 3, 3, 4))))
     lost = random.choice(sites)

@@ -9,10 +9,10 @@ from typing import Final
 
 from tests.sim.cluster.wan import Wan
 from tests.sim.failover.oracle import Oracle
-from tests.sim.failover.plan import FLOWS_MAX, Disk, draw_plan
+from tests.sim.failover.plan import FLOWS_MAX, Disk, generate_plan
 from tests.sim.failover.site import Site
 from tests.sim.failover.workload import Workload
-from tests.sim.runner import Life, Lived
+from tests.sim.runner import RunResult, Simulation
 from tests.sim.scheduler import SimulationFailure
 
 STEP_S: Final = 0.5
@@ -26,72 +26,72 @@ DRAINED_FLOWS: Final = FLOWS_MAX * 75 // 100
 """Links skip new flows above 90 % of `flows.max`, so convergence is required only after a drain to this number."""
 
 
-class Scenario(Life):
+class FailoverScenario(Simulation):
     """The failover simulation of one seed."""
 
-    about = re.compile(r"\b(?:flow|key|stick)\d+\b")
+    subject_pattern = re.compile(r"\b(?:flow|key|stick)\d+\b")
 
     def __init__(self, seed: int, *, verbose: bool = False) -> None:
         super().__init__(seed, verbose=verbose)
         random = Random(f"failover {seed}")
-        plan = self.plan = draw_plan(random)
-        self.wan = Wan(self.world)
-        self.sites = {name: Site(self.world, self.wan, name, plan) for name in plan.sites}
-        self.oracle = Oracle(self.world, self.sites)
-        self.workload = Workload(self.world, random, plan, self.sites, self.oracle)
+        plan = self.plan = generate_plan(random)
+        self.wan = Wan(self.scheduler)
+        self.sites = {name: Site(self.scheduler, self.wan, name, plan) for name in plan.sites}
+        self.oracle = Oracle(self.scheduler, self.sites)
+        self.workload = Workload(self.scheduler, random, plan, self.sites, self.oracle)
 
     def describe(self) -> list[str]:
         return [str(self.plan), *(f"{invariant}: {text}" for invariant, text in self.oracle.violations.items())]
 
-    def live(self) -> None:
+    def simulate(self) -> None:
         plan = self.plan
-        if not self.world.verbose:
+        if not self.scheduler.verbose:
             logging.disable(logging.ERROR)  # Full tables raise alarms. `Simulation.run` restores the level.
-        self.world.note(str(plan))
-        for what in (f"disk: {plan.disk}", f"sites: {len(plan.sites)}", f"topology: {'hub' if plan.hub else 'mesh'}"):
-            self.world.count(what)
+        self.scheduler.record_trace(str(plan))
+        for label in (f"disk: {plan.disk}", f"sites: {len(plan.sites)}", f"topology: {'hub' if plan.hub else 'mesh'}"):
+            self.scheduler.count(label)
         self._start()
         self._lose_site()
         self._return_site()
-        self._converge()
+        self._await_convergence()
         if violations := self.oracle.violations:
             raise SimulationFailure(f"[{', '.join(violations)}] {next(iter(violations.values()))}")
 
     def _start(self) -> None:
-        world, sites = self.world, self.sites.values()
+        scheduler, sites = self.scheduler, self.sites.values()
         for site in sites:
             site.start()
-        world.run_until(CONVERGENCE_S_MAX, lambda: all(site.is_ready and not site.concerns() for site in sites))
-        if world.now >= CONVERGENCE_S_MAX:
-            raise SimulationFailure(f"the links did not come up: {[site.concerns() for site in sites]}")
-        world.run_until(world.now + WARM_UP_S)
+        scheduler.run_until(CONVERGENCE_S_MAX, lambda: all(site.is_ready and not site.link_alerts() for site in sites))
+        if scheduler.now >= CONVERGENCE_S_MAX:
+            raise SimulationFailure(f"the links did not come up: {[site.link_alerts() for site in sites]}")
+        scheduler.run_until(scheduler.now + WARM_UP_S)
         self.workload.fill()
-        self._traffic(2)
+        self._run_traffic(2)
 
     def _lose_site(self) -> None:
         plan, lost = self.plan, self.sites[self.plan.lost]
-        self.world.note(f"{lost.name}: saved ({plan.disk})")
+        self.scheduler.record_trace(f"{lost.name}: saved ({plan.disk})")
         lost.save(plan.disk)
-        saved_s = self.world.now
-        self._traffic(2, busy=lost.name)
+        saved_s = self.scheduler.now
+        self._run_traffic(2, busy=lost.name)
         for name in plan.cut_before_loss:
-            self._set_line(name, is_up=False)
-            self._traffic(1.5, busy=lost.name)
+            self._set_wan_link(name, is_up=False)
+            self._run_traffic(1.5, busy=lost.name)
         lost.crash()
         for name in plan.sites:
             if name != lost.name:
-                self._set_line(name, is_up=False)
+                self._set_wan_link(name, is_up=False)
         self.workload.serving.remove(lost.name)
         if plan.disk is not Disk.UNCHANGED:
-            self.oracle.data_lost(lost.name)
+            self.oracle.on_data_lost(lost.name)
         if plan.disk in (Disk.OLDER_COPY, Disk.BACKUP):
-            self.oracle.disk_rewound(lost.name, saved_s)
-        self._traffic(plan.outage_s / 2)
+            self.oracle.on_disk_rewound(lost.name, saved_s)
+        self._run_traffic(plan.outage_s / 2)
         if plan.takeover:
-            self.world.note(f"{plan.takeover}: link takeover {lost.name}")
-            self.world.count("takeovers")
+            self.scheduler.record_trace(f"{plan.takeover}: link takeover {lost.name}")
+            self.scheduler.count("takeovers")
             self.sites[plan.takeover].take_over(lost.name)
-        self._traffic(plan.outage_s / 2)
+        self._run_traffic(plan.outage_s / 2)
 
     def _return_site(self) -> None:
         plan, lost = self.plan, self.sites[self.plan.lost]
@@ -101,44 +101,44 @@ class Scenario(Life):
         if plan.isolated_writes:
             self.workload.serving.append(lost.name)
         for delay_s, name in plan.reconnects:
-            self._traffic(delay_s, busy=lost.name if plan.isolated_writes else "")
-            self._set_line(name, is_up=True)
-        self._traffic(2)
+            self._run_traffic(delay_s, busy=lost.name if plan.isolated_writes else "")
+            self._set_wan_link(name, is_up=True)
+        self._run_traffic(2)
         self.workload.serving = list(plan.sites)
-        self._traffic(2)
+        self._run_traffic(2)
 
-    def _converge(self) -> None:
-        world = self.world
-        world.note("traffic stops")
-        deadline, differed_s = world.now + CONVERGENCE_S_MAX, world.now
-        while world.now - differed_s < STABLE_S:
+    def _await_convergence(self) -> None:
+        scheduler = self.scheduler
+        scheduler.record_trace("traffic stops")
+        deadline, last_difference_s = scheduler.now + CONVERGENCE_S_MAX, scheduler.now
+        while scheduler.now - last_difference_s < STABLE_S:
             self.workload.drain(DRAINED_FLOWS)
             self._step()
-            if difference := self.oracle.divergence():
-                differed_s = world.now
-                if world.now > deadline:
+            if difference := self.oracle.find_divergence():
+                last_difference_s = scheduler.now
+                if scheduler.now > deadline:
                     self.oracle.report(difference)
                     return
 
-    def _traffic(self, seconds: float, busy: str = "") -> None:
+    def _run_traffic(self, seconds: float, busy: str = "") -> None:
         """Generates traffic: one request per step, plus one at the site `busy` if it is given."""
         for _ in range(round(seconds / STEP_S)):
-            self.workload.request()
+            self.workload.send_random_request()
             if busy:
-                self.workload.request(busy)
+                self.workload.send_random_request(busy)
             self._step()
 
     def _step(self) -> None:
-        self.world.run_until(self.world.now + STEP_S)
+        self.scheduler.run_until(self.scheduler.now + STEP_S)
         self.oracle.check_all()
 
-    def _set_line(self, name: str, *, is_up: bool) -> None:
+    def _set_wan_link(self, name: str, *, is_up: bool) -> None:
         """Partitions or heals the WAN link between the lost site and another site."""
-        self.world.note(f"line {self.plan.lost}-{name} is {'up' if is_up else 'cut'}")
-        line = {(self.plan.lost, name), (name, self.plan.lost)}
-        self.wan.cut = self.wan.cut - line if is_up else self.wan.cut | line
+        self.scheduler.record_trace(f"line {self.plan.lost}-{name} is {'up' if is_up else 'cut'}")
+        links = {(self.plan.lost, name), (name, self.plan.lost)}
+        self.wan.partitioned = self.wan.partitioned - links if is_up else self.wan.partitioned | links
 
 
-def run(seed: int, *, verbose: bool = False) -> Lived:
+def run(seed: int, *, verbose: bool = False) -> RunResult:
     """Runs the failover scenario of one seed. Raises `SimulationFailure` if an invariant is violated."""
-    return Scenario(seed, verbose=verbose).run()
+    return FailoverScenario(seed, verbose=verbose).run()

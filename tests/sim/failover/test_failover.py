@@ -9,7 +9,7 @@ import pytest
 from tests.sim.failover.history import Evidence, Item, ItemKind
 from tests.sim.failover.plan import Disk
 from tests.sim.failover.scenario import run
-from tests.sim.runner import campaign
+from tests.sim.runner import run_seeds
 
 SEEDS = range(1, 16)
 REGRESSION_SEEDS = (
@@ -36,20 +36,20 @@ REGRESSION_SEEDS = (
 
 
 def test_failover_scenarios_keep_invariants() -> None:
-    total = campaign(run, SEEDS, twice=SEEDS[:1])
+    total = run_seeds(run, SEEDS, repeat_seeds=SEEDS[:1])
     assert not total.failures, "\n\n".join(total.failures.values())
     expected = [f"disk: {disk}" for disk in Disk]
     expected += ["topology: hub", "takeovers", "writes confirmed", "health reports checked"]
     expected += ["requests rejected by a full table", "flow: move", "key: delete", "stick: delete"]
-    assert [what for what in expected if not total.counts[what]] == []
+    assert [event for event in expected if not total.counts[event]] == []
 
 
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
-def test_scenario_that_found_a_fault_passes(seed: int) -> None:
+def test_regression_seed_passes(seed: int) -> None:
     assert not run(seed).failures
 
 
-def test_reader_logs_that_its_source_is_recovering(caplog: pytest.LogCaptureFixture) -> None:
+def test_subscriber_logs_source_recovery(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "rocinante.server.links.puller")
     run(1931, verbose=True)  # dc1 returns with an older disk
     assert "dc1 is recovering its flows" in caplog.text
@@ -57,7 +57,7 @@ def test_reader_logs_that_its_source_is_recovering(caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.parametrize(
-    ("is_end", "evidence", "shown", "invariant"),
+    ("is_end", "evidence", "visible_version", "invariant"),
     [
         (False, Evidence.CONFIRMED, 2, None),
         (False, Evidence.CONFIRMED, 0, "flow lost"),
@@ -67,11 +67,13 @@ def test_reader_logs_that_its_source_is_recovering(caplog: pytest.LogCaptureFixt
         (True, Evidence.SAW, 1, "flow revived"),
     ],
 )
-def test_history_classifies_lookup(*, is_end: bool, evidence: Evidence, shown: int, invariant: str | None) -> None:
+def test_history_classifies_lookup(
+    *, is_end: bool, evidence: Evidence, visible_version: int, invariant: str | None
+) -> None:
     item = Item(ItemKind.FLOW, "flow0", b"")
     first = item.begin_write("dc1", 0.0, 0, is_end=False, is_timed=True)
     item.learn("dc2", item.begin_write("dc1", 0.1, first.version, is_end=is_end, is_timed=True), evidence)
-    violation = item.check("dc2", shown)
+    violation = item.check("dc2", visible_version)
     assert (violation and violation.invariant) == invariant
 
 
@@ -79,4 +81,4 @@ def test_history_accepts_either_concurrent_write() -> None:
     item = Item(ItemKind.KEY, "key0", b"")
     for site in ("dc1", "dc2"):
         item.learn("dc3", item.begin_write(site, 0.0, 0, is_end=False, is_timed=False), Evidence.SAW)
-    assert [item.check("dc3", shown) for shown in (1, 2)] == [None, None]
+    assert [item.check("dc3", visible_version) for visible_version in (1, 2)] == [None, None]

@@ -11,23 +11,25 @@ from typing import Final
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
 from tests.sim.failover.history import Evidence, Item, ItemKind, Violation, Write
-from tests.sim.failover.oracle import Oracle, View
+from tests.sim.failover.oracle import Oracle, SiteView
 from tests.sim.failover.plan import FLOWS_MAX, Plan
 from tests.sim.failover.site import KEY_PREFIX, Site
-from tests.sim.scheduler import World
+from tests.sim.scheduler import Scheduler
 
-KEYS: Final = 4
+KEY_COUNT: Final = 4
 """Number of replicated keys, and also of stick entries."""
 BATCH_FLOWS_MAX: Final = 3
-CONFIRMED_SHARE: Final = 0.3
+CONFIRM_PROBABILITY: Final = 0.3
 """Fraction of flow and stick writes for which the writer requests a confirmation from another site."""
 
 
 class Workload:
     """Makes random requests and records them in the oracle."""
 
-    def __init__(self, world: World, random: Random, plan: Plan, sites: dict[str, Site], oracle: Oracle) -> None:
-        self._world, self._random, self._sites, self._oracle = world, random, sites, oracle
+    def __init__(
+        self, scheduler: Scheduler, random: Random, plan: Plan, sites: dict[str, Site], oracle: Oracle
+    ) -> None:
+        self._scheduler, self._random, self._sites, self._oracle = scheduler, random, sites, oracle
         self._target = FLOWS_MAX * plan.fill_percent // 100
         self._has_skew = len(set(plan.clock_offsets_s.values())) > 1
         self.serving = list(sites)
@@ -39,8 +41,8 @@ class Workload:
         self._tuples: dict[Item, FlowTuple] = {}
         self._expiring: set[Item] = set()
         """Flows in state CLOSE. They may occupy the table after lookups have stopped returning them."""
-        self._keys = [oracle.add(ItemKind.KEY, f"key{n}", f"{KEY_PREFIX}{n}".encode()) for n in range(KEYS)]
-        self._sticks = [oracle.add(ItemKind.STICK, f"stick{n}", n.to_bytes(4)) for n in range(KEYS)]
+        self._keys = [oracle.add(ItemKind.KEY, f"key{n}", f"{KEY_PREFIX}{n}".encode()) for n in range(KEY_COUNT)]
+        self._sticks = [oracle.add(ItemKind.STICK, f"stick{n}", n.to_bytes(4)) for n in range(KEY_COUNT)]
 
     def fill(self) -> None:
         """Opens the planned number of connections, spread over the sites."""
@@ -48,12 +50,12 @@ class Workload:
             if count := len(range(number, self._target, len(self._sites))):
                 self._open(site, count)
 
-    def request(self, name: str = "") -> None:
+    def send_random_request(self, name: str = "") -> None:
         """Makes one random request at the named site, or at any site that gets traffic."""
         site = self._sites[name or self._random.choice(self.serving)]
         if not site.is_ready:
             return
-        actions = (self._open_some, self._renew, self._move, self._close, self._write_key, self._write_stick)
+        actions = (self._open_random_batch, self._renew, self._move, self._close, self._write_key, self._write_stick)
         weights = (4 if len(self._connections) <= self._target else 0.5, 2, 3, 3, 1.5, 1.5)
         self._random.choices(actions, weights)[0](site)
 
@@ -66,7 +68,7 @@ class Workload:
 
     # --- connections
 
-    def _open_some(self, site: Site) -> None:
+    def _open_random_batch(self, site: Site) -> None:
         self._open(site, self._random.randint(1, BATCH_FLOWS_MAX))
 
     def _open(self, site: Site, count: int) -> None:
@@ -78,24 +80,24 @@ class Workload:
         self._put(site, "open", items)
 
     def _renew(self, site: Site) -> None:
-        self._put(site, "renew", self._pick(lambda owner: owner == site.name))
+        self._put(site, "renew", self._pick_connections(lambda owner: owner == site.name))
 
     def _move(self, site: Site) -> None:
-        self._put(site, "move", self._pick(lambda owner: owner != site.name))
+        self._put(site, "move", self._pick_connections(lambda owner: owner != site.name))
 
     def _close(self, site: Site) -> None:
         """Closes connections of this site, or of a site whose traffic has failed over."""
-        items = self._pick(lambda owner: owner == site.name or owner not in self.serving)
+        items = self._pick_connections(lambda owner: owner == site.name or owner not in self.serving)
         if self._random.random() < 0.2:
             self._put(site, "close", items, TcpState.CLOSE)
         else:
             self._delete(site, items)
 
-    def _pick(self, accepts_owner: Callable[[str], bool]) -> list[Item]:
+    def _pick_connections(self, accepts_owner: Callable[[str], bool]) -> list[Item]:
         items = [item for item, owner in self._connections.items() if accepts_owner(owner)]
         return self._random.sample(items, min(len(items), self._random.randint(1, BATCH_FLOWS_MAX)))
 
-    def _put(self, site: Site, verb: str, items: list[Item], state: TcpState = TcpState.ESTABLISHED) -> None:
+    def _put(self, site: Site, operation: str, items: list[Item], state: TcpState = TcpState.ESTABLISHED) -> None:
         def send(writes: Sequence[Write]) -> int:
             records = [
                 FlowRecord(self._tuples[item], state, mark=write.version, backend=f"10.0.0.{write.version}:8443")
@@ -104,7 +106,7 @@ class Workload:
             return site.put_flows(records)
 
         is_end = state is TcpState.CLOSE
-        if not self._write(site, verb, items, send, is_end=is_end):
+        if not self._write(site, operation, items, send, is_end=is_end):
             return
         for item in items:
             if is_end:
@@ -115,7 +117,7 @@ class Workload:
 
     def _delete(self, site: Site, items: list[Item]) -> None:
         """Deletes the given flows that exist at the site. Deleting an unknown flow guarantees nothing."""
-        view = self._oracle.look(site) if items else {}
+        view = self._oracle.check_site(site) if items else {}
         items = [item for item in items if item in view]
         if self._write(site, "delete", items, lambda _: site.delete_flows([item.key for item in items]), is_end=True):
             for item in items:
@@ -132,7 +134,7 @@ class Workload:
     def _put_or_delete(
         self, site: Site, item: Item, put: Callable[[bytes, int], int], delete: Callable[[bytes], int]
     ) -> None:
-        if self._random.random() < 0.4 and item in self._oracle.look(site):
+        if self._random.random() < 0.4 and item in self._oracle.check_site(site):
             self._write(site, "delete", [item], lambda _: delete(item.key), is_end=True)
         else:
             self._write(site, "put", [item], lambda writes: put(item.key, writes[0].version), is_end=False)
@@ -140,46 +142,48 @@ class Workload:
     # --- all writes
 
     def _write(
-        self, site: Site, verb: str, items: list[Item], send: Callable[[Sequence[Write]], int], *, is_end: bool
+        self, site: Site, operation: str, items: list[Item], send: Callable[[Sequence[Write]], int], *, is_end: bool
     ) -> bool:
         """Sends one request that writes these items. Returns whether the site accepted it."""
         if not items:
             return False
-        world, kind, view = self._world, items[0].kind, self._oracle.look(site)
+        scheduler, kind, view = self._scheduler, items[0].kind, self._oracle.check_site(site)
         is_timed = kind is ItemKind.FLOW and not (self._has_skew and site.name in self.restarted)
         writes = {
-            item: item.begin_write(site.name, world.now, view.get(item, 0), is_end=is_end, is_timed=is_timed)
+            item: item.begin_write(site.name, scheduler.now, view.get(item, 0), is_end=is_end, is_timed=is_timed)
             for item in items
         }
-        world.note(f"{site.name}: {verb} {' '.join(f'{item.name}=v{w.version}' for item, w in writes.items())}")
+        scheduler.record_trace(
+            f"{site.name}: {operation} {' '.join(f'{item.name}=v{w.version}' for item, w in writes.items())}"
+        )
         try:
             index = send(list(writes.values()))
         except ResourceExhausted as error:
             for item, write in writes.items():
                 del item.writes[write.version]
-            self._check_refusal(site, items, view, error)
+            self._check_rejection(site, items, view, error)
             return False
-        world.count(f"{kind}: {verb}", len(items))
+        scheduler.count(f"{kind}: {operation}", len(items))
         for item, write in writes.items():
-            self._oracle.acknowledged(item, write)
-        if kind is not ItemKind.KEY and self._random.random() < CONFIRMED_SHARE:
+            self._oracle.record_acknowledgment(item, write)
+        if kind is not ItemKind.KEY and self._random.random() < CONFIRM_PROBABILITY:
             other = self._random.choice([name for name in self._sites if name != site.name])
-            site.confirm(other, index, partial(self._confirmed, other, writes, other in self._oracle.rewound))
+            site.confirm(other, index, partial(self._on_confirmed, other, writes, other in self._oracle.rewound))
         return True
 
-    def _confirmed(self, other: str, writes: dict[Item, Write], was_rewound: bool) -> None:
+    def _on_confirmed(self, other: str, writes: dict[Item, Write], was_rewound: bool) -> None:
         if was_rewound != (other in self._oracle.rewound):
             return  # The site lost its disk while the confirmation was in transit.
-        self._world.count("writes confirmed", len(writes))
+        self._scheduler.count("writes confirmed", len(writes))
         for item, write in writes.items():
             item.known.get(other, {}).pop(write, None)  # A confirmation is the strongest evidence to report.
             self._oracle.require(other, item, write, Evidence.CONFIRMED)
 
-    def _check_refusal(self, site: Site, items: list[Item], before: View, error: ResourceExhausted) -> None:
+    def _check_rejection(self, site: Site, items: list[Item], before: SiteView, error: ResourceExhausted) -> None:
         """Checks that a rejected request would have raised the number of distinct flows above `flows.max`."""
-        self._world.note(f"{site.name}: refused: {error}")
-        self._world.count("requests rejected by a full table")
-        after = self._oracle.look(site)
+        self._scheduler.record_trace(f"{site.name}: refused: {error}")
+        self._scheduler.count("requests rejected by a full table")
+        after = self._oracle.check_site(site)
         flows = {item for item in (*before, *after, *self._expiring, *items) if item.kind is ItemKind.FLOW}
         if all(item in before and item in after for item in items):
             self._oracle.report(Violation("update refused", f"{site.name} refused to change {items[0].name}: {error}"))

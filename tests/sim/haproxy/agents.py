@@ -11,187 +11,195 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
-from rocinante.agents.haproxy.agent import HaproxyAgent, Options
-from rocinante.agents.haproxy.peer import place_of
-from rocinante.agents.haproxy.replicator import Exchange
-from rocinante.agents.progress import Report
-from rocinante.agents.runner import Frame
+from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
+from rocinante.agents.haproxy.peer import build_location
+from rocinante.agents.haproxy.replicator import StickReplicator
+from rocinante.agents.progress import ProgressPrinter
+from rocinante.agents.runner import AgentDriver
 from tests.sim.cluster.loop import VirtualLoop
-from tests.sim.scheduler import Handle, World
-from tests.sim.state_file import Kept
+from tests.sim.scheduler import EventHandle, Scheduler
+from tests.sim.state_file import MemoryStateFile
 
-from .connections import Line, Transport
-from .fake_cluster import AgentCluster, Site
-from .processes import Place
+from .connections import FakeTransport, SimulatedConnection
+from .fake_cluster import FakeStickBackend, FakeStickCluster
+from .processes import ProcessHost
 
-_QUIET: Final = Report(io.StringIO(), interval_s=inf)
-_QUIET.start("")
-TURN_MAX: Final = 10_000
+_SILENT_PRINTER: Final = ProgressPrinter(io.StringIO(), interval_s=inf)
+_SILENT_PRINTER.start("")
+ITERATION_CALLBACKS_MAX: Final = 10_000
 """Maximum number of callbacks in one loop iteration."""
-_CERTAIN: Final = Handle(set(), 0)
+_NOOP_HANDLE: Final = EventHandle(set(), 0)
 """Placeholder handle for callbacks that are never canceled."""
 
 
-class Listener:
+class FakeServer:
     """A fake `asyncio.Server`, returned by `create_server`."""
 
     sockets = ()
 
-    def __init__(self, agent: Agent) -> None:
+    def __init__(self, agent: SimulatedAgent) -> None:
         self._agent = agent
 
     def close(self) -> None:
-        self._agent.accept = None
+        self._agent.protocol_factory = None
 
 
 class AgentLoop(VirtualLoop):
     """The agent's event loop, with simulated connections. Each scheduler event runs a full iteration, including all
     `call_soon` callbacks, so that no other process can run in between, as in asyncio."""
 
-    def __init__(self, world: World, place: Place, agent: Agent) -> None:
-        super().__init__(world, place)
+    def __init__(self, scheduler: Scheduler, host: ProcessHost, agent: SimulatedAgent) -> None:
+        super().__init__(scheduler, host)
         self._agent = agent
         self._is_running = False
-        self._soon: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
+        self._ready_callbacks: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
 
-    def call_soon(self, callback: Callable[..., object], *arguments: Any, context: object = None) -> Handle:
+    def call_soon(self, callback: Callable[..., object], *arguments: Any, context: object = None) -> EventHandle:
         if not self._is_running:
             return super().call_soon(callback, *arguments)
-        self._soon.append((callback, arguments))
-        return _CERTAIN
+        self._ready_callbacks.append((callback, arguments))
+        return _NOOP_HANDLE
 
-    def call_soon_threadsafe(self, callback: Callable[..., object], *arguments: Any, context: object = None) -> Handle:
+    def call_soon_threadsafe(
+        self, callback: Callable[..., object], *arguments: Any, context: object = None
+    ) -> EventHandle:
         """Runs a callback without adding a delay, because other threads call from their own events, whose times are
         already random."""
         if self._is_running:
-            self._soon.append((callback, arguments))
-        elif self._place.life == self._life:
+            self._ready_callbacks.append((callback, arguments))
+        elif self._host.generation == self._generation:
             self.run_now(callback, *arguments)
-        return _CERTAIN
+        return _NOOP_HANDLE
 
-    def _at(self, delay: float, what: str, callback: Callable[..., object], arguments: tuple[Any, ...]) -> Handle:
-        if self._place.life != self._life:
-            return _CERTAIN  # another process still holds a reference to this terminated one
-        self._world.at(delay, self._place, what, partial(self.run_now, callback, *arguments))
-        return self._world.handle()
+    def _schedule(
+        self, delay: float, label: str, callback: Callable[..., object], arguments: tuple[Any, ...]
+    ) -> EventHandle:
+        if self._host.generation != self._generation:
+            return _NOOP_HANDLE  # another process still holds a reference to this terminated one
+        self._scheduler.schedule(delay, self._host, label, partial(self.run_now, callback, *arguments))
+        return self._scheduler.last_event_handle()
 
-    def run_now(self, act: Callable[..., object], *arguments: object) -> None:
+    def run_now(self, callback: Callable[..., object], *arguments: object) -> None:
         """Runs `callback` and all callbacks that it queues as one loop iteration, within the agent's current event."""
-        soon, left = self._soon, TURN_MAX
+        ready, remaining = self._ready_callbacks, ITERATION_CALLBACKS_MAX
         self._is_running = True
         _set_running_loop(self)  # type: ignore[arg-type]
         try:
-            act(*arguments)
-            while soon and self._place.life == self._life:
-                left -= 1
-                assert left, f"loop iteration does not terminate, next callback: {soon[0]}"
-                act, arguments = soon.popleft()
-                act(*arguments)
+            callback(*arguments)
+            while ready and self._host.generation == self._generation:
+                remaining -= 1
+                assert remaining, f"loop iteration does not terminate, next callback: {ready[0]}"
+                callback, arguments = ready.popleft()
+                callback(*arguments)
         finally:
-            soon.clear()
+            ready.clear()
             self._is_running = False
             _set_running_loop(None)
 
-    async def create_server(self, factory: Callable[[], asyncio.Protocol], *address: object) -> Listener:
-        self._agent.accept = factory
-        return Listener(self._agent)
+    async def create_server(self, factory: Callable[[], asyncio.Protocol], *address: object) -> FakeServer:
+        self._agent.protocol_factory = factory
+        return FakeServer(self._agent)
 
     async def run_in_executor(self, executor: object, function: Callable[..., Any], *arguments: Any) -> Any:
         return function(*arguments)
 
 
-class Agent:
+class SimulatedAgent:
     """The simulated agent of one host, across all its restarts."""
 
-    def __init__(self, world: World, site: Site, place: Place, sums: Mapping[str, str], address: str) -> None:
+    def __init__(
+        self, scheduler: Scheduler, site: FakeStickCluster, host: ProcessHost, sums: Mapping[str, str], address: str
+    ) -> None:
         """Creates a stopped agent. `address` is the address at which other hosts reach its host."""
-        self.world, self.site, self.place, self.name = world, site, place, place.name
-        self._options = Options("127.0.0.1:35010", "", sums, host=place_of(place.name, [address]))
-        self.accept: Callable[[], asyncio.Protocol] | None = None
+        self.scheduler, self.site, self.host, self.name = scheduler, site, host, host.name
+        self._options = HaproxyAgentOptions("127.0.0.1:35010", "", sums, host=build_location(host.name, [address]))
+        self.protocol_factory: Callable[[], asyncio.Protocol] | None = None
         """Creates the protocol for a new connection. None if the agent is not listening."""
-        self.lines: list[Line] = []
-        self.notes = Kept()
-        self.is_up = self._is_renewing = False
-        self.began_s = 0.0
+        self.connections: list[SimulatedConnection] = []
+        self.state_file = MemoryStateFile()
+        self.is_up = self._reload_pending = False
+        self.started_s = 0.0
         """Time at which the current process started."""
-        self.forgot_s = 0.0
+        self.state_lost_s = 0.0
         """Time of the last start without a state file."""
-        self.cluster: AgentCluster
+        self.cluster: FakeStickBackend
         self._process: HaproxyAgent
-        self._frame: Frame[AgentCluster]
+        self._driver: AgentDriver[FakeStickBackend]
         self._loop: AgentLoop
 
     def start(self) -> None:
         if not self.is_up:
             self.is_up = True
-            self.world.run_now(self.place, "start", self._start)
+            self.scheduler.run_now(self.host, "start", self._start)
 
     def _start(self) -> None:
-        self.began_s = self.world.now
-        if self.notes.text == Kept.text:
-            self.forgot_s = self.world.now
-        self._loop = AgentLoop(self.world, self.place, self)
-        self.cluster = AgentCluster(self.world, self.site, self.place)
-        self._process = HaproxyAgent(self.cluster, self._options, self.notes)
-        self._frame = Frame(self._process, _QUIET, renewed=self._renewed, clock=self._loop.time)
-        task = self._loop.create_task(self._frame.serve())
-        task.add_done_callback(self._ended)
+        self.started_s = self.scheduler.now
+        if self.state_file.text == MemoryStateFile.text:
+            self.state_lost_s = self.scheduler.now
+        self._loop = AgentLoop(self.scheduler, self.host, self)
+        self.cluster = FakeStickBackend(self.scheduler, self.site, self.host)
+        self._process = HaproxyAgent(self.cluster, self._options, self.state_file)
+        self._driver = AgentDriver(
+            self._process, _SILENT_PRINTER, poll_new_cluster=self._poll_new_cluster, clock=self._loop.time
+        )
+        task = self._loop.create_task(self._driver.serve())
+        task.add_done_callback(self._on_exit)
 
     def reload(self) -> None:
         """Reloads the agent's configuration files, which replaces its connection to the cluster."""
-        self._is_renewing = self.is_up
+        self._reload_pending = self.is_up
 
-    def _renewed(self) -> AgentCluster | None:
-        if not self._is_renewing:
+    def _poll_new_cluster(self) -> FakeStickBackend | None:
+        if not self._reload_pending:
             return None
-        self._is_renewing, self.cluster = False, AgentCluster(self.world, self.site, self.place)
+        self._reload_pending, self.cluster = False, FakeStickBackend(self.scheduler, self.site, self.host)
         return self.cluster
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_exit(self, task: asyncio.Task[None]) -> None:
         if task.cancelled():
             return
         if (error := task.exception()) is not None:
-            self.world.fail(error)
+            self.scheduler.fail(error)
         elif self.is_up:
             self.kill()
 
     def stop(self) -> None:
         """Makes the agent write its pending entries and exit."""
         if self.is_up:
-            self._frame.stop()
+            self._driver.stop()
 
     def kill(self) -> None:
         if not self.is_up:
             return
-        self.is_up, self.accept = False, None
+        self.is_up, self.protocol_factory = False, None
         self.cluster.close()
-        self.place.end()
-        lines, self.lines = self.lines, []
-        for line in lines:
-            line.leave(1)
+        self.host.end()
+        connections, self.connections = self.connections, []
+        for connection in connections:
+            connection.close_end(1)
 
-    def take(self, line: Line) -> bool:
+    def accept_connection(self, connection: SimulatedConnection) -> bool:
         """Accepts a connection. Returns False if the agent is not listening."""
-        if self.accept is None:
+        if self.protocol_factory is None:
             return False
-        accept = self.accept
-        self.lines.append(line)
+        protocol_factory = self.protocol_factory
+        self.connections.append(connection)
 
-        def begin() -> None:
-            protocol = accept()
-            transport = Transport(line, protocol, self._loop)
-            line.ends[1] = transport
+        def attach_transport() -> None:
+            protocol = protocol_factory()
+            transport = FakeTransport(connection, protocol, self._loop)
+            connection.endpoints[1] = transport
             protocol.connection_made(transport)  # type: ignore[arg-type]
 
-        self._loop.call_soon(begin)
+        self._loop.call_soon(attach_transport)
         return True
 
     @property
     def is_ready(self) -> bool:
         """Whether the agent has loaded the cluster's tables and is not paused."""
-        exchange = self.exchange
-        return exchange is not None and exchange.is_ready and not self.place.paused
+        replicator = self.replicator
+        return replicator is not None and replicator.is_ready and not self.host.paused
 
     @property
-    def exchange(self) -> Exchange | None:
-        return self._process._exchange if self.is_up else None
+    def replicator(self) -> StickReplicator | None:
+        return self._process._optional_replicator if self.is_up else None

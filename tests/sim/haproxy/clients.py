@@ -6,25 +6,25 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
-from tests.sim.scheduler import World
+from tests.sim.scheduler import Scheduler
 
-from .balancer import Balancer
-from .model.process import Request
-from .params import APP, Plan
+from .balancer import SimulatedBalancer
+from .model.process import ClientRequest
+from .params import APP_TABLE, ScenarioParams
 
-FIRST: Final = 0x7F00_0001
-SELDOM: Final = 4
+FIRST_CLIENT_ADDRESS: Final = 0x7F00_0001
+IDLE_SLOWDOWN: Final = 4
 """Factor by which clients slow down while nothing changes, because repeated requests to the same server test
 nothing."""
 
 
 @dataclass(slots=True, eq=False)
-class Client:
+class StickyClient:
     key: bytes
-    home: str = ""
+    sticky_server: str = ""
     """The server that the client must stick to, or "" if it has none yet or may be reassigned."""
-    asked_s: float = -inf
-    stays_away: bool = False
+    last_request_s: float = -inf
+    is_suspended: bool = False
     """Whether the client sends no requests until the next quiescent check."""
     is_cleared: bool = False
     """Whether an operator cleared the client's entry while it was suspended."""
@@ -32,81 +32,87 @@ class Client:
     """Whether the client was banned at the last quiescent check."""
     bans: int = 0
     """Number of bans since the last quiescent check."""
-    is_let_in: bool = False
-    counted: dict[str, int] = field(default_factory=dict)
+    is_unbanned: bool = False
+    request_counts: dict[str, int] = field(default_factory=dict)
     """Load balancer → its request count for this client at the last quiescent check."""
 
-    def may_leave(self, server: str) -> None:
+    def unstick_from(self, server: str) -> None:
         """Allows the client to be reassigned if it sticks to `server`, which is down."""
-        if self.home == server:
-            self.home = ""
+        if self.sticky_server == server:
+            self.sticky_server = ""
 
     def __str__(self) -> str:
         return ".".join(map(str, self.key))
 
 
 @dataclass(eq=False)
-class Service:
-    world: World
-    plan: Plan
-    balancers: list[Balancer]
-    up: set[str] = field(init=False)
-    clients: list[Client] = field(init=False)
-    is_open: bool = False
+class Workload:
+    scheduler: Scheduler
+    params: ScenarioParams
+    balancers: list[SimulatedBalancer]
+    healthy_servers: set[str] = field(init=False)
+    clients: list[StickyClient] = field(init=False)
+    is_running: bool = False
     """Whether clients send requests periodically."""
-    changed_s: float = 0.0
+    faults_until_s: float = 0.0
     """End of the fault phase, until which clients send requests at their normal rate."""
-    _opened: int = 0
+    _generation: int = 0
     """Number of calls of `start_traffic`. Requests that were scheduled before the last call are discarded."""
 
     def __post_init__(self) -> None:
-        self.up = set(self.plan.servers)
+        self.healthy_servers = set(self.params.servers)
         self.clients = []
-        for _ in range(self.plan.clients):
-            self._add()
+        for _ in range(self.params.clients):
+            self._create_client()
 
-    def _add(self) -> Client:
-        self.clients.append(client := Client((FIRST + len(self.clients)).to_bytes(4)))
+    def _create_client(self) -> StickyClient:
+        self.clients.append(client := StickyClient((FIRST_CLIENT_ADDRESS + len(self.clients)).to_bytes(4)))
         return client
 
-    def is_late(self, client: Client) -> bool:
+    def may_have_expired(self, client: StickyClient) -> bool:
         """Returns whether the client has been idle for so long that its entry may have expired."""
-        return self.world.now - client.asked_s > self.plan.expire_ms / 2_000
+        return self.scheduler.now - client.last_request_s > self.params.expire_ms / 2_000
 
-    def open(self) -> None:
+    def start_traffic(self) -> None:
         """Makes every client send requests periodically."""
-        self.is_open = True
-        self._opened += 1
+        self.is_running = True
+        self._generation += 1
         for client in self.clients:
-            self._comes(client, self.world.chance() * self.plan.pace_s)
+            self._schedule_request(client, self.scheduler.random_float() * self.params.request_interval_s)
 
-    def welcome(self) -> None:
+    def add_client(self) -> None:
         """Adds a client that sends its first request immediately."""
-        self._comes(self._add(), 0.0)
+        self._schedule_request(self._create_client(), 0.0)
 
-    def _comes(self, client: Client, in_s: float) -> None:
-        opened = self._opened
-        self.world.at(in_s, None, "client", lambda: self._come(client) if opened == self._opened else None)
+    def _schedule_request(self, client: StickyClient, delay_s: float) -> None:
+        generation = self._generation
+        self.scheduler.schedule(
+            delay_s, None, "client", lambda: self._run_client(client) if generation == self._generation else None
+        )
 
-    def _come(self, client: Client) -> None:
-        if not self.is_open:
+    def _run_client(self, client: StickyClient) -> None:
+        if not self.is_running:
             return
-        if not client.stays_away:
-            self.ask(client, self.world.random.choice(self.balancers))
-        rest_s = self.plan.pace_s * 2 * self.world.chance()
-        self._comes(client, rest_s if self.world.now + rest_s < self.changed_s else rest_s * SELDOM)
+        if not client.is_suspended:
+            self.send_request(client, self.scheduler.random.choice(self.balancers))
+        interval_s = self.params.request_interval_s * 2 * self.scheduler.random_float()
+        self._schedule_request(
+            client, interval_s if self.scheduler.now + interval_s < self.faults_until_s else interval_s * IDLE_SLOWDOWN
+        )
 
-    def ask(self, client: Client, balancer: Balancer) -> Request | None:
+    def send_request(self, client: StickyClient, balancer: SimulatedBalancer) -> ClientRequest | None:
         """Starts one request. Returns None if the load balancer is down or no server is up."""
         process = balancer.process
-        request = process.begin(client.key, self.up.__contains__) if process is not None else None
+        request = process.start_request(client.key, self.healthy_servers.__contains__) if process is not None else None
         if process is None or request is None:
             return None
-        client.asked_s = self.world.now
-        if request.server != client.home and balancer.begins_alone(APP):
-            client.home = ""
-        self.world.note(f"{balancer.name} routes a request of {client} to {request.server}")
-        self.world.count("requests")
-        answered_s = self.plan.answer_s * self.world.chance()
-        balancer.later(process, answered_s, lambda: process.end(request, is_answered=request.server in self.up))
+        client.last_request_s = self.scheduler.now
+        if request.server != client.sticky_server and balancer.is_reload_unnoticed(APP_TABLE):
+            client.sticky_server = ""
+        self.scheduler.record_trace(f"{balancer.name} routes a request of {client} to {request.server}")
+        self.scheduler.count("requests")
+        response_time_s = self.params.response_time_max_s * self.scheduler.random_float()
+        balancer.call_later(
+            process, response_time_s, lambda: process.end(request, got_response=request.server in self.healthy_servers)
+        )
         return request

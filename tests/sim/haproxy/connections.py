@@ -7,104 +7,108 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from tests.sim.scheduler import World
+from tests.sim.scheduler import Scheduler
 
-from .processes import Place
+from .processes import ProcessHost
 
 
-class End(Protocol):
+class ConnectionEndpoint(Protocol):
     """The receiver at one end of a simulated connection."""
 
-    def received(self, data: bytes, /) -> None: ...
+    def on_data(self, data: bytes, /) -> None: ...
 
-    def closed(self) -> None: ...
+    def on_close(self) -> None: ...
 
 
-class Line:
+class SimulatedConnection:
     """A simulated TCP connection between two `hosts`. `delay_s` is the minimum one-way latency, and `address` belongs
     to the end that connected."""
 
-    def __init__(self, world: World, places: tuple[Place, Place], delay_s: float, address: str) -> None:
+    def __init__(
+        self, scheduler: Scheduler, hosts: tuple[ProcessHost, ProcessHost], delay_s: float, address: str
+    ) -> None:
         self.address = address
-        self._world, self._places, self._delay_s = world, places, delay_s
-        self.ends: list[End | None] = [None, None]
-        self.is_cut = False
+        self._scheduler, self._hosts, self._delay_s = scheduler, hosts, delay_s
+        self.endpoints: list[ConnectionEndpoint | None] = [None, None]
+        self.is_partitioned = False
         self._held: list[tuple[int, bytes | None]] = []
-        self._arrives = [0.0, 0.0]
+        self._last_arrival_s = [0.0, 0.0]
         """Arrival time of the last chunk that was sent to each end."""
 
     def send(self, to: int, data: bytes | None) -> None:
         """Sends `data` to the end with index `to`. None signals that the other end has closed the connection."""
-        if self.is_cut:
+        if self.is_partitioned:
             self._held.append((to, data))
             return
-        world = self._world
-        arrives = max(self._arrives[to], world.now + self._delay_s * (1 + world.chance()))
-        self._arrives[to] = arrives
-        if data and len(data) > 1 and world.chance() < 0.02:
-            half = world.random.randrange(1, len(data))
-            self._arrive(to, data[:half], arrives)
-            data = data[half:]
-        self._arrive(to, data, arrives)
+        scheduler = self._scheduler
+        arrival_s = max(self._last_arrival_s[to], scheduler.now + self._delay_s * (1 + scheduler.random_float()))
+        self._last_arrival_s[to] = arrival_s
+        if data and len(data) > 1 and scheduler.random_float() < 0.02:
+            split_at = scheduler.random.randrange(1, len(data))
+            self._schedule_delivery(to, data[:split_at], arrival_s)
+            data = data[split_at:]
+        self._schedule_delivery(to, data, arrival_s)
 
-    def _arrive(self, to: int, data: bytes | None, arrives: float) -> None:
-        self._world.at(arrives - self._world.now, self._places[to], "data", lambda: self._deliver(to, data))
+    def _schedule_delivery(self, to: int, data: bytes | None, arrival_s: float) -> None:
+        self._scheduler.schedule(
+            arrival_s - self._scheduler.now, self._hosts[to], "data", lambda: self._deliver(to, data)
+        )
 
     def _deliver(self, to: int, data: bytes | None) -> None:
-        end = self.ends[to]
-        if end is None:
+        endpoint = self.endpoints[to]
+        if endpoint is None:
             return
         if data is None:
-            self.ends[to] = None
-            end.closed()
+            self.endpoints[to] = None
+            endpoint.on_close()
         else:
-            end.received(data)
+            endpoint.on_data(data)
 
-    def leave(self, who: int) -> None:
+    def close_end(self, side: int) -> None:
         """Closes one end of the connection, either explicitly or because its process has exited."""
-        if self.ends[who] is not None:
-            self.ends[who] = None
-            self.send(1 - who, None)
+        if self.endpoints[side] is not None:
+            self.endpoints[side] = None
+            self.send(1 - side, None)
 
     def heal(self) -> None:
-        self.is_cut = False
+        self.is_partitioned = False
         held, self._held = self._held, []
         for to, data in held:
             self.send(to, data)
 
 
-class Near:
+class OutgoingConnection:
     """HAProxy's end of a connection to an agent. Implements the model's `PeerConnection`."""
 
-    def __init__(self, line: Line) -> None:
-        self._line = line
+    def __init__(self, connection: SimulatedConnection) -> None:
+        self._connection = connection
 
     def send(self, data: bytes) -> None:
-        self._line.send(1, data)
+        self._connection.send(1, data)
 
     def close(self) -> None:
-        self._line.leave(0)
+        self._connection.close_end(0)
 
 
-class Transport:
+class FakeTransport:
     """The agent's end of a connection. Implements the subset of `asyncio.Transport` that the agent uses."""
 
-    def __init__(self, line: Line, protocol: asyncio.Protocol, loop: Any) -> None:
-        self._line, self._protocol, self._loop = line, protocol, loop
+    def __init__(self, connection: SimulatedConnection, protocol: asyncio.Protocol, loop: Any) -> None:
+        self._connection, self._protocol, self._loop = connection, protocol, loop
         self._is_closing = self._is_paused = False
-        self._waiting: list[bytes | None] = []
+        self._buffered: list[bytes | None] = []
 
     # --- asyncio.Transport
 
     def get_extra_info(self, name: str, default: object = None) -> object:
-        return (self._line.address, 1) if name == "peername" else default
+        return (self._connection.address, 1) if name == "peername" else default
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Does nothing, because writes are never buffered."""
 
     def write(self, data: bytes) -> None:
         if not self._is_closing:
-            self._line.send(0, data)
+            self._connection.send(0, data)
 
     def is_closing(self) -> bool:
         return self._is_closing
@@ -115,7 +119,7 @@ class Transport:
     def abort(self) -> None:
         if not self._is_closing:
             self._is_closing = True
-            self._line.leave(1)
+            self._connection.close_end(1)
             self._loop.call_soon(self._protocol.connection_lost, None)
 
     def pause_reading(self) -> None:
@@ -123,23 +127,23 @@ class Transport:
 
     def resume_reading(self) -> None:
         self._is_paused = False
-        waiting, self._waiting = self._waiting, []
-        for data in waiting:
-            self._loop.call_soon(self._take, data)
+        buffered, self._buffered = self._buffered, []
+        for data in buffered:
+            self._loop.call_soon(self._deliver, data)
 
     # --- ConnectionEndpoint
 
-    def received(self, data: bytes) -> None:
-        self._loop.run_now(self._take, data)
+    def on_data(self, data: bytes) -> None:
+        self._loop.run_now(self._deliver, data)
 
-    def closed(self) -> None:
-        self._loop.run_now(self._take, None)
+    def on_close(self) -> None:
+        self._loop.run_now(self._deliver, None)
 
-    def _take(self, data: bytes | None) -> None:
+    def _deliver(self, data: bytes | None) -> None:
         if self._is_closing:
             return
         if self._is_paused:
-            self._waiting.append(data)
+            self._buffered.append(data)
         elif data is None:
             self._is_closing = True
             self._protocol.connection_lost(None)
@@ -147,4 +151,4 @@ class Transport:
             self._protocol.data_received(data)
 
 
-Accept = Callable[[Line], None]
+AcceptCallback = Callable[[SimulatedConnection], None]

@@ -12,47 +12,47 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
-from rocinante.agents.haproxy.bounds import ENDLESS_MS, FOLLOW_PAUSE_S
-from rocinante.agents.haproxy.cluster import Batch, Change, Listener
+from rocinante.agents.haproxy.bounds import FALLBACK_TTL_MS, WATCH_RETRY_DELAY_S
+from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch, TableChange
 from rocinante.client import EventKind
 from rocinante.errors import Unavailable
-from rocinante.state.sticks.rows import CLEAR_US, ahead_from, clear_stamp
+from rocinante.state.sticks.rows import CLEAR_STAMP_STEP_US, future_stamp_threshold, next_clear_stamp
 from rocinante.sticks import StickTable, decode_data
-from tests.sim.scheduler import World
+from tests.sim.scheduler import Scheduler
 
-from .processes import Place
+from .processes import ProcessHost
 
-Where = tuple[StickTable, str]
+TableSource = tuple[StickTable, str]
 """A stick table and the source of its entries."""
 TIMEOUT_S: Final = 10.0
-TOLD_S: Final = 0.0002
+DELIVERY_INTERVAL_S: Final = 0.0002
 """Interval between two changes that are delivered to an agent."""
 EPOCH_MS: Final = 1_700_000_000_000
-REMEMBERED_S: Final = 3_600.0
+TOMBSTONE_TTL_S: Final = 3_600.0
 """Time for which the tombstone of a cleared entry is kept."""
-FROM_LEADER: Final = 0.8
+LEADER_WATCH_PROBABILITY: Final = 0.8
 """Fraction of agents that watch the leader and therefore receive uncommitted writes."""
-DISORDERED: Final = 0.1
+REORDER_PROBABILITY: Final = 0.1
 """Fraction of uncommitted writes that overtake older changes because the agent is lagging."""
-FAILS: Final = 0.02
+RETRY_PROBABILITY: Final = 0.02
 """Fraction of uncommitted writes that fail and are retried later."""
-LATE_MS: Final = 1_000
+AGE_THRESHOLD_MS: Final = 1_000
 """Changes that are older than this are delivered with their age."""
 
 
-class Row(NamedTuple):
+class StickRow(NamedTuple):
     data: bytes | None
     """The encoded values, or None for a tombstone."""
     stamp: int
-    ends_s: float
+    expires_s: float
     writer: str = ""
 
     @property
-    def clear(self) -> int:
+    def clear_stamp(self) -> int:
         """The stamp of the clear that preceded this write, if there was one."""
-        return self.stamp - self.stamp % CLEAR_US
+        return self.stamp - self.stamp % CLEAR_STAMP_STEP_US
 
-    def wins_over(self, other: Row) -> bool:
+    def wins_over(self, other: StickRow) -> bool:
         """Returns whether this row replaces `other`. Two datacenters can write equal stamps just after a clear, in
         which case the greater data wins."""
         if self.stamp != other.stamp or other.data is None:
@@ -61,367 +61,407 @@ class Row(NamedTuple):
 
 
 @dataclass(slots=True)
-class Written:
+class HistoryEntry:
     """One write or clear in the cluster's history."""
 
-    where: Where
-    rows: dict[bytes, Row]
-    cleared: int = 0
+    table_source: TableSource
+    rows: dict[bytes, StickRow]
+    cleared_stamp: int = 0
     """Stamp up to which the entire table was cleared, or 0."""
-    gone: list[bytes] | None = None
+    removed_keys: list[bytes] | None = None
     """The keys that the clear removed, or None if it removed all."""
 
 
 @dataclass(eq=False)
-class Early:
+class UncommittedWrite:
     """A write that has reached the leader but is not committed yet."""
 
-    change: Change
-    after: int
+    change: TableChange
+    proposed_position: int
     """Length of the history when the leader received the write."""
-    at: int | None = None
+    committed_position: int | None = None
     """Position of the write in the history, once it is committed."""
 
 
 @dataclass(eq=False)
-class Site:
-    world: World
+class FakeStickCluster:
+    scheduler: Scheduler
     name: str
     delay_s: float
-    clock_s: float = 0.0
+    clock_skew_s: float = 0.0
     """Error of the cluster's clock."""
-    loses: float = 0.0
+    response_loss_rate: float = 0.0
     """Fraction of writes whose response is lost."""
-    is_away: bool = False
+    is_unavailable: bool = False
     """Whether the cluster has lost its quorum. It then accepts no writes and delivers no changes."""
-    tables: dict[Where, dict[bytes, Row]] = field(default_factory=dict)
-    log: list[Written] = field(default_factory=list)
-    others: list[Site] = field(default_factory=list)
-    is_apart: bool = False
+    tables: dict[TableSource, dict[bytes, StickRow]] = field(default_factory=dict)
+    log: list[HistoryEntry] = field(default_factory=list)
+    linked_sites: list[FakeStickCluster] = field(default_factory=list)
+    is_partitioned: bool = False
     """Whether the links to other datacenters are down."""
-    cleared: dict[Where, int] = field(default_factory=dict)
+    table_clear_stamps: dict[TableSource, int] = field(default_factory=dict)
     """Table → stamp of its last full clear, which covers all entries that are not newer."""
     written_s: dict[tuple[str, bytes], float] = field(default_factory=dict)
     """Table name and key → time of the last write by an agent."""
     cleared_s: dict[tuple[str, bytes], float] = field(default_factory=dict)
     """Table name and key → time of the last clear."""
-    clears_told: dict[tuple[Place, int, str, bytes], tuple[int, float]] = field(default_factory=dict)
+    delivered_clears: dict[tuple[ProcessHost, int, str, bytes], tuple[int, float]] = field(default_factory=dict)
     """(agent host, generation, table name, key) → stamp of the last clear that this agent process knows, and the time
     at which it first received it. The key b"" stands for the entire table."""
-    followers: list[AgentCluster] = field(default_factory=list)
-    _unsent: list[tuple[Site, Written]] = field(default_factory=list)
+    subscribers: list[FakeStickBackend] = field(default_factory=list)
+    _unsent: list[tuple[FakeStickCluster, HistoryEntry]] = field(default_factory=list)
     _stamp: int = 0
 
     @property
     def now_ms(self) -> int:
         """The current time on the cluster's clock."""
-        return EPOCH_MS + int((self.world.now + self.clock_s) * 1_000)
+        return EPOCH_MS + int((self.scheduler.now + self.clock_skew_s) * 1_000)
 
     def write(
-        self, where: Where, entries: dict[bytes, bytes], left_ms: dict[bytes, int], writer: str, seen: int = 0
+        self,
+        table_source: TableSource,
+        entries: dict[bytes, bytes],
+        ttls_ms: dict[bytes, int],
+        writer: str,
+        seen_stamp: int = 0,
     ) -> None:
-        now_s, lives_ms = self.world.now, where[0].expire_ms or ENDLESS_MS
+        now_s, table_ttl_ms = self.scheduler.now, table_source[0].expire_ms or FALLBACK_TTL_MS
         self._stamp = stamp = max(self._stamp + 1, self.now_ms * 1_000)
-        there, cleared = self.tables.setdefault(where, {}), self.cleared.get(where, 0)
-        rows, missed = {}, {}
+        stored, cleared_stamp = self.tables.setdefault(table_source, {}), self.table_clear_stamps.get(table_source, 0)
+        rows, corrections = {}, {}
         for key, data in entries.items():
-            before = there.get(key) or Row(None, cleared, 0.0)
-            newest = max(before.stamp, cleared)
-            if newest >= stamp and seen and newest - newest % CLEAR_US > seen:
-                missed[key] = before._replace(writer="")  # delivered to the writer as a correction
+            previous = stored.get(key) or StickRow(None, cleared_stamp, 0.0)
+            newest = max(previous.stamp, cleared_stamp)
+            if newest >= stamp and seen_stamp and newest - newest % CLEAR_STAMP_STEP_US > seen_stamp:
+                corrections[key] = previous._replace(writer="")  # delivered to the writer as a correction
             else:
-                ends_s = now_s + min(left_ms.get(key, lives_ms), lives_ms) / 1_000
-                rows[key] = Row(data, max(newest + 1, stamp), ends_s, writer)
-        there.update(rows)
-        for some in (rows, missed):
-            if some:
-                self._tell_all(Written(where, some))
+                expires_s = now_s + min(ttls_ms.get(key, table_ttl_ms), table_ttl_ms) / 1_000
+                rows[key] = StickRow(data, max(newest + 1, stamp), expires_s, writer)
+        stored.update(rows)
+        for selected in (rows, corrections):
+            if selected:
+                self._publish(HistoryEntry(table_source, selected))
 
     def clear(self, name: str, keys: Sequence[bytes] = ()) -> bool:
         """Clears all tables with this name, as `rocinante stick clear` does. Returns False if the cluster is
         unavailable."""
-        if self.is_away:
+        if self.is_unavailable:
             return False
-        for where in list(self.tables):
-            if where[0].name != name:
+        for table_source in list(self.tables):
+            if table_source[0].name != name:
                 continue
-            there, cleared = self.tables[where], self.cleared.get(where, 0)
-            some = {key: there[key].stamp if key in there else 0 for key in keys or there}
-            stamp = clear_stamp(self.now_ms, max(cleared, *some.values(), 0))
-            self.cleared_s.update(dict.fromkeys(((name, key) for key in some), self.world.now))
+            stored, cleared_stamp = self.tables[table_source], self.table_clear_stamps.get(table_source, 0)
+            selected = {key: stored[key].stamp if key in stored else 0 for key in keys or stored}
+            stamp = next_clear_stamp(self.now_ms, max(cleared_stamp, *selected.values(), 0))
+            self.cleared_s.update(dict.fromkeys(((name, key) for key in selected), self.scheduler.now))
             if keys:
-                rows = dict.fromkeys(keys, Row(None, stamp, self.world.now + REMEMBERED_S))
-                there.update(rows)
-                self._tell_all(Written(where, rows))
+                rows = dict.fromkeys(keys, StickRow(None, stamp, self.scheduler.now + TOMBSTONE_TTL_S))
+                stored.update(rows)
+                self._publish(HistoryEntry(table_source, rows))
             else:
-                there.clear()
-                self.cleared[where] = stamp
-                self._tell_all(Written(where, {}, stamp))
+                stored.clear()
+                self.table_clear_stamps[table_source] = stamp
+                self._publish(HistoryEntry(table_source, {}, stamp))
         return True
 
-    def _tell_all(self, written: Written) -> None:
-        self._log(written)
-        self._unsent += [(other, written) for other in self.others]
-        self._send()
+    def _publish(self, history_entry: HistoryEntry) -> None:
+        self._append(history_entry)
+        self._unsent += [(other, history_entry) for other in self.linked_sites]
+        self._flush_links()
 
-    def _log(self, written: Written) -> None:
-        self.log.append(written)
-        for each in self.followers:
-            each.tell()
+    def _append(self, history_entry: HistoryEntry) -> None:
+        self.log.append(history_entry)
+        for each in self.subscribers:
+            each.notify_changed()
 
-    def _send(self) -> None:
-        if self.is_apart:
+    def _flush_links(self) -> None:
+        if self.is_partitioned:
             return
         unsent, self._unsent = self._unsent, []
-        for other, written in unsent:
-            self.world.at(0.02 + self.delay_s, None, "link", lambda o=other, w=written: o.apply_remote(w))  # type: ignore[misc]
+        for other, history_entry in unsent:
+            self.scheduler.schedule(
+                0.02 + self.delay_s, None, "link", lambda o=other, w=history_entry: o.apply_remote(w)
+            )  # type: ignore[misc]
 
-    def take(self, written: Written) -> None:
+    def apply_remote(self, history_entry: HistoryEntry) -> None:
         """Applies the entries and clears of another datacenter that are newer than the local ones."""
-        where, name = written.where, written.where[0].name
-        there, cleared = self.tables.setdefault(where, {}), self.cleared.get(where, 0)
-        ahead = ahead_from(self.now_ms)
-        if written.cleared > cleared:
-            self.cleared[where] = written.cleared
-            old = [key for key, row in there.items() if row.stamp <= written.cleared]
-            gone = [there.pop(key) and key for key in old]
-            self.cleared_s.update(dict.fromkeys(((name, key) for key in gone), self.world.now))
-            self._log(Written(where, {}, written.cleared, gone if there else None))
+        table_source, name = history_entry.table_source, history_entry.table_source[0].name
+        stored, cleared_stamp = self.tables.setdefault(table_source, {}), self.table_clear_stamps.get(table_source, 0)
+        future_threshold = future_stamp_threshold(self.now_ms)
+        if history_entry.cleared_stamp > cleared_stamp:
+            self.table_clear_stamps[table_source] = history_entry.cleared_stamp
+            old = [key for key, row in stored.items() if row.stamp <= history_entry.cleared_stamp]
+            removed_keys = [stored.pop(key) and key for key in old]
+            self.cleared_s.update(dict.fromkeys(((name, key) for key in removed_keys), self.scheduler.now))
+            self._append(HistoryEntry(table_source, {}, history_entry.cleared_stamp, removed_keys if stored else None))
         newer = {
             key: row
-            for key, row in written.rows.items()
-            if row.stamp > cleared and (key not in there or row.wins_over(there[key]))
+            for key, row in history_entry.rows.items()
+            if row.stamp > cleared_stamp and (key not in stored or row.wins_over(stored[key]))
         }
         if newer:
-            self._stamp = max(self._stamp, *(row.stamp for row in newer.values() if row.stamp <= ahead), 0)
-            there.update(newer)
-            gone = [key for key, row in newer.items() if row.data is None]
-            self.cleared_s.update(dict.fromkeys(((name, key) for key in gone), self.world.now))
-            self._log(Written(where, newer))
+            self._stamp = max(self._stamp, *(row.stamp for row in newer.values() if row.stamp <= future_threshold), 0)
+            stored.update(newer)
+            removed_keys = [key for key, row in newer.items() if row.data is None]
+            self.cleared_s.update(dict.fromkeys(((name, key) for key in removed_keys), self.scheduler.now))
+            self._append(HistoryEntry(table_source, newer))
 
-    def join(self, *, is_apart: bool) -> None:
-        self.is_apart = is_apart
-        self._send()
+    def set_partitioned(self, *, is_partitioned: bool) -> None:
+        self.is_partitioned = is_partitioned
+        self._flush_links()
 
-    def knows(self, name: str, key: bytes) -> bool:
+    def has_key(self, name: str, key: bytes) -> bool:
         """Returns whether the cluster has an entry or a tombstone for `key`."""
-        return any(where[0].name == name and key in rows for where, rows in self.tables.items())
+        return any(table_source[0].name == name and key in rows for table_source, rows in self.tables.items())
 
-    def value(self, name: str, key: bytes, column: str, source: str = "") -> int | str:
+    def get_value(self, name: str, key: bytes, column: str, source: str = "") -> int | str:
         """Returns the value of `column` in the most recently written entry for `key`, or 0 if there is none."""
-        found = [
-            (rows[key].stamp, where, rows[key])
-            for where, rows in self.tables.items()
-            if (where[0].name, where[1]) == (name, source) and key in rows
+        matches = [
+            (rows[key].stamp, table_source, rows[key])
+            for table_source, rows in self.tables.items()
+            if (table_source[0].name, table_source[1]) == (name, source) and key in rows
         ]
-        if not found:
+        if not matches:
             return 0
-        _, (table, _), row = max(found, key=lambda each: each[0])
-        if row.data is None or row.ends_s <= self.world.now:
+        _, (table, _), row = max(matches, key=lambda each: each[0])
+        if row.data is None or row.expires_s <= self.scheduler.now:
             return 0
-        value = decode_data(table, row.data)[column]
-        assert isinstance(value, int | str)
-        return value or 0
+        get_value = decode_data(table, row.data)[column]
+        assert isinstance(get_value, int | str)
+        return get_value or 0
 
 
-class AgentCluster:
+class FakeStickBackend:
     """A fake `StickBackend` that connects one agent process to a `FakeStickCluster`."""
 
-    def __init__(self, world: World, site: Site, place: Place) -> None:
-        self._world, self._site, self._place = world, site, place
-        self._life = place.life
-        self._listener: Listener | None = None
-        self._at: int | None = None
+    def __init__(self, scheduler: Scheduler, site: FakeStickCluster, host: ProcessHost) -> None:
+        self._scheduler, self._site, self._host = scheduler, site, host
+        self._generation = host.generation
+        self._listener: ChangeListener | None = None
+        self._position: int | None = None
         """The agent's position in the history, or None if it needs a full sync."""
-        self._coming: list[Change] = []
-        self._is_telling = self._was_away = self._is_closed = False
-        self._early: list[Early] = []
+        self._queued_changes: list[TableChange] = []
+        self._delivery_scheduled = self._was_disconnected = self._is_closed = False
+        self._uncommitted: list[UncommittedWrite] = []
         """Uncommitted writes that have not been delivered to this agent yet."""
-        self._is_from_leader = world.chance() < FROM_LEADER
-        self.is_cut = False
+        self._is_from_leader = scheduler.random_float() < LEADER_WATCH_PROBABILITY
+        self.is_partitioned = False
         """Whether the agent cannot reach the cluster."""
 
     @property
     def is_behind(self) -> bool:
         """Whether any changes have not been delivered to the agent yet."""
-        return bool(self._coming or self._early) or self._at is None or self._at < len(self._site.log)
+        return (
+            bool(self._queued_changes or self._uncommitted)
+            or self._position is None
+            or self._position < len(self._site.log)
+        )
 
-    def put(self, batch: Batch) -> Future[None]:
-        done, seen, began_s = Future[None](), max(batch.seen, 1), self._world.now
-        keys, data, left_ms = list(batch.keys), list(batch.data), batch.left_ms or ()
-        times = {key: left for key, left in zip(keys, left_ms, strict=False) if left is not None}
-        change = Change(EventKind.PUT, batch.table, batch.source, keys, data, writer=batch.writer, stamp=seen)
-        change.is_early = True
+    def put(self, batch: StickWriteBatch) -> Future[None]:
+        future, seen_stamp, started_s = Future[None](), max(batch.seen_stamp, 1), self._scheduler.now
+        keys, data, ttls_ms = list(batch.keys), list(batch.data), batch.ttls_ms or ()
+        ttl_by_key = {key: ttl_ms for key, ttl_ms in zip(keys, ttls_ms, strict=False) if ttl_ms is not None}
+        change = TableChange(
+            EventKind.PUT, batch.table, batch.source, keys, data, writer=batch.writer, stamp=seen_stamp
+        )
+        change.is_uncommitted = True
 
-        def write(early: Early | None) -> None:
-            if early is not None:
-                early.at = len(self._site.log)
+        def write(uncommitted: UncommittedWrite | None) -> None:
+            if uncommitted is not None:
+                uncommitted.committed_position = len(self._site.log)
             entries = dict(zip(keys, data, strict=True))
-            self._site.write((batch.table, batch.source), entries, times, batch.writer, seen)
-            self._site.written_s.update(((batch.table.name, key), self._world.now) for key in keys)
+            self._site.write((batch.table, batch.source), entries, ttl_by_key, batch.writer, seen_stamp)
+            self._site.written_s.update(((batch.table.name, key), self._scheduler.now) for key in keys)
 
-        self._later(self._delay(), lambda: self._arrive(done, write, began_s, change if batch.is_early else None))
-        return done
+        self._schedule(
+            self._pick_delay_s(),
+            lambda: self._propose(future, write, started_s, change if batch.is_forwarded_uncommitted else None),
+        )
+        return future
 
-    def _arrive(
-        self, done: Future[None], write: Callable[[Early | None], None], since_s: float, change: Change | None
+    def _propose(
+        self,
+        future: Future[None],
+        write: Callable[[UncommittedWrite | None], None],
+        since_s: float,
+        change: TableChange | None,
     ) -> None:
         """Receives a write at the leader, forwards it to the subscribers and starts to commit it."""
-        early = None
-        if change is not None and not self.is_cut:
-            early = Early(change, len(self._site.log))
-            for each in self._site.followers:
-                each.hear(early)
-        if early is not None and self._world.chance() < FAILS:
-            self._later(0.2, lambda: self._arrive(done, write, since_s, change))
+        uncommitted = None
+        if change is not None and not self.is_partitioned:
+            uncommitted = UncommittedWrite(change, len(self._site.log))
+            for each in self._site.subscribers:
+                each.notify_uncommitted(uncommitted)
+        if uncommitted is not None and self._scheduler.random_float() < RETRY_PROBABILITY:
+            self._schedule(0.2, lambda: self._propose(future, write, since_s, change))
         else:
-            self._later(self._delay(), lambda: self._write(done, partial(write, early), since_s))
+            self._schedule(self._pick_delay_s(), lambda: self._commit(future, partial(write, uncommitted), since_s))
 
-    def hear(self, early: Early) -> None:
+    def notify_uncommitted(self, uncommitted: UncommittedWrite) -> None:
         if self._is_from_leader and not self._is_closed:
-            self._early.append(early)
-            self.tell()
+            self._uncommitted.append(uncommitted)
+            self.notify_changed()
 
-    def _write(self, done: Future[None], write: Callable[[], None], since_s: float) -> None:
+    def _commit(self, future: Future[None], write: Callable[[], None], since_s: float) -> None:
         if self._is_closed:
-            done.cancel()
-        elif not self._site.is_away and not self.is_cut:
+            future.cancel()
+        elif not self._site.is_unavailable and not self.is_partitioned:
             write()
-            if self._world.chance() < self._site.loses:
-                self._later(TIMEOUT_S, lambda: done.set_exception(Unavailable("no node responded")))
+            if self._scheduler.random_float() < self._site.response_loss_rate:
+                self._schedule(TIMEOUT_S, lambda: future.set_exception(Unavailable("no node responded")))
             else:
-                self._later(self._delay(), lambda: done.set_result(None))
-        elif self._world.now - since_s > TIMEOUT_S:
-            done.set_exception(Unavailable("no node responded"))
+                self._schedule(self._pick_delay_s(), lambda: future.set_result(None))
+        elif self._scheduler.now - since_s > TIMEOUT_S:
+            future.set_exception(Unavailable("no node responded"))
         else:
-            self._later(0.2, lambda: self._write(done, write, since_s))
+            self._schedule(0.2, lambda: self._commit(future, write, since_s))
 
-    def follow(self, listener: Listener) -> None:
+    def start_watch(self, listener: ChangeListener) -> None:
         self._listener = listener
-        self._site.followers.append(self)
-        self.tell()
+        self._site.subscribers.append(self)
+        self.notify_changed()
 
     def close(self) -> None:
         self._is_closed = True
-        if self in self._site.followers:
-            self._site.followers.remove(self)
+        if self in self._site.subscribers:
+            self._site.subscribers.remove(self)
 
-    def lose_place(self) -> None:
+    def force_full_sync(self) -> None:
         """Forces a full sync, as if the cluster had discarded changes that this agent has not received."""
-        self._at = None
-        self._coming.clear()
-        self._early.clear()
-        self.tell()
+        self._position = None
+        self._queued_changes.clear()
+        self._uncommitted.clear()
+        self.notify_changed()
 
-    def tell(self) -> None:
+    def notify_changed(self) -> None:
         """Schedules the delivery of new changes."""
-        if not self._is_telling and not self._is_closed:
-            self._is_telling = True
-            self._later(self._delay(), self._tell_next)
+        if not self._delivery_scheduled and not self._is_closed:
+            self._delivery_scheduled = True
+            self._schedule(self._pick_delay_s(), self._deliver_next)
 
-    def _tell_next(self) -> None:
+    def _deliver_next(self) -> None:
         """Delivers the next change, in history order."""
         if self._is_closed:
             return
         assert self._listener is not None
-        if self._site.is_away or self.is_cut:
-            if not self._was_away:
-                self._was_away = True
-                self._later(TIMEOUT_S, self._say_away)
-            self._later(FOLLOW_PAUSE_S, self._tell_next)
+        if self._site.is_unavailable or self.is_partitioned:
+            if not self._was_disconnected:
+                self._was_disconnected = True
+                self._schedule(TIMEOUT_S, self._report_disconnect)
+            self._schedule(WATCH_RETRY_DELAY_S, self._deliver_next)
             return
-        self._was_away = False
-        if not self._coming and self._at is not None and (early := self._next_early(self._at)) is not None:
-            self._listener(early.change)
-            self._later(TOLD_S, self._tell_next)
+        self._was_disconnected = False
+        if (
+            not self._queued_changes
+            and self._position is not None
+            and (uncommitted := self._pop_uncommitted(self._position)) is not None
+        ):
+            self._listener(uncommitted.change)
+            self._schedule(DELIVERY_INTERVAL_S, self._deliver_next)
             return
-        if self._at is None:
-            self._at = len(self._site.log)
-            self._coming = [Change(EventKind.RESET), *self._whole(), Change(EventKind.SYNCED)]
-        if not self._coming and self._at < len(self._site.log):
-            self._coming = self._changes(self._site.log[self._at])
-            self._at += 1
-        if self._coming:
-            change = self._coming.pop(0)
-            self._note_clear(change)
+        if self._position is None:
+            self._position = len(self._site.log)
+            self._queued_changes = [
+                TableChange(EventKind.RESET),
+                *self._build_full_sync(),
+                TableChange(EventKind.SYNCED),
+            ]
+        if not self._queued_changes and self._position < len(self._site.log):
+            self._queued_changes = self._convert_to_changes(self._site.log[self._position])
+            self._position += 1
+        if self._queued_changes:
+            change = self._queued_changes.pop(0)
+            self._record_clear(change)
             self._listener(change)
-        self._is_telling = self.is_behind
-        if self._is_telling:
-            self._later(TOLD_S, self._tell_next)
+        self._delivery_scheduled = self.is_behind
+        if self._delivery_scheduled:
+            self._schedule(DELIVERY_INTERVAL_S, self._deliver_next)
 
-    def _next_early(self, at: int) -> Early | None:
+    def _pop_uncommitted(self, position: int) -> UncommittedWrite | None:
         """Returns the next uncommitted write to deliver, or None. A write is never delivered after its committed
         change."""
-        self._early = [each for each in self._early if each.at is None or each.at >= at]
-        for each in self._early:
-            if each.after <= at or self._world.chance() < DISORDERED:
-                self._early.remove(each)
+        self._uncommitted = [
+            each for each in self._uncommitted if each.committed_position is None or each.committed_position >= position
+        ]
+        for each in self._uncommitted:
+            if each.proposed_position <= position or self._scheduler.random_float() < REORDER_PROBABILITY:
+                self._uncommitted.remove(each)
                 return each
         return None
 
-    def _note_clear(self, change: Change) -> None:
+    def _record_clear(self, change: TableChange) -> None:
         if change.kind is not EventKind.DELETE or change.table is None:
             return
-        told = self._site.clears_told
+        delivered = self._site.delivered_clears
         for key in change.keys or (b"",):
-            process = self._place, self._life, change.table.name, key
-            if process not in told or told[process][0] < change.stamp:
-                told[process] = change.stamp, self._world.now
+            process = self._host, self._generation, change.table.name, key
+            if process not in delivered or delivered[process][0] < change.stamp:
+                delivered[process] = change.stamp, self._scheduler.now
 
-    def _say_away(self) -> None:
-        if self._was_away and not self._is_closed and self._listener is not None:
-            self._at = None
-            self._coming.clear()
-            self._early.clear()
-            self._listener(Change(None, problem="no node responded"))
+    def _report_disconnect(self) -> None:
+        if self._was_disconnected and not self._is_closed and self._listener is not None:
+            self._position = None
+            self._queued_changes.clear()
+            self._uncommitted.clear()
+            self._listener(TableChange(None, problem="no node responded"))
 
-    def _whole(self) -> list[Change]:
+    def _build_full_sync(self) -> list[TableChange]:
         """Returns the changes of a full sync: all entries, and the clears of entries that HAProxy may still have."""
         site = self._site
-        found = [Change(EventKind.DELETE, *where, stamp=stamp) for where, stamp in site.cleared.items()]
-        for where, rows in site.tables.items():
-            there = {key: row for key, row in rows.items() if row.ends_s > self._world.now}
-            ahead = ahead_from(site.now_ms)
-            found += [
-                Change(EventKind.DELETE, *where, [key], stamp=row.clear)
-                for key, row in there.items()
-                if row.data is None or row.stamp > ahead
+        changes = [
+            TableChange(EventKind.DELETE, *table_source, stamp=stamp)
+            for table_source, stamp in site.table_clear_stamps.items()
+        ]
+        for table_source, rows in site.tables.items():
+            stored = {key: row for key, row in rows.items() if row.expires_s > self._scheduler.now}
+            future_threshold = future_stamp_threshold(site.now_ms)
+            changes += [
+                TableChange(EventKind.DELETE, *table_source, [key], stamp=row.clear_stamp)
+                for key, row in stored.items()
+                if row.data is None or row.stamp > future_threshold
             ]
-            if lives := {key: row for key, row in there.items() if row.data is not None}:
-                found.append(self._written(where, lives, ""))
-        return found
-
-    def _changes(self, written: Written) -> list[Change]:
-        """Converts a history entry to changes. As in the real client, clears and writes are separate changes."""
-        if written.cleared:
-            is_some = written.gone is not None
-            made = Change(EventKind.DELETE, *written.where, written.gone or [], stamp=written.cleared)
-            return [made] if written.gone or not is_some else []
-        gone = {key: row for key, row in written.rows.items() if row.data is None}
-        there = {key: row for key, row in written.rows.items() if row.data is not None}
-        changes = []
-        if gone:
-            stamp = max(row.stamp for row in gone.values())
-            changes.append(Change(EventKind.DELETE, *written.where, list(gone), stamp=stamp))
-        if there:
-            changes.append(self._written(written.where, there, next(iter(there.values())).writer))
+            if live_rows := {key: row for key, row in stored.items() if row.data is not None}:
+                changes.append(self._build_put(table_source, live_rows, ""))
         return changes
 
-    def _written(self, where: Where, rows: dict[bytes, Row], writer: str) -> Change:
-        table, source = where
-        made = Change(
+    def _convert_to_changes(self, history_entry: HistoryEntry) -> list[TableChange]:
+        """Converts a history entry to changes. As in the real client, clears and writes are separate changes."""
+        if history_entry.cleared_stamp:
+            is_partial = history_entry.removed_keys is not None
+            change = TableChange(
+                EventKind.DELETE,
+                *history_entry.table_source,
+                history_entry.removed_keys or [],
+                stamp=history_entry.cleared_stamp,
+            )
+            return [change] if history_entry.removed_keys or not is_partial else []
+        tombstones = {key: row for key, row in history_entry.rows.items() if row.data is None}
+        live_rows = {key: row for key, row in history_entry.rows.items() if row.data is not None}
+        changes = []
+        if tombstones:
+            stamp = max(row.stamp for row in tombstones.values())
+            changes.append(TableChange(EventKind.DELETE, *history_entry.table_source, list(tombstones), stamp=stamp))
+        if live_rows:
+            changes.append(
+                self._build_put(history_entry.table_source, live_rows, next(iter(live_rows.values())).writer)
+            )
+        return changes
+
+    def _build_put(self, table_source: TableSource, rows: dict[bytes, StickRow], writer: str) -> TableChange:
+        table, source = table_source
+        change = TableChange(
             EventKind.PUT, table, source, list(rows), [row.data or b"" for row in rows.values()], writer=writer
         )
-        made.stamp = max(row.stamp for row in rows.values())
-        lives_s = (table.expire_ms or ENDLESS_MS) / 1_000
-        ages_ms = [max(int((lives_s - (row.ends_s - self._world.now)) * 1_000), 0) for row in rows.values()]
-        if any(age > LATE_MS for age in ages_ms):
-            made.ages_ms = ages_ms
-        return made
+        change.stamp = max(row.stamp for row in rows.values())
+        table_ttl_s = (table.expire_ms or FALLBACK_TTL_MS) / 1_000
+        ages_ms = [max(int((table_ttl_s - (row.expires_s - self._scheduler.now)) * 1_000), 0) for row in rows.values()]
+        if any(age > AGE_THRESHOLD_MS for age in ages_ms):
+            change.ages_ms = ages_ms
+        return change
 
-    def _delay(self) -> float:
-        return self._site.delay_s * (0.5 + self._world.chance())
+    def _pick_delay_s(self) -> float:
+        return self._site.delay_s * (0.5 + self._scheduler.random_float())
 
-    def _later(self, delay_s: float, act: object) -> None:
-        if self._place.life == self._life:
-            self._world.at(delay_s, self._place, "cluster", act)  # type: ignore[arg-type]
+    def _schedule(self, delay_s: float, callback: object) -> None:
+        if self._host.generation == self._generation:
+            self._scheduler.schedule(delay_s, self._host, "cluster", callback)  # type: ignore[arg-type]

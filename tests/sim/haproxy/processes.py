@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 
-class Machine(Protocol):
+class Restartable(Protocol):
     """An agent or a load balancer that the simulation can start and kill."""
 
     name: str
@@ -18,18 +18,19 @@ class Machine(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Place:
+class ProcessHost:
     """The clock, pause state and generation of one process. Implements `ScheduledHost`."""
+
     name: str
-    rate: float = 1.0
-    offset: float = 0.0
-    life: int = 0
+    clock_rate: float = 1.0
+    clock_offset: float = 0.0
+    generation: int = 0
     paused: bool = False
-    wall_ns: int = 0
-    stash: list[tuple[str, Callable[[], object]]] = field(default_factory=list)
+    wall_offset_ns: int = 0
+    deferred_events: list[tuple[str, Callable[[], object]]] = field(default_factory=list)
 
     def end(self) -> None:
         """Terminates the process and drops its pending events."""
-        self.life += 1
+        self.generation += 1
         self.paused = False
-        self.stash.clear()
+        self.deferred_events.clear()

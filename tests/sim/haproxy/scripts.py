@@ -9,21 +9,21 @@ from rocinante.sticks import TYPES, Column, KeyType, StickTable, read_table, rea
 
 from .model.messages import (
     ACK,
-    CONFIRM,
     DEFINE,
-    FINISHED,
     HEARTBEAT,
-    NEXT_TIMED_UPDATE,
-    NEXT_UPDATE,
-    PARTIAL,
-    RESYNC,
-    TIMED_UPDATE,
+    INCUPDATE,
+    INCUPDATE_TIMED,
+    RESYNC_CONFIRM,
+    RESYNC_FINISHED,
+    RESYNC_PARTIAL,
+    RESYNC_REQUEST,
     UPDATE,
-    UPDATES,
-    Names,
-    frame,
-    next_frame,
-    read_update,
+    UPDATE_TIMED,
+    UPDATE_TYPES,
+    DictionaryCache,
+    encode_frame,
+    parse_frame,
+    parse_update,
 )
 
 SERVERS: Final = ("s1", "s2", "s3")
@@ -32,15 +32,15 @@ COUNTS: Final = StickTable("counts", KeyType.IPV4, 4, 60_000, (Column(TYPES[1]),
 APP: Final = StickTable("app", KeyType.IPV4, 4, 60_000, (Column(TYPES[0]), Column(TYPES[19])))
 """The table of `stick on src`."""
 TABLES: Final = (APP, COUNTS)
-_SAID: Final = {
-    RESYNC: "resync request",
-    FINISHED: "resync finished",
-    PARTIAL: "resync partial",
-    CONFIRM: "resync confirm",
+_CONTROL_MESSAGE_NAMES: Final = {
+    RESYNC_REQUEST: "resync request",
+    RESYNC_FINISHED: "resync finished",
+    RESYNC_PARTIAL: "resync partial",
+    RESYNC_CONFIRM: "resync confirm",
 }
 
 
-class Subject(Protocol):
+class HaproxyUnderTest(Protocol):
     """A real or simulated HAProxy whose only peer is named `script`."""
 
     def start(self) -> None:
@@ -49,15 +49,15 @@ class Subject(Protocol):
     def reload(self) -> None:
         """Reloads HAProxy and accepts the peer connection of the new process."""
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         """Closes the peer connection."""
 
-    def return_(self) -> None:
+    def accept_peer(self) -> None:
         """Accepts HAProxy's next peer connection."""
 
-    def say(self, data: bytes) -> None: ...
+    def send_to_haproxy(self, data: bytes) -> None: ...
 
-    def heard(self) -> bytes:
+    def read_from_haproxy(self) -> bytes:
         """Waits until HAProxy stops sending, and returns the bytes received since the last call."""
 
     def set(self, key: str, **values: int) -> None:
@@ -68,249 +68,249 @@ class Subject(Protocol):
     def request(self, client: str) -> str:
         """Sends one request from `client` and returns the name of the server that handled it."""
 
-    def shown(self, table: StickTable) -> dict[str, dict[str, int | str]]: ...
+    def show_table(self, table: StickTable) -> dict[str, dict[str, int | str]]: ...
 
     def wait(self, seconds: float) -> None: ...
 
 
-class Script:
+class ScriptedPeer:
     """A scripted peer of HAProxy that records a transcript."""
 
-    def __init__(self, subject: Subject) -> None:
-        self.subject = subject
+    def __init__(self, haproxy: HaproxyUnderTest) -> None:
+        self.haproxy = haproxy
         self.lines: list[str] = []
         self._tables: dict[int, StickTable] = {}
         self._current: StickTable | None = None
-        self._names = Names()
-        self._number = 0
+        self._dictionary = DictionaryCache()
+        self._last_update_id = 0
         """ID of the last update received."""
 
-    def new_connection(self) -> None:
-        self._names, self._tables, self._current = Names(), {}, None
+    def reset_connection_state(self) -> None:
+        self._dictionary, self._tables, self._current = DictionaryCache(), {}, None
 
-    def hear(self) -> None:
+    def record_messages(self) -> None:
         """Reads HAProxy's new messages and adds them to the transcript."""
-        data = self.subject.heard()
-        while (found := next_frame(data)) is not None:
-            kind, sort, body, stop = found
-            said, data = data[:stop], data[stop:]
-            if said == HEARTBEAT:
+        data = self.haproxy.read_from_haproxy()
+        while (parsed := parse_frame(data)) is not None:
+            message_class, message_type, body, frame_end = parsed
+            message, data = data[:frame_end], data[frame_end:]
+            if message == HEARTBEAT:
                 continue
-            line = _SAID.get(said) or self._shown(kind, sort, body)
+            line = _CONTROL_MESSAGE_NAMES.get(message) or self._format_message(message_class, message_type, body)
             self.lines.append(line)
         assert not data, data
 
-    def _shown(self, kind: int, sort: int, body: bytes) -> str:
-        if sort == DEFINE:
-            number, at = read_varint(body, 0)
-            self._current = self._tables[number] = read_table(body, at)[0]
-            return f"table {number}: {self._current.name}, {body[at:].hex()}"
-        if sort == ACK:
-            number, at = read_varint(body, 0)
-            return f"ack {int.from_bytes(body[at:])} of table {number}"
-        if sort in UPDATES:
+    def _format_message(self, message_class: int, message_type: int, body: bytes) -> str:
+        if message_type == DEFINE:
+            table_id, offset = read_varint(body, 0)
+            self._current = self._tables[table_id] = read_table(body, offset)[0]
+            return f"table {table_id}: {self._current.name}, {body[offset:].hex()}"
+        if message_type == ACK:
+            table_id, offset = read_varint(body, 0)
+            return f"ack {int.from_bytes(body[offset:])} of table {table_id}"
+        if message_type in UPDATE_TYPES:
             assert self._current is not None
-            read = read_update(self._current, self._current, sort, body, self._names, 0)
-            values = " ".join(f"{name}={value}" for name, value in read.values.items())
-            self._number = self._number + 1 if read.number is None else read.number
+            update = parse_update(self._current, self._current, message_type, body, self._dictionary, 0)
+            values = " ".join(f"{name}={value}" for name, value in update.values.items())
+            self._last_update_id = self._last_update_id + 1 if update.update_id is None else update.update_id
             # Round, because a few milliseconds elapse on a real host.
-            left = "" if read.left_ms is None else f", {round(read.left_ms / 5_000) * 5} s left"
-            return f"update {self._number}: {self._current.key_text(read.key)} {values}{left}"
-        return f"{kind}/{sort} {body.hex()}"
+            ttl_text = "" if update.left_ms is None else f", {round(update.left_ms / 5_000) * 5} s left"
+            return f"update {self._last_update_id}: {self._current.key_text(update.key)} {values}{ttl_text}"
+        return f"{message_class}/{message_type} {body.hex()}"
 
-    def define(self, table: StickTable, number: int) -> None:
-        self.subject.say(frame(DEFINE, varint(number) + table_bytes(table)))
+    def define(self, table: StickTable, table_id: int) -> None:
+        self.haproxy.send_to_haproxy(encode_frame(DEFINE, varint(table_id) + table_bytes(table)))
 
     def teach(
-        self, table: StickTable, entries: Mapping[str, bytes], first: int = 1, left_ms: int | None = None
+        self, table: StickTable, entries: Mapping[str, bytes], first_id: int = 1, ttl_ms: int | None = None
     ) -> None:
         """Sends `entries` (key → encoded data) as updates. Only the first has an update ID; the others are
         incremental."""
-        made = b""
-        for number, (key, data) in enumerate(entries.items(), first):
-            timed = b"" if left_ms is None else left_ms.to_bytes(4)
-            if number == first:
-                kind, body = TIMED_UPDATE if timed else UPDATE, number.to_bytes(4)
+        payload = b""
+        for update_id, (key, data) in enumerate(entries.items(), first_id):
+            timed = b"" if ttl_ms is None else ttl_ms.to_bytes(4)
+            if update_id == first_id:
+                message_type, body = UPDATE_TIMED if timed else UPDATE, update_id.to_bytes(4)
             else:
-                kind, body = NEXT_TIMED_UPDATE if timed else NEXT_UPDATE, b""
-            made += frame(kind, body + timed + table.key(key) + data)
-        self.subject.say(made)
-        self.subject.wait(0.01)
+                message_type, body = INCUPDATE_TIMED if timed else INCUPDATE, b""
+            payload += encode_frame(message_type, body + timed + table.key(key) + data)
+        self.haproxy.send_to_haproxy(payload)
+        self.haproxy.wait(0.01)
 
     def request(self, client: str) -> None:
         """Sends one request and records only its last update. The number of updates, and thus their IDs, depends on
         timing, because HAProxy may push one before the server has responded."""
-        self.lines.append(self.subject.request(client))
+        self.lines.append(self.haproxy.request(client))
         lines, self.lines = self.lines, []
-        self.hear()
+        self.record_messages()
         updates = [line for line in self.lines if line.startswith("update")]
         self.lines = lines + [line for line in self.lines if line not in updates]
         self.lines += [line.partition(": ")[2] for line in updates[-1:]]
 
-    def show(self, table: StickTable) -> None:
+    def record_table(self, table: StickTable) -> None:
         """Adds the entries of `table` to the transcript."""
-        for key, values in sorted(self.subject.shown(table).items()):
+        for key, values in sorted(self.haproxy.show_table(table).items()):
             self.lines.append(f"has {key} {' '.join(f'{name}={value}' for name, value in values.items())}")
 
-    def acknowledge(self, table: int, number: int) -> None:
-        self.subject.say(frame(ACK, varint(table) + number.to_bytes(4)))
+    def acknowledge(self, table_id: int, update_id: int) -> None:
+        self.haproxy.send_to_haproxy(encode_frame(ACK, varint(table_id) + update_id.to_bytes(4)))
 
 
-def learns(script: Script) -> None:
+def initial_resync(peer: ScriptedPeer) -> None:
     """HAProxy requests a resync at startup and completes it before it pushes any update."""
-    script.subject.set("192.0.2.9", gpc0=9)
-    script.hear()
-    script.define(COUNTS, 5)
-    script.teach(COUNTS, {"192.0.2.1": b"\x01\x02", "192.0.2.2": b"\x00\x07"}, left_ms=30_000)
-    script.subject.say(FINISHED)
-    script.hear()
-    script.show(COUNTS)
-    script.subject.set("192.0.2.1", gpc0=3)
-    script.hear()
+    peer.haproxy.set("192.0.2.9", gpc0=9)
+    peer.record_messages()
+    peer.define(COUNTS, 5)
+    peer.teach(COUNTS, {"192.0.2.1": b"\x01\x02", "192.0.2.2": b"\x00\x07"}, ttl_ms=30_000)
+    peer.haproxy.send_to_haproxy(RESYNC_FINISHED)
+    peer.record_messages()
+    peer.record_table(COUNTS)
+    peer.haproxy.set("192.0.2.1", gpc0=3)
+    peer.record_messages()
 
 
-def is_late(script: Script) -> None:
+def partial_resync(peer: ScriptedPeer) -> None:
     """HAProxy starts to push updates after an empty, partial resync."""
-    script.subject.set("192.0.2.9", gpc0=9)
-    script.subject.say(PARTIAL)
-    script.hear()
+    peer.haproxy.set("192.0.2.9", gpc0=9)
+    peer.haproxy.send_to_haproxy(RESYNC_PARTIAL)
+    peer.record_messages()
 
 
-def pushes(script: Script) -> None:
-    script.subject.say(FINISHED)
-    script.hear()
+def push_updates(peer: ScriptedPeer) -> None:
+    peer.haproxy.send_to_haproxy(RESYNC_FINISHED)
+    peer.record_messages()
     for number in (1, 2, 3):
-        script.subject.set(f"192.0.2.{number}", gpc0=number)
-    script.hear()
-    script.acknowledge(2, 2)
-    script.subject.set("192.0.2.1", gpc0=11)
-    script.hear()
-    script.subject.set("192.0.2.1", gpc0=12)
-    script.hear()
+        peer.haproxy.set(f"192.0.2.{number}", gpc0=number)
+    peer.record_messages()
+    peer.acknowledge(2, 2)
+    peer.haproxy.set("192.0.2.1", gpc0=11)
+    peer.record_messages()
+    peer.haproxy.set("192.0.2.1", gpc0=12)
+    peer.record_messages()
 
 
-def pushes_again(script: Script) -> None:
+def push_after_reconnect(peer: ScriptedPeer) -> None:
     """HAProxy pushes unacknowledged updates again after it reconnects."""
-    pushes(script)
-    script.subject.leave()
-    script.subject.set("192.0.2.4", gpc0=4)
-    script.subject.return_()
-    script.new_connection()
-    script.hear()
+    push_updates(peer)
+    peer.haproxy.disconnect()
+    peer.haproxy.set("192.0.2.4", gpc0=4)
+    peer.haproxy.accept_peer()
+    peer.reset_connection_state()
+    peer.record_messages()
 
 
-def is_asked(script: Script) -> None:
+def resync_request(peer: ScriptedPeer) -> None:
     """On a resync request, HAProxy teaches both its own entries and those that it learned."""
-    script.define(COUNTS, 1)
-    script.teach(COUNTS, {"192.0.2.1": b"\x00\x01", "192.0.2.2": b"\x00\x02"}, left_ms=40_000)
-    script.subject.say(FINISHED)
-    script.hear()
-    script.subject.set("192.0.2.3", gpc0=3)
-    script.hear()
-    script.subject.say(RESYNC)
-    script.hear()
-    script.acknowledge(2, 1)
-    script.subject.set("192.0.2.2", gpc0=22)
-    script.hear()
-    script.subject.say(CONFIRM)
-    script.hear()
-    script.subject.set("192.0.2.1", gpc0=11)
-    script.hear()
+    peer.define(COUNTS, 1)
+    peer.teach(COUNTS, {"192.0.2.1": b"\x00\x01", "192.0.2.2": b"\x00\x02"}, ttl_ms=40_000)
+    peer.haproxy.send_to_haproxy(RESYNC_FINISHED)
+    peer.record_messages()
+    peer.haproxy.set("192.0.2.3", gpc0=3)
+    peer.record_messages()
+    peer.haproxy.send_to_haproxy(RESYNC_REQUEST)
+    peer.record_messages()
+    peer.acknowledge(2, 1)
+    peer.haproxy.set("192.0.2.2", gpc0=22)
+    peer.record_messages()
+    peer.haproxy.send_to_haproxy(RESYNC_CONFIRM)
+    peer.record_messages()
+    peer.haproxy.set("192.0.2.1", gpc0=11)
+    peer.record_messages()
 
 
-def is_taught_later(script: Script) -> None:
+def concurrent_updates(peer: ScriptedPeer) -> None:
     """The same entry is updated both by HAProxy and by its peer."""
-    script.subject.say(FINISHED)
-    script.hear()
-    script.subject.set("192.0.2.1", gpc0=1)
-    script.hear()
-    script.define(COUNTS, 1)
+    peer.haproxy.send_to_haproxy(RESYNC_FINISHED)
+    peer.record_messages()
+    peer.haproxy.set("192.0.2.1", gpc0=1)
+    peer.record_messages()
+    peer.define(COUNTS, 1)
     for number in (7, 8):
-        script.teach(COUNTS, {"192.0.2.1": bytes((0, number)), "192.0.2.2": b"\x00\x02"}, first=number)
-        script.hear()
-    script.show(COUNTS)
-    script.subject.set("192.0.2.2", gpc0=5)
-    script.subject.set("192.0.2.1", gpc0=5)
-    script.hear()
+        peer.teach(COUNTS, {"192.0.2.1": bytes((0, number)), "192.0.2.2": b"\x00\x02"}, first_id=number)
+        peer.record_messages()
+    peer.record_table(COUNTS)
+    peer.haproxy.set("192.0.2.2", gpc0=5)
+    peer.haproxy.set("192.0.2.1", gpc0=5)
+    peer.record_messages()
 
 
-def sticks(script: Script) -> None:
+def server_stickiness(peer: ScriptedPeer) -> None:
     """A server name is sent in full once, and then by dictionary ID. An empty name means that there is no server."""
-    script.subject.say(FINISHED)
-    script.hear()
+    peer.haproxy.send_to_haproxy(RESYNC_FINISHED)
+    peer.record_messages()
     for client in ("127.0.0.1", "127.0.0.1", "127.0.0.2"):
-        script.request(client)
-    script.define(APP, 3)
-    script.teach(APP, {"127.0.0.1": b"\x02\x04\x01\x02s2", "127.0.0.2": b"\x00\x02\x02\x00"}, left_ms=50_000)
-    script.hear()
-    script.request("127.0.0.1")
-    script.show(APP)
+        peer.request(client)
+    peer.define(APP, 3)
+    peer.teach(APP, {"127.0.0.1": b"\x02\x04\x01\x02s2", "127.0.0.2": b"\x00\x02\x02\x00"}, ttl_ms=50_000)
+    peer.record_messages()
+    peer.request("127.0.0.1")
+    peer.record_table(APP)
 
 
-def forgets(script: Script) -> None:
+def expiry_and_clear(peer: ScriptedPeer) -> None:
     """HAProxy removes an entry that it learned with 1 ms left to live, and an entry that is cleared locally."""
-    script.subject.say(FINISHED)
-    script.hear()
-    script.subject.set("192.0.2.1", gpc0=1)
-    script.subject.set("192.0.2.2", gpc0=2)
-    script.hear()
-    script.define(COUNTS, 1)
-    script.teach(COUNTS, {"192.0.2.1": b"\x00\x00"}, left_ms=1)
-    script.subject.clear("192.0.2.2")
-    script.hear()
-    script.show(COUNTS)
-    script.subject.set("192.0.2.1", gpc0=1)
-    script.hear()
-    script.subject.set("192.0.2.2", gpc0=3)
-    script.hear()
+    peer.haproxy.send_to_haproxy(RESYNC_FINISHED)
+    peer.record_messages()
+    peer.haproxy.set("192.0.2.1", gpc0=1)
+    peer.haproxy.set("192.0.2.2", gpc0=2)
+    peer.record_messages()
+    peer.define(COUNTS, 1)
+    peer.teach(COUNTS, {"192.0.2.1": b"\x00\x00"}, ttl_ms=1)
+    peer.haproxy.clear("192.0.2.2")
+    peer.record_messages()
+    peer.record_table(COUNTS)
+    peer.haproxy.set("192.0.2.1", gpc0=1)
+    peer.record_messages()
+    peer.haproxy.set("192.0.2.2", gpc0=3)
+    peer.record_messages()
 
 
-def is_reloaded(script: Script) -> None:
+def local_resync(peer: ScriptedPeer) -> None:
     """After a reload, the new process learns from the old one, and neither requests a resync from remote peers nor
     pushes to them."""
-    script.subject.say(FINISHED)
-    script.hear()
-    script.subject.set("192.0.2.1", gpc0=1)
-    script.subject.set("192.0.2.2", gpc0=2)
-    script.hear()
-    script.subject.reload()
-    script.new_connection()
-    script.hear()
-    script.show(COUNTS)
-    script.subject.set("192.0.2.1", gpc0=3)
-    script.hear()
-    script.subject.say(RESYNC)
-    script.hear()
+    peer.haproxy.send_to_haproxy(RESYNC_FINISHED)
+    peer.record_messages()
+    peer.haproxy.set("192.0.2.1", gpc0=1)
+    peer.haproxy.set("192.0.2.2", gpc0=2)
+    peer.record_messages()
+    peer.haproxy.reload()
+    peer.reset_connection_state()
+    peer.record_messages()
+    peer.record_table(COUNTS)
+    peer.haproxy.set("192.0.2.1", gpc0=3)
+    peer.record_messages()
+    peer.haproxy.send_to_haproxy(RESYNC_REQUEST)
+    peer.record_messages()
 
 
-def is_alone(script: Script) -> None:
+def resync_timeout(peer: ScriptedPeer) -> None:
     """Without a peer to learn from, HAProxy abandons the resync after 5 s and never requests it again."""
-    script.subject.leave()
-    script.subject.wait(12)
-    script.subject.set("192.0.2.1", gpc0=1)
-    script.subject.return_()
-    script.new_connection()
-    script.hear()
+    peer.haproxy.disconnect()
+    peer.haproxy.wait(12)
+    peer.haproxy.set("192.0.2.1", gpc0=1)
+    peer.haproxy.accept_peer()
+    peer.reset_connection_state()
+    peer.record_messages()
 
 
-QUICK: Final[tuple[Callable[[Script], None], ...]] = (
-    learns,
-    is_late,
-    pushes,
-    is_asked,
-    is_taught_later,
-    sticks,
-    forgets,
-    is_reloaded,
+FAST_SCRIPTS: Final[tuple[Callable[[ScriptedPeer], None], ...]] = (
+    initial_resync,
+    partial_resync,
+    push_updates,
+    resync_request,
+    concurrent_updates,
+    server_stickiness,
+    expiry_and_clear,
+    local_resync,
 )
-SLOW: Final[tuple[Callable[[Script], None], ...]] = (pushes_again, is_alone)
+SLOW_SCRIPTS: Final[tuple[Callable[[ScriptedPeer], None], ...]] = (push_after_reconnect, resync_timeout)
 """Scripts that wait for HAProxy's own timeouts."""
 
 
-def told(subject: Subject, steps: Callable[[Script], None]) -> list[str]:
+def run_script(haproxy: HaproxyUnderTest, steps: Callable[[ScriptedPeer], None]) -> list[str]:
     """Runs a script and returns the transcript of HAProxy's messages and table entries."""
-    script = Script(subject)
-    subject.start()
-    script.hear()
-    steps(script)
-    return script.lines
+    peer = ScriptedPeer(haproxy)
+    haproxy.start()
+    peer.record_messages()
+    steps(peer)
+    return peer.lines

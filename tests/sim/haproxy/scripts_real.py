@@ -12,12 +12,12 @@ from typing import Final
 from rocinante.sticks import StickTable
 from tests.integration.agents.haproxy.processes import ADDRESS, WAIT_S, LoadBalancer
 
-from .model.versions import V2_6, V3_0_0, V3_1, V3_3, Version
+from .model.versions import V2_6, V3_0_0, V3_1, V3_3, HaproxyVersion
 from .scripts import COUNTS
 
-QUIET_S: Final = 0.08
+IDLE_TIMEOUT_S: Final = 0.08
 """Idle time after which HAProxy is assumed to have nothing more to send."""
-TEXT: Final = """
+CONFIG_TEMPLATE: Final = """
 frontend web
   bind {address}:{port}
   default_backend app
@@ -31,12 +31,12 @@ backend counts
 """
 
 
-def version() -> Version:
+def detect_version() -> HaproxyVersion:
     """Returns the model version that matches the installed HAProxy."""
-    said = subprocess.run(["haproxy", "-v"], capture_output=True, text=True, check=True).stdout
-    found = re.search(r"version (\d+)\.(\d+)(?:\.(\d+))?", said)
-    assert found is not None, said
-    major, minor, patch = int(found[1]), int(found[2]), int(found[3] or 0)
+    output = subprocess.run(["haproxy", "-v"], capture_output=True, text=True, check=True).stdout
+    match = re.search(r"version (\d+)\.(\d+)(?:\.(\d+))?", output)
+    assert match is not None, output
+    major, minor, patch = int(match[1]), int(match[2]), int(match[3] or 0)
     if (major, minor) < (3, 0):
         return V2_6
     if (major, minor, patch) < (3, 0, 5) or (major, minor, patch) == (3, 2, 0):
@@ -44,29 +44,29 @@ def version() -> Version:
     return V3_1 if (major, minor) < (3, 3) else V3_3
 
 
-class RealSubject(LoadBalancer):
+class RealHaproxy(LoadBalancer):
     def __init__(self, directory: Path, servers: dict[str, int]) -> None:
         self._listener = socket.create_server((ADDRESS, 0))
         self._listener.settimeout(WAIT_S)
         self._connection: socket.socket | None = None
         port = self._listener.getsockname()[1]
-        super().__init__(directory, "balancer", port, TEXT, servers)
-        text = self._config.read_text().replace("peer rocinante", "peer script")
-        self._config.write_text(text)
-        self._old: subprocess.Popen[bytes] | None = None
+        super().__init__(directory, "balancer", port, CONFIG_TEMPLATE, servers)
+        text = self._config_path.read_text().replace("peer rocinante", "peer script")
+        self._config_path.write_text(text)
+        self._old_process: subprocess.Popen[bytes] | None = None
 
     def start(self, *wrapper: str) -> None:
         super().start(*wrapper)
-        self.return_()
+        self.accept_peer()
 
     def reload(self) -> None:
-        self._old = self._process
-        assert self._old is not None
-        command = ["haproxy", "-db", "-f", str(self._config), "-sf", str(self._old.pid)]
+        self._old_process = self._process
+        assert self._old_process is not None
+        command = ["haproxy", "-db", "-f", str(self._config_path), "-sf", str(self._old_process.pid)]
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
-        self.return_()
-        self._old.wait(WAIT_S)
+        self.accept_peer()
+        self._old_process.wait(WAIT_S)
 
     def stop(self) -> None:
         super().stop()
@@ -74,11 +74,11 @@ class RealSubject(LoadBalancer):
             if each is not None:
                 each.close()
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         assert self._connection is not None
         self._connection.close()
 
-    def return_(self) -> None:
+    def accept_peer(self) -> None:
         while True:
             self._connection, _ = self._listener.accept()
             hello = b""
@@ -97,43 +97,43 @@ class RealSubject(LoadBalancer):
         except ConnectionResetError:
             return False
 
-    def say(self, data: bytes) -> None:
+    def send_to_haproxy(self, data: bytes) -> None:
         assert self._connection is not None
         self._connection.sendall(data)
 
-    def heard(self) -> bytes:
+    def read_from_haproxy(self) -> bytes:
         """Reads until HAProxy is idle. Silence may only mean that the host is busy, so this also runs an admin command
         and then reads again."""
-        said = self._said()
-        while self.ask("show info") and (more := self._said()):
-            said += more
-        return said
+        received = self._read_until_idle()
+        while self.run_command("show info") and (extra := self._read_until_idle()):
+            received += extra
+        return received
 
-    def _said(self) -> bytes:
+    def _read_until_idle(self) -> bytes:
         assert self._connection is not None
-        self._connection.settimeout(QUIET_S)
-        said = b""
+        self._connection.settimeout(IDLE_TIMEOUT_S)
+        received = b""
         try:
             while data := self._connection.recv(65_536):
-                said += data
+                received += data
         except TimeoutError:
             pass
         self._connection.settimeout(WAIT_S)
-        return said
+        return received
 
     def set(self, key: str, **values: int) -> None:
         columns = " ".join(f"data.{name} {value}" for name, value in values.items())
-        assert not self.ask(f"set table {COUNTS.name} key {key} {columns}").strip()
+        assert not self.run_command(f"set table {COUNTS.name} key {key} {columns}").strip()
 
     def clear(self, key: str) -> None:
-        assert not self.ask(f"clear table {COUNTS.name} key {key}").strip()
+        assert not self.run_command(f"clear table {COUNTS.name} key {key}").strip()
 
     def request(self, client: str) -> str:
         status, server = self.get(client)
         assert status == 200
         return server
 
-    def shown(self, table: StickTable) -> dict[str, dict[str, int | str]]:
+    def show_table(self, table: StickTable) -> dict[str, dict[str, int | str]]:
         names = [column.type.name for column in table.columns]
         return {
             key: {

@@ -8,39 +8,41 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.agents.haproxy.processes import servers
+from tests.integration.agents.haproxy.processes import create_backend_servers
 from tests.support.tools import requires
 
-from .scripts import QUICK, SERVERS, Script, told
-from .scripts_model import ModelSubject
-from .scripts_real import RealSubject, version
+from .scripts import FAST_SCRIPTS, SERVERS, ScriptedPeer, run_script
+from .scripts_model import ModelHaproxy
+from .scripts_real import RealHaproxy, detect_version
 
-Steps = Callable[[Script], None]
+ScriptFunction = Callable[[ScriptedPeer], None]
 
 
 @pytest.fixture(scope="module")
-def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Steps, Future[list[str]]]]:
+def real_transcripts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[ScriptFunction, Future[list[str]]]]:
     """Runs every script against a real HAProxy and yields the transcripts. They run concurrently, because each takes a
     second."""
     directory = tmp_path_factory.mktemp("haproxys")
-    behind, ports = servers(directory, len(SERVERS))
-    behind.start()
+    backends, ports = create_backend_servers(directory, len(SERVERS))
+    backends.start()
 
-    def tell(steps: Steps) -> list[str]:
-        place: Path = directory / steps.__name__
-        place.mkdir()
-        subject = RealSubject(place, ports)
+    def run_on_real_haproxy(steps: ScriptFunction) -> list[str]:
+        work_directory: Path = directory / steps.__name__
+        work_directory.mkdir()
+        haproxy = RealHaproxy(work_directory, ports)
         try:
-            return told(subject, steps)
+            return run_script(haproxy, steps)
         finally:
-            subject.stop()
+            haproxy.stop()
 
-    with ThreadPoolExecutor(len(QUICK)) as pool:
-        yield {steps: pool.submit(tell, steps) for steps in QUICK}
-    behind.stop()
+    with ThreadPoolExecutor(len(FAST_SCRIPTS)) as pool:
+        yield {steps: pool.submit(run_on_real_haproxy, steps) for steps in FAST_SCRIPTS}
+    backends.stop()
 
 
 @requires("haproxy")
-@pytest.mark.parametrize("steps", QUICK, ids=lambda steps: steps.__name__)
-def test_the_model_does_what_haproxy_does(real: dict[Steps, Future[list[str]]], steps: Steps) -> None:
-    assert told(ModelSubject(version()), steps) == real[steps].result()
+@pytest.mark.parametrize("steps", FAST_SCRIPTS, ids=lambda steps: steps.__name__)
+def test_model_matches_installed_haproxy(
+    real_transcripts: dict[ScriptFunction, Future[list[str]]], steps: ScriptFunction
+) -> None:
+    assert run_script(ModelHaproxy(detect_version()), steps) == real_transcripts[steps].result()

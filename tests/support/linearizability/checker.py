@@ -31,7 +31,7 @@ class Verdict(Enum):
 class Call(NamedTuple):
     """The input of an operation. `kind` is get, put, delete or cas (compare-and-swap from `expected` to `value`)."""
 
-    verb: str
+    kind: str
     value: Hashable = None
     expected: Hashable = None
 
@@ -46,20 +46,20 @@ class Operation(NamedTuple):
     """For a get, the value (`None` if the key does not exist). For a cas, whether it succeeded. Unused otherwise."""
 
     @property
-    def known(self) -> bool:
+    def has_returned(self) -> bool:
         return self.returned != math.inf
 
 
-def step(state: Hashable, operation: Operation) -> tuple[bool, Hashable]:
+def apply_operation(state: Hashable, operation: Operation) -> tuple[bool, Hashable]:
     """Applies an operation to a key whose value is `state`. Returns whether the recorded output is possible, and the
     new value."""
     call, output = operation.input, operation.output
-    if call.verb == "get":
-        return not operation.known or output == state, state
-    if call.verb == "cas":
+    if call.kind == "get":
+        return not operation.has_returned or output == state, state
+    if call.kind == "cas":
         matches = state == call.expected
-        return not operation.known or matches == output, call.value if matches else state
-    return True, call.value if call.verb == "put" else None
+        return not operation.has_returned or matches == output, call.value if matches else state
+    return True, call.value if call.kind == "put" else None
 
 
 @dataclass(slots=True, eq=False)
@@ -70,8 +70,8 @@ class _Event:
     matching: _Event | None
     """The return event of a call. `None` for a call that never returned, and for a return event."""
     is_call: bool
-    before: _Event | None = None
-    after: _Event | None = None
+    previous: _Event | None = None
+    next_event: _Event | None = None
 
     def lift(self) -> None:
         """Removes a call and its return from the list."""
@@ -86,35 +86,35 @@ class _Event:
 
 
 def _unlink(event: _Event) -> None:
-    assert event.before is not None
-    event.before.after = event.after
-    if event.after is not None:
-        event.after.before = event.before
+    assert event.previous is not None
+    event.previous.next_event = event.next_event
+    if event.next_event is not None:
+        event.next_event.previous = event.previous
 
 
 def _relink(event: _Event) -> None:
-    assert event.before is not None
-    event.before.after = event
-    if event.after is not None:
-        event.after.before = event
+    assert event.previous is not None
+    event.previous.next_event = event
+    if event.next_event is not None:
+        event.next_event.previous = event
 
 
-def _events(operations: Sequence[Operation]) -> _Event:
+def _build_event_list(operations: Sequence[Operation]) -> _Event:
     """Builds the event list and returns its head. At equal times, calls precede returns, so the operations count as
     concurrent."""
     rows: list[tuple[float, int, _Event]] = []
     for number, operation in enumerate(operations):
         if operation.returned < operation.called:
             raise ValueError(f"operation {number} returns before it is called")
-        back: _Event | None = None
-        if operation.known:
-            back = _Event(number, None, is_call=False)
-            rows.append((operation.returned, 1, back))
-        rows.append((operation.called, 0, _Event(number, back, is_call=True)))
+        return_event: _Event | None = None
+        if operation.has_returned:
+            return_event = _Event(number, None, is_call=False)
+            rows.append((operation.returned, 1, return_event))
+        rows.append((operation.called, 0, _Event(number, return_event, is_call=True)))
     rows.sort(key=lambda row: (row[0], row[1], row[2].number))
     head = last = _Event(-1, None, is_call=False)
     for _, _, event in rows:
-        last.after, event.before = event, last
+        last.next_event, event.previous = event, last
         last = event
     return head
 
@@ -124,56 +124,56 @@ def _equivalent_predecessors(operations: Sequence[Operation]) -> dict[int, int]:
 
     Values that no operation reads or compares are interchangeable. The earlier write can always substitute for the
     later one, so the search uses them in order instead of trying every subset."""
-    visible = {each.output for each in operations if each.input.verb == "get" and each.known}
-    visible |= {each.input.expected for each in operations} | {None}
-    last: dict[tuple[object, ...], int] = {}
-    found = {}
+    visible = {operation.output for operation in operations if operation.input.kind == "get" and operation.has_returned}
+    visible |= {operation.input.expected for operation in operations} | {None}
+    last_by_effect: dict[tuple[object, ...], int] = {}
+    predecessors = {}
     for number, (_, _, returned, call, _) in sorted(enumerate(operations), key=lambda pair: pair[1].called):
         if returned == math.inf:
-            effect = (call.verb, call.expected, (call.value,) if call.value in visible else ())
-            if effect in last:
-                found[number] = last[effect]
-            last[effect] = number
-    return found
+            effect = (call.kind, call.expected, (call.value,) if call.value in visible else ())
+            if effect in last_by_effect:
+                predecessors[number] = last_by_effect[effect]
+            last_by_effect[effect] = number
+    return predecessors
 
 
 def check(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> Verdict:
     """Returns whether a history of operations on one key is linearizable. Raises `ValueError` if an operation returns
     before it is called."""
-    head, predecessors = _events(operations), _equivalent_predecessors(operations)
-    left = sum(operation.known for operation in operations)
+    head, predecessors = _build_event_list(operations), _equivalent_predecessors(operations)
+    remaining = sum(operation.has_returned for operation in operations)
     state: Hashable = None
-    done = 0
+    linearized = 0
     seen: set[tuple[int, Hashable]] = set()
     stack: list[tuple[_Event, Hashable]] = []
-    event = head.after
+    event = head.next_event
     for _ in range(steps_max):
-        if not left:
+        if not remaining:
             return Verdict.LINEARIZABLE
         assert event is not None, "the event list ended although return events remain"
         if event.is_call:
             operation = operations[event.number]
-            possible, following = step(state, operation)
-            if not operation.known:
-                is_next = event.number not in predecessors or done >> predecessors[event.number] & 1
-                possible = bool(is_next) and following != state  # a no-op is equivalent to never taking effect
+            possible, next_state = apply_operation(state, operation)
+            if not operation.has_returned:
+                is_next = event.number not in predecessors or linearized >> predecessors[event.number] & 1
+                possible = bool(is_next) and next_state != state  # a no-op is equivalent to never taking effect
             if possible:
-                key = (done | 1 << event.number, following)
+                key = (linearized | 1 << event.number, next_state)
                 if key not in seen:
                     seen.add(key)
                     stack.append((event, state))
-                    state, done = following, key[0]
-                    left -= operation.known
+                    state, linearized = next_state, key[0]
+                    remaining -= operation.has_returned
                     event.lift()
-                    event = head.after
+                    event = head.next_event
                     continue
-            event = event.after
+            event = event.next_event
         else:
             if not stack:
                 return Verdict.NOT_LINEARIZABLE
             event, state = stack.pop()
-            done ^= 1 << event.number
-            left += operations[event.number].known
+            linearized ^= 1 << event.number
+            remaining += operations[event.number].has_returned
             event.unlift()
-            event = event.after
+            event = event.next_event
     return Verdict.UNKNOWN

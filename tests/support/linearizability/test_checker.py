@@ -9,14 +9,14 @@ from random import Random
 
 import pytest
 
-from tests.support.linearizability.checker import Call, Operation, Verdict, check, step
+from tests.support.linearizability.checker import Call, Operation, Verdict, apply_operation, check
 
 YES, NO = Verdict.LINEARIZABLE, Verdict.NOT_LINEARIZABLE
 
 
-def op(called: float, returned: float | None, verb: str, *arguments: Hashable, output: Hashable = None) -> Operation:
+def op(called: float, returned: float | None, kind: str, *arguments: Hashable, output: Hashable = None) -> Operation:
     """Builds an operation. `returned` is `None` if the outcome is unknown."""
-    return Operation(0, called, math.inf if returned is None else returned, Call(verb, *arguments), output)
+    return Operation(0, called, math.inf if returned is None else returned, Call(kind, *arguments), output)
 
 
 CASES: list[tuple[str, Verdict, list[Operation]]] = [
@@ -89,21 +89,23 @@ CASES: list[tuple[str, Verdict, list[Operation]]] = [
 
 
 @pytest.mark.parametrize(("verdict", "history"), [case[1:] for case in CASES], ids=[case[0] for case in CASES])
-def test_case(verdict: Verdict, history: list[Operation]) -> None:
+def test_check_returns_expected_verdict(verdict: Verdict, history: list[Operation]) -> None:
     assert check(history) is verdict
 
 
-def by_trying_every_order(history: Sequence[Operation]) -> Verdict:
+def check_by_brute_force(history: Sequence[Operation]) -> Verdict:
     """Checks a history by trying every order of the operations, with every subset of those that never returned."""
-    known = [item for item in history if item.known]
-    unknown = [item for item in history if not item.known]
-    for chosen in range(1 << len(unknown)):
-        for order in permutations(known + [item for at, item in enumerate(unknown) if chosen >> at & 1]):
+    known = [operation for operation in history if operation.has_returned]
+    unknown = [operation for operation in history if not operation.has_returned]
+    for subset_mask in range(1 << len(unknown)):
+        for order in permutations(
+            known + [operation for bit, operation in enumerate(unknown) if subset_mask >> bit & 1]
+        ):
             if any(order[b].returned < order[a].called for a in range(len(order)) for b in range(a + 1, len(order))):
                 continue
             state: Hashable = None
-            for item in order:
-                possible, state = step(state, item)
+            for operation in order:
+                possible, state = apply_operation(state, operation)
                 if not possible:
                     break
             else:
@@ -116,28 +118,28 @@ def random_history(random: Random) -> list[Operation]:
     for _ in range(random.randint(1, 5)):
         called = random.randint(0, 8)
         returned = None if random.random() < 0.35 else called + random.randint(1, 5)
-        verb = random.choice(("get", "get", "put", "cas"))
+        kind = random.choice(("get", "get", "put", "cas"))
         value, expected = random.choice("ab"), random.choice("ab")
-        if verb == "get":
+        if kind == "get":
             history.append(op(called, returned, "get", output=random.choice((None, "a", "b"))))
-        elif verb == "put":
+        elif kind == "put":
             history.append(op(called, returned, "put", value))
         else:
             history.append(op(called, returned, "cas", value, expected, output=random.random() < 0.5))
     return history
 
 
-def test_agrees_with_a_search_that_tries_every_order() -> None:
+def test_check_agrees_with_brute_force_search() -> None:
     verdicts = []
     for seed in range(1500):
         history = random_history(Random(seed))
         verdict = check(history)
-        assert verdict is by_trying_every_order(history), f"seed {seed}"
+        assert verdict is check_by_brute_force(history), f"seed {seed}"
         verdicts.append(verdict)
     assert 200 < verdicts.count(YES) < 1300, "the generated verdicts are too unbalanced"
 
 
-def test_many_unknown_writes_do_not_exhaust_the_search() -> None:
+def test_check_handles_many_indeterminate_writes() -> None:
     """A long outage leaves dozens of writes with an unknown outcome, most of which never took effect."""
     history = [op(number, None, "put", f"lost {number}") for number in range(12)]
     history += [op(number, None, "delete") for number in range(12)]
@@ -147,12 +149,12 @@ def test_many_unknown_writes_do_not_exhaust_the_search() -> None:
     assert check([*history, op(46, 47, "get", output="lost 7")]) is NO
 
 
-def test_gives_up_after_the_bound() -> None:
+def test_check_returns_unknown_at_step_limit() -> None:
     history = [op(0, 100, "put", number) for number in range(12)] + [op(101, 102, "get", output="none of them")]
     assert check(history, steps_max=1000) is Verdict.UNKNOWN
     assert check(history) is NO
 
 
-def test_a_return_before_its_call_is_refused() -> None:
+def test_check_rejects_return_before_call() -> None:
     with pytest.raises(ValueError, match="operation 0 returns before it is called"):
         check([op(2, 1, "get")])

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.hosts.failures import runs
-from tests.e2e.hosts.failures.cluster import Violation
-from tests.e2e.hosts.failures.trial import outages
+from tests.e2e.hosts.failures.cluster import InvariantViolation
+from tests.e2e.hosts.failures.trial import parse_outages
 
 PLAYBOOK = """\
 - name: Example
@@ -31,30 +31,32 @@ PLAYBOOK = """\
 @pytest.mark.parametrize(("after", "written"), [(False, ["a"]), (True, ["a", "b"])])
 def test_injection_fails_discovered_task_on_one_host(tmp_path: Path, after: bool, written: list[str]) -> None:
     (tmp_path / "play.yml").write_text(PLAYBOOK)
-    (place := tmp_path / "written").mkdir()
+    (output_dir := tmp_path / "written").mkdir()
     command = [str(Path(sys.executable).with_name("ansible-playbook")), "-i", "a,b", "play.yml"]
-    environment = {**os.environ, "ANSIBLE_HOME": str(tmp_path), "LC_ALL": "C.UTF-8", "PLACE": str(place)}
-    task = runs.Task("Example", "play.yml", "Write")
+    environment = {**os.environ, "ANSIBLE_HOME": str(tmp_path), "LC_ALL": "C.UTF-8", "PLACE": str(output_dir)}
+    task = runs.TaskId("Example", "play.yml", "Write")
 
-    done = runs.run(command, tmp_path, environment, tmp_path / "run", runs.Case(task, "b", after))
+    result = runs.run_with_injection(
+        command, tmp_path, environment, tmp_path / "run", runs.FailureCase(task, "b", after)
+    )
 
-    assert (done.status, done.injected, done.last_message) == (2, True, "rescued: injected failure")
-    assert sorted(path.name for path in place.iterdir()) == written
-    assert done.cases() == [runs.Case(task, "a")]
+    assert (result.status, result.injected, result.last_message) == (2, True, "rescued: injected failure")
+    assert sorted(path.name for path in output_dir.iterdir()) == written
+    assert result.cases() == [runs.FailureCase(task, "a")]
 
 
-def test_outages_pairs_each_name_with_its_command() -> None:
+def test_outages_maps_names_to_recovery_commands() -> None:
     message = (
         "It failed. dc1a is down. Bring it back with: dpkg --install /c/r_0.4.deb && systemctl start r@dc1a "
         "dc1 is down. Remove the cause, then run: ansible-playbook playbooks/restore.yml -e backup_file=/b/x.snap."
     )
-    assert outages(message) == {
+    assert parse_outages(message) == {
         "dc1a": "dpkg --install /c/r_0.4.deb && systemctl start r@dc1a",
         "dc1": "ansible-playbook playbooks/restore.yml -e backup_file=/b/x.snap",
     }
-    assert outages("dc1a is serving.") == {}
+    assert parse_outages("dc1a is serving.") == {}
 
 
 def test_outages_rejects_message_without_command() -> None:
-    with pytest.raises(Violation, match="no command for dc1b"):
-        outages("dc1b is down. Good luck.")
+    with pytest.raises(InvariantViolation, match="no command for dc1b"):
+        parse_outages("dc1b is down. Good luck.")

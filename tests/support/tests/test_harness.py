@@ -19,19 +19,19 @@ ROOT = Path(__file__).resolve().parents[3]
 def run_pytest(directory: Path, test: str, **environment: str) -> subprocess.CompletedProcess[str]:
     """Runs pytest in a subprocess on a single test file, with this project's conftest."""
     (directory / "test_it.py").write_text(test)
-    clean = {name: value for name, value in os.environ.items() if name != "CI" and not name.startswith("PYTEST")}
+    base_env = {name: value for name, value in os.environ.items() if name != "CI" and not name.startswith("PYTEST")}
     command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "-q", "-rs", "-p", "no:cacheprovider"]
     return subprocess.run(
         [*command, f"--rootdir={directory}", f"--basetemp={directory / 'tmp'}", "test_it.py"],
         cwd=directory,
-        env={**clean, "PYTHONPATH": str(ROOT), **environment},
+        env={**base_env, "PYTHONPATH": str(ROOT), **environment},
         capture_output=True,
         text=True,
         check=False,
     )
 
 
-ORPHAN = """
+ORPHAN_TEST = """
 import subprocess, sys
 def test_orphan(tmp_path):
     # The shell exits immediately, so its child is orphaned.
@@ -40,51 +40,53 @@ def test_orphan(tmp_path):
 """
 
 
-def test_a_process_that_a_test_leaves_behind_is_an_error_and_ended(tmp_path: Path) -> None:
-    done = run_pytest(tmp_path, ORPHAN)
+def test_leaked_process_is_reported_and_killed(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, ORPHAN_TEST)
     pid = int((tmp_path / "pid").read_text())
-    assert done.returncode == 1
-    assert f"process {pid}" in done.stdout
-    assert "1 passed, 1 error" in done.stdout
+    assert result.returncode == 1
+    assert f"process {pid}" in result.stdout
+    assert "1 passed, 1 error" in result.stdout
     assert not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
 
 
 @pytest.mark.root
-def test_a_mount_that_a_test_leaves_behind_is_an_error(tmp_path: Path) -> None:
+def test_leaked_mount_is_reported(tmp_path: Path) -> None:
     test = (
         "import subprocess\n"
         "def test_mount(tmp_path):\n"
         "    subprocess.run(['mount', '-t', 'tmpfs', 'none', str(tmp_path)], check=True)\n"
     )
-    done = run_pytest(tmp_path, test)
+    result = run_pytest(tmp_path, test)
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         if (point := line.split()[4]).startswith(str(tmp_path)):
             subprocess.run(["umount", point], check=True)
-    assert done.returncode == 1
-    assert "mount " in done.stdout
+    assert result.returncode == 1
+    assert "mount " in result.stdout
 
 
-def test_a_missing_tool_fails_in_ci(tmp_path: Path) -> None:
+def test_missing_tool_fails_in_ci(tmp_path: Path) -> None:
     test = "from tests.support.tools import requires\n@requires('etcdctl')\ndef test_it(): pass\n"
-    done = run_pytest(tmp_path, test, PATH=str(tmp_path), CI="true")
-    assert "1 error" in done.stdout
-    assert "apt-get install etcd-client" in done.stdout
+    result = run_pytest(tmp_path, test, PATH=str(tmp_path), CI="true")
+    assert "1 error" in result.stdout
+    assert "apt-get install etcd-client" in result.stdout
 
 
-def test_an_unknown_tool_is_a_mistake() -> None:
+def test_requires_rejects_unlisted_tool() -> None:
     with pytest.raises(LookupError):
         tools.requires("no-such-tool")
 
 
-def test_two_runs_get_different_ports() -> None:
-    mine = set(ports.free_ports(20))
+def test_concurrent_runs_get_different_ports() -> None:
+    own_ports = set(ports.free_ports(20))
     code = "from tests.support import ports; print(*ports.free_ports(20))"
-    other = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    assert len(mine) == 20
-    assert len({*mine, *map(int, other.split())}) == 40
+    other_ports = subprocess.run(
+        [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True
+    ).stdout
+    assert len(own_ports) == 20
+    assert len({*own_ports, *map(int, other_ports.split())}) == 40
 
 
-def test_a_node_that_does_not_start_is_named_with_its_log(tmp_path: Path) -> None:
+def test_node_startup_failure_includes_log(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1, noSuchOption=1) as cluster, pytest.raises(ClusterFailure) as caught:
         cluster.start()
     assert "node1 exited with status 2" in str(caught.value)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rocinante.config import ClusterConfig, Controller
+from rocinante.config import ClusterConfig, NodeConfig
 from tests.support.ports import free_ports
 
-SECTION_9 = """\
+REFERENCE_CONFIG = """\
 artifact:
   cleanupOnFailure: true
   cluster:
@@ -20,26 +20,26 @@ artifact:
 """The reference configuration, which every release must load unmodified."""
 
 
-def write(directory: Path, text: str | bytes) -> Path:
+def write_config(directory: Path, text: str | bytes) -> Path:
     path = directory / "cluster.yaml"
     path.write_bytes(text if isinstance(text, bytes) else text.encode())
     return path
 
 
-def cluster(*lines: str) -> str:
+def yaml_with_options(*lines: str) -> str:
     """Returns a valid single-node configuration file with `lines` appended to its `cluster` section."""
-    head = "artifact:\n  cluster:\n    name: test\n    controllers: [{address: 127.0.0.1, port: 1, rest: 2}]\n"
-    return head + "".join(f"    {line}\n" for line in lines)
+    header = "artifact:\n  cluster:\n    name: test\n    controllers: [{address: 127.0.0.1, port: 1, rest: 2}]\n"
+    return header + "".join(f"    {line}\n" for line in lines)
 
 
-def controllers(*lines: str) -> str:
+def yaml_with_nodes(*lines: str) -> str:
     """Returns a configuration file with one `controllers` entry per argument, starting on line 5."""
-    head = "artifact:\n  cluster:\n    name: test\n    controllers:\n"
-    return head + "".join(f"      - {line}\n" for line in lines)
+    header = "artifact:\n  cluster:\n    name: test\n    controllers:\n"
+    return header + "".join(f"      - {line}\n" for line in lines)
 
 
-def local(count: int) -> ClusterConfig:
+def loopback_config(count: int) -> ClusterConfig:
     """Returns a configuration with `count` nodes on free loopback ports."""
     ports = free_ports(2 * count)
-    nodes = (Controller(f"node{i + 1}", "127.0.0.1", ports[2 * i], ports[2 * i + 1]) for i in range(count))
+    nodes = (NodeConfig(f"node{i + 1}", "127.0.0.1", ports[2 * i], ports[2 * i + 1]) for i in range(count))
     return ClusterConfig("test", tuple(nodes))

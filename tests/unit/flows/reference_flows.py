@@ -5,13 +5,21 @@ from __future__ import annotations
 from rocinante.flows import FlowRecord
 from tests.unit.flows import reference_encoder
 
-NUMBERS = ("deadline_ms", "updated_ms", "mark", "packets_original", "bytes_original", "packets_reply", "bytes_reply")
+NUMERIC_FIELDS = (
+    "deadline_ms",
+    "updated_ms",
+    "mark",
+    "packets_original",
+    "bytes_original",
+    "packets_reply",
+    "bytes_reply",
+)
 
 
-def plain(record: FlowRecord) -> reference_encoder.Flow:
+def to_reference_flow(record: FlowRecord) -> reference_encoder.ReferenceFlow:
     """Converts a flow record to the input type of the reference encoder."""
     original, reply = record.original, record.reply
-    return reference_encoder.Flow(
+    return reference_encoder.ReferenceFlow(
         zone=original.zone,
         protocol=original.protocol,
         source=(original.source, original.source_port),

@@ -28,7 +28,7 @@ BACKENDS = [
 
 
 @st.composite
-def tuples(draw: st.DrawFn, zone: int | None = None, protocol: int | None = None) -> FlowTuple:
+def flow_tuples(draw: st.DrawFn, zone: int | None = None, protocol: int | None = None) -> FlowTuple:
     addresses = draw(st.sampled_from([V4, V6]))
     if protocol is None:
         protocol = draw(st.sampled_from([1, 6, 17, 47, 58, 132]) | st.integers(0, 255))
@@ -39,8 +39,8 @@ def tuples(draw: st.DrawFn, zone: int | None = None, protocol: int | None = None
 
 
 @st.composite
-def records(draw: st.DrawFn) -> FlowRecord:
-    original = draw(tuples())
+def flow_records(draw: st.DrawFn) -> FlowRecord:
+    original = draw(flow_tuples())
     flags = FlowFlag(0)
     for flag in draw(st.lists(st.sampled_from(USER_FLAGS))):
         flags |= flag
@@ -53,7 +53,7 @@ def records(draw: st.DrawFn) -> FlowRecord:
         mark=draw(st.integers(0, 2**32 - 1)),
         backend=draw(st.none() | st.builds(Backend, V4 | V6, PORTS)),
         backend_name=draw(st.just("") | st.text(max_size=60)),
-        reply=draw(st.none() | tuples(zone=original.zone, protocol=original.protocol)),
+        reply=draw(st.none() | flow_tuples(zone=original.zone, protocol=original.protocol)),
         packets_original=draw(U64),
         bytes_original=draw(U64),
         packets_reply=draw(U64),
@@ -62,12 +62,12 @@ def records(draw: st.DrawFn) -> FlowRecord:
     )
 
 
-def built(backend: BackendMatch | None, **conditions: Any) -> FlowFilter:
+def build_filter(backend: BackendMatch | None, **conditions: Any) -> FlowFilter:
     return replace(FlowFilter.parse(**conditions), backend=backend)
 
 
 FILTERS = st.builds(
-    built,
+    build_filter,
     address=st.lists(st.sampled_from(["10.0.0.0/8", "192.0.2.1", "2001:db8::/32", "::1", "0.0.0.0/0"]), unique=True),
     port=st.lists(st.integers(0, 65_535), max_size=5),
     protocol=st.lists(st.integers(0, 255), max_size=5),

@@ -19,43 +19,51 @@ from rocinante.flows import (
     encode_batch,
     validate_batch,
 )
-from rocinante.flows.batch import encode_together
-from tests.unit.flows.sample_batches import GOOD_V4, GOOD_V6, GOOD_VARIABLE, V4, V6, one, poke
-from tests.unit.flows.strategies import records
+from rocinante.flows.batch import encode_single_batch
+from tests.unit.flows.sample_batches import (
+    V4,
+    V6,
+    VALID_V4_BATCH,
+    VALID_V6_BATCH,
+    VALID_VARIABLE_BATCH,
+    encode_one,
+    overwrite,
+)
+from tests.unit.flows.strategies import flow_records
 
 
 def validate(batch: bytes) -> BatchInfo:
     return validate_batch(batch, records_max=65_536, bytes_max=8 << 20)
 
 
-def check(batch: bytes) -> None:
+def validate_strictly(batch: bytes) -> None:
     check_records(batch, validate(batch), backend_name_bytes_max=255, application_data_bytes_max=1024)
 
 
-@given(st.lists(records(), max_size=8))
-def test_what_is_decoded_is_what_was_encoded(flows: list[FlowRecord]) -> None:
+@given(st.lists(flow_records(), max_size=8))
+def test_batch_round_trip(flows: list[FlowRecord]) -> None:
     batches = encode_batch(flows)
     decoded = [record for batch in batches for record in decode_batch(batch)]
     assert sorted(map(repr, decoded)) == sorted(map(repr, flows))
     kinds = [validate(batch).kind for batch in batches]
     assert kinds == sorted(set(kinds)), "expected one batch per kind, sorted by kind"
     for batch in batches:
-        check(batch)
+        validate_strictly(batch)
 
 
-@given(st.lists(records(), min_size=1, max_size=8))
-def test_one_batch_has_them_all_in_order(flows: list[FlowRecord]) -> None:
-    together = encode_together(flows)
-    assert decode_batch(together) == flows
-    check(together)
-    apart = encode_batch(flows)
-    assert (together in apart) == (len(apart) == 1), "expected the narrowest kind that fits all records"
+@given(st.lists(flow_records(), min_size=1, max_size=8))
+def test_single_batch_preserves_record_order(flows: list[FlowRecord]) -> None:
+    combined = encode_single_batch(flows)
+    assert decode_batch(combined) == flows
+    validate_strictly(combined)
+    by_kind = encode_batch(flows)
+    assert (combined in by_kind) == (len(by_kind) == 1), "expected the narrowest kind that fits all records"
 
 
-def test_mapped_addresses_are_plain_beside_others_too() -> None:
+def test_mixed_batch_unmaps_ipv4_mapped_addresses() -> None:
     mapped = FlowTuple.from_text("tcp", "[::ffff:10.0.0.2]:1234", "[::ffff:10.0.0.1]:80")
-    together = encode_together([FlowRecord(mapped), FlowRecord(V6)])
-    assert [record.original for record in decode_batch(together)] == [V4, V6]
+    combined = encode_single_batch([FlowRecord(mapped), FlowRecord(V6)])
+    assert [record.original for record in decode_batch(combined)] == [V4, V6]
 
 
 @pytest.mark.parametrize(
@@ -71,21 +79,23 @@ def test_mapped_addresses_are_plain_beside_others_too() -> None:
         (FlowRecord(V6, application_data=b"x"), BatchKind.VARIABLE),
     ],
 )
-def test_what_has_a_name_or_data_or_both_families_is_variable(record: FlowRecord, kind: BatchKind) -> None:
-    batch = one(record)
+def test_batch_kind_depends_on_record_contents(record: FlowRecord, kind: BatchKind) -> None:
+    batch = encode_one(record)
     assert validate(batch) == BatchInfo(kind, 1)
     assert decode_batch(batch) == [record]
 
 
-def test_batches_are_split_by_records_and_by_bytes() -> None:
+def test_batches_split_at_record_and_byte_limits() -> None:
     flows = [FlowRecord(V4, mark=number) for number in range(10)]
     assert [len(decode_batch(batch)) for batch in encode_batch(flows, records_max=4)] == [4, 4, 2]
     assert [len(batch) for batch in encode_batch(flows, bytes_max=12 + 3 * 90)] == [282, 282, 282, 102]
     assert encode_batch([]) == []
 
 
-def test_layout_flags_are_the_encoders() -> None:
-    decoded = decode_batch(one(FlowRecord(V4, flags=FlowFlag.HAS_BACKEND | FlowFlag.REVERSED | FlowFlag.ASSURED)))
+def test_encoder_ignores_caller_layout_flags() -> None:
+    decoded = decode_batch(
+        encode_one(FlowRecord(V4, flags=FlowFlag.HAS_BACKEND | FlowFlag.REVERSED | FlowFlag.ASSURED))
+    )
     assert decoded == [FlowRecord(V4, flags=FlowFlag.ASSURED)]
 
 
@@ -110,7 +120,7 @@ def test_layout_flags_are_the_encoders() -> None:
         (FlowRecord(V4, application_data=bytes(70_000)), "application_data"),
     ],
 )
-def test_a_record_that_cannot_be_encoded_is_named(record: FlowRecord, field: str) -> None:
+def test_encode_error_reports_field_and_index(record: FlowRecord, field: str) -> None:
     with pytest.raises(FlowError) as caught:
         encode_batch([FlowRecord(V4), record])
     assert (caught.value.field, caught.value.index) == (field, 1)
@@ -121,22 +131,22 @@ def test_a_record_that_cannot_be_encoded_is_named(record: FlowRecord, field: str
     ("batch", "field"),
     [
         (b"", "batch"),
-        (GOOD_V4[:11], "batch"),
-        (poke(GOOD_V4, 0, b"X"), "batch.magic"),
-        (poke(GOOD_V4, 4, b"\2"), "batch.version"),
-        (poke(GOOD_V4, 5, b"\0"), "batch.kind"),
-        (poke(GOOD_V4, 5, b"\4"), "batch.kind"),
-        (poke(GOOD_V4, 5, b"\2"), "batch"),
-        (poke(GOOD_V4, 5, b"\3"), "batch"),
-        (poke(GOOD_V4, 6, b"\1"), "batch.reserved"),
-        (poke(GOOD_V4, 8, b"\0\0\0\0"), "batch.count"),
-        (poke(GOOD_V4, 8, b"\0\0\0\2"), "batch"),
-        (poke(GOOD_V4, 8, b"\xff\xff\xff\xff"), "batch.count"),
-        (GOOD_V4 + b"\0", "batch"),
-        (GOOD_V4[:-1], "batch"),
+        (VALID_V4_BATCH[:11], "batch"),
+        (overwrite(VALID_V4_BATCH, 0, b"X"), "batch.magic"),
+        (overwrite(VALID_V4_BATCH, 4, b"\2"), "batch.version"),
+        (overwrite(VALID_V4_BATCH, 5, b"\0"), "batch.kind"),
+        (overwrite(VALID_V4_BATCH, 5, b"\4"), "batch.kind"),
+        (overwrite(VALID_V4_BATCH, 5, b"\2"), "batch"),
+        (overwrite(VALID_V4_BATCH, 5, b"\3"), "batch"),
+        (overwrite(VALID_V4_BATCH, 6, b"\1"), "batch.reserved"),
+        (overwrite(VALID_V4_BATCH, 8, b"\0\0\0\0"), "batch.count"),
+        (overwrite(VALID_V4_BATCH, 8, b"\0\0\0\2"), "batch"),
+        (overwrite(VALID_V4_BATCH, 8, b"\xff\xff\xff\xff"), "batch.count"),
+        (VALID_V4_BATCH + b"\0", "batch"),
+        (VALID_V4_BATCH[:-1], "batch"),
     ],
 )
-def test_a_batch_whose_structure_is_wrong_is_refused_at_once(batch: bytes, field: str) -> None:
+def test_validate_rejects_malformed_batch(batch: bytes, field: str) -> None:
     with pytest.raises(FlowError) as caught:
         validate(batch)
     assert caught.value.field == field
@@ -149,44 +159,45 @@ W = 12 + 40  # Offset of the first value in an IPv6 batch.
 @pytest.mark.parametrize(
     ("batch", "field"),
     [
-        (poke(GOOD_V4, K + 2, b"\6"), "key"),
-        (poke(GOOD_V4, K + 4, b"\xff"), "key"),
-        (poke(GOOD_V4, K + 3, b"\1"), "key"),
-        (poke(GOOD_V4, V + 20, b"\x80"), "flags"),
-        (poke(GOOD_V4, V + 20, b"\0\xa0"), "flags"),  # BACKEND_V4 in a narrow value
-        (poke(GOOD_V4, V + 20, b"\0\0"), "backend"),  # backend bytes without HAS_BACKEND
-        (poke(GOOD_V4, V + 22, b"\x0a"), "tcp_state"),
-        (poke(GOOD_V4, V + 23, b"\1"), "reserved"),
-        (poke(GOOD_V4, V + 62, b"\1"), "reply"),
-        (poke(GOOD_V6, 12 + 2, b"\4"), "key"),
-        (poke(GOOD_V6, W + 20, b"\0\x80"), "flags"),
-        (poke(GOOD_V6, W + 74, b"\1"), "reply"),
-        (poke(poke(GOOD_V6, W + 20, b"\1\x40"), W + 79, b"\1"), "reply"),  # REPLY_V4 with more than 4 address bytes
-        (poke(GOOD_VARIABLE, 12, b"\x11"), "key"),
-        (poke(GOOD_VARIABLE, 13, b"\0\x10"), "value"),
-        (poke(GOOD_VARIABLE, 13, b"\xff"), "batch"),
-        (poke(GOOD_VARIABLE, 15 + 16 + 110, b"\xff"), "backend_name"),
-        (poke(GOOD_VARIABLE, 15 + 16 + 111, b"\xff"), "backend_name"),
-        (poke(GOOD_VARIABLE, 15 + 16 + 114, b"\xff"), "application_data"),
-        (GOOD_VARIABLE + b"\0", "batch"),
+        (overwrite(VALID_V4_BATCH, K + 2, b"\6"), "key"),
+        (overwrite(VALID_V4_BATCH, K + 4, b"\xff"), "key"),
+        (overwrite(VALID_V4_BATCH, K + 3, b"\1"), "key"),
+        (overwrite(VALID_V4_BATCH, V + 20, b"\x80"), "flags"),
+        (overwrite(VALID_V4_BATCH, V + 20, b"\0\xa0"), "flags"),  # BACKEND_V4 in a narrow value
+        (overwrite(VALID_V4_BATCH, V + 20, b"\0\0"), "backend"),  # backend bytes without HAS_BACKEND
+        (overwrite(VALID_V4_BATCH, V + 22, b"\x0a"), "tcp_state"),
+        (overwrite(VALID_V4_BATCH, V + 23, b"\1"), "reserved"),
+        (overwrite(VALID_V4_BATCH, V + 62, b"\1"), "reply"),
+        (overwrite(VALID_V6_BATCH, 12 + 2, b"\4"), "key"),
+        (overwrite(VALID_V6_BATCH, W + 20, b"\0\x80"), "flags"),
+        (overwrite(VALID_V6_BATCH, W + 74, b"\1"), "reply"),
+        # REPLY_V4 with more than 4 address bytes.
+        (overwrite(overwrite(VALID_V6_BATCH, W + 20, b"\1\x40"), W + 79, b"\1"), "reply"),
+        (overwrite(VALID_VARIABLE_BATCH, 12, b"\x11"), "key"),
+        (overwrite(VALID_VARIABLE_BATCH, 13, b"\0\x10"), "value"),
+        (overwrite(VALID_VARIABLE_BATCH, 13, b"\xff"), "batch"),
+        (overwrite(VALID_VARIABLE_BATCH, 15 + 16 + 110, b"\xff"), "backend_name"),
+        (overwrite(VALID_VARIABLE_BATCH, 15 + 16 + 111, b"\xff"), "backend_name"),
+        (overwrite(VALID_VARIABLE_BATCH, 15 + 16 + 114, b"\xff"), "application_data"),
+        (VALID_VARIABLE_BATCH + b"\0", "batch"),
     ],
 )
-def test_a_bad_record_is_named_by_the_strict_check(batch: bytes, field: str) -> None:
+def test_strict_validation_reports_invalid_field(batch: bytes, field: str) -> None:
     with pytest.raises(FlowError) as caught:
-        check(batch)
+        validate_strictly(batch)
     assert caught.value.field == field
     with pytest.raises(FlowError):
         decode_batch(batch)
 
 
-def test_the_strict_check_says_which_record() -> None:
+def test_strict_validation_reports_record_index() -> None:
     (batch,) = encode_batch([FlowRecord(V4)] * 100)
     with pytest.raises(FlowError, match=r"records\[57\]\.tcp_state: 200"):
-        check(poke(batch, 12 + 57 * 90 + 16 + 22, b"\xc8"))
+        validate_strictly(overwrite(batch, 12 + 57 * 90 + 16 + 22, b"\xc8"))
 
 
-def test_names_and_data_are_bounded_by_the_caller() -> None:
-    batch = one(FlowRecord(V4, backend_name="web", application_data=b"data"))
+def test_strict_validation_limits_name_and_data_size() -> None:
+    batch = encode_one(FlowRecord(V4, backend_name="web", application_data=b"data"))
     check_records(batch, validate(batch), backend_name_bytes_max=3, application_data_bytes_max=4)
     for name_max, data_max, field in ((2, 4, "backend_name"), (3, 3, "application_data")):
         with pytest.raises(FlowError) as caught:
@@ -194,33 +205,33 @@ def test_names_and_data_are_bounded_by_the_caller() -> None:
         assert caught.value.field == field
 
 
-@given(st.sampled_from([GOOD_V4, GOOD_V6, GOOD_VARIABLE]), st.data())
-def test_a_damaged_batch_is_refused_or_is_another_good_one(batch: bytes, data: st.DataObject) -> None:
-    at = data.draw(st.integers(0, len(batch) - 1))
-    damaged = poke(batch, at, data.draw(st.binary(min_size=1, max_size=4)))[: len(batch)]
+@given(st.sampled_from([VALID_V4_BATCH, VALID_V6_BATCH, VALID_VARIABLE_BATCH]), st.data())
+def test_corrupt_batch_is_rejected_or_round_trips(batch: bytes, data: st.DataObject) -> None:
+    offset = data.draw(st.integers(0, len(batch) - 1))
+    corrupt = overwrite(batch, offset, data.draw(st.binary(min_size=1, max_size=4)))[: len(batch)]
     try:
-        check(damaged)
+        validate_strictly(corrupt)
     except FlowError:
         with pytest.raises(FlowError):
-            decode_batch(damaged)
+            decode_batch(corrupt)
     else:
-        check_again(damaged)
+        assert_round_trip(corrupt)
 
 
-def check_again(batch: bytes) -> None:
+def assert_round_trip(batch: bytes) -> None:
     """Decodes a batch, and checks that its records survive another encoding. Raises FlowError for an invalid batch."""
-    found = decode_batch(batch)
-    assert [record for again in encode_batch(found) for record in decode_batch(again)] == found
+    decoded = decode_batch(batch)
+    assert [record for reencoded in encode_batch(decoded) for record in decode_batch(reencoded)] == decoded
 
 
 @given(st.binary(max_size=400))
-def test_noise_is_refused_or_read_as_records(noise: bytes) -> None:
+def test_random_bytes_are_rejected_or_round_trip(noise: bytes) -> None:
     for batch in (noise, b"RFB1\x01\x01\0\0\0\0\0\1" + noise, b"RFB1\x01\x03\0\0\0\0\0\1" + noise):
         with suppress(FlowError):
-            check_again(batch)
+            assert_round_trip(batch)
 
 
-def test_a_record_that_has_text_can_be_checked() -> None:
+def test_record_check_parses_string_fields() -> None:
     FlowRecord("tcp 10.0.0.1:7 > 10.0.0.2:80", backend="10.0.0.3:80").check()
     for record, field in (
         (FlowRecord("tcp 10.0.0.1 > 10.0.0.2:80"), "original.source"),

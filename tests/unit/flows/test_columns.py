@@ -24,26 +24,31 @@ from rocinante.flows import (
     encode_columns,
 )
 from tests.unit.flows import reference_encoder
-from tests.unit.flows.reference_flows import NUMBERS, plain
-from tests.unit.flows.sample_batches import GOOD_V4, GOOD_V6, GOOD_VARIABLE, poke
-from tests.unit.flows.strategies import records
+from tests.unit.flows.reference_flows import NUMERIC_FIELDS, to_reference_flow
+from tests.unit.flows.sample_batches import VALID_V4_BATCH, VALID_V6_BATCH, VALID_VARIABLE_BATCH, overwrite
+from tests.unit.flows.strategies import flow_records
 
 
-def in_columns(flows: Sequence[FlowRecord]) -> FlowColumns:
+def to_columns(flows: Sequence[FlowRecord]) -> FlowColumns:
     """Converts flows to list columns with packed addresses of mixed families. Rows without a backend or a reply tuple
     get placeholder values."""
-    nothing = [bytes(len(flow.original.source)) for flow in flows]
-    backends = [flow.backend or Backend(none, 9) for flow, none in zip(flows, nothing, strict=True)]
-    replies = [flow.reply or FlowTuple(0, 0, none, 9, none, 8) for flow, none in zip(flows, nothing, strict=True)]
+    zero_addresses = [bytes(len(flow.original.source)) for flow in flows]
+    backends = [
+        flow.backend or Backend(zero_address, 9) for flow, zero_address in zip(flows, zero_addresses, strict=True)
+    ]
+    replies = [
+        flow.reply or FlowTuple(0, 0, zero_address, 9, zero_address, 8)
+        for flow, zero_address in zip(flows, zero_addresses, strict=True)
+    ]
 
-    def columns(rows: Sequence[object], *names: str, front: str = "") -> dict[str, Any]:
-        return {front + name: [getattr(row, name) for row in rows] for name in names}
+    def extract_columns(rows: Sequence[object], *names: str, prefix: str = "") -> dict[str, Any]:
+        return {prefix + name: [getattr(row, name) for row in rows] for name in names}
 
-    ends = "source", "destination", "source_port", "destination_port"
+    endpoint_fields = "source", "destination", "source_port", "destination_port"
     return FlowColumns(
-        **columns([flow.original for flow in flows], "zone", "protocol", *ends),
-        **columns(flows, "tcp_state", "flags", *NUMBERS),
-        **columns(replies, *ends, front="reply_"),
+        **extract_columns([flow.original for flow in flows], "zone", "protocol", *endpoint_fields),
+        **extract_columns(flows, "tcp_state", "flags", *NUMERIC_FIELDS),
+        **extract_columns(replies, *endpoint_fields, prefix="reply_"),
         backend=[backend.address for backend in backends],
         backend_port=[backend.port for backend in backends],
         has_backend=[flow.backend is not None for flow in flows],
@@ -51,22 +56,26 @@ def in_columns(flows: Sequence[FlowRecord]) -> FlowColumns:
     )
 
 
-@given(st.lists(records(), max_size=8))
-def test_objects_and_the_independent_encoder_agree(flows: list[FlowRecord]) -> None:
-    assert encode_batch(flows) == reference_encoder.batches([plain(flow) for flow in flows])
+@given(st.lists(flow_records(), max_size=8))
+def test_record_encoding_matches_reference(flows: list[FlowRecord]) -> None:
+    assert encode_batch(flows) == reference_encoder.encode_batches([to_reference_flow(flow) for flow in flows])
 
 
-@given(st.lists(records(), max_size=8))
-def test_columns_and_objects_and_the_independent_encoder_agree(flows: list[FlowRecord]) -> None:
-    fixed = [flow for flow in flows if reference_encoder.kind(plain(flow)) != 3]
-    batches = encode_columns(in_columns(fixed)) if fixed else []
-    assert batches == encode_batch(fixed) == reference_encoder.batches([plain(flow) for flow in fixed])
-    turned = [decode_columns(batch) for batch in batches]
-    assert [encode_columns(found) for found in turned] == [[batch] for batch in batches], "decoded columns must encode to the same batch"
-    assert sum(len(found) for found in turned) == len(fixed)
+@given(st.lists(flow_records(), max_size=8))
+def test_column_encoding_matches_records_and_reference(flows: list[FlowRecord]) -> None:
+    fixed = [flow for flow in flows if reference_encoder.batch_kind(to_reference_flow(flow)) != 3]
+    batches = encode_columns(to_columns(fixed)) if fixed else []
+    assert (
+        batches == encode_batch(fixed) == reference_encoder.encode_batches([to_reference_flow(flow) for flow in fixed])
+    )
+    decoded = [decode_columns(batch) for batch in batches]
+    assert [encode_columns(decoded_columns) for decoded_columns in decoded] == [[batch] for batch in batches], (
+        "decoded columns must encode to the same batch"
+    )
+    assert sum(len(decoded_columns) for decoded_columns in decoded) == len(fixed)
 
 
-def test_the_ways_to_write_a_column() -> None:
+def test_supported_column_types_encode_identically() -> None:
     """A column can be anything that numpy accepts, or a scalar that applies to all rows."""
     expected = encode_batch(
         [
@@ -101,28 +110,30 @@ def test_the_ways_to_write_a_column() -> None:
             assert encode_columns(flows) == expected
 
 
-def test_columns_are_cut_into_batches_as_objects_are() -> None:
+def test_columns_split_into_same_batches_as_records() -> None:
     flows = [FlowRecord(FlowTuple.from_text("tcp", f"10.0.0.{n}:1", "10.0.0.1:2")) for n in range(2, 12)]
-    for bounds in ({"records_max": 4}, {"bytes_max": 12 + 3 * 90}, {}):
-        assert encode_columns(in_columns(flows), **bounds) == encode_batch(flows, **bounds)
-    assert encode_columns(in_columns([])) == []
+    for batch_limits in ({"records_max": 4}, {"bytes_max": 12 + 3 * 90}, {}):
+        assert encode_columns(to_columns(flows), **batch_limits) == encode_batch(flows, **batch_limits)
+    assert encode_columns(to_columns([])) == []
 
 
-def test_numbers_may_be_text() -> None:
-    plain = columns(protocol="tcp", source_port=[1024, 80], mark=7)
-    assert encode_columns(columns(protocol="6", source_port=["1024.0", " 80"], mark="7")) == encode_columns(plain)
+def test_numeric_columns_accept_strings() -> None:
+    numeric = make_columns(protocol="tcp", source_port=[1024, 80], mark=7)
+    assert encode_columns(make_columns(protocol="6", source_port=["1024.0", " 80"], mark="7")) == encode_columns(
+        numeric
+    )
 
 
-def columns(**changed: Any) -> FlowColumns:
-    given = {"source": ["10.0.0.1", "10.0.0.2"], "destination": ["10.0.0.3", "10.0.0.4"], "protocol": [6, 1]}
-    return FlowColumns(**(given | changed))
+def make_columns(**overrides: Any) -> FlowColumns:
+    defaults = {"source": ["10.0.0.1", "10.0.0.2"], "destination": ["10.0.0.3", "10.0.0.4"], "protocol": [6, 1]}
+    return FlowColumns(**(defaults | overrides))
 
 
-SIX = ["2001:db8::1", "2001:db8::2"]
+IPV6_ADDRESSES = ["2001:db8::1", "2001:db8::2"]
 
 
 @pytest.mark.parametrize(
-    ("changed", "told"),
+    ("overrides", "message"),
     [
         ({"source_port": [1, 65536], "protocol": 6}, "records[1].source_port: 65536 is not in 0 to 65535"),
         ({"source_port": [-1, 0]}, "records[0].source_port: -1 is not in 0 to 65535"),
@@ -154,23 +165,29 @@ SIX = ["2001:db8::1", "2001:db8::2"]
         ({"source": [b"1234", b"12345"]}, "records[1].source: b'12345' is neither a string nor 4 or 16 bytes"),
         ({"source": np.zeros((2, 5), np.uint8)}, "source: has shape (2, 5)"),
         ({"source": [1, 1 << 32]}, "records[1].source: 4294967296 is not in 0 to 4294967295"),
-        ({"destination": SIX}, "records[0].destination: must have the same address family"),
+        ({"destination": IPV6_ADDRESSES}, "records[0].destination: must have the same address family"),
         ({"destination": ["10.0.0.1"] * 3}, "destination: has 3 addresses; the other columns have 2 rows"),
         ({"backend": ["10.0.0.1", "::1"]}, "records[1].backend: is IPv6 in an IPv4 flow"),
         ({"backend": ["10.0.0.1", "::1"], "has_backend": [1, 2]}, "has_backend: is not a boolean column"),
         ({"has_backend": [True, False]}, "backend: is missing, but has_backend is set"),
         ({"backend": "10.0.0.1", "backend_port": 65536}, "records[0].backend_port: 65536"),
         ({"reply_source": "10.0.0.1"}, "reply_destination: is missing"),
-        ({"reply_source": "10.0.0.1", "reply_destination": "::1"}, "records[0].reply_destination: must have the same address family"),
-        ({"reply_source": SIX, "reply_destination": SIX}, "records[0].reply_source: is IPv6 in an IPv4 flow"),
+        (
+            {"reply_source": "10.0.0.1", "reply_destination": "::1"},
+            "records[0].reply_destination: must have the same address family",
+        ),
+        (
+            {"reply_source": IPV6_ADDRESSES, "reply_destination": IPV6_ADDRESSES},
+            "records[0].reply_source: is IPv6 in an IPv4 flow",
+        ),
         (
             {"reply_source": 1, "reply_destination": 2, "reply_source_port": [1, 1]},
             "records[1].reply_destination_port: for ICMP",
         ),
         (
             {
-                "source": SIX,
-                "destination": SIX,
+                "source": IPV6_ADDRESSES,
+                "destination": IPV6_ADDRESSES,
                 "backend": np.full((2, 16), 7, np.uint8),
                 "backend_is_v4": [False, True],
             },
@@ -178,10 +195,10 @@ SIX = ["2001:db8::1", "2001:db8::2"]
         ),
     ],
 )
-def test_a_column_that_cannot_be_encoded_is_named_with_its_row(changed: dict[str, Any], told: str) -> None:
+def test_invalid_column_error_reports_field_and_row(overrides: dict[str, Any], message: str) -> None:
     with pytest.raises(FlowError) as caught:
-        encode_columns(columns(**changed))
-    assert str(caught.value).startswith(told)
+        encode_columns(make_columns(**overrides))
+    assert str(caught.value).startswith(message)
 
 
 NAN: Final = float("nan")
@@ -197,37 +214,37 @@ NAN: Final = float("nan")
         {"backend": ["10.0.0.9", ""], "backend_port": ["80", None]},
     ],
 )
-def test_rows_without_a_backend(backend: dict[str, Any]) -> None:
+def test_empty_backend_cell_means_no_backend(backend: dict[str, Any]) -> None:
     """In a file of flows, rows without a backend have empty cells."""
-    (batch,) = encode_columns(columns(**backend))
+    (batch,) = encode_columns(make_columns(**backend))
     assert [flow.backend for flow in decode_batch(batch)] == [(b"\x0a\0\0\x09", 80), None]
 
 
-def test_no_row_has_a_backend() -> None:
+def test_all_nan_backend_column_means_no_backend() -> None:
     """pandas represents a column without any values as floats."""
-    (batch,) = encode_columns(columns(backend=np.array([NAN, NAN]), backend_port=np.array([NAN, NAN])))
+    (batch,) = encode_columns(make_columns(backend=np.array([NAN, NAN]), backend_port=np.array([NAN, NAN])))
     assert [flow.backend for flow in decode_batch(batch)] == [None, None]
 
 
-def test_times_are_dates_too() -> None:
+def test_time_columns_accept_datetimes() -> None:
     noon = 1_798_113_600_000
     aware = datetime(2026, 12, 24, 13, tzinfo=timezone(timedelta(hours=1)))
     for times in (np.array(["2026-12-24T12:00"] * 2, "M8[m]"), [aware, noon], np.array([noon, noon], float)):
-        (batch,) = encode_columns(columns(updated_ms=times))
+        (batch,) = encode_columns(make_columns(updated_ms=times))
         assert [flow.updated_ms for flow in decode_batch(batch)] == [noon, noon]
 
 
-def test_addresses_with_ports() -> None:
+def test_address_columns_accept_ports() -> None:
     flows = FlowColumns(
         source=["10.0.0.1:1", "[2001:db8::1]:2"], destination=["10.0.0.2:3", "[2001:db8::2]:4"], protocol="tcp"
     )
-    found = [str(flow.original) for batch in encode_columns(flows) for flow in decode_batch(batch)]
-    assert found == ["tcp 10.0.0.1:1 > 10.0.0.2:3", "tcp [2001:db8::1]:2 > [2001:db8::2]:4"]
+    decoded = [str(flow.original) for batch in encode_columns(flows) for flow in decode_batch(batch)]
+    assert decoded == ["tcp 10.0.0.1:1 > 10.0.0.2:3", "tcp [2001:db8::1]:2 > [2001:db8::2]:4"]
 
 
-def test_rows_without_a_backend_are_not_looked_at() -> None:
+def test_backend_ignored_when_has_backend_is_false() -> None:
     """The backend is encoded as zero bytes, regardless of the value in the column."""
-    flows = columns(backend=["10.0.0.9", "::1"], has_backend=[True, False], backend_port=[80, 81])
+    flows = make_columns(backend=["10.0.0.9", "::1"], has_backend=[True, False], backend_port=[80, 81])
     (batch,) = encode_columns(flows)
     first, second = decode_batch(batch)
     assert first.backend == (b"\x0a\0\0\x09", 80)
@@ -237,22 +254,22 @@ def test_rows_without_a_backend_are_not_looked_at() -> None:
 @pytest.mark.parametrize(
     ("batch", "field"),
     [
-        (GOOD_V4[:-1], "batch"),
-        (GOOD_VARIABLE, "batch.kind"),
-        (poke(GOOD_V4, 12 + 4, b"\xff"), "key"),
-        (poke(GOOD_V4, 12 + 16 + 22, b"\x0a"), "tcp_state"),
-        (poke(GOOD_V6, 12 + 40 + 74, b"\1"), "reply"),
+        (VALID_V4_BATCH[:-1], "batch"),
+        (VALID_VARIABLE_BATCH, "batch.kind"),
+        (overwrite(VALID_V4_BATCH, 12 + 4, b"\xff"), "key"),
+        (overwrite(VALID_V4_BATCH, 12 + 16 + 22, b"\x0a"), "tcp_state"),
+        (overwrite(VALID_V6_BATCH, 12 + 40 + 74, b"\1"), "reply"),
     ],
 )
-def test_what_is_no_good_batch_is_not_decoded(batch: bytes, field: str) -> None:
+def test_decode_columns_rejects_invalid_batch(batch: bytes, field: str) -> None:
     with pytest.raises(FlowError) as caught:
         decode_columns(batch)
     assert caught.value.field == field
 
 
-def test_decoded_columns_are_plain_arrays_in_the_machines_own_order() -> None:
-    for batch in (GOOD_V4, GOOD_V6):
-        found = decode_columns(memoryview(batch))
-        for name in found.__slots__:
-            column = getattr(found, name)
+def test_decoded_columns_use_native_byte_order() -> None:
+    for batch in (VALID_V4_BATCH, VALID_V6_BATCH):
+        decoded = decode_columns(memoryview(batch))
+        for name in decoded.__slots__:
+            column = getattr(decoded, name)
             assert column is None or (isinstance(column, np.ndarray) and column.dtype.isnative), name

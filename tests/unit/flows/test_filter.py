@@ -21,10 +21,10 @@ from rocinante.flows import (
     validate_batch,
 )
 from rocinante.flows.filter import decode_filter, encode_filter
-from tests.unit.flows.strategies import FILTERS, records
+from tests.unit.flows.strategies import FILTERS, flow_records
 
 
-def packed(record: FlowRecord) -> tuple[bytes, bytes]:
+def encode_pair(record: FlowRecord) -> tuple[bytes, bytes]:
     (batch,) = encode_batch([record])
     ((key, value),) = iter_pairs(batch, validate_batch(batch, records_max=1, bytes_max=1 << 20))
     return key, value
@@ -42,7 +42,7 @@ FLOWS = {"V4": V4, "V6": V6, "WIDE": WIDE, "NAMED": NAMED}
 
 
 @pytest.mark.parametrize(
-    ("conditions", "meant"),
+    ("conditions", "expected_names"),
     [
         ({}, "V4 V6 WIDE NAMED"),
         ({"address": ["10.0.0.0/8"]}, "V4 WIDE NAMED"),
@@ -79,9 +79,11 @@ FLOWS = {"V4": V4, "V6": V6, "WIDE": WIDE, "NAMED": NAMED}
         ({"address": ["10.0.0.0/8"], "protocol": ["tcp"], "port": [80]}, "V4"),
     ],
 )
-def test_which_flows_are_meant(conditions: dict[str, Any], meant: str) -> None:
+def test_filter_matches_expected_flows(conditions: dict[str, Any], expected_names: str) -> None:
     flow_filter = FlowFilter.parse(**conditions)
-    assert [name for name, flow in FLOWS.items() if flow_filter.matches(*packed(flow), "dc1")] == meant.split()
+    assert [
+        name for name, flow in FLOWS.items() if flow_filter.matches(*encode_pair(flow), "dc1")
+    ] == expected_names.split()
     assert flow_filter.is_empty == (not conditions)
 
 
@@ -106,20 +108,23 @@ def test_which_flows_are_meant(conditions: dict[str, Any], meant: str) -> None:
         ({"zone": -1}, "zone"),
     ],
 )
-def test_a_condition_that_cannot_be_names_the_field(conditions: dict[str, Any], field: str) -> None:
+def test_invalid_condition_error_reports_field(conditions: dict[str, Any], field: str) -> None:
     with pytest.raises(FlowError) as caught:
         FlowFilter.parse(**conditions)
     assert caught.value.field == field
 
 
-@given(records(), records(), st.integers(0, 32))
-def test_packed_conditions_mean_what_they_mean_of_the_record(record: FlowRecord, other: FlowRecord, bits: int) -> None:
-    flow, key_value = record.original, packed(record)
+@given(flow_records(), flow_records(), st.integers(0, 32))
+def test_encoded_matching_agrees_with_record_fields(record: FlowRecord, other: FlowRecord, bits: int) -> None:
+    flow, key_value = record.original, encode_pair(record)
     network = ipaddress.ip_network((other.original.source, bits), strict=False)
-    ends = [ipaddress.ip_address(flow.source), ipaddress.ip_address(flow.destination)]
+    addresses = [ipaddress.ip_address(flow.source), ipaddress.ip_address(flow.destination)]
     ports = {flow.source_port, flow.destination_port}
     for conditions, expected in (
-        ({"address": [str(network)]}, any(end.version == network.version and end in network for end in ends)),
+        (
+            {"address": [str(network)]},
+            any(flow_address.version == network.version and flow_address in network for flow_address in addresses),
+        ),
         ({"port": [other.original.source_port]}, other.original.source_port in ports),
         ({"protocol": [other.original.protocol]}, flow.protocol == other.original.protocol),
         ({"tcp_state": [other.tcp_state]}, record.tcp_state == other.tcp_state),
@@ -132,42 +137,42 @@ def test_packed_conditions_mean_what_they_mean_of_the_record(record: FlowRecord,
         assert FlowFilter.parse(backend=text).matches(*key_value, "x") == (record.backend == other.backend)
 
 
-def sorted_networks(asked: FlowFilter) -> set[object]:
-    return set(asked.networks)
+def network_set(flow_filter: FlowFilter) -> set[object]:
+    return set(flow_filter.networks)
 
 
 @given(FILTERS)
-def test_what_is_written_is_read(asked: FlowFilter) -> None:
-    found = decode_filter(encode_filter(asked))
-    assert sorted_networks(found) == sorted_networks(asked)
-    assert encode_filter(found) == encode_filter(asked)
+def test_filter_encoding_round_trip(flow_filter: FlowFilter) -> None:
+    decoded = decode_filter(encode_filter(flow_filter))
+    assert network_set(decoded) == network_set(flow_filter)
+    assert encode_filter(decoded) == encode_filter(flow_filter)
     for name in ("ports", "protocols", "states", "backend", "zone"):
-        assert getattr(found, name) == getattr(asked, name)
+        assert getattr(decoded, name) == getattr(flow_filter, name)
 
 
-def test_a_network_of_backends_has_no_bytes() -> None:
+def test_backend_network_filter_cannot_be_encoded() -> None:
     with pytest.raises(ValueError, match="cannot encode a filter that matches backends by network"):
         encode_filter(FlowFilter.parse(backend="10.0.0.0/24"))
 
 
 @given(FILTERS, st.data())
-def test_what_is_cut_off_or_longer_is_refused(asked: FlowFilter, data: st.DataObject) -> None:
-    whole = encode_filter(asked)
+def test_decode_rejects_truncated_or_trailing_bytes(flow_filter: FlowFilter, data: st.DataObject) -> None:
+    encoded = encode_filter(flow_filter)
     with pytest.raises(FlowError):
-        decode_filter(whole[: data.draw(st.integers(0, len(whole) - 1))])
+        decode_filter(encoded[: data.draw(st.integers(0, len(encoded) - 1))])
     with pytest.raises(FlowError, match="follow its end"):
-        decode_filter(whole + b"\0")
+        decode_filter(encoded + b"\0")
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_a_filter_or_an_error_that_names_it(data: bytes) -> None:
+def test_random_bytes_decode_or_raise_filter_error(data: bytes) -> None:
     field = "filter"
     try:
-        asked = decode_filter(b"\1" + data)
+        flow_filter = decode_filter(b"\1" + data)
     except FlowError as error:
         field = error.field
     else:
-        assert decode_filter(encode_filter(asked)).ports == asked.ports
+        assert decode_filter(encode_filter(flow_filter)).ports == flow_filter.ports
     assert field == "filter"
 
 
@@ -181,6 +186,6 @@ def test_any_bytes_are_a_filter_or_an_error_that_names_it(data: bytes) -> None:
         (bytes((1, 0, 0, 0)) + bytes(8) + bytes((4, 0)), "backend"),
     ],
 )
-def test_what_this_version_does_not_know_is_told(data: bytes, problem: str) -> None:
+def test_decode_error_describes_unsupported_value(data: bytes, problem: str) -> None:
     with pytest.raises(FlowError, match=problem):
         decode_filter(data)

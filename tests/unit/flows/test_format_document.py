@@ -24,54 +24,56 @@ from rocinante.flows import (
 from rocinante.flows.key import parse_endpoint
 from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES
 from tests.unit.flows import reference_encoder
-from tests.unit.flows.reference_flows import NUMBERS, plain
+from tests.unit.flows.reference_flows import NUMERIC_FIELDS, to_reference_flow
 
 DOCUMENT = (Path(__file__).parents[3] / "docs" / "internals" / "flow-format.md").read_text()
 VECTORS = re.findall(r"### (.+?)\n+```json\n(.+?)```\n+```hex\n(.+?)```", DOCUMENT, flags=re.S)
 
 
-def record(written: dict[str, Any]) -> FlowRecord:
-    def tuple_of(text: str, zone: int) -> FlowTuple:
+def parse_record(fields: dict[str, Any]) -> FlowRecord:
+    def parse_tuple(text: str, zone: int) -> FlowTuple:
         protocol, source, _, destination = text.split()
         return FlowTuple.from_text(protocol, source, destination, zone)
 
     flags = FlowFlag(0)
-    for name in written.pop("flags", []):
+    for name in fields.pop("flags", []):
         flags |= FlowFlag[name]
-    zone = written.pop("zone", 0)
-    made = FlowRecord(
-        original=tuple_of(written.pop("original"), zone),
-        tcp_state=TcpState[written.pop("tcp_state", "NONE")],
+    zone = fields.pop("zone", 0)
+    result = FlowRecord(
+        original=parse_tuple(fields.pop("original"), zone),
+        tcp_state=TcpState[fields.pop("tcp_state", "NONE")],
         flags=flags,
-        **{name: written.pop(name, 0) for name in NUMBERS},
+        **{name: fields.pop(name, 0) for name in NUMERIC_FIELDS},
     )
-    if "reply" in written:
-        made.reply = tuple_of(written.pop("reply"), zone)
-    if "backend" in written:
-        made.backend = Backend(*parse_endpoint(written.pop("backend"), "backend"))
-    made.backend_name = written.pop("backend_name", "")
-    made.application_data = bytes.fromhex(written.pop("application_data", ""))
-    assert not written, f"the vector has unknown fields: {written}"
-    return made
+    if "reply" in fields:
+        result.reply = parse_tuple(fields.pop("reply"), zone)
+    if "backend" in fields:
+        result.backend = Backend(*parse_endpoint(fields.pop("backend"), "backend"))
+    result.backend_name = fields.pop("backend_name", "")
+    result.application_data = bytes.fromhex(fields.pop("application_data", ""))
+    assert not fields, f"the vector has unknown fields: {fields}"
+    return result
 
 
-def test_there_is_a_vector_of_every_kind() -> None:
+def test_vectors_cover_every_batch_kind() -> None:
     assert {bytes.fromhex(batch)[5] for _, _, batch in VECTORS} == {1, 2, 3, 4, 5}
 
 
 @pytest.mark.parametrize(("text", "batch"), [pytest.param(*rest, id=name) for name, *rest in VECTORS])
-def test_vector(text: str, batch: str) -> None:
-    flows = [record(written) for written in json.loads(text)]
-    given = bytes.fromhex(batch)
-    fixed = bytes(unpacked(given))
-    assert encode_batch(flows) == reference_encoder.batches([plain(flow) for flow in flows]) == [fixed]
+def test_vector_encodes_and_decodes(text: str, batch: str) -> None:
+    flows = [parse_record(fields) for fields in json.loads(text)]
+    documented = bytes.fromhex(batch)
+    fixed = bytes(unpacked(documented))
+    assert (
+        encode_batch(flows) == reference_encoder.encode_batches([to_reference_flow(flow) for flow in flows]) == [fixed]
+    )
     assert decode_batch(fixed) == flows
-    if given != fixed:
-        assert packed(fixed) == given
-        assert reference_encoder.packed(fixed) == given
+    if documented != fixed:
+        assert packed(fixed) == documented
+        assert reference_encoder.pack_batch(fixed) == documented
 
 
-def test_the_tables_name_every_flag_and_state() -> None:
+def test_document_lists_all_flags_and_states() -> None:
     rows = re.findall(r"^\| \d+ \((0x[0-9a-f]+)\) \| (\w+) \|", DOCUMENT, flags=re.M)
     flags = {name: int(bit, 16) for bit, name in rows}
     assert flags == {flag.name: flag.value for flag in FlowFlag}
@@ -79,7 +81,7 @@ def test_the_tables_name_every_flag_and_state() -> None:
     assert states == ", ".join(f"{int(state)} {state.name}" for state in TcpState)
 
 
-def test_the_numbers_are_those_of_the_code() -> None:
+def test_documented_sizes_and_limits_match_code() -> None:
     assert f"({NARROW_BYTES} bytes, behind an IPv4 key only)" in DOCUMENT
     assert f"in the *wide* one ({WIDE_BYTES} bytes)" in DOCUMENT
     assert f"{limits.FLOW_BATCH_RECORDS_MAX:,} records and {limits.FLOW_BATCH_BYTES_MAX >> 20} MiB a batch" in DOCUMENT

@@ -9,20 +9,20 @@ from hypothesis import given
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowError, FlowTuple, check_key, parse_endpoint, unpack_key
-from rocinante.flows.key import GROUP_ZONES, zone_of
+from rocinante.flows.key import GROUP_ZONES, zone_for_group
 from rocinante.formats.flow_json import record_from_json
-from tests.unit.flows.strategies import tuples
+from tests.unit.flows.strategies import flow_tuples
 
 
-@given(tuples())
-def test_both_directions_have_the_same_key(flow: FlowTuple) -> None:
+@given(flow_tuples())
+def test_both_directions_share_key(flow: FlowTuple) -> None:
     flow.check()
     check_key(flow.key())
     assert flow.key() == flow.turned().key()
     assert unpack_key(flow.key(), reverse=flow.reversed) == flow
 
 
-@given(tuples(), tuples())
+@given(flow_tuples(), flow_tuples())
 def test_different_connections_have_different_keys(one: FlowTuple, other: FlowTuple) -> None:
     assert (one.key() == other.key()) == (other in (one, one.turned()))
 
@@ -42,7 +42,7 @@ def test_different_connections_have_different_keys(one: FlowTuple, other: FlowTu
         ("icmp", "10.0.0.9:7", "10.0.0.8:7", "0000 04 01 0a000008 0a000009 0007 0007"),
     ],
 )
-def test_key_to_the_byte(protocol: str, source: str, destination: str, key: str) -> None:
+def test_key_matches_expected_bytes(protocol: str, source: str, destination: str, key: str) -> None:
     assert FlowTuple.from_text(protocol, source, destination).key() == bytes.fromhex(key)
 
 
@@ -66,7 +66,7 @@ def test_key_to_the_byte(protocol: str, source: str, destination: str, key: str)
         (("tcp", "10.0.0.1:1", "10.0.0.2:1", 65536), "zone"),
     ],
 )
-def test_text_that_is_no_tuple_names_the_field(arguments: tuple[str, str, str], field: str) -> None:
+def test_tuple_parse_error_reports_field(arguments: tuple[str, str, str], field: str) -> None:
     with pytest.raises(FlowError) as caught:
         FlowTuple.from_text(*arguments)
     assert caught.value.field == field
@@ -83,16 +83,18 @@ def test_text_that_is_no_tuple_names_the_field(arguments: tuple[str, str, str], 
         "0000 04 01 0a000001 0a000002 0001 0002",
     ],
 )
-def test_bytes_that_are_no_key_are_refused(key: str) -> None:
+def test_check_key_rejects_invalid_bytes(key: str) -> None:
     with pytest.raises(FlowError):
         check_key(bytes.fromhex(key))
 
 
-def test_a_tuple_reads_well() -> None:
+def test_tuple_string_format() -> None:
     assert str(FlowTuple.from_text("tcp", "10.0.0.2:1234", "10.0.0.1:80")) == "tcp 10.0.0.2:1234 > 10.0.0.1:80"
     assert str(FlowTuple.from_text("99", "::1", "[::2]:3", 7)) == "99 [::1]:0 > [::2]:3 zone 7"
     assert FlowTuple.from_text("udp", ("10.0.0.2", 5), ("10.0.0.1", 53)) == "udp 10.0.0.2:5 > 10.0.0.1:53"
-    assert FlowTuple.from_text("udp", ("10.0.0.2", 5.0), "10.0.0.1:53.0") == "udp 10.0.0.2:5 > 10.0.0.1:53", "pandas supplies ports as floats"
+    assert FlowTuple.from_text("udp", ("10.0.0.2", 5.0), "10.0.0.1:53.0") == "udp 10.0.0.2:5 > 10.0.0.1:53", (
+        "pandas supplies ports as floats"
+    )
     assert FlowTuple.from_text("udp", ("::1", 5, 0, 0), ("::2", 53, 0, 0)) == "udp [::1]:5 > [::2]:53"
 
 
@@ -105,7 +107,7 @@ WITHOUT_PORT = [
 ]
 
 
-def test_a_port_may_be_left_out_where_no_protocol_asks_for_one() -> None:
+def test_endpoint_port_is_optional_unless_protocol_requires() -> None:
     assert parse_endpoint("10.0.0.1", "x") == (b"\x0a\0\0\1", 0)
     assert parse_endpoint("::1", "x") == (bytes(15) + b"\1", 0)
     assert parse_endpoint("[::1]", "x") == (bytes(15) + b"\1", 0)
@@ -113,31 +115,31 @@ def test_a_port_may_be_left_out_where_no_protocol_asks_for_one() -> None:
 
 
 @pytest.mark.parametrize("text", ["10.0.0.5:8443", "[2001:db8::1]:443"])
-def test_a_backend_is_printed_as_it_is_written(text: str) -> None:
+def test_backend_string_round_trip(text: str) -> None:
     assert str(Backend(*parse_endpoint(text, "backend"))) == text
 
 
-def test_a_backend_that_reads_in_two_ways_needs_brackets() -> None:
+def test_ambiguous_ipv6_backend_requires_brackets() -> None:
     with pytest.raises(FlowError, match=r"write \[2001:db8::1\]:443"):
         parse_endpoint("2001:db8::1:443", "backend")
 
 
 @pytest.mark.parametrize("protocol", ["tcp", "udp", "sctp", "dccp", "udplite", 6])
-@pytest.mark.parametrize(("text", "right"), WITHOUT_PORT)
-def test_a_flow_whose_port_is_not_given_is_refused(protocol: str | int, text: str, right: str) -> None:
+@pytest.mark.parametrize(("text", "hint"), WITHOUT_PORT)
+def test_missing_port_error_shows_correct_syntax(protocol: str | int, text: str, hint: str) -> None:
     other = "192.0.2.9:1" if "." in text else "[2001:db8::9]:1"
     with pytest.raises(FlowError) as caught:
         FlowTuple.from_text(protocol, other, text)
     assert caught.value.field == "destination"
-    assert right in caught.value.problem
+    assert hint in caught.value.problem
     flow = {"protocol": protocol, "source": text, "destination": other}
-    with pytest.raises(InvalidArgument) as refused:
+    with pytest.raises(InvalidArgument) as json_error:
         record_from_json(flow, "flow", 1)
-    assert str(refused.value).startswith("flow.source")
-    assert right in str(refused.value)
+    assert str(json_error.value).startswith("flow.source")
+    assert hint in str(json_error.value)
 
 
-def test_a_port_of_zero_is_one_that_was_given() -> None:
+def test_port_zero_differs_from_missing_port() -> None:
     assert FlowTuple.from_text("tcp", "192.0.2.1:0", "192.0.2.2:80").source_port == 0
     flow = {"protocol": "tcp", "source": {"address": "192.0.2.1", "port": 0}, "destination": "192.0.2.2:80"}
     assert record_from_json(flow, "flow", 1).original.source_port == 0
@@ -145,23 +147,23 @@ def test_a_port_of_zero_is_one_that_was_given() -> None:
         record_from_json(flow | {"source": {"address": "192.0.2.1"}}, "flow", 1)
 
 
-def test_protocols_without_ports_need_none() -> None:
+def test_portless_protocols_need_no_port() -> None:
     assert str(FlowTuple.from_text("gre", "192.0.2.1", "192.0.2.2")) == "gre 192.0.2.1:0 > 192.0.2.2:0"
     assert FlowTuple.from_text("icmp", "192.0.2.1", "192.0.2.2").destination_port == 0
 
 
-def test_a_name_has_the_same_zone_everywhere_and_always() -> None:
+def test_group_zone_mapping_is_stable() -> None:
     """Zone numbers are part of stored flow keys, so the mapping must never change."""
-    assert [zone_of(name) for name in ("site-a", "site-b", "0")] == [50722, 54935, 62466]
+    assert [zone_for_group(name) for name in ("site-a", "site-b", "0")] == [50722, 54935, 62466]
 
 
-def test_all_zones_are_those_of_groups() -> None:
-    zones = {zone_of(f"site-{number}") for number in range(1_000)}
+def test_group_zones_spread_within_reserved_range() -> None:
+    zones = {zone_for_group(f"site-{number}") for number in range(1_000)}
     assert zones <= set(GROUP_ZONES)
     assert len(zones) > 950
 
 
 @pytest.mark.parametrize("name", ["", "two words", "-a", "a" * 64, "ä", "a/b"])
-def test_what_is_no_name_is_refused(name: str) -> None:
+def test_invalid_group_name_is_rejected(name: str) -> None:
     with pytest.raises(FlowError, match="is not a valid group name: use at most 63 letters, digits"):
-        zone_of(name)
+        zone_for_group(name)

@@ -12,38 +12,38 @@ from typing import Any
 import pytest
 
 from rocinante.errors import EXIT_STORAGE
-from rocinante.kubernetes import Pod, bounds
-from rocinante.kubernetes.membership import Standing
+from rocinante.kubernetes import PodSupervisor, bounds
+from rocinante.kubernetes.membership import MembershipState
 
 
-class Others:
+class FakeCluster:
     """A fake of both the pod's `PodMembership` and its `StatefulSetClient`."""
 
-    standing = Standing.VOTER
+    state = MembershipState.VOTER
 
-    def __init__(self, *, serve: bool = True, begun: bool = True, looks: int = 0) -> None:
+    def __init__(self, *, has_quorum: bool = True, bootstrapped: bool = True, leaderless_polls: int = 0) -> None:
         """Creates the fake. `leaderless_polls` is the number of polls that report no leader."""
-        self._serve = serve
-        self._begun = begun
-        self.looks = looks
+        self._has_quorum = has_quorum
+        self._bootstrapped = bootstrapped
+        self.leaderless_polls = leaderless_polls
 
-    def others_serve(self) -> bool:
-        return self._serve
+    def peers_have_quorum(self) -> bool:
+        return self._has_quorum
 
-    def has_begun(self) -> bool:
-        return self._begun
+    def is_bootstrapped(self) -> bool:
+        return self._bootstrapped
 
     def has_leader(self) -> bool:
-        self.looks -= 1
-        return self.looks < 0
+        self.leaderless_polls -= 1
+        return self.leaderless_polls < 0
 
-    def look(self, own: Any) -> None: ...
+    def reconcile(self, node_status: Any) -> None: ...
 
     def close(self) -> None: ...
 
 
 @pytest.fixture(autouse=True)
-def _signals_as_before() -> Iterator[None]:
+def _restore_signal_handlers() -> Iterator[None]:
     numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD)
     before = {number: signal.getsignal(number) for number in numbers}
     yield
@@ -52,46 +52,48 @@ def _signals_as_before() -> Iterator[None]:
         signal.signal(number, handler)
 
 
-def pod_of(others: Any, command: str, data: Path, *, is_founder: bool = True) -> Pod:
-    return Pod(
+def make_supervisor(cluster: Any, command: str, data: Path, *, is_founder: bool = True) -> PodSupervisor:
+    return PodSupervisor(
         [sys.executable, "-S", "-c", command],
-        others,
-        others,
+        cluster,
+        cluster,
         is_founder=is_founder,
-        data=lambda: data if data.exists() else None,
-        status=lambda: None,
-        renew=lambda: None,
+        find_data_dir=lambda: data if data.exists() else None,
+        fetch_status=lambda: None,
+        refresh_config=lambda: None,
     )
 
 
 @pytest.mark.parametrize(
-    ("is_founder", "begun", "has_data", "joins"),
+    ("is_founder", "bootstrapped", "has_data", "joins"),
     [(True, False, False, False), (True, True, False, True), (False, False, False, True), (True, False, True, True)],
     ids=["new cluster", "lost volume", "additional pod", "with data"],
 )
-def test_only_the_first_pods_of_a_new_cluster_begin_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_founder: bool, begun: bool, has_data: bool, joins: bool
+def test_only_initial_pods_bootstrap_new_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_founder: bool, bootstrapped: bool, has_data: bool, joins: bool
 ) -> None:
     """`--join` has no effect on a node that has data."""
-    monkeypatch.setattr(bounds, "LOOK_S", 0.01)
-    others = Others(begun=begun, looks=3)
-    pod = pod_of(
-        others,
+    monkeypatch.setattr(bounds, "POLL_INTERVAL_S", 0.01)
+    cluster = FakeCluster(bootstrapped=bootstrapped, leaderless_polls=3)
+    pod = make_supervisor(
+        cluster,
         "import sys; raise SystemExit('--join' in sys.argv)",
         tmp_path if has_data else tmp_path / "nothing",
         is_founder=is_founder,
     )
     assert pod.run() == joins
-    assert others.looks == (3 if has_data or not joins else -1), "only an empty joining node waits for a leader"
+    assert cluster.leaderless_polls == (3 if has_data or not joins else -1), (
+        "only an empty joining node waits for a leader"
+    )
 
 
-@pytest.mark.parametrize("serve", [True, False])
-def test_its_data_is_put_aside_only_where_the_others_serve_without_it(tmp_path: Path, serve: bool) -> None:
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_failed_data_moved_aside_only_with_quorum(tmp_path: Path, has_quorum: bool) -> None:
     data = tmp_path / "app-0"
     for name in (data.name, "app-0.failed"):  # left over from an earlier disk failure
         (tmp_path / name).mkdir()
         (tmp_path / name / "log").write_text(name)
-    pod = pod_of(Others(serve=serve), f"raise SystemExit({EXIT_STORAGE})", data)
+    pod = make_supervisor(FakeCluster(has_quorum=has_quorum), f"raise SystemExit({EXIT_STORAGE})", data)
     assert pod.run() == EXIT_STORAGE
-    assert data.exists() is not serve
-    assert (tmp_path / "app-0.failed" / "log").read_text() == ("app-0" if serve else "app-0.failed")
+    assert data.exists() is not has_quorum
+    assert (tmp_path / "app-0.failed" / "log").read_text() == ("app-0" if has_quorum else "app-0.failed")

@@ -9,24 +9,24 @@ from pathlib import Path
 import pytest
 
 from rocinante.config import load_config
-from rocinante.kubernetes import further_pods, with_controllers
+from rocinante.kubernetes import add_nodes_to_yaml, find_unlisted_pods
 
-HEAD = """\
+YAML_HEADER = """\
 # a comment that resembles YAML: {with: braces}
 artifact:
   cluster:
     name: app
     rotation: {mode: off}
 """
-FORMS = {
-    "flow mappings": HEAD
+YAML_STYLES = {
+    "flow mappings": YAML_HEADER
     + """\
     controllers:
       - {name: app-0, address: 127.0.0.11, port: 35001, rest: 8001}
       - {name: app-1, address: 127.0.0.12, port: 35001, rest: 8001}
     log: {level: debug}
 """,
-    "block mappings": HEAD
+    "block mappings": YAML_HEADER
     + """\
     controllers:
     - name: app-0    # the first
@@ -39,7 +39,7 @@ FORMS = {
       rest: 8001
     log: {level: debug}
 """,
-    "flow sequence": HEAD
+    "flow sequence": YAML_HEADER
     + """\
     log: {level: debug}
     controllers: [{name: app-0, address: 127.0.0.11, port: 35001, rest: 8001},
@@ -48,26 +48,26 @@ FORMS = {
 }
 
 
-@pytest.mark.parametrize("text", FORMS.values(), ids=FORMS)
-@pytest.mark.parametrize("ends", ["\n", "\r\n"], ids=["LF", "CRLF"])
-def test_a_pod_has_its_own_line_and_all_others(tmp_path: Path, text: str, ends: str) -> None:
+@pytest.mark.parametrize("text", YAML_STYLES.values(), ids=YAML_STYLES)
+@pytest.mark.parametrize("line_ending", ["\n", "\r\n"], ids=["LF", "CRLF"])
+def test_generated_config_adds_only_unlisted_pod(tmp_path: Path, text: str, line_ending: str) -> None:
     file, copy = tmp_path / "cluster.yaml", tmp_path / "copy.yaml"
-    file.write_bytes(b"\xef\xbb\xbf" * (ends != "\n") + text.replace("\n", ends).encode())
+    file.write_bytes(b"\xef\xbb\xbf" * (line_ending != "\n") + text.replace("\n", line_ending).encode())
     before, _ = load_config(file)
-    copy.write_text(with_controllers(file, {"app-3": "127.0.0.14"}), newline="")
+    copy.write_text(add_nodes_to_yaml(file, {"app-3": "127.0.0.14"}), newline="")
     after, _ = load_config(copy)
-    own = after.controller("app-3")
-    assert own is not None
-    assert (own.endpoint, own.rest_endpoint) == ("127.0.0.14:35001", "127.0.0.14:8001")
+    added = after.find_node("app-3")
+    assert added is not None
+    assert (added.endpoint, added.rest_endpoint) == ("127.0.0.14:35001", "127.0.0.14:8001")
     assert replace(after, controllers=before.controllers) == before
-    assert set(after.controllers) == {own, *before.controllers}
+    assert set(after.controllers) == {added, *before.controllers}
 
 
-def test_the_pods_up_to_this_one_are_described_and_make_an_odd_number() -> None:
-    known = {"app-0", "app-1", "app-2"}
-    two = {"app-3": "app-3.app.shop.svc", "app-4": "app-4.app.shop.svc"}
-    assert further_pods(known, "app", 3, "app-3.app.shop.svc") == two
-    assert further_pods(known, "app", 4, "app-4.app.shop.svc") == two
-    assert further_pods(known, "app", 3, "192.0.2.3") == {"app-3": "192.0.2.3"}, (
+def test_unlisted_pods_complete_odd_node_count() -> None:
+    listed = {"app-0", "app-1", "app-2"}
+    expected = {"app-3": "app-3.app.shop.svc", "app-4": "app-4.app.shop.svc"}
+    assert find_unlisted_pods(listed, "app", 3, "app-3.app.shop.svc") == expected
+    assert find_unlisted_pods(listed, "app", 4, "app-4.app.shop.svc") == expected
+    assert find_unlisted_pods(listed, "app", 3, "192.0.2.3") == {"app-3": "192.0.2.3"}, (
         "the addresses of other pods cannot be derived from an IP address"
     )

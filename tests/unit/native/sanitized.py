@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from rocinante.native import VARIABLE
+from rocinante.native import ENV_VAR
 from tests.support.tools import ROOT
 
 TESTS: Final = (
@@ -35,19 +35,19 @@ FLAGS: Final = "-fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit
 
 def main() -> int:
     compiler = os.environ.get("CC", "gcc")
-    library = subprocess.run([compiler, "-print-file-name=libasan.so"], capture_output=True, text=True, check=True)
+    asan_lookup = subprocess.run([compiler, "-print-file-name=libasan.so"], capture_output=True, text=True, check=True)
     with tempfile.TemporaryDirectory(prefix="rocinante-sanitized-") as directory:
-        copy = Path(directory)
+        tree_copy = Path(directory)
         for name in ("rocinante", "tests"):
-            shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+            shutil.copytree(ROOT / name, tree_copy / name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
         for name in ("setup.py", "pyproject.toml", "README.md", "LICENSE"):
-            shutil.copy(ROOT / name, copy)
-        environment = {**os.environ, "PYTHONPATH": directory, VARIABLE: "yes"}
-        build = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
-        subprocess.run(build, cwd=copy, env={**environment, "CFLAGS": FLAGS, "LDFLAGS": FLAGS}, check=True)
-        environment |= {"LD_PRELOAD": library.stdout.strip(), "ASAN_OPTIONS": "detect_leaks=0:abort_on_error=1"}
-        tests = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *(sys.argv[1:] or TESTS)]
-        return subprocess.run(tests, cwd=copy, env=environment, check=False).returncode
+            shutil.copy(ROOT / name, tree_copy)
+        environment = {**os.environ, "PYTHONPATH": directory, ENV_VAR: "yes"}
+        build_command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
+        subprocess.run(build_command, cwd=tree_copy, env={**environment, "CFLAGS": FLAGS, "LDFLAGS": FLAGS}, check=True)
+        environment |= {"LD_PRELOAD": asan_lookup.stdout.strip(), "ASAN_OPTIONS": "detect_leaks=0:abort_on_error=1"}
+        test_command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *(sys.argv[1:] or TESTS)]
+        return subprocess.run(test_command, cwd=tree_copy, env=environment, check=False).returncode
 
 
 if __name__ == "__main__":

@@ -13,133 +13,142 @@ from hypothesis import strategies as st
 from rocinante import native
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, FlowRecord, FlowTuple, check_records, encode_batch, packed, validate_batch
-from rocinante.flows.batch import Buffer, fixed_batch, payload, split
-from rocinante.flows.columnar import columns_of, is_packed
-from rocinante.flows.ipv4_mapped import widened, with_mapped
+from rocinante.flows.batch import Buffer, build_fixed_batch, payload, split_payload
+from rocinante.flows.columnar import is_packed, parse_packed
+from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
 from rocinante.flows.key import KEY_V4_BYTES
-from rocinante.flows.timeouts import TIMEOUT_NAMES, Timeouts
-from rocinante.server.api.handlers.context import Asking
-from rocinante.server.api.handlers.flows import prepared
-from rocinante.server.auth.principal import ANYBODY
+from rocinante.flows.timeouts import TIMEOUT_NAMES, TimeoutTable
+from rocinante.server.api.handlers.context import RequestContext
+from rocinante.server.api.handlers.flows import build_put_body
+from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL
 from rocinante.tables.flow_commands import encode_put
-from tests.support.native_backends import both
-from tests.unit.flows.random_batches import batch_of
-from tests.unit.flows.strategies import records
+from tests.support.native_backends import compare_backends
+from tests.unit.flows.random_batches import random_batch
+from tests.unit.flows.strategies import flow_records
 
 SPANS = st.lists(st.sampled_from([0, 0, 1, 2, 3, 4, 5, 8]), min_size=28, max_size=28)
 
 
-def contents(batch: bytes) -> tuple[object, ...] | None:
-    columns = columns_of(batch)
+def unpack_all(batch: bytes) -> tuple[object, ...] | None:
+    columns = parse_packed(batch)
     if columns is None:
         return None
     values = np.zeros(columns.count, {16: "V74", 40: "V110"}[columns.key_bytes])
     native.compiled.unpack_values(columns.packed, values)
-    return columns.has_suspects(), columns.keys().tobytes(), values.tobytes(), bytes(columns.batch())
+    return columns.has_invalid_records(), columns.unpack_keys().tobytes(), values.tobytes(), bytes(columns.unpack())
 
 
-def strict(batch: bytes) -> None:
+def validate_strictly(batch: bytes) -> None:
     info = validate_batch(batch, records_max=65_536, bytes_max=1 << 23)
     check_records(batch, info, backend_name_bytes_max=255, application_data_bytes_max=1024)
 
 
 @given(kind=st.sampled_from([1, 2]), count=st.integers(1, 400), spans=SPANS, seed=st.integers(0, 2**32))
-def test_numbers_of_any_width(kind: int, count: int, spans: list[int], seed: int) -> None:
-    batch = batch_of(kind, count, spans, seed)
-    found = both(lambda: bytes(packed(batch)))
-    both(lambda: contents(found))
+def test_backends_agree_on_all_column_widths(kind: int, count: int, spans: list[int], seed: int) -> None:
+    batch = random_batch(kind, count, spans, seed)
+    packed_batch = compare_backends(lambda: bytes(packed(batch)))
+    compare_backends(lambda: unpack_all(packed_batch))
 
 
-@given(flows=st.lists(records(), min_size=1, max_size=8), data=st.data())
-def test_records_with_some_bits_turned(flows: list[FlowRecord], data: st.DataObject) -> None:
+@given(flows=st.lists(flow_records(), min_size=1, max_size=8), data=st.data())
+def test_backends_agree_after_bit_flips(flows: list[FlowRecord], data: st.DataObject) -> None:
     """Flips bits in the records, which may make them invalid, and in the packed batch, which may corrupt its
     columns."""
     for batch in encode_batch(flows * 20):
-        changed = bytearray(batch)
-        for at in data.draw(st.lists(st.integers(12, len(batch) - 1), max_size=2)):
-            changed[at] ^= 1 << data.draw(st.integers(0, 7))
-        both(lambda changed=bytes(changed): strict(changed), FlowError)
-        found = bytearray(both(lambda changed=bytes(changed): bytes(packed(changed))))
-        for at in data.draw(st.lists(st.integers(0, len(found) - 1), max_size=2)):
-            found[at] ^= 1 << data.draw(st.integers(0, 7))
-        both(lambda found=bytes(found): contents(found), FlowError)
+        mutated = bytearray(batch)
+        for offset in data.draw(st.lists(st.integers(12, len(batch) - 1), max_size=2)):
+            mutated[offset] ^= 1 << data.draw(st.integers(0, 7))
+        compare_backends(lambda mutated=bytes(mutated): validate_strictly(mutated), FlowError)
+        packed_batch = bytearray(compare_backends(lambda mutated=bytes(mutated): bytes(packed(mutated))))
+        for offset in data.draw(st.lists(st.integers(0, len(packed_batch) - 1), max_size=2)):
+            packed_batch[offset] ^= 1 << data.draw(st.integers(0, 7))
+        compare_backends(lambda packed_batch=bytes(packed_batch): unpack_all(packed_batch), FlowError)
 
 
-class Accepting:
+class FakeRequestContext:
     """A request context with an unrestricted principal. Also acts as the node, which gives each flow a deadline."""
 
-    by, datacenter = ANYBODY, "dc1"
-    timeouts = Timeouts(dict.fromkeys(TIMEOUT_NAMES, 60))
+    principal, datacenter = UNRESTRICTED_PRINCIPAL, "dc1"
+    timeouts = TimeoutTable(dict.fromkeys(TIMEOUT_NAMES, 60))
 
     def __init__(self) -> None:
         self.node = self
 
     def prepare_flows(self, batch: bytes) -> Buffer:
-        return self.timeouts.stamp_any(batch, 1_000, records_max=65_536, bytes_max=1 << 23)
+        return self.timeouts.fill_times_any_kind(batch, 1_000, records_max=65_536, bytes_max=1 << 23)
 
 
-@given(flows=st.lists(records(), min_size=1, max_size=4), is_lasting=st.booleans(), data=st.data())
-def test_a_batch_that_needs_nothing_is_accepted_as_it_is(
-    flows: list[FlowRecord], is_lasting: bool, data: st.DataObject
-) -> None:
+@given(flows=st.lists(flow_records(), min_size=1, max_size=4), has_times=st.booleans(), data=st.data())
+def test_complete_batch_is_accepted_unchanged(flows: list[FlowRecord], has_times: bool, data: st.DataObject) -> None:
     """The fast path agrees with full validation, even after random bit flips."""
-    asked = cast("Asking", Accepting())
-    lasting = [replace(flow, deadline_ms=flow.deadline_ms or 5, updated_ms=flow.updated_ms or 4) for flow in flows]
-    for batch in encode_batch(lasting if is_lasting else flows):
-        accepted = both(lambda batch=batch: prepared(asked, batch, "dc1", "batch"))
+    ctx = cast("RequestContext", FakeRequestContext())
+    with_times = [replace(flow, deadline_ms=flow.deadline_ms or 5, updated_ms=flow.updated_ms or 4) for flow in flows]
+    for batch in encode_batch(with_times if has_times else flows):
+        accepted = compare_backends(lambda batch=batch: build_put_body(ctx, batch, "dc1", "batch"))
         assert not native.compiled.is_complete(batch) or accepted == (encode_put("dc1", batch), 0)
-        changed = bytearray(batch)
-        for at in data.draw(st.lists(st.integers(0, len(batch) - 1), max_size=2)):
-            changed[at] ^= 1 << data.draw(st.integers(0, 7))
-        both(lambda changed=bytes(changed): prepared(asked, changed, "dc1", "batch"), InvalidArgument)
+        mutated = bytearray(batch)
+        for offset in data.draw(st.lists(st.integers(0, len(batch) - 1), max_size=2)):
+            mutated[offset] ^= 1 << data.draw(st.integers(0, 7))
+        compare_backends(lambda mutated=bytes(mutated): build_put_body(ctx, mutated, "dc1", "batch"), InvalidArgument)
 
 
-GOOD = batch_of(1, 64, [0, 0, 0, 2, 4, 2, 1, 3, 2, 0, 1, 1], 3)
+UNPACKED = random_batch(1, 64, [0, 0, 0, 2, 4, 2, 1, 3, 2, 0, 1, 1], 3)
 
 
-def test_what_is_no_batch_is_refused_before_anything_is_written() -> None:
+def test_malformed_batch_is_rejected_before_writing() -> None:
     compiled = native.compiled
-    small = compiled.pack(GOOD)
-    assert small is not None
-    assert is_packed(small)
-    for broken in (b"", small[:11], small[:-1], small + b"\0", GOOD, small[:8] + b"\xff" * 4 + small[12:]):
-        assert not compiled.is_canonical_packed(broken)
-        for ask in (compiled.has_invalid_records, compiled.unpack):
+    packed_batch = compiled.pack(UNPACKED)
+    assert packed_batch is not None
+    assert is_packed(packed_batch)
+    for malformed in (
+        b"",
+        packed_batch[:11],
+        packed_batch[:-1],
+        packed_batch + b"\0",
+        UNPACKED,
+        packed_batch[:8] + b"\xff" * 4 + packed_batch[12:],
+    ):
+        assert not compiled.is_canonical_packed(malformed)
+        for function in (compiled.has_invalid_records, compiled.unpack):
             with pytest.raises(ValueError, match="not a packed batch"):
-                ask(broken)
-    for broken in (b"", GOOD[:-1], GOOD + b"\0", small):
-        for ask in (compiled.pack, compiled.find_invalid_record):
+                function(malformed)
+    for malformed in (b"", UNPACKED[:-1], UNPACKED + b"\0", packed_batch):
+        for function in (compiled.pack, compiled.find_invalid_record):
             with pytest.raises(ValueError, match="not a batch of a fixed kind"):
-                ask(broken)
+                function(malformed)
     keys = bytearray(64 * 16)
-    compiled.unpack_keys(small, keys)
-    assert bytes(keys) == b"".join(GOOD[at : at + 16] for at in range(12, len(GOOD), 90))
+    compiled.unpack_keys(packed_batch, keys)
+    assert bytes(keys) == b"".join(UNPACKED[offset : offset + 16] for offset in range(12, len(UNPACKED), 90))
     with pytest.raises(ValueError, match="size does not match"):
-        compiled.unpack_keys(small, bytearray(64 * 16 - 1))
+        compiled.unpack_keys(packed_batch, bytearray(64 * 16 - 1))
     with pytest.raises((BufferError, TypeError)):
-        compiled.unpack_keys(small, bytes(64 * 16))
+        compiled.unpack_keys(packed_batch, bytes(64 * 16))
     with pytest.raises(TypeError, match="arguments"):
-        compiled.unpack_keys(small)  # type: ignore[call-arg]
+        compiled.unpack_keys(packed_batch)  # type: ignore[call-arg]
 
 
-def test_a_quick_look_is_enough_for_ordinary_flows() -> None:
-    whole = FlowRecord(FlowTuple.from_text("tcp", "192.0.2.1:1024", "192.0.2.9:443"), deadline_ms=5, updated_ms=4)
-    for flow, is_enough in (
-        (whole, True),
-        (replace(whole, original=FlowTuple.from_text("udp", "[2001:db8::1]:53", "[2001:db8::2]:53")), True),
-        (replace(whole, deadline_ms=0), False),
-        (replace(whole, updated_ms=0), False),
-        (replace(whole, backend_name="web"), False),
+def test_fast_path_applies_to_ordinary_flows() -> None:
+    complete_flow = FlowRecord(
+        FlowTuple.from_text("tcp", "192.0.2.1:1024", "192.0.2.9:443"), deadline_ms=5, updated_ms=4
+    )
+    for flow, expected in (
+        (complete_flow, True),
+        (replace(complete_flow, original=FlowTuple.from_text("udp", "[2001:db8::1]:53", "[2001:db8::2]:53")), True),
+        (replace(complete_flow, deadline_ms=0), False),
+        (replace(complete_flow, updated_ms=0), False),
+        (replace(complete_flow, backend_name="web"), False),
     ):
         (batch,) = encode_batch([flow, replace(flow, mark=7)])
-        assert native.compiled.is_complete(batch) == is_enough, flow
+        assert native.compiled.is_complete(batch) == expected, flow
         assert not native.compiled.is_complete(batch + b"\0")
-    assert not native.compiled.is_complete(packed(GOOD))
+    assert not native.compiled.is_complete(packed(UNPACKED))
 
 
-def test_flows_between_mapped_addresses_are_stored_as_ipv4() -> None:
+def test_mapped_flows_are_stored_as_ipv4() -> None:
     flow = FlowTuple.from_text("tcp", "192.0.2.1:1024", "192.0.2.9:443")
     (batch,) = encode_batch([FlowRecord(flow, deadline_ms=5, updated_ms=4)])
-    keys, values = split(payload(batch), KEY_V4_BYTES)
-    mapped = fixed_batch(with_mapped(keys), widened(values))
-    assert both(lambda: prepared(cast("Asking", Accepting()), mapped, "dc1", "batch")) == (encode_put("dc1", batch), 0)
+    keys, values = split_payload(payload(batch), KEY_V4_BYTES)
+    mapped = build_fixed_batch(to_mapped_keys(keys), widen_values(values))
+    assert compare_backends(
+        lambda: build_put_body(cast("RequestContext", FakeRequestContext()), mapped, "dc1", "batch")
+    ) == (encode_put("dc1", batch), 0)

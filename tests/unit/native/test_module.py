@@ -10,8 +10,8 @@ from rocinante import native
 from rocinante.native import fallback
 
 
-@pytest.mark.skipif(not native.in_use, reason=native.why_not)
-def test_python_has_every_function() -> None:
+@pytest.mark.skipif(not native.in_use, reason=native.fallback_reason)
+def test_fallback_provides_every_function() -> None:
     """Types are exempt, because their callers first check whether the C extension is loaded."""
-    functions = {name for name, each in vars(native.compiled).items() if isbuiltin(each)}
+    functions = {name for name, member in vars(native.compiled).items() if isbuiltin(member)}
     assert functions <= set(fallback.__all__)

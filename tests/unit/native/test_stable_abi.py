@@ -21,4 +21,4 @@ def test_c_sources_avoid_version_dependent_api(advice: str, pattern: str) -> Non
     sources = list(Path(native.__file__).parent.glob("*.[ch]"))
     assert sources
     code = {path.name: re.sub(r"/\*.*?\*/", "", path.read_text(), flags=re.DOTALL) for path in sources}
-    assert [(name, found) for name, text in code.items() for found in re.findall(pattern, text)] == [], advice
+    assert [(name, match) for name, text in code.items() for match in re.findall(pattern, text)] == [], advice

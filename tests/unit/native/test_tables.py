@@ -10,160 +10,164 @@ from functools import partial
 import numpy as np
 import pytest
 
-from rocinante.flows.batch import SLOT_BYTES, fixed_batch, payload, split
-from rocinante.flows.columnar import columns_of, packed
-from rocinante.tables.flow_rows import FlowRows
-from rocinante.tables.mmap_array import Entry
-from rocinante.tables.rows import FrozenRows
-from tests.support.native_backends import WAYS, way
+from rocinante.flows.batch import SLOT_BYTES, build_fixed_batch, payload, split_payload
+from rocinante.flows.columnar import packed, parse_packed
+from rocinante.tables.flow_rows import FlowRowStore
+from rocinante.tables.mmap_array import CurrentEntry
+from rocinante.tables.rows import FrozenRowView
+from tests.support.native_backends import BACKENDS, use_backend
 
 CAPACITY = 60_000
 
 
-class Both:
+class TablePair:
     """One table per backend. Each operation is applied to both tables, which must stay identical."""
 
-    def __init__(self, key_bytes: int, some: random.Random) -> None:
-        self.some = some
+    def __init__(self, key_bytes: int, rng: random.Random) -> None:
+        self.rng = rng
         self.key_bytes, self.slot_bytes = key_bytes, SLOT_BYTES[key_bytes]
-        self.entries = [Entry(), Entry()]
-        self.stores: list[FlowRows] = []
-        for name, entry in zip(WAYS, self.entries, strict=True):
-            with way(name):
-                self.stores.append(FlowRows(key_bytes, CAPACITY, entry=entry))
+        self.entries = [CurrentEntry(), CurrentEntry()]
+        self.stores: list[FlowRowStore] = []
+        for name, entry in zip(BACKENDS, self.entries, strict=True):
+            with use_backend(name):
+                self.stores.append(FlowRowStore(key_bytes, CAPACITY, entry=entry))
         assert type(self.stores[0]._index) is not type(self.stores[1]._index)
-        self.frozen: list[tuple[FrozenRows, FrozenRows]] = []
+        self.frozen: list[tuple[FrozenRowView, FrozenRowView]] = []
 
-    def do(self, work: Callable[[FlowRows], object]) -> None:
-        for name, store in zip(WAYS, self.stores, strict=True):
-            with way(name):
-                work(store)
+    def apply(self, operation: Callable[[FlowRowStore], object]) -> None:
+        for name, store in zip(BACKENDS, self.stores, strict=True):
+            with use_backend(name):
+                operation(store)
 
-    def batch(self, count: int, keys: int) -> bytes:
+    def random_batch(self, count: int, keys: int) -> bytes:
         """Returns `count` records drawn from `keys` distinct keys, so that some keys repeat."""
-        numbers = np.array([self.some.randrange(keys) for _ in range(count)], np.uint64)
+        numbers = np.array([self.rng.randrange(keys) for _ in range(count)], np.uint64)
         raw = np.zeros((count, self.key_bytes), np.uint8)
         raw[:, :8] = numbers.view(np.uint8).reshape(-1, 8)
-        return self.records(raw)
+        return self.batch_for_keys(raw)
 
-    def again(self, count: int) -> bytes:
+    def rewrite_batch(self, count: int) -> bytes:
         """Returns a batch with the keys of consecutive rows, including rows that are now free. The keys are in row
         order except for a few swaps."""
         store = self.stores[0]
-        first = self.some.randrange(max(1, store.used))
+        first = self.rng.randrange(max(1, store.used))
         raw = store.keys[first : min(first + count, store.used)].view(np.uint8).reshape(-1, self.key_bytes).copy()
-        for _ in range(self.some.randrange(4)):
-            one, other = self.some.randrange(len(raw)), self.some.randrange(len(raw))
+        for _ in range(self.rng.randrange(4)):
+            one, other = self.rng.randrange(len(raw)), self.rng.randrange(len(raw))
             raw[[one, other]] = raw[[other, one]]
-        return self.records(raw)
+        return self.batch_for_keys(raw)
 
-    def records(self, raw: np.ndarray[tuple[int, int], np.dtype[np.uint8]]) -> bytes:
+    def batch_for_keys(self, raw: np.ndarray[tuple[int, int], np.dtype[np.uint8]]) -> bytes:
         count = len(raw)
         slots = np.zeros((count, self.slot_bytes), np.uint8)
-        slots[:, 7] = [self.some.choice((0, 1, 9, 200)) for _ in range(count)]  # the deadline
-        slots[:, 15:30] = np.frombuffer(self.some.randbytes(15 * count), np.uint8).reshape(count, 15)
-        return fixed_batch(raw.reshape(-1).view(f"V{self.key_bytes}"), slots.reshape(-1).view(f"V{self.slot_bytes}"))
+        slots[:, 7] = [self.rng.choice((0, 1, 9, 200)) for _ in range(count)]  # the deadline
+        slots[:, 15:30] = np.frombuffer(self.rng.randbytes(15 * count), np.uint8).reshape(count, 15)
+        return build_fixed_batch(
+            raw.reshape(-1).view(f"V{self.key_bytes}"), slots.reshape(-1).view(f"V{self.slot_bytes}")
+        )
 
-    def known(self, count: int) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
+    def sample_live_rows(self, count: int) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
         rows = np.flatnonzero(self.stores[0].states[: self.stores[0].used])
-        return np.array(self.some.sample(rows.tolist(), min(count, len(rows))), np.int64)
+        return np.array(self.rng.sample(rows.tolist(), min(count, len(rows))), np.int64)
 
-    def step(self) -> None:
-        some = self.some
-        count, keys = some.choice(((1, 50), (3, 50), (40, 50), (900, 1_500), (5_000, 20_000)))
-        batch = self.again(count) if self.stores[0].used and some.random() < 0.4 else self.batch(count, keys)
-        kind = some.randrange(10)
+    def random_step(self) -> None:
+        rng = self.rng
+        count, keys = rng.choice(((1, 50), (3, 50), (40, 50), (900, 1_500), (5_000, 20_000)))
+        batch = (
+            self.rewrite_batch(count) if self.stores[0].used and rng.random() < 0.4 else self.random_batch(count, keys)
+        )
+        kind = rng.randrange(10)
         index = self.entries[0].index + 1
         for entry in self.entries:
-            entry.begin(index, asked=index % 40 > 20)
+            entry.begin(index, track_changes=index % 40 > 20)
         key, slot = batch[12:][: self.key_bytes], batch[12 + self.key_bytes :][: self.slot_bytes]
         if kind < 4:
-            self.do(lambda store: put_packed(store, packed(batch)))
+            self.apply(lambda store: put_packed(store, packed(batch)))
         elif kind < 6:
-            self.do(lambda store: store.put(*split(payload(batch), self.key_bytes)))
+            self.apply(lambda store: store.put(*split_payload(payload(batch), self.key_bytes)))
         elif kind == 6:
-            self.do(lambda store: store.put_one(key, slot, int.from_bytes(slot[:8])))
+            self.apply(lambda store: store.put_one(key, slot, int.from_bytes(slot[:8])))
         elif kind == 7:
-            self.do(lambda store: store.put_outside({key: slot + b"more"}))
+            self.apply(lambda store: store.put_overflow({key: slot + b"more"}))
         elif kind == 8:
-            rows = self.known(count)
+            rows = self.sample_live_rows(count)
             if rows.size:
-                self.do(lambda store: store.delete(rows))
+                self.apply(lambda store: store.delete(rows))
         else:
-            rows = self.known(5)
-            self.do(lambda store: store.end_over(rows, np.arange(len(rows), dtype=np.uint64)))
-            self.do(FlowRows.mark)
-        if some.random() < 0.1:
+            rows = self.sample_live_rows(5)
+            self.apply(lambda store: store.mark_superseded(rows, np.arange(len(rows), dtype=np.uint64)))
+            self.apply(FlowRowStore.mark_all)
+        if rng.random() < 0.1:
             self.frozen.append((self.stores[0].freeze(), self.stores[1].freeze()))
         if len(self.frozen) > 1:
-            self.check_frozen(*self.frozen.pop(0))
+            self.assert_frozen_equal(*self.frozen.pop(0))
 
-    def check_frozen(self, one: FrozenRows, other: FrozenRows) -> None:
+    def assert_frozen_equal(self, one: FrozenRowView, other: FrozenRowView) -> None:
         assert one.used == other.used
-        for a, b in zip(one.piece(0, one.used), other.piece(0, one.used), strict=True):
+        for a, b in zip(one.read_chunk(0, one.used), other.read_chunk(0, one.used), strict=True):
             assert np.array_equal(a, b) if isinstance(a, np.ndarray) else a == b
         one.close()
         other.close()
 
-    def check(self) -> None:
+    def assert_equal(self) -> None:
         one, other = self.stores
         used = one.used
         for name in ("used", "live", "superseded_count", "overflow", "overflow_bytes", "live_bytes"):
             assert getattr(one, name) == getattr(other, name), name
         for name in ("keys", "slots", "states", "change_indexes"):
             assert getattr(one, name)[:used].tobytes() == getattr(other, name)[:used].tobytes(), name
-        assert one._earliest.tobytes() == other._earliest.tobytes()
-        assert one._free.all.tolist() == other._free.all.tolist()
+        assert one._block_deadlines.tobytes() == other._block_deadlines.tobytes()
+        assert one._free.rows.tolist() == other._free.rows.tolist()
         assert (one.marks is None) == (other.marks is None)
         assert one.marks is None or np.array_equal(one.marks, other.marks)  # type: ignore[arg-type]
-        assert one.sooner is not None
-        assert other.sooner is not None
-        assert set(np.concatenate([[0], *one.sooner])) == set(np.concatenate([[0], *other.sooner]))
+        assert one.shortened_rows is not None
+        assert other.shortened_rows is not None
+        assert set(np.concatenate([[0], *one.shortened_rows])) == set(np.concatenate([[0], *other.shortened_rows]))
         keys = one.keys[:used]
         assert one.find(keys).tolist() == other.find(keys).tolist()
 
 
-def put_packed(store: FlowRows, batch: bytes | memoryview) -> None:
-    columns = columns_of(batch)
+def put_packed(store: FlowRowStore, batch: bytes | memoryview) -> None:
+    columns = parse_packed(batch)
     if columns is None:  # not worth packing
-        store.put(*split(payload(batch), store.key_bytes))
+        store.put(*split_payload(payload(batch), store.key_bytes))
     else:
         store.put_columns(columns)
 
 
 @pytest.mark.parametrize(("key_bytes", "seed"), [(16, 1), (16, 2), (40, 3)])
-def test_the_same_rows_have_the_same_bytes(key_bytes: int, seed: int) -> None:
-    both = Both(key_bytes, random.Random(seed))
+def test_backends_store_identical_rows(key_bytes: int, seed: int) -> None:
+    tables = TablePair(key_bytes, random.Random(seed))
     for number in range(100):
-        both.step()
+        tables.random_step()
         if number % 5 == 0:
-            both.check()
-    both.check()
-    assert both.stores[0].used > 5_000
-    assert both.stores[0].sooner
+            tables.assert_equal()
+    tables.assert_equal()
+    assert tables.stores[0].used > 5_000
+    assert tables.stores[0].shortened_rows
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_rows_are_remembered_as_they_were(seed: int) -> None:
+def test_frozen_view_ignores_later_writes(seed: int) -> None:
     """Uses no overflow values or marks, because they take a different code path."""
-    some = random.Random(seed)
-    both = Both(16, some)
-    first, *later = [both.batch(5_000, 20_000) for _ in range(3)]
-    both.do(lambda store: put_packed(store, packed(first)))
-    both.check()
-    store = both.stores[0]
+    rng = random.Random(seed)
+    tables = TablePair(16, rng)
+    first, *later = [tables.random_batch(5_000, 20_000) for _ in range(3)]
+    tables.apply(lambda store: put_packed(store, packed(first)))
+    tables.assert_equal()
+    store = tables.stores[0]
     before = [array[: store.used].copy() for array in (store.states, store.keys, store.slots)]
-    gone = np.array(some.sample(np.flatnonzero(before[0]).tolist(), 900), np.int64)
-    frozen = [store.freeze() for store in both.stores]
-    for one in frozen:
-        one.leave(700)
-    both.do(lambda store: store.delete(gone))
+    deleted_rows = np.array(rng.sample(np.flatnonzero(before[0]).tolist(), 900), np.int64)
+    frozen = [store.freeze() for store in tables.stores]
+    for view in frozen:
+        view.advance_to(700)
+    tables.apply(lambda store: store.delete(deleted_rows))
     for batch in later:
-        both.do(partial(put_packed, batch=packed(batch)))
-    both.check()
-    there = before[0][700:] != 0
-    for one in frozen:
-        piece = one.piece(700, one.used)
-        assert piece.states.tobytes() == before[0][700:].tobytes()
-        assert piece.keys.tobytes() == before[1][700:][there].tobytes()
-        assert piece.slots.tobytes() == before[2][700:][there].tobytes()
+        tables.apply(partial(put_packed, batch=packed(batch)))
+    tables.assert_equal()
+    is_live = before[0][700:] != 0
+    for view in frozen:
+        chunk = view.read_chunk(700, view.used)
+        assert chunk.states.tobytes() == before[0][700:].tobytes()
+        assert chunk.keys.tobytes() == before[1][700:][is_live].tobytes()
+        assert chunk.slots.tobytes() == before[2][700:][is_live].tobytes()

@@ -11,95 +11,101 @@ from threading import Thread
 import pytest
 
 from rocinante.errors import StorageError
-from rocinante.server.node.persistence.wal_writer import Handover
-from rocinante.storage.wal import Placed
-from rocinante.storage.wal_files import File, Mark
+from rocinante.server.node.persistence.wal_writer import WriteHandoff
+from rocinante.storage.wal import PreparedWrite
+from rocinante.storage.wal_files import HighWaterMark, SegmentFile
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.usefixtures("compiled")
 
 
-class Waiting:
+class WriterThread:
     """A thread that waits for handed-off writes in a loop until it is stopped, and queues each result."""
 
-    def __init__(self, handover: Handover) -> None:
-        self.handover = handover
-        self.seen: SimpleQueue[float | OSError | None] = SimpleQueue()
-        self.stops = False
+    def __init__(self, handoff: WriteHandoff) -> None:
+        self.handoff = handoff
+        self.results: SimpleQueue[float | OSError | None] = SimpleQueue()
+        self.stopping = False
         self._thread = Thread(target=self._run)
         self._thread.start()
 
     def _run(self) -> None:
-        while not self.stops:
+        while not self.stopping:
             try:
-                self.seen.put(self.handover.wait())
+                self.results.put(self.handoff.wait())
             except OSError as error:
-                self.seen.put(error)
+                self.results.put(error)
 
     def claim(self) -> None:
-        wait_until(lambda: self.handover.claim() is not None)
+        wait_until(lambda: self.handoff.claim() is not None)
 
     def stop(self) -> None:
-        self.stops = True
-        self.handover.ring()
+        self.stopping = True
+        self.handoff.wake()
         self._thread.join()
 
 
 @pytest.fixture
-def waiting() -> Iterator[Waiting]:
-    thread = Waiting(Handover())
+def writer() -> Iterator[WriterThread]:
+    thread = WriterThread(WriteHandoff())
     yield thread
     thread.stop()
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Callable[..., Placed]]:
-    file, mark = File(tmp_path / "log", create=True), Mark(tmp_path / "mark", create=True)
-    yield lambda at, frame, sequence: Placed(file, at, [frame], mark, sequence, lambda error: StorageError(str(error)))
+def prepare_write(tmp_path: Path) -> Iterator[Callable[..., PreparedWrite]]:
+    file, mark = SegmentFile(tmp_path / "log", create=True), HighWaterMark(tmp_path / "mark", create=True)
+    yield lambda offset, frame, sequence: PreparedWrite(
+        file, offset, [frame], mark, sequence, lambda error: StorageError(str(error))
+    )
     file.close()
     mark.close()
 
 
-def test_a_write_is_in_the_file_and_then_in_the_mark(waiting: Waiting, place: Callable[..., Placed]) -> None:
-    for sequence, at in ((1, 0), (2, 5), (3, 9_000)):
-        waiting.claim()
-        write = place(at, b"frame%d" % sequence, sequence)
-        waiting.handover.hand(write)
-        took_s = waiting.seen.get()
-        assert isinstance(took_s, float)
-        assert took_s >= 0
-        assert os.pread(write.file.descriptor, 6, at) == b"frame%d" % sequence
+def test_write_updates_file_and_high_water_mark(
+    writer: WriterThread, prepare_write: Callable[..., PreparedWrite]
+) -> None:
+    for sequence, offset in ((1, 0), (2, 5), (3, 9_000)):
+        writer.claim()
+        write = prepare_write(offset, b"frame%d" % sequence, sequence)
+        writer.handoff.submit(write)
+        elapsed_s = writer.results.get()
+        assert isinstance(elapsed_s, float)
+        assert elapsed_s >= 0
+        assert os.pread(write.file.descriptor, 6, offset) == b"frame%d" % sequence
         assert write.mark.read() == sequence
 
 
-def test_a_failed_write_is_reported_and_leaves_the_mark(waiting: Waiting, place: Callable[..., Placed]) -> None:
-    write = place(0, b"frame", 7)
-    reading = os.open(f"/proc/self/fd/{write.file.descriptor}", os.O_RDONLY)
-    waiting.claim()
-    waiting.handover.hand(write._replace(file=_Descriptor(reading)))  # type: ignore[arg-type]
-    assert isinstance(waiting.seen.get(), OSError)
+def test_failed_write_leaves_high_water_mark_unchanged(
+    writer: WriterThread, prepare_write: Callable[..., PreparedWrite]
+) -> None:
+    write = prepare_write(0, b"frame", 7)
+    read_only_fd = os.open(f"/proc/self/fd/{write.file.descriptor}", os.O_RDONLY)
+    writer.claim()
+    writer.handoff.submit(write._replace(file=_FakeFile(read_only_fd)))  # type: ignore[arg-type]
+    assert isinstance(writer.results.get(), OSError)
     assert write.mark.read() == 0
-    os.close(reading)
+    os.close(read_only_fd)
 
 
-class _Descriptor:
+class _FakeFile:
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
 
 
-def test_a_claimed_thread_goes_on_resting_when_somebody_rings(waiting: Waiting, place: Callable[..., Placed]) -> None:
-    waiting.claim()
-    assert waiting.handover.claim() is None
-    waiting.handover.ring()
-    waiting.handover.hand(place(0, b"frame", 1))
-    assert isinstance(waiting.seen.get(), float)
-    waiting.claim()
-    waiting.handover.let_go()
-    assert waiting.seen.get() is None
+def test_claimed_thread_ignores_wakeup(writer: WriterThread, prepare_write: Callable[..., PreparedWrite]) -> None:
+    writer.claim()
+    assert writer.handoff.claim() is None
+    writer.handoff.wake()
+    writer.handoff.submit(prepare_write(0, b"frame", 1))
+    assert isinstance(writer.results.get(), float)
+    writer.claim()
+    writer.handoff.release()
+    assert writer.results.get() is None
 
 
-def test_nothing_is_handed_to_a_thread_that_works(place: Callable[..., Placed]) -> None:
-    handover = Handover()
-    assert handover.claim() is None
+def test_submit_requires_claimed_thread(prepare_write: Callable[..., PreparedWrite]) -> None:
+    handoff = WriteHandoff()
+    assert handoff.claim() is None
     with pytest.raises(RuntimeError, match="not claimed"):
-        handover.hand(place(0, b"frame", 1))
+        handoff.submit(prepare_write(0, b"frame", 1))

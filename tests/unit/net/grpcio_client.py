@@ -10,31 +10,31 @@ from typing import Any, Final
 import grpc
 
 from rocinante.net.client import CallFailed
-from rocinante.net.codes import Status
+from rocinante.net.codes import GrpcStatus
 
-_ENDED: Final = (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError)
+_CALL_FINISHED_ERRORS: Final = (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError)
 """Errors that grpcio raises for a write to a finished call. The actual status must be read from the call."""
 
 
-def _failed(code: Any, text: str | None) -> CallFailed:
-    return CallFailed(Status(code.value[0]), text or "")
+def _to_call_failed(code: Any, text: str | None) -> CallFailed:
+    return CallFailed(GrpcStatus(code.value[0]), text or "")
 
 
-class StockCall:
+class GrpcioCall:
     """A grpcio call with the interface of `client.OutgoingCall`."""
 
     def __init__(self, call: Any) -> None:
         self._call = call
-        self._ending: asyncio.Task[None] | None = None
+        self._half_close_task: asyncio.Task[None] | None = None
 
     async def write(self, message: bytes) -> None:
         try:
             await self._call.write(message)
-        except _ENDED:
-            raise _failed(await self._call.code(), await self._call.details()) from None
+        except _CALL_FINISHED_ERRORS:
+            raise _to_call_failed(await self._call.code(), await self._call.details()) from None
 
     def end(self) -> None:
-        self._ending = asyncio.get_running_loop().create_task(self._call.done_writing())
+        self._half_close_task = asyncio.get_running_loop().create_task(self._call.done_writing())
 
     async def read(self) -> bytes | None:
         try:
@@ -43,9 +43,10 @@ class StockCall:
                 return message  # type: ignore[no-any-return]
             if await self._call.code() is grpc.StatusCode.OK:
                 return None
-        except (*_ENDED, asyncio.CancelledError):  # grpcio also raises CancelledError if the call's status is CANCELLED
+        # Grpcio also raises CancelledError if the call's status is CANCELLED.
+        except (*_CALL_FINISHED_ERRORS, asyncio.CancelledError):
             pass
-        raise _failed(await self._call.code(), await self._call.details())
+        raise _to_call_failed(await self._call.code(), await self._call.details())
 
     def cancel(self) -> None:
         self._call.cancel()
@@ -55,19 +56,19 @@ class StockCall:
         return await self._call.initial_metadata(), await self._call.trailing_metadata()
 
 
-class StockChannel:
-    """A grpcio channel with the interface of `client.ClientCarrier`."""
+class GrpcioChannel:
+    """A grpcio channel with the interface of `client.GrpcClientProtocol`."""
 
     def __init__(self, endpoint: str) -> None:
         self._channel = grpc.aio.insecure_channel(endpoint)
-        self._closing: asyncio.Task[None] | None = None
+        self._close_task: asyncio.Task[None] | None = None
 
     def call(
         self, path: str, metadata: Iterable[tuple[str, str | bytes]] = (), *, timeout_s: float | None = None
-    ) -> StockCall:
-        return StockCall(self._channel.stream_stream(path)(metadata=tuple(metadata), timeout=timeout_s))
+    ) -> GrpcioCall:
+        return GrpcioCall(self._channel.stream_stream(path)(metadata=tuple(metadata), timeout=timeout_s))
 
-    async def ask(
+    async def unary_call(
         self, path: str, request: bytes, metadata: Iterable[tuple[str, str | bytes]] = (), *, timeout_s: float
     ) -> bytes:
         try:
@@ -76,7 +77,7 @@ class StockChannel:
             )
             return await call  # type: ignore[no-any-return]
         except grpc.aio.AioRpcError as error:
-            raise _failed(error.code(), error.details()) from None
+            raise _to_call_failed(error.code(), error.details()) from None
 
     def close(self) -> None:
-        self._closing = asyncio.get_running_loop().create_task(self._channel.close())
+        self._close_task = asyncio.get_running_loop().create_task(self._channel.close())

@@ -12,8 +12,8 @@ from typing import Any, Final
 import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-from rocinante.net.codes import Status
-from rocinante.net.server_call import IncomingCall, Requests
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.server_call import IncomingCall, RequestStream
 
 SERVICE: Final = "grpc.testing.TestService"
 ECHO_INITIAL: Final = "x-grpc-test-echo-initial"
@@ -37,7 +37,7 @@ _FIELDS: Final = {
 }
 
 
-def _messages() -> Any:
+def _build_message_classes() -> Any:
     field_type = descriptor_pb2.FieldDescriptorProto
     scalars = {"int32": field_type.TYPE_INT32, "bytes": field_type.TYPE_BYTES, "string": field_type.TYPE_STRING}
     file = descriptor_pb2.FileDescriptorProto(name="interop.proto", package="grpc.testing", syntax="proto3")
@@ -45,11 +45,11 @@ def _messages() -> Any:
         message = file.message_type.add(name=name)
         for field, number, kind in fields:
             label = field_type.LABEL_REPEATED if kind.startswith("*") else field_type.LABEL_OPTIONAL
-            added = message.field.add(name=field, number=number, label=label)
+            field_proto = message.field.add(name=field, number=number, label=label)
             if kind in scalars:
-                added.type = scalars[kind]
+                field_proto.type = scalars[kind]
             else:
-                added.type, added.type_name = field_type.TYPE_MESSAGE, f".grpc.testing.{kind.lstrip('*')}"
+                field_proto.type, field_proto.type_name = field_type.TYPE_MESSAGE, f".grpc.testing.{kind.lstrip('*')}"
     pool = descriptor_pool.DescriptorPool()
     pool.Add(file)
     return {
@@ -57,26 +57,26 @@ def _messages() -> Any:
     }
 
 
-MESSAGES: Final[dict[str, Any]] = _messages()
+MESSAGES: Final[dict[str, Any]] = _build_message_classes()
 
 
 class TestService(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
     __test__ = False
 
     def __init__(self) -> None:
-        self.inputs_ended = 0
+        self.finished_input_calls = 0
 
     def service(self, details: Any) -> Any:
         method = details.method.removeprefix(f"/{SERVICE}/")
         return {
-            "EmptyCall": grpc.unary_unary_rpc_method_handler(self._empty),
-            "UnaryCall": grpc.unary_unary_rpc_method_handler(self._unary),
-            "StreamingInputCall": grpc.stream_unary_rpc_method_handler(self._input),
-            "StreamingOutputCall": grpc.unary_stream_rpc_method_handler(self._output),
-            "FullDuplexCall": grpc.stream_stream_rpc_method_handler(self._duplex),
+            "EmptyCall": grpc.unary_unary_rpc_method_handler(self._empty_call),
+            "UnaryCall": grpc.unary_unary_rpc_method_handler(self._unary_call),
+            "StreamingInputCall": grpc.stream_unary_rpc_method_handler(self._streaming_input_call),
+            "StreamingOutputCall": grpc.unary_stream_rpc_method_handler(self._streaming_output_call),
+            "FullDuplexCall": grpc.stream_stream_rpc_method_handler(self._full_duplex_call),
         }.get(method)
 
-    async def _empty(self, _request: bytes, _context: Any) -> bytes:
+    async def _empty_call(self, _request: bytes, _context: Any) -> bytes:
         return b""
 
     async def _echo_metadata(self, context: Any) -> None:
@@ -86,53 +86,53 @@ class TestService(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no 
             elif key == ECHO_TRAILING:
                 context.set_trailing_metadata(((key, value),))
 
-    async def _unary(self, raw: bytes, context: Any) -> bytes:
+    async def _unary_call(self, raw: bytes, context: Any) -> bytes:
         request = MESSAGES["SimpleRequest"].FromString(raw)
         await self._echo_metadata(context)
-        await _end_as_asked(request, context)
-        answer: bytes = MESSAGES["SimpleResponse"](payload={"body": bytes(request.response_size)}).SerializeToString()
-        return answer
+        await _abort_if_requested(request, context)
+        response: bytes = MESSAGES["SimpleResponse"](payload={"body": bytes(request.response_size)}).SerializeToString()
+        return response
 
-    async def _input(self, requests: AsyncIterator[bytes], _context: Any) -> bytes:
+    async def _streaming_input_call(self, requests: AsyncIterator[bytes], _context: Any) -> bytes:
         size = 0
         try:
             async for raw in requests:
                 size += len(MESSAGES["StreamingInputCallRequest"].FromString(raw).payload.body)
         finally:
-            self.inputs_ended += 1
-        answer: bytes = MESSAGES["StreamingInputCallResponse"](aggregated_payload_size=size).SerializeToString()
-        return answer
+            self.finished_input_calls += 1
+        response: bytes = MESSAGES["StreamingInputCallResponse"](aggregated_payload_size=size).SerializeToString()
+        return response
 
-    async def _output(self, raw: bytes, context: Any) -> None:
-        await self._answers(raw, context)
+    async def _streaming_output_call(self, raw: bytes, context: Any) -> None:
+        await self._send_responses(raw, context)
 
-    async def _duplex(self, requests: AsyncIterator[bytes], context: Any) -> None:
+    async def _full_duplex_call(self, requests: AsyncIterator[bytes], context: Any) -> None:
         await self._echo_metadata(context)
         async for raw in requests:
-            await self._answers(raw, context)
+            await self._send_responses(raw, context)
 
-    async def _answers(self, raw: bytes, context: Any) -> None:
+    async def _send_responses(self, raw: bytes, context: Any) -> None:
         request = MESSAGES["StreamingOutputCallRequest"].FromString(raw)
-        await _end_as_asked(request, context)
-        for wanted in request.response_parameters:
-            await asyncio.sleep(wanted.interval_us / 1e6)
-            answer = MESSAGES["StreamingOutputCallResponse"](payload={"body": bytes(wanted.size)})
-            await context.write(answer.SerializeToString())
+        await _abort_if_requested(request, context)
+        for parameters in request.response_parameters:
+            await asyncio.sleep(parameters.interval_us / 1e6)
+            response = MESSAGES["StreamingOutputCallResponse"](payload={"body": bytes(parameters.size)})
+            await context.write(response.SerializeToString())
 
 
-class _Context:
+class _ServicerContextAdapter:
     """Implements the subset of `grpc.aio.ServicerContext` that `TestService` uses, for a call on the built-in
     server."""
 
     def __init__(self, call: IncomingCall) -> None:
         self._call = call
-        self._status, self._text, self._trailing = Status.OK, "", ()
+        self._status, self._text, self._trailing = GrpcStatus.OK, "", ()
 
     def invocation_metadata(self) -> Any:
         return self._call.metadata
 
     async def send_initial_metadata(self, metadata: Any) -> None:
-        self._call.begin(metadata)
+        self._call.send_initial_metadata(metadata)
 
     def set_trailing_metadata(self, metadata: Any) -> None:
         self._trailing = metadata
@@ -141,38 +141,38 @@ class _Context:
         await self._call.write(message)
 
     async def abort(self, code: Any, text: str) -> None:
-        self._call.finish(Status(code.value[0]), text, self._trailing)
+        self._call.finish(GrpcStatus(code.value[0]), text, self._trailing)
         raise asyncio.CancelledError
 
     def finish(self) -> None:
-        self._call.finish(Status.OK, "", self._trailing)
+        self._call.finish(GrpcStatus.OK, "", self._trailing)
 
 
-def taking(service: TestService) -> Callable[[IncomingCall], None]:
+def make_call_handler(service: TestService) -> Callable[[IncomingCall], None]:
     """Returns a call handler that runs `service` on the built-in server."""
 
-    async def answer(handler: Any, call: IncomingCall, requests: Requests) -> None:
-        context = _Context(call)
-        asked = requests if handler.request_streaming else await anext(requests)
-        one = handler.unary_unary or handler.stream_unary
-        if one is None:
-            await (handler.unary_stream or handler.stream_stream)(asked, context)
+    async def run_handler(handler: Any, call: IncomingCall, requests: RequestStream) -> None:
+        context = _ServicerContextAdapter(call)
+        request_or_stream = requests if handler.request_streaming else await anext(requests)
+        unary_response_handler = handler.unary_unary or handler.stream_unary
+        if unary_response_handler is None:
+            await (handler.unary_stream or handler.stream_stream)(request_or_stream, context)
         else:
-            await call.write(await one(asked, context))
+            await call.write(await unary_response_handler(request_or_stream, context))
         context.finish()
 
-    def take(call: IncomingCall) -> None:
+    def handle_call(call: IncomingCall) -> None:
         handler = service.service(SimpleNamespace(method=call.path))
         if handler is None:
-            call.finish(Status.UNIMPLEMENTED, "no such method")
+            call.finish(GrpcStatus.UNIMPLEMENTED, "no such method")
             return
-        call.requests = Requests(call)
-        call.on_gone = asyncio.get_running_loop().create_task(answer(handler, call, call.requests)).cancel
+        call.requests = RequestStream(call)
+        call.on_disconnect = asyncio.get_running_loop().create_task(run_handler(handler, call, call.requests)).cancel
 
-    return take
+    return handle_call
 
 
-async def _end_as_asked(request: Any, context: Any) -> None:
+async def _abort_if_requested(request: Any, context: Any) -> None:
     if request.response_status.code:
         codes = {code.value[0]: code for code in grpc.StatusCode}
         await context.abort(codes[request.response_status.code], request.response_status.message)

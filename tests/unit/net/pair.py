@@ -6,39 +6,39 @@ from collections.abc import Callable
 from typing import Any
 
 from rocinante.net.client_connection import ClientConnection
-from rocinante.net.connection import Event
+from rocinante.net.connection import ConnectionEvent
 from rocinante.net.server_connection import ServerConnection
 
-Cut = Callable[[bytes], list[bytes]]
+Splitter = Callable[[bytes], list[bytes]]
 
 
-def whole(data: bytes) -> list[bytes]:
+def no_split(data: bytes) -> list[bytes]:
     return [data] if data else []
 
 
-class Pair:
+class ConnectionPair:
     """A client connection linked to a server connection.
 
     `pump` transfers bytes until both sides are idle, and returns the client's events and the server's events."""
 
-    def __init__(self, cut: Cut = whole, **server: Any) -> None:
+    def __init__(self, split: Splitter = no_split, **server_options: Any) -> None:
         self.now_s = 0.0
         self.client = ClientConnection(0.0, "localhost:1")
-        self.server = ServerConnection(0.0, **server)
-        self._cut = cut
+        self.server_options = ServerConnection(0.0, **server_options)
+        self._split = split
         self.pump()
 
-    def pump(self) -> tuple[list[Event], list[Event]]:
-        at_client: list[Event] = []
-        at_server: list[Event] = []
+    def pump(self) -> tuple[list[ConnectionEvent], list[ConnectionEvent]]:
+        client_events: list[ConnectionEvent] = []
+        server_events: list[ConnectionEvent] = []
         while True:
-            there, back = self.client.take(), self.server.take()
-            if not there and not back:
+            to_server, to_client = self.client.data_to_send(), self.server_options.data_to_send()
+            if not to_server and not to_client:
                 break
-            for part in self._cut(there):
-                self.server.receive(part, self.now_s)
-            for part in self._cut(back):
+            for part in self._split(to_server):
+                self.server_options.receive(part, self.now_s)
+            for part in self._split(to_client):
                 self.client.receive(part, self.now_s)
-            at_client += self.client.events()
-            at_server += self.server.events()
-        return at_client + self.client.events(), at_server + self.server.events()
+            client_events += self.client.pop_events()
+            server_events += self.server_options.pop_events()
+        return client_events + self.client.pop_events(), server_events + self.server_options.pop_events()

@@ -13,37 +13,39 @@ import pytest
 
 from rocinante.limits import GRPC_METADATA_BYTES_MAX
 from rocinante.net import bounds
-from rocinante.net.client import ClientCarrier
+from rocinante.net.client import GrpcClientProtocol
 from rocinante.net.dial import dial
-from rocinante.net.http2 import Broken
-from rocinante.net.protocol_detect import Door, is_of_rocinante
-from rocinante.net.server import Server
-from tests.support.ca import Authority
-from tests.unit.net.echo_server import WAIT_S, eventually, run, serving
+from rocinante.net.http2 import FatalConnectionError
+from rocinante.net.protocol_detect import AcceptPolicy, is_native_client
+from rocinante.net.server import AsyncGrpcServer
+from tests.support.ca import CertificateAuthority
+from tests.unit.net.echo_server import WAIT_S, eventually, run_async, running_echo_server
 
-OF_GO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
+GO_CLIENT_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 """The first bytes that a Go client sends: the connection preface and an empty SETTINGS frame."""
-SETTINGS = 4
+SETTINGS_FRAME_TYPE = 4
 
 
 @asynccontextmanager
-async def waiting(server: Server, port: int) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+async def deferred_go_client(
+    server: AsyncGrpcServer, port: int
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Connects like a Go client and yields the streams once the server has deferred the connection."""
-    before = sum(opening.waits for opening in server.openings)
+    deferred_before = sum(detector.is_deferred for detector in server.detectors)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    writer.write(OF_GO)
-    await eventually(lambda: sum(opening.waits for opening in server.openings) > before)
+    writer.write(GO_CLIENT_PREFACE)
+    await eventually(lambda: sum(detector.is_deferred for detector in server.detectors) > deferred_before)
     try:
         yield reader, writer
     finally:
         writer.close()
 
 
-def test_programs_of_rocinante_are_known_by_their_settings() -> None:
-    assert is_of_rocinante({0xF7F7: 1, 6: 16384, 4: 4194304, 2: 0}), "0.3.0 node"
-    assert is_of_rocinante({6: 16384, 4: 4194304, 2: 0}), "0.2.0 node or 0.3.0 Python client"
-    assert not is_of_rocinante({2: 0, 3: 0, 4: 4194304, 5: 4194304, 6: 16384, 0xFE03: 1}), "grpcio client"
-    assert not is_of_rocinante({}), "Go client"
+def test_native_clients_are_identified_by_settings() -> None:
+    assert is_native_client({0xF7F7: 1, 6: 16384, 4: 4194304, 2: 0}), "0.3.0 node"
+    assert is_native_client({6: 16384, 4: 4194304, 2: 0}), "0.2.0 node or 0.3.0 Python client"
+    assert not is_native_client({2: 0, 3: 0, 4: 4194304, 5: 4194304, 6: 16384, 0xFE03: 1}), "grpcio client"
+    assert not is_native_client({}), "Go client"
 
 
 async def is_closed(reader: asyncio.StreamReader) -> bool:
@@ -54,97 +56,104 @@ async def is_closed(reader: asyncio.StreamReader) -> bool:
 
 
 @pytest.mark.parametrize("is_tls", [False, True], ids=["plain", "TLS"])
-def test_only_programs_of_rocinante_are_answered_before_the_server_can_serve(tmp_path: Path, is_tls: bool) -> None:
-    authority = Authority(tmp_path)
+def test_unready_server_serves_only_native_clients(tmp_path: Path, is_tls: bool) -> None:
+    authority = CertificateAuthority(tmp_path)
     tls = authority.tls() if is_tls else None
 
-    def channel(port: int, *options: tuple[str, Any]) -> Any:
+    def open_channel(port: int, *options: tuple[str, Any]) -> Any:
         if tls is None:
             return grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=options)
         credentials = grpc.ssl_channel_credentials(tls.parts.authority)
         return grpc.aio.secure_channel(f"127.0.0.1:{port}", credentials, options=options)
 
-    async def script() -> None:
+    async def scenario() -> None:
         async with (
-            serving(tls=tls) as (server, _, port),
-            channel(port) as other,
-            channel(port, ("grpc.max_metadata_size", GRPC_METADATA_BYTES_MAX)) as own,
+            running_echo_server(tls=tls) as (server, _, port),
+            open_channel(port) as third_party,
+            open_channel(port, ("grpc.max_metadata_size", GRPC_METADATA_BYTES_MAX)) as native,
         ):
-            server.door = Door.WAITS
-            asked = other.unary_unary("/echo")(b"a", timeout=WAIT_S)
-            await eventually(lambda: any(opening.waits for opening in server.openings))
-            assert await own.unary_unary("/echo")(b"b", timeout=WAIT_S) == b"b"
+            server.accept_policy = AcceptPolicy.DEFER
+            deferred_call = third_party.unary_unary("/echo")(b"a", timeout=WAIT_S)
+            await eventually(lambda: any(detector.is_deferred for detector in server.detectors))
+            assert await native.unary_unary("/echo")(b"b", timeout=WAIT_S) == b"b"
             node = await dial(f"127.0.0.1:{port}", tls=tls)
-            assert await node.ask("/echo", b"c", timeout_s=WAIT_S) == b"c"
+            assert await node.unary_call("/echo", b"c", timeout_s=WAIT_S) == b"c"
             node.close()
-            assert other.get_state() is grpc.ChannelConnectivity.CONNECTING
-            server.set_door(Door.OPEN)
-            assert await asked == b"a"
+            assert third_party.get_state() is grpc.ChannelConnectivity.CONNECTING
+            server.set_accept_policy(AcceptPolicy.ACCEPT)
+            assert await deferred_call == b"a"
 
-    run(script)
+    run_async(scenario)
 
 
-def test_a_client_that_waits_is_let_in_or_closed() -> None:
-    async def script() -> None:
-        async with serving() as (server, _, port):
-            server.door = Door.WAITS
-            async with waiting(server, port) as (reader, _):
-                server.set_door(Door.OPEN)
-                assert (await reader.readexactly(4))[3] == SETTINGS
-            server.door = Door.WAITS
-            async with waiting(server, port) as (reader, _):
-                server.set_door(Door.SHUT)
+def test_deferred_client_is_accepted_or_closed() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (server, _, port):
+            server.accept_policy = AcceptPolicy.DEFER
+            async with deferred_go_client(server, port) as (reader, _):
+                server.set_accept_policy(AcceptPolicy.ACCEPT)
+                assert (await reader.readexactly(4))[3] == SETTINGS_FRAME_TYPE
+            server.accept_policy = AcceptPolicy.DEFER
+            async with deferred_go_client(server, port) as (reader, _):
+                server.set_accept_policy(AcceptPolicy.REJECT)
                 assert await is_closed(reader)
-            server.door = Door.WAITS
-            async with waiting(server, port) as (reader, writer):
-                writer.write(bytes(bounds.WAITING_BYTES_MAX))
+            server.accept_policy = AcceptPolicy.DEFER
+            async with deferred_go_client(server, port) as (reader, writer):
+                writer.write(bytes(bounds.DEFERRED_CLIENT_BYTES_MAX))
                 assert await is_closed(reader)
-            async with waiting(server, port):
+            async with deferred_go_client(server, port):
                 pass
-            await eventually(lambda: not server.openings)
+            await eventually(lambda: not server.detectors)
 
-    run(script)
+    run_async(scenario)
 
 
-def test_a_server_that_will_stop_finishes_calls_and_sends_clients_away() -> None:
-    async def script() -> None:
-        async with serving() as (server, _, port), grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+def test_eviction_finishes_unary_calls_and_closes_streams() -> None:
+    async def scenario() -> None:
+        async with (
+            running_echo_server() as (server, _, port),
+            grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel,
+        ):
             node = await dial(f"127.0.0.1:{port}")
-            assert isinstance(node, ClientCarrier)
+            assert isinstance(node, GrpcClientProtocol)
             stream = channel.stream_unary("/count")()
             await stream.write(b"a")
             unary = channel.unary_unary("/sleep")(b"", timeout=WAIT_S)
-            await eventually(lambda: server.calls == 2)
-            (asked,) = [call for each in server.connections for call in each.calls.values() if call.path == "/sleep"]
-            away = asyncio.create_task(server.send_away("shutting down", notice_s=WAIT_S, finish_s=WAIT_S))
+            await eventually(lambda: server.open_call_count == 2)
+            (server_call,) = [
+                call for protocol in server.connections for call in protocol.calls.values() if call.path == "/sleep"
+            ]
+            eviction = asyncio.create_task(
+                server.evict_third_party_clients("shutting down", notice_s=WAIT_S, finish_s=WAIT_S)
+            )
             assert await stream.code() is grpc.StatusCode.UNAVAILABLE
             assert await stream.details() == "shutting down"
             with pytest.raises(grpc.aio.AioRpcError, match="failed to connect"):
                 await channel.unary_unary("/echo")(b"", timeout=WAIT_S)
-            assert not away.done()
-            asked.answer(b"late")
+            assert not eviction.done()
+            server_call.respond(b"late")
             assert await unary == b"late"
-            await away
-            assert await node.ask("/echo", b"c", timeout_s=WAIT_S) == b"c"
-            assert [each.is_of_rocinante for each in server.connections] == [True]
+            await eviction
+            assert await node.unary_call("/echo", b"c", timeout_s=WAIT_S) == b"c"
+            assert [protocol.is_native_client for protocol in server.connections] == [True]
             node.close()
 
-    run(script)
+    run_async(scenario)
 
 
-def test_third_party_client_may_pause_for_over_a_minute() -> None:
-    async def script() -> None:
-        async with serving() as (server, _, port):
+def test_third_party_client_survives_long_pause() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (server, _, port):
             _, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(OF_GO)
+            writer.write(GO_CLIENT_PREFACE)
             await eventually(lambda: bool(server.connections))
             (connection,) = server.connections
-            began_s = server.loop.time()
+            start_s = server.loop.time()
             for paused_s in (11, 20, 21, 100, 101):
-                connection.connection.look(began_s + paused_s)
-            connection.connection.look(began_s + 125)
-            with pytest.raises(Broken, match="keepalive ping timed out"):
-                connection.connection.look(began_s + 126)
+                connection.connection.check_keepalive(start_s + paused_s)
+            connection.connection.check_keepalive(start_s + 125)
+            with pytest.raises(FatalConnectionError, match="keepalive ping timed out"):
+                connection.connection.check_keepalive(start_s + 126)
             writer.close()
 
-    run(script)
+    run_async(scenario)

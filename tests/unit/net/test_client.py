@@ -13,20 +13,20 @@ import pytest
 
 from rocinante import limits
 from rocinante.net import bounds
-from rocinante.net.client import CallFailed, ClientCarrier
+from rocinante.net.client import CallFailed, GrpcClientProtocol
 from rocinante.net.client_connection import ClientConnection
-from rocinante.net.dial import dial, leave_port_to_servers
-from rocinante.net.keepalive import Keepalive
-from rocinante.net.listen import bound_socket
-from tests.support.ca import Authority
+from rocinante.net.dial import allow_local_port_reuse, dial
+from rocinante.net.keepalive import KeepaliveOptions
+from rocinante.net.listen import create_listening_socket
+from tests.support.ca import CertificateAuthority
 from tests.support.ports import free_ports
-from tests.unit.net.echo_server import WAIT_S, eventually, run, serving
+from tests.unit.net.echo_server import WAIT_S, eventually, run_async, running_echo_server
 
 HOST = "127.0.0.1"
 
 
 @asynccontextmanager
-async def dialled(port: int, **options: Any) -> AsyncIterator[ClientCarrier]:
+async def connected_channel(port: int, **options: Any) -> AsyncIterator[GrpcClientProtocol]:
     channel = await dial(f"{HOST}:{port}", **options)
     try:
         yield channel
@@ -34,160 +34,160 @@ async def dialled(port: int, **options: Any) -> AsyncIterator[ClientCarrier]:
         channel.close()
 
 
-def test_nobody_there() -> None:
-    async def script() -> None:
-        with socket.socket() as taken:
-            taken.bind((HOST, 0))  # bound, but not listening
+def test_dial_fails_without_listener() -> None:
+    async def scenario() -> None:
+        with socket.socket() as sock:
+            sock.bind((HOST, 0))  # bound, but not listening
             with pytest.raises(ConnectionError):
-                await dial(f"{HOST}:{taken.getsockname()[1]}")
+                await dial(f"{HOST}:{sock.getsockname()[1]}")
 
-    run(script)
+    run_async(scenario)
 
 
-def test_large_messages_by_tls(tmp_path: Path) -> None:
+def test_large_messages_over_tls(tmp_path: Path) -> None:
     """Each large message spans many TLS records and reads, while a second connection sends small messages."""
-    tls = Authority(tmp_path).tls()
+    tls = CertificateAuthority(tmp_path).tls()
     large, small = bytes(range(256)) * 12_345, b"small"
 
-    async def echoes(channel: ClientCarrier, message: bytes, count: int) -> None:
+    async def assert_echoes(channel: GrpcClientProtocol, message: bytes, count: int) -> None:
         for _ in range(count):
-            assert await channel.ask("/echo", message, timeout_s=WAIT_S) == message
+            assert await channel.unary_call("/echo", message, timeout_s=WAIT_S) == message
 
     async def scenario() -> None:
         async with (
-            serving(tls=tls) as (_, _, port),
-            dialled(port, tls=tls) as one,
-            dialled(port, tls=tls) as other,
+            running_echo_server(tls=tls) as (_, _, port),
+            connected_channel(port, tls=tls) as first,
+            connected_channel(port, tls=tls) as second,
         ):
-            await asyncio.gather(echoes(one, large, 3), echoes(other, small, 50))
+            await asyncio.gather(assert_echoes(first, large, 3), assert_echoes(second, small, 50))
 
-    run(scenario)
+    run_async(scenario)
 
 
-def test_a_server_that_closes_ends_every_call_and_who_waits_for_room() -> None:
-    async def script() -> None:
+def test_disconnect_fails_calls_and_blocked_writers() -> None:
+    async def scenario() -> None:
         async with asyncio.timeout(WAIT_S):
-            gone: asyncio.Future[asyncio.StreamWriter] = asyncio.get_running_loop().create_future()
-            server = await asyncio.start_server(lambda _, writer: gone.set_result(writer), HOST, 0)
-            async with server, dialled(server.sockets[0].getsockname()[1]) as channel:
-                written = channel.call("/x")
-                writing = asyncio.create_task(written.write(bytes(limits.MIB)))
-                reading = asyncio.create_task(channel.call("/y").read())
-                (await gone).transport.abort()
+            accepted: asyncio.Future[asyncio.StreamWriter] = asyncio.get_running_loop().create_future()
+            server = await asyncio.start_server(lambda _, writer: accepted.set_result(writer), HOST, 0)
+            async with server, connected_channel(server.sockets[0].getsockname()[1]) as channel:
+                write_call = channel.call("/x")
+                write_task = asyncio.create_task(write_call.write(bytes(limits.MIB)))
+                read_task = asyncio.create_task(channel.call("/y").read())
+                (await accepted).transport.abort()
                 with pytest.raises(CallFailed, match="UNAVAILABLE: the connection was"):
-                    await reading
-                await writing  # this write was accepted before the disconnect; the next one fails
-                channel.is_full = True  # type: ignore[union-attr]  # simulates a full send buffer
+                    await read_task
+                await write_task  # this write was accepted before the disconnect; the next one fails
+                channel.is_write_paused = True  # type: ignore[union-attr]  # simulates a full send buffer
                 with pytest.raises(CallFailed, match="UNAVAILABLE"):
-                    await written.write(b"")
+                    await write_call.write(b"")
                 with pytest.raises(CallFailed, match="UNAVAILABLE"):
                     channel.call("/z")
 
-    run(script)
+    run_async(scenario)
 
 
-def test_a_silent_server_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rocinante.net.client._LOOK_EVERY_S", 0.01)
+def test_unresponsive_server_fails_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rocinante.net.client._KEEPALIVE_CHECK_INTERVAL_S", 0.01)
 
-    async def script() -> None:
+    async def scenario() -> None:
         async with asyncio.timeout(WAIT_S):
             server = await asyncio.start_server(lambda *_: None, HOST, 0)
             port = server.sockets[0].getsockname()[1]
-            async with server, dialled(port, keepalive=Keepalive(0.02, 0.02)) as channel:
+            async with server, connected_channel(port, keepalive=KeepaliveOptions(0.02, 0.02)) as channel:
                 with pytest.raises(CallFailed, match="UNAVAILABLE"):
                     await channel.call("/x").read()
 
-    run(script)
+    run_async(scenario)
 
 
-def test_what_is_cancelled_is_told_to_the_server() -> None:
-    async def script() -> None:
-        async with serving() as (server, echo, port), dialled(port) as channel:
+def test_timeout_and_cancellation_reach_server() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (server, echo, port), connected_channel(port) as channel:
             with pytest.raises(CallFailed, match="DEADLINE_EXCEEDED"):
-                await channel.ask("/sleep", b"", timeout_s=0.05)
+                await channel.unary_call("/sleep", b"", timeout_s=0.05)
             call = channel.call("/sleep")
             await call.write(b"")
             call.end()
-            await eventually(lambda: (server.calls, echo.gone) == (1, 1))
+            await eventually(lambda: (server.open_call_count, echo.canceled) == (1, 1))
             call.cancel()
-            await eventually(lambda: (server.calls, echo.gone) == (0, 2))
+            await eventually(lambda: (server.open_call_count, echo.canceled) == (0, 2))
             with pytest.raises(CallFailed, match="CANCELLED"):
                 await call.read()
 
-    run(script)
+    run_async(scenario)
 
 
-def test_a_slow_reader_holds_the_server_back() -> None:
-    async def script() -> None:
-        async with serving() as (_, echo, port), dialled(port) as channel:
+def test_slow_reader_applies_backpressure() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (_, echo, port), connected_channel(port) as channel:
             call = channel.call("/flood")
             await call.write(bytes(1_000))
             call.end()
-            before = -1
-            while before != echo.sent or not before:
-                before = echo.sent
+            previous_bytes = -1
+            while previous_bytes != echo.sent_bytes or not previous_bytes:
+                previous_bytes = echo.sent_bytes
                 await asyncio.sleep(0.1)
-            assert echo.sent < bounds.STREAM_WINDOW_BYTES + 30 * limits.MIB
-            while echo.sent == before:
+            assert echo.sent_bytes < bounds.STREAM_WINDOW_BYTES + 30 * limits.MIB
+            while echo.sent_bytes == previous_bytes:
                 assert await call.read() == bytes(1_000_000)
 
-    run(script)
+    run_async(scenario)
 
 
-def test_a_server_can_have_the_port_from_which_a_node_called() -> None:
-    async def call() -> None:
-        async with serving() as (_, _, port):
+def test_server_can_bind_client_source_port() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (_, _, port):
             channel = await dial(f"{HOST}:{port}")
             assert channel.transport is not None
-            _, own = channel.transport.get_extra_info("sockname")
-            bound_socket(HOST, own).close()
+            _, source_port = channel.transport.get_extra_info("sockname")
+            create_listening_socket(HOST, source_port).close()
             channel.transport.close()
             await eventually(lambda: channel.transport is None)
-            bound_socket(HOST, own).close()
+            create_listening_socket(HOST, source_port).close()
 
-    run(call)
+    run_async(scenario)
 
 
-def test_a_port_that_the_kernel_connected_to_itself_is_nobody() -> None:
-    async def call() -> None:
+def test_tcp_self_connect_counts_as_refused() -> None:
+    async def scenario() -> None:
         loop, (port,) = asyncio.get_running_loop(), free_ports(1)
-        own = socket.socket()
-        own.bind((HOST, port))
-        own.connect((HOST, port))
-        transport, protocol = await loop.create_connection(asyncio.Protocol, sock=own)
-        channel = ClientCarrier(loop, ClientConnection(loop.time(), ""))
+        sock = socket.socket()
+        sock.bind((HOST, port))
+        sock.connect((HOST, port))
+        transport, protocol = await loop.create_connection(asyncio.Protocol, sock=sock)
+        channel = GrpcClientProtocol(loop, ClientConnection(loop.time(), ""))
         channel.transport = transport
         with pytest.raises(ConnectionRefusedError):
-            leave_port_to_servers(channel)
+            allow_local_port_reuse(channel)
         assert transport.is_closing()
         assert protocol is not None
-        bound_socket(HOST, port).close()
+        create_listening_socket(HOST, port).close()
 
-    run(call)
+    run_async(scenario)
 
 
-def test_a_dial_that_is_given_up_in_the_moment_when_it_is_through_leaves_nothing(
+def test_dial_canceled_on_connect_leaks_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """In this race, uvloop closes the transport without notifying the protocol."""
-    made: list[ClientCarrier] = []
+    protocols: list[GrpcClientProtocol] = []
 
-    async def script() -> None:
-        async with serving() as (_, _, port):
-            dialling = asyncio.create_task(dial(f"{HOST}:{port}"))
-            connect = ClientCarrier.connection_made
+    async def scenario() -> None:
+        async with running_echo_server() as (_, _, port):
+            dial_task = asyncio.create_task(dial(f"{HOST}:{port}"))
+            original_connection_made = GrpcClientProtocol.connection_made
 
-            def connection_made(self: ClientCarrier, transport: asyncio.BaseTransport) -> None:
-                connect(self, transport)
-                made.append(self)
-                asyncio.get_running_loop().call_soon(dialling.cancel)
+            def connection_made(self: GrpcClientProtocol, transport: asyncio.BaseTransport) -> None:
+                original_connection_made(self, transport)
+                protocols.append(self)
+                asyncio.get_running_loop().call_soon(dial_task.cancel)
 
-            monkeypatch.setattr(ClientCarrier, "connection_made", connection_made)
+            monkeypatch.setattr(GrpcClientProtocol, "connection_made", connection_made)
             with pytest.raises(asyncio.CancelledError):
-                await dialling
-            (carrier,) = made
-            assert carrier.transport is None
-            assert carrier._looking is not None
-            assert carrier._looking.cancelled()
+                await dial_task
+            (protocol,) = protocols
+            assert protocol.transport is None
+            assert protocol._keepalive_timer is not None
+            assert protocol._keepalive_timer.cancelled()
 
-    run(script)
+    run_async(scenario)

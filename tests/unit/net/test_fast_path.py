@@ -4,94 +4,99 @@ from __future__ import annotations
 
 from rocinante.net.bounds import STREAM_WINDOW_BYTES
 from rocinante.net.client_connection import ClientConnection
-from rocinante.net.codes import Status
-from rocinante.net.connection import CallBegan, CallEnded, MessageCame, MessagesEnded
-from rocinante.net.server_connection import QuickConnection
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.connection import CallEnded, CallStarted, ClientHalfClosed, MessageReceived
+from rocinante.net.server_connection import FastPathConnection
 
 METHOD = "/shop.Limits/Ask"
 
 
-def answer(request: bytes) -> bytes | None:
+def handle_request(request: bytes) -> bytes | None:
     return request.upper() if request.isalpha() else None
 
 
-class Line:
+class FastPathPair:
     def __init__(self) -> None:
         self.client = ClientConnection(0.0, "shop:1")
-        self.server = QuickConnection(0.0, {METHOD: answer})
+        self.server = FastPathConnection(0.0, {METHOD: handle_request})
 
-    def carry(self) -> None:
-        while there := self.client.take():
-            self.server.receive(there, 0.0)
-        while back := self.server.take():
-            self.client.receive(back, 0.0)
-
-
-def test_a_request_in_one_piece_is_answered_without_an_event() -> None:
-    line = Line()
-    stream = line.client.call(METHOD)
-    line.client.send(stream, b"ann", last=True)
-    line.carry()
-    assert line.server.events() == []
-    came, ended = [each for each in line.client.events() if type(each) in (MessageCame, CallEnded)]
-    assert (came.message, ended.status) == (b"ANN", Status.OK)  # type: ignore[union-attr]
-    assert not line.server.calls
+    def pump(self) -> None:
+        while to_server := self.client.data_to_send():
+            self.server.receive(to_server, 0.0)
+        while to_client := self.server.data_to_send():
+            self.client.receive(to_client, 0.0)
 
 
-def test_other_calls_take_the_usual_way() -> None:
-    line = Line()
-    refused, late, other = (line.client.call(path) for path in (METHOD, METHOD, "/shop.Limits/Other"))
-    line.client.send(refused, b"7", last=True)
-    line.client.send(late, b"ann")
-    line.client.send(other, b"ann", last=True)
-    line.carry()
-    began = {each.stream: each.path for each in line.server.events() if type(each) is CallBegan}
-    assert began == {refused: METHOD, late: METHOD, other: "/shop.Limits/Other"}
-    line.client.send(late, b"bob", last=True)
-    line.carry()
-    assert [type(each) for each in line.server.events()] in ([MessageCame], [MessageCame, MessagesEnded])
+def test_complete_request_is_served_without_event() -> None:
+    pair = FastPathPair()
+    stream = pair.client.call(METHOD)
+    pair.client.send(stream, b"ann", last=True)
+    pair.pump()
+    assert pair.server.pop_events() == []
+    received, ended = [event for event in pair.client.pop_events() if type(event) in (MessageReceived, CallEnded)]
+    assert (received.message, ended.status) == (b"ANN", GrpcStatus.OK)  # type: ignore[union-attr]
+    assert not pair.server.open_call_count
 
 
-def test_a_call_that_is_given_up_before_its_request_leaves_nothing() -> None:
-    line = Line()
-    stream = line.client.call(METHOD)
-    line.carry()
-    assert line.server.events() == []
-    line.client.cancel(stream)
-    line.carry()
-    assert line.server.events() == []
-    assert not line.server.calls
+def test_ineligible_calls_use_regular_path() -> None:
+    pair = FastPathPair()
+    declined, late, other = (pair.client.call(path) for path in (METHOD, METHOD, "/shop.Limits/Other"))
+    pair.client.send(declined, b"7", last=True)
+    pair.client.send(late, b"ann")
+    pair.client.send(other, b"ann", last=True)
+    pair.pump()
+    started = {event.stream: event.path for event in pair.server.pop_events() if type(event) is CallStarted}
+    assert started == {declined: METHOD, late: METHOD, other: "/shop.Limits/Other"}
+    pair.client.send(late, b"bob", last=True)
+    pair.pump()
+    assert [type(event) for event in pair.server.pop_events()] in (
+        [MessageReceived],
+        [MessageReceived, ClientHalfClosed],
+    )
 
 
-def test_a_call_that_is_given_up_at_once_does_no_harm_to_the_others() -> None:
+def test_cancel_before_request_leaks_nothing() -> None:
+    pair = FastPathPair()
+    stream = pair.client.call(METHOD)
+    pair.pump()
+    assert pair.server.pop_events() == []
+    pair.client.cancel(stream)
+    pair.pump()
+    assert pair.server.pop_events() == []
+    assert not pair.server.open_call_count
+
+
+def test_immediate_cancel_does_not_affect_other_calls() -> None:
     """A briefly busy server receives the request and its cancellation in the same read."""
-    line = Line()
-    given_up, stays = (line.client.call(METHOD) for _ in range(2))
-    line.client.send(given_up, b"ann", last=True)
-    line.client.send(stays, b"bob", last=True)
-    there = line.client.take()
-    line.client.cancel(given_up)
-    line.server.receive(there + line.client.take(), 0.0)
-    assert line.server.events() == []
-    line.carry()
-    assert [each.message for each in line.client.events() if type(each) is MessageCame] == [b"BOB"]
-    assert not line.server.calls
+    pair = FastPathPair()
+    canceled, remaining = (pair.client.call(METHOD) for _ in range(2))
+    pair.client.send(canceled, b"ann", last=True)
+    pair.client.send(remaining, b"bob", last=True)
+    to_server = pair.client.data_to_send()
+    pair.client.cancel(canceled)
+    pair.server.receive(to_server + pair.client.data_to_send(), 0.0)
+    assert pair.server.pop_events() == []
+    pair.pump()
+    assert [event.message for event in pair.client.pop_events() if type(event) is MessageReceived] == [b"BOB"]
+    assert not pair.server.open_call_count
 
 
-def test_a_server_that_leaves_finishes_what_it_has() -> None:
+def test_draining_server_finishes_open_calls() -> None:
     """One response is blocked by the client's flow-control window, and one request has not arrived yet."""
-    line = Line()
-    large, late = (line.client.call(METHOD) for _ in range(2))
-    answered = b"a" * (4 * STREAM_WINDOW_BYTES)
-    line.server = QuickConnection(0.0, {METHOD: lambda asked: answered if asked == b"large" else answer(asked)})
-    line.client.send(large, b"large", last=True)
-    line.carry()
-    line.server.leave()
-    line.carry()
-    assert line.server.unsent_bytes
-    assert not line.server.is_over
-    line.client.send(late, b"bob", last=True)
-    while not line.server.is_over:
-        line.carry()
-    ended = {each.stream: each.status for each in line.client.events() if type(each) is CallEnded}
-    assert ended == {large: Status.OK, late: Status.OK}
+    pair = FastPathPair()
+    large, late = (pair.client.call(METHOD) for _ in range(2))
+    large_response = b"a" * (4 * STREAM_WINDOW_BYTES)
+    pair.server = FastPathConnection(
+        0.0, {METHOD: lambda request: large_response if request == b"large" else handle_request(request)}
+    )
+    pair.client.send(large, b"large", last=True)
+    pair.pump()
+    pair.server.drain()
+    pair.pump()
+    assert pair.server.unsent_bytes
+    assert not pair.server.is_finished
+    pair.client.send(late, b"bob", last=True)
+    while not pair.server.is_finished:
+        pair.pump()
+    ended = {event.stream: event.status for event in pair.client.events() if type(event) is CallEnded}
+    assert ended == {large: GrpcStatus.OK, late: GrpcStatus.OK}

@@ -7,9 +7,9 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.fuzz.targets.wire import PREFACE, listen, said, talk
+from tests.fuzz.targets.wire import PREFACE, feed_client, feed_servers, record_exchange
 
-SETTINGS = b"\0\0\0\4\0\0\0\0\0"
+SETTINGS_FRAME = b"\0\0\0\4\0\0\0\0\0"
 FRAME = st.builds(
     lambda kind, flags, stream, payload: (
         len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + payload
@@ -21,36 +21,36 @@ FRAME = st.builds(
 )
 
 
-SAID = PREFACE + said()[0]
+VALID_CLIENT_BYTES = PREFACE + record_exchange()[0]
 
 
 @settings(deadline=None)
 @given(st.lists(st.binary(max_size=100), max_size=5))
-def test_any_bytes(parts: list[bytes]) -> None:
-    talk(parts)
-    talk([PREFACE, SETTINGS, *parts])
+def test_server_survives_arbitrary_bytes(parts: list[bytes]) -> None:
+    feed_servers(parts)
+    feed_servers([PREFACE, SETTINGS_FRAME, *parts])
 
 
 @settings(deadline=None)
 @given(st.lists(FRAME, max_size=12))
-def test_any_frames(frames: list[bytes]) -> None:
-    talk([PREFACE, SETTINGS, *frames])
-    talk([SAID, *frames])
+def test_server_survives_arbitrary_frames(frames: list[bytes]) -> None:
+    feed_servers([PREFACE, SETTINGS_FRAME, *frames])
+    feed_servers([VALID_CLIENT_BYTES, *frames])
 
 
 @settings(deadline=None, max_examples=200)
 @given(
-    st.lists(st.tuples(st.integers(len(PREFACE), len(SAID) - 1), st.integers(0, 255)), max_size=4),
-    st.integers(1, len(SAID)),
+    st.lists(st.tuples(st.integers(len(PREFACE), len(VALID_CLIENT_BYTES) - 1), st.integers(0, 255)), max_size=4),
+    st.integers(1, len(VALID_CLIENT_BYTES)),
 )
-def test_a_clients_bytes_with_some_of_them_changed(changes: list[tuple[int, int]], size: int) -> None:
-    data = bytearray(SAID)
-    for at, value in changes:
-        data[at] = value
-    talk([bytes(data[at : at + size]) for at in range(0, len(data), size)])
+def test_server_survives_mutated_client_bytes(changes: list[tuple[int, int]], size: int) -> None:
+    data = bytearray(VALID_CLIENT_BYTES)
+    for offset, value in changes:
+        data[offset] = value
+    feed_servers([bytes(data[offset : offset + size]) for offset in range(0, len(data), size)])
 
 
 @settings(deadline=None)
 @given(st.lists(FRAME, max_size=12))
-def test_a_client_bears_any_frames_of_a_server(frames: list[bytes]) -> None:
-    listen([SETTINGS, *frames])
+def test_client_survives_arbitrary_frames(frames: list[bytes]) -> None:
+    feed_client([SETTINGS_FRAME, *frames])

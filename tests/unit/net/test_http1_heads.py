@@ -6,26 +6,26 @@ from collections.abc import Callable
 
 import pytest
 
-from rocinante.net.http1 import HttpRequest, Refused, Requests
-from rocinante.server.api.rest.requests import read_head
+from rocinante.net.http1 import HttpRequest, HttpRequestError, HttpRequestParser
+from rocinante.server.api.rest.requests import parse_request_head
 
 Parser = Callable[[bytes], HttpRequest | None]
 GET = b"GET / HTTP/1.1\r\n"
 
 
-def parse_small(data: bytes) -> HttpRequest | None:
-    requests = Requests()
+def parse_with_small_server(data: bytes) -> HttpRequest | None:
+    requests = HttpRequestParser()
     requests.feed(data)
-    return requests.next()
+    return requests.next_request()
 
 
-def parse_rest(data: bytes) -> HttpRequest | None:
-    request, _ = read_head(data)
+def parse_with_rest_listener(data: bytes) -> HttpRequest | None:
+    request, _ = parse_request_head(data)
     return request.http if request else None
 
 
-both = pytest.mark.parametrize("parse", [parse_small, parse_rest])
-INVALID = {
+with_both_parsers = pytest.mark.parametrize("parse", [parse_with_small_server, parse_with_rest_listener])
+INVALID_HEADS = {
     "bare LF in a value": (GET + b"A: b\nContent-Length: 5\r\n\r\n", 400),
     "bare CR in a value": (GET + b"A: b\rc\r\n\r\n", 400),
     "NUL in a value": (GET + b"A: b\0\r\n\r\n", 400),
@@ -39,15 +39,15 @@ INVALID = {
 }
 
 
-@both
-@pytest.mark.parametrize(("data", "status"), INVALID.values(), ids=INVALID)
-def test_invalid_head_is_refused(parse: Parser, data: bytes, status: int) -> None:
-    with pytest.raises(Refused) as refused:
+@with_both_parsers
+@pytest.mark.parametrize(("data", "status"), INVALID_HEADS.values(), ids=INVALID_HEADS)
+def test_invalid_head_is_rejected(parse: Parser, data: bytes, status: int) -> None:
+    with pytest.raises(HttpRequestError) as exc_info:
         parse(data)
-    assert refused.value.status == status
+    assert exc_info.value.status == status
 
 
-@both
+@with_both_parsers
 def test_valid_head_is_parsed_only_when_complete(parse: Parser) -> None:
     data = b"\r\nGET http://a:1/b?c HTTP/1.1\r\nHost: other\r\nX: 1\r\n\t2\r\nX: 3\r\n\r\n"
     assert not any(parse(data[:size]) for size in range(len(data)))
@@ -59,6 +59,6 @@ def test_valid_head_is_parsed_only_when_complete(parse: Parser) -> None:
 def test_small_server_accepts_bytes_that_nginx_forwards() -> None:
     """Rejecting the request would let a client bypass its rate limit, because nginx admits a request if the agent
     fails."""
-    request = parse_small(b"GET /auth/shop?user=\xc3\xa9#1 HTTP/1.0\r\nX-User: \x01\xff\r\n\r\n")
+    request = parse_with_small_server(b"GET /auth/shop?user=\xc3\xa9#1 HTTP/1.0\r\nX-User: \x01\xff\r\n\r\n")
     assert request is not None
     assert (request.query, request.headers[b"x-user"]) == (b"user=\xc3\xa9#1", b"\x01\xff")

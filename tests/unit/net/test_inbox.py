@@ -6,62 +6,62 @@ import asyncio
 
 import pytest
 
-from rocinante.net.connection import MessageCame
-from rocinante.net.transport import Inbox
+from rocinante.net.connection import MessageReceived
+from rocinante.net.transport import MessageInbox
 
 
-def message(text: bytes, *, held: int = 1, last: bool = False) -> MessageCame:
-    return MessageCame(1, text, held, last)
+def message_event(text: bytes, *, held: int = 1, last: bool = False) -> MessageReceived:
+    return MessageReceived(1, text, held, last)
 
 
-async def settle() -> None:
+async def run_ready_tasks() -> None:
     """Yields to the event loop so that all runnable tasks can proceed."""
     for _ in range(3):
         await asyncio.sleep(0)
 
 
-def test_each_message_is_taken_when_it_comes_and_makes_room_then() -> None:
+def test_delivery_is_immediate_and_releases_window() -> None:
     async def scenario() -> None:
         released: list[bytes] = []
-        taken: list[bytes] = []
-        inbox = Inbox(lambda event: released.append(event.message))
-        inbox.put(message(b"before"))
-        task = asyncio.create_task(inbox.each(taken.append))
-        await settle()
-        inbox.put(message(b"now"))
-        assert taken == released == [b"before", b"now"], "delivery must not wait for a task to wake up"
-        inbox.put(message(b"last", held=0, last=True))
+        delivered: list[bytes] = []
+        inbox = MessageInbox(lambda event: released.append(event.message))
+        inbox.put(message_event(b"before"))
+        task = asyncio.create_task(inbox.for_each(delivered.append))
+        await run_ready_tasks()
+        inbox.put(message_event(b"now"))
+        assert delivered == released == [b"before", b"now"], "delivery must not wait for a task to wake up"
+        inbox.put(message_event(b"last", held=0, last=True))
         await task
-        assert (taken[-1], released) == (b"last", [b"before", b"now"])
+        assert (delivered[-1], released) == (b"last", [b"before", b"now"])
 
     asyncio.run(scenario())
 
 
-def test_what_cannot_be_taken_is_the_last_and_is_told_where_it_is_waited_for() -> None:
+def test_callback_error_stops_delivery_and_propagates() -> None:
     async def scenario() -> None:
-        taken: list[int] = []
-        inbox = Inbox(lambda _event: None)
-        task = asyncio.create_task(inbox.each(lambda raw: taken.append(int(raw))))
-        await settle()
+        delivered: list[int] = []
+        inbox = MessageInbox(lambda _event: None)
+        task = asyncio.create_task(inbox.for_each(lambda raw: delivered.append(int(raw))))
+        await run_ready_tasks()
         for text in (b"1", b"no number", b"3"):
-            inbox.put(message(text))
+            inbox.put(message_event(text))
         with pytest.raises(ValueError, match="no number"):
             await task
-        assert taken == [1]
+        assert delivered == [1]
 
     asyncio.run(scenario())
 
 
-def test_who_is_cancelled_takes_nothing_more() -> None:
+def test_canceled_consumer_receives_no_more_messages() -> None:
     async def scenario() -> None:
-        taken: list[bytes] = []
-        inbox = Inbox(lambda _event: None)
-        task = asyncio.create_task(inbox.each(taken.append))
-        await settle()
+        delivered: list[bytes] = []
+        inbox = MessageInbox(lambda _event: None)
+        task = asyncio.create_task(inbox.for_each(delivered.append))
+        await run_ready_tasks()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        inbox.put(message(b"late"))
-        assert not taken
-        assert await inbox.next() == b"late"
+        inbox.put(message_event(b"late"))
+        assert not delivered
+        assert await inbox.next_message() == b"late"
 
     asyncio.run(scenario())

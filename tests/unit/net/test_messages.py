@@ -10,64 +10,77 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rocinante.net.codes import Status
-from rocinante.net.messages import CallFault, MessageReader, framed
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.messages import CallFault, MessageReader, frame_message
 
 MESSAGES = st.lists(st.one_of(st.binary(max_size=3), st.binary(min_size=4, max_size=300)), max_size=8)
 
 
-def packed(message: bytes) -> bytes:
+def frame_compressed(message: bytes) -> bytes:
     return b"\1" + len(message).to_bytes(4, "big") + message
 
 
-def cut(data: bytes, places: list[int]) -> list[bytes]:
-    edges = [0, *sorted(place % (len(data) + 1) for place in places), len(data)]
+def split_at(data: bytes, offsets: list[int]) -> list[bytes]:
+    edges = [0, *sorted(offset % (len(data) + 1) for offset in offsets), len(data)]
     return [data[start:stop] for start, stop in pairwise(edges)]
 
 
 @settings(deadline=None)
 @given(MESSAGES, st.lists(st.integers(0, 3_000), max_size=12))
-def test_the_same_messages_come_out_of_any_cut(messages: list[bytes], places: list[int]) -> None:
+def test_messages_survive_arbitrary_chunking(messages: list[bytes], offsets: list[int]) -> None:
     reader = MessageReader(1_000)
-    found = []
-    for part in cut(b"".join(b"".join(framed(message)) for message in messages), places):
-        found += reader.feed(part)
-        assert reader.unfinished <= 300
-    assert found == messages
-    assert reader.is_between
-    assert reader.unfinished == 0
+    received = []
+    for part in split_at(b"".join(b"".join(frame_message(message)) for message in messages), offsets):
+        received += reader.feed(part)
+        assert reader.buffered_bytes <= 300
+    assert received == messages
+    assert reader.at_message_boundary
+    assert reader.buffered_bytes == 0
 
 
-def test_a_part_is_not_between_messages() -> None:
+def test_partial_message_is_not_at_boundary() -> None:
     reader = MessageReader(1_000)
-    assert reader.feed(b"".join(framed(b"one")) + b"\0") == [b"one"]
-    assert not reader.is_between
+    assert reader.feed(b"".join(frame_message(b"one")) + b"\0") == [b"one"]
+    assert not reader.at_message_boundary
     assert reader.feed(b"\0\0\0\2a") == []
-    assert (reader.is_between, reader.unfinished) == (False, 1)
+    assert (reader.at_message_boundary, reader.buffered_bytes) == (False, 1)
     assert reader.feed(b"b") == [b"ab"]
 
 
-@pytest.mark.parametrize(("encoding", "pack"), [("gzip", gzip.compress), ("deflate", zlib.compress)])
-def test_compressed_messages(encoding: str, pack: object) -> None:
-    assert callable(pack)
+@pytest.mark.parametrize(("encoding", "compress"), [("gzip", gzip.compress), ("deflate", zlib.compress)])
+def test_compressed_messages_are_decompressed(encoding: str, compress: object) -> None:
+    assert callable(compress)
     reader = MessageReader(1_000, encoding)
-    assert reader.feed(packed(pack(b"a" * 1_000)) + b"".join(framed(b"plain"))) == [b"a" * 1_000, b"plain"]
+    assert reader.feed(frame_compressed(compress(b"a" * 1_000)) + b"".join(frame_message(b"plain"))) == [
+        b"a" * 1_000,
+        b"plain",
+    ]
 
 
 @pytest.mark.parametrize(
     ("encoding", "data", "status", "text"),
     [
-        ("identity", b"".join(framed(b"a" * 101)), Status.RESOURCE_EXHAUSTED, r"larger than max \(101 vs. 100\)"),
-        ("identity", b"\0\xff\xff\xff\xff", Status.RESOURCE_EXHAUSTED, "4294967295 vs"),
-        ("gzip", packed(gzip.compress(b"a" * 101, mtime=0)), Status.RESOURCE_EXHAUSTED, "100 and more"),
-        ("gzip", packed(gzip.compress(b"a" * 10**7, mtime=0)[:90]), Status.RESOURCE_EXHAUSTED, "100 and more"),
-        ("gzip", packed(gzip.compress(b"a", mtime=0)[:-1]), Status.INTERNAL, "is truncated"),
-        ("gzip", packed(b"nonsense"), Status.INTERNAL, "cannot decompress a gzip message"),
-        ("identity", packed(b"a"), Status.INTERNAL, "without grpc-encoding"),
-        ("identity", b"\2\0\0\0\1a", Status.INTERNAL, "compression flag 2"),
+        (
+            "identity",
+            b"".join(frame_message(b"a" * 101)),
+            GrpcStatus.RESOURCE_EXHAUSTED,
+            r"larger than max \(101 vs. 100\)",
+        ),
+        ("identity", b"\0\xff\xff\xff\xff", GrpcStatus.RESOURCE_EXHAUSTED, "4294967295 vs"),
+        ("gzip", frame_compressed(gzip.compress(b"a" * 101, mtime=0)), GrpcStatus.RESOURCE_EXHAUSTED, "100 and more"),
+        (
+            "gzip",
+            frame_compressed(gzip.compress(b"a" * 10**7, mtime=0)[:90]),
+            GrpcStatus.RESOURCE_EXHAUSTED,
+            "100 and more",
+        ),
+        ("gzip", frame_compressed(gzip.compress(b"a", mtime=0)[:-1]), GrpcStatus.INTERNAL, "is truncated"),
+        ("gzip", frame_compressed(b"nonsense"), GrpcStatus.INTERNAL, "cannot decompress a gzip message"),
+        ("identity", frame_compressed(b"a"), GrpcStatus.INTERNAL, "without grpc-encoding"),
+        ("identity", b"\2\0\0\0\1a", GrpcStatus.INTERNAL, "compression flag 2"),
     ],
 )
-def test_what_is_refused(encoding: str, data: bytes, status: Status, text: str) -> None:
-    with pytest.raises(CallFault, match=text) as caught:
+def test_invalid_message_is_rejected(encoding: str, data: bytes, status: GrpcStatus, text: str) -> None:
+    with pytest.raises(CallFault, match=text) as exc_info:
         MessageReader(100, encoding).feed(data)
-    assert caught.value.status is status
+    assert exc_info.value.status is status

@@ -11,22 +11,22 @@ from pathlib import Path
 import pytest
 
 from rocinante.net import dial as dialing
-from rocinante.net.dial import Race, address_of, dial, why
-from rocinante.net.resolver import Addresses, Resolver
-from tests.support.ca import Authority
-from tests.support.fake_resolver import Names
-from tests.unit.net.echo_server import WAIT_S, run, serving
+from rocinante.net.dial import AddressRace, describe_dial_error, dial, peer_address
+from rocinante.net.resolver import HostResolver, IpAddresses
+from tests.support.ca import CertificateAuthority
+from tests.support.fake_resolver import FakeDns
+from tests.unit.net.echo_server import WAIT_S, run_async, running_echo_server
 
 Connect = Callable[[str], Awaitable[str]]
 
 
-class Line:
+class FakeNetwork:
     """Simulates connection attempts and represents each connection by its address.
 
     Addresses in `unresponsive` never respond, and addresses in `refusing` refuse the connection immediately."""
 
-    def __init__(self, *, silent: str = "", refusing: str = "") -> None:
-        self.silent, self.refusing = silent.split(), refusing.split()
+    def __init__(self, *, unresponsive: str = "", refusing: str = "") -> None:
+        self.unresponsive, self.refusing = unresponsive.split(), refusing.split()
         self.tried: list[str] = []
         self.closed: list[str] = []
 
@@ -34,144 +34,151 @@ class Line:
         self.tried.append(address)
         if address in self.refusing:
             raise ConnectionRefusedError(111, "refused")
-        if address in self.silent:
+        if address in self.unresponsive:
             await asyncio.Event().wait()
         return address
 
-    async def race(self, names: Callable[[str], Addresses]) -> str:
+    async def race(self, names: Callable[[str], IpAddresses]) -> str:
         async with asyncio.timeout(WAIT_S):
-            return await Race("node1", Resolver(names, fresh_s=0.0), self.connect, self.closed.append).run()
+            return await AddressRace(
+                "node1", HostResolver(names, cache_ttl_s=0.0), self.connect, self.closed.append
+            ).run()
 
 
-@pytest.mark.parametrize("line", [Line(silent="10.0.0.1 10.0.0.2"), Line(refusing="10.0.0.1 10.0.0.2")])
-def test_the_address_that_answers_is_found_behind_dead_ones(line: Line) -> None:
-    names = Names(node1="10.0.0.1 10.0.0.2 2001:db8::3")
-    assert asyncio.run(line.race(names)) == "2001:db8::3"
+@pytest.mark.parametrize(
+    "network", [FakeNetwork(unresponsive="10.0.0.1 10.0.0.2"), FakeNetwork(refusing="10.0.0.1 10.0.0.2")]
+)
+def test_dial_skips_dead_addresses(network: FakeNetwork) -> None:
+    names = FakeDns(node1="10.0.0.1 10.0.0.2 2001:db8::3")
+    assert asyncio.run(network.race(names)) == "2001:db8::3"
 
 
-def test_a_name_that_gives_no_address_fails_with_the_resolvers_reason() -> None:
-    with pytest.raises(socket.gaierror) as failed:
-        asyncio.run(Line().race(Names()))
-    assert why(failed.value) == "cannot be resolved yet (Name or service not known)"
+def test_unresolvable_name_reports_resolver_error() -> None:
+    with pytest.raises(socket.gaierror) as exc_info:
+        asyncio.run(FakeNetwork().race(FakeDns()))
+    assert describe_dial_error(exc_info.value) == "cannot be resolved yet (Name or service not known)"
 
 
-def test_a_lookup_without_memory_ends_and_the_next_one_may_work() -> None:
+def test_lookup_recovers_after_memory_error() -> None:
     """Otherwise the lookup would stay pending indefinitely, and the peer would never be dialed again."""
-    answers = iter([MemoryError("out of memory")])
+    errors = iter([MemoryError("out of memory")])
 
-    def look_up(_host: str) -> Addresses:
-        for error in answers:
+    def fake_lookup(_host: str) -> IpAddresses:
+        for error in errors:
             raise error
         return ("10.0.0.1",)
 
-    resolver = Resolver(look_up, fresh_s=0.0)
+    resolver = HostResolver(fake_lookup, cache_ttl_s=0.0)
     with pytest.raises(OSError, match="out of memory"):
-        resolver.resolve_now("node1", WAIT_S)
-    assert resolver.resolve_now("node1", WAIT_S) == ("10.0.0.1",)
+        resolver.resolve_blocking("node1", WAIT_S)
+    assert resolver.resolve_blocking("node1", WAIT_S) == ("10.0.0.1",)
 
 
-def test_when_all_refuse_the_dial_ends() -> None:
+def test_dial_fails_when_all_addresses_refuse() -> None:
     with pytest.raises(ConnectionRefusedError):
-        asyncio.run(Line(refusing="10.0.0.1 10.0.0.2").race(Names(node1="10.0.0.1 10.0.0.2")))
+        asyncio.run(FakeNetwork(refusing="10.0.0.1 10.0.0.2").race(FakeDns(node1="10.0.0.1 10.0.0.2")))
 
 
-def test_a_node_that_moves_during_the_dial_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dial_follows_address_change(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dialing, "RESOLVE_RETRY_S", 0.01)
-    names, line = Names(node1="10.0.0.1"), Line(silent="10.0.0.1")
+    names, network = FakeDns(node1="10.0.0.1"), FakeNetwork(unresponsive="10.0.0.1")
 
-    async def moves() -> str:
-        racing_ = asyncio.create_task(line.race(names), name="race")
-        while not line.tried:
+    async def scenario() -> str:
+        race_task = asyncio.create_task(network.race(names), name="race")
+        while not network.tried:
             await asyncio.sleep(0)
         names["node1"] = ("10.0.0.2",)
-        return await racing_
+        return await race_task
 
-    assert asyncio.run(moves()) == "10.0.0.2"
+    assert asyncio.run(scenario()) == "10.0.0.2"
 
 
-def test_a_connection_that_comes_too_late_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_losing_connection_attempt_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dialing, "ATTEMPT_DELAY_S", 0.0)
-    line, both = Line(), asyncio.Event()
+    network, both_started = FakeNetwork(), asyncio.Event()
 
     async def connect(address: str) -> str:
-        line.tried.append(address)
-        if len(line.tried) == 2:
-            both.set()
-        await both.wait()
+        network.tried.append(address)
+        if len(network.tried) == 2:
+            both_started.set()
+        await both_started.wait()
         return address
 
     async def scenario() -> str:
-        names = Names(node1="10.0.0.1 10.0.0.2")
-        won = await Race("node1", Resolver(names), connect, line.closed.append).run()
+        names = FakeDns(node1="10.0.0.1 10.0.0.2")
+        winner = await AddressRace("node1", HostResolver(names), connect, network.closed.append).run()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        return won
+        return winner
 
-    won = asyncio.run(scenario())
-    assert sorted([won, *line.closed]) == ["10.0.0.1", "10.0.0.2"]
+    winner = asyncio.run(scenario())
+    assert sorted([winner, *network.closed]) == ["10.0.0.1", "10.0.0.2"]
 
 
-def test_a_resolver_that_hangs_is_asked_once_and_its_late_answer_is_used() -> None:
-    goes_on, names = threading.Event(), Names(node1="10.0.0.1")
+def test_slow_lookup_is_shared_between_attempts() -> None:
+    unblocked, names = threading.Event(), FakeDns(node1="10.0.0.1")
 
-    def slow(host: str) -> Addresses:
-        goes_on.wait(WAIT_S)
+    def slow_lookup(host: str) -> IpAddresses:
+        unblocked.wait(WAIT_S)
         return names(host)
 
     async def scenario() -> None:
-        resolver = Resolver(slow, fresh_s=0.0)
+        resolver = HostResolver(slow_lookup, cache_ttl_s=0.0)
         for _ in range(3):
-            with pytest.raises(TimeoutError) as failed:
+            with pytest.raises(TimeoutError) as exc_info:
                 async with asyncio.timeout(0.01):
                     await resolver.resolve("node1")
-            assert why(failed.value, "node1:1", resolver) == "cannot be resolved yet (the DNS resolver is not responding)"
-        goes_on.set()
+            assert (
+                describe_dial_error(exc_info.value, "node1:1", resolver)
+                == "cannot be resolved yet (the DNS resolver is not responding)"
+            )
+        unblocked.set()
         assert await resolver.resolve("node1") == ("10.0.0.1",)
-        assert names.asked["node1"] == 1
+        assert names.lookups["node1"] == 1
         names["node1"] = ("10.0.0.2",)
         assert await resolver.resolve("node1") == ("10.0.0.2",)
 
     asyncio.run(scenario())
 
 
-def test_a_node_that_is_dialled_often_is_looked_up_now_and_then() -> None:
-    names = Names(node1="10.0.0.1")
-    resolver = Resolver(names, fresh_s=WAIT_S)
-    assert {resolver.resolve_now("node1", WAIT_S) for _ in range(9)} == {("10.0.0.1",)}
+def test_lookup_results_are_cached() -> None:
+    names = FakeDns(node1="10.0.0.1")
+    resolver = HostResolver(names, cache_ttl_s=WAIT_S)
+    assert {resolver.resolve_blocking("node1", WAIT_S) for _ in range(9)} == {("10.0.0.1",)}
     with pytest.raises(socket.gaierror):
-        resolver.resolve_now("node2", WAIT_S)
-    assert names.asked == {"node1": 1, "node2": 1}
+        resolver.resolve_blocking("node2", WAIT_S)
+    assert names.lookups == {"node1": 1, "node2": 1}
 
 
-def test_what_is_no_name_has_no_address() -> None:
+def test_invalid_host_name_fails_to_resolve() -> None:
     with pytest.raises(OSError, match="label"):
-        Resolver().resolve_now("a..b", WAIT_S)
+        HostResolver().resolve_blocking("a..b", WAIT_S)
 
 
-def test_names_are_looked_up_together() -> None:
-    both = threading.Barrier(2, timeout=WAIT_S)
+def test_names_are_resolved_concurrently() -> None:
+    barrier = threading.Barrier(2, timeout=WAIT_S)
 
-    def together(host: str) -> Addresses:
-        both.wait()
+    def blocking_lookup(host: str) -> IpAddresses:
+        barrier.wait()
         return (host,)
 
-    found = Resolver(together).resolve_all(["a", "b", "a"], WAIT_S)
-    assert found == {"a": ("a",), "b": ("b",)}
+    resolved = HostResolver(blocking_lookup).resolve_all(["a", "b", "a"], WAIT_S)
+    assert resolved == {"a": ("a",), "b": ("b",)}
 
 
-def test_a_certificate_must_be_for_the_name_that_was_dialled(tmp_path: Path) -> None:
+def test_certificate_must_match_dialed_name(tmp_path: Path) -> None:
     """The resolved address may have been reassigned to another node."""
-    authority = Authority(tmp_path)
-    resolver = Resolver(Names(node1="127.0.0.1", node2="127.0.0.1"))
+    authority = CertificateAuthority(tmp_path)
+    resolver = HostResolver(FakeDns(node1="127.0.0.1", node2="127.0.0.1"))
 
     async def scenario() -> None:
-        async with serving(tls=authority.tls("node1")) as (_, _, port):
+        async with running_echo_server(tls=authority.tls("node1")) as (_, _, port):
             channel = await dial(f"node1:{port}", tls=authority.tls(), resolver=resolver)
-            assert await channel.ask("/echo", b"hello", timeout_s=WAIT_S) == b"hello"
-            assert address_of(channel) == "127.0.0.1"
+            assert await channel.unary_call("/echo", b"hello", timeout_s=WAIT_S) == b"hello"
+            assert peer_address(channel) == "127.0.0.1"
             channel.close()
-            with pytest.raises(OSError) as failed:
+            with pytest.raises(OSError) as exc_info:
                 await dial(f"node2:{port}", tls=authority.tls(), resolver=resolver)
-            assert "certificate failed verification: Hostname mismatch" in why(failed.value)
+            assert "certificate failed verification: Hostname mismatch" in describe_dial_error(exc_info.value)
 
-    run(scenario)
+    run_async(scenario)

@@ -8,94 +8,94 @@ from collections.abc import Callable
 import pytest
 
 from rocinante.net import scheduler
-from rocinante.net.scheduler import Turn, turn_of
+from rocinante.net.scheduler import LoopScheduler, get_scheduler
 
 
-class Loop:
+class FakeLoop:
     """A fake event loop that counts its iterations."""
 
     def __init__(self) -> None:
-        self.waiting: list[Callable[[], None]] = []
-        self.turns = 0
+        self.pending: list[Callable[[], None]] = []
+        self.iterations = 0
 
-    def call_soon(self, act: Callable[[], None]) -> None:
-        self.waiting.append(act)
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self.pending.append(callback)
 
     def run(self) -> None:
-        while self.waiting:
-            self.turns += 1
-            waiting, self.waiting = self.waiting, []
-            for act in waiting:
-                act()
+        while self.pending:
+            self.iterations += 1
+            pending, self.pending = self.pending, []
+            for callback in pending:
+                callback()
 
 
-def begun() -> tuple[Loop, Turn, list[str]]:
-    loop = Loop()
-    return loop, Turn(loop), []  # type: ignore[arg-type]  # the fake has all that the scheduler uses
+def make_scheduler() -> tuple[FakeLoop, LoopScheduler, list[str]]:
+    loop = FakeLoop()
+    return loop, LoopScheduler(loop), []  # type: ignore[arg-type]  # the fake has all that the scheduler uses
 
 
-def test_what_follows_is_done_at_once_and_what_gathers_comes_last() -> None:
-    loop, made, done = begun()
+def test_flush_callbacks_run_after_chained_callbacks() -> None:
+    loop, loop_scheduler, executed = make_scheduler()
 
-    def answer() -> None:
-        done.append("answer")
-        made.soon(lambda: done.append("follow-up"))
+    def respond() -> None:
+        executed.append("answer")
+        loop_scheduler.call_soon(lambda: executed.append("follow-up"))
 
-    made.last(lambda: done.append("send"))
-    made.soon(answer)
-    made.soon(lambda: done.append("another"))
-    assert not done
+    loop_scheduler.call_at_flush(lambda: executed.append("send"))
+    loop_scheduler.call_soon(respond)
+    loop_scheduler.call_soon(lambda: executed.append("another"))
+    assert not executed
     loop.run()
-    assert (done, loop.turns) == (["answer", "another", "follow-up", "send"], 1)
+    assert (executed, loop.iterations) == (["answer", "another", "follow-up", "send"], 1)
 
 
-def test_what_no_other_waits_for_comes_when_all_has_gone_out() -> None:
-    loop, made, done = begun()
-    made.after(lambda: done.append("tidy up"))
-    made.last(lambda: done.append("send"))
-    made.soon(lambda: made.last(lambda: done.append("send more")))
+def test_after_flush_callbacks_run_last() -> None:
+    loop, loop_scheduler, executed = make_scheduler()
+    loop_scheduler.call_after_flush(lambda: executed.append("tidy up"))
+    loop_scheduler.call_at_flush(lambda: executed.append("send"))
+    loop_scheduler.call_soon(lambda: loop_scheduler.call_at_flush(lambda: executed.append("send more")))
     loop.run()
-    assert (done, loop.turns) == (["send", "send more", "tidy up"], 1)
+    assert (executed, loop.iterations) == (["send", "send more", "tidy up"], 1)
 
 
-def test_what_the_loop_itself_calls_needs_no_other_turn() -> None:
-    loop, made, done = begun()
-    made.now(lambda: made.soon(lambda: done.append("follow-up")))
-    assert (done, loop.turns) == (["follow-up"], 0)
-    made.soon(lambda: done.append("queued first"))
-    made.now(lambda: done.append("queued second"))
-    assert len(done) == 1
+def test_call_now_needs_no_extra_iteration() -> None:
+    loop, loop_scheduler, executed = make_scheduler()
+    loop_scheduler.call_now(lambda: loop_scheduler.call_soon(lambda: executed.append("follow-up")))
+    assert (executed, loop.iterations) == (["follow-up"], 0)
+    loop_scheduler.call_soon(lambda: executed.append("queued first"))
+    loop_scheduler.call_now(lambda: executed.append("queued second"))
+    assert len(executed) == 1
     loop.run()
-    assert (done[1:], loop.turns) == (["queued first", "queued second"], 1)
+    assert (executed[1:], loop.iterations) == (["queued first", "queued second"], 1)
 
 
-def test_who_fails_is_told_of_and_keeps_nobody_from_his_turn() -> None:
-    loop, made, done = begun()
-    made.soon(lambda: done.append(str(1 // 0)))
-    made.soon(lambda: done.append("next"))
+def test_failing_callback_does_not_block_others() -> None:
+    loop, loop_scheduler, executed = make_scheduler()
+    loop_scheduler.call_soon(lambda: executed.append(str(1 // 0)))
+    loop_scheduler.call_soon(lambda: executed.append("next"))
     with pytest.raises(ZeroDivisionError):
         loop.run()
     loop.run()
-    assert done == ["next"]
+    assert executed == ["next"]
 
 
-def test_who_never_ends_does_not_keep_the_sockets_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_callback_chain_yields_to_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scheduler, "CALLBACKS_PER_ITERATION_MAX", 10)
-    loop, made, done = begun()
+    loop, loop_scheduler, executed = make_scheduler()
 
-    def again() -> None:
-        done.append("")
-        if len(done) < 25:
-            made.soon(again)
+    def reschedule() -> None:
+        executed.append("")
+        if len(executed) < 25:
+            loop_scheduler.call_soon(reschedule)
 
-    made.soon(again)
+    loop_scheduler.call_soon(reschedule)
     loop.run()
-    assert (len(done), loop.turns) == (25, 3)
+    assert (len(executed), loop.iterations) == (25, 3)
 
 
-def test_all_who_use_a_loop_share_its_turns() -> None:
+def test_scheduler_is_shared_per_loop() -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
-        assert turn_of(loop) is turn_of(loop)
+        assert get_scheduler(loop) is get_scheduler(loop)
 
     asyncio.run(scenario())

@@ -13,114 +13,118 @@ import pytest
 from rocinante import limits
 from rocinante.net import bounds
 from rocinante.net.client_connection import ClientConnection
-from rocinante.net.codes import Status
-from rocinante.net.connection import CallEnded, Event, MessageCame
-from tests.unit.net.echo_server import eventually, run, serving
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.connection import CallEnded, ConnectionEvent, MessageReceived
+from tests.unit.net.echo_server import eventually, run_async, running_echo_server
 
 
-class Caller:
+class ManualClient:
     """A `ClientConnection` on a socket whose reads and writes the test controls."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
         self.connection = ClientConnection(0, "x")
-        self.seen: list[Event] = []
+        self.seen: list[ConnectionEvent] = []
 
     @classmethod
-    async def dial(cls, port: int) -> Caller:
+    async def dial(cls, port: int) -> ManualClient:
         return cls(*await asyncio.open_connection("127.0.0.1", port, limit=2**20))
 
-    def say(self) -> None:
-        while data := self.connection.take():
+    def flush(self) -> None:
+        while data := self.connection.data_to_send():
             self.writer.write(data)
 
-    async def until(self, is_done: Callable[[list[Event]], bool]) -> None:
-        self.say()
+    async def read_until(self, is_done: Callable[[list[ConnectionEvent]], bool]) -> None:
+        self.flush()
         while not is_done(self.seen):
             data = await self.reader.read(2**20)
             assert data, "the server closed the connection"
             self.connection.receive(data, 0)
-            events = self.connection.events()
+            events = self.connection.pop_events()
             self.seen += events
             for event in events:
-                if isinstance(event, MessageCame):
-                    self.connection.release(event.stream, event.held)
-            self.say()
+                if isinstance(event, MessageReceived):
+                    self.connection.release_window(event.stream, event.held_bytes)
+            self.flush()
 
-    async def status(self, stream: int) -> Status:
-        def ended(seen: list[Event]) -> bool:
+    async def wait_for_status(self, stream: int) -> GrpcStatus:
+        def has_ended(seen: list[ConnectionEvent]) -> bool:
             return any(isinstance(event, CallEnded) and event.stream == stream for event in seen)
 
-        await self.until(ended)
+        await self.read_until(has_ended)
         return next(event.status for event in self.seen if isinstance(event, CallEnded) and event.stream == stream)
 
 
-def test_who_does_not_read_is_sent_no_more() -> None:
-    async def script() -> None:
-        async with serving() as (server, echo, port):
-            caller = await Caller.dial(port)
-            stream = caller.connection.call("/flood")
-            caller.connection.send(stream, bytes(100), last=True)
-            caller.say()
-            before = -1
-            while before != echo.sent or not before:  # wait until the server stops sending
-                before = echo.sent
+def test_stalled_client_applies_backpressure() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (server, echo, port):
+            client = await ManualClient.dial(port)
+            stream = client.connection.call("/flood")
+            client.connection.send(stream, bytes(100), last=True)
+            client.flush()
+            previous_bytes = -1
+            while previous_bytes != echo.sent_bytes or not previous_bytes:  # wait until the server stops sending
+                previous_bytes = echo.sent_bytes
                 await asyncio.sleep(0.1)
-            assert echo.sent < bounds.STREAM_WINDOW_BYTES + 30 * limits.MIB
-            other = caller.connection.call("/echo")
-            caller.connection.send(other, b"x", last=True)
-            assert await caller.status(other) is Status.OK
-            assert echo.sent > before
-            caller.connection.cancel(stream)
-            caller.say()
-            await eventually(lambda: echo.gone == 1 and server.calls == 0)
-            caller.writer.close()
+            assert echo.sent_bytes < bounds.STREAM_WINDOW_BYTES + 30 * limits.MIB
+            other = client.connection.call("/echo")
+            client.connection.send(other, b"x", last=True)
+            assert await client.wait_for_status(other) is GrpcStatus.OK
+            assert echo.sent_bytes > previous_bytes
+            client.connection.cancel(stream)
+            client.flush()
+            await eventually(lambda: echo.canceled == 1 and server.open_call_count == 0)
+            client.writer.close()
 
-    run(script)
+    run_async(scenario)
 
 
-def test_requests_that_wait_for_their_answers_take_no_room_from_others() -> None:
-    async def script() -> None:
-        async with serving() as (_, _, port):
-            caller = await Caller.dial(port)
+def test_pending_requests_do_not_exhaust_connection_window() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (_, _, port):
+            client = await ManualClient.dial(port)
             for _ in range(2 * bounds.CONNECTION_WINDOW_BYTES // bounds.STREAM_WINDOW_BYTES):
-                sleeping = caller.connection.call("/sleep")
-                caller.connection.send(sleeping, bytes(bounds.STREAM_WINDOW_BYTES - 100))
-                caller.connection.end(sleeping)
-            other = caller.connection.call("/echo")
-            caller.connection.send(other, b"x", last=True)
-            assert await caller.status(other) is Status.OK
-            caller.writer.close()
+                sleeping = client.connection.call("/sleep")
+                client.connection.send(sleeping, bytes(bounds.STREAM_WINDOW_BYTES - 100))
+                client.connection.end(sleeping)
+            other = client.connection.call("/echo")
+            client.connection.send(other, b"x", last=True)
+            assert await client.wait_for_status(other) is GrpcStatus.OK
+            client.writer.close()
 
-    run(script)
+    run_async(scenario)
 
 
-def test_who_asks_on_and_gives_no_room_for_answers_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_are_rejected_while_responses_are_unread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "UNSENT_BYTES_MAX", 2 * limits.MIB)
 
-    async def script() -> None:
-        async with serving() as (server, _, port):
-            caller = await Caller.dial(port)
+    async def scenario() -> None:
+        async with running_echo_server() as (server, _, port):
+            client = await ManualClient.dial(port)
             with monkeypatch.context() as patch:
                 patch.setattr(bounds, "STREAM_WINDOW_BYTES", 0)
-                caller.connection = ClientConnection(0, "x")
+                client.connection = ClientConnection(0, "x")
             for _ in range(3):
-                caller.connection.send(caller.connection.call("/echo"), bytes(limits.MIB), last=True)
-            full = 3 * (limits.MIB + 5)
-            await caller.until(lambda _: [each.connection.unsent_bytes for each in server.connections] == [full])
-            asked = caller.connection.call("/echo")
-            caller.connection.send(asked, b"x", last=True)
-            assert await caller.status(asked) is Status.RESOURCE_EXHAUSTED
-            caller.writer.close()
+                client.connection.send(client.connection.call("/echo"), bytes(limits.MIB), last=True)
+            expected_unsent_bytes = 3 * (limits.MIB + 5)
+            await client.read_until(
+                lambda _: (
+                    [protocol.connection.unsent_bytes for protocol in server.connections] == [expected_unsent_bytes]
+                )
+            )
+            rejected = client.connection.call("/echo")
+            client.connection.send(rejected, b"x", last=True)
+            assert await client.wait_for_status(rejected) is GrpcStatus.RESOURCE_EXHAUSTED
+            client.writer.close()
 
-    run(script)
+    run_async(scenario)
 
 
-def test_bad_clients_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_bad_client_log_messages_are_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
 
-    async def script() -> None:
-        async with serving() as (server, _, port):
+    async def scenario() -> None:
+        async with running_echo_server() as (server, _, port):
             for _ in range(20):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -129,14 +133,14 @@ def test_bad_clients_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> No
                 writer.close()
             await eventually(lambda: not server.connections)
 
-    run(script)
+    run_async(scenario)
     assert [record.message.partition(":")[0] for record in caplog.records] == ["closing the connection from 127.0.0.1"]
 
 
-def test_clients_that_come_and_go_badly_leave_nothing_behind() -> None:
-    async def script() -> None:
-        async with serving() as (server, echo, port):
-            begun = 0
+def test_abrupt_disconnects_leak_nothing() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (server, echo, port):
+            started_calls = 0
             for number in range(300):
                 with socket.create_connection(("127.0.0.1", port)) as client:
                     if number % 3 == 0:
@@ -144,96 +148,96 @@ def test_clients_that_come_and_go_badly_leave_nothing_behind() -> None:
                     elif number % 3 == 1:
                         connection = ClientConnection(0, "x")
                         connection.send(connection.call("/sleep"), b"x", last=True)
-                        client.sendall(connection.take())
-                        begun += 1
-                        await eventually(lambda: server.calls == 1)
+                        client.sendall(connection.data_to_send())
+                        started_calls += 1
+                        await eventually(lambda: server.open_call_count == 1)
                 await asyncio.sleep(0)
             await eventually(lambda: not server.connections)
-            assert (echo.gone, server.calls) == (begun, 0)
+            assert (echo.canceled, server.open_call_count) == (started_calls, 0)
 
-    run(script)
-
-
-def test_a_call_whose_time_is_up_ends_though_its_client_says_nothing() -> None:
-    async def script() -> None:
-        async with serving() as (_, echo, port):
-            caller = await Caller.dial(port)
-            stream = caller.connection.call("/sleep", timeout_s=0.01)
-            caller.connection.send(stream, b"", last=True)
-            assert await caller.status(stream) is Status.DEADLINE_EXCEEDED
-            assert echo.gone == 1
-            caller.writer.close()
-
-    run(script)
+    run_async(scenario)
 
 
-def test_the_end_gives_open_calls_their_time() -> None:
-    async def script() -> None:
-        async with serving() as (server, echo, port):
-            caller = await Caller.dial(port)
-            counting, sleeping = caller.connection.call("/count"), caller.connection.call("/sleep")
-            caller.say()
-            await eventually(lambda: server.calls == 2)
-            ending = asyncio.create_task(server.stop(0.5))
-            await caller.until(lambda _: caller.connection.is_leaving)
-            caller.connection.send(counting, b"abc", last=True)
-            assert await caller.status(counting) is Status.OK
-            assert await caller.status(sleeping) is Status.UNAVAILABLE
-            await ending
-            assert echo.gone == 1
-            assert await caller.reader.read() == b""
+def test_server_enforces_call_deadline() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (_, echo, port):
+            client = await ManualClient.dial(port)
+            stream = client.connection.call("/sleep", timeout_s=0.01)
+            client.connection.send(stream, b"", last=True)
+            assert await client.wait_for_status(stream) is GrpcStatus.DEADLINE_EXCEEDED
+            assert echo.canceled == 1
+            client.writer.close()
+
+    run_async(scenario)
+
+
+def test_stop_gives_open_calls_grace_period() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (server, echo, port):
+            client = await ManualClient.dial(port)
+            counting, sleeping = client.connection.call("/count"), client.connection.call("/sleep")
+            client.flush()
+            await eventually(lambda: server.open_call_count == 2)
+            stop_task = asyncio.create_task(server.stop(0.5))
+            await client.read_until(lambda _: client.connection.is_draining)
+            client.connection.send(counting, b"abc", last=True)
+            assert await client.wait_for_status(counting) is GrpcStatus.OK
+            assert await client.wait_for_status(sleeping) is GrpcStatus.UNAVAILABLE
+            await stop_task
+            assert echo.canceled == 1
+            assert await client.reader.read() == b""
             with pytest.raises(ConnectionRefusedError):
-                await Caller.dial(port)
-            caller.writer.close()
+                await ManualClient.dial(port)
+            client.writer.close()
 
-    run(script)
+    run_async(scenario)
 
 
-@pytest.mark.parametrize("turns", range(8))
-def test_a_connection_that_arrives_while_the_server_stops_ends_with_it(turns: int) -> None:
-    async def script() -> None:
+@pytest.mark.parametrize("iterations", range(8))
+def test_connection_during_stop_is_closed_cleanly(iterations: int) -> None:
+    async def scenario() -> None:
         failures: list[dict[str, Any]] = []
         asyncio.get_running_loop().set_exception_handler(lambda _loop, failure: failures.append(failure))
         with socket.socket() as client:
-            async with serving() as (_, _, port):
+            async with running_echo_server() as (_, _, port):
                 client.connect(("127.0.0.1", port))
-                client.sendall(ClientConnection(0, "x").take())
-                for _ in range(turns):
+                client.sendall(ClientConnection(0, "x").data_to_send())
+                for _ in range(iterations):
                     await asyncio.sleep(0)
         assert not failures
 
-    run(script)
+    run_async(scenario)
 
 
-def test_one_request_where_one_is_expected() -> None:
-    async def script() -> None:
-        async with serving() as (_, _, port):
-            caller = await Caller.dial(port)
+def test_unary_call_requires_exactly_one_request() -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (_, _, port):
+            client = await ManualClient.dial(port)
             for messages in ([], [b"a", b"b"]):
-                stream = caller.connection.call("/echo")
+                stream = client.connection.call("/echo")
                 for message in messages:
-                    caller.connection.send(stream, message)
-                caller.connection.end(stream)
-                assert await caller.status(stream) is Status.UNIMPLEMENTED
-            caller.writer.close()
+                    client.connection.send(stream, message)
+                client.connection.end(stream)
+                assert await client.wait_for_status(stream) is GrpcStatus.UNIMPLEMENTED
+            client.writer.close()
 
-    run(script)
+    run_async(scenario)
 
 
 @pytest.fixture
-def few_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+def low_connection_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "CONNECTIONS_MAX", 2)
 
 
-def test_more_connections_than_the_bound_are_closed(few_connections: None) -> None:
-    async def script() -> None:
-        async with serving() as (server, _, port):
-            callers = [await Caller.dial(port) for _ in range(2)]
-            await eventually(lambda: len(server.openings) == 2)
-            third = await Caller.dial(port)
+def test_connections_over_limit_are_closed(low_connection_limit: None) -> None:
+    async def scenario() -> None:
+        async with running_echo_server() as (server, _, port):
+            clients = [await ManualClient.dial(port) for _ in range(2)]
+            await eventually(lambda: len(server.detectors) == 2)
+            third = await ManualClient.dial(port)
             with suppress(ConnectionError):
                 assert await third.reader.read() == b""
-            for caller in (*callers, third):
-                caller.writer.close()
+            for client in (*clients, third):
+                client.writer.close()
 
-    run(script)
+    run_async(scenario)

@@ -7,28 +7,28 @@ import time
 
 import pytest
 
-from rocinante.net.scheduler import _GivingWay
+from rocinante.net.scheduler import _CpuYielder
 
 
-def test_nobody_gives_way_for_a_second_after_that_took_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    now_s, takes_s, gave_way = 100.0, 0.0002, 0
+def test_slow_yield_suspends_yielding_for_one_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s, yield_duration_s, yield_count = 100.0, 0.0002, 0
 
-    def give_way() -> None:
-        nonlocal now_s, gave_way
-        now_s += takes_s
-        gave_way += 1
+    def fake_sched_yield() -> None:
+        nonlocal now_s, yield_count
+        now_s += yield_duration_s
+        yield_count += 1
 
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
-    monkeypatch.setattr(os, "sched_yield", give_way)
-    giving_way = _GivingWay()
+    monkeypatch.setattr(os, "sched_yield", fake_sched_yield)
+    yield_cpu = _CpuYielder()
     for _ in range(3):
-        giving_way()
-    assert gave_way == 3
-    takes_s = 0.003  # a CPU-bound process shares the CPU
+        yield_cpu()
+    assert yield_count == 3
+    yield_duration_s = 0.003  # a CPU-bound process shares the CPU
     for _ in range(100):
-        giving_way()
+        yield_cpu()
         now_s += 0.005
-    assert gave_way == 4
+    assert yield_count == 4
     now_s += 0.6
-    giving_way()
-    assert gave_way == 5
+    yield_cpu()
+    assert yield_count == 5

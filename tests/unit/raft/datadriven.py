@@ -8,27 +8,27 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from .script import Stage
-from .tables import row
+from .script import ScriptRunner
+from .tables import evaluate_row
 
-HERE: Final = Path(__file__).parent
-FILES: Final = {
-    **{path.stem: path for path in sorted((HERE / "scripts").glob("*.txt"))},
-    **{f"tables/{path.stem}": path for path in sorted((HERE / "tables").glob("*.txt"))},
+RAFT_TESTS_DIR: Final = Path(__file__).parent
+GOLDEN_FILES: Final = {
+    **{path.stem: path for path in sorted((RAFT_TESTS_DIR / "scripts").glob("*.txt"))},
+    **{f"tables/{path.stem}": path for path in sorted((RAFT_TESTS_DIR / "tables").glob("*.txt"))},
 }
 """All golden files by name."""
 
 
-def play(path: Path) -> str:
+def run_golden_file(path: Path) -> str:
     """Runs a golden file and returns its text with the current results."""
     text = path.read_text()
-    return play_table(text) if path.parent.name == "tables" else play_script(text)
+    return run_table(text) if path.parent.name == "tables" else run_script(text)
 
 
-def play_script(text: str) -> str:
+def run_script(text: str) -> str:
     """Runs a script and returns its text with the current output of each command."""
-    stage = Stage()
-    out: list[str] = []
+    runner = ScriptRunner()
+    output_lines: list[str] = []
     commands: list[str] = []
     skipping = False
     for line in text.splitlines():
@@ -37,36 +37,36 @@ def play_script(text: str) -> str:
             if skipping:
                 continue
         if line == "----":
-            results = [stage.run(command) for command in commands]
-            produced = [entry for result in results for entry in result if entry != "ok"]
-            out += ["----", *(produced or ["ok"]), ""]
+            results = [runner.run(command) for command in commands]
+            command_output = [entry for result in results for entry in result if entry != "ok"]
+            output_lines += ["----", *(command_output or ["ok"]), ""]
             commands = []
             skipping = True
         else:
             if line.strip() and not line.startswith("#"):
                 commands.append(line)
-            if line.strip() or (out and out[-1] != ""):
-                out.append(line)
+            if line.strip() or (output_lines and output_lines[-1] != ""):
+                output_lines.append(line)
     assert not commands, f"commands without a ---- line: {commands}"
-    return "\n".join(out).rstrip("\n") + "\n"
+    return "\n".join(output_lines).rstrip("\n") + "\n"
 
 
-def play_table(text: str) -> str:
+def run_table(text: str) -> str:
     """Evaluates a table and returns its text with the current results, aligned in one column."""
-    out: list[str] = []
+    output_lines: list[str] = []
     block: list[tuple[str, str]] = []
 
     def flush() -> None:
-        width = max((len(left) for left, _ in block), default=0)
-        out.extend(f"{left:{width}} => {right}" for left, right in block)
+        width = max((len(query) for query, _ in block), default=0)
+        output_lines.extend(f"{query:{width}} => {result}" for query, result in block)
         block.clear()
 
     for line in text.splitlines():
         if line.strip() and not line.startswith("#"):
-            left = line.split("=>")[0].strip()
-            block.append((left, row(left)))
+            query = line.split("=>")[0].strip()
+            block.append((query, evaluate_row(query)))
         else:
             flush()
-            out.append(line)
+            output_lines.append(line)
     flush()
-    return "\n".join(out).rstrip("\n") + "\n"
+    return "\n".join(output_lines).rstrip("\n") + "\n"

@@ -16,91 +16,98 @@ from collections.abc import Callable
 from typing import Final
 
 from rocinante.raft.membership import check_config, decode_config, encode_change, next_config
-from rocinante.raft.quorum import EVERYTHING, joint_commit, joint_vote, majority
-from rocinante.raft.types import Change, ChangeKind, Config, ConfigChange, InvalidChange, Transition
+from rocinante.raft.quorum import INDEX_MAX, joint_commit_index, majority_size, tally_joint_votes
+from rocinante.raft.types import (
+    ChangeKind,
+    ConfigChange,
+    ConfigTransition,
+    InvalidChange,
+    MembershipConfig,
+    SingleConfigChange,
+)
 
-from .script import show_config
+from .script import format_config
 
-_CONFIG: Final = re.compile(
+_CONFIG_PATTERN: Final = re.compile(
     r"\((?P<voters>[\d ]*)\)(?:&&\((?P<outgoing>[\d ]*)\))?(?: learners=\((?P<learners>[\d ]*)\))?"
     r"(?: next=\((?P<staged>[\d ]*)\))?(?P<auto> autoleave)?"
 )
 _KINDS: Final = {"v": ChangeKind.ADD_VOTER, "l": ChangeKind.ADD_LEARNER, "r": ChangeKind.REMOVE}
 _TRANSITIONS: Final = {
-    "implicit": Transition.JOINT_IMPLICIT,
-    "explicit": Transition.JOINT_EXPLICIT,
-    "leave": Transition.LEAVE,
+    "implicit": ConfigTransition.JOINT_IMPLICIT,
+    "explicit": ConfigTransition.JOINT_EXPLICIT,
+    "leave": ConfigTransition.LEAVE,
 }
 
 
-def row(text: str) -> str:
+def evaluate_row(text: str) -> str:
     """Evaluates one table row and returns the result. Raises ValueError if the row is malformed."""
-    verb, _, rest = text.partition(" ")
-    if verb not in _VERBS:
-        raise ValueError(f"{text!r}: expected one of {', '.join(_VERBS)}")
+    command, _, rest = text.partition(" ")
+    if command not in _COMMANDS:
+        raise ValueError(f"{text!r}: expected one of {', '.join(_COMMANDS)}")
     try:
-        return _VERBS[verb](rest.strip())
+        return _COMMANDS[command](rest.strip())
     except InvalidChange as error:
         return f"refused: {error}"
 
 
-def parse_config(text: str) -> tuple[Config, list[str]]:
+def parse_config(text: str) -> tuple[MembershipConfig, list[str]]:
     """Parses the configuration at the start of `text` and returns it with the remaining words."""
-    found = _CONFIG.match(text)
-    if found is None:
+    match = _CONFIG_PATTERN.match(text)
+    if match is None:
         raise ValueError(f"{text!r}: expected a configuration such as (1 2 3)&&(1) learners=(4) next=(3) autoleave")
-    sets = [frozenset(map(int, (found[name] or "").split())) for name in ("voters", "outgoing", "learners", "staged")]
-    return Config(sets[0], sets[1], sets[2], sets[3], bool(found["auto"])), text[found.end() :].split()
+    sets = [frozenset(map(int, (match[name] or "").split())) for name in ("voters", "outgoing", "learners", "staged")]
+    return MembershipConfig(sets[0], sets[1], sets[2], sets[3], bool(match["auto"])), text[match.end() :].split()
 
 
 def parse_change(words: list[str]) -> ConfigChange:
-    transition = Transition.AUTO
+    transition = ConfigTransition.AUTO
     if words and words[-1] in _TRANSITIONS:
         transition = _TRANSITIONS[words[-1]]
         words = words[:-1]
-    return ConfigChange(tuple(Change(_KINDS[word[0]], int(word[1:])) for word in words), transition)
+    return ConfigChange(tuple(SingleConfigChange(_KINDS[word[0]], int(word[1:])) for word in words), transition)
 
 
-def _vote(text: str) -> str:
+def _evaluate_vote(text: str) -> str:
     config, words = parse_config(text)
     votes: dict[int, bool] = {}
     for word in words:
-        answer, _, voters = word.partition("=")
-        votes |= dict.fromkeys(map(int, voters.split(",")), {"yes": True, "no": False}[answer])
-    return joint_vote(config, votes).name.lower()
+        vote, _, voters = word.partition("=")
+        votes |= dict.fromkeys(map(int, voters.split(",")), {"yes": True, "no": False}[vote])
+    return tally_joint_votes(config, votes).name.lower()
 
 
-def _commit(text: str) -> str:
+def _evaluate_commit(text: str) -> str:
     config, words = parse_config(text)
     matches = {int(voter): int(index) for voter, index in (word.split("=") for word in words)}
-    index = joint_commit(config, matches)
-    return "everything" if index == EVERYTHING else str(index)
+    index = joint_commit_index(config, matches)
+    return "everything" if index == INDEX_MAX else str(index)
 
 
-def _quorum(text: str) -> str:
-    return str(majority(int(text)))
+def _evaluate_quorum(text: str) -> str:
+    return str(majority_size(int(text)))
 
 
-def _change(text: str) -> str:
+def _evaluate_change(text: str) -> str:
     config, words = parse_config(text)
     change = parse_change(words)
-    after = next_config(config, change)
+    new_config = next_config(config, change)
     # The log entry must contain the configuration that the leader computed.
-    assert decode_config(encode_change(change, after)) == after
-    return show_config(after)
+    assert decode_config(encode_change(change, new_config)) == new_config
+    return format_config(new_config)
 
 
-def _config(text: str) -> str:
+def _evaluate_config(text: str) -> str:
     config, words = parse_config(text)
     if words:
         raise ValueError(f"{text!r}: trailing words {words} after the configuration")
-    return f"{show_config(check_config(config))} holds"
+    return f"{format_config(check_config(config))} holds"
 
 
-_VERBS: Final[dict[str, Callable[[str], str]]] = {
-    "vote": _vote,
-    "commit": _commit,
-    "quorum": _quorum,
-    "change": _change,
-    "config": _config,
+_COMMANDS: Final[dict[str, Callable[[str], str]]] = {
+    "vote": _evaluate_vote,
+    "commit": _evaluate_commit,
+    "quorum": _evaluate_quorum,
+    "change": _evaluate_change,
+    "config": _evaluate_config,
 }

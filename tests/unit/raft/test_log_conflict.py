@@ -8,19 +8,28 @@ import pytest
 
 from rocinante.raft.core import Raft
 from rocinante.raft.options import RaftOptions
-from rocinante.raft.types import Config, Entry, EntryKind, HardState, Message, MessageType, Role, SnapshotMeta
+from rocinante.raft.types import (
+    EntryKind,
+    HardState,
+    MembershipConfig,
+    Message,
+    MessageType,
+    RaftEntry,
+    RaftRole,
+    SnapshotMeta,
+)
 
-VOTERS = Config(frozenset({1, 2, 3}))
+VOTERS = MembershipConfig(frozenset({1, 2, 3}))
 TERM = 4
 
 
-def entry(index: int, term: int) -> Entry:
-    return Entry(index, term, EntryKind.NORMAL, b"")
+def make_entry(index: int, term: int) -> RaftEntry:
+    return RaftEntry(index, term, EntryKind.NORMAL, b"")
 
 
-def follower() -> Raft:
+def make_follower() -> Raft:
     """Returns a node with a snapshot up to entry 5 and committed entries up to 8; entry 9 is not committed."""
-    entries = [entry(6, 2), entry(7, 2), entry(8, 3), entry(9, 3)]
+    entries = [make_entry(6, 2), make_entry(7, 2), make_entry(8, 3), make_entry(9, 3)]
     hard_state, snapshot = HardState(3, 0, 8), SnapshotMeta(5, 2, VOTERS)
     return Raft(
         1,
@@ -34,38 +43,53 @@ def follower() -> Raft:
     )
 
 
-def append(index: int, term: int, *terms: int) -> Message:
-    entries = tuple(entry(at, each) for at, each in enumerate(terms, index + 1))
+def append_message(index: int, term: int, *terms: int) -> Message:
+    entries = tuple(make_entry(entry_index, entry_term) for entry_index, entry_term in enumerate(terms, index + 1))
     return Message(MessageType.APPEND, 1, 2, TERM, index, term, entries)
 
 
-def snapshot(index: int, term: int) -> Message:
+def snapshot_message(index: int, term: int) -> Message:
     return Message(MessageType.SNAPSHOT, 1, 2, TERM, snapshot=SnapshotMeta(index, term, VOTERS))
 
 
 @pytest.mark.parametrize(
-    "message", [append(8, 4), append(7, 4), append(6, 2, 2, 4), append(2, 1, 4), append(3, 3), snapshot(7, 4)]
+    "message",
+    [
+        append_message(8, 4),
+        append_message(7, 4),
+        append_message(6, 2, 2, 4),
+        append_message(2, 1, 4),
+        append_message(3, 3),
+        snapshot_message(7, 4),
+    ],
 )
 def test_follower_halts_on_conflict_with_committed_entry(message: Message) -> None:
-    node = follower()
+    node = make_follower()
     node.step(message)
     node.set_ready()
     node.step(Message(MessageType.VOTE, 1, 3, TERM + 1, 100, TERM, force=True))
     ready = node.ready()
-    assert "does not have term" in node.conflict
-    assert (node.role, node.log.last_index, node.log.commit) == (Role.NOT_READY, 9, 8)
+    assert "does not have term" in node.log_conflict
+    assert (node.role, node.log.last_index, node.log.commit) == (RaftRole.NOT_READY, 9, 8)
     assert (ready.messages, ready.messages_after_persist, ready.entries) == ([], [], ())
 
 
 @pytest.mark.parametrize(
     "message",
-    [append(8, 3, 4), append(9, 4), append(6, 2, 2, 3, 4), append(2, 1, 1, 2), snapshot(3, 1), snapshot(9, 4)],
+    [
+        append_message(8, 3, 4),
+        append_message(9, 4),
+        append_message(6, 2, 2, 3, 4),
+        append_message(2, 1, 1, 2),
+        snapshot_message(3, 1),
+        snapshot_message(9, 4),
+    ],
 )
 def test_follower_responds_to_consistent_leader(message: Message) -> None:
-    node = follower()
+    node = make_follower()
     node.step(message)
-    assert not node.conflict
-    assert [each.type for each in node.ready().messages_after_persist] == [MessageType.APPEND_RESPONSE]
+    assert not node.log_conflict
+    assert [response.type for response in node.ready().messages_after_persist] == [MessageType.APPEND_RESPONSE]
 
 
 @pytest.mark.parametrize(
@@ -83,6 +107,6 @@ def test_follower_responds_to_consistent_leader(message: Message) -> None:
     ],
 )
 def test_term_start_is_checked_against_committed_log(term: int, start: int, halts: bool) -> None:
-    node = follower()
-    node.check_leader(term, start)
-    assert (bool(node.conflict), node.role is Role.NOT_READY) == (halts, halts)
+    node = make_follower()
+    node.check_leader_term_start(term, start)
+    assert (bool(node.log_conflict), node.role is RaftRole.NOT_READY) == (halts, halts)

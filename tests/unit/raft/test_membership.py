@@ -8,66 +8,66 @@ import pytest
 
 from rocinante.raft.membership import check_config, decode_change, decode_config, encode_change, next_config
 from rocinante.raft.types import (
-    Change,
     ChangeKind,
-    Config,
     ConfigChange,
-    Entry,
+    ConfigTransition,
     EntryKind,
     FatalInconsistency,
     InvalidChange,
-    Transition,
+    MembershipConfig,
+    RaftEntry,
+    SingleConfigChange,
 )
 
-from .harness import Cluster
-from .script import show_config
+from .harness import InMemoryCluster
+from .script import format_config
 
 _KINDS = {"v": ChangeKind.ADD_VOTER, "l": ChangeKind.ADD_LEARNER, "r": ChangeKind.REMOVE}
 _TRANSITIONS = {
-    "": Transition.AUTO,
-    "implicit": Transition.JOINT_IMPLICIT,
-    "explicit": Transition.JOINT_EXPLICIT,
-    "leave": Transition.LEAVE,
+    "": ConfigTransition.AUTO,
+    "implicit": ConfigTransition.JOINT_IMPLICIT,
+    "explicit": ConfigTransition.JOINT_EXPLICIT,
+    "leave": ConfigTransition.LEAVE,
 }
 
 
-def config(text: str) -> Config:
+def parse_config(text: str) -> MembershipConfig:
     """Parses a configuration such as `1 2 | 3 4 | 5 | 3 | auto`.
 
     The fields are voters, outgoing voters, learners, staged learners and auto-leave."""
     parts = [part.strip() for part in (text + "||||").split("|")]
     sets = [frozenset(int(word) for word in part.split()) for part in parts[:4]]
-    return Config(sets[0], sets[1], sets[2], sets[3], parts[4] == "auto")
+    return MembershipConfig(sets[0], sets[1], sets[2], sets[3], parts[4] == "auto")
 
 
-def change(text: str) -> ConfigChange:
+def parse_change(text: str) -> ConfigChange:
     words = text.split()
-    transition = Transition.AUTO
+    transition = ConfigTransition.AUTO
     if words and words[-1] in _TRANSITIONS:
         transition = _TRANSITIONS[words.pop()]
-    return ConfigChange(tuple(Change(_KINDS[word[0]], int(word[1:])) for word in words), transition)
+    return ConfigChange(tuple(SingleConfigChange(_KINDS[word[0]], int(word[1:])) for word in words), transition)
 
 
-def test_random_changes_keep_the_rules() -> None:
+def test_random_changes_preserve_invariants() -> None:
     random = Random(4)
-    now = config("1 2 3")
+    current = parse_config("1 2 3")
     accepted = 0
     for _ in range(3000):
         kinds = random.choices(list(ChangeKind), k=random.randint(0, 3))
-        changes = tuple(Change(kind, random.randint(1, 7)) for kind in kinds)
+        changes = tuple(SingleConfigChange(kind, random.randint(1, 7)) for kind in kinds)
         try:
-            after = next_config(now, ConfigChange(changes, random.choice(list(Transition))))
+            after = next_config(current, ConfigChange(changes, random.choice(list(ConfigTransition))))
         except InvalidChange:
             continue
         accepted += 1
         assert check_config(after).voters
-        if not now.joint and not after.joint:
-            assert len(now.voters ^ after.voters) <= 1
-        if not now.joint and after.joint:
-            assert after.voters_outgoing == now.voters
-        if now.joint:
-            assert after == Config(now.voters, learners=now.learners | now.learners_next)
-        now = after
+        if not current.joint and not after.joint:
+            assert len(current.voters ^ after.voters) <= 1
+        if not current.joint and after.joint:
+            assert after.voters_outgoing == current.voters
+        if current.joint:
+            assert after == MembershipConfig(current.voters, learners=current.learners | current.learners_next)
+        current = after
     assert accepted > 300
 
 
@@ -75,33 +75,34 @@ def test_random_changes_keep_the_rules() -> None:
 
 SAMPLES = [
     ConfigChange(),
-    ConfigChange(transition=Transition.LEAVE),
-    ConfigChange((Change(ChangeKind.ADD_VOTER, 1),), context=b"node1 10.0.0.1:35001"),
+    ConfigChange(transition=ConfigTransition.LEAVE),
+    ConfigChange((SingleConfigChange(ChangeKind.ADD_VOTER, 1),), context=b"node1 10.0.0.1:35001"),
     ConfigChange(
-        (Change(ChangeKind.REMOVE, (1 << 64) - 1), Change(ChangeKind.ADD_LEARNER, 2)), Transition.JOINT_EXPLICIT
+        (SingleConfigChange(ChangeKind.REMOVE, (1 << 64) - 1), SingleConfigChange(ChangeKind.ADD_LEARNER, 2)),
+        ConfigTransition.JOINT_EXPLICIT,
     ),
 ]
 
 
 @pytest.mark.parametrize("sample", SAMPLES)
-@pytest.mark.parametrize("result", [None, Config(), config("1 2 3 | 3 4 | 9 | 4 | auto")])
-def test_a_change_survives_its_encoding(sample: ConfigChange, result: Config | None) -> None:
+@pytest.mark.parametrize("result", [None, MembershipConfig(), parse_config("1 2 3 | 3 4 | 9 | 4 | auto")])
+def test_change_encoding_round_trip(sample: ConfigChange, result: MembershipConfig | None) -> None:
     data = encode_change(sample, result)
     assert decode_change(data) == sample
     assert decode_config(data) == result
 
 
-def test_the_encoding_is_fixed() -> None:
+def test_change_encoding_is_stable() -> None:
     """Later releases must be able to read existing logs."""
-    sample = ConfigChange((Change(ChangeKind.ADD_LEARNER, 0x1122),), Transition.JOINT_IMPLICIT, b"ab")
-    assert encode_change(sample, config("5 6 || 7")).hex() == (
+    sample = ConfigChange((SingleConfigChange(ChangeKind.ADD_LEARNER, 0x1122),), ConfigTransition.JOINT_IMPLICIT, b"ab")
+    assert encode_change(sample, parse_config("5 6 || 7")).hex() == (
         "01" "01" "01" "00000002" "01" "0000000000001122" "6162"  # format, transition, count, context; change; context
         "00" "02000100" "0000000000000005" "0000000000000006" "0000000000000007"  # auto-leave, counts; members
     )  # fmt: skip
 
 
 @pytest.mark.parametrize(
-    ("data", "why"),
+    ("data", "pattern"),
     [
         (b"", "too short"),
         (b"\x02\x00\x00\x00\x00\x00\x00", "unknown format version 2"),
@@ -121,63 +122,63 @@ def test_the_encoding_is_fixed() -> None:
         ),
     ],
 )
-def test_wrong_bytes_are_refused_by_name(data: bytes, why: str) -> None:
-    with pytest.raises(InvalidChange, match=why):
+def test_invalid_encoding_reports_specific_error(data: bytes, pattern: str) -> None:
+    with pytest.raises(InvalidChange, match=pattern):
         decode_change(data)
 
 
-def test_any_bytes_are_a_change_or_refused() -> None:
+def test_corrupt_bytes_decode_or_raise_invalid_change() -> None:
     random = Random(5)
-    good = encode_change(SAMPLES[3], config("1 2 3 | 3 4 | 9 | 4 | auto"))
+    valid = encode_change(SAMPLES[3], parse_config("1 2 3 | 3 4 | 9 | 4 | auto"))
     for _ in range(3000):
-        data = bytearray(good)
+        data = bytearray(valid)
         for _flip in range(random.randint(1, 3)):
             data[random.randrange(len(data))] = random.randrange(256)
         try:
-            change_read = decode_change(bytes(data[: random.randint(0, len(data))]))
+            decoded = decode_change(bytes(data[: random.randint(0, len(data))]))
         except InvalidChange:
             continue
-        assert isinstance(change_read, ConfigChange)
+        assert isinstance(decoded, ConfigChange)
 
 
-def test_what_is_too_large_is_not_encoded() -> None:
+def test_out_of_range_change_fails_to_encode() -> None:
     with pytest.raises(InvalidChange, match="at most 64"):
-        encode_change(ConfigChange(tuple(Change(ChangeKind.ADD_LEARNER, node) for node in range(1, 66))))
+        encode_change(ConfigChange(tuple(SingleConfigChange(ChangeKind.ADD_LEARNER, node) for node in range(1, 66))))
     with pytest.raises(InvalidChange, match="context"):
         encode_change(ConfigChange(context=bytes(64 * 1024 + 1)))
     with pytest.raises(InvalidChange, match="node"):
-        encode_change(ConfigChange((Change(ChangeKind.REMOVE, 0),)))
+        encode_change(ConfigChange((SingleConfigChange(ChangeKind.REMOVE, 0),)))
     with pytest.raises(InvalidChange, match="members"):
-        encode_change(ConfigChange(), Config(frozenset(range(1, 300))))
+        encode_change(ConfigChange(), MembershipConfig(frozenset(range(1, 300))))
 
 
 # --- applying changes in the core
 
 
-def test_a_change_that_nobody_checked_is_an_empty_entry() -> None:
+def test_unvalidated_change_is_ignored() -> None:
     """An unvalidated change carries no resulting configuration and may violate invariants, so all nodes must ignore
     it."""
-    cluster = Cluster([1, 2, 3])
+    cluster = InMemoryCluster([1, 2, 3])
     leader = cluster.elect(1)
-    for what in ("r1 r2 r3", "v3", "leave"):
-        leader.raft.log.append(leader.raft.term, EntryKind.CONFIG, encode_change(change(what)))
+    for spec in ("r1 r2 r3", "v3", "leave"):
+        leader.raft.log.append(leader.raft.term, EntryKind.CONFIG, encode_change(parse_change(spec)))
     cluster.tick()
     assert leader.raft.log.applied == 4
-    assert {show_config(node.raft.config) for node in cluster.nodes.values()} == {"(1 2 3)"}
+    assert {format_config(node.raft.config) for node in cluster.nodes.values()} == {"(1 2 3)"}
 
 
-def test_a_change_that_cannot_be_read_is_fatal() -> None:
-    cluster = Cluster([1])
+def test_undecodable_change_is_fatal() -> None:
+    cluster = InMemoryCluster([1])
     leader = cluster.elect(1)
     leader.raft.log.append(leader.raft.term, EntryKind.CONFIG, b"nonsense")
     with pytest.raises(FatalInconsistency, match="cannot decode the membership change"):
         cluster.tick()
 
 
-def test_changes_are_applied_once_and_in_order() -> None:
-    cluster = Cluster([1])
+def test_changes_are_applied_once_in_order() -> None:
+    cluster = InMemoryCluster([1])
     node = cluster.elect(1)
-    node.raft.propose_change(change("l2"))
+    node.raft.propose_change(parse_change("l2"))
     node.process()
     node.persist()
     ready = node.raft.ready()
@@ -185,8 +186,8 @@ def test_changes_are_applied_once_and_in_order() -> None:
     with pytest.raises(FatalInconsistency, match="was not applied"):
         node.raft.applied_to(entry.index)
     with pytest.raises(FatalInconsistency, match="not the next membership change"):
-        node.raft.apply_change(Entry(99, 1, EntryKind.CONFIG, entry.data))
-    assert show_config(node.raft.apply_change(entry)) == "(1) learners=(2)"
+        node.raft.apply_change(RaftEntry(99, 1, EntryKind.CONFIG, entry.data))
+    assert format_config(node.raft.apply_change(entry)) == "(1) learners=(2)"
     with pytest.raises(FatalInconsistency, match="not the next membership change"):
         node.raft.apply_change(entry)
     node.raft.applied_to(entry.index)

@@ -4,71 +4,86 @@ from __future__ import annotations
 
 from itertools import combinations, product
 
-from rocinante.raft.quorum import Vote, joint_commit, joint_vote, majority, majority_commit, majority_vote
-from rocinante.raft.types import Config
+from rocinante.raft.quorum import (
+    VoteResult,
+    joint_commit_index,
+    majority_commit_index,
+    majority_size,
+    tally_joint_votes,
+    tally_majority_votes,
+)
+from rocinante.raft.types import MembershipConfig
 
 Y, N = True, False
 
 
-def test_all_small_votes_against_the_definition() -> None:
+def test_vote_tally_matches_brute_force() -> None:
     for size in range(1, 6):
         voters = set(range(size))
         quorums = [set(quorum) for quorum in combinations(voters, size // 2 + 1)]
-        for answers in product((Y, N, None), repeat=size):
-            votes = {voter: answer for voter, answer in enumerate(answers) if answer is not None}
-            yes = {voter for voter, answer in votes.items() if answer}
-            no = {voter for voter, answer in votes.items() if not answer}
+        for ballots in product((Y, N, None), repeat=size):
+            votes = {voter: granted for voter, granted in enumerate(ballots) if granted is not None}
+            yes = {voter for voter, granted in votes.items() if granted}
+            no = {voter for voter, granted in votes.items() if not granted}
             if any(quorum <= yes for quorum in quorums):
-                expected = Vote.WON
+                expected = VoteResult.WON
             elif all(quorum & no for quorum in quorums):
-                expected = Vote.LOST
+                expected = VoteResult.LOST
             else:
-                expected = Vote.PENDING
-            assert majority_vote(voters, votes) is expected
+                expected = VoteResult.PENDING
+            assert tally_majority_votes(voters, votes) is expected
 
 
-def test_all_small_commits_against_the_definition() -> None:
+def test_commit_index_matches_brute_force() -> None:
     for size in range(1, 6):
         voters = set(range(size))
-        for held in product(range(4), repeat=size):
-            matches = dict(enumerate(held))
-            expected = max(index for index in range(4) if sum(match >= index for match in held) >= size // 2 + 1)
-            assert majority_commit(voters, matches) == expected
+        for match_indexes in product(range(4), repeat=size):
+            matches = dict(enumerate(match_indexes))
+            expected = max(
+                index for index in range(4) if sum(match >= index for match in match_indexes) >= size // 2 + 1
+            )
+            assert majority_commit_index(voters, matches) == expected
 
 
-def test_any_two_quorums_of_neighbouring_configurations_meet() -> None:
+def test_quorums_of_adjacent_configurations_overlap() -> None:
     """This overlap makes single-node changes safe (Raft dissertation, section 4.1)."""
     for size in range(1, 6):
         before, after = set(range(size)), set(range(size + 1))
         for yes in range(1 << (size + 1)):
             votes = {voter: bool(yes >> voter & 1) for voter in after}
-            others = {voter: not vote for voter, vote in votes.items()}
-            assert not (majority_vote(before, votes) is Vote.WON and majority_vote(after, others) is Vote.WON)
+            opposite_votes = {voter: not vote for voter, vote in votes.items()}
+            assert not (
+                tally_majority_votes(before, votes) is VoteResult.WON
+                and tally_majority_votes(after, opposite_votes) is VoteResult.WON
+            )
 
 
 def _subsets(ids: range) -> list[frozenset[int]]:
-    return [frozenset(chosen) for size in range(1, len(ids) + 1) for chosen in combinations(ids, size)]
+    return [frozenset(subset) for size in range(1, len(ids) + 1) for subset in combinations(ids, size)]
 
 
-def test_a_joint_quorum_meets_every_quorum_of_either_half() -> None:
+def test_joint_quorum_overlaps_both_halves() -> None:
     """This overlap makes joint consensus safe (Raft dissertation, section 4.3). Checks all pairs of subsets of four
     nodes."""
-    everybody = range(4)
-    for new, old in product(_subsets(everybody), repeat=2):
-        joint = Config(new, old)
-        for yes in _subsets(everybody):
-            votes = {voter: voter in yes for voter in everybody}
-            others = {voter: not vote for voter, vote in votes.items()}
-            if joint_vote(joint, votes) is Vote.WON:
-                assert majority_vote(new, others) is not Vote.WON
-                assert majority_vote(old, others) is not Vote.WON
+    voters = range(4)
+    for new, old in product(_subsets(voters), repeat=2):
+        joint = MembershipConfig(new, old)
+        for yes in _subsets(voters):
+            votes = {voter: voter in yes for voter in voters}
+            opposite_votes = {voter: not vote for voter, vote in votes.items()}
+            if tally_joint_votes(joint, votes) is VoteResult.WON:
+                assert tally_majority_votes(new, opposite_votes) is not VoteResult.WON
+                assert tally_majority_votes(old, opposite_votes) is not VoteResult.WON
 
 
-def test_what_a_joint_configuration_commits_is_on_a_majority_of_both_halves() -> None:
+def test_joint_commit_requires_both_majorities() -> None:
     for new, old in product(_subsets(range(3)), repeat=2):
-        for held in product(range(3), repeat=3):
-            committed = joint_commit(Config(new, old), dict(enumerate(held)))
+        for match_indexes in product(range(3), repeat=3):
+            committed = joint_commit_index(MembershipConfig(new, old), dict(enumerate(match_indexes)))
             for half in (new, old):
-                assert sum(held[voter] >= committed for voter in half) >= majority(len(half))
-            above = committed + 1
-            assert any(sum(held[voter] >= above for voter in half) < majority(len(half)) for half in (new, old))
+                assert sum(match_indexes[voter] >= committed for voter in half) >= majority_size(len(half))
+            next_index = committed + 1
+            assert any(
+                sum(match_indexes[voter] >= next_index for voter in half) < majority_size(len(half))
+                for half in (new, old)
+            )

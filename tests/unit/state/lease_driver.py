@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.state.command import Kind
-from rocinante.state.leases import Uptime, encode_lease, encode_leases, encode_uptime
-from rocinante.state.versions import NEWEST, encode_rules
+from rocinante.state.command import CommandKind
+from rocinante.state.leases import UptimeProposal, encode_grant, encode_lease_ids, encode_uptime
+from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from tests.unit.state.harness import Driver
 
 TERM = 1
@@ -13,30 +13,30 @@ TERM = 1
 WALL_MS = 1_700_000_000_000
 
 
-class Leases(Driver):
+class LeaseDriver(Driver):
     """Driver for lease commands. The `now_ms` arguments are the proposer's estimate of the cluster time."""
 
-    def __init__(self, rules: int = NEWEST.number) -> None:
+    def __init__(self, cluster_version: int = LATEST_CLUSTER_VERSION.number) -> None:
         super().__init__()
-        self.upgrade(rules)
+        self.upgrade(cluster_version)
 
     def upgrade(self, rules: int) -> None:
-        self.machine.move_on(next(self._indexes), TERM, encode_rules(rules))
+        self.machine.upgrade_cluster_version(next(self._indexes), TERM, encode_cluster_version(rules))
 
     def grant(self, lease: int, ttl_s: int, now_ms: int = WALL_MS) -> None:
         request = pb.LeaseGrantRequest(ID=lease, TTL=ttl_s)
-        self.do(Kind.LEASE_GRANT, encode_lease(now_ms, request.SerializeToString()))
+        self.do(CommandKind.LEASE_GRANT, encode_grant(now_ms, request.SerializeToString()))
         self.put(b"%d" % lease, lease=lease)
 
-    def keep(self, *leases: int, now_ms: int = WALL_MS) -> None:
-        assert self.do(Kind.LEASE_KEEP, encode_leases(now_ms, leases)) == len(leases)
+    def renew(self, *leases: int, now_ms: int = WALL_MS) -> None:
+        assert self.do(CommandKind.LEASE_KEEP, encode_lease_ids(now_ms, leases)) == len(leases)
 
-    def uptime(self, uptime_ms: int, *over: int, behind: int = 0, term: int = TERM) -> object:
+    def advance_uptime(self, uptime_ms: int, *expired: int, applied_index: int = 0, term: int = TERM) -> object:
         """Applies the uptime command of a leader that has applied the log up to `applied_index` (by default, all of
         it)."""
-        said = Uptime(term, behind or self.machine.position.index, uptime_ms)
-        return self.do(Kind.UPTIME, encode_uptime(said, over))
+        proposal = UptimeProposal(term, applied_index or self.machine.position.index, uptime_ms)
+        return self.do(CommandKind.UPTIME, encode_uptime(proposal, expired))
 
-    def left_ms(self, lease: int) -> int:
-        found = self.machine.lease(lease)
-        return -1 if found is None else found.left_ms
+    def remaining_ms(self, lease: int) -> int:
+        info = self.machine.get_lease(lease)
+        return -1 if info is None else info.remaining_ms

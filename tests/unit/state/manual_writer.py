@@ -3,28 +3,28 @@
 from __future__ import annotations
 
 from rocinante.server.node.persistence.key_writer import KeyWriter
-from rocinante.state.kv.disk import DiskKeys
+from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.machine import StateMachine
 
 
-class Writer(KeyWriter):
+class ManualKeyWriter(KeyWriter):
     """Key writer that works only when the test calls it, without a background thread."""
 
-    def _aside(self, keys: DiskKeys) -> None:
-        self._reclaim(keys)
+    def _start_reclaim_thread(self, keys: DiskBackend) -> None:
+        self._reclaim_space(keys)
 
-    def _rest(self, began: float) -> float:
-        return began
+    def _pause_after_work(self, started_at: float) -> float:
+        return started_at
 
-    def idle(self) -> None:
-        while self.turn():
+    def run_until_idle(self) -> None:
+        while self.run_once():
             pass
 
 
-def saved(machine: StateMachine, writer: Writer) -> list[bytes]:
+def save_local_snapshot(machine: StateMachine, writer: ManualKeyWriter) -> list[bytes]:
     """Takes a local snapshot as a node does, and returns its chunks."""
     with machine.freeze() as frozen:
-        writer.settle(frozen.revision)
+        writer.sync(frozen.revision)
         base = [b"".join(frozen.drain())]
-    machine.keys_saved(frozen.keys_name, frozen.compacted)
+    machine.mark_keys_saved(frozen.key_store_name, frozen.compacted)
     return base

@@ -15,11 +15,11 @@ Row = tuple[bytes, int, int, int]
 """Value, create revision, mod revision and version of a key."""
 
 
-def rows_of(pairs: Sequence[kv_pb2.KeyValue]) -> dict[bytes, Row]:
-    return {each.key: (each.value, each.create_revision, each.mod_revision, each.version) for each in pairs}
+def rows_by_key(pairs: Sequence[kv_pb2.KeyValue]) -> dict[bytes, Row]:
+    return {pair.key: (pair.value, pair.create_revision, pair.mod_revision, pair.version) for pair in pairs}
 
 
-class Written:
+class ModelWriter:
     """Applies random writes to an initially empty state machine and to a reference model."""
 
     def __init__(self, machine: StateMachine, random: Random) -> None:
@@ -41,15 +41,15 @@ class Written:
 
     def _put(self, key: bytes) -> None:
         value = self.random.randbytes(self.random.choice((0, 3, 60)))
-        now, revision = dict(self.rows[-1]), len(self.rows)
-        _, create, _, version = now.get(key, (b"", revision, 0, 0))
-        now[key] = value, create, revision, version + 1
-        self.rows.append(now)
+        current, revision = dict(self.rows[-1]), len(self.rows)
+        _, create, _, version = current.get(key, (b"", revision, 0, 0))
+        current[key] = value, create, revision, version + 1
+        self.rows.append(current)
         self.driver.put(key, value)
 
     def _delete(self, first: bytes, end: bytes) -> None:
         before = self.rows[-1]
-        left = {key: row for key, row in before.items() if not first <= key < end}
-        if len(left) < len(before):
-            self.rows.append(left)
-        assert self.driver.delete(first, end).deleted == len(before) - len(left)
+        remaining = {key: row for key, row in before.items() if not first <= key < end}
+        if len(remaining) < len(before):
+            self.rows.append(remaining)
+        assert self.driver.delete(first, end).deleted == len(before) - len(remaining)

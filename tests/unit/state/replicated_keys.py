@@ -8,22 +8,22 @@ from collections.abc import Iterable, Iterator, Sequence
 from random import Random
 
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.state.links.commands import (
     ImportFlags,
     encode_import,
     encode_incarnation,
-    encode_keys,
+    encode_key_changes,
     encode_link_keys,
     encode_link_time,
 )
 from rocinante.state.machine import StateMachine
-from rocinante.state.replicated_keys.export import Rest, Seen, frames_of, merge_seen
-from rocinante.state.replicated_keys.writes import Frame, KeyWrites
-from rocinante.state.versions import NEWEST, encode_rules
-from rocinante.tables.links import LinkPlace
-from tests.unit.state.harness import content
-from tests.unit.state.link_helpers import Cluster, place
+from rocinante.state.replicated_keys.export import DeletionBacklog, WriterProgress, build_write_frames, merge_progress
+from rocinante.state.replicated_keys.writes import KeyFrame, KeyWrites
+from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
+from rocinante.tables.links import LinkPosition
+from tests.unit.state.harness import snapshot_chunks
+from tests.unit.state.link_helpers import Cluster, link_position
 
 PREFIX = b"k/"
 _numbers = iter(range(1, 1 << 40))
@@ -35,34 +35,34 @@ class Datacenter(Cluster):
     def __init__(self, name: str, *prefixes: bytes) -> None:
         super().__init__()
         self.name, self._prefixes = name, prefixes or (PREFIX,)
-        self._begin(StateMachine())
+        self._bootstrap(StateMachine())
 
-    def _begin(self, machine: StateMachine) -> None:
+    def _bootstrap(self, machine: StateMachine) -> None:
         """Starts a new cluster incarnation from the state of `machine`."""
         super().__init__(machine)
-        self.kept_after = machine.position.index
-        machine.move_on(next(self._indexes), 1, encode_rules(NEWEST.number))
-        self.travel(*self._prefixes)
-        self.do(Kind.LINK_INCARNATION, encode_incarnation(next(_numbers)))
+        self.history_floor = machine.position.index
+        machine.upgrade_cluster_version(next(self._indexes), 1, encode_cluster_version(LATEST_CLUSTER_VERSION.number))
+        self.replicate_prefixes(*self._prefixes)
+        self.do(CommandKind.LINK_INCARNATION, encode_incarnation(next(_numbers)))
 
     def wipe(self) -> None:
-        self._begin(StateMachine())
+        self._bootstrap(StateMachine())
 
     def restore(self, backup: list[bytes]) -> None:
         machine = StateMachine()
         machine.restore(backup)
-        machine.skip(1000, 1000)
-        self._begin(machine)
+        machine.skip_ahead(1000, 1000)
+        self._bootstrap(machine)
 
-    def travel(self, *prefixes: bytes) -> None:
-        self.do(Kind.LINK_KEYS, encode_link_keys(self.name, prefixes))
+    def replicate_prefixes(self, *prefixes: bytes) -> None:
+        self.do(CommandKind.LINK_KEYS, encode_link_keys(self.name, prefixes))
 
-    def time(self, now_ms: int) -> None:
-        self.do(Kind.LINK_TIME, encode_link_time(now_ms))
+    def set_link_time(self, now_ms: int) -> None:
+        self.do(CommandKind.LINK_TIME, encode_link_time(now_ms))
 
-    def forget_history(self) -> None:
+    def clear_history(self) -> None:
         """Discards the event history, as if it had aged out."""
-        self.history, self.kept_after = [], self.machine.position.index
+        self.history, self.history_floor = [], self.machine.position.index
 
     def replace(self, *ranges: tuple[bytes, bytes], puts: Iterable[bytes] = ()) -> None:
         """Applies a transaction that deletes `ranges` and then puts keys."""
@@ -75,8 +75,8 @@ class Datacenter(Cluster):
         self.txn(request)
 
     def keys(self) -> dict[bytes, bytes]:
-        everything = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
-        return {each.key: each.value for each in self.machine.kv_range(everything).kvs}
+        all_keys = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
+        return {pair.key: pair.value for pair in self.machine.kv_range(all_keys).kvs}
 
 
 class KeyLink:
@@ -85,12 +85,12 @@ class KeyLink:
     Each step transfers one message. After a disconnect, the link resumes from the position stored in the state
     machine."""
 
-    def __init__(self, here: Datacenter, there: Datacenter, origin: str = "") -> None:
-        self.here, self.there, self.origin = here, there, origin or there.name
+    def __init__(self, local: Datacenter, remote: Datacenter, origin: str = "") -> None:
+        self.local, self.remote, self.origin = local, remote, origin or remote.name
         self._steps: Iterator[bool] | None = None
-        self.tables = 0
+        self.full_syncs = 0
 
-    def break_off(self) -> None:
+    def disconnect(self) -> None:
         self._steps = None
 
     def step(self) -> bool:
@@ -109,155 +109,166 @@ class KeyLink:
         raise AssertionError("the link did not become idle")
 
     def _run(self) -> Iterator[bool]:
-        here, there = self.here, self.there
-        self._place = place(here, self.origin)
-        incarnation, since = there.machine.incarnation, there.machine.keys_since
-        index = self._place.index
-        goes_on = self._place.incarnation == incarnation and not self._place.part
-        if not goes_on or not index or index < max(there.kept_after, since):
-            self.tables += 1
+        local, remote = self.local, self.remote
+        self._position = link_position(local, self.origin)
+        incarnation, since = remote.machine.incarnation, remote.machine.prefixes_changed_index
+        index = self._position.index
+        can_resume = self._position.incarnation == incarnation and not self._position.part
+        if not can_resume or not index or index < max(remote.history_floor, since):
+            self.full_syncs += 1
             index = 0
-            for step in self._table():
+            for step in self._run_full_sync():
                 index = step
                 yield True
             if not index:
                 return
-        while there.machine.keys_since == since and index >= there.kept_after:
-            seen: Seen = {}
-            following = there.machine.position.index
-            changes = self._changes(index, following, seen)
+        while remote.machine.prefixes_changed_index == since and index >= remote.history_floor:
+            seen: WriterProgress = {}
+            next_index = remote.machine.position.index
+            changes = self._encode_changes(index, next_index, seen)
             if changes or seen:
-                changes += there.machine.encode_seen(seen)
-                if not self._import(LinkPlace(incarnation, following), changes):
+                changes += remote.machine.encode_key_progress(seen)
+                if not self._import(LinkPosition(incarnation, next_index), changes):
                     return
-                index = following
+                index = next_index
                 yield True
             else:
-                index = following
+                index = next_index
                 yield False
 
-    def _table(self) -> Iterator[int]:
+    def _run_full_sync(self) -> Iterator[int]:
         """Runs a full sync step by step. The last value yielded is the index at which the table is complete."""
-        machine = self.there.machine
-        begun = LinkPlace(self.here.machine.keys_since, next(_numbers), 1)
-        if not self._import(begun, b"", ImportFlags.BEGIN):
+        machine = self.remote.machine
+        start = LinkPosition(self.local.machine.prefixes_changed_index, next(_numbers), 1)
+        if not self._import(start, b"", ImportFlags.FULL_SYNC_START):
             yield 0
             return
-        at = machine.position.index
-        told: Seen = {}
-        prefixes = set(self.here.machine.linked_prefixes) & set(machine.linked_prefixes)
+        index = machine.position.index
+        sent_progress: WriterProgress = {}
+        prefixes = set(self.local.machine.replicated_prefixes) & set(machine.replicated_prefixes)
         for prefix in sorted(prefixes):
-            table = machine.key_table(prefix)
-            merge_seen(told, {prefix: table.seen})
-            while (piece := machine.key_piece(table)) is not None:
-                if at < self.there.kept_after:
+            table = machine.start_key_export(prefix)
+            merge_progress(sent_progress, {prefix: table.seen})
+            while (chunk := machine.next_key_chunk(table)) is not None:
+                if index < self.remote.history_floor:
                     yield 0  # the sync fell behind the history that the source retains
                     return
-                changes = self._changes(at, piece.index, told)
-                at = piece.index
-                if not self._import(self._next(), changes + encode_keys([piece.frame])):
+                changes = self._encode_changes(index, chunk.index, sent_progress)
+                index = chunk.index
+                if not self._import(self._next_position(), changes + encode_key_changes([chunk.frame])):
                     yield 0
                     return
-                yield at
-        place = LinkPlace(machine.incarnation, at)
-        yield at if self._import(place, machine.encode_seen(told), ImportFlags.WHOLE) else 0
+                yield index
+        position = LinkPosition(machine.incarnation, index)
+        yield (
+            index
+            if self._import(position, machine.encode_key_progress(sent_progress), ImportFlags.FULL_SYNC_DONE)
+            else 0
+        )
 
-    def _next(self) -> LinkPlace:
-        return self._place._replace(part=self._place.part + 1)
+    def _next_position(self) -> LinkPosition:
+        return self._position._replace(part=self._position.part + 1)
 
-    def _changes(self, after: int, until: int, seen: Seen) -> bytes:
+    def _encode_changes(self, after: int, until: int, seen: WriterProgress) -> bytes:
         writes = [
             write
-            for events in self.there.history
+            for events in self.remote.history
             if after < events.index <= until
             for write in events.keys
             if write.origin == self.origin
         ]
-        rest, writers = Rest(), self.there.machine.key_writers
-        made = frames_of(writes, self.here.machine.linked_prefixes, seen, writers, rest)
-        return encode_keys([*made, *iter(rest.take, None)])
+        backlog, writers = DeletionBacklog(), self.remote.machine.key_writers
+        write_frames = build_write_frames(writes, self.local.machine.replicated_prefixes, seen, writers, backlog)
+        return encode_key_changes([*write_frames, *iter(backlog.pop_frame, None)])
 
-    def _import(self, following: LinkPlace, changes: bytes, flags: ImportFlags = ImportFlags.NONE) -> bool:
+    def _import(self, next_position: LinkPosition, changes: bytes, flags: ImportFlags = ImportFlags.NONE) -> bool:
         body = encode_import(
-            self.origin, self.there.name, self._place, following, source_ms=1, here_ms=1, flags=flags, changes=changes
+            self.origin,
+            self.remote.name,
+            self._position,
+            next_position,
+            source_ms=1,
+            local_ms=1,
+            flags=flags,
+            changes=changes,
         )
-        done = self.here.do(Kind.LINK_IMPORT, body) == 1
-        self._place = following
+        done = self.local.do(CommandKind.LINK_IMPORT, body) == 1
+        self._position = next_position
         return done
 
 
-def mesh(*datacenters: Datacenter) -> list[KeyLink]:
-    return [KeyLink(here, there) for here in datacenters for there in datacenters if here is not there]
+def mesh_links(*datacenters: Datacenter) -> list[KeyLink]:
+    return [KeyLink(local, remote) for local in datacenters for remote in datacenters if local is not remote]
 
 
-def hub(one: Datacenter, middle: Datacenter, other: Datacenter) -> list[KeyLink]:
+def hub_links(first: Datacenter, middle: Datacenter, last: Datacenter) -> list[KeyLink]:
     """Returns links over which the two outer datacenters replicate through `middle`."""
-    through = [KeyLink(one, middle, other.name), KeyLink(other, middle, one.name)]
-    return [*mesh(one, middle), *mesh(middle, other), *through]
+    relayed = [KeyLink(first, middle, last.name), KeyLink(last, middle, first.name)]
+    return [*mesh_links(first, middle), *mesh_links(middle, last), *relayed]
 
 
-def settle(links: list[KeyLink]) -> None:
+def drain_links(links: list[KeyLink]) -> None:
     """Runs all links until nothing is left to transfer."""
     for _ in range(100):
         for link in links:
             link.finish()
-        moved = [link.step() for link in links]
-        if not any(moved):
+        progressed = [link.step() for link in links]
+        if not any(progressed):
             return
     raise AssertionError("the links did not become idle")
 
 
-def live(datacenters: Sequence[Datacenter], links: list[KeyLink], chance: Random, steps: int) -> None:
+def run_random_scenario(datacenters: Sequence[Datacenter], links: list[KeyLink], rng: Random, steps: int) -> None:
     """Runs random writes, deletions, clock changes, disconnects and state losses, then checks that all datacenters have
     the same keys."""
-    names = [b"k/%d" % number for number in range(chance.choice((5, 8)))]
+    names = [b"k/%d" % number for number in range(rng.choice((5, 8)))]
     backup: list[list[bytes]] = [[] for _ in datacenters]
-    now_ms = [1000, 1000, 1000 + chance.choice([0, 500])]
+    now_ms = [1000, 1000, 1000 + rng.choice([0, 500])]
     for number in range(steps):
-        at = chance.randrange(len(datacenters))
-        here, key = datacenters[at], chance.choice(names)
-        match chance.randrange(14):
+        dc_index = rng.randrange(len(datacenters))
+        current, key = datacenters[dc_index], rng.choice(names)
+        match rng.randrange(14):
             case 0 | 1 | 2 | 3:
-                here.put(key, b"%s %d" % (here.name.encode(), number))
+                current.put(key, b"%s %d" % (current.name.encode(), number))
             case 4 | 5:
-                here.delete(key)
+                current.delete(key)
             case 6:
-                first, last = sorted(chance.sample([b"a", *names, b"k0"], 2))
-                here.delete(first, last)
+                first, last = sorted(rng.sample([b"a", *names, b"k0"], 2))
+                current.delete(first, last)
             case 7:
-                first, second, third, last = sorted(chance.sample(names, 4))
-                here.replace((third, last), (first, second), puts=[second, last, b"other"])
+                first, second, third, last = sorted(rng.sample(names, 4))
+                current.replace((third, last), (first, second), puts=[second, last, b"other"])
             case 8:
-                now_ms[at] += chance.randrange(300)
-                here.time(now_ms[at])
+                now_ms[dc_index] += rng.randrange(300)
+                current.set_link_time(now_ms[dc_index])
             case 9:
-                chance.choice(links).break_off()
-            case 10 if chance.random() < 0.2:
-                here.forget_history()
-            case 10 if chance.random() < 0.2:
-                backup[at] = content(here.machine)
-            case 10 if chance.random() < 0.1:
-                here.restore(backup[at]) if backup[at] and chance.random() < 0.7 else here.wipe()
+                rng.choice(links).disconnect()
+            case 10 if rng.random() < 0.2:
+                current.clear_history()
+            case 10 if rng.random() < 0.2:
+                backup[dc_index] = snapshot_chunks(current.machine)
+            case 10 if rng.random() < 0.1:
+                current.restore(backup[dc_index]) if backup[dc_index] and rng.random() < 0.7 else current.wipe()
                 for link in links:
-                    link.break_off()
+                    link.disconnect()
             case _:
-                for _ in range(chance.randrange(6)):
-                    chance.choice(links).step()
-    settle(links)
-    found = [datacenter.keys() for datacenter in datacenters]
-    for keys in found:
+                for _ in range(rng.randrange(6)):
+                    rng.choice(links).step()
+    drain_links(links)
+    key_sets = [datacenter.keys() for datacenter in datacenters]
+    for keys in key_sets:
         keys.pop(b"other", None)
-    assert all(keys == found[0] for keys in found)
+    assert all(keys == key_sets[0] for keys in key_sets)
 
 
-def frames(*made: Frame) -> bytes:
-    return encode_keys(made)
+def encode_frames(*key_frames: KeyFrame) -> bytes:
+    return encode_key_changes(key_frames)
 
 
-def told(writes: Iterable[KeyWrites]) -> list[object]:
+def normalize_writes(writes: Iterable[KeyWrites]) -> list[object]:
     """Returns the writes in a form that is independent of their order and of how they were produced."""
-    found: list[object] = []
+    normalized: list[object] = []
     for origin, prefix, entries, seen, floor, late in writes:
-        more = [] if late is None else [entry for part in late.parts(2) for entry in part]
-        found.append((origin, prefix, sorted([*entries, *more]), seen, floor))
-    return found
+        deferred = [] if late is None else [entry for part in late.iter_batches(2) for entry in part]
+        normalized.append((origin, prefix, sorted([*entries, *deferred]), seen, floor))
+    return normalized

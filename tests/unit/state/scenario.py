@@ -10,30 +10,30 @@ from functools import cache
 from google.protobuf.message import Message
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
-from rocinante.formats.protobuf_wire import varint
+from rocinante.formats.protobuf_wire import encode_varint
 from rocinante.pb.etcd import auth_pb2, rpc_pb2
 from rocinante.state import command
-from rocinante.state.auth_store import encode_change
-from rocinante.state.command import Kind, as_of
-from rocinante.state.leases import Uptime, encode_lease, encode_leases, encode_uptime
+from rocinante.state.auth_store import encode_auth_request
+from rocinante.state.command import CommandKind, wrap_with_auth_revision
+from rocinante.state.leases import UptimeProposal, encode_grant, encode_lease_ids, encode_uptime
 from rocinante.state.links.commands import (
     ImportFlags,
-    LinkSet,
+    LinkSetAction,
     encode_changes,
     encode_import,
     encode_incarnation,
     encode_link_set,
     encode_sweep,
-    encode_take,
+    encode_takeover,
 )
 from rocinante.state.machine import StateMachine
-from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys
-from rocinante.tables.flow_commands import Rows, encode_delete, encode_delete_where, encode_expire, encode_put
-from rocinante.tables.links import Imported, LinkPlace
-from tests.unit.state.requests import Requests
+from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
+from rocinante.tables.flow_commands import RowRange, encode_delete, encode_delete_where, encode_expire, encode_put
+from rocinante.tables.links import ImportState, LinkPosition
+from tests.unit.state.requests import RequestGenerator
 
 
-class History:
+class EntryGenerator:
     """Generator of random log entries.
 
     The test calls `observe` after applying each entry, so that requests stay close to the current revision and link
@@ -41,114 +41,125 @@ class History:
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
-        self._requests = Requests(random.Random(seed))
+        self._requests = RequestGenerator(random.Random(seed))
         self._seqs = dict.fromkeys(range(1, 7), 0)
         self._now_ms = 1_000
-        self._imports: Mapping[str, Imported] = {}
-        self._accounts = 1
+        self._imports: Mapping[str, ImportState] = {}
+        self._auth_revision = 1
         self._index = 0
 
-    def saw(self, machine: StateMachine) -> None:
+    def observe(self, machine: StateMachine) -> None:
         self._requests.revision = machine.revision
         self._imports = machine.imports
-        self._accounts = machine.accounts.revision
+        self._auth_revision = machine.auth_store.revision
         self._index = machine.position.index
 
     def entries(self, count: int) -> Iterator[bytes]:
         for _ in range(count):
-            data = command.pack([self.command() for _ in range(self._random.choice([1, 1, 1, 2, 5]))])
-            draw = self._random.random()
-            if draw < 0.02:
+            data = command.pack_commands([self.command() for _ in range(self._random.choice([1, 1, 1, 2, 5]))])
+            roll = self._random.random()
+            if roll < 0.02:
                 data = b""
-            elif draw < 0.04:
+            elif roll < 0.04:
                 data = data[: self._random.randrange(len(data))]
-            elif draw < 0.08:
-                at = self._random.randrange(len(data))
-                data = data[:at] + self._random.randbytes(2) + data[at + 2 :]
+            elif roll < 0.08:
+                offset = self._random.randrange(len(data))
+                data = data[:offset] + self._random.randbytes(2) + data[offset + 2 :]
             yield data
 
     def command(self) -> bytes:
-        some = self._random
-        session = some.choice([0, 0, 1, 2, 3, 4, 5, 6])
-        kind = some.choice([Kind.KV_PUT] * 5 + [Kind.FLOW_PUT] * 3 + [Kind.FLOW_DELETE, Kind.FLOW_EXPIRE])
+        rng = self._random
+        session = rng.choice([0, 0, 1, 2, 3, 4, 5, 6])
+        kind = rng.choice(
+            [CommandKind.KV_PUT] * 5 + [CommandKind.FLOW_PUT] * 3 + [CommandKind.FLOW_DELETE, CommandKind.FLOW_EXPIRE]
+        )
         kind = (
-            some.choice([kind] * 2 + [Kind.LINK_IMPORT, Kind.LEASE_GRANT] + [Kind.AUTH] * 2 + list(Kind))
-            if some.random() < 0.5
+            rng.choice(
+                [kind] * 2
+                + [CommandKind.LINK_IMPORT, CommandKind.LEASE_GRANT]
+                + [CommandKind.AUTH] * 2
+                + list(CommandKind)
+            )
+            if rng.random() < 0.5
             else kind
         )
         seq = ack = 0
         if session:
-            seq = max(1, self._seqs[session] + some.choice([1, 1, 1, 1, 0, -1, -3, 2]))
+            seq = max(1, self._seqs[session] + rng.choice([1, 1, 1, 1, 0, -1, -3, 2]))
             self._seqs[session] = max(seq, self._seqs[session])
-            ack = max(0, seq - some.choice([1, 5, 20]))
-        return command.encode(kind, session, seq, ack, self._body(kind))
+            ack = max(0, seq - rng.choice([1, 5, 20]))
+        return command.encode_command(kind, session, seq, ack, self._body(kind))
 
-    def _body(self, kind: Kind) -> bytes:
-        some, requests = self._random, self._requests
-        origin = some.choice(["dc1", "dc1", "dc2", ""])
+    def _body(self, kind: CommandKind) -> bytes:
+        rng, requests = self._random, self._requests
+        origin = rng.choice(["dc1", "dc1", "dc2", ""])
         match kind:
-            case Kind.KV_PUT:
+            case CommandKind.KV_PUT:
                 put = requests.put()
-                if some.random() < 0.3 and not put.ignore_lease:
-                    put.lease = some.randint(1, 5)
+                if rng.random() < 0.3 and not put.ignore_lease:
+                    put.lease = rng.randint(1, 5)
                 return put.SerializeToString()
-            case Kind.LEASE_GRANT:
-                request = rpc_pb2.LeaseGrantRequest(ID=some.randint(1, 5), TTL=some.choice([0, 1, 20]))
-                return encode_lease(self._now_ms, request.SerializeToString())
-            case Kind.LEASE_REVOKE:
-                return rpc_pb2.LeaseRevokeRequest(ID=some.randint(1, 5)).SerializeToString()
-            case Kind.LEASE_KEEP | Kind.LEASE_EXPIRE:
-                return encode_leases(self._now_ms, [some.randint(1, 5) for _ in range(some.randrange(4))])
-            case Kind.KV_DELETE:
+            case CommandKind.LEASE_GRANT:
+                request = rpc_pb2.LeaseGrantRequest(ID=rng.randint(1, 5), TTL=rng.choice([0, 1, 20]))
+                return encode_grant(self._now_ms, request.SerializeToString())
+            case CommandKind.LEASE_REVOKE:
+                return rpc_pb2.LeaseRevokeRequest(ID=rng.randint(1, 5)).SerializeToString()
+            case CommandKind.LEASE_KEEP | CommandKind.LEASE_EXPIRE:
+                return encode_lease_ids(self._now_ms, [rng.randint(1, 5) for _ in range(rng.randrange(4))])
+            case CommandKind.KV_DELETE:
                 return requests.delete().SerializeToString()
-            case Kind.KV_TXN:
+            case CommandKind.KV_TXN:
                 return requests.txn().SerializeToString()
-            case Kind.KV_COMPACT:
-                return b"" if requests.revision < 3 else b"\x08" + varint(max(1, requests.near()))
-            case Kind.FLOW_PUT:
-                return encode_put(origin, some.choice(encode_batch([self._flow() for _ in range(some.randint(1, 60))])))
-            case Kind.FLOW_DELETE:
-                return encode_delete(origin, [self._flow().key for _ in range(some.randint(0, 40))])
-            case Kind.FLOW_EXPIRE:
-                first = some.randrange(300)
-                rows = Rows(origin, some.choice((16, 16, 40, 17)), first, first + some.randrange(200))
+            case CommandKind.KV_COMPACT:
+                return b"" if requests.revision < 3 else b"\x08" + encode_varint(max(1, requests.recent_revision()))
+            case CommandKind.FLOW_PUT:
+                return encode_put(origin, rng.choice(encode_batch([self._flow() for _ in range(rng.randint(1, 60))])))
+            case CommandKind.FLOW_DELETE:
+                return encode_delete(origin, [self._flow().key for _ in range(rng.randint(0, 40))])
+            case CommandKind.FLOW_EXPIRE:
+                first = rng.randrange(300)
+                rows = RowRange(origin, rng.choice((16, 16, 40, 17)), first, first + rng.randrange(200))
                 return encode_expire(self._now_ms, rows)
-            case Kind.FLOW_DELETE_WHERE:
-                first = some.randrange(300)
-                rows = Rows(origin, some.choice((16, 16, 40, 17)), first, first + some.randrange(60))
-                asked = FlowFilter.parse(backend=some.choice(("", "web")), protocol=some.choice(([], ["udp"])))
-                return encode_delete_where(rows, asked)
-            case Kind.UPTIME:
-                said = Uptime(some.choice([1, 1, 1, 2]), some.randint(0, self._index), self._now_ms)
-                return encode_uptime(said, [some.randint(1, 5) for _ in range(some.randrange(4))])
-            case Kind.CLOCK:
-                self._now_ms += some.choice([0, 10, 1000, 10_000])
+            case CommandKind.FLOW_DELETE_WHERE:
+                first = rng.randrange(300)
+                rows = RowRange(origin, rng.choice((16, 16, 40, 17)), first, first + rng.randrange(60))
+                flow_filter = FlowFilter.parse(backend=rng.choice(("", "web")), protocol=rng.choice(([], ["udp"])))
+                return encode_delete_where(rows, flow_filter)
+            case CommandKind.UPTIME:
+                proposal = UptimeProposal(rng.choice([1, 1, 1, 2]), rng.randint(0, self._index), self._now_ms)
+                return encode_uptime(proposal, [rng.randint(1, 5) for _ in range(rng.randrange(4))])
+            case CommandKind.CLOCK:
+                self._now_ms += rng.choice([0, 10, 1000, 10_000])
                 return self._now_ms.to_bytes(8)
-            case Kind.LINK_INCARNATION:
-                return encode_incarnation(some.randint(1, 9))
-            case Kind.LINK_IMPORT:
-                return self._import(some.choice(["dc3", "dc3", "dc4"]))
-            case Kind.LINK_SWEEP:
+            case CommandKind.LINK_INCARNATION:
+                return encode_incarnation(rng.randint(1, 9))
+            case CommandKind.LINK_IMPORT:
+                return self._import_body(rng.choice(["dc3", "dc3", "dc4"]))
+            case CommandKind.LINK_SWEEP:
                 return encode_sweep(
-                    Rows(some.choice(["dc3", "dc4"]), some.choice((16, 40)), 0, 1 + some.randrange(300))
+                    RowRange(rng.choice(["dc3", "dc4"]), rng.choice((16, 40)), 0, 1 + rng.randrange(300))
                 )
-            case Kind.LINK_SET:
-                return encode_link_set(some.choice(["dc3", "dc4"]), some.choice([*LinkSet, LinkSet.RESUME]))
-            case Kind.LINK_TAKE:
-                first = some.randrange(300)
-                return encode_take(Rows(some.choice(["dc3", "dc1"]), 16, first, first + 20), "dc2", some.randrange(9))
-            case Kind.AUTH:
-                return encode_change(self._change_of_accounts())
-            case Kind.AS_OF:
-                return as_of(self._accounts, Kind.KV_PUT, requests.put().SerializeToString())[1]
+            case CommandKind.LINK_SET:
+                return encode_link_set(rng.choice(["dc3", "dc4"]), rng.choice([*LinkSetAction, LinkSetAction.RESUME]))
+            case CommandKind.LINK_TAKE:
+                first = rng.randrange(300)
+                return encode_takeover(
+                    RowRange(rng.choice(["dc3", "dc1"]), 16, first, first + 20), "dc2", rng.randrange(9)
+                )
+            case CommandKind.AUTH:
+                return encode_auth_request(self._auth_request())
+            case CommandKind.AS_OF:
+                return wrap_with_auth_revision(
+                    self._auth_revision, CommandKind.KV_PUT, requests.put().SerializeToString()
+                )[1]
             case _:
                 return b""
 
-    def _change_of_accounts(self) -> Message:
-        some = self._random
-        user, role = some.choice(["root", "a", "b"]), some.choice(["root", "r", "s"])
-        key, end = some.choice(["a", "b"]).encode(), some.choice([b"", b"c", b"\0"])
-        return some.choice(
+    def _auth_request(self) -> Message:
+        rng = self._random
+        user, role = rng.choice(["root", "a", "b"]), rng.choice(["root", "r", "s"])
+        key, end = rng.choice(["a", "b"]).encode(), rng.choice([b"", b"c", b"\0"])
+        return rng.choice(
             [
                 rpc_pb2.AuthUserAddRequest(name=user, hashedPassword="hashed"),
                 rpc_pb2.AuthRoleAddRequest(name=role),
@@ -162,34 +173,36 @@ class History:
             ]
         )
 
-    def _import(self, origin: str) -> bytes:
-        some = self._random
-        at = self._imports.get(origin, Imported()).place
+    def _import_body(self, origin: str) -> bytes:
+        rng = self._random
+        position = self._imports.get(origin, ImportState()).link_position
         changes: list[FlowChanges] = []
-        for _ in range(some.randrange(4)):
-            flows = [self._flow() for _ in range(some.randint(1, 60))]
-            changes += [FlowChanges(FlowChange.PUT, origin, batch) for batch in encode_batch(flows)]
+        for _ in range(rng.randrange(4)):
+            flows = [self._flow() for _ in range(rng.randint(1, 60))]
+            changes += [FlowChanges(FlowChangeKind.PUT, origin, batch) for batch in encode_batch(flows)]
             keys, updated = [flow.key for flow in flows if len(flow.key) == 16], self._now_ms.to_bytes(8)
-            if some.random() < 0.5 and keys:
-                gone = PackedKeys(b"".join(keys))
-                changes.append(FlowChanges(FlowChange.DELETE, origin, keys=gone, updated=updated * len(keys)))
-        some.shuffle(changes)
+            if rng.random() < 0.5 and keys:
+                deleted_keys = PackedKeys(b"".join(keys))
+                changes.append(
+                    FlowChanges(FlowChangeKind.DELETE, origin, keys=deleted_keys, removal_times=updated * len(keys))
+                )
+        rng.shuffle(changes)
         return encode_import(
             origin,
             "hub",
-            at if some.random() < 0.95 else LinkPlace(),
-            at._replace(index=at.index + 1),
+            position if rng.random() < 0.95 else LinkPosition(),
+            position._replace(index=position.index + 1),
             source_ms=self._now_ms,
-            here_ms=self._now_ms,
-            flags=ImportFlags(some.choice([0, 0, 0, 1, 2, 3])),
+            local_ms=self._now_ms,
+            flags=ImportFlags(rng.choice([0, 0, 0, 1, 2, 3])),
             changes=encode_changes(changes)[0],
         )
 
     def _flow(self) -> FlowRecord:
-        some = self._random
-        number = some.randrange(400)
+        rng = self._random
+        number = rng.randrange(400)
         record = FlowRecord(
-            _original(number), updated_ms=self._now_ms, deadline_ms=some.choice([0, self._now_ms + 500])
+            _flow_tuple(number), updated_ms=self._now_ms, deadline_ms=rng.choice([0, self._now_ms + 500])
         )
         if number % 17 == 0:
             record.backend_name = "web"
@@ -197,7 +210,7 @@ class History:
 
 
 @cache
-def _original(number: int) -> FlowTuple:
+def _flow_tuple(number: int) -> FlowTuple:
     if number % 10 == 0:
         return FlowTuple.from_text("udp", f"[2001:db8::{number}]:1", "[::1]:2")
     return FlowTuple.from_text("tcp", f"10.0.{number >> 8}.{number & 255}:1", "10.9.9.9:2")

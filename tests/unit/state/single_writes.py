@@ -19,7 +19,7 @@ Request = pb.PutRequest | pb.DeleteRangeRequest | pb.TxnRequest
 
 
 @contextmanager
-def general() -> Iterator[None]:
+def disable_fast_path() -> Iterator[None]:
     """Disables the fast path for single writes, so that they use the general request path."""
     with (
         patch.object(native.compiled, "parse_write", lambda _kind, _body: None),
@@ -28,9 +28,9 @@ def general() -> Iterator[None]:
         yield
 
 
-def put(some: Random, key: bytes) -> pb.PutRequest:
-    request = pb.PutRequest(key=key, value=some.choice(VALUES), lease=some.choice((0, 0, 0, *LEASES)))
-    match some.randrange(24):
+def random_put(rng: Random, key: bytes) -> pb.PutRequest:
+    request = pb.PutRequest(key=key, value=rng.choice(VALUES), lease=rng.choice((0, 0, 0, *LEASES)))
+    match rng.randrange(24):
         case 0:
             request.prev_kv = True
         case 1:
@@ -38,60 +38,60 @@ def put(some: Random, key: bytes) -> pb.PutRequest:
         case 2:
             request.lease, request.ignore_lease = 0, True
         case 3:
-            request.key = b"k" * some.choice((0, 1025))
+            request.key = b"k" * rng.choice((0, 1025))
         case _:
             pass
     return request
 
 
-def delete(some: Random, key: bytes) -> pb.DeleteRangeRequest:
-    request = pb.DeleteRangeRequest(key=key, prev_kv=some.random() < 0.1)
-    if some.random() < 0.05:
+def random_delete(rng: Random, key: bytes) -> pb.DeleteRangeRequest:
+    request = pb.DeleteRangeRequest(key=key, prev_kv=rng.random() < 0.1)
+    if rng.random() < 0.05:
         request.range_end = b"k/2"
     return request
 
 
-def txn(some: Random, key: bytes, revision: int) -> pb.TxnRequest:
+def random_txn(rng: Random, key: bytes, revision: int) -> pb.TxnRequest:
     """Returns a random transaction that compares against revisions close to `revision`."""
     request, names = pb.TxnRequest(), ("version", "create_revision", "mod_revision", "value", "lease")
-    for _ in range(some.choice((0, 1, 1, 1, 1, 1, 1, 1, 2))):
-        target = some.randrange(5)
+    for _ in range(rng.choice((0, 1, 1, 1, 1, 1, 1, 1, 2))):
+        target = rng.randrange(5)
         compare = request.compare.add(
-            key=key if some.random() < 0.97 else some.choice(KEYS),
+            key=key if rng.random() < 0.97 else rng.choice(KEYS),
             target=target,
-            result=some.choice((0, 0, 1, 2, 3, 3, 7)),
+            result=rng.choice((0, 0, 1, 2, 3, 3, 7)),
         )
-        number = some.choice((0, 0, 1, 2, 5, revision, revision - 1, revision - some.randrange(9), -1))
-        if some.random() < 0.9:
+        number = rng.choice((0, 0, 1, 2, 5, revision, revision - 1, revision - rng.randrange(9), -1))
+        if rng.random() < 0.9:
             setattr(compare, names[target], b"v" if names[target] == "value" else number)
-    for _ in range(some.choice((1, 1, 1, 1, 1, 1, 1, 1, 0, 2))):
+    for _ in range(rng.choice((1, 1, 1, 1, 1, 1, 1, 1, 0, 2))):
         operation = request.success.add()
-        if some.random() < 0.7:
-            operation.request_put.CopyFrom(put(some, key))
+        if rng.random() < 0.7:
+            operation.request_put.CopyFrom(random_put(rng, key))
         else:
-            operation.request_delete_range.CopyFrom(delete(some, key))
-    if some.random() < 0.6:
-        look = request.failure.add().request_range
-        look.key, look.keys_only = key, some.random() < 0.05
+            operation.request_delete_range.CopyFrom(random_delete(rng, key))
+    if rng.random() < 0.6:
+        read = request.failure.add().request_range
+        read.key, read.keys_only = key, rng.random() < 0.05
     return request
 
 
-def write(some: Random, revision: int) -> Request:
-    key = some.choice(KEYS)
-    match some.randrange(6):
+def random_write(rng: Random, revision: int) -> Request:
+    key = rng.choice(KEYS)
+    match rng.randrange(6):
         case 0:
-            return put(some, key)
+            return random_put(rng, key)
         case 1:
-            return delete(some, key)
+            return random_delete(rng, key)
         case _:
-            return txn(some, key, revision)
+            return random_txn(rng, key, revision)
 
 
-def damaged(some: Random, body: bytes) -> bytes:
+def corrupt_body(rng: Random, body: bytes) -> bytes:
     """Returns the encoded request with some bytes replaced, removed or inserted."""
     raw = bytearray(body)
-    for _ in range(some.randrange(3)):
-        at = some.randrange(min(len(raw), 60) + 1)
-        byte = bytes((some.choice((0, 1, 8, 16, 18, 26, 127, 128, 255)),))
-        raw[at : at + some.randrange(2)] = byte * some.randrange(3)
+    for _ in range(rng.randrange(3)):
+        offset = rng.randrange(min(len(raw), 60) + 1)
+        byte = bytes((rng.choice((0, 1, 8, 16, 18, 26, 127, 128, 255)),))
+        raw[offset : offset + rng.randrange(2)] = byte * rng.randrange(3)
     return bytes(raw)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
 from rocinante.state.sticks.commands import StickClear, StickExpire, encode_clear, encode_expire, encode_put
-from rocinante.state.versions import encode_rules
+from rocinante.state.versions import encode_cluster_version
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, table_bytes
-from rocinante.sticks.batch import StickEntry, encode_entries, read_columns
+from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
 from tests.unit.state.harness import Driver
 
 NUMBERS = (Column(TYPES[0]), Column(TYPES[2]), Column(TYPES[10], period_ms=10_000))
@@ -20,63 +20,65 @@ TABLES = (
     StickTable("ids", KeyType.INT, 4, 1_000, NUMBERS),
 )
 NOW_MS = 1_790_000_000_000
-Found = dict[tuple[StickTable, str, bytes], tuple[bytes, int | None]]
+ListedEntries = dict[tuple[StickTable, str, bytes], tuple[bytes, int | None]]
 """Maps (table, source, key) to (data, remaining time)."""
 
 
-def driver(machine: StateMachine | None = None, rules: int = 2) -> Driver:
+def new_driver(machine: StateMachine | None = None, cluster_version: int = 2) -> Driver:
     """Returns a driver whose state machine is at `cluster_version` or later."""
-    made = Driver(machine)
-    if made.machine.rules.number < rules:
-        made.machine.move_on(made.machine.position.index + 1, 1, encode_rules(rules))
-        made = Driver(made.machine)
-    return made
+    result = Driver(machine)
+    if result.machine.cluster_version.number < cluster_version:
+        result.machine.upgrade_cluster_version(
+            result.machine.position.index + 1, 1, encode_cluster_version(cluster_version)
+        )
+        result = Driver(result.machine)
+    return result
 
 
 def put(
-    by: Driver,
+    target: Driver,
     table: StickTable,
     *entries: StickEntry,
     source: str = "",
     now_ms: int = NOW_MS,
     writer: str = "",
     seen: int = 0,
-    counted: int | None = None,
+    expected_count: int | None = None,
 ) -> None:
     """Puts the entries and checks that the command reports `expected_count` of them (by default, all)."""
     body = encode_put(now_ms, table_bytes(table), source, writer, encode_entries(entries), seen)
-    assert by.do(Kind.STICK_PUT, body) == (len(entries) if counted is None else counted)
+    assert target.do(CommandKind.STICK_PUT, body) == (len(entries) if expected_count is None else expected_count)
 
 
-def clear(by: Driver, name: str, *keys: tuple[int, bytes], source: str | None = None, now_ms: int = NOW_MS) -> int:
-    count = by.do(Kind.STICK_CLEAR, encode_clear(StickClear(now_ms, name, source, keys)))
+def clear(target: Driver, name: str, *keys: tuple[int, bytes], source: str | None = None, now_ms: int = NOW_MS) -> int:
+    count = target.do(CommandKind.STICK_CLEAR, encode_clear(StickClear(now_ms, name, source, keys)))
     assert isinstance(count, int)
     return count
 
 
-def expire(by: Driver, now_ms: int, rows_max: int = 16) -> int:
+def expire(target: Driver, now_ms: int, rows_max: int = 16) -> int:
     dropped = 0
-    for due in by.machine.sticks_due(now_ms, rows_max):
-        count = by.do(Kind.STICK_EXPIRE, encode_expire(StickExpire(now_ms, *due)))
+    for due in target.machine.find_expired_sticks(now_ms, rows_max):
+        count = target.do(CommandKind.STICK_EXPIRE, encode_expire(StickExpire(now_ms, *due)))
         assert isinstance(count, int)
         dropped += count
     return dropped
 
 
-def listed(machine: StateMachine, now_ms: int = NOW_MS, name: str = "", limit: int = 7) -> Found:
-    found: Found = {}
+def list_entries(machine: StateMachine, now_ms: int = NOW_MS, name: str = "", limit: int = 7) -> ListedEntries:
+    entries: ListedEntries = {}
     cursor = b""
     while True:
-        page = machine.sticks_list(name, None, limit, cursor, now_ms)
+        page = machine.list_stick_entries(name, None, limit, cursor, now_ms)
         count = 0
-        for piece in page.pieces:
-            for entry in read_columns(piece.batch).entries():
+        for change in page.changes:
+            for entry in decode_stick_columns(change.batch).entries():
                 assert not entry.is_gone
-                place = piece.table, piece.source, entry.key
-                assert place not in found
-                found[place] = entry.data, entry.left_ms
+                entry_id = change.table, change.source, entry.key
+                assert entry_id not in entries
+                entries[entry_id] = entry.data, entry.left_ms
                 count += 1
         assert count <= limit
         cursor = page.cursor
         if not cursor:
-            return found
+            return entries

@@ -13,13 +13,13 @@ from rocinante.state import bounds
 from rocinante.state.command import encode_outcome
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
-from rocinante.state.versions import NEWEST, encode_rules
-from tests.support.bounds import module_of
-from tests.support.native_backends import way
-from tests.unit.state.harness import copy, digest
-from tests.unit.state.scenario import History
+from rocinante.state.versions import LATEST_CLUSTER_VERSION, encode_cluster_version
+from tests.support.bounds import find_limit_module
+from tests.support.native_backends import use_backend
+from tests.unit.state.harness import copy_machine, state_digest
+from tests.unit.state.scenario import EntryGenerator
 
-EVERYTHING = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
+ALL_KEYS = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
 
 
 @pytest.fixture(autouse=True)
@@ -34,81 +34,84 @@ def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         ("KV_COMPACT_STEP_CHANGES", 5),
         ("FLOW_CHUNK_RECORDS", 16),
     ):
-        monkeypatch.setattr(module_of(name), name, value)
+        monkeypatch.setattr(find_limit_module(name), name, value)
 
 
-def outcomes(machine: StateMachine, index: int, data: bytes) -> list[tuple[int, int, bytes]]:
-    return [(each.session, each.seq, encode_outcome(each.result)) for each in machine.apply(index, 1, data).outcomes]
+def apply_and_encode(machine: StateMachine, index: int, data: bytes) -> list[tuple[int, int, bytes]]:
+    return [
+        (outcome.session, outcome.seq, encode_outcome(outcome.result))
+        for outcome in machine.apply(index, 1, data).outcomes
+    ]
 
 
-def events(machine: StateMachine) -> object:
+def read_all_events(machine: StateMachine) -> object:
     compacted = machine.compacted_revision
-    found, at = [], compacted
-    while at <= machine.revision:
-        page = machine.kv_events_since(at)
-        found += page.changes
-        at = page.next_revision
-    return found
+    changes, revision = [], compacted
+    while revision <= machine.revision:
+        page = machine.kv_events_since(revision)
+        changes += page.changes
+        revision = page.next_revision
+    return changes
 
 
-@pytest.mark.parametrize(("seed", "rules"), [(0, 1), (1, 2), (2, 2), (3, 2), (4, 3), (5, 3)])
-def test_replicas_stay_equal_whatever_else_they_do(seed: int, rules: int) -> None:
-    some, history = random.Random(seed), History(seed)
-    plain, busy = StateMachine(), StateMachine()
-    with way("fallback"):  # compares the Python fallback with the C extension, if that is available
+@pytest.mark.parametrize(("seed", "cluster_version"), [(0, 1), (1, 2), (2, 2), (3, 2), (4, 3), (5, 3)])
+def test_replicas_stay_identical_across_snapshots_and_restores(seed: int, cluster_version: int) -> None:
+    rng, generator = random.Random(seed), EntryGenerator(seed)
+    reference, busy = StateMachine(), StateMachine()
+    with use_backend("fallback"):  # compares the Python fallback with the C extension, if that is available
         restored = StateMachine()
-    for machine in (plain, restored, busy):
-        machine.move_on(1, 1, encode_rules(rules))
-    held: list[tuple[FrozenState, bytes]] = []
+    for machine in (reference, restored, busy):
+        machine.upgrade_cluster_version(1, 1, encode_cluster_version(cluster_version))
+    frozen_states: list[tuple[FrozenState, bytes]] = []
     errors = 0
-    for index, data in enumerate(history.entries(500), 2):
-        expected = outcomes(plain, index, data)
-        where = f"seed {seed}, entry {index}"
-        with way("fallback"):
-            assert outcomes(restored, index, data) == expected, where
-        assert outcomes(busy, index, data) == expected, where
+    for index, data in enumerate(generator.entries(500), 2):
+        expected = apply_and_encode(reference, index, data)
+        context = f"seed {seed}, entry {index}"
+        with use_backend("fallback"):
+            assert apply_and_encode(restored, index, data) == expected, context
+        assert apply_and_encode(busy, index, data) == expected, context
         errors += sum(outcome[2][0] >= 64 for outcome in expected)
-        history.saw(plain)
-        if some.random() < 0.05:
-            with way("fallback"):
-                restored = copy(restored)
-        if some.random() < 0.1 and len(held) < bounds.STATE_FREEZES_MAX - 1:
-            held.append((busy.freeze(), digest(plain)))
-        if held and some.random() < 0.1:
-            frozen, at_freeze = held.pop(some.randrange(len(held)))
-            assert frozen.digest() == at_freeze, where
+        generator.observe(reference)
+        if rng.random() < 0.05:
+            with use_backend("fallback"):
+                restored = copy_machine(restored)
+        if rng.random() < 0.1 and len(frozen_states) < bounds.FROZEN_STATES_MAX - 1:
+            frozen_states.append((busy.freeze(), state_digest(reference)))
+        if frozen_states and rng.random() < 0.1:
+            frozen, expected_digest = frozen_states.pop(rng.randrange(len(frozen_states)))
+            assert frozen.digest() == expected_digest, context
             frozen.close()
         if index % 50 == 0:
-            assert digest(plain) == digest(restored) == digest(busy), where
-            assert plain.kv_range(EVERYTHING) == restored.kv_range(EVERYTHING) == busy.kv_range(EVERYTHING), where
-            assert events(plain) == events(restored) == events(busy), where
+            assert state_digest(reference) == state_digest(restored) == state_digest(busy), context
+            assert reference.kv_range(ALL_KEYS) == restored.kv_range(ALL_KEYS) == busy.kv_range(ALL_KEYS), context
+            assert read_all_events(reference) == read_all_events(restored) == read_all_events(busy), context
     assert errors > 50, "the scenario must include many rejected commands"
-    assert plain.flows_count() > 50
-    assert bool(plain.imports) == (rules > 1)
-    assert bool(plain.uptime_ms) == (rules > 2)
-    assert plain.revision > 40, "the scenario must include many key writes"
-    for frozen, at_freeze in held:
-        assert frozen.digest() == at_freeze
+    assert reference.count_flow_records() > 50
+    assert bool(reference.imports) == (cluster_version > 1)
+    assert bool(reference.uptime_ms) == (cluster_version > 2)
+    assert reference.revision > 40, "the scenario must include many key writes"
+    for frozen, expected_digest in frozen_states:
+        assert frozen.digest() == expected_digest
         frozen.close()
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_what_is_refused_changes_nothing(seed: int) -> None:
+def test_rejected_command_leaves_state_unchanged(seed: int) -> None:
     """After an entry whose sessionless commands all fail, the state is unchanged except for the log position."""
-    history = History(seed + 100)
+    generator = EntryGenerator(seed + 100)
     machine = StateMachine()
-    machine.move_on(1, 1, encode_rules(NEWEST.number))
-    refused = 0
-    for index, data in enumerate(history.entries(250), 2):
-        before = copy(machine)
+    machine.upgrade_cluster_version(1, 1, encode_cluster_version(LATEST_CLUSTER_VERSION.number))
+    rejected = 0
+    for index, data in enumerate(generator.entries(250), 2):
+        before = copy_machine(machine)
         applied = machine.apply(index, 1, data)
-        history.saw(machine)
+        generator.observe(machine)
         results = [outcome.result for outcome in applied.outcomes]
         if results and all(isinstance(result, RocinanteError) for result in results):
             if any(session and before.has_session(session) for session, _, _ in applied.outcomes):
                 continue  # A session stores the error.
             before.apply(index, 1, b"")
-            assert digest(machine) == digest(before), f"seed {seed}, entry {index}"
+            assert state_digest(machine) == state_digest(before), f"seed {seed}, entry {index}"
             assert applied.events is None
-            refused += 1
-    assert refused > 20
+            rejected += 1
+    assert rejected > 20

@@ -7,14 +7,14 @@ import pytest
 
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.tables import bounds
 from rocinante.tables.flow_commands import encode_delete, encode_put
-from tests.unit.state.harness import Driver, copy
+from tests.unit.state.harness import Driver, copy_machine
 from tests.unit.state.link_helpers import delete_where, put
 
 MIB = 1024 * 1024
-V4_BYTES, V6_BYTES, OUTSIDE_BYTES = 106, 166, 150
+V4_BYTES, V6_BYTES, OVERFLOW_BYTES = 106, 166, 150
 """Sizes documented in docs/internals/flow-format.md."""
 
 
@@ -24,40 +24,40 @@ def flow(number: int, *, data: bytes = b"", v6: bool = False) -> FlowRecord:
     return FlowRecord(FlowTuple.from_text("udp", *ends), updated_ms=1, application_data=data)
 
 
-def test_the_count_is_what_the_document_says() -> None:
+def test_memory_accounting_matches_documentation() -> None:
     driver, value_bytes = Driver(), 110 + 3
     machine = driver.machine
     for step, (records, expected) in enumerate(
         [
             ([flow(1), flow(2)], 2 * V4_BYTES),
             ([flow(1, v6=True)], 2 * V4_BYTES + V6_BYTES),
-            ([flow(2, data=b"x" * 10)], 2 * V4_BYTES + V6_BYTES + OUTSIDE_BYTES + value_bytes + 10),
-            ([flow(2, data=b"x" * 4)], 2 * V4_BYTES + V6_BYTES + OUTSIDE_BYTES + value_bytes + 4),
-            ([flow(3, data=b"x"), flow(3)], 3 * V4_BYTES + V6_BYTES + OUTSIDE_BYTES + value_bytes + 4),
+            ([flow(2, data=b"x" * 10)], 2 * V4_BYTES + V6_BYTES + OVERFLOW_BYTES + value_bytes + 10),
+            ([flow(2, data=b"x" * 4)], 2 * V4_BYTES + V6_BYTES + OVERFLOW_BYTES + value_bytes + 4),
+            ([flow(3, data=b"x"), flow(3)], 3 * V4_BYTES + V6_BYTES + OVERFLOW_BYTES + value_bytes + 4),
             ([flow(2)], 3 * V4_BYTES + V6_BYTES),
         ]
     ):
         # Put one at a time: if a key is in both a fixed and a variable batch, `encode_batch` emits the fixed one first.
         for record in records:
             put(driver, "dc1", record)
-        assert machine.flows_bytes() == expected, f"step {step}"
-        assert copy(machine).flows_bytes() == expected
-    driver.do(Kind.FLOW_DELETE, encode_delete("", [flow(1).key, flow(1, v6=True).key]))
-    assert machine.flows_bytes() == 2 * V4_BYTES
+        assert machine.get_flow_size_bytes() == expected, f"step {step}"
+        assert copy_machine(machine).get_flow_size_bytes() == expected
+    driver.do(CommandKind.FLOW_DELETE, encode_delete("", [flow(1).key, flow(1, v6=True).key]))
+    assert machine.get_flow_size_bytes() == 2 * V4_BYTES
     assert machine.sizes()["flow_bytes"] == 2 * V4_BYTES
 
 
-def test_what_stands_outside_the_rows_is_bounded_the_same_on_every_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "FLOW_OUTSIDE_BYTES_MAX", 2_000)
+def test_overflow_storage_has_deterministic_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bounds, "FLOW_OVERFLOW_BYTES_MAX", 2_000)
     driver = Driver()
     put(driver, "dc1", flow(1, data=b"x" * 900))
     with pytest.raises(ResourceExhausted, match="application data"):
         put(driver, "dc1", flow(2, data=b"x" * 900))
     put(driver, "dc1", flow(3))
-    assert driver.machine.flows_count() == 2
+    assert driver.machine.count_flow_records() == 2
 
 
-def test_new_flows_of_a_batch_are_told_from_updates() -> None:
+def test_new_flow_count_excludes_updates() -> None:
     driver = Driver()
     put(driver, "dc1", flow(1), flow(2), flow(1, v6=True), flow(9, data=b"x"))
     for records, expected in (
@@ -67,38 +67,38 @@ def test_new_flows_of_a_batch_are_told_from_updates() -> None:
         ([flow(9, data=b"y"), flow(10, data=b"y")], 1),
     ):
         (batch,) = encode_batch(records)
-        assert driver.machine.flows_new(batch) == expected
+        assert driver.machine.count_new_flows(batch) == expected
 
 
-def test_a_table_that_empties_gives_its_memory_back_in_steps() -> None:
+def test_emptied_table_releases_memory_in_steps() -> None:
     driver = Driver()
     (pattern,) = encode_batch([flow(number) for number in range(65_536)])
     head, width = pattern[:12], 90
-    for turn in range(8):
+    for zone in range(8):
         batch = bytearray(pattern)
-        batch[12::width] = bytes([turn]) * 65_536  # use a different zone
-        driver.do(Kind.FLOW_PUT, encode_put("dc1", bytes(batch)))
+        batch[12::width] = bytes([zone]) * 65_536  # use a different zone
+        driver.do(CommandKind.FLOW_PUT, encode_put("dc1", bytes(batch)))
     assert pattern.startswith(head)
-    full = psutil.Process().memory_info().rss
+    peak_rss = psutil.Process().memory_info().rss
     frozen = driver.machine.freeze()
     delete_where(driver, FlowFilter())
-    assert driver.machine.flows_count() == 0
+    assert driver.machine.count_flow_records() == 0
     assert list(driver.machine.release_memory()) == [], "the table is still in use by a snapshot"
     put(driver, "dc1", flow(1))
     frozen.close()
     steps = list(driver.machine.release_memory())
     assert max(steps) <= bounds.FLOW_RELEASE_STEP_BYTES
     assert sum(steps) > 8 * 65_536 * 100
-    assert full - psutil.Process().memory_info().rss > 30 * MIB
+    assert peak_rss - psutil.Process().memory_info().rss > 30 * MIB
     assert list(driver.machine.release_memory()) == []
-    assert driver.machine.flows_count() == 1
+    assert driver.machine.count_flow_records() == 1
 
 
-def test_what_a_snapshot_replaces_is_given_back_too() -> None:
+def test_snapshot_restore_releases_replaced_tables() -> None:
     driver, other = Driver(), Driver()
     put(driver, "dc1", *(flow(number) for number in range(3_000)))
     put(other, "dc1", flow(1))
     with other.machine.freeze() as frozen:
         driver.machine.restore(list(frozen.chunks()))
     assert sum(driver.machine.release_memory()) > 3_000 * 100
-    assert driver.machine.flows_count() == 1
+    assert driver.machine.count_flow_records() == 1

@@ -17,123 +17,127 @@ import pytest
 
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.node.persistence.key_writer import DiskSource
+from rocinante.server.node.persistence.key_writer import DiskKeySource
 from rocinante.state.kv import records
-from rocinante.state.kv.records import Records
-from rocinante.state.kv.versions import UNREAD, Change, Version
+from rocinante.state.kv.records import RecordStore
+from rocinante.state.kv.versions import UNREAD, Version, VersionChange
 from rocinante.state.machine import StateMachine
-from rocinante.storage import is_passing
-from rocinante.storage.leveldb import OrderedStores
-from rocinante.storage.types import KeysError
-from tests.support.memory_store import MemoryStores
-from tests.unit.state.harness import content
-from tests.unit.state.manual_writer import Writer, saved
-from tests.unit.state.reference_model import Row, Written, rows_of
+from rocinante.storage import is_transient_error
+from rocinante.storage.leveldb import KeyStoreManager
+from rocinante.storage.types import KeyStoreError
+from tests.support.memory_store import MemoryKeyStoreManager
+from tests.unit.state.harness import snapshot_chunks
+from tests.unit.state.manual_writer import ManualKeyWriter, save_local_snapshot
+from tests.unit.state.reference_model import ModelWriter, Row, rows_by_key
 
 
-class Running:
+class RunningNode:
     """State machine with its keys in files, together with the snapshot and log that its node would keep on disk."""
 
     def __init__(self, path: Path, random: Random) -> None:
-        self.stores = OrderedStores(path)
-        source = DiskSource(self.stores, random.choice((0, 1 << 20)))
+        self.stores = KeyStoreManager(path)
+        source = DiskKeySource(self.stores, random.choice((0, 1 << 20)))
         self.machine = StateMachine(source)
-        self.machine.restore(content(StateMachine()))
-        source.clear_up(self.machine.stored_keys)
-        self.writer = Writer(self.machine, source)
-        self.written = Written(self.machine, random)
+        self.machine.restore(snapshot_chunks(StateMachine()))
+        source.remove_stale_stores(self.machine.disk_keys)
+        self.writer = ManualKeyWriter(self.machine, source)
+        self.model = ModelWriter(self.machine, random)
         self.random = random
         self.snapshot()
 
     def snapshot(self) -> None:
-        at = len(self.written.driver.log)
-        self.base, self.at = saved(self.machine, self.writer), at
+        snapshot_entries = len(self.model.driver.log)
+        self.snapshot_chunks, self.snapshot_entries = save_local_snapshot(self.machine, self.writer), snapshot_entries
 
-    def go_on(self) -> None:
+    def run_random_writes(self) -> None:
         for _ in range(self.random.choice((0, 1, 10))):
-            self.written.write()
+            self.model.write()
         if self.random.random() < 0.3:
             self.snapshot()
-            self.writer.idle()
+            self.writer.run_until_idle()
 
 
-def started(path: Path, base: list[bytes], log: list[bytes], near: int) -> dict[bytes, Row]:
+def start_and_read_keys(path: Path, base: list[bytes], log: list[bytes], cache_bytes: int) -> dict[bytes, Row]:
     """Starts a node from these files and returns its keys. Raises any error that prevents startup."""
-    stores = OrderedStores(path)
-    source = DiskSource(stores, near)
+    stores = KeyStoreManager(path)
+    source = DiskKeySource(stores, cache_bytes)
     machine = StateMachine(source)
     try:
         machine.restore(base)
-        source.clear_up(machine.stored_keys)
-        writer = Writer(machine, source)
+        source.remove_stale_stores(machine.disk_keys)
+        writer = ManualKeyWriter(machine, source)
         for index, data in enumerate(log, machine.position.index + 1):
             machine.apply(index, 1, data)
-        writer.idle()
-        found = rows_of(machine.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")).kvs)
-        assert machine.keys_count() == len(found)
-        return found
+        writer.run_until_idle()
+        rows = rows_by_key(machine.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")).kvs)
+        assert machine.keys_count() == len(rows)
+        return rows
     finally:
         stores.close()
 
 
-def test_a_copy_of_a_running_node_has_all_keys_or_is_refused(tmp_path: Path) -> None:
+def test_live_copy_is_complete_or_rejected(tmp_path: Path) -> None:
     """The directories are copied in random order while the node keeps writing."""
-    whole = refused = 0
+    complete = rejected = 0
     for seed in range(30):
-        random, place = Random(seed), tmp_path / str(seed)
-        place.mkdir()
-        node = Running(place / "keys", random)
+        random, node_dir = Random(seed), tmp_path / str(seed)
+        node_dir.mkdir()
+        node = RunningNode(node_dir / "keys", random)
         for _ in range(5):
-            node.go_on()
-        base, log, rows = node.base, list[bytes](), dict[bytes, Row]()
-        (store,) = (place / "keys").iterdir()
-        for path in random.sample([place, store, store / "values"], 3):
-            if path == place:  # represents copying the snapshot and the log
-                base, log, rows = node.base, node.written.driver.log[node.at :], node.written.rows[-1]
-                node.go_on()
+            node.run_random_writes()
+        base, log, rows = node.snapshot_chunks, list[bytes](), dict[bytes, Row]()
+        (store,) = (node_dir / "keys").iterdir()
+        for path in random.sample([node_dir, store, store / "values"], 3):
+            if path == node_dir:  # represents copying the snapshot and the log
+                base, log, rows = (
+                    node.snapshot_chunks,
+                    node.model.driver.log[node.snapshot_entries :],
+                    node.model.rows[-1],
+                )
+                node.run_random_writes()
                 continue
-            copy = place / "copy" / path.relative_to(place / "keys")
+            copy = node_dir / "copy" / path.relative_to(node_dir / "keys")
             copy.mkdir(parents=True, exist_ok=True)
-            for file in [each for each in path.iterdir() if each.is_file()]:
+            for file in [child for child in path.iterdir() if child.is_file()]:
                 with suppress(FileNotFoundError):
                     shutil.copyfile(file, copy / file.name)
                 if random.random() < 0.1:
-                    node.go_on()
-            node.go_on()
+                    node.run_random_writes()
+            node.run_random_writes()
         node.stores.close()
         try:
-            assert started(place / "copy", base, log, random.choice((0, 1 << 20))) == rows
-            whole += 1
+            assert start_and_read_keys(node_dir / "copy", base, log, random.choice((0, 1 << 20))) == rows
+            complete += 1
         except (DataDirectoryError, StorageError):
-            refused += 1
-    assert whole > 3
-    assert refused > 3
+            rejected += 1
+    assert complete > 3
+    assert rejected > 3
 
 
 @pytest.mark.parametrize("database", [".", "values"])
-def test_a_list_of_files_that_lost_its_end_is_refused(tmp_path: Path, database: str) -> None:
+def test_truncated_leveldb_manifest_is_rejected(tmp_path: Path, database: str) -> None:
     """LevelDB itself reads the manifest up to the truncation and opens successfully."""
-    node = Running(tmp_path / "keys", Random(1))
+    node = RunningNode(tmp_path / "keys", Random(1))
     for _ in range(3):
-        node.written.write()
+        node.model.write()
         node.snapshot()
     node.stores.close()
     (store,) = (tmp_path / "keys").iterdir()
     (manifest,) = (store / database).glob("MANIFEST-*")
-    log = node.written.driver.log[node.at :]
+    log = node.model.driver.log[node.snapshot_entries :]
     shutil.copytree(tmp_path / "keys", tmp_path / "whole")
-    assert started(tmp_path / "whole", node.base, log, 0) == node.written.rows[-1]
+    assert start_and_read_keys(tmp_path / "whole", node.snapshot_chunks, log, 0) == node.model.rows[-1]
     size = manifest.stat().st_size
     for lost in (1, 20, 80, 200):
         os.truncate(manifest, size - lost)
         shutil.rmtree(tmp_path / "whole")
         shutil.copytree(tmp_path / "keys", tmp_path / "whole")
         with pytest.raises((DataDirectoryError, StorageError)):
-            started(tmp_path / "whole", node.base, log, 0)
+            start_and_read_keys(tmp_path / "whole", node.snapshot_chunks, log, 0)
 
 
 @contextmanager
-def no_descriptors(_store: Path) -> Iterator[None]:
+def exhaust_file_descriptors(_store: Path) -> Iterator[None]:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
     try:
@@ -143,69 +147,69 @@ def no_descriptors(_store: Path) -> Iterator[None]:
 
 
 @contextmanager
-def in_the_way(store: Path) -> Iterator[None]:
+def block_log_file_names(store: Path) -> Iterator[None]:
     """Creates directories with the names of LevelDB's next log files. To LevelDB, this looks like a disk without free
     inodes."""
     last = max(int(path.stem) for path in store.glob("*.log"))
-    made = [store / f"{number:06d}.log" for number in range(last + 1, last + 4)]
-    for path in made:
+    blockers = [store / f"{number:06d}.log" for number in range(last + 1, last + 4)]
+    for path in blockers:
         path.mkdir()
     yield
-    for path in made:
+    for path in blockers:
         path.rmdir()
 
 
 @pytest.mark.parametrize("database", [".", "values"])
-@pytest.mark.parametrize("trouble", [no_descriptors, in_the_way])
-def test_without_new_files_there_is_no_snapshot_and_nothing_is_lost(
-    tmp_path: Path, trouble: Callable[[Path], Iterator[None]], database: str
+@pytest.mark.parametrize("fault", [exhaust_file_descriptors, block_log_file_names])
+def test_file_creation_failure_aborts_snapshot_without_loss(
+    tmp_path: Path, fault: Callable[[Path], Iterator[None]], database: str
 ) -> None:
-    node = Running(tmp_path / "keys", Random(1))
+    node = RunningNode(tmp_path / "keys", Random(1))
     (store,) = (tmp_path / "keys").iterdir()
     for _ in range(20):
-        node.written.write()
-    with trouble(store / database), pytest.raises(KeysError) as failed:  # type: ignore[attr-defined]
+        node.model.write()
+    with fault(store / database), pytest.raises(KeyStoreError) as failed:  # type: ignore[attr-defined]
         node.snapshot()
-    assert is_passing(failed.value)
-    node.written.write()
+    assert is_transient_error(failed.value)
+    node.model.write()
     node.snapshot()
     node.stores.close()
-    assert started(tmp_path / "keys", node.base, [], 0) == node.written.rows[-1]
+    assert start_and_read_keys(tmp_path / "keys", node.snapshot_chunks, [], 0) == node.model.rows[-1]
 
 
-def test_without_a_table_the_store_takes_nothing_more(tmp_path: Path) -> None:
+def test_sstable_creation_failure_is_permanent(tmp_path: Path) -> None:
     """LevelDB does not retry."""
-    stores = OrderedStores(tmp_path / "keys")
-    store = stores.make()
+    stores = KeyStoreManager(tmp_path / "keys")
+    store = stores.create_store()
     store.write([(b"a", b"1")])
-    told: list[StorageError] = []
-    stores.on_failure = told.append
+    failures: list[StorageError] = []
+    stores.on_failure = failures.append
     for number in range(1, 20):
         (tmp_path / "keys" / store.name / f"{number:06d}.ldb").mkdir()
     for _ in range(2):
         with pytest.raises(StorageError, match=f"cannot sync the keys in .*{os.strerror(errno.EISDIR)}"):
-            store.settle([])
-    assert len(told) == 2
+            store.sync([])
+    assert len(failures) == 2
     stores.close()
 
 
-def test_a_missing_value_is_damage_unless_a_compaction_removed_it() -> None:
-    stored = MemoryStores().make()
-    found, first, second = Records(stored), Version(2, 0, 2, 1, b"1", 0), Version(3, 0, 2, 2, b"2", 0)
+def test_missing_value_is_corruption_unless_compacted() -> None:
+    stored = MemoryKeyStoreManager().create_store()
+    record_store, first, second = RecordStore(stored), Version(2, 0, 2, 1, b"1", 0), Version(3, 0, 2, 2, b"2", 0)
     last = Version(4, 0, 0, 0, None, 0)
-    changes = [Change(b"k", first, None), Change(b"k", second, first), Change(b"k", last, second)]
-    changes.append(Change(b"other", Version(5, 0, 5, 1, b"3", 0), None))
-    for items in records.encoded(changes, 10):
+    changes = [VersionChange(b"k", first, None), VersionChange(b"k", second, first), VersionChange(b"k", last, second)]
+    changes.append(VersionChange(b"other", Version(5, 0, 5, 1, b"3", 0), None))
+    for items in records.encode_batches(changes, 10):
         stored.write(items)
     values, _ = stored.scan(b"r", b"s", 10)
     stored.write([], [name for name, _ in values])
 
     def read(key: bytes, version: Version) -> Version | None:
-        return found.read([(key, version._replace(value=UNREAD))])[0]
+        return record_store.load_values([(key, version._replace(value=UNREAD))])[0]
 
-    for found.compacted, gone in ((0, []), (2, []), (3, [first]), (4, [first, second]), (5, [first, second])):
+    for record_store.compacted, removed in ((0, []), (2, []), (3, [first]), (4, [first, second]), (5, [first, second])):
         for version in (first, second):
-            if version in gone:
+            if version in removed:
                 assert read(b"k", version) is None
             else:
                 with pytest.raises(StorageError, match=rf"the value of the change {version.main}\.0 is missing"):
@@ -214,19 +218,19 @@ def test_a_missing_value_is_damage_unless_a_compaction_removed_it() -> None:
             read(b"other", changes[-1].version)
 
 
-def test_version_0_3_0_marks_only_the_keys() -> None:
+def test_store_reads_keys_only_mark_of_0_3_0() -> None:
     """Version 0.3.0 marks only the keys database. It may have written the store before or after this version did."""
-    stored = MemoryStores().make()
-    found = Records(stored)
+    stored = MemoryKeyStoreManager().create_store()
+    record_store = RecordStore(stored)
 
-    def mark_alone(revision: int) -> None:
-        stored.settle([(b"mmark", revision.to_bytes(8))])
+    def mark_keys_only(revision: int) -> None:
+        stored.sync([(b"mmark", revision.to_bytes(8))])
 
-    mark_alone(5)
-    assert found.end() == 5
-    found.settle(7)
-    assert found.end() == 7
-    mark_alone(9)
-    assert found.end() == 9
+    mark_keys_only(5)
+    assert record_store.end() == 5
+    record_store.sync_revision(7)
+    assert record_store.end() == 7
+    mark_keys_only(9)
+    assert record_store.end() == 9
     stored.write([], [b"rmark"])
-    assert found.end() == 0
+    assert record_store.end() == 0

@@ -11,104 +11,104 @@ from random import Random
 import pytest
 
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.node.persistence.key_writer import DiskSource
+from rocinante.server.node.persistence.key_writer import DiskKeySource
 from rocinante.state.machine import StateMachine
-from tests.support.memory_store import MemoryStores
-from tests.unit.state.harness import content
-from tests.unit.state.manual_writer import Writer, saved
-from tests.unit.state.reference_model import Written, rows_of
+from tests.support.memory_store import MemoryKeyStoreManager
+from tests.unit.state.harness import snapshot_chunks
+from tests.unit.state.manual_writer import ManualKeyWriter, save_local_snapshot
+from tests.unit.state.reference_model import ModelWriter, rows_by_key
 
-pytestmark = pytest.mark.usefixtures("small_pieces")
+pytestmark = pytest.mark.usefixtures("small_chunks")
 
 
-class Node:
+class PowerLossNode:
     """Node that simulates a power loss at every write. It keeps running while a second node starts from what the disk
     would contain."""
 
-    def __init__(self, random: Random, near_bytes_max: int) -> None:
-        self.random, self.near_bytes_max = random, near_bytes_max
-        self.stores = MemoryStores()
-        self.base = content(StateMachine())
+    def __init__(self, random: Random, cache_bytes_max: int) -> None:
+        self.random, self.cache_bytes_max = random, cache_bytes_max
+        self.stores = MemoryKeyStoreManager()
+        self.base = snapshot_chunks(StateMachine())
         """Snapshot from which a restart begins."""
-        self.at = 0
+        self.snapshot_entries = 0
         """Number of log entries that the snapshot includes."""
-        self.cuts = 0
+        self.power_losses = 0
         self.machine, self.writer = self.start(self.stores, self.base)
-        self.written = Written(self.machine, random)
-        self.stores.on_write = self.wrote
+        self.model = ModelWriter(self.machine, random)
+        self.stores.on_write = self.on_disk_write
 
-    def start(self, stores: MemoryStores, base: list[bytes]) -> tuple[StateMachine, Writer]:
-        source = DiskSource(stores, self.near_bytes_max)
+    def start(self, stores: MemoryKeyStoreManager, base: list[bytes]) -> tuple[StateMachine, ManualKeyWriter]:
+        source = DiskKeySource(stores, self.cache_bytes_max)
         machine = StateMachine(source)
         machine.restore(base)
-        source.clear_up(machine.stored_keys)
-        return machine, Writer(machine, source)
+        source.remove_stale_stores(machine.disk_keys)
+        return machine, ManualKeyWriter(machine, source)
 
     def step(self) -> None:
         match self.random.randrange(24):
             case 0 | 1:
                 self.snapshot()
             case 2 if self.random.random() < 0.5:
-                self.replace()
+                self.install_leader_snapshot()
             case _:
-                self.written.write()
+                self.model.write()
         for _ in range(self.random.choice((0, 0, 1, 3))):
-            self.writer.turn()
+            self.writer.run_once()
 
     # --- snapshots
 
     def snapshot(self) -> None:
-        at = len(self.written.driver.log)
-        self.base, self.at = saved(self.machine, self.writer), at
+        snapshot_entries = len(self.model.driver.log)
+        self.base, self.snapshot_entries = save_local_snapshot(self.machine, self.writer), snapshot_entries
 
-    def replace(self) -> None:
+    def install_leader_snapshot(self) -> None:
         """Simulates a snapshot from the leader, which is durable before it is loaded."""
-        self.base, self.at = content(self.machine), len(self.written.driver.log)
-        self.stores.on_write = self.cut  # no entries are applied during a restore
+        self.base, self.snapshot_entries = snapshot_chunks(self.machine), len(self.model.driver.log)
+        self.stores.on_write = self.simulate_power_loss  # no entries are applied during a restore
         self.machine.restore(self.base)
-        self.stores.on_write = self.wrote
+        self.stores.on_write = self.on_disk_write
 
     # --- power loss
 
-    def wrote(self) -> None:
-        self.cut()
+    def on_disk_write(self) -> None:
+        self.simulate_power_loss()
         while self.random.random() < 0.2:  # entries are applied while another thread writes
-            self.written.write()
+            self.model.write()
 
-    def cut(self) -> None:
-        self.cuts += 1
-        stores, base, at = self.stores, self.base, self.at
+    def simulate_power_loss(self) -> None:
+        self.power_losses += 1
+        stores, base, snapshot_entries = self.stores, self.base, self.snapshot_entries
         for _ in range(self.random.choice((1, 1, 2, 3))):
             stores = stores.after_power_cut(self.random)
             machine, writer = self.start(stores, base)
-            for index, data in enumerate(self.written.driver.log[at:], machine.position.index + 1):
+            for index, data in enumerate(self.model.driver.log[snapshot_entries:], machine.position.index + 1):
                 machine.apply(index, 1, data)
                 if self.random.random() < 0.1:
-                    writer.turn()
+                    writer.run_once()
             self.compare(machine)
             if self.random.random() < 0.5:
-                writer.idle()
+                writer.run_until_idle()
             if self.random.random() < 0.5:
-                base, at = saved(machine, writer), len(self.written.driver.log)
+                base, snapshot_entries = save_local_snapshot(machine, writer), len(self.model.driver.log)
             for _ in range(self.random.choice((0, 3, 1000))):
-                if not writer.turn():
+                if not writer.run_once():
                     break
             self.compare(machine)
 
     def compare(self, machine: StateMachine) -> None:
-        rows = self.written.rows
+        rows = self.model.rows
         assert machine.revision == len(rows) - 1
         for revision in (machine.revision, self.random.randint(max(1, machine.compacted_revision), machine.revision)):
-            found = machine.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", revision=revision))
-            assert rows_of(found.kvs) == rows[revision]
+            response = machine.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", revision=revision))
+            assert rows_by_key(response.kvs) == rows[revision]
         assert machine.keys_count() == len(rows[-1])
 
 
-@pytest.mark.parametrize("near", [0, 3000, 1 << 20])
+@pytest.mark.parametrize("cache_bytes", [0, 3000, 1 << 20])
 @pytest.mark.parametrize("seed", range(2))
-def test_a_node_has_all_keys_after_a_power_cut_at_any_write(seed: int, near: int) -> None:
-    node = Node(Random(seed), near)
+def test_keys_survive_power_loss_at_any_write(seed: int, cache_bytes: int) -> None:
+    node = PowerLossNode(Random(seed), cache_bytes)
     for _ in range(50):
         node.step()
     node.compare(node.machine)
-    assert node.cuts > 30
+    assert node.power_losses > 30

@@ -10,15 +10,24 @@ import pytest
 from rocinante.errors import OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
-from rocinante.state.command import Applied, Kind
+from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.kv import mvcc
-from rocinante.state.leases import encode_lease
+from rocinante.state.leases import encode_grant
 from rocinante.state.links.commands import encode_incarnation, encode_link_keys
 from rocinante.state.machine import StateMachine
-from rocinante.state.replicated_keys.keys import DELETED
-from rocinante.state.versions import encode_rules
-from tests.unit.state.harness import Driver, content, copy, digest
-from tests.unit.state.replicated_keys import PREFIX, Datacenter, KeyLink, hub, live, mesh, settle, told
+from rocinante.state.replicated_keys.keys import DELETED_SIZE
+from rocinante.state.versions import encode_cluster_version
+from tests.unit.state.harness import Driver, copy_machine, snapshot_chunks, state_digest
+from tests.unit.state.replicated_keys import (
+    PREFIX,
+    Datacenter,
+    KeyLink,
+    drain_links,
+    hub_links,
+    mesh_links,
+    normalize_writes,
+    run_random_scenario,
+)
 
 NEVER = 1 << 30
 
@@ -26,210 +35,212 @@ NEVER = 1 << 30
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "LINK_BULK_KEYS", 1)
-    monkeypatch.setattr(bounds, "LINK_TOLD_KEYS", 2)
-    monkeypatch.setattr(bounds, "KV_DELETE_AT_ONCE_KEYS", 0)
+    monkeypatch.setattr(bounds, "LINK_DELETE_BATCH_KEYS", 2)
+    monkeypatch.setattr(bounds, "KV_SYNC_DELETE_KEYS_MAX", 0)
     monkeypatch.setattr(bounds, "KV_DELETE_STEP_KEYS", 1)
-    monkeypatch.setattr(mvcc, "_LITTLE", 1)
+    monkeypatch.setattr(mvcc, "_DELETE_STEP_KEYS_MIN", 1)
 
 
-class Twins(Datacenter):
+class TwoNodeDatacenter(Datacenter):
     """Cluster of two nodes. One executes large deletions in steps at random times, and the other executes them
     immediately."""
 
-    def __init__(self, name: str, chance: Random) -> None:
-        self._chance = chance
+    def __init__(self, name: str, rng: Random) -> None:
+        self._rng = rng
         self.deferred = 0
         super().__init__(name)
 
-    def _begin(self, machine: StateMachine) -> None:
+    def _bootstrap(self, machine: StateMachine) -> None:
         self.twin: StateMachine | None = None
-        self._told: list[tuple[Applied, Applied]] = []
-        super()._begin(machine)
+        self._applied_pairs: list[tuple[AppliedEntry, AppliedEntry]] = []
+        super()._bootstrap(machine)
 
-    def entry(self, *commands: bytes) -> Applied:
+    def apply_entry(self, *commands: bytes) -> AppliedEntry:
         if self.twin is None:
-            self.twin = copy(self.machine)
-        applied = super().entry(*commands)
+            self.twin = copy_machine(self.machine)
+        applied = super().apply_entry(*commands)
         self.deferred += self.machine.is_deleting
-        bounds.KV_DELETE_AT_ONCE_KEYS = NEVER  # type: ignore[misc]  # `small_steps` restores it
-        self._told.append((applied, self.twin.apply(applied.index, 1, self.log[-1])))
-        bounds.KV_DELETE_AT_ONCE_KEYS = 0  # type: ignore[misc]
-        for _ in range(self._chance.choice((0, 0, 0, 1, 3))):
-            self.machine.delete_some()
-        if self._chance.random() < 0.05:
+        bounds.KV_SYNC_DELETE_KEYS_MAX = NEVER  # type: ignore[misc]  # `small_steps` restores it
+        self._applied_pairs.append((applied, self.twin.apply(applied.index, 1, self.log[-1])))
+        bounds.KV_SYNC_DELETE_KEYS_MAX = 0  # type: ignore[misc]
+        for _ in range(self._rng.choice((0, 0, 0, 1, 3))):
+            self.machine.run_deletion_step()
+        if self._rng.random() < 0.05:
             self.compare()
         return applied
 
     def compare(self) -> None:
         assert self.twin is not None
-        assert digest(self.machine) == digest(self.twin) == digest(copy(self.machine))
-        for one, other in self._told:
-            assert [told(applied.events.keys) if applied.events else None for applied in (one, other)] == [
-                told(other.events.keys) if other.events else None
+        assert state_digest(self.machine) == state_digest(self.twin) == state_digest(copy_machine(self.machine))
+        for one, other in self._applied_pairs:
+            assert [normalize_writes(applied.events.keys) if applied.events else None for applied in (one, other)] == [
+                normalize_writes(other.events.keys) if other.events else None
             ] * 2
-        self._told = []
+        self._applied_pairs = []
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_whenever_the_steps_run_all_nodes_and_datacenters_come_to_the_same(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(bounds, "LINK_DELETES_MAX", Random(seed).choice([1, 5, 1000]))
-    monkeypatch.setattr(bounds, "KV_PIECE_KEYS", 2)
-    chance = Random(seed)
-    datacenters = [Twins(name, chance) for name in ("dc1", "dc2", "dc3")]
-    links = hub(*datacenters) if seed % 3 == 0 else mesh(*datacenters)
-    live(datacenters, links, chance, 200)
+def test_replicas_converge_regardless_of_step_timing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bounds, "LINK_TOMBSTONES_MAX", Random(seed).choice([1, 5, 1000]))
+    monkeypatch.setattr(bounds, "KV_CHUNK_KEYS", 2)
+    rng = Random(seed)
+    datacenters = [TwoNodeDatacenter(name, rng) for name in ("dc1", "dc2", "dc3")]
+    links = hub_links(*datacenters) if seed % 3 == 0 else mesh_links(*datacenters)
+    run_random_scenario(datacenters, links, rng, 200)
     for datacenter in datacenters:
         datacenter.compare()
     assert sum(datacenter.deferred for datacenter in datacenters)
 
 
-def filled(here: Datacenter, keys: int = 9) -> None:
+def put_keys(datacenter: Datacenter, keys: int = 9) -> None:
     for number in range(keys):
-        here.put(b"k/%d" % number, b"1")
+        datacenter.put(b"k/%d" % number, b"1")
 
 
-def conflicts(here: Datacenter) -> list[tuple[bytes, bytes, int]]:
+def conflicts(datacenter: Datacenter) -> list[tuple[bytes, bytes, int]]:
     """Returns the key, the losing value and the size of the winning value of each conflict."""
-    return sorted((each.key, each.lost.value, each.won.size) for each in here.machine.key_conflicts())
+    return sorted(
+        (conflict.key, conflict.lost.value, conflict.won.size) for conflict in datacenter.machine.key_conflicts()
+    )
 
 
-def apart() -> tuple[Datacenter, Datacenter, list[KeyLink]]:
+def diverged_datacenters() -> tuple[Datacenter, Datacenter, list[KeyLink]]:
     """Returns two datacenters and their links. The second wrote k/3 before the first deleted all keys, and neither
     change is replicated yet."""
     one, two = Datacenter("dc1"), Datacenter("dc2")
-    links = mesh(one, two)
-    filled(one)
-    settle(links)
-    two.time(4000)
+    links = mesh_links(one, two)
+    put_keys(one)
+    drain_links(links)
+    two.set_link_time(4000)
     two.put(b"k/3", b"older")
-    one.time(5000)
+    one.set_link_time(5000)
     one.delete(b"k/", b"k0")
     return one, two, links
 
 
-def test_a_write_from_elsewhere_is_compared_with_a_deletion_that_waits_for_its_step() -> None:
+def test_remote_write_is_ordered_against_pending_deletion() -> None:
     """By timestamp, one write is older than the deletion and the other is newer. Both are concurrent with it."""
-    one, two, links = apart()
-    two.time(6000)
+    one, two, links = diverged_datacenters()
+    two.set_link_time(6000)
     two.put(b"k/4", b"newer")
     assert one.machine.is_deleting
     KeyLink(one, two).finish()
     assert one.machine.is_deleting
     assert one.get(b"k/3") is None
     assert one.get(b"k/4") == b"newer"
-    settle(links)
+    drain_links(links)
     for datacenter in (one, two):
         assert datacenter.get(b"k/3") is None
         assert datacenter.get(b"k/4") == b"newer"
         assert datacenter.machine.keys_count() == 1
-        assert conflicts(datacenter) == [(b"k/3", b"older", DELETED), (b"k/4", b"", 5)]
+        assert conflicts(datacenter) == [(b"k/3", b"older", DELETED_SIZE), (b"k/4", b"", 5)]
 
 
-def test_a_whole_table_has_the_deletions_that_wait_for_their_steps() -> None:
+def test_full_sync_includes_pending_deletions() -> None:
     """A disconnected datacenter wrote one of the keys, but the deletion has a later timestamp."""
-    one, two, _ = apart()
-    one.forget_history()
+    one, two, _ = diverged_datacenters()
+    one.clear_history()
     assert one.machine.is_deleting
     KeyLink(two, one).finish()
     assert two.machine.keys_count() == 0
-    assert conflicts(two) == [(b"k/3", b"older", DELETED)]
+    assert conflicts(two) == [(b"k/3", b"older", DELETED_SIZE)]
 
 
-def test_forgotten_deletions_count_as_late_as_the_latest_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicted_tombstones_use_their_latest_timestamp(monkeypatch: pytest.MonkeyPatch) -> None:
     """A key was written with a clock that was ahead, so its deletion has an even later timestamp."""
-    monkeypatch.setattr(bounds, "LINK_DELETES_MAX", 2)
-    one, two, away = datacenters = [Datacenter(name) for name in ("dc1", "dc2", "dc3")]
-    links = mesh(*datacenters)
-    two.time(9000)
+    monkeypatch.setattr(bounds, "LINK_TOMBSTONES_MAX", 2)
+    one, two, offline = datacenters = [Datacenter(name) for name in ("dc1", "dc2", "dc3")]
+    links = mesh_links(*datacenters)
+    two.set_link_time(9000)
     two.put(b"k/3", b"by a clock that is ahead")
-    filled(one, 3)
+    put_keys(one, 3)
     KeyLink(one, two).finish()
     KeyLink(two, one).finish()
-    one.time(1000)
+    one.set_link_time(1000)
     one.delete(b"k/", b"k0")
     KeyLink(two, one).finish()
     for _ in range(2):
-        filled(one, 3)
+        put_keys(one, 3)
         one.delete(b"k/", b"k0")
-    away.time(5000)
-    away.put(b"k/3", b"of one that knew nothing")
-    KeyLink(one, away).finish()
-    KeyLink(two, away).finish()
-    settle(links)
-    found = {datacenter.get(b"k/3") for datacenter in datacenters}
-    assert found == {b"of one that knew nothing"}, "not every datacenter still has the tombstone"
+    offline.set_link_time(5000)
+    offline.put(b"k/3", b"of one that knew nothing")
+    KeyLink(one, offline).finish()
+    KeyLink(two, offline).finish()
+    drain_links(links)
+    values = {datacenter.get(b"k/3") for datacenter in datacenters}
+    assert values == {b"of one that knew nothing"}, "not every datacenter still has the tombstone"
 
 
-@pytest.mark.parametrize("kind", [Kind.LINK_INCARNATION, Kind.LINK_KEYS])
-def test_a_new_name_or_other_prefixes_find_all_stamps(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [CommandKind.LINK_INCARNATION, CommandKind.LINK_KEYS])
+def test_incarnation_or_prefix_change_sees_all_stamps(kind: CommandKind) -> None:
     """The twin node executed the deletion immediately."""
-    here = Twins("dc1", Random(2))
-    filled(here)
-    here.machine._state.tables.links.incarnation = 0
-    assert here.twin is not None
-    here.twin._state.tables.links.incarnation = 0
-    here.delete(b"k/", b"k0")
-    assert here.machine.is_deleting
-    if kind is Kind.LINK_KEYS:
-        here.travel(b"k/3", b"l")
+    datacenter = TwoNodeDatacenter("dc1", Random(2))
+    put_keys(datacenter)
+    datacenter.machine._state.tables.links.incarnation = 0
+    assert datacenter.twin is not None
+    datacenter.twin._state.tables.links.incarnation = 0
+    datacenter.delete(b"k/", b"k0")
+    assert datacenter.machine.is_deleting
+    if kind is CommandKind.LINK_KEYS:
+        datacenter.replicate_prefixes(b"k/3", b"l")
     else:
-        here.do(kind, encode_incarnation(77))
-    here.compare()
+        datacenter.do(kind, encode_incarnation(77))
+    datacenter.compare()
 
 
-def test_the_keys_of_a_lease_get_their_stamps_in_steps() -> None:
+def test_lease_revocation_stamps_keys_in_steps() -> None:
     one, two = Datacenter("dc1"), Datacenter("dc2")
-    links = mesh(one, two)
-    one.do(Kind.LEASE_GRANT, encode_lease(0, rpc_pb2.LeaseGrantRequest(ID=7, TTL=60).SerializeToString()))
+    links = mesh_links(one, two)
+    one.do(CommandKind.LEASE_GRANT, encode_grant(0, rpc_pb2.LeaseGrantRequest(ID=7, TTL=60).SerializeToString()))
     for number in range(10):
         one.put(b"k/%d" % number, b"1", lease=number % 2 * 7)
-    settle(links)
+    drain_links(links)
     assert two.machine.keys_count() == 10
-    one.do(Kind.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=7).SerializeToString())
+    one.do(CommandKind.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=7).SerializeToString())
     assert one.machine.is_deleting
-    settle(links)
+    drain_links(links)
     assert sorted(two.keys()) == [b"k/%d" % number for number in range(0, 10, 2)]
 
 
-def test_the_last_many_deletions_are_remembered_and_older_large_ones_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "LINK_DELETES_MAX", 10)
-    here = Datacenter("dc1")
-    remembered = []
+def test_old_bulk_tombstones_are_evicted_beyond_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bounds, "LINK_TOMBSTONES_MAX", 10)
+    datacenter = Datacenter("dc1")
+    bulk_counts = []
     for _ in range(5):
-        filled(here)
-        here.delete(b"k/", b"k0")
-        remembered.append([bulk.count for bulk in here.machine._state.keys.regions[PREFIX].bulks])
-    assert remembered == [[9], [9, 9], [9, 9], [9, 9], [9, 9]]
+        put_keys(datacenter)
+        datacenter.delete(b"k/", b"k0")
+        bulk_counts.append(
+            [bulk.count for bulk in datacenter.machine._state.replicated_keys.prefix_states[PREFIX].bulk_tombstones]
+        )
+    assert bulk_counts == [[9], [9, 9], [9, 9], [9, 9], [9, 9]]
 
 
-def test_with_another_state_a_node_no_longer_tells_of_a_deletion_that_it_has_begun() -> None:
-    here = Datacenter("dc1")
-    filled(here)
-    here.delete(b"k/", b"k0")
-    (writes,) = here.history[-1].keys
-    assert writes.late is not None
-    parts = writes.late.parts(2)
+def test_snapshot_restore_aborts_deletion_export() -> None:
+    datacenter = Datacenter("dc1")
+    put_keys(datacenter)
+    datacenter.delete(b"k/", b"k0")
+    (writes,) = datacenter.history[-1].keys
+    assert writes.deferred is not None
+    parts = writes.deferred.iter_batches(2)
     next(parts)
-    here.machine.restore(content(StateMachine()))
+    datacenter.machine.restore(snapshot_chunks(StateMachine()))
     with pytest.raises(OutOfRange):
         list(parts)
 
 
-def test_by_older_rules_all_stamps_are_made_at_once() -> None:
+def test_older_cluster_version_stamps_deletions_immediately() -> None:
     """This matches the behavior of nodes that run an older release."""
-    found = []
-    for at_once in (0, NEVER):
-        bounds.KV_DELETE_AT_ONCE_KEYS = at_once  # type: ignore[misc]  # `small_steps` restores it
+    digests = []
+    for sync_delete_max in (0, NEVER):
+        bounds.KV_SYNC_DELETE_KEYS_MAX = sync_delete_max  # type: ignore[misc]  # `small_steps` restores it
         driver = Driver()
-        driver.machine.move_on(next(driver._indexes), 1, encode_rules(2))
-        driver.do(Kind.LINK_KEYS, encode_link_keys("dc1", (PREFIX,)))
+        driver.machine.upgrade_cluster_version(next(driver._indexes), 1, encode_cluster_version(2))
+        driver.do(CommandKind.LINK_KEYS, encode_link_keys("dc1", (PREFIX,)))
         for number in range(6):
             driver.put(b"k/%d" % number)
         driver.delete(b"k/", b"k0")
         assert not driver.machine.is_deleting
-        region = driver.machine._state.keys.regions[PREFIX]
-        assert (len(region.dead), region.bulks) == (6, [])
-        found.append(digest(driver.machine))
-    assert found[0] == found[1]
+        region = driver.machine._state.replicated_keys.prefix_states[PREFIX]
+        assert (len(region.tombstones), region.bulk_tombstones) == (6, [])
+        digests.append(state_digest(driver.machine))
+    assert digests[0] == digests[1]

@@ -13,29 +13,29 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, OutOfRange, RocinanteError, SessionExpired
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import bounds
-from rocinante.state.command import Kind
-from rocinante.state.sessions import Sessions
-from tests.unit.state.harness import Driver, copy, digest
+from rocinante.state.command import CommandKind
+from rocinante.state.sessions import SessionTable
+from tests.unit.state.harness import Driver, copy_machine, state_digest
 
-S = 0x51
+SESSION = 0x51
 
 
 @pytest.fixture
 def driver() -> Driver:
-    made = Driver()
-    made.do(Kind.SESSION_OPEN, session=S)
-    return made
+    result = Driver()
+    result.do(CommandKind.SESSION_OPEN, session=SESSION)
+    return result
 
 
-def put(key: bytes, value: bytes = b"", **more: bool | int) -> bytes:
-    return rpc_pb2.PutRequest(key=key, value=value, **more).SerializeToString()  # type: ignore[arg-type]
+def encode_put(key: bytes, value: bytes = b"", **fields: bool | int) -> bytes:
+    return rpc_pb2.PutRequest(key=key, value=value, **fields).SerializeToString()  # type: ignore[arg-type]
 
 
-def test_what_a_caller_does_with_a_result_does_not_change_the_kept_one(driver: Driver) -> None:
-    first = driver.do(Kind.KV_PUT, put(b"a"), S, 1)
+def test_mutating_result_leaves_cached_outcome_unchanged(driver: Driver) -> None:
+    first = driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 1)
     assert isinstance(first, rpc_pb2.PutResponse)
     first.header.member_id = 99
-    retried = driver.do(Kind.KV_PUT, put(b"a"), S, 1)
+    retried = driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 1)
     assert isinstance(retried, rpc_pb2.PutResponse)
     assert retried.header.member_id == 0
 
@@ -43,136 +43,137 @@ def test_what_a_caller_does_with_a_result_does_not_change_the_kept_one(driver: D
 @pytest.mark.parametrize(
     ("kind", "body"),
     [
-        (Kind.KV_DELETE, rpc_pb2.DeleteRangeRequest(key=b"a", prev_kv=True).SerializeToString()),
-        (Kind.KV_TXN, rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range={"key": b"a"})]).SerializeToString()),
-        (Kind.KV_COMPACT, rpc_pb2.CompactionRequest(revision=2).SerializeToString()),
-        (Kind.FLOW_DELETE, b"\0\0\0\0\0"),
-        (Kind.CLOCK, (5).to_bytes(8)),
-        (Kind.KV_PUT, put(b"")),
-        (Kind.KV_PUT, put(b"a", lease=1)),
-        (Kind.KV_COMPACT, rpc_pb2.CompactionRequest(revision=77).SerializeToString()),
-        (Kind.FLOW_PUT, b"\3dc1nonsense"),
-        (Kind.KV_TXN, b"\xff\xff"),
+        (CommandKind.KV_DELETE, rpc_pb2.DeleteRangeRequest(key=b"a", prev_kv=True).SerializeToString()),
+        (
+            CommandKind.KV_TXN,
+            rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range={"key": b"a"})]).SerializeToString(),
+        ),
+        (CommandKind.KV_COMPACT, rpc_pb2.CompactionRequest(revision=2).SerializeToString()),
+        (CommandKind.FLOW_DELETE, b"\0\0\0\0\0"),
+        (CommandKind.CLOCK, (5).to_bytes(8)),
+        (CommandKind.KV_PUT, encode_put(b"")),
+        (CommandKind.KV_PUT, encode_put(b"a", lease=1)),
+        (CommandKind.KV_COMPACT, rpc_pb2.CompactionRequest(revision=77).SerializeToString()),
+        (CommandKind.FLOW_PUT, b"\3dc1nonsense"),
+        (CommandKind.KV_TXN, b"\xff\xff"),
         (200, b""),
     ],
 )
-def test_every_outcome_is_kept(driver: Driver, kind: int, body: bytes) -> None:
+def test_every_outcome_type_is_cached(driver: Driver, kind: int, body: bytes) -> None:
     driver.put(b"a", b"1")
     outcomes = []
-    for machine in (driver, Driver(copy(driver.machine))):
-        data = _raw(kind, body, seq=1)
+    for machine in (driver, Driver(copy_machine(driver.machine))):
+        data = _encode_raw_entry(kind, body, seq=1)
         first = machine.machine.apply(50, 1, data).outcomes[0].result
-        again = machine.machine.apply(51, 1, data).outcomes[0].result
-        restored = copy(machine.machine).apply(52, 1, data).outcomes[0].result
-        outcomes += [first, again, restored]
-    assert len({_comparable(outcome) for outcome in outcomes}) == 1
+        retried = machine.machine.apply(51, 1, data).outcomes[0].result
+        restored = copy_machine(machine.machine).apply(52, 1, data).outcomes[0].result
+        outcomes += [first, retried, restored]
+    assert len({_comparison_key(outcome) for outcome in outcomes}) == 1
 
 
-def _raw(kind: int, body: bytes, seq: int) -> bytes:
-    command = bytes((kind,)) + S.to_bytes(8) + seq.to_bytes(8) + bytes(8) + body
+def _encode_raw_entry(kind: int, body: bytes, seq: int) -> bytes:
+    command = bytes((kind,)) + SESSION.to_bytes(8) + seq.to_bytes(8) + bytes(8) + body
     return len(command).to_bytes(4) + command
 
 
-def _comparable(outcome: object) -> tuple[str, str]:
+def _comparison_key(outcome: object) -> tuple[str, str]:
     text = outcome.message if isinstance(outcome, RocinanteError) else str(outcome)
     field = outcome.field if isinstance(outcome, InvalidArgument) else ""
     return type(outcome).__name__ + field, text
 
 
-def test_a_command_without_a_session_it_knows_is_refused() -> None:
+def test_command_with_unknown_session_is_rejected() -> None:
     driver = Driver()
     with pytest.raises(SessionExpired, match="0000000000000051 is not known"):
-        driver.do(Kind.KV_PUT, put(b"a"), S, 1)
+        driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 1)
     assert driver.machine.revision == 1
 
 
-def test_an_acknowledged_result_is_forgotten_and_its_retry_refused(driver: Driver) -> None:
+def test_retry_of_acknowledged_command_is_rejected(driver: Driver) -> None:
     for seq in (1, 2, 3):
-        driver.do(Kind.KV_PUT, put(b"a"), S, seq)
-    driver.do(Kind.KV_PUT, put(b"a"), S, 4, ack=3)
+        driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, seq)
+    driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 4, ack=3)
     assert driver.machine.sizes()["session_results"] == 2
     for seq in (1, 2):
         with pytest.raises(SessionExpired, match="no longer kept"):
-            driver.do(Kind.KV_PUT, put(b"a"), S, seq)
-    driver.do(Kind.KV_PUT, put(b"a"), S, 3)
+            driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, seq)
+    driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 3)
     assert driver.machine.revision == 5
 
 
-def test_seq_0_and_session_0_are_refused(driver: Driver) -> None:
+def test_zero_seq_or_session_is_rejected(driver: Driver) -> None:
     with pytest.raises(InvalidArgument, match=r"^seq: "):
-        driver.do(Kind.KV_PUT, put(b"a"), S, 0)
+        driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 0)
     with pytest.raises(InvalidArgument, match=r"^session: "):
-        driver.do(Kind.SESSION_OPEN)
+        driver.do(CommandKind.SESSION_OPEN)
 
 
-def test_opening_again_forgets_nothing_and_closing_everything(driver: Driver) -> None:
-    driver.do(Kind.KV_PUT, put(b"a"), S, 1)
-    driver.do(Kind.SESSION_OPEN, session=S)
-    driver.do(Kind.KV_PUT, put(b"a"), S, 1)
+def test_reopen_keeps_outcomes_and_close_drops_them(driver: Driver) -> None:
+    driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 1)
+    driver.do(CommandKind.SESSION_OPEN, session=SESSION)
+    driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 1)
     assert driver.machine.revision == 2
-    driver.do(Kind.SESSION_CLOSE, session=S)
-    driver.do(Kind.SESSION_CLOSE, session=S)
+    driver.do(CommandKind.SESSION_CLOSE, session=SESSION)
+    driver.do(CommandKind.SESSION_CLOSE, session=SESSION)
     assert driver.machine.sizes()["session_result_bytes"] == 0
     with pytest.raises(SessionExpired):
-        driver.do(Kind.KV_PUT, put(b"a"), S, 2)
+        driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 2)
 
 
-def test_the_window_is_bounded(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_window_is_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SESSION_WINDOW_MAX", 3)
     for seq in (1, 2, 3, 4, 5):
-        driver.do(Kind.KV_PUT, put(b"a"), S, seq)
+        driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, seq)
     assert driver.machine.sizes()["session_results"] == 3
     with pytest.raises(SessionExpired):
-        driver.do(Kind.KV_PUT, put(b"a"), S, 2)
-    driver.do(Kind.KV_PUT, put(b"a"), S, 3)
+        driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 2)
+    driver.do(CommandKind.KV_PUT, encode_put(b"a"), SESSION, 3)
     assert driver.machine.revision == 6
 
 
-def test_the_bytes_of_all_results_are_bounded(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_total_result_size_is_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "SESSION_RESULT_BYTES_MAX", 5000)
-    driver.do(Kind.SESSION_OPEN, session=2)
+    driver.do(CommandKind.SESSION_OPEN, session=2)
     driver.put(b"a", bytes(1000))
     for seq in range(1, 4):
-        driver.do(Kind.KV_PUT, put(b"a", bytes(1000), prev_kv=True), S, seq)
-        driver.do(Kind.KV_PUT, put(b"a", bytes(1000), prev_kv=True), 2, seq)
+        driver.do(CommandKind.KV_PUT, encode_put(b"a", bytes(1000), prev_kv=True), SESSION, seq)
+        driver.do(CommandKind.KV_PUT, encode_put(b"a", bytes(1000), prev_kv=True), 2, seq)
     sizes = driver.machine.sizes()
     assert 3000 < sizes["session_result_bytes"] <= 5000
-    for session in (S, 2):
+    for session in (SESSION, 2):
         with pytest.raises(SessionExpired):
-            driver.do(Kind.KV_PUT, put(b"a"), session, 1)
-        driver.do(Kind.KV_PUT, put(b"a"), session, 3)
+            driver.do(CommandKind.KV_PUT, encode_put(b"a"), session, 1)
+        driver.do(CommandKind.KV_PUT, encode_put(b"a"), session, 3)
     assert driver.machine.revision == 8
 
 
-def test_a_result_that_is_too_large_is_not_kept_and_the_retry_told_so(
-    driver: Driver, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(bounds, "SESSION_RESULT_BYTES_ONE_MAX", 500)
+def test_retry_fails_if_result_was_too_large(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bounds, "SESSION_SINGLE_RESULT_BYTES_MAX", 500)
     driver.put(b"a", bytes(1000))
-    driver.do(Kind.KV_PUT, put(b"a", b"new", prev_kv=True), S, 1)
+    driver.do(CommandKind.KV_PUT, encode_put(b"a", b"new", prev_kv=True), SESSION, 1)
     with pytest.raises(SessionExpired, match="was carried out"):
-        driver.do(Kind.KV_PUT, put(b"a", b"new", prev_kv=True), S, 1)
+        driver.do(CommandKind.KV_PUT, encode_put(b"a", b"new", prev_kv=True), SESSION, 1)
     assert driver.machine.revision == 3
 
 
-def test_of_too_many_sessions_the_one_not_used_for_longest_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_limit_evicts_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "SESSIONS_MAX", 3)
     driver = Driver()
     for session in (1, 2, 3):
-        driver.do(Kind.SESSION_OPEN, session=session)
-    driver.do(Kind.KV_PUT, put(b"a"), 1, 1)
-    driver.do(Kind.SESSION_OPEN, session=4)
+        driver.do(CommandKind.SESSION_OPEN, session=session)
+    driver.do(CommandKind.KV_PUT, encode_put(b"a"), 1, 1)
+    driver.do(CommandKind.SESSION_OPEN, session=4)
     assert [driver.machine.has_session(session) for session in (1, 2, 3, 4)] == [True, False, True, True]
     assert driver.machine.sessions_count() == 3
 
 
-def test_idle_sessions_end_by_the_states_own_time() -> None:
+def test_idle_sessions_expire_by_cluster_time() -> None:
     driver, idle = Driver(), limits.SESSION_IDLE_MS_MAX
     driver.clock(1_000)
     for session in (1, 2):
-        driver.do(Kind.SESSION_OPEN, session=session)
+        driver.do(CommandKind.SESSION_OPEN, session=session)
     driver.clock(2_000)
-    driver.do(Kind.KV_PUT, put(b"a"), 1, 1)
+    driver.do(CommandKind.KV_PUT, encode_put(b"a"), 1, 1)
     driver.clock(1_000 + idle)
     assert driver.machine.sessions_count() == 2
     driver.clock(1_001 + idle)
@@ -184,7 +185,7 @@ def test_idle_sessions_end_by_the_states_own_time() -> None:
 
 
 @given(st.data())
-def test_each_command_is_carried_out_at_most_once(data: st.DataObject) -> None:
+def test_each_command_executes_at_most_once(data: st.DataObject) -> None:
     """With retries, concurrent sequence numbers, acks, a small window and snapshots, each put is applied at most once,
     and a successful retry returns the original result."""
     with pytest.MonkeyPatch.context() as patch:
@@ -192,52 +193,52 @@ def test_each_command_is_carried_out_at_most_once(data: st.DataObject) -> None:
         patch.setattr(bounds, "SESSION_RESULT_BYTES_MAX", 8 * 200)
         patch.setattr(bounds, "SESSIONS_MAX", 2)
         driver = Driver()
-        answers: dict[tuple[int, int], object] = {}
+        results: dict[tuple[int, int], object] = {}
         generation = dict.fromkeys((1, 2, 3), 0)
         steps = st.tuples(st.sampled_from([1, 2, 3]), st.integers(0, 8), st.integers(0, 8))
         for session, seq, ack in data.draw(st.lists(steps, max_size=60)):
             if seq == 0:
                 if not driver.machine.has_session(session):
                     generation[session] += 1
-                driver.do(Kind.SESSION_OPEN, session=session)
+                driver.do(CommandKind.SESSION_OPEN, session=session)
                 continue
             if seq == 8 and ack == 8:
-                driver = Driver(copy(driver.machine))
+                driver = Driver(copy_machine(driver.machine))
                 continue
             name = (session * 1000 + generation[session], seq)
-            outcome = driver.outcome(Kind.KV_PUT, put(b"%d-%d" % name), session, seq, min(ack, seq))
+            outcome = driver.outcome(CommandKind.KV_PUT, encode_put(b"%d-%d" % name), session, seq, min(ack, seq))
             if isinstance(outcome, SessionExpired):
                 continue
-            assert answers.setdefault(name, outcome) == outcome
-        everything = driver.machine.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0"))
-        assert {pair.key for pair in everything.kvs} == {b"%d-%d" % name for name in answers}
-        assert all(pair.version == 1 for pair in everything.kvs)
-        assert digest(copy(driver.machine)) == digest(driver.machine)
+            assert results.setdefault(name, outcome) == outcome
+        response = driver.machine.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0"))
+        assert {pair.key for pair in response.kvs} == {b"%d-%d" % name for name in results}
+        assert all(pair.version == 1 for pair in response.kvs)
+        assert state_digest(copy_machine(driver.machine)) == state_digest(driver.machine)
 
 
-def test_a_refused_command_is_refused_again_even_when_it_could_now_be_done(driver: Driver) -> None:
-    request = put(b"a", ignore_value=True)
+def test_retry_returns_cached_error_despite_state_change(driver: Driver) -> None:
+    request = encode_put(b"a", ignore_value=True)
     for _ in range(2):
         with pytest.raises(InvalidArgument, match="key not found"):
-            driver.do(Kind.KV_PUT, request, S, 1)
+            driver.do(CommandKind.KV_PUT, request, SESSION, 1)
         driver.put(b"a")
     compact = rpc_pb2.CompactionRequest(revision=9).SerializeToString()
     for _ in range(2):
         with pytest.raises(OutOfRange, match="future"):
-            driver.do(Kind.KV_COMPACT, compact, S, 2)
+            driver.do(CommandKind.KV_COMPACT, compact, SESSION, 2)
         for _ in range(9):
             driver.put(b"a")
 
 
-def test_a_session_that_is_in_use_survives_the_first_clock_and_one_after_a_long_absence() -> None:
+def test_active_session_survives_large_clock_jumps() -> None:
     """A new cluster's time starts at 0, so its first clock command must not expire the sessions opened before it."""
     driver, idle = Driver(), limits.SESSION_IDLE_MS_MAX
     wall_ms = 1_800_000_000_000
-    driver.do(Kind.SESSION_OPEN, session=1)
+    driver.do(CommandKind.SESSION_OPEN, session=1)
     driver.clock(wall_ms)
     assert driver.machine.sessions_count() == 1
     driver.clock(wall_ms + 60_000)
-    driver.do(Kind.SESSION_OPEN, session=2)
+    driver.do(CommandKind.SESSION_OPEN, session=2)
     driver.clock(wall_ms + 3 * idle)
     assert driver.machine.sessions_count() == 1, "the unused session has expired"
     driver.clock(wall_ms + 4 * idle)
@@ -247,30 +248,34 @@ def test_a_session_that_is_in_use_survives_the_first_clock_and_one_after_a_long_
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_outcomes_that_come_together_are_kept_as_single_ones(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batched_outcomes_are_cached_like_single_ones(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SESSION_WINDOW_MAX", 8)
     monkeypatch.setattr(bounds, "SESSION_RESULT_BYTES_MAX", 30 * bounds.SESSION_OUTCOME_OVERHEAD_BYTES)
-    some, together, single = Random(seed), Sessions(), Sessions()
-    taken = set()
+    rng, batched, single = Random(seed), SessionTable(), SessionTable()
+    paths_taken = set()
     for now_ms in range(1000):
-        session, seq = some.randrange(1, 5), some.randrange(1, 10) + now_ms // 4
-        ack, outcomes = some.randrange(seq + 2), [b"%d" % now_ms] * some.randrange(1, 12)
-        if some.random() < 0.1:
-            for each in (together, single):
-                each.open(session, now_ms)
-        are_new = together.are_new(session, seq, ack)
-        taken.add(are_new)
-        (together.keep_all if are_new else partial(one_by_one, together))(session, seq, ack, now_ms, outcomes)
-        one_by_one(single, session, seq, ack, now_ms, outcomes)
-        assert together.keep() == single.keep()
-        assert together.outcome_bytes == single.outcome_bytes
-    assert taken == {False, True}
+        session, seq = rng.randrange(1, 5), rng.randrange(1, 10) + now_ms // 4
+        ack, outcomes = rng.randrange(seq + 2), [b"%d" % now_ms] * rng.randrange(1, 12)
+        if rng.random() < 0.1:
+            for table in (batched, single):
+                table.open(session, now_ms)
+        are_new = batched.are_commands_new(session, seq, ack)
+        paths_taken.add(are_new)
+        (batched.cache_outcomes if are_new else partial(cache_individually, batched))(
+            session, seq, ack, now_ms, outcomes
+        )
+        cache_individually(single, session, seq, ack, now_ms, outcomes)
+        assert batched.export() == single.export()
+        assert batched.outcome_bytes == single.outcome_bytes
+    assert paths_taken == {False, True}
 
 
-def one_by_one(sessions: Sessions, session: int, first: int, ack: int, now_ms: int, outcomes: list[bytes]) -> None:
+def cache_individually(
+    sessions: SessionTable, session: int, first: int, ack: int, now_ms: int, outcomes: list[bytes]
+) -> None:
     for seq, outcome in enumerate(outcomes, first):
         try:
-            if sessions.begin(session, seq, ack, now_ms) is None:
-                sessions.finish(session, seq, outcome)
+            if sessions.begin_command(session, seq, ack, now_ms) is None:
+                sessions.cache_outcome(session, seq, outcome)
         except SessionExpired:
             pass

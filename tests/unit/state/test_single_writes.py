@@ -13,161 +13,173 @@ import pytest
 from rocinante import limits, native
 from rocinante.errors import RocinanteError
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.node.persistence.key_writer import DiskSource
+from rocinante.server.node.persistence.key_writer import DiskKeySource
 from rocinante.state import command
-from rocinante.state.command import Kind, decode_outcome, encode_outcome
+from rocinante.state.command import CommandKind, decode_outcome, encode_outcome
 from rocinante.state.kv.versions import NO_LOCK
-from rocinante.state.leases import encode_lease
+from rocinante.state.leases import encode_grant
 from rocinante.state.links.commands import encode_incarnation, encode_link_keys, encode_link_time
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import FIRST, NEWEST, encode_rules
-from tests.support.memory_store import MemoryStores
-from tests.support.native_backends import way
-from tests.unit.state.harness import Driver, digest
-from tests.unit.state.replicated_keys import told
+from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, encode_cluster_version
+from tests.support.memory_store import MemoryKeyStoreManager
+from tests.support.native_backends import use_backend
+from tests.unit.state.harness import Driver, state_digest
+from tests.unit.state.replicated_keys import normalize_writes
 from tests.unit.state.requests import KINDS
-from tests.unit.state.single_writes import KEYS, damaged, general, write
-from tests.unit.state.two_stores import begun
+from tests.unit.state.single_writes import KEYS, corrupt_body, disable_fast_path, random_write
+from tests.unit.state.two_stores import new_disk_machine
 
 SESSION = 7
 
 
 class Replica(Driver):
-    def __init__(self, machine: StateMachine, how: Callable[[], AbstractContextManager[None]], rules: int) -> None:
+    def __init__(
+        self, machine: StateMachine, apply_context: Callable[[], AbstractContextManager[None]], cluster_version: int
+    ) -> None:
         """Creates a replica that applies each entry inside `apply_context()`."""
         super().__init__(machine)
-        self._how = how
-        machine.move_on(next(self._indexes), 1, encode_rules(rules))
-        self.do(Kind.SESSION_OPEN, session=SESSION)
+        self._apply_context = apply_context
+        machine.upgrade_cluster_version(next(self._indexes), 1, encode_cluster_version(cluster_version))
+        self.do(CommandKind.SESSION_OPEN, session=SESSION)
 
-    def all(self, commands: list[bytes]) -> tuple[list[bytes], Any, Any]:
+    def apply_all(self, commands: list[bytes]) -> tuple[list[bytes], Any, Any]:
         """Applies the commands as one entry and returns their outcomes and events."""
-        with self._how():
-            applied = self.entry(*commands)
-        outcomes = [made if isinstance(made, bytes) else encode_outcome(made) for _, _, made in applied.outcomes]
+        with self._apply_context():
+            applied = self.apply_entry(*commands)
+        outcomes = [
+            result if isinstance(result, bytes) else encode_outcome(result) for _, _, result in applied.outcomes
+        ]
         events = applied.events
-        return outcomes, events and events.kv, events and told(events.keys)
+        return outcomes, events and events.kv, events and normalize_writes(events.keys)
 
 
-def replicas(rules: int) -> list[Replica]:
-    made = [Replica(StateMachine(), how, rules) for how in (general, nullcontext, partial(way, "fallback"))]
-    return [*made, Replica(begun(DiskSource(MemoryStores(), 0)), nullcontext, rules)]
+def create_replicas(cluster_version: int) -> list[Replica]:
+    in_memory = [
+        Replica(StateMachine(), apply_context, cluster_version)
+        for apply_context in (disable_fast_path, nullcontext, partial(use_backend, "fallback"))
+    ]
+    return [
+        *in_memory,
+        Replica(new_disk_machine(DiskKeySource(MemoryKeyStoreManager(), 0)), nullcontext, cluster_version),
+    ]
 
 
-def other(some: Random, revision: int) -> tuple[Kind, bytes]:
+def random_other_command(rng: Random, revision: int) -> tuple[CommandKind, bytes]:
     """Returns a command of another kind that changes the state that the writes see."""
-    match some.randrange(4):
+    match rng.randrange(4):
         case 0:
-            return Kind.LINK_TIME, encode_link_time(some.randrange(1 << 40))
+            return CommandKind.LINK_TIME, encode_link_time(rng.randrange(1 << 40))
         case 1:
-            return Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=5).SerializeToString()
+            return CommandKind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=5).SerializeToString()
         case 2:
-            return Kind.KV_COMPACT, pb.CompactionRequest(revision=revision - 3).SerializeToString()
+            return CommandKind.KV_COMPACT, pb.CompactionRequest(revision=revision - 3).SerializeToString()
         case _:
-            return Kind.LEASE_GRANT, encode_lease(0, pb.LeaseGrantRequest(ID=5, TTL=60).SerializeToString())
+            return CommandKind.LEASE_GRANT, encode_grant(0, pb.LeaseGrantRequest(ID=5, TTL=60).SerializeToString())
 
 
 @pytest.mark.parametrize("is_linked", [False, True])
 @pytest.mark.parametrize("seed", range(4))
-def test_every_way_gives_the_same_bytes(seed: int, is_linked: bool) -> None:
-    some = Random(seed)
-    all_ways = replicas(some.choice((2, NEWEST.number)) if not is_linked else NEWEST.number)
+def test_all_write_paths_produce_identical_bytes(seed: int, is_linked: bool) -> None:
+    rng = Random(seed)
+    all_replicas = create_replicas(
+        rng.choice((2, LATEST_CLUSTER_VERSION.number)) if not is_linked else LATEST_CLUSTER_VERSION.number
+    )
     if is_linked:
-        for each in all_ways:
-            each.do(Kind.LINK_KEYS, encode_link_keys("here", (b"k/",)))
-            each.do(Kind.LINK_INCARNATION, encode_incarnation(7))
+        for item in all_replicas:
+            item.do(CommandKind.LINK_KEYS, encode_link_keys("here", (b"k/",)))
+            item.do(CommandKind.LINK_INCARNATION, encode_incarnation(7))
     seq, seen = 0, set()
     for _ in range(80):
         commands: list[bytes] = []
-        revision = all_ways[0].machine.revision
-        for _ in range(some.choice((1, 2, 5, 20))):
-            request = write(some, revision + len(commands) // 2)
+        revision = all_replicas[0].machine.revision
+        for _ in range(rng.choice((1, 2, 5, 20))):
+            request = random_write(rng, revision + len(commands) // 2)
             kind, body = KINDS[type(request)], request.SerializeToString()
-            if some.random() < 0.05:
-                body = damaged(some, body)
-            if some.random() < 0.05:
-                kind, body = command.as_of(some.choice((0, 3)), kind, body)
-            if some.random() < 0.04:
-                kind, body = other(some, revision)
-            seq += some.choice((1, 1, 1, 1, 1, 0, 2))  # 0: a retry
-            commands.append(command.encode(kind, SESSION * (some.random() < 0.97), seq, max(0, seq - 30), body))
-        results = [each.all(commands) for each in all_ways]
+            if rng.random() < 0.05:
+                body = corrupt_body(rng, body)
+            if rng.random() < 0.05:
+                kind, body = command.wrap_with_auth_revision(rng.choice((0, 3)), kind, body)
+            if rng.random() < 0.04:
+                kind, body = random_other_command(rng, revision)
+            seq += rng.choice((1, 1, 1, 1, 1, 0, 2))  # 0: a retry
+            commands.append(command.encode_command(kind, SESSION * (rng.random() < 0.97), seq, max(0, seq - 30), body))
+        results = [item.apply_all(commands) for item in all_replicas]
         assert all(result == results[0] for result in results[1:])
         seen |= {type(decode_outcome(outcome)) for outcome in results[0][0]}
-    assert len({digest(each.machine) for each in all_ways}) == 1
-    assert len({str(each.machine.lease(5, keys=True)) for each in all_ways}) == 1
+    assert len({state_digest(item.machine) for item in all_replicas}) == 1
+    assert len({str(item.machine.get_lease(5, keys=True)) for item in all_replicas}) == 1
     assert {pb.PutResponse, pb.DeleteRangeResponse, pb.TxnResponse} < seen
-    assert any(issubclass(each, RocinanteError) for each in seen)
+    assert any(issubclass(item, RocinanteError) for item in seen)
 
 
-def slowly(data: bytes) -> tuple[list[Any], int]:
+def parse_writes_reference(data: bytes) -> tuple[list[Any], int]:
     """Computes the expected result of `native.compiled.parse_writes`, one command at a time."""
     runs: list[Any] = []
-    at, following = 0, (0, 0, 0)
+    offset, expected_header = 0, (0, 0, 0)
     try:
-        for kind, session, seq, ack, body in command.unpack(data):
+        for kind, session, seq, ack, body in command.unpack_commands(data):
             write = native.compiled.parse_write(kind, body)
             if not session or write is None:
                 break
-            if (session, seq, ack) != following:
-                runs.append((session, seq, ack, at, []))
+            if (session, seq, ack) != expected_header:
+                runs.append((session, seq, ack, offset, []))
             runs[-1][4].append(write)
-            at += command.FRAME_BYTES + len(body)
-            following = session, seq + 1, ack
+            offset += command.FRAME_OVERHEAD_BYTES + len(body)
+            expected_header = session, seq + 1, ack
     except command.CommandError:
         pass
-    return runs, at
+    return runs, offset
 
 
-@pytest.mark.skipif(not native.in_use, reason=native.why_not)
+@pytest.mark.skipif(not native.in_use, reason=native.fallback_reason)
 @pytest.mark.parametrize("seed", range(4))
-def test_an_entry_is_read_as_its_commands_are(seed: int) -> None:
-    some, counts = Random(seed), set()
+def test_entry_parser_matches_per_command_parser(seed: int) -> None:
+    rng, counts = Random(seed), set()
     for _ in range(500):
         entry = bytearray()
-        seq = some.choice((0, 1, 2**64 - 2))
-        for _ in range(some.randrange(1, 6)):
-            request = write(some, 9)
-            seq = (seq + some.choice((1, 1, 1, 2))) % 2**64
-            session = some.choice((SESSION,) * 9 + (0, 8))
-            entry += command.framed(KINDS[type(request)], session, seq, 0, request.SerializeToString())
-        if some.random() < 0.3:
-            entry[some.randrange(min(len(entry), 40))] = some.randrange(256)
-        data = bytes(entry[: some.choice((len(entry), some.randrange(len(entry))))])
-        found = native.compiled.parse_writes(data)
-        assert found == slowly(data)
-        assert native.compiled.count_writes(data) == (sum(len(run[4]) for run in found[0]), found[1])
-        counts.add(len(found[0]))
+        seq = rng.choice((0, 1, 2**64 - 2))
+        for _ in range(rng.randrange(1, 6)):
+            request = random_write(rng, 9)
+            seq = (seq + rng.choice((1, 1, 1, 2))) % 2**64
+            session = rng.choice((SESSION,) * 9 + (0, 8))
+            entry += command.encode_framed(KINDS[type(request)], session, seq, 0, request.SerializeToString())
+        if rng.random() < 0.3:
+            entry[rng.randrange(min(len(entry), 40))] = rng.randrange(256)
+        data = bytes(entry[: rng.choice((len(entry), rng.randrange(len(entry))))])
+        parsed = native.compiled.parse_writes(data)
+        assert parsed == parse_writes_reference(data)
+        assert native.compiled.count_writes(data) == (sum(len(run[4]) for run in parsed[0]), parsed[1])
+        counts.add(len(parsed[0]))
     assert counts >= {0, 1, 2}
 
 
-@pytest.mark.skipif(not native.in_use, reason=native.why_not)
-def test_all_rules_allow_what_is_read() -> None:
-    for key_bytes, value_bytes, is_read in (
-        (limits.KEY_BYTES_MAX, FIRST.value_bytes_max, True),
+@pytest.mark.skipif(not native.in_use, reason=native.fallback_reason)
+def test_fast_path_limits_fit_every_cluster_version() -> None:
+    for key_bytes, value_bytes, is_parsed in (
+        (limits.KEY_BYTES_MAX, FIRST_CLUSTER_VERSION.value_bytes_max, True),
         (limits.KEY_BYTES_MAX + 1, 1, False),
-        (1, FIRST.value_bytes_max + 1, False),
+        (1, FIRST_CLUSTER_VERSION.value_bytes_max + 1, False),
     ):
         raw = pb.PutRequest(key=bytes(key_bytes), value=bytes(value_bytes)).SerializeToString()
-        assert (native.compiled.parse_write(Kind.KV_PUT, raw) is not None) == is_read
+        assert (native.compiled.parse_write(CommandKind.KV_PUT, raw) is not None) == is_parsed
     for revision in (1, 127, 128, 2**63 - 2):
-        headers = [pb.PutResponse(header=pb.ResponseHeader(revision=revision + more)) for more in range(2)]
-        assert native.compiled.encode_headers(revision, 2) == [each.SerializeToString() for each in headers]
+        headers = [pb.PutResponse(header=pb.ResponseHeader(revision=revision + increment)) for increment in range(2)]
+        assert native.compiled.encode_headers(revision, 2) == [response.SerializeToString() for response in headers]
 
 
-def test_a_comparison_of_a_number_reads_no_value_from_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    machine = begun(DiskSource(MemoryStores(), 0))
+def test_numeric_comparison_reads_no_value_from_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine = new_disk_machine(DiskKeySource(MemoryKeyStoreManager(), 0))
     driver = Driver(machine)
     driver.put(KEYS[0], b"value")
-    keys = machine.stored_keys
+    keys = machine.disk_keys
     assert keys is not None
-    keys.settle(machine.revision)
-    while keys.near.index.versions:
-        driver.do(Kind.CLOCK, bytes(8))
-    monkeypatch.setattr(keys._records, "read", lambda _pairs: pytest.fail("a value was read"))
-    for more in ([], [KEYS[1]]):  # the second one also writes another key
+    keys.sync_to_disk(machine.revision)
+    while keys.overlay.index.versions:
+        driver.do(CommandKind.CLOCK, bytes(8))
+    monkeypatch.setattr(keys._records, "load_values", lambda _pairs: pytest.fail("a value was read"))
+    for extra_keys in ([], [KEYS[1]]):  # the second one also writes another key
         request = pb.TxnRequest(compare=[pb.Compare(key=KEYS[0], target="MOD", mod_revision=1)])
-        for key in (KEYS[0], *more):
+        for key in (KEYS[0], *extra_keys):
             request.success.add().request_put.key = key
         assert not driver.txn(request).succeeded
-    assert keys.at(KEYS[0], machine.revision, NO_LOCK, heads=True)
+    assert keys.get_at(KEYS[0], machine.revision, NO_LOCK, skip_values=True)

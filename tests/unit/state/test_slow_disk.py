@@ -8,111 +8,114 @@ from typing import Final
 import pytest
 
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.node.persistence.key_writer import DiskSource
+from rocinante.server.node.persistence.key_writer import DiskKeySource
 from rocinante.state import bounds
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.state.kv import mvcc
-from rocinante.state.leases import encode_lease
+from rocinante.state.leases import encode_grant
 from rocinante.state.links.commands import encode_link_keys
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import encode_rules
-from tests.support.memory_store import MemoryOrdered, MemoryStores
+from rocinante.state.versions import encode_cluster_version
+from tests.support.memory_store import MemoryKeyStore, MemoryKeyStoreManager
 from tests.unit.state.harness import Driver
-from tests.unit.state.two_stores import begun
+from tests.unit.state.two_stores import new_disk_machine
 
 KEYS: Final = [b"k%02d" % number for number in range(20)]
 LEASE: Final = 7
 
 
-def _range(**more: bytes | int) -> rpc_pb2.RangeRequest:
-    return rpc_pb2.RangeRequest(**more)  # type: ignore[arg-type]
+def _range_request(**fields: bytes | int) -> rpc_pb2.RangeRequest:
+    return rpc_pb2.RangeRequest(**fields)  # type: ignore[arg-type]
 
 
-def _txn(machine: StateMachine) -> int:
+def _read_in_txn(machine: StateMachine) -> int:
     txn = rpc_pb2.TxnRequest()
     txn.compare.add(key=KEYS[1], value=b"new", target=rpc_pb2.Compare.VALUE)
     txn.success.add().request_range.key = KEYS[2]
     return len(machine.kv_txn_read(txn).responses[0].response_range.kvs)
 
 
-def _linked(machine: StateMachine) -> int:
-    table, count = machine.key_table(b"k"), 0
-    while (piece := machine.key_piece(table)) is not None:
-        count += len(piece.frame.entries)
+def _export_replicated_keys(machine: StateMachine) -> int:
+    table, count = machine.start_key_export(b"k"), 0
+    while (chunk := machine.next_key_chunk(table)) is not None:
+        count += len(chunk.frame.entries)
     return count
 
 
 READS: Final[dict[str, tuple[Callable[[StateMachine], int], int]]] = {
-    "one key": (lambda machine: len(machine.kv_range(_range(key=KEYS[3])).kvs), 1),
-    "older revision": (lambda machine: len(machine.kv_range(_range(key=KEYS[3], revision=5)).kvs), 1),
-    "range": (lambda machine: len(machine.kv_range(_range(key=b"k", range_end=b"l")).kvs), len(KEYS)),
-    "transaction": (_txn, 1),
-    "many gets": (lambda machine: len(list(filter(None, machine.kv_newest(KEYS)[1]))), len(KEYS)),
-    "events": (lambda machine: sum([len(each.events) for each in machine.kv_events_since(2).changes]), 2 * len(KEYS)),
-    "one lease": (lambda machine: len(machine.lease(LEASE, keys=True).keys), len(KEYS)),  # type: ignore[union-attr]
-    "all leases": (lambda machine: machine.look_up_leased(), False),
-    "replicated keys": (_linked, len(KEYS)),
+    "one key": (lambda machine: len(machine.kv_range(_range_request(key=KEYS[3])).kvs), 1),
+    "older revision": (lambda machine: len(machine.kv_range(_range_request(key=KEYS[3], revision=5)).kvs), 1),
+    "range": (lambda machine: len(machine.kv_range(_range_request(key=b"k", range_end=b"l")).kvs), len(KEYS)),
+    "transaction": (_read_in_txn, 1),
+    "many gets": (lambda machine: len(list(filter(None, machine.kv_latest_versions(KEYS)[1]))), len(KEYS)),
+    "events": (
+        lambda machine: sum([len(change.events) for change in machine.kv_events_since(2).changes]),
+        2 * len(KEYS),
+    ),
+    "one lease": (lambda machine: len(machine.get_lease(LEASE, keys=True).keys), len(KEYS)),  # type: ignore[union-attr]
+    "all leases": (lambda machine: machine.verify_lease_keys(), False),
+    "replicated keys": (_export_replicated_keys, len(KEYS)),
 }
 
 
 @pytest.fixture
-def stores() -> MemoryStores:
-    return MemoryStores()
+def stores() -> MemoryKeyStoreManager:
+    return MemoryKeyStoreManager()
 
 
 @pytest.fixture
-def machine(stores: MemoryStores) -> StateMachine:
+def machine(stores: MemoryKeyStoreManager) -> StateMachine:
     """Returns a state machine that has just started, with its keys on disk and none in memory."""
-    first = begun(DiskSource(stores, 0))
-    first.move_on(1, 1, encode_rules(3))
+    first = new_disk_machine(DiskKeySource(stores, 0))
+    first.upgrade_cluster_version(1, 1, encode_cluster_version(3))
     driver = Driver(first)
-    driver.do(Kind.LINK_KEYS, encode_link_keys("here", (b"k",)))
+    driver.do(CommandKind.LINK_KEYS, encode_link_keys("here", (b"k",)))
     grant = rpc_pb2.LeaseGrantRequest(ID=LEASE, TTL=60)
-    driver.do(Kind.LEASE_GRANT, encode_lease(0, grant.SerializeToString()))
+    driver.do(CommandKind.LEASE_GRANT, encode_grant(0, grant.SerializeToString()))
     for value in (b"old", b"new"):
         for key in KEYS:
             driver.put(key, value, lease=LEASE)
     with first.freeze() as frozen:
-        own = b"".join(frozen.drain())
-    assert first.stored_keys is not None
-    first.stored_keys.settle(first.revision)
-    again = StateMachine(DiskSource(stores, 0))
-    again.restore([own])
-    return again
+        local_snapshot = b"".join(frozen.drain())
+    assert first.disk_keys is not None
+    first.disk_keys.sync_to_disk(first.revision)
+    restarted = StateMachine(DiskKeySource(stores, 0))
+    restarted.restore([local_snapshot])
+    return restarted
 
 
 @pytest.fixture
-def places(machine: StateMachine, stores: MemoryStores) -> set[bytes]:
+def disk_reads(machine: StateMachine, stores: MemoryKeyStoreManager) -> set[bytes]:
     """Makes the disk slow and returns the set that collects the keys read from it."""
     (disk,) = stores.stores.values()
-    assert isinstance(disk, MemoryOrdered)
-    found = set[bytes]()
+    assert isinstance(disk, MemoryKeyStore)
+    read_keys = set[bytes]()
 
-    def seen(place: bytes) -> None:
+    def record_read(disk_key: bytes) -> None:
         if machine.lock.locked():
-            assert place in found, "a read under the lock must be cached by an earlier read without the lock"
-        found.add(place)
+            assert disk_key in read_keys, "a read under the lock must be cached by an earlier read without the lock"
+        read_keys.add(disk_key)
 
-    disk.is_quick, disk.on_read = False, seen
-    assert machine.keys_may_wait()
-    return found
+    disk.has_fast_reads, disk.on_read = False, record_read
+    assert machine.key_reads_may_block()
+    return read_keys
 
 
-@pytest.mark.parametrize("what", READS)
-def test_nobody_waits_for_the_disk_with_the_lock(machine: StateMachine, places: set[bytes], what: str) -> None:
-    read, found = READS[what]
-    assert read(machine) == found
-    assert places
+@pytest.mark.parametrize("read_name", READS)
+def test_read_releases_lock_for_disk_access(machine: StateMachine, disk_reads: set[bytes], read_name: str) -> None:
+    read, expected = READS[read_name]
+    assert read(machine) == expected
+    assert disk_reads
 
 
 @pytest.fixture
-def deleted(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> Driver:
+def deleting_driver(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> Driver:
     """Returns a driver that is deleting most keys in steps, as it would for a million keys.
 
     Request it before `disk_reads`, because the deletion itself counts the keys."""
-    monkeypatch.setattr(bounds, "KV_DELETE_AT_ONCE_KEYS", 1)
+    monkeypatch.setattr(bounds, "KV_SYNC_DELETE_KEYS_MAX", 1)
     monkeypatch.setattr(bounds, "LINK_BULK_KEYS", 1)
-    monkeypatch.setattr(mvcc, "_LITTLE", 1)
+    monkeypatch.setattr(mvcc, "_DELETE_STEP_KEYS_MIN", 1)
     driver = Driver(machine)
     driver.put(b"z")
     driver.delete(KEYS[1], b"l")
@@ -120,12 +123,12 @@ def deleted(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> Driver:
     return driver
 
 
-def test_writes_beside_a_large_deletion_leave_the_disk_to_others(deleted: Driver, places: set[bytes]) -> None:
+def test_writes_during_large_deletion_avoid_disk_reads(deleting_driver: Driver, disk_reads: set[bytes]) -> None:
     for _ in range(len(KEYS)):
-        deleted.put(b"z")
-    assert not places
-    while deleted.machine.delete_some():
+        deleting_driver.put(b"z")
+    assert not disk_reads
+    while deleting_driver.machine.run_deletion_step():
         pass
-    assert places
-    assert deleted.machine.keys_count() == 2
-    assert deleted.get(KEYS[0]) == b"new"
+    assert disk_reads
+    assert deleting_driver.machine.keys_count() == 2
+    assert deleting_driver.get(KEYS[0]) == b"new"

@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 
 from rocinante.errors import InvalidArgument
 from rocinante.state.sticks import bounds
-from rocinante.state.sticks.reads import rows_of_server
+from rocinante.state.sticks.reads import filter_rows_by_server
 from rocinante.state.sticks.rows import StickRows
 from rocinante.sticks import TYPES, Column, KeyType, Rate, Shape, StickError, StickTable, decode_data, encode_data
-from rocinante.sticks.batch import StickEntry, encode_entries, read_columns
-from rocinante.sticks.values import Selection
-from tests.unit.state.harness import Driver, copy
+from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries
+from rocinante.sticks.values import StickEntryFilter
+from tests.unit.state.harness import Driver, copy_machine
 from tests.unit.state.stick_datacenters import KEYS, TABLE, Datacenter
-from tests.unit.state.stick_helpers import NOW_MS, clear, driver, listed, put
+from tests.unit.state.stick_helpers import NOW_MS, clear, list_entries, new_driver, put
 
 OLD, NEW, NEXT = (StickEntry(KEYS[0], data) for data in (b"old", b"new", b"next"))
 OTHER = StickEntry(KEYS[1], b"other")
@@ -27,114 +27,116 @@ KEY = (int(TABLE.key_type), KEYS[0])
 FIRST_STAMP = NOW_MS * 1000
 
 
-def told(by: Driver) -> list[tuple[bytes, bytes | None]]:
+def watched_changes(node: Driver) -> list[tuple[bytes, bytes | None]]:
     """Returns the changes that watchers receive for the last log entry."""
-    assert by.events is not None
-    batches = [each.batch for change in by.events.sticks for each in change.watched()]
-    found = [entry for batch in batches for entry in read_columns(batch).entries()]
-    return [(entry.key, None if entry.is_gone else entry.data) for entry in found]
+    assert node.events is not None
+    batches = [watched.batch for change in node.events.sticks for watched in change.to_watch_changes()]
+    entries = [entry for batch in batches for entry in decode_stick_columns(batch).entries()]
+    return [(entry.key, None if entry.is_gone else entry.data) for entry in entries]
 
 
-def stamp(by: Driver) -> int:
+def max_stamp(node: Driver) -> int:
     """Returns the highest stamp that watchers receive for the last log entry."""
-    assert by.events is not None
-    (change,) = by.events.sticks
+    assert node.events is not None
+    (change,) = node.events.sticks
     if not change.batch:
         return change.stamp
-    stamps = read_columns(change.batch).stamps
+    stamps = decode_stick_columns(change.batch).stamps
     return change.stamp if stamps is None else int(stamps.max())
 
 
-@pytest.mark.parametrize("is_whole", [False, True])
-def test_a_write_counts_where_its_writer_knew_of_the_clear(*, is_whole: bool) -> None:
-    by = driver(rules=3)
-    put(by, TABLE, OLD)
-    assert clear(by, TABLE.name, *() if is_whole else (KEY,)) == 1
-    cleared = stamp(by)
-    by = Driver(copy(by.machine))
-    put(by, TABLE, OLD, seen=FIRST_STAMP, counted=0)
-    assert told(by) == [(KEYS[0], None)], "the writer's agent is notified that the entry does not exist"
-    assert listed(by.machine) == {}
-    put(by, TABLE, NEW, seen=cleared)
-    assert told(by) == [(KEYS[0], b"new")]
-    put(by, TABLE, OLD, OTHER, seen=FIRST_STAMP, counted=0 if is_whole else 1)
-    assert set(told(by)) == {(KEYS[0], b"new"), (KEYS[1], None if is_whole else b"other")}
-    put(by, TABLE, NEXT, seen=cleared, now_ms=NOW_MS + 1)
-    assert next(iter(listed(by.machine).values()))[0] == b"next", "the same writer can write again without having seen a newer stamp"
-    put(by, TABLE, OLD, now_ms=NOW_MS + 2)
-    assert next(iter(listed(by.machine).values()))[0] == b"old", "a write without a seen stamp is unconditional"
+@pytest.mark.parametrize("is_full_clear", [False, True])
+def test_write_applies_only_if_writer_saw_clear(*, is_full_clear: bool) -> None:
+    node = new_driver(cluster_version=3)
+    put(node, TABLE, OLD)
+    assert clear(node, TABLE.name, *() if is_full_clear else (KEY,)) == 1
+    cleared = max_stamp(node)
+    node = Driver(copy_machine(node.machine))
+    put(node, TABLE, OLD, seen=FIRST_STAMP, expected_count=0)
+    assert watched_changes(node) == [(KEYS[0], None)], "the writer's agent is notified that the entry does not exist"
+    assert list_entries(node.machine) == {}
+    put(node, TABLE, NEW, seen=cleared)
+    assert watched_changes(node) == [(KEYS[0], b"new")]
+    put(node, TABLE, OLD, OTHER, seen=FIRST_STAMP, expected_count=0 if is_full_clear else 1)
+    assert set(watched_changes(node)) == {(KEYS[0], b"new"), (KEYS[1], None if is_full_clear else b"other")}
+    put(node, TABLE, NEXT, seen=cleared, now_ms=NOW_MS + 1)
+    assert next(iter(list_entries(node.machine).values()))[0] == b"next", (
+        "the same writer can write again without having seen a newer stamp"
+    )
+    put(node, TABLE, OLD, now_ms=NOW_MS + 2)
+    assert next(iter(list_entries(node.machine).values()))[0] == b"old", "a write without a seen stamp is unconditional"
 
 
-def test_a_write_on_its_way_in_another_datacenter_does_not_bring_it_back() -> None:
-    here, there = Datacenter("dc1", 0, 3), Datacenter("dc2", 0, 3)
-    put(here.driver, TABLE, OLD, OTHER)
-    here.keep()
-    there.follow(here, NOW_MS, 1, 0)
-    clear(here.driver, TABLE.name, KEY, now_ms=NOW_MS + 1_000)
-    here.keep()
-    cleared = stamp(here.driver)
+def test_in_flight_remote_write_stays_cleared() -> None:
+    local, remote = Datacenter("dc1", 0, 3), Datacenter("dc2", 0, 3)
+    put(local.driver, TABLE, OLD, OTHER)
+    local.record_local_changes()
+    remote.import_next(local, NOW_MS, 1, 0)
+    clear(local.driver, TABLE.name, KEY, now_ms=NOW_MS + 1_000)
+    local.record_local_changes()
+    cleared = max_stamp(local.driver)
     late_ms = NOW_MS + bounds.CLEAR_AHEAD_MS // 2
-    put(there.driver, TABLE, OLD, seen=FIRST_STAMP, now_ms=late_ms)
-    there.keep()
-    put(there.driver, TABLE, OTHER, seen=FIRST_STAMP, now_ms=late_ms)
-    there.keep()
-    here.follow(there, late_ms, 9, 0)
-    there.follow(here, late_ms, 9, 0)
-    assert [key for _, _, key in listed(here.driver.machine, late_ms)] == [KEYS[1]]
-    assert listed(here.driver.machine, late_ms) == listed(there.driver.machine, late_ms)
-    put(there.driver, TABLE, NEW, seen=cleared, now_ms=late_ms)
-    there.keep()
-    here.follow(there, late_ms, 9, 0)
-    assert {data for data, _ in listed(here.driver.machine, late_ms).values()} == {b"new", b"other"}
+    put(remote.driver, TABLE, OLD, seen=FIRST_STAMP, now_ms=late_ms)
+    remote.record_local_changes()
+    put(remote.driver, TABLE, OTHER, seen=FIRST_STAMP, now_ms=late_ms)
+    remote.record_local_changes()
+    local.import_next(remote, late_ms, 9, 0)
+    remote.import_next(local, late_ms, 9, 0)
+    assert [key for _, _, key in list_entries(local.driver.machine, late_ms)] == [KEYS[1]]
+    assert list_entries(local.driver.machine, late_ms) == list_entries(remote.driver.machine, late_ms)
+    put(remote.driver, TABLE, NEW, seen=cleared, now_ms=late_ms)
+    remote.record_local_changes()
+    local.import_next(remote, late_ms, 9, 0)
+    assert {data for data, _ in list_entries(local.driver.machine, late_ms).values()} == {b"new", b"other"}
 
 
-def test_a_table_of_which_much_is_cleared_does_not_run_ahead() -> None:
-    by = driver(rules=3)
-    put(by, TABLE, OLD, OTHER)
+def test_repeated_clears_do_not_advance_table_stamps() -> None:
+    node = new_driver(cluster_version=3)
+    put(node, TABLE, OLD, OTHER)
     for _ in range(100):
-        clear(by, TABLE.name, KEY)
-    put(by, TABLE, OTHER)
-    assert stamp(by) == FIRST_STAMP + 1
-    put(by, TABLE, NEW)
-    ahead_ms = stamp(by) // 1000 - NOW_MS
+        clear(node, TABLE.name, KEY)
+    put(node, TABLE, OTHER)
+    assert max_stamp(node) == FIRST_STAMP + 1
+    put(node, TABLE, NEW)
+    ahead_ms = max_stamp(node) // 1000 - NOW_MS
     assert bounds.CLEAR_AHEAD_MS < ahead_ms < 4 * bounds.CLEAR_AHEAD_MS
 
 
-def test_rules_2_know_nothing_of_it() -> None:
-    by = driver()
+def test_cluster_version_2_lacks_clear_protection() -> None:
+    node = new_driver()
     with pytest.raises(InvalidArgument, match="is no time"):
-        put(by, TABLE, OLD, seen=1)
-    put(by, TABLE, OLD)
-    clear(by, TABLE.name, KEY)
-    assert stamp(by) == FIRST_STAMP + 1
+        put(node, TABLE, OLD, seen=1)
+    put(node, TABLE, OLD)
+    clear(node, TABLE.name, KEY)
+    assert max_stamp(node) == FIRST_STAMP + 1
 
 
-def test_an_agent_that_begins_hears_of_each_clear_that_still_counts() -> None:
+def test_starting_agent_receives_active_clears() -> None:
     """Otherwise, the first change to such an entry would be lost."""
-    by = driver(rules=3)
-    put(by, TABLE, OLD)
-    clear(by, TABLE.name, KEY)
-    cleared = stamp(by)
+    node = new_driver(cluster_version=3)
+    put(node, TABLE, OLD)
+    clear(node, TABLE.name, KEY)
+    cleared = max_stamp(node)
     late_ms = NOW_MS + bounds.CLEAR_AHEAD_MS - 20_000
-    put(by, TABLE, NEW, seen=cleared, now_ms=late_ms)
-    pieces = by.machine.sticks_list(TABLE.name, None, 10, b"", late_ms, cleared=True).pieces
-    found = [entry for piece in pieces for entry in read_columns(piece.batch).entries()]
-    assert [entry.is_gone for entry in found] == [True, False]
+    put(node, TABLE, NEW, seen=cleared, now_ms=late_ms)
+    changes = node.machine.list_stick_entries(TABLE.name, None, 10, b"", late_ms, cleared=True).changes
+    entries = [entry for change in changes for entry in decode_stick_columns(change.batch).entries()]
+    assert [entry.is_gone for entry in entries] == [True, False]
 
 
-def test_a_clear_that_comes_late_from_another_datacenter_is_as_good() -> None:
+def test_late_remote_clear_still_blocks_stale_write() -> None:
     """The link was down. The late clear must not give the table's other entries stamps in the future."""
-    here, there = Datacenter("dc1", 0, 3), Datacenter("dc2", 0, 3)
-    put(here.driver, TABLE, OLD, OTHER)
-    here.keep()
-    there.follow(here, NOW_MS, 1, 0)
-    clear(here.driver, TABLE.name, KEY, now_ms=NOW_MS + 1_000)
-    here.keep()
+    local, remote = Datacenter("dc1", 0, 3), Datacenter("dc2", 0, 3)
+    put(local.driver, TABLE, OLD, OTHER)
+    local.record_local_changes()
+    remote.import_next(local, NOW_MS, 1, 0)
+    clear(local.driver, TABLE.name, KEY, now_ms=NOW_MS + 1_000)
+    local.record_local_changes()
     late_ms = NOW_MS + bounds.CLEAR_AHEAD_MS * 3 // 4
-    there.follow(here, late_ms, 9, 0)
-    put(there.driver, TABLE, OLD, seen=FIRST_STAMP, now_ms=late_ms, counted=0)
-    put(there.driver, TABLE, OTHER, seen=FIRST_STAMP, now_ms=late_ms + 10)
-    assert stamp(there.driver) == (late_ms + 10) * 1000
+    remote.import_next(local, late_ms, 9, 0)
+    put(remote.driver, TABLE, OLD, seen=FIRST_STAMP, now_ms=late_ms, expected_count=0)
+    put(remote.driver, TABLE, OTHER, seen=FIRST_STAMP, now_ms=late_ms + 10)
+    assert max_stamp(remote.driver) == (late_ms + 10) * 1000
 
 
 NAMES = ("", "s1", "s2", "#2", "s\udcff", "10.0.0.5:8080", "ü" * 150)
@@ -155,7 +157,7 @@ def _tables(draw: st.DrawFn) -> tuple[StickTable, list[bytes]]:
     )
     table = StickTable("t", KeyType.INT, 4, 0, columns)
 
-    def data() -> bytes:
+    def draw_entry_data() -> bytes:
         values = {
             column.type.name: draw(
                 st.tuples(*[ITEMS[column.type.shape]] * 3) if column.type.is_array else ITEMS[column.type.shape]
@@ -164,20 +166,23 @@ def _tables(draw: st.DrawFn) -> tuple[StickTable, list[bytes]]:
         }
         return draw(st.one_of(st.just(encode_data(table, values)), st.binary(max_size=30)))
 
-    return table, [data() for _ in range(draw(st.integers(1, 6)))]
+    return table, [draw_entry_data() for _ in range(draw(st.integers(1, 6)))]
 
 
 @given(_tables(), st.sampled_from((*NAMES, "s\\xff", "#0", "#240", "#18446744073709551616")))
-def test_the_rows_are_those_whose_values_say_so(made: tuple[StickTable, list[bytes]], server: str) -> None:
-    table, data = made
+def test_server_filter_matches_decoded_values(sample: tuple[StickTable, list[bytes]], server: str) -> None:
+    table, data = sample
     rows = StickRows(table)
-    entries = [StickEntry(number.to_bytes(4), each) for number, each in enumerate(data)]
-    rows.write(read_columns(encode_entries(entries)), 1, np.ones(len(entries), np.uint64))
-    there = rows.held(0, rows.used)
-    found = set(rows_of_server(rows, there, server).tolist())
-    asked, values = Selection(server), dict(zip(there.tolist(), rows.data_of(there), strict=True))
-    meant = {row for row, each in values.items() if each is not None and asked.means(table, each, 0)}
-    assert meant <= found
-    for row in found - meant:  # undecodable data can match by its prefix
+    entries = [StickEntry(number.to_bytes(4), value) for number, value in enumerate(data)]
+    rows.write(decode_stick_columns(encode_entries(entries)), 1, np.ones(len(entries), np.uint64))
+    live_rows = rows.find_live(0, rows.used)
+    candidates = set(filter_rows_by_server(rows, live_rows, server).tolist())
+    entry_filter, values = (
+        StickEntryFilter(server),
+        dict(zip(live_rows.tolist(), rows.get_entry_data(live_rows), strict=True)),
+    )
+    matching = {row for row, value in values.items() if value is not None and entry_filter.matches(table, value, 0)}
+    assert matching <= candidates
+    for row in candidates - matching:  # undecodable data can match by its prefix
         with pytest.raises(StickError):
             decode_data(table, values[row] or b"")

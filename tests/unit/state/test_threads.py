@@ -19,17 +19,17 @@ from rocinante.errors import OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.node import fatal
 from rocinante.server.node.persistence import key_writer
-from rocinante.server.node.persistence.key_writer import DiskSource, KeyWriter
+from rocinante.server.node.persistence.key_writer import DiskKeySource, KeyWriter
 from rocinante.state.machine import StateMachine
-from rocinante.storage.leveldb import OrderedStores
-from tests.unit.state.harness import content
-from tests.unit.state.reference_model import KEYS, Written, rows_of
+from rocinante.storage.leveldb import KeyStoreManager
+from tests.unit.state.harness import snapshot_chunks
+from tests.unit.state.reference_model import KEYS, ModelWriter, rows_by_key
 
 ENTRIES = 500
 
 
 @pytest.fixture(autouse=True)
-def many_switches(small_pieces: None) -> Iterator[None]:
+def frequent_thread_switches(small_chunks: None) -> Iterator[None]:
     """Forces frequent switches between threads and between small chunks of work."""
     interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
@@ -37,69 +37,71 @@ def many_switches(small_pieces: None) -> Iterator[None]:
     sys.setswitchinterval(interval)
 
 
-class Others:
+class ConcurrentWorkload:
     """Work of the other threads, with one method per thread. The test calls each method repeatedly."""
 
-    def __init__(self, machine: StateMachine, writer: KeyWriter, written: Written) -> None:
-        self.machine, self.writer, self.rows = machine, writer, written.rows
+    def __init__(self, machine: StateMachine, writer: KeyWriter, model: ModelWriter) -> None:
+        self.machine, self.writer, self.rows = machine, writer, model.rows
 
     def read(self, random: Random) -> None:
         first, end = sorted(random.sample(KEYS, 2))
         request = rpc_pb2.RangeRequest(key=first, range_end=end, count_only=random.random() < 0.5)
         request.revision = random.choice((0, random.randint(1, self.machine.revision)))
         with suppress(OutOfRange):  # compacted
-            found = self.machine.kv_range(request)
-            rows = self.rows[request.revision or found.header.revision]
+            response = self.machine.kv_range(request)
+            rows = self.rows[request.revision or response.header.revision]
             expected = {key: row for key, row in rows.items() if first <= key < end}
-            assert found.count == len(expected)
-            assert request.count_only or rows_of(found.kvs) == expected
+            assert response.count == len(expected)
+            assert request.count_only or rows_by_key(response.kvs) == expected
 
     def watch(self, random: Random) -> None:
         with suppress(OutOfRange):
             page = self.machine.kv_events_since(random.randint(self.machine.compacted_revision + 1, len(self.rows)))
             for change in page.changes:
-                before, now = self.rows[change.revision - 1 : change.revision + 1]
-                changed = {key for key in KEYS if before.get(key) != now.get(key)}
-                assert {each.kv.key for each in change.events} == changed
+                before, after = self.rows[change.revision - 1 : change.revision + 1]
+                changed = {key for key in KEYS if before.get(key) != after.get(key)}
+                assert {event.kv.key for event in change.events} == changed
 
     def save(self, _random: Random) -> None:
         with self.machine.freeze() as frozen:
-            self.writer.settle(frozen.revision)
+            self.writer.sync(frozen.revision)
             copy = StateMachine()
             copy.restore(frozen.chunks())
-            found = copy.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0"))
-            assert rows_of(found.kvs) == self.rows[frozen.revision]
-        self.machine.keys_saved(frozen.keys_name, frozen.compacted)
+            response = copy.kv_range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0"))
+            assert rows_by_key(response.kvs) == self.rows[frozen.revision]
+        self.machine.mark_keys_saved(frozen.key_store_name, frozen.compacted)
 
 
-@pytest.mark.parametrize("near", [0, 8000])
-def test_each_answer_is_that_of_one_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, near: int) -> None:
+@pytest.mark.parametrize("cache_bytes", [0, 8000])
+def test_concurrent_reads_see_single_revision(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cache_bytes: int
+) -> None:
     failures: list[Exception] = []
     for module in (fatal, key_writer):
         monkeypatch.setattr(module, "abort_process", failures.append)
-    source = DiskSource(OrderedStores(tmp_path / "keys"), near)
+    source = DiskKeySource(KeyStoreManager(tmp_path / "keys"), cache_bytes)
     machine = StateMachine(source)
-    machine.restore(content(machine))
-    writer, written, is_over = KeyWriter(machine, source), Written(machine, Random(1)), Event()
-    acts_done = Semaphore()
-    others = Others(machine, writer, written)
+    machine.restore(snapshot_chunks(machine))
+    writer, model, stop = KeyWriter(machine, source), ModelWriter(machine, Random(1)), Event()
+    actions_done = Semaphore()
+    workload = ConcurrentWorkload(machine, writer, model)
 
-    def repeat(act: Callable[[Random], None], random: Random) -> None:
-        while not is_over.is_set():
-            act(random)
-            acts_done.release()
+    def repeat(action: Callable[[Random], None], random: Random) -> None:
+        while not stop.is_set():
+            action(random)
+            actions_done.release()
 
     writer.start()
     with ThreadPoolExecutor() as pool:
-        acts = others.read, others.read, others.watch, others.save
-        running = [pool.submit(repeat, act, Random(number)) for number, act in enumerate(acts)]
+        actions = workload.read, workload.read, workload.watch, workload.save
+        futures = [pool.submit(repeat, action, Random(number)) for number, action in enumerate(actions)]
         try:
             for _ in range(ENTRIES):
-                written.write()
-                assert acts_done.acquire(timeout=60)  # lets the other threads keep up
+                model.write()
+                assert actions_done.acquire(timeout=60)  # lets the other threads keep up
         finally:
-            is_over.set()
+            stop.set()
     writer.stop(60)
-    for each in running:
-        each.result()
+    for future in futures:
+        future.result()
     assert not failures

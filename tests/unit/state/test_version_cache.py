@@ -10,45 +10,47 @@ import pytest
 
 from rocinante import native
 from rocinante.native.ordered_store import KeyStore
-from rocinante.state.kv.version_cache import Heads
+from rocinante.state.kv.version_cache import CachedRecordStore
 from rocinante.state.kv.versions import UNREAD, Version
-from tests.support.native_backends import WAYS, need_compiled, way
+from tests.support.native_backends import BACKENDS, require_c_extension, use_backend
 
 ENTRY_BYTES = 28
-PARTS = 4096
-ROOM = 64 << 20
-needs_memory = pytest.mark.skipif(not native.in_use, reason=f"only the C extension caches versions: {native.why_not}")
+PARTITIONS = 4096
+CACHE_BYTES = 64 << 20
+needs_extension = pytest.mark.skipif(
+    not native.in_use, reason=f"only the C extension caches versions: {native.fallback_reason}"
+)
 
 
-class Disk:
+class FakeRecordStore:
     """Fake record store that serves versions from a dictionary and records each lookup."""
 
     def __init__(self) -> None:
         self.versions: dict[bytes, Version] = {}
-        self.asked: list[bytes] = []
+        self.lookups: list[bytes] = []
 
-    def heads_of(self, keys: Sequence[bytes], revision: int) -> list[Version | None]:
+    def get_versions_at(self, keys: Sequence[bytes], revision: int) -> list[Version | None]:
         assert revision > 0
-        self.asked += keys
+        self.lookups += keys
         return [self.versions.get(key) for key in keys]
 
 
-@pytest.fixture(params=WAYS)
+@pytest.fixture(params=BACKENDS)
 def is_compiled(request: pytest.FixtureRequest) -> Iterator[bool]:
     if request.param == "compiled":
-        need_compiled()
-    with way(request.param):
+        require_c_extension()
+    with use_backend(request.param):
         yield request.param == "compiled"
 
 
-def made(disk: Disk, *, bytes_max: int = ROOM, is_empty: bool = True) -> Heads:
-    known = Heads(cast("KeyStore", None), bytes_max)
-    known.heads_of = disk.heads_of  # type: ignore[method-assign]
-    known.begin(is_empty=is_empty)
-    return known
+def create_cache(disk: FakeRecordStore, *, bytes_max: int = CACHE_BYTES, is_empty: bool = True) -> CachedRecordStore:
+    cache = CachedRecordStore(cast("KeyStore", None), bytes_max)
+    cache.get_versions_at = disk.get_versions_at  # type: ignore[method-assign]
+    cache.reset_cache(is_empty=is_empty)
+    return cache
 
 
-def unread(version: Version) -> Version:
+def without_value(version: Version) -> Version:
     return version._replace(value=UNREAD)
 
 
@@ -56,11 +58,11 @@ def version(revision: int, **fields: Any) -> Version:
     return Version(revision, 0, revision, 1, b"v", 0)._replace(**fields)
 
 
-@pytest.mark.parametrize("bytes_max", [0, 3 * PARTS * 8 * ENTRY_BYTES, ROOM])
+@pytest.mark.parametrize("bytes_max", [0, 3 * PARTITIONS * 8 * ENTRY_BYTES, CACHE_BYTES])
 @pytest.mark.usefixtures("is_compiled")
-def test_the_newest_version_of_each_key_is_found_whatever_was_forgotten(bytes_max: int) -> None:
-    random, disk = Random(bytes_max), Disk()
-    known = made(disk, bytes_max=bytes_max)
+def test_latest_version_is_correct_despite_eviction(bytes_max: int) -> None:
+    random, disk = Random(bytes_max), FakeRecordStore()
+    cache = create_cache(disk, bytes_max=bytes_max)
     names = [b"key/%d" % number for number in range(100_000)]
     for main in range(2, 8000):
         keys = random.sample(names, 20)
@@ -70,118 +72,118 @@ def test_the_newest_version_of_each_key_is_found_whatever_was_forgotten(bytes_ma
                 (key, Version(main, sub, random.choice((5, main)), random.randrange(1, 1 << 21), b"v", sub // 18))
                 for sub, key in enumerate(keys)
             ]
-            known.note(changes)
-            disk.versions.update({key: unread(written) for key, written in changes})
+            cache.update_cache(changes)
+            disk.versions.update({key: without_value(written) for key, written in changes})
         elif kind == "delete":
-            known.note([(key, Version(main, sub, 0, 0, None, 0)) for sub, key in enumerate(keys)])
+            cache.update_cache([(key, Version(main, sub, 0, 0, None, 0)) for sub, key in enumerate(keys)])
             for key in keys:
                 disk.versions.pop(key, None)
         elif kind == "doubt":
-            known.doubt(keys)
+            cache.invalidate_cache(keys)
         else:
-            assert known.newest(keys, main) == [disk.versions.get(key) for key in keys]
+            assert cache.get_latest(keys, main) == [disk.versions.get(key) for key in keys]
 
 
-def test_the_disk_is_not_asked_for_what_is_known(is_compiled: bool) -> None:
-    disk = Disk()
-    known = made(disk)
-    known.note([(b"a", version(7)), (b"b", version(8))])
-    known.note([(b"b", version(9, value=None, version=0))])
+def test_cached_key_needs_no_disk_lookup(is_compiled: bool) -> None:
+    disk = FakeRecordStore()
+    cache = create_cache(disk)
+    cache.update_cache([(b"a", version(7)), (b"b", version(8))])
+    cache.update_cache([(b"b", version(9, value=None, version=0))])
     if is_compiled:
-        assert known.newest([b"a", b"b", b"never"], 9) == [unread(version(7)), None, None]
-        assert disk.asked == []
+        assert cache.get_latest([b"a", b"b", b"never"], 9) == [without_value(version(7)), None, None]
+        assert disk.lookups == []
     else:
-        known.newest([b"a", b"b", b"never"], 9)
-        assert disk.asked == [b"a", b"b", b"never"]
+        cache.get_latest([b"a", b"b", b"never"], 9)
+        assert disk.lookups == [b"a", b"b", b"never"]
 
 
 @pytest.mark.usefixtures("is_compiled")
-def test_a_key_that_was_there_before_is_asked_for_once() -> None:
-    disk = Disk()
-    disk.versions[b"old"] = unread(version(3))
-    known = made(disk, is_empty=False)
+def test_preexisting_key_is_looked_up_once() -> None:
+    disk = FakeRecordStore()
+    disk.versions[b"old"] = without_value(version(3))
+    cache = create_cache(disk, is_empty=False)
     for _ in range(2):
-        assert known.newest([b"old"], 9) == [unread(version(3))]
-    assert disk.asked == [b"old"] * (1 if native.in_use else 2)
+        assert cache.get_latest([b"old"], 9) == [without_value(version(3))]
+    assert disk.lookups == [b"old"] * (1 if native.in_use else 2)
 
 
 @pytest.mark.parametrize(
     "large", [{"main": 1 << 44}, {"sub": 1 << 20}, {"create": 1 << 44}, {"version": 1 << 20}, {"lease": 1}]
 )
 @pytest.mark.usefixtures("is_compiled")
-def test_a_version_whose_numbers_have_no_room_is_read_from_the_disk(large: dict[str, int]) -> None:
-    disk = Disk()
-    disk.versions[b"key"] = unread(version(5, **large))
-    known = made(disk)
-    known.note([(b"key", version(5, **large))])
-    assert known.newest([b"key"], 9) == [unread(version(5, **large))]
-    assert disk.asked == [b"key"]
+def test_version_with_oversized_fields_bypasses_cache(large: dict[str, int]) -> None:
+    disk = FakeRecordStore()
+    disk.versions[b"key"] = without_value(version(5, **large))
+    cache = create_cache(disk)
+    cache.update_cache([(b"key", version(5, **large))])
+    assert cache.get_latest([b"key"], 9) == [without_value(version(5, **large))]
+    assert disk.lookups == [b"key"]
 
 
 @pytest.mark.usefixtures("is_compiled")
-def test_what_was_taken_back_is_read_from_the_disk() -> None:
-    disk = Disk()
-    disk.versions[b"key"] = unread(version(5))
-    known = made(disk)
-    known.note([(b"key", version(6))])
-    known.doubt([b"key"])
-    assert known.newest([b"key"], 5) == [unread(version(5))]
+def test_invalidated_key_is_read_from_disk() -> None:
+    disk = FakeRecordStore()
+    disk.versions[b"key"] = without_value(version(5))
+    cache = create_cache(disk)
+    cache.update_cache([(b"key", version(6))])
+    cache.invalidate_cache([b"key"])
+    assert cache.get_latest([b"key"], 5) == [without_value(version(5))]
 
 
-@needs_memory
-@pytest.mark.parametrize("is_noted_first", [True, False])
-def test_what_is_learned_of_a_key_is_older_than_what_was_noted(is_noted_first: bool) -> None:
-    disk = Disk()
-    known = made(disk, is_empty=False)
-    if is_noted_first:
-        known.note([(b"a", version(9))])
-    assert known.learn([(b"a", version(3)), (b"b", version(4)), (b"gone", version(5, value=None, version=0))])
-    if not is_noted_first:
-        known.note([(b"a", version(9))])
-    assert known.newest([b"a", b"b"], 9) == [unread(version(9)), unread(version(4))]
-    assert disk.asked == []
-    known.newest([b"gone", b"never"], 9)
-    assert disk.asked == [b"gone", b"never"]
-    known.learned_all()
-    assert known.newest([b"gone", b"never"], 9) == [None, None]
-    assert disk.asked == [b"gone", b"never"]
+@needs_extension
+@pytest.mark.parametrize("is_updated_first", [True, False])
+def test_preload_does_not_overwrite_newer_update(is_updated_first: bool) -> None:
+    disk = FakeRecordStore()
+    cache = create_cache(disk, is_empty=False)
+    if is_updated_first:
+        cache.update_cache([(b"a", version(9))])
+    assert cache.preload_cache([(b"a", version(3)), (b"b", version(4)), (b"gone", version(5, value=None, version=0))])
+    if not is_updated_first:
+        cache.update_cache([(b"a", version(9))])
+    assert cache.get_latest([b"a", b"b"], 9) == [without_value(version(9)), without_value(version(4))]
+    assert disk.lookups == []
+    cache.get_latest([b"gone", b"never"], 9)
+    assert disk.lookups == [b"gone", b"never"]
+    cache.mark_cache_complete()
+    assert cache.get_latest([b"gone", b"never"], 9) == [None, None]
+    assert disk.lookups == [b"gone", b"never"]
 
 
-def crowded(disk: Disk) -> tuple[Heads, list[tuple[bytes, Version]]]:
+def create_undersized_cache(disk: FakeRecordStore) -> tuple[CachedRecordStore, list[tuple[bytes, Version]]]:
     """Returns a cache and a list of on-disk versions that do not all fit in it."""
-    versions = [(b"%d" % number, version(2 + number)) for number in range(PARTS * 8)]
-    disk.versions.update({key: unread(found) for key, found in versions})
-    return made(disk, bytes_max=0, is_empty=False), versions
+    versions = [(b"%d" % number, version(2 + number)) for number in range(PARTITIONS * 8)]
+    disk.versions.update({key: without_value(stored) for key, stored in versions})
+    return create_cache(disk, bytes_max=0, is_empty=False), versions
 
 
-@needs_memory
-def test_nothing_is_forgotten_for_what_is_learned() -> None:
-    disk = Disk()
-    known, versions = crowded(disk)
-    known.note(versions[-100:])
-    assert not known.learn(versions)
-    known.newest([key for key, _ in versions[-100:]], 9)
-    assert disk.asked == []
+@needs_extension
+def test_preload_never_evicts_entries() -> None:
+    disk = FakeRecordStore()
+    cache, versions = create_undersized_cache(disk)
+    cache.update_cache(versions[-100:])
+    assert not cache.preload_cache(versions)
+    cache.get_latest([key for key, _ in versions[-100:]], 9)
+    assert disk.lookups == []
 
 
 @pytest.mark.usefixtures("is_compiled")
-def test_after_something_was_forgotten_it_is_not_sure_that_it_has_all() -> None:
-    known, versions = crowded(Disk())
-    known.note(versions)
-    known.learned_all()
-    assert known.newest([key for key, _ in versions], 9) == [unread(found) for _, found in versions]
+def test_cache_is_incomplete_after_eviction() -> None:
+    cache, versions = create_undersized_cache(FakeRecordStore())
+    cache.update_cache(versions)
+    cache.mark_cache_complete()
+    assert cache.get_latest([key for key, _ in versions], 9) == [without_value(stored) for _, stored in versions]
 
 
-@needs_memory
-@pytest.mark.parametrize("wrong", [[1], [(b"key",)], [(1, None)], [(b"key", 5)], [(b"key", (1, 2))], 5])
-def test_other_arguments_are_refused(wrong: Any) -> None:
-    known: Any = native.compiled.NativeVersionCache(0, bytes(16), Version, UNREAD, is_complete=True)
+@needs_extension
+@pytest.mark.parametrize("invalid", [[1], [(b"key",)], [(1, None)], [(b"key", 5)], [(b"key", (1, 2))], 5])
+def test_native_cache_rejects_invalid_arguments(invalid: Any) -> None:
+    cache: Any = native.compiled.NativeVersionCache(0, bytes(16), Version, UNREAD, is_complete=True)
     with pytest.raises(TypeError):
-        known.update(wrong)
+        cache.update(invalid)
     with pytest.raises(TypeError):
-        known.preload(wrong)
+        cache.preload(invalid)
     with pytest.raises(TypeError):
-        known.lookup([1])
+        cache.lookup([1])
     with pytest.raises(ValueError, match="a secret of 16 bytes"):
         native.compiled.NativeVersionCache(0, b"short", Version, UNREAD, is_complete=True)
-    assert known.lookup([b"key"]) == ([None], [])
+    assert cache.lookup([b"key"]) == ([None], [])

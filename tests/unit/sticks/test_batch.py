@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rocinante.sticks import StickError
-from rocinante.sticks.batch import StickEntry, encode_entries, read_columns, write_columns
+from rocinante.sticks.batch import StickEntry, decode_stick_columns, encode_entries, encode_stick_columns
 
 ENTRIES = st.lists(
     st.tuples(st.binary(max_size=40), st.binary(max_size=300), st.none() | st.integers(0, 2**32 - 2)).map(
-        lambda given: StickEntry(*given)
+        lambda fields: StickEntry(*fields)
     ),
     min_size=1,
     max_size=20,
@@ -19,24 +19,24 @@ ENTRIES = st.lists(
 
 
 @given(ENTRIES)
-def test_what_was_written_is_read(entries: list[StickEntry]) -> None:
+def test_stick_batch_round_trip(entries: list[StickEntry]) -> None:
     batch = encode_entries(entries)
-    columns = read_columns(batch)
+    columns = decode_stick_columns(batch)
     assert list(columns.entries()) == entries
-    assert write_columns(columns) == batch
+    assert encode_stick_columns(columns) == batch
     assert columns.pairs() == ([entry.key for entry in entries], [entry.data for entry in entries])
 
 
 @given(ENTRIES, st.data())
-def test_noise_is_refused_or_is_another_batch(entries: list[StickEntry], data: st.DataObject) -> None:
+def test_corrupt_batch_is_rejected_or_round_trips(entries: list[StickEntry], data: st.DataObject) -> None:
     batch = encode_entries(entries)
-    at, cut = data.draw(st.integers(0, len(batch))), data.draw(st.integers(0, 9))
-    changed = batch[:at] + data.draw(st.binary(max_size=9)) + batch[at + cut :]
+    offset, removed_bytes = data.draw(st.integers(0, len(batch))), data.draw(st.integers(0, 9))
+    mutated = batch[:offset] + data.draw(st.binary(max_size=9)) + batch[offset + removed_bytes :]
     try:
-        columns = read_columns(changed)
+        columns = decode_stick_columns(mutated)
     except StickError:
         return
-    assert write_columns(columns) == changed
+    assert encode_stick_columns(columns) == mutated
     assert len(list(columns.entries())) == columns.size
 
 
@@ -50,6 +50,6 @@ def test_noise_is_refused_or_is_another_batch(entries: list[StickEntry], data: s
     ],
     ids=["empty", "long-key", "long-data", "negative-ttl"],
 )
-def test_what_no_batch_can_have_is_said(entries: list[StickEntry], problem: str) -> None:
+def test_encode_error_describes_invalid_entries(entries: list[StickEntry], problem: str) -> None:
     with pytest.raises(StickError, match=problem):
         encode_entries(entries)

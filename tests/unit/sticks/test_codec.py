@@ -25,7 +25,7 @@ from rocinante.sticks import (
     varint,
 )
 
-ANNOUNCED = bytes.fromhex("03776562 04 04 f1f69e01 f0d9dc0c 10f0971c")
+HAPROXY_DEFINITION = bytes.fromhex("03776562 04 04 f1f69e01 f0d9dc0c 10f0971c")
 WEB = StickTable(
     "web",
     KeyType.IPV4,
@@ -35,34 +35,36 @@ WEB = StickTable(
 )
 
 
-def test_numbers_as_haproxy_writes_them() -> None:
+def test_varint_matches_haproxy() -> None:
     assert varint(0x1234) == bytes.fromhex("f49401")
     assert read_varint(bytes.fromhex("00f49401"), 1) == (0x1234, 4)
 
 
 @given(st.integers(0, 2**64 - 1), st.binary(max_size=3))
-def test_a_number_comes_back(number: int, before: bytes) -> None:
-    assert read_varint(before + varint(number) + b"\xff", len(before)) == (number, len(before) + len(varint(number)))
+def test_varint_round_trip(number: int, prefix: bytes) -> None:
+    assert read_varint(prefix + varint(number) + b"\xff", len(prefix)) == (number, len(prefix) + len(varint(number)))
 
 
 @pytest.mark.parametrize(("data", "problem"), [("", "cut off"), ("ff", "cut off"), ("ff" * 20, "more than 64 bits")])
-def test_a_number_that_is_none(data: str, problem: str) -> None:
+def test_invalid_varint_is_rejected(data: str, problem: str) -> None:
     with pytest.raises(StickError, match=problem):
         read_varint(bytes.fromhex(data), 0)
 
 
-def test_a_definition_of_haproxy() -> None:
-    assert read_table(ANNOUNCED) == (WEB, ())
-    assert table_bytes(WEB) == ANNOUNCED
+def test_table_definition_matches_haproxy() -> None:
+    assert read_table(HAPROXY_DEFINITION) == (WEB, ())
+    assert table_bytes(WEB) == HAPROXY_DEFINITION
 
 
-def test_types_of_a_later_haproxy_are_left_out_and_named() -> None:
-    later = StickTable("t", KeyType.INT, 4, 0, (Column(TYPES[2]),))
-    announced = table_bytes(later)
-    bits = announced.index(bytes((4, 4)), 2) + 1  # after the key type and the key length
-    assert announced[bits] == 4
-    with_more = announced[:bits] + varint(4 | 1 << 40 | 1 << 41) + announced[bits + 1 :] + b"what they say"
-    assert read_table(with_more) == (later, (40, 41))
+def test_unknown_data_types_are_skipped_and_reported() -> None:
+    table = StickTable("t", KeyType.INT, 4, 0, (Column(TYPES[2]),))
+    definition = table_bytes(table)
+    bitmap_offset = definition.index(bytes((4, 4)), 2) + 1  # after the key type and the key length
+    assert definition[bitmap_offset] == 4
+    extended = (
+        definition[:bitmap_offset] + varint(4 | 1 << 40 | 1 << 41) + definition[bitmap_offset + 1 :] + b"what they say"
+    )
+    assert read_table(extended) == (table, (40, 41))
 
 
 @pytest.mark.parametrize(
@@ -77,12 +79,12 @@ def test_types_of_a_later_haproxy_are_left_out_and_named() -> None:
         ("01 74 04 04 08 00 05 00", "its description is of the type 5"),
     ],
 )
-def test_a_definition_that_cannot_be(data: str, problem: str) -> None:
+def test_invalid_table_definition_is_rejected(data: str, problem: str) -> None:
     with pytest.raises(StickError, match=problem):
         read_table(bytes.fromhex(data))
 
 
-def test_an_entry_of_haproxy() -> None:
+def test_haproxy_entry_is_decoded() -> None:
     values = decode_data(WEB, bytes.fromhex("01 01 01 f7c78a9902 00 00 02 7331"))
     assert values == {
         "server_id": 1,
@@ -105,9 +107,9 @@ ITEMS: dict[Shape, st.SearchStrategy[Any]] = {
 def entries(draw: st.DrawFn) -> tuple[StickTable, dict[str, Value]]:
     columns = []
     for number in sorted(draw(st.sets(st.sampled_from(sorted(TYPES)), max_size=6))):
-        each = TYPES[number]
-        items = draw(st.integers(1, 5)) if each.is_array else 1
-        columns.append(Column(each, items, draw(st.integers(0, 2**32)) if each.shape is Shape.RATE else 0))
+        data_type = TYPES[number]
+        items = draw(st.integers(1, 5)) if data_type.is_array else 1
+        columns.append(Column(data_type, items, draw(st.integers(0, 2**32)) if data_type.shape is Shape.RATE else 0))
     table = StickTable(draw(st.sampled_from(("t", "peers/größe"))), KeyType.STRING, 33, 1000, tuple(columns))
     values: dict[str, Value] = {}
     for column in columns:
@@ -117,8 +119,8 @@ def entries(draw: st.DrawFn) -> tuple[StickTable, dict[str, Value]]:
 
 
 @given(entries())
-def test_any_table_and_entry_come_back(made: tuple[StickTable, dict[str, Value]]) -> None:
-    table, values = made
+def test_table_and_entry_round_trip(table_and_values: tuple[StickTable, dict[str, Value]]) -> None:
+    table, values = table_and_values
     assert read_table(table_bytes(table)) == (table, ())
     assert decode_data(table, encode_data(table, values)) == values
 
@@ -133,12 +135,12 @@ def test_any_table_and_entry_come_back(made: tuple[StickTable, dict[str, Value]]
         ({"server_key": 1}, "expected a text"),
     ],
 )
-def test_values_that_cannot_be(values: dict[str, Value], problem: str) -> None:
+def test_invalid_values_are_rejected(values: dict[str, Value], problem: str) -> None:
     with pytest.raises(StickError, match=problem):
         encode_data(WEB, values)
 
 
-def test_a_rate_as_haproxy_counts_it() -> None:
+def test_rate_decays_as_in_haproxy() -> None:
     rate = Rate(2_000, current=10, previous=30)
     assert rate.per_period(10_000) == 10 + 24
     assert rate.per_period(10_000, later_ms=13_000) == 5

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.cli.output import shown
+from rocinante.cli.output import escape_unprintable
 from rocinante.sticks import KeyType, StickError, StickTable
 
 USERS = StickTable("users", KeyType.STRING, 41, 0, ())
@@ -16,7 +16,7 @@ V6 = bytes.fromhex("20010db8000000000000000000000001")
 MAPPED = bytes.fromhex("00000000000000000000ffffc0000207")
 
 
-def table(kind: KeyType, size: int) -> StickTable:
+def make_table(kind: KeyType, size: int) -> StickTable:
     return StickTable("t", kind, size, 0, ())
 
 
@@ -31,11 +31,11 @@ def table(kind: KeyType, size: int) -> StickTable:
         (KeyType.BINARY, 2, "00ff", b"\0\xff"),
     ],
 )
-def test_a_key_is_shown_as_people_write_it(kind: KeyType, size: int, text: str, key: bytes) -> None:
-    of_kind = table(kind, size)
-    assert (of_kind.key(text), of_kind.key_text(key)) == (key, text)
+def test_key_text_round_trip(kind: KeyType, size: int, text: str, key: bytes) -> None:
+    typed_table = make_table(kind, size)
+    assert (typed_table.key(text), typed_table.key_text(key)) == (key, text)
     with pytest.raises(StickError, match="key: "):
-        of_kind.key("x" * 40 + "\0")
+        typed_table.key("x" * 40 + "\0")
 
 
 @pytest.mark.parametrize(
@@ -51,17 +51,17 @@ def test_a_key_is_shown_as_people_write_it(kind: KeyType, size: int, text: str, 
         (KeyType.BINARY, b"\0\xff\xab", ["00FFAB", "00 ff ab"]),
     ],
 )
-def test_other_ways_to_write_it_are_taken(kind: KeyType, key: bytes, texts: list[str]) -> None:
-    assert [table(kind, len(key)).keys(text) for text in texts] == [[key]] * len(texts)
+def test_alternative_key_notations_are_accepted(kind: KeyType, key: bytes, texts: list[str]) -> None:
+    assert [make_table(kind, len(key)).keys(text) for text in texts] == [[key]] * len(texts)
 
 
 @pytest.mark.parametrize(
     ("kind", "text"),
     [(KeyType.IPV4, "2001:db8::1"), (KeyType.IPV4, "192.0.2"), (KeyType.IPV6, "here"), (KeyType.INT, "-1")],
 )
-def test_what_is_no_such_key_is_refused(kind: KeyType, text: str) -> None:
+def test_invalid_key_text_is_rejected(kind: KeyType, text: str) -> None:
     with pytest.raises(StickError, match="expected a"):
-        table(kind, 16 if kind is KeyType.IPV6 else 4).keys(text)
+        make_table(kind, 16 if kind is KeyType.IPV6 else 4).keys(text)
 
 
 KEYS = st.one_of(
@@ -72,26 +72,28 @@ KEYS = st.one_of(
 
 
 @given(KEYS)
-def test_any_text_key_is_found_by_what_is_shown(key: bytes) -> None:
+def test_string_key_is_found_by_displayed_text(key: bytes) -> None:
     """Covers the text as it appears in JSON, on a terminal and in HAProxy."""
     text = USERS.key_text(key)
     is_plain, looks_escaped = text == key.decode(errors="replace"), re.search(rb"\\[xuUtnr]", key)
     if is_plain or not looks_escaped:  # a key with both invalid bytes and literal escape sequences is ambiguous
         assert key in USERS.keys(text)
     if is_plain and not looks_escaped:
-        assert key in USERS.keys(shown(text))
+        assert key in USERS.keys(escape_unprintable(text))
 
 
-def test_haproxys_own_way_to_show_a_key() -> None:
+def test_haproxy_key_escapes_are_parsed() -> None:
     assert "two words=\\é\x1b".encode() in USERS.keys(r"two\ words\=\\\xC3\xA9\e")
 
 
-def test_the_plain_text_comes_first() -> None:
+def test_literal_key_takes_precedence_over_unescaped() -> None:
     assert USERS.key(r"C:\x86") == rb"C:\x86"
     assert USERS.keys(r"C:\x86") == [rb"C:\x86", b"C:\x86", "C:\x86".encode()]
     assert USERS.keys(r"caf\xe9") == [rb"caf\xe9", b"caf\xe9"], "é is never displayed as an escape sequence"
     assert USERS.key("caf\udce9") == b"caf\xe9"
-    assert b"\\x00\x80" in USERS.keys(r"\x00\x80"), "keys contain no zero bytes, so this escape sequence must be literal"
+    assert b"\\x00\x80" in USERS.keys(r"\x00\x80"), (
+        "keys contain no zero bytes, so this escape sequence must be literal"
+    )
     assert USERS.keys(r"\ud800\U00ffffff") == [rb"\ud800\U00ffffff"]
     full = b"\xe9" * 40
     assert USERS.keys(USERS.key_text(full)) == [full]

@@ -12,65 +12,71 @@ from typing import Final
 import plyvel
 
 from rocinante.identity import format_id
-from rocinante.raft.types import Entry, HardState, SnapshotMeta
+from rocinante.raft.types import HardState, RaftEntry, SnapshotMeta
 from rocinante.storage import leveldb_log_format
-from rocinante.storage.leveldb_log_format import Bounds
-from rocinante.storage.snapshots import FileSnapshots
-from rocinante.storage.wal_files import Mark
-from tests.unit.storage.helpers import ME
+from rocinante.storage.leveldb_log_format import LegacyLogBounds
+from rocinante.storage.snapshots import FileSnapshotStore
+from rocinante.storage.wal_files import HighWaterMark
+from tests.unit.storage.helpers import NODE_IDENTITY
 
-FORMAT: Final = 2
+LEGACY_FORMAT: Final = 2
 
 
-def encode_entry(entry: Entry) -> bytes:
-    return leveldb_log_format.seal(struct.pack(">QQB", entry.index, entry.term, entry.kind) + entry.data)
+def encode_entry(entry: RaftEntry) -> bytes:
+    return leveldb_log_format.add_checksum(struct.pack(">QQB", entry.index, entry.term, entry.kind) + entry.data)
 
 
 def encode_format(number: int) -> bytes:
-    return leveldb_log_format.seal(struct.pack(">I", number))
+    return leveldb_log_format.add_checksum(struct.pack(">I", number))
 
 
-def encode_numbers(numbers: HardState | Bounds) -> bytes:
-    return leveldb_log_format.seal(struct.pack(">QQQ", *numbers))
+def encode_numbers(numbers: HardState | LegacyLogBounds) -> bytes:
+    return leveldb_log_format.add_checksum(struct.pack(">QQQ", *numbers))
 
 
-def make_older(
-    path: Path, entries: Sequence[Entry] = (), hard: HardState | None = None, snapshot: SnapshotMeta | None = None
+def create_legacy_directory(
+    path: Path, entries: Sequence[RaftEntry] = (), hard: HardState | None = None, snapshot: SnapshotMeta | None = None
 ) -> Path:
     """Creates an initialized legacy data directory with the given entries, spread over SSTables and LevelDB's
     write-ahead log."""
-    for part in (path, path / "log", path / "snapshots"):
-        part.mkdir(parents=True)
-    content = {"format": FORMAT, "cluster": format_id(ME.cluster_id), "node": format_id(ME.node_id)}
-    (path / "identity.json").write_text(json.dumps({**content, "datacenter": ME.datacenter, "complete": True}))
+    for directory in (path, path / "log", path / "snapshots"):
+        directory.mkdir(parents=True)
+    content = {
+        "format": LEGACY_FORMAT,
+        "cluster": format_id(NODE_IDENTITY.cluster_id),
+        "node": format_id(NODE_IDENTITY.node_id),
+    }
+    (path / "identity.json").write_text(
+        json.dumps({**content, "datacenter": NODE_IDENTITY.datacenter, "complete": True})
+    )
     if snapshot is not None:
-        sink = FileSnapshots(path / "snapshots").create(snapshot)
+        sink = FileSnapshotStore(path / "snapshots").create(snapshot)
         sink.write(b"state")
         sink.finish()
     first = entries[0].index if entries else 1 if snapshot is None else snapshot.index + 1
-    extent = Bounds(first, first - 1, 0 if hard is None else 1)
+    extent = LegacyLogBounds(first, first - 1, 0 if hard is None else 1)
     with closing(
         plyvel.DB(str(path / "log"), create_if_missing=True, compression=None, write_buffer_size=1 << 16)
     ) as db:
-        db.put(leveldb_log_format.KEY_FORMAT, encode_format(FORMAT))
-        db.put(leveldb_log_format.KEY_IDENTITY, leveldb_log_format.encode_identity(ME))
+        db.put(leveldb_log_format.KEY_FORMAT, encode_format(LEGACY_FORMAT))
+        db.put(leveldb_log_format.KEY_IDENTITY, leveldb_log_format.encode_identity(NODE_IDENTITY))
         db.put(
             leveldb_log_format.KEY_SNAPSHOT,
-            leveldb_log_format.seal(leveldb_log_format.encode_meta(snapshot or SnapshotMeta())),
+            leveldb_log_format.add_checksum(leveldb_log_format.encode_snapshot_meta(snapshot or SnapshotMeta())),
         )
-        db.put(leveldb_log_format.KEY_HARD, encode_numbers(hard or HardState()))
+        db.put(leveldb_log_format.KEY_HARD_STATE, encode_numbers(hard or HardState()))
         db.put(leveldb_log_format.KEY_BOUNDS, encode_numbers(extent))
-        for at in range(0, len(entries), 20):
-            if at + 20 >= len(entries):
+        for start in range(0, len(entries), 20):
+            if start + 20 >= len(entries):
                 # Otherwise closing may interrupt a compaction and leave an unused table. The default range is empty.
                 db.compact_range(start=b"\0", stop=b"\xff")
-            some = entries[at : at + 20]
-            extent = Bounds(first, some[-1].index, extent.sequence + 1)
+            chunk = entries[start : start + 20]
+            extent = LegacyLogBounds(first, chunk[-1].index, extent.sequence + 1)
             with db.write_batch(transaction=True, sync=True) as batch:
-                for entry in some:
-                    batch.put(leveldb_log_format.entry_key(entry.index), encode_entry(entry))
+                for entry in chunk:
+                    batch.put(leveldb_log_format.encode_entry_key(entry.index), encode_entry(entry))
                 batch.put(leveldb_log_format.KEY_BOUNDS, encode_numbers(extent))
-    mark = Mark(path / "mark", create=True)
+    mark = HighWaterMark(path / "mark", create=True)
     if extent.sequence:
         mark.advance(extent.sequence)
     mark.close()

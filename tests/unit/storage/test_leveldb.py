@@ -15,13 +15,13 @@ import pytest
 from rocinante import native
 from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.storage import leveldb
-from rocinante.storage.leveldb import OrderedStores
+from rocinante.storage.leveldb import KeyStoreManager
 
 _NOBODY: Final = 65534
 
 
 @pytest.fixture(autouse=True, params=["compiled", "plyvel"])
-def database(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def leveldb_binding(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs each test with the C extension and with plyvel, which use the same file format."""
     if request.param == "plyvel":
         monkeypatch.delattr(native.compiled, "NativeLevelDb", raising=False)
@@ -29,85 +29,85 @@ def database(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
         pytest.skip("the C extension is not built")
 
 
-def test_what_is_settled_is_there_without_a_clean_end(tmp_path: Path) -> None:
+def test_synced_writes_survive_unclean_shutdown(tmp_path: Path) -> None:
     """They survive even if LevelDB's own log, which is not synced, is lost."""
-    stores = OrderedStores(tmp_path / "keys")
-    store = stores.make()
+    stores = KeyStoreManager(tmp_path / "keys")
+    store = stores.create_store()
     store.write([(b"a", b"1"), (b"b", b"2")])
     store.write([(b"c", b"3")], [b"a"])
-    store.settle([])
+    store.sync([])
     store.write([(b"d", b"4")])
     stores.close()
     for path in (tmp_path / "keys" / store.name).glob("*.log"):
         path.write_bytes(b"")
-    again = OrderedStores(tmp_path / "keys").find(store.name)
-    assert again.scan(b"a", b"l", 10) == ([(b"b", b"2"), (b"c", b"3")], True)
+    reopened = KeyStoreManager(tmp_path / "keys").open_store(store.name)
+    assert reopened.scan(b"a", b"l", 10) == ([(b"b", b"2"), (b"c", b"3")], True)
 
 
-def test_large_items_come_in_parts(tmp_path: Path) -> None:
-    store = OrderedStores(tmp_path / "keys").make()
+def test_scan_returns_large_items_in_pages(tmp_path: Path) -> None:
+    store = KeyStoreManager(tmp_path / "keys").create_store()
     items = [(b"%03d" % number, os.urandom(100_000)) for number in range(40)]
     store.write(items)
-    some, is_all = store.scan(b"0", b"1", 1_000)
-    assert some == items[: len(some)]
-    assert 0 < len(some) < 40
-    assert not is_all
+    page, is_complete = store.scan(b"0", b"1", 1_000)
+    assert page == items[: len(page)]
+    assert 0 < len(page) < 40
+    assert not is_complete
     assert store.seek_all([b"007", b"1", b"0071"], [b"1", b"2", b"008"]) == [items[7], None, None]
     assert store.get_all([b"003", b"x", b"039"]) == [items[3][1], None, items[39][1]]
 
 
-def table_of(tmp_path: Path) -> tuple[str, Path, list[tuple[bytes, bytes]]]:
+def create_single_sstable(tmp_path: Path) -> tuple[str, Path, list[tuple[bytes, bytes]]]:
     """Creates and closes a store with one SSTable. Returns the store name, the SSTable path and the items."""
-    stores = OrderedStores(tmp_path / "keys")
-    store = stores.make()
+    stores = KeyStoreManager(tmp_path / "keys")
+    store = stores.create_store()
     items = [(b"%05d" % number, os.urandom(100)) for number in range(1_000)]
     store.write(items)
-    store.settle([])
+    store.sync([])
     stores.close()
     (table,) = (tmp_path / "keys" / store.name).glob("*.ldb")
     return store.name, table, items
 
 
-def damage(table: Path) -> None:
+def flip_bit(table: Path) -> None:
     content = bytearray(table.read_bytes())
     content[len(content) // 3] ^= 1
     table.write_bytes(content)
 
 
-def test_damage_is_reported_when_it_is_read(tmp_path: Path) -> None:
-    name, table, _ = table_of(tmp_path)
-    damage(table)
-    stores = OrderedStores(tmp_path / "keys")
+def test_corruption_is_reported_on_read(tmp_path: Path) -> None:
+    name, table, _ = create_single_sstable(tmp_path)
+    flip_bit(table)
+    stores = KeyStoreManager(tmp_path / "keys")
     reported: list[StorageError] = []
     stores.on_failure = reported.append
-    damaged = stores.find(name)
+    corrupt_store = stores.open_store(name)
     with pytest.raises(StorageError, match=r"cannot read the keys in .*orrupt"):
-        damaged.scan(b"0", b"1", 1_000)
+        corrupt_store.scan(b"0", b"1", 1_000)
     assert len(reported) == 1
 
 
-def test_damage_never_hides_an_item(tmp_path: Path) -> None:
+def test_corruption_never_hides_item(tmp_path: Path) -> None:
     """Corrupts the data blocks, the bloom filter and the index of an SSTable in turn."""
-    name, table, items = table_of(tmp_path)
+    name, table, items = create_single_sstable(tmp_path)
     content = table.read_bytes()
-    for at in range(len(content) - 2_500, len(content), 250):
-        table.write_bytes(content[:at] + bytes(8) + content[at + 8 :])
-        stores = OrderedStores(tmp_path / "keys")
+    for offset in range(len(content) - 2_500, len(content), 250):
+        table.write_bytes(content[:offset] + bytes(8) + content[offset + 8 :])
+        stores = KeyStoreManager(tmp_path / "keys")
         with suppress(StorageError, DataDirectoryError):
-            damaged = stores.find(name)
+            corrupt_store = stores.open_store(name)
             for key, value in items[::5]:
-                assert damaged.get(key) == value
-                assert damaged.seek_all([key], [b"1"]) == [(key, value)]
+                assert corrupt_store.get(key) == value
+                assert corrupt_store.seek_all([key], [b"1"]) == [(key, value)]
         stores.close()
 
 
-def test_damage_is_still_reported_after_tables_were_merged(tmp_path: Path) -> None:
-    name, table, items = table_of(tmp_path)
-    damage(table)
-    merged = OrderedStores(tmp_path / "keys").find(name)
+def test_corruption_is_reported_after_compaction(tmp_path: Path) -> None:
+    name, table, items = create_single_sstable(tmp_path)
+    flip_bit(table)
+    merged = KeyStoreManager(tmp_path / "keys").open_store(name)
     merged.write(items[:1])
-    merged.settle([])
-    merged.reclaim(b"0", b"1")
+    merged.sync([])
+    merged.reclaim_space(b"0", b"1")
     reported = 0
     for key, value in items:
         try:
@@ -119,97 +119,97 @@ def test_damage_is_still_reported_after_tables_were_merged(tmp_path: Path) -> No
         merged.write(items[:1])
 
 
-def test_what_a_power_cut_left_of_unsettled_writes_stops_no_start(tmp_path: Path) -> None:
-    stores = OrderedStores(tmp_path / "keys")
-    store = stores.make()
+def test_store_opens_with_torn_unsynced_writes(tmp_path: Path) -> None:
+    stores = KeyStoreManager(tmp_path / "keys")
+    store = stores.create_store()
     store.write([(b"a", b"1")])
-    store.settle([])
+    store.sync([])
     for number in range(100):
         store.write([(b"b%d" % number, os.urandom(1_000))])
     stores.close()
     for path in (tmp_path / "keys" / store.name).glob("*.log"):
         content = path.read_bytes()
         path.write_bytes(content[:40_000] + bytes(10_000) + content[50_000:])
-    again = OrderedStores(tmp_path / "keys").find(store.name)
-    assert again.get(b"a") == b"1"
+    reopened = KeyStoreManager(tmp_path / "keys").open_store(store.name)
+    assert reopened.get(b"a") == b"1"
 
 
-def test_a_store_opens_after_root_has_read_it() -> None:
+def test_store_opens_after_root_opened_it() -> None:
     """`snapshot save --data-dir` opens the stores of a stopped node, which makes LevelDB create a new log file owned by
     that user."""
     is_root = os.geteuid() == 0
-    with TemporaryDirectory() as place:  # other users cannot access pytest's directories
-        path = Path(place) / "keys"
-        stores = OrderedStores(path)
-        store = stores.make()
+    with TemporaryDirectory() as directory:  # other users cannot access pytest's directories
+        path = Path(directory) / "keys"
+        stores = KeyStoreManager(path)
+        store = stores.create_store()
         store.write([(b"a", b"1")])
-        store.settle([])
+        store.sync([])
         stores.close()
         for log in (path / store.name).glob("*.log"):
             log.chmod(0o444)
         if is_root:
-            for each in (Path(place), *Path(place).rglob("*")):
-                os.chown(each, _NOBODY, _NOBODY)
+            for child in (Path(directory), *Path(directory).rglob("*")):
+                os.chown(child, _NOBODY, _NOBODY)
             os.seteuid(_NOBODY)
         try:
-            again = OrderedStores(path)
-            assert again.find(store.name).get(b"a") == b"1"
-            again.close()
+            reopened = KeyStoreManager(path)
+            assert reopened.open_store(store.name).get(b"a") == b"1"
+            reopened.close()
         finally:
             if is_root:
                 os.seteuid(0)
 
 
-def test_a_store_that_is_missing_is_damage(tmp_path: Path) -> None:
-    stores = OrderedStores(tmp_path / "keys")
-    first, second = stores.make(), stores.make()
-    stores.keep_only(second.name)
+def test_missing_store_is_reported_as_damage(tmp_path: Path) -> None:
+    stores = KeyStoreManager(tmp_path / "keys")
+    first, second = stores.create_store(), stores.create_store()
+    stores.remove_all_except(second.name)
     with pytest.raises(DataDirectoryError, match="is missing"):
-        stores.find(first.name)
-    assert stores.make().name not in (first.name, second.name)
+        stores.open_store(first.name)
+    assert stores.create_store().name not in (first.name, second.name)
 
 
-def test_reclaiming_costs_nothing_where_there_is_nothing(tmp_path: Path) -> None:
+def test_reclaiming_empty_range_does_no_io(tmp_path: Path) -> None:
     """Otherwise each call would flush and sync LevelDB's memtable. A restored cluster skips a billion revisions, which
     results in thousands of empty ranges."""
-    store = OrderedStores(tmp_path / "keys").make()
+    store = KeyStoreManager(tmp_path / "keys").create_store()
 
-    def files() -> dict[str, int]:
+    def file_sizes() -> dict[str, int]:
         return {path.name: path.stat().st_size for path in (tmp_path / "keys" / store.name).iterdir()}
 
     names = [b"b%05d" % number for number in range(1_000)]
     store.write([(name, os.urandom(1_000)) for name in names])
-    store.settle([])
+    store.sync([])
     store.write([], names)
-    before = files()
-    store.reclaim(b"a", b"b")
-    store.reclaim(b"c", b"d")
-    assert files() == before
-    store.reclaim(b"b", b"c")
-    assert sum(files().values()) < sum(before.values()) // 2
+    before = file_sizes()
+    store.reclaim_space(b"a", b"b")
+    store.reclaim_space(b"c", b"d")
+    assert file_sizes() == before
+    store.reclaim_space(b"b", b"c")
+    assert sum(file_sizes().values()) < sum(before.values()) // 2
 
 
-def test_what_one_way_wrote_the_other_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bindings_read_each_others_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node can switch between the C extension and plyvel when a C compiler is installed or removed."""
-    stores = OrderedStores(tmp_path / "keys")
-    store = stores.make()
+    stores = KeyStoreManager(tmp_path / "keys")
+    store = stores.create_store()
     items = [(b"%05d" % number, os.urandom(100)) for number in range(2_000)]
     store.write(items)
-    store.settle([])
+    store.sync([])
     stores.close()
     if hasattr(native.compiled, "NativeLevelDb"):
         monkeypatch.delattr(native.compiled, "NativeLevelDb")
     else:
         monkeypatch.undo()
-    stores = OrderedStores(tmp_path / "keys")
-    again = stores.find(store.name)
-    assert again.scan(b"0", b"1", 3_000) == (items, True)
-    assert again.get_all([key for key, _ in items]) == [value for _, value in items]
+    stores = KeyStoreManager(tmp_path / "keys")
+    reopened = stores.open_store(store.name)
+    assert reopened.scan(b"0", b"1", 3_000) == (items, True)
+    assert reopened.get_all([key for key, _ in items]) == [value for _, value in items]
     stores.close()
 
 
-def test_each_way_of_reading_tells_when_it_was(tmp_path: Path) -> None:
-    store = OrderedStores(tmp_path / "keys").make()
+def test_every_read_method_records_lookup_time(tmp_path: Path) -> None:
+    store = KeyStoreManager(tmp_path / "keys").create_store()
     store.write([(b"a", b"1"), (b"r", b"2")])
     for database, key in ((store._db, b"a"), (store._values, b"r")):
         for read in (
@@ -220,56 +220,56 @@ def test_each_way_of_reading_tells_when_it_was(tmp_path: Path) -> None:
         ):
             before = database.lookup_times()
             assert read()
-            looked_s, waited_s = database.lookup_times()
-            assert before[0] < looked_s <= monotonic()
-            assert waited_s in (before[1], looked_s)
+            last_read_s, last_wait_s = database.lookup_times()
+            assert before[0] < last_read_s <= monotonic()
+            assert last_wait_s in (before[1], last_read_s)
 
 
 @pytest.mark.parametrize(
-    ("looked_s", "waited_s", "is_quick"),
+    ("last_read_s", "last_wait_s", "expected"),
     [(0.0, 0.0, False), (99.5, 0.0, True), (99.5, 98.0, True), (99.5, 99.5, False), (98.0, 0.0, False)],
 )
-def test_the_disk_counts_as_quick_while_reads_do_not_wait_for_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, looked_s: float, waited_s: float, is_quick: bool
+def test_fast_reads_require_recent_nonblocking_lookup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last_read_s: float, last_wait_s: float, expected: bool
 ) -> None:
-    store = OrderedStores(tmp_path / "keys").make()
+    store = KeyStoreManager(tmp_path / "keys").create_store()
     monkeypatch.setattr(leveldb, "monotonic", lambda: 100.0)
-    store._db = SimpleNamespace(lookup_times=lambda: (looked_s, waited_s))  # type: ignore[assignment]
-    assert store.is_quick is is_quick
+    store._db = SimpleNamespace(lookup_times=lambda: (last_read_s, last_wait_s))  # type: ignore[assignment]
+    assert store.has_fast_reads is expected
 
 
-def test_a_table_that_was_copied_while_it_was_written_is_refused(tmp_path: Path) -> None:
-    stores = OrderedStores(tmp_path / "keys")
-    store = stores.make()
+def test_truncated_sstable_is_rejected(tmp_path: Path) -> None:
+    stores = KeyStoreManager(tmp_path / "keys")
+    store = stores.create_store()
     store.write([(b"a%05d" % number, os.urandom(100)) for number in range(1_000)])
     store.write([(b"r%05d" % number, os.urandom(100)) for number in range(1_000)])
-    store.settle([])
+    store.sync([])
     stores.close()
     for table in (tmp_path / "keys").rglob("*.ldb"):
         size = table.stat().st_size
         os.truncate(table, 64 * 1024)
         with pytest.raises(StorageError, match=f"have 65536 bytes instead of {size}"):
-            OrderedStores(tmp_path / "keys").find(store.name)
+            KeyStoreManager(tmp_path / "keys").open_store(store.name)
         os.truncate(table, size)
 
 
-def test_the_text_that_leveldb_writes_of_its_work_does_not_grow(tmp_path: Path) -> None:
+def test_leveldb_info_log_does_not_grow(tmp_path: Path) -> None:
     """Version 0.3.0 leaves an info log file behind, and may open the store again after a downgrade."""
-    stores = OrderedStores(tmp_path / "keys")
-    name = stores.make().name
+    stores = KeyStoreManager(tmp_path / "keys")
+    name = stores.create_store().name
     stores.close()
-    place = tmp_path / "keys" / name
-    (place / "LOG").rmdir()
-    (place / "LOG").write_text("before")
+    store_path = tmp_path / "keys" / name
+    (store_path / "LOG").rmdir()
+    (store_path / "LOG").write_text("before")
 
-    def texts() -> int:
-        return sum(path.stat().st_size for path in place.rglob("LOG*") if path.is_file())
+    def info_log_bytes() -> int:
+        return sum(path.stat().st_size for path in store_path.rglob("LOG*") if path.is_file())
 
     for _ in range(2):
-        stores = OrderedStores(tmp_path / "keys")
-        store = stores.find(name)
+        stores = KeyStoreManager(tmp_path / "keys")
+        store = stores.open_store(name)
         for number in range(5):
             store.write([(b"a%d" % number, b"1"), (b"r%d" % number, b"1")])
-            store.settle([])
+            store.sync([])
         stores.close()
-        assert texts() == len("before")
+        assert info_log_bytes() == len("before")

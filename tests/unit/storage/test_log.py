@@ -9,41 +9,51 @@ import pytest
 
 from rocinante import limits
 from rocinante.errors import StorageError
-from rocinante.raft.types import Config, Entry, EntryKind, HardState, SnapshotMeta
-from rocinante.storage import Engine, Loaded, Write, open_disk, open_memory
-from tests.unit.storage.helpers import ME, append, entries, entry, meta, opened, reloaded, snapshot, span
+from rocinante.raft.types import EntryKind, HardState, MembershipConfig, RaftEntry, SnapshotMeta
+from rocinante.storage import LoadedLog, LogWrite, NodeStorage, open_disk, open_memory
+from tests.unit.storage.helpers import (
+    NODE_IDENTITY,
+    append_entries,
+    index_range,
+    make_entries,
+    make_entry,
+    make_snapshot_meta,
+    open_and_load,
+    reload_log,
+    write_snapshot,
+)
 
 
 @pytest.fixture(params=["segments", "memory"])
-def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
-    engine = open_memory() if request.param == "memory" else open_disk(tmp_path / "data", ME)
-    assert engine.log.load() == Loaded()
+def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NodeStorage]:
+    engine = open_memory() if request.param == "memory" else open_disk(tmp_path / "data", NODE_IDENTITY)
+    assert engine.log.load() == LoadedLog()
     yield engine
     engine.close()
 
 
-ON_A_DISK = pytest.mark.parametrize("engine", ["segments"], indirect=True)
+DISK_ONLY = pytest.mark.parametrize("engine", ["segments"], indirect=True)
 
 
-def again(engine: Engine) -> Loaded:
+def reload(engine: NodeStorage) -> LoadedLog:
     """Loads the log from the store again."""
     return engine.log.load()
 
 
-def test_everything_written_is_read_back(engine: Engine) -> None:
-    change = Entry(2, 1, EntryKind.CONFIG, b"\0\xff" * 100)
-    engine.log.persist([Write(HardState(1, 2**64 - 1, 0), (entry(1, data=b""), change))])
-    engine.log.persist([Write(HardState(1, 2**64 - 1, 2))])
-    found = again(engine)
-    assert found.entries == [entry(1, data=b""), change]
-    assert found.hard_state == HardState(1, 2**64 - 1, 2)
-    assert found.entries[1].kind is EntryKind.CONFIG
-    assert not found.fresh
+def test_log_round_trip(engine: NodeStorage) -> None:
+    change = RaftEntry(2, 1, EntryKind.CONFIG, b"\0\xff" * 100)
+    engine.log.persist([LogWrite(HardState(1, 2**64 - 1, 0), (make_entry(1, data=b""), change))])
+    engine.log.persist([LogWrite(HardState(1, 2**64 - 1, 2))])
+    loaded = reload(engine)
+    assert loaded.entries == [make_entry(1, data=b""), change]
+    assert loaded.hard_state == HardState(1, 2**64 - 1, 2)
+    assert loaded.entries[1].kind is EntryKind.CONFIG
+    assert not loaded.is_new
 
 
 # Each case has groups of writes (term, first, last), where each group is persisted in one call, and the expected
 # (index, term) pairs.
-SUFFIXES = {
+SUFFIX_CASES = {
     "append": ([[(1, 1, 3)], [(1, 4, 5)]], [(1, 1), (2, 1), (3, 1), (4, 1), (5, 1)]),
     "shorter suffix truncates": ([[(1, 1, 9)], [(2, 3, 4)]], [(1, 1), (2, 1), (3, 2), (4, 2)]),
     "same length": ([[(1, 1, 3)], [(2, 2, 3)]], [(1, 1), (2, 2), (3, 2)]),
@@ -57,155 +67,163 @@ SUFFIXES = {
 }
 
 
-@pytest.mark.parametrize("name", SUFFIXES)
-def test_a_conflicting_suffix_is_replaced(engine: Engine, name: str) -> None:
-    groups, expected = SUFFIXES[name]
+@pytest.mark.parametrize("name", SUFFIX_CASES)
+def test_conflicting_suffix_is_replaced(engine: NodeStorage, name: str) -> None:
+    groups, expected = SUFFIX_CASES[name]
     for group in groups:
-        engine.log.persist([Write(HardState(term, 1, 0), entries(first, last, term)) for term, first, last in group])
-    assert [(found.index, found.term) for found in again(engine).entries] == expected
+        engine.log.persist(
+            [LogWrite(HardState(term, 1, 0), make_entries(first, last, term)) for term, first, last in group]
+        )
+    assert [(log_entry.index, log_entry.term) for log_entry in reload(engine).entries] == expected
 
 
-@ON_A_DISK
+@DISK_ONLY
 @pytest.mark.parametrize(
-    ("writes", "complaint"),
+    ("writes", "message"),
     [
-        ([Write(entries=entries(5, 6))], "cannot append entry 5 to a log with entries 1 to 3"),
-        ([Write(entries=(entry(4), entry(6)))], "not contiguous: got entry 6, expected 5"),
-        ([Write(entries=entries(4, 4)), Write(entries=entries(6, 6))], "cannot append entry 6 to a log with entries 1 to 4"),
-        ([Write(snapshot=meta(9), entries=entries(9, 9))], "cannot append entry 9 to a log with entries 10 to 9"),
+        ([LogWrite(entries=make_entries(5, 6))], "cannot append entry 5 to a log with entries 1 to 3"),
+        ([LogWrite(entries=(make_entry(4), make_entry(6)))], "not contiguous: got entry 6, expected 5"),
+        (
+            [LogWrite(entries=make_entries(4, 4)), LogWrite(entries=make_entries(6, 6))],
+            "cannot append entry 6 to a log with entries 1 to 4",
+        ),
+        (
+            [LogWrite(snapshot=make_snapshot_meta(9), entries=make_entries(9, 9))],
+            "cannot append entry 9 to a log with entries 10 to 9",
+        ),
     ],
 )
-def test_a_gap_is_refused_and_changes_nothing(engine: Engine, writes: list[Write], complaint: str) -> None:
-    append(engine, 1, 3)
-    with pytest.raises(StorageError, match=complaint):
-        engine.log.persist([Write(HardState(7, 7, 0)), *writes])
-    found = again(engine)
-    assert (span(found.entries), found.hard_state.term) == ((1, 3), 1)
+def test_gap_is_rejected_without_changes(engine: NodeStorage, writes: list[LogWrite], message: str) -> None:
+    append_entries(engine, 1, 3)
+    with pytest.raises(StorageError, match=message):
+        engine.log.persist([LogWrite(HardState(7, 7, 0)), *writes])
+    loaded = reload(engine)
+    assert (index_range(loaded.entries), loaded.hard_state.term) == ((1, 3), 1)
 
 
-def test_a_snapshot_keeps_a_joint_configuration(engine: Engine) -> None:
-    joint = Config(frozenset({1, 2}), frozenset({2, 3}), frozenset({4}), frozenset({3}), auto_leave=True)
-    append(engine, 1, 3)
+def test_snapshot_preserves_joint_configuration(engine: NodeStorage) -> None:
+    joint = MembershipConfig(frozenset({1, 2}), frozenset({2, 3}), frozenset({4}), frozenset({3}), auto_leave=True)
+    append_entries(engine, 1, 3)
     engine.snapshots.create(SnapshotMeta(3, 1, joint)).finish()
     engine.log.compact(SnapshotMeta(3, 1, joint), 4)
-    assert again(engine).snapshot.config == joint
+    assert reload(engine).snapshot.config == joint
 
 
-def test_compaction_keeps_what_it_was_told_to(engine: Engine) -> None:
-    append(engine, 1, 100, commit=80)
-    snapshot(engine, 80)
-    engine.log.compact(meta(80), 60)
-    found = again(engine)
-    assert (found.snapshot, span(found.entries)) == (meta(80), (81, 100))
-    append(engine, 101, 101)
-    assert span(again(engine).entries) == (81, 101)
+def test_compaction_keeps_entries_after_snapshot(engine: NodeStorage) -> None:
+    append_entries(engine, 1, 100, commit=80)
+    write_snapshot(engine, 80)
+    engine.log.compact(make_snapshot_meta(80), 60)
+    loaded = reload(engine)
+    assert (loaded.snapshot, index_range(loaded.entries)) == (make_snapshot_meta(80), (81, 100))
+    append_entries(engine, 101, 101)
+    assert index_range(reload(engine).entries) == (81, 101)
 
 
-@ON_A_DISK
+@DISK_ONLY
 @pytest.mark.parametrize(("index", "keep_from"), [(101, 50), (80, 82), (80, 0)], ids=["past end of log", "gap", "0"])
-def test_a_compaction_that_loses_entries_is_refused(engine: Engine, index: int, keep_from: int) -> None:
-    append(engine, 1, 100, commit=80)
-    snapshot(engine, 50)
-    engine.log.compact(meta(50), 30)
+def test_compaction_with_invalid_bounds_is_rejected(engine: NodeStorage, index: int, keep_from: int) -> None:
+    append_entries(engine, 1, 100, commit=80)
+    write_snapshot(engine, 50)
+    engine.log.compact(make_snapshot_meta(50), 30)
     with pytest.raises(StorageError, match="cannot compact"):
-        engine.log.compact(meta(index), keep_from)
-    assert again(engine).snapshot.index == 50
+        engine.log.compact(make_snapshot_meta(index), keep_from)
+    assert reload(engine).snapshot.index == 50
 
 
-def test_a_compaction_that_was_overtaken_changes_nothing(engine: Engine) -> None:
+def test_superseded_compaction_is_ignored(engine: NodeStorage) -> None:
     """A snapshot from the leader arrives while the node is still writing an older snapshot of its own."""
-    append(engine, 1, 100, commit=80)
-    snapshot(engine, 120)
-    engine.log.persist([Write(HardState(1, 1, 120), snapshot=meta(120))])
-    engine.log.compact(meta(80), 60)
-    found = again(engine)
-    assert (found.snapshot, found.entries) == (meta(120), [])
-    append(engine, 121, 122)
-    assert span(again(engine).entries) == (121, 122)
+    append_entries(engine, 1, 100, commit=80)
+    write_snapshot(engine, 120)
+    engine.log.persist([LogWrite(HardState(1, 1, 120), snapshot=make_snapshot_meta(120))])
+    engine.log.compact(make_snapshot_meta(80), 60)
+    loaded = reload(engine)
+    assert (loaded.snapshot, loaded.entries) == (make_snapshot_meta(120), [])
+    append_entries(engine, 121, 122)
+    assert index_range(reload(engine).entries) == (121, 122)
 
 
-@ON_A_DISK
-def test_a_closed_log_refuses(engine: Engine) -> None:
+@DISK_ONLY
+def test_closed_log_rejects_writes(engine: NodeStorage) -> None:
     engine.log.close()
     engine.log.close()
     with pytest.raises(StorageError, match="closed"):
-        append(engine, 1, 1)
+        append_entries(engine, 1, 1)
     with pytest.raises(StorageError, match="closed"):
-        engine.log.compact(meta(0), 1)
+        engine.log.compact(make_snapshot_meta(0), 1)
 
 
-def test_files_are_used_again_and_the_disk_stays_flat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_segment_recycling_bounds_disk_usage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LOG_SEGMENT_BYTES", 512 * limits.KIB)
-    engine, _ = opened(tmp_path / "data")
+    engine, _ = open_and_load(tmp_path / "data")
     data = bytes(range(256)) * 64
     sizes, names = [], set()
     for start in range(1, 2001, 100):
-        engine.log.persist([Write(HardState(1, 1, 0), [entry(i, data=data) for i in range(start, start + 20)])])
-        engine.log.persist([Write(HardState(1, 1, 0), [entry(i, data=data) for i in range(start + 20, start + 100)])])
+        engine.log.persist([LogWrite(HardState(1, 1, 0), [make_entry(i, data=data) for i in range(start, start + 20)])])
+        engine.log.persist(
+            [LogWrite(HardState(1, 1, 0), [make_entry(i, data=data) for i in range(start + 20, start + 100)])]
+        )
         if start > 100:
-            snapshot(engine, start - 1)
-            engine.log.compact(meta(start - 1), start - 50)
+            write_snapshot(engine, start - 1)
+            engine.log.compact(make_snapshot_meta(start - 1), start - 50)
             engine.snapshots.prune(2)
             sizes.append(engine.log.size_bytes())
         names |= set((tmp_path / "data" / "log").glob("*.seg"))
     # 33 MB were written. 2.4 MB are live, and a few segments are kept for reuse.
     assert max(sizes) < 8_000_000
     assert len(names) < 60
-    found = again(engine)
-    assert found.entries == [entry(i, data=data) for i in range(1901, 2001)]
+    loaded = reload(engine)
+    assert loaded.entries == [make_entry(i, data=data) for i in range(1901, 2001)]
     engine.close()
-    assert reloaded(tmp_path / "data") == found
+    assert reload_log(tmp_path / "data") == loaded
 
 
-def test_as_many_files_are_kept_as_the_log_takes_and_the_others_go_one_by_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_excess_spare_segments_are_deleted_gradually(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Deleting many segments at once would delay the writes that follow."""
     monkeypatch.setattr(limits, "LOG_SEGMENT_BYTES", 64 * limits.KIB)
-    engine, _ = opened(tmp_path)
+    engine, _ = open_and_load(tmp_path)
     last = 0
 
-    def files() -> int:
+    def count_segments() -> int:
         return len(list((tmp_path / "log").glob("*.seg")))
 
-    def compacted(entries: int) -> None:
+    def append_and_compact(count: int) -> None:
         nonlocal last
-        for _ in range(entries):
+        for _ in range(count):
             last += 1
-            engine.log.persist([Write(HardState(1, 1, last - 1), [entry(last, data=bytes(10_000))])])
-        snapshot(engine, last)
-        engine.log.compact(meta(last), last + 1)
+            engine.log.persist([LogWrite(HardState(1, 1, last - 1), [make_entry(last, data=bytes(10_000))])])
+        write_snapshot(engine, last)
+        engine.log.compact(make_snapshot_meta(last), last + 1)
 
-    compacted(120)
-    most = files()
-    assert most >= 20
-    compacted(120)
-    assert files() <= most + 1, "segments must be reused"
-    compacted(1)
-    compacted(12)
-    before = files()
-    append(engine, last + 1, last + 1)
-    assert files() == before - 1
+    append_and_compact(120)
+    peak = count_segments()
+    assert peak >= 20
+    append_and_compact(120)
+    assert count_segments() <= peak + 1, "segments must be reused"
+    append_and_compact(1)
+    append_and_compact(12)
+    before = count_segments()
+    append_entries(engine, last + 1, last + 1)
+    assert count_segments() == before - 1
     for index in range(last + 2, last + 30):
-        append(engine, index, index)
-    assert files() <= 6
+        append_entries(engine, index, index)
+    assert count_segments() <= 6
     engine.close()
-    assert reloaded(tmp_path).snapshot.index == last
+    assert reload_log(tmp_path).snapshot.index == last
 
 
-def test_writes_before_the_load_are_refused(tmp_path: Path) -> None:
-    engine = open_disk(tmp_path / "data", ME)
+def test_write_before_load_is_rejected(tmp_path: Path) -> None:
+    engine = open_disk(tmp_path / "data", NODE_IDENTITY)
     with pytest.raises(StorageError, match="must be loaded"):
-        append(engine, 1, 1)
+        append_entries(engine, 1, 1)
     engine.close()
 
 
-def test_a_long_log_loads_with_progress(tmp_path: Path) -> None:
-    engine, _ = opened(tmp_path / "data")
-    append(engine, 1, 10_000)
+def test_load_reports_progress(tmp_path: Path) -> None:
+    engine, _ = open_and_load(tmp_path / "data")
+    append_entries(engine, 1, 10_000)
     engine.close()
     calls: list[tuple[int, int]] = []
-    engine = open_disk(tmp_path / "data", ME)
+    engine = open_disk(tmp_path / "data", NODE_IDENTITY)
     assert len(engine.log.load(lambda done, total: calls.append((done, total))).entries) == 10_000
     engine.close()
     assert calls[0] == (0, 10_000)
@@ -214,18 +232,20 @@ def test_a_long_log_loads_with_progress(tmp_path: Path) -> None:
     assert len(calls) >= 5
 
 
-def test_huge_entries(tmp_path: Path) -> None:
-    engine, _ = opened(tmp_path / "data")
+def test_huge_entries_round_trip(tmp_path: Path) -> None:
+    engine, _ = open_and_load(tmp_path / "data")
     huge = bytes(20 * 1024 * 1024)
-    engine.log.persist([Write(HardState(1, 1, 0), (entry(1, data=huge), entry(2, data=huge), entry(3)))])
+    engine.log.persist(
+        [LogWrite(HardState(1, 1, 0), (make_entry(1, data=huge), make_entry(2, data=huge), make_entry(3)))]
+    )
     engine.close()
-    assert [len(found.data) for found in reloaded(tmp_path / "data").entries] == [len(huge), len(huge), 17]
+    assert [len(log_entry.data) for log_entry in reload_log(tmp_path / "data").entries] == [len(huge), len(huge), 17]
 
 
-def test_sizes(engine: Engine) -> None:
-    append(engine, 1, 1000)
+def test_storage_reports_sizes_and_free_space(engine: NodeStorage) -> None:
+    append_entries(engine, 1, 1000)
     assert engine.log.size_bytes() > 10_000
-    snapshot(engine, 5, bytes(5000))
+    write_snapshot(engine, 5, bytes(5000))
     assert engine.snapshots.size_bytes() >= 5000
     free = engine.disk_free_bytes()
     assert free is None if engine.name == "memory" else free is not None and free > 0

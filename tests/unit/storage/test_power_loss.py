@@ -13,26 +13,26 @@ from typing import Final, NamedTuple
 import pytest
 
 from rocinante.errors import DataDirectoryError, StorageError
-from rocinante.raft.types import Entry, HardState, SnapshotMeta
-from rocinante.storage import SnapshotFile, Write, bounds, whole
+from rocinante.raft.types import HardState, RaftEntry, SnapshotMeta
+from rocinante.storage import LogWrite, SnapshotFile, bounds, load_payloads
 from rocinante.storage.wal import SegmentLog
 from rocinante.storage.wal_format import HEADER_BYTES
 from tests.support.seeds import SEED
-from tests.unit.storage.crash_fs import MemoryFolder, MemoryMark, PowerCut
-from tests.unit.storage.helpers import ME, entry, meta
+from tests.unit.storage.crash_fs import MemoryDirectory, MemoryHighWaterMark, PowerLoss
+from tests.unit.storage.helpers import NODE_IDENTITY, make_entry, make_snapshot_meta
 
 SEGMENT_BYTES: Final = 8192
 """Fits a header and a few writes, so that most scenarios span several segments."""
-HELD_BYTES: Final = 2000
+ENTRY_CACHE_BYTES: Final = 2000
 """Size of the entry cache. It is small, so that most payloads must be read from disk."""
 
 
 @pytest.fixture(autouse=True)
-def short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "LOG_RUN_BYTES", 1500)
+def small_extents(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bounds, "LOG_EXTENT_BYTES", 1500)
 
 
-class Snapshots:
+class FakeSnapshotStore:
     """A snapshot store in which every snapshot that the log checks is intact."""
 
     recorded_index = 0
@@ -40,104 +40,115 @@ class Snapshots:
     def list(self) -> list[SnapshotFile]:
         return []
 
-    def problem(self, _meta: SnapshotMeta) -> str | None:
+    def check_integrity(self, _meta: SnapshotMeta) -> str | None:
         return None
 
     def remove_newer(self, _index: int) -> None:
         return
 
 
-class Model(NamedTuple):
+class LogModel(NamedTuple):
     """The expected contents of a log."""
 
     hard: HardState = HardState(1, 0, 0)
     snapshot: SnapshotMeta = SnapshotMeta()
     first: int = 1
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[RaftEntry, ...] = ()
 
     @property
     def last(self) -> int:
         return self.first + len(self.entries) - 1
 
-    def written(self, write: Write) -> Model:
+    def after_write(self, write: LogWrite) -> LogModel:
         first, entries = self.first, self.entries
         if write.snapshot is not None:
             first, entries = write.snapshot.index + 1, ()
         if write.entries:
             entries = (*entries[: write.entries[0].index - first], *write.entries)
-        return Model(write.hard_state or self.hard, write.snapshot or self.snapshot, first, entries)
+        return LogModel(write.hard_state or self.hard, write.snapshot or self.snapshot, first, entries)
 
-    def compacted(self, snapshot: SnapshotMeta, keep_from: int) -> Model:
+    def after_compaction(self, snapshot: SnapshotMeta, keep_from: int) -> LogModel:
         first = max(self.first, keep_from)
-        return Model(self.hard, snapshot, first, self.entries[first - self.first :])
+        return LogModel(self.hard, snapshot, first, self.entries[first - self.first :])
 
 
 class Step(NamedTuple):
     """An operation on the log, and the expected contents afterward."""
 
     call: Callable[[SegmentLog], None]
-    after: Model
+    after: LogModel
 
 
-def persist(model: Model, *writes: Write) -> Step:
+def persist_step(model: LogModel, *writes: LogWrite) -> Step:
     for write in writes:
-        model = model.written(write)
+        model = model.after_write(write)
     return Step(lambda log: log.persist(writes), model)
 
 
-def compact(model: Model, snapshot: SnapshotMeta, keep_from: int) -> Step:
-    return Step(lambda log: log.compact(snapshot, keep_from), model.compacted(snapshot, keep_from))
+def compact_step(model: LogModel, snapshot: SnapshotMeta, keep_from: int) -> Step:
+    return Step(lambda log: log.compact(snapshot, keep_from), model.after_compaction(snapshot, keep_from))
 
 
-def some_step(model: Model, random: Random) -> Step:
+def random_step(model: LogModel, rng: Random) -> Step:
     """Returns a random operation that a node could perform: append and commit, vote, overwrite uncommitted entries,
     compact, or install a snapshot."""
     term, vote, commit = model.hard
-    kind = random.random()
+    kind = rng.random()
     if kind < 0.15 and commit > model.snapshot.index:
-        at = random.randint(model.snapshot.index + 1, commit)
-        term_at = model.entries[at - model.first].term
-        return compact(model, meta(at, term_at), random.randint(max(model.first, at - 20), at + 1))
+        snapshot_index = rng.randint(model.snapshot.index + 1, commit)
+        snapshot_term = model.entries[snapshot_index - model.first].term
+        return compact_step(
+            model,
+            make_snapshot_meta(snapshot_index, snapshot_term),
+            rng.randint(max(model.first, snapshot_index - 20), snapshot_index + 1),
+        )
     if kind < 0.2:
         term += 1
-        ahead = meta(max(commit, model.snapshot.index) + random.randint(1, 40), term)
-        hard = HardState(term, vote, ahead.index)
-        return persist(model, Write(hard, (), ahead), Write(None, [entry(ahead.index + 1, term)]))
+        received_snapshot = make_snapshot_meta(max(commit, model.snapshot.index) + rng.randint(1, 40), term)
+        hard = HardState(term, vote, received_snapshot.index)
+        return persist_step(
+            model,
+            LogWrite(hard, (), received_snapshot),
+            LogWrite(None, [make_entry(received_snapshot.index + 1, term)]),
+        )
     if kind < 0.3:
-        return persist(model, Write(HardState(term + 1, random.randint(1, 3), commit)))
+        return persist_step(model, LogWrite(HardState(term + 1, rng.randint(1, 3), commit)))
     start = model.last + 1
     if kind < 0.5:
-        start, term = random.randint(max(commit + 1, model.first), model.last + 1), term + 1
+        start, term = rng.randint(max(commit + 1, model.first), model.last + 1), term + 1
     writes = []
-    for _ in range(random.choice((1, 1, 2, 3))):
-        count = random.randint(1, 6)
-        data = random.choice((10, 10, 300, 3000))
-        entries = [entry(index, term, b"%d/%d " % (index, term) * (data // 5)) for index in range(start, start + count)]
-        writes.append(Write(HardState(term, vote, random.randint(commit, start - 1)), entries))
+    for _ in range(rng.choice((1, 1, 2, 3))):
+        count = rng.randint(1, 6)
+        payload_bytes = rng.choice((10, 10, 300, 3000))
+        entries = [
+            make_entry(index, term, b"%d/%d " % (index, term) * (payload_bytes // 5))
+            for index in range(start, start + count)
+        ]
+        writes.append(LogWrite(HardState(term, vote, rng.randint(commit, start - 1)), entries))
         commit = writes[-1].hard_state.commit if writes[-1].hard_state else commit
-        start = random.randint(max(commit + 1, start), start + count)
-    return persist(model, *writes)
+        start = rng.randint(max(commit + 1, start), start + count)
+    return persist_step(model, *writes)
 
 
-class Machine:
+class SimulatedHost:
     """A log on an in-memory disk, with fault injection and the most recently recovered contents."""
 
-    def __init__(self, random: Random) -> None:
-        self._random = random
+    def __init__(self, rng: Random) -> None:
+        self._rng = rng
         self._countdown = -1
-        self._fault: BaseException = PowerCut()
-        self.folder = MemoryFolder(self._called)
-        self.mark = MemoryMark()
-        self.log = self._new()
+        self._fault: BaseException = PowerLoss()
+        self.folder = MemoryDirectory(self._before_io)
+        self.mark = MemoryHighWaterMark()
+        self.log = self._open_log()
         self.log.initialize()
-        self.found = self.load()
+        self.recovered = self.load()
 
-    def _new(self) -> SegmentLog:
-        log = SegmentLog(self.folder, self.mark, Snapshots(), ME, segment_bytes=SEGMENT_BYTES)
-        log.held_bytes = HELD_BYTES
+    def _open_log(self) -> SegmentLog:
+        log = SegmentLog(self.folder, self.mark, FakeSnapshotStore(), NODE_IDENTITY, segment_bytes=SEGMENT_BYTES)
+        log.entry_cache_bytes = ENTRY_CACHE_BYTES
         return log
 
-    def _called(self, _kind: str) -> None:
+    def _before_io(self, _kind: str) -> None:
         self._countdown -= 1
         if self._countdown == 0:
             raise self._fault
@@ -146,150 +157,150 @@ class Machine:
         """Raises `fault` at disk call number `call`, counted from now. 0 disables the fault."""
         self._countdown, self._fault = call or -1, fault
 
-    def power_cut(self, share: float) -> None:
-        self.folder.power_cut(self._random, share)
-        self.mark.power_cut(self._random, share)
+    def lose_power(self, persisted_fraction: float) -> None:
+        self.folder.lose_power(self._rng, persisted_fraction)
+        self.mark.lose_power(self._rng, persisted_fraction)
 
-    def load(self) -> Model:
+    def load(self) -> LogModel:
         """Loads the log as a restarted process would, and returns its contents."""
         self._countdown = -1
-        self.log = self._new()
+        self.log = self._open_log()
         loaded = self.log.load()
         state = self.log._state
         assert state is not None
         committed = [entry for entry in loaded.entries if entry.index <= loaded.hard_state.commit]
-        assert sum(len(entry.data) for entry in committed) <= HELD_BYTES
-        entries = tuple(whole(self.log, loaded.entries))
+        assert sum(len(entry.data) for entry in committed) <= ENTRY_CACHE_BYTES
+        entries = tuple(load_payloads(self.log, loaded.entries))
         # `load` does not return the entries retained before the snapshot, so the model covers only those after it.
-        self.found = Model(loaded.hard_state, loaded.snapshot, loaded.snapshot.index + 1, entries)
-        return self.found
+        self.recovered = LogModel(loaded.hard_state, loaded.snapshot, loaded.snapshot.index + 1, entries)
+        return self.recovered
 
 
-def seen(model: Model) -> Model:
+def as_loaded(model: LogModel) -> LogModel:
     """Returns the part of the model that loading the log reports."""
-    behind = model.snapshot.index + 1
+    after_snapshot = model.snapshot.index + 1
     hard = model.hard._replace(commit=max(model.hard.commit, model.snapshot.index))
-    return Model(hard, model.snapshot, behind, model.entries[behind - model.first :])
+    return LogModel(hard, model.snapshot, after_snapshot, model.entries[after_snapshot - model.first :])
 
 
-def test_the_log_is_what_a_simple_model_says() -> None:
-    random = Random(SEED)
-    machine, model = Machine(random), Model()
-    machine.log.persist([Write(model.hard)])
-    most_bytes = 0
+def test_log_matches_model() -> None:
+    rng = Random(SEED)
+    host, model = SimulatedHost(rng), LogModel()
+    host.log.persist([LogWrite(model.hard)])
+    peak_bytes = 0
     for number in range(300):
-        step = some_step(model, random)
-        step.call(machine.log)
+        step = random_step(model, rng)
+        step.call(host.log)
         model = step.after
-        most_bytes = max(most_bytes, sum(len(entry.data) for entry in model.entries))
+        peak_bytes = max(peak_bytes, sum(len(entry.data) for entry in model.entries))
         if model.entries:
-            some = sorted(random.choices(model.entries, k=2), key=attrgetter("index"))
-            read = machine.log.read(some[0].index, some[1].index)
-            assert tuple(read) == model.entries[some[0].index - model.first :][: len(read)], (
+            endpoints = sorted(rng.choices(model.entries, k=2), key=attrgetter("index"))
+            read = host.log.read(endpoints[0].index, endpoints[1].index)
+            assert tuple(read) == model.entries[endpoints[0].index - model.first :][: len(read)], (
                 f"seed {SEED}, step {number}"
             )
-            assert read[-1] == some[1]
-        if random.random() < 0.2:
-            assert machine.load() == seen(model), f"seed {SEED}, step {number}"
-    room = 5 * (most_bytes + SEGMENT_BYTES)
-    assert machine.folder.size_bytes() < room, f"seed {SEED}: spare segments must be limited by the size of the log"
+            assert read[-1] == endpoints[1]
+        if rng.random() < 0.2:
+            assert host.load() == as_loaded(model), f"seed {SEED}, step {number}"
+    limit_bytes = 5 * (peak_bytes + SEGMENT_BYTES)
+    assert host.folder.size_bytes() < limit_bytes, f"seed {SEED}: spare segments must be limited by the size of the log"
 
 
-CUTS = {"lost": 0.0, "partly kept": 0.5, "kept": 1.0}
+PERSISTED_FRACTIONS = {"lost": 0.0, "partly kept": 0.5, "kept": 1.0}
 
 
-@pytest.mark.parametrize("end", ["power", "kill, then power", "failed call, then power"])
-@pytest.mark.parametrize("cut", CUTS)
-def test_an_end_at_any_call_loses_nothing_acknowledged(cut: str, end: str) -> None:
+@pytest.mark.parametrize("failure", ["power", "kill, then power", "failed call, then power"])
+@pytest.mark.parametrize("unsynced", PERSISTED_FRACTIONS)
+def test_crash_at_any_call_keeps_acknowledged_writes(unsynced: str, failure: str) -> None:
     """Crashes repeatedly on the same disk, so that each run starts from the state that the previous crash left."""
-    random = Random(SEED)
-    machine, model = Machine(random), Model()
-    machine.log.persist([Write(model.hard)])
-    for life in range(120):
-        where = f"seed {SEED}, run {life}"
-        under_way = model
-        machine.fail_at(random.randint(1, 25), PowerCut() if "failed" not in end else OSError(5, "Input/output error"))
+    rng = Random(SEED)
+    host, model = SimulatedHost(rng), LogModel()
+    host.log.persist([LogWrite(model.hard)])
+    for run in range(120):
+        context = f"seed {SEED}, run {run}"
+        in_flight = model
+        host.fail_at(rng.randint(1, 25), PowerLoss() if "failed" not in failure else OSError(5, "Input/output error"))
         try:
             while True:
-                step = some_step(model, random)
-                under_way = step.after
-                step.call(machine.log)
+                step = random_step(model, rng)
+                in_flight = step.after
+                step.call(host.log)
                 model = step.after
-        except (PowerCut, StorageError):
+        except (PowerLoss, StorageError):
             pass
-        if end == "power":
-            machine.power_cut(CUTS[cut])
+        if failure == "power":
+            host.lose_power(PERSISTED_FRACTIONS[unsynced])
         else:
             # The next process reads unsynced data from the page cache, and its peers rely on that data, so loading must
             # make it durable.
-            found = machine.load()
-            assert found in (seen(model), seen(under_way)), where
-            model = under_way if found == seen(under_way) else model
-            under_way = model
-            machine.power_cut(CUTS[cut])
-        found = machine.load()
-        assert found in (seen(model), seen(under_way)), where
-        model = under_way if found == seen(under_way) else model
+            recovered = host.load()
+            assert recovered in (as_loaded(model), as_loaded(in_flight)), context
+            model = in_flight if recovered == as_loaded(in_flight) else model
+            in_flight = model
+            host.lose_power(PERSISTED_FRACTIONS[unsynced])
+        recovered = host.load()
+        assert recovered in (as_loaded(model), as_loaded(in_flight)), context
+        model = in_flight if recovered == as_loaded(in_flight) else model
 
 
-@pytest.mark.parametrize("cut", CUTS)
-def test_an_end_at_each_call_of_a_start(cut: str) -> None:
+@pytest.mark.parametrize("unsynced", PERSISTED_FRACTIONS)
+def test_crash_during_recovery_loses_nothing(unsynced: str) -> None:
     """Recovery also writes to the disk."""
     for call in range(1, 12):
-        random = Random(SEED)
-        machine, model = Machine(random), Model()
+        rng = Random(SEED)
+        host, model = SimulatedHost(rng), LogModel()
         for _ in range(12):
-            step = some_step(model, random)
-            step.call(machine.log)
+            step = random_step(model, rng)
+            step.call(host.log)
             model = step.after
-        machine.fail_at(call, PowerCut())
-        machine.log = machine._new()
+        host.fail_at(call, PowerLoss())
+        host.log = host._open_log()
         try:
-            machine.log.load()
-        except PowerCut:
+            host.log.load()
+        except PowerLoss:
             pass
-        machine.power_cut(CUTS[cut])
-        assert machine.load() == seen(model), f"seed {SEED}, call {call}"
+        host.lose_power(PERSISTED_FRACTIONS[unsynced])
+        assert host.load() == as_loaded(model), f"seed {SEED}, call {call}"
 
 
-def test_a_flipped_bit_in_what_was_acknowledged_is_refused() -> None:
+def test_bit_flip_in_acknowledged_write_is_detected() -> None:
     """This also holds with a stale high-water mark: every write except the last is then protected by the writes after
     it."""
-    random = Random(SEED)
-    refused = 0
+    rng = Random(SEED)
+    rejected = 0
     for trial in range(150):
-        machine, model = Machine(random), Model()
-        for _ in range(random.randint(2, 20)):
-            step = some_step(model, random)
-            step.call(machine.log)
+        host, model = SimulatedHost(rng), LogModel()
+        for _ in range(rng.randint(2, 20)):
+            step = random_step(model, rng)
+            step.call(host.log)
             before, model = model, step.after
-        old_mark = trial % 2
-        if old_mark:
-            machine.mark.sequence = 0
-        segment = random.choice(list(machine.log._segments))
-        data = machine.folder.files[segment.name].data
-        end = machine.log._end if segment is machine.log._segments[-1] else len(data)
-        at = random.randrange(HEADER_BYTES, end) if random.random() < 0.8 else random.randrange(64)
-        data[at] ^= 1 << random.randrange(8)
+        stale_mark = trial % 2
+        if stale_mark:
+            host.mark.sequence = 0
+        segment = rng.choice(list(host.log._segments))
+        data = host.folder.files[segment.name].data
+        end = host.log._write_offset if segment is host.log._segments[-1] else len(data)
+        offset = rng.randrange(HEADER_BYTES, end) if rng.random() < 0.8 else rng.randrange(64)
+        data[offset] ^= 1 << rng.randrange(8)
         try:
-            found = machine.load()
+            recovered = host.load()
         except DataDirectoryError:
-            refused += 1
+            rejected += 1
         else:
             # The flip hit the padding after a header, the unused space after the last write, or, with a stale mark, the
             # last write itself.
-            possible = (seen(before), seen(model)) if old_mark else (seen(model),)
-            assert found in possible, f"seed {SEED}, trial {trial}"
-    assert refused > 60
+            possible = (as_loaded(before), as_loaded(model)) if stale_mark else (as_loaded(model),)
+            assert recovered in possible, f"seed {SEED}, trial {trial}"
+    assert rejected > 60
 
 
-def test_what_cannot_be_read_again_is_said() -> None:
-    machine = Machine(Random(1))
-    machine.log.persist([Write(HardState(1, 0, 0), [entry(index, 1, b"x" * 500) for index in range(1, 9)])])
-    assert [each.index for each in machine.log.read(2, 7)] == [2, 3, 4, 5, 6, 7]
-    (file,) = machine.folder.files.values()
-    file.data[machine.log._end - 1] ^= 1
+def test_unreadable_entry_raises_storage_error() -> None:
+    host = SimulatedHost(Random(1))
+    host.log.persist([LogWrite(HardState(1, 0, 0), [make_entry(index, 1, b"x" * 500) for index in range(1, 9)])])
+    assert [log_entry.index for log_entry in host.log.read(2, 7)] == [2, 3, 4, 5, 6, 7]
+    (file,) = host.folder.files.values()
+    file.data[host.log._write_offset - 1] ^= 1
     with pytest.raises(StorageError, match=r"cannot read entry 2: WAL segment .* is corrupt"):
-        machine.log.read(2, 7)
+        host.log.read(2, 7)
     with pytest.raises(StorageError, match="entry 9 is no longer in the log"):
-        machine.log.read(9, 9)
+        host.log.read(9, 9)

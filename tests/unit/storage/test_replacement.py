@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from rocinante.errors import DataDirectoryError
-from rocinante.storage import Identity
-from rocinante.storage.directory import RESTORING, DataDirectory
-from tests.support.directory_contents import NEW, OLD, read, replace, write
+from rocinante.storage import NodeIdentity
+from rocinante.storage.directory import RESTORE_MARKER, LockedDataDirectory
+from tests.support.directory_contents import NEW_FILES, OLD_FILES, read_files, replace_with_new_files, write_files
 
-IDENTITY = Identity(1, 2, "dc1", "test", "")
+IDENTITY = NodeIdentity(1, 2, "dc1", "test", "")
 
 
 class Crash(BaseException):
@@ -24,16 +24,16 @@ class Crash(BaseException):
 
 
 @pytest.mark.parametrize("renames_directories", [True, False], ids=["plain", "overlay"])
-def test_crash_at_any_step_loses_nothing_and_is_repaired_by_a_retry(
+def test_crashed_replacement_keeps_data_and_retry_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renames_directories: bool
 ) -> None:
-    calls_left = 0
+    calls_remaining = 0
 
-    def crashing(real: Callable[..., None]) -> Callable[..., None]:
+    def with_crash(real: Callable[..., None]) -> Callable[..., None]:
         def call(*arguments: Any, **options: Any) -> None:
-            nonlocal calls_left
-            calls_left -= 1
-            if not calls_left:
+            nonlocal calls_remaining
+            calls_remaining -= 1
+            if not calls_remaining:
                 raise Crash
             real(*arguments, **options)
 
@@ -48,32 +48,36 @@ def test_crash_at_any_step_loses_nothing_and_is_repaired_by_a_retry(
             raise OSError(errno.EXDEV, "directory is in the lower overlayfs layer")
         real(source, target)
 
-    monkeypatch.setattr(os, "rename", crashing(rename))
-    monkeypatch.setattr(os, "fsync", crashing(lambda _descriptor: None))
-    refusals = 0
+    monkeypatch.setattr(os, "rename", with_crash(rename))
+    monkeypatch.setattr(os, "fsync", with_crash(lambda _descriptor: None))
+    rejections = 0
     for step in itertools.count(1):
         directory = tmp_path / str(step) / "node1"
-        write(directory, OLD)
-        calls_left = step
+        write_files(directory, OLD_FILES)
+        calls_remaining = step
         try:
-            replace(directory)
+            replace_with_new_files(directory)
         except Crash:
             pass
         else:
             break
-        if (directory / RESTORING).exists():
-            refusals += 1
+        if (directory / RESTORE_MARKER).exists():
+            rejections += 1
             with pytest.raises(DataDirectoryError, match="was interrupted"):
-                DataDirectory.open(directory, IDENTITY)
-        if (directory / RESTORING).exists() or read(directory) != NEW:
-            assert (directory / RESTORING).exists() or read(directory).items() >= OLD.items()
-            assert replace(directory) == directory.with_name("node1.before-second")
-        assert (read(directory), read(directory.with_name("node1.before-second"))) == (NEW, OLD), step
-    assert refusals >= 8
+                LockedDataDirectory.open(directory, IDENTITY)
+        if (directory / RESTORE_MARKER).exists() or read_files(directory) != NEW_FILES:
+            assert (directory / RESTORE_MARKER).exists() or read_files(directory).items() >= OLD_FILES.items()
+            assert replace_with_new_files(directory) == directory.with_name("node1.before-second")
+        assert (read_files(directory), read_files(directory.with_name("node1.before-second"))) == (
+            NEW_FILES,
+            OLD_FILES,
+        ), step
+    assert rejections >= 8
 
 
-def test_node_keeps_old_contents_inside_a_mount_point(tmp_path: Path) -> None:
-    write(tmp_path / "before-second", OLD)
-    DataDirectory.open(tmp_path, IDENTITY).close()
-    DataDirectory.open(tmp_path, IDENTITY).give_up(cleanup=True)  # an interrupted first start, then a failed one
-    assert read(tmp_path / "before-second") == OLD
+def test_startup_cleanup_keeps_backup_in_mount_point(tmp_path: Path) -> None:
+    write_files(tmp_path / "before-second", OLD_FILES)
+    LockedDataDirectory.open(tmp_path, IDENTITY).close()
+    # An interrupted first start, then a failed one.
+    LockedDataDirectory.open(tmp_path, IDENTITY).abort_open(cleanup=True)
+    assert read_files(tmp_path / "before-second") == OLD_FILES

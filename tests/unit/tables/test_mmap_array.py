@@ -13,10 +13,10 @@ import pytest
 from rocinante.tables import mmap_array
 
 
-def test_reserve_uses_no_linux_constants_on_macos(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_macos_arrays_use_no_linux_constants(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[tuple[str, int]] = []
 
-    class Recording(mmap.mmap):
+    class RecordingMmap(mmap.mmap):
         def __new__(cls, descriptor: int, length: int, flags: int) -> Any:
             calls.append(("mmap", flags))
             return super().__new__(cls, descriptor, length, flags)
@@ -27,7 +27,7 @@ def test_reserve_uses_no_linux_constants_on_macos(monkeypatch: pytest.MonkeyPatc
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", "darwin")
         module = runpy.run_path(mmap_array.__file__)
-    monkeypatch.setattr(mmap, "mmap", Recording)
+    monkeypatch.setattr(mmap, "mmap", RecordingMmap)
     array = module["reserve_array"](10_000, np.uint64)
     module["prefault_pages"](array, 0, array.nbytes)
     module["advise_huge_pages"](array, 0)

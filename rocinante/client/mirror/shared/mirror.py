@@ -29,25 +29,31 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from rocinante.client import atfork, shutdown
-from rocinante.client.bounds import MIRROR_HEIR_INTERVAL_S
+from rocinante.client.bounds import MIRROR_TAKEOVER_POLL_S
 from rocinante.client.connection import Connection
-from rocinante.client.flow_messages import Flow, FlowSelection, key_of, selection_to_pb
-from rocinante.client.mirror.base import PASSING, Absent, Asleep, check_room, too_late
-from rocinante.client.mirror.flow_mirror import FlowFollower, FlowMirror, Table
-from rocinante.client.mirror.shared.double_buffer import SharedTable, SharedView
-from rocinante.client.mirror.shared.header import FIRST_TURNS, Head
-from rocinante.client.mirror.shared.layout import NoRoom, TableFile
+from rocinante.client.flow_messages import Flow, FlowSelection, pack_flow_key, selection_to_pb
+from rocinante.client.mirror.base import (
+    TRANSIENT_ERRORS,
+    ForkedTableProxy,
+    UnavailableTable,
+    make_timeout_error,
+    validate_bytes_max,
+)
+from rocinante.client.mirror.flow_mirror import FlowMirror, StreamingFlowMirror, WritableFlowTable
+from rocinante.client.mirror.shared.double_buffer import SharedTableReader, SharedTableWriter
+from rocinante.client.mirror.shared.header import GENERATION_BITS, SharedHeader
+from rocinante.client.mirror.shared.layout import SharedMemoryFull, SharedTableFile
 from rocinante.client.mirror.table import MirroredFlow
 from rocinante.client.retry import Deadline
-from rocinante.client.sync import aside
+from rocinante.client.sync import run_blocking
 from rocinante.errors import FailedPrecondition, InvalidArgument, RocinanteError
-from rocinante.flows.key import single_key
+from rocinante.flows.key import fast_ipv4_key
 from rocinante.version import __version__
 
-DIRECTORY: Final = Path("/dev/shm")
+DEFAULT_DIRECTORY: Final = Path("/dev/shm")
 
 
-class SharedFiles:
+class SharedMirrorFiles:
     """One process's handle on the files and locks of a shared mirror. Valid until `leave` is called."""
 
     def __init__(self, directory: Path, name: str) -> None:
@@ -56,91 +62,91 @@ class SharedFiles:
         self._directory, self._name = directory / f"rocinante-{os.geteuid()}", name
         try:
             self._check_directory()
-            self._users = self._enter()
-            with _open(self._path("head")) as page:
-                self.head = Head(page)
+            self._users_file = self._lock_users_file()
+            with _open_file(self._get_path("head")) as page:
+                self.head = SharedHeader(page)
             # opened separately, because a mapped file stays open in forked children and would keep its locks
-            self._owner = _open(self._path("head"))
+            self._updater_lock_file = _open_file(self._get_path("head"))
         except OSError as error:
             raise FailedPrecondition(f"shared: cannot use directory {directory}: {error.strerror or error}") from error
 
     def _check_directory(self) -> None:
         self._directory.mkdir(mode=0o700, exist_ok=True)
-        found = self._directory.lstat()
-        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+        status = self._directory.lstat()
+        if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
             raise FailedPrecondition(f"shared: {self._directory} must be a directory that only this user can read")
 
-    def _path(self, end: str) -> Path:
-        return self._directory / f"{self._name}.{end}"
+    def _get_path(self, suffix: str) -> Path:
+        return self._directory / f"{self._name}.{suffix}"
 
-    def _enter(self) -> IO[bytes]:
+    def _lock_users_file(self) -> IO[bytes]:
         """Opens the mirror's `users` file and takes a shared lock on it."""
-        path = self._path("users")
+        path = self._get_path("users")
         while True:
-            users = _open(path)
-            if _lock(users):  # no other process is using the mirror
-                self._sweep()
-            fcntl.flock(users, fcntl.LOCK_SH)
-            if _is_at(users, path):  # retry if the file was removed before it was locked
-                return users
-            users.close()
+            users_file = _open_file(path)
+            if _try_lock_exclusive(users_file):  # no other process is using the mirror
+                self._remove_stale_files()
+            fcntl.flock(users_file, fcntl.LOCK_SH)
+            if _is_same_file(users_file, path):  # retry if the file was removed before it was locked
+                return users_file
+            users_file.close()
 
-    def _sweep(self) -> None:
+    def _remove_stale_files(self) -> None:
         """Removes files left behind by dead processes, for this mirror and for other unused mirrors. Keeps this
         mirror's `users` file, which the caller has locked."""
-        _remove(self._directory, self._name)
+        _remove_mirror_files(self._directory, self._name)
         for path in self._directory.glob("*.users"):
             if path.stem != self._name:
-                with _open(path) as users:
-                    if _lock(users) and _is_at(users, path):
-                        _remove(self._directory, path.stem)
+                with _open_file(path) as users_file:
+                    if _try_lock_exclusive(users_file) and _is_same_file(users_file, path):
+                        _remove_mirror_files(self._directory, path.stem)
                         path.unlink()
 
-    def follow(self) -> bool:
+    def try_acquire_updater_lock(self) -> bool:
         """Tries to acquire the updater lock, and returns whether this process is now the mirror's updater."""
-        return _lock(self._owner)
+        return _try_lock_exclusive(self._updater_lock_file)
 
-    def rest(self) -> None:
+    def release_updater_lock(self) -> None:
         """Releases the updater lock so that another process can take over."""
-        if not self._owner.closed:
-            fcntl.flock(self._owner, fcntl.LOCK_UN)
+        if not self._updater_lock_file.closed:
+            fcntl.flock(self._updater_lock_file, fcntl.LOCK_UN)
 
     def leave(self) -> None:
         """Unregisters this process from the mirror, and removes the files if it was the last user. Idempotent."""
-        if self._users.closed:
+        if self._users_file.closed:
             return
-        self._owner.close()
-        if _lock(self._users) and _is_at(self._users, self._path("users")):
-            _remove(self._directory, self._name)
-            self._path("users").unlink()
-        self._users.close()
+        self._updater_lock_file.close()
+        if _try_lock_exclusive(self._users_file) and _is_same_file(self._users_file, self._get_path("users")):
+            _remove_mirror_files(self._directory, self._name)
+            self._get_path("users").unlink()
+        self._users_file.close()
 
     def after_fork(self) -> None:
         """Closes the lock files in a forked child, because the locks belong to the parent."""
-        self._owner.close()
-        self._users.close()
+        self._updater_lock_file.close()
+        self._users_file.close()
 
     # --- table files
 
-    def open(self, number: int, *, writes: bool = False) -> TableFile:
+    def open(self, number: int, *, writes: bool = False) -> SharedTableFile:
         """Opens the table file with this number. Raises OSError or ValueError."""
-        return TableFile(self._path(str(number)), writes=writes)
+        return SharedTableFile(self._get_path(str(number)), writable=writes)
 
-    def create(self, number: int, bytes_max: int) -> TableFile:
+    def create(self, number: int, bytes_max: int) -> SharedTableFile:
         """Creates the table file with this number. Raises SharedMemoryFull or OSError."""
         self.remove(number)
-        return TableFile.create(self._path(str(number)), bytes_max)
+        return SharedTableFile.create(self._get_path(str(number)), bytes_max)
 
     def remove(self, number: int) -> None:
         """Unlinks the table file with this number. Readers can keep using it until they next read the header."""
-        self._path(str(number)).unlink(missing_ok=True)
+        self._get_path(str(number)).unlink(missing_ok=True)
 
 
-def _open(path: Path) -> IO[bytes]:
+def _open_file(path: Path) -> IO[bytes]:
     return os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b", buffering=0)
 
 
-def _lock(file: IO[bytes]) -> bool:
+def _try_lock_exclusive(file: IO[bytes]) -> bool:
     """Tries to take an exclusive lock on a file without blocking, and returns whether it succeeded."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -149,7 +155,7 @@ def _lock(file: IO[bytes]) -> bool:
     return True
 
 
-def _is_at(file: IO[bytes], path: Path) -> bool:
+def _is_same_file(file: IO[bytes], path: Path) -> bool:
     """Returns whether `path` still refers to the open file."""
     try:
         return os.path.samestat(os.fstat(file.fileno()), path.stat())
@@ -157,14 +163,14 @@ def _is_at(file: IO[bytes], path: Path) -> bool:
         return False
 
 
-def _remove(directory: Path, name: str) -> None:
+def _remove_mirror_files(directory: Path, name: str) -> None:
     """Removes all files of a shared mirror except its `users` file."""
     for path in directory.glob(f"{name}.*"):
         if path.suffix != ".users":
             path.unlink(missing_ok=True)
 
 
-class Keeper(FlowFollower):
+class SharedMirrorUpdater(StreamingFlowMirror):
     """Applies the cluster's changes to a shared mirror on behalf of all processes.
 
     Runs in the process that holds the updater lock, until it or its client is closed. `on_end` is called before another
@@ -174,66 +180,67 @@ class Keeper(FlowFollower):
         self,
         connection: Connection,
         selection: FlowSelection | None,
-        place: SharedFiles,
+        place: SharedMirrorFiles,
         on_end: Callable[[], None],
         *,
         bytes_max: int,
     ) -> None:
-        self._place, self._on_end = place, on_end
-        self._number = place.head.version >> FIRST_TURNS
+        self._files, self._on_stop = place, on_end
+        self._table_number = place.head.version >> GENERATION_BITS
         """Number of the newest table file."""
         super().__init__(connection, selection, bytes_max=bytes_max)
-        if self._number:
-            self._take_over()
-        self._run_threads()
+        if self._table_number:
+            self._take_over_table()
+        self._start_threads()
 
-    def _take_over(self) -> None:
+    def _take_over_table(self) -> None:
         """Takes over the table left by the previous updater process."""
-        head = self._place.head
+        header = self._files.head
         try:
-            file = self._place.open(self._number, writes=True)
-            table = SharedTable.left(file, head.version, head, self._asked)
-        except (OSError, ValueError, KeyError, TypeError, NoRoom) as error:
+            file = self._files.open(self._table_number, writes=True)
+            table = SharedTableWriter.take_over(file, header.version, header, self._flow_filter)
+        except (OSError, ValueError, KeyError, TypeError, SharedMemoryFull) as error:
             logger.warning("cannot take over the shared mirror's existing table, reloading it: %s", error)
             return
-        self._table, self._needs_all = table, False
-        self._position, self._fresh_s, self._is_loaded = table.index, head.fresh_s, True
+        self._table, self._needs_full_load = table, False
+        self._position, self._fresh_as_of_s, self._is_loaded = table.index, header.fresh_as_of_s, True
 
-    def _make(self) -> Table:
-        if isinstance(self._next, SharedTable):  # reuse the number of a table that never finished loading
-            self._number = self._next.number - 1
-        self._number += 1
-        file = self._place.create(self._number, self._bytes_max)
-        return SharedTable(file, self._number, self._place.head, self._asked)
+    def _create_table(self) -> WritableFlowTable:
+        # Reuse the number of a table that never finished loading.
+        if isinstance(self._loading_table, SharedTableWriter):
+            self._table_number = self._loading_table.number - 1
+        self._table_number += 1
+        file = self._files.create(self._table_number, self._bytes_max)
+        return SharedTableWriter(file, self._table_number, self._files.head, self._flow_filter)
 
-    def _show(self, table: Any) -> None:
-        before = self._table
+    def _publish_table(self, table: Any) -> None:
+        previous_table = self._table
         table.publish()
-        super()._show(table)
-        if not isinstance(before, Absent):
-            self._place.remove(before.number)
+        super()._publish_table(table)
+        if not isinstance(previous_table, UnavailableTable):
+            self._files.remove(previous_table.number)
 
-    def _drop(self) -> None:
-        self._place.head.show(0, 0)
-        for table in (self._table, self._next):
-            if isinstance(table, SharedTable):
-                self._place.remove(table.number)
-        super()._drop()
+    def _drop_table(self) -> None:
+        self._files.head.publish_version(0, 0)
+        for table in (self._table, self._loading_table):
+            if isinstance(table, SharedTableWriter):
+                self._files.remove(table.number)
+        super()._drop_table()
 
-    def _told(self) -> None:
-        self._place.head.tell(self._fresh_s, self.problem)
+    def _change_count(self) -> None:
+        self._files.head.publish_status(self._fresh_as_of_s, self.problem)
 
-    def _follow(self) -> None:
+    def _consume_stream(self) -> None:
         try:
-            super()._follow()
-        except NoRoom as error:
-            self._drop()
-            self._full(error.message)
+            super()._consume_stream()
+        except SharedMemoryFull as error:
+            self._drop_table()
+            self._raise_memory_exhausted(error.message)
 
-    def _run(self) -> None:
-        super()._run()
-        self._on_end()
-        self._place.rest()  # another process may now become the updater
+    def _run_stream_loop(self) -> None:
+        super()._run_stream_loop()
+        self._on_stop()
+        self._files.release_updater_lock()  # another process may now become the updater
 
     @property
     def has_ended(self) -> bool:
@@ -243,20 +250,21 @@ class Keeper(FlowFollower):
     def after_fork(self) -> None:
         """Disables the updater in a forked child, because it belongs to the parent."""
         super().after_fork()
-        self._ended.set()
-        atfork.abandon(self._table)
-        self._table, self._next = Absent(self._why_not), None
+        self._closed_event.set()
+        atfork.prevent_finalization(self._table)
+        self._table, self._loading_table = UnavailableTable(self._get_read_error), None
 
 
-_LAYOUT: Final = 3
+_LAYOUT_VERSION: Final = 3
 """Version of the file format. Processes with a different format or release use separate mirrors."""
-_LOOK_S: Final = 0.5
+_RECHECK_INTERVAL_S: Final = 0.5
 """Interval at which a waiting reader rechecks the header even without a wakeup."""
 logger = logging.getLogger(__name__)
 
 
 class SharedFlowMirror(FlowMirror):
     """A flow mirror in shared memory, used by all processes on a host and updated by one of them."""
+
     def __init__(
         self,
         connection: Connection,
@@ -270,70 +278,72 @@ class SharedFlowMirror(FlowMirror):
         """Joins or creates the shared mirror. `shared` is True for the default directory, or the path of a
         directory."""
         if on_change is not None:
-            raise InvalidArgument("on_change", "is not supported by a shared mirror: use client.flows.watch to receive changes")
+            raise InvalidArgument(
+                "on_change", "is not supported by a shared mirror: use client.flows.watch to receive changes"
+            )
         if not isinstance(shared, bool | str | Path):
             raise InvalidArgument("shared", f"must be True or a directory, not {type(shared).__name__}")
-        asked = selection_to_pb(selection)
-        flows = b"" if asked is None else asked.SerializeToString(deterministic=True)
-        what = repr((__version__, _LAYOUT, connection.sees, flows)).encode()
-        self._name = f"flows-{sha256(what).hexdigest()[:24]}"
+        filter_message = selection_to_pb(selection)
+        encoded_filter = b"" if filter_message is None else filter_message.SerializeToString(deterministic=True)
+        identity = repr((__version__, _LAYOUT_VERSION, connection.sees, encoded_filter)).encode()
+        self._name = f"flows-{sha256(identity).hexdigest()[:24]}"
         self._connection, self._selection = connection, selection
-        self._directory = DIRECTORY if isinstance(shared, bool) else Path(shared)
-        self._bytes_max = check_room(bytes_max)
+        self._directory = DEFAULT_DIRECTORY if isinstance(shared, bool) else Path(shared)
+        self._bytes_max = validate_bytes_max(bytes_max)
         self._lock = threading.RLock()
-        self._begin()
-        atfork.keep(self)
-        shutdown.keep(self)
+        self._attach()
+        atfork.register(self)
+        shutdown.register(self)
         connection.mirrors.add(self)
-        self._wait_first(timeout_s)
+        self._wait_for_initial_load(timeout_s)
 
     # --- lifecycle
 
-    def _begin(self) -> None:
-        self._ended = threading.Event()
-        self._keeper: Keeper | None = None
-        self._place = SharedFiles(self._directory, self._name)
-        self._head = self._place.head
-        self._table: Any = SharedView(self._head, self._place.open, self._why_not)
-        self._succeed()
-        threading.Thread(target=self._stand_by, name="mirror-heir", daemon=True).start()
+    def _attach(self) -> None:
+        self._closed_event = threading.Event()
+        self._updater: SharedMirrorUpdater | None = None
+        self._files = SharedMirrorFiles(self._directory, self._name)
+        self._header = self._files.head
+        self._table: Any = SharedTableReader(self._header, self._files.open, self._get_read_error)
+        self._try_become_updater()
+        threading.Thread(target=self._run_standby_loop, name="mirror-heir", daemon=True).start()
 
-    def _succeed(self) -> None:
+    def _try_become_updater(self) -> None:
         """Starts the updater in this process if no other process is running it."""
         with self._lock:
-            if self._keeper is None and not self._ended.is_set() and self._place.follow():
-                self._keeper = Keeper(
-                    self._connection, self._selection, self._place, self._leave_table, bytes_max=self._bytes_max
+            if self._updater is None and not self._closed_event.is_set() and self._files.try_acquire_updater_lock():
+                self._updater = SharedMirrorUpdater(
+                    self._connection, self._selection, self._files, self._detach_table, bytes_max=self._bytes_max
                 )
 
-    def _leave_table(self) -> None:
+    def _detach_table(self) -> None:
         """Makes further reads fail, because the next updater process may replace the table."""
-        self._table = Absent(self._why_not)
+        self._table = UnavailableTable(self._get_read_error)
 
-    def _stand_by(self) -> None:
+    def _run_standby_loop(self) -> None:
         """Periodically tries to become the updater, and releases replaced tables. Runs on the `mirror-heir` thread."""
-        ended, table = self._ended, self._table
-        chance = random.Random()  # jitter, so that workers started together do not poll at the same time
-        while not ended.wait(MIRROR_HEIR_INTERVAL_S * chance.uniform(0.75, 1.25)) and not self.closed:
+        closed_event, table = self._closed_event, self._table
+        rng = random.Random()  # jitter, so that workers started together do not poll at the same time
+        while not closed_event.wait(MIRROR_TAKEOVER_POLL_S * rng.uniform(0.75, 1.25)) and not self.closed:
             try:
-                self._succeed()
+                self._try_become_updater()
                 table.release_stale_table()
             except (RocinanteError, OSError):
                 logger.exception("failed to take over as the shared mirror's updater")
-        if not ended.is_set():  # the client was closed
+        if not closed_event.is_set():  # the client was closed
             self.end()
 
     def after_fork(self) -> None:
         """Detaches a forked child from the parent's locks. The child rejoins the shared mirror on first use."""
-        self._lock, self._keeper = threading.RLock(), None
+        self._lock, self._updater = threading.RLock(), None
         if not self.closed:
-            self._place.after_fork()
-            self._table = Asleep(self._wake)
+            self._files.after_fork()
+            self._table = ForkedTableProxy(self._resume_after_fork)
 
-    def _wake(self) -> Any:
+    def _resume_after_fork(self) -> Any:
         with self._lock:
-            if isinstance(self._table, Asleep):
-                self._begin()
+            if isinstance(self._table, ForkedTableProxy):
+                self._attach()
         return self._table
 
     def finish(self) -> None:
@@ -343,49 +353,51 @@ class SharedFlowMirror(FlowMirror):
 
     def end(self) -> None:
         with self._lock:
-            self._ended.set()
-            keeper = self._keeper
-            self._leave_table()
-        if keeper is not None:
-            keeper.close()
-        if keeper is None or keeper.has_ended:  # otherwise the lock is released when the process exits
-            self._place.leave()
-        self._head.wake()
+            self._closed_event.set()
+            updater = self._updater
+            self._detach_table()
+        if updater is not None:
+            updater.close()
+        if updater is None or updater.has_ended:  # otherwise the lock is released when the process exits
+            self._files.leave()
+        self._header.wake_waiters()
 
     @property
     def closed(self) -> bool:
-        return self._ended.is_set() or self._connection.caller.closed
+        return self._closed_event.is_set() or self._connection.caller.closed
 
     # --- lookups, position and age
 
     def get(self, flow: Flow) -> MirroredFlow | None:
-        key = single_key(flow) or key_of(flow)
-        found: MirroredFlow | None = self._table.find(key)
-        return found
+        key = fast_ipv4_key(flow) or pack_flow_key(flow)
+        entry: MirroredFlow | None = self._table.find(key)
+        return entry
 
     @property
     def age_s(self) -> float:
-        return max(0.0, time.monotonic() - self._head.fresh_s) if self._head.version else math.inf
+        return max(0.0, time.monotonic() - self._header.fresh_as_of_s) if self._header.version else math.inf
 
     @property
     def problem(self) -> RocinanteError | None:
-        return self._head.problem
+        return self._header.error
 
-    def _wait(self, index: int, timeout_s: float | None) -> int:
+    def _wait_for_position(self, index: int, timeout_s: float | None) -> int:
         deadline = self._connection.caller.deadline(timeout_s)
-        if isinstance(self._table, Asleep):
-            self._wake()
-        return aside(lambda: self._until(index, deadline))
+        if isinstance(self._table, ForkedTableProxy):
+            self._resume_after_fork()
+        return run_blocking(lambda: self._block_until_index(index, deadline))
 
-    def _until(self, index: int, deadline: Deadline) -> int:
-        head = self._head
-        while not self._ended.is_set():
-            told = head.told
-            if head.has(index):
-                return head.index
-            if not isinstance(head.problem, PASSING):
+    def _block_until_index(self, index: int, deadline: Deadline) -> int:
+        header = self._header
+        while not self._closed_event.is_set():
+            change_count = header.change_count
+            if header.has_reached(index):
+                return header.index
+            if not isinstance(header.error, TRANSIENT_ERRORS):
                 break
-            if deadline.passed():
-                raise too_late(index, head.index if head.version else None, head.problem, deadline.timeout_s)
-            head.wait(told, min(_LOOK_S, deadline.remaining_s()))
-        raise self._why_not()
+            if deadline.has_expired():
+                raise make_timeout_error(
+                    index, header.index if header.version else None, header.error, deadline.timeout_s
+                )
+            header.wait(change_count, min(_RECHECK_INTERVAL_S, deadline.remaining_s()))
+        raise self._get_read_error()

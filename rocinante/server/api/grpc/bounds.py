@@ -7,17 +7,17 @@ from typing import Final
 
 from rocinante.limits import KIB, MIB
 
-LEADER_VIEW_AGE_S_MAX: Final = 0.05
+LEADER_CACHE_AGE_S_MAX: Final = 0.05
 """Maximum age of the cached leader address that responses report in their trailing metadata."""
-STREAMS_LOOK_S: Final = 1.0
+STREAM_CHECK_INTERVAL_S: Final = 1.0
 """Interval between checks for open streams that must be closed because an etcd user has lost a permission or the
 cluster has no leader."""
-LEADERLESS_S: Final = 3.0
+NO_LEADER_TIMEOUT_S: Final = 3.0
 """Streams that require a leader are closed after this long without one. This is longer than an election takes. etcd
 waits for three election timeouts."""
-AWAY_NOTICE_S: Final = 3.0
+DRAIN_NOTICE_S: Final = 3.0
 """Time that clients get, before a node shuts down, to notice that they should switch to another node."""
-AWAY_FINISH_S: Final = 1.0
+DRAIN_GRACE_S: Final = 1.0
 """Additional time after `DRAIN_NOTICE_S` for in-flight calls to finish before a node shuts down."""
 GRPC_START_TIMEOUT_S: Final = 10.0
 GRPC_WORKERS_MAX: Final = 2
@@ -26,9 +26,9 @@ backups."""
 GRPC_READERS_MAX: Final = 16
 """Number of threads that read keys while the disk is slow. A disk serves concurrent reads faster than sequential
 ones."""
-GRPC_WORKERS_JOIN_S: Final = 0.5
+GRPC_WORKER_JOIN_TIMEOUT_S: Final = 0.5
 """How long the server waits for the threads of each pool to exit during shutdown."""
-RANGE_STALL_S: Final = 60.0
+RANGE_STALL_TIMEOUT_S: Final = 60.0
 """A large Range response is aborted if the client reads none of it for this long."""
 WATCH_REQUESTS_MAX: Final = 16
 """Maximum number of requests queued on a watch stream while the client does not read its responses. At this limit, the
@@ -40,7 +40,7 @@ WATCH_RESPONSE_BYTES_MAX: Final = 256 * KIB
 copies of a response until the client reads it."""
 WATCH_PAGE_EVENTS_MAX: Final = 1_000
 """Maximum number of events that a watch starting at an old revision reads from the history per page."""
-WATCH_SILENT_REVISIONS_MAX: Final = 1024
+WATCH_IDLE_REVISIONS_MAX: Final = 1024
 """After this many revisions without a matching event, a watch receives the current revision so that its client can
 resume from there."""
 WATCH_DRAIN_ENTRIES_MAX: Final = 256
@@ -58,19 +58,19 @@ one."""
 STICK_WATCH_RESPONSE_BYTES_MAX: Final = 10 * MIB
 """Maximum size of the batches in one stick table watch response. A larger log entry is split across several
 responses."""
-STICK_EARLY_BYTES_MAX: Final = 64 * KIB
+STICK_UNCOMMITTED_BYTES_MAX: Final = 64 * KIB
 """Maximum size of a stick table batch that is sent to watches before commit. A larger batch is sent only once it is
 committed."""
-FLOW_EARLY_BYTES_MAX: Final = 4 * KIB
+FLOW_UNCOMMITTED_BYTES_MAX: Final = 4 * KIB
 """Maximum size of a flow write (about 45 flows) that is sent to watches before commit. A gateway writes larger batches
 only under heavy load, and then each extra event costs the other gateways more than it helps them."""
-EARLY_CHANGES_MAX: Final = 64
+UNCOMMITTED_CHANGES_MAX: Final = 64
 """Maximum number of uncommitted changes queued for a slow watch. Further changes are delivered once they are
 committed."""
 FLOW_LIST_RECORDS_DEFAULT: Final = 100
 STICK_LIST_ENTRIES_DEFAULT: Final = 1_000
 STICK_LIST_ENTRIES_MAX: Final = 10_000
-WATCH_SILENT_S: Final = 0.5
+WATCH_IDLE_PROGRESS_S: Final = 0.5
 """A flow or stick table watch that has received no response for this long is sent just the log index, if the index has
 advanced."""
 LOG_LINES_DEFAULT: Final = 20

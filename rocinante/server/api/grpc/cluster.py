@@ -14,141 +14,154 @@ from google.protobuf.message import Message
 from rocinante import limits, protocol_texts
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.formats.agents import AgentView, check_agent
-from rocinante.formats.dataclass_convert import message_of, view_of
-from rocinante.formats.health import Event, Incident, figures_message
-from rocinante.identity import endpoint
+from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
+from rocinante.formats.health import ClusterEvent, Incident, metrics_to_message
+from rocinante.identity import format_endpoint
 from rocinante.pb.v1 import admin_pb2, monitoring_pb2
 from rocinante.pb.v1 import cluster_pb2 as pb
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import Call, Method, Service
+from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod
 from rocinante.server.api.handlers import cluster
-from rocinante.server.auth.permissions import ADMIN, INSPECT, KNOWN, READ_ALL_KEYS, WRITER
-from rocinante.server.interfaces import Member, NodeStatus
+from rocinante.server.auth.permissions import (
+    ADMIN,
+    ADMIN_READ_ONLY,
+    ANY_PERMISSION,
+    ANY_WRITE_PERMISSION,
+    READ_ALL_KEYS,
+)
+from rocinante.server.interfaces import ClusterMember, NodeStatus
 from rocinante.version import PROTOCOL_VERSION, __version__
 
 
-class ClusterService(Service):
-    contract = pb.DESCRIPTOR.services_by_name["Cluster"]
+class ClusterService(GrpcService):
+    descriptor = pb.DESCRIPTOR.services_by_name["Cluster"]
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {
-            "Status": Method(KNOWN, self.status),
-            "Members": Method(KNOWN, self.members),
-            "AddMember": Method(ADMIN, self.add_member),
-            "PromoteMember": Method(ADMIN, self.promote_member),
-            "RemoveMember": Method(ADMIN, self.remove_member),
-            "TransferLeader": Method(ADMIN, self.transfer_leader),
-            "SetTime": Method(ADMIN, self.set_time),
-            "OpenSession": Method(WRITER, self.open_session),
-            "CloseSession": Method(WRITER, self.close_session),
-            "TellAgent": Method(WRITER, self.tell_agent),
-            "ListAgents": Method(KNOWN, self.list_agents),
-            "ListEvents": Method(KNOWN, self.list_events),
+            "Status": RpcMethod(ANY_PERMISSION, self.status),
+            "Members": RpcMethod(ANY_PERMISSION, self.members),
+            "AddMember": RpcMethod(ADMIN, self.add_member),
+            "PromoteMember": RpcMethod(ADMIN, self.promote_member),
+            "RemoveMember": RpcMethod(ADMIN, self.remove_member),
+            "TransferLeader": RpcMethod(ADMIN, self.transfer_leader),
+            "SetTime": RpcMethod(ADMIN, self.set_time),
+            "OpenSession": RpcMethod(ANY_WRITE_PERMISSION, self.open_session),
+            "CloseSession": RpcMethod(ANY_WRITE_PERMISSION, self.close_session),
+            "TellAgent": RpcMethod(ANY_WRITE_PERMISSION, self.report_agent),
+            "ListAgents": RpcMethod(ANY_PERMISSION, self.list_agents),
+            "ListEvents": RpcMethod(ANY_PERMISSION, self.list_events),
         }
 
-    async def status(self, call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
-        message, monitor = status_message(self._node.status()), self._node.monitor
-        headline = monitor.headline(with_flows=cluster.may_read_all_flows(call))
-        message.headline.CopyFrom(message_of(monitoring_pb2.Headline, headline))
+    async def status(self, ctx: GrpcContext, _request: pb.StatusRequest) -> pb.StatusResponse:
+        message, monitor = status_to_message(self._node.status()), self._node.monitor
+        headline = monitor.health_summary(with_flows=cluster.may_read_all_flows(ctx))
+        message.headline.CopyFrom(dataclass_to_message(monitoring_pb2.Headline, headline))
         message.now_ms = self._node.now_ms()
-        message.figures.extend(figures_message(node, values) for node, values in monitor.figures().items())
+        message.figures.extend(metrics_to_message(node, values) for node, values in monitor.node_metrics().items())
         return message
 
-    async def members(self, _call: Call, _request: pb.MembersRequest) -> pb.MembersResponse:
+    async def members(self, _ctx: GrpcContext, _request: pb.MembersRequest) -> pb.MembersResponse:
         """Lists the cluster members. Raises Unavailable while the node waits for the leader's first snapshot and knows
         no members, so that the client tries another node."""
-        found = self._members(0)
-        if not found.members:
+        response = self._build_members_response(0)
+        if not response.members:
             raise Unavailable(
                 f"{protocol_texts.NOT_READY}: this node knows no members yet; it is waiting to be added to a cluster"
             )
-        return found
+        return response
 
-    async def add_member(self, call: Call, request: pb.AddMemberRequest) -> pb.MembersResponse:
+    async def add_member(self, ctx: GrpcContext, request: pb.AddMemberRequest) -> pb.MembersResponse:
         index = await cluster.add_member(
-            call, request.address, request.port, name=request.name, rest=request.rest, voter=request.voter
+            ctx, request.address, request.port, name=request.name, rest=request.rest, voter=request.voter
         )
-        return self._members(index)
+        return self._build_members_response(index)
 
-    async def promote_member(self, call: Call, request: pb.PromoteMemberRequest) -> pb.MembersResponse:
+    async def promote_member(self, ctx: GrpcContext, request: pb.PromoteMemberRequest) -> pb.MembersResponse:
         _check_id("id", request.id)
-        return self._members(await call.wait(self._node.promote_member(request.id)))
+        return self._build_members_response(await ctx.wait(self._node.promote_member(request.id)))
 
-    async def remove_member(self, call: Call, request: pb.RemoveMemberRequest) -> pb.MembersResponse:
+    async def remove_member(self, ctx: GrpcContext, request: pb.RemoveMemberRequest) -> pb.MembersResponse:
         _check_id("id", request.id)
-        return self._members(await call.wait(self._node.remove_member(request.id)))
+        return self._build_members_response(await ctx.wait(self._node.remove_member(request.id)))
 
-    async def transfer_leader(self, call: Call, request: pb.TransferLeaderRequest) -> pb.TransferLeaderResponse:
-        leader = await call.wait(self._node.transfer_leader(request.to))
+    async def transfer_leader(self, ctx: GrpcContext, request: pb.TransferLeaderRequest) -> pb.TransferLeaderResponse:
+        leader = await ctx.wait(self._node.transfer_leader(request.to))
         return pb.TransferLeaderResponse(leader=leader)
 
-    async def set_time(self, call: Call, request: pb.SetTimeRequest) -> pb.SetTimeResponse:
-        previous_ms, now_ms = await cluster.set_time(call, request.expected_ms)
+    async def set_time(self, ctx: GrpcContext, request: pb.SetTimeRequest) -> pb.SetTimeResponse:
+        previous_ms, now_ms = await cluster.set_time(ctx, request.expected_ms)
         return pb.SetTimeResponse(previous_ms=previous_ms, now_ms=now_ms)
 
-    async def open_session(self, call: Call, _request: pb.OpenSessionRequest) -> pb.OpenSessionResponse:
-        opened = await cluster.open_session(call)
-        return pb.OpenSessionResponse(session=opened.number, idle_ms_max=limits.SESSION_IDLE_MS_MAX)
+    async def open_session(self, ctx: GrpcContext, _request: pb.OpenSessionRequest) -> pb.OpenSessionResponse:
+        session = await cluster.open_session(ctx)
+        return pb.OpenSessionResponse(session=session.number, idle_ms_max=limits.SESSION_IDLE_MS_MAX)
 
-    async def close_session(self, call: Call, request: pb.CloseSessionRequest) -> pb.CloseSessionResponse:
+    async def close_session(self, ctx: GrpcContext, request: pb.CloseSessionRequest) -> pb.CloseSessionResponse:
         _check_id("session", request.session)
-        await cluster.close_session(call, request.session)
+        await cluster.close_session(ctx, request.session)
         return pb.CloseSessionResponse()
 
-    async def tell_agent(self, _call: Call, request: pb.TellAgentRequest) -> pb.TellAgentResponse:
-        view = view_of(AgentView, request.agent)
+    async def report_agent(self, _ctx: GrpcContext, request: pb.TellAgentRequest) -> pb.TellAgentResponse:
+        view = message_to_dataclass(AgentView, request.agent)
         check_agent(view)
         if request.ends:
-            self._node.agents.ended(view.instance)
+            self._node.agents.record_exit(view.instance)
         else:
-            self._node.agents.heard(view)
+            self._node.agents.record_report(view)
         return pb.TellAgentResponse()
 
-    async def list_agents(self, _call: Call, _request: pb.ListAgentsRequest) -> pb.ListAgentsResponse:
-        return pb.ListAgentsResponse(agents=[message_of(pb.Agent, view) for view in self._node.agents.views()])
+    async def list_agents(self, _ctx: GrpcContext, _request: pb.ListAgentsRequest) -> pb.ListAgentsResponse:
+        return pb.ListAgentsResponse(
+            agents=[dataclass_to_message(pb.Agent, view) for view in self._node.agents.views()]
+        )
 
     async def list_events(
-        self, call: Call, request: monitoring_pb2.ListEventsRequest
+        self, ctx: GrpcContext, request: monitoring_pb2.ListEventsRequest
     ) -> monitoring_pb2.ListEventsResponse:
         now_ms = self._node.now_ms()
 
-        def told(events: Sequence[Event], incidents: Sequence[Incident]) -> monitoring_pb2.ListEventsResponse:
+        def build_response(
+            events: Sequence[ClusterEvent], incidents: Sequence[Incident]
+        ) -> monitoring_pb2.ListEventsResponse:
             return monitoring_pb2.ListEventsResponse(
-                events=[message_of(monitoring_pb2.Event, each) for each in events],
-                incidents=[message_of(monitoring_pb2.Incident, each) for each in incidents],
+                events=[dataclass_to_message(monitoring_pb2.Event, item) for item in events],
+                incidents=[dataclass_to_message(monitoring_pb2.Incident, item) for item in incidents],
                 now_ms=now_ms,
             )
 
         since_ms = now_ms - request.within_ms if request.within_ms else request.since_ms
-        return await cluster.events(call, since_ms, request.limit, told)
+        return await cluster.list_events(ctx, since_ms, request.limit, build_response)
 
-    def _members(self, index: int) -> pb.MembersResponse:
+    def _build_members_response(self, index: int) -> pb.MembersResponse:
         members, joint = self._node.members()
         leader = self._node.status().leader
         return pb.MembersResponse(
-            members=[member_message(member, leader=member.id == leader) for member in members], joint=joint, index=index
+            members=[member_to_message(member, leader=member.id == leader) for member in members],
+            joint=joint,
+            index=index,
         )
 
 
-def member_message(member: Member, *, leader: bool) -> pb.Member:
-    return pb.Member(leader=leader, **_values(pb.Member, member))
+def member_to_message(member: ClusterMember, *, leader: bool) -> pb.Member:
+    return pb.Member(leader=leader, **_matching_fields(pb.Member, member))
 
 
-def status_message(status: NodeStatus) -> pb.StatusResponse:
+def status_to_message(status: NodeStatus) -> pb.StatusResponse:
     leader = status.leader_member()
     return pb.StatusResponse(
-        endpoint=endpoint(status.address, status.port),
+        endpoint=format_endpoint(status.address, status.port),
         leader_endpoint=leader.endpoint if leader else "",
         version=__version__,
         protocol_version=PROTOCOL_VERSION,
         peers=[
-            pb.PeerStatus(**_values(pb.PeerStatus, peer.member) | _values(pb.PeerStatus, peer)) for peer in status.peers
+            pb.PeerStatus(**_matching_fields(pb.PeerStatus, peer.member) | _matching_fields(pb.PeerStatus, peer))
+            for peer in status.peers
         ],
-        **_values(pb.StatusResponse, status),
+        **_matching_fields(pb.StatusResponse, status),
     )
 
 
-def _values(message: type[Message], value: object) -> dict[str, Any]:
+def _matching_fields(message: type[Message], value: object) -> dict[str, Any]:
     """Returns the attributes of `value` whose names match fields of the protobuf message type."""
     names = message.DESCRIPTOR.fields_by_name
     return {name: getattr(value, name) for name in names if name != "peers" and hasattr(value, name)}
@@ -159,56 +172,58 @@ def _check_id(field: str, identifier: int) -> None:
         raise InvalidArgument(field, "is required and must not be 0")
 
 
-class AdminService(Service):
-    contract = admin_pb2.DESCRIPTOR.services_by_name["Admin"]
+class AdminService(GrpcService):
+    descriptor = admin_pb2.DESCRIPTOR.services_by_name["Admin"]
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {
-            "SetGrpc": Method(ADMIN, self.set_grpc),
-            "Stop": Method(ADMIN, self.stop),
-            "Snapshot": Method(ADMIN, self.snapshot),
-            "Log": Method(READ_ALL_KEYS, self.log),
-            "Digest": Method(INSPECT, self.digest),
-            "Save": Method(INSPECT, self.save),
+            "SetGrpc": RpcMethod(ADMIN, self.set_grpc),
+            "Stop": RpcMethod(ADMIN, self.stop),
+            "Snapshot": RpcMethod(ADMIN, self.snapshot),
+            "Log": RpcMethod(READ_ALL_KEYS, self.log),
+            "Digest": RpcMethod(ADMIN_READ_ONLY, self.digest),
+            "Save": RpcMethod(ADMIN_READ_ONLY, self.save),
         }
 
-    async def set_grpc(self, _call: Call, request: admin_pb2.SetGrpcRequest) -> admin_pb2.SetGrpcResponse:
+    async def set_grpc(self, _ctx: GrpcContext, request: admin_pb2.SetGrpcRequest) -> admin_pb2.SetGrpcResponse:
         """Disables gRPC on this node after the response is sent. Only the REST API can enable it again."""
         asyncio.get_running_loop().call_soon(self._node.set_grpc, request.enabled)
         return admin_pb2.SetGrpcResponse(enabled=request.enabled)
 
-    async def stop(self, _call: Call, _request: admin_pb2.StopRequest) -> admin_pb2.StopResponse:
+    async def stop(self, _ctx: GrpcContext, _request: admin_pb2.StopRequest) -> admin_pb2.StopResponse:
         self._node.stop()
         return admin_pb2.StopResponse()
 
-    async def snapshot(self, call: Call, _request: admin_pb2.SnapshotRequest) -> admin_pb2.SnapshotResponse:
-        info = await call.wait(self._node.snapshot(), is_long=True)
+    async def snapshot(self, ctx: GrpcContext, _request: admin_pb2.SnapshotRequest) -> admin_pb2.SnapshotResponse:
+        info = await ctx.wait(self._node.snapshot(), is_long_running=True)
         return admin_pb2.SnapshotResponse(index=info.index, term=info.term, bytes=info.size_bytes, digest=info.digest)
 
-    async def log(self, _call: Call, request: admin_pb2.LogRequest) -> admin_pb2.LogResponse:
+    async def log(self, _ctx: GrpcContext, request: admin_pb2.LogRequest) -> admin_pb2.LogResponse:
         if request.last > limits.LOG_LINES_MAX:
             raise InvalidArgument("last", f"must be at most {limits.LOG_LINES_MAX}, not {request.last}")
         lines = self._node.log(request.last or bounds.LOG_LINES_DEFAULT, committed=request.committed)
-        entries = (admin_pb2.LogEntry(bytes=line.size_bytes, **_values(admin_pb2.LogEntry, line)) for line in lines)
+        entries = (
+            admin_pb2.LogEntry(bytes=line.size_bytes, **_matching_fields(admin_pb2.LogEntry, line)) for line in lines
+        )
         return admin_pb2.LogResponse(entries=entries)
 
-    async def digest(self, call: Call, request: admin_pb2.DigestRequest) -> admin_pb2.DigestResponse:
-        index, digest, revision = await call.wait(self._node.digest(request.at_index), is_long=True)
+    async def digest(self, ctx: GrpcContext, request: admin_pb2.DigestRequest) -> admin_pb2.DigestResponse:
+        index, digest, revision = await ctx.wait(self._node.digest(request.at_index), is_long_running=True)
         return admin_pb2.DigestResponse(index=index, digest=digest, revision=revision)
 
-    async def save(self, call: Call, _request: admin_pb2.SaveRequest) -> None:
+    async def save(self, ctx: GrpcContext, _request: admin_pb2.SaveRequest) -> None:
         """Streams a backup to the client. A worker thread reads the chunks from disk one at a time, as fast as the
         client consumes them."""
-        offload = self._calls.offload
-        info, chunks = await self._calls.offload_slow(self._node.save)
+        offload = self._shared.offload
+        info, chunks = await self._shared.offload_slow(self._node.save)
         try:
-            await call.write(
+            await ctx.write(
                 admin_pb2.SaveResponse(
                     index=info.index, term=info.term, total_bytes=info.size_bytes, digest=info.digest
                 )
             )
             while chunk := await offload(next, chunks, b""):
-                await call.write(admin_pb2.SaveResponse(chunk=chunk))
+                await ctx.write(admin_pb2.SaveResponse(chunk=chunk))
         finally:
             if close := getattr(chunks, "close", None):
                 close()

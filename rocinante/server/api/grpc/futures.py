@@ -17,15 +17,15 @@ from threading import get_ident
 from types import coroutine
 from typing import Any, Protocol, TypeVar
 
-from rocinante.net.scheduler import turn_of
+from rocinante.net.scheduler import get_scheduler
 
 T = TypeVar("T")
 
 
-class Leaving(Protocol):
+class CancelableCall(Protocol):
     """A call in progress whose client may cancel it or disconnect before the response."""
 
-    on_gone: Callable[[], object] | None
+    on_disconnect: Callable[[], object] | None
 
 
 class FutureBridge:
@@ -34,13 +34,13 @@ class FutureBridge:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self.soon = turn_of(loop).soon
+        self.call_soon = get_scheduler(loop).call_soon
         """Schedules a function to run next on the event loop."""
         self.is_running = False
         """Whether a coroutine started by `run` is currently executing without a task."""
         self._thread_id = get_ident()
-        self._done: deque[tuple[Callable[[Future[Any]], None], Future[Any]]] = deque()
-        self._scheduled = False
+        self._completed: deque[tuple[Callable[[Future[Any]], None], Future[Any]]] = deque()
+        self._is_drain_scheduled = False
 
     @coroutine
     def wait(self, future: Future[T]) -> Generator[Any, Any, T]:
@@ -50,111 +50,111 @@ class FutureBridge:
                 yield future
             else:
                 waiter = self.loop.create_future()
-                self.then(future, partial(_wake, waiter))
+                self.call_when_done(future, partial(_wake_waiter, waiter))
                 yield from waiter
         return future.result()
 
-    def then(self, future: Future[T], act: Callable[[Future[T]], None]) -> None:
+    def call_when_done(self, future: Future[T], callback: Callable[[Future[T]], None]) -> None:
         """Calls `callback` with the future, on the event loop, once the future is done."""
         if future.done():
-            act(future)
+            callback(future)
         else:
-            future.add_done_callback(partial(self._completed, act))
+            future.add_done_callback(partial(self._on_future_done, callback))
 
-    def run(self, work: Coroutine[Any, Any, None], caller: Leaving) -> None:
+    def run(self, coro: Coroutine[Any, Any, None], caller: CancelableCall) -> None:
         """Runs a coroutine without an asyncio task, which would cost as much as a short call itself.
 
         The coroutine moves to a task when it first waits for anything other than the node. It is canceled if the client
         cancels the call or disconnects."""
-        _Run(self, work, caller).go_on()
+        _CoroutineDriver(self, coro, caller).step()
 
-    def _completed(self, act: Callable[[Future[Any]], None], future: Future[Any]) -> None:
-        self._done.append((act, future))
-        if not self._scheduled:
-            self._scheduled = True
+    def _on_future_done(self, callback: Callable[[Future[Any]], None], future: Future[Any]) -> None:
+        self._completed.append((callback, future))
+        if not self._is_drain_scheduled:
+            self._is_drain_scheduled = True
             if get_ident() == self._thread_id:
-                self.soon(self._drain)
+                self.call_soon(self._drain)
                 return
             try:
                 self.loop.call_soon_threadsafe(self._drain)
             except RuntimeError:
                 # The loop is closed, so the server has stopped and there are no waiters left.
-                self._done.clear()
+                self._completed.clear()
 
     def _drain(self) -> None:
-        self._scheduled = False
-        done = self._done
-        while done:
-            act, future = done.popleft()
-            act(future)
+        self._is_drain_scheduled = False
+        completed = self._completed
+        while completed:
+            callback, future = completed.popleft()
+            callback(future)
 
 
-def _wake(waiter: asyncio.Future[None], _future: Future[Any]) -> None:
+def _wake_waiter(waiter: asyncio.Future[None], _future: Future[Any]) -> None:
     if not waiter.done():  # otherwise the client has canceled the call
         waiter.set_result(None)
 
 
-class _Run:
+class _CoroutineDriver:
     """Drives a coroutine step by step without an asyncio task, on behalf of `FutureBridge.run`."""
 
-    __slots__ = ("_bridge", "_caller", "_work")
+    __slots__ = ("_bridge", "_caller", "_coro")
 
-    def __init__(self, bridge: FutureBridge, work: Coroutine[Any, Any, None], caller: Leaving) -> None:
+    def __init__(self, bridge: FutureBridge, coro: Coroutine[Any, Any, None], caller: CancelableCall) -> None:
         self._bridge = bridge
-        self._work: Coroutine[Any, Any, None] | None = work
+        self._coro: Coroutine[Any, Any, None] | None = coro
         self._caller = caller
-        caller.on_gone = self._gone
+        caller.on_disconnect = self._cancel
 
-    def go_on(self, _done: Future[Any] | None = None) -> None:
-        bridge, work = self._bridge, self._work
-        if work is None:
+    def step(self, _done: Future[Any] | None = None) -> None:
+        bridge, coro = self._bridge, self._coro
+        if coro is None:
             return
         bridge.is_running = True
         try:
-            awaited = work.send(None)
+            awaited = coro.send(None)
         except (StopIteration, asyncio.CancelledError):
-            self._work = None
+            self._coro = None
             return
         finally:
             bridge.is_running = False
         if isinstance(awaited, Future):
-            bridge.then(awaited, self.go_on)
+            bridge.call_when_done(awaited, self.step)
         elif awaited is None:  # asyncio.sleep(0)
-            self._go_on_in_a_task()
+            self._continue_in_task()
         else:
             # asyncio.Task also resets this flag when it starts to wait for a future.
             awaited._asyncio_future_blocking = False
-            self._caller.on_gone = awaited.cancel
-            awaited.add_done_callback(self._go_on_in_a_task)
+            self._caller.on_disconnect = awaited.cancel
+            awaited.add_done_callback(self._continue_in_task)
 
-    def _go_on_in_a_task(self, _done: object = None) -> None:
-        if self._work is not None:
-            self._caller.on_gone = self._bridge.loop.create_task(self._work).cancel
+    def _continue_in_task(self, _done: object = None) -> None:
+        if self._coro is not None:
+            self._caller.on_disconnect = self._bridge.loop.create_task(self._coro).cancel
 
-    def _gone(self) -> None:
-        work, self._work = self._work, None
-        if work is not None:
+    def _cancel(self) -> None:
+        coro, self._coro = self._coro, None
+        if coro is not None:
             try:
-                work.throw(asyncio.CancelledError())
+                coro.throw(asyncio.CancelledError())
             except (asyncio.CancelledError, StopIteration):
                 return
-            work.close()
+            coro.close()
 
 
-class Wake:
+class WakeupEvent:
     """An asyncio event that any thread may set. Setting it again costs nothing until the waiter has woken up."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._thread_id = get_ident()
         self._event = asyncio.Event()
-        self._set = False
+        self._is_set = False
 
     def __call__(self) -> None:
         """Sets the event. Safe to call from any thread."""
-        if self._set:
+        if self._is_set:
             return
-        self._set = True
+        self._is_set = True
         if get_ident() == self._thread_id:  # the common case: small entries are applied on the loop's thread
             self._event.set()
             return
@@ -167,7 +167,7 @@ class Wake:
     @property
     def is_set(self) -> bool:
         """Whether the event is set, which means that the waiter has work to do."""
-        return self._set
+        return self._is_set
 
     async def wait(self, timeout_s: float | None) -> None:
         """Waits until the event is set or the timeout expires, and then clears it. A signal that arrives after the
@@ -182,4 +182,4 @@ class Wake:
             return
         finally:
             self._event.clear()
-            self._set = False
+            self._is_set = False

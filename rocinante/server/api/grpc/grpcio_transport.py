@@ -14,18 +14,18 @@ import grpc
 
 from rocinante import limits
 from rocinante.net import bounds
-from rocinante.net.codes import Status
-from rocinante.net.listen import bound_socket, described
-from rocinante.net.protocol_detect import Door
-from rocinante.net.tls import Tls
-from rocinante.server.api.grpc.local_transport import AdaptedCall
-from rocinante.server.api.grpc.router import Router
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.listen import create_listening_socket, format_listen_address
+from rocinante.net.protocol_detect import AcceptPolicy
+from rocinante.net.tls import TlsManager
+from rocinante.server.api.grpc.local_transport import RecordingCall
+from rocinante.server.api.grpc.router import GrpcRouter
 
-GRPC_LOGGER: Final = grpc.aio.InternalError.__module__
+GRPC_LOGGER_NAME: Final = grpc.aio.InternalError.__module__
 """The name of grpcio's logger, which is that of the private module that defines its errors."""
 
 
-class _Cancellations(logging.Filter):
+class _CancellationLogFilter(logging.Filter):
     """A log filter that drops the errors, with stack traces, that grpcio logs for calls canceled before their handler
     started.
 
@@ -33,14 +33,14 @@ class _Cancellations(logging.Filter):
     is needed."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        kind = record.exc_info[0] if record.exc_info else None
-        return kind is None or not issubclass(kind, asyncio.CancelledError)
+        error_type = record.exc_info[0] if record.exc_info else None
+        return error_type is None or not issubclass(error_type, asyncio.CancelledError)
 
 
-_CANCELLATIONS = _Cancellations()
+_CANCELLATION_FILTER = _CancellationLogFilter()
 
 
-def options() -> list[tuple[str, int]]:
+def channel_options() -> list[tuple[str, int]]:
     """Returns grpcio's channel arguments: message size limits in both directions, keepalive settings, and no port
     sharing with another process."""
     return [
@@ -49,28 +49,30 @@ def options() -> list[tuple[str, int]]:
         ("grpc.max_send_message_length", limits.GRPC_MESSAGE_BYTES_MAX),
         ("grpc.max_metadata_size", bounds.METADATA_BYTES_MAX),
         ("grpc.max_concurrent_streams", bounds.CALLS_MAX),
-        ("grpc.keepalive_time_ms", int(bounds.KEEPALIVE_AFTER_S * 1000)),
+        ("grpc.keepalive_time_ms", int(bounds.KEEPALIVE_IDLE_S * 1000)),
         ("grpc.keepalive_timeout_ms", int(bounds.KEEPALIVE_TIMEOUT_S * 1000)),
         # Without this option the timeout is one minute, regardless of `keepalive_timeout_ms`.
         ("grpc.http2.ping_timeout_ms", int(bounds.KEEPALIVE_TIMEOUT_S * 1000)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
-        ("grpc.http2.min_ping_interval_without_data_ms", int(bounds.PINGED_EVERY_S_MIN * 1000)),
+        ("grpc.http2.min_ping_interval_without_data_ms", int(bounds.PING_INTERVAL_S_MIN * 1000)),
     ]
 
 
-def _credentials(tls: Tls) -> Any:
+def _build_credentials(tls: TlsManager) -> Any:
     """Returns server credentials that fetch the current certificate for each connection. grpcio cannot make client
     certificates optional, so it does not request any."""
 
-    def now() -> Any:
+    def current_certificate_config() -> Any:
         parts = tls.parts
         return grpc.ssl_server_certificate_configuration([(parts.key, parts.certificate)])
 
-    return grpc.dynamic_ssl_server_credentials(now(), now, require_client_authentication=False)
+    return grpc.dynamic_ssl_server_credentials(
+        current_certificate_config(), current_certificate_config, require_client_authentication=False
+    )
 
 
-class _StockCall(AdaptedCall):
+class _GrpcioCall(RecordingCall):
     """A call received through grpcio, which can only send complete messages. `send_outcome` sends its response and
     status."""
 
@@ -98,50 +100,51 @@ class _StockCall(AdaptedCall):
     def write_now(self, _message: bytes) -> bool:
         return False
 
-    async def end(self) -> None:
-        self._context.set_trailing_metadata(tuple(self.trailing))
+    async def send_outcome(self) -> None:
+        self._context.set_trailing_metadata(tuple(self.trailing_metadata))
         if self.message is not None:
             await self.write(self.message)
-        if self.status is not Status.OK:
+        if self.status is not GrpcStatus.OK:
             try:
                 await self._context.abort(grpc.StatusCode[self.status.name], self.text)
             except grpc.aio.InternalError:
                 raise asyncio.CancelledError from None
 
 
-class _Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
+class _GrpcioHandler(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
     """A grpcio handler that serves every method as a bidirectional stream. Unary and streaming methods are identical on
     the wire."""
 
-    def __init__(self, router: Router) -> None:
+    def __init__(self, router: GrpcRouter) -> None:
         self._router = router
 
     def service(self, details: Any) -> Any:
-        return grpc.stream_stream_rpc_method_handler(partial(self._answer, details.method))
+        return grpc.stream_stream_rpc_method_handler(partial(self._handle_call, details.method))
 
-    async def _answer(self, path: str, requests: AsyncIterator[bytes], context: Any) -> None:
-        call = _StockCall(path, context)
-        served = self._router.find(call)
-        if served is not None:
-            if served.gives_many:
+    async def _handle_call(self, path: str, requests: AsyncIterator[bytes], context: Any) -> None:
+        call = _GrpcioCall(path, context)
+        route = self._router.admit(call)
+        if route is not None:
+            if route.is_server_streaming:
                 # grpcio cannot send a status while the initial metadata is still in flight.
                 await context.send_initial_metadata(())
-            asked = requests if served.takes_many else await anext(requests, None)
-            if asked is None:
-                call.finish(Status.UNIMPLEMENTED, "expected one request message, received none")
+            payload = requests if route.is_client_streaming else await anext(requests, None)
+            if payload is None:
+                call.finish(GrpcStatus.UNIMPLEMENTED, "expected one request message, received none")
             else:
-                await self._router.carry_out(served, call, asked)
-        await call.end()
+                await self._router.dispatch(route, call, payload)
+        await call.send_outcome()
 
 
-class StockServer:
+class GrpcioServer:
     """A gRPC server based on the grpcio library. Used on its event loop only."""
 
-    def __init__(self, router: Router, *, calls_max: int, tls: Tls | None = None) -> None:
+    def __init__(self, router: GrpcRouter, *, calls_max: int, tls: TlsManager | None = None) -> None:
         self._tls = tls
-        logging.getLogger(GRPC_LOGGER).addFilter(_CANCELLATIONS)  # the logger is shared, so reuse one filter instance
+        # The logger is shared, so reuse one filter instance.
+        logging.getLogger(GRPC_LOGGER_NAME).addFilter(_CANCELLATION_FILTER)
         self._server = grpc.aio.server(
-            handlers=(_Methods(router),), options=options(), maximum_concurrent_rpcs=calls_max
+            handlers=(_GrpcioHandler(router),), options=channel_options(), maximum_concurrent_rpcs=calls_max
         )
 
     def listen(self, host: str, port: int) -> int:
@@ -150,30 +153,38 @@ class StockServer:
         if port:
             # grpcio reports a port in use with a paragraph about its internals. An ordinary socket gives a concise
             # reason.
-            bound_socket(host, port).close()
+            create_listening_socket(host, port).close()
         try:
-            bound: int
+            bound_port: int
             if self._tls is None:
-                bound = self._server.add_insecure_port(described(host, port))
+                bound_port = self._server.add_insecure_port(format_listen_address(host, port))
             else:
-                bound = self._server.add_secure_port(described(host, port), _credentials(self._tls))
+                bound_port = self._server.add_secure_port(
+                    format_listen_address(host, port), _build_credentials(self._tls)
+                )
         except RuntimeError:
-            bound = 0
-        if not bound:
-            raise OSError(f"cannot listen on {described(host, port)}: the address is in use or does not belong to this host")
-        return bound
+            bound_port = 0
+        if not bound_port:
+            raise OSError(
+                f"cannot listen on {format_listen_address(host, port)}: the address is in use or does not "
+                "belong to this host"
+            )
+        return bound_port
 
-    async def listen_also(self, host: str, port: int) -> None:
+    async def add_listener(self, host: str, port: int) -> None:
         """Always raises OSError, because grpcio cannot add a listening address while it runs."""
-        raise OSError(f"the grpcio transport cannot start listening on {described(host, port)} while it is running: restart the node")
+        raise OSError(
+            f"the grpcio transport cannot start listening on {format_listen_address(host, port)} while it is running: "
+            "restart the node"
+        )
 
     async def start(self) -> None:
         await self._server.start()
 
-    def set_door(self, _door: Door) -> None:
+    def set_accept_policy(self, _policy: AcceptPolicy) -> None:
         """Ignores the accept policy, because grpcio accepts every connection immediately."""
 
-    async def send_away(self, _why: str, *, notice_s: float, finish_s: float) -> None:
+    async def evict_third_party_clients(self, _reason: str, *, notice_s: float, finish_s: float) -> None:
         """Skips draining, because grpcio can only drain connections when it stops, and then includes those of peers."""
 
     async def stop(self, grace_s: float) -> None:

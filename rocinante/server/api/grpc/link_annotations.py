@@ -9,52 +9,52 @@ from typing import Final
 
 from rocinante.formats.links import LinkState
 from rocinante.pb.v1 import link_pb2 as pb
-from rocinante.server.api.grpc.call import Calls
+from rocinante.server.api.grpc.call import SharedResources
 from rocinante.state.links.digest import FlowDigest
-from rocinante.state.links.history_messages import copy_to_message, positions_to_messages
-from rocinante.tables.link_history import History
+from rocinante.state.links.history_messages import positions_to_messages, replica_to_message
+from rocinante.tables.link_history import EpochHistory
 from rocinante.version import __version__
 
-_STATUS_S: Final = 0.5
+_STATUS_REFRESH_S: Final = 0.5
 """Interval at which the status of this cluster's own links is refreshed."""
-_EPOCH_WAIT_S: Final = 0.01
+_EPOCH_POLL_S: Final = 0.01
 _EXPIRY_MARGIN_MS: Final = 10_000
 """A digest excludes flows that expire within this time, because either side may already have dropped them."""
-_REPORTED: Final = (LinkState.PAUSED, LinkState.DOWN, LinkState.REFUSED)
+_REPORTED_STATES: Final = (LinkState.PAUSED, LinkState.DOWN, LinkState.REFUSED)
 
 
-class Annotator:
+class ResponseAnnotator:
     """Adds the source's version, epoch, clock and link status to the responses of one `Pull` stream."""
 
-    def __init__(self, calls: Calls, asked: pb.PullRequest) -> None:
-        self._calls, self._node, self._state = calls, calls.node, calls.node.state
-        self._origin, self._asker = asked.origin, asked.datacenter
-        self._is_relayed = asked.origin not in (calls.leader.status().datacenter, asked.datacenter)
+    def __init__(self, shared: SharedResources, request: pb.PullRequest) -> None:
+        self._shared, self._node, self._state = shared, shared.node, shared.node.state
+        self._origin, self._subscriber_datacenter = request.origin, request.datacenter
+        self._is_relayed = request.origin not in (shared.leader.status().datacenter, request.datacenter)
         self._clock = asyncio.get_running_loop().time
-        self._first = True
-        self._history: History | None = None
-        self._echo = (asked.sent_ms, self._clock())
-        self._status_s = -math.inf
+        self._is_first_response = True
+        self._history: EpochHistory | None = None
+        self._echo = (request.sent_ms, self._clock())
+        self._status_read_at_s = -math.inf
         self._reverse_state, self._relay_lag_ms = "", 0
 
-    def heard(self, request: pb.PullRequest) -> None:
+    def record_request(self, request: pb.PullRequest) -> None:
         self._echo = (request.sent_ms, self._clock())
 
     async def annotate(self, response: pb.PullResponse) -> None:
         state = self._state
         if response.HasField("place"):
             await self._add_epoch(response)
-        if self._first:
-            response.version, self._first = __version__, False
-            response.prefixes.extend(state.linked_prefixes)
-            response.leads = self._calls.leader.status().role == "leader"
-            if state.rules.causal_links:
-                response.copy.CopyFrom(copy_to_message(state.copy_of_origin(self._asker)))
-        sent_ms, heard_s = self._echo
+        if self._is_first_response:
+            response.version, self._is_first_response = __version__, False
+            response.prefixes.extend(state.replicated_prefixes)
+            response.leads = self._shared.leader.status().role == "leader"
+            if state.cluster_version.causal_links:
+                response.copy.CopyFrom(replica_to_message(state.describe_replica(self._subscriber_datacenter)))
+        sent_ms, received_s = self._echo
         if not sent_ms:
             return
-        self._read_status()
-        response.echo_ms = sent_ms + int((self._clock() - heard_s) * 1000)
+        self._refresh_link_status()
+        response.echo_ms = sent_ms + int((self._clock() - received_s) * 1000)
         response.reverse_state, response.relay_lag_ms = self._reverse_state, self._relay_lag_ms
         imported = state.imports.get(self._origin) if self._is_relayed else None
         response.relay_incomplete = imported is not None and imported.incomplete
@@ -64,48 +64,48 @@ class Annotator:
         """Adds the current epoch to a response. Waits for a new leader to start its epoch, which it does immediately if
         the cluster has links."""
         state = self._state
-        while state.rules.causal_links and not state.links.history.current and self._node.links.views():
-            await asyncio.sleep(_EPOCH_WAIT_S)
+        while state.cluster_version.causal_links and not state.links.history.current and self._node.links.views():
+            await asyncio.sleep(_EPOCH_POLL_S)
         history = state.links.history
         response.place.epoch = history.current
         if history is not self._history or response.mode == pb.PullResponse.WHOLE:
             response.history.extend(positions_to_messages(history.positions))
             self._history = history
 
-    def _read_status(self) -> None:
-        if self._clock() - self._status_s < _STATUS_S:
+    def _refresh_link_status(self) -> None:
+        if self._clock() - self._status_read_at_s < _STATUS_REFRESH_S:
             return
-        self._status_s = self._clock()
+        self._status_read_at_s = self._clock()
         for view in self._node.links.views():
-            if view.datacenter == self._asker:
-                self._reverse_state = view.state.value if view.state in _REPORTED else ""
+            if view.datacenter == self._subscriber_datacenter:
+                self._reverse_state = view.state.value if view.state in _REPORTED_STATES else ""
             elif view.datacenter == self._origin and self._is_relayed:
                 self._relay_lag_ms = view.lag_ms
 
 
-class Checkpoints:
+class CheckpointProducer:
     """Produces the verification checkpoints and digests of one `Pull` stream (`server/links/verification.py`)."""
 
-    def __init__(self, calls: Calls, origin: str) -> None:
-        self._state, self._origin = calls.node.state, origin
+    def __init__(self, shared: SharedResources, origin: str) -> None:
+        self._state, self._origin = shared.node.state, origin
         self.is_requested = False
         self._digest: FlowDigest | None = None
         self._task: asyncio.Task[None] | None = None
 
-    def pending(self, now_ms: int) -> int:
+    def pending_index(self, now_ms: int) -> int:
         """Returns the log index at which the stream must stop for a checkpoint, or 0 if none is pending."""
         if self.is_requested and self._digest is None:
             self.is_requested = False
             self._digest = self._state.flows_digest(self._origin, now_ms + _EXPIRY_MARGIN_MS)
         return self._digest.index if self._digest is not None and self._task is None else 0
 
-    def annotate(self, response: pb.PullResponse, last_change: int) -> None:
+    def annotate(self, response: pb.PullResponse, last_change_index: int) -> None:
         """Adds a checkpoint or a completed digest to a response that carries a position. `last_change_index` is the
         index of the last change sent."""
         digest = self._digest
         if digest is None or response.place.index < digest.index:
             return
-        if self._task is None and last_change > digest.index:
+        if self._task is None and last_change_index > digest.index:
             self.close()  # the stream has passed the checkpoint
             self.is_requested = True
         elif self._task is None:

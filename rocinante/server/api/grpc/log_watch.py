@@ -37,28 +37,29 @@ from contextlib import contextmanager
 from typing import Any, Generic, Protocol, TypeVar
 
 from rocinante.errors import OutOfRange
-from rocinante.net.scheduler import give_way
+from rocinante.net.scheduler import yield_cpu
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import Call, Calls
-from rocinante.server.api.grpc.futures import Wake
-from rocinante.server.interfaces import Watch
+from rocinante.server.api.grpc.call import GrpcContext, SharedResources
+from rocinante.server.api.grpc.futures import WakeupEvent
+from rocinante.server.interfaces import NodeWatch
 from rocinante.state.events import AppliedEvents
 
 
-class Change(Protocol):
+class UncommittedChange(Protocol):
     """A change that is published to watches before its write is committed."""
+
     @property
     def index(self) -> int:
         """The log index that this node had applied when the write started."""
 
 
-E = TypeVar("E", bound=Change)
+E = TypeVar("E", bound=UncommittedChange)
 
 
-class EarlyQueue(Generic[E]):
+class UncommittedQueue(Generic[E]):
     """The uncommitted changes that one watch has not sent yet."""
 
-    def __init__(self, name: str, wake: Wake, send_now: Callable[[E], bool], reader: str = "") -> None:
+    def __init__(self, name: str, wake: WakeupEvent, send_now: Callable[[E], bool], reader: str = "") -> None:
         """Creates the queue of a watch.
 
         `name` selects a stick table or, for flows, a datacenter, and "" selects all. `send_now` tries to send a change
@@ -67,35 +68,35 @@ class EarlyQueue(Generic[E]):
         self._name, self._wake, self._send_now, self._reader = name, wake, send_now, reader
         self._changes: dict[int, E] = {}
 
-    def add(self, number: int, name: str, change: E, reader: str) -> bool:
+    def add(self, change_id: int, name: str, change: E, reader: str) -> bool:
         """Sends a matching change immediately if possible, and otherwise queues it if there is space. Returns whether
         it was sent immediately."""
         if self._name not in ("", name) or (reader and reader == self._reader):
             return False
         was_sent = self._send_now(change)
-        if not was_sent and len(self._changes) < bounds.EARLY_CHANGES_MAX:
-            self._changes[number] = change
+        if not was_sent and len(self._changes) < bounds.UNCOMMITTED_CHANGES_MAX:
+            self._changes[change_id] = change
             self._wake()
         return was_sent
 
-    def drop(self, number: int) -> None:
-        self._changes.pop(number, None)
+    def drop(self, change_id: int) -> None:
+        self._changes.pop(change_id, None)
 
     def take(self) -> list[E]:
-        taken, self._changes = self._changes, {}
-        return list(taken.values())
+        pending, self._changes = self._changes, {}
+        return list(pending.values())
 
 
-class EarlyChanges(Generic[E]):
+class UncommittedPublisher(Generic[E]):
     """Publishes the uncommitted changes of one kind of table to the watches that subscribed to them. Used on the
     server's event loop."""
 
     def __init__(self) -> None:
-        self._watches: dict[EarlyQueue[E], None] = {}
-        self._number = 0
+        self._watches: dict[UncommittedQueue[E], None] = {}
+        self._last_change_id = 0
 
     @contextmanager
-    def watching(self, watch: EarlyQueue[E]) -> Iterator[None]:
+    def subscribe(self, watch: UncommittedQueue[E]) -> Iterator[None]:
         self._watches[watch] = None
         try:
             yield
@@ -103,35 +104,35 @@ class EarlyChanges(Generic[E]):
             del self._watches[watch]
 
     @contextmanager
-    def writing(self, name: str, change: E, reader: str = "") -> Iterator[None]:
+    def publish(self, name: str, change: E, reader: str = "") -> Iterator[None]:
         """Publishes a change to all watches except those of its writer. The write must run inside the `with` block, at
         whose end unsent copies are dropped."""
-        self._number = number = self._number + 1
+        self._last_change_id = change_id = self._last_change_id + 1
         was_sent = False
         for watch in self._watches:
-            was_sent = watch.add(number, name, change, reader) or was_sent
+            was_sent = watch.add(change_id, name, change, reader) or was_sent
         if was_sent:
-            give_way()
+            yield_cpu()
         try:
             yield
         finally:
             for watch in self._watches:
-                watch.drop(number)
+                watch.drop(change_id)
 
 
-class LogWatch(ABC, Generic[E]):
+class LogWatchStream(ABC, Generic[E]):
     """Base class for one watch stream that follows the log. `response_type` is the type of its messages."""
 
-    answer: type[Any]
+    response_type: type[Any]
 
-    def __init__(self, calls: Calls, call: Call, name: str, reader: str = "") -> None:
+    def __init__(self, shared: SharedResources, ctx: GrpcContext, name: str, reader: str = "") -> None:
         """Creates the stream. `name` and `reader` filter uncommitted changes, as described for `UncommittedQueue`."""
-        self._calls, self._call, self._state = calls, call, calls.node.state
-        self._wake = Wake()
-        self.early = EarlyQueue[E](name, self._wake, self._send_now, reader)
+        self._shared, self._ctx, self._state = shared, ctx, shared.node.state
+        self._wake = WakeupEvent()
+        self.uncommitted = UncommittedQueue[E](name, self._wake, self._send_now, reader)
         """The queue of uncommitted changes. It stays empty unless the watch subscribes with
         `UncommittedPublisher.subscribe`."""
-        self._rests_at: int | None = None
+        self._idle_index: int | None = None
         """While the stream is idle, the index up to which the client is up to date. None while it is busy."""
 
     async def run(self, *, from_index: int, snapshot: bool) -> None:
@@ -140,85 +141,85 @@ class LogWatch(ABC, Generic[E]):
         if from_index > self._state.position.index:
             # The client may have this index from a node that is ahead of this one, so wait until all committed entries
             # are applied. If the index is still ahead then, it comes from another cluster's log.
-            await self._call.read(linearizable=True)
+            await self._ctx.read(linearizable=True)
         try:
-            source = self._calls.node.watch(from_index)
+            source = self._shared.node.watch(from_index)
         except OutOfRange:
-            await self._tell("FELL_BEHIND", from_index)
+            await self._send_state("FELL_BEHIND", from_index)
             return
         try:
             index = source.index
             if snapshot:
-                await self.send_tables(index)
-                await self._tell("SNAPSHOT_DONE", index)
+                await self.send_snapshot(index)
+                await self._send_state("SNAPSHOT_DONE", index)
             elif not from_index:
-                await self._tell("EVENTS", index)
+                await self._send_state("EVENTS", index)
             # The node may be ahead of `from_index` without having any event for this watch.
-            await self._follow(source, from_index or index)
+            await self._stream_changes(source, from_index or index)
         finally:
             source.close()
 
-    async def _tell(self, state: str, index: int) -> None:
-        await self._call.write(self.answer(state=state, index=index))
+    async def _send_state(self, state: str, index: int) -> None:
+        await self._ctx.write(self.response_type(state=state, index=index))
 
-    async def _follow(self, source: Watch, told: int) -> None:
+    async def _stream_changes(self, source: NodeWatch, sent_index: int) -> None:
         """Streams changes as they are applied. `sent_index` is the index up to which the client is up to date."""
         wake, clock = self._wake, asyncio.get_running_loop().time
         source.on_events(wake)
-        told_s = clock()
+        sent_at_s = clock()
         while True:
             try:
-                applied = self._take(source)
+                applied = self._read_events(source)
             except OutOfRange:
-                await self._tell("FELL_BEHIND", told)
+                await self._send_state("FELL_BEHIND", sent_index)
                 return
-            if applied and (index := await self.send(applied, told)) != told:
-                told, told_s = index, clock()
-            index, silent_s = source.index, clock() - told_s
-            if index > told and silent_s >= bounds.WATCH_SILENT_S:
-                await self._tell("EVENTS", index)
-                told, told_s = index, clock()
-            elif not applied and not await self.send_early(told):
-                self._rests_at = told
-                timeout_s = bounds.WATCH_SILENT_S - silent_s if index > told else None
-                await self._calls.loss.rest(wake, timeout_s, self._call.metadata)
-                self._rests_at = None
+            if applied and (index := await self.send_events(applied, sent_index)) != sent_index:
+                sent_index, sent_at_s = index, clock()
+            index, idle_s = source.index, clock() - sent_at_s
+            if index > sent_index and idle_s >= bounds.WATCH_IDLE_PROGRESS_S:
+                await self._send_state("EVENTS", index)
+                sent_index, sent_at_s = index, clock()
+            elif not applied and not await self.send_uncommitted(sent_index):
+                self._idle_index = sent_index
+                timeout_s = bounds.WATCH_IDLE_PROGRESS_S - idle_s if index > sent_index else None
+                await self._shared.leader_loss.wait_idle(wake, timeout_s, self._ctx.metadata)
+                self._idle_index = None
 
-    async def send_early(self, told: int) -> bool:
+    async def send_uncommitted(self, sent_index: int) -> bool:
         """Sends the queued uncommitted changes, which must follow all committed ones. Returns whether there were
         any."""
-        changes = self.early.take()
-        for answer in self.early_answers(changes, told):
-            await self._call.write_bytes(answer)
+        changes = self.uncommitted.take()
+        for response in self.encode_uncommitted(changes, sent_index):
+            await self._ctx.write_bytes(response)
         return bool(changes)
 
     def _send_now(self, change: E) -> bool:
         """Sends an uncommitted change immediately if nothing has to precede it. Returns whether it was sent."""
-        if self._rests_at is None or self._wake.is_set:
+        if self._idle_index is None or self._wake.is_set:
             return False
-        return all(map(self._call.write_now, self.early_answers([change], self._rests_at)))
+        return all(map(self._ctx.write_now, self.encode_uncommitted([change], self._idle_index)))
 
     @staticmethod
-    def _take(source: Watch) -> list[AppliedEvents]:
+    def _read_events(source: NodeWatch) -> list[AppliedEvents]:
         """Reads the next pending events from the node watch, up to the size of one response."""
-        taken: list[AppliedEvents] = []
+        pending: list[AppliedEvents] = []
         size = 0
-        while len(taken) < bounds.WATCH_DRAIN_ENTRIES_MAX and size < bounds.FLOW_WATCH_RESPONSE_BYTES_MAX:
+        while len(pending) < bounds.WATCH_DRAIN_ENTRIES_MAX and size < bounds.FLOW_WATCH_RESPONSE_BYTES_MAX:
             events = source.get(0.0)
             if events is None:
                 break
-            taken.append(events)
+            pending.append(events)
             size += events.size_bytes
-        return taken
+        return pending
 
     @abstractmethod
-    async def send_tables(self, index: int) -> None:
+    async def send_snapshot(self, index: int) -> None:
         """Sends the current contents of the tables in responses with the state SNAPSHOT."""
 
     @abstractmethod
-    def early_answers(self, changes: list[E], told: int) -> Iterable[bytes]:
+    def encode_uncommitted(self, changes: list[E], sent_index: int) -> Iterable[bytes]:
         """Encodes uncommitted changes as responses. `sent_index` is the last index that the client has received."""
 
     @abstractmethod
-    async def send(self, applied: list[AppliedEvents], told: int) -> int:
+    async def send_events(self, applied: list[AppliedEvents], sent_index: int) -> int:
         """Sends the events that match the watch. Returns the index up to which the client is then up to date."""

@@ -9,7 +9,7 @@ from typing import Final
 
 from rocinante.formats.histogram import Histogram
 
-BUCKETS_S: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+LATENCY_BUCKETS_S: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Upper bounds of the latency histogram, in seconds."""
 
 
@@ -23,7 +23,7 @@ class MethodMetrics:
         self.method = method
         self.started = 0
         self.handled: dict[str, int] = {"OK": 0}
-        self._latency = Histogram(BUCKETS_S)
+        self._latency = Histogram(LATENCY_BUCKETS_S)
 
     def finish(self, code: str, latency_s: float, calls: int = 1) -> None:
         """Records the completion of `calls` calls that had the same status code and latency."""
@@ -46,17 +46,17 @@ class CallMetrics:
 
     def __init__(self) -> None:
         self._methods: dict[str, MethodMetrics] = {}
-        self.refused_not_ready = 0
+        self.rejected_not_ready = 0
         """The number of calls rejected because the node was not ready."""
 
-    def method(self, path: str) -> MethodMetrics:
+    def for_method(self, path: str) -> MethodMetrics:
         """Returns the metrics of the method at `path` (`/package.Service/Method`). The same path always yields the same
         object."""
         return self._methods.setdefault(path, MethodMetrics(path.removeprefix("/")))
 
     def values(self) -> dict[str, float]:
         """Returns all samples, keyed by Prometheus name without the `rocinante_` prefix and with labels in braces."""
-        values: dict[str, float] = {"grpc_requests_refused_not_ready_total": self.refused_not_ready}
+        values: dict[str, float] = {"grpc_requests_refused_not_ready_total": self.rejected_not_ready}
         for method in list(self._methods.values()):
             values.update(method.values())
         return values

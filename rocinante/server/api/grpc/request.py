@@ -14,76 +14,77 @@ from typing import Final
 
 from rocinante.errors import InvalidArgument
 
-TOO_LARGE: Final = "etcdserver: request is too large"
+REQUEST_TOO_LARGE: Final = "etcdserver: request is too large"
 """The exact text of etcd's error, by which etcd clients recognize it (api/v3rpc/rpctypes)."""
 _OTHER_FIELDS_MAX: Final = 16
 """The number of top-level fields that a request may have in addition to its flows."""
-_FIXED: Final = {1: 8, 5: 4}
+_FIXED_SIZE_BY_WIRE_TYPE: Final = {1: 8, 5: 4}
 """The size in bytes of a fixed-width protobuf value, by wire type."""
-Check = Callable[[bytes], None]
+SizeCheck = Callable[[bytes], None]
 
 
-def refuse_large(_raw: bytes) -> None:
+def reject_oversized(_raw: bytes) -> None:
     """Rejects an oversized request by raising InvalidArgument with etcd's error text."""
-    raise InvalidArgument("", TOO_LARGE)
+    raise InvalidArgument("", REQUEST_TOO_LARGE)
 
 
-def entries_checked(most: int, what: str) -> Check:
+def make_entry_count_check(entries_max: int, field_name: str) -> SizeCheck:
     """Returns a size check for methods whose requests may be oversized because they contain many flows. The check
     rejects a request with more than `entries_max` entries."""
 
     def check(raw: bytes) -> None:
-        if _has_more_fields(raw, most + _OTHER_FIELDS_MAX):
-            raise InvalidArgument(what, f"must have at most {most} entries")
+        if _has_more_fields(raw, entries_max + _OTHER_FIELDS_MAX):
+            raise InvalidArgument(field_name, f"must have at most {entries_max} entries")
 
     return check
 
 
-def _has_more_fields(raw: bytes, most: int) -> bool:
+def _has_more_fields(raw: bytes, fields_max: int) -> bool:
     """Returns whether a serialized message has more than `fields_max` top-level fields. Malformed messages are left to
     the parser."""
-    at, end, entry = 0, len(raw), -1
-    for _ in range(most + 1):
-        if at >= end:
+    offset, end, previous_tag = 0, len(raw), -1
+    for _ in range(fields_max + 1):
+        if offset >= end:
             return False
-        if raw[at] == entry and at + 1 < end and raw[at + 1] < 0x80:  # another short field with the same tag
-            at += 2 + raw[at + 1]
+        # Another short field with the same tag.
+        if raw[offset] == previous_tag and offset + 1 < end and raw[offset + 1] < 0x80:
+            offset += 2 + raw[offset + 1]
             continue
-        entry = raw[at] if raw[at] & 0x87 == 2 else -1
-        tag, at = _varint(raw, at)
+        previous_tag = raw[offset] if raw[offset] & 0x87 == 2 else -1
+        tag, offset = _read_varint(raw, offset)
         if tag & 7 == 0:
-            _, at = _varint(raw, at)
+            _, offset = _read_varint(raw, offset)
         elif tag & 7 == 2:
-            length, at = _varint(raw, at)
-            at += length
+            length, offset = _read_varint(raw, offset)
+            offset += length
         else:
-            at += _FIXED.get(tag & 7, end)
+            offset += _FIXED_SIZE_BY_WIRE_TYPE.get(tag & 7, end)
     return True
 
 
-def _varint(raw: bytes, at: int) -> tuple[int, int]:
+def _read_varint(raw: bytes, offset: int) -> tuple[int, int]:
     """Decodes the varint at `offset`. Returns its value and the offset after it, which is the end of the message if the
     varint is truncated."""
     value = shift = 0
-    for byte in raw[at : at + 10]:
+    for byte in raw[offset : offset + 10]:
         value |= (byte & 0x7F) << shift
         shift += 7
-        at += 1
+        offset += 1
         if byte < 0x80:
-            return value, at
+            return value, offset
     return value, len(raw)
 
 
-_FIELD_1: Final = 1 << 3 | 2
+_FIELD_1_TAG: Final = 1 << 3 | 2
 """The protobuf tag of field 1 with wire type 2 (length-delimited)."""
 _LENGTH_BYTES_MAX: Final = 5
 
 
-def leading_field(raw: bytes) -> tuple[int, int]:
+def find_leading_field(raw: bytes) -> tuple[int, int]:
     """Returns the start and end offsets of the content of field 1, or (0, 0) if the message does not start with that
     field or is truncated."""
-    if len(raw) <= _LENGTH_BYTES_MAX or raw[0] != _FIELD_1:
+    if len(raw) <= _LENGTH_BYTES_MAX or raw[0] != _FIELD_1_TAG:
         return 0, 0
-    length, at = _varint(raw, 1)
-    is_length = at <= 1 + _LENGTH_BYTES_MAX and raw[at - 1] < 0x80
-    return (at, at + length) if is_length and at + length <= len(raw) else (0, 0)
+    length, offset = _read_varint(raw, 1)
+    is_valid_length = offset <= 1 + _LENGTH_BYTES_MAX and raw[offset - 1] < 0x80
+    return (offset, offset + length) if is_valid_length and offset + length <= len(raw) else (0, 0)

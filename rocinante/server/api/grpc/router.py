@@ -19,265 +19,292 @@ from google.protobuf.text_format import MessageToString
 
 from rocinante import limits, protocol_texts
 from rocinante.errors import InvalidArgument, RocinanteError, Unauthenticated
-from rocinante.net.codes import Status
-from rocinante.net.server_call import IncomingCall, Requests
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.server_call import IncomingCall, RequestStream
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.api.grpc.call import Answering, Call, Calls, Incoming, Method, Service
+from rocinante.server.api.grpc.call import GrpcContext, GrpcService, Handler, RpcMethod, SharedResources, TransportCall
 from rocinante.server.api.grpc.etcd import watch
-from rocinante.server.api.grpc.etcd.service import OF_ETCD, in_words_of_etcd
+from rocinante.server.api.grpc.etcd.service import ETCD_PATH_PREFIXES, to_etcd_auth_error
 from rocinante.server.api.grpc.metrics import MethodMetrics
-from rocinante.server.api.grpc.request import leading_field
-from rocinante.server.auth.audit import Change
-from rocinante.server.auth.permissions import EVERYBODY, KNOWN, LINK, PEER, Need
+from rocinante.server.api.grpc.request import find_leading_field
+from rocinante.server.auth.audit import AuditRecord
+from rocinante.server.auth.permissions import ANY_PERMISSION, LINK, PEER, PUBLIC, RequiredPermission
 
-OfNodes = Mapping[str, Callable[[AsyncIterator[bytes]], Awaitable[Message | bytes]]]
+PeerHandlers = Mapping[str, Callable[[AsyncIterator[bytes]], Awaitable[Message | bytes]]]
 """The handlers of the methods that peers call, by path. Each takes a stream of serialized requests, returns one
 response, and may raise `CallFailed`."""
-_FOR_NODES: Final = frozenset((PEER, LINK))
-_NO_CERTIFICATE: Final = "this method is for nodes and requires a client certificate signed by the CA (tls.certificate)"
+_NODE_PERMISSIONS: Final = frozenset((PEER, LINK))
+_NO_CERTIFICATE_MESSAGE: Final = (
+    "this method is for nodes and requires a client certificate signed by the CA (tls.certificate)"
+)
 
 
 @dataclass(slots=True)
-class Served:
+class MethodRoute:
     """An entry of the routing table: a gRPC method with its request type, streaming mode and metrics."""
 
-    method: Method
+    method: RpcMethod
     stats: MethodMetrics
-    request: type[Message] | None = None
+    request_type: type[Message] | None = None
     """The protobuf class of the request, or None if the handler takes raw bytes."""
-    takes_many: bool = True
-    gives_many: bool = False
-    is_open: bool = False
+    is_client_streaming: bool = True
+    is_server_streaming: bool = False
+    is_always_served: bool = False
     """Whether the method is served even while the node is not ready."""
-    is_long: bool = field(init=False)
+    is_streaming: bool = field(init=False)
     """Whether the method streams in either direction, so that a call may be long-lived."""
 
     def __post_init__(self) -> None:
-        self.is_long = self.takes_many or self.gives_many
+        self.is_streaming = self.is_client_streaming or self.is_server_streaming
 
-    def read(self, raw: bytes, call: Call | None = None) -> Any:
+    def parse_request(self, raw: bytes, ctx: GrpcContext | None = None) -> Any:
         """Parses a serialized request after checking its size. Raises InvalidArgument."""
-        if self.method.has_lead and call is not None:
-            start, end = leading_field(raw)
-            call.lead, raw = memoryview(raw)[start:end], raw[end:]
+        if self.method.has_leading_bytes and ctx is not None:
+            start, end = find_leading_field(raw)
+            ctx.leading_bytes, raw = memoryview(raw)[start:end], raw[end:]
         if len(raw) > limits.REQUEST_BYTES_MAX:
-            self.method.check(raw)
+            self.method.check_oversized(raw)
         try:
-            return self.request.FromString(raw)  # type: ignore[union-attr]  # never called for raw methods
+            return self.request_type.FromString(raw)  # type: ignore[union-attr]  # never called for raw methods
         except DecodeError:
-            name = self.request.DESCRIPTOR.full_name  # type: ignore[union-attr]
+            name = self.request_type.DESCRIPTOR.full_name  # type: ignore[union-attr]
             raise InvalidArgument(name, "cannot be parsed as a protobuf message of this type") from None
 
-    async def read_all(self, raws: AsyncIterator[bytes]) -> AsyncIterator[Any]:
-        async for raw in raws:
-            yield self.read(raw)
+    async def parse_requests(self, raw_requests: AsyncIterator[bytes]) -> AsyncIterator[Any]:
+        async for raw in raw_requests:
+            yield self.parse_request(raw)
 
 
-class Router:
+class GrpcRouter:
     """Dispatches the gRPC calls of all transports to their handlers. Used on the server's event loop."""
 
-    def __init__(self, calls: Calls, *, of_nodes: OfNodes) -> None:
-        self._calls = calls
-        self.served: dict[str, Served] = {}
+    def __init__(self, shared: SharedResources, *, peer_handlers: PeerHandlers) -> None:
+        self._shared = shared
+        self.routes: dict[str, MethodRoute] = {}
         """The routing table, keyed by method path. Calls to any other path are rejected."""
         self.is_serving = False
-        self.reason = "starting"
+        self.not_ready_reason = "starting"
         """The reason that clients are given while `is_serving` is false."""
-        for path, answer in of_nodes.items():
-            self.served[path] = Served(Method(PEER, _of_node(answer)), MethodMetrics(path))
+        for path, handler in peer_handlers.items():
+            self.routes[path] = MethodRoute(RpcMethod(PEER, _adapt_peer_handler(handler)), MethodMetrics(path))
 
-    def add(self, service: Service, *, is_open: bool = False) -> None:
+    def add_service(self, service: GrpcService, *, is_always_served: bool = False) -> None:
         """Registers the methods of a service. With `is_always_served`, they also respond while the node is not ready
         and are excluded from the metrics."""
         for name, method in service.methods().items():
-            described, path = service.contract.methods_by_name[name], f"/{service.contract.full_name}/{name}"
-            self.served[path] = Served(
+            method_descriptor, path = (
+                service.descriptor.methods_by_name[name],
+                f"/{service.descriptor.full_name}/{name}",
+            )
+            self.routes[path] = MethodRoute(
                 method,
-                MethodMetrics(path) if is_open else self._calls.metrics.method(path),
-                GetMessageClass(described.input_type),
-                described.client_streaming,
-                described.server_streaming,
-                is_open,
+                MethodMetrics(path) if is_always_served else self._shared.metrics.for_method(path),
+                GetMessageClass(method_descriptor.input_type),
+                method_descriptor.client_streaming,
+                method_descriptor.server_streaming,
+                is_always_served,
             )
 
-    def take(self, call: IncomingCall) -> None:
+    def accept_call(self, call: IncomingCall) -> None:
         """Starts handling a call from the built-in gRPC transport (`net/server.py`)."""
-        served = self.find(call)
-        if served is None:
+        route = self.admit(call)
+        if route is None:
             return
-        if served.takes_many:
-            call.requests = Requests(call)
-            self._start(served, call, call.requests)
+        if route.is_client_streaming:
+            call.requests = RequestStream(call)
+            self._start_task(route, call, call.requests)
         else:
-            call.on_message = partial(self._run if served.method.is_quick else self._start, served)
+            call.on_message = partial(
+                self._run_without_task if route.method.runs_without_task else self._start_task, route
+            )
 
-    def _start(self, served: Served, call: IncomingCall, asked: Any) -> None:
-        call.on_gone = self._calls.bridge.loop.create_task(self.carry_out(served, call, asked)).cancel
+    def _start_task(self, route: MethodRoute, call: IncomingCall, payload: Any) -> None:
+        call.on_disconnect = self._shared.bridge.loop.create_task(self.dispatch(route, call, payload)).cancel
 
-    def _run(self, served: Served, call: IncomingCall, raw: bytes) -> None:
-        if served.method.first is None or not served.method.first(call, raw):
-            self._calls.bridge.run(self.carry_out(served, call, raw), call)
+    def _run_without_task(self, route: MethodRoute, call: IncomingCall, raw: bytes) -> None:
+        if route.method.fast_path is None or not route.method.fast_path(call, raw):
+            self._shared.bridge.run(self.dispatch(route, call, raw), call)
 
-    def find(self, call: Incoming) -> Served | None:
+    def admit(self, call: TransportCall) -> MethodRoute | None:
         """Returns the route of a call if it is authorized and can be served. Otherwise rejects the call and returns
         None."""
-        served, calls = self.served.get(call.path), self._calls
-        need = KNOWN if served is None else served.method.need
-        holder = calls.holder(call)
-        if need in _FOR_NODES and self._is_unproven(call):
-            self._refuse(call, Unauthenticated(_NO_CERTIFICATE))
-        elif need not in holder.met:
-            return self._lacks(call, holder.lacks(need.text), served)
-        elif not self.is_serving and (served is None or not served.is_open):
-            calls.metrics.refused_not_ready += 1
-            call.finish(Status.UNAVAILABLE, f"{protocol_texts.NOT_READY}: {self.reason}", calls.leader.fresh_metadata())
-        elif served is None:
-            call.finish(Status.UNIMPLEMENTED, f"unknown method {call.path}")
+        route, shared = self.routes.get(call.path), self._shared
+        permission = ANY_PERMISSION if route is None else route.method.permission
+        principal = shared.authenticate(call)
+        if permission in _NODE_PERMISSIONS and self._lacks_certificate(call):
+            self._reject(call, Unauthenticated(_NO_CERTIFICATE_MESSAGE))
+        elif permission not in principal.satisfied:
+            return self._reject_unauthorized(call, principal.permission_error(permission.text), route)
+        elif not self.is_serving and (route is None or not route.is_always_served):
+            shared.metrics.rejected_not_ready += 1
+            call.finish(
+                GrpcStatus.UNAVAILABLE,
+                f"{protocol_texts.NOT_READY}: {self.not_ready_reason}",
+                shared.leader.fresh_metadata(),
+            )
+        elif route is None:
+            call.finish(GrpcStatus.UNIMPLEMENTED, f"unknown method {call.path}")
         else:
-            return served
+            return route
         return None
 
-    def _refuse(self, call: Incoming, refusal: RocinanteError) -> None:
-        self._calls.keyring.count(refusal)
-        call.finish(Status[refusal.code.value], refusal.message)
+    def _reject(self, call: TransportCall, error: RocinanteError) -> None:
+        self._shared.policy_store.count_rejection(error)
+        call.finish(GrpcStatus[error.code.value], error.message)
 
-    def _lacks(self, call: Incoming, refusal: RocinanteError, served: Served | None) -> Served | None:
+    def _reject_unauthorized(
+        self, call: TransportCall, error: RocinanteError, route: MethodRoute | None
+    ) -> MethodRoute | None:
         """Rejects a caller that lacks the required permission.
 
         If etcd authentication is enabled, etcd clients get etcd's error text. For a watch, this returns a route that
         reports the error on the stream."""
-        if self._calls.keyring.policy.users and call.path.startswith(OF_ETCD):
-            refusal = in_words_of_etcd(refusal)
-            if served is not None and call.path == watch.PATH:
-                self._calls.keyring.count(refusal)
-                refusing = Method(EVERYBODY, partial(watch.refuse, refusal, self._calls))
-                return replace(served, method=refusing, stats=MethodMetrics(call.path))
-        self._refuse(call, refusal)
+        if self._shared.policy_store.policy.users and call.path.startswith(ETCD_PATH_PREFIXES):
+            error = to_etcd_auth_error(error)
+            if route is not None and call.path == watch.WATCH_METHOD_PATH:
+                self._shared.policy_store.count_rejection(error)
+                rejecting_method = RpcMethod(PUBLIC, partial(watch.reject_watches, error, self._shared))
+                return replace(route, method=rejecting_method, stats=MethodMetrics(call.path))
+        self._reject(call, error)
         return None
 
-    def _is_unproven(self, call: Incoming) -> bool:
+    def _lacks_certificate(self, call: TransportCall) -> bool:
         """Returns whether a caller on a TLS-only port presented no client certificate. Other nodes are required to
         present one."""
-        tls = self._calls.tls
-        return tls is not None and not tls.plain and not call.names
+        tls = self._shared.tls
+        return tls is not None and not tls.allow_plaintext and not call.names
 
-    async def carry_out(self, served: Served, call: Incoming, asked: Any) -> None:
+    async def dispatch(self, route: MethodRoute, call: TransportCall, payload: Any) -> None:
         """Runs the handler of a call and sends its response or error. `payload` is the serialized request, or an
         iterator of them. Raises only CancelledError."""
-        began_s, code = perf_counter(), Status.OK.name
-        stats, leader = served.stats, self._calls.leader
+        started_s, code = perf_counter(), GrpcStatus.OK.name
+        stats, leader = route.stats, self._shared.leader
         stats.started += 1
         try:
-            if served.is_long:
-                answer = await self._carry_out_long(served, call, asked)
+            if route.is_streaming:
+                response = await self._dispatch_stream(route, call, payload)
             else:
-                made = Call(self._calls, call, asked)
-                request = served.read(asked, made)
-                if served.method.need.changes and self._calls.keyring.audit.is_on:
-                    answer = await self._carry_out_noted(served, made, request)
+                ctx = GrpcContext(self._shared, call, payload)
+                request = route.parse_request(payload, ctx)
+                if route.method.permission.is_write and self._shared.policy_store.audit.is_enabled:
+                    response = await self._dispatch_audited(route, ctx, request)
                 else:
-                    answer = await served.method.answer(made, request)
-            if answer is None:
-                call.finish(Status.OK, "", leader.metadata())
+                    response = await route.method.handler(ctx, request)
+            if response is None:
+                call.finish(GrpcStatus.OK, "", leader.metadata())
             else:
-                call.answer(answer if isinstance(answer, bytes) else answer.SerializeToString(), leader.metadata())
+                call.respond(
+                    response if isinstance(response, bytes) else response.SerializeToString(), leader.metadata()
+                )
         except asyncio.CancelledError:
-            code = Status.CANCELLED.name
-            call.finish(Status.CANCELLED, "the call was canceled")  # no effect if the client has disconnected
+            code = GrpcStatus.CANCELLED.name
+            call.finish(GrpcStatus.CANCELLED, "the call was canceled")  # no effect if the client has disconnected
             raise
         except Exception as error:  # noqa: BLE001  (the top of a request)
             if isinstance(error, RocinanteError):
-                error = served.method.told(call.metadata, error)
-            code = self._calls.fail(call, error)
+                error = route.method.translate_error(call.metadata, error)
+            code = self._shared.fail_call(call, error)
         finally:
-            stats.finish(code, perf_counter() - began_s)
+            stats.finish(code, perf_counter() - started_s)
 
-    async def _carry_out_noted(self, served: Served, call: Call, request: Message) -> Done:
+    async def _dispatch_audited(self, route: MethodRoute, ctx: GrpcContext, request: Message) -> HandlerResult:
         """Runs the handler of a mutating call and records the call in the audit log."""
-        done: Done = None
+        response: HandlerResult = None
 
-        def change() -> Change | None:
-            by, need = call.by, served.method.need
-            if (what := _about(request, done)) is None:
+        def build_audit_entry() -> AuditRecord | None:
+            principal, permission = ctx.principal, route.method.permission
+            if (subject := _describe_change(request, response)) is None:
                 return None
-            return Change(by, call.incoming.address, by.right_for(need), call.incoming.path[1:], what, _number(done))
+            return AuditRecord(
+                principal,
+                ctx.incoming.address,
+                principal.format_granting_permissions(permission),
+                ctx.incoming.path[1:],
+                subject,
+                _count_changes(response),
+            )
 
-        with self._calls.keyring.audit.noting(change):
-            done = await served.method.answer(call, request)
-        return done
+        with self._shared.policy_store.audit.recording(build_audit_entry):
+            response = await route.method.handler(ctx, request)
+        return response
 
-    async def _carry_out_long(self, served: Served, call: Incoming, asked: Any) -> Message | bytes | None:
+    async def _dispatch_stream(self, route: MethodRoute, call: TransportCall, payload: Any) -> Message | bytes | None:
         """Runs the handler of a streaming call, which is aborted when the node stops being ready or the caller loses
         its permission."""
-        if served.gives_many:
-            call.begin()
-        if served.request is None:
-            work = served.method.answer(Call(self._calls, call), asked)
-        elif served.takes_many:
-            work = served.method.answer(Call(self._calls, call), served.read_all(asked))
+        if route.is_server_streaming:
+            call.send_initial_metadata()
+        if route.request_type is None:
+            work = route.method.handler(GrpcContext(self._shared, call), payload)
+        elif route.is_client_streaming:
+            work = route.method.handler(GrpcContext(self._shared, call), route.parse_requests(payload))
         else:
-            work = served.method.answer(Call(self._calls, call, asked), served.read(asked))
-        if served.is_open:
+            work = route.method.handler(GrpcContext(self._shared, call, payload), route.parse_request(payload))
+        if route.is_always_served:
             return await work
-        return await self._calls.streams.run(work, partial(self._lasts_s, served.method.need, call))  # type: ignore[arg-type]
+        remaining_s = partial(self._permission_remaining_s, route.method.permission, call)
+        return await self._shared.streams.run(work, remaining_s)  # type: ignore[arg-type]
 
-    def _lasts_s(self, need: Need, call: Incoming) -> float:
+    def _permission_remaining_s(self, permission: RequiredPermission, call: TransportCall) -> float:
         """Returns the number of seconds for which the caller still has the permission that this call requires."""
-        holder = self._calls.holder(call)
-        return holder.lasts_s(time()) if need in holder.met else 0.0
+        principal = self._shared.authenticate(call)
+        return principal.remaining_s(time()) if permission in principal.satisfied else 0.0
 
 
-def _of_node(answer: Callable[[AsyncIterator[bytes]], Awaitable[Message | bytes]]) -> Answering:
-    return lambda _call, requests: answer(requests)
+def _adapt_peer_handler(handler: Callable[[AsyncIterator[bytes]], Awaitable[Message | bytes]]) -> Handler:
+    return lambda _ctx, requests: handler(requests)
 
 
-Done = Message | bytes | None
+HandlerResult = Message | bytes | None
 """The response that a handler returns, or None if there is none."""
-_COUNTS: Final = ("records", "deleted", "entries", "cleared")
+_COUNT_FIELDS: Final = ("records", "deleted", "entries", "cleared")
 """The response fields that report how many items a request changed."""
-_HIDDEN: Final = frozenset({"batch", "flows", "definition", "tuples", "keys", "cursor", "password", "hashedPassword"})
+_AUDIT_HIDDEN_FIELDS: Final = frozenset(
+    {"batch", "flows", "definition", "tuples", "keys", "cursor", "password", "hashedPassword"}
+)
 """The request fields that the audit log omits: written values, long lists of deleted items, and secrets."""
 
 
-def _number(done: Done) -> int:
-    found = (getattr(done, name, None) for name in _COUNTS)
-    return next((int(number) for number in found if number is not None), 1)
+def _count_changes(response: HandlerResult) -> int:
+    counts = (getattr(response, name, None) for name in _COUNT_FIELDS)
+    return next((int(count) for count in counts if count is not None), 1)
 
 
-def _about(request: Message, done: Done) -> str | None:
+def _describe_change(request: Message, response: HandlerResult) -> str | None:
     """Describes for the audit log what a request changes. Returns None for a transaction that changes nothing."""
     if isinstance(request, rpc_pb2.TxnRequest):
-        if isinstance(done, rpc_pb2.TxnResponse):
-            return ", ".join(_written(request.success if done.succeeded else request.failure)) or None
-        return ", ".join(_written((*request.success, *request.failure))) or None
+        if isinstance(response, rpc_pb2.TxnResponse):
+            return ", ".join(_describe_writes(request.success if response.succeeded else request.failure)) or None
+        return ", ".join(_describe_writes((*request.success, *request.failure))) or None
     if isinstance(request, rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest):
-        return _keys(request)
+        return _format_key_range(request)
     return ", ".join(
-        f"{field.name}: {_text(value)}" for field, value in request.ListFields() if field.name not in _HIDDEN
+        f"{field.name}: {_format_value(value)}"
+        for field, value in request.ListFields()
+        if field.name not in _AUDIT_HIDDEN_FIELDS
     )
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, Message):
         return MessageToString(value, as_one_line=True)
     return value.decode(errors="backslashreplace") if isinstance(value, bytes) else str(value)
 
 
-def _written(operations: Iterable[rpc_pb2.RequestOp]) -> list[str]:
-    found = []
+def _describe_writes(operations: Iterable[rpc_pb2.RequestOp]) -> list[str]:
+    descriptions = []
     for operation in operations:
         match operation.WhichOneof("request"):
             case "request_put":
-                found.append(_keys(operation.request_put))
+                descriptions.append(_format_key_range(operation.request_put))
             case "request_delete_range":
-                found.append(_keys(operation.request_delete_range))
+                descriptions.append(_format_key_range(operation.request_delete_range))
             case "request_txn":
-                inner = operation.request_txn
-                found += _written((*inner.success, *inner.failure))
-    return found
+                nested_txn = operation.request_txn
+                descriptions += _describe_writes((*nested_txn.success, *nested_txn.failure))
+    return descriptions
 
 
-def _keys(request: rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest) -> str:
+def _format_key_range(request: rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest) -> str:
     key = request.key.decode(errors="backslashreplace")
     end = request.range_end if isinstance(request, rpc_pb2.DeleteRangeRequest) else b""
     return f"{key} to {end.decode(errors='backslashreplace')}" if end else key

@@ -24,12 +24,12 @@ import uvloop
 
 from rocinante import protocol_texts
 from rocinante.net.bounds import CALLS_MAX
-from rocinante.net.keepalive import next_look
-from rocinante.net.protocol_detect import Door
-from rocinante.net.server import Http, Server
-from rocinante.net.tls import Tls
+from rocinante.net.keepalive import next_check_time
+from rocinante.net.protocol_detect import AcceptPolicy
+from rocinante.net.server import AsyncGrpcServer, Http1Handler
+from rocinante.net.tls import TlsManager
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import Calls, LeaderView
+from rocinante.server.api.grpc.call import LeaderCache, SharedResources
 from rocinante.server.api.grpc.cluster import AdminService, ClusterService
 from rocinante.server.api.grpc.etcd.auth import AuthService
 from rocinante.server.api.grpc.etcd.kv import KvService
@@ -39,17 +39,17 @@ from rocinante.server.api.grpc.etcd.maintenance import MaintenanceService, Membe
 from rocinante.server.api.grpc.etcd.watch import WatchService
 from rocinante.server.api.grpc.flow import FlowService
 from rocinante.server.api.grpc.futures import FutureBridge
-from rocinante.server.api.grpc.grpcio_transport import StockServer
+from rocinante.server.api.grpc.grpcio_transport import GrpcioServer
 from rocinante.server.api.grpc.health_reflection import HealthService, ReflectionService
 from rocinante.server.api.grpc.link import LinkService
-from rocinante.server.api.grpc.local_transport import LocalMethods
+from rocinante.server.api.grpc.local_transport import LocalRpcClient
 from rocinante.server.api.grpc.metrics import CallMetrics
-from rocinante.server.api.grpc.router import OfNodes, Router
+from rocinante.server.api.grpc.router import GrpcRouter, PeerHandlers
 from rocinante.server.api.grpc.stick import StickService
-from rocinante.server.auth.policy_store import AccessKeyring
+from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.interfaces import NodePort
 
-_SERVICES: Final = (
+_SERVICE_CLASSES: Final = (
     KvService,
     WatchService,
     LeaseService,
@@ -64,25 +64,25 @@ _SERVICES: Final = (
     LinkService,
     StickService,
 )
-SERVICES: Final = tuple(dict.fromkeys(service.contract.full_name for service in _SERVICES))
+SERVICES: Final = tuple(dict.fromkeys(service.descriptor.full_name for service in _SERVICE_CLASSES))
 """The full names of the client-facing services. The methods that peers call are registered through `peer_handlers`."""
 
 
-class _Running(NamedTuple):
+class _ServerRuntime(NamedTuple):
     """The components of a gRPC server that exist only while it runs. They belong to its event loop."""
 
     loop: asyncio.AbstractEventLoop
-    server: Server | StockServer
-    router: Router
-    calls: Calls
+    server: AsyncGrpcServer | GrpcioServer
+    router: GrpcRouter
+    shared: SharedResources
     health: HealthService
-    stop_asked: asyncio.Future[float]
+    stop_requested: asyncio.Future[float]
 
-    def change(self, *, serving: bool) -> None:
+    def apply_serving_state(self, *, serving: bool) -> None:
         if serving:
-            self.calls.streams.open()
+            self.shared.streams.open()
         else:
-            self.calls.streams.cut(f"{protocol_texts.NOT_READY}: {self.router.reason}")
+            self.shared.streams.close(f"{protocol_texts.NOT_READY}: {self.router.not_ready_reason}")
         self.health.set_serving(serving)
 
 
@@ -96,12 +96,12 @@ class GrpcServer:
         *,
         host: str | Sequence[str],
         port: int,
-        of_nodes: OfNodes | None = None,
-        keyring: AccessKeyring | None = None,
+        peer_handlers: PeerHandlers | None = None,
+        policy_store: PolicyStore | None = None,
         concurrent_rpcs_max: int = CALLS_MAX,
-        lean: bool = True,
-        tls: Tls | None = None,
-        door: Door = Door.OPEN,
+        use_builtin_transport: bool = True,
+        tls: TlsManager | None = None,
+        accept_policy: AcceptPolicy = AcceptPolicy.ACCEPT,
         thread_name: str = "grpc",
     ) -> None:
         """Configures the server without starting it.
@@ -113,21 +113,21 @@ class GrpcServer:
         self.port = port
         self._hosts = (host,) if isinstance(host, str) else tuple(host)
         self._node = node
-        self._of_nodes = of_nodes or {}
-        self._keyring = keyring or AccessKeyring()
-        self._keyring.follow(node.state)
+        self._peer_handlers = peer_handlers or {}
+        self._policy_store = policy_store or PolicyStore()
+        self._policy_store.track_auth_store(node.state)
         self._concurrent_rpcs_max = concurrent_rpcs_max
-        self._lean = lean
+        self._use_builtin_transport = use_builtin_transport
         self._tls = tls
-        self._door = door
+        self._accept_policy = accept_policy
         self._thread_name = thread_name
-        self._http: Http | None = None
+        self._http: Http1Handler | None = None
         self._metrics = CallMetrics()
         self._thread: threading.Thread | None = None
-        self._running: _Running | None = None
+        self._running: _ServerRuntime | None = None
 
     @property
-    def running(self) -> _Running:
+    def running(self) -> _ServerRuntime:
         """The components of the running server. Raises RuntimeError before `start` and after `stop`."""
         if self._running is None:
             raise RuntimeError("the gRPC server is not running")
@@ -151,17 +151,17 @@ class GrpcServer:
             self._thread = None
             raise
 
-    def listen_also(self, host: str) -> None:
+    def add_listen_address(self, host: str) -> None:
         """Starts listening on an additional address with the same port. Raises OSError."""
-        opening = self.running.server.listen_also(host, self.port)
-        asyncio.run_coroutine_threadsafe(opening, self.loop).result(bounds.GRPC_START_TIMEOUT_S)
+        listen_coro = self.running.server.add_listener(host, self.port)
+        asyncio.run_coroutine_threadsafe(listen_coro, self.loop).result(bounds.GRPC_START_TIMEOUT_S)
 
-    def serve_http(self, http: Http) -> None:
+    def serve_http(self, http: Http1Handler) -> None:
         """Forwards HTTP/1 connections to the REST API from now on, so that one port serves both protocols, as in etcd.
         The grpcio transport does not support this."""
         self._http = http
 
-    def _give_http(self, connection: socket.socket, client: tuple[Any, ...], names: Sequence[str] | None) -> None:
+    def _forward_http(self, connection: socket.socket, client: tuple[Any, ...], names: Sequence[str] | None) -> None:
         if self._http is None:
             connection.close()
         else:
@@ -171,38 +171,38 @@ class GrpcServer:
         """Starts or stops accepting calls. While the server is not serving, new calls and open streams fail with
         UNAVAILABLE `not ready: <reason>`."""
         running = self.running
-        running.router.reason = reason or "the node is not ready"
+        running.router.not_ready_reason = reason or "the node is not ready"
         running.router.is_serving = serving
-        running.loop.call_soon_threadsafe(partial(running.change, serving=serving))
+        running.loop.call_soon_threadsafe(partial(running.apply_serving_state, serving=serving))
 
     @property
     def is_serving(self) -> bool:
         return self._running is not None and self._running.router.is_serving
 
-    def set_door(self, door: Door) -> None:
+    def set_accept_policy(self, accept_policy: AcceptPolicy) -> None:
         """Sets the accept policy for connections from third-party clients. Must be called on the server's event
         loop."""
         if self._running is not None:
-            self._running.server.set_door(door)
+            self._running.server.set_accept_policy(accept_policy)
 
-    def send_away(self, reason: str) -> None:
+    def drain_clients(self, reason: str) -> None:
         """Drains third-party clients to other nodes and accepts no new ones. Returns when their calls have completed,
         or after a timeout. Health checks fail from now on."""
         if (running := self._running) is None:
             return
 
-        async def send_away() -> None:
+        async def drain() -> None:
             running.health.set_serving(False)
-            await running.server.send_away(
-                f"{protocol_texts.NOT_READY}: {reason}", notice_s=bounds.AWAY_NOTICE_S, finish_s=bounds.AWAY_FINISH_S
+            await running.server.evict_third_party_clients(
+                f"{protocol_texts.NOT_READY}: {reason}", notice_s=bounds.DRAIN_NOTICE_S, finish_s=bounds.DRAIN_GRACE_S
             )
 
-        asyncio.run_coroutine_threadsafe(send_away(), running.loop).result()
+        asyncio.run_coroutine_threadsafe(drain(), running.loop).result()
 
-    def end_streams(self, reason: str) -> None:
+    def close_streams(self, reason: str) -> None:
         """Closes all open streams. Clients may reopen them immediately."""
         if (running := self._running) is not None:
-            running.loop.call_soon_threadsafe(running.calls.streams.end, reason)
+            running.loop.call_soon_threadsafe(running.shared.streams.abort_all, reason)
 
     def stop(self, grace_s: float) -> None:
         """Stops the server: rejects new calls, closes the streams, and gives in-flight calls up to `grace_s` seconds. A
@@ -211,15 +211,15 @@ class GrpcServer:
         if thread is None or running is None:
             return
         self.set_serving(False, "the node is stopping")
-        running.loop.call_soon_threadsafe(running.stop_asked.set_result, grace_s)
+        running.loop.call_soon_threadsafe(running.stop_requested.set_result, grace_s)
         thread.join()
         self._thread = None
 
     @property
-    def methods(self) -> LocalMethods:
+    def methods(self) -> LocalRpcClient:
         """A client for calling the gRPC methods from within this process. Raises RuntimeError if the server is not
         running."""
-        return LocalMethods(self.running.router, self.loop)
+        return LocalRpcClient(self.running.router, self.loop)
 
     def metrics(self) -> dict[str, float]:
         """Returns the counts of started, completed (by code) and in-flight calls and their latencies, keyed by
@@ -234,54 +234,61 @@ class GrpcServer:
 
     async def _serve(self, started: Future[None]) -> None:
         loop = asyncio.get_running_loop()
-        running: _Running | None = None
+        running: _ServerRuntime | None = None
         try:
-            running = self._build(loop)
+            running = self._build_runtime(loop)
             for host in self._hosts:
                 self.port = running.server.listen(host, self.port)
             await running.server.start()
         except BaseException as error:  # noqa: BLE001  # re-raised in the caller of `start`
             if running is not None:
-                running.calls.close()
+                running.shared.close()
             started.set_exception(error)
             return
         self._running = running
         started.set_result(None)
-        looking = loop.create_task(self._look_at_streams(running.calls, running.health))
-        grace_s = await running.stop_asked
-        looking.cancel()
+        monitor_task = loop.create_task(self._monitor_streams(running.shared, running.health))
+        grace_s = await running.stop_requested
+        monitor_task.cancel()
         await running.server.stop(grace_s)
-        running.calls.close()
+        running.shared.close()
         self._running = None
 
-    async def _look_at_streams(self, calls: Calls, health: HealthService) -> None:
+    async def _monitor_streams(self, shared: SharedResources, health: HealthService) -> None:
         """Periodically checks the open streams.
 
         Closes streams whose callers have lost their permission, since etcd users' permissions can change at run time.
         Closes watches that cannot make progress because there is no leader. Updates health watches."""
         state, now_s = self._node.state, asyncio.get_running_loop().time
-        seen = state.accounts
+        last_accounts = state.auth_store
         while True:
-            await asyncio.sleep(next_look(now_s(), bounds.STREAMS_LOOK_S) - now_s())
-            calls.loss.look()
+            await asyncio.sleep(next_check_time(now_s(), bounds.STREAM_CHECK_INTERVAL_S) - now_s())
+            shared.leader_loss.check_leader()
             health.poll()
-            if state.accounts is not seen:
-                seen = state.accounts
-                calls.streams.look()
+            if state.auth_store is not last_accounts:
+                last_accounts = state.auth_store
+                shared.streams.check_permissions()
 
-    def _build(self, loop: asyncio.AbstractEventLoop) -> _Running:
-        calls = Calls(self._node, FutureBridge(loop), LeaderView(self._node, loop.time), self._metrics, self._keyring)
-        calls.tls = self._tls
-        router = Router(calls, of_nodes=self._of_nodes)
-        for service in _SERVICES:
-            router.add(service(calls))
+    def _build_runtime(self, loop: asyncio.AbstractEventLoop) -> _ServerRuntime:
+        shared = SharedResources(
+            self._node, FutureBridge(loop), LeaderCache(self._node, loop.time), self._metrics, self._policy_store
+        )
+        shared.tls = self._tls
+        router = GrpcRouter(shared, peer_handlers=self._peer_handlers)
+        for service in _SERVICE_CLASSES:
+            router.add_service(service(shared))
         health = HealthService(SERVICES, lambda: not self._node.status().unavailable_reason)
-        router.add(health, is_open=True)
-        router.add(ReflectionService(service.contract for service in (*_SERVICES, HealthService)), is_open=True)
-        server: Server | StockServer
-        if self._lean:
-            server = Server(router.take, calls_max=self._concurrent_rpcs_max, tls=self._tls, http=self._give_http)
-            server.door = self._door
+        router.add_service(health, is_always_served=True)
+        router.add_service(
+            ReflectionService(service.descriptor for service in (*_SERVICE_CLASSES, HealthService)),
+            is_always_served=True,
+        )
+        server: AsyncGrpcServer | GrpcioServer
+        if self._use_builtin_transport:
+            server = AsyncGrpcServer(
+                router.accept_call, calls_max=self._concurrent_rpcs_max, tls=self._tls, http=self._forward_http
+            )
+            server.accept_policy = self._accept_policy
         else:
-            server = StockServer(router, calls_max=self._concurrent_rpcs_max, tls=self._tls)
-        return _Running(loop, server, router, calls, health, loop.create_future())
+            server = GrpcioServer(router, calls_max=self._concurrent_rpcs_max, tls=self._tls)
+        return _ServerRuntime(loop, server, router, shared, health, loop.create_future())

@@ -14,48 +14,48 @@ from functools import partial
 from rocinante.errors import InvalidArgument
 from rocinante.pb.v1 import stick_pb2 as pb
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import Call, Calls, Method, Service
-from rocinante.server.api.grpc.log_watch import EarlyChanges, LogWatch
+from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod, SharedResources
+from rocinante.server.api.grpc.log_watch import LogWatchStream, UncommittedPublisher
 from rocinante.server.api.handlers import sticks
-from rocinante.server.api.handlers.context import until_known
+from rocinante.server.api.handlers.context import require_cluster_version
 from rocinante.server.auth.permissions import READ_STICKS, WRITE_STICKS
 from rocinante.state.events import AppliedEvents
-from rocinante.state.sticks.commands import StickChange, table_of
+from rocinante.state.sticks.commands import StickTableChange, decode_definition
 from rocinante.sticks.batch import Buffer
 
 
-class StickService(Service):
-    contract = pb.DESCRIPTOR.services_by_name["Stick"]
+class StickService(GrpcService):
+    descriptor = pb.DESCRIPTOR.services_by_name["Stick"]
 
-    def __init__(self, calls: Calls) -> None:
-        super().__init__(calls)
-        self._status = calls.leader.status
-        self._early = EarlyChanges[pb.StickBatch]()
+    def __init__(self, shared: SharedResources) -> None:
+        super().__init__(shared)
+        self._status = shared.leader.status
+        self._uncommitted = UncommittedPublisher[pb.StickBatch]()
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {
-            "Watch": Method(READ_STICKS, self.watch),
-            "Put": Method(WRITE_STICKS, self.put, has_lead=True, is_quick=True),
-            "List": Method(READ_STICKS, self.list_entries),
-            "Tables": Method(READ_STICKS, self.tables),
-            "Clear": Method(WRITE_STICKS, self.clear),
-            "ClearServer": Method(WRITE_STICKS, self.clear_server),
+            "Watch": RpcMethod(READ_STICKS, self.watch),
+            "Put": RpcMethod(WRITE_STICKS, self.put, has_leading_bytes=True, runs_without_task=True),
+            "List": RpcMethod(READ_STICKS, self.list_entries),
+            "Tables": RpcMethod(READ_STICKS, self.tables),
+            "Clear": RpcMethod(WRITE_STICKS, self.clear),
+            "ClearServer": RpcMethod(WRITE_STICKS, self.clear_server),
         }
 
-    async def put(self, call: Call, request: pb.PutSticksRequest) -> pb.PutSticksResponse:
-        await until_known(call, sticks.STICK_RULES, "stick tables")
-        batch = request.batch or call.lead  # If the field occurs twice, the last one wins, as in protobuf.
+    async def put(self, ctx: GrpcContext, request: pb.PutSticksRequest) -> pb.PutSticksResponse:
+        await require_cluster_version(ctx, sticks.STICK_CLUSTER_VERSION, "stick tables")
+        batch = request.batch or ctx.leading_bytes  # If the field occurs twice, the last one wins, as in protobuf.
         definition, source, writer = request.definition, request.source, request.writer
-        during = self._passed_on(request, batch) if request.early else None
-        done = await sticks.put(call, definition, source, writer, batch, request.seen, during=during)
-        return pb.PutSticksResponse(index=done.index, entries=done.entries, leader=self._status().leader)
+        write_scope = self._publish_uncommitted(request, batch) if request.early else None
+        result = await sticks.put(ctx, definition, source, writer, batch, request.seen, write_scope=write_scope)
+        return pb.PutSticksResponse(index=result.index, entries=result.entries, leader=self._status().leader)
 
-    def _passed_on(self, request: pb.PutSticksRequest, batch: Buffer) -> AbstractContextManager[None] | None:
+    def _publish_uncommitted(self, request: pb.PutSticksRequest, batch: Buffer) -> AbstractContextManager[None] | None:
         """Returns a context manager that publishes a batch to watches while it is uncommitted, or None if the batch is
         too large. Raises InvalidArgument."""
-        if len(batch) > bounds.STICK_EARLY_BYTES_MAX:
+        if len(batch) > bounds.STICK_UNCOMMITTED_BYTES_MAX:
             return None
-        told = pb.StickBatch(
+        message = pb.StickBatch(
             definition=request.definition,
             source=request.source,
             writer=request.writer,
@@ -64,30 +64,30 @@ class StickService(Service):
             index=self._state.position.index,
             early=True,
         )
-        return self._early.writing(table_of(request.definition).name, told, request.reader)
+        return self._uncommitted.publish(decode_definition(request.definition).name, message, request.reader)
 
-    async def watch(self, call: Call, request: pb.WatchSticksRequest) -> None:
-        stream = _StickWatch(self._calls, call, request.table, request.reader, cleared=request.cleared)
-        with self._early.watching(stream.early) if request.early else nullcontext():
+    async def watch(self, ctx: GrpcContext, request: pb.WatchSticksRequest) -> None:
+        stream = _StickWatchStream(self._shared, ctx, request.table, request.reader, cleared=request.cleared)
+        with self._uncommitted.subscribe(stream.uncommitted) if request.early else nullcontext():
             await stream.run(from_index=request.from_index, snapshot=request.snapshot)
 
-    async def list_entries(self, call: Call, request: pb.ListSticksRequest) -> bytes:
+    async def list_entries(self, ctx: GrpcContext, request: pb.ListSticksRequest) -> bytes:
         limit = request.limit or bounds.STICK_LIST_ENTRIES_DEFAULT
         if limit > bounds.STICK_LIST_ENTRIES_MAX:
             raise InvalidArgument("limit", f"must be at most {bounds.STICK_LIST_ENTRIES_MAX}, not {limit}")
-        point = await call.read(linearizable=not request.stale)
+        point = await ctx.read(linearizable=not request.stale)
         source = request.source if request.one_source else None
         server = request.server or None
 
-        def page() -> bytes:
+        def encode_page() -> bytes:
             cursor, now_ms = b"", self._node.now_ms()
             if request.one_key:
-                pieces = sticks.found_by_key(self._state, request.table, request.key, source, now_ms)
+                changes = sticks.find_by_key(self._state, request.table, request.key, source, now_ms)
             else:
-                found = self._state.sticks_list(request.table, source, limit, request.cursor, now_ms, server)
-                pieces, cursor = found
+                listing = self._state.list_stick_entries(request.table, source, limit, request.cursor, now_ms, server)
+                changes, cursor = listing
             return pb.ListSticksResponse(
-                batches=batches_of(pieces),
+                batches=changes_to_batches(changes),
                 cursor=cursor,
                 index=point.index,
                 age_ms=max(0, point.age_ms),
@@ -95,10 +95,10 @@ class StickService(Service):
                 now_ms=now_ms,
             ).SerializeToString()
 
-        return page() if request.one_key else await self._calls.offload(page)
+        return encode_page() if request.one_key else await self._shared.offload(encode_page)
 
-    async def tables(self, call: Call, request: pb.StickTablesRequest) -> pb.StickTablesResponse:
-        point = await call.read(linearizable=not request.stale)
+    async def tables(self, ctx: GrpcContext, request: pb.StickTablesRequest) -> pb.StickTablesResponse:
+        point = await ctx.read(linearizable=not request.stale)
         tables = [
             pb.StickTablesResponse.Table(
                 definition=view.definition,
@@ -107,67 +107,81 @@ class StickService(Service):
                 size_bytes=view.size_bytes,
                 written_ms=view.written_ms,
             )
-            for view in self._state.sticks_tables(request.table)
+            for view in self._state.list_stick_tables(request.table)
         ]
         return pb.StickTablesResponse(tables=tables, index=point.index, leader=self._status().leader)
 
-    async def clear(self, call: Call, request: pb.ClearSticksRequest) -> pb.ClearSticksResponse:
+    async def clear(self, ctx: GrpcContext, request: pb.ClearSticksRequest) -> pb.ClearSticksResponse:
         key, source = request.key if request.one_key else None, request.source if request.one_source else None
-        done = await sticks.clear(call, request.table, key, source)
-        return pb.ClearSticksResponse(index=done.index, cleared=done.entries, leader=self._status().leader)
+        result = await sticks.clear(ctx, request.table, key, source)
+        return pb.ClearSticksResponse(index=result.index, cleared=result.entries, leader=self._status().leader)
 
-    async def clear_server(self, call: Call, request: pb.ClearServerRequest) -> pb.ClearServerResponse:
+    async def clear_server(self, ctx: GrpcContext, request: pb.ClearServerRequest) -> pb.ClearServerResponse:
         source = request.source if request.one_source else None
-        done = await sticks.clear_server(call, request.table, request.server, source, request.cursor)
-        return pb.ClearServerResponse(leader=self._status().leader, **done._asdict())
+        result = await sticks.clear_server(ctx, request.table, request.server, source, request.cursor)
+        return pb.ClearServerResponse(leader=self._status().leader, **result._asdict())
 
 
-def batches_of(pieces: Iterable[StickChange]) -> list[pb.StickBatch]:
+def changes_to_batches(changes: Iterable[StickTableChange]) -> list[pb.StickBatch]:
     return [
-        pb.StickBatch(definition=piece.definition, source=piece.source, batch=bytes(piece.batch), stamp=piece.stamp)
-        for piece in pieces
+        pb.StickBatch(definition=change.definition, source=change.source, batch=bytes(change.batch), stamp=change.stamp)
+        for change in changes
     ]
 
 
-State = pb.WatchSticksResponse
+WatchResponse = pb.WatchSticksResponse
 
 
-class _StickWatch(LogWatch[pb.StickBatch]):
-    answer = State
+class _StickWatchStream(LogWatchStream[pb.StickBatch]):
+    response_type = WatchResponse
 
-    def __init__(self, calls: Calls, call: Call, name: str, reader: str = "", *, cleared: bool) -> None:
-        super().__init__(calls, call, name, reader)
-        self._name, self._cleared = name, cleared
+    def __init__(
+        self, shared: SharedResources, ctx: GrpcContext, name: str, reader: str = "", *, cleared: bool
+    ) -> None:
+        super().__init__(shared, ctx, name, reader)
+        self._name, self._include_cleared = name, cleared
 
-    async def send_tables(self, index: int) -> None:
-        cursor, most, now_ms = b"", bounds.STICK_LIST_ENTRIES_MAX, self._calls.node.now_ms
-        if self._cleared:
-            tables = self._state.sticks_cleared(self._name, now_ms())
-            await self._call.write(State(state=State.SNAPSHOT, index=index, batches=batches_of(tables)))
+    async def send_snapshot(self, index: int) -> None:
+        cursor, page_size, now_ms = b"", bounds.STICK_LIST_ENTRIES_MAX, self._shared.node.now_ms
+        if self._include_cleared:
+            tables = self._state.list_stick_table_clears(self._name, now_ms())
+            await self._ctx.write(
+                WatchResponse(state=WatchResponse.SNAPSHOT, index=index, batches=changes_to_batches(tables))
+            )
         while True:
-            page = partial(self._state.sticks_list, self._name, None, most, cursor, now_ms(), cleared=self._cleared)
-            pieces, cursor = await self._calls.offload(page)
-            await self._call.write(State(state=State.SNAPSHOT, index=index, batches=batches_of(pieces)))
+            read_page = partial(
+                self._state.list_stick_entries,
+                self._name,
+                None,
+                page_size,
+                cursor,
+                now_ms(),
+                cleared=self._include_cleared,
+            )
+            changes, cursor = await self._shared.offload(read_page)
+            await self._ctx.write(
+                WatchResponse(state=WatchResponse.SNAPSHOT, index=index, batches=changes_to_batches(changes))
+            )
             if not cursor:
                 return
 
-    async def send(self, applied: list[AppliedEvents], told: int) -> int:
-        batches = [message for events in applied for message in _messages(events, self._name)]
-        batches = sorted([*batches, *self.early.take()], key=lambda batch: batch.index)
+    async def send_events(self, applied: list[AppliedEvents], sent_index: int) -> int:
+        batches = [message for events in applied for message in _events_to_batches(events, self._name)]
+        batches = sorted([*batches, *self.uncommitted.take()], key=lambda batch: batch.index)
         if not batches:
-            return told
-        *parts, last = parts_of(batches)
+            return sent_index
+        *parts, last = split_batches(batches)
         for part in parts:
-            await self._call.write(State(index=told, batches=part))
-        await self._call.write(State(index=applied[-1].index, batches=last))
+            await self._ctx.write(WatchResponse(index=sent_index, batches=part))
+        await self._ctx.write(WatchResponse(index=applied[-1].index, batches=last))
         return applied[-1].index
 
-    def early_answers(self, changes: list[pb.StickBatch], told: int) -> list[bytes]:
-        parts = parts_of(changes) if changes else []
-        return [State(index=told, batches=part).SerializeToString() for part in parts]
+    def encode_uncommitted(self, changes: list[pb.StickBatch], sent_index: int) -> list[bytes]:
+        parts = split_batches(changes) if changes else []
+        return [WatchResponse(index=sent_index, batches=part).SerializeToString() for part in parts]
 
 
-def parts_of(batches: list[pb.StickBatch]) -> list[list[pb.StickBatch]]:
+def split_batches(batches: list[pb.StickBatch]) -> list[list[pb.StickBatch]]:
     """Splits batches into groups that each fit into one response. Always returns at least one group."""
     parts: list[list[pb.StickBatch]] = [[]]
     size = 0
@@ -180,7 +194,7 @@ def parts_of(batches: list[pb.StickBatch]) -> list[list[pb.StickBatch]]:
     return parts
 
 
-def _messages(events: AppliedEvents, name: str) -> list[pb.StickBatch]:
+def _events_to_batches(events: AppliedEvents, name: str) -> list[pb.StickBatch]:
     return [
         pb.StickBatch(
             definition=change.definition,
@@ -191,7 +205,7 @@ def _messages(events: AppliedEvents, name: str) -> list[pb.StickBatch]:
             datacenter=change.via,
             index=events.index,
         )
-        for told in events.sticks
-        if not name or told.table.name == name
-        for change in told.watched()
+        for table_change in events.sticks
+        if not name or table_change.table.name == name
+        for change in table_change.to_watch_changes()
     ]

@@ -22,14 +22,14 @@ from rocinante import protocol_texts
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.net.metadata import Metadata
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.futures import Wake
+from rocinante.server.api.grpc.futures import WakeupEvent
 
 T = TypeVar("T")
 A = TypeVar("A")
-_EXPIRED: Final = "the permission for this stream has expired"
+_PERMISSION_EXPIRED: Final = "the permission for this stream has expired"
 
 
-class _Limited(Generic[A]):
+class _AbortableCalls(Generic[A]):
     """A set of in-flight calls that can be aborted with an error. Used on the event loop only."""
 
     def __init__(self) -> None:
@@ -37,32 +37,32 @@ class _Limited(Generic[A]):
         """Maps the timeout that guards each call to the information registered for that call."""
         self._errors: dict[asyncio.Timeout, RocinanteError] = {}
 
-    async def run(self, work: Awaitable[T], about: A, left_s: float | None = None) -> T:
+    async def run(self, work: Awaitable[T], info: A, remaining_s: float | None = None) -> T:
         """Awaits `work` in the current task. If the call is aborted, raises the error that was passed to `abort`."""
-        limit = asyncio.timeout(left_s)
+        timeout = asyncio.timeout(remaining_s)
         try:
-            async with limit:
-                self.calls[limit] = about
+            async with timeout:
+                self.calls[timeout] = info
                 return await work
         except TimeoutError:
-            if not limit.expired():
+            if not timeout.expired():
                 raise
-            raise self._errors.get(limit) or Unavailable(_EXPIRED) from None
+            raise self._errors.get(timeout) or Unavailable(_PERMISSION_EXPIRED) from None
         finally:
-            self.calls.pop(limit, None)
-            self._errors.pop(limit, None)
+            self.calls.pop(timeout, None)
+            self._errors.pop(timeout, None)
 
-    def end(self, limit: asyncio.Timeout, error: RocinanteError) -> None:
-        if not limit.expired():
-            self._errors[limit] = error
-            limit.reschedule(0)
+    def abort(self, timeout: asyncio.Timeout, error: RocinanteError) -> None:
+        if not timeout.expired():
+            self._errors[timeout] = error
+            timeout.reschedule(0)
 
 
-class Streams:
+class StreamRegistry:
     """The registry of open streams. It rejects new streams until `open` is called. Used on the event loop only."""
 
     def __init__(self) -> None:
-        self._open = _Limited[Callable[[], float]]()
+        self._streams = _AbortableCalls[Callable[[], float]]()
         """The open streams, each with a function that returns how long its caller's permission remains valid."""
         self._closed_reason = f"{protocol_texts.NOT_READY}: starting"
 
@@ -70,82 +70,84 @@ class Streams:
         """Allows new streams to start."""
         self._closed_reason = ""
 
-    def cut(self, reason: str) -> None:
+    def close(self, reason: str) -> None:
         """Aborts every stream with `reason` and rejects new ones until `open` is called."""
         self._closed_reason = reason
-        self.end(reason)
+        self.abort_all(reason)
 
-    def end(self, reason: str) -> None:
+    def abort_all(self, reason: str) -> None:
         """Aborts every open stream with `reason`, but still allows new ones."""
-        for limit in self._open.calls:
-            self._open.end(limit, Unavailable(reason))
+        for timeout in self._streams.calls:
+            self._streams.abort(timeout, Unavailable(reason))
 
-    async def run(self, work: Coroutine[Any, Any, T], lasts_s: Callable[[], float]) -> T:
+    async def run(self, work: Coroutine[Any, Any, T], permission_remaining_s: Callable[[], float]) -> T:
         """Runs a stream's handler in the current task. Raises Unavailable if the stream is aborted.
 
         `permission_remaining_s` returns how long the caller's permission remains valid. It is checked again here,
         because the permission may have been revoked since the call was admitted."""
-        left_s = 0.0 if self._closed_reason else lasts_s()
-        if not left_s:
+        remaining_s = 0.0 if self._closed_reason else permission_remaining_s()
+        if not remaining_s:
             work.close()
             raise Unavailable(self._closed_reason or "the access tokens have changed")
-        return await self._open.run(work, lasts_s, None if left_s == inf else left_s)
+        return await self._streams.run(work, permission_remaining_s, None if remaining_s == inf else remaining_s)
 
-    def look(self) -> None:
+    def check_permissions(self) -> None:
         """Aborts the streams whose callers have lost their permission."""
-        for limit, lasts_s in self._open.calls.items():
-            if not lasts_s():
-                self._open.end(limit, Unavailable(_EXPIRED))
+        for timeout, permission_remaining_s in self._streams.calls.items():
+            if not permission_remaining_s():
+                self._streams.abort(timeout, Unavailable(_PERMISSION_EXPIRED))
 
 
-MOVES: Final = ("rocinante-moves", "true")
+CAN_FAIL_OVER: Final = ("rocinante-moves", "true")
 
 
-class LeaderLoss:
+class LeaderLossMonitor:
     """Aborts calls that require a leader, and idle watches whose clients can fail over, after a period without a
     leader. Used on the event loop only."""
 
     def __init__(self, has_leader: Callable[[], bool], now_s: Callable[[], float]) -> None:
         self._has_leader, self._now_s = has_leader, now_s
-        self._waiting = _Limited[tuple[float, RocinanteError]]()
+        self._waiting = _AbortableCalls[tuple[float, RocinanteError]]()
         """The calls that require a leader, each with the time at which it started waiting and the error to abort it
         with."""
-        self._resting: dict[Wake, float] = {}
+        self._idle_since_s: dict[WakeupEvent, float] = {}
         """The time at which each watch became idle. A watch becomes idle after every event, and waking it is cheaper
         than a timeout."""
-        self._led_s = now_s()
+        self._leader_seen_s = now_s()
         """The last time at which there was a leader, or no call required one."""
 
     async def run(self, work: Awaitable[T], error: RocinanteError) -> T:
         """Awaits `work`. Raises `error` once there has been no leader for `bounds.NO_LEADER_TIMEOUT_S`."""
         return await self._waiting.run(work, (self._now_s(), error))
 
-    async def rest(self, wake: Wake, timeout_s: float | None, metadata: Metadata) -> None:
+    async def wait_idle(self, wake: WakeupEvent, timeout_s: float | None, metadata: Metadata) -> None:
         """Waits like `WakeupEvent.wait` on behalf of an idle watch with the given call metadata. Raises Unavailable if
         the client should fail over to another node."""
-        if MOVES not in metadata:
+        if CAN_FAIL_OVER not in metadata:
             await wake.wait(timeout_s)
             return
-        self._resting[wake] = self._now_s()
+        self._idle_since_s[wake] = self._now_s()
         try:
             await wake.wait(timeout_s)
         finally:
-            is_over = self._resting.pop(wake, None) is None
-        if is_over:
-            raise Unavailable(f"{protocol_texts.NO_LEADER} for {bounds.LEADERLESS_S:g} s: this node is not receiving changes")
+            is_aborted = self._idle_since_s.pop(wake, None) is None
+        if is_aborted:
+            raise Unavailable(
+                f"{protocol_texts.NO_LEADER} for {bounds.NO_LEADER_TIMEOUT_S:g} s: this node is not receiving changes"
+            )
 
-    def look(self) -> None:
+    def check_leader(self) -> None:
         """Aborts the calls that have waited too long without a leader. Must be called periodically."""
         now_s = self._now_s()
-        if not (self._waiting.calls or self._resting) or self._has_leader():
-            self._led_s = now_s
+        if not (self._waiting.calls or self._idle_since_s) or self._has_leader():
+            self._leader_seen_s = now_s
             return
-        until_s = now_s - bounds.LEADERLESS_S
-        if self._led_s > until_s:
+        cutoff_s = now_s - bounds.NO_LEADER_TIMEOUT_S
+        if self._leader_seen_s > cutoff_s:
             return
-        for wake in [wake for wake, since_s in self._resting.items() if since_s <= until_s]:
-            del self._resting[wake]
+        for wake in [wake for wake, since_s in self._idle_since_s.items() if since_s <= cutoff_s]:
+            del self._idle_since_s[wake]
             wake()
-        for limit, (since_s, error) in self._waiting.calls.items():
-            if since_s <= until_s:
-                self._waiting.end(limit, error)
+        for timeout, (since_s, error) in self._waiting.calls.items():
+            if since_s <= cutoff_s:
+                self._waiting.abort(timeout, error)

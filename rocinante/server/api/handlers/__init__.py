@@ -4,6 +4,6 @@ checks, validation, command or read, and result.
 The gRPC (`server/api/grpc`) and REST (`server/api/rest`) layers only translate requests and responses for these
 functions, and pass them a `RequestContext`. Operations that only the etcd API offers are in `server/api/grpc/etcd`."""
 
-from rocinante.server.api.handlers.context import Asking
+from rocinante.server.api.handlers.context import RequestContext
 
-__all__ = ["Asking"]
+__all__ = ["RequestContext"]

@@ -10,17 +10,17 @@ from typing import Final, Protocol, TypeVar
 
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.identity import parse_id
-from rocinante.server.auth.principal import Holder
-from rocinante.server.interfaces import NodePort, Outcome, ReadPoint, SessionRef
-from rocinante.state.command import Kind
+from rocinante.server.auth.principal import Principal
+from rocinante.server.interfaces import NodePort, ProposalOutcome, ReadPoint, SessionRequestId
+from rocinante.state.command import CommandKind
 
 T = TypeVar("T")
-LOOK_S: Final = 0.02
+POLL_INTERVAL_S: Final = 0.02
 """Interval at which `RequestContext.poll_until` evaluates its predicate."""
-_NEW_CLUSTER_S: Final = 3.0
+_CLUSTER_VERSION_WAIT_S: Final = 3.0
 
 
-class Asking(Protocol):
+class RequestContext(Protocol):
     """The context of a request in progress, which gives a handler the caller's identity and access to the node.
 
     Handlers are coroutines that await only what these methods return. gRPC runs them on its event loop, and REST runs
@@ -34,10 +34,10 @@ class Asking(Protocol):
         """The name of the datacenter that this node belongs to."""
 
     @property
-    def by(self) -> Holder:
+    def principal(self) -> Principal:
         """The authenticated caller of the request."""
 
-    def by_now(self) -> Holder:
+    def current_principal(self) -> Principal:
         """Returns the authenticated caller with its current permissions."""
 
     def timeout_s(self) -> float:
@@ -47,51 +47,54 @@ class Asking(Protocol):
         """Waits until the state machine may be read."""
 
     def propose(
-        self, kind: Kind, body: bytes, session: SessionRef | None = None, *, is_one_of_several: bool = False
-    ) -> Awaitable[Outcome]:
+        self, kind: CommandKind, body: bytes, session: SessionRequestId | None = None, *, is_multi_command: bool = False
+    ) -> Awaitable[ProposalOutcome]:
         """Proposes a command immediately and returns an awaitable for its outcome.
 
         The command uses `session`, or otherwise the request's client session, so that a retried request is applied only
         once. A session's sequence number identifies a single command. A request that needs several commands
         (`is_multi_command`) therefore does not use it, and its commands must be idempotent."""
 
-    def act(self, begin: Callable[[], Future[T]]) -> Awaitable[T]:
+    def run_action(self, start: Callable[[], Future[T]]) -> Awaitable[T]:
         """Starts a mutating operation on the node and waits for it until the caller's timeout."""
 
-    def wait_until(self, begin: Callable[[], Future[T]], timeout_s: float) -> Awaitable[T]:
+    def wait_on_node(self, start: Callable[[], Future[T]], timeout_s: float) -> Awaitable[T]:
         """Awaits a node operation that only waits for a condition, has no side effects, and times out by itself after
         `timeout_s`."""
 
-    def until(self, holds: Callable[[], bool], most_s: float) -> Awaitable[bool]:
+    def poll_until(self, predicate: Callable[[], bool], timeout_s: float) -> Awaitable[bool]:
         """Polls `predicate` until it is true or `timeout_s` has passed. Returns its last result."""
 
     def offload(self, work: Callable[[], T]) -> Awaitable[T]:
         """Runs work that takes more than about a millisecond without blocking the event loop."""
 
-    def read_keys(self, work: Callable[[], T], *, is_short: bool = True) -> Awaitable[T]:
+    def read_keys(self, work: Callable[[], T], *, is_cheap: bool = True) -> Awaitable[T]:
         """Runs work that reads keys and may therefore block on a slow disk. `is_cheap` means that it otherwise takes
         less than about a millisecond."""
 
-    def prepare(self, work: Callable[[], T]) -> Awaitable[T]:
+    def prepare_command(self, work: Callable[[], T]) -> Awaitable[T]:
         """Runs work that turns a large request into a command. Like `offload`, it does not block the event loop."""
 
 
-async def is_known(ask: Asking, rules: int) -> bool:
+async def wait_for_cluster_version(ctx: RequestContext, version: int) -> bool:
     """Returns whether the cluster version (`state/versions.py`) is at least `version`, which requires that all nodes
     support it.
 
     A new cluster reaches its version within the first second, so this waits briefly. A cluster that is being upgraded
     reaches it after its last node."""
-    state = ask.node.state
-    return state.rules.number >= rules or await ask.until(lambda: state.rules.number >= rules, _NEW_CLUSTER_S)
+    state = ctx.node.state
+    return state.cluster_version.number >= version or await ctx.poll_until(
+        lambda: state.cluster_version.number >= version, _CLUSTER_VERSION_WAIT_S
+    )
 
 
-async def until_known(ask: Asking, rules: int, what: str) -> None:
+async def require_cluster_version(ctx: RequestContext, version: int, feature: str) -> None:
     """Waits briefly for the cluster version that `feature` requires. Raises FailedPrecondition if a rolling upgrade is
     still incomplete."""
-    if not await is_known(ask, rules):
+    if not await wait_for_cluster_version(ctx, version):
         raise FailedPrecondition(
-            f"this cluster supports {what} only when all of its nodes run a version with this feature: upgrade the remaining nodes, or start those that are down"
+            f"this cluster supports {feature} only when all of its nodes run a version with this feature: "
+            "upgrade the remaining nodes, or start those that are down"
         )
 
 
@@ -100,33 +103,33 @@ SESSION_KEYS: Final = ("rocinante-session", "rocinante-seq", "rocinante-ack")
 """The HTTP headers or gRPC metadata keys that specify a client session (proto/rocinante/v1/flow.proto)."""
 
 
-def read_session(named: Mapping[str, str]) -> SessionRef | None:
+def parse_session_headers(headers: Mapping[str, str]) -> SessionRequestId | None:
     """Parses the client session from a request's `SESSION_KEYS` headers. Returns None if there are none. Raises
     InvalidArgument with the name of the invalid header."""
-    if not named:
+    if not headers:
         return None
     for key in SESSION_KEYS[:2]:
-        if key not in named:
+        if key not in headers:
             raise InvalidArgument(key, "is missing; a session requires both rocinante-session and rocinante-seq")
-    session, seq, ack = (named.get(key, "0") for key in SESSION_KEYS)
-    number = parse_session(session, SESSION_KEYS[0])
-    sequence = parse_integer(SESSION_KEYS[1], seq, least=1, most=U64_MAX)
-    return SessionRef(number, sequence, parse_integer(SESSION_KEYS[2], ack, least=0, most=sequence))
+    session, seq, ack = (headers.get(key, "0") for key in SESSION_KEYS)
+    session_id = parse_session_id(session, SESSION_KEYS[0])
+    sequence = parse_integer(SESSION_KEYS[1], seq, minimum=1, maximum=U64_MAX)
+    return SessionRequestId(session_id, sequence, parse_integer(SESSION_KEYS[2], ack, minimum=0, maximum=sequence))
 
 
-def parse_session(text: str, field: str) -> int:
+def parse_session_id(text: str, field: str) -> int:
     """Parses the hexadecimal ID of a client session. Raises InvalidArgument."""
-    number = parse_id(text) if 1 <= len(text) <= 16 and all(char in hexdigits for char in text) else 0
-    if not number:
+    session_id = parse_id(text) if 1 <= len(text) <= 16 and all(char in hexdigits for char in text) else 0
+    if not session_id:
         raise InvalidArgument(field, "must be 1 to 16 hex digits and not 0")
-    return number
+    return session_id
 
 
-def parse_integer(name: str, text: str, *, least: int, most: int) -> int:
+def parse_integer(name: str, text: str, *, minimum: int, maximum: int) -> int:
     """Parses a decimal integer and checks that it is between `minimum` and `maximum`. Raises InvalidArgument."""
     if not text.isascii() or not text.isdigit() or len(text) > 20:
         raise InvalidArgument(name, f"must be a non-negative integer, not {text[:40]!r}")
     number = int(text)
-    if not least <= number <= most:
-        raise InvalidArgument(name, f"must be between {least} and {most}, not {number}")
+    if not minimum <= number <= maximum:
+        raise InvalidArgument(name, f"must be between {minimum} and {maximum}, not {number}")
     return number

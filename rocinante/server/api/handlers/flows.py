@@ -17,22 +17,22 @@ from typing import Final, NamedTuple, TypeVar
 from rocinante import limits
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import FlowError, FlowFilter, FlowRecord
-from rocinante.flows.batch import BatchKind, Buffer, claim_of, is_complete
-from rocinante.flows.columnar import is_packed, least
-from rocinante.flows.extensions import cut_batch
-from rocinante.flows.matching import zones_of_batch, zones_of_keys
+from rocinante.flows.batch import BatchKind, Buffer, is_complete, peek_header
+from rocinante.flows.columnar import column_min, is_packed
+from rocinante.flows.extensions import build_cut_batch
+from rocinante.flows.matching import zones_in_batch, zones_in_keys
 from rocinante.formats import flow_messages
-from rocinante.identity import NAME, is_name
-from rocinante.server.api.handlers.context import Asking
-from rocinante.server.interfaces import Outcome, ReadPoint
-from rocinante.state.command import Kind
-from rocinante.state.delete_by_filter import Deletion
-from rocinante.tables.aggregation import Group
-from rocinante.tables.flow_commands import encode_delete, encode_end, encode_put, write_origin
-from rocinante.tables.flow_rows import FlowEntry
+from rocinante.identity import NAME_FORMAT, is_valid_name
+from rocinante.server.api.handlers.context import RequestContext
+from rocinante.server.interfaces import ProposalOutcome, ReadPoint
+from rocinante.state.command import CommandKind
+from rocinante.state.delete_by_filter import FilteredFlowDeletion
+from rocinante.tables.aggregation import FlowGroup
+from rocinante.tables.flow_commands import encode_delete, encode_end, encode_origin, encode_put
+from rocinante.tables.flow_rows import StoredFlow
 
 T = TypeVar("T")
-_EVERY_ORIGIN: Final = "*"
+_ALL_ORIGINS: Final = "*"
 """The origin of a deletion that selects all origins. It is not a valid datacenter name."""
 INLINE_BYTES_MAX: Final = 32 * limits.KIB
 """A batch up to this size is validated inline (about 0.3 ms). A larger one goes through
@@ -59,7 +59,7 @@ _RANKED_CURSOR: Final = re.compile(rb"(\d{1,5})\.(\d{1,5})")
 # --- writing
 
 
-class FlowsWritten(NamedTuple):
+class FlowPutResult(NamedTuple):
     records: int
     index: int  # type: ignore[assignment]  # hides tuple.index
     ended: int
@@ -67,14 +67,14 @@ class FlowsWritten(NamedTuple):
 
 
 async def put(
-    ask: Asking,
-    given: Buffer | Callable[[], Sequence[FlowRecord]],
+    ctx: RequestContext,
+    batch: Buffer | Callable[[], Sequence[FlowRecord]],
     *,
     size_bytes: int,
     origin: str = "",
-    where: str = "batch",
-    during: Callable[[bytes], AbstractContextManager[None]] | None = None,
-) -> FlowsWritten:
+    field_name: str = "batch",
+    write_scope: Callable[[bytes], AbstractContextManager[None]] | None = None,
+) -> FlowPutResult:
     """Writes flows atomically, in a single command.
 
     `batch` is an encoded batch, which is validated strictly, or a function that returns records. Records without an
@@ -84,52 +84,54 @@ async def put(
     `size_bytes` is the size of the request. `origin` is the datacenter that owns the flows, or "" for this node's.
     `field_name` names the flows in error messages. `write_scope` is called with the command's body after validation,
     and the context manager that it returns is held until the flows are written."""
-    prepare = partial(prepared, ask, given, origin or ask.datacenter, where)
-    is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(given) and is_quick(given))
-    body, ended = prepare() if is_inline else await ask.prepare(prepare)
-    with nullcontext() if during is None else during(body):
-        outcome = await ask.propose(Kind.FLOW_PUT, body)
-    return FlowsWritten(count_of(outcome), outcome.index, ended)
+    prepare = partial(build_put_body, ctx, batch, origin or ctx.datacenter, field_name)
+    is_inline = size_bytes <= INLINE_BYTES_MAX or (not callable(batch) and is_cheap_to_validate(batch))
+    body, expired_count = prepare() if is_inline else await ctx.prepare_command(prepare)
+    with nullcontext() if write_scope is None else write_scope(body):
+        outcome = await ctx.propose(CommandKind.FLOW_PUT, body)
+    return FlowPutResult(affected_count(outcome), outcome.index, expired_count)
 
 
-def prepared(
-    ask: Asking, given: Buffer | Callable[[], Sequence[FlowRecord]], origin: str, where: str
+def build_put_body(
+    ctx: RequestContext, batch: Buffer | Callable[[], Sequence[FlowRecord]], origin: str, field_name: str
 ) -> tuple[bytes, int]:
     """Validates a batch and builds the body of its FLOW_PUT command. Returns the body and the number of records that
     have already expired."""
-    if not is_name(origin):
-        write_origin(origin)  # raises if it is too long
-        raise InvalidArgument("origin", f"{origin!r:.80} is not a valid datacenter name, which consists of {NAME}")
-    ended = 0
-    if callable(given):
-        records, now_ms = given(), ask.node.now_ms()
+    if not is_valid_name(origin):
+        encode_origin(origin)  # raises if it is too long
+        raise InvalidArgument(
+            "origin", f"{origin!r:.80} is not a valid datacenter name, which consists of {NAME_FORMAT}"
+        )
+    expired_count = 0
+    if callable(batch):
+        records, now_ms = batch(), ctx.node.now_ms()
         for record in records:
-            ended += 0 < record.deadline_ms <= now_ms
-        batch: Buffer = flow_messages.encode_put(records, where)
-    elif len(given) <= INLINE_BYTES_MAX and is_complete(given):  # this size implies a record count below the limit
-        ask.by.check_zones(lambda: zones_of_batch(given), write=True)
-        return encode_put(origin, given), 0
+            expired_count += 0 < record.deadline_ms <= now_ms
+        valid_batch: Buffer = flow_messages.encode_put(records, field_name)
+    elif len(batch) <= INLINE_BYTES_MAX and is_complete(batch):  # this size implies a record count below the limit
+        ctx.principal.check_zones(lambda: zones_in_batch(batch), write=True)
+        return encode_put(origin, batch), 0
     else:
-        batch = flow_messages.checked_batch(given, where)
-    ask.by.check_zones(lambda: zones_of_batch(batch), write=True)
-    return encode_put(origin, ask.node.prepare_flows(batch)), ended
+        valid_batch = flow_messages.sanitize_batch(batch, field_name)
+    ctx.principal.check_zones(lambda: zones_in_batch(valid_batch), write=True)
+    return encode_put(origin, ctx.node.prepare_flows(valid_batch)), expired_count
 
 
-def is_quick(batch: Buffer) -> bool:
+def is_cheap_to_validate(batch: Buffer) -> bool:
     """Returns whether a batch is cheap to validate, judging by its header. A batch with more records than its header
     declares is rejected later."""
     try:
-        kind, count = claim_of(batch)
+        kind, count = peek_header(batch)
         if kind == BatchKind.VARIABLE or count > _INLINE_PACKED_RECORDS_MAX:
             return False
         return count <= INLINE_RECORDS_MAX or (
-            is_packed(batch) and min(least(batch, "deadline_ms"), least(batch, "updated_ms")) > 0
+            is_packed(batch) and min(column_min(batch, "deadline_ms"), column_min(batch, "updated_ms")) > 0
         )
     except FlowError:
         return False  # not a batch, or one that will be rejected
 
 
-def count_of(outcome: Outcome) -> int:
+def affected_count(outcome: ProposalOutcome) -> int:
     """Returns the number of flows that a command wrote or deleted."""
     if not isinstance(outcome.result, int):
         raise TypeError(f"expected a count as the result of a flow command, got {outcome.result!r}")
@@ -139,39 +141,39 @@ def count_of(outcome: Outcome) -> int:
 # --- reading
 
 
-class Page(NamedTuple):
+class FlowListPage(NamedTuple):
     """One page of a flow listing. A page may be short or even empty and still have a cursor for the next page."""
 
-    flows: Sequence[FlowEntry]
+    flows: Sequence[StoredFlow]
     cursor: bytes
     """The cursor of the next page. Empty if this is the last page."""
     point: ReadPoint
 
 
 async def get(
-    ask: Asking,
+    ctx: RequestContext,
     keys: Sequence[bytes],
-    form: Callable[[Sequence[FlowEntry | None], ReadPoint], T],
+    build_response: Callable[[Sequence[StoredFlow | None], ReadPoint], T],
     *,
     linearizable: bool,
     origin: str = "",
 ) -> T:
     """Looks up flows by key, and returns them in the order of the keys. If several origins have a flow, the newest
     record wins."""
-    _check_count(keys)
-    ask.by.check_zones(lambda: zones_of_keys(keys))
-    point = await ask.read(linearizable=linearizable)
+    _check_key_count(keys)
+    ctx.principal.check_zones(lambda: zones_in_keys(keys))
+    point = await ctx.read(linearizable=linearizable)
 
-    def found() -> T:
-        return form(ask.node.state.flows_get(keys, ask.node.now_ms(), origin), point)
+    def look_up() -> T:
+        return build_response(ctx.node.state.get_flows(keys, ctx.node.now_ms(), origin), point)
 
-    return found() if len(keys) <= INLINE_FLOWS_MAX else await ask.offload(found)
+    return look_up() if len(keys) <= INLINE_FLOWS_MAX else await ctx.offload(look_up)
 
 
-async def page(
-    ask: Asking,
-    asked: FlowFilter,
-    form: Callable[[Page], T],
+async def list_page(
+    ctx: RequestContext,
+    flow_filter: FlowFilter,
+    build_response: Callable[[FlowListPage], T],
     *,
     limit: int,
     cursor: bytes,
@@ -180,39 +182,49 @@ async def page(
 ) -> T:
     """Lists one page of the flows that match a filter, in insertion order. Keeps filling a short page for at most
     `fill_s` seconds."""
-    ask.by.check_zone(asked.zone)
-    point = await ask.read(linearizable=linearizable)
+    ctx.principal.check_zone(flow_filter.zone)
+    point = await ctx.read(linearizable=linearizable)
 
-    def found() -> T:
-        state, now_ms, until_s = ask.node.state, ask.node.now_ms(), monotonic() + fill_s
-        flows: list[FlowEntry] = []
-        at, index = cursor, point.index
+    def read_page() -> T:
+        state, now_ms, deadline_s = ctx.node.state, ctx.node.now_ms(), monotonic() + fill_s
+        flows: list[StoredFlow] = []
+        next_cursor, index = cursor, point.index
         for _ in range(_PAGES_MAX):
-            some = state.flows_list(asked, limit - len(flows), at, now_ms)
-            flows += some.flows
-            at, index = some.cursor, max(index, some.index)
-            if not at or len(flows) >= limit or monotonic() >= until_s:
+            state_page = state.list_flows(flow_filter, limit - len(flows), next_cursor, now_ms)
+            flows += state_page.flows
+            next_cursor, index = state_page.cursor, max(index, state_page.index)
+            if not next_cursor or len(flows) >= limit or monotonic() >= deadline_s:
                 break
-        return form(Page(flows, at, point._replace(index=index)))
+        return build_response(FlowListPage(flows, next_cursor, point._replace(index=index)))
 
     # A filter may have to scan many flows to find a few.
-    return await ask.offload(found)
+    return await ctx.offload(read_page)
 
 
-async def first(
-    ask: Asking, asked: FlowFilter, form: Callable[[Page], T], *, order: str, limit: int, linearizable: bool
+async def list_top(
+    ctx: RequestContext,
+    flow_filter: FlowFilter,
+    build_response: Callable[[FlowListPage], T],
+    *,
+    order: str,
+    limit: int,
+    linearizable: bool,
 ) -> T:
     """Lists the top `limit` flows that match a filter, in a sort order from `state.tally.ORDERS`."""
-    ask.by.check_zone(asked.zone)
-    point = await ask.read(linearizable=linearizable)
-    node = ask.node
-    return await ask.offload(lambda: form(Page(node.state.flows_first(asked, order, limit, node.now_ms()), b"", point)))
+    ctx.principal.check_zone(flow_filter.zone)
+    point = await ctx.read(linearizable=linearizable)
+    node = ctx.node
+    return await ctx.offload(
+        lambda: build_response(
+            FlowListPage(node.state.get_top_flows(flow_filter, order, limit, node.now_ms()), b"", point)
+        )
+    )
 
 
-async def ranked(
-    ask: Asking,
-    asked: FlowFilter,
-    form: Callable[[Page, int], T],
+async def list_ranked(
+    ctx: RequestContext,
+    flow_filter: FlowFilter,
+    build_response: Callable[[FlowListPage, int], T],
     *,
     order: str,
     limit: int,
@@ -224,47 +236,55 @@ async def ranked(
     Each page is sorted by the current state. The list ends after `FLOW_LIST_RECORDS_MAX` ranks. The cursor holds the
     number of ranks already passed and the number of flows found in them. A rank is empty if another datacenter has a
     newer record of its flow."""
-    places, given = _read_ranked(cursor)
-    most = min(places + limit, limits.FLOW_LIST_RECORDS_MAX)
+    ranks_passed, flows_returned = _parse_ranked_cursor(cursor)
+    rank_end = min(ranks_passed + limit, limits.FLOW_LIST_RECORDS_MAX)
 
-    def found(page: Page) -> T:
-        matching = ask.node.state.flows_number(asked, ask.node.now_ms())
-        is_last = most >= min(matching, limits.FLOW_LIST_RECORDS_MAX)
-        following = b"" if is_last else b"%d.%d" % (most, len(page.flows))
-        return form(Page(page.flows[given:], following, page.point), matching)
+    def build_page(page: FlowListPage) -> T:
+        match_count = ctx.node.state.count_matching_flows(flow_filter, ctx.node.now_ms())
+        is_last = rank_end >= min(match_count, limits.FLOW_LIST_RECORDS_MAX)
+        next_cursor = b"" if is_last else b"%d.%d" % (rank_end, len(page.flows))
+        return build_response(FlowListPage(page.flows[flows_returned:], next_cursor, page.point), match_count)
 
-    return await first(ask, asked, found, order=order, limit=most, linearizable=linearizable)
+    return await list_top(ctx, flow_filter, build_page, order=order, limit=rank_end, linearizable=linearizable)
 
 
-def _read_ranked(cursor: bytes) -> tuple[int, int]:
+def _parse_ranked_cursor(cursor: bytes) -> tuple[int, int]:
     if not cursor:
         return 0, 0
     parts = _RANKED_CURSOR.fullmatch(cursor)
     if parts is None:
         raise InvalidArgument("cursor", "belongs to a listing with a different sort order")
-    places, given = map(int, parts.groups())
-    return places, given
+    ranks_passed, flows_returned = map(int, parts.groups())
+    return ranks_passed, flows_returned
 
 
-async def survey(
-    ask: Asking, asked: FlowFilter, form: Callable[[Counter[Group], ReadPoint], T], *, linearizable: bool
+async def count_by_group(
+    ctx: RequestContext,
+    flow_filter: FlowFilter,
+    build_response: Callable[[Counter[FlowGroup], ReadPoint], T],
+    *,
+    linearizable: bool,
 ) -> T:
     """Counts the flows that match a filter, by TCP state and backend. A flow that exists in several datacenters is
     counted once."""
-    ask.by.check_zone(asked.zone)
-    point = await ask.read(linearizable=linearizable)
-    return await ask.offload(lambda: form(ask.node.state.flows_survey(asked, ask.node.now_ms()), point))
+    ctx.principal.check_zone(flow_filter.zone)
+    point = await ctx.read(linearizable=linearizable)
+    return await ctx.offload(
+        lambda: build_response(ctx.node.state.count_flows_by_group(flow_filter, ctx.node.now_ms()), point)
+    )
 
 
-def _check_count(keys: Sequence[bytes]) -> None:
+def _check_key_count(keys: Sequence[bytes]) -> None:
     if not 1 <= len(keys) <= limits.FLOW_GET_KEYS_MAX:
-        raise InvalidArgument("tuples", f"must list 1 to {limits.FLOW_GET_KEYS_MAX} tuples and keys in total, not {len(keys)}")
+        raise InvalidArgument(
+            "tuples", f"must list 1 to {limits.FLOW_GET_KEYS_MAX} tuples and keys in total, not {len(keys)}"
+        )
 
 
 # --- deleting
 
 
-class Deleted(NamedTuple):
+class FlowDeleteResult(NamedTuple):
     """The result of deleting flows by filter. The field names must match those of the gRPC and REST responses."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index
@@ -275,60 +295,76 @@ class Deleted(NamedTuple):
     places: int
 
 
-def _whose(ask: Asking, origin: str) -> str:
+def _resolve_delete_origin(ctx: RequestContext, origin: str) -> str:
     """Returns the origin whose flows a deletion removes, or "" for all origins."""
-    whose = "" if origin == _EVERY_ORIGIN else origin or ask.datacenter
-    write_origin(whose)
-    return whose
+    target_origin = "" if origin == _ALL_ORIGINS else origin or ctx.datacenter
+    encode_origin(target_origin)
+    return target_origin
 
 
-async def delete(ask: Asking, keys: Sequence[bytes], *, origin: str) -> Outcome:
+async def delete(ctx: RequestContext, keys: Sequence[bytes], *, origin: str) -> ProposalOutcome:
     """Deletes flows by their keys, which must already be validated.
 
     `origin` is the datacenter that owns the flows. "" means this node's datacenter and the linked ones, so that the
     flows end everywhere. "*" means all origins."""
-    _check_count(keys)
-    ask.by.check_zones(lambda: zones_of_keys(keys), write=True)
-    whose = _whose(ask, origin)
-    state = ask.node.state
-    if state.rules.causal_links and state.imports and (origin in ("", _EVERY_ORIGIN) or origin in state.imports):
-        linked = origin if origin in state.imports else ""
-        now_ms = ask.node.now_ms() + state.links.ahead_ms
-        return await ask.propose(Kind.FLOW_END, encode_end(now_ms, linked, state.flows_stored(keys, linked)))
-    return await ask.propose(Kind.FLOW_DELETE, encode_delete(whose, ask.node.state.flows_stored(keys, whose)))
+    _check_key_count(keys)
+    ctx.principal.check_zones(lambda: zones_in_keys(keys), write=True)
+    target_origin = _resolve_delete_origin(ctx, origin)
+    state = ctx.node.state
+    if (
+        state.cluster_version.causal_links
+        and state.imports
+        and (origin in ("", _ALL_ORIGINS) or origin in state.imports)
+    ):
+        linked_origin = origin if origin in state.imports else ""
+        now_ms = ctx.node.now_ms() + state.links.max_skew_ms
+        return await ctx.propose(
+            CommandKind.FLOW_END, encode_end(now_ms, linked_origin, state.resolve_stored_flow_keys(keys, linked_origin))
+        )
+    return await ctx.propose(
+        CommandKind.FLOW_DELETE,
+        encode_delete(target_origin, ctx.node.state.resolve_stored_flow_keys(keys, target_origin)),
+    )
 
 
-async def delete_where(ask: Asking, asked: FlowFilter, *, origin: str, cursor: bytes, everything: bool) -> Deleted:
+async def delete_where(
+    ctx: RequestContext, flow_filter: FlowFilter, *, origin: str, cursor: bytes, match_all: bool
+) -> FlowDeleteResult:
     """Deletes the flows that match a filter, in a sequence of commands.
 
     If time runs out, or the node rejects a command after earlier ones succeeded, the result has a cursor with which the
     next request continues. `match_all` confirms that the request is meant to delete all flows."""
-    ask.by.check_zone(asked.zone, write=True)
-    if asked.is_empty and not (everything or origin):
+    ctx.principal.check_zone(flow_filter.zone, write=True)
+    if flow_filter.is_empty and not (match_all or origin):
         raise InvalidArgument("all", "must be true to delete all flows without a filter")
-    asked = replace(asked, origin=_whose(ask, origin))
-    state, point = ask.node.state, await ask.read(linearizable=True)
-    done, until_s = Deletion(state, asked, cursor), monotonic() + min(limits.FLOW_DELETE_CALL_S, ask.timeout_s() / 2)
-    while not done.complete:
-        body = await ask.offload(done.step)  # takes up to 30 ms
+    flow_filter = replace(flow_filter, origin=_resolve_delete_origin(ctx, origin))
+    state, point = ctx.node.state, await ctx.read(linearizable=True)
+    deletion, deadline_s = (
+        FilteredFlowDeletion(state, flow_filter, cursor),
+        monotonic() + min(limits.FLOW_DELETE_CALL_S, ctx.timeout_s() / 2),
+    )
+    while not deletion.complete:
+        body = await ctx.offload(deletion.next_command)  # takes up to 30 ms
         if body is not None:
             try:
-                outcome = await ask.propose(Kind.FLOW_DELETE_WHERE, body, is_one_of_several=True)
+                outcome = await ctx.propose(CommandKind.FLOW_DELETE_WHERE, body, is_multi_command=True)
             except RocinanteError:
-                if not (done.deleted and done.cursor):
+                if not (deletion.deleted and deletion.cursor):
                     raise
                 break  # raising would hide how many flows were already deleted
-            done.took(outcome.index, count_of(outcome))
-        if monotonic() > until_s:
+            deletion.record_applied(outcome.index, affected_count(outcome))
+        if monotonic() > deadline_s:
             break
-    places = state.flows_rows(asked.origin)
-    return Deleted(max(point.index, done.index), done.deleted, done.cursor, done.looked_at, places)
+    row_count = state.count_flow_rows(flow_filter.origin)
+    return FlowDeleteResult(
+        max(point.index, deletion.index), deletion.deleted, deletion.cursor, deletion.rows_scanned, row_count
+    )
 
 
 # --- cutting connections on all gateways by replacing their records (flows/extensions.py)
 
 
-class CutOff(NamedTuple):
+class FlowCutResult(NamedTuple):
     """The result of cutting connections. The field names must match those of the API response."""
 
     cut: int
@@ -337,53 +373,57 @@ class CutOff(NamedTuple):
     """The cursor with which the next request continues. Empty if all connections were processed."""
 
 
-async def cut(ask: Asking, keys: Sequence[bytes], asked: FlowFilter, *, cursor: bytes, everything: bool) -> CutOff:
+async def cut(
+    ctx: RequestContext, keys: Sequence[bytes], flow_filter: FlowFilter, *, cursor: bytes, match_all: bool
+) -> FlowCutResult:
     """Cuts the connections with the given keys, or all that match a filter.
 
     If time runs out, or the node rejects a command after earlier ones succeeded, the result has a cursor with which the
     next request continues. `match_all` confirms that the request is meant to cut all connections."""
     if keys:
-        if not asked.is_empty or everything:
+        if not flow_filter.is_empty or match_all:
             raise InvalidArgument("id", "cannot be combined with a filter")
-        ask.by.check_zones(lambda: zones_of_keys(keys), write=True)
+        ctx.principal.check_zones(lambda: zones_in_keys(keys), write=True)
     else:
-        ask.by.check_zone(asked.zone, write=True)
-        if asked.is_empty and not everything:
+        ctx.principal.check_zone(flow_filter.zone, write=True)
+        if flow_filter.is_empty and not match_all:
             raise InvalidArgument("all", "must be true to cut all connections without a filter")
-    await ask.read(linearizable=True)
-    node = ask.node
+    await ctx.read(linearizable=True)
+    node = ctx.node
     cut_ms = int.from_bytes(cursor[:_CUT_TIME_BYTES]) or node.now_ms()
-    until_s = monotonic() + min(limits.FLOW_DELETE_CALL_S, ask.timeout_s() / 2)
-    done = index = 0
-    for found, following in _pages(ask, keys, asked, cursor[_CUT_TIME_BYTES:]):
-        newest = node.state.flows_get([entry.key for entry in found], node.now_ms())
-        batch, count = cut_batch({entry.key: entry.value for entry in newest if entry is not None}.items(), cut_ms)
+    deadline_s = monotonic() + min(limits.FLOW_DELETE_CALL_S, ctx.timeout_s() / 2)
+    cut_count = index = 0
+    for entries, next_cursor in _iter_pages_to_cut(ctx, keys, flow_filter, cursor[_CUT_TIME_BYTES:]):
+        newest = node.state.get_flows([entry.key for entry in entries], node.now_ms())
+        batch, count = build_cut_batch(
+            {entry.key: entry.value for entry in newest if entry is not None}.items(), cut_ms
+        )
         if count:
-            body, _ = prepared(ask, batch, ask.datacenter, "batch")
+            body, _ = build_put_body(ctx, batch, ctx.datacenter, "batch")
             try:
-                outcome = await ask.propose(Kind.FLOW_PUT, body, is_one_of_several=True)
+                outcome = await ctx.propose(CommandKind.FLOW_PUT, body, is_multi_command=True)
             except RocinanteError:
-                if not done:
+                if not cut_count:
                     raise
                 break  # raising would hide how many connections were already cut
-            done, index = done + count_of(outcome), outcome.index
-        cursor = following
-        if monotonic() > until_s:
+            cut_count, index = cut_count + affected_count(outcome), outcome.index
+        cursor = next_cursor
+        if monotonic() > deadline_s:
             break
-    return CutOff(done, index, cut_ms.to_bytes(_CUT_TIME_BYTES) + cursor if cursor else b"")
+    return FlowCutResult(cut_count, index, cut_ms.to_bytes(_CUT_TIME_BYTES) + cursor if cursor else b"")
 
 
-def _pages(
-    ask: Asking, keys: Sequence[bytes], asked: FlowFilter, at: bytes
-) -> Iterator[tuple[Sequence[FlowEntry], bytes]]:
+def _iter_pages_to_cut(
+    ctx: RequestContext, keys: Sequence[bytes], flow_filter: FlowFilter, cursor: bytes
+) -> Iterator[tuple[Sequence[StoredFlow], bytes]]:
     """Yields pages of the flows to cut, each with the cursor of the next page."""
-    state, now_ms = ask.node.state, ask.node.now_ms()
+    state, now_ms = ctx.node.state, ctx.node.now_ms()
     if keys:
-        yield [entry for entry in state.flows_get(keys, now_ms) if entry is not None], b""
+        yield [entry for entry in state.get_flows(keys, now_ms) if entry is not None], b""
         return
     while True:
-        page = state.flows_list(asked, _CUT_PAGE_RECORDS, at, now_ms)
-        at = page.cursor
-        yield page.flows, at
-        if not at:
+        page = state.list_flows(flow_filter, _CUT_PAGE_RECORDS, cursor, now_ms)
+        cursor = page.cursor
+        yield page.flows, cursor
+        if not cursor:
             return

@@ -31,7 +31,7 @@ REST_SLOT_WAIT_S: Final = 1.0
 429."""
 REST_SNAPSHOT_DOWNLOADS_MAX: Final = 16
 REST_CONNECTIONS_MAX: Final = 512
-REST_WAITING_CONNECTIONS_MAX: Final = REST_CONNECTIONS_MAX
+REST_LONG_LIVED_CONNECTIONS_MAX: Final = REST_CONNECTIONS_MAX
 """Maximum number of connections for watches, event streams, lock requests and snapshot downloads, in addition to
 regular connections. Each occupies a thread."""
 REST_GATEWAY_BODY_BYTES_MAX: Final = 4 * MIB
@@ -39,22 +39,22 @@ REST_GATEWAY_BODY_BYTES_MAX: Final = 4 * MIB
 names."""
 REST_SPARE_CONNECTIONS_MAX: Final = 64
 """Maximum number of extra connections reserved for health checks. If all are in use, the oldest one is closed."""
-REST_CROWDED_CONNECTIONS_MAX: Final = 8
+REST_LOW_FD_SPARE_CONNECTIONS_MAX: Final = 8
 """Maximum number of spare (health check) connections while file descriptors are scarce. It is low because peers need
 some of the remaining descriptors."""
-REST_SILENCE_S: Final = 1.0
+REST_IDLE_BEFORE_EVICTION_S: Final = 1.0
 """Minimum idle time before a connection can be evicted for a new one, because its request may still be in transit."""
 REST_URGENT_THREADS: Final = 2
-REST_WAITING_THREADS: Final = 16
+REST_ON_DEMAND_POOL_THREADS: Final = 16
 """Size of the thread pools that are started and stopped on demand for streams, lock requests and lease renewals."""
 REST_THREAD_HEADROOM: Final = 24
 """Number of threads that the process must still be able to start after it starts a new pool. The node needs them for
 short tasks such as digests, DNS lookups and snapshot transfers."""
 REST_POOL_RETRY_S: Final = 10.0
 """Delay before the next attempt to start a thread pool after one failed because of the thread limit."""
-REST_IDLE_LINES_MAX: Final = 4
+REST_IDLE_POOL_CONNECTIONS_MAX: Final = 4
 """Maximum number of idle connections from the listener to one thread pool."""
-REST_CHECK_EVERY_S: Final = 1.0
+REST_TIMEOUT_CHECK_INTERVAL_S: Final = 1.0
 """Interval between checks for connection timeouts."""
 REST_IDLE_TIMEOUT_S: Final = 60
 """A connection that sends no request for this long is closed."""

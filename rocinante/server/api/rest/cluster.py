@@ -1,8 +1,8 @@
 """REST routes for cluster status, membership, client sessions, links to other datacenters, monitoring data, and
 administrative operations on a node or on leadership.
 
-Read-only routes need no consensus and respond in every state, including `not_ready`. Only the leader accepts a
-membership change; any other node responds with 503 and the leader's endpoint. The response is sent once the change is
+Read-only routes need no consensus and respond in every state, including `not_ready`. Only the leader accepts
+a membership change; any other node responds with 503 and the leader's endpoint. The response is sent once the change is
 committed. Every write is a DELETE, or a POST with a JSON body, so that a cross-site page cannot send it."""
 
 from __future__ import annotations
@@ -18,400 +18,526 @@ from typing import Any, Final
 from rocinante import limits
 from rocinante.errors import InvalidArgument, NotFound
 from rocinante.formats.agents import agent_to_json
-from rocinante.formats.dataclass_convert import values_of
-from rocinante.formats.health import FIGURE_NAMES, Event, Incident, event_to_json
+from rocinante.formats.dataclass_convert import dataclass_to_dict
+from rocinante.formats.health import NODE_METRIC_NAMES, ClusterEvent, Incident, event_to_json
 from rocinante.formats.links import LinkAction, conflict_to_json, link_to_json
 from rocinante.formats.snapshot_file import HEADER_BYTES, SavedSnapshot, encode_header
 from rocinante.identity import format_id, parse_id
 from rocinante.server.api.handlers import cluster
-from rocinante.server.api.handlers.context import parse_session
+from rocinante.server.api.handlers.context import parse_session_id
 from rocinante.server.api.rest import bounds
-from rocinante.server.api.rest.context import Ask
-from rocinante.server.api.rest.http import BYTES_TYPE, Chunks, JsonObject, Reply, head_reply, json_reply
-from rocinante.server.api.rest.openapi.builders import LEADER, LOG_LINE, STATUS, member_to_json, peer_to_json
+from rocinante.server.api.rest.context import RestContext
+from rocinante.server.api.rest.http import (
+    BYTES_TYPE,
+    JsonObject,
+    RestResponse,
+    StreamingBody,
+    head_response,
+    json_response,
+)
+from rocinante.server.api.rest.openapi.builders import (
+    LEADER_JSON,
+    LOG_LINE_JSON,
+    STATUS_JSON,
+    member_to_json,
+    peer_to_json,
+)
 from rocinante.server.api.rest.routing import (
     BINARY,
-    EMPTY,
+    EMPTY_BODY,
     SESSION_ID,
     STRING,
     TIMEOUT,
-    Body,
-    Routes,
-    answer,
-    in_path,
-    integer,
-    several,
-    text,
+    JsonBody,
+    RouteGroup,
+    int_param,
+    list_param,
+    path_param,
+    response_spec,
+    text_param,
 )
-from rocinante.server.auth.permissions import ADMIN, INSPECT, KNOWN, READ_ALL_KEYS, READ_FLOWS, WRITER
-from rocinante.server.interfaces import Member, NodePort
+from rocinante.server.auth.permissions import (
+    ADMIN,
+    ADMIN_READ_ONLY,
+    ANY_PERMISSION,
+    ANY_WRITE_PERMISSION,
+    READ_ALL_KEYS,
+    READ_FLOWS,
+)
+from rocinante.server.interfaces import ClusterMember, NodePort
 
-routes, admin, sessions, of_links, traffic = map(Routes, ("status", "admin", "sessions", "links", "flows"))
-LAST: Final = integer("last", 1, bounds.REST_LOG_LINES_MAX, bounds.REST_LOG_LINES_DEFAULT, "Number of log entries to return")
-INDEX: Final = integer("index", 0, 2**63 - 1, 0, "The log index to wait for, as returned by a write")
-ELSEWHERE: Final = text(
-    "datacenter", "Wait until the leader of this datacenter, instead of the local node, has applied the index. Fails immediately with 503 while the link is down"
+routes, admin_routes, session_routes, link_routes, traffic_routes = map(
+    RouteGroup, ("status", "admin", "sessions", "links", "flows")
 )
-TIMEOUT_MS: Final = integer(
+LAST_ENTRIES: Final = int_param(
+    "last", 1, bounds.REST_LOG_LINES_MAX, bounds.REST_LOG_LINES_DEFAULT, "Number of log entries to return"
+)
+INDEX: Final = int_param("index", 0, 2**63 - 1, 0, "The log index to wait for, as returned by a write")
+WAIT_DATACENTER: Final = text_param(
+    "datacenter",
+    "Wait until the leader of this datacenter, instead of the local node, has applied the index. "
+    "Fails immediately with 503 while the link is down",
+)
+TIMEOUT_MS: Final = int_param(
     "timeout_ms",
     1,
     int(limits.REQUEST_TIMEOUT_S_MAX * 1000),
     int(limits.REQUEST_TIMEOUT_S * 1000),
     "Maximum time to wait, in milliseconds",
 )
-APPLIED: Final = answer("The applied index, which is at least the requested one", "Applied")
+APPLIED_RESPONSE: Final = response_spec("The applied index, which is at least the requested one", "Applied")
 
 
-@routes("GET /v1/leader", KNOWN, gives=answer("The leader; its fields are null if no leader is known", "Leader"))
-def leader(ask: Ask) -> JsonObject:
+@routes(
+    "GET /v1/leader",
+    ANY_PERMISSION,
+    responses=response_spec("The leader; its fields are null if no leader is known", "Leader"),
+)
+def leader(ctx: RestContext) -> JsonObject:
     """Returns the current leader of the cluster."""
-    found = ask.node.status()
-    return LEADER(found) | {"term": found.term}
+    node_status = ctx.node.status()
+    return LEADER_JSON(node_status) | {"term": node_status.term}
 
 
-@routes("GET /v1/role", KNOWN, gives=answer("The role and term of this node", "Role"))
-def role(ask: Ask) -> JsonObject:
+@routes("GET /v1/role", ANY_PERMISSION, responses=response_spec("The role and term of this node", "Role"))
+def role(ctx: RestContext) -> JsonObject:
     """Returns the Raft role of this node."""
-    found = ask.node.status()
-    return {"role": found.role, "term": found.term, "not_ready_reason": found.not_ready_reason}
+    node_status = ctx.node.status()
+    return {"role": node_status.role, "term": node_status.term, "not_ready_reason": node_status.not_ready_reason}
 
 
-@routes("GET /v1/peers", KNOWN, gives=answer("The peers of this node", "Peers"))
-def peers(ask: Ask) -> JsonObject:
+@routes("GET /v1/peers", ANY_PERMISSION, responses=response_spec("The peers of this node", "Peers"))
+def peers(ctx: RestContext) -> JsonObject:
     """Lists the other members and the state of this node's connections to them."""
-    return {"peers": [peer_to_json(peer) for peer in ask.node.status().peers]}
+    return {"peers": [peer_to_json(peer) for peer in ctx.node.status().peers]}
 
 
-@routes("GET /v1/agents", KNOWN, gives=answer("All known agents", "Agents"))
-def agents(ask: Ask) -> JsonObject:
+@routes("GET /v1/agents", ANY_PERMISSION, responses=response_spec("All known agents", "Agents"))
+def agents(ctx: RestContext) -> JsonObject:
     """Lists the agents of the cluster, based on their latest reports to this node."""
-    return {"agents": [agent_to_json(view) for view in ask.node.agents.views()]}
+    return {"agents": [agent_to_json(view) for view in ctx.node.agents.views()]}
 
 
-@routes("GET /v1/size", KNOWN, gives=answer("Member counts and state sizes", "Size"))
-def size(ask: Ask) -> JsonObject:
+@routes("GET /v1/size", ANY_PERMISSION, responses=response_spec("Member counts and state sizes", "Size"))
+def size(ctx: RestContext) -> JsonObject:
     """Returns the size of the cluster and of this node's state."""
-    members, _ = ask.node.members()
-    found = ask.node.status()
+    members, _ = ctx.node.members()
+    node_status = ctx.node.status()
     voters = sum(not member.learner for member in members)
     return {
         "size": len(members),
         "voters": voters,
         "learners": len(members) - voters,
         "quorum": voters // 2 + 1,
-        "connected": 1 + sum(peer.connected for peer in found.peers),
-        "log_entries": max(0, found.last_index - found.first_index + 1),
-        "log_bytes": found.log_bytes,
-        "keys": found.keys,
-        "flows": found.flows,
+        "connected": 1 + sum(peer.connected for peer in node_status.peers),
+        "log_entries": max(0, node_status.last_index - node_status.first_index + 1),
+        "log_bytes": node_status.log_bytes,
+        "keys": node_status.keys,
+        "flows": node_status.flows,
     }
 
 
-@routes("GET /v1/log", READ_ALL_KEYS, LAST, gives=answer("The log entries", "Log"))
-def log(ask: Ask) -> JsonObject:
+@routes("GET /v1/log", READ_ALL_KEYS, LAST_ENTRIES, responses=response_spec("The log entries", "Log"))
+def log(ctx: RestContext) -> JsonObject:
     """Returns the most recent entries of this node's Raft log."""
-    return _log(ask, committed=False)
+    return _read_log_tail(ctx, committed=False)
 
 
-@routes("GET /v1/committed", READ_ALL_KEYS, LAST, gives=answer("The log entries", "Log"))
-def committed(ask: Ask) -> JsonObject:
+@routes("GET /v1/committed", READ_ALL_KEYS, LAST_ENTRIES, responses=response_spec("The log entries", "Log"))
+def committed(ctx: RestContext) -> JsonObject:
     """Returns the most recent committed log entries."""
-    return _log(ask, committed=True)
+    return _read_log_tail(ctx, committed=True)
 
 
-def _log(ask: Ask, *, committed: bool) -> JsonObject:
-    last, found = ask[LAST], ask.node.status()
+def _read_log_tail(ctx: RestContext, *, committed: bool) -> JsonObject:
+    last, node_status = ctx[LAST_ENTRIES], ctx.node.status()
     return {
-        "entries": [LOG_LINE(line) for line in ask.node.log(last, committed=committed)],
-        "first_index": found.first_index,
-        "last_index": found.last_index,
-        "commit": found.commit,
+        "entries": [LOG_LINE_JSON(line) for line in ctx.node.log(last, committed=committed)],
+        "first_index": node_status.first_index,
+        "last_index": node_status.last_index,
+        "commit": node_status.commit,
     }
 
 
-@routes("GET /v1/applied", KNOWN, INDEX, ELSEWHERE, TIMEOUT_MS, gives=APPLIED, errors=(404, 429, 503))
-def applied(ask: Ask) -> JsonObject:
+@routes(
+    "GET /v1/applied",
+    ANY_PERMISSION,
+    INDEX,
+    WAIT_DATACENTER,
+    TIMEOUT_MS,
+    responses=APPLIED_RESPONSE,
+    errors=(404, 429, 503),
+)
+def applied(ctx: RestContext) -> JsonObject:
     """Waits until this node, or another datacenter, has applied the log up to an index."""
-    index, datacenter, timeout_s = ask[INDEX], ask[ELSEWHERE], ask[TIMEOUT_MS] / 1000
-    return {"index": ask.run(cluster.wait_applied(ask, index, datacenter=datacenter, timeout_s=timeout_s))}
+    index, datacenter, timeout_s = ctx[INDEX], ctx[WAIT_DATACENTER], ctx[TIMEOUT_MS] / 1000
+    return {"index": ctx.run(cluster.wait_applied(ctx, index, datacenter=datacenter, timeout_s=timeout_s))}
 
 
 # --- members
 
 
-MEMBER: Final = in_path("member", "The member's name, IP:PORT or ID")
-NEW: Final = Body("NewMember", {"address": "192.0.2.14", "port": 35001, "name": "node4", "rest": 8001})
-MEMBERS: Final = answer("The updated member list", "Members")
-OTHERS: Final = answer("The remaining members", "Members")
+MEMBER: Final = path_param("member", "The member's name, IP:PORT or ID")
+NEW_MEMBER_BODY: Final = JsonBody("NewMember", {"address": "192.0.2.14", "port": 35001, "name": "node4", "rest": 8001})
+MEMBERS_RESPONSE: Final = response_spec("The updated member list", "Members")
+REMAINING_MEMBERS_RESPONSE: Final = response_spec("The remaining members", "Members")
 
 
-@routes("GET /v1/members", KNOWN, gives=answer("The member list", "Members"))
-def members(ask: Ask) -> Reply:
+@routes("GET /v1/members", ANY_PERMISSION, responses=response_spec("The member list", "Members"))
+def members(ctx: RestContext) -> RestResponse:
     """Lists the members of the cluster."""
-    return _members(ask)
+    return _members_response(ctx)
 
 
-def _members(ask: Ask, index: int = 0, status: int = 200) -> Reply:
-    found, changing = ask.node.members()
-    leader = ask.node.status().leader
-    answered = {"members": [member_to_json(member, leader) for member in found], "changing": changing}
-    return json_reply(answered, status, index=index)
+def _members_response(ctx: RestContext, index: int = 0, status: int = 200) -> RestResponse:
+    current_members, changing = ctx.node.members()
+    leader = ctx.node.status().leader
+    payload = {"members": [member_to_json(member, leader) for member in current_members], "changing": changing}
+    return json_response(payload, status, index=index)
 
 
-@admin("POST /v1/members", ADMIN, TIMEOUT, body=NEW, gives=answer("The member list, including the new member", "Members", status=201))
-def add_member(ask: Ask) -> Reply:
+@admin_routes(
+    "POST /v1/members",
+    ADMIN,
+    TIMEOUT,
+    body=NEW_MEMBER_BODY,
+    responses=response_spec("The member list, including the new member", "Members", status=201),
+)
+def add_member(ctx: RestContext) -> RestResponse:
     """Adds a member, as a learner unless `voter` is set. Must be sent to the leader."""
-    new: dict[str, Any] = {"name": "", "rest": 0, "voter": False} | ask.fields
-    ask.about = f"{new['name']} {new['address']}:{new['port']}".strip()
-    return _members(ask, ask.run(cluster.add_member(ask, **new)), 201)
+    fields: dict[str, Any] = {"name": "", "rest": 0, "voter": False} | ctx.fields
+    ctx.audit_subject = f"{fields['name']} {fields['address']}:{fields['port']}".strip()
+    return _members_response(ctx, ctx.run(cluster.add_member(ctx, **fields)), 201)
 
 
-@admin("POST /v1/members/{member}/promote", ADMIN, MEMBER, TIMEOUT, body=EMPTY, gives=MEMBERS, errors=(404,))
-def promote_member(ask: Ask) -> Reply:
+@admin_routes(
+    "POST /v1/members/{member}/promote",
+    ADMIN,
+    MEMBER,
+    TIMEOUT,
+    body=EMPTY_BODY,
+    responses=MEMBERS_RESPONSE,
+    errors=(404,),
+)
+def promote_member(ctx: RestContext) -> RestResponse:
     """Promotes a learner that has caught up to voter."""
-    return _change(ask, ask.node.promote_member)
+    return _change_member(ctx, ctx.node.promote_member)
 
 
-@admin("DELETE /v1/members/{member}", ADMIN, MEMBER, TIMEOUT, gives=OTHERS, errors=(404,))
-def remove_member(ask: Ask) -> Reply:
+@admin_routes(
+    "DELETE /v1/members/{member}", ADMIN, MEMBER, TIMEOUT, responses=REMAINING_MEMBERS_RESPONSE, errors=(404,)
+)
+def remove_member(ctx: RestContext) -> RestResponse:
     """Removes a member. Its data must not be reused in this cluster."""
-    return _change(ask, ask.node.remove_member)
+    return _change_member(ctx, ctx.node.remove_member)
 
 
-def _change(ask: Ask, change: Callable[[int], Future[int]]) -> Reply:
+def _change_member(ctx: RestContext, change: Callable[[int], Future[int]]) -> RestResponse:
     """Applies a membership change to the member named in the request path."""
-    text, (there, _) = ask[MEMBER], ask.node.members()
-    found = find_member(there, text)
-    if found is None:
-        raise NotFound(f"{text[:100]!r} is not a member; the members are {', '.join(member.name for member in there)}")
-    return _members(ask, ask.run(ask.act(partial(change, found.id))))
+    member_ref, (current_members, _) = ctx[MEMBER], ctx.node.members()
+    target = find_member(current_members, member_ref)
+    if target is None:
+        raise NotFound(
+            f"{member_ref[:100]!r} is not a member; the members are "
+            f"{', '.join(member.name for member in current_members)}"
+        )
+    return _members_response(ctx, ctx.run(ctx.run_action(partial(change, target.id))))
 
 
-def find_member(members: tuple[Member, ...], text: str) -> Member | None:
+def find_member(members: tuple[ClusterMember, ...], member_ref: str) -> ClusterMember | None:
     """Returns the member with the given name, IP:PORT or ID, or None."""
     for member in members:
-        if text in {member.name, member.endpoint}:
+        if member_ref in {member.name, member.endpoint}:
             return member
     try:
-        identifier = parse_id(text)
+        member_id = parse_id(member_ref)
     except ValueError:
         return None
-    return next((member for member in members if member.id == identifier), None)
+    return next((member for member in members if member.id == member_id), None)
 
 
 # --- client sessions, which make a retried write apply only once
 
 
-SESSION: Final = in_path("session", "The session ID returned by POST /v1/sessions", SESSION_ID)
+SESSION: Final = path_param("session", "The session ID returned by POST /v1/sessions", SESSION_ID)
 
 
-@sessions("POST /v1/sessions", WRITER, TIMEOUT, body=EMPTY, gives=answer("The ID of the new session", "Session", status=201))
-def open_session(ask: Ask) -> Reply:
+@session_routes(
+    "POST /v1/sessions",
+    ANY_WRITE_PERMISSION,
+    TIMEOUT,
+    body=EMPTY_BODY,
+    responses=response_spec("The ID of the new session", "Session", status=201),
+)
+def open_session(ctx: RestContext) -> RestResponse:
     """Opens a client session."""
-    opened = ask.run(cluster.open_session(ask))
-    told = {"session": format_id(opened.number), "idle_ms_max": limits.SESSION_IDLE_MS_MAX}
-    return json_reply(told, 201, index=opened.index)
+    session = ctx.run(cluster.open_session(ctx))
+    payload = {"session": format_id(session.number), "idle_ms_max": limits.SESSION_IDLE_MS_MAX}
+    return json_response(payload, 201, index=session.index)
 
 
-@sessions("DELETE /v1/sessions/{session}", WRITER, SESSION, TIMEOUT, gives=answer("The session was closed", "SessionClosed"))
-def close_session(ask: Ask) -> Reply:
+@session_routes(
+    "DELETE /v1/sessions/{session}",
+    ANY_WRITE_PERMISSION,
+    SESSION,
+    TIMEOUT,
+    responses=response_spec("The session was closed", "SessionClosed"),
+)
+def close_session(ctx: RestContext) -> RestResponse:
     """Closes a client session."""
-    number = parse_session(ask[SESSION], "session")
-    return json_reply({"session": format_id(number)}, index=ask.run(cluster.close_session(ask, number)).index)
+    session_id = parse_session_id(ctx[SESSION], "session")
+    return json_response(
+        {"session": format_id(session_id)}, index=ctx.run(cluster.close_session(ctx, session_id)).index
+    )
 
 
 # --- links to other datacenters
 
 
-DATACENTER: Final = in_path("datacenter", "The name of the remote datacenter")
-ACTION: Final = in_path("action", "The action to perform on the link", {"type": "string", "enum": list(LinkAction)})
-DONE: Final = answer("The result of the action", "LinkDone")
+DATACENTER: Final = path_param("datacenter", "The name of the remote datacenter")
+ACTION: Final = path_param("action", "The action to perform on the link", {"type": "string", "enum": list(LinkAction)})
+LINK_ACTION_RESPONSE: Final = response_spec("The result of the action", "LinkDone")
 
 
-@of_links("GET /v1/links", KNOWN, gives=answer("All links", "Links"))
-def links(ask: Ask) -> JsonObject:
+@link_routes("GET /v1/links", ANY_PERMISSION, responses=response_spec("All links", "Links"))
+def links(ctx: RestContext) -> JsonObject:
     """Lists the links to other datacenters."""
-    return {"datacenter": ask.datacenter, "links": [link_to_json(view) for view in ask.node.monitor.links()]}
+    return {"datacenter": ctx.datacenter, "links": [link_to_json(view) for view in ctx.node.monitor.links()]}
 
 
-@of_links("GET /v1/links/conflicts", READ_ALL_KEYS, gives=answer("The recent key conflicts", "KeyConflicts"))
-def key_conflicts(ask: Ask) -> JsonObject:
+@link_routes(
+    "GET /v1/links/conflicts", READ_ALL_KEYS, responses=response_spec("The recent key conflicts", "KeyConflicts")
+)
+def key_conflicts(ctx: RestContext) -> JsonObject:
     """Lists conflicts in which several datacenters wrote the same key concurrently.
 
     Returns the last 1,000 conflicts, newest first."""
-    found = ask.node.links.conflicts()
-    return {"total": found.total, "conflicts": [conflict_to_json(one) for one in found.conflicts]}
+    report = ctx.node.links.conflicts()
+    return {"total": report.total, "conflicts": [conflict_to_json(conflict) for conflict in report.conflicts]}
 
 
-@of_links(
-    "POST /v1/links/{datacenter}/{action}", ADMIN, DATACENTER, ACTION, TIMEOUT, body=EMPTY, gives=DONE, errors=(404,)
+@link_routes(
+    "POST /v1/links/{datacenter}/{action}",
+    ADMIN,
+    DATACENTER,
+    ACTION,
+    TIMEOUT,
+    body=EMPTY_BODY,
+    responses=LINK_ACTION_RESPONSE,
+    errors=(404,),
 )
-def control_link(ask: Ask) -> Reply:
+def control_link(ctx: RestContext) -> RestResponse:
     """Pauses or resumes a link, or resyncs, takes over or deletes the replica of the remote datacenter's flows.
 
     `resync` starts a full sync, `takeover` transfers ownership of the flows to this datacenter, and `forget` deletes
     the replica. `takeover` does not pause the link."""
-    text = ask[ACTION]
-    if text not in set(LinkAction):
-        raise InvalidArgument("action", f"must be one of {', '.join(LinkAction)}, not {text[:40]!r}")
-    done = ask.run(ask.act(partial(ask.node.links.control, ask[DATACENTER], LinkAction(text))))
-    return json_reply(done._asdict(), index=done.index)
+    action = ctx[ACTION]
+    if action not in set(LinkAction):
+        raise InvalidArgument("action", f"must be one of {', '.join(LinkAction)}, not {action[:40]!r}")
+    result = ctx.run(ctx.run_action(partial(ctx.node.links.control, ctx[DATACENTER], LinkAction(action))))
+    return json_response(result._asdict(), index=result.index)
 
 
 # --- cluster health, events, 24-hour metric history and traffic
 
 
 DAY_S: Final = 86_400
-SPAN: Final = integer("seconds", 60, DAY_S, 3_600, "Length of the time range, in seconds before now")
-POINTS: Final = integer("points", 10, 720, 300, "Maximum number of data points per metric")
-FIGURES: Final = several("figure", STRING | {"enum": [*FIGURE_NAMES]}, "The metrics to return; default: all")
-SINCE: Final = integer("seconds", 1, 400 * DAY_S, DAY_S, "Length of the time range, in seconds before now")
-LIMIT: Final = integer("limit", 1, 5_000, 1_000, "Maximum number of events; the newest are returned")
-_DIGITS: Final = 7
+HISTORY_SECONDS: Final = int_param("seconds", 60, DAY_S, 3_600, "Length of the time range, in seconds before now")
+HISTORY_POINTS: Final = int_param("points", 10, 720, 300, "Maximum number of data points per metric")
+HISTORY_METRICS: Final = list_param(
+    "figure", STRING | {"enum": [*NODE_METRIC_NAMES]}, "The metrics to return; default: all"
+)
+EVENTS_SECONDS: Final = int_param("seconds", 1, 400 * DAY_S, DAY_S, "Length of the time range, in seconds before now")
+EVENTS_LIMIT: Final = int_param("limit", 1, 5_000, 1_000, "Maximum number of events; the newest are returned")
+_SIGNIFICANT_DIGITS: Final = 7
 """Significant digits of a metric value in a response. Charts do not show more."""
-HISTORY: Final = answer("One value per time step; null if the value is unknown", "History")
+HISTORY_RESPONSE: Final = response_spec("One value per time step; null if the value is unknown", "History")
 
 
-@routes("GET /v1/status", KNOWN, gives=answer("The node status and cluster health", "Status"))
-def status(ask: Ask) -> JsonObject:
+@routes("GET /v1/status", ANY_PERMISSION, responses=response_spec("The node status and cluster health", "Status"))
+def status(ctx: RestContext) -> JsonObject:
     """Returns the cluster health, this node's status and metrics, and the latest reports from its peers."""
-    return whole_status(ask.node, with_flows=cluster.may_read_all_flows(ask))
+    return build_status(ctx.node, with_flows=cluster.may_read_all_flows(ctx))
 
 
-def whole_status(node: NodePort, *, with_flows: bool) -> JsonObject:
-    figures = {
-        format_id(identifier): {name: None if value is None else _plain(value) for name, value in values.items()}
-        for identifier, values in node.monitor.figures().items()
+def build_status(node: NodePort, *, with_flows: bool) -> JsonObject:
+    node_metrics = {
+        format_id(node_id): {name: None if value is None else _round_metric(value) for name, value in values.items()}
+        for node_id, values in node.monitor.node_metrics().items()
     }
-    return STATUS(node.status()) | {
-        "headline": values_of(node.monitor.headline(with_flows=with_flows)),
-        "figures": figures,
+    return STATUS_JSON(node.status()) | {
+        "headline": dataclass_to_dict(node.monitor.health_summary(with_flows=with_flows)),
+        "figures": node_metrics,
         "now_ms": node.now_ms(),
     }
 
 
-@routes("GET /v1/history/events", KNOWN, SINCE, LIMIT, gives=answer("The events and incidents", "Events"))
-def history_events(ask: Ask) -> JsonObject:
+@routes(
+    "GET /v1/history/events",
+    ANY_PERMISSION,
+    EVENTS_SECONDS,
+    EVENTS_LIMIT,
+    responses=response_spec("The events and incidents", "Events"),
+)
+def history_events(ctx: RestContext) -> JsonObject:
     """Lists the events of all nodes, also grouped into incidents: one per problem, with its start and end."""
-    now_ms = ask.node.now_ms()
+    now_ms = ctx.node.now_ms()
 
-    def told(events: Sequence[Event], incidents: Sequence[Incident]) -> JsonObject:
-        found = {"events": [*map(event_to_json, events)], "incidents": [*map(values_of, incidents)]}
-        return found | {"now_ms": now_ms}
+    def build_payload(events: Sequence[ClusterEvent], incidents: Sequence[Incident]) -> JsonObject:
+        payload = {"events": [*map(event_to_json, events)], "incidents": [*map(dataclass_to_dict, incidents)]}
+        return payload | {"now_ms": now_ms}
 
-    return ask.run(cluster.events(ask, now_ms - 1000 * ask[SINCE], ask[LIMIT], told))
+    return ctx.run(cluster.list_events(ctx, now_ms - 1000 * ctx[EVENTS_SECONDS], ctx[EVENTS_LIMIT], build_payload))
 
 
-@routes("GET /v1/history", KNOWN, SPAN, POINTS, FIGURES, gives=HISTORY)
-def history(ask: Ask) -> JsonObject:
+@routes("GET /v1/history", ANY_PERMISSION, HISTORY_SECONDS, HISTORY_POINTS, HISTORY_METRICS, responses=HISTORY_RESPONSE)
+def history(ctx: RestContext) -> JsonObject:
     """Returns the metric history of all nodes."""
-    node = ask.node
-    found = node.monitor.history(1000 * ask[SPAN], ask[FIGURES] or list(FIGURE_NAMES), ask[POINTS])
-    known = {member.id: member.name for member in node.members()[0]}
+    node = ctx.node
+    metric_history = node.monitor.history(
+        1000 * ctx[HISTORY_SECONDS], ctx[HISTORY_METRICS] or list(NODE_METRIC_NAMES), ctx[HISTORY_POINTS]
+    )
+    member_names = {member.id: member.name for member in node.members()[0]}
     series = [
         {
-            "id": format_id(identifier),
-            "name": known.get(identifier, format_id(identifier)),
-            "figures": {name: [_plain(value) for value in column] for name, column in values.items()},
+            "id": format_id(node_id),
+            "name": member_names.get(node_id, format_id(node_id)),
+            "figures": {name: [_round_metric(value) for value in column] for name, column in values.items()},
         }
-        for identifier, values in sorted(found.values.items(), key=lambda item: known.get(item[0], "~"))
+        for node_id, values in sorted(metric_history.values.items(), key=lambda item: member_names.get(item[0], "~"))
     ]
-    steps = {"first_ms": found.first_ms, "step_ms": found.step_ms, "count": found.count}
-    return steps | {"nodes": series, "now_ms": node.now_ms()}
+    time_axis = {"first_ms": metric_history.first_ms, "step_ms": metric_history.step_ms, "count": metric_history.count}
+    return time_axis | {"nodes": series, "now_ms": node.now_ms()}
 
 
-@traffic("GET /v1/backends", READ_FLOWS, gives=answer("The top 100 backends, by number of flows", "Backends"))
-def backends(ask: Ask) -> JsonObject:
+@traffic_routes(
+    "GET /v1/backends", READ_FLOWS, responses=response_spec("The top 100 backends, by number of flows", "Backends")
+)
+def backends(ctx: RestContext) -> JsonObject:
     """Returns the flow count and traffic of each backend."""
-    ask.by.check_zone(None)
-    monitor = ask.node.monitor
+    ctx.principal.check_zone(None)
+    monitor = ctx.node.monitor
     view = monitor.traffic("backend")
     since_ms = monitor.busiest_since(view.carriers[0].name) if view.carriers else 0
-    return values_of(view) | {"first_since_ms": since_ms, "now_ms": ask.node.now_ms()}
+    return dataclass_to_dict(view) | {"first_since_ms": since_ms, "now_ms": ctx.node.now_ms()}
 
 
-@traffic("GET /v1/services", READ_FLOWS, gives=answer("The top 100 services, by number of flows", "Services"))
-def services(ask: Ask) -> JsonObject:
+@traffic_routes(
+    "GET /v1/services", READ_FLOWS, responses=response_spec("The top 100 services, by number of flows", "Services")
+)
+def services(ctx: RestContext) -> JsonObject:
     """Returns the flow count and traffic of each service (the address and port that clients connect to)."""
-    ask.by.check_zone(None)
-    return values_of(ask.node.monitor.traffic("service")) | {"now_ms": ask.node.now_ms()}
+    ctx.principal.check_zone(None)
+    return dataclass_to_dict(ctx.node.monitor.traffic("service")) | {"now_ms": ctx.node.now_ms()}
 
 
-@traffic("GET /v1/history/changes", READ_FLOWS, gives=answer("The changes, largest first", "Changes"))
-def changes(ask: Ask) -> JsonObject:
+@traffic_routes("GET /v1/history/changes", READ_FLOWS, responses=response_spec("The changes, largest first", "Changes"))
+def changes(ctx: RestContext) -> JsonObject:
     """Lists the backends, services and clients whose flows changed most compared with the previous hour."""
-    ask.by.check_zone(None)
-    return values_of(ask.node.monitor.changes()) | {"now_ms": ask.node.now_ms()}
+    ctx.principal.check_zone(None)
+    return dataclass_to_dict(ctx.node.monitor.changes()) | {"now_ms": ctx.node.now_ms()}
 
 
-def _plain(value: float) -> float | None:
-    return None if math.isnan(value) else float(f"{value:.{_DIGITS}g}")
+def _round_metric(value: float) -> float | None:
+    return None if math.isnan(value) else float(f"{value:.{_SIGNIFICANT_DIGITS}g}")
 
 
-SWITCH: Final = Body("GrpcSwitch", {"enabled": False})
-TIME: Final = Body("SetTimeRequest", {})
-TO: Final = Body("TransferRequest", {"to": "node2"})
+GRPC_SWITCH_BODY: Final = JsonBody("GrpcSwitch", {"enabled": False})
+SET_TIME_BODY: Final = JsonBody("SetTimeRequest", {})
+TRANSFER_BODY: Final = JsonBody("TransferRequest", {"to": "node2"})
 
 
-@admin("POST /v1/admin/grpc", ADMIN, body=SWITCH, gives=answer("The change was accepted and is in progress", "GrpcSwitch", status=202))
-def set_grpc(ask: Ask) -> JsonObject:
+@admin_routes(
+    "POST /v1/admin/grpc",
+    ADMIN,
+    body=GRPC_SWITCH_BODY,
+    responses=response_spec("The change was accepted and is in progress", "GrpcSwitch", status=202),
+)
+def set_grpc(ctx: RestContext) -> JsonObject:
     """Enables or disables this node's gRPC interface. While it is disabled, the node is not ready."""
-    enabled = ask.fields["enabled"]
-    ask.about = f"enabled: {enabled}"
-    ask.node.set_grpc(enabled)
+    enabled = ctx.fields["enabled"]
+    ctx.audit_subject = f"enabled: {enabled}"
+    ctx.node.set_grpc(enabled)
     return {"enabled": enabled}
 
 
-@admin("POST /v1/admin/stop", ADMIN, body=EMPTY, gives=answer("The node is stopping", "Stopping", status=202))
-def stop(ask: Ask) -> JsonObject:
+@admin_routes(
+    "POST /v1/admin/stop",
+    ADMIN,
+    body=EMPTY_BODY,
+    responses=response_spec("The node is stopping", "Stopping", status=202),
+)
+def stop(ctx: RestContext) -> JsonObject:
     """Stops this node gracefully."""
-    ask.node.stop()
+    ctx.node.stop()
     return {"stopping": True}
 
 
-@admin("POST /v1/admin/transfer", ADMIN, TIMEOUT, body=TO, gives=answer("The new leader", "Transferred"))
-def transfer(ask: Ask) -> JsonObject:
+@admin_routes(
+    "POST /v1/admin/transfer",
+    ADMIN,
+    TIMEOUT,
+    body=TRANSFER_BODY,
+    responses=response_spec("The new leader", "Transferred"),
+)
+def transfer(ctx: RestContext) -> JsonObject:
     """Transfers leadership to another member."""
-    to, (members, _) = ask.fields.get("to", ""), ask.node.members()
-    ask.about = f"to: {to or 'the best'}"
-    target = find_member(members, to) if to else None
-    if to and target is None:
-        raise InvalidArgument("to", f"{to[:100]!r} is not a member; the members are {', '.join(m.name for m in members)}")
-    leader = ask.run(ask.act(lambda: ask.node.transfer_leader(target.id if target else 0)))
+    target_ref, (members, _) = ctx.fields.get("to", ""), ctx.node.members()
+    ctx.audit_subject = f"to: {target_ref or 'the best'}"
+    target = find_member(members, target_ref) if target_ref else None
+    if target_ref and target is None:
+        raise InvalidArgument(
+            "to", f"{target_ref[:100]!r} is not a member; the members are {', '.join(m.name for m in members)}"
+        )
+    leader = ctx.run(ctx.run_action(lambda: ctx.node.transfer_leader(target.id if target else 0)))
     name, endpoint = next(((member.name, member.endpoint) for member in members if member.id == leader), ("", ""))
     return {"leader": format_id(leader), "leader_name": name, "leader_endpoint": endpoint}
 
 
-@admin("POST /v1/admin/time", ADMIN, TIMEOUT, body=TIME, gives=answer("The cluster time before and after the change", "TimeChange"))
-def set_time(ask: Ask) -> JsonObject:
+@admin_routes(
+    "POST /v1/admin/time",
+    ADMIN,
+    TIMEOUT,
+    body=SET_TIME_BODY,
+    responses=response_spec("The cluster time before and after the change", "TimeChange"),
+)
+def set_time(ctx: RestContext) -> JsonObject:
     """Sets the cluster time to this node's clock."""
-    previous_ms, now_ms = ask.run(cluster.set_time(ask, ask.fields.get("expected_ms", 0)))
-    ask.about = f"from {previous_ms} ms to {now_ms} ms"
+    previous_ms, now_ms = ctx.run(cluster.set_time(ctx, ctx.fields.get("expected_ms", 0)))
+    ctx.audit_subject = f"from {previous_ms} ms to {now_ms} ms"
     return {"previous_ms": previous_ms, "now_ms": now_ms}
 
 
-@admin("POST /v1/admin/snapshot", ADMIN, TIMEOUT, body=EMPTY, gives=answer("The metadata of the new snapshot", "Snapshot"))
-def snapshot(ask: Ask) -> Reply:
+@admin_routes(
+    "POST /v1/admin/snapshot",
+    ADMIN,
+    TIMEOUT,
+    body=EMPTY_BODY,
+    responses=response_spec("The metadata of the new snapshot", "Snapshot"),
+)
+def snapshot(ctx: RestContext) -> RestResponse:
     """Takes a snapshot and compacts the log up to it."""
-    info = ask.run(ask.act(ask.node.snapshot))
-    return json_reply(info._asdict() | {"digest": info.digest.hex()}, index=info.index)
+    info = ctx.run(ctx.run_action(ctx.node.snapshot))
+    return json_response(info._asdict() | {"digest": info.digest.hex()}, index=info.index)
 
 
-@admin("GET /v1/snapshot", INSPECT, gives=answer("The snapshot file", content=BINARY), errors=(429, 503))
-def save_snapshot(ask: Ask) -> Reply:
+@admin_routes(
+    "GET /v1/snapshot", ADMIN_READ_ONLY, responses=response_spec("The snapshot file", content=BINARY), errors=(429, 503)
+)
+def save_snapshot(ctx: RestContext) -> RestResponse:
     """Takes a snapshot and sends it as a file that `rocinante snapshot` can verify and restore.
 
     The response has a `Content-Length`, so a client can detect truncation (curl exits with status 18). The download
     counts against the limit for event streams, not the limit for regular requests."""
-    if ask.method == "HEAD":
-        return head_reply(BYTES_TYPE)
-    give_back = ask.context.open_download()
+    if ctx.method == "HEAD":
+        return head_response(BYTES_TYPE)
+    release_download = ctx.server.open_download()
     try:
-        info, chunks = ask.node.save()
+        info, chunks = ctx.node.save()
     except BaseException:
-        give_back()
+        release_download()
         raise
-    status = ask.node.status()
+    status = ctx.node.status()
     header = encode_header(
         SavedSnapshot(
             status.cluster,
@@ -432,7 +558,7 @@ def save_snapshot(ask: Ask) -> Reply:
     def close() -> None:
         if release := getattr(chunks, "close", None):
             release()
-        give_back()
+        release_download()
 
-    body = Chunks(chain((header,), chunks), close)
-    return Reply(body, content_type=BYTES_TYPE, headers=headers, index=info.index)
+    body = StreamingBody(chain((header,), chunks), close)
+    return RestResponse(body, content_type=BYTES_TYPE, headers=headers, index=info.index)

@@ -23,25 +23,25 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disa
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
-from rocinante.server.api.handlers.context import LOOK_S, SESSION_KEYS, parse_integer, read_session
+from rocinante.server.api.handlers.context import POLL_INTERVAL_S, SESSION_KEYS, parse_integer, parse_session_headers
 from rocinante.server.api.rest import bounds
-from rocinante.server.api.rest.http import JSON_TYPE, Json, Query
-from rocinante.server.auth.browser_sessions import Sessions
-from rocinante.server.auth.policy_store import AccessKeyring
-from rocinante.server.auth.principal import Holder
-from rocinante.server.interfaces import MethodsPort, NodePort, Outcome, ReadPoint, SessionRef
-from rocinante.state.auth_store import OLD_REVISION
-from rocinante.state.command import Kind, as_of
+from rocinante.server.api.rest.http import JSON_TYPE, Json, QueryParams
+from rocinante.server.auth.browser_sessions import BrowserSessionManager
+from rocinante.server.auth.policy_store import PolicyStore
+from rocinante.server.auth.principal import Principal
+from rocinante.server.interfaces import LocalRpcPort, NodePort, ProposalOutcome, ReadPoint, SessionRequestId
+from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR
+from rocinante.state.command import CommandKind, wrap_with_auth_revision
 
 if TYPE_CHECKING:
-    from rocinante.server.api.rest.routing import Parameter
+    from rocinante.server.api.rest.routing import RouteParameter
 
 disable_created_metrics()  # type: ignore[no-untyped-call]  # omit the unused `_created` series of each counter
 
 LATENCY_BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 
 
-class RestStatistics:
+class RestMetrics:
     """The Prometheus metrics of one REST server. They have their own registry because tests run several nodes in one
     process."""
 
@@ -60,18 +60,20 @@ class RestStatistics:
             buckets=LATENCY_BUCKETS_S,
             registry=self.registry,
         )
-        self.refused: Final = Counter(
+        self.rejected: Final = Counter(
             "rocinante_rest_refused",
             "REST requests rejected before processing, by reason: busy, streams (too many), host (not allowed).",
             ("reason",),
             registry=self.registry,
         )
         for reason in ("busy", "streams", "host"):
-            self.refused.labels(reason)
+            self.rejected.labels(reason)
         self.in_flight: Final = Gauge(
             "rocinante_rest_requests_in_flight", "REST requests currently being processed.", registry=self.registry
         )
-        self.streams: Final = Gauge("rocinante_rest_event_streams", "Event streams currently open.", registry=self.registry)
+        self.streams: Final = Gauge(
+            "rocinante_rest_event_streams", "Event streams currently open.", registry=self.registry
+        )
 
 
 T = TypeVar("T")
@@ -80,131 +82,132 @@ WAIT_MARGIN_S: Final = 1.0
 LARGE_BODY_BYTES: Final = 64 * limits.KIB
 """Request bodies above this size are parsed by one thread at a time. Several parsing threads would starve the Raft
 driver of the GIL until they finish."""
-GONE: Final = "rocinante.client_gone"
+DISCONNECTED_KEY: Final = "rocinante.client_gone"
 """The WSGI environ key of an event that is set when the client disconnects."""
 MetricsSource = Callable[[], Mapping[str, float]]
 
 
 @dataclass(eq=False)
-class RestContext:
+class RestServerState:
     """The state that all requests of one REST server share: the node, access control, metrics and concurrency
     limits."""
+
     node: NodePort
     _: KW_ONLY
     consensus_slots: InitVar[int]
     allowed_hosts: Container[str] = frozenset({"localhost"})
     wwwroot: Path | None = None
-    loginroot: Path | None = None
+    login_root: Path | None = None
     """The directory that contains the login page, or None if there is none."""
     metrics_sources: Sequence[MetricsSource] = ()
-    keyring: AccessKeyring = field(default_factory=AccessKeyring)
-    methods: MethodsPort | None = None
+    policy_store: PolicyStore = field(default_factory=PolicyStore)
+    grpc_methods: LocalRpcPort | None = None
     """The gRPC methods for etcd's JSON gateway, or None until the gRPC server has started."""
-    streams_ended: int = 0
+    stream_generation: int = 0
     """Number of times that all event streams were closed because tokens were revoked."""
     queue_depth: Callable[[], int] = lambda: 0
 
     def __post_init__(self, consensus_slots: int) -> None:
-        self.keyring.follow(self.node.state)
-        self.sessions = Sessions()
-        self.statistics = RestStatistics()
+        self.policy_store.track_auth_store(self.node.state)
+        self.browser_sessions = BrowserSessionManager()
+        self.metrics = RestMetrics()
         self.closing = threading.Event()
-        self._slots = threading.BoundedSemaphore(consensus_slots)
-        self._large_bodies = threading.BoundedSemaphore(max(1, consensus_slots // 2))
-        self._large_body = threading.Lock()
-        self._wake_ups: dict[object, Callable[[], None]] = {}
+        self._consensus_slots = threading.BoundedSemaphore(consensus_slots)
+        self._large_body_slots = threading.BoundedSemaphore(max(1, consensus_slots // 2))
+        self._large_body_lock = threading.Lock()
+        self._wake_up_callbacks: dict[object, Callable[[], None]] = {}
         self._wake_ups_lock = threading.Lock()
         self.event_streams: set[object] = set()
-        self.event_encoding = threading.Lock()
+        self.event_encoding_lock = threading.Lock()
         """Held while a stream encodes events, so that only one stream competes with the driver for the GIL."""
-        self._downloads = threading.BoundedSemaphore(bounds.REST_SNAPSHOT_DOWNLOADS_MAX)
+        self._download_slots = threading.BoundedSemaphore(bounds.REST_SNAPSHOT_DOWNLOADS_MAX)
 
     @contextmanager
     def consensus_slot(self) -> Iterator[None]:
         """Holds one of the slots for requests that wait for consensus. Raises ResourceExhausted if none is
         available."""
-        if not self._slots.acquire(blocking=False) and not (
-            self.node.status().leader and self._slots.acquire(timeout=bounds.REST_SLOT_WAIT_S)
+        if not self._consensus_slots.acquire(blocking=False) and not (
+            self.node.status().leader and self._consensus_slots.acquire(timeout=bounds.REST_SLOT_WAIT_S)
         ):
-            self.statistics.refused.labels("busy").inc()
+            self.metrics.rejected.labels("busy").inc()
             raise ResourceExhausted("too many requests are waiting for consensus on this node; try again later")
         try:
             yield
         finally:
-            self._slots.release()
+            self._consensus_slots.release()
 
-    def place_for(self, body: bytes) -> AbstractContextManager[None]:
+    def body_slot(self, body: bytes) -> AbstractContextManager[None]:
         """Returns the context manager to hold while parsing `body`. It is a no-op unless the body is large."""
-        return self.place_for_large() if len(body) > LARGE_BODY_BYTES else nullcontext()
+        return self.large_body_slot() if len(body) > LARGE_BODY_BYTES else nullcontext()
 
     @contextmanager
-    def place_for_large(self) -> Iterator[None]:
+    def large_body_slot(self) -> Iterator[None]:
         """Holds the exclusive slot for converting a large body into a command. Raises ResourceExhausted if too many
         requests are waiting for it."""
-        if not self._large_bodies.acquire(timeout=bounds.REST_SLOT_WAIT_S):
-            self.statistics.refused.labels("busy").inc()
+        if not self._large_body_slots.acquire(timeout=bounds.REST_SLOT_WAIT_S):
+            self.metrics.rejected.labels("busy").inc()
             raise ResourceExhausted("too many large requests are queued on this node; try again later")
         try:
-            with self.consensus_slot(), self._large_body:
+            with self.consensus_slot(), self._large_body_lock:
                 yield
         finally:
-            self._large_bodies.release()
+            self._large_body_slots.release()
 
     def close(self) -> None:
         """Closes all event streams for shutdown, including those that are blocked waiting."""
         self.closing.set()
-        self.end_streams()
+        self.close_streams()
 
-    def end_streams(self) -> None:
+    def close_streams(self) -> None:
         """Closes the open event streams. Clients can reconnect immediately."""
-        self.streams_ended += 1
+        self.stream_generation += 1
         with self._wake_ups_lock:
-            for wake_up in self._wake_ups.values():
+            for wake_up in self._wake_up_callbacks.values():
                 wake_up()
 
     def open_download(self) -> Callable[[], None]:
         """Registers a snapshot download and returns a function that releases it. Raises ResourceExhausted if too many
         are running."""
-        if not self._downloads.acquire(blocking=False):
-            self.statistics.refused.labels("streams").inc()
+        if not self._download_slots.acquire(blocking=False):
+            self.metrics.rejected.labels("streams").inc()
             raise ResourceExhausted(
                 f"{bounds.REST_SNAPSHOT_DOWNLOADS_MAX} snapshot downloads are running on this node; use another node"
             )
-        return self.open_stream(lambda: None, self._downloads)
+        return self.open_stream(lambda: None, self._download_slots)
 
     def open_stream(
-        self, wake_up: Callable[[], None], place: threading.BoundedSemaphore | None = None
+        self, wake_up: Callable[[], None], semaphore: threading.BoundedSemaphore | None = None
     ) -> Callable[[], None]:
         """Registers a stream that the listener has admitted (see `workers.py`), and returns an idempotent function that
         unregisters it. `wake_up` is called when the server stops."""
         key = object()
-        self.statistics.streams.inc()
+        self.metrics.streams.inc()
         with self._wake_ups_lock:
-            self._wake_ups[key] = wake_up
+            self._wake_up_callbacks[key] = wake_up
 
-        def end() -> None:
+        def unregister() -> None:
             with self._wake_ups_lock:
-                if self._wake_ups.pop(key, None) is None:
+                if self._wake_up_callbacks.pop(key, None) is None:
                     return
-            self.statistics.streams.dec()
-            if place is not None:
-                place.release()
+            self.metrics.streams.dec()
+            if semaphore is not None:
+                semaphore.release()
 
-        return end
+        return unregister
 
 
-def wait(future: Future[T], timeout_s: float, *, changes: bool = True) -> T:
+def wait_for_result(future: Future[T], timeout_s: float, *, is_write: bool = True) -> T:
     """Returns the result of a future. On timeout, raises OutcomeUnknown if `is_write` is set, and Unavailable
     otherwise."""
     try:
         return future.result(timeout_s + WAIT_MARGIN_S)
     except FutureTimeoutError:
-        if not changes:
+        if not is_write:
             raise Unavailable(f"timed out after {timeout_s:g} s") from None
         raise OutcomeUnknown(f"timed out after {timeout_s:g} s; the request may or may not take effect") from None
 
 
-class Ask:
+class RestContext:
     """The context of one REST request, passed to its route handler and to the shared operations. `ctx[PARAMETER]`
     returns the value of a parameter.
 
@@ -214,45 +217,50 @@ class Ask:
     it waits."""
 
     def __init__(
-        self, context: RestContext, environ: Mapping[str, Any], arguments: Mapping[str, str], by: Holder, caller: Any
+        self,
+        server: RestServerState,
+        environ: Mapping[str, Any],
+        path_args: Mapping[str, str],
+        by: Principal,
+        credentials: Any,
     ) -> None:
         """Initializes the context from a WSGI `environ`. `path_args` holds the matched path parameters, and `principal`
         is the authenticated caller. `credentials` (a `login.RequestCredentials`) lets long-running requests look up the
         caller's current permissions."""
-        self._environ, self.arguments = environ, arguments
-        self.context, self.node = context, context.node
-        self.by, self.caller = by, caller
-        self.by_now: Callable[[], Holder] = caller.now
+        self._environ, self.path_args = environ, path_args
+        self.server, self.node = server, server.node
+        self.principal, self.credentials = by, credentials
+        self.current_principal: Callable[[], Principal] = credentials.current_principal
         self.method: str = environ["REQUEST_METHOD"]
         self.raw_path: bytes = environ["bottle.raw_path"].encode("latin-1")
         """The percent-decoded request path. It is bytes because keys need not be text."""
-        self.query = Query(environ.get("QUERY_STRING", ""))
+        self.query = QueryParams(environ.get("QUERY_STRING", ""))
         self.is_secure: bool = environ.get("wsgi.url_scheme") == "https"
         """Whether the request arrived over TLS."""
         self.fields: dict[str, Json] = {}
         """The fields of the JSON request body."""
-        self.about, self.number = "", 1
+        self.audit_subject, self.audit_count = "", 1
         """For the audit log: the object that was changed, if the path does not identify it, and the number of changed
         items."""
-        self._places = ExitStack()
-        self._has_place = False
+        self._slot_stack = ExitStack()
+        self._has_slot = False
 
-    def __getitem__(self, parameter: Parameter[T]) -> T:
+    def __getitem__(self, parameter: RouteParameter[T]) -> T:
         return parameter.read(self)
 
     def is_connected(self) -> bool:
-        gone = self._environ.get(GONE)
-        return not (gone and gone.is_set())
+        disconnected = self._environ.get(DISCONNECTED_KEY)
+        return not (disconnected and disconnected.is_set())
 
     def header(self, name: str) -> str:
-        text: str = self._environ.get(_key_of(name), "")
+        text: str = self._environ.get(_environ_key(name), "")
         return text
 
-    def instruction(self, name: str) -> str:
+    def nonempty_header(self, name: str) -> str:
         """Returns a header that affects the request's semantics, or "" if it is absent. An empty value is rejected: a
         client with an unset variable would otherwise write unconditionally or twice."""
         value = self.header(name)
-        if not value and _key_of(name) in self._environ:
+        if not value and _environ_key(name) in self._environ:
             raise InvalidArgument(name, "must not be empty")
         return value
 
@@ -268,30 +276,30 @@ class Ask:
         """Returns the request body after checking that its type is `application/json`. This prevents CSRF, because a
         cross-site page cannot send that type without a preflight request."""
         if self.content_type() != JSON_TYPE:
-            given = f"{self.content_type() or 'absent'!r}"
-            raise InvalidArgument("content-type", f"must be {JSON_TYPE}, not {given} (with curl, use --json)")
+            actual_type = f"{self.content_type() or 'absent'!r}"
+            raise InvalidArgument("content-type", f"must be {JSON_TYPE}, not {actual_type} (with curl, use --json)")
         return self.body()
 
     def timeout_s(self) -> float:
         """Returns how long the caller is willing to wait for consensus, in seconds."""
-        text = self.instruction("rocinante-timeout-ms")
+        text = self.nonempty_header("rocinante-timeout-ms")
         if not text:
             return self.node.request_timeout_s
-        most = int(limits.REQUEST_TIMEOUT_S_MAX * 1000)
-        return parse_integer("Rocinante-Timeout-Ms", text, least=1, most=most) / 1000
+        max_ms = int(limits.REQUEST_TIMEOUT_S_MAX * 1000)
+        return parse_integer("Rocinante-Timeout-Ms", text, minimum=1, maximum=max_ms) / 1000
 
-    def session(self) -> SessionRef | None:
+    def session(self) -> SessionRequestId | None:
         """Returns the client session (`POST /v1/sessions`) of a retryable write from the three session headers, or
         None."""
-        return read_session({key: value for key in SESSION_KEYS if (value := self.instruction(key))})
+        return parse_session_headers({key: value for key in SESSION_KEYS if (value := self.nonempty_header(key))})
 
     # --- interface for the shared operations
 
     def run(self, operation: Awaitable[T]) -> T:
-        self._has_place = False
-        with self._places:
+        self._has_slot = False
+        with self._slot_stack:
             try:
-                _awaited(operation).send(None)
+                _as_coroutine(operation).send(None)
             except StopIteration as done:
                 result: T = done.value
                 return result
@@ -301,71 +309,73 @@ class Ask:
     def datacenter(self) -> str:
         return self.node.status().datacenter
 
-    def _take_place(self) -> None:
-        if not self._has_place:
-            self._places.enter_context(self.context.consensus_slot())
-            self._has_place = True
+    def _acquire_slot(self) -> None:
+        if not self._has_slot:
+            self._slot_stack.enter_context(self.server.consensus_slot())
+            self._has_slot = True
 
     async def read(self, *, linearizable: bool) -> ReadPoint:
         """Waits until the local state can serve the read. A stale read does not wait."""
         timeout_s = self.timeout_s()
-        with self.context.consensus_slot() if linearizable and not self._has_place else nullcontext():
-            return wait(self.node.read(linearizable=linearizable, timeout_s=timeout_s), timeout_s, changes=False)
+        with self.server.consensus_slot() if linearizable and not self._has_slot else nullcontext():
+            return wait_for_result(
+                self.node.read(linearizable=linearizable, timeout_s=timeout_s), timeout_s, is_write=False
+            )
 
     def propose(
-        self, kind: Kind, body: bytes, session: SessionRef | None = None, *, is_one_of_several: bool = False
-    ) -> Awaitable[Outcome]:
-        if session is None and not is_one_of_several:
+        self, kind: CommandKind, body: bytes, session: SessionRequestId | None = None, *, is_multi_command: bool = False
+    ) -> Awaitable[ProposalOutcome]:
+        if session is None and not is_multi_command:
             session = self.session()
         timeout_s = self.timeout_s()
-        kind, body = as_of(self.by.revision, kind, body)
-        self._take_place()
-        return _outcome(self.node.propose(kind, body, session=session, timeout_s=timeout_s), timeout_s)
+        kind, body = wrap_with_auth_revision(self.principal.revision, kind, body)
+        self._acquire_slot()
+        return _wait_for_outcome(self.node.propose(kind, body, session=session, timeout_s=timeout_s), timeout_s)
 
-    async def act(self, begin: Callable[[], Future[T]]) -> T:
+    async def run_action(self, start: Callable[[], Future[T]]) -> T:
         timeout_s = self.timeout_s()  # reject an invalid timeout before starting the action
-        self._take_place()
-        return wait(begin(), timeout_s)
+        self._acquire_slot()
+        return wait_for_result(start(), timeout_s)
 
-    async def wait_until(self, begin: Callable[[], Future[T]], timeout_s: float) -> T:
-        self._take_place()
-        return wait(begin(), timeout_s, changes=False)
+    async def wait_on_node(self, start: Callable[[], Future[T]], timeout_s: float) -> T:
+        self._acquire_slot()
+        return wait_for_result(start(), timeout_s, is_write=False)
 
-    async def until(self, holds: Callable[[], bool], most_s: float) -> bool:
-        self._take_place()
-        until_s = monotonic() + most_s
-        while not (held := holds()) and monotonic() < until_s:
-            sleep(LOOK_S)
-        return held
+    async def poll_until(self, predicate: Callable[[], bool], timeout_s: float) -> bool:
+        self._acquire_slot()
+        deadline_s = monotonic() + timeout_s
+        while not (is_satisfied := predicate()) and monotonic() < deadline_s:
+            sleep(POLL_INTERVAL_S)
+        return is_satisfied
 
     async def offload(self, work: Callable[[], T]) -> T:
         return work()
 
-    async def read_keys(self, work: Callable[[], T], *, is_short: bool = True) -> T:  # noqa: ARG002  # may block
+    async def read_keys(self, work: Callable[[], T], *, is_cheap: bool = True) -> T:  # noqa: ARG002  # may block
         return work()
 
-    async def prepare(self, work: Callable[[], T]) -> T:
-        with self.context.place_for_large():
+    async def prepare_command(self, work: Callable[[], T]) -> T:
+        with self.server.large_body_slot():
             return work()
 
 
-def _key_of(header: str) -> str:
+def _environ_key(header: str) -> str:
     """Returns the WSGI environ key of an HTTP header."""
     name = header.upper().replace("-", "_")
     return name if name == "CONTENT_TYPE" else f"HTTP_{name}"
 
 
-async def _awaited(operation: Awaitable[T]) -> T:
+async def _as_coroutine(operation: Awaitable[T]) -> T:
     return await operation
 
 
 @coroutine
-def _outcome(future: Future[Outcome], timeout_s: float) -> Generator[None, None, Outcome]:
+def _wait_for_outcome(future: Future[ProposalOutcome], timeout_s: float) -> Generator[None, None, ProposalOutcome]:
     """Waits for the outcome of a proposed command."""
     try:
-        return wait(future, timeout_s)
+        return wait_for_result(future, timeout_s)
     except InvalidArgument as error:
-        if error.message != OLD_REVISION:
+        if error.message != OLD_AUTH_REVISION_ERROR:
             raise
         raise Unavailable("users or roles changed while the request was in progress; try again") from None
     yield  # type: ignore[unreachable]  # makes this a coroutine that does not have to be awaited

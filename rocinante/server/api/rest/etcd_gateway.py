@@ -41,23 +41,23 @@ from rocinante.errors import (
     RocinanteError,
     Unavailable,
 )
-from rocinante.identity import endpoint
-from rocinante.net.codes import Status
+from rocinante.identity import format_endpoint
+from rocinante.net.codes import GrpcStatus
 from rocinante.pb.etcd import election_pb2, lock_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.rest.context import Ask, wait
-from rocinante.server.api.rest.http import JSON_TYPE, Chunks, Reply
-from rocinante.server.api.rest.routing import JSON, Answers, Routes, Spec, answer, in_path
-from rocinante.server.auth.permissions import EVERYBODY
-from rocinante.server.interfaces import Asker, MethodsPort
+from rocinante.server.api.rest.context import RestContext, wait_for_result
+from rocinante.server.api.rest.http import JSON_TYPE, RestResponse, StreamingBody
+from rocinante.server.api.rest.routing import JSON, OpenApiSpec, ResponseSpecs, RouteGroup, path_param, response_spec
+from rocinante.server.auth.permissions import PUBLIC
+from rocinante.server.interfaces import LocalCaller, LocalRpcPort
 from rocinante.state.kv.errors import is_response_too_large
 from rocinante.version import ETCD_VERSION
 
 
 class CallKind(Enum):
-    CALL = auto()
+    UNARY = auto()
     """One request and one response."""
-    QUEUE = auto()
+    BLOCKING = auto()
     """One request, whose response may block on other clients: a lock or an election."""
     RENEWAL = auto()
     """A stream in which each request gets one immediate response."""
@@ -65,20 +65,21 @@ class CallKind(Enum):
     """A stream of responses that continues as long as the client reads."""
 
 
-class Method(NamedTuple):
+class GatewayMethod(NamedTuple):
     """A gRPC method that the gateway exposes, with its message types."""
+
     path: str
     """The full gRPC path of the method."""
     request: type[Message]
     response: type[Message]
-    kind: CallKind = CallKind.CALL
+    kind: CallKind = CallKind.UNARY
 
     @property
     def is_stream(self) -> bool:
         return self.kind in (CallKind.STREAM, CallKind.RENEWAL)
 
 
-_PATHS: Final = {
+_METHOD_NAMES_BY_PATH: Final = {
     "KV": {"kv/range": "Range", "kv/put": "Put", "kv/deleterange": "DeleteRange", "kv/txn": "Txn",
            "kv/compaction": "Compact"},
     "Watch": {"watch": "Watch"},
@@ -108,24 +109,30 @@ _PATHS: Final = {
 _SERVICES: Final = {
     name: service for file in (pb, lock_pb2, election_pb2) for name, service in file.DESCRIPTOR.services_by_name.items()
 }
-_KINDS: Final = {"Lock": CallKind.QUEUE, "Campaign": CallKind.QUEUE, "LeaseKeepAlive": CallKind.RENEWAL}
+_SPECIAL_CALL_KINDS: Final = {
+    "Lock": CallKind.BLOCKING,
+    "Campaign": CallKind.BLOCKING,
+    "LeaseKeepAlive": CallKind.RENEWAL,
+}
 
 
-def _method(service: ServiceDescriptor, name: str) -> Method:
-    described = service.methods_by_name[name]
-    kind = _KINDS.get(name, CallKind.STREAM if described.server_streaming else CallKind.CALL)
-    messages = GetMessageClass(described.input_type), GetMessageClass(described.output_type)
-    return Method(f"/{service.full_name}/{name}", *messages, kind)
+def _build_method(service: ServiceDescriptor, name: str) -> GatewayMethod:
+    descriptor = service.methods_by_name[name]
+    kind = _SPECIAL_CALL_KINDS.get(name, CallKind.STREAM if descriptor.server_streaming else CallKind.UNARY)
+    messages = GetMessageClass(descriptor.input_type), GetMessageClass(descriptor.output_type)
+    return GatewayMethod(f"/{service.full_name}/{name}", *messages, kind)
 
 
 METHODS: Final = {
-    path: _method(_SERVICES[service], name) for service, names in _PATHS.items() for path, name in names.items()
+    path: _build_method(_SERVICES[service], name)
+    for service, names in _METHOD_NAMES_BY_PATH.items()
+    for path, name in names.items()
 }
-PREFIX: Final = "/v3/"
+GATEWAY_PREFIX: Final = "/v3/"
 
 
-def method_at(path: str) -> Method | None:
-    return METHODS.get(path[len(PREFIX) :].strip("/")) if path.startswith(PREFIX) else None
+def find_gateway_method(path: str) -> GatewayMethod | None:
+    return METHODS.get(path[len(GATEWAY_PREFIX) :].strip("/")) if path.startswith(GATEWAY_PREFIX) else None
 
 
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_\-\r\n]*={0,2}[\r\n]*")
@@ -139,293 +146,323 @@ _HTTP_STATUS: Final = {
 native REST API."""
 
 
-def read_messages(body: bytes, kind: type[Message]) -> Iterator[Message]:
+def parse_messages(body: bytes, message_type: type[Message]) -> Iterator[Message]:
     """Parses a JSON request body and yields its protobuf messages. The body of a stream may hold several in sequence,
     and an empty body is one empty message. Raises InvalidArgument if the first message is invalid. As in etcd, invalid
     text after a message is ignored."""
     decoder, is_first = json.JSONDecoder(), True
     try:
-        text, at = body.decode().strip() or "{}", 0
-        while at < len(text):
-            value, at = decoder.raw_decode(text, at)
+        text, offset = body.decode().strip() or "{}", 0
+        while offset < len(text):
+            value, offset = decoder.raw_decode(text, offset)
             if not isinstance(value, dict):
                 raise TypeError("expected a JSON object")
-            yield json_format.ParseDict(_known(value, kind.DESCRIPTOR), kind())
+            yield json_format.ParseDict(_drop_unknown_fields(value, message_type.DESCRIPTOR), message_type())
             is_first = False
-            while at < len(text) and text[at].isspace():
-                at += 1
+            while offset < len(text) and text[offset].isspace():
+                offset += 1
     except (ValueError, TypeError, AttributeError, json_format.ParseError, RecursionError) as error:
         if is_first:
-            raise InvalidArgument("body", f"is not a valid JSON {kind.DESCRIPTOR.name}: {str(error)[:200]}") from None
+            raise InvalidArgument(
+                "body", f"is not a valid JSON {message_type.DESCRIPTOR.name}: {str(error)[:200]}"
+            ) from None
 
 
-def _known(value: dict[str, Any], kind: Any) -> dict[str, Any]:
+def _drop_unknown_fields(value: dict[str, Any], descriptor: Any) -> dict[str, Any]:
     """Returns a JSON object without the fields that the message `descriptor` does not define. Raises ValueError if a
     bytes field is not valid base64."""
-    found = {}
+    known_fields = {}
     for name, content in value.items():
-        field = kind.fields_by_name.get(name) or kind.fields_by_camelcase_name.get(name)
+        field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(name)
         if field is not None:
-            found[name] = _known_content(name, content, field)
-    return found
+            known_fields[name] = _clean_field_value(name, content, field)
+    return known_fields
 
 
-def _known_content(name: str, content: Any, field: Any) -> Any:
+def _clean_field_value(name: str, content: Any, field: Any) -> Any:
     if isinstance(content, list):
-        return [_known_content(name, each, field) for each in content]
+        return [_clean_field_value(name, item, field) for item in content]
     if isinstance(content, dict) and field.message_type is not None:
-        return _known(content, field.message_type)
+        return _drop_unknown_fields(content, field.message_type)
     if field.type == FieldDescriptor.TYPE_BYTES and isinstance(content, str) and not _BASE64.fullmatch(content):
         raise ValueError(f"{name}: is not valid base64")
     return content
 
 
-def to_json(message: Message) -> dict[str, Any]:
-    made: dict[str, Any] = json_format.MessageToDict(message, preserving_proto_field_name=True)
-    return made
+def message_to_json(message: Message) -> dict[str, Any]:
+    result: dict[str, Any] = json_format.MessageToDict(message, preserving_proto_field_name=True)
+    return result
 
 
-def line(value: Any) -> bytes:
+def encode_json_line(value: Any) -> bytes:
     return json.dumps(value, ensure_ascii=False).encode(errors="backslashreplace") + b"\n"
 
 
-def json_reply(value: Any, status: int = 200) -> Reply:
-    return Reply(line(value), status, JSON_TYPE)
+def gateway_response(value: Any, status: int = 200) -> RestResponse:
+    return RestResponse(encode_json_line(value), status, JSON_TYPE)
 
 
-def error_answer(error: RocinanteError) -> dict[str, Any]:
+def unary_error_json(error: RocinanteError) -> dict[str, Any]:
     """Returns the JSON error body for a failed unary call."""
-    return {"error": error.message, "code": Status[error.code], "message": error.message}
+    return {"error": error.message, "code": GrpcStatus[error.code], "message": error.message}
 
 
-def stream_error(error: RocinanteError) -> dict[str, Any]:
+def stream_error_json(error: RocinanteError) -> dict[str, Any]:
     """Returns the JSON error object that is the last, or only, line of a failed stream."""
     status = _HTTP_STATUS[error.code]
-    told = {"grpc_code": Status[error.code], "http_code": status, "message": error.message}
-    return {"error": told | {"http_status": status.phrase}}
+    details = {"grpc_code": GrpcStatus[error.code], "http_code": status, "message": error.message}
+    return {"error": details | {"http_status": status.phrase}}
 
 
-def etcd_status(error: RocinanteError) -> int:
+def etcd_http_status(error: RocinanteError) -> int:
     return _HTTP_STATUS[error.code].value
 
 
-def error_reply(error: RocinanteError, *, is_stream: bool = False) -> Reply:
+def error_response(error: RocinanteError, *, is_stream: bool = False) -> RestResponse:
     """Builds the error response for a unary call, or for a stream that has not sent anything yet."""
-    reply = json_reply(stream_error(error) if is_stream else error_answer(error), _HTTP_STATUS[error.code])
-    if reply.status in (429, 503):
-        reply.headers["Retry-After"] = "1"
-    return reply
+    response = gateway_response(
+        stream_error_json(error) if is_stream else unary_error_json(error), _HTTP_STATUS[error.code]
+    )
+    if response.status in (429, 503):
+        response.headers["Retry-After"] = "1"
+    return response
 
 
-routes = Routes("etcd")
-_ANY: Final[Spec] = {JSON: {"schema": {"type": "object"}}}
-_MESSAGE: Final[Spec] = {"required": False, "content": _ANY}
-METHOD: Final = in_path("method", "The method path, such as kv/put, lease/grant or watch", pattern=".+")
+routes = RouteGroup("etcd")
+_ANY_JSON_OBJECT: Final[OpenApiSpec] = {JSON: {"schema": {"type": "object"}}}
+_MESSAGE_BODY: Final[OpenApiSpec] = {"required": False, "content": _ANY_JSON_OBJECT}
+METHOD_PATH: Final = path_param("method", "The method path, such as kv/put, lease/grant or watch", pattern=".+")
 _CLUSTER_VERSION: Final = "3.5.0"
-_ANSWERS_WAITING_MAX: Final = 64
-_PARTS_WAITING_MAX: Final = 2
-_LOOK_S: Final = 1.0
+_QUEUED_RESPONSES_MAX: Final = 64
+_QUEUED_CHUNKS_MAX: Final = 2
+_POLL_INTERVAL_S: Final = 1.0
 """Interval at which a stream checks whether its client is still connected."""
 _GRPC_TIMEOUT: Final = re.compile(r"(\d{1,8})([HMSmun])")
-_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
-_WITH_MEMBERS: Final = (pb.MemberListResponse, pb.MemberAddResponse, pb.MemberRemoveResponse, pb.MemberPromoteResponse)
+_TIMEOUT_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+_MEMBER_RESPONSE_TYPES: Final = (
+    pb.MemberListResponse,
+    pb.MemberAddResponse,
+    pb.MemberRemoveResponse,
+    pb.MemberPromoteResponse,
+)
 
 
-def _answers(*failures: int) -> Answers:
-    good = answer("The method's response in protobuf JSON format; a stream returns one per line", content=_ANY)
-    for status in failures:
-        good |= answer("An error in the format of etcd's gateway", status=status, content=_ANY)
-    return good
+def _response_specs(*error_statuses: int) -> ResponseSpecs:
+    specs = response_spec(
+        "The method's response in protobuf JSON format; a stream returns one per line", content=_ANY_JSON_OBJECT
+    )
+    for status in error_statuses:
+        specs |= response_spec("An error in the format of etcd's gateway", status=status, content=_ANY_JSON_OBJECT)
+    return specs
 
 
-@routes("GET /version", EVERYBODY, gives=answer("The etcd server and cluster versions", content=_ANY), needs_name=False)
-def version(_ask: Ask) -> Reply:
+@routes(
+    "GET /version",
+    PUBLIC,
+    responses=response_spec("The etcd server and cluster versions", content=_ANY_JSON_OBJECT),
+    checks_host=False,
+)
+def version(_ctx: RestContext) -> RestResponse:
     """Returns the etcd version that this API is compatible with."""
-    return json_reply({"etcdserver": ETCD_VERSION, "etcdcluster": _CLUSTER_VERSION})
+    return gateway_response({"etcdserver": ETCD_VERSION, "etcdcluster": _CLUSTER_VERSION})
 
 
 @routes(
     "GET /health",
-    EVERYBODY,
-    gives=answer("The node is healthy", content=_ANY) | answer("The node cannot serve requests", status=503, content=_ANY),
-    needs_name=False,
+    PUBLIC,
+    responses=response_spec("The node is healthy", content=_ANY_JSON_OBJECT)
+    | response_spec("The node cannot serve requests", status=503, content=_ANY_JSON_OBJECT),
+    checks_host=False,
 )
-def health(ask: Ask) -> Reply:
+def health(ctx: RestContext) -> RestResponse:
     """Reports whether the node can serve requests, in the format that etcd's tools expect."""
-    reason = ask.node.status().unavailable_reason
-    if not reason and (alarms := ask.node.state.etcd_alarms):
+    reason = ctx.node.status().unavailable_reason
+    if not reason and (alarms := ctx.node.state.etcd_alarms):
         reason = f"ALARM {pb.AlarmType.Name(max(alarm for _, alarm in alarms))}"
-    return json_reply({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)
+    return gateway_response({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)
 
 
-@routes("POST /v3/auth/authenticate", EVERYBODY, body=_MESSAGE, gives=_answers(400, 404, 409, 429, 501, 503))
-def authenticate(ask: Ask) -> Reply:
+@routes(
+    "POST /v3/auth/authenticate", PUBLIC, body=_MESSAGE_BODY, responses=_response_specs(400, 404, 409, 429, 501, 503)
+)
+def authenticate(ctx: RestContext) -> RestResponse:
     """Authenticates an etcd user and returns a token."""
-    return _answer(ask, "auth/authenticate")
+    return _handle_call(ctx, "auth/authenticate")
 
 
 @routes(
     "POST /v3/{method}",
-    EVERYBODY,  # each method checks its own permission and returns the error text that etcd clients expect
-    METHOD,
-    body=_MESSAGE,
-    gives=_answers(400, 401, 403, 404, 409, 429, 501, 503),
-    asks_itself=True,
+    PUBLIC,  # each method checks its own permission and returns the error text that etcd clients expect
+    METHOD_PATH,
+    body=_MESSAGE_BODY,
+    responses=_response_specs(400, 401, 403, 404, 409, 429, 501, 503),
+    handler_authorizes=True,
 )
-def etcd(ask: Ask) -> Reply:
+def etcd(ctx: RestContext) -> RestResponse:
     """Calls an etcd API method by its path in etcd's gateway, such as kv/range."""
-    return _answer(ask, ask[METHOD])
+    return _handle_call(ctx, ctx[METHOD_PATH])
 
 
-def _answer(ask: Ask, name: str) -> Reply:
+def _handle_call(ctx: RestContext, name: str) -> RestResponse:
     try:
-        return _call(ask, name)
+        return _call_method(ctx, name)
     except ResourceExhausted as error:
         # The node had no capacity, so the request was not executed. etcd clients retry on another node after
         # UNAVAILABLE, but treat RESOURCE_EXHAUSTED as final.
-        return error_reply(Unavailable(error.message))
+        return error_response(Unavailable(error.message))
     except RocinanteError as error:
-        return error_reply(error)
+        return error_response(error)
 
 
-def _call(ask: Ask, name: str) -> Reply:
-    context, method = ask.context, METHODS.get(name.strip("/"))
+def _call_method(ctx: RestContext, name: str) -> RestResponse:
+    server, method = ctx.server, METHODS.get(name.strip("/"))
     if method is None:
         raise NotFound(f"/v3/{name[:80]} is not a supported etcd method")
-    if context.methods is None:
+    if server.grpc_methods is None:
         raise Unavailable(f"{protocol_texts.NOT_READY}: gRPC has not started")
-    asker, body = Asker(ask.caller.token, ask.caller.names, ask.caller.address), ask.body()
-    with context.place_for(body):
-        messages = read_messages(body, method.request)
+    credentials, body = LocalCaller(ctx.credentials.token, ctx.credentials.names, ctx.credentials.address), ctx.body()
+    with server.body_slot(body):
+        messages = parse_messages(body, method.request)
         requests = [message.SerializeToString() for message in islice(messages, None if method.is_stream else 1)]
     if method.is_stream:
-        return _stream(ask, context.methods, method, requests, asker)
-    timeout_s = _timeout_s(ask, method)
-    with nullcontext() if method.kind is CallKind.QUEUE else context.consensus_slot():
-        future = context.methods.ask(method.path, requests[0], asker, timeout_s=timeout_s)
-        if method.kind is CallKind.QUEUE:
-            _until_gone(ask, future)
-            answer = future.result()
+        return _stream_response(ctx, server.grpc_methods, method, requests, credentials)
+    timeout_s = _request_timeout_s(ctx, method)
+    with nullcontext() if method.kind is CallKind.BLOCKING else server.consensus_slot():
+        future = server.grpc_methods.call_unary(method.path, requests[0], credentials, timeout_s=timeout_s)
+        if method.kind is CallKind.BLOCKING:
+            _wait_while_connected(ctx, future)
+            serialized = future.result()
         else:
             try:
-                answer = wait(future, timeout_s)
+                serialized = wait_for_result(future, timeout_s)
             except RocinanteError as error:
                 if name != "kv/range" or not is_response_too_large(error):
                     raise
-                return _stream(ask, context.methods, method, requests, asker)
-    response = method.response.FromString(answer)
-    if isinstance(response, _WITH_MEMBERS):
-        _name_rest_ports(ask, response)
-    return json_reply(to_json(response))
+                return _stream_response(ctx, server.grpc_methods, method, requests, credentials)
+    response = method.response.FromString(serialized)
+    if isinstance(response, _MEMBER_RESPONSE_TYPES):
+        _rewrite_client_urls(ctx, response)
+    return gateway_response(message_to_json(response))
 
 
-def _timeout_s(ask: Ask, method: Method) -> float:
+def _request_timeout_s(ctx: RestContext, method: GatewayMethod) -> float:
     """Returns the timeout of a request in seconds. A lock request without a timeout waits until it acquires the lock or
     the client disconnects."""
-    if text := ask.header("grpc-timeout"):
-        found = _GRPC_TIMEOUT.fullmatch(text)
-        if found is None:
+    if text := ctx.header("grpc-timeout"):
+        match = _GRPC_TIMEOUT.fullmatch(text)
+        if match is None:
             raise InvalidArgument("Grpc-Timeout", f"is not a valid timeout: {text[:40]!r}")
-        return int(found[1]) * _UNITS_S[found[2]]
-    if method.kind is CallKind.QUEUE and not ask.header("rocinante-timeout-ms"):
+        return int(match[1]) * _TIMEOUT_UNITS_S[match[2]]
+    if method.kind is CallKind.BLOCKING and not ctx.header("rocinante-timeout-ms"):
         return inf
-    return ask.timeout_s()
+    return ctx.timeout_s()
 
 
-def _until_gone(ask: Ask, future: Future[bytes]) -> None:
+def _wait_while_connected(ctx: RestContext, future: Future[bytes]) -> None:
     """Waits for a blocking call to complete. Cancels it and raises Unavailable if the client disconnects or the server
     stops."""
-    while not futures.wait([future], timeout=_LOOK_S).done:
-        if ask.context.closing.is_set() or not ask.is_connected():
+    while not futures.wait([future], timeout=_POLL_INTERVAL_S).done:
+        if ctx.server.closing.is_set() or not ctx.is_connected():
             future.cancel()
-            raise Unavailable("the node is stopping" if ask.context.closing.is_set() else "the client has disconnected")
+            raise Unavailable("the node is stopping" if ctx.server.closing.is_set() else "the client has disconnected")
 
 
-def _name_rest_ports(ask: Ask, response: Any) -> None:
+def _rewrite_client_urls(ctx: RestContext, response: Any) -> None:
     """Replaces the client URLs in a member list with REST URLs, because gateway clients use them to reach the other
     members over HTTP."""
-    scheme = "https" if ask.is_secure else "http"
-    urls = {member.id: f"{scheme}://{endpoint(member.address, member.rest)}" for member in ask.node.members()[0]}
+    scheme = "https" if ctx.is_secure else "http"
+    urls = {member.id: f"{scheme}://{format_endpoint(member.address, member.rest)}" for member in ctx.node.members()[0]}
     for member in response.members:
         if member.ID in urls:
             member.clientURLs[:] = [urls[member.ID]]
 
 
-_Answer = bytes | RocinanteError | None
+_StreamItem = bytes | RocinanteError | None
 
 
-def _stream(ask: Ask, methods: MethodsPort, method: Method, requests: list[bytes], asker: Asker) -> Reply:
+def _stream_response(
+    ctx: RestContext, methods: LocalRpcPort, method: GatewayMethod, requests: list[bytes], credentials: LocalCaller
+) -> RestResponse:
     """Builds a streaming response from a gRPC stream, or from one large unary response that arrives in chunks."""
-    answers: Queue[_Answer] = Queue(_ANSWERS_WAITING_MAX if method.is_stream else _PARTS_WAITING_MAX)
-    ended = [False]
+    item_queue: Queue[_StreamItem] = Queue(_QUEUED_RESPONSES_MAX if method.is_stream else _QUEUED_CHUNKS_MAX)
+    closed = [False]
 
     def wake_up() -> None:
-        ended[0] = True
+        closed[0] = True
         try:
-            answers.put_nowait(None)
+            item_queue.put_nowait(None)
         except Full:
             return  # the queue is full, so its consumer is not blocked
 
-    def is_over() -> bool:
-        return ended[0] or not ask.is_connected()
+    def is_closed() -> bool:
+        return closed[0] or not ctx.is_connected()
 
-    give_back = ask.context.open_stream(wake_up)
-    under_way = methods.stream(method.path, requests, asker, answers)
+    release_stream = ctx.server.open_stream(wake_up)
+    pending_call = methods.call_streaming(method.path, requests, credentials, item_queue)
 
-    def end() -> None:
-        under_way.cancel()
-        give_back()
+    def close_stream() -> None:
+        pending_call.cancel()
+        release_stream()
 
-    come = _come(answers, is_over)
-    first = next((answer for answer in come if answer is not None), None)
-    if first is None and is_over():
+    items = _read_queue(item_queue, is_closed)
+    first = next((item for item in items if item is not None), None)
+    if first is None and is_closed():
         first = Unavailable("the stream was closed before its first response")
     if isinstance(first, RocinanteError):
-        end()
-        return error_reply(first, is_stream=method.is_stream)
-    every = chain((first,), come)
-    body = Chunks(_lines(every, method) if method.is_stream else _parts(every, method, is_over), end)
+        close_stream()
+        return error_response(first, is_stream=method.is_stream)
+    all_items = chain((first,), items)
+    body = StreamingBody(
+        _encode_stream_lines(all_items, method)
+        if method.is_stream
+        else _encode_range_chunks(all_items, method, is_closed),
+        close_stream,
+    )
     if method.kind is CallKind.RENEWAL and len(requests) == 1:
-        return Reply(b"".join(body), content_type=JSON_TYPE)  # with its length: the connection stays open
-    return Reply(body, content_type=JSON_TYPE)
+        return RestResponse(b"".join(body), content_type=JSON_TYPE)  # with its length: the connection stays open
+    return RestResponse(body, content_type=JSON_TYPE)
 
 
-def _come(answers: Queue[_Answer], is_over: Callable[[], bool]) -> Iterator[_Answer]:
+def _read_queue(item_queue: Queue[_StreamItem], is_closed: Callable[[], bool]) -> Iterator[_StreamItem]:
     """Yields responses from the queue as they arrive, and the error if the stream fails. Yields None after each idle
     poll interval."""
-    answer: _Answer = b""
-    while not (isinstance(answer, RocinanteError) or is_over()):
+    item: _StreamItem = b""
+    while not (isinstance(item, RocinanteError) or is_closed()):
         try:
-            answer = answers.get(timeout=_LOOK_S)
+            item = item_queue.get(timeout=_POLL_INTERVAL_S)
         except Empty:
             yield None
             continue
-        if answer is None:
+        if item is None:
             return
-        yield answer
+        yield item
 
 
-def _lines(answers: Iterable[_Answer], method: Method) -> Iterator[bytes]:
-    for each in answers:
-        if isinstance(each, RocinanteError):
-            yield line(stream_error(each))
+def _encode_stream_lines(items: Iterable[_StreamItem], method: GatewayMethod) -> Iterator[bytes]:
+    for item in items:
+        if isinstance(item, RocinanteError):
+            yield encode_json_line(stream_error_json(item))
         else:
-            yield b"" if each is None else line({"result": to_json(method.response.FromString(each))})
+            yield (
+                b"" if item is None else encode_json_line({"result": message_to_json(method.response.FromString(item))})
+            )
 
 
-def _parts(answers: Iterable[_Answer], method: Method, is_over: Callable[[], bool]) -> Iterator[bytes]:
+def _encode_range_chunks(
+    items: Iterable[_StreamItem], method: GatewayMethod, is_closed: Callable[[], bool]
+) -> Iterator[bytes]:
     """Yields a chunked range response as pieces of one JSON object. The first chunk contains the header."""
-    between = b""
-    for each in answers:
-        if isinstance(each, RocinanteError):
+    separator = b""
+    for item in items:
+        if isinstance(item, RocinanteError):
             return  # leave the JSON unterminated, so that no client mistakes it for a complete response
-        part = {} if each is None else to_json(method.response.FromString(each))
-        keys = [line(key).rstrip() for key in part.pop("kvs", ())]
-        if not between:
-            yield line(part)[: -len(b"}\n")] + b', "kvs": ['
-            between = b" "
+        part = {} if item is None else message_to_json(method.response.FromString(item))
+        keys = [encode_json_line(key).rstrip() for key in part.pop("kvs", ())]
+        if not separator:
+            yield encode_json_line(part)[: -len(b"}\n")] + b', "kvs": ['
+            separator = b" "
         if keys:
-            yield between + b", ".join(keys)
-            between = b", "
-    if not is_over():
+            yield separator + b", ".join(keys)
+            separator = b", "
+    if not is_closed():
         yield b"]}\n"

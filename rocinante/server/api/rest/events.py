@@ -32,8 +32,8 @@ from typing import Any, Final
 from rocinante import limits
 from rocinante.errors import InvalidArgument, OutOfRange, RocinanteError, Unavailable
 from rocinante.flows import BatchInfo, FlowError, FlowFilter, iter_pairs, unpack_record, validate_batch
-from rocinante.flows.key import plain_key
-from rocinante.flows.matching import select_batch, select_keys
+from rocinante.flows.key import unmap_key
+from rocinante.flows.matching import filter_batch, filter_keys
 from rocinante.formats.flow_json import record_to_json
 from rocinante.formats.key_json import kv_to_json
 from rocinante.formats.stick_json import data_to_json
@@ -41,66 +41,87 @@ from rocinante.pb.etcd import kv_pb2
 from rocinante.server.api.handlers.cluster import may_read_all_flows
 from rocinante.server.api.handlers.context import parse_integer
 from rocinante.server.api.rest import bounds
-from rocinante.server.api.rest.cluster import whole_status
-from rocinante.server.api.rest.context import Ask, wait
+from rocinante.server.api.rest.cluster import build_status
+from rocinante.server.api.rest.context import RestContext, wait_for_result
 from rocinante.server.api.rest.flows import FILTER
-from rocinante.server.api.rest.http import Chunks, Reply, head_reply
+from rocinante.server.api.rest.http import RestResponse, StreamingBody, head_response
 from rocinante.server.api.rest.kv import PREFIX
-from rocinante.server.api.rest.openapi.builders import LEADER
-from rocinante.server.api.rest.routing import STRING, Parameter, Routes, answer, choice, spec, text
-from rocinante.server.auth.permissions import KNOWN, READ_STICKS
-from rocinante.server.auth.principal import Holder, with_prefix
-from rocinante.server.interfaces import Watch
+from rocinante.server.api.rest.openapi.builders import LEADER_JSON
+from rocinante.server.api.rest.routing import (
+    STRING,
+    RouteGroup,
+    RouteParameter,
+    choice_param,
+    param_spec,
+    response_spec,
+    text_param,
+)
+from rocinante.server.auth.permissions import ANY_PERMISSION, READ_STICKS
+from rocinante.server.auth.principal import Principal, prefix_range
+from rocinante.server.interfaces import NodeWatch
 from rocinante.state.events import AppliedEvents
-from rocinante.state.sticks.commands import StickChange
-from rocinante.sticks.batch import read_columns
-from rocinante.tables.events import FlowChange, FlowChanges, PackedKeys
+from rocinante.state.sticks.commands import StickTableChange
+from rocinante.sticks.batch import decode_stick_columns
+from rocinante.tables.events import FlowChangeKind, FlowChanges, PackedKeys
 
-TYPES: Final = ("kv", "flow", "stick", "role", "status")
+EVENT_TYPES: Final = ("kv", "flow", "stick", "role", "status")
 DEFAULT_TYPES: Final = ("kv", "flow", "role")
 _INDEX_MAX: Final = 2**63 - 1
-_INDEX: Final = {"type": "integer", "minimum": 0, "maximum": _INDEX_MAX}
+_INDEX_SCHEMA: Final = {"type": "integer", "minimum": 0, "maximum": _INDEX_MAX}
 ALL_FLOWS: Final = FlowFilter()
 CHUNK_BYTES: Final = 64 * limits.KIB
 EVENT_STREAM_TYPE: Final = "text/event-stream"
 _EXAMPLE: Final = 'event: kv\ndata: {"type":"put","revision":7,"key":"a"}\nid: 12\n\n'
-BEGIN: Final = b"retry: 2000\n\n"
+STREAM_PREAMBLE: Final = b"retry: 2000\n\n"
 HEARTBEAT: Final = b": still here\n\n"
-_SILENT_S: Final = 0.5
+_PROGRESS_INTERVAL_S: Final = 0.5
 """If the log index has advanced but none was sent to the client for this long, the stream sends a bare `id`."""
-routes = Routes("events")
+routes = RouteGroup("events")
 
 
-def _types(ask: Ask) -> list[str]:
-    types = ask.query.many("types")
+def _parse_types(ctx: RestContext) -> list[str]:
+    types = ctx.query.get_list("types")
     for name in types:
-        if name not in TYPES:
-            raise InvalidArgument("types", f"contains {name[:40]!r}, which is not one of {', '.join(TYPES)}")
+        if name not in EVENT_TYPES:
+            raise InvalidArgument("types", f"contains {name[:40]!r}, which is not one of {', '.join(EVENT_TYPES)}")
     return types
 
 
-def _from_index(ask: Ask) -> int:
-    last = ask.header("last-event-id")
-    given = parse_integer("Last-Event-ID", last, least=0, most=_INDEX_MAX) if last else 0
-    return given or ask.query.integer("from_index", 0, most=_INDEX_MAX)
+def _parse_from_index(ctx: RestContext) -> int:
+    header = ctx.header("last-event-id")
+    last_event_id = parse_integer("Last-Event-ID", header, minimum=0, maximum=_INDEX_MAX) if header else 0
+    return last_event_id or ctx.query.get_int("from_index", 0, maximum=_INDEX_MAX)
 
 
-WANTED_TYPES: Final = Parameter(
-    _types,
-    spec("types", "query", STRING | {"example": "kv,flow,role"}, f"Comma-separated event types: {', '.join(TYPES)}"),
+TYPES_PARAM: Final = RouteParameter(
+    _parse_types,
+    param_spec(
+        "types", "query", STRING | {"example": "kv,flow,role"}, f"Comma-separated event types: {', '.join(EVENT_TYPES)}"
+    ),
 )
-SUMMARY: Final = choice("flows", ("full", "summary"), "full", "With `summary`, flow events contain only counts")
-TABLE: Final = text("table", "Send stick events only for this table")
-FROM_INDEX: Final = Parameter(
-    _from_index,
-    spec("from_index", "query", _INDEX | {"default": 0}, "Send the changes after this log index; 0 starts at the current index"),
-    spec("Last-Event-ID", "header", _INDEX, "Overrides `from_index`; browsers send it when they reconnect"),
+FLOW_DETAIL: Final = choice_param(
+    "flows", ("full", "summary"), "full", "With `summary`, flow events contain only counts"
 )
-STREAM: Final = answer("An unbounded stream of server-sent events", content={EVENT_STREAM_TYPE: {"schema": STRING, "example": _EXAMPLE}})
+TABLE: Final = text_param("table", "Send stick events only for this table")
+FROM_INDEX: Final = RouteParameter(
+    _parse_from_index,
+    param_spec(
+        "from_index",
+        "query",
+        _INDEX_SCHEMA | {"default": 0},
+        "Send the changes after this log index; 0 starts at the current index",
+    ),
+    param_spec(
+        "Last-Event-ID", "header", _INDEX_SCHEMA, "Overrides `from_index`; browsers send it when they reconnect"
+    ),
+)
+STREAM_RESPONSE: Final = response_spec(
+    "An unbounded stream of server-sent events", content={EVENT_STREAM_TYPE: {"schema": STRING, "example": _EXAMPLE}}
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class EventSubscription:
     """The event types and filters that a client requested for a stream."""
 
     types: frozenset[str]
@@ -113,239 +134,255 @@ class Wanted:
 
 
 @routes(
-    "GET /v1/events", KNOWN, WANTED_TYPES, PREFIX, FILTER, SUMMARY, TABLE, FROM_INDEX, gives=STREAM, errors=(429, 503)
+    "GET /v1/events",
+    ANY_PERMISSION,
+    TYPES_PARAM,
+    PREFIX,
+    FILTER,
+    FLOW_DETAIL,
+    TABLE,
+    FROM_INDEX,
+    responses=STREAM_RESPONSE,
+    errors=(429, 503),
 )
-def events(ask: Ask) -> Reply:
+def events(ctx: RestContext) -> RestResponse:
     """Streams changes as server-sent events."""
-    wanted = _wanted(ask)
-    if ask.method == "HEAD":
-        return head_reply(EVENT_STREAM_TYPE)
-    stream = EventStream(ask, wanted)
+    subscription = _parse_subscription(ctx)
+    if ctx.method == "HEAD":
+        return head_response(EVENT_STREAM_TYPE)
+    stream = EventStream(ctx, subscription)
     try:
         # From now on, the stream is closed if the client loses its permissions. That may already have happened since
         # the request was authorized, so check again.
-        _check(ask.by_now(), wanted)
+        _check_permissions(ctx.current_principal(), subscription)
     except RocinanteError:
         stream.close()
         raise
-    return Reply(Chunks(stream.chunks(), stream.close), content_type=EVENT_STREAM_TYPE)
+    return RestResponse(StreamingBody(stream.chunks(), stream.close), content_type=EVENT_STREAM_TYPE)
 
 
-def _check(by: Holder, wanted: Wanted) -> None:
+def _check_permissions(by: Principal, subscription: EventSubscription) -> None:
     """Checks that the principal may read all requested events. Raises PermissionDenied or Unauthenticated."""
-    by.check(KNOWN)
-    if "kv" in wanted.types:
-        by.check_keys(*with_prefix(wanted.prefix))
-    if "flow" in wanted.types:
-        by.check_zone(wanted.flows.zone)
-    if "stick" in wanted.types:
+    by.check(ANY_PERMISSION)
+    if "kv" in subscription.types:
+        by.check_keys(*prefix_range(subscription.prefix))
+    if "flow" in subscription.types:
+        by.check_zone(subscription.flows.zone)
+    if "stick" in subscription.types:
         by.check(READ_STICKS)
 
 
-def _may(by: Holder, wanted: Wanted) -> bool:
+def _is_permitted(by: Principal, subscription: EventSubscription) -> bool:
     try:
-        _check(by, wanted)
+        _check_permissions(by, subscription)
     except RocinanteError:
         return False
     return True
 
 
-def _wanted(ask: Ask) -> Wanted:
-    types, prefix = ask[WANTED_TYPES], ask[PREFIX].encode()
-    wanted = Wanted(frozenset(types), prefix, ask[SUMMARY] == "summary", ask[FROM_INDEX], ask[FILTER], ask[TABLE])
+def _parse_subscription(ctx: RestContext) -> EventSubscription:
+    types, prefix = ctx[TYPES_PARAM], ctx[PREFIX].encode()
+    subscription = EventSubscription(
+        frozenset(types), prefix, ctx[FLOW_DETAIL] == "summary", ctx[FROM_INDEX], ctx[FILTER], ctx[TABLE]
+    )
     if types:
-        return wanted
+        return subscription
     # If the client specifies no types, use the default types that it is allowed to read.
-    readable = (name for name in DEFAULT_TYPES if _may(ask.by, replace(wanted, types=frozenset([name]))))
-    return replace(wanted, types=frozenset(readable))
+    readable = (
+        name for name in DEFAULT_TYPES if _is_permitted(ctx.principal, replace(subscription, types=frozenset([name])))
+    )
+    return replace(subscription, types=frozenset(readable))
 
 
 class EventStream:
     """The server-sent event stream of one client. `close` releases its stream slot. Used by a single thread."""
 
-    def __init__(self, ask: Ask, wanted: Wanted) -> None:
-        self._context, self._wanted, self._is_connected = ask.context, wanted, ask.is_connected
-        self._by_now, context = ask.by_now, ask.context
-        self._with_flows = may_read_all_flows(ask)
-        self._awake = threading.Event()
-        self._began_at = context.streams_ended
-        self._give_back = context.open_stream(self._awake.set)
-        self._watch: Watch | None = None
-        self._role: dict[str, Any] = {}
+    def __init__(self, ctx: RestContext, subscription: EventSubscription) -> None:
+        self._server, self._subscription, self._is_connected = ctx.server, subscription, ctx.is_connected
+        self._current_principal, server = ctx.current_principal, ctx.server
+        self._with_flows = may_read_all_flows(ctx)
+        self._wake_event = threading.Event()
+        self._generation = server.stream_generation
+        self._release_stream = server.open_stream(self._wake_event.set)
+        self._watch: NodeWatch | None = None
+        self._last_role: dict[str, Any] = {}
         self._counts = {"entries": 0, "kv_events": 0, "flow_updates": 0}
-        self._written_s, self._status_s = time.monotonic(), 0.0
-        self._lost, self._has_backlog = "", False
-        self._told, self._told_s = 0, 0.0
+        self._last_write_s, self._last_status_s = time.monotonic(), 0.0
+        self._fell_behind_reason, self._has_backlog = "", False
+        self._sent_index, self._index_sent_at_s = 0, 0.0
         """The last log index sent to the client, from which it would resume, and the time when it was sent."""
         try:
-            if self._bears_changes and wanted.from_index > context.node.status().applied:
+            if self._includes_changes and subscription.from_index > server.node.status().applied:
                 # The index came from a node that is ahead of this one, so wait until all committed entries are applied
                 # here.
                 timeout_s = limits.REQUEST_TIMEOUT_S
-                wait(context.node.read(timeout_s=timeout_s), timeout_s, changes=False)
-            self._watch = self._open(wanted.from_index)
+                wait_for_result(server.node.read(timeout_s=timeout_s), timeout_s, is_write=False)
+            self._watch = self._open_watch(subscription.from_index)
         except OutOfRange as error:
-            self._lost = error.message
+            self._fell_behind_reason = error.message
         except Unavailable:
-            if self._bears_changes:  # a node that is not ready still streams role and status events
-                self._give_back()
+            if self._includes_changes:  # a node that is not ready still streams role and status events
+                self._release_stream()
                 raise
         except BaseException:
-            self._give_back()
+            self._release_stream()
             raise
-        context.event_streams.add(self)
+        server.event_streams.add(self)
 
     def close(self) -> None:
-        self._context.event_streams.discard(self)
+        self._server.event_streams.discard(self)
         if self._watch is not None:
             self._watch.close()
-        self._give_back()
+        self._release_stream()
 
-    def _open(self, from_index: int) -> Watch:
-        watch = self._context.node.watch(from_index)
+    def _open_watch(self, from_index: int) -> NodeWatch:
+        watch = self._server.node.watch(from_index)
         watch.on_events(self._wake_up)
         return watch
 
     def _wake_up(self) -> None:
-        if not self._awake.is_set():  # cheaper than `set`, and this runs for every stream and log entry
-            self._awake.set()
+        if not self._wake_event.is_set():  # cheaper than `set`, and this runs for every stream and log entry
+            self._wake_event.set()
 
     @property
-    def _bears_changes(self) -> bool:
-        return bool(self._wanted.types & {"kv", "flow", "stick"})
+    def _includes_changes(self) -> bool:
+        return bool(self._subscription.types & {"kv", "flow", "stick"})
 
     @property
-    def _is_ended(self) -> bool:
+    def _should_close(self) -> bool:
         """Whether the stream must close, because the server closed it or the client's permissions were revoked or have
         expired."""
-        if self._context.closing.is_set() or self._context.streams_ended != self._began_at:
+        if self._server.closing.is_set() or self._server.stream_generation != self._generation:
             return True
-        return not _may(self._by_now(), self._wanted)
+        return not _is_permitted(self._current_principal(), self._subscription)
 
     def chunks(self) -> Iterator[bytes]:
-        yield BEGIN
-        if self._bears_changes and self._watch is not None:
-            yield self._tell(self._watch.index)
-        while not self._lost and not self._is_ended and self._is_connected():
+        yield STREAM_PREAMBLE
+        if self._includes_changes and self._watch is not None:
+            yield self._encode_event_id(self._watch.index)
+        while not self._fell_behind_reason and not self._should_close and self._is_connected():
             try:
-                for chunk in self._turn():
-                    self._written_s = time.monotonic()
+                for chunk in self._run_iteration():
+                    self._last_write_s = time.monotonic()
                     yield chunk
             except OutOfRange as error:
-                self._fall_behind(error.message)
+                self._handle_slow_client(error.message)
             except Unavailable:
                 return  # the node is stopping
-        if self._lost:
-            index = self._context.node.status().applied
-            yield _message("fell-behind", {"message": self._lost, "index": index}, index)
+        if self._fell_behind_reason:
+            index = self._server.node.status().applied
+            yield _encode_event("fell-behind", {"message": self._fell_behind_reason, "index": index}, index)
 
-    def _turn(self) -> Iterator[bytes]:
+    def _run_iteration(self) -> Iterator[bytes]:
         """Runs one iteration of the stream and yields its chunks. The wait for changes is short, so that the role, the
         status and the client connection are also checked regularly."""
-        yield from self._observe()
+        yield from self._poll_status()
         if self._watch is None:
-            with suppress(Unavailable):  # a node that is not ready still sends role and status, but has no changes to count
-                self._watch = self._open(0)
-        was_woken = self._awake.wait(bounds.REST_EVENT_POLL_S if self._is_told else _SILENT_S)
-        self._awake.clear()
+            # A node that is not ready still sends role and status, but has no changes to count.
+            with suppress(Unavailable):
+                self._watch = self._open_watch(0)
+        was_woken = self._wake_event.wait(bounds.REST_EVENT_POLL_S if self._is_index_sent else _PROGRESS_INTERVAL_S)
+        self._wake_event.clear()
         if self._watch is None:
             return
-        yield from _produce_locked(self._changes(self._watch), self._context.event_encoding)
-        paced = len(self._context.event_streams) - bounds.REST_EVENT_STREAMS_UNPACED
-        if was_woken and paced > 0 and not self._has_backlog:
-            self._context.closing.wait(paced * bounds.REST_EVENT_PAUSE_PER_STREAM_S)
+        yield from _produce_locked(self._read_changes(self._watch), self._server.event_encoding_lock)
+        excess_streams = len(self._server.event_streams) - bounds.REST_EVENT_STREAMS_UNPACED
+        if was_woken and excess_streams > 0 and not self._has_backlog:
+            self._server.closing.wait(excess_streams * bounds.REST_EVENT_PAUSE_PER_STREAM_S)
 
-    def _changes(self, watch: Watch) -> Iterator[bytes]:
+    def _read_changes(self, watch: NodeWatch) -> Iterator[bytes]:
         """Yields the available changes as encoded chunks, for at most one time slice."""
-        until_s, self._has_backlog = time.monotonic() + bounds.REST_EVENT_SLICE_S, False
-        if self._is_ended:  # the client may have lost its permissions during the wait
+        deadline_s, self._has_backlog = time.monotonic() + bounds.REST_EVENT_SLICE_S, False
+        if self._should_close:  # the client may have lost its permissions during the wait
             return
         buffer = bytearray()
         while (events := watch.get(0)) is not None:
-            for message in self._messages(events):
+            for message in self._encode_events(events):
                 buffer += message
                 if len(buffer) > CHUNK_BYTES:
                     yield bytes(buffer)
                     buffer.clear()
-            if time.monotonic() > until_s:
+            if time.monotonic() > deadline_s:
                 self._has_backlog = True
-                self._awake.set()
+                self._wake_event.set()
                 break
-        if not self._is_told and time.monotonic() - self._told_s >= _SILENT_S:
-            buffer += self._tell(watch.index)
+        if not self._is_index_sent and time.monotonic() - self._index_sent_at_s >= _PROGRESS_INTERVAL_S:
+            buffer += self._encode_event_id(watch.index)
         if buffer:
             yield bytes(buffer)
 
     @property
-    def _is_told(self) -> bool:
+    def _is_index_sent(self) -> bool:
         """Whether the client has been sent the watch's current log index, from which it resumes if the stream
         breaks."""
-        return not self._bears_changes or self._watch is None or self._watch.index <= self._told
+        return not self._includes_changes or self._watch is None or self._watch.index <= self._sent_index
 
-    def _tell(self, index: int) -> bytes:
-        self._told, self._told_s = index, time.monotonic()
+    def _encode_event_id(self, index: int) -> bytes:
+        self._sent_index, self._index_sent_at_s = index, time.monotonic()
         return b"id: %d\n\n" % index
 
-    def _observe(self) -> Iterator[bytes]:
+    def _poll_status(self) -> Iterator[bytes]:
         now_s = time.monotonic()
-        status = self._context.node.status()
-        role = {"role": status.role, "term": status.term, **LEADER(status)}
-        if role != self._role:
-            self._role = role
-            if "role" in self._wanted.types:
-                yield _message("role", role)
-        if "status" in self._wanted.types and now_s - self._status_s >= bounds.REST_EVENT_POLL_S:
-            self._status_s = now_s
-            yield _message(
+        status = self._server.node.status()
+        role = {"role": status.role, "term": status.term, **LEADER_JSON(status)}
+        if role != self._last_role:
+            self._last_role = role
+            if "role" in self._subscription.types:
+                yield _encode_event("role", role)
+        if "status" in self._subscription.types and now_s - self._last_status_s >= bounds.REST_EVENT_POLL_S:
+            self._last_status_s = now_s
+            yield _encode_event(
                 "status",
-                {"status": whole_status(self._context.node, with_flows=self._with_flows), "counts": self._counts},
+                {"status": build_status(self._server.node, with_flows=self._with_flows), "counts": self._counts},
             )
-        if now_s - self._written_s > bounds.REST_EVENT_HEARTBEAT_S:
+        if now_s - self._last_write_s > bounds.REST_EVENT_HEARTBEAT_S:
             yield HEARTBEAT
 
-    def _fall_behind(self, message: str) -> None:
+    def _handle_slow_client(self, message: str) -> None:
         """Handles a client that is too slow. A status-only stream restarts at the current index. A stream of changes
         ends, because it must not skip changes silently."""
-        if self._bears_changes:
-            self._lost = message
+        if self._includes_changes:
+            self._fell_behind_reason = message
             return
         if self._watch is not None:
             self._watch.close()
-        self._watch = self._open(0)
+        self._watch = self._open_watch(0)
 
-    def _messages(self, events: AppliedEvents) -> Iterator[bytes]:
-        if "status" in self._wanted.types:
+    def _encode_events(self, events: AppliedEvents) -> Iterator[bytes]:
+        if "status" in self._subscription.types:
             self._counts["entries"] += 1
             self._counts["kv_events"] += sum(changes.count for changes in events.kv)
-            written = (changes for changes in events.flows if changes.kind is FlowChange.PUT)
-            self._counts["flow_updates"] += sum(map(_count, written))
-        last: bytes = b""
-        for name, content in self._contents(events):
-            if last:
-                yield last + b"\n"
-            last = _lines(name, content | {"index": events.index})
-        if last:
-            yield last + self._tell(events.index)
+            written = (changes for changes in events.flows if changes.kind is FlowChangeKind.PUT)
+            self._counts["flow_updates"] += sum(map(_count_records, written))
+        pending_event: bytes = b""
+        for name, payload in self._event_payloads(events):
+            if pending_event:
+                yield pending_event + b"\n"
+            pending_event = _encode_event_fields(name, payload | {"index": events.index})
+        if pending_event:
+            yield pending_event + self._encode_event_id(events.index)
 
-    def _contents(self, events: AppliedEvents) -> Iterator[tuple[str, dict[str, Any]]]:
-        if "kv" in self._wanted.types:
+    def _event_payloads(self, events: AppliedEvents) -> Iterator[tuple[str, dict[str, Any]]]:
+        if "kv" in self._subscription.types:
             for kv_changes in events.kv:
                 for event in kv_changes.events:
-                    if event.kv.key.startswith(self._wanted.prefix):
+                    if event.kv.key.startswith(self._subscription.prefix):
                         is_put = event.type == kv_pb2.Event.PUT
-                        head = {"type": "put" if is_put else "delete", "revision": kv_changes.revision}
-                        yield "kv", head | kv_to_json(event.kv, with_value=is_put)
-        if "flow" in self._wanted.types:
+                        base_fields = {"type": "put" if is_put else "delete", "revision": kv_changes.revision}
+                        yield "kv", base_fields | kv_to_json(event.kv, with_value=is_put)
+        if "flow" in self._subscription.types:
             for flow_changes in events.flows:
-                chosen = _chosen(flow_changes, self._wanted.flows)
-                for content in _flow_contents(chosen, self._wanted.summary) if chosen is not None else ():
-                    yield "flow", content
-        if "stick" in self._wanted.types:
+                matching = _filter_flow_changes(flow_changes, self._subscription.flows)
+                for payload in (
+                    _flow_event_payloads(matching, self._subscription.summary) if matching is not None else ()
+                ):
+                    yield "flow", payload
+        if "stick" in self._subscription.types:
             for change in events.sticks:
-                if self._wanted.table in ("", change.table.name):
-                    for watched in change.watched():
-                        for content in _stick_contents(watched):
-                            yield "stick", content
+                if self._subscription.table in ("", change.table.name):
+                    for watched in change.to_watch_changes():
+                        for payload in _stick_event_payloads(watched):
+                            yield "stick", payload
 
 
 def _produce_locked(chunks: Iterator[bytes], lock: threading.Lock) -> Iterator[bytes]:
@@ -358,80 +395,84 @@ def _produce_locked(chunks: Iterator[bytes], lock: threading.Lock) -> Iterator[b
         yield chunk
 
 
-def _chosen(changes: FlowChanges, asked: FlowFilter) -> FlowChanges | None:
+def _filter_flow_changes(changes: FlowChanges, flow_filter: FlowFilter) -> FlowChanges | None:
     """Returns the flow changes that match the filter, or None. For deletions, keeps every key that may have matched."""
-    if asked.is_empty:
+    if flow_filter.is_empty:
         return changes
-    if asked.origin and changes.origin != asked.origin:
+    if flow_filter.origin and changes.origin != flow_filter.origin:
         return None
-    if changes.kind is FlowChange.PUT:
+    if changes.kind is FlowChangeKind.PUT:
         batch = changes.batch
-        chosen = select_batch(batch, _info(batch), asked)
-        return changes._replace(written=chosen) if chosen else None
-    packed = select_keys(changes.keys.packed, changes.keys.key_bytes, asked)
+        matching = filter_batch(batch, _batch_info(batch), flow_filter)
+        return changes._replace(raw_batch=matching) if matching else None
+    packed = filter_keys(changes.keys.packed, changes.keys.key_bytes, flow_filter)
     return changes._replace(keys=PackedKeys(packed, changes.keys.key_bytes)) if packed else None
 
 
-def _flow_contents(changes: FlowChanges, summary: bool) -> Iterator[dict[str, Any]]:
-    head: dict[str, Any] = {"type": changes.kind.name.lower(), "origin": changes.origin, "records": _count(changes)}
+def _flow_event_payloads(changes: FlowChanges, summary: bool) -> Iterator[dict[str, Any]]:
+    base_fields: dict[str, Any] = {
+        "type": changes.kind.name.lower(),
+        "origin": changes.origin,
+        "records": _count_records(changes),
+    }
     if summary:
-        yield head
-    elif changes.kind is FlowChange.PUT:
+        yield base_fields
+    elif changes.kind is FlowChangeKind.PUT:
         batch = changes.batch
-        pairs = iter_pairs(batch, _info(batch))
-        while some := list(islice(pairs, bounds.REST_EVENT_FLOWS_MAX)):
-            flows = [record_to_json(unpack_record(key, value), changes.origin) for key, value in some]
-            yield head | {"records": len(flows), "flows": flows}
+        pairs = iter_pairs(batch, _batch_info(batch))
+        while chunk := list(islice(pairs, bounds.REST_EVENT_FLOWS_MAX)):
+            flows = [record_to_json(unpack_record(key, value), changes.origin) for key, value in chunk]
+            yield base_fields | {"records": len(flows), "flows": flows}
     else:
         keys = iter(changes.keys)
-        while ids := [plain_key(key).hex() for key in islice(keys, bounds.REST_EVENT_FLOWS_MAX)]:
-            yield head | {"records": len(ids), "ids": ids}
+        while ids := [unmap_key(key).hex() for key in islice(keys, bounds.REST_EVENT_FLOWS_MAX)]:
+            yield base_fields | {"records": len(ids), "ids": ids}
 
 
-def _stick_contents(change: StickChange) -> Iterator[dict[str, Any]]:
+def _stick_event_payloads(change: StickTableChange) -> Iterator[dict[str, Any]]:
     """Yields the event payloads for a stick table change. A `clear` without keys means that the entire table was
     cleared."""
     table = change.table
-    head = {"table": table.name, "source": change.source, "writer": change.writer, "datacenter": change.via}
+    base_fields = {"table": table.name, "source": change.source, "writer": change.writer, "datacenter": change.via}
     if not change.batch:
-        yield {"type": "clear"} | head
+        yield {"type": "clear"} | base_fields
         return
-    entries = read_columns(change.batch).entries()
-    while some := list(islice(entries, bounds.REST_EVENT_FLOWS_MAX)):
-        if gone := [table.key_text(entry.key) for entry in some if entry.is_gone]:
-            yield {"type": "clear"} | head | {"keys": gone}
+    entries = decode_stick_columns(change.batch).entries()
+    while chunk := list(islice(entries, bounds.REST_EVENT_FLOWS_MAX)):
+        if deleted_keys := [table.key_text(entry.key) for entry in chunk if entry.is_gone]:
+            yield {"type": "clear"} | base_fields | {"keys": deleted_keys}
         written = [
             {
                 "key": table.key_text(entry.key),
                 "left_ms": table.expire_ms or None if entry.left_ms is None else entry.left_ms,
             }
             | data_to_json(table, entry.data, 0)
-            for entry in some
+            for entry in chunk
             if not entry.is_gone
         ]
         if written:
-            yield {"type": "put"} | head | {"entries": written}
+            yield {"type": "put"} | base_fields | {"entries": written}
 
 
-def _count(changes: FlowChanges) -> int:
-    if changes.kind is not FlowChange.PUT:
+def _count_records(changes: FlowChanges) -> int:
+    if changes.kind is not FlowChangeKind.PUT:
         return len(changes.keys)
     try:
-        return _info(changes.batch).count
+        return _batch_info(changes.batch).count
     except FlowError:
         return 0  # the state machine also rejected the batch, so nothing was written
 
 
-def _info(batch: bytes) -> BatchInfo:
+def _batch_info(batch: bytes) -> BatchInfo:
     return validate_batch(batch, records_max=limits.FLOW_BATCH_RECORDS_MAX, bytes_max=limits.FLOW_BATCH_BYTES_MAX)
 
 
-def _lines(name: str, content: dict[str, Any]) -> bytes:
+def _encode_event_fields(name: str, payload: dict[str, Any]) -> bytes:
     """Encodes a server-sent event without its `id` and terminating blank line. The JSON has no line breaks, so one
     `data:` line is enough."""
-    data = json.dumps(content, ensure_ascii=False, separators=(",", ":"))
+    data = json.dumps(payload, ensure_ascii=False, separators=(",", ":"))
     return f"event: {name}\ndata: {data}\n".encode()
 
 
-def _message(name: str, content: dict[str, Any], identifier: int | None = None) -> bytes:
-    return _lines(name, content) + (b"" if identifier is None else b"id: %d\n" % identifier) + b"\n"
+def _encode_event(name: str, payload: dict[str, Any], event_id: int | None = None) -> bytes:
+    return _encode_event_fields(name, payload) + (b"" if event_id is None else b"id: %d\n" % event_id) + b"\n"

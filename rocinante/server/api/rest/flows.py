@@ -14,14 +14,21 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument, NotApplied, NotFound, OutcomeUnknown, RocinanteError
 from rocinante.flows import FlowError, FlowFilter, FlowRecord, TcpState, check_key, unpack_record
 from rocinante.flows.field_mask import FIELD_NAMES
-from rocinante.formats.agents import connected_gateways
+from rocinante.formats.agents import count_connected_gateways
 from rocinante.formats.duration import EXAMPLES, parse_duration
 from rocinante.formats.flow_json import count_to_json, record_from_json, record_to_json
 from rocinante.server.api.handlers import cluster, flow_updates, flows
 from rocinante.server.api.rest import bounds
-from rocinante.server.api.rest.context import Ask
-from rocinante.server.api.rest.http import BYTES_TYPE, Reply, encode_cursor, json_reply, read_list, read_reply
-from rocinante.server.api.rest.openapi.builders import ref
+from rocinante.server.api.rest.context import RestContext
+from rocinante.server.api.rest.http import (
+    BYTES_TYPE,
+    RestResponse,
+    encode_cursor,
+    iter_json_array,
+    json_response,
+    local_read_response,
+)
+from rocinante.server.api.rest.openapi.builders import schema_ref
 from rocinante.server.api.rest.openapi.schemas import FLOW_EXAMPLE, FLOW_ID
 from rocinante.server.api.rest.routing import (
     BINARY,
@@ -31,101 +38,112 @@ from rocinante.server.api.rest.routing import (
     SESSION,
     STRING,
     TIMEOUT,
-    Parameter,
-    Routes,
-    Spec,
-    all_specs,
-    answer,
-    choice,
-    flag,
-    in_path,
-    optional,
-    page,
-    several,
-    text,
+    OpenApiSpec,
+    RouteGroup,
+    RouteParameter,
+    choice_param,
+    collect_specs,
+    flag_param,
+    limit_param,
+    list_param,
+    optional_param,
+    path_param,
+    response_spec,
+    text_param,
 )
 from rocinante.server.auth.permissions import READ_FLOWS, WRITE_FLOWS
 from rocinante.server.interfaces import ReadPoint
 from rocinante.tables.aggregation import ORDERS as RANKS
-from rocinante.tables.aggregation import Group, grouped
-from rocinante.tables.flow_rows import FlowEntry
+from rocinante.tables.aggregation import FlowGroup, merge_groups
+from rocinante.tables.flow_rows import StoredFlow
 
-routes = Routes("flows")
+routes = RouteGroup("flows")
 
 # --- the flow filter, used by listings, writes and event streams
 
-_PORT: Final[Spec] = {"type": "integer", "minimum": 0, "maximum": 65535}
-_CONDITIONS: Final[dict[str, Parameter[Any]]] = {
-    "address": several("address", STRING, "Match flows with this address or CIDR at either end"),
-    "port": several("port", _PORT, "Match flows with this port at either end"),
-    "protocol": several("protocol", STRING, "Match flows with this protocol name or number"),
-    "tcp_state": several("state", STRING | {"enum": list(TcpState.__members__)}, "Match flows in this TCP state"),
-    "backend": text("backend", "Match flows with this backend: an address, CIDR, address:port or name"),
-    "zone": optional("zone", "Match flows in this zone (VRF or tenant)", _PORT),
+_PORT_SCHEMA: Final[OpenApiSpec] = {"type": "integer", "minimum": 0, "maximum": 65535}
+_FILTER_PARAMS: Final[dict[str, RouteParameter[Any]]] = {
+    "address": list_param("address", STRING, "Match flows with this address or CIDR at either end"),
+    "port": list_param("port", _PORT_SCHEMA, "Match flows with this port at either end"),
+    "protocol": list_param("protocol", STRING, "Match flows with this protocol name or number"),
+    "tcp_state": list_param("state", STRING | {"enum": list(TcpState.__members__)}, "Match flows in this TCP state"),
+    "backend": text_param("backend", "Match flows with this backend: an address, CIDR, address:port or name"),
+    "zone": optional_param("zone", "Match flows in this zone (VRF or tenant)", _PORT_SCHEMA),
 }
-_WITH_ORIGIN: Final = _CONDITIONS | {"origin": text("origin", "Match flows owned by this datacenter")}
+_FILTER_PARAMS_WITH_ORIGIN: Final = _FILTER_PARAMS | {
+    "origin": text_param("origin", "Match flows owned by this datacenter")
+}
 
 
-def _filter(conditions: dict[str, Parameter[Any]], *, may_be_blank: bool = False) -> Parameter[FlowFilter]:
-    specs = all_specs(conditions.values())
+def _filter_param(
+    conditions: dict[str, RouteParameter[Any]], *, allow_blank: bool = False
+) -> RouteParameter[FlowFilter]:
+    specs = collect_specs(conditions.values())
 
-    def read(ask: Ask) -> FlowFilter:
-        if not may_be_blank:
-            ask.query.refuse_blank(each["name"] for each in specs)
+    def parse_filter(ctx: RestContext) -> FlowFilter:
+        if not allow_blank:
+            ctx.query.reject_blank(spec["name"] for spec in specs)
         try:
-            return FlowFilter.parse(**{name: condition.read(ask) for name, condition in conditions.items()})
+            return FlowFilter.parse(**{name: condition.read(ctx) for name, condition in conditions.items()})
         except FlowError as error:
             raise InvalidArgument(error.field.replace("tcp_state", "state"), error.problem) from None
 
-    return Parameter(read, *specs)
+    return RouteParameter(parse_filter, *specs)
 
 
-FILTER: Final = _filter(_WITH_ORIGIN, may_be_blank=True)
-CUT_FILTER: Final = _filter(_WITH_ORIGIN)
+FILTER: Final = _filter_param(_FILTER_PARAMS_WITH_ORIGIN, allow_blank=True)
+CUT_FILTER: Final = _filter_param(_FILTER_PARAMS_WITH_ORIGIN)
 """The filter for cutting flows. An empty condition is rejected, because ignoring it would affect more flows than
 intended."""
-DELETION_FILTER: Final = _filter(_CONDITIONS)
+DELETION_FILTER: Final = _filter_param(_FILTER_PARAMS)
 """The filter for deleting flows. It has no origin condition, because `origin` has a different meaning in a delete
 request."""
 
 # --- routes
 
-AS_THEY_CAME: Final = "came"
-ORDERS: Final = (AS_THEY_CAME, *RANKS)
+ARRIVAL_ORDER: Final = "came"
+ORDERS: Final = (ARRIVAL_ORDER, *RANKS)
 LIST_TIME_S_MAX: Final = 0.5
-_MEMBER: Final = rb'"(?:cursor|total|matching)"\s*:\s*(?:"[\w-]*"|\d+)'
-_BEFORE_LIST: Final = re.compile(rb"\s*\{\s*(?:" + _MEMBER + rb'\s*,\s*)*"flows"\s*:\s*(?=\[)')
-_BEHIND_LIST: Final = re.compile(rb"\]\s*(?:,\s*" + _MEMBER + rb"\s*)*\}\s*\Z")
+_ENVELOPE_FIELD: Final = rb'"(?:cursor|total|matching)"\s*:\s*(?:"[\w-]*"|\d+)'
+_ENVELOPE_PREFIX: Final = re.compile(rb"\s*\{\s*(?:" + _ENVELOPE_FIELD + rb'\s*,\s*)*"flows"\s*:\s*(?=\[)')
+_ENVELOPE_SUFFIX: Final = re.compile(rb"\]\s*(?:,\s*" + _ENVELOPE_FIELD + rb"\s*)*\}\s*\Z")
 """Patterns for the text around the flow list in a `list_flows` response. They allow such a response to be posted back
 without parsing it in one piece."""
-_AROUND_BYTES_MAX: Final = 1024
+_ENVELOPE_BYTES_MAX: Final = 1024
 """Maximum bytes searched on each side of the flow list. This limits the cost for a body that is not a `list_flows`
 response, regardless of its length."""
 
 
-ID: Final = in_path("id", "The flow key in hex", FLOW_ID, pattern="(?!(?:count|cut)$)[^/]+")
+ID: Final = path_param("id", "The flow key in hex", FLOW_ID, pattern="(?!(?:count|cut)$)[^/]+")
 """The flow ID path parameter. It excludes `count` and `cut`, which are separate routes with one method each."""
-IDS: Final = several("id", FLOW_ID, "Flow keys in hex")
-LIMIT: Final = page(limits.FLOW_LIST_RECORDS_MAX, bounds.REST_FLOWS_PAGE_DEFAULT)
-ORDER: Final = choice(
+IDS: Final = list_param("id", FLOW_ID, "Flow keys in hex")
+LIMIT: Final = limit_param(limits.FLOW_LIST_RECORDS_MAX, bounds.REST_FLOWS_PAGE_DEFAULT)
+ORDER: Final = choice_param(
     "order",
     ORDERS,
-    AS_THEY_CAME,
-    f"Sort order: by arrival, most bytes or packets first, most recently updated first, or next to expire first. All orders except arrival return at most {limits.FLOW_LIST_RECORDS_MAX} flows",
+    ARRIVAL_ORDER,
+    "Sort order: by arrival, most bytes or packets first, most recently updated first, or next to expire first. "
+    f"All orders except arrival return at most {limits.FLOW_LIST_RECORDS_MAX} flows",
 )
-COUNT: Final = flag("count", "Also return the number of matching flows")
-OWNER: Final = text("origin", "The datacenter that owns the records; default: this node's datacenter", maxLength=limits.FLOW_ORIGIN_BYTES_MAX)
-ONLY_OF: Final = text("origin", "Return only the record owned by this datacenter")
-DELETED_OF: Final = text("origin", "Delete flows owned by this datacenter, or by any with `*`; default: this node's datacenter")
-ALL: Final = flag("all", "Required if neither a filter nor an origin is given")
-ALL_CUT: Final = flag("all", "Required if neither an ID nor a filter is given")
-FLOWS: Final[Spec] = {
+COUNT: Final = flag_param("count", "Also return the number of matching flows")
+WRITE_ORIGIN: Final = text_param(
+    "origin",
+    "The datacenter that owns the records; default: this node's datacenter",
+    maxLength=limits.FLOW_ORIGIN_BYTES_MAX,
+)
+READ_ORIGIN: Final = text_param("origin", "Return only the record owned by this datacenter")
+DELETE_ORIGIN: Final = text_param(
+    "origin", "Delete flows owned by this datacenter, or by any with `*`; default: this node's datacenter"
+)
+DELETE_ALL: Final = flag_param("all", "Required if neither a filter nor an origin is given")
+CUT_ALL: Final = flag_param("all", "Required if neither an ID nor a filter is given")
+FLOWS_BODY: Final[OpenApiSpec] = {
     "required": True,
     "content": {
         JSON: {
             "schema": {
                 "type": "array",
-                "items": ref("FlowInput"),
+                "items": schema_ref("FlowInput"),
                 "minItems": 1,
                 "maxItems": limits.FLOW_BATCH_RECORDS_MAX,
                 "description": "A response object of listFlows is also accepted",
@@ -136,107 +154,145 @@ FLOWS: Final[Spec] = {
     },
 }
 COMMITTED: Final = "committed"
-UNTIL: Final = text(
+UNTIL: Final = text_param(
     "until",
-    "With `applied:dc2`, respond only after that datacenter has also applied the write. On timeout, the response is 503 with `DEADLINE_EXCEEDED` and states that the write succeeded locally",
+    "With `applied:dc2`, respond only after that datacenter has also applied the write. On timeout, "
+    "the response is 503 with `DEADLINE_EXCEEDED` and states that the write succeeded locally",
     COMMITTED,
 )
-_APPLIED: Final = "applied:"
-IF_ABSENT: Final = flag("if_absent", "Claim flows: write a record only if its flow has no live record")
-IF_BACKEND: Final = text("if_backend", "Write a record only if its flow has this backend: address:port, or a name")
-TTL: Final = text("ttl", "Set the deadlines to this duration from now, in seconds or with a unit such as `10m`")
-FIELDS: Final = several(
-    "fields", STRING | {"enum": list(FIELD_NAMES)}, "The fields to update; default: the fields present in the JSON objects"
+_APPLIED_PREFIX: Final = "applied:"
+IF_ABSENT: Final = flag_param("if_absent", "Claim flows: write a record only if its flow has no live record")
+IF_BACKEND: Final = text_param(
+    "if_backend", "Write a record only if its flow has this backend: address:port, or a name"
 )
-IF_UNASSIGNED: Final = flag("if_unassigned", "Update a record only if it has no backend address")
-CREATE: Final = flag("create", "Write the full record if its flow does not exist")
-UPDATED: Final = answer("The live record of each flow, and whether it was written", "FlowsWritten")
-WRITTEN: Final = answer("The number of records written and their log index", "FlowsWritten")
-DELETED: Final = answer("The number of flows deleted and the progress of the scan", "FlowsDeleted")
-CUT_OFF: Final = answer("The number of connections cut", "FlowsCut")
+TTL: Final = text_param("ttl", "Set the deadlines to this duration from now, in seconds or with a unit such as `10m`")
+FIELDS: Final = list_param(
+    "fields",
+    STRING | {"enum": list(FIELD_NAMES)},
+    "The fields to update; default: the fields present in the JSON objects",
+)
+IF_UNASSIGNED: Final = flag_param("if_unassigned", "Update a record only if it has no backend address")
+CREATE: Final = flag_param("create", "Write the full record if its flow does not exist")
+UPDATED_RESPONSE: Final = response_spec("The live record of each flow, and whether it was written", "FlowsWritten")
+WRITTEN_RESPONSE: Final = response_spec("The number of records written and their log index", "FlowsWritten")
+DELETED_RESPONSE: Final = response_spec("The number of flows deleted and the progress of the scan", "FlowsDeleted")
+CUT_RESPONSE: Final = response_spec("The number of connections cut", "FlowsCut")
 
 
 @routes(
-    "GET /v1/flows", READ_FLOWS, FILTER, LIMIT, CURSOR, ORDER, COUNT, LINEARIZABLE, gives=answer("A page of flows", "FlowList")
+    "GET /v1/flows",
+    READ_FLOWS,
+    FILTER,
+    LIMIT,
+    CURSOR,
+    ORDER,
+    COUNT,
+    LINEARIZABLE,
+    responses=response_spec("A page of flows", "FlowList"),
 )
-def list_flows(ask: Ask) -> Reply:
+def list_flows(ctx: RestContext) -> RestResponse:
     """Returns a page of the flows that match all filters.
 
     A page can be short or even empty and still have a cursor, at which the next page continues."""
-    state, asked, order, is_counted = ask.node.state, ask[FILTER], ask[ORDER], ask[COUNT]
+    state, flow_filter, order, include_count = ctx.node.state, ctx[FILTER], ctx[ORDER], ctx[COUNT]
 
-    def told(page: flows.Page, matching: int | None = None) -> Reply:
-        if is_counted and matching is None:
-            matching = state.flows_number(asked, ask.node.now_ms())
-        answered = {
+    def build_response(page: flows.FlowListPage, matching: int | None = None) -> RestResponse:
+        if include_count and matching is None:
+            matching = state.count_matching_flows(flow_filter, ctx.node.now_ms())
+        payload = {
             "flows": [_entry_to_json(entry) for entry in page.flows],
             "cursor": encode_cursor(page.cursor),
-            "total": state.flows_shown(),
+            "total": state.count_visible_flows(),
         }
-        return read_reply(answered if matching is None else answered | {"matching": matching}, page.point)
+        return local_read_response(payload if matching is None else payload | {"matching": matching}, page.point)
 
-    how: dict[str, Any] = {"limit": ask[LIMIT], "cursor": ask[CURSOR], "linearizable": ask[LINEARIZABLE]}
-    if order == AS_THEY_CAME:
-        return ask.run(flows.page(ask, asked, told, fill_s=LIST_TIME_S_MAX, **how))
-    return ask.run(flows.ranked(ask, asked, told, order=order, **how))
+    options: dict[str, Any] = {"limit": ctx[LIMIT], "cursor": ctx[CURSOR], "linearizable": ctx[LINEARIZABLE]}
+    if order == ARRIVAL_ORDER:
+        return ctx.run(flows.list_page(ctx, flow_filter, build_response, fill_s=LIST_TIME_S_MAX, **options))
+    return ctx.run(flows.list_ranked(ctx, flow_filter, build_response, order=order, **options))
 
 
-@routes("GET /v1/flows/count", READ_FLOWS, FILTER, LINEARIZABLE, gives=answer("The flow counts", "FlowCounts"))
-def count_flows(ask: Ask) -> Reply:
+@routes(
+    "GET /v1/flows/count", READ_FLOWS, FILTER, LINEARIZABLE, responses=response_spec("The flow counts", "FlowCounts")
+)
+def count_flows(ctx: RestContext) -> RestResponse:
     """Counts the flows that match all filters, grouped by backend and TCP state."""
 
-    def told(found: Counter[Group], point: ReadPoint) -> Reply:
-        groups = grouped(found, by_backend=True, by_tcp_state=True)
+    def build_response(totals: Counter[FlowGroup], point: ReadPoint) -> RestResponse:
+        groups = merge_groups(totals, by_backend=True, by_tcp_state=True)
         counts = [
             count_to_json(count, group.tcp_state, (group.address, group.port), group.name.decode())
             for group, count in groups.most_common()
         ]
-        return read_reply({"flows": found.total(), "counts": counts}, point)
+        return local_read_response({"flows": totals.total(), "counts": counts}, point)
 
-    return ask.run(flows.survey(ask, ask[FILTER], told, linearizable=ask[LINEARIZABLE]))
+    return ctx.run(flows.count_by_group(ctx, ctx[FILTER], build_response, linearizable=ctx[LINEARIZABLE]))
 
 
-@routes("GET /v1/flows/{id}", READ_FLOWS, ID, ONLY_OF, LINEARIZABLE, gives=answer("The flow", "Flow"), errors=(404,))
-def get_flow(ask: Ask) -> Reply:
+@routes(
+    "GET /v1/flows/{id}",
+    READ_FLOWS,
+    ID,
+    READ_ORIGIN,
+    LINEARIZABLE,
+    responses=response_spec("The flow", "Flow"),
+    errors=(404,),
+)
+def get_flow(ctx: RestContext) -> RestResponse:
     """Returns one flow. If several datacenters have a record for it, returns the newest."""
-    key, origin = _key(ask[ID]), ask[ONLY_OF]
+    key, origin = _parse_flow_id(ctx[ID]), ctx[READ_ORIGIN]
 
-    def told(found: Sequence[FlowEntry | None], point: ReadPoint) -> Reply:
-        (entry,) = found
+    def build_response(entries: Sequence[StoredFlow | None], point: ReadPoint) -> RestResponse:
+        (entry,) = entries
         if entry is None:
             raise NotFound(f"flow {key.hex()} not found" + (f" in origin {origin}" if origin else ""))
-        return read_reply(_entry_to_json(entry), point)
+        return local_read_response(_entry_to_json(entry), point)
 
-    return ask.run(flows.get(ask, [key], told, linearizable=ask[LINEARIZABLE], origin=origin))
+    return ctx.run(flows.get(ctx, [key], build_response, linearizable=ctx[LINEARIZABLE], origin=origin))
 
 
-@routes("POST /v1/flows", WRITE_FLOWS, OWNER, IF_ABSENT, IF_BACKEND, TTL, UNTIL, SESSION, body=FLOWS, gives=WRITTEN)
-def put_flows(ask: Ask) -> Reply:
+@routes(
+    "POST /v1/flows",
+    WRITE_FLOWS,
+    WRITE_ORIGIN,
+    IF_ABSENT,
+    IF_BACKEND,
+    TTL,
+    UNTIL,
+    SESSION,
+    body=FLOWS_BODY,
+    responses=WRITTEN_RESPONSE,
+)
+def put_flows(ctx: RestContext) -> RestResponse:
     """Writes complete flow records: atomically, or, with a condition, only those that satisfy it.
 
     If both conditions are given, either one is sufficient."""
-    options = _update_options(ask)._replace(if_absent=ask[IF_ABSENT])
+    options = _parse_update_options(ctx)._replace(if_absent=ctx[IF_ABSENT])
     if any(options):
-        return _update(ask, _body(ask), options)
-    origin, elsewhere, until_s = ask[OWNER], _elsewhere(ask), monotonic() + ask.timeout_s()
-    if ask.content_type() == BYTES_TYPE:
-        body = ask.body()
-        written = flows.put(ask, body, size_bytes=len(body), origin=origin, where="records")
+        return _apply_update(ctx, _read_body(ctx), options)
+    origin, remote_datacenter, deadline_s = (
+        ctx[WRITE_ORIGIN],
+        _parse_wait_datacenter(ctx),
+        monotonic() + ctx.timeout_s(),
+    )
+    if ctx.content_type() == BYTES_TYPE:
+        body = ctx.body()
+        operation = flows.put(ctx, body, size_bytes=len(body), origin=origin, field_name="records")
     else:
-        body = ask.json_body()
-        written = flows.put(ask, lambda: _records(body), size_bytes=len(body), origin=origin, where="body")
-    done = ask.run(written)
-    ask.number = done.records
-    if elsewhere:
-        _wait_applied(ask, done.index, elsewhere, until_s)
-    answered = {"records": done.records, "index": done.index}
-    return json_reply(answered | ({"ended": done.ended} if done.ended else {}), index=done.index)
+        body = ctx.json_body()
+        operation = flows.put(ctx, lambda: _parse_records(body), size_bytes=len(body), origin=origin, field_name="body")
+    result = ctx.run(operation)
+    ctx.audit_count = result.records
+    if remote_datacenter:
+        _wait_applied(ctx, result.index, remote_datacenter, deadline_s)
+    payload = {"records": result.records, "index": result.index}
+    return json_response(payload | ({"ended": result.ended} if result.ended else {}), index=result.index)
 
 
 @routes(
     "PATCH /v1/flows",
     WRITE_FLOWS,
-    OWNER,
+    WRITE_ORIGIN,
     FIELDS,
     IF_BACKEND,
     IF_UNASSIGNED,
@@ -244,143 +300,175 @@ def put_flows(ask: Ask) -> Reply:
     TTL,
     UNTIL,
     SESSION,
-    body=FLOWS,
-    gives=UPDATED,
+    body=FLOWS_BODY,
+    responses=UPDATED_RESPONSE,
 )
-def update_flows(ask: Ask) -> Reply:
+def update_flows(ctx: RestContext) -> RestResponse:
     """Updates selected fields of live flows, or renews them with `ttl`."""
-    ask.query.refuse_blank(("fields",))
-    options, body = _update_options(ask)._replace(if_unassigned=ask[IF_UNASSIGNED]), _body(ask)
-    fields = ask[FIELDS] or _members_given(ask, body) or ["deadline_ms"] * bool(options.ttl_ms)
+    ctx.query.reject_blank(("fields",))
+    options, body = _parse_update_options(ctx)._replace(if_unassigned=ctx[IF_UNASSIGNED]), _read_body(ctx)
+    fields = ctx[FIELDS] or _fields_in_body(ctx, body) or ["deadline_ms"] * bool(options.ttl_ms)
     if not fields:
         raise InvalidArgument("fields", "nothing to update: specify `fields`, `ttl`, or JSON objects with new values")
     if_present = not (options.if_backend or options.if_unassigned)
-    options = options._replace(fields=tuple(fields), if_absent=ask[CREATE], if_present=if_present)
-    return _update(ask, body, options)
+    options = options._replace(fields=tuple(fields), if_absent=ctx[CREATE], if_present=if_present)
+    return _apply_update(ctx, body, options)
 
 
-def _update_options(ask: Ask) -> flow_updates.UpdateOptions:
-    ask.query.refuse_blank(("if_backend", "ttl"))
-    ttl_s = parse_duration(ask[TTL]) if ask[TTL] else 0
-    if ttl_s is None or (ask[TTL] and not 0 < ttl_s * 1000 <= limits.FLOW_TTL_MS_MAX):
-        raise InvalidArgument("ttl", f"{ask[TTL]!r:.40} must be a positive duration of at most 100 years, such as {EXAMPLES}")
-    return flow_updates.UpdateOptions(if_backend=ask[IF_BACKEND], ttl_ms=math.ceil(round(ttl_s * 1000, 3)))
+def _parse_update_options(ctx: RestContext) -> flow_updates.UpdateOptions:
+    ctx.query.reject_blank(("if_backend", "ttl"))
+    ttl_s = parse_duration(ctx[TTL]) if ctx[TTL] else 0
+    if ttl_s is None or (ctx[TTL] and not 0 < ttl_s * 1000 <= limits.FLOW_TTL_MS_MAX):
+        raise InvalidArgument(
+            "ttl", f"{ctx[TTL]!r:.40} must be a positive duration of at most 100 years, such as {EXAMPLES}"
+        )
+    return flow_updates.UpdateOptions(if_backend=ctx[IF_BACKEND], ttl_ms=math.ceil(round(ttl_s * 1000, 3)))
 
 
-def _body(ask: Ask) -> bytes:
-    return ask.body() if ask.content_type() == BYTES_TYPE else ask.json_body()
+def _read_body(ctx: RestContext) -> bytes:
+    return ctx.body() if ctx.content_type() == BYTES_TYPE else ctx.json_body()
 
 
-def _members_given(ask: Ask, body: bytes) -> list[str]:
+def _fields_in_body(ctx: RestContext, body: bytes) -> list[str]:
     """Returns the flow fields that are set in the request's JSON objects. Raises InvalidArgument if the objects set
     different fields."""
-    if ask.content_type() == BYTES_TYPE:
+    if ctx.content_type() == BYTES_TYPE:
         return []
-    items = read_list(_list_in(body), limits.FLOW_UPDATE_RECORDS_MAX, "flows")
-    members = [[name for name in FIELD_NAMES if item.get(name) is not None] for item in items if isinstance(item, dict)]
-    for number, names in enumerate(members):
-        if names != members[0]:
-            raise InvalidArgument(f"flows[{number}]", "updates different fields than flows[0]; send it in a separate request")
-    return members[0] if members else []
+    items = iter_json_array(_extract_flow_list(body), limits.FLOW_UPDATE_RECORDS_MAX, "flows")
+    field_sets = [
+        [name for name in FIELD_NAMES if item.get(name) is not None] for item in items if isinstance(item, dict)
+    ]
+    for position, names in enumerate(field_sets):
+        if names != field_sets[0]:
+            raise InvalidArgument(
+                f"flows[{position}]", "updates different fields than flows[0]; send it in a separate request"
+            )
+    return field_sets[0] if field_sets else []
 
 
-def _update(ask: Ask, body: bytes, options: flow_updates.UpdateOptions) -> Reply:
-    origin, elsewhere, until_s = ask[OWNER], _elsewhere(ask), monotonic() + ask.timeout_s()
-    is_batch = ask.content_type() == BYTES_TYPE
-    given, where = (body, "records") if is_batch else (partial(_records, body), "body")
-    done = ask.run(flow_updates.update(ask, given, options, size_bytes=len(body), origin=origin, where=where))
-    ask.number = done.records
-    if elsewhere:
-        _wait_applied(ask, done.index, elsewhere, until_s)
+def _apply_update(ctx: RestContext, body: bytes, options: flow_updates.UpdateOptions) -> RestResponse:
+    origin, remote_datacenter, deadline_s = (
+        ctx[WRITE_ORIGIN],
+        _parse_wait_datacenter(ctx),
+        monotonic() + ctx.timeout_s(),
+    )
+    is_batch = ctx.content_type() == BYTES_TYPE
+    records, where = (body, "records") if is_batch else (partial(_parse_records, body), "body")
+    result = ctx.run(flow_updates.update(ctx, records, options, size_bytes=len(body), origin=origin, field_name=where))
+    ctx.audit_count = result.records
+    if remote_datacenter:
+        _wait_applied(ctx, result.index, remote_datacenter, deadline_s)
     results = [
         {"applied": bool(applied)} | ({"flow": _entry_to_json(entry)} if entry else {})
-        for applied, entry in zip(done.applied, flow_updates.live_entries(done), strict=True)
+        for applied, entry in zip(result.applied, flow_updates.iter_live_entries(result), strict=True)
     ]
-    return json_reply({"records": done.records, "index": done.index, "results": results}, index=done.index)
+    return json_response({"records": result.records, "index": result.index, "results": results}, index=result.index)
 
 
-def _elsewhere(ask: Ask) -> str:
+def _parse_wait_datacenter(ctx: RestContext) -> str:
     """Returns the remote datacenter that must apply the write before the response is sent, or "" if there is none.
     Raises InvalidArgument. Call it before the write, so that an invalid datacenter is rejected before anything is
     written."""
-    text, own = ask[UNTIL], ask.datacenter
-    if text in (COMMITTED, _APPLIED + own):
+    text, local_datacenter = ctx[UNTIL], ctx.datacenter
+    if text in (COMMITTED, _APPLIED_PREFIX + local_datacenter):
         return ""
-    there = [view.datacenter for view in ask.node.links.views()]
-    datacenter = text.removeprefix(_APPLIED)
-    if not text.startswith(_APPLIED) or datacenter not in there:
-        words = ", ".join([COMMITTED, *(_APPLIED + name for name in (own, *there))])
-        raise InvalidArgument("until", f"must be one of {words}, not {text[:80]!r} (to wait for a member, use GET /v1/applied)")
+    linked_datacenters = [view.datacenter for view in ctx.node.links.views()]
+    datacenter = text.removeprefix(_APPLIED_PREFIX)
+    if not text.startswith(_APPLIED_PREFIX) or datacenter not in linked_datacenters:
+        valid_values = ", ".join(
+            [COMMITTED, *(_APPLIED_PREFIX + name for name in (local_datacenter, *linked_datacenters))]
+        )
+        raise InvalidArgument(
+            "until", f"must be one of {valid_values}, not {text[:80]!r} (to wait for a member, use GET /v1/applied)"
+        )
     return datacenter
 
 
-def _wait_applied(ask: Ask, index: int, datacenter: str, until_s: float) -> None:
+def _wait_applied(ctx: RestContext, index: int, datacenter: str, deadline_s: float) -> None:
     """Waits until the remote datacenter has applied the write. On failure, raises OutcomeUnknown, stating that the
     write succeeded locally but may not have been applied there."""
-    timeout_s = max(0.001, until_s - monotonic())
+    timeout_s = max(0.001, deadline_s - monotonic())
     try:
-        ask.run(cluster.wait_applied(ask, index, datacenter=datacenter, timeout_s=timeout_s))
+        ctx.run(cluster.wait_applied(ctx, index, datacenter=datacenter, timeout_s=timeout_s))
     except RocinanteError as error:
         raise OutcomeUnknown(NotApplied(index, {datacenter: error.message}).message) from None
 
 
-def _records(body: bytes) -> list[FlowRecord]:
+def _parse_records(body: bytes) -> list[FlowRecord]:
     """Parses flow records from a JSON body that is either a list or a `list_flows` response. Raises InvalidArgument
     naming the invalid element and field."""
-    items = read_list(_list_in(body), limits.FLOW_BATCH_RECORDS_MAX, "flows")
-    return [record_from_json(item, f"flows[{number}]", 0) for number, item in enumerate(items)]
+    items = iter_json_array(_extract_flow_list(body), limits.FLOW_BATCH_RECORDS_MAX, "flows")
+    return [record_from_json(item, f"flows[{position}]", 0) for position, item in enumerate(items)]
 
 
-def _list_in(body: bytes) -> bytes:
+def _extract_flow_list(body: bytes) -> bytes:
     """Extracts the flow list from a `list_flows` response. Returns any other body unchanged."""
-    begin = _BEFORE_LIST.match(body, 0, _AROUND_BYTES_MAX)
-    end = _BEHIND_LIST.search(body, max(0, len(body) - _AROUND_BYTES_MAX))
-    return body if begin is None or end is None else body[begin.end() : end.start() + 1]
+    prefix = _ENVELOPE_PREFIX.match(body, 0, _ENVELOPE_BYTES_MAX)
+    suffix = _ENVELOPE_SUFFIX.search(body, max(0, len(body) - _ENVELOPE_BYTES_MAX))
+    return body if prefix is None or suffix is None else body[prefix.end() : suffix.start() + 1]
 
 
-@routes("DELETE /v1/flows", WRITE_FLOWS, DELETION_FILTER, DELETED_OF, ALL, CURSOR, TIMEOUT, gives=DELETED)
-def delete_flows(ask: Ask) -> Reply:
+@routes(
+    "DELETE /v1/flows",
+    WRITE_FLOWS,
+    DELETION_FILTER,
+    DELETE_ORIGIN,
+    DELETE_ALL,
+    CURSOR,
+    TIMEOUT,
+    responses=DELETED_RESPONSE,
+)
+def delete_flows(ctx: RestContext) -> RestResponse:
     """Deletes the flows that match all filters. Repeat with the returned cursor until it is empty.
 
     Flows of a linked datacenter are deleted only if `origin` selects it."""
-    how: dict[str, Any] = {"origin": ask[DELETED_OF], "cursor": ask[CURSOR], "everything": ask[ALL]}
-    done = ask.run(flows.delete_where(ask, ask[DELETION_FILTER], **how))
-    ask.number = done.deleted
-    return json_reply(done._asdict() | {"cursor": encode_cursor(done.cursor)}, index=done.index)
+    options: dict[str, Any] = {"origin": ctx[DELETE_ORIGIN], "cursor": ctx[CURSOR], "everything": ctx[DELETE_ALL]}
+    result = ctx.run(flows.delete_where(ctx, ctx[DELETION_FILTER], **options))
+    ctx.audit_count = result.deleted
+    return json_response(result._asdict() | {"cursor": encode_cursor(result.cursor)}, index=result.index)
 
 
-@routes("DELETE /v1/flows/{id}", WRITE_FLOWS, ID, OWNER, SESSION, gives=answer("The number of flows deleted", "FlowDeleted"))
-def delete_flow(ask: Ask) -> Reply:
+@routes(
+    "DELETE /v1/flows/{id}",
+    WRITE_FLOWS,
+    ID,
+    WRITE_ORIGIN,
+    SESSION,
+    responses=response_spec("The number of flows deleted", "FlowDeleted"),
+)
+def delete_flow(ctx: RestContext) -> RestResponse:
     """Deletes one flow. A missing flow is not an error.
 
     The flow ends in all linked datacenters, regardless of which one wrote it. If nothing was deleted and the flow
     exists under another origin, `elsewhere` contains that origin."""
-    key, node = _key(ask[ID]), ask.node
-    outcome = ask.run(flows.delete(ask, [key], origin=ask[OWNER]))
-    answered: dict[str, Any] = {"deleted": flows.count_of(outcome), "index": outcome.index}
-    if not answered["deleted"]:
-        (entry,) = node.state.flows_get([key], node.now_ms())
-        answered |= {"elsewhere": entry.origin} if entry is not None else {}
-    return json_reply(answered, index=outcome.index)
+    key, node = _parse_flow_id(ctx[ID]), ctx.node
+    outcome = ctx.run(flows.delete(ctx, [key], origin=ctx[WRITE_ORIGIN]))
+    payload: dict[str, Any] = {"deleted": flows.affected_count(outcome), "index": outcome.index}
+    if not payload["deleted"]:
+        (entry,) = node.state.get_flows([key], node.now_ms())
+        payload |= {"elsewhere": entry.origin} if entry is not None else {}
+    return json_response(payload, index=outcome.index)
 
 
-@routes("POST /v1/flows/cut", WRITE_FLOWS, IDS, CUT_FILTER, ALL_CUT, CURSOR, TIMEOUT, gives=CUT_OFF)
-def cut_flows(ask: Ask) -> Reply:
+@routes("POST /v1/flows/cut", WRITE_FLOWS, IDS, CUT_FILTER, CUT_ALL, CURSOR, TIMEOUT, responses=CUT_RESPONSE)
+def cut_flows(ctx: RestContext) -> RestResponse:
     """Cuts connections on all gateways, selected by flow ID or by filter.
 
     Repeat with the returned cursor until it is empty. New connections are not affected."""
-    ask.query.refuse_blank(("id",))
-    ids = ask[IDS]
+    ctx.query.reject_blank(("id",))
+    ids = ctx[IDS]
     if len(ids) > limits.FLOW_GET_KEYS_MAX:
         raise InvalidArgument("id", f"has {len(ids)} values; the maximum is {limits.FLOW_GET_KEYS_MAX}")
-    keys = [*map(_key, ids)]
-    done = ask.run(flows.cut(ask, keys, ask[CUT_FILTER], cursor=ask[CURSOR], everything=ask[ALL_CUT]))
-    ask.number = done.cut
-    gateways = connected_gateways(ask.node.agents.views())
-    return json_reply(done._asdict() | {"cursor": encode_cursor(done.cursor), "gateways": gateways}, index=done.index)
+    keys = [*map(_parse_flow_id, ids)]
+    result = ctx.run(flows.cut(ctx, keys, ctx[CUT_FILTER], cursor=ctx[CURSOR], match_all=ctx[CUT_ALL]))
+    ctx.audit_count = result.cut
+    gateways = count_connected_gateways(ctx.node.agents.views())
+    return json_response(
+        result._asdict() | {"cursor": encode_cursor(result.cursor), "gateways": gateways}, index=result.index
+    )
 
 
-def _key(text: str) -> bytes:
+def _parse_flow_id(text: str) -> bytes:
     """Converts a flow ID, which is the key in hex, to the key. Raises InvalidArgument."""
     try:
         key = bytes.fromhex(text)
@@ -392,5 +480,5 @@ def _key(text: str) -> bytes:
     return key
 
 
-def _entry_to_json(entry: FlowEntry) -> dict[str, Any]:
+def _entry_to_json(entry: StoredFlow) -> dict[str, Any]:
     return record_to_json(unpack_record(entry.key, entry.value), entry.origin)

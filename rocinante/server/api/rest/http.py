@@ -33,8 +33,9 @@ Json = Any
 JsonObject = dict[str, Json]
 
 
-class Query:
+class QueryParams:
     """The parsed query string of a request, with typed accessors that raise InvalidArgument."""
+
     def __init__(self, text: str) -> None:
         try:
             self._values = parse_qs(text, keep_blank_values=True, errors="strict", max_num_fields=QUERY_PARAMETERS_MAX)
@@ -43,12 +44,12 @@ class Query:
         except ValueError:
             raise InvalidArgument("query", f"has more than {QUERY_PARAMETERS_MAX} parameters") from None
 
-    def many(self, name: str) -> list[str]:
+    def get_list(self, name: str) -> list[str]:
         """Returns all values of a parameter that can be repeated or comma-separated."""
         values = self._values.get(name, [])
         return [part.strip() for value in values for part in value.split(",") if part.strip()]
 
-    def text(self, name: str, default: str = "") -> str:
+    def get_text(self, name: str, default: str = "") -> str:
         values = self._values.get(name)
         if values is None:
             return default
@@ -56,45 +57,46 @@ class Query:
             raise InvalidArgument(name, "must not be specified more than once")
         return values[0]
 
-    def optional(self, name: str) -> str | None:
-        return self.text(name) if name in self._values else None
+    def get_optional(self, name: str) -> str | None:
+        return self.get_text(name) if name in self._values else None
 
-    def integer(self, name: str, default: int, *, least: int = 0, most: int = U64_MAX) -> int:
-        text = self.optional(name)
-        return default if text is None else parse_integer(name, text, least=least, most=most)
+    def get_int(self, name: str, default: int, *, minimum: int = 0, maximum: int = U64_MAX) -> int:
+        text = self.get_optional(name)
+        return default if text is None else parse_integer(name, text, minimum=minimum, maximum=maximum)
 
-    def flag(self, name: str) -> bool:
+    def get_flag(self, name: str) -> bool:
         """Returns a boolean parameter. `?name`, `?name=true` and `?name=1` are true."""
-        text = self.text(name, "false").lower()
+        text = self.get_text(name, "false").lower()
         if text in {"", "true", "1", "yes"}:
             return True
         if text in {"false", "0", "no"}:
             return False
         raise InvalidArgument(name, f"must be true or false, not {text!r}")
 
-    def choice(self, name: str, choices: tuple[str, ...], default: str) -> str:
-        text = self.text(name, default)
+    def get_choice(self, name: str, choices: tuple[str, ...], default: str) -> str:
+        text = self.get_text(name, default)
         if text not in choices:
             raise InvalidArgument(name, f"must be one of {', '.join(choices)}, not {text!r}")
         return text
 
-    def refuse_blank(self, names: Iterable[str]) -> None:
+    def reject_blank(self, names: Iterable[str]) -> None:
         """Raises InvalidArgument if any of the named parameters is present but empty."""
         for name in names:
             if not all(value.strip(" ,") for value in self._values.get(name, ())):
                 raise InvalidArgument(name, "must not be empty")
 
-    def refuse_others(self, names: Collection[str]) -> None:
+    def reject_unknown(self, names: Collection[str]) -> None:
         """Raises InvalidArgument if the query has a parameter that is not in `names`."""
         for name in self._values:
             if name not in names:
-                takes = ", ".join(sorted(names)) or "none"
-                raise InvalidArgument(name, f"is not a parameter of this request; valid parameters: {takes}")
+                valid_names = ", ".join(sorted(names)) or "none"
+                raise InvalidArgument(name, f"is not a parameter of this request; valid parameters: {valid_names}")
 
 
 @dataclass(slots=True)
-class Reply:
+class RestResponse:
     """The HTTP response that a route handler returns."""
+
     body: bytes | Iterable[bytes] = b""
     status: int = 200
     content_type: str = JSON_TYPE
@@ -103,7 +105,7 @@ class Reply:
     """The log index that the response reflects, or 0 if there is none."""
 
 
-class Chunks:
+class StreamingBody:
     """A streaming response body for one client. `close` is called when the body ends or the client disconnects."""
 
     def __init__(self, chunks: Iterator[bytes], close: Callable[[], None]) -> None:
@@ -120,25 +122,27 @@ class Chunks:
             raise
 
 
-def json_reply(value: Json, status: int = 200, *, index: int = 0, headers: dict[str, str] | None = None) -> Reply:
+def json_response(
+    value: Json, status: int = 200, *, index: int = 0, headers: dict[str, str] | None = None
+) -> RestResponse:
     body = json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
-    return Reply(body, status, JSON_TYPE, headers or {}, index)
+    return RestResponse(body, status, JSON_TYPE, headers or {}, index)
 
 
-def read_reply(value: Json, point: ReadPoint) -> Reply:
+def local_read_response(value: Json, point: ReadPoint) -> RestResponse:
     """Builds the JSON response to a read of this node's local tables. `Rocinante-Age-Ms` gives the maximum age of a
     stale read."""
-    return json_reply(value, index=point.index, headers={"Rocinante-Age-Ms": str(point.age_ms)})
+    return json_response(value, index=point.index, headers={"Rocinante-Age-Ms": str(point.age_ms)})
 
 
-def head_reply(content_type: str) -> Reply:
+def head_response(content_type: str) -> RestResponse:
     """Builds the response to a HEAD request whose content length only a GET could determine. The body is an iterator,
     so it has no length, and its bytes are never sent."""
-    return Reply(iter([b"..."]), content_type=content_type)
+    return RestResponse(iter([b"..."]), content_type=content_type)
 
 
-def text_reply(text: str, status: int = 200) -> Reply:
-    return Reply(text.encode(), status, TEXT_TYPE)
+def text_response(text: str, status: int = 200) -> RestResponse:
+    return RestResponse(text.encode(), status, TEXT_TYPE)
 
 
 def encode_cursor(content: bytes) -> str:
@@ -155,80 +159,80 @@ def decode_cursor(text: str) -> bytes:
 def parse_json(body: bytes) -> Json:
     """Parses a request body as JSON. Raises InvalidArgument."""
     try:
-        return json.loads(body, parse_constant=_refuse_constant)
+        return json.loads(body, parse_constant=_reject_constant)
     except (ValueError, RecursionError) as error:
-        raise _not_json(error) from None
+        raise _invalid_json_error(error) from None
 
 
-def _not_json(error: ValueError | RecursionError) -> InvalidArgument:
+def _invalid_json_error(error: ValueError | RecursionError) -> InvalidArgument:
     text = "nested too deeply" if isinstance(error, RecursionError) else str(error)
     return InvalidArgument("body", f"is not valid JSON: {text}")
 
 
-def _refuse_constant(name: str) -> None:
+def _reject_constant(name: str) -> None:
     """Rejects NaN and Infinity, which `json.loads` would otherwise accept."""
     raise ValueError(f"{name} is not a JSON value")
 
 
 _ELEMENT_CHARS_MAX: Final = 64 * KIB
-_PART_CHARS: Final = 4 * _ELEMENT_CHARS_MAX
+_WINDOW_CHARS: Final = 4 * _ELEMENT_CHARS_MAX
 """Size of the text window in which one array element is parsed, so that an oversized element cannot hold the GIL for
 long."""
-_DECODER: Final = json.JSONDecoder(parse_constant=_refuse_constant)
-_SPACE: Final = re.compile(r"[ \t\n\r]*")
+_DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant)
+_WHITESPACE: Final = re.compile(r"[ \t\n\r]*")
 
 
-def read_list(body: bytes, most: int, what: str) -> Iterator[Any]:
+def iter_json_array(body: bytes, max_items: int, item_name: str) -> Iterator[Any]:
     """Parses a JSON array incrementally and yields its elements. Raises InvalidArgument if the body is not an array, is
     empty, has more than `max_items` elements, or has an oversized element. The error names `body`, or the element as
     `item_name[INDEX]`."""
     try:
         text = body.decode(json.detect_encoding(body), "surrogatepass").strip(" \t\n\r")
         if not text.startswith("["):
-            _DECODER.decode(text[:_PART_CHARS])
-            raise InvalidArgument("body", f"must be a list of {what}")
-        at = _after_space(text, 1)
-        if text[at:] == "]":
+            _DECODER.decode(text[:_WINDOW_CHARS])
+            raise InvalidArgument("body", f"must be a list of {item_name}")
+        offset = _skip_whitespace(text, 1)
+        if text[offset:] == "]":
             raise InvalidArgument("body", "must not be an empty list")
-        begin, part = 0, text[:_PART_CHARS]
-        for number in range(most):
-            if at + _ELEMENT_CHARS_MAX > begin + len(part):
-                begin, part = at, text[at : at + _PART_CHARS]
-            element, at = _element(text, part, begin, at, f"{what}[{number}]")
+        window_start, window = 0, text[:_WINDOW_CHARS]
+        for position in range(max_items):
+            if offset + _ELEMENT_CHARS_MAX > window_start + len(window):
+                window_start, window = offset, text[offset : offset + _WINDOW_CHARS]
+            element, offset = _parse_element(text, window, window_start, offset, f"{item_name}[{position}]")
             yield element
-            at = _after_space(text, at)
-            if text[at : at + 1] != ",":
+            offset = _skip_whitespace(text, offset)
+            if text[offset : offset + 1] != ",":
                 break
-            at = _after_space(text, at + 1)
+            offset = _skip_whitespace(text, offset + 1)
         else:
-            raise InvalidArgument("body", f"has more than {most} {what}")
-        if text[at:] != "]":
+            raise InvalidArgument("body", f"has more than {max_items} {item_name}")
+        if text[offset:] != "]":
             raise json.JSONDecodeError(
-                "Extra data" if text[at : at + 1] == "]" else "Expecting ',' delimiter", text, at
+                "Extra data" if text[offset : offset + 1] == "]" else "Expecting ',' delimiter", text, offset
             )
     except (ValueError, RecursionError) as error:
-        raise _not_json(error) from None
+        raise _invalid_json_error(error) from None
 
 
-def _after_space(text: str, at: int) -> int:
-    found = _SPACE.match(text, at)
-    return found.end() if found else at
+def _skip_whitespace(text: str, offset: int) -> int:
+    match = _WHITESPACE.match(text, offset)
+    return match.end() if match else offset
 
 
-def _element(text: str, part: str, begin: int, at: int, name: str) -> tuple[Any, int]:
+def _parse_element(text: str, window: str, window_start: int, offset: int, name: str) -> tuple[Any, int]:
     """Parses the array element at `offset` in `text`, and returns it with the offset after it. `window` is the slice of
     `text` from `window_start` that the element must fit in."""
-    is_cut = begin + len(part) < len(text)
+    is_truncated = window_start + len(window) < len(text)
     try:
-        element, end = _DECODER.raw_decode(part, at - begin)
+        element, end = _DECODER.raw_decode(window, offset - window_start)
     except json.JSONDecodeError as error:
-        if is_cut and (error.pos >= len(part) - 1 or error.msg.startswith("Unterminated")):
-            raise _too_large(name) from None
-        raise json.JSONDecodeError(error.msg, text, begin + error.pos) from None
-    if begin + end - at > _ELEMENT_CHARS_MAX:
-        raise _too_large(name)
-    return element, begin + end
+        if is_truncated and (error.pos >= len(window) - 1 or error.msg.startswith("Unterminated")):
+            raise _too_large_error(name) from None
+        raise json.JSONDecodeError(error.msg, text, window_start + error.pos) from None
+    if window_start + end - offset > _ELEMENT_CHARS_MAX:
+        raise _too_large_error(name)
+    return element, window_start + end
 
 
-def _too_large(name: str) -> InvalidArgument:
+def _too_large_error(name: str) -> InvalidArgument:
     return InvalidArgument(name, f"is larger than {_ELEMENT_CHARS_MAX} characters")

@@ -32,20 +32,20 @@ from prometheus_client.utils import floatToGoString
 
 from rocinante.identity import format_id
 from rocinante.pb.etcd import rpc_pb2
-from rocinante.server.api.rest.context import Ask, RestContext
-from rocinante.server.api.rest.http import Reply
-from rocinante.server.api.rest.routing import STRING, Routes, answer
+from rocinante.server.api.rest.context import RestContext, RestServerState
+from rocinante.server.api.rest.http import RestResponse
+from rocinante.server.api.rest.routing import STRING, RouteGroup, response_spec
 from rocinante.server.auth.permissions import METRICS
 from rocinante.server.interfaces import LinkState, LinkView, NodeStatus
 from rocinante.version import __version__
 
-routes = Routes("health")
-_TEXT: Final = {kind: {"schema": STRING} for kind in ("text/plain", "application/openmetrics-text")}
+routes = RouteGroup("health")
+_METRICS_CONTENT: Final = {kind: {"schema": STRING} for kind in ("text/plain", "application/openmetrics-text")}
 ROLES: Final = ("not_ready", "follower", "candidate", "leader")
 _HISTOGRAM: Final = re.compile(r"(.+)_(bucket|sum|count)")
 
 
-_LINK_NUMBERS: Final[dict[str, Callable[[LinkView], float]]] = {
+_LINK_METRICS: Final[dict[str, Callable[[LinkView], float]]] = {
     "link_lag_seconds": lambda link: link.lag_ms / 1000,
     "link_lag_records": lambda link: link.lag_records,
     "link_flows": lambda link: link.flows,
@@ -62,103 +62,103 @@ _LINK_NUMBERS: Final[dict[str, Callable[[LinkView], float]]] = {
 }
 
 
-PREFIX: Final = "rocinante_"
-_SAMPLE: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{(.*)\})?")
+METRIC_PREFIX: Final = "rocinante_"
+_SAMPLE_KEY: Final = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{(.*)\})?")
 _ESCAPE: Final = re.compile(r"\\(.)")
 _LABEL: Final = re.compile(r'([a-zA-Z_][a-zA-Z0-9_]*)="((?:[^"\\]|\\.)*)"')
 
 
-class Sample(NamedTuple):
+class MetricSample(NamedTuple):
     name: str
     labels: tuple[tuple[str, str], ...]
     value: float
 
 
-def parse_sample(key: str, value: float) -> Sample:
+def parse_sample(key: str, value: float) -> MetricSample:
     """Parses a key of `NodePort.metrics` and its value into a sample. Raises ValueError if the name is not valid in
     Prometheus."""
-    match = _SAMPLE.fullmatch(key)
+    match = _SAMPLE_KEY.fullmatch(key)
     if not match:
         raise ValueError(f"{key!r} is not a valid metric name")
     labels = tuple(
-        (name, _ESCAPE.sub(lambda found: "\n" if found[1] == "n" else found[1], text))
+        (name, _ESCAPE.sub(lambda escape: "\n" if escape[1] == "n" else escape[1], text))
         for name, text in _LABEL.findall(match[2] or "")
     )
-    return Sample(match[1].removeprefix(PREFIX), labels, float(value))
+    return MetricSample(match[1].removeprefix(METRIC_PREFIX), labels, float(value))
 
 
 class NodeCollector(Collector):
     """A Prometheus collector that reads the node's metrics at scrape time."""
 
-    def __init__(self, context: RestContext) -> None:
-        self._context = context
+    def __init__(self, server: RestServerState) -> None:
+        self._server = server
 
     def collect(self) -> Iterable[Metric]:
-        node, status = self._context.node, self._context.node.status()
-        about = {"version": __version__, "cluster_id": format_id(status.cluster_id)}
-        about |= {name: getattr(status, name) for name in ("name", "cluster", "datacenter", "lineage", "storage")}
-        yield InfoMetricFamily(f"{PREFIX}node", "Identity and version of this node.", about)
-        waiting = _sample("rest_queue_depth", self._context.queue_depth())
-        growth = _sample("backend_growth", node.monitor.growth())
-        own = [*_of_status(status), *_of_links(node.links.views()), growth, waiting]
-        known = {sample.name for sample in own}
-        given: dict[Sample, None] = {}
-        for source in (node.metrics, *self._context.metrics_sources):
-            given.update(dict.fromkeys(parse_sample(key, value) for key, value in source().items()))
-        yield from _written_bytes()
-        samples = [*own, *(sample for sample in given if sample.name not in known)]
-        yield from _sample_families(samples, PREFIX)
+        node, status = self._server.node, self._server.node.status()
+        node_info = {"version": __version__, "cluster_id": format_id(status.cluster_id)}
+        node_info |= {name: getattr(status, name) for name in ("name", "cluster", "datacenter", "lineage", "storage")}
+        yield InfoMetricFamily(f"{METRIC_PREFIX}node", "Identity and version of this node.", node_info)
+        queue_depth = _make_sample("rest_queue_depth", self._server.queue_depth())
+        growth = _make_sample("backend_growth", node.monitor.max_backend_growth())
+        status_samples = [*_status_samples(status), *_link_samples(node.links.views()), growth, queue_depth]
+        status_names = {sample.name for sample in status_samples}
+        reported: dict[MetricSample, None] = {}
+        for source in (node.metrics, *self._server.metrics_sources):
+            reported.update(dict.fromkeys(parse_sample(key, value) for key, value in source().items()))
+        yield from _collect_written_bytes()
+        samples = [*status_samples, *(sample for sample in reported if sample.name not in status_names)]
+        yield from _build_families(samples, METRIC_PREFIX)
         peers = {peer.member.name: peer.member.id for peer in status.peers}
-        yield from _sample_families(under_etcd_names(samples, peers), "")
+        yield from _build_families(to_etcd_samples(samples, peers), "")
 
 
-def _sample(name: str, value: float, **labels: str) -> Sample:
-    return Sample(name, tuple(labels.items()), float(value))
+def _make_sample(name: str, value: float, **labels: str) -> MetricSample:
+    return MetricSample(name, tuple(labels.items()), float(value))
 
 
-def _of_status(status: NodeStatus) -> Iterable[Sample]:
+def _status_samples(status: NodeStatus) -> Iterable[MetricSample]:
     for name in ROLES:
-        yield _sample("raft_role", status.role == name, role=name)
-    yield _sample("raft_term", status.term)
-    yield _sample("raft_has_leader", status.leader != 0)
-    yield _sample("raft_is_leader", status.role == "leader")
-    yield _sample("raft_commit_index", status.commit)
-    yield _sample("raft_applied_index", status.applied)
-    yield _sample("raft_last_index", status.last_index)
-    yield _sample("raft_first_index", status.first_index)
-    yield _sample("raft_snapshot_index", status.snapshot_index)
-    yield _sample("storage_log_bytes", status.log_bytes)
-    yield _sample("storage_alarms", len(status.alarms))
-    yield _sample("kv_revision", status.revision)
-    yield _sample("kv_keys", status.keys)
-    yield _sample("flow_records", status.flows)
-    yield _sample("grpc_enabled", status.grpc_enabled)
-    yield _sample("node_uptime_seconds", status.uptime_ms / 1000)
+        yield _make_sample("raft_role", status.role == name, role=name)
+    yield _make_sample("raft_term", status.term)
+    yield _make_sample("raft_has_leader", status.leader != 0)
+    yield _make_sample("raft_is_leader", status.role == "leader")
+    yield _make_sample("raft_commit_index", status.commit)
+    yield _make_sample("raft_applied_index", status.applied)
+    yield _make_sample("raft_last_index", status.last_index)
+    yield _make_sample("raft_first_index", status.first_index)
+    yield _make_sample("raft_snapshot_index", status.snapshot_index)
+    yield _make_sample("storage_log_bytes", status.log_bytes)
+    yield _make_sample("storage_alarms", len(status.alarms))
+    yield _make_sample("kv_revision", status.revision)
+    yield _make_sample("kv_keys", status.keys)
+    yield _make_sample("flow_records", status.flows)
+    yield _make_sample("grpc_enabled", status.grpc_enabled)
+    yield _make_sample("node_uptime_seconds", status.uptime_ms / 1000)
     for peer in status.peers:
         name = peer.member.name
-        yield _sample("peer_connected", peer.connected, peer=name)
-        yield _sample("peer_lag_entries", peer.lag, peer=name)
-        yield _sample("peer_heard_seconds", peer.heard_ms / 1000 if peer.heard_ms >= 0 else math.nan, peer=name)
+        yield _make_sample("peer_connected", peer.connected, peer=name)
+        yield _make_sample("peer_lag_entries", peer.lag, peer=name)
+        yield _make_sample("peer_heard_seconds", peer.heard_ms / 1000 if peer.heard_ms >= 0 else math.nan, peer=name)
 
 
-def _of_links(links: Iterable[LinkView]) -> Iterable[Sample]:
+def _link_samples(links: Iterable[LinkView]) -> Iterable[MetricSample]:
     """Yields the metric samples of the links to other datacenters, or nothing if no link is configured."""
     for link in links:
         for state in LinkState:
-            yield _sample("link_mode", link.state is state, datacenter=link.datacenter, mode=state)
-        for name, value in _LINK_NUMBERS.items():
-            yield _sample(name, value(link), datacenter=link.datacenter)
+            yield _make_sample("link_mode", link.state is state, datacenter=link.datacenter, mode=state)
+        for name, value in _LINK_METRICS.items():
+            yield _make_sample(name, value(link), datacenter=link.datacenter)
 
 
-def _sample_families(samples: Iterable[Sample], prefix: str) -> Iterable[Metric]:
+def _build_families(samples: Iterable[MetricSample], prefix: str) -> Iterable[Metric]:
     """Groups samples into metric families and adds `prefix` to their names. Names ending in `_total` become counters,
     names with `_bucket` samples become histograms, and all others become gauges."""
-    groups: dict[str, list[Sample]] = {}
+    groups: dict[str, list[MetricSample]] = {}
     for sample in samples:
         groups.setdefault(sample.name, []).append(sample)
     histograms = {match[1] for name in groups if (match := _HISTOGRAM.fullmatch(name)) and match[2] == "bucket"}
     for base in sorted(histograms):
-        yield _histogram(base, groups, prefix)
+        yield _build_histogram(base, groups, prefix)
     for name, group in sorted(groups.items()):
         match = _HISTOGRAM.fullmatch(name)
         if match and match[1] in histograms:
@@ -172,15 +172,15 @@ def _sample_families(samples: Iterable[Sample], prefix: str) -> Iterable[Metric]
         yield metric
 
 
-def _histogram(base: str, groups: Mapping[str, list[Sample]], prefix: str) -> Metric:
+def _build_histogram(base: str, groups: Mapping[str, list[MetricSample]], prefix: str) -> Metric:
     """Builds a histogram family. The samples of each label set (such as a method or a peer) are contiguous, as
     OpenMetrics requires."""
     metric = HistogramMetricFamily(prefix + base, help_text(base))
-    histograms: dict[frozenset[tuple[str, str]], list[tuple[str, Sample]]] = {}
+    histograms: dict[frozenset[tuple[str, str]], list[tuple[str, MetricSample]]] = {}
     for part in ("bucket", "count", "sum"):
         for sample in groups.get(f"{base}_{part}", []):
-            whose = frozenset(label for label in sample.labels if label[0] != "le")
-            histograms.setdefault(whose, []).append((part, sample))
+            label_set = frozenset(label for label in sample.labels if label[0] != "le")
+            histograms.setdefault(label_set, []).append((part, sample))
     for samples in histograms.values():
         for part, sample in samples:
             labels = dict(sample.labels)
@@ -190,18 +190,23 @@ def _histogram(base: str, groups: Mapping[str, list[Sample]], prefix: str) -> Me
     return metric
 
 
-@routes("GET /metrics", METRICS, gives=answer("All metrics of this node", content=_TEXT), needs_name=False)
-def metrics(ask: Ask) -> Reply:
+@routes(
+    "GET /metrics",
+    METRICS,
+    responses=response_spec("All metrics of this node", content=_METRICS_CONTENT),
+    checks_host=False,
+)
+def metrics(ctx: RestContext) -> RestResponse:
     """Returns the node's metrics in the Prometheus text format."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    registry.register(NodeCollector(ask.context))
-    registry.register(ask.context.statistics.registry)
-    encoder, content_type = choose_encoder(ask.header("accept"))
-    return Reply(encoder(registry), content_type=content_type)
+    registry.register(NodeCollector(ctx.server))
+    registry.register(ctx.server.metrics.registry)
+    encoder, content_type = choose_encoder(ctx.header("accept"))
+    return RestResponse(encoder(registry), content_type=content_type)
 
 
-def _written_bytes() -> Iterable[Metric]:
+def _collect_written_bytes() -> Iterable[Metric]:
     """Yields a counter of the bytes that the process has written to disk, including snapshots (/proc/pid/io in
     proc(5)). Yields nothing if the platform does not report it."""
     try:
@@ -210,12 +215,12 @@ def _written_bytes() -> Iterable[Metric]:
         return
     values = dict(line.split(": ", 1) for line in lines)
     name = "process_written_bytes"
-    yield CounterMetricFamily(PREFIX + name, help_text(name), value=float(values["write_bytes"]))
+    yield CounterMetricFamily(METRIC_PREFIX + name, help_text(name), value=float(values["write_bytes"]))
 
 
 # --- etcd-compatible metrics
 
-_SOURCES: Final[dict[str, str]] = {
+_ETCD_METRIC_SOURCES: Final[dict[str, str]] = {
     "etcd_server_has_leader": "raft_has_leader",
     "etcd_server_is_leader": "raft_is_leader",
     "etcd_server_leader_changes_seen_total": "raft_leader_changes_total",
@@ -235,60 +240,63 @@ _SOURCES: Final[dict[str, str]] = {
     "grpc_server_handling_seconds": "grpc_request_duration_seconds",
 }
 """Maps each etcd metric name to its Rocinante source, both without histogram suffixes."""
-_HISTOGRAM_ENDINGS: Final = ("", "_bucket", "_sum", "_count")
+_HISTOGRAM_SUFFIXES: Final = ("", "_bucket", "_sum", "_count")
 _ETCD_PACKAGES: Final = re.compile(r"(etcdserverpb|v3lockpb|v3electionpb)\.")
 _GO_CODES: Final = {"OK": "OK", "CANCELLED": "Canceled"}
 """Go names of the gRPC status codes that cannot be derived from the specification's names by changing case."""
 
 _ETCD_HELP: Final = {
-    name.removesuffix("_total"): f"Alias of {PREFIX}{source} under its etcd name."
-    for name, source in _SOURCES.items()
+    name.removesuffix("_total"): f"Alias of {METRIC_PREFIX}{source} under its etcd name."
+    for name, source in _ETCD_METRIC_SOURCES.items()
 }
 
 
-def under_etcd_names(samples: Iterable[Sample], peers: Mapping[str, int]) -> list[Sample]:
+def to_etcd_samples(samples: Iterable[MetricSample], peers: Mapping[str, int]) -> list[MetricSample]:
     """Converts the samples that have an etcd equivalent to etcd's names and labels. `peers` maps member names to IDs.
 
     gRPC methods that have never been called are omitted to keep the output short."""
-    by_name: dict[str, list[Sample]] = {}
+    by_name: dict[str, list[MetricSample]] = {}
     for sample in samples:
         by_name.setdefault(sample.name, []).append(sample)
     started = by_name.get("grpc_requests_started_total", ())
-    called = {None, *(dict(sample.labels)["method"] for sample in started if sample.value)}
+    called_methods = {None, *(dict(sample.labels)["method"] for sample in started if sample.value)}
     sums: dict[tuple[str, tuple[tuple[str, str], ...]], float] = {}
-    for name, source in _SOURCES.items():
-        for ending in _HISTOGRAM_ENDINGS:
-            for sample in by_name.get(source + ending, ()):
-                own = dict(sample.labels)
-                if own.get("method") in called and (labels := _labels(own, peers)) is not None:
+    for name, source in _ETCD_METRIC_SOURCES.items():
+        for suffix in _HISTOGRAM_SUFFIXES:
+            for sample in by_name.get(source + suffix, ()):
+                source_labels = dict(sample.labels)
+                if (
+                    source_labels.get("method") in called_methods
+                    and (labels := _to_etcd_labels(source_labels, peers)) is not None
+                ):
                     # Sum the samples, because each peer has several channels.
-                    key = name + ending, tuple(labels.items())
+                    key = name + suffix, tuple(labels.items())
                     sums[key] = sums.get(key, 0) + sample.value
-    return [Sample(name, labels, value) for (name, labels), value in sums.items()]
+    return [MetricSample(name, labels, value) for (name, labels), value in sums.items()]
 
 
-def _labels(own: dict[str, str], peers: Mapping[str, int]) -> dict[str, str] | None:
+def _to_etcd_labels(source_labels: dict[str, str], peers: Mapping[str, int]) -> dict[str, str] | None:
     """Translates Rocinante's metric labels to etcd's. Returns None if etcd has no equivalent sample."""
     labels: dict[str, str] = {}
-    if peer := own.get("peer"):
+    if peer := source_labels.get("peer"):
         if peer not in peers:
             return None  # the peer has just left the cluster
         labels["To"] = f"{peers[peer]:x}"
-    if method := own.get("method"):
+    if method := source_labels.get("method"):
         if not _ETCD_PACKAGES.match(method):
             return None
         service, _, name = method.partition("/")
-        labels |= {"grpc_type": _type_of(service, name), "grpc_service": service, "grpc_method": name}
-    if code := own.get("code"):
+        labels |= {"grpc_type": _grpc_method_type(service, name), "grpc_service": service, "grpc_method": name}
+    if code := source_labels.get("code"):
         labels["grpc_code"] = _GO_CODES.get(code) or code.title().replace("_", "")
-    if le := own.get("le"):
+    if le := source_labels.get("le"):
         labels["le"] = le
     return labels
 
 
-def _type_of(service: str, method: str) -> str:
-    described = rpc_pb2.DESCRIPTOR.pool.FindMethodByName(f"{service}.{method}")
-    match described.client_streaming, described.server_streaming:
+def _grpc_method_type(service: str, method: str) -> str:
+    descriptor = rpc_pb2.DESCRIPTOR.pool.FindMethodByName(f"{service}.{method}")
+    match descriptor.client_streaming, descriptor.server_streaming:
         case False, False:
             return "unary"
         case True, False:
@@ -300,7 +308,7 @@ def _type_of(service: str, method: str) -> str:
 
 # --- help texts
 
-HELP: Final[dict[str, str]] = {
+METRIC_HELP: Final[dict[str, str]] = {
     "raft_role": "1 for the current Raft role of this node, 0 for the other roles.",
     "raft_term": "Current Raft term.",
     "raft_has_leader": "1 if this node knows a leader.",
@@ -371,7 +379,8 @@ HELP: Final[dict[str, str]] = {
     "ingress_reads": "Linearizable reads waiting for their read index.",
     "ingress_refused": "Proposals and reads rejected because a buffer was full.",
     "tls_certificate_ends_timestamp_seconds": "Unix time at which this node's TLS certificate expires.",
-    "tls_authority_ends_timestamp_seconds": "Unix time at which the CA of this node's certificate expires; 0 if unknown.",
+    "tls_authority_ends_timestamp_seconds": "Unix time at which the CA of this node's certificate expires; "
+    "0 if unknown.",
     "ingress_messages_dropped": "Peer messages dropped because the ingress buffer was full; Raft resends them.",
     "proposals_waiting": "Proposals whose outcome is not known yet.",
     "proposals_forwarded": "Proposals forwarded to the leader.",
@@ -388,7 +397,8 @@ HELP: Final[dict[str, str]] = {
     "storage_snapshots_taken": "Snapshots taken by this node.",
     "storage_snapshot_last_seconds": "Duration of the last snapshot.",
     "storage_free_inodes": "Free inodes on the data directory's file system; each file needs one.",
-    "storage_free_bytes": "Free space on the data directory's file system, including space the node holds for later use.",
+    "storage_free_bytes": "Free space on the data directory's file system, including space the node holds "
+    "for later use.",
     "storage_sync_pending_seconds": "Age of the oldest pending log sync; 0 if there is none.",
     "storage_sync_seconds": "Duration of a synced write to the write-ahead log.",
     "storage_key_write_seconds": "Duration of a write of changed keys to the on-disk key store.",
@@ -432,4 +442,4 @@ HELP: Final[dict[str, str]] = {
 
 def help_text(name: str) -> str:
     """Returns the help text of a metric, given its name without the `rocinante_` prefix and the `_total` suffix."""
-    return HELP.get(name) or f"{name.replace('_', ' ').capitalize()}."
+    return METRIC_HELP.get(name) or f"{name.replace('_', ' ').capitalize()}."

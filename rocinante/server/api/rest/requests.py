@@ -16,86 +16,105 @@ from weakref import WeakKeyDictionary
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError, Unavailable
-from rocinante.net.http1 import JSON, UNREAD, Body, HttpReply, HttpRequest, Refused, split_head
+from rocinante.net.http1 import (
+    JSON_CONTENT_TYPE,
+    UNPARSED_REQUEST,
+    HttpBodyReader,
+    HttpReply,
+    HttpRequest,
+    HttpRequestError,
+    split_head,
+)
 from rocinante.server.api.rest import bounds
-from rocinante.server.api.rest.etcd_gateway import PREFIX, CallKind, error_answer, etcd_status, line, method_at
-from rocinante.server.api.rest.security import error_body, fixed_headers
+from rocinante.server.api.rest.etcd_gateway import (
+    GATEWAY_PREFIX,
+    CallKind,
+    encode_json_line,
+    etcd_http_status,
+    find_gateway_method,
+    unary_error_json,
+)
+from rocinante.server.api.rest.security import error_body, security_headers
 
 URGENT_PATHS: Final = frozenset(
     {"/livez", "/readyz", "/health", "/metrics"}
     | {"/v1/status", "/v1/leader", "/v1/role", "/v1/peers", "/v1/links", "/v1/agents"}
 )
 _STREAM_PATHS: Final = frozenset({"/v1/events", "/v1/snapshot"})
-TICKET: Final = b"rocinante-ticket"
+TICKET_HEADER: Final = b"rocinante-ticket"
 """The internal header that the application uses to look up a request's client and body. It is stripped from client
 requests."""
-_NOT_PASSED: Final = frozenset((TICKET, b"content-length", b"transfer-encoding", b"expect", b"connection"))
-_UNENCODED: Final = re.compile(rb"[^!-~]")
-_CONTROL: Final = re.compile(rb"[\0-\x08\x0b\x0c\x0e-\x1f\x7f]")
+_STRIPPED_HEADERS: Final = frozenset((TICKET_HEADER, b"content-length", b"transfer-encoding", b"expect", b"connection"))
+_INVALID_TARGET_BYTE: Final = re.compile(rb"[^!-~]")
+_CONTROL_BYTE: Final = re.compile(rb"[\0-\x08\x0b\x0c\x0e-\x1f\x7f]")
 """Patterns for the bytes that waitress rejects in a request target and in a header. The listener rejects them first, so
 that the error is JSON."""
 
 
-class Lane(Enum):
+class RequestClass(Enum):
     """The scheduling class of a request, which selects the worker pool that runs it."""
 
     GENERAL = auto()
     URGENT = auto()
     """Health and status requests, which are fast and never block."""
-    WAITING = auto()
+    LONG_LIVED = auto()
     """Requests that occupy a thread indefinitely: watches, event streams, lock requests and snapshot downloads."""
     RENEWAL = auto()
     """Lease renewals. A client that cannot renew its lease loses its lock."""
 
 
-class BodyMemory:
+class BodyMemoryLimiter:
     """Limits the total size of large request bodies. They are kept in memory because writing to a temporary file could
     fail or block the listener's event loop."""
 
     def __init__(self) -> None:
         self._sizes: WeakKeyDictionary[IO[bytes], int] = WeakKeyDictionary()
 
-    def account(self, body: IO[bytes]) -> None:
+    def track_body(self, body: IO[bytes]) -> None:
         """Records the current size of a body, which counts against the limit until it is closed. Raises `Refused` if
         the limit is exceeded."""
         if (size := body.tell()) <= bounds.REST_BODY_MEMORY_BYTES_MAX:
             return
         self._sizes[body] = size
-        if sum(size for each, size in self._sizes.items() if not each.closed) > bounds.REST_LARGE_BODIES_BYTES_MAX:
-            raise Refused(429, "this node is receiving too many large requests; try again later")
+        if sum(size for buffer, size in self._sizes.items() if not buffer.closed) > bounds.REST_LARGE_BODIES_BYTES_MAX:
+            raise HttpRequestError(429, "this node is receiving too many large requests; try again later")
 
 
-class Request:
+class IncomingRequest:
     """An HTTP request as the listener receives it, with the rewritten head to send to waitress."""
+
     def __init__(self, http: HttpRequest) -> None:
         """Validates and classifies a parsed request head. Raises `Refused` if it is malformed."""
         self.http = http
         target = (http.path.encode("latin-1") + (http.query and b"?" + http.query)).partition(b"#")[0]
-        if _UNENCODED.search(target):
-            raise Refused(400, "the URL contains a character that is not printable ASCII; percent-encode it")
+        if _INVALID_TARGET_BYTE.search(target):
+            raise HttpRequestError(400, "the URL contains a character that is not printable ASCII; percent-encode it")
         self.headers = headers = dict(http.headers)
-        self.path = "/" + unquote(http.path.partition("#")[0], errors="ignore").lstrip("/")  # normalized as Bottle does for routing
-        self.is_last = b"close" in headers.get(b"connection", b"").lower()
+        # Normalized as Bottle does for routing.
+        self.path = "/" + unquote(http.path.partition("#")[0], errors="ignore").lstrip("/")
+        self.closes_connection = b"close" in headers.get(b"connection", b"").lower()
         if b"transfer-encoding" in headers and (headers.pop(b"content-length", b"") or http.is_http10):
-            self.is_last = True  # a proxy may frame the request differently (RFC 9112, 6.1)
-        self.must_continue = not http.is_http10 and headers.get(b"expect", b"").lower() == b"100-continue"
-        start = b"%s %s HTTP/%s" % (http.method.encode(), target, b"1.0" if http.is_http10 else b"1.1")
-        self.head = start + b"".join([b"\r\n%s: %s" % each for each in headers.items() if each[0] not in _NOT_PASSED])
+            self.closes_connection = True  # a proxy may frame the request differently (RFC 9112, 6.1)
+        self.expects_continue = not http.is_http10 and headers.get(b"expect", b"").lower() == b"100-continue"
+        request_line = b"%s %s HTTP/%s" % (http.method.encode(), target, b"1.0" if http.is_http10 else b"1.1")
+        self.head = request_line + b"".join(
+            [b"\r\n%s: %s" % header for header in headers.items() if header[0] not in _STRIPPED_HEADERS]
+        )
         """The request head to send to waitress, without the terminating blank line."""
-        if _CONTROL.search(self.head):
-            raise Refused(400, "a header contains a control character")
-        self.body: Body | None = None
-        self.lane = self._lane()
+        if _CONTROL_BYTE.search(self.head):
+            raise HttpRequestError(400, "a header contains a control character")
+        self.body: HttpBodyReader | None = None
+        self.request_class = self._classify()
 
-    def _lane(self) -> Lane:
+    def _classify(self) -> RequestClass:
         if self.path in URGENT_PATHS or self.http.method == "OPTIONS":
-            return Lane.URGENT
+            return RequestClass.URGENT
         if self.path in _STREAM_PATHS and self.http.method == "GET":
-            return Lane.WAITING
-        method = method_at(self.path)
-        if method is None or method.kind is CallKind.CALL:
-            return Lane.GENERAL
-        return Lane.RENEWAL if method.kind is CallKind.RENEWAL else Lane.WAITING
+            return RequestClass.LONG_LIVED
+        method = find_gateway_method(self.path)
+        if method is None or method.kind is CallKind.UNARY:
+            return RequestClass.GENERAL
+        return RequestClass.RENEWAL if method.kind is CallKind.RENEWAL else RequestClass.LONG_LIVED
 
     @property
     def body_bytes_max(self) -> int:
@@ -103,38 +122,40 @@ class Request:
             return bounds.REST_BODY_BYTES_MAX
         if self.path.startswith("/v1/kv/"):
             return limits.VALUE_BYTES_MAX
-        return bounds.REST_GATEWAY_BODY_BYTES_MAX if self.path.startswith(PREFIX) else bounds.REST_JSON_BYTES_MAX
+        return (
+            bounds.REST_GATEWAY_BODY_BYTES_MAX if self.path.startswith(GATEWAY_PREFIX) else bounds.REST_JSON_BYTES_MAX
+        )
 
-    def take(self, came: bytes, memory: BodyMemory) -> tuple[bytes, bool]:
+    def feed_body(self, data: bytes, limiter: BodyMemoryLimiter) -> tuple[bytes, bool]:
         """Appends the part of `data` that belongs to the request body. Returns the remaining bytes and whether the body
         is complete. Raises `Refused` if the body is rejected."""
         if self.body is None:
             if b"content-length" not in self.headers and b"transfer-encoding" not in self.headers:
-                return came, True
-            self.body = Body(self.headers, self.body_bytes_max, BytesIO())
-        taken = self.body.take(came)
-        memory.account(self.body.data)
-        return taken
+                return data, True
+            self.body = HttpBodyReader(self.headers, self.body_bytes_max, BytesIO())
+        result = self.body.feed(data)
+        limiter.track_body(self.body.data)
+        return result
 
 
-def read_head(came: bytes) -> tuple[Request | None, bytes]:
+def parse_request_head(data: bytes) -> tuple[IncomingRequest | None, bytes]:
     """Parses a request head from the start of `data`. Returns the request, or None if the head is incomplete, and the
     remaining bytes. Raises `Refused` if the head is rejected."""
-    http, rest = split_head(came, bounds.REST_HEADER_BYTES_MAX)
-    return None if http is None else Request(http), rest
+    http, rest = split_head(data, bounds.REST_HEADER_BYTES_MAX)
+    return None if http is None else IncomingRequest(http), rest
 
 
-def refusal(refused: Refused, request: Request | None) -> bytes:
+def encode_rejection(rejection: HttpRequestError, request: IncomingRequest | None) -> bytes:
     """Encodes the HTTP response for a request that is rejected before it reaches the application, in the API's standard
     error format."""
-    status, is_etcd = refused.status, request is not None and request.path.startswith(PREFIX)
-    error: RocinanteError = InvalidArgument("request", f"{HTTPStatus(status).phrase}: {refused}")
+    status, is_etcd = rejection.status, request is not None and request.path.startswith(GATEWAY_PREFIX)
+    error: RocinanteError = InvalidArgument("request", f"{HTTPStatus(status).phrase}: {rejection}")
     if status == 413 and request is not None:
         too_large = f"body: is larger than {request.body_bytes_max} bytes"
         error = InvalidArgument("", "etcdserver: request is too large" if is_etcd else too_large)
     elif status == 429:
-        error = Unavailable(str(refused)) if is_etcd else ResourceExhausted(str(refused))
-    body = line(error_answer(error)) if is_etcd else error_body(error.code, error.message)
-    headers = fixed_headers() | {"Server": "rocinante"} | ({"Retry-After": "1"} if status == 429 else {})
-    reply = HttpReply(etcd_status(error) if is_etcd else status, body.decode(), JSON, headers.items())
-    return reply.encoded(request.http if request else UNREAD, ends=True)
+        error = Unavailable(str(rejection)) if is_etcd else ResourceExhausted(str(rejection))
+    body = encode_json_line(unary_error_json(error)) if is_etcd else error_body(error.code, error.message)
+    headers = security_headers() | {"Server": "rocinante"} | ({"Retry-After": "1"} if status == 429 else {})
+    reply = HttpReply(etcd_http_status(error) if is_etcd else status, body.decode(), JSON_CONTENT_TYPE, headers.items())
+    return reply.serialize(request.http if request else UNPARSED_REQUEST, closes=True)

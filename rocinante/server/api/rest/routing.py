@@ -23,140 +23,159 @@ from typing import Any, Final, Generic, TypeVar
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument
-from rocinante.server.api.rest.context import Ask
-from rocinante.server.api.rest.http import Json, JsonObject, Reply, decode_cursor, json_reply, parse_json
-from rocinante.server.api.rest.openapi.builders import ref
+from rocinante.server.api.rest.context import RestContext
+from rocinante.server.api.rest.http import Json, JsonObject, RestResponse, decode_cursor, json_response, parse_json
+from rocinante.server.api.rest.openapi.builders import schema_ref
 from rocinante.server.api.rest.openapi.schemas import SCHEMAS
-from rocinante.server.auth.permissions import EVERYBODY, Need
+from rocinante.server.auth.permissions import PUBLIC, RequiredPermission
 
-Spec = dict[str, Any]
+OpenApiSpec = dict[str, Any]
 T_co = TypeVar("T_co", covariant=True)
 
-STRING: Final[Spec] = {"type": "string"}
-_FLAG: Final[Spec] = {
+STRING: Final[OpenApiSpec] = {"type": "string"}
+_FLAG_SCHEMA: Final[OpenApiSpec] = {
     "anyOf": [{"type": "boolean"}, {"type": "string", "enum": ["", "1", "yes", "0", "no"]}],
     "default": False,
     "description": "The name without a value, `?name`, means true",
 }
-ANYTHING: Final = r"[\s\S]*"
+ANY_PATH_PATTERN: Final = r"[\s\S]*"
 """The pattern for a path parameter that can contain slashes and line breaks and need not be UTF-8."""
 
 
-class Parameter(Generic[T_co]):
+class RouteParameter(Generic[T_co]):
     """A request parameter: a function that reads its value, and its OpenAPI description."""
-    def __init__(self, read: Callable[[Ask], T_co], *specs: Spec, pattern: str = "") -> None:
+
+    def __init__(self, read: Callable[[RestContext], T_co], *specs: OpenApiSpec, pattern: str = "") -> None:
         """Initializes the parameter. `specs` are its OpenAPI descriptions; there are several if the value is derived
         from several HTTP parameters. `pattern` is the regular expression for a path parameter that can span more than
         one segment."""
         self.read, self.specs, self.pattern = read, specs, pattern
 
 
-def spec(name: str, where: str, schema: Spec, description: str) -> Spec:
-    return {"name": name, "in": where, "schema": schema, "description": description, "required": where == "path"}
+def param_spec(name: str, location: str, schema: OpenApiSpec, description: str) -> OpenApiSpec:
+    return {"name": name, "in": location, "schema": schema, "description": description, "required": location == "path"}
 
 
-def text(name: str, description: str, default: str = "", **schema: Any) -> Parameter[str]:
-    said = STRING | schema | ({"default": default} if default else {})
-    return Parameter(lambda ask: ask.query.text(name, default), spec(name, "query", said, description))
+def text_param(name: str, description: str, default: str = "", **schema: Any) -> RouteParameter[str]:
+    full_schema = STRING | schema | ({"default": default} if default else {})
+    return RouteParameter(
+        lambda ctx: ctx.query.get_text(name, default), param_spec(name, "query", full_schema, description)
+    )
 
 
-def optional(name: str, description: str, schema: Spec = STRING) -> Parameter[str | None]:
+def optional_param(name: str, description: str, schema: OpenApiSpec = STRING) -> RouteParameter[str | None]:
     """Declares a string query parameter whose value is None if it is absent, as distinct from empty."""
-    return Parameter(lambda ask: ask.query.optional(name), spec(name, "query", schema, description))
+    return RouteParameter(lambda ctx: ctx.query.get_optional(name), param_spec(name, "query", schema, description))
 
 
-def integer(name: str, least: int, most: int, otherwise: int, description: str) -> Parameter[int]:
+def int_param(name: str, minimum: int, maximum: int, default: int, description: str) -> RouteParameter[int]:
     """Declares an integer query parameter. `default` applies if it is absent, and can be out of range so that no client
     can send it."""
-    said = {"type": "integer", "minimum": least, "maximum": most}
-    return Parameter(
-        lambda ask: ask.query.integer(name, otherwise, least=least, most=most),
-        spec(name, "query", said | ({"default": otherwise} if least <= otherwise <= most else {}), description),
+    schema = {"type": "integer", "minimum": minimum, "maximum": maximum}
+    return RouteParameter(
+        lambda ctx: ctx.query.get_int(name, default, minimum=minimum, maximum=maximum),
+        param_spec(
+            name, "query", schema | ({"default": default} if minimum <= default <= maximum else {}), description
+        ),
     )
 
 
-def flag(name: str, description: str) -> Parameter[bool]:
-    return Parameter(lambda ask: ask.query.flag(name), spec(name, "query", _FLAG, description))
+def flag_param(name: str, description: str) -> RouteParameter[bool]:
+    return RouteParameter(lambda ctx: ctx.query.get_flag(name), param_spec(name, "query", _FLAG_SCHEMA, description))
 
 
-def choice(name: str, choices: Sequence[str], default: str, description: str) -> Parameter[str]:
-    said = STRING | {"enum": list(choices), "default": default}
-    return Parameter(
-        lambda ask: ask.query.choice(name, tuple(choices), default), spec(name, "query", said, description)
+def choice_param(name: str, choices: Sequence[str], default: str, description: str) -> RouteParameter[str]:
+    schema = STRING | {"enum": list(choices), "default": default}
+    return RouteParameter(
+        lambda ctx: ctx.query.get_choice(name, tuple(choices), default), param_spec(name, "query", schema, description)
     )
 
 
-def several(name: str, items: Spec, description: str) -> Parameter[list[str]]:
+def list_param(name: str, items: OpenApiSpec, description: str) -> RouteParameter[list[str]]:
     """Declares a query parameter that can be repeated or contain comma-separated values."""
-    said = spec(name, "query", {"type": "array", "items": items}, description) | {"style": "form", "explode": True}
-    return Parameter(lambda ask: ask.query.many(name), said)
+    list_spec = param_spec(name, "query", {"type": "array", "items": items}, description) | {
+        "style": "form",
+        "explode": True,
+    }
+    return RouteParameter(lambda ctx: ctx.query.get_list(name), list_spec)
 
 
-def in_path(name: str, description: str, schema: Spec = STRING, pattern: str = "") -> Parameter[str]:
-    return Parameter(lambda ask: ask.arguments[name], spec(name, "path", schema, description), pattern=pattern)
+def path_param(name: str, description: str, schema: OpenApiSpec = STRING, pattern: str = "") -> RouteParameter[str]:
+    return RouteParameter(
+        lambda ctx: ctx.path_args[name], param_spec(name, "path", schema, description), pattern=pattern
+    )
 
 
-def headers(*described: tuple[str, Spec, str]) -> Parameter[None]:
+def header_params(*declarations: tuple[str, OpenApiSpec, str]) -> RouteParameter[None]:
     """Declares headers that `RestContext` reads itself, each as a tuple of name, schema and description."""
-    return Parameter(lambda _ask: None, *(spec(name, "header", *rest) for name, *rest in described))  # type: ignore[arg-type]
+    return RouteParameter(lambda _ctx: None, *(param_spec(name, "header", *rest) for name, *rest in declarations))  # type: ignore[arg-type]
 
 
-def all_specs(parameters: Iterable[Parameter[Any]]) -> list[Spec]:
-    return [each for parameter in parameters for each in parameter.specs]
+def collect_specs(parameters: Iterable[RouteParameter[Any]]) -> list[OpenApiSpec]:
+    return [item for parameter in parameters for item in parameter.specs]
 
 
 # --- parameters shared by many routes
 
-CURSOR: Final = Parameter(
-    lambda ask: decode_cursor(ask.query.text("cursor")), spec("cursor", "query", STRING, "The cursor from the previous response")
+CURSOR: Final = RouteParameter(
+    lambda ctx: decode_cursor(ctx.query.get_text("cursor")),
+    param_spec("cursor", "query", STRING, "The cursor from the previous response"),
 )
-_TIMEOUT_MS: Final = {"minimum": 1, "maximum": int(limits.REQUEST_TIMEOUT_S_MAX * 1000)}
-_TIMEOUT: Final = (
+_TIMEOUT_MS_RANGE: Final = {"minimum": 1, "maximum": int(limits.REQUEST_TIMEOUT_S_MAX * 1000)}
+_TIMEOUT_HEADER: Final = (
     "Rocinante-Timeout-Ms",
-    {"type": "integer", **_TIMEOUT_MS, "default": int(limits.REQUEST_TIMEOUT_S * 1000)},
+    {"type": "integer", **_TIMEOUT_MS_RANGE, "default": int(limits.REQUEST_TIMEOUT_S * 1000)},
     "Maximum time to wait for consensus, in milliseconds",
 )
-SESSION_ID: Final[Spec] = {"type": "string", "pattern": "^[0-9a-fA-F]{1,16}$", "description": "A nonzero hexadecimal ID"}
+SESSION_ID: Final[OpenApiSpec] = {
+    "type": "string",
+    "pattern": "^[0-9a-fA-F]{1,16}$",
+    "description": "A nonzero hexadecimal ID",
+}
 _U64: Final = {"type": "integer", "minimum": 0, "maximum": 2**64 - 1}
-TIMEOUT: Final = headers(_TIMEOUT)
+TIMEOUT: Final = header_params(_TIMEOUT_HEADER)
 """The timeout header of a route that waits for consensus."""
-_CONSISTENCY: Final = choice(
+_CONSISTENCY: Final = choice_param(
     "consistency",
     ("linearizable", "stale"),
     "linearizable",
     "`stale` reads this node's local table; `Rocinante-Age-Ms` gives the maximum age of the result",
 )
-LINEARIZABLE: Final = Parameter(
-    lambda ask: _CONSISTENCY.read(ask) == "linearizable", *_CONSISTENCY.specs, *TIMEOUT.specs
+LINEARIZABLE: Final = RouteParameter(
+    lambda ctx: _CONSISTENCY.read(ctx) == "linearizable", *_CONSISTENCY.specs, *TIMEOUT.specs
 )
 """The parameter that selects a linearizable read, which waits for consensus, together with the timeout header."""
-SESSION: Final = headers(
-    ("Rocinante-Session", SESSION_ID, "A session ID from POST /v1/sessions; writes with the same Rocinante-Seq are applied only once"),
+SESSION: Final = header_params(
+    (
+        "Rocinante-Session",
+        SESSION_ID,
+        "A session ID from POST /v1/sessions; writes with the same Rocinante-Seq are applied only once",
+    ),
     ("Rocinante-Seq", _U64 | {"minimum": 1}, "The sequence number of this write in its session"),
     ("Rocinante-Ack", _U64, "Acknowledges the responses to all lower sequence numbers"),
-    _TIMEOUT,
+    _TIMEOUT_HEADER,
 )
 """The session headers of a write that can be retried safely."""
 
 
-def page(most: int, default: int) -> Parameter[int]:
-    return integer("limit", 1, most, default, "Maximum number of items to return")
+def limit_param(maximum: int, default: int) -> RouteParameter[int]:
+    return int_param("limit", 1, maximum, default, "Maximum number of items to return")
 
 
 # --- routes
 
 JSON: Final = "application/json"
-BINARY: Final[Spec] = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
-_TYPES: Final[dict[str, tuple[type, str]]] = {
+BINARY: Final[OpenApiSpec] = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+_JSON_TYPES: Final[dict[str, tuple[type, str]]] = {
     "string": (str, "a string"),
     "integer": (int, "an integer"),
     "boolean": (bool, "true or false"),
 }
-_HEADERS: Final[Spec] = {
+_RESPONSE_HEADERS: Final[OpenApiSpec] = {
     "Rocinante-Index": {"description": "The log index that the response reflects", "schema": {"type": "integer"}},
     "Rocinante-Leader": {"description": "IP:PORT of the leader, if known", "schema": STRING},
 }
-_ERRORS: Final = {
+_ERROR_RESPONSE_NAMES: Final = {
     400: "BadRequest",
     401: "Unauthenticated",
     403: "Forbidden",
@@ -168,82 +187,85 @@ _ERRORS: Final = {
     500: "Internal",
     503: "Unavailable",
 }
-_CONSENSUS: Final = (409, 429, 503)
-Answers = dict[int, Spec]
-Handler = Callable[[Ask], Reply | JsonObject]
+_CONSENSUS_STATUSES: Final = (409, 429, 503)
+ResponseSpecs = dict[int, OpenApiSpec]
+RouteHandler = Callable[[RestContext], RestResponse | JsonObject]
 """The type of a route handler. If it returns a JSON object, the response has the first declared status."""
-H = TypeVar("H", bound=Handler)
+H = TypeVar("H", bound=RouteHandler)
 
 
-def answer(description: str, schema: str = "", *, status: int = 200, content: Spec | None = None) -> Answers:
+def response_spec(
+    description: str, schema: str = "", *, status: int = 200, content: OpenApiSpec | None = None
+) -> ResponseSpecs:
     """Builds the OpenAPI description of a response, from either a JSON schema name or `content` by media type."""
-    body = content or {JSON: {"schema": ref(schema)}}
-    return {status: {"description": description, "headers": _HEADERS, "content": body}}
+    body = content or {JSON: {"schema": schema_ref(schema)}}
+    return {status: {"description": description, "headers": _RESPONSE_HEADERS, "content": body}}
 
 
 @dataclass(frozen=True, slots=True)
-class Body:
+class JsonBody:
     """The declaration of a required JSON request body: a schema name and an example."""
 
     schema: str
     example: Json
 
-    def read(self, ask: Ask) -> dict[str, Json]:
+    def read(self, ctx: RestContext) -> dict[str, Json]:
         """Parses the request body and validates it against the schema: no unknown fields, correct types, and all
         required fields present. Accepts only `application/json`. Raises InvalidArgument."""
-        value, schema = parse_json(ask.json_body()), SCHEMAS[self.schema]
+        value, schema = parse_json(ctx.json_body()), SCHEMAS[self.schema]
         if not isinstance(value, dict):
             raise InvalidArgument("body", "must be a JSON object")
         for name, content in value.items():
             if name not in schema["properties"]:
-                known = ", ".join(schema["properties"]) or "none"
-                raise InvalidArgument(str(name), f"is not a field of this request; valid fields: {known}")
-            wanted, described = _TYPES[schema["properties"][name]["type"]]
-            if not isinstance(content, wanted) or (isinstance(content, bool) and wanted is int):
-                raise InvalidArgument(name, f"must be {described}")
+                valid_fields = ", ".join(schema["properties"]) or "none"
+                raise InvalidArgument(str(name), f"is not a field of this request; valid fields: {valid_fields}")
+            expected_type, type_name = _JSON_TYPES[schema["properties"][name]["type"]]
+            if not isinstance(content, expected_type) or (isinstance(content, bool) and expected_type is int):
+                raise InvalidArgument(name, f"must be {type_name}")
         for name in schema["required"]:
             if name not in value:
                 raise InvalidArgument(name, "is missing")
         return value
 
     @property
-    def spec(self) -> Spec:
-        return {"required": True, "content": {JSON: {"schema": ref(self.schema), "example": self.example}}}
+    def spec(self) -> OpenApiSpec:
+        return {"required": True, "content": {JSON: {"schema": schema_ref(self.schema), "example": self.example}}}
 
 
-EMPTY: Final = Body("Empty", {})
+EMPTY_BODY: Final = JsonBody("Empty", {})
 """The body of a write that takes no fields. It is still required, because a cross-site page cannot send a JSON body."""
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class RestRoute:
     """A REST route: its method, path, required permission, handler and OpenAPI description."""
+
     method: str
     path: str
     """The path template in OpenAPI syntax."""
-    need: Need
+    required_permission: RequiredPermission
     """The permission that a caller must have."""
-    handler: Handler
-    parameters: tuple[Parameter[Any], ...]
-    body: Body | Spec | None
+    handler: RouteHandler
+    parameters: tuple[RouteParameter[Any], ...]
+    body: JsonBody | OpenApiSpec | None
     """A JSON body declaration, or the OpenAPI description of another type of body that the handler reads itself."""
-    spec: Spec
+    spec: OpenApiSpec
     """The route's operation object in the OpenAPI document."""
-    needs_name: bool = True
+    checks_host: bool = True
     """Whether the `Host` header must name this node. Routes for load balancers and monitoring skip the check, because
     those clients use arbitrary names and the responses are not secret."""
-    takes_any_query: bool = False
+    allows_unknown_params: bool = False
     """Whether unknown query parameters are ignored instead of rejected. Links to the web UI may carry extra
     parameters."""
 
-    def answer(self, ask: Ask) -> Reply:
-        reply = self.handler(ask)
-        return json_reply(reply, int(next(iter(self.spec["responses"])))) if isinstance(reply, dict) else reply
+    def run_handler(self, ctx: RestContext) -> RestResponse:
+        result = self.handler(ctx)
+        return json_response(result, int(next(iter(self.spec["responses"])))) if isinstance(result, dict) else result
 
     @property
     def pattern(self) -> str:
         """The path template in Bottle syntax."""
-        patterns = {spec["name"]: each.pattern for each in self.parameters for spec in each.specs}
+        patterns = {spec["name"]: item.pattern for item in self.parameters for spec in item.specs}
         return re.sub(
             r"\{(\w+)\}",
             lambda part: f"<{part[1]}:re:{patterns[part[1]]}>" if patterns[part[1]] else f"<{part[1]}>",
@@ -251,16 +273,16 @@ class Route:
         )
 
     @property
-    def query(self) -> frozenset[str]:
+    def query_param_names(self) -> frozenset[str]:
         """The names of the query parameters that the route accepts."""
-        return frozenset(spec["name"] for spec in all_specs(self.parameters) if spec["in"] == "query")
+        return frozenset(spec["name"] for spec in collect_specs(self.parameters) if spec["in"] == "query")
 
 
-_ROUTES: Final[list[Route]] = []
+_ROUTES: Final[list[RestRoute]] = []
 """The routes registered by the modules imported so far."""
 
 
-class Routes:
+class RouteGroup:
     """A decorator factory that registers routes under one OpenAPI tag."""
 
     def __init__(self, tag: str) -> None:
@@ -268,56 +290,81 @@ class Routes:
 
     def __call__(
         self,
-        place: str,
-        need: Need,
-        *parameters: Parameter[Any],
-        gives: Answers,
+        method_and_path: str,
+        required_permission: RequiredPermission,
+        *parameters: RouteParameter[Any],
+        responses: ResponseSpecs,
         errors: tuple[int, ...] = (),
-        body: Body | Spec | None = None,
-        needs_name: bool = True,
-        takes_any_query: bool = False,
-        asks_itself: bool = False,
+        body: JsonBody | OpenApiSpec | None = None,
+        checks_host: bool = True,
+        allows_unknown_params: bool = False,
+        handler_authorizes: bool = False,
     ) -> Callable[[H], H]:
         """Returns a decorator that registers a route handler.
 
         `errors` lists the error statuses specific to this route. The statuses common to all routes are added, as are
         those implied by its permission, its body and a wait for consensus. `handler_authorizes` means that the handler
         checks the caller's permissions itself."""
-        method, path = place.split()
+        method, path = method_and_path.split()
         statuses = {400, 405, 500, *errors} | ({413} if body else set())
-        if any(spec["name"] == TIMEOUT.specs[0]["name"] for spec in all_specs(parameters)):
-            statuses |= {*_CONSENSUS}
-        if need is not EVERYBODY:
+        if any(spec["name"] == TIMEOUT.specs[0]["name"] for spec in collect_specs(parameters)):
+            statuses |= {*_CONSENSUS_STATUSES}
+        if required_permission is not PUBLIC:
             statuses |= {401, 403}
 
-        def add(handler: H) -> H:
-            responses = {str(status): said for status, said in gives.items()}
+        def register(handler: H) -> H:
+            all_responses = {str(status): description for status, description in responses.items()}
             for status in sorted(statuses):
-                responses.setdefault(str(status), {"$ref": f"#/components/responses/{_ERRORS[status]}"})
+                all_responses.setdefault(
+                    str(status), {"$ref": f"#/components/responses/{_ERROR_RESPONSE_NAMES[status]}"}
+                )
             first, *rest = handler.__name__.split("_")
-            spec: Spec = {
+            spec: OpenApiSpec = {
                 "tags": [self._tag],
                 "operationId": first + "".join(map(str.title, rest)),
                 "summary": " ".join((handler.__doc__ or "").partition("\n\n")[0].split()).removesuffix("."),
-                "responses": responses,
+                "responses": all_responses,
             }
             if parameters:
-                spec["parameters"] = all_specs(parameters)
+                spec["parameters"] = collect_specs(parameters)
             if body:
-                spec["requestBody"] = body.spec if isinstance(body, Body) else body
-            if need is EVERYBODY and not asks_itself:
+                spec["requestBody"] = body.spec if isinstance(body, JsonBody) else body
+            if required_permission is PUBLIC and not handler_authorizes:
                 spec["security"] = []
-            _ROUTES.append(Route(method, path, need, handler, parameters, body, spec, needs_name, takes_any_query))
+            _ROUTES.append(
+                RestRoute(
+                    method,
+                    path,
+                    required_permission,
+                    handler,
+                    parameters,
+                    body,
+                    spec,
+                    checks_host,
+                    allows_unknown_params,
+                )
+            )
             return handler
 
-        return add
+        return register
 
 
-_MODULES: Final = ["health", "etcd_gateway", "metrics", "login", "static", "cluster", "kv", "flows", "sticks", "events"]
+_ROUTE_MODULES: Final = [
+    "health",
+    "etcd_gateway",
+    "metrics",
+    "login",
+    "static",
+    "cluster",
+    "kv",
+    "flows",
+    "sticks",
+    "events",
+]
 """The modules that define routes, in the order of the OpenAPI document."""
 
 
 @cache
-def all_routes() -> Sequence[Route]:
-    names = [import_module(f"rocinante.server.api.rest.{module}").__name__ for module in _MODULES]
+def all_routes() -> Sequence[RestRoute]:
+    names = [import_module(f"rocinante.server.api.rest.{module}").__name__ for module in _ROUTE_MODULES]
     return sorted(_ROUTES, key=lambda route: names.index(route.handler.__module__))

@@ -29,11 +29,11 @@ CONTENT_SECURITY_POLICY: Final = (
 )
 
 
-_SENT_UNASKED: Final = frozenset({"", "text/plain", "application/x-www-form-urlencoded", "multipart/form-data"})
+_CORS_SIMPLE_TYPES: Final = frozenset({"", "text/plain", "application/x-www-form-urlencoded", "multipart/form-data"})
 """Content types that a browser sends cross-site without a CORS preflight request."""
 
 
-def fixed_headers() -> dict[str, str]:
+def security_headers() -> dict[str, str]:
     """Returns the security headers that are added to every response."""
     return {
         "Content-Security-Policy": CONTENT_SECURITY_POLICY,
@@ -45,23 +45,23 @@ def fixed_headers() -> dict[str, str]:
     }
 
 
-def is_foreign_change(environ: Mapping[str, Any], names: Container[str]) -> bool:
+def is_cross_site_write(environ: Mapping[str, Any], allowed_hosts: Container[str]) -> bool:
     """Returns whether the request is a write from a page of another site, or of another port on this host. Clients
     other than browsers send no origin headers.
 
-    Over plain HTTP, a browser sends only `Origin`, and a proxy may have rewritten the `Host` that it is compared with.
-    A mismatch therefore counts only if the request has a cookie, which no other page may use, or if any page could send
-    it without a preflight (a form or plain text), which the web UI never does."""
+    Over plain HTTP, a browser sends only `Origin`, and a proxy may have rewritten the `Host` that it is compared
+    with. A mismatch therefore counts only if the request has a cookie, which no other page may use, or if any page
+    could send it without a preflight (a form or plain text), which the web UI never does."""
     if environ["REQUEST_METHOD"] in {"GET", "HEAD", "OPTIONS"}:
         return False
     if site := environ.get("HTTP_SEC_FETCH_SITE", ""):
         return site in {"cross-site", "same-site"}
-    kind = environ.get("CONTENT_TYPE", "").partition(";")[0].strip().lower()
-    is_unasked = environ["REQUEST_METHOD"] == "POST" and kind in _SENT_UNASKED
-    if "HTTP_ORIGIN" not in environ or not ("HTTP_COOKIE" in environ or is_unasked):
+    content_type = environ.get("CONTENT_TYPE", "").partition(";")[0].strip().lower()
+    is_cors_simple = environ["REQUEST_METHOD"] == "POST" and content_type in _CORS_SIMPLE_TYPES
+    if "HTTP_ORIGIN" not in environ or not ("HTTP_COOKIE" in environ or is_cors_simple):
         return False
-    place = environ["HTTP_ORIGIN"].partition("//")[2]
-    return place != environ.get("HTTP_HOST", "") and place.partition(":")[0] not in names
+    origin_host = environ["HTTP_ORIGIN"].partition("//")[2]
+    return origin_host != environ.get("HTTP_HOST", "") and origin_host.partition(":")[0] not in allowed_hosts
 
 
 def is_browser(environ: Mapping[str, Any]) -> bool:
@@ -70,7 +70,7 @@ def is_browser(environ: Mapping[str, Any]) -> bool:
     return environ.get("HTTP_USER_AGENT", "").startswith("Mozilla/") or "HTTP_X_REQUESTED_WITH" in environ
 
 
-def is_host_allowed(host: str, names: Container[str]) -> bool:
+def is_host_allowed(host: str, allowed_hosts: Container[str]) -> bool:
     """Returns whether the `Host` header is acceptable for this node. `host` is a name or an address, with an optional
     port.
 
@@ -86,7 +86,7 @@ def is_host_allowed(host: str, names: Container[str]) -> bool:
     try:
         ipaddress.ip_address(name)
     except ValueError:
-        return name.rstrip(".") in names
+        return name.rstrip(".") in allowed_hosts
     return True
 
 
@@ -102,13 +102,13 @@ def error_body(code: str, message: str, leader: str = "") -> bytes:
     return json.dumps({"error": error}, ensure_ascii=False).encode(errors="backslashreplace") + b"\n"
 
 
-_RESOLVED_S: Final = 60.0
+_FQDN_CACHE_S: Final = 60.0
 """How long the host's fully qualified domain name is cached. An administrator may change the name."""
-_WAIT_S: Final = 2.0
+_RESOLVE_WAIT_S: Final = 2.0
 """Maximum time that a request waits for another request's DNS lookup."""
 
 
-class OwnNames:
+class AllowedHosts:
     """The set of host names that this node accepts in the `Host` header. Names tested with `in` must be lower case,
     without a trailing dot.
 
@@ -119,8 +119,8 @@ class OwnNames:
     def __init__(self, configured: Iterable[str], node: Callable[[], tuple[str, str]]) -> None:
         self._node = node
         self._lock = threading.Lock()
-        self._full_name = ""
-        self._resolved_at = -_RESOLVED_S
+        self._fqdn = ""
+        self._resolved_at = -_FQDN_CACHE_S
         self.configure(configured)
 
     def configure(self, names: Iterable[str]) -> None:
@@ -129,26 +129,26 @@ class OwnNames:
 
     def __contains__(self, name: object) -> bool:
         host = socket.gethostname().lower()
-        own = {each.lower() for each in self._node() if not is_ip(each)}
-        if name in self._configured or name in {host, host.partition(".")[0]} | own:
+        node_names = {node_name.lower() for node_name in self._node() if not is_ip(node_name)}
+        if name in self._configured or name in {host, host.partition(".")[0]} | node_names:
             return True
-        short = host.partition(".")[0]
-        return isinstance(name, str) and name.startswith(f"{short}.") and name == self._full(host)
+        short_name = host.partition(".")[0]
+        return isinstance(name, str) and name.startswith(f"{short_name}.") and name == self._get_fqdn(host)
 
-    def _full(self, host: str) -> str:
-        if self._lock.acquire(timeout=_WAIT_S):
+    def _get_fqdn(self, host: str) -> str:
+        if self._lock.acquire(timeout=_RESOLVE_WAIT_S):
             try:
-                if time.monotonic() - self._resolved_at >= _RESOLVED_S:
-                    self._full_name = _resolve(host)
+                if time.monotonic() - self._resolved_at >= _FQDN_CACHE_S:
+                    self._fqdn = _resolve_fqdn(host)
                     self._resolved_at = time.monotonic()
             finally:
                 self._lock.release()
-        return self._full_name
+        return self._fqdn
 
 
-def _resolve(host: str) -> str:
+def _resolve_fqdn(host: str) -> str:
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_CANONNAME)
+        addresses = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_CANONNAME)
     except OSError:
         return ""
-    return found[0][3].lower().rstrip(".")
+    return addresses[0][3].lower().rstrip(".")

@@ -19,24 +19,26 @@ import bottle
 
 from rocinante import protocol_texts
 from rocinante.errors import NotFound
-from rocinante.server.api.rest.context import Ask
-from rocinante.server.api.rest.http import Reply
+from rocinante.server.api.rest.context import RestContext
+from rocinante.server.api.rest.http import RestResponse
 from rocinante.server.api.rest.openapi import build_document
-from rocinante.server.api.rest.routing import JSON, STRING, Routes, answer, in_path
-from rocinante.server.auth.permissions import KNOWN
+from rocinante.server.api.rest.routing import JSON, STRING, RouteGroup, path_param, response_spec
+from rocinante.server.auth.permissions import ANY_PERMISSION
 
 logger = logging.getLogger(__name__)
-routes = Routes("page")
-INDEX: Final = "index.html"
-MANUAL: Final = "docs/"
-_MANUAL_PAGE: Final = re.compile(re.escape(MANUAL) + r"(?:[a-z-]+/)?[a-z-]+\.md")
-_NOT_PAGE: Final = r"(?!(?:v1|v3|livez|readyz|health|version|metrics|openapi\.json)(?:/|$)|login/[^/]+$)"
-FILE: Final = in_path("file", "The file path", pattern=_NOT_PAGE + r"[\s\S]+")
-FILE_ANSWER: Final = answer("The file content", content={"*/*": {"schema": STRING}}) | {304: {"description": "The client's cached copy is current"}}
+routes = RouteGroup("page")
+INDEX_FILE: Final = "index.html"
+MANUAL_DIR: Final = "docs/"
+_MANUAL_PAGE: Final = re.compile(re.escape(MANUAL_DIR) + r"(?:[a-z-]+/)?[a-z-]+\.md")
+_EXCLUDE_API_PATHS: Final = r"(?!(?:v1|v3|livez|readyz|health|version|metrics|openapi\.json)(?:/|$)|login/[^/]+$)"
+FILE: Final = path_param("file", "The file path", pattern=_EXCLUDE_API_PATHS + r"[\s\S]+")
+FILE_RESPONSES: Final = response_spec("The file content", content={"*/*": {"schema": STRING}}) | {
+    304: {"description": "The client's cached copy is current"}
+}
 REPOSITORY: Final = Path(__file__).resolve().parents[4]
 
 
-def _candidates() -> Iterator[Path]:
+def _candidate_roots() -> Iterator[Path]:
     yield REPOSITORY / "www"
     yield Path(sys.prefix) / "share" / "rocinante" / "www"
     packaged = importlib.resources.files("rocinante") / "www"
@@ -44,29 +46,36 @@ def _candidates() -> Iterator[Path]:
         yield packaged
 
 
-def find_loginroot(wwwroot: Path | None) -> Path | None:
+def find_login_root(wwwroot: Path | None) -> Path | None:
     """Returns the directory that contains the login page, or None. A custom `wwwroot` can provide its own."""
-    roots = (wwwroot, *_candidates())
+    roots = (wwwroot, *_candidate_roots())
     return next((path.resolve() for path in roots if path is not None and (path / "login.html").is_file()), None)
 
 
 def find_wwwroot(configured: Path | None) -> Path | None:
     """Returns the directory that contains the web UI, or None if there is none. Logs a warning if the configured
     directory cannot be used."""
-    if configured is not None and (configured / INDEX).is_file():
+    if configured is not None and (configured / INDEX_FILE).is_file():
         return configured.resolve()
-    found = next((path.resolve() for path in _candidates() if (path / INDEX).is_file()), None)
+    fallback = next((path.resolve() for path in _candidate_roots() if (path / INDEX_FILE).is_file()), None)
     if configured is not None:
         logger.warning(
-            "wwwroot %s does not contain %s; %s", configured, INDEX, f"serving {found} instead" if found else "the web UI is unavailable"
+            "wwwroot %s does not contain %s; %s",
+            configured,
+            INDEX_FILE,
+            f"serving {fallback} instead" if fallback else "the web UI is unavailable",
         )
-    return found
+    return fallback
 
 
-@routes("GET /openapi.json", KNOWN, gives=answer("The OpenAPI document", content={JSON: {"schema": {"type": "object"}}}))
-def openapi(_ask: Ask) -> Reply:
+@routes(
+    "GET /openapi.json",
+    ANY_PERMISSION,
+    responses=response_spec("The OpenAPI document", content={JSON: {"schema": {"type": "object"}}}),
+)
+def openapi(_ctx: RestContext) -> RestResponse:
     """Returns the OpenAPI document of this API."""
-    return Reply(_document_bytes())
+    return RestResponse(_document_bytes())
 
 
 @functools.cache
@@ -75,25 +84,29 @@ def _document_bytes() -> bytes:
 
 
 @routes(
-    "GET /", KNOWN, gives=answer("The HTML page", content={"text/html": {"schema": STRING}}), errors=(404,), takes_any_query=True
+    "GET /",
+    ANY_PERMISSION,
+    responses=response_spec("The HTML page", content={"text/html": {"schema": STRING}}),
+    errors=(404,),
+    allows_unknown_params=True,
 )
-def index(ask: Ask) -> Reply:
+def index(ctx: RestContext) -> RestResponse:
     """Serves the main page of the web UI."""
-    return _file(ask, INDEX)
+    return _serve_ui_file(ctx, INDEX_FILE)
 
 
-@routes("GET /{file}", KNOWN, FILE, gives=FILE_ANSWER, errors=(404,), takes_any_query=True)
-def file(ask: Ask) -> Reply:
+@routes("GET /{file}", ANY_PERMISSION, FILE, responses=FILE_RESPONSES, errors=(404,), allows_unknown_params=True)
+def file(ctx: RestContext) -> RestResponse:
     """Serves a static file of the web UI."""
-    return _file(ask, ask[FILE])
+    return _serve_ui_file(ctx, ctx[FILE])
 
 
-def _file(ask: Ask, name: str) -> Reply:
+def _serve_ui_file(ctx: RestContext, name: str) -> RestResponse:
     """Serves a file from the web UI's directory. A path that escapes the directory, through `..` or a symlink, raises
     NotFound."""
-    root = ask.context.wwwroot
+    root = ctx.server.wwwroot
     if _MANUAL_PAGE.fullmatch(name):
-        return _manual_page(root, name)
+        return _serve_manual_page(root, name)
     if root is None:
         raise NotFound("the web UI is not installed on this node; the REST API is under /v1 (see /openapi.json)")
     try:
@@ -107,38 +120,41 @@ def _file(ask: Ask, name: str) -> Reply:
         is_inside = False
     if not is_inside:
         raise NotFound(f"{protocol_texts.NO_SUCH_PATH}/{name[:200]}")
-    return file_reply(root, str(path.relative_to(root)))
+    return file_response(root, str(path.relative_to(root)))
 
 
-def _manual_page(wwwroot: Path | None, file: str) -> Reply:
+def _serve_manual_page(wwwroot: Path | None, file: str) -> RestResponse:
     """Serves a page of the manual as plain text, so that the web UI can show runbooks without internet access."""
-    name = file.removeprefix(MANUAL)
-    beside = wwwroot / MANUAL if wwwroot is not None else REPOSITORY / MANUAL
-    root = beside if beside.is_dir() else REPOSITORY / MANUAL
+    name = file.removeprefix(MANUAL_DIR)
+    preferred_root = wwwroot / MANUAL_DIR if wwwroot is not None else REPOSITORY / MANUAL_DIR
+    root = preferred_root if preferred_root.is_dir() else REPOSITORY / MANUAL_DIR
     if not (root / name).is_file():
         raise NotFound(f"{protocol_texts.NO_SUCH_PATH}/{file[:200]}")
-    reply = file_reply(root, name)
-    reply.content_type = "text/plain; charset=utf-8"
-    return reply
+    response = file_response(root, name)
+    response.content_type = "text/plain; charset=utf-8"
+    return response
 
 
-def _tag(path: Path) -> str | None:
+def _file_etag(path: Path) -> str | None:
     """Returns the ETag of a file, or None if the file does not exist. Unlike Bottle's own ETags, it is quoted."""
     try:
-        found = path.stat()
+        stat = path.stat()
     except (OSError, ValueError):
         return None
-    return f'"{found.st_mtime_ns:x}-{found.st_size:x}"'
+    return f'"{stat.st_mtime_ns:x}-{stat.st_size:x}"'
 
 
-def file_reply(root: Path | None, name: str) -> Reply:
+def file_response(root: Path | None, name: str) -> RestResponse:
     """Builds the response for a static file that the caller may read. Bottle handles conditional and range requests,
     and its headers are preserved."""
     if root is None:
         raise NotFound("this page is not installed on this node")
-    answer: Any = bottle.static_file(name, root=str(root), etag=_tag(root / name))
-    headers = {name: value for name, value in answer.headerlist if name.lower() not in {"content-type"}}
+    bottle_response: Any = bottle.static_file(name, root=str(root), etag=_file_etag(root / name))
+    headers = {name: value for name, value in bottle_response.headerlist if name.lower() not in {"content-type"}}
     headers["Cache-Control"] = "no-cache"
-    return Reply(
-        answer.body, answer.status_code, answer.get_header("Content-Type", "application/octet-stream"), headers
+    return RestResponse(
+        bottle_response.body,
+        bottle_response.status_code,
+        bottle_response.get_header("Content-Type", "application/octet-stream"),
+        headers,
     )

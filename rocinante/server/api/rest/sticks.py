@@ -14,84 +14,91 @@ from typing import Any, Final
 from rocinante.errors import InvalidArgument, NotFound
 from rocinante.formats.stick_json import data_to_json, table_to_json, values_to_json
 from rocinante.ratelimit import (
-    COUNTS,
-    REFUSALS,
+    COUNTS_TABLE,
+    REJECTIONS_TABLE,
     Limited,
-    OtherCounts,
-    clear_entry,
-    digests_of_text,
-    limited_json,
-    limited_of,
-    merged,
+    RemoteCounts,
+    decode_rejection,
+    find_digests_for_text,
+    find_rejected_digests,
+    limited_to_json,
+    make_clear_entry,
+    merge_rejections,
     redact,
-    refused_digests,
 )
 from rocinante.server.api.handlers import sticks
 from rocinante.server.api.rest import bounds
-from rocinante.server.api.rest.context import Ask
-from rocinante.server.api.rest.http import Reply, encode_cursor, json_reply, read_reply
+from rocinante.server.api.rest.context import RestContext
+from rocinante.server.api.rest.http import RestResponse, encode_cursor, json_response, local_read_response
 from rocinante.server.api.rest.routing import (
-    ANYTHING,
+    ANY_PATH_PATTERN,
     CURSOR,
     LINEARIZABLE,
     SESSION,
     STRING,
-    Parameter,
-    Routes,
-    answer,
-    flag,
-    in_path,
-    optional,
-    page,
-    several,
-    text,
+    RouteGroup,
+    RouteParameter,
+    flag_param,
+    limit_param,
+    list_param,
+    optional_param,
+    path_param,
+    response_spec,
+    text_param,
 )
 from rocinante.server.auth.permissions import READ_STICKS, WRITE_STICKS
-from rocinante.state.sticks.commands import StickChange
+from rocinante.state.sticks.commands import StickTableChange
 from rocinante.sticks import StickError, StickTable, decode_data, table_bytes
-from rocinante.sticks.batch import Columns, StickEntry, encode_pairs, read_columns
-from rocinante.sticks.values import Counted, Selection, add_up, read_above
+from rocinante.sticks.batch import StickColumns, StickEntry, decode_stick_columns, encode_pairs
+from rocinante.sticks.values import SourceValues, StickEntryFilter, aggregate_entries, parse_thresholds
 
-routes = Routes("sticks")
+routes = RouteGroup("sticks")
 
 
-def _name(ask: Ask) -> str:
+def _table_name_from_path(ctx: RestContext) -> str:
     try:
-        return ask.raw_path.removeprefix(b"/v1/stick/").decode()
+        return ctx.raw_path.removeprefix(b"/v1/stick/").decode()
     except UnicodeDecodeError:
         raise InvalidArgument("table", "is not valid UTF-8") from None
 
 
-TABLE: Final = Parameter(
-    _name,
-    *in_path(
+TABLE: Final = RouteParameter(
+    _table_name_from_path,
+    *path_param(
         "table", "The percent-encoded table name; can contain slashes. For reads, an empty name selects all tables"
     ).specs,
-    pattern=ANYTHING,
+    pattern=ANY_PATH_PATTERN,
 )
-KEY: Final = optional(
+KEY: Final = optional_param(
     "key",
-    "Select only this key, in response format or its usual notation: an address, number, string or hex digits, depending on the table's key type",
+    "Select only this key, in response format or its usual notation: an address, number, string or hex digits, "
+    "depending on the table's key type",
 )
-SERVER: Final = optional("server", "Select only entries that stick to this server; use `#2` for the number of a server without a name")
-SOURCE: Final = optional("source", "Select only this load balancer's entries; an empty value selects the shared entries")
-SUM: Final = flag("sum", "Sum the counters that the load balancers keep separately")
-ABOVE: Final = several("above", STRING, "Select only entries in which a column exceeds a threshold, such as `http_req_rate:100`")
-LIMIT: Final = page(bounds.REST_STICKS_PAGE_MAX, bounds.REST_STICKS_PAGE_DEFAULT)
-_OWN: Final = "rocinante/"
+SERVER: Final = optional_param(
+    "server", "Select only entries that stick to this server; use `#2` for the number of a server without a name"
+)
+SOURCE: Final = optional_param(
+    "source", "Select only this load balancer's entries; an empty value selects the shared entries"
+)
+SUM: Final = flag_param("sum", "Sum the counters that the load balancers keep separately")
+ABOVE: Final = list_param(
+    "above", STRING, "Select only entries in which a column exceeds a threshold, such as `http_req_rate:100`"
+)
+LIMIT: Final = limit_param(bounds.REST_STICKS_PAGE_MAX, bounds.REST_STICKS_PAGE_DEFAULT)
+_INTERNAL_TABLE_PREFIX: Final = "rocinante/"
 """The name prefix of the cluster's internal stick tables, such as those for rate limits. Their entries are listed only
 if the table is requested by name."""
 _PAGE_ENTRIES: Final = 500
 """Number of stick table entries read in one step."""
-_TIME_S_MAX: Final = 0.3
+_PAGE_TIME_S_MAX: Final = 0.3
 """Time limit for filling a page. If few entries match, a partial page is returned with a cursor."""
-CLEARED: Final = answer("The number of entries cleared", "StickCleared")
+CLEARED_RESPONSE: Final = response_spec("The number of entries cleared", "StickCleared")
 
 
-@routes("GET /v1/stick", READ_STICKS, LINEARIZABLE, gives=answer("The stick tables", "StickTables"))
-def list_stick_tables(ask: Ask) -> Reply:
+@routes("GET /v1/stick", READ_STICKS, LINEARIZABLE, responses=response_spec("The stick tables", "StickTables"))
+def list_stick_tables(ctx: RestContext) -> RestResponse:
     """Lists all stick tables, with one item per table and source."""
-    point = ask.run(ask.read(linearizable=ask[LINEARIZABLE]))
+    point = ctx.run(ctx.read(linearizable=ctx[LINEARIZABLE]))
     tables = [
         table_to_json(view.table)
         | {
@@ -100,9 +107,9 @@ def list_stick_tables(ask: Ask) -> Reply:
             "size_bytes": view.size_bytes,
             "written_ms": view.written_ms,
         }
-        for view in ask.node.state.sticks_tables()
+        for view in ctx.node.state.list_stick_tables()
     ]
-    return read_reply({"tables": tables}, point)
+    return local_read_response({"tables": tables}, point)
 
 
 @routes(
@@ -117,192 +124,227 @@ def list_stick_tables(ask: Ask) -> Reply:
     LIMIT,
     CURSOR,
     LINEARIZABLE,
-    gives=answer("A page of entries", "StickEntries"),
+    responses=response_spec("A page of entries", "StickEntries"),
     errors=(404,),
 )
-def list_stick_entries(ask: Ask) -> Reply:
+def list_stick_entries(ctx: RestContext) -> RestResponse:
     """Returns a page of a stick table's entries.
 
     A page can be short or even empty and still have a cursor, at which the next page continues."""
-    name, key, source, state, is_sum = ask[TABLE], ask[KEY], ask[SOURCE], ask.node.state, ask[SUM]
-    limit, cursor, asked = ask[LIMIT], ask[CURSOR], _selection(ask)
+    name, key, source, state, is_sum = ctx[TABLE], ctx[KEY], ctx[SOURCE], ctx.node.state, ctx[SUM]
+    limit, cursor, selection = ctx[LIMIT], ctx[CURSOR], _parse_selection(ctx)
     if is_sum and source is not None:
         raise InvalidArgument("source", "cannot be combined with sum, which covers all sources")
-    point = ask.run(ask.read(linearizable=ask[LINEARIZABLE]))
-    sticks.check_table(state, name)
-    now_ms = ask.node.now_ms()
+    point = ctx.run(ctx.read(linearizable=ctx[LINEARIZABLE]))
+    sticks.check_table_exists(state, name)
+    now_ms = ctx.node.now_ms()
     if key is not None:
-        pieces = _named(name, sticks.found_by_key(state, name, key, source, now_ms))
-        found, cursor = list(_sums(pieces, pieces, asked, now_ms) if is_sum else _entries(pieces, asked, now_ms)), b""
+        chunks = _hide_internal_tables(name, sticks.find_by_key(state, name, key, source, now_ms))
+        entries, cursor = (
+            list(
+                _sums_to_json(chunks, chunks, selection, now_ms)
+                if is_sum
+                else _entries_to_json(chunks, selection, now_ms)
+            ),
+            b"",
+        )
     else:
 
-        def page(most: int, cursor: bytes) -> tuple[Iterator[dict[str, Any]], bytes]:
+        def read_page(max_entries: int, cursor: bytes) -> tuple[Iterator[dict[str, Any]], bytes]:
             # When summing, the server filter applies to the sum, not to the individual entries.
-            pieces, cursor = state.sticks_list(name, source, most, cursor, now_ms, None if is_sum else asked.server)
-            pieces = _named(name, pieces)
+            chunks, cursor = state.list_stick_entries(
+                name, source, max_entries, cursor, now_ms, None if is_sum else selection.server
+            )
+            chunks = _hide_internal_tables(name, chunks)
             if not is_sum:
-                return _entries(pieces, asked, now_ms), cursor
-            keys = [(int(piece.table.key_type), entry.key) for piece in pieces for entry in _read(piece)]
-            return _sums(pieces, state.sticks_get(name, keys, now_ms), asked, now_ms), cursor
+                return _entries_to_json(chunks, selection, now_ms), cursor
+            keys = [(int(chunk.table.key_type), entry.key) for chunk in chunks for entry in _decode_entries(chunk)]
+            return _sums_to_json(chunks, state.get_stick_entries(name, keys, now_ms), selection, now_ms), cursor
 
-        found, cursor = _collect(page, limit, cursor)
-    return read_reply({"entries": found, "cursor": encode_cursor(cursor)}, point)
+        entries, cursor = _fill_page(read_page, limit, cursor)
+    return local_read_response({"entries": entries, "cursor": encode_cursor(cursor)}, point)
 
 
 @routes(
-    "DELETE /v1/stick/{table}", WRITE_STICKS, TABLE, KEY, SERVER, SOURCE, CURSOR, SESSION, gives=CLEARED, errors=(404,)
+    "DELETE /v1/stick/{table}",
+    WRITE_STICKS,
+    TABLE,
+    KEY,
+    SERVER,
+    SOURCE,
+    CURSOR,
+    SESSION,
+    responses=CLEARED_RESPONSE,
+    errors=(404,),
 )
-def clear_stick_table(ask: Ask) -> Reply:
+def clear_stick_table(ctx: RestContext) -> RestResponse:
     """Clears a stick table, one of its keys, or all entries of a server."""
-    name, key, source, server, cursor = ask[TABLE], ask[KEY], ask[SOURCE], ask[SERVER], ask[CURSOR]
+    name, key, source, server, cursor = ctx[TABLE], ctx[KEY], ctx[SOURCE], ctx[SERVER], ctx[CURSOR]
     if server is None:
         if cursor:
             raise InvalidArgument("cursor", "is valid only together with server")
-        cleared = ask.run(sticks.clear(ask, name, key, source))
-        return json_reply({"cleared": cleared.entries, "index": cleared.index}, index=cleared.index)
+        cleared = ctx.run(sticks.clear(ctx, name, key, source))
+        return json_response({"cleared": cleared.entries, "index": cleared.index}, index=cleared.index)
     if key is not None:
         raise InvalidArgument("key", "cannot be combined with server")
-    done = ask.run(sticks.clear_server(ask, name, server, source, cursor))
-    ask.number = done.cleared
-    return json_reply(done._asdict() | {"cursor": encode_cursor(done.cursor)}, index=done.index)
+    result = ctx.run(sticks.clear_server(ctx, name, server, source, cursor))
+    ctx.audit_count = result.cleared
+    return json_response(result._asdict() | {"cursor": encode_cursor(result.cursor)}, index=result.index)
 
 
-def _collect(
-    page: Callable[[int, bytes], tuple[Iterator[dict[str, Any]], bytes]], limit: int, cursor: bytes
+def _fill_page(
+    read_page: Callable[[int, bytes], tuple[Iterator[dict[str, Any]], bytes]], limit: int, cursor: bytes
 ) -> tuple[list[dict[str, Any]], bytes]:
-    found: list[dict[str, Any]] = []
-    until_s = time.monotonic() + _TIME_S_MAX
+    entries: list[dict[str, Any]] = []
+    deadline_s = time.monotonic() + _PAGE_TIME_S_MAX
     while True:
-        some, cursor = page(min(_PAGE_ENTRIES, limit - len(found)), cursor)
-        found += some
-        if not cursor or len(found) >= limit or time.monotonic() > until_s:
-            return found, cursor
+        batch, cursor = read_page(min(_PAGE_ENTRIES, limit - len(entries)), cursor)
+        entries += batch
+        if not cursor or len(entries) >= limit or time.monotonic() > deadline_s:
+            return entries, cursor
 
 
-def _named(name: str, pieces: list[StickChange]) -> list[StickChange]:
-    return [piece for piece in pieces if name or not piece.table.name.startswith(_OWN)]
+def _hide_internal_tables(name: str, chunks: list[StickTableChange]) -> list[StickTableChange]:
+    return [chunk for chunk in chunks if name or not chunk.table.name.startswith(_INTERNAL_TABLE_PREFIX)]
 
 
-def _read(piece: StickChange) -> Iterator[StickEntry]:
-    return read_columns(piece.batch).entries()
+def _decode_entries(chunk: StickTableChange) -> Iterator[StickEntry]:
+    return decode_stick_columns(chunk.batch).entries()
 
 
 def _age_ms(table: StickTable, entry: StickEntry, now_ms: int) -> int:
     return max(0, now_ms - entry.written_ms(table, now_ms))
 
 
-def _entries(pieces: Sequence[StickChange], asked: Selection, now_ms: int) -> Iterator[dict[str, Any]]:
-    for piece in pieces:
-        table = piece.table
-        for entry in _read(piece):
+def _entries_to_json(
+    chunks: Sequence[StickTableChange], selection: StickEntryFilter, now_ms: int
+) -> Iterator[dict[str, Any]]:
+    for chunk in chunks:
+        table = chunk.table
+        for entry in _decode_entries(chunk):
             age_ms = _age_ms(table, entry, now_ms)
-            if asked.means(table, entry.data, age_ms):
+            if selection.matches(table, entry.data, age_ms):
                 yield {
                     "table": table.name,
                     "key": table.key_text(entry.key),
-                    "source": piece.source,
+                    "source": chunk.source,
                     "left_ms": entry.left_ms,
                     "written_ms": entry.written_ms(table, now_ms),
                 } | data_to_json(table, entry.data, age_ms)
 
 
-def _sums(
-    pieces: Sequence[StickChange], every: Sequence[StickChange], asked: Selection, now_ms: int
+def _sums_to_json(
+    chunks: Sequence[StickTableChange],
+    all_sources: Sequence[StickTableChange],
+    selection: StickEntryFilter,
+    now_ms: int,
 ) -> Iterator[dict[str, Any]]:
     """Yields the entries in `chunks` as JSON, each summed across all sources in `all_sources`. A sum is yielded once,
     at the position of its first source's entry."""
-    there: dict[tuple[StickTable, bytes], list[tuple[str, StickEntry]]] = {}
-    for piece in every:
-        for entry in _read(piece):
-            there.setdefault((piece.table, entry.key), []).append((piece.source, entry))
-    for piece in pieces:
-        table = piece.table
-        for entry in _read(piece):
-            found = there.get((table, entry.key), [])
-            if not found or found[0][0] != piece.source:
+    entries_by_key: dict[tuple[StickTable, bytes], list[tuple[str, StickEntry]]] = {}
+    for chunk in all_sources:
+        for entry in _decode_entries(chunk):
+            entries_by_key.setdefault((chunk.table, entry.key), []).append((chunk.source, entry))
+    for chunk in chunks:
+        table = chunk.table
+        for entry in _decode_entries(chunk):
+            source_entries = entries_by_key.get((table, entry.key), [])
+            if not source_entries or source_entries[0][0] != chunk.source:
                 continue
             try:
-                counted = [Counted(decode_data(table, each.data), _age_ms(table, each, now_ms)) for _, each in found]
+                counted = [
+                    SourceValues(decode_data(table, source_entry.data), _age_ms(table, source_entry, now_ms))
+                    for _, source_entry in source_entries
+                ]
             except StickError:
                 continue
-            values = add_up(table, counted)
-            if asked.means_values(table, values, 0):
-                left = [each.left_ms for _, each in found]
+            values = aggregate_entries(table, counted)
+            if selection.matches_values(table, values, 0):
+                remaining_ms = [source_entry.left_ms for _, source_entry in source_entries]
                 yield {
                     "table": table.name,
                     "key": table.key_text(entry.key),
-                    "sources": [source for source, _ in found],
-                    "left_ms": None if None in left else max(each or 0 for each in left),
-                    "written_ms": max(each.written_ms(table, now_ms) for _, each in found),
+                    "sources": [source for source, _ in source_entries],
+                    "left_ms": None
+                    if None in remaining_ms
+                    else max(source_entry or 0 for source_entry in remaining_ms),
+                    "written_ms": max(source_entry.written_ms(table, now_ms) for _, source_entry in source_entries),
                     "values": values_to_json(table, values, 0),
                 }
 
 
-def _selection(ask: Ask) -> Selection:
+def _parse_selection(ctx: RestContext) -> StickEntryFilter:
     try:
-        return Selection(ask[SERVER], read_above(ask[ABOVE]))
+        return StickEntryFilter(ctx[SERVER], parse_thresholds(ctx[ABOVE]))
     except StickError as error:
         raise InvalidArgument(error.field, error.problem) from None
 
 
-of_limits = Routes("limits")
+limit_routes = RouteGroup("limits")
 
-LIMIT_NAME: Final = text("name", "The name of the rate limit, as returned by GET, such as `shop.user`")
-LIMITED_KEY: Final = text("key", "The rate-limited key, as returned by GET, such as `user=ann`")
+LIMIT_NAME: Final = text_param("name", "The name of the rate limit, as returned by GET, such as `shop.user`")
+LIMITED_KEY: Final = text_param("key", "The rate-limited key, as returned by GET, such as `user=ann`")
 _LIMITS_PAGE_ENTRIES: Final = 4_096
 _PAGES_MAX: Final = 16
-_SHOWN_MAX: Final = 1_000
+_LIMITED_KEYS_MAX: Final = 1_000
 
 
-def _pages(ask: Ask, table: str) -> Iterator[Columns]:
-    state, now_ms, cursor = ask.node.state, ask.node.now_ms(), b""
+def _iter_table_pages(ctx: RestContext, table: str) -> Iterator[StickColumns]:
+    state, now_ms, cursor = ctx.node.state, ctx.node.now_ms(), b""
     while True:
-        pieces, cursor = state.sticks_list(table, None, _LIMITS_PAGE_ENTRIES, cursor, now_ms, None)
-        yield from (read_columns(piece.batch) for piece in pieces)
+        chunks, cursor = state.list_stick_entries(table, None, _LIMITS_PAGE_ENTRIES, cursor, now_ms, None)
+        yield from (decode_stick_columns(chunk.batch) for chunk in chunks)
         if not cursor:
             return
 
 
-@of_limits("GET /v1/limits", READ_STICKS, LINEARIZABLE, gives=answer("The keys that are currently rate-limited", "Limited"))
-def list_limited(ask: Ask) -> Reply:
+@limit_routes(
+    "GET /v1/limits",
+    READ_STICKS,
+    LINEARIZABLE,
+    responses=response_spec("The keys that are currently rate-limited", "Limited"),
+)
+def list_limited(ctx: RestContext) -> RestResponse:
     """Lists the keys for which front ends rejected requests in the last few seconds, busiest first."""
-    point = ask.run(ask.read(linearizable=ask[LINEARIZABLE]))
-    now_ms = ask.node.now_ms()
-    found: list[Limited] = []
-    for part in islice(_pages(ask, REFUSALS.name), _PAGES_MAX):
-        known = [limited_of(entry.data, now_ms, entry.key) for entry in part.entries()]
-        found += [each for each in known if each is not None]
-    return read_reply({"limited": [limited_json(each) for each in merged(found)[:_SHOWN_MAX]]}, point)
+    point = ctx.run(ctx.read(linearizable=ctx[LINEARIZABLE]))
+    now_ms = ctx.node.now_ms()
+    limited_keys: list[Limited] = []
+    for columns in islice(_iter_table_pages(ctx, REJECTIONS_TABLE.name), _PAGES_MAX):
+        decoded = [decode_rejection(entry.data, now_ms, entry.key) for entry in columns.entries()]
+        limited_keys += [item for item in decoded if item is not None]
+    return local_read_response(
+        {"limited": [limited_to_json(item) for item in merge_rejections(limited_keys)[:_LIMITED_KEYS_MAX]]}, point
+    )
 
 
-@of_limits(
+@limit_routes(
     "DELETE /v1/limits",
     WRITE_STICKS,
     LIMIT_NAME,
     LIMITED_KEY,
     SESSION,
-    gives=answer("The amount of quota restored", "LimitCleared"),
+    responses=response_spec("The amount of quota restored", "LimitCleared"),
     errors=(404,),
 )
-def clear_limited(ask: Ask) -> Reply:
+def clear_limited(ctx: RestContext) -> RestResponse:
     """Resets the counters of a rate-limited key in its current windows."""
-    name, key = ask[LIMIT_NAME], ask[LIMITED_KEY]
-    shown_name, shown_key = redact(name, key)
-    ask.about = f"{shown_name} {shown_key}"
-    ask.run(ask.read(linearizable=True))
-    refused = set[bytes]()
-    for part in _pages(ask, REFUSALS.name):
-        refused |= refused_digests(zip(*part.pairs(), strict=True), name, key)
-    digests, counts, now_ms = refused | digests_of_text(name, key), OtherCounts(b""), ask.node.now_ms()
-    for part in _pages(ask, COUNTS.name):
-        keys = bytes(part.keys)
+    name, key = ctx[LIMIT_NAME], ctx[LIMITED_KEY]
+    redacted_name, redacted_key = redact(name, key)
+    ctx.audit_subject = f"{redacted_name} {redacted_key}"
+    ctx.run(ctx.read(linearizable=True))
+    rejected_digests = set[bytes]()
+    for columns in _iter_table_pages(ctx, REJECTIONS_TABLE.name):
+        rejected_digests |= find_rejected_digests(zip(*columns.pairs(), strict=True), name, key)
+    digests, counts, now_ms = rejected_digests | find_digests_for_text(name, key), RemoteCounts(b""), ctx.node.now_ms()
+    for columns in _iter_table_pages(ctx, COUNTS_TABLE.name):
+        keys = bytes(columns.keys)
         if any(digest in keys for digest in digests):
-            counts.heard(*part.pairs(), now_ms)
-    places = counts.places(digests, now_ms)
-    if not (places or refused):
-        raise NotFound(f"no usage is recorded for key {shown_key!r} under limit {shown_name!r}")
-    if places:
-        entries = [clear_entry(*place, counts.clears_of(*place), now_ms) for place in places]
-        keys_, data, left_ms = map(list, zip(*entries, strict=True))
-        ask.run(sticks.put(ask, table_bytes(COUNTS), "", "", encode_pairs(keys_, data, left_ms)))
-    return json_reply({"given_back": sum(counts.sum_of(*place) for place in places)})
+            counts.apply_entries(*columns.pairs(), now_ms)
+    counters = counts.find_active_windows(digests, now_ms)
+    if not (counters or rejected_digests):
+        raise NotFound(f"no usage is recorded for key {redacted_key!r} under limit {redacted_name!r}")
+    if counters:
+        entries = [make_clear_entry(*counter, counts.get_clear_count(*counter), now_ms) for counter in counters]
+        entry_keys, data, left_ms = map(list, zip(*entries, strict=True))
+        ctx.run(sticks.put(ctx, table_bytes(COUNTS_TABLE), "", "", encode_pairs(entry_keys, data, left_ms)))
+    return json_response({"given_back": sum(counts.get_sum(*counter) for counter in counters)})

@@ -32,65 +32,65 @@ from typing import Any, Final
 import waitress
 
 from rocinante import limits
-from rocinante.net.http1 import Refused
-from rocinante.net.listen import DESCRIPTORS
+from rocinante.net.http1 import HttpRequestError
+from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.server.api.rest import bounds
-from rocinante.server.api.rest.requests import TICKET, BodyMemory, Lane
+from rocinante.server.api.rest.requests import TICKET_HEADER, BodyMemoryLimiter, RequestClass
 
 logger = logging.getLogger(__name__)
 logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # it logs every request that has to wait for a thread
 
 Environ = dict[str, Any]
 Application = Callable[[Environ, Callable[..., Any]], Iterable[bytes]]
-_NEVER: Final = 2**31
+_UNLIMITED: Final = 2**31
 
 
-class _Listener(socket.socket):
+class _PoolSocket(socket.socket):
     """The listening socket of one waitress pool. It accepts connections only from this process."""
 
     def __init__(self) -> None:
         super().__init__(socket.AF_UNIX)
-        self.is_ending = False
+        self.is_closing = False
         self._accepted: list[socket.socket] = []
 
     def accept(self) -> tuple[socket.socket, Any]:
-        self._accepted = [each for each in self._accepted if each.fileno() >= 0]
-        if self.is_ending:
+        self._accepted = [sock for sock in self._accepted if sock.fileno() >= 0]
+        if self.is_closing:
             # SystemExit makes waitress stop its threads and return from `run`. It must close its connections first.
             raise OSError(errno.EAGAIN, "pool connections are still open") if self._accepted else SystemExit
         connection, address = super().accept()
-        process, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        if process != os.getpid():
+        peer_pid, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        if peer_pid != os.getpid():
             connection.close()
             raise OSError(errno.ECONNABORTED, "rejected a connection from another process")
         self._accepted.append(connection)
         return connection, address
 
 
-class Pool:
+class WaitressPool:
     """A thread pool backed by one waitress server, with the listener's connections to it."""
 
     def __init__(self, application: Application, threads: int, buffer_bytes: int) -> None:
         """Starts the waitress server. A worker thread blocks while more than `buffer_bytes` of its response are unsent.
         Raises OSError, or RuntimeError if a thread cannot be started."""
         self._application = application
-        self.idle: list[Line] = []
-        self.busy: set[Line] = set()
+        self.idle: list[PoolConnection] = []
+        self.busy: set[PoolConnection] = set()
         self.queued: dict[str, Environ] = {}
         """Extra WSGI environ entries for each request that no thread has started yet, keyed by ticket."""
         self.finished = 0
         self._threads, self._running = threads, set[int]()
-        self.used_s = time.monotonic()
-        self._listener = _Listener()
-        self._listener.bind("")  # the kernel picks an abstract address, so no file is needed
-        self.address = self._listener.getsockname()
+        self.last_used_s = time.monotonic()
+        self._listen_socket = _PoolSocket()
+        self._listen_socket.bind("")  # the kernel picks an abstract address, so no file is needed
+        self.address = self._listen_socket.getsockname()
         server = waitress.create_server(
-            self._serve,
-            sockets=[self._listener],
+            self._run_application,
+            sockets=[self._listen_socket],
             threads=threads,
             ident="rocinante",
-            connection_limit=_NEVER,  # the listener enforces the limits
-            channel_timeout=_NEVER,
+            connection_limit=_UNLIMITED,  # the listener enforces the limits
+            channel_timeout=_UNLIMITED,
             channel_request_lookahead=1,  # lets waitress detect a closed connection while the application runs
             outbuf_overflow=sys.maxsize,  # no temporary file: waitress hangs the connection if the write fails
             outbuf_high_watermark=buffer_bytes,
@@ -100,12 +100,12 @@ class Pool:
         self._thread = threading.Thread(target=lambda: (server.run(), server.close()), name="rest-pool", daemon=True)
         self._thread.start()
 
-    def _serve(self, environ: Environ, start_response: Callable[..., Any]) -> Iterable[bytes]:
-        added = self.queued.pop(environ.pop("HTTP_ROCINANTE_TICKET", ""), None)
-        if added is None:
+    def _run_application(self, environ: Environ, start_response: Callable[..., Any]) -> Iterable[bytes]:
+        extra_environ = self.queued.pop(environ.pop("HTTP_ROCINANTE_TICKET", ""), None)
+        if extra_environ is None:
             start_response("403 Forbidden", [])
             return []
-        environ.update(added)
+        environ.update(extra_environ)
         self._running.add(threading.get_ident())
         try:
             with environ["wsgi.input"] as body:
@@ -122,25 +122,25 @@ class Pool:
 
     def close(self) -> None:
         """Stops the pool's threads, allowing running requests a few seconds to finish."""
-        for line in (*self.idle, *self.busy):
-            line.close()
-        self._listener.is_ending = True
+        for connection in (*self.idle, *self.busy):
+            connection.close()
+        self._listen_socket.is_closing = True
         with suppress(OSError), socket.socket(socket.AF_UNIX) as wake_up:
             wake_up.setblocking(False)
             wake_up.connect(self.address)
         self._thread.join(limits.THREAD_JOIN_TIMEOUT_S)
 
 
-class Line:
+class PoolConnection:
     """A connection from the listener to a waitress pool. It carries one request at a time."""
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: WaitressPool) -> None:
         """Connects to the pool and registers the connection as idle. Raises OSError."""
         self._pool, self._loop = pool, asyncio.get_running_loop()
         self._ticket = secrets.token_hex(16)
-        self._end_of_head = b"\r\nconnection: keep-alive\r\n%s: %s\r\n\r\n" % (TICKET, self._ticket.encode())
-        self._receive: Callable[[bytes], None] | None = None
-        self.lane = Lane.GENERAL
+        self._head_suffix = b"\r\nconnection: keep-alive\r\n%s: %s\r\n\r\n" % (TICKET_HEADER, self._ticket.encode())
+        self._on_data: Callable[[bytes], None] | None = None
+        self.request_class = RequestClass.GENERAL
         """The class of the current request."""
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         if error := self._socket.connect_ex(pool.address):
@@ -149,149 +149,160 @@ class Line:
         pool.idle.append(self)
         self.resume()
 
-    def send(self, head: bytes, lane: Lane, added: Environ, receive: Callable[[bytes], None]) -> None:
+    def send(
+        self, head: bytes, request_class: RequestClass, extra_environ: Environ, on_data: Callable[[bytes], None]
+    ) -> None:
         """Sends a request on this idle connection. `on_data` is called with each chunk of the response, and with b"" if
         the connection closes."""
         self._pool.idle.remove(self)
         self._pool.busy.add(self)
-        self.lane = lane
-        self._pool.queued[self._ticket], self._receive = added, receive
+        self.request_class = request_class
+        self._pool.queued[self._ticket], self._on_data = extra_environ, on_data
         try:
-            self._socket.sendall(head + self._end_of_head)  # a request head always fits in an empty socket buffer
+            self._socket.sendall(head + self._head_suffix)  # a request head always fits in an empty socket buffer
         except OSError:
             self._socket.shutdown(socket.SHUT_RDWR)
 
-    def _read(self) -> None:
+    def _on_readable(self) -> None:
         try:
             data = self._socket.recv(bounds.REST_RECEIVE_BYTES)
         except BlockingIOError:
             return
         except OSError:
             data = b""
-        if self._receive is None:
+        if self._on_data is None:
             self.close()
         else:
-            self._receive(data)
+            self._on_data(data)
 
     def pause(self) -> None:
         self._loop.remove_reader(self._socket)
 
     def resume(self) -> None:
-        self._loop.add_reader(self._socket, self._read)
+        self._loop.add_reader(self._socket, self._on_readable)
 
-    def withdraw(self) -> bool:
+    def cancel_if_queued(self) -> bool:
         """Removes the request from the pool's queue. Returns False if a thread has already started it."""
-        added = self._pool.queued.pop(self._ticket, None)
-        if added is not None and "wsgi.input" in added:
-            added["wsgi.input"].close()
-        return added is not None
+        extra_environ = self._pool.queued.pop(self._ticket, None)
+        if extra_environ is not None and "wsgi.input" in extra_environ:
+            extra_environ["wsgi.input"].close()
+        return extra_environ is not None
 
     def release(self) -> None:
         """Marks the connection as idle after a complete response."""
-        self._receive = None
+        self._on_data = None
         self._pool.busy.discard(self)
         self._pool.idle.append(self)
 
     def close(self) -> None:
-        self.withdraw()
+        self.cancel_if_queued()
         self.pause()
         self._socket.close()
-        self._receive = None
+        self._on_data = None
         self._pool.busy.discard(self)
         with suppress(ValueError):
             self._pool.idle.remove(self)
 
 
-class Workers:
+class RestWorkers:
     """Manages all waitress pools of one REST server and assigns requests to them."""
 
-    def __init__(self, application: Application, threads: int, count_refusal: Callable[[], None]) -> None:
+    def __init__(self, application: Application, threads: int, count_rejection: Callable[[], None]) -> None:
         """Starts the general and urgent pools. `count_rejection` is called for each rejected stream or lock request."""
-        self._application, self._count_refusal = application, count_refusal
-        self.bodies = BodyMemory()
-        self.general = Pool(application, threads, bounds.REST_SEND_BUFFER_BYTES_MAX)
-        self._urgent = Pool(application, bounds.REST_URGENT_THREADS, bounds.REST_SEND_BUFFER_BYTES_MAX)
-        self._waiting: list[Pool] = []
-        self._no_threads_at_s = -inf
+        self._application, self._count_rejection = application, count_rejection
+        self.body_limiter = BodyMemoryLimiter()
+        self.general = WaitressPool(application, threads, bounds.REST_SEND_BUFFER_BYTES_MAX)
+        self._urgent = WaitressPool(application, bounds.REST_URGENT_THREADS, bounds.REST_SEND_BUFFER_BYTES_MAX)
+        self._on_demand_pools: list[WaitressPool] = []
+        self._thread_limit_hit_at_s = -inf
 
-    def line(self, lane: Lane) -> Line:
+    def get_connection(self, request_class: RequestClass) -> PoolConnection:
         """Returns an idle pool connection for a request of the given class. Raises `Refused` if the request is not
         admitted, and OSError if file descriptors are scarce."""
-        if lane is Lane.GENERAL or lane is Lane.URGENT:
-            pool = self.general if lane is Lane.GENERAL else self._urgent
-        elif lane is Lane.RENEWAL:
-            pool = self._free_pool(lane) or self.general  # renewals are short, and a rejection could cost a lock
+        if request_class is RequestClass.GENERAL or request_class is RequestClass.URGENT:
+            pool = self.general if request_class is RequestClass.GENERAL else self._urgent
+        elif request_class is RequestClass.RENEWAL:
+            # Renewals are short, and a rejection could cost a lock.
+            pool = self._find_or_start_pool(request_class) or self.general
         else:
             pool = self._admit_stream()
-        pool.used_s = time.monotonic()
+        pool.last_used_s = time.monotonic()
         if not pool.idle:
-            _check_descriptors(lane)
-            return Line(pool)
+            _check_descriptors(request_class)
+            return PoolConnection(pool)
         return pool.idle[-1]
 
-    def _admit_stream(self) -> Pool:
+    def _admit_stream(self) -> WaitressPool:
         """Returns a pool for a new stream or lock request. Raises `Refused` if there is no capacity, and OSError if
         file descriptors are scarce."""
-        streams = sum(line.lane is Lane.WAITING for pool in self._waiting for line in pool.busy)
-        if streams >= bounds.REST_WAITING_CONNECTIONS_MAX:
+        streams = sum(
+            connection.request_class is RequestClass.LONG_LIVED
+            for pool in self._on_demand_pools
+            for connection in pool.busy
+        )
+        if streams >= bounds.REST_LONG_LIVED_CONNECTIONS_MAX:
             reason = f"{streams} watches, event streams and lock requests are open on this node"
-        elif pool := self._free_pool(Lane.WAITING):
+        elif pool := self._find_or_start_pool(RequestClass.LONG_LIVED):
             return pool
         else:
             reason = "this node cannot start a thread for another watch, event stream or lock request"
-        self._count_refusal()
-        raise Refused(429, f"{reason}; use another node")
+        self._count_rejection()
+        raise HttpRequestError(429, f"{reason}; use another node")
 
-    def _free_pool(self, lane: Lane) -> Pool | None:
+    def _find_or_start_pool(self, request_class: RequestClass) -> WaitressPool | None:
         """Returns an on-demand pool with a free thread, or None if none can be started. Raises OSError."""
-        for pool in self._waiting:
-            if len(pool.busy) < bounds.REST_WAITING_THREADS:
+        for pool in self._on_demand_pools:
+            if len(pool.busy) < bounds.REST_ON_DEMAND_POOL_THREADS:
                 return pool
-        if time.monotonic() - self._no_threads_at_s < bounds.REST_POOL_RETRY_S:
+        if time.monotonic() - self._thread_limit_hit_at_s < bounds.REST_POOL_RETRY_S:
             return None
-        _check_descriptors(lane)
+        _check_descriptors(request_class)
         try:
-            _check_threads(bounds.REST_WAITING_THREADS + 1 + bounds.REST_THREAD_HEADROOM)
-            pool = Pool(self._application, bounds.REST_WAITING_THREADS, bounds.REST_STREAM_BUFFER_BYTES_MAX)
+            _check_thread_capacity(bounds.REST_ON_DEMAND_POOL_THREADS + 1 + bounds.REST_THREAD_HEADROOM)
+            pool = WaitressPool(
+                self._application, bounds.REST_ON_DEMAND_POOL_THREADS, bounds.REST_STREAM_BUFFER_BYTES_MAX
+            )
         except RuntimeError:
-            self._no_threads_at_s = time.monotonic()
-            logger.warning("the process is close to its thread limit; rejecting new streams (raise TasksMax or ulimit -u)")
+            self._thread_limit_hit_at_s = time.monotonic()
+            logger.warning(
+                "the process is close to its thread limit; rejecting new streams (raise TasksMax or ulimit -u)"
+            )
             return None
-        self._waiting.append(pool)
+        self._on_demand_pools.append(pool)
         return pool
 
-    def trim(self, now_s: float) -> None:
+    def trim_idle(self, now_s: float) -> None:
         """Closes surplus idle connections and at most one unused pool. Also keeps a connection open to each permanent
         pool, in case file descriptors become scarce."""
-        for pool in (self.general, self._urgent, *self._waiting):
-            for line in pool.idle[: -bounds.REST_IDLE_LINES_MAX]:
-                line.close()
+        for pool in (self.general, self._urgent, *self._on_demand_pools):
+            for connection in pool.idle[: -bounds.REST_IDLE_POOL_CONNECTIONS_MAX]:
+                connection.close()
         with suppress(OSError):
-            self.line(Lane.URGENT)
-            self.line(Lane.GENERAL)
-        for pool in self._waiting:
-            if not pool.busy and now_s - pool.used_s > bounds.REST_IDLE_TIMEOUT_S:
-                self._waiting.remove(pool)
+            self.get_connection(RequestClass.URGENT)
+            self.get_connection(RequestClass.GENERAL)
+        for pool in self._on_demand_pools:
+            if not pool.busy and now_s - pool.last_used_s > bounds.REST_IDLE_TIMEOUT_S:
+                self._on_demand_pools.remove(pool)
                 pool.close()
                 return
 
     def close(self) -> None:
-        for pool in (self._urgent, *self._waiting, self.general):
+        for pool in (self._urgent, *self._on_demand_pools, self.general):
             pool.close()
 
 
-def _check_threads(count: int) -> None:
+def _check_thread_capacity(count: int) -> None:
     """Raises RuntimeError unless the process can start `count` more threads.
 
     The threads are actually started because the effective limit cannot be read: it may belong to a cgroup outside the
     container, or depend on the user's other processes. This also prevents a leak, because waitress cannot stop a
     partially started server. `threading.Thread.start` would wait for each thread in turn, which stalls the listener's
     event loop on a busy node."""
-    release, ended, started = threading.Lock(), threading.Semaphore(0), 0
+    release, exited, started = threading.Lock(), threading.Semaphore(0), 0
 
     def hold() -> None:
         with release:
-            ended.release()
+            exited.release()
 
     try:
         with release:
@@ -300,12 +311,16 @@ def _check_threads(count: int) -> None:
                 started += 1
     finally:
         for _ in range(started):
-            ended.acquire(timeout=limits.THREAD_JOIN_TIMEOUT_S)
+            exited.acquire(timeout=limits.THREAD_JOIN_TIMEOUT_S)
 
 
-def _check_descriptors(lane: Lane) -> None:
+def _check_descriptors(request_class: RequestClass) -> None:
     """Raises OSError if a new pool connection would use reserved file descriptors. Short requests may use part of the
     reserve."""
-    free = DESCRIPTORS.next_free
-    if DESCRIPTORS.is_crowded(free) if lane is Lane.WAITING else DESCRIPTORS.is_last(free):
+    next_fd = DESCRIPTOR_BUDGET.next_free_fd
+    if (
+        DESCRIPTOR_BUDGET.is_reserved(next_fd)
+        if request_class is RequestClass.LONG_LIVED
+        else DESCRIPTOR_BUDGET.is_node_reserved(next_fd)
+    ):
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))

@@ -8,52 +8,52 @@ from __future__ import annotations
 import logging
 
 from rocinante.raft.core import Raft
-from rocinante.raft.types import EntryKind, ProposalDropped, Role
-from rocinante.server.peers import Transport
+from rocinante.raft.types import EntryKind, ProposalDropped, RaftRole
+from rocinante.server.peers import PeerTransport
 from rocinante.state.machine import StateMachine
-from rocinante.state.versions import FIRST, NEWEST, encode_rules
+from rocinante.state.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.version import PROTOCOL_VERSION
 
 logger = logging.getLogger(__name__)
 
 
-class RulesUpgrade:
+class ClusterVersionUpgrader:
     """Proposes a cluster version upgrade once all members support the new version. Used only on the driver's thread."""
 
-    def __init__(self, state: StateMachine, transport: Transport) -> None:
+    def __init__(self, state: StateMachine, transport: PeerTransport) -> None:
         self._state = state
         self._transport = transport
-        self._proposed = (0, 0)
+        self._pending_proposal = (0, 0)
         """The index and term of the last proposed upgrade entry, which may not be applied yet."""
 
-    def look(self, core: Raft) -> None:
+    def maybe_upgrade(self, core: Raft) -> None:
         """Updates the announced protocol version and, on the leader, proposes an upgrade if all members support one.
 
         Runs about once per second, and whenever a peer connects or disconnects."""
-        number = self._state.rules.number
+        current_version = self._state.cluster_version.number
         # A node also understands the next protocol version, and each release adds at most one cluster version.
-        self._transport.speak(max(PROTOCOL_VERSION, number + 1))
-        if core.role is not Role.LEADER or number >= NEWEST.number:
+        self._transport.set_protocol_version(max(PROTOCOL_VERSION, current_version + 1))
+        if core.role is not RaftRole.LEADER or current_version >= LATEST_CLUSTER_VERSION.number:
             return
-        index, term = self._proposed
+        index, term = self._pending_proposal
         if term == core.term and index > self._state.position.index:
             return
-        known = self._known_by_all(core)
-        if known <= number:
+        common_version = self._find_common_version(core)
+        if common_version <= current_version:
             return
         try:
-            self._proposed = core.propose(encode_rules(known), EntryKind.RULES)
+            self._pending_proposal = core.propose(encode_cluster_version(common_version), EntryKind.RULES)
         except ProposalDropped as error:
-            logger.debug("upgrade to cluster version %d postponed: %s", known, error)
+            logger.debug("upgrade to cluster version %d postponed: %s", common_version, error)
 
-    def _known_by_all(self, core: Raft) -> int:
+    def _find_common_version(self, core: Raft) -> int:
         """Returns the newest cluster version that all members support, or 0 if any member is disconnected."""
-        known = NEWEST.number
+        common_version = LATEST_CLUSTER_VERSION.number
         config = core.config
         members = config.voters | config.voters_outgoing | config.learners | config.learners_next
         for member in members - {core.id}:
-            info = self._transport.info(member)
-            if info is None or not self._transport.connected(member):
+            info = self._transport.get_node_info(member)
+            if info is None or not self._transport.is_connected(member):
                 return 0
-            known = min(known, info.rules or FIRST.number)
-        return known
+            common_version = min(common_version, info.rules or FIRST_CLUSTER_VERSION.number)
+        return common_version

@@ -20,17 +20,17 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from rocinante import limits, protocol_texts
-from rocinante.net.protocol_detect import Door
+from rocinante.net.protocol_detect import AcceptPolicy
 from rocinante.raft.types import NONE
 from rocinante.server.interfaces import ReadPoint
 from rocinante.server.node import bounds
-from rocinante.server.node.consensus.driver import Driver
-from rocinante.server.node.consensus.leadership import Leadership
-from rocinante.server.node.consensus.membership import Membership
-from rocinante.server.node.requests.admission import Admission, Ingress
+from rocinante.server.node.consensus.driver import RaftDriver
+from rocinante.server.node.consensus.leadership import LeadershipManager
+from rocinante.server.node.consensus.membership import MembershipManager
+from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue
 from rocinante.server.node.requests.proposer import Proposer
-from rocinante.server.node.requests.read_index import Reader
-from rocinante.server.peers import Transport
+from rocinante.server.node.requests.read_index import ReadCoordinator
+from rocinante.server.peers import PeerTransport
 
 if TYPE_CHECKING:
     from rocinante.server.api.grpc.server import GrpcServer
@@ -38,22 +38,22 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class Switch:
+class DrainController:
     """Takes a node out of service and returns it, when gRPC is disabled or enabled, the node is removed, or it stops.
 
     `set_grpc_enabled` may be called from any thread."""
 
     def __init__(
         self,
-        driver: Driver,
+        driver: RaftDriver,
         *,
-        admission: Admission,
-        ingress: Ingress,
-        transport: Transport,
-        membership: Membership,
-        leadership: Leadership,
+        admission: AdmissionControl,
+        ingress: IngressQueue,
+        transport: PeerTransport,
+        membership: MembershipManager,
+        leadership: LeadershipManager,
         proposer: Proposer,
-        reader: Reader,
+        reader: ReadCoordinator,
         monotonic: Callable[[], float],
     ) -> None:
         self._admission, self._driver, self._ingress = admission, driver, ingress
@@ -61,29 +61,29 @@ class Switch:
         self._leadership, self._proposer, self._reader = leadership, proposer, reader
         self._monotonic = monotonic
         self._lock = threading.Lock()
-        self._carrying = threading.Lock()
+        self._transition_lock = threading.Lock()
         """Held while a change of the gRPC setting is applied. A change that has been superseded by then is skipped."""
-        self.gone = False
+        self.removal_complete = False
         """Whether this node was removed and the other members know it, so that they no longer need its vote."""
         self.server: GrpcServer | None = None
-        self._is_open = False
+        self._accepts_clients = False
         """Whether all clients may connect."""
         self._is_halted = False
         """Whether clients were disconnected because of a log conflict. Peers stay connected so that they can show the
         alarm."""
-        self._reading: Future[ReadPoint] | None = None
-        self._leaderless_at: float | None = None
-        self._membership.on_removed, self._membership.on_member = self.remove, self.take_back
+        self._probe_read: Future[ReadPoint] | None = None
+        self._leaderless_since: float | None = None
+        self._membership.on_removed, self._membership.on_confirmed_member = self.on_removed, self.on_readded
 
     @property
-    def open(self) -> bool:
+    def may_participate(self) -> bool:
         """Whether the node participates in Raft once it is ready.
 
         A removed node participates until the other members know of its removal, even after a restart, because they may
         need its vote until then."""
-        return self._admission.enabled and not self.gone
+        return self._admission.enabled and not self.removal_complete
 
-    def look(self, leader: int, now: float) -> None:
+    def update_accept_policy(self, leader: int, now: float) -> None:
         """Starts accepting client connections once the node can serve them. Runs on the driver's thread whenever the
         status is published.
 
@@ -93,78 +93,80 @@ class Switch:
         server, conflict = self.server, self._admission.log_conflict
         if conflict and not self._is_halted and server is not None and server.is_serving:
             self._is_halted = True
-            server.end_streams(f"{protocol_texts.NOT_READY}: {conflict}")
-            threading.Thread(target=server.send_away, args=(conflict,), name="grpc-switch", daemon=True).start()
-        if server is None or not server.is_serving or self._admission.refusal:
-            self._is_open, self._leaderless_at = False, None
+            server.close_streams(f"{protocol_texts.NOT_READY}: {conflict}")
+            threading.Thread(target=server.drain_clients, args=(conflict,), name="grpc-switch", daemon=True).start()
+        if server is None or not server.is_serving or self._admission.rejection_reason:
+            self._accepts_clients, self._leaderless_since = False, None
             return
-        if self._is_open or (self._reading is not None and not self._reading.done()):
+        if self._accepts_clients or (self._probe_read is not None and not self._probe_read.done()):
             return
         if leader == NONE:
-            self._leaderless_at = now if self._leaderless_at is None else self._leaderless_at
-            can_serve = now - self._leaderless_at >= bounds.LEADERLESS_OPEN_S
+            self._leaderless_since = now if self._leaderless_since is None else self._leaderless_since
+            can_serve = now - self._leaderless_since >= bounds.LEADERLESS_ACCEPT_AFTER_S
         else:
-            can_serve = self._reading is not None and self._reading.exception() is None
-            self._reading = None if can_serve else self._reader.read(self._admission.deadline())
+            can_serve = self._probe_read is not None and self._probe_read.exception() is None
+            self._probe_read = None if can_serve else self._reader.read(self._admission.deadline())
         if can_serve:
-            self._is_open = True
-            server.set_door(Door.OPEN)
+            self._accepts_clients = True
+            server.set_accept_policy(AcceptPolicy.ACCEPT)
 
-    def see_off(self) -> None:
+    def redirect_clients(self) -> None:
         """Transfers leadership and redirects clients to other nodes, while still serving their pending requests. Blocks
         the calling thread."""
         try:
-            self._leadership.hand_over(bounds.SWITCH_TIMEOUT_S)
+            self._leadership.transfer_and_wait(bounds.DRAIN_TRANSFER_TIMEOUT_S)
             if self.server is not None:
-                self.server.send_away(self._admission.leaves)
+                self.server.drain_clients(self._admission.drain_reason)
         finally:
-            self._admission.leaves = ""
-            self._is_open = False  # `update_accept_policy` accepts clients again if the node has been re-enabled
+            self._admission.drain_reason = ""
+            # `update_accept_policy` accepts clients again if the node has been re-enabled.
+            self._accepts_clients = False
 
-    def set(self, enabled: bool) -> None:
+    def set_grpc_enabled(self, enabled: bool) -> None:
         """Enables or disables gRPC in the background. The status shows the new setting immediately."""
         with self._lock:
             if enabled == self._admission.enabled:
                 return
             if not enabled:
-                self._admission.leaves = protocol_texts.GRPC_DISABLED
+                self._admission.drain_reason = protocol_texts.GRPC_DISABLED
             self._admission.enabled = enabled
-        threading.Thread(target=self._carry_out, args=(enabled,), name="grpc-switch", daemon=True).start()
+        threading.Thread(target=self._apply_grpc_setting, args=(enabled,), name="grpc-switch", daemon=True).start()
 
-    def _carry_out(self, enabled: bool) -> None:
+    def _apply_grpc_setting(self, enabled: bool) -> None:
         logger.warning("gRPC is switched %s", "on" if enabled else "off")
         if not enabled:
-            self.see_off()
-        with self._carrying:
+            self.redirect_clients()
+        with self._transition_lock:
             if self._admission.enabled != enabled or self._admission.stopping.is_set():
                 return
             if not enabled:
-                self._leave(protocol_texts.GRPC_DISABLED)
+                self._deactivate_core(protocol_texts.GRPC_DISABLED)
                 return
-            if self.gone:
+            if self.removal_complete:
                 return
-            self._ingress.put_act(self._transport.resume)
-            if self._admission.replayed.is_set():  # a node that is still starting checks `enabled` when it becomes ready
+            self._ingress.put_callback(self._transport.resume)
+            # A node that is still starting checks `enabled` when it becomes ready.
+            if self._admission.replayed.is_set():
                 if self.server is not None:
                     self.server.set_serving(True)
-                self._ingress.put_act(self._driver.core.set_ready)
+                self._ingress.put_callback(self._driver.core.set_ready)
 
-    def _leave(self, reason: str) -> None:
+    def _deactivate_core(self, reason: str) -> None:
         """Makes the node not ready and fails its in-flight requests, so that clients can retry on another node."""
 
-        def leave() -> None:
+        def deactivate_core() -> None:
             self._driver.core.set_not_ready()
             self._transport.pause()
-            self.abandon(f"{protocol_texts.NOT_READY}: {reason}")
+            self.fail_pending_requests(f"{protocol_texts.NOT_READY}: {reason}")
 
-        self._ingress.put_act(leave)
+        self._ingress.put_callback(deactivate_core)
         if self.server is not None:
             self.server.set_serving(False, reason)
 
-    def abandon(self, why: str) -> None:
+    def fail_pending_requests(self, reason: str) -> None:
         """Fails all in-flight proposals and reads. Must be called on the driver's thread, after the core has become not
         ready."""
-        self._proposer.abandon(why)
+        self._proposer.abort_all(reason)
         self._reader.sweep(inf)
 
     def drain(self, timeout_s: float) -> None:
@@ -173,21 +175,25 @@ class Switch:
 
         Blocks the calling thread until no requests remain or the timeout expires. Reads get a shorter timeout, because
         another node can serve a rejected read without any loss."""
-        self._admission.leaves = "the node is stopping"
+        self._admission.drain_reason = "the node is stopping"
         self._admission.stopping.set()
-        self.see_off()
+        self.redirect_clients()
 
-        def reads_wait() -> bool:
-            found: list[int] = []
-            self._driver.run_on_loop(lambda: found.append(self._reader.waiting), limits.THREAD_JOIN_TIMEOUT_S)
-            return sum(found) > 0
+        def has_pending_reads() -> bool:
+            pending_counts: list[int] = []
+            self._driver.run_on_loop(
+                lambda: pending_counts.append(self._reader.pending_count), limits.THREAD_JOIN_TIMEOUT_S
+            )
+            return sum(pending_counts) > 0
 
-        end_s = self._monotonic() + timeout_s
-        reads_end_s = min(end_s, self._monotonic() + bounds.DRAIN_READS_S)
-        while (self._proposer.open and self._monotonic() < end_s) or (self._monotonic() < reads_end_s and reads_wait()):
+        deadline_s = self._monotonic() + timeout_s
+        reads_deadline_s = min(deadline_s, self._monotonic() + bounds.DRAIN_READS_S)
+        while (self._proposer.pending_count and self._monotonic() < deadline_s) or (
+            self._monotonic() < reads_deadline_s and has_pending_reads()
+        ):
             time.sleep(bounds.DRAIN_POLL_S)
 
-    def remove(self) -> None:
+    def on_removed(self) -> None:
         """Handles this node's removal from the cluster. Runs on the driver's thread.
 
         The node rejects new requests but keeps voting until the other members know that the removal is committed. It
@@ -195,20 +201,20 @@ class Switch:
         and added again also sees its old removal while it catches up with the log, before it reaches the addition."""
         if not self._admission.removed:
             if self.server is not None and self._admission.replayed.is_set():
-                self._admission.leaves = f"the node was {protocol_texts.REMOVED}"
-                threading.Thread(target=self.see_off, name="grpc-switch", daemon=True).start()
+                self._admission.drain_reason = f"the node was {protocol_texts.REMOVED}"
+                threading.Thread(target=self.redirect_clients, name="grpc-switch", daemon=True).start()
             self._admission.removed = True
             logger.warning("this node was removed from the cluster and no longer serves requests")
-            self._driver.later(bounds.REMOVED_LINGER_S, self._leave_for_good)
+            self._driver.call_later(bounds.REMOVED_LINGER_S, self._maybe_complete_removal)
 
-    def take_back(self) -> None:
+    def on_readded(self) -> None:
         """Cancels a pending removal because this node is in the configuration again. Runs on the driver's thread."""
-        if self._admission.removed and not self.gone:
+        if self._admission.removed and not self.removal_complete:
             self._admission.removed = False
             logger.warning("this node was added to the cluster again")
 
-    def _leave_for_good(self) -> None:
-        if not self._admission.removed or self.gone:
+    def _maybe_complete_removal(self) -> None:
+        if not self._admission.removed or self.removal_complete:
             return
         status = self._driver.core.status()
         timers = self._admission.config.timers
@@ -216,12 +222,12 @@ class Switch:
             # A leader is replicating to this node, so it is a member. Either the local configuration includes it and
             # the peer that rejected it was lagging, or the entry that adds it has not arrived yet.
             if self._membership.is_known(status.id):
-                self.take_back()
+                self.on_readded()
             else:
-                self._driver.later(bounds.REMOVED_LINGER_S, self._leave_for_good)
+                self._driver.call_later(bounds.REMOVED_LINGER_S, self._maybe_complete_removal)
             return
-        if not self._membership.others_know():
-            self._driver.later(bounds.REMOVED_LINGER_S, self._leave_for_good)
+        if not self._membership.is_removal_confirmed():
+            self._driver.call_later(bounds.REMOVED_LINGER_S, self._maybe_complete_removal)
             return
-        self.gone = True
-        self._leave(f"the node was {protocol_texts.REMOVED}")
+        self.removal_complete = True
+        self._deactivate_core(f"the node was {protocol_texts.REMOVED}")

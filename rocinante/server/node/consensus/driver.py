@@ -15,152 +15,159 @@ from threading import Event, get_ident
 from typing import Final
 
 from rocinante.errors import StorageError
-from rocinante.net.scheduler import turn_of
+from rocinante.net.scheduler import get_scheduler
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
-from rocinante.raft.status import Status
-from rocinante.raft.types import NONE, Entry, EntryKind, Message, MessageType, Ready, Role, SnapshotMeta
-from rocinante.runtime_env import REAL, Surroundings
+from rocinante.raft.status import RaftStatus
+from rocinante.raft.types import NONE, EntryKind, Message, MessageType, RaftEntry, RaftRole, Ready, SnapshotMeta
+from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.node import bounds
-from rocinante.server.node.consensus.leadership import Succession
-from rocinante.server.node.consensus.log_view import Tail
-from rocinante.server.node.consensus.membership import Membership
-from rocinante.server.node.consensus.pending_acks import Answers
-from rocinante.server.node.consensus.recovery import Recovery
-from rocinante.server.node.consensus.slow_follower import Patience
-from rocinante.server.node.consensus.ticker import Ticker
-from rocinante.server.node.fatal import die, or_die
-from rocinante.server.node.persistence.apply import Apply, Committed
-from rocinante.server.node.persistence.snapshot_stream import FullSnapshots
-from rocinante.server.node.persistence.wal_writer import Disk
-from rocinante.server.node.requests.admission import Ingress, Work
+from rocinante.server.node.consensus.leadership import FastFailover
+from rocinante.server.node.consensus.log_view import LogTail
+from rocinante.server.node.consensus.membership import MembershipManager
+from rocinante.server.node.consensus.pending_acks import PendingAcks
+from rocinante.server.node.consensus.recovery import DataLossRecovery
+from rocinante.server.node.consensus.slow_follower import SlowFollowerDetector
+from rocinante.server.node.consensus.ticker import RaftTicker
+from rocinante.server.node.fatal import abort_on_error, abort_process
+from rocinante.server.node.persistence.apply import ApplyWorker, CommittedEntries
+from rocinante.server.node.persistence.snapshot_stream import FullSnapshotReader
+from rocinante.server.node.persistence.wal_writer import WalWriter
+from rocinante.server.node.requests.admission import IngressBatch, IngressQueue
 from rocinante.server.node.requests.proposer import Proposer
-from rocinante.server.node.requests.read_index import Reader
-from rocinante.server.peers import Transport
-from rocinante.storage import is_passing
+from rocinante.server.node.requests.read_index import ReadCoordinator
+from rocinante.server.peers import PeerTransport
+from rocinante.storage import is_transient_error
 from rocinante.storage.engine import SnapshotStore
 from rocinante.storage.types import SnapshotFile
 
 logger = logging.getLogger(__name__)
 
 
-_POSTPONED: Final = 4
+_DEFERRED_BATCHES_MAX: Final = 4
 """The number of committed batches that a follower accumulates before it applies them together.
 
 It applies them once the WAL writer has sent its acknowledgment. Otherwise that thread would wait for the GIL, which
 would delay the leader."""
-_Do = Callable[[Callable[[], object]], object]
+_ScheduleFunction = Callable[[Callable[[], object]], object]
 """A function that schedules a callback at a specific point of the event loop iteration (see net/scheduler.py)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Beat:
+class PublishedStatus:
     """The Raft status that the driver publishes to other threads on every tick and on every change of role, term or
     leader."""
 
-    status: Status
-    at: float
+    status: RaftStatus
+    published_at: float
     """The monotonic time of publication, in seconds."""
 
-    def age_ms(self, now: float, tick_ms: int) -> int:
+    def leader_contact_age_ms(self, now: float, tick_ms: int) -> int:
         """Returns the milliseconds since the last message from a leader: 0 on the leader, or -1 if there has been
         none."""
         status = self.status
-        if status.role is Role.LEADER:
+        if status.role is RaftRole.LEADER:
             return 0
         if status.leader == NONE and not status.leader_silent_ticks:
             return -1
-        return status.leader_silent_ticks * tick_ms + max(0, int((now - self.at) * 1000))
+        return status.leader_silent_ticks * tick_ms + max(0, int((now - self.published_at) * 1000))
 
 
-def _never(_act: Callable[[], object]) -> None:
+def _ignore_callback(_callback: Callable[[], object]) -> None:
     """Discards a callback. This is the placeholder scheduler until the driver starts."""
 
 
-class Driver:
+class RaftDriver:
     """Runs the Raft core on an event loop and connects it to the transport, the WAL writer and the apply thread."""
 
     def __init__(
         self,
         core: Raft,
         *,
-        ingress: Ingress,
-        transport: Transport,
-        disk: Disk,
-        apply: Apply,
+        ingress: IngressQueue,
+        transport: PeerTransport,
+        wal_writer: WalWriter,
+        apply: ApplyWorker,
         proposer: Proposer,
-        reader: Reader,
-        membership: Membership,
-        recovery: Recovery,
+        reader: ReadCoordinator,
+        membership: MembershipManager,
+        recovery: DataLossRecovery,
         snapshots: SnapshotStore,
         tick_s: float,
-        on_beat: Callable[[Beat], None],
-        on_work: Callable[[float], None],
+        on_status: Callable[[PublishedStatus], None],
+        on_periodic_work: Callable[[float], None],
         on_transfer: Callable[[int], None],
-        around: Surroundings = REAL,
-        die: Callable[[Exception], None] = die,
+        env: RuntimeEnv = SYSTEM_ENV,
+        die: Callable[[Exception], None] = abort_process,
     ) -> None:
         self.core = core
         self._ingress = ingress
         self._transport = transport
-        self._disk = disk
+        self._wal_writer = wal_writer
         self._apply = apply
         self._proposer = proposer
         self._reader = reader
         self._membership = membership
         self._recovery = recovery
         self._snapshots = snapshots
-        self._on_beat, self._on_work, self._on_transfer = on_beat, on_work, on_transfer
-        self._clock = around.monotonic
+        self._on_status, self._on_periodic_work, self._on_transfer = on_status, on_periodic_work, on_transfer
+        self._clock = env.monotonic
         self._die = die
-        self.ticker = Ticker(core, tick_s, self._clock)
-        self._succession = Succession(core, around.chance, self.later, self._campaign)
-        self._turn, self._apply_later = self._safe(self._one_turn), self._safe(self._apply_postponed)
-        self._patience = Patience(core, tick_s, self._clock, self.later, self._turn)
-        self._next_sweep = self._rest_s = 0.0
-        self._place: tuple[Role, int, int] = (core.role, core.term, core.leader)
-        self._running = self._is_turning = False
-        self._told_applied, self._told_disk_tasks = apply.applied, 0
+        self.ticker = RaftTicker(core, tick_s, self._clock)
+        self._fast_failover = FastFailover(core, env.rng, self.call_later, self._campaign)
+        self._iterate, self._apply_deferred_callback = (
+            self._guard_callback(self._run_iteration),
+            self._guard_callback(self._apply_deferred),
+        )
+        self._slow_follower_detector = SlowFollowerDetector(core, tick_s, self._clock, self.call_later, self._iterate)
+        self._next_sweep = self._publish_delay_s = 0.0
+        self._leadership_state: tuple[RaftRole, int, int] = (core.role, core.term, core.leader)
+        self._running = self._in_iteration = False
+        self._reported_applied, self._reported_disk_tasks = apply.applied, 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread_id = 0
-        self._soon: _Do = _never
-        self._at_once: _Do = _never
-        self._after: _Do = _never
-        self._restores: dict[int, SnapshotMeta] = {}
+        self._run_soon: _ScheduleFunction = _ignore_callback
+        self._run_now: _ScheduleFunction = _ignore_callback
+        self._run_after: _ScheduleFunction = _ignore_callback
+        self._pending_restores: dict[int, SnapshotMeta] = {}
         """Snapshots received from the leader, keyed by the number of the Ready that installs each one in the log."""
-        self._answers = Answers()
-        self._postponed: list[Committed] = []
+        self._pending_acks = PendingAcks()
+        self._deferred_batches: list[CommittedEntries] = []
         """Committed entries that a follower applies later in one batch, because no client is waiting for them."""
-        self.beat = Beat(core.status(), self._clock())
-        self.tail = Tail()
+        self.published = PublishedStatus(core.status(), self._clock())
+        self.log_tail = LogTail()
         self.on_peer_time: Callable[[int], None] = lambda _cluster_ms: None
-        self.turns, self.turn = count(), 0
-        self.leader_changes = self.elections = self.snapshots_unsent = 0
+        self.iteration_counter, self.iteration = count(), 0
+        self.leader_changes = self.elections = self.failed_snapshot_sends = 0
 
     @property
     def ticks_skipped(self) -> int:
-        return self.ticker.skipped
+        return self.ticker.skipped_ticks
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Starts the driver on `loop`, which runs in another thread."""
         self._loop = loop
-        loop.call_soon_threadsafe(self._begin, loop)
+        loop.call_soon_threadsafe(self._start_on_loop, loop)
 
-    def _begin(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _start_on_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         self._thread_id = get_ident()
-        turn = turn_of(loop)
-        self._soon, self._at_once, self._after = turn.soon, turn.now, turn.after
+        scheduler = get_scheduler(loop)
+        self._run_soon, self._run_now, self._run_after = (
+            scheduler.call_soon,
+            scheduler.call_now,
+            scheduler.call_after_flush,
+        )
         self._running = True
-        self._ingress.on_work = self._schedule
-        self.ticker.start(loop, self._turn)
+        self._ingress.on_work = self._schedule_iteration
+        self.ticker.start(loop, self._iterate)
 
-    def run_on_loop(self, act: Callable[[], None], timeout_s: float) -> None:
+    def run_on_loop(self, callback: Callable[[], None], timeout_s: float) -> None:
         """Runs `callback` on the driver's thread and waits up to `timeout_s` for it. Must be called from another
         thread."""
         done = Event()
 
         def run() -> None:
-            act()
+            callback()
             done.set()
 
         if self._loop is not None:
@@ -173,36 +180,36 @@ class Driver:
         self._ingress.on_work = lambda: None
         self.ticker.stop()
 
-    def peer_gone(self, peer: int) -> None:
+    def on_peer_exit(self, peer: int) -> None:
         """Starts a fast failover if the peer whose process has exited was the leader.
 
         The exit is detected when the peer's host refuses connections. This node then campaigns without waiting for the
         election timeout."""
         core = self.core
-        if core.role is not Role.FOLLOWER or core.leader != peer or self._recovery.active or self._loop is None:
+        if core.role is not RaftRole.FOLLOWER or core.leader != peer or self._recovery.active or self._loop is None:
             return
-        logger.info("leader %s has exited; starting an election", self._membership.name_of(peer))
-        self._succession.begin(peer)
+        logger.info("leader %s has exited; starting an election", self._membership.get_name(peer))
+        self._fast_failover.on_leader_exit(peer)
 
     def _campaign(self) -> None:
-        self.ticker.count_quiet(self._clock())  # these ticks elapsed before the election
+        self.ticker.count_idle_ticks(self._clock())  # these ticks elapsed before the election
         self.core.campaign()
-        self._turn()
+        self._iterate()
 
-    def later(self, delay_s: float, act: Callable[[], None]) -> None:
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
         """Runs `callback` after a delay, unless the driver has stopped by then. Must be called on the driver's
         thread."""
         if self._loop is not None:
-            self._loop.call_later(delay_s, self._safe(act))
+            self._loop.call_later(delay_s, self._guard_callback(callback))
 
-    def _schedule(self) -> None:
+    def _schedule_iteration(self) -> None:
         """Schedules an iteration of the driver loop, which handles all input that arrives before it runs."""
         if get_ident() == self._thread_id:
-            self._soon(self._turn)
+            self._run_soon(self._iterate)
         else:
-            self._call_soon(self._turn)
+            self._call_threadsafe(self._iterate)
 
-    def _call_soon(self, callback: Callable[..., None], *arguments: object) -> None:
+    def _call_threadsafe(self, callback: Callable[..., None], *arguments: object) -> None:
         """Schedules a callback on the driver's thread from another thread. Has no effect after the loop has closed."""
         if self._loop is None:
             return
@@ -212,142 +219,133 @@ class Driver:
             if self._running:
                 raise
 
-    def _safe(self, act: Callable[[], None]) -> Callable[[], None]:
+    def _guard_callback(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Wraps `callback` so that it is skipped after the driver has stopped, and an exception terminates the process.
 
         Otherwise the event loop would log the exception and continue after a partial iteration."""
-        return or_die(lambda: act() if self._running else None, "the driver", self._die)
+        return abort_on_error(lambda: callback() if self._running else None, "the driver", self._die)
 
-    def _one_turn(self) -> None:
-        core = self.core
-        self.turn = next(self.turns)
-        self._is_turning = True
+    def _run_iteration(self) -> None:
+        """Runs one iteration: feeds all pending input to the core, then persists, sends and applies its output."""
+        self.iteration = next(self.iteration_counter)
+        self._in_iteration = True
         now = self._clock()
-        self.ticker.count_quiet(now)
-        self._take_written()
-        work = self._ingress.take()
-        if self._apply.applied > self._told_applied:
-            self._told_applied = self._apply.applied
-            core.applied_to(self._told_applied)
-        self._take(work)
-        is_tick = self.ticker.count(now)
-        if is_tick or now >= self._next_sweep:  # with frequent messages, no tick may ever be due here
-            self._look_around(now)
-        if core.behaviour.role is not Role.NOT_READY:
-            self._proposer.run()
-            self._reader.run()
-        is_held_back = self._carry_out()
-        role = core.behaviour.role
-        place = (role, core.term, core.leader)
-        if place != self._place or now >= self._next_sweep + self._rest_s:
-            self._notice(place, now)
-        are_enough = len(self._postponed) >= _POSTPONED
-        if self._postponed and (is_tick or (are_enough and not self._answers.awaited) or self._apply.is_awaited):
-            self._after(self._apply_later)
-        leads = role is Role.LEADER
-        if leads:
-            self._patience.look(now)
-        self._ingress.settled = core.behaviour.settled if leads else 0
-        # A client may be waiting for entries that lack only the local disk write.
-        is_late = (core.awaits_disk or core.log.persisted < core.log.commit) and (leads or self._apply.is_awaited)
-        if self._answers.rest(needs_unsent=not leads, needs_all=is_held_back or are_enough or is_late):
-            self._soon(self._turn)
-        is_idle = self._is_idle
-        self._ingress.is_level = is_idle and core.behaviour.is_level
-        # Only a leader may publish less often, because a follower's status also records its last leader contact. The
-        # latest commit index must have been published first.
-        rests = is_idle and leads and self.beat.status.commit == core.log.commit
-        self._rest_s = bounds.DRIVER_REST_S if rests else 0.0
-        self.ticker.sleep(is_idle=is_idle)
-        self._is_turning = False
+        is_tick = self._feed_core(now)
+        is_wal_queue_full = self._process_readys()
+        self._publish_status_if_due(now)
+        self._schedule_deferred_apply(is_tick)
+        self._schedule_next_iteration(now, is_wal_queue_full)
+        self._in_iteration = False
 
-    def _take(self, work: Work) -> None:
+    # --- input
+
+    def _feed_core(self, now: float) -> bool:
+        """Passes completed writes, apply progress, messages, ticks, proposals and reads to the core. Returns whether a
+        tick was due."""
+        core = self.core
+        self.ticker.count_idle_ticks(now)
+        self._process_completed_writes()
+        work = self._ingress.drain()
+        if self._apply.applied > self._reported_applied:
+            self._reported_applied = self._apply.applied
+            core.applied_to(self._reported_applied)
+        self._process_ingress(work)
+        is_tick = self.ticker.run_due_ticks(now)
+        if is_tick or now >= self._next_sweep:  # with frequent messages, no tick may ever be due here
+            self._run_periodic_work(now)
+        if core.role_state.role is not RaftRole.NOT_READY:
+            self._proposer.process_queue()
+            self._reader.process_queue()
+        return is_tick
+
+    def _process_ingress(self, work: IngressBatch) -> None:
         core = self.core
         for message in work.messages:
-            if not self._recovery.active or self._recovery.admits(message):
+            if not self._recovery.active or self._recovery.filter_message(message):
                 core.step(message)
                 if message.type is MessageType.PRE_VOTE:
-                    self._succession.heard(message)
+                    self._fast_failover.on_message(message)
         for sender, frame in work.frames:
-            self._take_frame(sender, frame)
-        for act in work.acts:
-            act()
+            self._handle_frame(sender, frame)
+        for callback in work.callbacks:
+            callback()
 
-    def _take_frame(self, sender: int, frame: pb.PeerMessage) -> None:
+    def _handle_frame(self, sender: int, frame: pb.PeerMessage) -> None:
         kind = frame.WhichOneof("message")
         if kind == "info":
-            self._transport.keep_info(sender, frame.info, self.core.log.commit)
-            self._recovery.heard(sender, frame.info)
-            self.core.check_leader(frame.info.term, frame.info.term_start)
+            self._transport.store_node_info(sender, frame.info, self.core.log.commit)
+            self._recovery.on_node_info(sender, frame.info)
+            self.core.check_leader_term_start(frame.info.term, frame.info.term_start)
             self.on_peer_time(frame.info.cluster_ms)
-            self.core.attend(sender, frame.info.watched, frame.info.counts)
+            self.core.set_commit_subscription(sender, frame.info.watched, frame.info.counts)
             if frame.info.recovering:
-                self.core.peer_lost_its_log(sender, frame.info.last_index)
-        elif self.core.role is Role.NOT_READY:
+                self.core.report_peer_log_loss(sender, frame.info.last_index)
+        elif self.core.role is RaftRole.NOT_READY:
             return
         elif kind == "forward":
-            self._proposer.take_forward(sender, frame.forward)
+            self._proposer.handle_forward(sender, frame.forward)
         elif kind == "dropped":
-            self._proposer.take_dropped(frame.dropped)
+            self._proposer.handle_forward_rejection(frame.dropped)
         elif kind == "read":
-            self._reader.take_request(sender, frame.read)
+            self._reader.handle_request(sender, frame.read)
         elif kind == "read_response":
-            self._reader.take_response(frame.read_response)
+            self._reader.handle_response(frame.read_response)
         elif kind == "transfer":
             self._on_transfer(frame.transfer.to)
 
-    def _look_around(self, now: float) -> None:
+    def _run_periodic_work(self, now: float) -> None:
         """Runs the periodic work that is needed in every role: evicts log data from memory, reports disk progress and
         calls `on_periodic_work`."""
-        if (held_bytes := self._disk.held_bytes) is not None:
-            self.core.log.leave(held_bytes)
-        if self._disk.tasks != self._told_disk_tasks:
-            self._told_disk_tasks = self._disk.tasks
+        if (retained_bytes := self._wal_writer.held_bytes) is not None:
+            self.core.log.evict_data(retained_bytes)
+        if self._wal_writer.tasks_completed != self._reported_disk_tasks:
+            self._reported_disk_tasks = self._wal_writer.tasks_completed
             self.core.report_disk_progress()
-        self._on_work(now)
+        self._on_periodic_work(now)
 
-    @property
-    def _is_idle(self) -> bool:
-        """Whether the driver has no pending work apart from the core's next tick."""
-        log = self.core.log
-        if self._answers.awaited or self._postponed or self._recovery.active:
-            return False
-        if self._apply.waiting or log.applied < log.applying:
-            return False  # the applied index must be reported to the core soon
-        return not self._proposer.open and self._reader.is_idle
+    # --- output: persist, send, apply
 
-    def _carry_out(self) -> bool:
+    def _process_readys(self) -> bool:
         """Processes all pending Readys. Returns True if it stopped early because the WAL writer's queue is full."""
         core = self.core
         while core.has_ready():
-            if self._disk.full:
+            if self._wal_writer.is_full:
                 return True
-            self._ready(core.ready())
+            self._process_ready(core.ready())
         return False
 
-    def _ready(self, ready: Ready) -> None:
+    def _process_ready(self, ready: Ready) -> None:
+        """Sends, persists and applies one Ready.
+
+        Appends, heartbeats and other messages that promise nothing about the local disk are sent first, so that the
+        followers write in parallel with the leader (dissertation, section 10.2.1). Votes and acknowledgments are sent
+        only after the write has completed."""
         for message in ready.messages:
             self._send(message)
-        if ready.snapshot is not None:
-            self._restores[ready.number] = ready.snapshot
-            self.tail.clear()
-        if ready.must_persist or (ready.messages_after_persist and self._answers.awaited):
-            self._answers.await_disk()
-            self._disk.put(ready)
-            if ready.messages_after_persist and ready.snapshot is None:
-                self._answers.prepare(ready, self._prepare)
-        elif ready.messages_after_persist:  # everything that these messages acknowledge is already durable
-            self._tell_written(ready)
-            self._persisted(ready.number)
-        if ready.entries:
-            self.tail.add(ready.entries)
+        self._persist(ready)
         if ready.committed:
-            self._hand_over(ready.committed)
+            self._submit_committed(ready.committed)
         if ready.reads or ready.failed_reads:
-            self._reader.answered(ready.reads, ready.failed_reads)
+            self._reader.handle_read_states(ready.reads, ready.failed_reads)
 
-    def _prepare(self, message: Message) -> Callable[[], bool] | None:
-        return self._transport.prepare(message) if message.type is MessageType.APPEND_RESPONSE else None
+    def _persist(self, ready: Ready) -> None:
+        """Queues a Ready for the WAL writer. Its `messages_after_persist` are sent once it is durable."""
+        if ready.snapshot is not None:
+            self._pending_restores[ready.number] = ready.snapshot
+            self.log_tail.clear()
+        if ready.must_persist or (ready.messages_after_persist and self._pending_acks.inflight_count):
+            self._pending_acks.add_inflight()
+            self._wal_writer.put(ready)
+            if ready.messages_after_persist and ready.snapshot is None:
+                self._pending_acks.prepare_acks(ready, self._prepare_ack)
+        elif ready.messages_after_persist:  # everything that these messages acknowledge is already durable
+            self._send_after_persist(ready)
+            self._report_persisted(ready.number)
+        if ready.entries:
+            self.log_tail.add(ready.entries)
+
+    def _prepare_ack(self, message: Message) -> Callable[[], bool] | None:
+        return self._transport.prepare_send(message) if message.type is MessageType.APPEND_RESPONSE else None
 
     def _send(self, message: Message) -> None:
         if message.type is MessageType.SNAPSHOT:
@@ -360,7 +358,7 @@ class Driver:
         try:
             files = self._snapshots.list()
         except StorageError as error:
-            if not is_passing(error):
+            if not is_transient_error(error):
                 raise
             files = ()  # the core will retry
         if not files:
@@ -369,102 +367,159 @@ class Driver:
         newest: SnapshotFile = files[-1]
         to = message.to
 
-        whole = FullSnapshots(self._snapshots, self._apply.state)
+        full_snapshots = FullSnapshotReader(self._snapshots, self._apply.state)
 
-        def done(ok: bool) -> None:
-            whole.close()
-            self.snapshots_unsent += not ok
-            self._ingress.put_act(lambda: self.core.report_snapshot(to, ok=ok))
+        def on_transfer_done(ok: bool) -> None:
+            full_snapshots.close()
+            self.failed_snapshot_sends += not ok
+            self._ingress.put_callback(lambda: self.core.report_snapshot(to, ok=ok))
 
-        if not self._transport.send_snapshot(to, message.term, newest, whole, done):
-            whole.close()
+        if not self._transport.send_snapshot(to, message.term, newest, full_snapshots, on_transfer_done):
+            full_snapshots.close()
             self.core.report_snapshot(to, ok=False)
 
-    def written(self, readys: list[Ready]) -> None:
+    def on_wal_written(self, readys: list[Ready]) -> None:
         """Reports that `readys` are durable, and wakes the driver if necessary. Runs on the WAL writer's thread."""
-        if self._answers.written(readys):
-            self._call_soon(self._written)
+        if self._pending_acks.on_written(readys):
+            self._call_threadsafe(self._wake_after_write)
 
-    def _written(self) -> None:
-        if self._answers.has_written:  # otherwise an earlier iteration has handled the writes
-            self._at_once(self._turn)
+    def _wake_after_write(self) -> None:
+        if self._pending_acks.has_completed_writes:  # otherwise an earlier iteration has handled the writes
+            self._run_now(self._iterate)
 
-    def _take_written(self) -> None:
+    def _process_completed_writes(self) -> None:
         """Sends the messages that were waiting for completed writes, and reports those writes to the core."""
         number = 0
-        for ready in self._answers.take():
-            self._tell_written(ready)
+        for ready in self._pending_acks.take_completed():
+            self._send_after_persist(ready)
             number = ready.number
         if number:
-            self._persisted(number)
+            self._report_persisted(number)
 
-    def _tell_written(self, ready: Ready) -> None:
+    def _send_after_persist(self, ready: Ready) -> None:
         for message in ready.messages_after_persist:
             self._send(message)
 
-    def _persisted(self, number: int) -> None:
+    def _report_persisted(self, number: int) -> None:
         core = self.core
-        due = [at for at in sorted(self._restores) if at <= number] if self._restores else ()
-        durable = [self._restores.pop(at) for at in due] if due else ()
-        if durable and core.log.pending_snapshot <= durable[-1].index:
+        restores = self._pending_restores
+        durable_snapshots = [restores.pop(key) for key in sorted(restores) if key <= number] if restores else ()
+        if durable_snapshots and core.log.pending_snapshot <= durable_snapshots[-1].index:
             # Skipped if the core has received a newer snapshot during the write.
-            core.apply_snapshot_config(durable[-1].config)
-            self._apply_postponed()
-            self._apply.put(self._membership.restore(durable[-1]))
+            core.apply_snapshot_config(durable_snapshots[-1].config)
+            self._apply_deferred()
+            self._apply.enqueue(self._membership.restore_snapshot(durable_snapshots[-1]))
         core.persisted(number)
 
-    def _hand_over(self, committed: tuple[Entry, ...]) -> None:
-        item = Committed(committed, sum([len(entry.data) for entry in committed]))
+    def _submit_committed(self, committed: tuple[RaftEntry, ...]) -> None:
+        batch = CommittedEntries(committed, sum([len(entry.data) for entry in committed]))
         for entry in committed:
             if entry.kind is EntryKind.CONFIG:
                 config = self.core.apply_change(entry)
-                item.configs[entry.index] = (config, self._membership.changed(entry, config))
-        self._postponed.append(item)
-        may_wait = self._answers.awaited and self.core.role is Role.FOLLOWER and not item.configs
-        if not may_wait or item.size_bytes > bounds.APPLY_INLINE_VALUES_BYTES:
-            self._apply_postponed()
+                batch.configs[entry.index] = (config, self._membership.apply_change(entry, config))
+        self._deferred_batches.append(batch)
+        can_defer = self._pending_acks.inflight_count and self.core.role is RaftRole.FOLLOWER and not batch.configs
+        if not can_defer or batch.size_bytes > bounds.APPLY_INLINE_VALUES_BYTES:
+            self._apply_deferred()
 
-    def notice_wait(self) -> None:
+    def on_client_waiting(self) -> None:
         """Schedules an iteration when a client starts waiting for entries to be applied, because those entries may be
         deferred. May be called from any thread."""
-        if get_ident() != self._thread_id or not self._is_turning:  # otherwise the current iteration handles it
-            self._schedule()
+        if get_ident() != self._thread_id or not self._in_iteration:  # otherwise the current iteration handles it
+            self._schedule_iteration()
 
-    def _apply_postponed(self) -> None:
-        while self._postponed:
-            self._apply.submit(self._postponed.pop(0))
+    def _apply_deferred(self) -> None:
+        while self._deferred_batches:
+            self._apply.submit(self._deferred_batches.pop(0))
 
-    def _notice(self, place: tuple[Role, int, int], now: float) -> None:
+    def _schedule_deferred_apply(self, is_tick: bool) -> None:
+        """Applies a follower's deferred entries after its responses were sent: on a tick, if enough have accumulated
+        and no write is in flight, or if a client is waiting."""
+        if self._deferred_batches and (
+            is_tick or (self._is_apply_due and not self._pending_acks.inflight_count) or self._apply.has_waiters
+        ):
+            self._run_after(self._apply_deferred_callback)
+
+    @property
+    def _is_apply_due(self) -> bool:
+        return len(self._deferred_batches) >= _DEFERRED_BATCHES_MAX
+
+    # --- wakeups
+
+    def _schedule_next_iteration(self, now: float, is_wal_queue_full: bool) -> None:
+        """Decides which events must wake the driver. All others wait for the next iteration, which saves wakeups."""
+        core = self.core
+        is_leader = self._leadership_state[0] is RaftRole.LEADER
+        if is_leader:
+            self._slow_follower_detector.track_commit_latency(now)
+        self._ingress.settled_index = core.role_state.deferrable_ack_index if is_leader else 0
+        # A client may be waiting for entries that lack only the local disk write.
+        client_waits_for_disk = (core.commit_waits_for_disk or core.log.persisted < core.log.commit) and (
+            is_leader or self._apply.has_waiters
+        )
+        if self._pending_acks.set_wakeup_conditions(
+            on_unsent=not is_leader, on_any_write=is_wal_queue_full or self._is_apply_due or client_waits_for_disk
+        ):
+            self._run_soon(self._iterate)
+        is_idle = self._is_idle
+        self._ingress.all_caught_up = is_idle and core.role_state.all_caught_up
+        # Only a leader may publish less often, because a follower's status also records its last leader contact. The
+        # latest commit index must have been published first.
+        can_delay_publish = is_idle and is_leader and self.published.status.commit == core.log.commit
+        self._publish_delay_s = bounds.DRIVER_IDLE_SLEEP_S if can_delay_publish else 0.0
+        self.ticker.schedule_wakeup(is_idle=is_idle)
+
+    @property
+    def _is_idle(self) -> bool:
+        """Whether the driver has no pending work apart from the core's next tick."""
+        log = self.core.log
+        if self._pending_acks.inflight_count or self._deferred_batches or self._recovery.active:
+            return False
+        if self._apply.queue_length or log.applied < log.applying:
+            return False  # the applied index must be reported to the core soon
+        return not self._proposer.pending_count and self._reader.is_idle
+
+    # --- status
+
+    def _publish_status_if_due(self, now: float) -> None:
+        core = self.core
+        leadership_state = (core.role_state.role, core.term, core.leader)
+        if leadership_state != self._leadership_state or now >= self._next_sweep + self._publish_delay_s:
+            self._publish_status(leadership_state, now)
+
+    def _publish_status(self, leadership_state: tuple[RaftRole, int, int], now: float) -> None:
         """Publishes the core's status, expires pending requests, and logs changes of role, term or leader."""
         core = self.core
-        self.beat = beat = Beat(core.status(), now)
+        self.published = published = PublishedStatus(core.status(), now)
         if now >= self._next_sweep:
             self._next_sweep = now + bounds.DRIVER_SWEEP_MS / 1000
             self._proposer.sweep(now)
             self._reader.sweep(now)
-        if place != self._place:
-            was, self._place = self._place, place
-            self._tell_move(was, beat.status)
-        self._on_beat(beat)
+        if leadership_state != self._leadership_state:
+            previous, self._leadership_state = self._leadership_state, leadership_state
+            self._record_leadership_change(previous, published.status)
+        self._on_status(published)
 
-    def _tell_move(self, was: tuple[Role, int, int], status: Status) -> None:
-        role, term, leader = was
-        if status.role is not role and status.role is Role.CANDIDATE:
+    def _record_leadership_change(self, previous: tuple[RaftRole, int, int], status: RaftStatus) -> None:
+        role, term, leader = previous
+        if status.role is not role and status.role is RaftRole.CANDIDATE:
             self.elections += 1
         if status.leader not in (leader, NONE):
             self.leader_changes += 1
-        if role is Role.LEADER and status.role is Role.FOLLOWER and self.core.disk_stalled:
+        if role is RaftRole.LEADER and status.role is RaftRole.FOLLOWER and self.core.disk_stalled:
             logger.warning(
-                "stepped down as leader: a WAL sync has been pending for %.1f s", self._disk.pending_s
+                "stepped down as leader: a WAL sync has been pending for %.1f s", self._wal_writer.pending_sync_s
             )
-        elif (role, term) == (Role.LEADER, status.term) and status.role is Role.FOLLOWER and not status.leader:
+        elif (role, term) == (RaftRole.LEADER, status.term) and status.role is RaftRole.FOLLOWER and not status.leader:
             reason = "no response from a majority of voters within the election timeout"
-            logger.warning("stepped down as leader: %s", reason if status.id in status.config.voters else "no longer a voter")
+            logger.warning(
+                "stepped down as leader: %s", reason if status.id in status.config.voters else "no longer a voter"
+            )
         logger.info(
             "%s in term %d, leader %s (was %s in term %d)",
             status.role.value,
             status.term,
-            self._membership.name_of(status.leader) if status.leader else "unknown",
+            self._membership.get_name(status.leader) if status.leader else "unknown",
             role.value,
             term,
         )

@@ -13,26 +13,26 @@ from rocinante import protocol_texts
 from rocinante.errors import FailedPrecondition, NotFound, OutcomeUnknown, RocinanteError, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
-from rocinante.raft.types import NONE, Message, MessageType, RaftError, Role
+from rocinante.raft.types import NONE, Message, MessageType, RaftError, RaftRole
 from rocinante.server.node import bounds
-from rocinante.server.node.consensus.membership import Membership
-from rocinante.server.node.requests.admission import Admission, Ingress, Promise, fail
-from rocinante.server.peers import Transport
+from rocinante.server.node.consensus.membership import MembershipManager
+from rocinante.server.node.requests.admission import AdmissionControl, IngressQueue, Promise, fail_future
+from rocinante.server.peers import PeerTransport
 
 logger = logging.getLogger(__name__)
 
 
-class _Transfer(NamedTuple):
+class _PendingTransfer(NamedTuple):
     """A leadership transfer request that is waiting for a new leader."""
 
     future: Future[int]
-    before: int
+    previous_leader: int
     """The leader at the time of the request."""
     to: int
     deadline: float
 
 
-class Leadership:
+class LeadershipManager:
     """Transfers leadership to a specified voter or to the most up-to-date one.
 
     `transfer_leader` may be called from any thread, and `transfer_and_wait` from any thread that may block. All other
@@ -42,25 +42,25 @@ class Leadership:
         self,
         core: Raft,
         *,
-        admission: Admission,
-        ingress: Ingress,
-        transport: Transport,
-        membership: Membership,
+        admission: AdmissionControl,
+        ingress: IngressQueue,
+        transport: PeerTransport,
+        membership: MembershipManager,
         monotonic: Callable[[], float],
     ) -> None:
         self._core, self._admission, self._ingress = core, admission, ingress
         self._transport, self._membership = transport, membership
         self._monotonic = monotonic
-        self.note: Callable[[str], None] = lambda _text: None
+        self.record_event: Callable[[str], None] = lambda _text: None
         """A callback that records an event. The node sets it."""
-        self._transfers: list[_Transfer] = []
-        self._asked = NONE
+        self._pending_transfers: list[_PendingTransfer] = []
+        self._last_target = NONE
         """The target of the latest transfer. Written on the driver's thread."""
-        self._passed_over: set[int] = set()
+        self._failed_targets: set[int] = set()
         """The targets that failed to take over during the current `transfer_and_wait` call."""
 
     @property
-    def _leads(self) -> bool:
+    def _is_leader(self) -> bool:
         """Whether this node was the leader in the last published status. Unlike the core, this is safe to read from any
         thread."""
         return self._admission.leader == self._core.id
@@ -72,91 +72,97 @@ class Leadership:
         if to != NONE and to not in {member.id for member in self._membership.published[0]}:
             raise NotFound(f"to: {to:016x} is not a member")
 
-        def run() -> None:
+        def start_transfer() -> None:
             leader = self._core.leader
             if to != NONE and leader == to:
                 result.set_result(to)
                 return
             try:
-                self._move(to)
+                self._start_transfer(to)
             except RocinanteError as error:
-                fail(result, error)
+                fail_future(result, error)
                 return
-            self._transfers.append(_Transfer(result, leader, to, self._monotonic() + bounds.TRANSFER_TIMEOUT_S))
+            self._pending_transfers.append(
+                _PendingTransfer(result, leader, to, self._monotonic() + bounds.TRANSFER_TIMEOUT_S)
+            )
 
-        self._ingress.put_act(run)
+        self._ingress.put_callback(start_transfer)
         return result
 
     def transfer_for_peer(self, to: int) -> None:
         """Starts a leadership transfer that a follower forwarded for a client. The follower observes the result
         itself."""
         try:
-            self._move(to)
+            self._start_transfer(to)
         except RocinanteError as error:
             logger.warning("leadership transfer requested by a peer failed: %s", error)
 
-    def look(self, leader: int, now: float) -> None:
+    def check_pending_transfers(self, leader: int, now: float) -> None:
         """Resolves the pending transfer requests that have completed or timed out."""
         waiting = []
-        for item in self._transfers:
-            if leader not in (NONE, item.before):
-                if not item.future.done():
-                    item.future.set_result(leader)
-            elif now >= item.deadline:
-                whom = self._membership.name_of(item.to) if item.to else "another node"
-                within = f"within {bounds.TRANSFER_TIMEOUT_S:g} s"
-                fail(item.future, OutcomeUnknown(f"leadership was not transferred to {whom} {within}"))
+        for transfer in self._pending_transfers:
+            if leader not in (NONE, transfer.previous_leader):
+                if not transfer.future.done():
+                    transfer.future.set_result(leader)
+            elif now >= transfer.deadline:
+                target_name = self._membership.get_name(transfer.to) if transfer.to else "another node"
+                time_limit = f"within {bounds.TRANSFER_TIMEOUT_S:g} s"
+                fail_future(
+                    transfer.future, OutcomeUnknown(f"leadership was not transferred to {target_name} {time_limit}")
+                )
             else:
-                waiting.append(item)
-        self._transfers = waiting
+                waiting.append(transfer)
+        self._pending_transfers = waiting
 
-    def hand_over(self, timeout_s: float) -> None:
+    def transfer_and_wait(self, timeout_s: float) -> None:
         """Transfers leadership to another voter if this node is the leader, and blocks until that succeeds, fails or
         times out.
 
         Each voter gets one election timeout, after which the core aborts the transfer. A stalled host or a lost message
         therefore does not consume the whole timeout."""
-        if not self._leads:
+        if not self._is_leader:
             return
         try:
-            self._ask_in_turn(self._monotonic() + timeout_s)
+            self._try_each_voter(self._monotonic() + timeout_s)
         finally:
-            self._passed_over.clear()
+            self._failed_targets.clear()
 
-    def _ask_in_turn(self, end: float) -> None:
-        moved = self.transfer_leader()
+    def _try_each_voter(self, deadline: float) -> None:
+        transfer = self.transfer_leader()
         while True:
-            try_s = min(self._admission.config.timers.election_ms / 1000, max(0.0, end - self._monotonic()))
+            attempt_timeout_s = min(
+                self._admission.config.timers.election_ms / 1000, max(0.0, deadline - self._monotonic())
+            )
             try:
-                leader = moved.result(try_s)
+                leader = transfer.result(attempt_timeout_s)
             except RocinanteError as error:
                 logger.warning("leadership transfer failed: %s", error)
                 return
             except TimeoutError:
-                if self._monotonic() >= end:
+                if self._monotonic() >= deadline:
                     logger.warning("leadership transfer failed: timed out")
                     return
-                if self._leads:
-                    self._passed_over.add(self._asked)
-                    moved = self.transfer_leader()
+                if self._is_leader:
+                    self._failed_targets.add(self._last_target)
+                    transfer = self.transfer_leader()
                 continue
-            logger.info("transferred leadership to %s", self._membership.name_of(leader))
+            logger.info("transferred leadership to %s", self._membership.get_name(leader))
             return
 
-    def _move(self, to: int) -> None:
+    def _start_transfer(self, to: int) -> None:
         """Starts a leadership transfer locally, or forwards the request to the leader. Raises `RocinanteError` on
         failure."""
         core = self._core
-        if core.role is Role.LEADER:
-            target = to or self._best_voter()
+        if core.role is RaftRole.LEADER:
+            target = to or self._select_best_voter()
             try:
-                core.transfer(target)
+                core.transfer_leadership(target)
             except RaftError as error:
                 raise FailedPrecondition(f"to: {error}") from error
-            self._asked = target
-            own, other = map(self._membership.name_of, (core.id, target))
-            logger.info("transferring leadership to %s", other)
-            self.note(f"{own} is transferring leadership to {other}")
+            self._last_target = target
+            local_name, target_name = map(self._membership.get_name, (core.id, target))
+            logger.info("transferring leadership to %s", target_name)
+            self.record_event(f"{local_name} is transferring leadership to {target_name}")
             return
         if core.leader == NONE:
             raise Unavailable(f"{protocol_texts.NO_LEADER} is known, so leadership cannot be transferred")
@@ -164,21 +170,21 @@ class Leadership:
         if not self._transport.send_frame(core.leader, frame, urgent=True):
             raise Unavailable("the leader is unreachable from this node", leader=core.leader)
 
-    def _best_voter(self) -> int:
+    def _select_best_voter(self) -> int:
         """Returns the most up-to-date connected voter other than this node. Voters that already failed to take over are
         chosen last."""
         status = self._core.status()
-        others = [
-            (identifier not in self._passed_over, peer.match, identifier)
-            for identifier, peer in status.peers.items()
-            if not peer.learner and identifier != status.id and self._transport.connected(identifier)
+        candidates = [
+            (peer_id not in self._failed_targets, peer.match, peer_id)
+            for peer_id, peer in status.peers.items()
+            if not peer.learner and peer_id != status.id and self._transport.is_connected(peer_id)
         ]
-        if not others:
+        if not candidates:
             raise Unavailable("cannot transfer leadership: no other voter is connected")
-        return max(others)[-1]
+        return max(candidates)[-1]
 
 
-class Succession:
+class FastFailover:
     """Elects a new leader after the leader's process exits, without waiting for the election timeout. Used only on the
     driver's thread.
 
@@ -189,24 +195,24 @@ class Succession:
     def __init__(
         self,
         core: Raft,
-        chance: Random,
-        later: Callable[[float, Callable[[], None]], None],
+        rng: Random,
+        call_later: Callable[[float, Callable[[], None]], None],
         campaign: Callable[[], None],
     ) -> None:
         """Stores the callbacks. `call_later` schedules a function after a delay in seconds, and `campaign` starts an
         election."""
-        self._core, self._chance, self._later, self._campaign = core, chance, later, campaign
-        self._awaits_turn = False
+        self._core, self._rng, self._call_later, self._campaign = core, rng, call_later, campaign
+        self._campaign_pending = False
         """Whether the leader has exited and this node has not campaigned since."""
 
-    def begin(self, leader: int) -> None:
+    def on_leader_exit(self, leader: int) -> None:
         """Forgets the exited leader and schedules a campaign according to this node's rank among the voters."""
         core = self._core
         core.forget_leader()
-        self._awaits_turn = True
+        self._campaign_pending = True
         self._campaign_later(sum(voter < core.id for voter in core.config.voters - {leader}), 1)
 
-    def heard(self, message: Message) -> None:
+    def on_message(self, message: Message) -> None:
         """Schedules an early campaign if `message` is a pre-vote from a node whose log is behind the local log.
 
         This also applies when the leader has been unresponsive for an election timeout, because only the followers that
@@ -214,29 +220,31 @@ class Succession:
         core = self._core
         if message.type is not MessageType.PRE_VOTE:
             return
-        is_due = self._awaits_turn if core.leader == NONE else core.silence >= core.options.election_ticks
+        is_due = (
+            self._campaign_pending if core.leader == NONE else core.ticks_since_leader >= core.options.election_ticks
+        )
         if is_due and not core.log.is_up_to_date(message.log_index, message.log_term):
             core.forget_leader()
-            self._awaits_turn = False
-            self._campaign_later(0, bounds.GONE_CAMPAIGNS_MAX)
+            self._campaign_pending = False
+            self._campaign_later(0, bounds.FAILOVER_CAMPAIGNS_MAX)
 
-    def _campaign_later(self, place: int, campaign: int) -> None:
+    def _campaign_later(self, rank: int, attempt: int) -> None:
         """Schedules a campaign with a random delay, plus one step for each of the `rank` followers that go first."""
-        delay_ms = self._chance.uniform(bounds.GONE_CAMPAIGN_MS_MIN, bounds.GONE_CAMPAIGN_MS_MAX)
-        delay_ms += place * bounds.GONE_CAMPAIGN_STEP_MS
-        self._later(delay_ms / 1000, partial(self._campaign_if_leaderless, place, campaign, self._core.term))
+        delay_ms = self._rng.uniform(bounds.FAILOVER_DELAY_MS_MIN, bounds.FAILOVER_DELAY_MS_MAX)
+        delay_ms += rank * bounds.FAILOVER_DELAY_STEP_MS
+        self._call_later(delay_ms / 1000, partial(self._campaign_if_leaderless, rank, attempt, self._core.term))
 
-    def _campaign_if_leaderless(self, place: int, campaign: int, term: int) -> None:
+    def _campaign_if_leaderless(self, rank: int, attempt: int, term: int) -> None:
         """Campaigns unless there is a leader or an election has already started, and schedules a retry.
 
         The retry is needed because the peers may not have detected the leader's exit yet, or two followers may have
         campaigned simultaneously."""
         core = self._core
-        if core.leader != NONE or core.role in (Role.LEADER, Role.NOT_READY):
-            self._awaits_turn = False
+        if core.leader != NONE or core.role in (RaftRole.LEADER, RaftRole.NOT_READY):
+            self._campaign_pending = False
             return
         if core.term == term:
-            self._awaits_turn = False
+            self._campaign_pending = False
             self._campaign()
-        if campaign < bounds.GONE_CAMPAIGNS_MAX:
-            self._campaign_later(place + len(core.config.voters), campaign + 1)
+        if attempt < bounds.FAILOVER_CAMPAIGNS_MAX:
+            self._campaign_later(rank + len(core.config.voters), attempt + 1)

@@ -15,43 +15,48 @@ from typing import Final
 
 from rocinante.protocol_texts import Alarm
 from rocinante.raft.core import Raft
-from rocinante.server.node.requests.admission import Admission
-from rocinante.storage.snapshots import write_whole
+from rocinante.server.node.requests.admission import AdmissionControl
+from rocinante.storage.snapshots import write_file_atomically
 
 logger = logging.getLogger(__name__)
 
-MARKER: Final = "LOG-CONFLICT"
+CONFLICT_MARKER_NAME: Final = "LOG-CONFLICT"
 _MARKER_BYTES_MAX: Final = 256
 
 
-class LogConflict:
+class LogConflictGuard:
     """Raises an alarm and writes a marker file when the Raft core detects a log conflict. Used only on the driver's
     thread."""
 
-    def __init__(self, core: Raft, admission: Admission, directory: Path | None) -> None:
+    def __init__(self, core: Raft, admission: AdmissionControl, directory: Path | None) -> None:
         """Halts the core if `directory` contains a conflict marker. `directory` is None for an in-memory node."""
         self._core, self._admission = core, admission
-        self._marker = None if directory is None else directory / MARKER
-        if self._marker is not None and self._marker.exists():
-            with self._marker.open(errors="replace") as file:
-                core.halt(file.readline(_MARKER_BYTES_MAX).strip() or f"see {MARKER}")
+        self._marker_path = None if directory is None else directory / CONFLICT_MARKER_NAME
+        if self._marker_path is not None and self._marker_path.exists():
+            with self._marker_path.open(errors="replace") as file:
+                core.halt(file.readline(_MARKER_BYTES_MAX).strip() or f"see {CONFLICT_MARKER_NAME}")
             self._raise_alarm()
 
-    def check(self) -> bool:
+    def check_for_conflict(self) -> bool:
         """Raises the alarm and writes the marker if the core has detected a new log conflict. Returns whether it
         has."""
-        if not self._core.conflict or self._admission.log_conflict:
+        if not self._core.log_conflict or self._admission.log_conflict:
             return False
         self._raise_alarm()
-        if self._marker is not None:
+        if self._marker_path is not None:
             try:
-                write_whole(self._marker, f"{self._core.conflict}\n".encode())
+                write_file_atomically(self._marker_path, f"{self._core.log_conflict}\n".encode())
             except OSError as error:
-                logger.warning("cannot write %s: %s; do not restart this node with its current data directory", self._marker, error)
+                logger.warning(
+                    "cannot write %s: %s; do not restart this node with its current data directory",
+                    self._marker_path,
+                    error,
+                )
         return True
 
     def _raise_alarm(self) -> None:
         self._admission.log_conflict = (
-            f"{Alarm.LOG_CONFLICT} with the leader's log ({self._core.conflict}), so this node may have writes that the cluster has lost: stop the node, move its data directory to a safe place, then start it again"
+            f"{Alarm.LOG_CONFLICT} with the leader's log ({self._core.log_conflict}), so this node may have writes "
+            "that the cluster has lost: stop the node, move its data directory to a safe place, then start it again"
         )
         logger.error("ALARM: %s", self._admission.log_conflict)

@@ -14,49 +14,58 @@ from rocinante.errors import InvalidArgument
 from rocinante.identity import format_id
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.raft.membership import decode_change
-from rocinante.raft.types import Entry, EntryKind, InvalidChange
-from rocinante.server.interfaces import LogLine
+from rocinante.raft.types import EntryKind, InvalidChange, RaftEntry
+from rocinante.server.interfaces import LogEntrySummary
 from rocinante.server.node import bounds
 from rocinante.state import command, etcd_alarms
-from rocinante.state.auth_store import read_change
-from rocinante.state.command import Command, Kind
-from rocinante.state.flow_update import read_update
-from rocinante.state.leases import read_grant, read_leases, read_uptime
-from rocinante.state.links.commands import read_import, read_link_keys, read_link_set, read_take
+from rocinante.state.auth_store import decode_auth_request
+from rocinante.state.command import CommandKind, LogCommand
+from rocinante.state.flow_update import decode_update
+from rocinante.state.leases import decode_grant, decode_lease_ids, decode_uptime
+from rocinante.state.links.commands import decode_import, decode_link_keys, decode_link_set, decode_takeover
 from rocinante.state.links.recovery import RecoveryStep
-from rocinante.state.sticks.commands import read_clear, table_of
-from rocinante.state.sticks.commands import read_expire as read_expire_stick
-from rocinante.state.sticks.commands import read_put as read_put_stick
-from rocinante.state.time_correction import TimeCorrection, read_fence
-from rocinante.sticks.batch import batch_count
-from rocinante.tables.flow_commands import Rows, read_delete, read_delete_where, read_expire, read_last_rows, read_put
+from rocinante.state.sticks.commands import decode_clear, decode_definition
+from rocinante.state.sticks.commands import decode_expire as read_expire_stick
+from rocinante.state.sticks.commands import decode_put as read_put_stick
+from rocinante.state.time_correction import TimeCorrection, decode_fence
+from rocinante.sticks.batch import get_batch_entry_count
+from rocinante.tables.flow_commands import (
+    RowRange,
+    decode_delete,
+    decode_delete_where,
+    decode_expire,
+    decode_final_row_range,
+    decode_put,
+)
 
-_COMMANDS_SHOWN_MAX: Final = 8
-_TEXT_MAX: Final = 80
+_LISTED_COMMANDS_MAX: Final = 8
+_TEXT_BYTES_MAX: Final = 80
 
 
-def last_lines(entries: list[Entry], last: int, commit: int, *, committed: bool) -> list[LogLine]:
+def describe_last_entries(
+    entries: list[RaftEntry], limit: int, commit: int, *, committed: bool
+) -> list[LogEntrySummary]:
     """Describes the last `limit` log entries, oldest first. With `committed`, uncommitted entries are omitted."""
     if committed:
         entries = [entry for entry in entries if entry.index <= commit]
-    return [describe(entry, committed=entry.index <= commit) for entry in entries[-last:]] if last > 0 else []
+    return [describe_entry(entry, committed=entry.index <= commit) for entry in entries[-limit:]] if limit > 0 else []
 
 
-def describe(entry: Entry, *, committed: bool) -> LogLine:
-    """Describes one log entry as a `LogLine`. Only the first few commands of a large entry are listed."""
+def describe_entry(entry: RaftEntry, *, committed: bool) -> LogEntrySummary:
+    """Describes one log entry as a `LogEntrySummary`. Only the first few commands of a large entry are listed."""
     lines: tuple[str, ...]
     if entry.kind is EntryKind.CONFIG:
-        kind, lines = "config", (_change(entry.data),)
+        kind, lines = "config", (_describe_config_change(entry.data),)
     elif entry.kind is EntryKind.RULES:
         kind, lines = "rules", (f"upgrade to cluster version {int.from_bytes(entry.data)}",)
     elif not entry.data:
         kind, lines = "noop", ()
     else:
-        kind, lines = "commands", _commands(entry.data)
-    return LogLine(entry.index, entry.term, kind, len(entry.data), lines, committed)
+        kind, lines = "commands", _describe_commands(entry.data)
+    return LogEntrySummary(entry.index, entry.term, kind, len(entry.data), lines, committed)
 
 
-def _change(data: bytes) -> str:
+def _describe_config_change(data: bytes) -> str:
     try:
         change = decode_change(data)
     except InvalidChange as error:
@@ -65,215 +74,237 @@ def _change(data: bytes) -> str:
     return ", ".join(parts) or "leave the joint configuration"
 
 
-def _commands(data: bytes) -> tuple[str, ...]:
+def _describe_commands(data: bytes) -> tuple[str, ...]:
     lines: list[str] = []
     total = 0
     try:
-        for item in command.unpack(data):
+        for item in command.unpack_commands(data):
             total += 1
-            if total <= _COMMANDS_SHOWN_MAX:
-                lines.append(_command(item))
+            if total <= _LISTED_COMMANDS_MAX:
+                lines.append(_describe_command(item))
     except command.CommandError as error:
         lines.append(f"malformed: {error}")
-    if total > _COMMANDS_SHOWN_MAX:
-        lines.append(f"… and {total - _COMMANDS_SHOWN_MAX} more")
+    if total > _LISTED_COMMANDS_MAX:
+        lines.append(f"… and {total - _LISTED_COMMANDS_MAX} more")
     return tuple(lines)
 
 
-def _command(item: Command) -> str:
+def _describe_command(item: LogCommand) -> str:
     try:
-        kind = Kind(item.kind)
+        kind = CommandKind(item.kind)
     except ValueError:
         return f"unknown command {item.kind}"
     try:
-        return _DESCRIBE[kind](bytes(item.body)) if kind in _DESCRIBE else _name(kind)
+        return _DESCRIBERS[kind](bytes(item.body)) if kind in _DESCRIBERS else _format_kind(kind)
     except (DecodeError, ValueError, IndexError, InvalidArgument):
-        return f"{_name(kind)} (malformed)"
+        return f"{_format_kind(kind)} (malformed)"
 
 
-def _name(kind: Kind) -> str:
+def _format_kind(kind: CommandKind) -> str:
     return kind.name.lower().replace("_", " ")
 
 
-def _text(data: bytes) -> str:
-    text = data[:_TEXT_MAX].decode("utf-8", "backslashreplace")
+def _format_bytes(data: bytes) -> str:
+    text = data[:_TEXT_BYTES_MAX].decode("utf-8", "backslashreplace")
     printable = "".join(char if char.isprintable() else f"\\x{ord(char):02x}" for char in text)
-    return printable + ("…" if len(data) > _TEXT_MAX else "")
+    return printable + ("…" if len(data) > _TEXT_BYTES_MAX else "")
 
 
-def _put(body: bytes) -> str:
+def _describe_put(body: bytes) -> str:
     request = rpc_pb2.PutRequest.FromString(body)
-    return f"put {_text(request.key)} ({len(request.value)} bytes)"
+    return f"put {_format_bytes(request.key)} ({len(request.value)} bytes)"
 
 
-def _delete(body: bytes) -> str:
+def _describe_delete(body: bytes) -> str:
     request = rpc_pb2.DeleteRangeRequest.FromString(body)
-    return f"delete {_text(request.key)}" + (f" to {_text(request.range_end)}" if request.range_end else "")
-
-
-def _txn(body: bytes) -> str:
-    request = rpc_pb2.TxnRequest.FromString(body)
-    return f"txn: {len(request.compare)} compares, {len(request.success)} success and {len(request.failure)} failure operations"
-
-
-def _flow_put(body: bytes) -> str:
-    origin, batch = read_put(body)
-    return f"flow put: {len(batch)} bytes, origin {_text(origin.encode())}"
-
-
-def _flow_delete(body: bytes) -> str:
-    origin, keys = read_delete(body)
-    whose = f"origin {_text(origin.encode())}" if origin else "all origins"
-    return f"flow delete: {len(keys)} flow{'s' * (len(keys) != 1)}, {whose}"
-
-
-def _rows(rows: Rows) -> str:
-    return f"rows {rows.first} to {rows.stop - 1}, origin {_text(rows.origin.encode())}"
-
-
-def _link_import(body: bytes) -> str:
-    asked = read_import(memoryview(body))
-    via = "" if asked.source == asked.origin else f" via {_text(asked.source.encode())}"
-    _, index, part = asked.following
-    to = f"up to index {index}"
-    if part:
-        to = f"part {part} of a full sync" if asked.following.is_in_table else f"part of the changes since index {index}"
-    return f"link import: {len(asked.changes)} bytes from {_text(asked.origin.encode())}{via}, {to}"
-
-
-def _link_set(body: bytes) -> str:
-    action, origin = read_link_set(memoryview(body))
-    return f"link {action.name.lower()} {_text(origin.encode())}"
-
-
-def _link_take(body: bytes) -> str:
-    rows, own, _ = read_take(memoryview(body))
-    return (
-        f"link takeover: rows {rows.first} to {rows.stop - 1} of {_text(rows.origin.encode())} by {_text(own.encode())}"
+    return f"delete {_format_bytes(request.key)}" + (
+        f" to {_format_bytes(request.range_end)}" if request.range_end else ""
     )
 
 
-def _lease_grant(body: bytes) -> str:
-    _, request = read_grant(memoryview(body))
+def _describe_txn(body: bytes) -> str:
+    request = rpc_pb2.TxnRequest.FromString(body)
+    return (
+        f"txn: {len(request.compare)} compares, {len(request.success)} success and "
+        f"{len(request.failure)} failure operations"
+    )
+
+
+def _describe_flow_put(body: bytes) -> str:
+    origin, batch = decode_put(body)
+    return f"flow put: {len(batch)} bytes, origin {_format_bytes(origin.encode())}"
+
+
+def _describe_flow_delete(body: bytes) -> str:
+    origin, keys = decode_delete(body)
+    origin_text = f"origin {_format_bytes(origin.encode())}" if origin else "all origins"
+    return f"flow delete: {len(keys)} flow{'s' * (len(keys) != 1)}, {origin_text}"
+
+
+def _format_row_range(rows: RowRange) -> str:
+    return f"rows {rows.first} to {rows.stop - 1}, origin {_format_bytes(rows.origin.encode())}"
+
+
+def _describe_link_import(body: bytes) -> str:
+    request = decode_import(memoryview(body))
+    via = "" if request.source == request.origin else f" via {_format_bytes(request.source.encode())}"
+    _, index, part = request.next_position
+    position_text = f"up to index {index}"
+    if part:
+        position_text = (
+            f"part {part} of a full sync"
+            if request.next_position.is_full_sync
+            else f"part of the changes since index {index}"
+        )
+    return (
+        f"link import: {len(request.changes)} bytes from {_format_bytes(request.origin.encode())}{via}, {position_text}"
+    )
+
+
+def _describe_link_set(body: bytes) -> str:
+    action, origin = decode_link_set(memoryview(body))
+    return f"link {action.name.lower()} {_format_bytes(origin.encode())}"
+
+
+def _describe_link_takeover(body: bytes) -> str:
+    rows, new_owner, _ = decode_takeover(memoryview(body))
+    return (
+        f"link takeover: rows {rows.first} to {rows.stop - 1} of {_format_bytes(rows.origin.encode())} by "
+        f"{_format_bytes(new_owner.encode())}"
+    )
+
+
+def _describe_lease_grant(body: bytes) -> str:
+    _, request = decode_grant(memoryview(body))
     return f"lease grant: {request.ID:x} for {request.TTL} s"
 
 
-def _leases(kind: Kind, body: bytes) -> str:
-    _, identifiers = read_leases(memoryview(body))
-    return f"{_name(kind)}: {len(identifiers)} lease{'s' * (len(identifiers) != 1)}"
+def _describe_leases(kind: CommandKind, body: bytes) -> str:
+    _, lease_ids = decode_lease_ids(memoryview(body))
+    return f"{_format_kind(kind)}: {len(lease_ids)} lease{'s' * (len(lease_ids) != 1)}"
 
 
-def _uptime(body: bytes) -> str:
-    said, over = read_uptime(memoryview(body))
-    ends = f"; {len(over)} lease{'s' * (len(over) != 1)} may expire" if over else ""
-    return f"uptime: {said.uptime_ms} ms in term {said.term}, after entry {said.applied}{ends}"
+def _describe_uptime(body: bytes) -> str:
+    uptime, expiring = decode_uptime(memoryview(body))
+    expiry_text = f"; {len(expiring)} lease{'s' * (len(expiring) != 1)} may expire" if expiring else ""
+    return f"uptime: {uptime.uptime_ms} ms in term {uptime.term}, after entry {uptime.applied_index}{expiry_text}"
 
 
-def _auth(body: bytes) -> str:
+def _describe_auth(body: bytes) -> str:
     """Describes an auth command by its operation and its user or role. Never includes password data."""
-    request = read_change(body)
-    names = ("name", "user", "role")
-    what = [getattr(request, name) for name in names if name in request.DESCRIPTOR.fields_by_name]
-    words = re.sub("([A-Z])", r" \1", type(request).__name__.removeprefix("Auth").removesuffix("Request"))
-    return f"auth:{words.lower()}{''.join(f' {_text(each.encode())}' for each in what)}"
+    request = decode_auth_request(body)
+    field_names = ("name", "user", "role")
+    subjects = [getattr(request, name) for name in field_names if name in request.DESCRIPTOR.fields_by_name]
+    operation = re.sub("([A-Z])", r" \1", type(request).__name__.removeprefix("Auth").removesuffix("Request"))
+    return f"auth:{operation.lower()}{''.join(f' {_format_bytes(subject.encode())}' for subject in subjects)}"
 
 
-def _as_of(body: bytes) -> str:
-    _, kind, inner = command.read_as_of(body)
-    return _name(Kind.AS_OF) if kind == Kind.AS_OF else _command(Command(kind, 0, 0, 0, inner))
+def _describe_as_of(body: bytes) -> str:
+    _, kind, inner = command.unwrap_auth_revision(body)
+    return (
+        _format_kind(CommandKind.AS_OF)
+        if kind == CommandKind.AS_OF
+        else _describe_command(LogCommand(kind, 0, 0, 0, inner))
+    )
 
 
-def _stick_put(body: bytes) -> str:
-    asked = read_put_stick(memoryview(body))
-    whose = f", source {_text(asked.source.encode())}" if asked.source else ""
-    count = batch_count(asked.batch)
-    name = _text(table_of(asked.definition).name.encode())
-    return f"stick put: {count} entr{'y' if count == 1 else 'ies'} of {name}{whose}"
+def _describe_stick_put(body: bytes) -> str:
+    request = read_put_stick(memoryview(body))
+    source_text = f", source {_format_bytes(request.source.encode())}" if request.source else ""
+    count = get_batch_entry_count(request.batch)
+    name = _format_bytes(decode_definition(request.definition).name.encode())
+    return f"stick put: {count} entr{'y' if count == 1 else 'ies'} of {name}{source_text}"
 
 
-def _stick_clear(body: bytes) -> str:
-    asked = read_clear(memoryview(body))
-    what = f"{len(asked.keys)} key{'s' * (len(asked.keys) != 1)} of " if asked.keys else ""
-    return f"stick clear: {what}{_text(asked.name.encode())}"
+def _describe_stick_clear(body: bytes) -> str:
+    request = decode_clear(memoryview(body))
+    keys_text = f"{len(request.keys)} key{'s' * (len(request.keys) != 1)} of " if request.keys else ""
+    return f"stick clear: {keys_text}{_format_bytes(request.name.encode())}"
 
 
-def _stick_expire(body: bytes) -> str:
-    asked = read_expire_stick(memoryview(body))
-    rows = f"rows {asked.first} to {asked.stop - 1} of " if asked.stop else "the empty table "
-    return f"stick expire: {rows}{_text(table_of(asked.definition).name.encode())}"
+def _describe_stick_expire(body: bytes) -> str:
+    request = read_expire_stick(memoryview(body))
+    rows = f"rows {request.first} to {request.stop - 1} of " if request.stop else "the empty table "
+    return f"stick expire: {rows}{_format_bytes(decode_definition(request.definition).name.encode())}"
 
 
-def _etcd_alarm(body: bytes) -> str:
-    activate, member, alarm = etcd_alarms.read_change(body)
+def _describe_etcd_alarm(body: bytes) -> str:
+    activate, member, alarm = etcd_alarms.decode_alarm_change(body)
     return f"alarm {'activate' if activate else 'deactivate'}: {rpc_pb2.AlarmType.Name(alarm)} of member {member:x}"
 
 
-def _fenced(body: bytes) -> str:
-    _, kind, inner = read_fence(body)
-    return _DESCRIBE[kind](bytes(inner))
+def _describe_fenced(body: bytes) -> str:
+    _, kind, inner = decode_fence(body)
+    return _DESCRIBERS[kind](bytes(inner))
 
 
-_DESCRIBE: Final[dict[Kind, Callable[[bytes], str]]] = {
-    Kind.KV_PUT: _put,
-    Kind.KV_DELETE: _delete,
-    Kind.KV_TXN: _txn,
-    Kind.KV_COMPACT: lambda body: f"compact to revision {rpc_pb2.CompactionRequest.FromString(body).revision}",
-    Kind.FLOW_PUT: _flow_put,
-    Kind.FLOW_UPDATE: lambda body: _flow_put(bytes(read_update(body)[1])).replace("put", "update", 1),
-    Kind.FLOW_DELETE: _flow_delete,
-    Kind.FLOW_END: lambda body: _flow_delete(body[8:]),
-    Kind.LINK_EPOCH: lambda body: f"link epoch: {body.hex()}",
-    Kind.LINK_REWIND: lambda body: f"link rewind: new incarnation {body[:8].hex()}",
-    Kind.LINK_RECOVER: lambda body: f"link recover: {RecoveryStep(int.from_bytes(body[:1])).name.lower()}",
-    Kind.FLOW_EXPIRE: lambda body: f"flow expire: {_rows(read_expire(body)[1])}",
-    Kind.FLOW_DELETE_WHERE: lambda body: f"flow delete by filter: {_rows(read_delete_where(body)[0])}",
-    Kind.CLOCK: lambda body: f"clock: {int.from_bytes(body)} ms",
-    Kind.CLOCK_SET: lambda body: "clock set: from {1} ms to {2} ms".format(*TimeCorrection.decode(body)),
-    Kind.CLOCK_FENCE: _fenced,
-    Kind.LINK_IMPORT: _link_import,
-    Kind.LINK_SWEEP: lambda body: f"link sweep: {_rows(read_last_rows(body))}",
-    Kind.LINK_SET: _link_set,
-    Kind.LINK_TAKE: _link_take,
-    Kind.LINK_KEYS: lambda body: f"link keys: {', '.join(map(_text, read_link_keys(memoryview(body))[1])) or 'none'}",
-    Kind.LINK_TIME: lambda body: f"link time: {int.from_bytes(body)} ms for the following commands",
-    Kind.STICK_PUT: _stick_put,
-    Kind.STICK_CLEAR: _stick_clear,
-    Kind.STICK_EXPIRE: _stick_expire,
-    Kind.LEASE_GRANT: _lease_grant,
-    Kind.LEASE_REVOKE: lambda body: f"lease revoke: {rpc_pb2.LeaseRevokeRequest.FromString(body).ID:x}",
-    Kind.LEASE_KEEP: partial(_leases, Kind.LEASE_KEEP),
-    Kind.LEASE_EXPIRE: partial(_leases, Kind.LEASE_EXPIRE),
-    Kind.UPTIME: _uptime,
-    Kind.AUTH: _auth,
-    Kind.ETCD_ALARM: _etcd_alarm,
-    Kind.AS_OF: _as_of,
+_DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
+    CommandKind.KV_PUT: _describe_put,
+    CommandKind.KV_DELETE: _describe_delete,
+    CommandKind.KV_TXN: _describe_txn,
+    CommandKind.KV_COMPACT: lambda body: f"compact to revision {rpc_pb2.CompactionRequest.FromString(body).revision}",
+    CommandKind.FLOW_PUT: _describe_flow_put,
+    CommandKind.FLOW_UPDATE: lambda body: _describe_flow_put(bytes(decode_update(body)[1])).replace("put", "update", 1),
+    CommandKind.FLOW_DELETE: _describe_flow_delete,
+    CommandKind.FLOW_END: lambda body: _describe_flow_delete(body[8:]),
+    CommandKind.LINK_EPOCH: lambda body: f"link epoch: {body.hex()}",
+    CommandKind.LINK_REWIND: lambda body: f"link rewind: new incarnation {body[:8].hex()}",
+    CommandKind.LINK_RECOVER: lambda body: f"link recover: {RecoveryStep(int.from_bytes(body[:1])).name.lower()}",
+    CommandKind.FLOW_EXPIRE: lambda body: f"flow expire: {_format_row_range(decode_expire(body)[1])}",
+    CommandKind.FLOW_DELETE_WHERE: lambda body: (
+        f"flow delete by filter: {_format_row_range(decode_delete_where(body)[0])}"
+    ),
+    CommandKind.CLOCK: lambda body: f"clock: {int.from_bytes(body)} ms",
+    CommandKind.CLOCK_SET: lambda body: "clock set: from {1} ms to {2} ms".format(*TimeCorrection.decode(body)),
+    CommandKind.CLOCK_FENCE: _describe_fenced,
+    CommandKind.LINK_IMPORT: _describe_link_import,
+    CommandKind.LINK_SWEEP: lambda body: f"link sweep: {_format_row_range(decode_final_row_range(body))}",
+    CommandKind.LINK_SET: _describe_link_set,
+    CommandKind.LINK_TAKE: _describe_link_takeover,
+    CommandKind.LINK_KEYS: lambda body: (
+        f"link keys: {', '.join(map(_format_bytes, decode_link_keys(memoryview(body))[1])) or 'none'}"
+    ),
+    CommandKind.LINK_TIME: lambda body: f"link time: {int.from_bytes(body)} ms for the following commands",
+    CommandKind.STICK_PUT: _describe_stick_put,
+    CommandKind.STICK_CLEAR: _describe_stick_clear,
+    CommandKind.STICK_EXPIRE: _describe_stick_expire,
+    CommandKind.LEASE_GRANT: _describe_lease_grant,
+    CommandKind.LEASE_REVOKE: lambda body: f"lease revoke: {rpc_pb2.LeaseRevokeRequest.FromString(body).ID:x}",
+    CommandKind.LEASE_KEEP: partial(_describe_leases, CommandKind.LEASE_KEEP),
+    CommandKind.LEASE_EXPIRE: partial(_describe_leases, CommandKind.LEASE_EXPIRE),
+    CommandKind.UPTIME: _describe_uptime,
+    CommandKind.AUTH: _describe_auth,
+    CommandKind.ETCD_ALARM: _describe_etcd_alarm,
+    CommandKind.AS_OF: _describe_as_of,
 }
 
 
-class Tail:
+class LogTail:
     """A buffer of the most recent log entries, limited by count and size. The driver writes it, and any thread may read
     it."""
 
     def __init__(self) -> None:
-        self._entries: deque[Entry] = deque()
+        self._entries: deque[RaftEntry] = deque()
         self._bytes = 0
 
-    def add(self, entries: Sequence[Entry]) -> None:
+    def add(self, entries: Sequence[RaftEntry]) -> None:
         """Appends entries to the buffer, replacing any existing entries at or after the first new index."""
-        held = self._entries
-        while held and held[-1].index >= entries[0].index:
-            self._bytes -= len(held.pop().data)
+        buffer = self._entries
+        while buffer and buffer[-1].index >= entries[0].index:
+            self._bytes -= len(buffer.pop().data)
         for entry in entries:
-            held.append(entry)
+            buffer.append(entry)
             self._bytes += len(entry.data)
-        while len(held) > bounds.LOG_TAIL_ENTRIES_MAX or (self._bytes > bounds.LOG_TAIL_BYTES_MAX and len(held) > 1):
-            self._bytes -= len(held.popleft().data)
+        while len(buffer) > bounds.LOG_TAIL_ENTRIES_MAX or (
+            self._bytes > bounds.LOG_TAIL_BYTES_MAX and len(buffer) > 1
+        ):
+            self._bytes -= len(buffer.popleft().data)
 
     def clear(self) -> None:
         self._entries.clear()
         self._bytes = 0
 
-    def entries(self) -> list[Entry]:
+    def list_entries(self) -> list[RaftEntry]:
         """Returns a copy of the buffered entries, oldest first."""
         while True:
             try:

@@ -13,31 +13,36 @@ from rocinante.identity import format_id, is_ip
 from rocinante.raft.core import Raft
 from rocinante.raft.membership import decode_change
 from rocinante.raft.types import (
-    Change,
     ChangeKind,
-    Config,
     ConfigChange,
-    Entry,
     InvalidChange,
+    MembershipConfig,
     ProposalDropped,
-    Role,
+    RaftEntry,
+    RaftRole,
+    SingleConfigChange,
     SnapshotMeta,
 )
-from rocinante.server.interfaces import Member
+from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node import bounds
-from rocinante.server.node.persistence.apply import Restore
-from rocinante.server.node.persistence.snapshot_stream import decode_members, encode_members, file_at, split_snapshot
-from rocinante.server.peers import Transport
+from rocinante.server.node.persistence.apply import RestoreRequest
+from rocinante.server.node.persistence.snapshot_stream import (
+    decode_members,
+    encode_members,
+    find_snapshot_file,
+    split_snapshot,
+)
+from rocinante.server.peers import PeerTransport
 from rocinante.storage.engine import SnapshotStore
 
 logger = logging.getLogger(__name__)
 
-NAMES_RULES: Final = 3
+HOSTNAME_CLUSTER_VERSION: Final = 3
 """The first cluster version at which all nodes support hostnames as member addresses. Older nodes reject log entries
 that contain one."""
 
 
-class Membership:
+class MembershipManager:
     """Tracks the members of the cluster and their addresses, and validates and proposes membership changes.
 
     Only the driver's thread may modify it. Any thread may read `published`."""
@@ -45,12 +50,12 @@ class Membership:
     def __init__(
         self,
         node_id: int,
-        config: Config,
-        members: dict[int, Member],
+        config: MembershipConfig,
+        members: dict[int, ClusterMember],
         *,
-        transport: Transport,
+        transport: PeerTransport,
         snapshots: SnapshotStore,
-        rules: Callable[[], int] = lambda: NAMES_RULES,
+        get_cluster_version: Callable[[], int] = lambda: HOSTNAME_CLUSTER_VERSION,
     ) -> None:
         """Initializes the member list. `get_cluster_version` returns the current cluster version."""
         self._node_id = node_id
@@ -59,90 +64,94 @@ class Membership:
         self.on_removed: Callable[[], None] = lambda: None
         """A callback for when a configuration or a peer reports that this node is not a member. Runs during a driver
         iteration."""
-        self.on_member: Callable[[], None] = lambda: None
+        self.on_confirmed_member: Callable[[], None] = lambda: None
         """A callback for when a new configuration includes this node. Runs during a driver iteration."""
-        self._rules = rules
-        self.described = dict(members)
+        self._get_cluster_version = get_cluster_version
+        self.known_nodes = dict(members)
         """The name and address of every node ever seen in the YAML file, a snapshot or a membership change."""
         self._config = config
-        self.changed_at = 0
+        self.last_change_index = 0
         """The index of the last membership change that this process has applied."""
-        self._knowing: set[int] = set()
+        self._removal_confirmed_by: set[int] = set()
         """The peers that have reported that this node is no longer a member."""
-        self._unknown: set[int] = set()
+        self._provisional_peers: set[int] = set()
         """Peers outside the configuration to which this node still responds (see peer_service.py)."""
-        self.published: tuple[tuple[Member, ...], bool] = ((), False)
-        self._publish()
+        self.published: tuple[tuple[ClusterMember, ...], bool] = ((), False)
+        self._publish_members()
 
-    def name_of(self, identifier: int) -> str:
-        member = self.described.get(identifier)
-        return member.name if member else format_id(identifier)
+    def get_name(self, node_id: int) -> str:
+        member = self.known_nodes.get(node_id)
+        return member.name if member else format_id(node_id)
 
-    def is_known(self, identifier: int) -> bool:
+    def is_known(self, node_id: int) -> bool:
         """Returns whether a node is a member. While the configuration is empty, nodes from the YAML file also count."""
-        if identifier in self._config.voters:  # fast path, because this runs for every message
+        if node_id in self._config.voters:  # fast path, because this runs for every message
             return True
         members = self._config.members
-        return identifier in members or (not members and identifier in self.described)
+        return node_id in members or (not members and node_id in self.known_nodes)
 
-    def connect(self) -> None:
+    def connect_members(self) -> None:
         """Connects to every member. A node that is waiting to be added has no members and only listens."""
-        for identifier in self._config.members or self.described:
-            if identifier in self.described:
-                self._transport.add(self.described[identifier])
+        for node_id in self._config.members or self.known_nodes:
+            if node_id in self.known_nodes:
+                self._transport.add_peer(self.known_nodes[node_id])
 
-    def _publish(self) -> None:
+    def _publish_members(self) -> None:
         learners = self._config.learners | self._config.learners_next
-        rows = []
-        for identifier in sorted(self._config.members):
-            known = self.described.get(identifier)
-            if known is not None:
-                learner = identifier in learners and identifier not in self._config.voters
-                rows.append(Member(known.id, known.name, known.address, known.port, known.rest, learner))
-        rows.sort(key=lambda member: (member.name, member.id))
-        self.published = (tuple(rows), self._config.joint)
+        members = []
+        for node_id in sorted(self._config.members):
+            node = self.known_nodes.get(node_id)
+            if node is not None:
+                learner = node_id in learners and node_id not in self._config.voters
+                members.append(ClusterMember(node.id, node.name, node.address, node.port, node.rest, learner))
+        members.sort(key=lambda member: (member.name, member.id))
+        self.published = (tuple(members), self._config.joint)
 
-    def _use(self, config: Config) -> None:
+    def _switch_config(self, config: MembershipConfig) -> None:
         self._config = config
-        self._publish()
-        self._unknown -= config.members
-        for identifier in self._transport.peers():
-            if identifier not in config.members and identifier not in self._unknown:
-                self._transport.remove(identifier)
-        self.connect()
+        self._publish_members()
+        self._provisional_peers -= config.members
+        for node_id in self._transport.list_peer_ids():
+            if node_id not in config.members and node_id not in self._provisional_peers:
+                self._transport.remove_peer(node_id)
+        self.connect_members()
         if self._node_id in config.members:
-            self._knowing.clear()
-            self.on_member()
+            self._removal_confirmed_by.clear()
+            self.on_confirmed_member()
 
-    def meet(self, guest: Member) -> None:
+    def add_provisional_peer(self, peer: ClusterMember) -> None:
         """Connects to a peer that is not in the local configuration, but is ahead of this node and may be its
         leader."""
-        if guest.id not in self._unknown and guest.id not in self._transport.peers():
-            self._unknown.add(guest.id)
-            self._transport.add(guest)
-            logger.info("%s (%s) is not in the local configuration, but its log is ahead; accepting its messages", guest.name, guest.endpoint)
+        if peer.id not in self._provisional_peers and peer.id not in self._transport.list_peer_ids():
+            self._provisional_peers.add(peer.id)
+            self._transport.add_peer(peer)
+            logger.info(
+                "%s (%s) is not in the local configuration, but its log is ahead; accepting its messages",
+                peer.name,
+                peer.endpoint,
+            )
 
-    def part(self, identifier: int) -> None:
+    def remove_provisional_peer(self, node_id: int) -> None:
         """Disconnects from a provisional peer that turned out not to be a member."""
-        if identifier in self._unknown:
-            self._unknown.discard(identifier)
-            self._transport.remove(identifier)
+        if node_id in self._provisional_peers:
+            self._provisional_peers.discard(node_id)
+            self._transport.remove_peer(node_id)
 
-    def changed(self, entry: Entry, config: Config) -> dict[int, Member]:
+    def apply_change(self, entry: RaftEntry, config: MembershipConfig) -> dict[int, ClusterMember]:
         """Applies a committed `CONFIG` entry. Returns all known nodes, for inclusion in snapshots."""
         change = decode_change(entry.data)
-        before = self._config
-        self.changed_at = entry.index
+        old_config = self._config
+        self.last_change_index = entry.index
         if change.context:
-            self.described.update(decode_members(change.context))
-        self._use(config)
-        if config != before:
-            logger.info("membership: %s", ", ".join(self._describe(config)))
-        if self._node_id in before.members and self._node_id not in config.members:
+            self.known_nodes.update(decode_members(change.context))
+        self._switch_config(config)
+        if config != old_config:
+            logger.info("membership: %s", ", ".join(self._format_members(config)))
+        if self._node_id in old_config.members and self._node_id not in config.members:
             self.on_removed()
-        return dict(self.described)
+        return dict(self.known_nodes)
 
-    def stranger_at(self, peer: int, index: int, commit: int) -> None:
+    def on_not_member(self, peer: int, index: int, commit: int) -> None:
         """Handles a peer's report that this node is not a member as of log index `index`. `commit` is the local commit
         index.
 
@@ -151,104 +160,111 @@ class Membership:
         not notify a removed node."""
         if index < commit:
             return
-        self._knowing.add(peer)
+        self._removal_confirmed_by.add(peer)
         if self._node_id in self._config.members:
             self.on_removed()
 
-    def others_know(self) -> bool:
+    def is_removal_confirmed(self) -> bool:
         """Returns whether a majority of the remaining voters have durably recorded this node's removal.
 
         Only then is its vote no longer needed. A voter that restarted before that point could count this node again,
         and never elect a leader without it."""
         voters = self._config.voters - {self._node_id}
-        return 2 * len(self._knowing & voters) > len(voters) or not voters
+        return 2 * len(self._removal_confirmed_by & voters) > len(voters) or not voters
 
-    def _describe(self, config: Config) -> list[str]:
-        rows = [self.name_of(identifier) for identifier in sorted(config.voters)]
-        rows += [f"{self.name_of(identifier)} (learner)" for identifier in sorted(config.learners)]
-        return rows + [f"{self.name_of(i)} (leaving)" for i in sorted(config.voters_outgoing - config.voters)]
+    def _format_members(self, config: MembershipConfig) -> list[str]:
+        labels = [self.get_name(node_id) for node_id in sorted(config.voters)]
+        labels += [f"{self.get_name(node_id)} (learner)" for node_id in sorted(config.learners)]
+        return labels + [f"{self.get_name(i)} (leaving)" for i in sorted(config.voters_outgoing - config.voters)]
 
-    def restore(self, meta: SnapshotMeta) -> Restore:
+    def restore_snapshot(self, meta: SnapshotMeta) -> RestoreRequest:
         """Adopts the members from a snapshot that the leader sent, and returns the task that restores the state machine
         from it.
 
         The snapshot must already be installed in the log. Raises `StorageError` if it cannot be read."""
-        file = file_at(self._snapshots, meta.index)
+        file = find_snapshot_file(self._snapshots, meta.index)
         if file is None:
             raise StorageError(f"the snapshot at index {meta.index} received from the leader is missing or corrupt")
         members, _ = split_snapshot(self._snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES))
-        self.described.update(members)
-        self.changed_at = meta.index
-        self._use(meta.config)
+        self.known_nodes.update(members)
+        self.last_change_index = meta.index
+        self._switch_config(meta.config)
         content = self._snapshots.read(file, limits.SNAPSHOT_CHUNK_BYTES)
-        return Restore(meta, content, dict(self.described))
+        return RestoreRequest(meta, content, dict(self.known_nodes))
 
     # --- membership changes requested by clients (driver's thread)
 
-    def propose_add(self, core: Raft, member: Member, *, voter: bool) -> tuple[int, int]:
+    def propose_add(self, core: Raft, member: ClusterMember, *, voter: bool) -> tuple[int, int]:
         """Proposes adding a member, and returns the index and term of the entry. Raises `RocinanteError` if the change
         is rejected."""
-        if core.role is Role.LEADER:  # a follower may not know yet that a member was removed
+        if core.role is RaftRole.LEADER:  # a follower may not know yet that a member was removed
             if member.id in self._config.members:
                 raise AlreadyExists(f"{member.endpoint} is already a member")
-            if any(known.name == member.name for known in self.published[0]):
+            if any(existing.name == member.name for existing in self.published[0]):
                 raise AlreadyExists(f"name: {member.name!r} is already used by another member")
-        if not is_ip(member.address) and self._rules() < NAMES_RULES:
-            raise FailedPrecondition(f"address: cannot use the hostname {member.address}, because {self._why_no_names()}")
+        if not is_ip(member.address) and self._get_cluster_version() < HOSTNAME_CLUSTER_VERSION:
+            raise FailedPrecondition(
+                f"address: cannot use the hostname {member.address}, because {self._explain_hostname_rejection()}"
+            )
         kind = ChangeKind.ADD_VOTER if voter else ChangeKind.ADD_LEARNER
-        return self._propose(core, ConfigChange((Change(kind, member.id),), context=encode_members([member])))
+        return self._propose(
+            core, ConfigChange((SingleConfigChange(kind, member.id),), context=encode_members([member]))
+        )
 
-    def _why_no_names(self) -> str:
+    def _explain_hostname_rejection(self) -> str:
         """Returns why the cluster cannot yet accept a member with a hostname, and what the operator should do."""
-        for identifier in sorted(self._config.members - {self._node_id}):
-            info, name = self._transport.info(identifier), self.name_of(identifier)
-            if info is None or not self._transport.connected(identifier):
+        for node_id in sorted(self._config.members - {self._node_id}):
+            info, name = self._transport.get_node_info(node_id), self.get_name(node_id)
+            if info is None or not self._transport.is_connected(node_id):
                 return f"{name} is not connected and may not support hostnames: start it or remove it"
-            if info.rules < NAMES_RULES:
+            if info.rules < HOSTNAME_CLUSTER_VERSION:
                 return f"{name} runs version {info.version}, which supports only IP addresses: upgrade all nodes first"
         return "the cluster upgrade has not finished yet: try again shortly"
 
-    def propose_promote(self, core: Raft, identifier: int) -> tuple[int, int]:
-        if identifier not in self._config.members:
-            raise NotFound(f"id: {format_id(identifier)} is not a member")
-        if identifier not in self._config.learners:
-            raise FailedPrecondition(f"{self.name_of(identifier)} {protocol_texts.ALREADY_VOTER}")
-        peer = core.status().peers.get(identifier)
-        if core.role is Role.LEADER and (peer is None or not peer.is_here or self._behind(core, peer.match)):
+    def propose_promote(self, core: Raft, node_id: int) -> tuple[int, int]:
+        if node_id not in self._config.members:
+            raise NotFound(f"id: {format_id(node_id)} is not a member")
+        if node_id not in self._config.learners:
+            raise FailedPrecondition(f"{self.get_name(node_id)} {protocol_texts.ALREADY_VOTER}")
+        peer = core.status().peers.get(node_id)
+        if core.role is RaftRole.LEADER and (peer is None or not peer.is_active or self._is_lagging(core, peer.match)):
             lag = core.log.last_index - (peer.match if peer else 0)
             raise FailedPrecondition(
-                f"{self.name_of(identifier)} is {lag} entries behind; promote it once it has caught up"
+                f"{self.get_name(node_id)} is {lag} entries behind; promote it once it has caught up"
             )
-        info = self._transport.info(identifier)
+        info = self._transport.get_node_info(node_id)
         if info is None:
             # While the log is short, even a node that was never started passes the lag check. Only the missing report
             # reveals it.
             raise FailedPrecondition(
-                f"{self.name_of(identifier)} has not reported its status yet; promote it once it is running and has caught up"
+                f"{self.get_name(node_id)} has not reported its status yet; promote it once it is running "
+                "and has caught up"
             )
         if info.recovering:
             # A new node does not vote until it has caught up (see recovery.py), so promoting it now would only increase
             # the quorum size.
-            raise FailedPrecondition(f"{self.name_of(identifier)} is still catching up; try again shortly")
-        return self._propose(core, ConfigChange((Change(ChangeKind.ADD_VOTER, identifier),)))
+            raise FailedPrecondition(f"{self.get_name(node_id)} is still catching up; try again shortly")
+        return self._propose(core, ConfigChange((SingleConfigChange(ChangeKind.ADD_VOTER, node_id),)))
 
     @staticmethod
-    def _behind(core: Raft, match: int) -> bool:
+    def _is_lagging(core: Raft, match: int) -> bool:
         return core.log.last_index - match > bounds.PROMOTE_LAG_ENTRIES_MAX
 
-    def propose_remove(self, core: Raft, identifier: int) -> tuple[int, int]:
-        if identifier not in self._config.members:
-            raise NotFound(f"id: {format_id(identifier)} is not a member")
-        return self._propose(core, ConfigChange((Change(ChangeKind.REMOVE, identifier),)))
+    def propose_remove(self, core: Raft, node_id: int) -> tuple[int, int]:
+        if node_id not in self._config.members:
+            raise NotFound(f"id: {format_id(node_id)} is not a member")
+        return self._propose(core, ConfigChange((SingleConfigChange(ChangeKind.REMOVE, node_id),)))
 
     def _propose(self, core: Raft, change: ConfigChange) -> tuple[int, int]:
         try:
             return core.propose_change(change)
         except ProposalDropped as error:
-            if core.role is Role.LEADER:
-                raise Unavailable(f"cannot change the membership right now: {error.reason}", leader=core.leader) from error
-            where = f"send the request to {self.name_of(core.leader)}" if core.leader else "no leader is known"
-            raise Unavailable(f"only the leader can change the membership; {where}", leader=core.leader) from error
+            if core.role is RaftRole.LEADER:
+                raise Unavailable(
+                    f"cannot change the membership right now: {error.reason}", leader=core.leader
+                ) from error
+            hint = f"send the request to {self.get_name(core.leader)}" if core.leader else "no leader is known"
+            raise Unavailable(f"only the leader can change the membership; {hint}", leader=core.leader) from error
         except InvalidChange as error:
             # A new leader accepts changes only after it has applied an entry from its own term.
             if core.log.term(core.log.applied) != core.term:

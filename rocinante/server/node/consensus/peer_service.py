@@ -18,123 +18,127 @@ from threading import Lock
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from google.protobuf.message import DecodeError
-from google.protobuf.message import Message as Answer
+from google.protobuf.message import Message as ProtoMessage
 
 from rocinante.errors import StorageError
 from rocinante.identity import format_id, server_id
 from rocinante.net.client import CallFailed
-from rocinante.net.codes import Status
-from rocinante.net.server_call import Requests
+from rocinante.net.codes import GrpcStatus
+from rocinante.net.server_call import RequestStream
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.membership import decode_change
-from rocinante.raft.types import EntryKind, Message, MessageType, Role, SnapshotMeta
-from rocinante.server.interfaces import Member
+from rocinante.raft.types import EntryKind, Message, MessageType, RaftRole, SnapshotMeta
+from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node import bounds
-from rocinante.server.node.consensus.membership import Membership
-from rocinante.server.node.fatal import die
-from rocinante.server.node.persistence.snapshot_stream import ContentCheck, decode_members
-from rocinante.server.node.requests.admission import Ingress
+from rocinante.server.node.consensus.membership import MembershipManager
+from rocinante.server.node.fatal import abort_process
+from rocinante.server.node.persistence.snapshot_stream import SnapshotValidator, decode_members
+from rocinante.server.node.requests.admission import IngressQueue
 from rocinante.server.node.requests.read_index import AppliedIndex
-from rocinante.server.peers import MalformedMessage, Transport, decode_message
+from rocinante.server.peers import MalformedPeerMessage, PeerTransport, decode_message
 from rocinante.server.peers import bounds as peers_bounds
-from rocinante.server.peers.channel import EXCHANGE, METADATA_STRANGER
+from rocinante.server.peers.channel import EXCHANGE_METHOD, METADATA_NOT_MEMBER
 from rocinante.server.peers.codec import decode_batch, decode_config
-from rocinante.server.peers.transport import INSTALL
+from rocinante.server.peers.transport import INSTALL_SNAPSHOT_METHOD
 from rocinante.state import command
-from rocinante.storage import is_passing
-from rocinante.storage.engine import SnapshotSink, SnapshotStore
+from rocinante.storage import is_transient_error
+from rocinante.storage.engine import SnapshotStore, SnapshotWriter
 from rocinante.version import PROTOCOL_VERSION_NEWEST, PROTOCOL_VERSION_OLDEST
 
 if TYPE_CHECKING:
-    from rocinante.server.node.bootstrap import Opened
+    from rocinante.server.node.bootstrap import StartupState
 
 logger = logging.getLogger(__name__)
 
-_ROLES: Final = frozenset(role.public for role in Role)
-_UNSAID_RULES_MAX: Final = 3
+_PUBLIC_ROLE_NAMES: Final = frozenset(role.public_name for role in RaftRole)
+_IMPLIED_CLUSTER_VERSION_MAX: Final = 3
 """The highest cluster version assumed for a peer that does not report one.
 
 Releases up to 0.3.0 do not report it. They support cluster versions up to their protocol version plus one, but none
 above this value."""
 
 
-class Receiver:
+class PeerService:
     """Receives message streams and snapshots from peers, validates them, and passes them to the driver."""
 
     def __init__(
         self,
         core: Raft,
-        opened: Opened,
+        opened: StartupState,
         *,
-        ingress: Ingress,
+        ingress: IngressQueue,
         applied: AppliedIndex,
-        transport: Transport,
-        membership: Membership,
+        transport: PeerTransport,
+        membership: MembershipManager,
     ) -> None:
         self._identity, self._state, self._snapshots = opened.identity, opened.state, opened.engine.snapshots
         self._core, self._ingress, self._applied = core, ingress, applied
         self._transport, self._membership = transport, membership
-        self._unknown = UnknownPeers()
-        self._disk = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot-write")
+        self._unknown_peers = UnknownPeerTracker()
+        self._snapshot_executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="snapshot-write")
         self._lock = Lock()
-        self._receiving = False
-        self._refusals: dict[int, str] = {}
-        self.refused = 0
-        self.malformed = 0
+        self._is_receiving_snapshot = False
+        self._logged_rejections: dict[int, str] = {}
+        self.rejected_count = 0
+        self.malformed_count = 0
 
-    def methods(self) -> dict[str, Callable[[AsyncIterator[bytes]], Awaitable[Answer]]]:
+    def get_handlers(self) -> dict[str, Callable[[AsyncIterator[bytes]], Awaitable[ProtoMessage]]]:
         """Returns the gRPC handlers by method path. Each consumes a stream of serialized requests, and returns one
         response or raises `CallFailed`."""
-        return {EXCHANGE: self._exchange, INSTALL: self._install}
+        return {EXCHANGE_METHOD: self._handle_exchange, INSTALL_SNAPSHOT_METHOD: self._handle_install_snapshot}
 
     def close(self) -> None:
-        self._disk.shutdown(wait=False, cancel_futures=True)
+        self._snapshot_executor.shutdown(wait=False, cancel_futures=True)
 
     # --- peer validation
 
-    def greet(self, hello: pb.Hello) -> str:
+    def validate_hello(self, hello: pb.Hello) -> str:
         """Validates a peer's `Hello` and records the connection. Returns the reason for rejecting the peer, or "" if it
         is accepted."""
-        own, rules = self._identity, self._state.rules.number
-        if hello.cluster_id != own.cluster_id:
+        identity, cluster_version = self._identity, self._state.cluster_version.number
+        if hello.cluster_id != identity.cluster_id:
             return (
-                f"cluster_id: {format_id(hello.cluster_id)} does not match the local cluster ID {format_id(own.cluster_id)}"
-                f"{f', restored as {own.lineage!r}' if own.lineage else ''}; compare name, datacenter and lineage "
+                f"cluster_id: {format_id(hello.cluster_id)} does not match the local cluster ID "
+                f"{format_id(identity.cluster_id)}"
+                f"{f', restored as {identity.lineage!r}' if identity.lineage else ''}; compare name, "
+                "datacenter and lineage "
                 "(rocinante status -o json). If the node predates a restore, stop it, move its data directory "
                 "away, and start it again"
             )
-        if hello.to != own.node_id:
-            return f"to: {format_id(hello.to)} does not match the local node ID {format_id(own.node_id)}"
+        if hello.to != identity.node_id:
+            return f"to: {format_id(hello.to)} does not match the local node ID {format_id(identity.node_id)}"
         if not PROTOCOL_VERSION_OLDEST <= hello.protocol_version <= PROTOCOL_VERSION_NEWEST:
             return (
-                f"protocol_version: {hello.protocol_version} is outside the supported range {PROTOCOL_VERSION_OLDEST} to {PROTOCOL_VERSION_NEWEST}: upgrade one release at a time, without skipping any"
+                f"protocol_version: {hello.protocol_version} is outside the supported range {PROTOCOL_VERSION_OLDEST} "
+                f"to {PROTOCOL_VERSION_NEWEST}: upgrade one release at a time, without skipping any"
             )
-        if (hello.rules or min(hello.protocol_version + 1, _UNSAID_RULES_MAX)) < rules:
+        if (hello.rules or min(hello.protocol_version + 1, _IMPLIED_CLUSTER_VERSION_MAX)) < cluster_version:
             return (
-                f"protocol_version: {hello.protocol_version} is too old for cluster version {rules}: install the same release as on the other nodes"
+                f"protocol_version: {hello.protocol_version} is too old for cluster version {cluster_version}: "
+                "install the same release as on the other nodes"
             )
-        if hello.sender == own.node_id:
+        if hello.sender == identity.node_id:
             return "sender: must differ from the receiving node's ID"
         if not self._membership.is_known(hello.sender):
-            self._unknown.greet(hello)
-        self._transport.greeted(hello.sender)
+            self._unknown_peers.record_hello(hello)
+        self._transport.on_peer_connected(hello.sender)
         return ""
 
-    def stranger_at(self, sender: int) -> int:
+    def find_non_member_index(self, sender: int) -> int:
         """Returns the local applied index if the sender is known not to be a member as of that index, and otherwise
         0."""
-        if self._membership.is_known(sender) or not self._unknown.is_stranger(sender, self._applied.value):
+        if self._membership.is_known(sender) or not self._unknown_peers.is_non_member(sender, self._applied.value):
             return 0
-        if self._core.durable.commit < self._membership.changed_at:
+        if self._core.durable_state.commit < self._membership.last_change_index:
             return 0  # the removal is not durable yet: after a restart, the removed node's vote would be needed again
-        self._membership.part(sender)
+        self._membership.remove_provisional_peer(sender)
         return max(1, self._applied.value)  # 1 is the bootstrap index, used if nothing has been applied yet
 
-    def _check_greeting(self, hello: pb.Hello) -> None:
-        if refusal := self.greet(hello):
-            self._note_refusal(hello.sender, refusal)
-            raise CallFailed(Status.FAILED_PRECONDITION, refusal)
+    def _check_hello(self, hello: pb.Hello) -> None:
+        if reason := self.validate_hello(hello):
+            self._record_rejection(hello.sender, reason)
+            raise CallFailed(GrpcStatus.FAILED_PRECONDITION, reason)
         self._check_member(hello.sender)
 
     def _check_member(self, sender: int) -> None:
@@ -142,77 +146,77 @@ class Receiver:
 
         The check runs for each batch. A removed node is not sent the entry that removes it, so it learns of its removal
         from this rejection."""
-        if known := self.stranger_at(sender):
-            refusal = f"sender: {format_id(sender)} is not a member of this cluster"
-            self._note_refusal(sender, refusal)
-            raise CallFailed(Status.FAILED_PRECONDITION, refusal, ((METADATA_STRANGER, str(known)),))
+        if applied_index := self.find_non_member_index(sender):
+            reason = f"sender: {format_id(sender)} is not a member of this cluster"
+            self._record_rejection(sender, reason)
+            raise CallFailed(GrpcStatus.FAILED_PRECONDITION, reason, ((METADATA_NOT_MEMBER, str(applied_index)),))
 
-    def _note_refusal(self, sender: int, refusal: str) -> None:
+    def _record_rejection(self, sender: int, reason: str) -> None:
         """Counts and logs the rejection of a peer. Repeated rejections for the same reason are logged only once."""
-        self.refused += 1
-        if self._refusals.get(sender) != refusal:
-            if len(self._refusals) >= peers_bounds.PEER_PROBLEMS_SAID_MAX:
-                self._refusals.clear()
-            self._refusals[sender] = refusal
-            logger.warning("rejected peer %s: %s", format_id(sender), refusal)
+        self.rejected_count += 1
+        if self._logged_rejections.get(sender) != reason:
+            if len(self._logged_rejections) >= peers_bounds.PEER_LOGGED_ERRORS_MAX:
+                self._logged_rejections.clear()
+            self._logged_rejections[sender] = reason
+            logger.warning("rejected peer %s: %s", format_id(sender), reason)
 
     # --- messages
 
-    async def _exchange(self, requests: AsyncIterator[bytes]) -> pb.PeerGoodbye:
+    async def _handle_exchange(self, requests: AsyncIterator[bytes]) -> pb.PeerGoodbye:
         try:
             await self._read_batches(requests)
-        except (DecodeError, MalformedMessage) as error:
-            self.malformed += 1
+        except (DecodeError, MalformedPeerMessage) as error:
+            self.malformed_count += 1
             logger.warning("received a malformed message from a peer: %s", error)
-            raise CallFailed(Status.INVALID_ARGUMENT, f"PeerBatch: {error}") from None
+            raise CallFailed(GrpcStatus.INVALID_ARGUMENT, f"PeerBatch: {error}") from None
         return pb.PeerGoodbye()
 
     async def _read_batches(self, requests: AsyncIterator[bytes]) -> None:
         sender = 0
 
-        def take(raw: bytes) -> None:
+        def handle_batch(raw: bytes) -> None:
             nonlocal sender
             if sender and (decoded := decode_batch(raw)) is not None and self.receive_decoded(sender, decoded):
                 return
             batch = pb.PeerBatch.FromString(raw)
             if not sender:
                 if not batch.HasField("hello"):
-                    raise MalformedMessage("hello: missing in the first batch")
-                self._check_greeting(batch.hello)
+                    raise MalformedPeerMessage("hello: missing in the first batch")
+                self._check_hello(batch.hello)
                 sender = batch.hello.sender
-                if isinstance(requests, Requests):
+                if isinstance(requests, RequestStream):
                     requests.allow_direct_frames()
             self._check_member(sender)
-            self.receive(sender, batch.messages)
+            self.receive_messages(sender, batch.messages)
 
-        if isinstance(requests, Requests):
-            await requests.each(take)
+        if isinstance(requests, RequestStream):
+            await requests.for_each(handle_batch)
             return
         async for raw in requests:
-            take(raw)
+            handle_batch(raw)
 
-    def receive(self, sender: int, messages: Sequence[pb.PeerMessage]) -> None:
+    def receive_messages(self, sender: int, messages: Sequence[pb.PeerMessage]) -> None:
         """Validates a peer's messages and queues them for the driver. Raises `MalformedPeerMessage`, which closes the
         stream."""
-        self._transport.heard(sender)
+        self._transport.record_contact(sender)
         if not messages:
             return
         if not self._membership.is_known(sender):
-            self._unknown.heard(sender, messages)
-            if guest := self._unknown.ahead(sender, self._applied.value):
-                self._membership.meet(guest)
-        core: list[Message] = []
+            self._unknown_peers.record_commit_index(sender, messages)
+            if peer := self._unknown_peers.get_member_if_ahead(sender, self._applied.value):
+                self._membership.add_provisional_peer(peer)
+        raft_messages: list[Message] = []
         frames: list[tuple[int, pb.PeerMessage]] = []
         for frame in messages:
             if frame.WhichOneof("message") == "raft":
                 message = decode_message(frame.raft)
                 _check_sender(message, sender)
-                check_changes(message)
-                core.append(message)
+                validate_config_changes(message)
+                raft_messages.append(message)
             else:
-                check_frame(frame)
+                validate_frame(frame)
                 frames.append((sender, frame))
-        self._ingress.put_messages(core, frames)
+        self._ingress.put_messages(raft_messages, frames)
 
     def receive_decoded(self, sender: int, messages: list[Message]) -> bool:
         """Queues already decoded Raft messages for the driver.
@@ -221,7 +225,7 @@ class Receiver:
         `receive_messages`."""
         if not self._membership.is_known(sender):
             return False
-        self._transport.heard(sender)
+        self._transport.record_contact(sender)
         for message in messages:
             _check_sender(message, sender)
         self._ingress.put_messages(messages, [])
@@ -229,54 +233,58 @@ class Receiver:
 
     # --- snapshots
 
-    async def _install(self, requests: AsyncIterator[bytes]) -> pb.SnapshotInstalled:
+    async def _handle_install_snapshot(self, requests: AsyncIterator[bytes]) -> pb.SnapshotInstalled:
         try:
             return await self._read_snapshot(requests)
         except (DecodeError, ValueError) as error:
-            self.malformed += 1
+            self.malformed_count += 1
             logger.warning("received an invalid snapshot from a peer: %s", error)
-            raise CallFailed(Status.INVALID_ARGUMENT, f"SnapshotChunk: {error}") from None
+            raise CallFailed(GrpcStatus.INVALID_ARGUMENT, f"SnapshotChunk: {error}") from None
 
     async def _read_snapshot(self, requests: AsyncIterator[bytes]) -> pb.SnapshotInstalled:
         loop = asyncio.get_running_loop()
-        receiver: IncomingSnapshot | None = None
-        offset = total = 0
+        incoming: IncomingSnapshot | None = None
+        offset = total_bytes = 0
         try:
             async for raw in requests:
                 chunk = pb.SnapshotChunk.FromString(raw)
-                if receiver is None:
-                    receiver, total = self._begin_snapshot(chunk), chunk.total_bytes
-                    if receiver is None:
-                        return pb.SnapshotInstalled(accepted=False, reason="the peer is not accepting this snapshot right now")
+                if incoming is None:
+                    incoming, total_bytes = self._start_snapshot(chunk), chunk.total_bytes
+                    if incoming is None:
+                        return pb.SnapshotInstalled(
+                            accepted=False, reason="the peer is not accepting this snapshot right now"
+                        )
                 if chunk.offset != offset:
                     raise ValueError(f"offset: expected {offset}, got {chunk.offset}")
                 offset += len(chunk.data)
-                if offset > total:
-                    raise ValueError(f"data: exceeds the announced size of {total} bytes")
-                await loop.run_in_executor(self._disk, receiver.write, chunk.data)
-            if receiver is None:
+                if offset > total_bytes:
+                    raise ValueError(f"data: exceeds the announced size of {total_bytes} bytes")
+                await loop.run_in_executor(self._snapshot_executor, incoming.write, chunk.data)
+            if incoming is None:
                 raise ValueError("the stream contains no chunks")
-            if offset != total:
-                raise ValueError(f"total_bytes: expected {total} bytes, received {offset}")
-            finished, receiver = receiver, None
+            if offset != total_bytes:
+                raise ValueError(f"total_bytes: expected {total_bytes} bytes, received {offset}")
+            finished, incoming = incoming, None
             # Complete this even if the stream breaks now. A snapshot that is neither finished nor aborted would block
             # all later ones.
-            await asyncio.shield(loop.run_in_executor(self._disk, finished.finish))
+            await asyncio.shield(loop.run_in_executor(self._snapshot_executor, finished.finish))
             return pb.SnapshotInstalled(accepted=True)
         except StorageError as error:
-            raise CallFailed(Status.UNAVAILABLE, str(error)) from None
+            raise CallFailed(GrpcStatus.UNAVAILABLE, str(error)) from None
         finally:
-            if receiver is not None:
-                await asyncio.shield(loop.run_in_executor(self._disk, receiver.abort))
+            if incoming is not None:
+                await asyncio.shield(loop.run_in_executor(self._snapshot_executor, incoming.abort))
 
-    def _begin_snapshot(self, first: pb.SnapshotChunk) -> IncomingSnapshot | None:
-        if not first.HasField("hello"):
-            raise MalformedMessage("hello: missing in the first chunk")
-        self._check_greeting(first.hello)
-        if not first.index or not first.index_term or not first.config.voters:
+    def _start_snapshot(self, first_chunk: pb.SnapshotChunk) -> IncomingSnapshot | None:
+        if not first_chunk.HasField("hello"):
+            raise MalformedPeerMessage("hello: missing in the first chunk")
+        self._check_hello(first_chunk.hello)
+        if not first_chunk.index or not first_chunk.index_term or not first_chunk.config.voters:
             raise ValueError("index, index_term, config: must not be empty")
-        meta = SnapshotMeta(first.index, first.index_term, decode_config(first.config))
-        return self.receive_snapshot(first.hello.sender, first.term, meta, first.total_bytes, first.digest)
+        meta = SnapshotMeta(first_chunk.index, first_chunk.index_term, decode_config(first_chunk.config))
+        return self.receive_snapshot(
+            first_chunk.hello.sender, first_chunk.term, meta, first_chunk.total_bytes, first_chunk.digest
+        )
 
     def receive_snapshot(
         self, sender: int, term: int, meta: SnapshotMeta, total_bytes: int, digest: bytes
@@ -290,17 +298,17 @@ class Receiver:
             self._ingress.put_messages([message], [])
             return None
         with self._lock:
-            if self._receiving or self._core.conflict:
+            if self._is_receiving_snapshot or self._core.log_conflict:
                 return None
-            self._receiving = True
+            self._is_receiving_snapshot = True
         logger.info(
-            "receiving snapshot %d (%d bytes) from %s", meta.index, total_bytes, self._membership.name_of(sender)
+            "receiving snapshot %d (%d bytes) from %s", meta.index, total_bytes, self._membership.get_name(sender)
         )
         return IncomingSnapshot(self, self._snapshots, meta, digest, message)
 
-    def snapshot_ended(self, message: Message | None) -> None:
+    def on_snapshot_finished(self, message: Message | None) -> None:
         with self._lock:
-            self._receiving = False
+            self._is_receiving_snapshot = False
         if message is not None:
             self._ingress.put_messages([message], [])
 
@@ -308,7 +316,9 @@ class Receiver:
 def _check_sender(message: Message, sender: int) -> None:
     """Raises `MalformedPeerMessage` if a message's sender differs from the peer that opened the stream."""
     if message.sender != sender:
-        raise MalformedMessage(f"sender: {format_id(message.sender)} does not match the stream's sender {format_id(sender)}")
+        raise MalformedPeerMessage(
+            f"sender: {format_id(message.sender)} does not match the stream's sender {format_id(sender)}"
+        )
 
 
 class IncomingSnapshot:
@@ -318,71 +328,71 @@ class IncomingSnapshot:
     disk space or file descriptors, `write` and `finish` raise `StorageError`, and the leader resends the snapshot."""
 
     def __init__(
-        self, receiver: Receiver, store: SnapshotStore, meta: SnapshotMeta, digest: bytes, message: Message
+        self, service: PeerService, store: SnapshotStore, meta: SnapshotMeta, digest: bytes, message: Message
     ) -> None:
-        self._receiver = receiver
+        self._service = service
         self._digest = digest
         self._message = message
         self._store = store
         self._meta = meta
-        self._sink: SnapshotSink | None = None
-        self._check = ContentCheck()
+        self._sink: SnapshotWriter | None = None
+        self._content_check = SnapshotValidator()
 
     def write(self, chunk: bytes) -> None:
-        self._check.feed(chunk)
+        self._content_check.feed(chunk)
         try:
             if self._sink is None:
                 self._sink = self._store.create(self._meta)
             self._sink.write(chunk)
         except StorageError as error:
-            self._refuse(error)
+            self._handle_storage_error(error)
 
     def finish(self) -> None:
         if self._sink is None:
-            self._receiver.snapshot_ended(None)
+            self._service.on_snapshot_finished(None)
             raise ValueError("data: the snapshot is empty")
         try:
-            self._check.end()
+            self._content_check.finish()
             self._sink.finish(self._digest)
         except ValueError:
             self._sink.abort()
-            self._receiver.snapshot_ended(None)
+            self._service.on_snapshot_finished(None)
             raise
         except StorageError as error:
-            self._receiver.snapshot_ended(None)
-            self._refuse(error)
-        self._receiver.snapshot_ended(self._message)
+            self._service.on_snapshot_finished(None)
+            self._handle_storage_error(error)
+        self._service.on_snapshot_finished(self._message)
 
-    def _refuse(self, error: StorageError) -> NoReturn:
+    def _handle_storage_error(self, error: StorageError) -> NoReturn:
         """Re-raises a transient storage error, and terminates the node on any other."""
-        if not is_passing(error):
-            die(error)
+        if not is_transient_error(error):
+            abort_process(error)
         logger.error("cannot store snapshot %d from the leader right now: %s", self._meta.index, error)
         raise error
 
     def abort(self) -> None:
         if self._sink is not None:
             self._sink.abort()
-        self._receiver.snapshot_ended(None)
+        self._service.on_snapshot_finished(None)
 
 
-def check_frame(frame: pb.PeerMessage) -> None:
+def validate_frame(frame: pb.PeerMessage) -> None:
     """Validates forwarded requests, rejections and node information against their limits. Other message types have no
     limits."""
     kind = frame.WhichOneof("message")
     if kind == "forward":
-        _check_forward(frame.forward)
+        _validate_forward(frame.forward)
     elif kind == "info":
-        if frame.info.role not in _ROLES:
-            raise MalformedMessage(f"info.role: unknown role {frame.info.role[:40]!r}")
-        _check_text("info.version", frame.info.version)
+        if frame.info.role not in _PUBLIC_ROLE_NAMES:
+            raise MalformedPeerMessage(f"info.role: unknown role {frame.info.role[:40]!r}")
+        _check_text_length("info.version", frame.info.version)
     elif kind == "dropped":
-        _check_text("dropped.reason", frame.dropped.reason)
+        _check_text_length("dropped.reason", frame.dropped.reason)
     elif kind == "read_response":
-        _check_text("read_response.refused", frame.read_response.refused)
+        _check_text_length("read_response.refused", frame.read_response.refused)
 
 
-def check_changes(message: Message) -> None:
+def validate_config_changes(message: Message) -> None:
     """Validates the member descriptions in a message's membership changes. `decode_message` has already checked that
     each change can be decoded."""
     for entry in message.entries:
@@ -391,31 +401,37 @@ def check_changes(message: Message) -> None:
         try:
             decode_members(context)
         except ValueError as error:
-            raise MalformedMessage(f"entries: invalid members in the membership change at index {entry.index}: {error}") from None
+            raise MalformedPeerMessage(
+                f"entries: invalid members in the membership change at index {entry.index}: {error}"
+            ) from None
 
 
-def _check_forward(forward: pb.Forward) -> None:
+def _validate_forward(forward: pb.Forward) -> None:
     """Validates the number and size of the commands in a forwarded request.
 
     The request becomes one log entry, which must fit in a peer message. A larger entry would block the cluster
     permanently."""
     commands = forward.commands
     if not 1 <= len(commands) <= bounds.ENTRY_COMMANDS_MAX:
-        raise MalformedMessage(f"forward.commands: got {len(commands)} commands, expected 1 to {bounds.ENTRY_COMMANDS_MAX}")
-    sizes = [len(each) for each in commands]
+        raise MalformedPeerMessage(
+            f"forward.commands: got {len(commands)} commands, expected 1 to {bounds.ENTRY_COMMANDS_MAX}"
+        )
+    sizes = [len(encoded_command) for encoded_command in commands]
     if min(sizes) < command.HEADER_BYTES:
-        raise MalformedMessage(f"forward.commands: {min(sizes)} bytes is too short for a command")
-    most = bounds.COMMAND_BYTES_MAX if len(sizes) == 1 else bounds.ENTRY_BYTES_MAX
-    if sum(sizes) > most:
-        raise MalformedMessage(f"forward.commands: {sum(sizes)} bytes exceed the limit of {most}")
+        raise MalformedPeerMessage(f"forward.commands: {min(sizes)} bytes is too short for a command")
+    bytes_max = bounds.COMMAND_BYTES_MAX if len(sizes) == 1 else bounds.ENTRY_BYTES_MAX
+    if sum(sizes) > bytes_max:
+        raise MalformedPeerMessage(f"forward.commands: {sum(sizes)} bytes exceed the limit of {bytes_max}")
 
 
-def _check_text(field: str, text: str) -> None:
+def _check_text_length(field: str, text: str) -> None:
     if len(text) > bounds.PEER_TEXT_CHARACTERS_MAX:
-        raise MalformedMessage(f"{field}: {len(text)} characters exceed the limit of {bounds.PEER_TEXT_CHARACTERS_MAX}")
+        raise MalformedPeerMessage(
+            f"{field}: {len(text)} characters exceed the limit of {bounds.PEER_TEXT_CHARACTERS_MAX}"
+        )
 
 
-class UnknownPeers:
+class UnknownPeerTracker:
     """Tracks peers that are not in the local configuration, either because their addition is not yet applied or because
     they were removed.
 
@@ -428,27 +444,27 @@ class UnknownPeers:
     Used only on the driver's thread."""
 
     def __init__(self) -> None:
-        self._members: dict[int, Member] = {}
+        self._members: dict[int, ClusterMember] = {}
         self._commits: dict[int, int] = {}
         """The highest commit index that each sender has reported on its current stream."""
 
-    def greet(self, hello: pb.Hello) -> None:
+    def record_hello(self, hello: pb.Hello) -> None:
         """Records an unknown peer's address if it matches the peer's ID.
 
         The peer's previous commit index is discarded, because it reports a new one after reconnecting."""
         self._commits.pop(hello.sender, None)
         try:
-            fits = bool(hello.address) and server_id(hello.address, hello.port) == hello.sender
+            matches_id = bool(hello.address) and server_id(hello.address, hello.port) == hello.sender
         except ValueError:
-            fits = False
-        if fits:
-            self._members[hello.sender] = Member(hello.sender, hello.name, hello.address, hello.port, 0)
+            matches_id = False
+        if matches_id:
+            self._members[hello.sender] = ClusterMember(hello.sender, hello.name, hello.address, hello.port, 0)
             while len(self._members) > bounds.UNKNOWN_PEERS_MAX:
-                gone = next(iter(self._members))
-                del self._members[gone]
-                self._commits.pop(gone, None)
+                evicted_id = next(iter(self._members))
+                del self._members[evicted_id]
+                self._commits.pop(evicted_id, None)
 
-    def heard(self, sender: int, frames: Iterable[pb.PeerMessage]) -> None:
+    def record_commit_index(self, sender: int, frames: Iterable[pb.PeerMessage]) -> None:
         """Updates an unknown peer's commit index from its messages."""
         if sender not in self._members:
             return
@@ -460,12 +476,12 @@ class UnknownPeers:
             if commit > self._commits.get(sender, 0):
                 self._commits[sender] = commit
 
-    def ahead(self, sender: int, applied: int) -> Member | None:
+    def get_member_if_ahead(self, sender: int, applied: int) -> ClusterMember | None:
         """Returns an unknown peer's address if its commit index is ahead of `applied`, and otherwise None. Such a peer
         may be a newly added member."""
         return self._members.get(sender) if self._commits.get(sender, 0) > applied else None
 
-    def is_stranger(self, sender: int, applied: int) -> bool:
+    def is_non_member(self, sender: int, applied: int) -> bool:
         """Returns whether an unknown peer is certainly not a member: it has no valid address, or its commit index is
         not ahead of `applied`."""
         return sender not in self._members or 0 < self._commits.get(sender, 0) <= applied

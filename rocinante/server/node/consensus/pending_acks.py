@@ -14,85 +14,86 @@ from collections.abc import Callable, Iterator
 
 from rocinante.raft.types import Message, Ready
 
-Send = Callable[[], bool]
+PreparedSend = Callable[[], bool]
 """A callback that sends a prepared message. It returns False if the connection cannot accept the message right now."""
 
 
-class Answers:
+class PendingAcks:
     """Tracks the Readys that are being written to the WAL, and the acknowledgments to send once they are durable."""
 
     def __init__(self) -> None:
-        self.awaited = 0
+        self.inflight_count = 0
         """The number of Readys submitted to the WAL writer whose completion the driver has not yet processed."""
-        self._written: deque[list[Ready]] = deque()
+        self._completed: deque[list[Ready]] = deque()
         """The Readys that the WAL writer has completed since the driver's last iteration."""
-        self._prepared: dict[int, list[Send]] = {}
+        self._prepared: dict[int, list[PreparedSend]] = {}
         """Acknowledgments for the WAL writer to send, keyed by the number of the Ready that must be durable first."""
         self._has_unsent = False
         """Whether the completed Readys contain messages that the WAL writer has not sent."""
-        self._wakes_for_unsent = True
-        self._wakes_for_all = False
+        self._wake_on_unsent = True
+        self._wake_on_any_write = False
 
     # --- on the driver's thread
 
-    def await_disk(self) -> None:
+    def add_inflight(self) -> None:
         """Records that a Ready was submitted to the WAL writer."""
-        self.awaited += 1
+        self.inflight_count += 1
 
-    def prepare(self, ready: Ready, prepare: Callable[[Message], Send | None]) -> None:
+    def prepare_acks(self, ready: Ready, prepare_send: Callable[[Message], PreparedSend | None]) -> None:
         """Prepares a Ready's held messages for sending by the WAL writer, provided that all of them can be prepared.
 
         If the write has already completed, the driver sends the messages instead."""
-        sends: list[Send] = []
+        sends: list[PreparedSend] = []
         for message in ready.messages_after_persist:
-            if (send := prepare(message)) is None:
+            if (send := prepare_send(message)) is None:
                 return
             sends.append(send)
         if sends:
             self._prepared[ready.number] = sends
 
     @property
-    def has_written(self) -> bool:
+    def has_completed_writes(self) -> bool:
         """Whether the WAL writer has completed any writes since the last `take_completed`."""
-        return bool(self._written)
+        return bool(self._completed)
 
-    def take(self) -> Iterator[Ready]:
+    def take_completed(self) -> Iterator[Ready]:
         """Yields the Readys that have become durable, in order. Their `messages_after_persist` contain only the
         messages that the driver still has to send."""
         self._has_unsent = False
-        while self._written:
-            for ready in self._written.popleft():
-                self.awaited -= 1
+        while self._completed:
+            for ready in self._completed.popleft():
+                self.inflight_count -= 1
                 self._prepared.pop(ready.number, None)  # discard acknowledgments that were prepared too late
                 yield ready
 
-    def rest(self, *, needs_unsent: bool, needs_all: bool) -> bool:
+    def set_wakeup_conditions(self, *, on_unsent: bool, on_any_write: bool) -> bool:
         """Sets which completed writes must wake the driver, and returns whether it needs another iteration right away.
 
         The driver calls this at the end of an iteration. `on_unsent` wakes it for writes that leave messages to send,
         and `on_any_write` wakes it for every write. Other writes can wait for the next peer response or tick."""
-        self._wakes_for_unsent = needs_unsent and self.awaited > 0
-        self._wakes_for_all = needs_all and self.awaited > 0
-        return bool(self._written) and self._must_wake
+        self._wake_on_unsent = on_unsent and self.inflight_count > 0
+        self._wake_on_any_write = on_any_write and self.inflight_count > 0
+        return bool(self._completed) and self._must_wake
 
     # --- on the WAL writer's thread
 
-    def written(self, readys: list[Ready]) -> bool:
+    def on_written(self, readys: list[Ready]) -> bool:
         """Sends the prepared acknowledgments for Readys that are now durable. Returns whether the driver must be
         woken."""
-        were_sent = [self._send(ready) for ready in readys]
-        self._written.append(readys)
-        if not all(were_sent):
-            self._has_unsent = True  # must follow the append, because the driver clears the flag before it reads the queue
+        send_results = [self._send_prepared(ready) for ready in readys]
+        self._completed.append(readys)
+        if not all(send_results):
+            # Must follow the append, because the driver clears the flag before it reads the queue.
+            self._has_unsent = True
         return self._must_wake
 
-    def _send(self, ready: Ready) -> bool:
-        were_sent = [send() for send in self._prepared.pop(ready.number, ())]
-        if not were_sent or not all(were_sent):
+    def _send_prepared(self, ready: Ready) -> bool:
+        send_results = [send() for send in self._prepared.pop(ready.number, ())]
+        if not send_results or not all(send_results):
             return False
         ready.messages_after_persist = []
         return True
 
     @property
     def _must_wake(self) -> bool:
-        return self._wakes_for_all or (self._wakes_for_unsent and self._has_unsent)
+        return self._wake_on_any_write or (self._wake_on_unsent and self._has_unsent)

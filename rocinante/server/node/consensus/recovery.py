@@ -26,20 +26,20 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.protocol_texts import Alarm
 from rocinante.raft.core import Raft
 from rocinante.raft.types import Message, MessageType
-from rocinante.storage.snapshots import sync_directory, write_whole
+from rocinante.storage.snapshots import sync_directory, write_file_atomically
 
 logger = logging.getLogger(__name__)
 
-_ASKS_FOR_A_VOTE = frozenset({MessageType.VOTE, MessageType.PRE_VOTE, MessageType.TIMEOUT_NOW})
+_ELECTION_MESSAGE_TYPES = frozenset({MessageType.VOTE, MessageType.PRE_VOTE, MessageType.TIMEOUT_NOW})
 
 BOOTSTRAP_INDEX = 1
 """The index and term of the initial snapshot of every new cluster. That snapshot contains only the members."""
-CATCHING_UP: Final = "CATCHING-UP"
+CATCH_UP_MARKER_NAME: Final = "CATCHING-UP"
 """The name of the marker file in a data directory."""
-_BASE: Final = re.compile(r"^begun from (\d+) of term (\d+)$", re.MULTILINE)
+_BASE_PATTERN: Final = re.compile(r"^begun from (\d+) of term (\d+)$", re.MULTILINE)
 
 
-class Marker:
+class CatchUpMarker:
     """A marker file that records that the node has not caught up yet, so that this state survives a restart."""
 
     def __init__(self, path: Path | None) -> None:
@@ -48,21 +48,21 @@ class Marker:
     def exists(self) -> bool:
         return self._path is not None and self._path.exists()
 
-    def set(self, base: tuple[int, int] = (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)) -> None:
+    def write(self, base: tuple[int, int] = (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)) -> None:
         """Writes the marker file. `base` is the index and term of the cluster's initial snapshot."""
         if self._path is not None:
-            why = "this node started without data and has not caught up with its cluster yet"
-            write_whole(self._path, f"{why}\nbegun from {base[0]} of term {base[1]}\n".encode())
+            description = "this node started without data and has not caught up with its cluster yet"
+            write_file_atomically(self._path, f"{description}\nbegun from {base[0]} of term {base[1]}\n".encode())
 
-    def base(self) -> tuple[int, int]:
+    def read_base(self) -> tuple[int, int]:
         """Returns the index and term of the initial snapshot recorded in the marker, or the bootstrap values if there
         are none."""
         if self._path is None or not self._path.exists():
             return BOOTSTRAP_INDEX, BOOTSTRAP_INDEX
-        found = _BASE.search(self._path.read_text(errors="replace"))
-        return (int(found[1]), int(found[2])) if found else (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)
+        match = _BASE_PATTERN.search(self._path.read_text(errors="replace"))
+        return (int(match[1]), int(match[2])) if match else (BOOTSTRAP_INDEX, BOOTSTRAP_INDEX)
 
-    def clear(self) -> None:
+    def remove(self) -> None:
         """Durably deletes the marker file if it exists. Raises `StorageError` on failure."""
         if self._path is None:
             return
@@ -74,14 +74,14 @@ class Marker:
             raise StorageError(f"cannot remove {self._path}: {error.strerror}") from error
 
 
-class Recovery:
+class DataLossRecovery:
     """Withholds the votes of a node that started without data until it has caught up. Used only on the driver's
     thread."""
 
     def __init__(
         self,
         core: Raft,
-        marker: Marker,
+        marker: CatchUpMarker,
         *,
         active: bool,
         on_done: Callable[[], None],
@@ -91,84 +91,92 @@ class Recovery:
         self._marker = marker
         self._on_done = on_done
         self._base_index, self._base_term = base
-        self._infos: dict[int, pb.NodeInfo] = {}
+        self._peer_reports: dict[int, pb.NodeInfo] = {}
         self.active = active
-        self._target = 0
+        self._target_index = 0
         self._adopted_term = 0
         """The term in which a vote for the leader was recorded but may not be durable yet, or 0."""
-        self.withheld = 0
-        core.abstains = active
+        self.withheld_votes = 0
+        core.campaign_disabled = active
         if active:
-            self._check()
+            self._check_completion()
 
-    def admits(self, message: Message) -> bool:
+    def filter_message(self, message: Message) -> bool:
         """Returns whether a message may be passed to the core. Election messages are dropped during recovery.
 
         It also caps a heartbeat's commit index at the end of the local log. A leader that is unaware of the data loss
         may send an index that this node acknowledged earlier, and the core would treat that as fatal."""
         if not self.active:
             return True
-        if message.type in _ASKS_FOR_A_VOTE:
-            self.withheld += 1
+        if message.type in _ELECTION_MESSAGE_TYPES:
+            self.withheld_votes += 1
             return False
         if message.type is MessageType.HEARTBEAT:
             message.commit = min(message.commit, self._core.log.last_index)
         return True
 
-    def heard(self, sender: int, info: pb.NodeInfo) -> None:
+    def on_node_info(self, sender: int, info: pb.NodeInfo) -> None:
         """Records a peer's status report and checks whether recovery is complete."""
         if not self.active:
             return
-        known = self._infos.setdefault(sender, info)
-        if (info.term, info.last_index, info.commit) > (known.term, known.last_index, known.commit):
-            self._infos[sender] = info
-        self._check()
+        previous = self._peer_reports.setdefault(sender, info)
+        if (info.term, info.last_index, info.commit) > (previous.term, previous.last_index, previous.commit):
+            self._peer_reports[sender] = info
+        self._check_completion()
 
-    def check(self) -> None:
+    def check_progress(self) -> None:
         """Checks whether recovery is complete and the marker can be removed. Runs periodically and whenever the core
         makes progress."""
         if self.active:
-            self._check()
+            self._check_completion()
         elif self._adopted_term:
             # Remove the marker only after the vote for the leader is durable. A node that restarts before then must not
             # assume that it remembers its votes.
-            durable = self._core.durable
+            durable = self._core.durable_state
             if durable.term > self._adopted_term or (durable.term == self._adopted_term and durable.vote):
                 self._adopted_term = 0
-                self._marker.clear()
+                self._marker.remove()
 
-    def _check(self) -> None:
+    def _check_completion(self) -> None:
         voters = self._core.config.voters
-        others = {peer: info for peer, info in self._infos.items() if peer in voters and peer != self._core.id}
+        voter_reports = {
+            peer: info for peer, info in self._peer_reports.items() if peer in voters and peer != self._core.id
+        }
         is_voter = self._core.id in voters
-        fresh = [
-            info for info in others.values() if info.last_index <= self._base_index and info.term <= self._base_term
+        new_peers = [
+            info
+            for info in voter_reports.values()
+            if info.last_index <= self._base_index and info.term <= self._base_term
         ]
         majority = len(voters) // 2 + 1
-        if is_voter and len(fresh) == len(others) and len(fresh) + 1 >= majority:
+        if is_voter and len(new_peers) == len(voter_reports) and len(new_peers) + 1 >= majority:
             if self._core.log.last_index <= self._base_index:
-                self._done("a majority of the voters are new, so this is a new cluster")
+                self._finish_recovery("a majority of the voters are new, so this is a new cluster")
             return
         core = self._core
-        enough = bool(voters) and len(others) >= min(majority, len(voters - {core.id}))
-        if not enough or core.leader not in others:
+        has_enough_reports = bool(voters) and len(voter_reports) >= min(majority, len(voters - {core.id}))
+        if not has_enough_reports or core.leader not in voter_reports:
             return
-        if not self._target:
-            committed = max(info.commit for info in others.values())
-            self._target = max(BOOTSTRAP_INDEX, committed, others[core.leader].last_index)
-        if core.term >= max(info.term for info in others.values()) and core.log.applied >= self._target:
-            core.adopt_vote()
+        if not self._target_index:
+            committed = max(info.commit for info in voter_reports.values())
+            self._target_index = max(BOOTSTRAP_INDEX, committed, voter_reports[core.leader].last_index)
+        if core.term >= max(info.term for info in voter_reports.values()) and core.log.applied >= self._target_index:
+            core.vote_for_leader()
             self._adopted_term = core.term
-            self._done(f"caught up to entry {core.log.applied} in term {core.term}")
+            self._finish_recovery(f"caught up to entry {core.log.applied} in term {core.term}")
 
-    def _done(self, why: str) -> None:
-        self.active = self._core.abstains = False
+    def _finish_recovery(self, reason: str) -> None:
+        self.active = self._core.campaign_disabled = False
         if not self._adopted_term:
-            self._marker.clear()
-        logger.info("this node started without data and can now vote: %s", why)
+            self._marker.remove()
+        logger.info("this node started without data and can now vote: %s", reason)
         self._on_done()
 
     @property
-    def reason(self) -> str:
+    def alarm_message(self) -> str:
         """A human-readable reason why votes are withheld, or "" if the node votes."""
-        return f"{Alarm.CATCHING_UP}: the node accepts entries but does not vote until it has caught up" if self.active else ""
+        return (
+            f"{Alarm.CATCHING_UP}: the node accepts entries but does not vote until it has caught up"
+            if self.active
+            else ""
+        )

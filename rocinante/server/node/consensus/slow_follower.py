@@ -17,21 +17,21 @@ from collections.abc import Callable
 from typing import Final
 
 from rocinante.raft.core import Raft
-from rocinante.raft.types import Role
+from rocinante.raft.types import RaftRole
 from rocinante.server.node import bounds
 
-_LEAST_S: Final = 0.002
-_TIMES: Final = 3
+_TIMEOUT_S_MIN: Final = 0.002
+_TIMEOUT_FACTOR: Final = 3
 """The timeout for the preferred peers, as a multiple of the average commit latency. It is capped at one tick."""
-_SELDOM: Final = 16
+_LATE_PENALTY: Final = 16
 """The number of timely responses that cancel out one late response."""
-_LATE_MAX: Final = 5
+_LATE_RESPONSES_MAX: Final = 5
 """The number of late responses, not canceled out by timely ones, at which the preferred peers are considered slow."""
-_SHARE: Final = 8
+_SMOOTHING_DIVISOR: Final = 8
 """The divisor for the moving average of the commit latency. Each new sample has a weight of one over this value."""
 
 
-class Patience:
+class SlowFollowerDetector:
     """Sends deferred entries to all peers when the preferred followers are slow to acknowledge them. Used only on the
     driver's thread."""
 
@@ -40,53 +40,59 @@ class Patience:
         core: Raft,
         tick_s: float,
         clock: Callable[[], float],
-        later: Callable[[float, Callable[[], None]], None],
-        turn: Callable[[], None],
+        call_later: Callable[[float, Callable[[], None]], None],
+        run_iteration: Callable[[], None],
     ) -> None:
         """Stores the callbacks. `call_later` schedules a function after a delay in seconds, and `run_iteration` runs
         one iteration of the driver."""
         self._core, self._tick_s, self._clock = core, tick_s, clock
-        self._later, self._turn = later, turn
-        self._index = 0
+        self._call_later, self._run_iteration = call_later, run_iteration
+        self._awaited_index = 0
         """The index of the entry whose commit is being timed, or 0."""
-        self._began_s = 0.0
+        self._wait_start_s = 0.0
         self._term = 0
         """The term in which the measurement started."""
-        self._is_sparing = False
+        self._has_deferred_peers = False
         """Whether the awaited entry was deferred for some peers, and may have to be sent to them before the next
         tick."""
-        self._was_hastened = False
-        self._late = 0
+        self._sent_to_all = False
+        self._late_score = 0
         """A score that rises by `_LATE_PENALTY` for each late response from the preferred peers, and falls by one for
         each timely response."""
-        self._usual_s = 0.0
+        self._average_latency_s = 0.0
         self._has_timer = False
 
-    def look(self, now: float) -> None:
+    def track_commit_latency(self, now: float) -> None:
         """Updates the average commit latency and starts timing the next uncommitted entry. Runs at the end of each
         driver iteration on the leader."""
         core, log = self._core, self._core.log
-        if self._index and (log.commit >= self._index or core.term != self._term):
-            if core.term == self._term and not self._was_hastened:
-                self._usual_s += (now - self._began_s - self._usual_s) / _SHARE
-                if self._late and self._is_sparing:
-                    self._late -= 1
-            self._index = 0
-        if self._index or log.commit >= log.last_index:
+        if self._awaited_index and (log.commit >= self._awaited_index or core.term != self._term):
+            if core.term == self._term and not self._sent_to_all:
+                self._average_latency_s += (now - self._wait_start_s - self._average_latency_s) / _SMOOTHING_DIVISOR
+                if self._late_score and self._has_deferred_peers:
+                    self._late_score -= 1
+            self._awaited_index = 0
+        if self._awaited_index or log.commit >= log.last_index:
             return
-        self._is_sparing = core.behaviour.spares_peers
-        if self._is_sparing or log.uncommitted_bytes <= bounds.LATE_BYTES_MAX:  # larger entries would skew the average
-            self._index, self._term, self._began_s, self._was_hastened = log.last_index, core.term, now, False
-            if self._is_sparing and not self._has_timer:
-                self._set_timer(self._limit_s)
+        self._has_deferred_peers = core.role_state.has_deferred_peers
+        # Larger entries would skew the average.
+        if self._has_deferred_peers or log.uncommitted_bytes <= bounds.DEFERRED_APPEND_BYTES_MAX:
+            self._awaited_index, self._term, self._wait_start_s, self._sent_to_all = (
+                log.last_index,
+                core.term,
+                now,
+                False,
+            )
+            if self._has_deferred_peers and not self._has_timer:
+                self._set_timer(self._timeout_s)
 
     @property
-    def _limit_s(self) -> float:
-        return min(max(_LEAST_S, _TIMES * self._usual_s), self._tick_s)
+    def _timeout_s(self) -> float:
+        return min(max(_TIMEOUT_S_MIN, _TIMEOUT_FACTOR * self._average_latency_s), self._tick_s)
 
     def _set_timer(self, delay_s: float) -> None:
         self._has_timer = True
-        self._later(delay_s, self._on_timer)
+        self._call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
         """Sends the deferred entries to all peers if the awaited entry is overdue, and otherwise restarts the timer as
@@ -94,18 +100,18 @@ class Patience:
 
         The timer is not canceled on commit, because the next entry usually follows soon."""
         self._has_timer = False
-        if self._core.role is not Role.LEADER:
-            self._index = 0
-        if not self._index or not self._is_sparing:
+        if self._core.role is not RaftRole.LEADER:
+            self._awaited_index = 0
+        if not self._awaited_index or not self._has_deferred_peers:
             return
-        left_s = self._began_s + self._limit_s - self._clock()
-        if left_s > 0:
-            self._set_timer(left_s)
+        remaining_s = self._wait_start_s + self._timeout_s - self._clock()
+        if remaining_s > 0:
+            self._set_timer(remaining_s)
         else:
-            self._is_sparing, self._was_hastened = False, True
-            self._late += _SELDOM
-            is_often = self._late > (_LATE_MAX - 1) * _SELDOM
-            if is_often:
-                self._late = 0
-            self._core.hasten(for_a_while=is_often)
-            self._turn()
+            self._has_deferred_peers, self._sent_to_all = False, True
+            self._late_score += _LATE_PENALTY
+            is_persistently_slow = self._late_score > (_LATE_RESPONSES_MAX - 1) * _LATE_PENALTY
+            if is_persistently_slow:
+                self._late_score = 0
+            self._core.replicate_to_all(suspend_deferral=is_persistently_slow)
+            self._run_iteration()

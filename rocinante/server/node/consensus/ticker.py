@@ -13,14 +13,14 @@ from typing import Final
 
 from rocinante.config import ClusterConfig
 from rocinante.raft.core import Raft
-from rocinante.raft.options import RaftOptions, RotationMode
+from rocinante.raft.options import RaftOptions, RaftRotationMode
 from rocinante.server.node import bounds
 
-_QUIET_S_MAX: Final = 0.5
+_IDLE_SLEEP_S_MAX: Final = 0.5
 """The maximum time between driver iterations. Liveness checks rely on the driver running at least this often."""
 
 
-class Ticker:
+class RaftTicker:
     """Converts elapsed time into Raft ticks and schedules the driver's wakeups. Used only on the driver's thread."""
 
     def __init__(self, core: Raft, tick_s: float, clock: Callable[[], float]) -> None:
@@ -28,19 +28,19 @@ class Ticker:
         self._tick_s = tick_s
         self.clock = clock
         """Returns the current time in seconds."""
-        self.next_tick = clock() + tick_s
-        self.skipped = 0
-        self._quiet = 0
+        self.next_tick_at = clock() + tick_s
+        self.skipped_ticks = 0
+        self._idle_ticks = 0
         """The number of idle ticks, starting at `next_tick_at`."""
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._turn: Callable[[], None]
+        self._run_iteration: Callable[[], None]
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_due = 0.0
+        self._timer_deadline = 0.0
 
-    def start(self, loop: asyncio.AbstractEventLoop, turn: Callable[[], None]) -> None:
+    def start(self, loop: asyncio.AbstractEventLoop, run_iteration: Callable[[], None]) -> None:
         """Starts calling `run_iteration` whenever a tick is due."""
-        self._loop, self._turn = loop, turn
-        self.next_tick = self.clock() + self._tick_s
+        self._loop, self._run_iteration = loop, run_iteration
+        self.next_tick_at = self.clock() + self._tick_s
         self._set_timer()
 
     def stop(self) -> None:
@@ -48,81 +48,82 @@ class Ticker:
         if self._timer is not None:
             self._timer.cancel()
 
-    def count_quiet(self, now: float) -> None:
+    def count_idle_ticks(self, now: float) -> None:
         """Advances the core by the idle ticks that have elapsed."""
-        if not self._quiet:
+        if not self._idle_ticks:
             return
-        passed = min(self._quiet, self._passed(now))
-        self._quiet = 0
-        self.next_tick += passed * self._tick_s
-        self._core.rest(passed)
+        elapsed_ticks = min(self._idle_ticks, self._elapsed_ticks(now))
+        self._idle_ticks = 0
+        self.next_tick_at += elapsed_ticks * self._tick_s
+        self._core.advance_idle_ticks(elapsed_ticks)
 
-    def count(self, now: float) -> bool:
+    def run_due_ticks(self, now: float) -> bool:
         """Runs all ticks that are due, and returns whether there were any.
 
         The number of ticks is capped after a pause of the process, such as SIGSTOP or a host suspend."""
-        if now < self.next_tick:
+        if now < self.next_tick_at:
             return False
-        due = self._passed(now)
-        if due > bounds.DRIVER_TICKS_MAX:
-            self.skipped += due - bounds.DRIVER_TICKS_MAX
-            due = bounds.DRIVER_TICKS_MAX
-            self.next_tick = now + self._tick_s
+        due_ticks = self._elapsed_ticks(now)
+        if due_ticks > bounds.DRIVER_TICKS_MAX:
+            self.skipped_ticks += due_ticks - bounds.DRIVER_TICKS_MAX
+            due_ticks = bounds.DRIVER_TICKS_MAX
+            self.next_tick_at = now + self._tick_s
         else:
-            self.next_tick += due * self._tick_s
-        for _ in range(due):
+            self.next_tick_at += due_ticks * self._tick_s
+        for _ in range(due_ticks):
             self._core.tick()
         return True
 
-    def _passed(self, now: float) -> int:
-        return int((now - self.next_tick) / self._tick_s) + 1 if now >= self.next_tick else 0
+    def _elapsed_ticks(self, now: float) -> int:
+        return int((now - self.next_tick_at) / self._tick_s) + 1 if now >= self.next_tick_at else 0
 
-    def sleep(self, *, is_idle: bool) -> None:
+    def schedule_wakeup(self, *, is_idle: bool) -> None:
         """Schedules the driver's next wakeup at the end of an iteration. If `is_idle` is true, the driver has no other
         pending work and sleeps through idle ticks."""
-        self._quiet = min(self._core.quiet_ticks, int(_QUIET_S_MAX / self._tick_s)) if is_idle else 0
-        if self._timer is None or self._timer_due > self.next_tick:  # otherwise the existing timer fires early enough
+        self._idle_ticks = min(self._core.idle_ticks, int(_IDLE_SLEEP_S_MAX / self._tick_s)) if is_idle else 0
+        # Otherwise the existing timer fires early enough.
+        if self._timer is None or self._timer_deadline > self.next_tick_at:
             self._set_timer()
 
     @property
-    def _due(self) -> float:
-        return self.next_tick + self._quiet * self._tick_s
+    def _wakeup_at(self) -> float:
+        return self.next_tick_at + self._idle_ticks * self._tick_s
 
     def _set_timer(self) -> None:
-        due = self._due
-        if self._loop is None or (self._timer is not None and self._timer_due <= due):
+        deadline = self._wakeup_at
+        if self._loop is None or (self._timer is not None and self._timer_deadline <= deadline):
             return  # the existing timer fires first and reschedules itself
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_due = due
+        self._timer_deadline = deadline
         # The event loop has millisecond resolution, so add one millisecond to avoid waking the driver too early.
-        delay_s = max(0, ceil((due - self.clock()) * 1000)) / 1000 + 0.001
+        delay_s = max(0, ceil((deadline - self.clock()) * 1000)) / 1000 + 0.001
         self._timer = self._loop.call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
-        if self.clock() < self._due:  # incoming messages have postponed the wakeup
+        if self.clock() < self._wakeup_at:  # incoming messages have postponed the wakeup
             self._set_timer()
         else:
-            self._turn()
+            self._run_iteration()
 
 
-def core_options(config: ClusterConfig) -> RaftOptions:
+def build_raft_options(config: ClusterConfig) -> RaftOptions:
     """Builds the options of the Raft core from the cluster configuration."""
     timers, rotation = config.timers, config.rotation
 
-    def ticks(milliseconds: int) -> int:
+    def to_ticks(milliseconds: int) -> int:
         return max(1, round(milliseconds / timers.tick_ms))
 
     return RaftOptions(
-        election_ticks=ticks(timers.election_ms),
-        heartbeat_ticks=ticks(timers.heartbeat_ms),
+        election_ticks=to_ticks(timers.election_ms),
+        heartbeat_ticks=to_ticks(timers.heartbeat_ms),
         lazy_commit=True,
-        max_late_bytes=bounds.LATE_BYTES_MAX,
+        max_late_bytes=bounds.DEFERRED_APPEND_BYTES_MAX,
         frugal_reads=True,
-        spare_heartbeats=timers.election_ms >= bounds.SPARING_HEARTBEATS * timers.heartbeat_ms,
-        rotation=RotationMode(rotation.mode),
-        rotation_min_ticks=ticks(rotation.min_seconds * 1000),
-        rotation_max_ticks=ticks(rotation.max_seconds * 1000),
-        rotation_margin_ticks=ticks(max(timers.election_ms // 4, timers.heartbeat_ms)),
+        spare_heartbeats=timers.election_ms >= bounds.HEARTBEAT_SKIP_THRESHOLD * timers.heartbeat_ms,
+        rotation=RaftRotationMode(rotation.mode),
+        rotation_min_ticks=to_ticks(rotation.min_seconds * 1000),
+        rotation_max_ticks=to_ticks(rotation.max_seconds * 1000),
+        rotation_margin_ticks=to_ticks(max(timers.election_ms // 4, timers.heartbeat_ms)),
     )

@@ -12,88 +12,88 @@ from typing import Final
 
 from rocinante import limits
 from rocinante.config import FlowOptions
-from rocinante.flows.timeouts import Timeouts
-from rocinante.server.interfaces import Outcome
+from rocinante.flows.timeouts import TimeoutTable
+from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node import bounds
-from rocinante.state.bounds import LEASE_PAUSE_MS
-from rocinante.state.command import Kind
-from rocinante.state.leases import Uptime, encode_leases, encode_uptime
+from rocinante.state.bounds import LEASE_LEADERLESS_GAP_MS
+from rocinante.state.command import CommandKind
+from rocinante.state.leases import UptimeProposal, encode_lease_ids, encode_uptime
 from rocinante.state.machine import StateMachine
 from rocinante.state.sticks.commands import StickExpire, encode_expire
-from rocinante.state.sticks.tables import StickDue
+from rocinante.state.sticks.tables import StickExpiryRange
 from rocinante.tables.flow_commands import encode_expire as encode_expire_flows
 
-_AT_ONCE_MAX: Final = 2_000
+_LEASES_PER_COMMAND_MAX: Final = 2_000
 """Maximum number of leases that one command expires."""
-Propose = Callable[[Kind, bytes], Future[Outcome]]
+ProposeCallback = Callable[[CommandKind, bytes], Future[ProposalOutcome]]
 """Callback that proposes a command. Raises `RocinanteError` if nothing can be proposed at the moment."""
 
 
-def flow_timeouts(options: FlowOptions) -> Timeouts:
+def build_flow_timeouts(options: FlowOptions) -> TimeoutTable:
     """Builds the `Timeouts` that assign timestamps and deadlines to flows, from the cluster configuration."""
     if options.timeouts is None:
-        return Timeouts(None)
-    return Timeouts(asdict(options.timeouts), {zone: asdict(timeouts) for zone, timeouts in options.zones})
+        return TimeoutTable(None)
+    return TimeoutTable(asdict(options.timeouts), {zone: asdict(timeouts) for zone, timeouts in options.zones})
 
 
-class _Expiry:
+class _ExpiryTask:
     """Base class for expiry tasks. Keeps at most one proposed command in flight."""
 
     def __init__(
         self,
         state: StateMachine,
-        propose: Propose,
+        propose: ProposeCallback,
         monotonic: Callable[[], float],
-        on_end: Callable[[float], None] = lambda _seconds: None,
+        on_command_done: Callable[[float], None] = lambda _seconds: None,
     ) -> None:
         """Creates the expiry task. `on_command_done` is called with the command's duration after each command that may
         leave more items to expire."""
         self._state = state
         self._propose = propose
         self._monotonic = monotonic
-        self._on_end = on_end
-        self._under_way: Future[Outcome] | None = None
-        self.commands = 0
+        self._on_command_done = on_command_done
+        self._in_flight: Future[ProposalOutcome] | None = None
+        self.command_count = 0
 
     @property
     def _is_busy(self) -> bool:
-        return self._under_way is not None and not self._under_way.done()
+        return self._in_flight is not None and not self._in_flight.done()
 
-    def _end(self, kind: Kind, body: bytes) -> None:
-        began = self._monotonic()
-        self._under_way = self._propose(kind, body)
-        self.commands += 1
-        self._under_way.add_done_callback(lambda _: self._on_end(self._monotonic() - began))
+    def _propose_expiry(self, kind: CommandKind, body: bytes) -> None:
+        started_at = self._monotonic()
+        self._in_flight = self._propose(kind, body)
+        self.command_count += 1
+        self._in_flight.add_done_callback(lambda _: self._on_command_done(self._monotonic() - started_at))
 
 
-class FlowExpiry(_Expiry):
+class FlowExpiry(_ExpiryTask):
     """Expires flows. Each command is proposed when the previous one completes, so a mass expiry neither floods the log
     nor waits a second between commands."""
 
-    waits = False
+    is_scan_incomplete = False
     """Whether a scan of the flow tables is incomplete, so that more expired flows may remain."""
     _cursor = b""
 
     def step(self, now_ms: int) -> None:
         """Scans a bounded part of the flow tables and proposes the removal of expired flows."""
-        looked_at, self.waits = 0, True
-        while looked_at < bounds.EXPIRE_SCAN_ROWS:
+        rows_scanned, self.is_scan_incomplete = 0, True
+        while rows_scanned < bounds.EXPIRE_SCAN_ROWS:
             if self._is_busy:
                 return
-            page = self._state.flows_due(now_ms, self._cursor, rows_max=limits.EXPIRE_ROWS)
+            page = self._state.scan_expired_flows(now_ms, self._cursor, rows_max=limits.EXPIRE_ROWS)
             self._cursor = page.cursor
             if page.rows is None:
                 break
-            looked_at += page.rows.stop - page.rows.first
-            if page.due:
-                ends_ms = self._state.origin_now_ms(page.rows.origin, now_ms)
-                self._end(Kind.FLOW_EXPIRE, encode_expire_flows(ends_ms, page.rows))
+            rows_scanned += page.rows.stop - page.rows.first
+            if page.flow_count:
+                origin_now_ms = self._state.origin_now_ms(page.rows.origin, now_ms)
+                self._propose_expiry(CommandKind.FLOW_EXPIRE, encode_expire_flows(origin_now_ms, page.rows))
             if not page.cursor:
                 break
-        self.waits = False
+        self.is_scan_incomplete = False
 
 
-class UptimeCounter(_Expiry):
+class UptimeCounter(_ExpiryTask):
     """Counts how long the cluster has had a leader. Leases and client sessions expire by this uptime (see
     `state/leases.py`).
 
@@ -107,73 +107,78 @@ class UptimeCounter(_Expiry):
 
     _term = 0
     """Term of the last applied entry at the previous uptime update."""
-    _uptime_ms = _looked_at = _said_ms = 0.0
+    _uptime_ms = _last_check_at = _proposed_uptime_ms = 0.0
 
     @property
-    def is_urgent(self) -> bool:
+    def needs_frequent_checks(self) -> bool:
         """Whether leases exist, in which case the next check is due after only `UPTIME_POLL_MS`."""
         return self._state.leases_count() > 0
 
     def step(self) -> None:
         """Advances the uptime and proposes it if a proposal is due. Call it only on the leader."""
-        position = self._state.position  # read before the clock, so that every renewal up to this position precedes `now`
-        is_new = self._count(position.term)
+        # Read before the clock, so that every renewal up to this position precedes `now`.
+        position = self._state.position
+        is_new_term = self._advance_uptime(position.term)
         if self._is_busy:
             return
-        leases = self._state.leases_count()
-        due = self._state.leases_due(int(self._uptime_ms), _AT_ONCE_MAX) if leases else []
-        interval_ms = bounds.UPTIME_INTERVAL_MS if leases else bounds.CLOCK_INTERVAL_MS
-        is_time = is_new or self._uptime_ms - self._said_ms >= interval_ms
-        if not (due or self._state.leases_renewed() or (is_time and (leases or self._state.sessions_count()))):
+        lease_count = self._state.leases_count()
+        expired = self._state.find_expired_leases(int(self._uptime_ms), _LEASES_PER_COMMAND_MAX) if lease_count else []
+        interval_ms = bounds.UPTIME_INTERVAL_MS if lease_count else bounds.CLOCK_INTERVAL_MS
+        is_proposal_due = is_new_term or self._uptime_ms - self._proposed_uptime_ms >= interval_ms
+        if not (
+            expired
+            or self._state.count_pending_renewals()
+            or (is_proposal_due and (lease_count or self._state.sessions_count()))
+        ):
             return
-        said = Uptime(position.term, position.index, int(self._uptime_ms))
-        if due:
-            self._end(Kind.UPTIME, encode_uptime(said, due))
+        uptime = UptimeProposal(position.term, position.index, int(self._uptime_ms))
+        if expired:
+            self._propose_expiry(CommandKind.UPTIME, encode_uptime(uptime, expired))
         else:
-            self._under_way = self._propose(Kind.UPTIME, encode_uptime(said, ()))
-        self._said_ms = self._uptime_ms
+            self._in_flight = self._propose(CommandKind.UPTIME, encode_uptime(uptime, ()))
+        self._proposed_uptime_ms = self._uptime_ms
 
-    def _count(self, term: int) -> bool:
+    def _advance_uptime(self, term: int) -> bool:
         """Adds the time since the previous check to the uptime. Returns whether this is the first update in `term`."""
         now = self._monotonic()
-        is_new = term != self._term
-        if is_new:
+        is_new_term = term != self._term
+        if is_new_term:
             self._term, self._uptime_ms = term, float(self._state.uptime_ms)
         else:
-            self._uptime_ms += min((now - self._looked_at) * 1000, bounds.UPTIME_STEP_MAX_MS)
-        self._looked_at = now
-        return is_new
+            self._uptime_ms += min((now - self._last_check_at) * 1000, bounds.UPTIME_STEP_MAX_MS)
+        self._last_check_at = now
+        return is_new_term
 
 
-class LeaseExpiry(_Expiry):
+class LeaseExpiry(_ExpiryTask):
     """Expires leases at cluster version 2, until all nodes are upgraded. From version 3 on, `UptimeCounter` does
     this."""
 
-    def follow(self, now_ms: int) -> None:
+    def update_as_follower(self, now_ms: int) -> None:
         """Updates the state's lease deadline tracking without expiring any lease. Call it while this node is not the
         leader."""
-        self._state.leases_due(now_ms, 0)
+        self._state.find_expired_leases(now_ms, 0)
 
     def step(self, now_ms: int) -> None:
         """Proposes the removal of expired leases. Does nothing until the state contains a time from this leader,
         because only then is the length of the leaderless period known."""
-        if self._is_busy or now_ms - self._state.now_ms > LEASE_PAUSE_MS or not self._state.leases_count():
+        if self._is_busy or now_ms - self._state.now_ms > LEASE_LEADERLESS_GAP_MS or not self._state.leases_count():
             return
-        if due := self._state.leases_due(now_ms, _AT_ONCE_MAX):
-            self._end(Kind.LEASE_EXPIRE, encode_leases(now_ms, due))
+        if expired := self._state.find_expired_leases(now_ms, _LEASES_PER_COMMAND_MAX):
+            self._propose_expiry(CommandKind.LEASE_EXPIRE, encode_lease_ids(now_ms, expired))
 
 
-class StickExpiry(_Expiry):
+class StickExpiry(_ExpiryTask):
     """Expires stick table entries."""
 
-    _due: Sequence[StickDue] = ()
+    _expired: Sequence[StickExpiryRange] = ()
 
-    def look(self, now_ms: int) -> None:
+    def find_expired(self, now_ms: int) -> None:
         """Finds the expired stick table entries. Call it once per housekeeping round."""
-        if not self._due and self._state.sticks_known():
-            self._due = self._state.sticks_due(now_ms, limits.EXPIRE_ROWS)
+        if not self._expired and self._state.has_stick_tables():
+            self._expired = self._state.find_expired_sticks(now_ms, limits.EXPIRE_ROWS)
 
     def step(self, now_ms: int) -> None:
-        if self._due and not self._is_busy:
-            first, *self._due = self._due
-            self._end(Kind.STICK_EXPIRE, encode_expire(StickExpire(now_ms, *first)))
+        if self._expired and not self._is_busy:
+            first, *self._expired = self._expired
+            self._propose_expiry(CommandKind.STICK_EXPIRE, encode_expire(StickExpire(now_ms, *first)))

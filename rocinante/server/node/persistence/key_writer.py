@@ -21,243 +21,250 @@ from rocinante.errors import DataDirectoryError, StorageError
 from rocinante.formats.histogram import Histogram
 from rocinante.limits import MIB
 from rocinante.native.ordered_store import KeyStore
-from rocinante.runtime_env import REAL
-from rocinante.server.node.fatal import die, or_die
-from rocinante.server.node.persistence.wal_writer import BUCKETS_S
+from rocinante.runtime_env import SYSTEM_ENV
+from rocinante.server.node.fatal import abort_on_error, abort_process
+from rocinante.server.node.persistence.wal_writer import LATENCY_BUCKETS_S
 from rocinante.state import bounds
-from rocinante.state.kv.backend import Keys, Recoverable
-from rocinante.state.kv.disk import DiskKeys
+from rocinante.state.kv.backend import DiskReference, KeyBackend
+from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.machine import StateMachine
-from rocinante.storage import is_passing
-from rocinante.storage.directory import ADVICE
-from rocinante.storage.leveldb import OrderedStores
+from rocinante.storage import is_transient_error
+from rocinante.storage.directory import CORRUPTION_ADVICE
+from rocinante.storage.leveldb import KeyStoreManager
 
 logger = logging.getLogger(__name__)
 
-_REST_MIN_S: Final = 0.002
-_REST_MAX_S: Final = 0.02
+_PAUSE_MIN_S: Final = 0.002
+_PAUSE_MAX_S: Final = 0.02
 """Bounds of the pause after each unit of work, which otherwise lasts as long as the work did. Without the pause, three
 nodes on one host that all start the same deletion simultaneously would leave no CPU for requests."""
-_LEISURE: Final = 4
+_SWEEP_PAUSE_FACTOR: Final = 4
 """Multiplier for the pause after removing old versions, which is work that nothing waits for."""
-_HURRY_BYTES: Final = 8 * MIB
+_URGENT_BACKLOG_BYTES: Final = 8 * MIB
 """The key writer does not pause while its backlog is at least this large."""
-_QUIET_S: Final = 1.0
+_IDLE_DELAY_S: Final = 1.0
 """Key positions are loaded only after no large entry has been applied for this long, so that loading them does not
 delay log replay at startup."""
-_STEP_S: Final = 0.005
-_PACE_BYTES: Final = 32 * MIB
+_THROTTLE_STEP_S: Final = 0.005
+_THROTTLE_BYTES_PER_S: Final = 32 * MIB
 """Rate in bytes per second to which applying entries is throttled while the write backlog is large."""
 
 
 class KeyWriter:
     """Writes key changes to the on-disk store and runs its maintenance on a background thread."""
 
-    def __init__(self, state: StateMachine, source: DiskSource | None) -> None:
+    def __init__(self, state: StateMachine, source: DiskKeySource | None) -> None:
         self._state, self._source = state, source
-        self._work = threading.Event()
+        self._work_available = threading.Event()
         self._stopped = threading.Event()
-        self._writing = threading.Lock()
+        self._write_lock = threading.Lock()
         """Held while writing to the key store."""
-        self.write_seconds = Histogram(BUCKETS_S)
-        self._owed_s = 0.0
+        self.write_seconds = Histogram(LATENCY_BUCKETS_S)
+        self._pending_delay_s = 0.0
         """Accumulated throttling delay for the entries since the last pause."""
-        self._pause_times = 1
+        self._pause_factor = 1
         """Ratio of the next pause to the duration of the last unit of work."""
-        self._applied_s = 0.0
+        self._last_applied_at_s = 0.0
         """Monotonic time at which the last large entry was applied."""
-        self._puts_off = False
+        self._is_preload_deferred = False
         """Whether loading the key positions has been postponed."""
         self._has_failed = False
         """Whether the last write failed for lack of disk space or file descriptors."""
         self._is_reclaiming = False
-        self._reclaiming: threading.Thread | None = None
-        self._thread = threading.Thread(target=or_die(self._run, "key writer thread"), name="keys", daemon=True)
-        state.on_deferred = self._work.set
-        state.write_keys = self.write
+        self._reclaim_thread: threading.Thread | None = None
+        self._thread = threading.Thread(target=abort_on_error(self._run, "key writer thread"), name="keys", daemon=True)
+        state.on_deferred_deletion = self._work_available.set
+        state.flush_keys = self.flush
         if source is not None:
-            source.wake = self._work.set
+            source.wake = self._work_available.set
 
     def start(self) -> None:
         """Starts the key writer thread. From then on, a disk failure on any thread terminates the node. A call that
         only lacks disk space or a file descriptor fails without terminating it."""
         if self._source is not None:
-            self._source.stores.on_failure = lambda error: None if is_passing(error) else die(error)
-        self._work.set()
+            self._source.stores.on_failure = lambda error: None if is_transient_error(error) else abort_process(error)
+        self._work_available.set()
         self._thread.start()
 
     def stop(self, timeout_s: float) -> None:
         """Stops the key writer thread. Changes that are not written yet remain in the log."""
         self._stopped.set()
-        self._work.set()
-        for thread in (self._thread, self._reclaiming):
+        self._work_available.set()
+        for thread in (self._thread, self._reclaim_thread):
             if thread is not None and thread.is_alive():
                 thread.join(timeout_s)
         if self._source is not None:
-            self._source.stores.leave_open()
+            self._source.stores.leak_open_stores()
 
     def _run(self) -> None:
         while not self._stopped.is_set():
-            self._work.wait(_QUIET_S if self._puts_off or self._has_failed else None)
-            self._work.clear()
-            began = REAL.monotonic()
-            while not self._stopped.is_set() and self.turn():
-                began = self._rest(began, self._pause_times)
+            self._work_available.wait(_IDLE_DELAY_S if self._is_preload_deferred or self._has_failed else None)
+            self._work_available.clear()
+            started_at = SYSTEM_ENV.monotonic()
+            while not self._stopped.is_set() and self.run_once():
+                started_at = self._pause_after_work(started_at, self._pause_factor)
 
-    def turn(self) -> bool:
+    def run_once(self) -> bool:
         """Performs one unit of pending work. Returns whether there was any."""
-        worked, self._pause_times = self._state.delete_some(), 1
-        keys = self._state.stored_keys
+        did_work, self._pause_factor = self._state.run_deletion_step(), 1
+        keys = self._state.disk_keys
         if keys is not None:
-            with self._writing:
+            with self._write_lock:
                 try:
-                    if keys.is_write_due and self._write_some(keys):
+                    if keys.is_flush_due and self._write_batch(keys):
                         return True
-                    swept = keys.sweep_some()
+                    swept = keys.compact_step()
                 except StorageError as error:
-                    self._put_off(error)
+                    self._handle_write_error(error)
                     return False
-                if swept and not worked and not keys.sweeper.is_behind:
-                    self._pause_times = _LEISURE
-            if not swept and keys.sweeper.is_reclaimable(keys.size_bytes) and not self._is_reclaiming:
+                if swept and not did_work and not keys.compactor.is_behind:
+                    self._pause_factor = _SWEEP_PAUSE_FACTOR
+            if not swept and keys.compactor.should_reclaim(keys.size_bytes) and not self._is_reclaiming:
                 self._is_reclaiming = True
-                self._aside(keys)
-            worked = worked or swept or keys.refill_some()
-            if keys.is_refilled:
-                self._state.keys_refilled()
-        if worked or self._state.look_up_leased():
+                self._start_reclaim_thread(keys)
+            did_work = did_work or swept or keys.reload_step()
+            if keys.is_reload_ready:
+                self._state.finish_key_preload()
+        if did_work or self._state.verify_lease_keys():
             return True
-        self._puts_off = REAL.monotonic() < self._applied_s + _QUIET_S
-        return not self._puts_off and self._state.recall_keys()
+        self._is_preload_deferred = SYSTEM_ENV.monotonic() < self._last_applied_at_s + _IDLE_DELAY_S
+        return not self._is_preload_deferred and self._state.warm_version_cache()
 
-    def _write_some(self, keys: DiskKeys) -> bool:
+    def _write_batch(self, keys: DiskBackend) -> bool:
         """Writes one batch of key changes. Returns whether there were any. Raises `StorageError`."""
-        began = REAL.monotonic()
-        had_some = keys.backlog.write_some()
-        if had_some:
-            self.write_seconds.observe(REAL.monotonic() - began)
+        started_at = SYSTEM_ENV.monotonic()
+        wrote_changes = keys.flush_queue.flush_step()
+        if wrote_changes:
+            self.write_seconds.observe(SYSTEM_ENV.monotonic() - started_at)
         self._has_failed = False
-        return had_some
+        return wrote_changes
 
-    def _put_off(self, error: StorageError) -> None:
+    def _handle_write_error(self, error: StorageError) -> None:
         """Defers a failed write if the error is transient, and otherwise terminates the node.
 
         After some failures, LevelDB rejects all operations until it is reopened. If writes still fail once files can be
         created again, the node exits so that it can be restarted."""
-        if not is_passing(error) or (
-            self._has_failed and self._source is not None and self._source.stores.takes_files()
+        if not is_transient_error(error) or (
+            self._has_failed and self._source is not None and self._source.stores.can_create_files()
         ):
-            die(error)
+            abort_process(error)
         if not self._has_failed:
             logger.error("cannot write keys to disk, keeping the changes in memory: %s", error)
         self._has_failed = True
 
-    def _rest(self, began: float, times: int = 1) -> float:
+    def _pause_after_work(self, started_at: float, factor: int = 1) -> float:
         """Pauses for `factor` times the duration of the work since `started_at`, unless the remaining work is urgent.
         Returns the start time of the next unit of work."""
-        keys = self._state.stored_keys
-        if self._state.deletions <= 1 and (keys is None or keys.backlog.waiting_bytes < _HURRY_BYTES):
-            self._stopped.wait(min(max(_REST_MIN_S, times * (REAL.monotonic() - began)), _REST_MAX_S))
-        return REAL.monotonic()
+        keys = self._state.disk_keys
+        if self._state.pending_deletions <= 1 and (
+            keys is None or keys.flush_queue.queued_bytes < _URGENT_BACKLOG_BYTES
+        ):
+            self._stopped.wait(min(max(_PAUSE_MIN_S, factor * (SYSTEM_ENV.monotonic() - started_at)), _PAUSE_MAX_S))
+        return SYSTEM_ENV.monotonic()
 
-    def _aside(self, keys: DiskKeys) -> None:
-        work = or_die(lambda: self._reclaim(keys), "key store compaction")
-        self._reclaiming = threading.Thread(target=work, name="keys-reclaim", daemon=True)
+    def _start_reclaim_thread(self, keys: DiskBackend) -> None:
+        target = abort_on_error(lambda: self._reclaim_space(keys), "key store compaction")
+        self._reclaim_thread = threading.Thread(target=target, name="keys-reclaim", daemon=True)
         try:
-            self._reclaiming.start()
+            self._reclaim_thread.start()
         except RuntimeError:  # thread limit reached; a later iteration retries
             self._is_reclaiming = False
 
-    def _reclaim(self, keys: DiskKeys) -> None:
-        for _ in keys.reclaim():
+    def _reclaim_space(self, keys: DiskBackend) -> None:
+        for _ in keys.reclaim_space():
             if self._stopped.is_set():
                 return
         self._is_reclaiming = False
 
-    def write(self, revision: int) -> DiskKeys | None:
+    def flush(self, revision: int) -> DiskBackend | None:
         """Writes all key changes up to `revision` and returns the on-disk keys. Raises `StorageError`."""
-        keys, began = self._state.stored_keys, REAL.monotonic()
+        keys, started_at = self._state.disk_keys, SYSTEM_ENV.monotonic()
         while keys is not None:
-            with self._writing:
-                if not keys.backlog.awaits(revision):
+            with self._write_lock:
+                if not keys.flush_queue.has_unflushed(revision):
                     break
-                self._write_some(keys)
-            began = self._rest(began)
+                self._write_batch(keys)
+            started_at = self._pause_after_work(started_at)
         return keys
 
-    def settle(self, revision: int) -> None:
+    def sync(self, revision: int) -> None:
         """Writes and syncs all key changes up to `revision`. Raises `StorageError`."""
         try:
-            if (keys := self.write(revision)) is not None:
-                keys.settle(revision)  # everything is written, so this only syncs and need not block other writers
+            if (keys := self.flush(revision)) is not None:
+                # Everything is written, so this only syncs and need not block other writers.
+                keys.sync_to_disk(revision)
         except StorageError as error:
-            self._put_off(error)
+            self._handle_write_error(error)
             raise
         self._has_failed = False
 
     # --- backpressure (runs on the thread that applies entries)
 
     @property
-    def is_behind(self) -> bool:
-        keys = self._state.stored_keys
-        return keys is not None and keys.backlog.waiting_bytes > bounds.KV_UNWRITTEN_BYTES_MAX // 2
+    def is_backlogged(self) -> bool:
+        keys = self._state.disk_keys
+        return keys is not None and keys.flush_queue.queued_bytes > bounds.KV_UNWRITTEN_BYTES_MAX // 2
 
-    def wait_for_room(self, size_bytes: int) -> None:
+    def apply_backpressure(self, size_bytes: int) -> None:
         """Blocks while the write backlog is over its limit. Call it before applying an entry of `size_bytes`.
 
         Above half of the limit, it delays entries in proportion to their size, so that writers slow down before they
         are blocked."""
-        self._applied_s = REAL.monotonic()
-        self._owed_s = self._owed_s + size_bytes / _PACE_BYTES if self.is_behind else 0.0
-        if self._owed_s >= _STEP_S:
-            self._stopped.wait(self._owed_s)
-            self._owed_s = 0.0
+        self._last_applied_at_s = SYSTEM_ENV.monotonic()
+        self._pending_delay_s = (
+            self._pending_delay_s + size_bytes / _THROTTLE_BYTES_PER_S if self.is_backlogged else 0.0
+        )
+        if self._pending_delay_s >= _THROTTLE_STEP_S:
+            self._stopped.wait(self._pending_delay_s)
+            self._pending_delay_s = 0.0
         while (
-            (keys := self._state.stored_keys) is not None
-            and keys.backlog.waiting_bytes > bounds.KV_UNWRITTEN_BYTES_MAX
+            (keys := self._state.disk_keys) is not None
+            and keys.flush_queue.queued_bytes > bounds.KV_UNWRITTEN_BYTES_MAX
             and not self._stopped.is_set()
         ):
-            self._stopped.wait(_STEP_S)
+            self._stopped.wait(_THROTTLE_STEP_S)
 
 
-class DiskSource:
-    """Creates the on-disk key stores of a node's state machine (see `storage/leveldb.py`). Implements `KeySource`."""
+class DiskKeySource:
+    """Creates the on-disk key stores of a node's state machine (see `storage/leveldb.py`). Implements
+    `BackendFactory`."""
 
-    def __init__(self, stores: OrderedStores, near_bytes_max: int) -> None:
-        """Creates the key source. `cache_bytes_max` limits the size of the keys that `DiskKeys` holds in memory."""
+    def __init__(self, stores: KeyStoreManager, cache_bytes_max: int) -> None:
+        """Creates the key source. `cache_bytes_max` limits the size of the keys that `DiskBackend` holds in memory."""
         self.stores = stores
-        self._near_bytes_max = near_bytes_max
+        self._cache_bytes_max = cache_bytes_max
         self._is_starting = True
         self.wake: Callable[[], None] = lambda: None
         """Callback invoked when there are changes to write. Set by `KeyWriter`."""
 
-    def fresh(self) -> Keys:
+    def create_empty(self) -> KeyBackend:
         if self._is_starting:  # the old stores have no readers, and there may not be space for both
-            self.stores.keep_only("")
-        return self._keys(self.stores.make())
+            self.stores.remove_all_except("")
+        return self._wrap_store(self.stores.create_store())
 
-    def found(self, stored: Recoverable, revision: int, compacted: int) -> Keys:
+    def open_existing(self, reference: DiskReference, revision: int, compacted: int) -> KeyBackend:
         """Opens the key store that a snapshot references. Raises `DataDirectoryError` if the store lacks any of its
         keys."""
-        keys = self._keys(self.stores.find(stored.name))
+        keys = self._wrap_store(self.stores.open_store(reference.name))
         try:
-            keys.recover(stored, revision, compacted)
+            keys.recover(reference, revision, compacted)
         except ValueError as error:
-            raise DataDirectoryError(f"corrupt data directory: {error}; {ADVICE}") from error
+            raise DataDirectoryError(f"corrupt data directory: {error}; {CORRUPTION_ADVICE}") from error
         return keys
 
-    def clear_up(self, keys: DiskKeys | None) -> None:
+    def remove_stale_stores(self, keys: DiskBackend | None) -> None:
         """Removes all key stores except the current one at the end of startup. The others are incomplete or were
         replaced by a snapshot from the leader."""
         self._is_starting = False
         if keys is not None:
-            self.stores.keep_only(keys.name)
+            self.stores.remove_all_except(keys.name)
 
-    def _keys(self, store: KeyStore) -> DiskKeys:
-        return DiskKeys(store, self._near_bytes_max, lambda: self.wake())  # noqa: PLW0108  # `wake` is assigned later
+    def _wrap_store(self, store: KeyStore) -> DiskBackend:
+        # `wake` is assigned later.
+        return DiskBackend(store, self._cache_bytes_max, lambda: self.wake())  # noqa: PLW0108
 
-    def forget(self, keys: Keys) -> None:
+    def release(self, backend: KeyBackend) -> None:
         """Schedules a key store for removal once it is no longer referenced. A snapshot may still be reading it."""
-        if isinstance(keys, DiskKeys):
-            removal = weakref.finalize(keys, self.stores.remove, keys.name)
-            removal.atexit = False  # threads may still be reading it at exit; the next startup removes it
+        if isinstance(backend, DiskBackend):
+            finalizer = weakref.finalize(backend, self.stores.remove, backend.name)
+            finalizer.atexit = False  # threads may still be reading it at exit; the next startup removes it

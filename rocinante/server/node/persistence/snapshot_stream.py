@@ -15,19 +15,19 @@ from typing import Final
 from rocinante import limits
 from rocinante.errors import StorageError, Unavailable
 from rocinante.identity import server_id
-from rocinante.raft.types import Config
-from rocinante.server.interfaces import Member, SnapshotInfo
+from rocinante.raft.types import MembershipConfig
+from rocinante.server.interfaces import ClusterMember, SnapshotInfo
 from rocinante.state.machine import StateMachine
-from rocinante.state.snapshot.encode import whole_content
-from rocinante.state.snapshot.format import FrameCheck, SnapshotError, rechunk
+from rocinante.state.snapshot.encode import inline_key_versions
+from rocinante.state.snapshot.format import SectionParser, SnapshotError, rechunk
 from rocinante.storage.engine import SnapshotStore
 from rocinante.storage.types import SnapshotFile
 
-_LENGTH: Final = struct.Struct(">I")
-_HEAD_BYTES_MAX: Final = 1024 * 1024
+_LENGTH_PREFIX: Final = struct.Struct(">I")
+_HEADER_BYTES_MAX: Final = 1024 * 1024
 
 
-def encode_members(members: Iterable[Member]) -> bytes:
+def encode_members(members: Iterable[ClusterMember]) -> bytes:
     """Encodes members as JSON, sorted by ID so that the encoding is deterministic."""
     rows = [
         {"name": member.name, "address": member.address, "port": member.port, "rest": member.rest}
@@ -36,7 +36,7 @@ def encode_members(members: Iterable[Member]) -> bytes:
     return json.dumps(rows, sort_keys=True, separators=(",", ":")).encode()
 
 
-def decode_members(data: bytes) -> dict[int, Member]:
+def decode_members(data: bytes) -> dict[int, ClusterMember]:
     """Decodes a member list. Raises `ValueError` for any input that `encode_members` could not have produced."""
     try:
         rows = json.loads(data)
@@ -44,90 +44,91 @@ def decode_members(data: bytes) -> dict[int, Member]:
         raise ValueError("JSON is nested too deeply") from None
     if not isinstance(rows, list):
         raise ValueError("expected a JSON list of members")  # noqa: TRY004  # invalid data, not a caller error
-    members: dict[int, Member] = {}
+    members: dict[int, ClusterMember] = {}
     for row in rows:
         member = _decode_member(row)
         members[member.id] = member
     return members
 
 
-def _decode_member(row: object) -> Member:
+def _decode_member(row: object) -> ClusterMember:
     if not isinstance(row, dict) or set(row) != {"name", "address", "port", "rest"}:
         raise ValueError("a member must have exactly the fields name, address, port and rest")
     name, address, port, rest = row["name"], row["address"], row["port"], row["rest"]
     if not isinstance(name, str) or not isinstance(address, str):
-        raise ValueError(f"name, address: expected strings, got {name!r:.80}, {address!r:.80}")  # noqa: TRY004  # invalid data
+        # Invalid data.
+        raise ValueError(f"name, address: expected strings, got {name!r:.80}, {address!r:.80}")  # noqa: TRY004
     name.encode()  # rejects lone surrogates, which JSON allows but which cannot be displayed
-    for number in (port, rest):
-        if type(number) is not int or not 0 <= number <= 65535:
-            raise ValueError(f"port, rest: {number!r:.80} is not a valid port number")
-    return Member(server_id(address, port), name, address, port, rest)
+    for port_number in (port, rest):
+        if type(port_number) is not int or not 0 <= port_number <= 65535:
+            raise ValueError(f"port, rest: {port_number!r:.80} is not a valid port number")
+    return ClusterMember(server_id(address, port), name, address, port, rest)
 
 
-def snapshot_head(members: dict[int, Member], config: Config) -> bytes:
+def encode_snapshot_header(members: dict[int, ClusterMember], config: MembershipConfig) -> bytes:
     """Encodes the snapshot header, which precedes the state and lists all members of `config`."""
     data = encode_members(member for member in members.values() if member.id in config.members)
-    return _LENGTH.pack(len(data)) + data
+    return _LENGTH_PREFIX.pack(len(data)) + data
 
 
-def split_snapshot(chunks: Iterable[bytes]) -> tuple[dict[int, Member], Iterator[bytes]]:
+def split_snapshot(chunks: Iterable[bytes]) -> tuple[dict[int, ClusterMember], Iterator[bytes]]:
     """Splits a snapshot into its decoded member list and the remaining chunks, which contain the state. Raises
     `StorageError`."""
-    head, rest = cut_head(chunks)
-    return decode_members(head[_LENGTH.size :]), rest
+    header, rest = split_raw_header(chunks)
+    return decode_members(header[_LENGTH_PREFIX.size :]), rest
 
 
-def cut_head(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
+def split_raw_header(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
     """Splits a snapshot into its encoded header and the remaining chunks, which contain the state. Raises
     `StorageError`."""
     source = iter(chunks)
-    head = b""
+    header = b""
     for chunk in source:
-        head += chunk
+        header += chunk
         try:
-            found = _split_head(head)
+            parsed = _parse_header(header)
         except ValueError as error:
             raise StorageError(str(error)) from error
-        if found is not None:
+        if parsed is not None:
             break
     else:
         raise StorageError("snapshot is truncated within its member list")
-    first = found[1]
+    leftover = parsed[1]
 
-    def rest() -> Iterator[bytes]:
-        if first:
-            yield first
+    def remaining_chunks() -> Iterator[bytes]:
+        if leftover:
+            yield leftover
         yield from source
 
-    return head[: len(head) - len(first)], rest()
+    return header[: len(header) - len(leftover)], remaining_chunks()
 
 
-def _split_head(head: bytes) -> tuple[dict[int, Member], bytes] | None:
+def _parse_header(header: bytes) -> tuple[dict[int, ClusterMember], bytes] | None:
     """Parses the snapshot header and returns the members and the bytes that follow, or None if `header` is incomplete.
     Raises `ValueError`."""
-    if len(head) < _LENGTH.size:
+    if len(header) < _LENGTH_PREFIX.size:
         return None
-    end = _LENGTH.size + int(_LENGTH.unpack_from(head)[0])
-    if end > _HEAD_BYTES_MAX:
+    end = _LENGTH_PREFIX.size + int(_LENGTH_PREFIX.unpack_from(header)[0])
+    if end > _HEADER_BYTES_MAX:
         raise ValueError(f"snapshot member list is too large: {end} bytes")
-    if len(head) < end:
+    if len(header) < end:
         return None
     try:
-        return decode_members(head[_LENGTH.size : end]), head[end:]
+        return decode_members(header[_LENGTH_PREFIX.size : end]), header[end:]
     except ValueError as error:
         raise ValueError(f"cannot parse the snapshot member list: {error}") from error
 
 
-def file_at(snapshots: SnapshotStore, index: int) -> SnapshotFile | None:
+def find_snapshot_file(snapshots: SnapshotStore, index: int) -> SnapshotFile | None:
     """Returns the snapshot file at log index `index`, or None if there is none."""
     return next((file for file in reversed(snapshots.list()) if file.meta.index == index), None)
 
 
-def info_of(file: SnapshotFile) -> SnapshotInfo:
+def to_snapshot_info(file: SnapshotFile) -> SnapshotInfo:
     return SnapshotInfo(file.meta.index, file.meta.term, file.size_bytes, file.digest)
 
 
-class ContentCheck:
+class SnapshotValidator:
     """Validates that this release can read a snapshot received from a peer: its member list, and the state sections
     with their checksums.
 
@@ -135,27 +136,27 @@ class ContentCheck:
     left with nothing but an unreadable snapshot could not restart."""
 
     def __init__(self) -> None:
-        self._head: bytes | None = b""
-        self._frames = FrameCheck()
+        self._header: bytes | None = b""
+        self._frames = SectionParser()
 
     def feed(self, chunk: bytes) -> None:
         """Validates the next chunk of the snapshot. Raises `ValueError` with a description of the problem."""
-        if self._head is None:
+        if self._header is None:
             self._frames.feed(chunk)
             return
-        self._head += chunk
-        if (found := _split_head(self._head)) is not None:
-            self._head = None
-            self._frames.feed(found[1])
+        self._header += chunk
+        if (parsed := _parse_header(self._header)) is not None:
+            self._header = None
+            self._frames.feed(parsed[1])
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Verifies that the snapshot is complete. Raises `ValueError` if it is truncated."""
-        if self._head is not None:
+        if self._header is not None:
             raise ValueError("snapshot is truncated within its member list")
-        self._frames.end()
+        self._frames.finish()
 
 
-class FullSnapshots:
+class FullSnapshotReader:
     """Reads a node's snapshots in self-contained form, for peers and backups. If a local snapshot only references the
     on-disk keys, the keys are inserted as of that snapshot. The node keeps serving requests during the read.
 
@@ -163,19 +164,19 @@ class FullSnapshots:
     need."""
 
     def __init__(
-        self, snapshots: SnapshotStore, state: StateMachine, is_over: Callable[[], bool] = lambda: False
+        self, snapshots: SnapshotStore, state: StateMachine, is_stopping: Callable[[], bool] = lambda: False
     ) -> None:
         """Creates the reader and pins the on-disk keys. `is_stopping` reports that the node is shutting down; without
         it, a running `digested` call would delay the exit."""
-        self._is_over = is_over
+        self._is_stopping = is_stopping
         self._snapshots, self._state = snapshots, state
-        self._keys = state.stored_keys
+        self._keys = state.disk_keys
         self._release: Callable[[], None] | None = None if self._keys is None else state.pin_keys()
-        self._opened: dict[int, Iterator[bytes]] = {}
+        self._open_files: dict[int, Iterator[bytes]] = {}
         """Open snapshot files reserved for the next `read`, keyed by snapshot index."""
 
     def close(self) -> None:
-        self._opened = {}
+        self._open_files = {}
         release, self._release = self._release, None
         if release is not None:
             release()
@@ -183,49 +184,51 @@ class FullSnapshots:
     def read(self, snapshot: SnapshotFile, chunk_bytes: int) -> Iterator[bytes]:
         if self._keys is None:
             return self._snapshots.read(snapshot, chunk_bytes)
-        return rechunk(self._parts(snapshot), chunk_bytes)
+        return rechunk(self._iter_full_content(snapshot), chunk_bytes)
 
-    def _parts(self, snapshot: SnapshotFile) -> Iterator[bytes]:
+    def _iter_full_content(self, snapshot: SnapshotFile) -> Iterator[bytes]:
         assert self._keys is not None
         index = snapshot.meta.index
-        head, content = cut_head(self._opened.pop(index) if index in self._opened else self._open(snapshot))
-        yield head
+        header, content = split_raw_header(
+            self._open_files.pop(index) if index in self._open_files else self._open_file(snapshot)
+        )
+        yield header
         try:
-            yield from whole_content(content, self._keys, self._state.lock)
+            yield from inline_key_versions(content, self._keys, self._state.lock)
         except SnapshotError as error:
             raise StorageError(str(error)) from error
 
-    def _open(self, snapshot: SnapshotFile) -> Iterator[bytes]:
+    def _open_file(self, snapshot: SnapshotFile) -> Iterator[bytes]:
         """Opens a snapshot file eagerly, so that it stays readable even after later snapshots replace it."""
         # `snapshot` may carry the size and digest of the full content, which differ from those of the file.
-        own = file_at(self._snapshots, snapshot.meta.index) or snapshot
-        chunks = self._snapshots.read(own, limits.SNAPSHOT_CHUNK_BYTES)
+        local_file = find_snapshot_file(self._snapshots, snapshot.meta.index) or snapshot
+        chunks = self._snapshots.read(local_file, limits.SNAPSHOT_CHUNK_BYTES)
         return chain([next(chunks, b"")], chunks)
 
-    def digested(self, snapshot: SnapshotFile) -> SnapshotFile:
+    def ensure_digest(self, snapshot: SnapshotFile) -> SnapshotFile:
         """Reads the snapshot's full content and returns the snapshot with the size and digest of that content. Raises
         `StorageError`, or `Unavailable` if the node is stopping."""
         if self._keys is None:
-            return self._snapshots.digested(snapshot)
+            return self._snapshots.ensure_digest(snapshot)
         # Reading a large table takes minutes, during which the node may take several more snapshots.
-        later = self._open(snapshot)
+        reserved_file = self._open_file(snapshot)
         digest, size = blake2b(digest_size=32), 0
         for chunk in self.read(snapshot, limits.SNAPSHOT_CHUNK_BYTES):
-            if self._is_over():
+            if self._is_stopping():
                 raise Unavailable("the node is stopping")
             digest.update(chunk)
             size += len(chunk)
-        self._opened[snapshot.meta.index] = later
+        self._open_files[snapshot.meta.index] = reserved_file
         return snapshot._replace(size_bytes=size, digest=digest.digest())
 
 
-class HeldChunks:
+class SnapshotChunkIterator:
     """An iterator over snapshot chunks that closes its reader when it is exhausted, fails or is abandoned."""
 
-    def __init__(self, snapshots: FullSnapshots, chunks: Iterator[bytes]) -> None:
+    def __init__(self, snapshots: FullSnapshotReader, chunks: Iterator[bytes]) -> None:
         self._snapshots, self._chunks = snapshots, chunks
 
-    def __iter__(self) -> HeldChunks:
+    def __iter__(self) -> SnapshotChunkIterator:
         return self
 
     def __next__(self) -> bytes:

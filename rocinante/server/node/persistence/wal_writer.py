@@ -18,20 +18,20 @@ from typing import Final
 from rocinante import native
 from rocinante.formats.histogram import Histogram
 from rocinante.raft.types import Ready, SnapshotMeta
-from rocinante.runtime_env import REAL, Surroundings
+from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.node import bounds
-from rocinante.server.node.fatal import or_die
+from rocinante.server.node.fatal import abort_on_error
 from rocinante.storage.engine import LogStore
-from rocinante.storage.types import Write
-from rocinante.storage.wal import Placed
+from rocinante.storage.types import LogWrite
+from rocinante.storage.wal import PreparedWrite
 
 logger = logging.getLogger(__name__)
 
 
-BUCKETS_S: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+LATENCY_BUCKETS_S: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 
 
-class Handover:
+class WriteHandoff:
     """The point at which the WAL writer thread waits for work, with a fast path for handing it a prepared write.
 
     While the thread is idle, the driver prepares a write itself and submits it. The thread then executes it in C
@@ -39,169 +39,173 @@ class Handover:
     would delay each single entry by 0.1 ms. Without the C extension, `claim` always returns None."""
 
     def __init__(self) -> None:
-        self._inner = native.compiled.NativeWalWriter()
+        self._native = native.compiled.NativeWalWriter()
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Wakes the writer thread, or makes its next `wait` return immediately. Thread-safe."""
-        self._inner.wake()
+        self._native.wake()
 
-    def claim(self) -> Handover | None:
+    def claim(self) -> WriteHandoff | None:
         """Reserves the idle writer thread until `submit` or `release` is called, during which the caller may use the
         log. Returns None if the thread is busy or does not accept direct writes."""
-        return self if self._inner.claim() else None
+        return self if self._native.claim() else None
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Releases the claimed writer thread and wakes it."""
-        self._inner.release()
+        self._native.release()
 
-    def hand(self, write: Placed) -> None:
+    def submit(self, write: PreparedWrite) -> None:
         """Passes a prepared write to the claimed writer thread for execution."""
-        (frame,), mark = write.pieces, write.mark
-        self._inner.submit(write.file.descriptor, write.at, frame, mark.descriptor, *mark.slot(write.sequence))
+        (frame,), mark = write.buffers, write.mark
+        self._native.submit(
+            write.file.descriptor, write.offset, frame, mark.descriptor, *mark.encode_slot(write.sequence)
+        )
 
     def wait(self) -> float | None:
         """Blocks the writer thread until there is work. Returns the duration of a submitted write in seconds, or None
         if `wake` was called. Raises `OSError` if the write failed."""
-        return self._inner.wait()
+        return self._native.wait()
 
 
-class Disk:
+class WalWriter:
     """Persists Raft `Ready` batches to the WAL on a dedicated thread. `put` never blocks, because the driver produces
     no batches while `is_full` is true."""
 
-    def __init__(self, log: LogStore, around: Surroundings = REAL, handover: Handover | None = None) -> None:
+    def __init__(self, log: LogStore, env: RuntimeEnv = SYSTEM_ENV, handoff: WriteHandoff | None = None) -> None:
         self._log = log
-        self._around = around
-        self.on_written: Callable[[list[Ready]], None] = lambda _readys: None
+        self._env = env
+        self.on_written: Callable[[list[Ready]], None] = lambda _ready_batches: None
         """Callback that receives the `Ready` batches once they are durable. Set by the replica."""
         self._queue: deque[Ready | Callable[[], None] | None] = deque()
-        self._handover = handover or Handover()
-        self._handed: tuple[Ready, Placed] | None = None
+        self._handoff = handoff or WriteHandoff()
+        self._submitted_write: tuple[Ready, PreparedWrite] | None = None
         """The `Ready` and the prepared write that were submitted through the handoff."""
-        self._thread = threading.Thread(target=or_die(self._run, "WAL writer thread"), name="disk", daemon=True)
+        self._thread = threading.Thread(target=abort_on_error(self._run, "WAL writer thread"), name="disk", daemon=True)
         self._busy_since: float | None = None
         """Start time of the current write or task in monotonic seconds, or None when idle."""
-        self.tasks = 0
+        self.tasks_completed = 0
         """Number of completed compactions and other callbacks that ran between writes."""
-        self.writes = 0
-        self.readys = 0
-        self.entries = 0
-        self.bytes = 0
-        self.sync_seconds = Histogram(BUCKETS_S)
+        self.write_count = 0
+        self.batches_written = 0
+        self.entries_written = 0
+        self.bytes_written = 0
+        self.sync_seconds = Histogram(LATENCY_BUCKETS_S)
 
     def start(self) -> None:
         self._thread.start()
 
     def stop(self, timeout_s: float) -> None:
         """Stops the writer thread after all queued items are written."""
-        self._add(None)
+        self._enqueue(None)
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
     @property
     def held_bytes(self) -> int | None:
-        """The `held_bytes` value of the underlying log store. See `SegmentLog`."""
-        return self._log.held_bytes
+        """The number of entry bytes that the log store keeps in memory, or None if it keeps all of them."""
+        return self._log.entry_cache_bytes
 
     @property
-    def waiting(self) -> int:
+    def queue_length(self) -> int:
         return len(self._queue)
 
     @property
-    def pending_s(self) -> float:
+    def pending_sync_s(self) -> float:
         """Age of the oldest pending sync, which blocks all queued writes, or 0 if there is none. Thread-safe."""
         since = self._busy_since
-        return 0.0 if since is None else self._around.monotonic() - since
+        return 0.0 if since is None else self._env.monotonic() - since
 
     @property
-    def full(self) -> bool:
-        return len(self._queue) >= bounds.DISK_QUEUE_READYS_MAX
+    def is_full(self) -> bool:
+        return len(self._queue) >= bounds.WAL_QUEUE_LENGTH_MAX
 
     def put(self, ready: Ready) -> None:
         """Queues a `Ready` for writing, or hands it directly to the idle writer thread. Runs on the driver thread."""
-        claim = self._handover.claim()
+        claim = self._handoff.claim()
         if claim is None:
-            self._add(ready)
+            self._enqueue(ready)
             return
         write = None
         if not self._queue and ready.entries:
-            write = self._log.place(Write(ready.hard_state, ready.entries, ready.snapshot))
+            write = self._log.prepare_write(LogWrite(ready.hard_state, ready.entries, ready.snapshot))
         if write is None:
             self._queue.append(ready)
-            claim.let_go()
+            claim.release()
         else:
-            self._handed, self._busy_since = (ready, write), self._around.monotonic()
-            claim.hand(write)
+            self._submitted_write, self._busy_since = (ready, write), self._env.monotonic()
+            claim.submit(write)
 
-    def _add(self, item: Ready | Callable[[], None] | None) -> None:
+    def _enqueue(self, item: Ready | Callable[[], None] | None) -> None:
         self._queue.append(item)
-        self._handover.ring()
+        self._handoff.wake()
 
     def compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
         """Discards the entries covered by `snapshot` after all currently queued items are processed. The snapshot must
         be durable."""
-        self._add(lambda: self._log.compact(snapshot, keep_from))
+        self._enqueue(lambda: self._log.compact(snapshot, keep_from))
 
-    def after(self, act: Callable[[], None]) -> None:
+    def enqueue_callback(self, callback: Callable[[], None]) -> None:
         """Runs `callback` on the writer thread after all currently queued items are processed."""
-        self._add(act)
+        self._enqueue(callback)
 
     def _run(self) -> None:
-        while self._turn():
+        while self._process_queue():
             pass
 
-    def _turn(self) -> bool:
+    def _process_queue(self) -> bool:
         """Waits for work and processes one batch of queued items. Returns False when the thread should stop."""
         if not self._queue:
-            self._await_work()
-        readys: list[Ready] = []
-        while self._queue and len(readys) < bounds.DISK_QUEUE_READYS_MAX:
+            self._wait_for_work()
+        ready_batches: list[Ready] = []
+        while self._queue and len(ready_batches) < bounds.WAL_QUEUE_LENGTH_MAX:
             item = self._queue.popleft()
             if isinstance(item, Ready):
-                readys.append(item)
+                ready_batches.append(item)
                 continue
-            self._write(readys)
-            readys = []
+            self._write_batch(ready_batches)
+            ready_batches = []
             if item is None:
                 return False
-            self._busy_since = self._around.monotonic()
+            self._busy_since = self._env.monotonic()
             item()
             self._busy_since = None
-            self.tasks += 1
-        self._write(readys)
+            self.tasks_completed += 1
+        self._write_batch(ready_batches)
         return True
 
-    def _await_work(self) -> None:
+    def _wait_for_work(self) -> None:
         try:
-            took_s = self._handover.wait()
+            duration_s = self._handoff.wait()
         except OSError as error:
-            assert self._handed is not None
-            raise self._handed[1].failed(error) from error
-        if took_s is not None and self._handed is not None:
-            (ready, _), self._handed = self._handed, None
+            assert self._submitted_write is not None
+            raise self._submitted_write[1].on_failure(error) from error
+        if duration_s is not None and self._submitted_write is not None:
+            (ready, _), self._submitted_write = self._submitted_write, None
             self.on_written([ready])  # notify first, because a peer is waiting for the acknowledgment
-            self._count([ready], took_s)
+            self._record_metrics([ready], duration_s)
 
-    def _write(self, readys: list[Ready]) -> None:
-        if not readys:
+    def _write_batch(self, ready_batches: list[Ready]) -> None:
+        if not ready_batches:
             return
-        writes = [Write(ready.hard_state, ready.entries, ready.snapshot) for ready in readys if ready.must_persist]
-        took_s = None
+        writes = [
+            LogWrite(ready.hard_state, ready.entries, ready.snapshot) for ready in ready_batches if ready.must_persist
+        ]
+        duration_s = None
         if writes:
-            began = self._busy_since = self._around.monotonic()
+            started_at = self._busy_since = self._env.monotonic()
             self._log.persist(writes)
-            took_s = self._around.monotonic() - began
-        self.on_written(readys)
-        self._count(readys, took_s)
+            duration_s = self._env.monotonic() - started_at
+        self.on_written(ready_batches)
+        self._record_metrics(ready_batches, duration_s)
 
-    def _count(self, readys: list[Ready], took_s: float | None) -> None:
+    def _record_metrics(self, ready_batches: list[Ready], duration_s: float | None) -> None:
         """Updates the write metrics. `duration_s` is the write time, or None if there was nothing to write."""
         self._busy_since = None
-        self.readys += len(readys)
-        if took_s is not None:
-            self.sync_seconds.observe(took_s)
-            self.writes += 1
-        for ready in readys:
-            self.entries += len(ready.entries)
+        self.batches_written += len(ready_batches)
+        if duration_s is not None:
+            self.sync_seconds.observe(duration_s)
+            self.write_count += 1
+        for ready in ready_batches:
+            self.entries_written += len(ready.entries)
             for entry in ready.entries:
-                self.bytes += len(entry.data)
+                self.bytes_written += len(entry.data)

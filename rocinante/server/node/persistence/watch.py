@@ -18,21 +18,21 @@ from rocinante.errors import OutOfRange, ResourceExhausted, Unavailable
 from rocinante.server.node import bounds
 from rocinante.state.events import AppliedEvents
 
-_INDEX: Final = attrgetter("index")
-_BUSY_S: Final = 10.0
-FORGOTTEN_TOGETHER: Final = 4
+_INDEX_KEY: Final = attrgetter("index")
+_RECENT_ACTIVITY_S: Final = 10.0
+EVICTION_BATCH_MAX: Final = 4
 """Maximum number of entries evicted from the history per published entry. Each may hold the events of hundreds of puts,
 and no other thread runs while they are freed."""
 
 
-class Watcher:
+class WatchCursor:
     """One consumer's position in the watch history. Implements `rocinante.server.interfaces.Watch`."""
 
-    def __init__(self, hub: WatchHub, place: int, index: int) -> None:
+    def __init__(self, hub: WatchHub, position: int, index: int) -> None:
         self._hub = hub
-        self.place = place
+        self.position = position
         """Sequence number of the watcher's next event, counted from the first event that the hub published."""
-        self._given = index
+        self._delivered_index = index
         """Log index of the last delivered event, or the index after which the watch starts."""
         self._wake: SimpleQueue[None] = SimpleQueue()
         self._on_events: Callable[[], None] | None = None
@@ -41,60 +41,60 @@ class Watcher:
     def index(self) -> int:
         hub = self._hub
         with hub.lock:
-            at = self.place - hub.gone
-            if at < 0:
-                return self._given
-            until = hub.history[at].index - 1 if at < len(hub.history) else hub.told
-            return max(self._given, until)
+            offset = self.position - hub.evicted_count
+            if offset < 0:
+                return self._delivered_index
+            caught_up_index = hub.history[offset].index - 1 if offset < len(hub.history) else hub.published_index
+            return max(self._delivered_index, caught_up_index)
 
     def get(self, timeout_s: float) -> AppliedEvents | None:
-        event = self._next()
+        event = self._next_event()
         if event is not None or timeout_s <= 0:
             return event
         try:
             self._wake.get(timeout=timeout_s)
         except Empty:
             pass
-        return self._next()
+        return self._next_event()
 
-    def _next(self) -> AppliedEvents | None:
+    def _next_event(self) -> AppliedEvents | None:
         """Returns the next event and advances the position, or returns None if there is none. Raises `OutOfRange` or
         `Unavailable`."""
         hub = self._hub
         with hub.lock:
             while True:
-                at = self.place - hub.gone
-                if at < 0:
+                offset = self.position - hub.evicted_count
+                if offset < 0:
                     raise OutOfRange("the watch fell too far behind; restart it from a snapshot")
-                if at == len(hub.history):
-                    if hub.has_ended:
+                if offset == len(hub.history):
+                    if hub.is_closed:
                         raise Unavailable("the node is stopping")
                     return None
-                events = hub.history[at]
-                self.place += 1
+                events = hub.history[offset]
+                self.position += 1
                 # A watch may start after an entry that is applied but not yet published, so skip that entry.
-                if events.index > self._given:
-                    self._given = events.index
+                if events.index > self._delivered_index:
+                    self._delivered_index = events.index
                     return events
 
     def on_events(self, wake: Callable[[], None]) -> None:
         self._on_events, hub = wake, self._hub
         with hub.lock:
-            has_news = hub.has_ended or self.place - hub.gone != len(hub.history)
-        if has_news:
+            has_pending = hub.is_closed or self.position - hub.evicted_count != len(hub.history)
+        if has_pending:
             wake()
 
     def pause(self) -> None:
         self._hub.pause(self)
 
     def resume(self, index: int) -> None:
-        self._given = max(self._given, index)
-        self._hub.resume(self, self._given)
+        self._delivered_index = max(self._delivered_index, index)
+        self._hub.resume(self, self._delivered_index)
 
     def close(self) -> None:
         self._hub.remove(self)
 
-    def signal(self) -> None:
+    def notify(self) -> None:
         if self._wake.empty():
             self._wake.put(None)
         if self._on_events is not None:
@@ -106,130 +106,131 @@ class WatchHub:
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.watchers: dict[Watcher, None] = {}
+        self.watchers: dict[WatchCursor, None] = {}
         """Active watchers in registration order, which is also the order in which they are woken."""
-        self._paused: set[Watcher] = set()
+        self._paused: set[WatchCursor] = set()
         self.history: deque[AppliedEvents] = deque()
         self.history_bytes = 0
-        self.gone = 0
+        self.evicted_count = 0
         """Number of evicted events, which is also the sequence number of the first event in the history."""
-        self._complete_after = 0
+        self._complete_after_index = 0
         """The history contains all events after this log index."""
-        self.told = 0
+        self.published_index = 0
         """All events up to this log index have been published."""
-        self.has_ended = False
+        self.is_closed = False
         self.entries_max = bounds.WATCH_HISTORY_ENTRIES_MAX
-        self._begun_before = 0
-        self._busy_until_s = 0.0
-        self.begun = 0
+        self._last_watches_started = 0
+        self._active_until_s = 0.0
+        self.watches_started = 0
         """Number of watches started since the process started."""
-        self.fell_behind = 0
+        self.fell_behind_count = 0
 
     @property
     def count(self) -> int:
         return len(self.watchers) + len(self._paused)
 
-    def is_busy(self, now_s: float) -> bool:
+    def has_recent_watchers(self, now_s: float) -> bool:
         """Returns whether any watch is active or was recently, since clients that wait for a single event connect only
         briefly. The node calls this about once per second."""
-        if self.count or self.begun != self._begun_before:
-            self._begun_before, self._busy_until_s = self.begun, now_s + _BUSY_S
-        return now_s < self._busy_until_s
+        if self.count or self.watches_started != self._last_watches_started:
+            self._last_watches_started, self._active_until_s = self.watches_started, now_s + _RECENT_ACTIVITY_S
+        return now_s < self._active_until_s
 
     def reset(self, index: int) -> None:
         """Clears the history after a snapshot at `index` replaced the state, because the individual events before it
         are unknown."""
         with self.lock:
-            self.gone += len(self.history) + 1  # invalidates the position of every watcher
+            self.evicted_count += len(self.history) + 1  # invalidates the position of every watcher
             self.history.clear()
             self.history_bytes = 0
-            self._complete_after = self.told = index
+            self._complete_after_index = self.published_index = index
             watchers, self.watchers = self.watchers, {}
         for watcher in watchers:
-            watcher.signal()
+            watcher.notify()
 
     def publish(self, events: AppliedEvents) -> None:
         with self.lock:
             self.history.append(events)
             self.history_bytes += events.size_bytes
-            self.told = events.index
+            self.published_index = events.index
             if len(self.history) > self.entries_max or self.history_bytes > bounds.WATCH_HISTORY_BYTES_MAX:
-                self._forget()
+                self._evict_oldest()
             watchers = list(self.watchers)
         for watcher in watchers:
-            watcher.signal()
+            watcher.notify()
 
-    def _forget(self) -> None:
+    def _evict_oldest(self) -> None:
         """Evicts a few of the oldest entries to bring the history back within its limits. Eviction is incremental
         because one large entry may displace all others. A watcher whose position is evicted receives an error on its
         next read."""
-        for _ in range(min(FORGOTTEN_TOGETHER, len(self.history) - 1)):
+        for _ in range(min(EVICTION_BATCH_MAX, len(self.history) - 1)):
             if len(self.history) <= self.entries_max and self.history_bytes <= bounds.WATCH_HISTORY_BYTES_MAX:
                 break
-            gone = self.history.popleft()
-            self.history_bytes -= gone.size_bytes
-            self._complete_after = gone.index
-            self.gone += 1
-        for watcher in [watcher for watcher in self.watchers if watcher.place < self.gone]:
+            evicted = self.history.popleft()
+            self.history_bytes -= evicted.size_bytes
+            self._complete_after_index = evicted.index
+            self.evicted_count += 1
+        for watcher in [watcher for watcher in self.watchers if watcher.position < self.evicted_count]:
             del self.watchers[watcher]
-            self.fell_behind += 1
-            watcher.signal()
+            self.fell_behind_count += 1
+            watcher.notify()
 
     def advance(self, index: int) -> None:
         """Records that all entries up to `index` are applied and their events published."""
-        if index <= self.told:
+        if index <= self.published_index:
             return
         with self.lock:
-            self.told = index
-        self.nudge()
+            self.published_index = index
+        self.wake_all()
 
-    def nudge(self) -> None:
+    def wake_all(self) -> None:
         """Wakes all watchers without an event, for example after a compaction of old revisions."""
         with self.lock:
             watchers = list(self.watchers)
         for watcher in watchers:
-            watcher.signal()
+            watcher.notify()
 
-    def watch(self, from_index: int, applied: int) -> Watcher:
+    def watch(self, from_index: int, applied: int) -> WatchCursor:
         """Creates a watcher for all events after `from_index`, or for future events if it is 0. Raises `OutOfRange`,
         `ResourceExhausted` or `Unavailable`."""
         with self.lock:
-            if self.has_ended:
+            if self.is_closed:
                 raise Unavailable("the node is stopping")
             if self.count >= bounds.WATCHERS_MAX:
                 raise ResourceExhausted(f"too many watchers: the limit is {bounds.WATCHERS_MAX}")
             if from_index > applied:
                 raise OutOfRange(f"from_index: {from_index} is in the future; the node's applied index is {applied}")
-            if from_index and from_index < self._complete_after:
+            if from_index and from_index < self._complete_after_index:
                 raise OutOfRange(
-                    f"from_index: {from_index} is too old; only changes after {self._complete_after} are retained. Restart from a snapshot"
+                    f"from_index: {from_index} is too old; only changes after {self._complete_after_index} are "
+                    "retained. Restart from a snapshot"
                 )
-            index = from_index or max(applied, self._complete_after)
-            watcher = Watcher(self, self.gone + bisect_right(self.history, index, key=_INDEX), index)
+            index = from_index or max(applied, self._complete_after_index)
+            watcher = WatchCursor(self, self.evicted_count + bisect_right(self.history, index, key=_INDEX_KEY), index)
             self.watchers[watcher] = None
-            self.begun += 1
+            self.watches_started += 1
             return watcher
 
-    def pause(self, watcher: Watcher) -> None:
+    def pause(self, watcher: WatchCursor) -> None:
         with self.lock:
             if watcher in self.watchers:
                 del self.watchers[watcher]
                 self._paused.add(watcher)
 
-    def resume(self, watcher: Watcher, index: int) -> None:
+    def resume(self, watcher: WatchCursor, index: int) -> None:
         """Resumes a paused watcher after `index`. If the history no longer reaches back that far, the watcher fails on
         its next read."""
         with self.lock:
             if watcher not in self._paused:
                 return
             self._paused.remove(watcher)
-            if index < self._complete_after:
-                watcher.place = -1
+            if index < self._complete_after_index:
+                watcher.position = -1
                 return
-            watcher.place = self.gone + bisect_right(self.history, index, key=_INDEX)
+            watcher.position = self.evicted_count + bisect_right(self.history, index, key=_INDEX_KEY)
             self.watchers[watcher] = None
 
-    def remove(self, watcher: Watcher) -> None:
+    def remove(self, watcher: WatchCursor) -> None:
         with self.lock:
             self._paused.discard(watcher)
             self.watchers.pop(watcher, None)
@@ -237,7 +238,7 @@ class WatchHub:
     def end(self) -> None:
         """Terminates all watches because the node is stopping."""
         with self.lock:
-            self.has_ended = True
+            self.is_closed = True
             watchers, self.watchers = self.watchers, {}
         for watcher in watchers:
-            watcher.signal()
+            watcher.notify()

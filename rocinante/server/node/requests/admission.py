@@ -20,17 +20,17 @@ from rocinante.config import ClusterConfig
 from rocinante.errors import Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import NONE, Message, MessageType
-from rocinante.runtime_env import REAL, Surroundings
-from rocinante.server.interfaces import Outcome
+from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
+from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node import bounds
-from rocinante.server.peers.codec import Encoded
-from rocinante.state.command import FRAME_BYTES, Kind, framed
+from rocinante.server.peers.codec import EncodedMessage
+from rocinante.state.command import FRAME_OVERHEAD_BYTES, CommandKind, encode_framed
 
 T = TypeVar("T")
 
 _PENDING: Final = "PENDING"
 _FINISHED: Final = "FINISHED"
-_OPEN: Final = (_PENDING, "RUNNING")
+_UNFINISHED_STATES: Final = (_PENDING, "RUNNING")
 """State names as defined by `concurrent.futures.Future`."""
 _LOCK: Final = RLock()
 """Lock shared by all promises. It is held only briefly, and one lock per promise would cost more."""
@@ -60,15 +60,15 @@ class Promise(Future[T]):
         return False
 
     def done(self) -> bool:
-        return self._state not in _OPEN
+        return self._state not in _UNFINISHED_STATES
 
     def set_result(self, result: T) -> None:
         with _LOCK:
-            is_simple = self._state == _PENDING and "_condition" not in self.__dict__
-            if is_simple:
+            use_fast_path = self._state == _PENDING and "_condition" not in self.__dict__
+            if use_fast_path:
                 self._result = result
                 self._state = _FINISHED
-        if not is_simple:
+        if not use_fast_path:
             super().set_result(result)
         elif self._done_callbacks:
             self._invoke_callbacks()
@@ -89,19 +89,19 @@ class Promise(Future[T]):
         return super().result(timeout)
 
 
-def fail(future: Future[Any], error: BaseException) -> None:
+def fail_future(future: Future[Any], error: BaseException) -> None:
     """Sets an exception on a future unless it is already done."""
     if not future.done():
         future.set_exception(error)
 
 
-class Admission:
+class AdmissionControl:
     """Decides whether the node accepts client requests, and assigns their deadlines. Thread-safe."""
 
-    def __init__(self, config: ClusterConfig, around: Surroundings = REAL) -> None:
+    def __init__(self, config: ClusterConfig, env: RuntimeEnv = SYSTEM_ENV) -> None:
         self.config = config
         """The configuration currently in effect."""
-        self._monotonic = around.monotonic
+        self._monotonic = env.monotonic
         self.replayed = threading.Event()
         """Set once all entries committed before startup have been applied."""
         self.stopping = threading.Event()
@@ -113,14 +113,14 @@ class Admission:
         self.log_conflict = ""
         """Alarm text if this node's committed log conflicts with the leader's, or "". See
         `server/node/consensus/log_conflict.py`."""
-        self.leaves = ""
+        self.drain_reason = ""
         """Reason why the node is draining, or "" if it is not. A draining node will soon reject requests but still
         serves those that arrive. Set this before the state that makes the node not ready."""
         self.leader = NONE
         """ID of the current leader, passed as a hint to rejected clients."""
 
     @property
-    def refusal(self) -> str:
+    def rejection_reason(self) -> str:
         """Reason why the node rejects client requests, or "" if it accepts them."""
         if self.stopping.is_set():
             return "the node is stopping"
@@ -135,8 +135,10 @@ class Admission:
 
     def deadline(self, timeout_s: float | None = None) -> float:
         """Returns the monotonic deadline for a request that starts now."""
-        own_s = self.config.timers.request_timeout_ms / 1000
-        return self._monotonic() + (own_s if timeout_s is None else min(timeout_s, limits.REQUEST_TIMEOUT_S_MAX))
+        default_timeout_s = self.config.timers.request_timeout_ms / 1000
+        return self._monotonic() + (
+            default_timeout_s if timeout_s is None else min(timeout_s, limits.REQUEST_TIMEOUT_S_MAX)
+        )
 
     @property
     def forward_retry_s(self) -> float:
@@ -151,7 +153,7 @@ class Admission:
     def admit(self, timeout_s: float | None = None) -> float:
         """Admits a client request and returns its deadline. Raises `Unavailable` if the node is not accepting requests.
         A draining node still accepts them."""
-        if (self.log_conflict or not self.leaves) and (reason := self.refusal):
+        if (self.log_conflict or not self.drain_reason) and (reason := self.rejection_reason):
             raise Unavailable(f"{protocol_texts.NOT_READY}: {reason}", leader=self.leader)
         return self.deadline(timeout_s)
 
@@ -160,27 +162,27 @@ class Admission:
 class Proposal:
     """A client command, or a batch of commands submitted together, tracked from arrival until its outcome is known."""
 
-    kind: Kind
+    kind: CommandKind
     bodies: Sequence[bytes | memoryview]
     """Bodies of the commands that have no request ID yet."""
     deadline: float
     """Deadline on the monotonic clock."""
-    is_several: bool = False
+    is_batch: bool = False
     """Whether the outcome is a list of results. An error in the list applies to one command only."""
-    is_own: bool = True
+    uses_node_session: bool = True
     """Whether the request ID comes from the node's own session, in which case the node may assign a new one."""
-    future: Future[Outcome] = field(default_factory=Promise)
+    future: Future[ProposalOutcome] = field(default_factory=Promise)
     size_bytes: int = 0
     """Total size of the frames."""
     frames: Sequence[bytes] = ()
     """The commands framed with their request IDs, as they will appear in a log entry."""
-    key: tuple[int, int] = (0, 0)
+    request_id: tuple[int, int] = (0, 0)
     """Session ID and sequence number of the first command. The other commands have consecutive sequence numbers."""
-    tries: int = 0
+    attempts: int = 0
     """Number of times the command was proposed or forwarded. If it is 0, the command was definitely not applied."""
-    refused: str = ""
+    rejection_reason: str = ""
     """Reason why the last attempt was rejected."""
-    exhausted: bool = False
+    is_resource_exhausted: bool = False
 
     @property
     def count(self) -> int:
@@ -188,60 +190,60 @@ class Proposal:
 
     @property
     def contents(self) -> Sequence[bytes | memoryview]:
-        return self.bodies or [memoryview(frame)[FRAME_BYTES:] for frame in self.frames]
+        return self.bodies or [memoryview(frame)[FRAME_OVERHEAD_BYTES:] for frame in self.frames]
 
-    def name(self, session: int, seq: int, ack: int) -> None:
+    def assign_request_ids(self, session: int, seq: int, ack: int) -> None:
         kind = self.kind
-        self.frames = [framed(kind, session, number, ack, body) for number, body in enumerate(self.bodies, seq)]
-        self.key, self.bodies = (session, seq), ()
+        self.frames = [encode_framed(kind, session, number, ack, body) for number, body in enumerate(self.bodies, seq)]
+        self.request_id, self.bodies = (session, seq), ()
 
 
-class Gateway:
+class NodeSession:
     """The node's own session, which provides request IDs for commands from clients without a session. It is not used
     until it is open."""
 
-    def __init__(self, chance: Random) -> None:
-        self.session = chance.getrandbits(64) or 1
+    def __init__(self, rng: Random) -> None:
+        self.session = rng.getrandbits(64) or 1
         self.is_open = self.is_opening = False
         self._next_seq = 1
         self.outstanding: dict[int, None] = {}
         """First sequence number of each unresolved proposal, in ascending order."""
 
-    def name(self, proposal: Proposal) -> None:
-        first = self._next_seq
+    def assign_request_ids(self, proposal: Proposal) -> None:
+        first_seq = self._next_seq
         self._next_seq += proposal.count
-        self.outstanding[first] = None
+        self.outstanding[first_seq] = None
         # `ack` is the lowest sequence number whose result is still needed (Raft dissertation, section 6.3).
-        proposal.name(self.session, first, ack=next(iter(self.outstanding)))
+        proposal.assign_request_ids(self.session, first_seq, ack=next(iter(self.outstanding)))
 
 
 class FrameSender(Protocol):
-    def __call__(self, to: int, frame: pb.PeerMessage | Encoded, *, urgent: bool = False) -> bool: ...
+    def __call__(self, to: int, frame: pb.PeerMessage | EncodedMessage, *, urgent: bool = False) -> bool: ...
 
 
 @dataclass(slots=True)
-class Work:
+class IngressBatch:
     """The messages, frames and callbacks that the driver takes from the ingress queue in one step."""
 
     messages: list[Message] = field(default_factory=list)
     frames: list[tuple[int, pb.PeerMessage]] = field(default_factory=list)
     """(sender, frame) pairs for forwarded requests, ReadIndex messages and node information."""
-    acts: list[Callable[[], None]] = field(default_factory=list)
+    callbacks: list[Callable[[], None]] = field(default_factory=list)
 
 
-class Ingress:
+class IngressQueue:
     """Bounded queue of peer messages and callbacks for the driver. Thread-safe, but only the driver may call
     `drain`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._work = Work()
+        self._work = IngressBatch()
         self._scheduled = False
-        self.settled = 0
+        self.settled_index = 0
         """Log index for which a successful append response need not wake the driver, or 0 if there is none. See
-        `Behaviour.settled`."""
-        self.is_level = False
-        """Whether this node is the leader and all followers have its entire log. See `Behaviour.is_level`."""
+        `RoleState.deferrable_ack_index`."""
+        self.all_caught_up = False
+        """Whether this node is the leader and all followers have its entire log. See `RoleState.all_caught_up`."""
         self.on_work: Callable[[], None] = lambda: None
         """Callback that schedules a driver iteration. Runs on the thread that submitted the work."""
         self.messages_dropped = 0
@@ -255,33 +257,37 @@ class Ingress:
     def put_messages(self, messages: list[Message], frames: list[tuple[int, pb.PeerMessage]]) -> None:
         """Queues messages from a peer. Drops them if the queue is full, which is safe because Raft retransmits."""
         with self._lock:
-            room = bounds.INGRESS_MESSAGES_MAX - len(self._work.messages) - len(self._work.frames)
-            if len(messages) + len(frames) > room:
+            free_slots = bounds.INGRESS_MESSAGES_MAX - len(self._work.messages) - len(self._work.frames)
+            if len(messages) + len(frames) > free_slots:
                 self.messages_dropped += len(messages) + len(frames)
                 return
             self._work.messages.extend(messages)
             self._work.frames.extend(frames)
-        if frames or not self.settled or not all(map(self._can_wait, messages)):
+        if frames or not self.settled_index or not all(map(self._can_defer, messages)):
             self.wake()
 
-    def _can_wait(self, message: Message) -> bool:
+    def _can_defer(self, message: Message) -> bool:
         """Returns whether a message can wait until another one wakes the driver."""
         if message.type is MessageType.HEARTBEAT_RESPONSE:
-            return self.is_level and not message.context
-        return message.type is MessageType.APPEND_RESPONSE and message.log_index == self.settled and not message.reject
+            return self.all_caught_up and not message.context
+        return (
+            message.type is MessageType.APPEND_RESPONSE
+            and message.log_index == self.settled_index
+            and not message.reject
+        )
 
-    def put_act(self, act: Callable[[], None]) -> None:
+    def put_callback(self, callback: Callable[[], None]) -> None:
         """Queues `callback` to run on the driver thread. Raises `Unavailable` if too many callbacks are queued, which
         indicates that the driver has stalled."""
         with self._lock:
-            if len(self._work.acts) >= bounds.INGRESS_MESSAGES_MAX:
+            if len(self._work.callbacks) >= bounds.INGRESS_MESSAGES_MAX:
                 raise Unavailable("the node is overloaded: its driver queue is full")
-            self._work.acts.append(act)
+            self._work.callbacks.append(callback)
         self.wake()
 
-    def take(self) -> Work:
+    def drain(self) -> IngressBatch:
         """Removes and returns all queued work."""
         self._scheduled = False  # reset first, so that work queued from here on wakes the driver again
         with self._lock:
-            work, self._work = self._work, Work()
+            work, self._work = self._work, IngressBatch()
         return work

@@ -22,25 +22,31 @@ from typing import Final, NamedTuple
 from rocinante.errors import OutcomeUnknown, ResourceExhausted, RocinanteError, SessionExpired, Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
-from rocinante.raft.types import NONE, ProposalDropped, Role
-from rocinante.runtime_env import REAL, Surroundings
-from rocinante.server.interfaces import Outcome, SessionRef
+from rocinante.raft.types import NONE, ProposalDropped, RaftRole
+from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
+from rocinante.server.interfaces import ProposalOutcome, SessionRequestId
 from rocinante.server.node import bounds
-from rocinante.server.node.requests.admission import Admission, FrameSender, Gateway, Proposal, fail
-from rocinante.server.node.requests.quotas import Quotas
+from rocinante.server.node.requests.admission import AdmissionControl, FrameSender, NodeSession, Proposal, fail_future
+from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.server.peers.codec import encode_forward
 from rocinante.state import command
-from rocinante.state.command import FRAME_BYTES, Kind, Made, decoded, encoded_answer
+from rocinante.state.command import (
+    FRAME_OVERHEAD_BYTES,
+    CommandKind,
+    CommandResult,
+    decode_if_encoded,
+    serialize_kv_response,
+)
 
-_NO_LEADER: Final = "there is currently no leader"
-_APART_S: Final = 1.0
+_NO_LEADER_MESSAGE: Final = "there is currently no leader"
+_LEADER_FULL_PERIOD_S: Final = 1.0
 """How long this node assumes that the leader is out of space after it rejected a command for that reason."""
 
 
-class _Forward(NamedTuple):
+class _PendingForward(NamedTuple):
     """A batch of proposals that was forwarded to the leader in one frame."""
 
-    at_s: float
+    sent_at_s: float
     batch: list[Proposal]
 
     @property
@@ -58,137 +64,143 @@ class Proposer:
     def __init__(
         self,
         core: Raft,
-        admission: Admission,
-        quotas: Quotas,
+        admission: AdmissionControl,
+        quotas: QuotaManager,
         send_frame: FrameSender,
         wake: Callable[[], None],
-        preface: Callable[[], bytes] = bytes,
-        around: Surroundings = REAL,
+        entry_prefix: Callable[[], bytes] = bytes,
+        env: RuntimeEnv = SYSTEM_ENV,
     ) -> None:
         """Creates the proposer. `wake` schedules a driver iteration. `entry_prefix` returns the commands that this node
         prepends to each entry when it is the leader."""
         self._core, self._admission, self._quotas = core, admission, quotas
-        self._send_frame, self._wake, self._preface = send_frame, wake, preface
-        self._chance, self._monotonic = around.chance, around.monotonic
+        self._send_frame, self._wake, self._entry_prefix = send_frame, wake, entry_prefix
+        self._rng, self._monotonic = env.rng, env.monotonic
         self._lock = threading.Lock()
-        self._new: list[Proposal] = []
+        self._incoming: list[Proposal] = []
         """Proposals that arrived since the driver's last iteration."""
-        self._named: dict[tuple[int, int], Proposal] = {}
+        self._by_request_id: dict[tuple[int, int], Proposal] = {}
         """Unresolved proposals by request ID. A command without a client session has no request ID until it is first
         proposed."""
-        self.gateway = Gateway(self._chance)
-        self.open = self.open_bytes = 0
+        self.node_session = NodeSession(self._rng)
+        self.pending_count = self.pending_bytes = 0
         """Count and total size of the unresolved commands. Both are limited."""
-        self._waiting: deque[Proposal] = deque()
+        self._queue: deque[Proposal] = deque()
         """Proposals queued for appending or forwarding. Some may already have failed."""
-        self._waiting_bytes = 0
-        self._held: list[Proposal] = []
+        self._queued_bytes = 0
+        self._awaiting_session: list[Proposal] = []
         """Proposals that are waiting for the node session to open."""
-        self._soonest = inf
+        self._earliest_deadline = inf
         """No proposal's deadline is earlier than this time."""
-        self._forwards: dict[int, _Forward] = {}
+        self._forwards: dict[int, _PendingForward] = {}
         """In-flight forwards by number, oldest first."""
-        self._forward_number = self._chance.getrandbits(48)
+        self._forward_number = self._rng.getrandbits(48)
         """Number of the last forward. Starts at a random value, so that a rejection meant for a previous run of this
         node is not mistaken for a current one."""
-        self._awaited: Future[Outcome] | None = None
+        self._awaited_future: Future[ProposalOutcome] | None = None
         """Future whose completion allows another forward, if further proposals are waiting for one."""
-        self._place = (0, NONE)
+        self._term_and_leader = (0, NONE)
         """The (term, leader) to which the outstanding proposals were submitted."""
-        self._pause_until = 0.0
+        self._backoff_until = 0.0
         """After a rejection, no proposal is submitted before this time. Otherwise leader and follower would bounce the
         same proposals back and forth."""
-        self._apart_until = 0.0
+        self._leader_full_until = 0.0
         """Time until which the leader is assumed to be out of space. Commands that free space are then forwarded in
         separate frames, because the leader rejects a frame if any command in it needs space."""
-        self.entries = self.forwarded = self.retried = self.dropped = self.refused = self.resolved = self.unknown = 0
+        self.entries_proposed = self.forwarded_count = self.retried_count = self.forwards_rejected = (
+            self.rejected_count
+        ) = self.resolved_count = self.unknown_outcome_count = 0
 
     # --- thread-safe methods
 
     def propose(
         self,
-        kind: Kind,
+        kind: CommandKind,
         bodies: Sequence[bytes],
-        session: SessionRef | None = None,
+        session: SessionRequestId | None = None,
         timeout_s: float | None = None,
         *,
-        is_several: bool = False,
-    ) -> Future[Outcome]:
+        is_batch: bool = False,
+    ) -> Future[ProposalOutcome]:
         """Admits client commands and proposes them in a single entry. Implements `NodePort.propose`, or
-        `NodePort.propose_together` if `is_batch` is set."""
+        `NodePort.propose_batch` if `is_batch` is set."""
         deadline = self._admission.admit(timeout_s)
         for body in bodies:
             self._quotas.check(kind, body)
-        return self.add(Proposal(kind, bodies, deadline, is_several), session)
+        return self.enqueue(Proposal(kind, bodies, deadline, is_batch), session)
 
-    def propose_own(self, kind: Kind, body: bytes) -> Future[Outcome]:
+    def propose_internal(self, kind: CommandKind, body: bytes) -> Future[ProposalOutcome]:
         """Proposes a command on behalf of the node itself, bypassing the quotas."""
-        return self.add(Proposal(kind, (body,), self._admission.admit()))
+        return self.enqueue(Proposal(kind, (body,), self._admission.admit()))
 
-    def add(self, proposal: Proposal, session: SessionRef | None = None) -> Future[Outcome]:
+    def enqueue(self, proposal: Proposal, session: SessionRequestId | None = None) -> Future[ProposalOutcome]:
         """Queues a proposal for the driver and returns its future. Raises `ResourceExhausted` if too many commands are
         unresolved.
 
         If a client retries a command whose first attempt is still unresolved, it receives the future of the first
         attempt."""
-        most, size = self._admission.config.limits, FRAME_BYTES * proposal.count + sum(map(len, proposal.contents))
+        request_limits, size = (
+            self._admission.config.limits,
+            FRAME_OVERHEAD_BYTES * proposal.count + sum(map(len, proposal.contents)),
+        )
         with self._lock:
-            if session is not None and (known := self._named.get((session.session, session.seq))):
-                return known.future
-            is_full = self.open + proposal.count > most.ingress_proposals
-            if is_full or (self.open and self.open_bytes + size > most.ingress_bytes):
-                self.refused += 1
+            if session is not None and (existing := self._by_request_id.get((session.session, session.seq))):
+                return existing.future
+            is_full = self.pending_count + proposal.count > request_limits.ingress_proposals
+            if is_full or (self.pending_count and self.pending_bytes + size > request_limits.ingress_bytes):
+                self.rejected_count += 1
                 raise ResourceExhausted(
-                    f"too many pending requests ({self.open} requests, {self.open_bytes} bytes); retry shortly"
+                    f"too many pending requests ({self.pending_count} requests, {self.pending_bytes} bytes); "
+                    "retry shortly"
                 )
-            self.open += proposal.count
-            self.open_bytes += size
+            self.pending_count += proposal.count
+            self.pending_bytes += size
             proposal.size_bytes = size
             if session is not None:
-                proposal.is_own = False
-                proposal.name(*session)
-                self._named[proposal.key] = proposal
-            self._new.append(proposal)
+                proposal.uses_node_session = False
+                proposal.assign_request_ids(*session)
+                self._by_request_id[proposal.request_id] = proposal
+            self._incoming.append(proposal)
         self._wake()
         return proposal.future
 
     # --- outcomes
 
-    def _forget(self, proposal: Proposal) -> None:
+    def _untrack(self, proposal: Proposal) -> None:
         """Stops tracking a resolved proposal and releases its share of the limits. The caller must hold the lock."""
-        self.open -= proposal.count
-        self.open_bytes -= proposal.size_bytes
+        self.pending_count -= proposal.count
+        self.pending_bytes -= proposal.size_bytes
         if proposal.frames:
-            del self._named[proposal.key]
-            if proposal.key[0] == self.gateway.session:
-                self.gateway.outstanding.pop(proposal.key[1], None)
+            del self._by_request_id[proposal.request_id]
+            if proposal.request_id[0] == self.node_session.session:
+                self.node_session.outstanding.pop(proposal.request_id[1], None)
 
-    def resolve(self, index: int, term: int, outcomes: Iterable[tuple[int, int, Made]]) -> None:
+    def resolve(self, index: int, term: int, outcomes: Iterable[tuple[int, int, CommandResult]]) -> None:
         """Resolves the proposals contained in the applied entry at `index`. `outcomes` has a (session, seq, outcome)
         tuple for each of its commands."""
-        if not self._named:  # the common case on followers
+        if not self._by_request_id:  # the common case on followers
             return
         done: list[tuple[Proposal, object]] = []
-        left = iter(outcomes)
+        remaining = iter(outcomes)
         with self._lock:
-            for session, seq, made in left:
-                proposal = self._named.get((session, seq))
+            for session, seq, command_result in remaining:
+                proposal = self._by_request_id.get((session, seq))
                 if proposal is None:
                     continue
-                self._forget(proposal)
-                self.resolved += proposal.count
-                if proposal.is_several:  # the rest of the batch follows in the same entry
-                    others = [encoded_answer(other) for _, _, other in islice(left, proposal.count - 1)]
-                    done.append((proposal, _together([encoded_answer(made), *others])))
+                self._untrack(proposal)
+                self.resolved_count += proposal.count
+                if proposal.is_batch:  # the rest of the batch follows in the same entry
+                    others = [serialize_kv_response(other) for _, _, other in islice(remaining, proposal.count - 1)]
+                    done.append((proposal, _combine_results([serialize_kv_response(command_result), *others])))
                 else:
-                    done.append((proposal, decoded(made)))
+                    done.append((proposal, decode_if_encoded(command_result)))
         for proposal, result in done:
-            if isinstance(result, SessionExpired) and (proposal.is_own or proposal.tries > 1):
+            if isinstance(result, SessionExpired) and (proposal.uses_node_session or proposal.attempts > 1):
                 self._retry_or_fail(proposal)
             elif isinstance(result, RocinanteError):
-                fail(proposal.future, result)
+                fail_future(proposal.future, result)
             elif not proposal.future.done():
-                proposal.future.set_result(Outcome(index, term, result))
+                proposal.future.set_result(ProposalOutcome(index, term, result))
 
     def _retry_or_fail(self, proposal: Proposal) -> None:
         """Retries or fails a command whose session has expired or whose result is no longer retained.
@@ -196,228 +208,238 @@ class Proposer:
         After a single attempt, the command was definitely not applied, so it is retried with a new request ID. After
         several attempts, the first one may have been applied: this node may have received a snapshot instead of that
         entry."""
-        if proposal.tries != 1:
-            self.unknown += 1
-            fail(proposal.future, OutcomeUnknown("the session expired while the request was pending: the write may have been applied"))
+        if proposal.attempts != 1:
+            self.unknown_outcome_count += 1
+            fail_future(
+                proposal.future,
+                OutcomeUnknown("the session expired while the request was pending: the write may have been applied"),
+            )
             return
-        if proposal.key[0] == self.gateway.session:
-            self._end(self.gateway)
-        again = Proposal(proposal.kind, proposal.contents, proposal.deadline, proposal.is_several)
-        again.future = proposal.future
+        if proposal.request_id[0] == self.node_session.session:
+            self._replace_node_session(self.node_session)
+        retry = Proposal(proposal.kind, proposal.contents, proposal.deadline, proposal.is_batch)
+        retry.future = proposal.future
         try:
-            self.add(again)
+            self.enqueue(retry)
         except ResourceExhausted as error:
-            fail(again.future, error)
+            fail_future(retry.future, error)
 
-    def give_up(self, proposal: Proposal, why: str = "timed out") -> None:
+    def abort_proposal(self, proposal: Proposal, reason: str = "timed out") -> None:
         """Fails a proposal because it timed out, or because the node is stopping or disabled."""
         with self._lock:
-            if proposal.future.done() or (proposal.frames and proposal.key not in self._named):
+            if proposal.future.done() or (proposal.frames and proposal.request_id not in self._by_request_id):
                 return
-            self._forget(proposal)
-        if proposal.tries:
-            self.unknown += 1
-            unsure = f"{why}: the write may still be applied; use a client session to retry it safely"
-            fail(proposal.future, OutcomeUnknown(unsure))
-        elif proposal.exhausted:
-            fail(proposal.future, ResourceExhausted(proposal.refused))
+            self._untrack(proposal)
+        if proposal.attempts:
+            self.unknown_outcome_count += 1
+            message = f"{reason}: the write may still be applied; use a client session to retry it safely"
+            fail_future(proposal.future, OutcomeUnknown(message))
+        elif proposal.is_resource_exhausted:
+            fail_future(proposal.future, ResourceExhausted(proposal.rejection_reason))
         else:
-            fail(proposal.future, Unavailable(proposal.refused or f"{why}: the write was not proposed"))
+            fail_future(
+                proposal.future, Unavailable(proposal.rejection_reason or f"{reason}: the write was not proposed")
+            )
 
     # --- node session
 
-    def _has_name(self, proposal: Proposal) -> bool:
+    def _ensure_request_ids(self, proposal: Proposal) -> bool:
         """Assigns request IDs to a proposal that has none. Returns False if that is not possible because the node
         session is not open yet."""
         if proposal.frames:
             return True
         with self._lock:
-            if self.gateway.is_open:
-                self.gateway.name(proposal)
-                self._named[proposal.key] = proposal
-            return self.gateway.is_open
+            if self.node_session.is_open:
+                self.node_session.assign_request_ids(proposal)
+                self._by_request_id[proposal.request_id] = proposal
+            return self.node_session.is_open
 
-    def _open_gateway(self) -> None:
+    def _open_node_session(self) -> None:
         """Proposes opening the node session. Call it only while a leader is known."""
-        gateway = self.gateway
+        node_session = self.node_session
 
-        def opened(future: Future[Outcome]) -> None:
-            gateway.is_opening, gateway.is_open = False, future.exception() is None
+        def on_opened(future: Future[ProposalOutcome]) -> None:
+            node_session.is_opening, node_session.is_open = False, future.exception() is None
             if isinstance(future.exception(), OutcomeUnknown):
-                self._end(gateway)  # it is unknown whether the session was opened
+                self._replace_node_session(node_session)  # it is unknown whether the session was opened
             self._wake()
 
-        opening = Proposal(Kind.SESSION_OPEN, (b"",), self._admission.deadline())
+        open_proposal = Proposal(CommandKind.SESSION_OPEN, (b"",), self._admission.deadline())
         try:
-            future = self.add(opening, SessionRef(gateway.session, 0))
+            future = self.enqueue(open_proposal, SessionRequestId(node_session.session, 0))
         except ResourceExhausted:
             return  # the next iteration retries
-        gateway.is_opening = True
-        future.add_done_callback(opened)
+        node_session.is_opening = True
+        future.add_done_callback(on_opened)
 
-    def _end(self, gateway: Gateway) -> None:
+    def _replace_node_session(self, node_session: NodeSession) -> None:
         """Replaces the given node session with a new one, unless it has already been replaced."""
         with self._lock:
-            if gateway is self.gateway:
-                self.gateway = Gateway(self._chance)
+            if node_session is self.node_session:
+                self.node_session = NodeSession(self._rng)
 
     # --- appending and forwarding
 
     @property
-    def unplaced(self) -> int:
+    def queue_length(self) -> int:
         """Number of proposals that have not been appended or forwarded yet."""
-        return len(self._new) + len(self._waiting) + len(self._held)
+        return len(self._incoming) + len(self._queue) + len(self._awaiting_session)
 
-    def _take_new(self) -> None:
+    def _drain_incoming(self) -> None:
         with self._lock:
-            new, self._new = self._new, []
-        self._waiting.extend(new)
-        self._waiting_bytes += sum([proposal.size_bytes for proposal in new])
-        self._soonest = min([self._soonest, *[proposal.deadline for proposal in new]])
+            incoming, self._incoming = self._incoming, []
+        self._queue.extend(incoming)
+        self._queued_bytes += sum([proposal.size_bytes for proposal in incoming])
+        self._earliest_deadline = min([self._earliest_deadline, *[proposal.deadline for proposal in incoming]])
 
-    def _put_first(self, proposals: list[Proposal]) -> None:
-        self._waiting.extendleft(reversed(proposals))
-        self._waiting_bytes += sum(proposal.size_bytes for proposal in proposals)
+    def _requeue_at_front(self, proposals: list[Proposal]) -> None:
+        self._queue.extendleft(reversed(proposals))
+        self._queued_bytes += sum(proposal.size_bytes for proposal in proposals)
 
-    def run(self) -> None:
+    def process_queue(self) -> None:
         """Appends the queued proposals to the log if this node is the leader, or forwards them to the leader."""
         core = self._core
-        if self._new:
-            self._take_new()
-        place = (core.term, core.leader)
-        if place != self._place:
-            self._place = place
-            self._pause_until = 0.0
+        if self._incoming:
+            self._drain_incoming()
+        term_and_leader = (core.term, core.leader)
+        if term_and_leader != self._term_and_leader:
+            self._term_and_leader = term_and_leader
+            self._backoff_until = 0.0
             self._forwards.clear()
             if core.leader != NONE:
-                self._place_again(self.named(), "the leader changed")
+                self._retry_proposals(self.proposals_with_id(), "the leader changed")
         if core.leader != NONE:
-            if not self.gateway.is_open and not self.gateway.is_opening:
-                self._open_gateway()
-            elif self._held and self.gateway.is_open:
-                held, self._held = self._held, []
-                self._put_first(held)
-        if not self._waiting or self._monotonic() < self._pause_until:
+            if not self.node_session.is_open and not self.node_session.is_opening:
+                self._open_node_session()
+            elif self._awaiting_session and self.node_session.is_open:
+                awaiting_session, self._awaiting_session = self._awaiting_session, []
+                self._requeue_at_front(awaiting_session)
+        if not self._queue or self._monotonic() < self._backoff_until:
             return
         if core.leader == NONE:
-            self._refuse(_NO_LEADER)
-        elif core.role is Role.LEADER:
-            self._append()
+            self._back_off(_NO_LEADER_MESSAGE)
+        elif core.role is RaftRole.LEADER:
+            self._append_queued()
         else:
-            self._forward(core.leader)
+            self._forward_queued(core.leader)
 
-    def _refuse(self, reason: str, *, exhausted: bool = False) -> None:
+    def _back_off(self, reason: str, *, exhausted: bool = False) -> None:
         """Records a rejection on all queued proposals and backs off, leaving them queued. Without the backoff, each new
         request would rescan the entire queue."""
-        self._pause_until = self._monotonic() + bounds.REFUSED_PAUSE_S
-        for proposal in self._waiting:
-            proposal.refused, proposal.exhausted = reason, exhausted
+        self._backoff_until = self._monotonic() + bounds.REJECTION_BACKOFF_S
+        for proposal in self._queue:
+            proposal.rejection_reason, proposal.is_resource_exhausted = reason, exhausted
 
-    def _place_again(self, placed: Iterable[Proposal], why: str) -> None:
+    def _retry_proposals(self, proposals: Iterable[Proposal], reason: str) -> None:
         """Requeues proposals whose previous attempt has an unknown outcome."""
-        waiting = set(self._waiting)
-        again: list[Proposal] = []
-        for proposal in placed:
-            if not proposal.tries or proposal in waiting:
+        queued = set(self._queue)
+        retries: list[Proposal] = []
+        for proposal in proposals:
+            if not proposal.attempts or proposal in queued:
                 continue
-            if proposal.kind is Kind.SESSION_OPEN:
+            if proposal.kind is CommandKind.SESSION_OPEN:
                 # A duplicate could arrive after the session was used and closed. It would reopen the session without
                 # its deduplication state, and retried commands would be applied twice.
-                self.give_up(proposal, why)
+                self.abort_proposal(proposal, reason)
             else:
-                again.append(proposal)
-        self.retried += len(again)
-        self._put_first(again)
+                retries.append(proposal)
+        self.retried_count += len(retries)
+        self._requeue_at_front(retries)
 
-    def _batch(self) -> list[Proposal]:
+    def _next_batch(self) -> list[Proposal]:
         """Dequeues the next proposals that fit into one entry, discarding those that have already failed."""
         batch: list[Proposal] = []
         size = commands = 0
-        apart = self._monotonic() < self._apart_until
-        while self._waiting:
-            proposal = self._waiting[0]
+        is_leader_full = self._monotonic() < self._leader_full_until
+        while self._queue:
+            proposal = self._queue[0]
             size += proposal.size_bytes
             commands += proposal.count
             is_full = size > bounds.ENTRY_BYTES_MAX or commands > bounds.ENTRY_COMMANDS_MAX
-            if batch and (is_full or (apart and self._frees(proposal) != self._frees(batch[0]))):
+            if batch and (is_full or (is_leader_full and self._frees_space(proposal) != self._frees_space(batch[0]))):
                 break
-            self._waiting.popleft()
-            self._waiting_bytes -= proposal.size_bytes
+            self._queue.popleft()
+            self._queued_bytes -= proposal.size_bytes
             if not proposal.future.done():
-                (batch if self._has_name(proposal) else self._held).append(proposal)
+                (batch if self._ensure_request_ids(proposal) else self._awaiting_session).append(proposal)
         return batch
 
-    def _gathering(self, under_way: int, most: int) -> bool:
+    def _should_wait_for_batch(self, in_flight: int, in_flight_max: int) -> bool:
         """Returns whether to wait for more proposals (group commit), which is the case if the queue is small and enough
         entries are in flight. A response triggers the next driver iteration."""
-        return under_way >= most and self._waiting_bytes < bounds.GROUP_BYTES
+        return in_flight >= in_flight_max and self._queued_bytes < bounds.GROUP_COMMIT_BYTES
 
-    def _append(self) -> None:
+    def _append_queued(self) -> None:
         log = self._core.log
         while (
-            self._waiting
-            and not self._gathering(log.last_index - log.commit, bounds.GROUP_ENTRIES)
-            and (batch := self._batch())
+            self._queue
+            and not self._should_wait_for_batch(log.last_index - log.commit, bounds.GROUP_COMMIT_ENTRIES)
+            and (batch := self._next_batch())
         ):
             try:
-                preface, frames = self._preface(), [frame for proposal in batch for frame in proposal.frames]
-                self._core.propose(b"".join([preface, *frames] if preface else frames))  # avoids copying a single frame
+                entry_prefix, frames = self._entry_prefix(), [frame for proposal in batch for frame in proposal.frames]
+                # Avoids copying a single frame.
+                self._core.propose(b"".join([entry_prefix, *frames] if entry_prefix else frames))
             except ProposalDropped as error:
-                self._put_first(batch)
-                self._refuse(f"the leader is temporarily not accepting writes: {error.reason}", exhausted=error.over_limit)
+                self._requeue_at_front(batch)
+                self._back_off(
+                    f"the leader is temporarily not accepting writes: {error.reason}", exhausted=error.over_limit
+                )
                 return
-            self.entries += 1
+            self.entries_proposed += 1
             for proposal in batch:
-                proposal.tries += 1
+                proposal.attempts += 1
 
-    def _forward(self, leader: int) -> None:
-        while not self._gathering(self._forwards_under_way(), bounds.GROUP_FORWARDS) and (batch := self._batch()):
-            commands = [command.unframed(frame) for proposal in batch for frame in proposal.frames]
+    def _forward_queued(self, leader: int) -> None:
+        while not self._should_wait_for_batch(self._count_inflight_forwards(), bounds.GROUP_COMMIT_FORWARDS) and (
+            batch := self._next_batch()
+        ):
+            commands = [command.strip_length_prefix(frame) for proposal in batch for frame in proposal.frames]
             self._forward_number += 1
             if not self._send_frame(leader, encode_forward(commands, self._forward_number)):
-                self._put_first(batch)
-                self._refuse("the leader is unreachable from this node")
+                self._requeue_at_front(batch)
+                self._back_off("the leader is unreachable from this node")
                 return
-            self.forwarded += len(commands)
+            self.forwarded_count += len(commands)
             for proposal in batch:
-                proposal.tries += 1
-            self._forwards[self._forward_number] = _Forward(self._monotonic(), batch)
-            while len(self._forwards) > bounds.FORWARDS_REMEMBERED_MAX:
+                proposal.attempts += 1
+            self._forwards[self._forward_number] = _PendingForward(self._monotonic(), batch)
+            while len(self._forwards) > bounds.FORWARDS_TRACKED_MAX:
                 del self._forwards[next(iter(self._forwards))]
-        self._await_room()
+        self._wake_after_oldest_forward()
 
-    def _forwards_under_way(self) -> int:
+    def _count_inflight_forwards(self) -> int:
         """Discards completed forwards and returns the number that are still in flight."""
-        for number in [at for at, forward in self._forwards.items() if forward.is_done]:
+        for number in [forward_number for forward_number, forward in self._forwards.items() if forward.is_done]:
             del self._forwards[number]
         return len(self._forwards)
 
-    def _await_room(self) -> None:
+    def _wake_after_oldest_forward(self) -> None:
         """Schedules a driver iteration for when the oldest forward completes. Its outcome arrives through the log,
         usually in an iteration that has already processed the proposals."""
-        if self._waiting and self._forwards and (self._awaited is None or self._awaited.done()):
+        if self._queue and self._forwards and (self._awaited_future is None or self._awaited_future.done()):
             oldest = next(iter(self._forwards.values())).batch
-            open_ones = (proposal.future for proposal in reversed(oldest) if not proposal.future.done())
-            self._awaited = next(open_ones, oldest[-1].future)
-            self._awaited.add_done_callback(lambda _outcome: self._wake())
+            unresolved = (proposal.future for proposal in reversed(oldest) if not proposal.future.done())
+            self._awaited_future = next(unresolved, oldest[-1].future)
+            self._awaited_future.add_done_callback(lambda _outcome: self._wake())
 
-    def take_forward(self, sender: int, forward: pb.Forward) -> None:
+    def handle_forward(self, sender: int, forward: pb.Forward) -> None:
         """Appends the commands that a follower forwarded. Only a rejection gets a reply; the follower learns of success
         from the log."""
-        reason, exhausted = self._quotas.refusal_of(forward.commands), True
+        reason, exhausted = self._quotas.check_forwarded(forward.commands), True
         if not reason:
             try:
-                self._core.propose(self._preface() + command.pack(forward.commands))
-                self._core.hurry(sender)
-                self.entries += 1
+                self._core.propose(self._entry_prefix() + command.pack_commands(forward.commands))
+                self._core.request_commit_notice(sender)
+                self.entries_proposed += 1
             except ProposalDropped as error:
                 reason, exhausted = error.reason, error.over_limit
         if reason:
-            self.dropped += 1
-            answer = pb.ForwardDropped(number=forward.number, reason=reason, exhausted=exhausted)
-            self._send_frame(sender, pb.PeerMessage(dropped=answer), urgent=True)
+            self.forwards_rejected += 1
+            response = pb.ForwardDropped(number=forward.number, reason=reason, exhausted=exhausted)
+            self._send_frame(sender, pb.PeerMessage(dropped=response), urgent=True)
 
-    def take_dropped(self, dropped: pb.ForwardDropped) -> None:
+    def handle_forward_rejection(self, dropped: pb.ForwardDropped) -> None:
         """Handles the leader's rejection of a forward. The commands were definitely not appended, so the attempt does
         not count.
 
@@ -425,84 +447,91 @@ class Proposer:
         because of the others."""
         forward = self._forwards.pop(dropped.number, None)
         batch = forward.batch if forward is not None else []
-        spared: set[Proposal] = set()
+        retryable: set[Proposal] = set()
         if dropped.exhausted:
-            self._apart_until = self._monotonic() + _APART_S
-            spared = {proposal for proposal in batch if self._frees(proposal)}
-            if len(spared) == len(batch):
-                spared = set()
+            self._leader_full_until = self._monotonic() + _LEADER_FULL_PERIOD_S
+            retryable = {proposal for proposal in batch if self._frees_space(proposal)}
+            if len(retryable) == len(batch):
+                retryable = set()
         for proposal in batch:
-            proposal.tries -= 1
-            proposal.refused, proposal.exhausted = f"the leader rejected the request: {dropped.reason}", dropped.exhausted
-            if dropped.exhausted and not proposal.tries and proposal not in spared:
-                self.give_up(proposal, "the leader is out of space")
-        self._pause_until = self._monotonic() + bounds.REFUSED_PAUSE_S
-        self._put_first([proposal for proposal in batch if not proposal.future.done()])
+            proposal.attempts -= 1
+            proposal.rejection_reason, proposal.is_resource_exhausted = (
+                f"the leader rejected the request: {dropped.reason}",
+                dropped.exhausted,
+            )
+            if dropped.exhausted and not proposal.attempts and proposal not in retryable:
+                self.abort_proposal(proposal, "the leader is out of space")
+        self._backoff_until = self._monotonic() + bounds.REJECTION_BACKOFF_S
+        self._requeue_at_front([proposal for proposal in batch if not proposal.future.done()])
 
-    def _frees(self, proposal: Proposal) -> bool:
+    def _frees_space(self, proposal: Proposal) -> bool:
         """Returns whether all commands of the proposal are accepted even when there is no free space."""
-        return all(self._quotas.frees(proposal.kind, body) for body in proposal.contents)
+        return all(self._quotas.frees_space(proposal.kind, body) for body in proposal.contents)
 
-    def named(self) -> list[Proposal]:
+    def proposals_with_id(self) -> list[Proposal]:
         with self._lock:
-            return list(self._named.values())
+            return list(self._by_request_id.values())
 
-    def _outstanding(self) -> list[Proposal]:
+    def _unresolved_proposals(self) -> list[Proposal]:
         """Returns all unresolved proposals."""
-        self._take_new()
-        unnamed = (each for each in chain(self._waiting, self._held) if not each.frames and not each.future.done())
-        return [*unnamed, *self.named()]
+        self._drain_incoming()
+        without_id = (
+            proposal
+            for proposal in chain(self._queue, self._awaiting_session)
+            if not proposal.frames and not proposal.future.done()
+        )
+        return [*without_id, *self.proposals_with_id()]
 
-    def abandon(self, why: str) -> None:
+    def abort_all(self, reason: str) -> None:
         """Fails all in-flight proposals with the given reason."""
-        for proposal in self._outstanding():
-            self.give_up(proposal, why)
+        for proposal in self._unresolved_proposals():
+            self.abort_proposal(proposal, reason)
 
-    def _give_up_late(self, now: float) -> None:
+    def _abort_expired(self, now: float) -> None:
         """Fails all proposals whose deadline has passed."""
-        if now < self._soonest:
+        if now < self._earliest_deadline:
             return
-        self._soonest = inf
-        for proposal in self._outstanding():
+        self._earliest_deadline = inf
+        for proposal in self._unresolved_proposals():
             if proposal.deadline > now:
-                self._soonest = min(self._soonest, proposal.deadline)
+                self._earliest_deadline = min(self._earliest_deadline, proposal.deadline)
                 continue
-            if self._core.leader == NONE and not proposal.refused:
-                proposal.refused = _NO_LEADER
-            self.give_up(proposal)
+            if self._core.leader == NONE and not proposal.rejection_reason:
+                proposal.rejection_reason = _NO_LEADER_MESSAGE
+            self.abort_proposal(proposal)
 
     def sweep(self, now: float) -> None:
         """Fails timed-out proposals and resends forwards that appear to be lost. The driver calls it periodically. A
         leader has nothing to resend, because it appends to its own log."""
-        self._take_new()
-        self._give_up_late(now)
-        if any(proposal.future.done() for proposal in chain(self._waiting, self._held)):
+        self._drain_incoming()
+        self._abort_expired(now)
+        if any(proposal.future.done() for proposal in chain(self._queue, self._awaiting_session)):
             # Without a leader nothing else removes them from the queues, and retrying clients would exhaust memory.
-            self._held = [proposal for proposal in self._held if not proposal.future.done()]
-            self._waiting = deque(proposal for proposal in self._waiting if not proposal.future.done())
-            self._waiting_bytes = sum(proposal.size_bytes for proposal in self._waiting)
-        if self._core.role is Role.LEADER or self._core.leader == NONE:
+            self._awaiting_session = [proposal for proposal in self._awaiting_session if not proposal.future.done()]
+            self._queue = deque(proposal for proposal in self._queue if not proposal.future.done())
+            self._queued_bytes = sum(proposal.size_bytes for proposal in self._queue)
+        if self._core.role is RaftRole.LEADER or self._core.leader == NONE:
             return
-        late: list[Proposal] = []
+        overdue: list[Proposal] = []
         while self._forwards:
             number, forward = next(iter(self._forwards.items()))
-            if now - forward.at_s < self._admission.forward_retry_s and not forward.is_done:
+            if now - forward.sent_at_s < self._admission.forward_retry_s and not forward.is_done:
                 break
             del self._forwards[number]
-            late += [proposal for proposal in forward.batch if not proposal.future.done()]
-        if late:
-            self._place_again(late, "the leader did not respond")
+            overdue += [proposal for proposal in forward.batch if not proposal.future.done()]
+        if overdue:
+            self._retry_proposals(overdue, "the leader did not respond")
 
 
-def _together(results: list[object]) -> object:
+def _combine_results(results: list[object]) -> object:
     """Combines the results of a batch of commands into one result.
 
     If all of them report an expired session, this entry applied none of them. If only some results are no longer
     retained, the other commands must not be applied again."""
-    kinds = set(map(type, results))
-    if SessionExpired not in kinds:
+    result_types = set(map(type, results))
+    if SessionExpired not in result_types:
         return results
-    if len(kinds) == 1:
+    if len(result_types) == 1:
         return results[0]
-    unknown = OutcomeUnknown("the result is no longer retained: the write may have been applied")
-    return [unknown if isinstance(result, SessionExpired) else result for result in results]
+    unknown_error = OutcomeUnknown("the result is no longer retained: the write may have been applied")
+    return [unknown_error if isinstance(result, SessionExpired) else result for result in results]

@@ -18,22 +18,22 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.e2e.hosts import lab, packages
-from tests.e2e.hosts.failures.cluster import DATACENTER, NODES, SPARE, Cluster, Violation
+from tests.e2e.hosts.failures.cluster import DATACENTER, NODES, SPARE_HOST, InvariantViolation, LabCluster
 from tests.e2e.hosts.failures.operations import OPERATIONS
-from tests.e2e.hosts.failures.runs import Case, Task
-from tests.e2e.hosts.failures.trial import BLANK, Trial
+from tests.e2e.hosts.failures.runs import FailureCase, TaskId
+from tests.e2e.hosts.failures.trial import BLANK_CHECKPOINT, CaseRunner
 from tests.e2e.hosts.names import LabError
-from tests.e2e.hosts.scenarios import LOGS
+from tests.e2e.hosts.scenarios import LOG_DIR
 
-LAB: Final = "failures"
-DIRECTORY: Final = LOGS / "failures"
+LAB_NAME: Final = "failures"
+FAILURE_LOG_DIR: Final = LOG_DIR / "failures"
 
 
-class Results:
+class PlaybookResults:
     """The test cases of one playbook and their results, saved after each change so that a run can be resumed."""
 
     def __init__(self, playbook: str, resume: bool) -> None:
-        self.logs = DIRECTORY / playbook
+        self.logs = FAILURE_LOG_DIR / playbook
         if not resume:
             shutil.rmtree(self.logs, ignore_errors=True)
         self.logs.mkdir(parents=True, exist_ok=True)
@@ -41,46 +41,46 @@ class Results:
         self.rows: list[dict[str, Any]] = json.loads(self._file.read_text()) if self._file.exists() else []
 
     def save(self) -> None:
-        partial = self._file.with_suffix(".part")
-        partial.write_text(json.dumps(self.rows, indent=1))
-        partial.replace(self._file)
+        temp_path = self._file.with_suffix(".part")
+        temp_path.write_text(json.dumps(self.rows, indent=1))
+        temp_path.replace(self._file)
 
 
-def run_playbook(cluster: Cluster, playbook: str, arguments: argparse.Namespace) -> list[tuple[bool, str]]:
+def run_playbook_cases(cluster: LabCluster, playbook: str, arguments: argparse.Namespace) -> list[tuple[bool, str]]:
     """Runs the selected cases that have not passed yet, and returns (passed, table row) for each selected case."""
-    results = Results(playbook, arguments.resume)
-    trial = Trial(cluster, OPERATIONS[playbook], results.logs)
+    results = PlaybookResults(playbook, arguments.resume)
+    trial = CaseRunner(cluster, OPERATIONS[playbook], results.logs)
     if not results.rows:
         try:
-            results.rows = [{"task": case.task, "host": case.host} for case in trial.discover()]
-        except Violation as error:
+            results.rows = [{"task": case.task, "host": case.host} for case in trial.discover_cases()]
+        except InvariantViolation as error:
             print(line := f"FAILED  {playbook}: {error}", flush=True)
             return [(False, line)]
         results.save()
         print(f"{playbook}: {len(results.rows)} state-changing tasks", flush=True)
-    moment = "after" if arguments.after else "before"
+    timing = "after" if arguments.after else "before"
     table = []
     for number, row in enumerate(results.rows, 1):
-        case = Case(Task(*row["task"]), row["host"], arguments.after)
+        case = FailureCase(TaskId(*row["task"]), row["host"], arguments.after)
         if not arguments.task.search(str(case.task)):
             continue
-        is_due = not row.get(moment, {}).get("passed")
-        if is_due:
-            began = time.monotonic()
+        is_pending = not row.get(timing, {}).get("passed")
+        if is_pending:
+            start = time.monotonic()
             try:
-                passed, outcome = True, trial.run(case, f"{number}-{moment}")
-            except (Violation, LabError) as error:
+                passed, outcome = True, trial.run(case, f"{number}-{timing}")
+            except (InvariantViolation, LabError) as error:
                 passed, outcome = False, str(error)
-            row[moment] = {"passed": passed, "outcome": outcome, "seconds": round(time.monotonic() - began)}
+            row[timing] = {"passed": passed, "outcome": outcome, "seconds": round(time.monotonic() - start)}
             results.save()
-        result = row[moment]
+        result = row[timing]
         verdict = "passed" if result["passed"] else "FAILED"
         line = (
             f"{verdict}  {playbook:8} {number:2} {case.host} {result['seconds']:4} s  "
             f"{case.task!s:80}  {result['outcome']}"
         )
         table.append((result["passed"], line))
-        if is_due:
+        if is_pending:
             print(line, flush=True)
     return table
 
@@ -98,19 +98,19 @@ def main() -> int:
     playbooks = arguments.playbook or list(OPERATIONS)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # exit through the cleanup that removes the lab
     try:
-        packages.make(arguments.package)
+        packages.build_variants(arguments.package)
         if "upgrade" in playbooks:
-            packages.make_previous()
-        with lab.Lab(LAB, {DATACENTER: [*NODES, SPARE]}, data_disks=True) as hosts:
-            cluster = Cluster(hosts)
-            cluster.save(BLANK)
-            table = [row for playbook in playbooks for row in run_playbook(cluster, playbook, arguments)]
+            packages.build_previous()
+        with lab.Lab(LAB_NAME, {DATACENTER: [*NODES, SPARE_HOST]}, data_disks=True) as hosts:
+            cluster = LabCluster(hosts)
+            cluster.save(BLANK_CHECKPOINT)
+            table = [row for playbook in playbooks for row in run_playbook_cases(cluster, playbook, arguments)]
     except LabError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
     failed = sum(not passed for passed, _ in table)
     print("", *(line for _, line in table), sep="\n")
-    print(f"{len(table) - failed} passed, {failed} failed; logs are in {DIRECTORY}")
+    print(f"{len(table) - failed} passed, {failed} failed; logs are in {FAILURE_LOG_DIR}")
     return 1 if failed or not table else 0
 
 

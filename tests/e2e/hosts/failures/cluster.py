@@ -15,19 +15,19 @@ from typing import Any, Final
 
 from tests.e2e.hosts.failures import runs
 from tests.e2e.hosts.lab import Lab
-from tests.e2e.hosts.machine import save
+from tests.e2e.hosts.machine import save_checkpoint
 from tests.e2e.hosts.names import USER, LabError
 
 COLLECTION: Final = Path(__file__).resolve().parents[4] / "ansible"
 DATACENTER: Final = "dc1"
 NODES: Final = ("dc1a", "dc1b", "dc1c")
-SPARE: Final = "dc1d"
+SPARE_HOST: Final = "dc1d"
 REST_PORT: Final = 7401
 SETTLE_TIMEOUT_S: Final = 60.0
 WRITE_PAUSE_S: Final = 0.5
 
 
-class Violation(Exception):
+class InvariantViolation(Exception):
     """The cluster is not in the state that an operator can expect."""
 
 
@@ -37,7 +37,7 @@ def eventually(check: Callable[[], object]) -> None:
     while True:
         try:
             check()
-        except Violation:
+        except InvariantViolation:
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.3)
@@ -45,7 +45,7 @@ def eventually(check: Callable[[], object]) -> None:
             return
 
 
-class Cluster:
+class LabCluster:
     """A TLS-enabled datacenter in a lab. The operator's inventory, CA and backups are stored in the lab's directory."""
 
     def __init__(self, lab: Lab) -> None:
@@ -73,7 +73,9 @@ class Cluster:
         }
         self.inventory.write_text(json.dumps({"rocinante": {"vars": variables, "children": {DATACENTER: group}}}))
 
-    def operate(self, command: list[str], directory: Path, case: runs.Case | None = None) -> runs.Run:
+    def run_ansible(
+        self, command: list[str], directory: Path, case: runs.FailureCase | None = None
+    ) -> runs.PlaybookRun:
         """Runs a command in the collection directory, with the lab's inventory as the default."""
         environment = {
             **os.environ,
@@ -84,21 +86,21 @@ class Cluster:
             "PYTHONUNBUFFERED": "",
             "LC_ALL": "C.UTF-8",
         }
-        return runs.run(command, COLLECTION, environment, directory, case)
+        return runs.run_with_injection(command, COLLECTION, environment, directory, case)
 
-    def restore(self, checkpoint: str, hosts: tuple[str, ...]) -> None:
+    def restore_checkpoint(self, checkpoint: str, hosts: tuple[str, ...]) -> None:
         """Boots `hosts` from a checkpoint and leaves the other hosts powered off."""
         for machine in self.lab.machines.values():
             machine.stop()
         self.lab.disconnect()
         for host in hosts:
-            self.lab.machine(host).restore(checkpoint)
+            self.lab.machine(host).restore_checkpoint(checkpoint)
             self.lab.machine(host).start()
         for host in hosts:
-            self.lab.machine(host).wait()
+            self.lab.machine(host).wait_for_boot()
 
     def save(self, checkpoint: str) -> None:
-        save(self.lab.machines.values(), checkpoint)
+        save_checkpoint(self.lab.machines.values(), checkpoint)
 
     def request(self, host: str, path: str, *options: str) -> str:
         """Sends a REST request from the operator's network and returns the response body. Raises
@@ -106,10 +108,10 @@ class Cluster:
         url = f"https://{self.lab.machine(host).address}:{REST_PORT}{path}"
         curl = ["curl", "-sS", "--fail-with-body", "--noproxy", "*", "--max-time", "10"]
         command = [*self.lab.prefix, *curl, "--cacert", str(self.certificates / "authority.crt"), *options, url]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise Violation(f"{host}: {path}: {' '.join((done.stderr + done.stdout).split())[:200]}")
-        return done.stdout
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        if result.returncode:
+            raise InvariantViolation(f"{host}: {path}: {' '.join((result.stderr + result.stdout).split())[:200]}")
+        return result.stdout
 
     def status(self, host: str) -> dict[str, Any]:
         return dict(json.loads(self.request(host, "/v1/status")))
@@ -117,34 +119,34 @@ class Cluster:
     def put(self, host: str, key: str, value: str) -> None:
         self.request(host, f"/v1/kv/{key}", "-X", "PUT", "--data-binary", value)
 
-    def keys(self, host: str) -> dict[str, str]:
+    def read_keys(self, host: str) -> dict[str, str]:
         """Returns all keys from the local state of the node on `host`."""
         page = json.loads(self.request(host, "/v1/kv?serializable&limit=1000"))
-        found = {kv["key"]: kv["value"] for kv in page["keys"]}
+        entries = {kv["key"]: kv["value"] for kv in page["keys"]}
         while page["cursor"]:
             page = json.loads(self.request(host, f"/v1/kv?serializable&limit=1000&cursor={page['cursor']}"))
-            found |= {kv["key"]: kv["value"] for kv in page["keys"]}
-        return found
+            entries |= {kv["key"]: kv["value"] for kv in page["keys"]}
+        return entries
 
-    def command(self, host: str, *arguments: str) -> str:
+    def run_cli(self, host: str, *arguments: str) -> str:
         """Runs `rocinante` on a host and returns its output. Raises `InvariantViolation`."""
         endpoints = ",".join(f"{self.lab.machine(node).address}:7400" for node in NODES)
         try:
             return self.lab.machine(host).run("rocinante", *arguments, "--cluster", endpoints)
         except LabError as error:
-            raise Violation(str(error)) from None
+            raise InvariantViolation(str(error)) from None
 
-    def elect(self, host: str) -> None:
+    def make_leader(self, host: str) -> None:
         """Transfers leadership to `host`, so that every run follows the same path."""
 
         def transfer() -> None:
             if self.status(host)["role"] != "leader":
-                self.command(host, "leader", "transfer", host)
+                self.run_cli(host, "leader", "transfer", host)
 
         eventually(transfer)
 
     @contextmanager
-    def writing(self, acknowledged: dict[str, str]) -> Iterator[None]:
+    def background_writes(self, acknowledged: dict[str, str]) -> Iterator[None]:
         """Writes keys in the background to the nodes in round-robin order, and records the acknowledged ones."""
         stop = threading.Event()
 
@@ -154,7 +156,7 @@ class Cluster:
                 number += 1
                 try:
                     self.put(NODES[number % len(NODES)], f"during/{number}", str(number))
-                except Violation:
+                except InvariantViolation:
                     continue
                 acknowledged[f"during/{number}"] = str(number)
 

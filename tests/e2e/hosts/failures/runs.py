@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 
 from tests.e2e.hosts.names import LabError
 
-PLUGINS: Final = Path(__file__).with_name("plugins")
+PLUGIN_DIR: Final = Path(__file__).with_name("plugins")
 RUN_TIMEOUT_S: Final = 900.0
-_IN_MEMORY: Final = frozenset({"add_host", "group_by", "set_fact"})
+_IN_MEMORY_ACTIONS: Final = frozenset({"add_host", "group_by", "set_fact"})
 """Actions that may report a change but modify only Ansible's in-memory variables."""
 
 
-class Task(NamedTuple):
+class TaskId(NamedTuple):
     """The identity of an Ansible task, independent of line numbers."""
 
     play: str
@@ -30,19 +30,19 @@ class Task(NamedTuple):
         return f"{self.file.partition(' < ')[0]}: {self.task}"
 
 
-class Case(NamedTuple):
+class FailureCase(NamedTuple):
     """A test case in which one task fails on one host."""
 
-    task: Task
+    task: TaskId
     host: str
     after: bool = False
     """Whether the task takes effect before it fails."""
 
 
-class Event(NamedTuple):
+class TaskEvent(NamedTuple):
     """The result of a task on a host."""
 
-    task: Task
+    task: TaskId
     action: str
     host: str
     status: str
@@ -50,11 +50,11 @@ class Event(NamedTuple):
     message: str
 
 
-class Run(NamedTuple):
+class PlaybookRun(NamedTuple):
     """The exit status and task results of a finished playbook run."""
 
     status: int
-    events: list[Event]
+    events: list[TaskEvent]
     injected: bool
 
     @property
@@ -63,20 +63,20 @@ class Run(NamedTuple):
         failures = [event.message for event in self.events if event.status == "failed"]
         return " ".join(failures[-1].split()) if failures else ""
 
-    def cases(self) -> list[Case]:
+    def cases(self) -> list[FailureCase]:
         """Returns a test case for each task that made a change, in execution order.
 
         A task that changed several hosts fails on the second one, so that the hosts end up in different states."""
-        changed: dict[Task, list[str]] = {}
+        changed: dict[TaskId, list[str]] = {}
         for event in self.events:
-            if event.status == "changed" and event.action not in _IN_MEMORY:
+            if event.status == "changed" and event.action not in _IN_MEMORY_ACTIONS:
                 changed.setdefault(event.task, []).append(event.host)
-        return [Case(task, sorted(set(hosts))[:2][-1]) for task, hosts in changed.items()]
+        return [FailureCase(task, sorted(set(hosts))[:2][-1]) for task, hosts in changed.items()]
 
 
-def run(
-    command: Sequence[str], cwd: Path, environment: Mapping[str, str], directory: Path, case: Case | None = None
-) -> Run:
+def run_with_injection(
+    command: Sequence[str], cwd: Path, environment: Mapping[str, str], directory: Path, case: FailureCase | None = None
+) -> PlaybookRun:
     """Runs a command that invokes Ansible, and saves its output and events in `directory`. Raises LabError on
     timeout."""
     shutil.rmtree(directory, ignore_errors=True)
@@ -84,7 +84,7 @@ def run(
     if case is not None:
         target = {"identity": case.task._asdict(), "host": case.host, "after": case.after}
         (directory / "target.json").write_text(json.dumps(target))
-    plugins = os.pathsep.join(filter(None, [str(PLUGINS), environment.get("ANSIBLE_CALLBACK_PLUGINS")]))
+    plugins = os.pathsep.join(filter(None, [str(PLUGIN_DIR), environment.get("ANSIBLE_CALLBACK_PLUGINS")]))
     variables = {**environment, "ANSIBLE_CALLBACK_PLUGINS": plugins, "ROCINANTE_RUN_DIRECTORY": str(directory)}
     with (directory / "output.log").open("w") as log:
         process = subprocess.Popen(
@@ -100,5 +100,5 @@ def run(
                 process.wait()
     file = directory / "events.jsonl"
     records = [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
-    events = [Event(Task(**record.pop("identity")), **record) for record in records]
-    return Run(status, events, (directory / "injected").exists())
+    events = [TaskEvent(TaskId(**record.pop("identity")), **record) for record in records]
+    return PlaybookRun(status, events, (directory / "injected").exists())

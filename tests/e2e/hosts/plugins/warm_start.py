@@ -14,7 +14,7 @@ from ansible.plugins import loader
 from ansible.plugins.callback import CallbackBase
 from ansible.release import __version__
 
-PAYLOADS: Final = Path(__file__).resolve().parents[4] / ".molecule" / f"payloads-{__version__}"
+PAYLOAD_CACHE_DIR: Final = Path(__file__).resolve().parents[4] / ".molecule" / f"payloads-{__version__}"
 POLL_INTERVAL_S: Final = 0.01
 """The interval at which Ansible polls for results. Its default is 1 ms."""
 
@@ -31,8 +31,8 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         ansible.constants.DEFAULT_INTERNAL_POLL_INTERVAL = POLL_INTERVAL_S
         cache = Path(ansible.constants.DEFAULT_LOCAL_TMP, "ansiballz_cache")
         if not cache.exists():
-            PAYLOADS.mkdir(parents=True, exist_ok=True)
-            cache.symlink_to(PAYLOADS)
+            PAYLOAD_CACHE_DIR.mkdir(parents=True, exist_ok=True)
+            cache.symlink_to(PAYLOAD_CACHE_DIR)
         loader.filter_loader.get("default")
         loader.test_loader.get("defined")
         for name in ("ssh", "local"):

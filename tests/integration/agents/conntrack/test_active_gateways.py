@@ -9,55 +9,65 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.tools.netns.gateway import Gateway
-from rocinante.tools.netns.topology import is_ready
-from tests.e2e.demo.scenes import Act, Stage
+from rocinante.tools.netns.gateway import LabGateway
+from rocinante.tools.netns.topology import is_agent_ready
+from tests.e2e.demo.scenes import DemoLab, FailoverResult
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.extended, pytest.mark.root, requires("ip", "nft", "keepalived", "curl")]
 
 
 @pytest.mark.parametrize(("gateways", "dead"), [(2, [0]), (3, [1]), (3, [0, 1]), (5, [0, 1])])
-def test_any_of_them_may_die(tmp_path: Path, gateways: int, dead: list[int]) -> None:
-    with Stage(tmp_path) as stage:
+def test_connections_survive_loss_of_any_gateway(tmp_path: Path, gateways: int, dead: list[int]) -> None:
+    with DemoLab(tmp_path) as stage:
         stage.add_datacenters("dc1")
-        made = stage.add_gateways(*["dc1"] * gateways, moves=False, options=("--install", "always"))
-        stage.steer(made[0], made[1])
+        lab_gateways = stage.add_gateways(*["dc1"] * gateways, keepalived=False, options=("--install", "always"))
+        stage.route_asymmetrically(lab_gateways[0], lab_gateways[1])
 
-        def death() -> None:
+        def fail_gateways() -> None:
             for number in dead:
-                made[number].die()
-            living = [gateway for gateway in made if gateway.alive]
-            stage.steer(living[0], living[-1])
+                lab_gateways[number].power_off()
+            survivors = [gateway for gateway in lab_gateways if gateway.alive]
+            stage.route_asymmetrically(survivors[0], survivors[-1])
 
-        act = stage.play(death, megabytes=1.5, after_s=0.5, patience_s=15.0)
-        assert act.died_s
-        assert all(each.whole for each in act.transfers), [each.end for each in act.transfers] + logs(made)
+        result = stage.run_failover(fail_gateways, megabytes=1.5, after_s=0.5, idle_timeout_s=15.0)
+        assert result.failed_at_s
+        assert all(transfer.is_complete for transfer in result.transfers), [
+            transfer.end for transfer in result.transfers
+        ] + agent_logs(lab_gateways)
 
 
-def test_a_gateway_that_returns_waits_until_it_has_the_flows(tmp_path: Path) -> None:
+def test_returning_gateway_syncs_before_failback(tmp_path: Path) -> None:
     """The returning gateway has the highest priority for the virtual address. Connections survive both the failover and
     the failback."""
-    early = []
-    with Stage(tmp_path) as stage:
+    premature_logs = []
+    with DemoLab(tmp_path) as stage:
         stage.add_datacenters("dc1")
-        first, second = stage.add_gateways("dc1", "dc1", asks=True)
+        first, second = stage.add_gateways("dc1", "dc1", track_agent=True)
 
-        def death() -> None:
-            first.die()
-            stage.wait("the second gateway has the virtual address", lambda: second.active)
-            stage.bring_back(1, "dc1")
+        def fail_and_restore_first() -> None:
+            first.power_off()
+            stage.wait_until("the second gateway has the virtual address", lambda: second.active)
+            stage.restart_gateway(1, "dc1")
 
-        def look(_: Act) -> None:
-            back = stage.gateways[0]
-            if back is not first and back.active and not is_ready(back):
-                early.append(back.log())
+        def check_for_premature_failback(_: FailoverResult) -> None:
+            returned = stage.gateways[0]
+            if returned is not first and returned.active and not is_agent_ready(returned):
+                premature_logs.append(returned.read_agent_log())
 
-        act = stage.play(death, megabytes=8, after_s=0.5, patience_s=15.0, show=look)
-        assert [name for _, name in act.held if name] == ["gateway1", "gateway2", "gateway1"]
-        assert not early
-        assert all(each.whole for each in act.transfers), [each.end for each in act.transfers]
+        result = stage.run_failover(
+            fail_and_restore_first,
+            megabytes=8,
+            after_s=0.5,
+            idle_timeout_s=15.0,
+            on_progress=check_for_premature_failback,
+        )
+        assert [name for _, name in result.address_owners if name] == ["gateway1", "gateway2", "gateway1"]
+        assert not premature_logs
+        assert all(transfer.is_complete for transfer in result.transfers), [
+            transfer.end for transfer in result.transfers
+        ]
 
 
-def logs(gateways: list[Gateway]) -> list[str]:
-    return [gateway.log() for gateway in gateways]
+def agent_logs(gateways: list[LabGateway]) -> list[str]:
+    return [gateway.read_agent_log() for gateway in gateways]

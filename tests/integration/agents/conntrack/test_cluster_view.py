@@ -14,59 +14,59 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.agents.conntrack.cluster_view import GroupView, OutsideGroups, zoned
-from rocinante.agents.conntrack.convert import batch_of, kind_of, record_of
-from rocinante.agents.conntrack.entry import Entry
+from rocinante.agents.conntrack.cluster_view import GroupView, UngroupedView, rewrite_zone
+from rocinante.agents.conntrack.convert import encode_records, entry_to_record, get_batch_kind
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.errors import AgentError
-from rocinante.agents.writer import ClientCluster
+from rocinante.agents.writer import ClientFlowCluster
 from rocinante.cli.agent import conntrack_run
-from rocinante.cli.agent.conntrack_run import scope_of
-from rocinante.cli.common import Settings
+from rocinante.cli.agent.conntrack_run import build_scope
+from rocinante.cli.common import CliSettings
 from rocinante.client import AgentView, Client, EventKind, FlowSelection
 from rocinante.errors import EXIT_USAGE, InvalidArgument, PermissionDenied
 from rocinante.flows import BatchKind, FlowError, decode_batch, iter_pairs, validate_batch
-from rocinante.flows.extensions import Extra, pack_extras
-from rocinante.flows.key import zone_of
-from rocinante.net.tokens import Tokens
+from rocinante.flows.extensions import ExtensionKind, pack_extensions
+from rocinante.flows.key import zone_for_group
+from rocinante.net.tokens import TokenSet
 from rocinante.server.api.grpc.server import GrpcServer
-from rocinante.server.auth.permissions import parse_right
-from rocinante.server.auth.policy import Listed, hash_of
-from rocinante.server.auth.policy_store import AccessKeyring
-from tests.integration.agents.sniffer_process import WAIT_S, Served
-from tests.support.conntrack_entries import NOW, V6, entries, entry
+from rocinante.server.auth.permissions import parse_permission
+from rocinante.server.auth.policy import CallerEntry, hash_token
+from rocinante.server.auth.policy_store import PolicyStore
+from tests.integration.agents.sniffer_process import WAIT_S, FlowServer
+from tests.support.conntrack_entries import IPV6_ADDRESSES, NOW, entries, entry
 from tests.support.local_node import LocalNode
 
-HELPED = pack_extras({Extra.HELPER: b"ftp"})
-KINDS = [entry(), entry(**V6), entry()._replace(extras=HELPED)]
+HELPER_EXTRAS = pack_extensions({ExtensionKind.HELPER: b"ftp"})
+SAMPLE_ENTRIES = [entry(), entry(**IPV6_ADDRESSES), entry()._replace(extras=HELPER_EXTRAS)]
 
 
-def batch(given: Entry, now_ms: int = NOW) -> bytes:
-    key, value = record_of(given, now_ms, 0)
-    return batch_of(kind_of(key, value), [(key, value)])
+def make_batch(source: ConntrackEntry, now_ms: int = NOW) -> bytes:
+    key, value = entry_to_record(source, now_ms, 0)
+    return encode_records(get_batch_kind(key, value), [(key, value)])
 
 
 @given(st.lists(entries(), min_size=1, max_size=5), st.integers(0, 0xFFFF))
-def test_a_batch_gets_another_zone_and_nothing_else(given: list[Entry], zone: int) -> None:
-    kinds: dict[BatchKind, list[tuple[bytes, bytes]]] = {}
-    for number, each in enumerate(given):
-        key, value = record_of(each._replace(extras=HELPED if number % 3 else b""), NOW, 0)
-        kinds.setdefault(kind_of(key, value), []).append((key, value))
-    for kind, records in kinds.items():
-        made = zoned(batch_of(kind, records), zone)
-        info = validate_batch(made, records_max=5, bytes_max=len(made))
-        assert list(iter_pairs(made, info)) == [(zone.to_bytes(2) + key[2:], value) for key, value in records]
+def test_rewrite_zone_changes_only_zone(sources: list[ConntrackEntry], zone: int) -> None:
+    records_by_kind: dict[BatchKind, list[tuple[bytes, bytes]]] = {}
+    for number, source in enumerate(sources):
+        key, value = entry_to_record(source._replace(extras=HELPER_EXTRAS if number % 3 else b""), NOW, 0)
+        records_by_kind.setdefault(get_batch_kind(key, value), []).append((key, value))
+    for kind, records in records_by_kind.items():
+        rewritten = rewrite_zone(encode_records(kind, records), zone)
+        info = validate_batch(rewritten, records_max=5, bytes_max=len(rewritten))
+        assert list(iter_pairs(rewritten, info)) == [(zone.to_bytes(2) + key[2:], value) for key, value in records]
 
 
-def test_a_batch_that_no_gateway_writes_is_refused() -> None:
-    in_columns = batch(entry())[:5] + b"\4" + batch(entry())[6:]
+def test_rewrite_zone_rejects_unsupported_batch_kind() -> None:
+    columnar_batch = make_batch(entry())[:5] + b"\4" + make_batch(entry())[6:]
     with pytest.raises(FlowError, match="4 is not a batch kind"):
-        zoned(in_columns, 7)
+        rewrite_zone(columnar_batch, 7)
 
 
-class Seen:
+class WatchCollector:
     """Collects the flow changes that an agent receives from its watch."""
 
-    def __init__(self, cluster: ClientCluster) -> None:
+    def __init__(self, cluster: ClientFlowCluster) -> None:
         self.texts: set[str] = set()
         self.ended = threading.Event()
         self._watch = cluster.watch()
@@ -86,92 +86,104 @@ class Seen:
 
 
 @pytest.fixture
-def views(served: Served) -> Iterator[dict[str, ClientCluster]]:
-    made: dict[str, Callable[[Client, float], ClientCluster]] = {
-        "a": partial(GroupView, group_zone=zone_of("site-a"), kernel_zone=0),
-        "b": partial(GroupView, group_zone=zone_of("site-b"), kernel_zone=5),
-        "": OutsideGroups,
+def views(flow_server: FlowServer) -> Iterator[dict[str, ClientFlowCluster]]:
+    factories: dict[str, Callable[[Client, float], ClientFlowCluster]] = {
+        "a": partial(GroupView, group_zone=zone_for_group("site-a"), kernel_zone=0),
+        "b": partial(GroupView, group_zone=zone_for_group("site-b"), kernel_zone=5),
+        "": UngroupedView,
     }
     with ExitStack() as stack:
         yield {
-            name: stack.enter_context(closing(make(Client(served.endpoint, discover=False), WAIT_S)))
-            for name, make in made.items()
+            name: stack.enter_context(closing(factory(Client(flow_server.endpoint, discover=False), WAIT_S)))
+            for name, factory in factories.items()
         }
 
 
-@pytest.mark.parametrize("one", KINDS, ids=["IPv4", "IPv6", "with extensions"])
-def test_groups_are_kept_apart(served: Served, views: dict[str, ClientCluster], one: Entry) -> None:
+@pytest.mark.parametrize("sample", SAMPLE_ENTRIES, ids=["IPv4", "IPv6", "with extensions"])
+def test_groups_are_isolated(
+    flow_server: FlowServer, views: dict[str, ClientFlowCluster], sample: ConntrackEntry
+) -> None:
     now_ms = 2 * NOW
-    flow = f"{decode_batch(batch(one))[0].original}"
+    flow = f"{decode_batch(make_batch(sample))[0].original}"
     with ExitStack() as stack:
-        seen = {name: stack.enter_context(closing(Seen(view))) for name, view in views.items()}
-        views["a"].submit(batch(one, now_ms)).result(WAIT_S)
-        views["b"].submit(batch(one._replace(zone=5, mark=9), now_ms)).result(WAIT_S)
-        views[""].submit(batch(one._replace(zone=7), now_ms)).result(WAIT_S)
-        assert sorted(record.original.zone for record in served.flows()) == [7, zone_of("site-a"), zone_of("site-b")]
-        key = record_of(one, NOW, 0)[0]
+        collectors = {name: stack.enter_context(closing(WatchCollector(view))) for name, view in views.items()}
+        views["a"].submit(make_batch(sample, now_ms)).result(WAIT_S)
+        views["b"].submit(make_batch(sample._replace(zone=5, mark=9), now_ms)).result(WAIT_S)
+        views[""].submit(make_batch(sample._replace(zone=7), now_ms)).result(WAIT_S)
+        assert sorted(record.original.zone for record in flow_server.flows()) == [
+            7,
+            zone_for_group("site-a"),
+            zone_for_group("site-b"),
+        ]
+        key = entry_to_record(sample, NOW, 0)[0]
         marks = []
         for name, zone in (("a", 0), ("b", 5)):
-            found = views[name].look_up([zone.to_bytes(2) + key[2:]]).result(WAIT_S)
-            (known,) = found.entries()
-            assert known is not None
-            assert known.record.original.zone == zone
-            marks.append(known.record.mark)
+            result = views[name].look_up([zone.to_bytes(2) + key[2:]]).result(WAIT_S)
+            (flow_entry,) = result.entries()
+            assert flow_entry is not None
+            assert flow_entry.record.original.zone == zone
+            marks.append(flow_entry.record.mark)
         assert marks == [0, 9]
-        served.client.flows.delete([record for record in served.flows() if record.original.zone == zone_of("site-a")])
-        assert seen["a"].ended.wait(WAIT_S)
-        views["b"].submit(batch(entry("192.0.2.99:1 > 203.0.113.9:1", zone=5), now_ms)).result(WAIT_S)
-        served.client.flows.delete([record for record in served.flows() if record.original.zone])
-        assert seen["b"].ended.wait(WAIT_S)
-        assert seen[""].ended.wait(WAIT_S)
+        flow_server.client.flows.delete(
+            [record for record in flow_server.flows() if record.original.zone == zone_for_group("site-a")]
+        )
+        assert collectors["a"].ended.wait(WAIT_S)
+        views["b"].submit(make_batch(entry("192.0.2.99:1 > 203.0.113.9:1", zone=5), now_ms)).result(WAIT_S)
+        flow_server.client.flows.delete([record for record in flow_server.flows() if record.original.zone])
+        assert collectors["b"].ended.wait(WAIT_S)
+        assert collectors[""].ended.wait(WAIT_S)
     last = "tcp 192.0.2.99:1 > 203.0.113.9:1 zone 5"
-    assert (seen["a"].texts, seen["b"].texts, seen[""].texts) == ({flow}, {f"{flow} zone 5", last}, {f"{flow} zone 7"})
+    assert (collectors["a"].texts, collectors["b"].texts, collectors[""].texts) == (
+        {flow},
+        {f"{flow} zone 5", last},
+        {f"{flow} zone 7"},
+    )
 
 
-def test_the_right_for_the_groups_zone_is_enough() -> None:
-    token, group_zone = "a-token-of-twenty-letters", zone_of("site-a")
-    rights = (parse_right(f"flows: write zone {group_zone}"),)
-    listed = Listed("gateways", (hash_of(token),), (), rights)
+def test_group_zone_permission_is_sufficient() -> None:
+    token, group_zone = "a-token-of-twenty-letters", zone_for_group("site-a")
+    permissions = (parse_permission(f"flows: write zone {group_zone}"),)
+    caller = CallerEntry("gateways", (hash_token(token),), (), permissions)
     with LocalNode() as node, ExitStack() as stack:
-        keyring = AccessKeyring(Tokens("", (), anonymous=False), [listed])
-        server = GrpcServer(node, host="127.0.0.1", port=0, keyring=keyring)
+        policy_store = PolicyStore(TokenSet("", (), anonymous=False), [caller])
+        server = GrpcServer(node, host="127.0.0.1", port=0, policy_store=policy_store)
         server.start()
         stack.callback(server.stop, 0.5)
         server.set_serving(True)
         client = Client(f"127.0.0.1:{server.port}", discover=False, token=token)
         view = stack.enter_context(closing(GroupView(client, WAIT_S, group_zone, 0)))
-        seen = stack.enter_context(closing(Seen(view)))
-        view.submit(batch(entry(), 2 * NOW)).result(WAIT_S)
-        assert len(view.look_up([record_of(entry(), NOW, 0)[0]]).result(WAIT_S)) == 1
-        client.flows.delete([entry_.record for entry_ in client.flows.list(FlowSelection(zone=group_zone))])
-        assert seen.ended.wait(WAIT_S)
+        collector = stack.enter_context(closing(WatchCollector(view)))
+        view.submit(make_batch(entry(), 2 * NOW)).result(WAIT_S)
+        assert len(view.look_up([entry_to_record(entry(), NOW, 0)[0]]).result(WAIT_S)) == 1
+        client.flows.delete([flow_entry.record for flow_entry in client.flows.list(FlowSelection(zone=group_zone))])
+        assert collector.ended.wait(WAIT_S)
         with pytest.raises(PermissionDenied):
-            next(client.flows.list(FlowSelection(zone=zone_of("site-b"))), None)
+            next(client.flows.list(FlowSelection(zone=zone_for_group("site-b"))), None)
 
 
-def test_two_names_that_stand_for_one_zone_are_noticed(served: Served) -> None:
+def test_group_zone_collision_is_detected(flow_server: FlowServer) -> None:
     by_zone: dict[int, str] = {}
     for name in map(str, range(100_000)):
-        if (other := by_zone.setdefault(zone_of(name), name)) != name:
+        if (other := by_zone.setdefault(zone_for_group(name), name)) != name:
             break
-    chosen = cast(Settings, SimpleNamespace(open=lambda: Client(served.endpoint, discover=False)))
-    for place in (f"group {other}, /run/control", "group site-a", ""):
-        view = AgentView("conntrack", "gateway1", place, instance=len(place) + 1)
-        served.client.cluster.tell_agent(view, ends=False, timeout_s=WAIT_S)
-    look = conntrack_run._look_for_others
-    look(chosen, other)
-    look(chosen, "site-b")
+    settings = cast(CliSettings, SimpleNamespace(open=lambda: Client(flow_server.endpoint, discover=False)))
+    for location in (f"group {other}, /run/control", "group site-a", ""):
+        view = AgentView("conntrack", "gateway1", location, instance=len(location) + 1)
+        flow_server.client.cluster.report_agent(view, ends=False, timeout_s=WAIT_S)
+    check_collision = conntrack_run._check_zone_collision
+    check_collision(settings, other)
+    check_collision(settings, "site-b")
     with pytest.raises(
         AgentError, match=f'--group {name}: its flows would be mixed with those of group "{other}"'
-    ) as told:
-        look(chosen, name)
-    assert told.value.status == EXIT_USAGE
+    ) as raised:
+        check_collision(settings, name)
+    assert raised.value.status == EXIT_USAGE
 
 
-def test_a_group_carries_one_zone_of_the_kernel() -> None:
-    scope = scope_of([], {"zone": 5}, [], [], "site-a")
-    assert [scope.chooses(record_of(entry(zone=zone), NOW, 0)[0]) for zone in (0, 5)] == [False, True]
-    scope = scope_of([], {"zone": None}, [], [], "site-a")
-    assert [scope.chooses(record_of(entry(zone=zone), NOW, 0)[0]) for zone in (0, 5)] == [True, False]
+def test_group_replicates_single_kernel_zone() -> None:
+    scope = build_scope([], {"zone": 5}, [], [], "site-a")
+    assert [scope.matches_filters(entry_to_record(entry(zone=zone), NOW, 0)[0]) for zone in (0, 5)] == [False, True]
+    scope = build_scope([], {"zone": None}, [], [], "site-a")
+    assert [scope.matches_filters(entry_to_record(entry(zone=zone), NOW, 0)[0]) for zone in (0, 5)] == [True, False]
     with pytest.raises(InvalidArgument, match="group"):
-        scope_of([], {}, [], [], "two words")
+        build_scope([], {}, [], [], "two words")

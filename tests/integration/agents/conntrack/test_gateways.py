@@ -7,21 +7,27 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.demo.scenes import WAYS, Stage
+from tests.e2e.demo.scenes import TRANSFER_SPECS, DemoLab
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft", "keepalived")]
 
 
-def test_connections_outlive_their_gateway_and_only_with_the_agent(tmp_path: Path) -> None:
+def test_connections_survive_failover_only_with_agent(tmp_path: Path) -> None:
     """Runs the scenarios of `make demo`. As a control, every connection must break without the agent."""
-    with Stage(tmp_path) as stage:
+    with DemoLab(tmp_path) as stage:
         stage.add_datacenters("dc1")
         first, _ = stage.add_gateways("", "", agents=False)
-        act = stage.play(first.die, ways=WAYS[:3], megabytes=0.7, after_s=0.5, patience_s=1.5)
-        assert not any(each.whole for each in act.transfers), "connections survived without the agent"
+        result = stage.run_failover(
+            first.power_off, specs=TRANSFER_SPECS[:3], megabytes=0.7, after_s=0.5, idle_timeout_s=1.5
+        )
+        assert not any(transfer.is_complete for transfer in result.transfers), (
+            "connections survived without the agent"
+        )
         stage.remove_gateways()
 
         first, second = stage.add_gateways("dc1", "dc1")
-        act = stage.play(first.die, megabytes=0.9, after_s=0.5, patience_s=8.0)
-        assert all(each.whole for each in act.transfers), [each.end for each in act.transfers] + [second.log()]
+        result = stage.run_failover(first.power_off, megabytes=0.9, after_s=0.5, idle_timeout_s=8.0)
+        assert all(transfer.is_complete for transfer in result.transfers), [
+            transfer.end for transfer in result.transfers
+        ] + [second.read_agent_log()]

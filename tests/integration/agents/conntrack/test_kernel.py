@@ -9,24 +9,32 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.tools.netns.gateway import server, user
-from rocinante.tools.netns.network import Network
+from rocinante.tools.netns.gateway import add_server_host, add_user_host
+from rocinante.tools.netns.network import NamespaceNetwork
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft")]
 
 
-@pytest.mark.parametrize("tests", ["netns_agent.py", "netns_extensions.py", "netns_addresses.py"])
-def test_with_a_kernel(tests: str) -> None:
-    with Network() as network:
-        network.lan("lan", "wan")
-        hosts = {f"ROCINANTE_TEST_{each.name.upper()}": each.namespace for each in (user(network), server(network))}
-        host = network.host(
+@pytest.mark.parametrize("test_file", ["netns_agent.py", "netns_extensions.py", "netns_addresses.py"])
+def test_netns_suite_passes_with_real_kernel(test_file: str) -> None:
+    with NamespaceNetwork() as network:
+        network.add_bridges("lan", "wan")
+        hosts = {
+            f"ROCINANTE_TEST_{endpoint.name.upper()}": endpoint.namespace
+            for endpoint in (add_user_host(network), add_server_host(network))
+        }
+        host = network.add_host(
             "gateway", lan0=("lan", "10.1.0.1/24", "fd00:1::1/64"), wan0=("wan", "10.2.0.1/24", "fd00:2::1/64")
         )
         command = [sys.executable, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", "--tb=short"]
-        command.append(str(Path(__file__).with_name(tests)))
-        done = subprocess.run(
-            host.command(*command), env=os.environ | hosts, capture_output=True, text=True, timeout=300, check=False
+        command.append(str(Path(__file__).with_name(test_file)))
+        result = subprocess.run(
+            host.wrap_command(*command),
+            env=os.environ | hosts,
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
         )
-    assert done.returncode == 0, done.stdout[-8_000:] + done.stderr[-2_000:]
+    assert result.returncode == 0, result.stdout[-8_000:] + result.stderr[-2_000:]

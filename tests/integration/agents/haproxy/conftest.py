@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
-from tests.integration.agents.haproxy.processes import Agent, Logged
+from tests.integration.agents.haproxy.processes import AgentRunner, LogCapture
 
 
 @pytest.fixture
@@ -17,15 +17,15 @@ def cluster() -> MemoryCluster:
 
 
 @pytest.fixture
-def agent(cluster: MemoryCluster) -> Iterator[Agent]:
-    with Agent(cluster) as agent:
+def agent(cluster: MemoryCluster) -> Iterator[AgentRunner]:
+    with AgentRunner(cluster) as agent:
         yield agent
 
 
 @pytest.fixture
-def logged() -> Iterator[list[str]]:
+def log_lines() -> Iterator[list[str]]:
     """Captures the HAProxy agent's log messages."""
-    handler = Logged()
+    handler = LogCapture()
     logger = logging.getLogger("rocinante.agents.haproxy")
     logger.addHandler(handler)
     yield handler.lines

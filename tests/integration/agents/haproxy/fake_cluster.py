@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from queue import SimpleQueue
 
-from rocinante.agents.haproxy.cluster import Batch, Change, Listener
+from rocinante.agents.haproxy.cluster import ChangeListener, StickWriteBatch, TableChange
 from rocinante.client import EventKind
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.sticks import StickTable
@@ -29,103 +29,103 @@ class MemoryCluster:
 
     def __init__(self) -> None:
         self.tables: dict[tuple[StickTable, str], Entries] = {}
-        self.refuses: RocinanteError | None = None
-        self.loses: RocinanteError | None = None
-        self.holds = threading.Event()
-        self.holds.set()
-        self.hides = threading.Event()
+        self.reject_error: RocinanteError | None = None
+        self.lost_response_error: RocinanteError | None = None
+        self.writes_enabled = threading.Event()
+        self.writes_enabled.set()
+        self.watch_paused = threading.Event()
         self.cleared: dict[tuple[StickTable, str], dict[bytes, None]] = {}
-        self.batches = 0
-        self.left_ms: Sequence[int | None] | None = None
+        self.batch_count = 0
+        self.last_ttls_ms: Sequence[int | None] | None = None
         """Remaining TTLs of the entries in the last batch."""
         self._lock = threading.Lock()
-        self._queues: list[SimpleQueue[Change | None]] = []
+        self._queues: list[SimpleQueue[TableChange | None]] = []
         self._threads: list[threading.Thread] = []
 
-    def put(self, batch: Batch) -> Future[None]:
-        done: Future[None] = Future()
-        self.left_ms = batch.left_ms
-        change = Change(
+    def put(self, batch: StickWriteBatch) -> Future[None]:
+        future: Future[None] = Future()
+        self.last_ttls_ms = batch.ttls_ms
+        change = TableChange(
             EventKind.PUT, batch.table, batch.source, list(batch.keys), list(batch.data), writer=batch.writer
         )
-        if not self.holds.is_set():
-            threading.Thread(target=self._later, args=(done, change), daemon=True).start()
+        if not self.writes_enabled.is_set():
+            threading.Thread(target=self._write_when_enabled, args=(future, change), daemon=True).start()
         else:
-            self._write(done, change)
-        return done
+            self._write(future, change)
+        return future
 
-    def _later(self, done: Future[None], change: Change) -> None:
-        if self.holds.wait(10):
-            self._write(done, change)
+    def _write_when_enabled(self, future: Future[None], change: TableChange) -> None:
+        if self.writes_enabled.wait(10):
+            self._write(future, change)
         else:
-            done.set_exception(Unavailable("write timed out"))
+            future.set_exception(Unavailable("write timed out"))
 
-    def _write(self, done: Future[None], change: Change) -> None:
-        if self.refuses is not None:
-            done.set_exception(self.refuses)
+    def _write(self, future: Future[None], change: TableChange) -> None:
+        if self.reject_error is not None:
+            future.set_exception(self.reject_error)
             return
         assert change.table is not None
-        now, where = time.monotonic(), (change.table, change.source)
+        now, table_key = time.monotonic(), (change.table, change.source)
         with self._lock:
-            self.batches += 1
-            there = self.tables.setdefault(where, {})
-            there.update((key, (each, now)) for key, each in zip(change.keys, change.data, strict=True))
+            self.batch_count += 1
+            stored = self.tables.setdefault(table_key, {})
+            stored.update((key, (entry_data, now)) for key, entry_data in zip(change.keys, change.data, strict=True))
             for key in change.keys:
-                self.cleared.get(where, {}).pop(key, None)
-            self.tell(change)
-        if self.loses is not None:
-            done.set_exception(self.loses)
+                self.cleared.get(table_key, {}).pop(key, None)
+            self.publish(change)
+        if self.lost_response_error is not None:
+            future.set_exception(self.lost_response_error)
         else:
-            done.set_result(None)
+            future.set_result(None)
 
     def write(self, table: StickTable, entries: dict[bytes, bytes | None], source: str = "") -> None:
         """Writes entries on behalf of another agent. A value of None clears the entry."""
         with self._lock:
-            there = self.tables.setdefault((table, source), {})
+            stored = self.tables.setdefault((table, source), {})
             for key, data in entries.items():
                 if data is None:
-                    there.pop(key, None)
+                    stored.pop(key, None)
                     self.cleared.setdefault((table, source), {})[key] = None
                 else:
-                    there[key] = data, time.monotonic()
+                    stored[key] = data, time.monotonic()
             written = {key: data for key, data in entries.items() if data is not None}
             if written:
-                self.tell(Change(EventKind.PUT, table, source, list(written), list(written.values())))
-            if gone := [key for key in entries if key not in written]:
-                self.tell(Change(EventKind.DELETE, table, source, gone))
+                self.publish(TableChange(EventKind.PUT, table, source, list(written), list(written.values())))
+            if cleared_keys := [key for key in entries if key not in written]:
+                self.publish(TableChange(EventKind.DELETE, table, source, cleared_keys))
 
     def clear_table(self, table: StickTable) -> None:
         """Clears the entire table for all load balancers."""
         with self._lock:
             self.tables[table, ""].clear()
             self.cleared[table, ""] = {}
-            self.tell(Change(EventKind.DELETE, table))
+            self.publish(TableChange(EventKind.DELETE, table))
 
-    def tell(self, change: Change) -> None:
+    def publish(self, change: TableChange) -> None:
         for queue in self._queues:
             queue.put(change)
 
-    def follow(self, listener: Listener) -> None:
-        queue: SimpleQueue[Change | None] = SimpleQueue()
+    def start_watch(self, listener: ChangeListener) -> None:
+        queue: SimpleQueue[TableChange | None] = SimpleQueue()
         with self._lock:
-            queue.put(Change(EventKind.RESET))
+            queue.put(TableChange(EventKind.RESET))
             now = time.monotonic()
             for (table, source), entries in self.tables.items():
-                ages = [int((now - written) * 1000) for _, written in entries.values()]
+                ages = [int((now - written_at) * 1000) for _, written_at in entries.values()]
                 data = [data for data, _ in entries.values()]
-                queue.put(Change(EventKind.PUT, table, source, list(entries), data, ages))
+                queue.put(TableChange(EventKind.PUT, table, source, list(entries), data, ages))
             for (table, source), keys in self.cleared.items():
-                queue.put(Change(EventKind.DELETE, table, source, list(keys)))
-            queue.put(Change(EventKind.SYNCED))
+                queue.put(TableChange(EventKind.DELETE, table, source, list(keys)))
+            queue.put(TableChange(EventKind.SYNCED))
             self._queues.append(queue)
 
-        def run() -> None:
+        def deliver_changes() -> None:
             while (change := queue.get()) is not None:
-                while self.hides.is_set():
+                while self.watch_paused.is_set():
                     time.sleep(0.005)
                 listener(change)
 
-        thread = threading.Thread(target=run, name="memory-cluster", daemon=True)
+        thread = threading.Thread(target=deliver_changes, name="memory-cluster", daemon=True)
         thread.start()
         self._threads.append(thread)
 

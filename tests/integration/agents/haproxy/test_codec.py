@@ -15,28 +15,28 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.agents.haproxy.bounds import ENDLESS_MS
-from rocinante.agents.haproxy.cluster import Change, ClientCluster
-from rocinante.agents.haproxy.entry_codec import Heard, Told, layout_of
-from rocinante.agents.haproxy.peer import Peer
+from rocinante.agents.haproxy.bounds import FALLBACK_TTL_MS
+from rocinante.agents.haproxy.cluster import ClientStickBackend, TableChange
+from rocinante.agents.haproxy.entry_codec import ServerNameDecoder, ServerNameEncoder, get_layout
+from rocinante.agents.haproxy.peer import HaproxyPeer
 from rocinante.agents.haproxy.protocol import (
-    Ack,
-    Announced,
-    Event,
-    FrameError,
-    Pushed,
-    Receiver,
-    Stick,
-    ack,
-    define,
-    frame,
+    PeerEvent,
+    PeersDecoder,
+    PeersProtocolError,
+    PushedUpdates,
+    StickFrameType,
+    TableAnnouncement,
+    UpdateAck,
+    encode_ack,
+    encode_definition,
+    encode_frame,
 )
-from rocinante.agents.haproxy.tables import TableCopy
-from rocinante.agents.haproxy.update_sender import Teacher
+from rocinante.agents.haproxy.tables import TableReplica
+from rocinante.agents.haproxy.update_sender import UpdateSender
 from rocinante.client import Client, EventKind
-from rocinante.client.sticks import StickChange, changes_from
+from rocinante.client.sticks import StickChange, decode_changes
 from rocinante.pb.v1 import stick_pb2
-from rocinante.ratelimit import COUNTS
+from rocinante.ratelimit import COUNTS_TABLE
 from rocinante.sticks import (
     TYPES,
     Column,
@@ -51,41 +51,49 @@ from rocinante.sticks import (
     table_bytes,
     varint,
 )
-from rocinante.sticks.batch import AS_TABLE, GONE, Columns, StickEntry, encode_entries, read_columns, write_columns
+from rocinante.sticks.batch import (
+    DELETED_LENGTH,
+    USE_TABLE_TTL,
+    StickColumns,
+    StickEntry,
+    decode_stick_columns,
+    encode_entries,
+    encode_stick_columns,
+)
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
 from tests.integration.agents.haproxy.processes import WAIT_S
 
 DEFINE = bytes.fromhex("0a8213 02 03776562 04 04 f1f69e01 f0d9dc0c 10f0971c")
 UPDATE = bytes.fromhex("0a8017 00000005 7f000001 01 01 01 f7c78a9902 00 00 04 01 02 7331")
-OURS = bytes.fromhex("0a8513 00000001 000927c0 cb007107 02 29 04 01 02 7332")
+AGENT_UPDATE = bytes.fromhex("0a8513 00000001 000927c0 cb007107 02 29 04 01 02 7332")
 ACK = bytes.fromhex("0a84 05 01 00000002")
 
 
-def test_what_a_stock_haproxy_sent() -> None:
-    announced, pushed = Receiver().feed(DEFINE + UPDATE)
-    assert isinstance(announced, Announced)
+def test_decoder_parses_captured_haproxy_messages() -> None:
+    announced, pushed = PeersDecoder().feed(DEFINE + UPDATE)
+    assert isinstance(announced, TableAnnouncement)
     table = announced.table.table
     assert (table.name, table.key_type, table.expire_ms) == ("web", KeyType.IPV4, 3_600_000)
     assert [column.type.number for column in table.columns] == [0, 4, 6, 16, 19]
-    assert isinstance(pushed, Pushed)
-    assert pushed.update == 5
+    assert isinstance(pushed, PushedUpdates)
+    assert pushed.update_id == 5
     values = decode_data(table, pushed.entries[bytes((127, 0, 0, 1))])
     assert values["server_key"] == "s1"
     assert values["conn_cnt"] == 1
-    assert define(2, table_bytes(table)) == DEFINE
+    assert encode_definition(2, table_bytes(table)) == DEFINE
 
 
-def test_what_a_stock_haproxy_accepted() -> None:
+def test_encoder_matches_messages_accepted_by_haproxy() -> None:
     table = StickTable("web", KeyType.IPV4, 4, 600_000, (Column(TYPES[0]), Column(TYPES[19])))
-    copy = TableCopy(table)
-    copy.put([bytes((203, 0, 113, 7))], [encode_data(table, {"server_id": 2, "server_key": "s2"})], 0, None)
-    teacher = Teacher(Peer("lb1", "1"), timed=True)
-    sent = teacher.next([copy], 0)
-    assert sent.startswith(define(1, table_bytes(table)))
-    expected = frame(Stick.TIMED_UPDATE, bytes.fromhex("00000001 000927c0 cb007107 02 04 01 02 7332"))
-    assert sent.removeprefix(define(1, table_bytes(table))) == expected
-    assert ack(1, 2) == ACK
-    assert list(Receiver().feed(ACK)) == [Ack(1, 2)]
+    replica = TableReplica(table)
+    replica.put([bytes((203, 0, 113, 7))], [encode_data(table, {"server_id": 2, "server_key": "s2"})], 0, None)
+    sender = UpdateSender(HaproxyPeer("lb1", "1"), timed=True)
+    sent = sender.build_next_chunk([replica], 0)
+    assert sent.startswith(encode_definition(1, table_bytes(table)))
+    expected = encode_frame(StickFrameType.TIMED_UPDATE, bytes.fromhex("00000001 000927c0 cb007107 02 04 01 02 7332"))
+    assert sent.removeprefix(encode_definition(1, table_bytes(table))) == expected
+    assert encode_ack(1, 2) == ACK
+    assert list(PeersDecoder().feed(ACK)) == [UpdateAck(1, 2)]
 
 
 NUMBERS = st.one_of(st.integers(0, 300), st.integers(0, 2**64 - 1))
@@ -97,11 +105,11 @@ def tables(draw: st.DrawFn) -> StickTable:
     types = sorted(draw(st.sets(st.sampled_from(list(TYPES.values())), min_size=1, max_size=6)))
     columns = tuple(
         Column(
-            each,
-            draw(st.integers(1, 4)) if each.is_array else 1,
-            draw(st.integers(1, 100_000)) if each.shape is Shape.RATE else 0,
+            data_type,
+            draw(st.integers(1, 4)) if data_type.is_array else 1,
+            draw(st.integers(1, 100_000)) if data_type.shape is Shape.RATE else 0,
         )
-        for each in types
+        for data_type in types
     )
     key_type = draw(st.sampled_from(KeyType))
     key_bytes = {KeyType.INT: 4, KeyType.IPV4: 4, KeyType.IPV6: 16}.get(key_type) or draw(st.integers(2, 40))
@@ -114,79 +122,81 @@ def entries(draw: st.DrawFn, table: StickTable) -> dict[bytes, bytes]:
         keys = st.binary(max_size=table.key_bytes - 1).filter(lambda key: 0 not in key)
     else:
         keys = st.binary(min_size=table.key_bytes, max_size=table.key_bytes)
-    found = {}
+    result = {}
     for key in draw(st.lists(keys, max_size=8)):
         values: dict[str, Value] = {}
         for column in table.columns:
-            items = tuple(draw(_item(column)) for _ in range(column.items))
+            items = tuple(draw(column_item_strategy(column)) for _ in range(column.items))
             values[column.type.name] = items if column.type.is_array else items[0]
-        found[key] = encode_data(table, values)
-    return found
+        result[key] = encode_data(table, values)
+    return result
 
 
-def _item(column: Column) -> st.SearchStrategy[int | str | Rate]:
+def column_item_strategy(column: Column) -> st.SearchStrategy[int | str | Rate]:
     if column.type.shape is Shape.TEXT:
         return NAMES
     return st.builds(Rate, NUMBERS, NUMBERS, NUMBERS) if column.type.shape is Shape.RATE else NUMBERS
 
 
 @given(st.data())
-def test_what_one_is_taught_another_would_push(data: st.DataObject) -> None:
+def test_updates_round_trip_through_codec(data: st.DataObject) -> None:
     """The round trip works for any table and any fragmentation of the byte stream."""
     table = data.draw(tables())
-    there = data.draw(entries(table))
-    copy = TableCopy(table)
-    copy.put(list(there), list(there.values()), 0, None)
-    teacher = Teacher(Peer("lb1", "1"), timed=data.draw(st.booleans()))
+    expected = data.draw(entries(table))
+    replica = TableReplica(table)
+    replica.put(list(expected), list(expected.values()), 0, None)
+    sender = UpdateSender(HaproxyPeer("lb1", "1"), timed=data.draw(st.booleans()))
     sent = b""
-    while made := teacher.next([copy], 0):
-        sent += made
-    cuts = sorted(data.draw(st.lists(st.integers(0, len(sent)), max_size=5)))
-    receiver, heard = Receiver(), dict[bytes, bytes]()
-    for begin, end in zip([0, *cuts], [*cuts, len(sent)], strict=True):
-        for event in receiver.feed(sent[begin:end]):
-            if isinstance(event, Pushed):
+    while chunk := sender.build_next_chunk([replica], 0):
+        sent += chunk
+    split_offsets = sorted(data.draw(st.lists(st.integers(0, len(sent)), max_size=5)))
+    decoder, decoded = PeersDecoder(), dict[bytes, bytes]()
+    for start, end in zip([0, *split_offsets], [*split_offsets, len(sent)], strict=True):
+        for event in decoder.feed(sent[start:end]):
+            if isinstance(event, PushedUpdates):
                 assert event.table.table == table
-                heard |= event.entries
-    assert heard == there
+                decoded |= event.entries
+    assert decoded == expected
 
 
 @given(st.binary(max_size=200), st.data())
-def test_any_bytes_give_events_or_a_reason(noise: bytes, data: st.DataObject) -> None:
+def test_arbitrary_bytes_yield_events_or_protocol_error(noise: bytes, data: st.DataObject) -> None:
     sent = DEFINE + data.draw(st.sampled_from((b"", UPDATE, b"\x0a\x80", b"\x0a\x85\x14"))) + noise
-    found: list[Event] = []
-    with suppress(FrameError, StickError):
-        found.extend(Receiver().feed(sent))
-    for event in found:
-        if isinstance(event, Pushed):
+    events: list[PeerEvent] = []
+    with suppress(PeersProtocolError, StickError):
+        events.extend(PeersDecoder().feed(sent))
+    for event in events:
+        if isinstance(event, PushedUpdates):
             for value in event.entries.values():
                 decode_data(event.table.table, value)
 
 
-def test_names_of_servers_go_round() -> None:
+def test_server_name_ids_wrap_around() -> None:
     """A connection caches at most 128 server names."""
     table = StickTable("t", KeyType.IPV4, 4, 1000, (Column(TYPES[0]), Column(TYPES[19])))
-    layout, told, heard = layout_of(table), Told(), Heard()
-    for turn in range(3):
+    layout, encoder, decoder = get_layout(table), ServerNameEncoder(), ServerNameDecoder()
+    for server_id in range(3):
         for number in range(200):
-            data = encode_data(table, {"server_id": turn, "server_key": f"s{number}"})
+            data = encode_data(table, {"server_id": server_id, "server_key": f"s{number}"})
             for _ in range(2):
-                said = told.known(layout).get(data) or told.said(layout, data)
-                assert (heard.known(layout).get(said) or heard.stored(layout, said)) == data
+                encoded = encoder.get_cache(layout).get(data) or encoder.encode(layout, data)
+                assert (decoder.get_cache(layout).get(encoded) or decoder.decode(layout, encoded)) == data
 
 
-def test_data_of_unknown_types_is_left_out_and_named_once() -> None:
+def test_unknown_data_types_are_ignored_and_reported_once() -> None:
     known = table_bytes(StickTable("t", KeyType.IPV4, 4, 1000, (Column(TYPES[1]),)))
     bits = known.index(varint(1 << 1), 4)
     newer = known[:bits] + varint(1 << 1 | 1 << 40) + known[bits + 1 :]
-    receiver = Receiver()
-    sent = frame(Stick.DEFINE, b"\x01" + newer) + frame(Stick.UPDATE, bytes.fromhex("00000001 7f000001 05 f001"))
-    _, pushed, again = receiver.feed(sent * 2)  # the second definition repeats the first
-    assert isinstance(pushed, Pushed)
+    decoder = PeersDecoder()
+    sent = encode_frame(StickFrameType.DEFINE, b"\x01" + newer) + encode_frame(
+        StickFrameType.UPDATE, bytes.fromhex("00000001 7f000001 05 f001")
+    )
+    _, pushed, repeated = decoder.feed(sent * 2)  # the second definition repeats the first
+    assert isinstance(pushed, PushedUpdates)
     assert pushed.entries == {bytes((127, 0, 0, 1)): b"\x05"}
-    assert again == pushed
-    assert len(receiver.problems) == 1
-    assert "40" in receiver.problems[0]
+    assert repeated == pushed
+    assert len(decoder.warnings) == 1
+    assert "40" in decoder.warnings[0]
 
 
 @pytest.mark.parametrize(
@@ -201,44 +211,44 @@ def test_data_of_unknown_types_is_left_out_and_named_once() -> None:
     ],
     ids=["endless", "long", "error", "key", "data", "name"],
 )
-def test_what_cannot_be_ends_with_a_reason(sent: bytes, reason: str) -> None:
-    with pytest.raises((FrameError, StickError), match=reason):
-        list(Receiver().feed(sent))
+def test_malformed_frame_raises_descriptive_error(sent: bytes, reason: str) -> None:
+    with pytest.raises((PeersProtocolError, StickError), match=reason):
+        list(PeersDecoder().feed(sent))
 
 
-def test_who_only_writes_leaves_nothing_behind() -> None:
+def test_sender_keeps_no_backlog_for_write_only_peer() -> None:
     """A HAProxy is not sent its own entries and so never acknowledges them. The agent must not retain them for it."""
     table = StickTable("t", KeyType.INT, 4, 60_000, (Column(TYPES[2]),))
-    peer, copy = Peer("lb1", "1"), TableCopy(table)
-    teacher = Teacher(peer, timed=True)
+    peer, replica = HaproxyPeer("lb1", "1"), TableReplica(table)
+    sender = UpdateSender(peer, timed=True)
     for number in range(1, 6):
-        copy.put([number.to_bytes(4)], [b"\1"], 0, peer)
-        assert not teacher.next([copy], 0)
-        assert peer.seen[copy].change == number
-    copy.put([bytes(4)], [b"\1"], 0, None)
-    assert teacher.next([copy], 0)
-    copy.put([bytes(4)], [b"\2"], 0, peer)
-    assert not teacher.next([copy], 0)
-    assert peer.seen[copy].change == 5
-    teacher.acknowledged(1, 1, 0.0)
-    assert peer.seen[copy].change == 7
-    assert not teacher.crossed(copy, {bytes(4): b"\3"})
+        replica.put([number.to_bytes(4)], [b"\1"], 0, peer)
+        assert not sender.build_next_chunk([replica], 0)
+        assert peer.progress[replica].change == number
+    replica.put([bytes(4)], [b"\1"], 0, None)
+    assert sender.build_next_chunk([replica], 0)
+    replica.put([bytes(4)], [b"\2"], 0, peer)
+    assert not sender.build_next_chunk([replica], 0)
+    assert peer.progress[replica].change == 5
+    sender.on_ack(1, 1, 0.0)
+    assert peer.progress[replica].change == 7
+    assert not sender.find_concurrent_keys(replica, {bytes(4): b"\3"})
 
 
 @pytest.mark.parametrize("number", [0, 240, 2**60, 2**64 - 1])
-def test_a_number_has_64_bits_at_most(number: int) -> None:
+def test_layout_rejects_integers_over_64_bits(number: int) -> None:
     """Accepted integers are later used to compute sums and ages, so they must be decodable."""
-    layout = layout_of(StickTable("web", KeyType.IPV4, 4, 0, (Column(TYPES[13]),)))
-    layout.check(varint(number))
-    for more in (b"\xff" * 9 + b"\x0e", b"\xf0" + b"\xfe" * 8 + b"\x0e", b"\xff" * 9 + b"\x7f"):
+    layout = get_layout(StickTable("web", KeyType.IPV4, 4, 0, (Column(TYPES[13]),)))
+    layout.validate(varint(number))
+    for oversized in (b"\xff" * 9 + b"\x0e", b"\xf0" + b"\xfe" * 8 + b"\x0e", b"\xff" * 9 + b"\x7f"):
         with pytest.raises(StickError):
-            layout.check(more)
+            layout.validate(oversized)
 
 
-ENDLESS = COUNTERS._replace(expire_ms=0)
+NO_EXPIRY_TABLE = COUNTERS._replace(expire_ms=0)
 
 
-class Watch:
+class FakeWatch:
     """A fake watch that yields the given changes and then blocks until it is closed."""
 
     def __init__(self, *changes: StickChange) -> None:
@@ -251,32 +261,34 @@ class Watch:
 
 
 @pytest.mark.parametrize("as_batch", [True, False], ids=["batch", "entries"])
-@pytest.mark.parametrize(("table", "lives_ms"), [(COUNTERS, 60_000), (ENDLESS, ENDLESS_MS)], ids=["expire", "endless"])
-def test_the_time_that_is_left_says_how_old_an_entry_is(table: StickTable, lives_ms: int, *, as_batch: bool) -> None:
+@pytest.mark.parametrize(
+    ("table", "ttl_ms"), [(COUNTERS, 60_000), (NO_EXPIRY_TABLE, FALLBACK_TTL_MS)], ids=["expire", "endless"]
+)
+def test_entry_age_is_derived_from_remaining_ttl(table: StickTable, ttl_ms: int, *, as_batch: bool) -> None:
     entries = tuple(
-        StickEntry(bytes((0, 0, 0, number)), b"\1", left_ms)
-        for number, left_ms in enumerate((lives_ms, lives_ms - 25_000, None))  # None: the writer did not specify a TTL
+        StickEntry(bytes((0, 0, 0, number)), b"\1", ttl_left_ms)
+        for number, ttl_left_ms in enumerate((ttl_ms, ttl_ms - 25_000, None))  # None: the writer did not specify a TTL
     )
     change = StickChange(EventKind.PUT, 1, table, entries=entries)
     if as_batch:
-        change = change._replace(entries=(), batch=read_columns(encode_entries(entries)))
-    watch = Watch(StickChange(EventKind.PUT, 1, COUNTS, entries=(StickEntry(bytes(32), b"\1\0"),)), change)
+        change = change._replace(entries=(), batch=decode_stick_columns(encode_entries(entries)))
+    watch = FakeWatch(StickChange(EventKind.PUT, 1, COUNTS_TABLE, entries=(StickEntry(bytes(32), b"\1\0"),)), change)
     client = SimpleNamespace(sticks=SimpleNamespace(watch=lambda **_: watch), close=lambda: None)
-    cluster = ClientCluster(cast(Client, client), WAIT_S)
-    heard: SimpleQueue[Change] = SimpleQueue()
-    cluster.follow(heard.put)
+    cluster = ClientStickBackend(cast(Client, client), WAIT_S)
+    changes: SimpleQueue[TableChange] = SimpleQueue()
+    cluster.start_watch(changes.put)
     try:
-        assert heard.get(timeout=WAIT_S).ages_ms == [0, 25_000, 0], "rate limit counters are skipped"
+        assert changes.get(timeout=WAIT_S).ages_ms == [0, 25_000, 0], "rate limit counters are skipped"
     finally:
         cluster.close()
 
 
-def test_each_clear_in_a_snapshot_keeps_its_stamp() -> None:
+def test_snapshot_clears_keep_their_stamps() -> None:
     """The agent needs the stamp to determine which clears it has already seen."""
     keys = [bytes((0, 0, 0, number)) for number in range(3)]
-    stamps, left_ms = np.array([5, 7, 5], np.uint64), np.full(3, AS_TABLE, np.uint32)
-    lengths, gone = np.full(3, 4, np.uint16), np.full(3, GONE, np.uint16)
-    batch = write_columns(Columns(stamps, left_ms, lengths, gone, b"".join(keys), b""))
+    stamps, ttl_left_ms = np.array([5, 7, 5], np.uint64), np.full(3, USE_TABLE_TTL, np.uint32)
+    lengths, deleted_lengths = np.full(3, 4, np.uint16), np.full(3, DELETED_LENGTH, np.uint16)
+    batch = encode_stick_columns(StickColumns(stamps, ttl_left_ms, lengths, deleted_lengths, b"".join(keys), b""))
     message = stick_pb2.StickBatch(definition=table_bytes(COUNTERS), batch=batch)
-    found = [(change.keys, change.stamp) for change in changes_from(message, 1, batches=True)]
-    assert found == [((keys[0], keys[2]), 5), ((keys[1],), 7)]
+    clears = [(change.keys, change.stamp) for change in decode_changes(message, 1, batches=True)]
+    assert clears == [((keys[0], keys[2]), 5), ((keys[1],), 7)]

@@ -10,90 +10,93 @@ import psutil
 import pytest
 
 from rocinante.agents.haproxy import bounds
-from rocinante.agents.haproxy.peer import is_same_place, this_host
+from rocinante.agents.haproxy.peer import get_local_location, is_same_location
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
-from tests.integration.agents.haproxy.fake_peer import COUNTERS, Dialler, connected
-from tests.integration.agents.haproxy.processes import Agent, wait_until
+from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy, connect_haproxy
+from tests.integration.agents.haproxy.processes import AgentRunner, wait_until
 
 
-def test_who_is_called_by_another_name_closes(cluster: MemoryCluster, logged: list[str]) -> None:
-    with Agent(cluster, name="other") as agent, Dialler(agent.port) as one:
-        assert not one.welcomed()
-    assert [line for line in logged if "'rocinante'" in line and "'other'" in line]
+def test_agent_name_mismatch_closes_connection(cluster: MemoryCluster, log_lines: list[str]) -> None:
+    with AgentRunner(cluster, name="other") as agent, FakeHaproxy(agent.port) as haproxy:
+        assert not haproxy.is_accepted()
+    assert [line for line in log_lines if "'rocinante'" in line and "'other'" in line]
 
 
-def test_two_load_balancers_of_one_name_are_named(
-    agent: Agent, monkeypatch: pytest.MonkeyPatch, logged: list[str]
+def test_duplicate_peer_name_is_logged(
+    agent: AgentRunner, monkeypatch: pytest.MonkeyPatch, log_lines: list[str]
 ) -> None:
-    monkeypatch.setattr(bounds, "NAMESAKES_S", 0.1)
-    with connected(agent, number=1), connected(agent, number=2):
-        wait_until(lambda: any("use the name lb1" in line for line in logged), "the duplicate name is logged")
+    monkeypatch.setattr(bounds, "DUPLICATE_NAME_GRACE_S", 0.1)
+    with connect_haproxy(agent, pid=1), connect_haproxy(agent, pid=2):
+        wait_until(lambda: any("use the name lb1" in line for line in log_lines), "the duplicate name is logged")
 
 
 @pytest.mark.parametrize("other_host", ["one+", "two+"], ids=["same_host", "other_host"])
-def test_two_of_one_name_are_named_where_each_has_its_own_agent(
-    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, logged: list[str], other_host: str
+def test_duplicate_peer_name_is_logged_across_agents(
+    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, log_lines: list[str], other_host: str
 ) -> None:
     """In containers, the processes also have the same PID. Shared tables are not affected."""
-    monkeypatch.setattr(bounds, "NAMESAKES_S", 0.1)
-    counted = COUNTERS._replace(name="counted")
+    monkeypatch.setattr(bounds, "DUPLICATE_NAME_GRACE_S", 0.1)
+    summed_table = COUNTERS._replace(name="counted")
     sums = {"counted": "everywhere"}
     with (
-        Agent(cluster, sums=sums, host="one+") as here,
-        Agent(cluster, sums=sums, host=other_host) as there,
-        connected(here) as one,
-        connected(there) as two,
+        AgentRunner(cluster, sums=sums, host="one+") as agent_a,
+        AgentRunner(cluster, sums=sums, host=other_host) as agent_b,
+        connect_haproxy(agent_a) as first,
+        connect_haproxy(agent_b) as second,
     ):
-        one.push({1: 10})
-        assert two.taught() == {1: 10}
-        assert not logged
+        first.push({1: 10})
+        assert second.read_updates() == {1: 10}
+        assert not log_lines
 
-        def named() -> bool:
-            one.push({1: 1}, table=counted)
-            return any("use the name lb1" in line for line in logged)
+        def is_logged() -> bool:
+            first.push({1: 1}, table=summed_table)
+            return any("use the name lb1" in line for line in log_lines)
 
-        wait_until(named, "the duplicate name is logged")
+        wait_until(is_logged, "the duplicate name is logged")
 
 
-def test_a_haproxy_gets_its_own_state_from_neither_of_its_two_agents(cluster: MemoryCluster) -> None:
+def test_haproxy_with_two_agents_receives_no_echo(cluster: MemoryCluster) -> None:
     """HAProxy keeps counting, so an echo of its earlier state would lose counts."""
     with (
-        Agent(cluster) as here,
-        Agent(cluster) as there,
-        connected(here) as one,
-        connected(there, called="reserve") as two,
-        connected(there, "lb2") as other,
+        AgentRunner(cluster) as agent_a,
+        AgentRunner(cluster) as agent_b,
+        connect_haproxy(agent_a) as first,
+        connect_haproxy(agent_b, agent_name="reserve") as second,
+        connect_haproxy(agent_b, "lb2") as other,
     ):
         for count in range(1, 20):
-            one.push({1: 10 * count})
-            two.push({1: 10 * count + 1})
+            first.push({1: 10 * count})
+            second.push({1: 10 * count + 1})
         other.push({2: 5})
-        assert one.taught() == two.taught() == {2: 5}
+        assert first.read_updates() == second.read_updates() == {2: 5}
 
 
-def test_namesakes_with_different_agent_names_are_reported(
-    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, logged: list[str]
+def test_duplicate_peers_with_different_agent_names_are_logged(
+    cluster: MemoryCluster, monkeypatch: pytest.MonkeyPatch, log_lines: list[str]
 ) -> None:
     """The two peers look like one HAProxy with two agents, except that each pushes to only one agent."""
     with (
-        Agent(cluster) as here,
-        Agent(cluster) as there,
-        connected(here) as one,
-        connected(there, called="reserve") as two,
+        AgentRunner(cluster) as agent_a,
+        AgentRunner(cluster) as agent_b,
+        connect_haproxy(agent_a) as first,
+        connect_haproxy(agent_b, agent_name="reserve") as second,
     ):
-        (peer,) = [session.peer for session in there.agent._work.sessions if session.peer]
-        one.push({1: 10})
-        wait_until(lambda: peer.awaited, "the other agent expects the same push")
-        two.push({1: 10})
-        wait_until(lambda: peer.awaited is None, "the push confirms that it is one HAProxy")
-        assert not logged
-        monkeypatch.setattr(bounds, "NAMESAKES_S", 0.1)
-        one.push({2: 10})
-        wait_until(lambda: any("lb1 and have the same process ID" in line for line in logged), "the duplicate name is logged")
+        (peer,) = [session.peer for session in agent_b.agent._replicator.sessions if session.peer]
+        first.push({1: 10})
+        wait_until(lambda: peer.expected_push, "the other agent expects the same push")
+        second.push({1: 10})
+        wait_until(lambda: peer.expected_push is None, "the push confirms that it is one HAProxy")
+        assert not log_lines
+        monkeypatch.setattr(bounds, "DUPLICATE_NAME_GRACE_S", 0.1)
+        first.push({2: 10})
+        wait_until(
+            lambda: any("lb1 and have the same process ID" in line for line in log_lines),
+            "the duplicate name is logged",
+        )
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "is_same"),
+    ("location", "other_location", "is_same"),
     [
         ("", "", True),
         ("192.0.2.1", "192.0.2.1", True),
@@ -106,33 +109,33 @@ def test_namesakes_with_different_agent_names_are_reported(
         ("0123abcd", "{host}", False),
     ],
 )
-def test_agents_know_a_haproxy_of_another_host_by_its_address(
-    monkeypatch: pytest.MonkeyPatch, one: str, other: str, is_same: bool
+def test_remote_haproxy_location_matches_by_address(
+    monkeypatch: pytest.MonkeyPatch, location: str, other_location: str, is_same: bool
 ) -> None:
     families = (socket.AF_INET, "127.0.0.1"), (socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")
-    there = {"eth0": [SimpleNamespace(family=family, address=address) for family, address in families]}
-    monkeypatch.setattr(psutil, "net_if_addrs", lambda: there)
-    host = this_host()
-    assert is_same_place(one.format(host=host), other.format(host=host)) == is_same
+    interfaces = {"eth0": [SimpleNamespace(family=family, address=address) for family, address in families]}
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: interfaces)
+    host = get_local_location()
+    assert is_same_location(location.format(host=host), other_location.format(host=host)) == is_same
 
 
-def test_an_agent_starts_where_it_may_not_ask_for_the_hosts_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse() -> None:
+def test_local_location_tolerates_address_lookup_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    def raise_unsupported() -> None:
         raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
 
-    monkeypatch.setattr(psutil, "net_if_addrs", refuse)
-    assert is_same_place(this_host(), this_host())
+    monkeypatch.setattr(psutil, "net_if_addrs", raise_unsupported)
+    assert is_same_location(get_local_location(), get_local_location())
 
 
-def test_one_haproxy_with_two_peers_sections_has_two_connections(agent: Agent, logged: list[str]) -> None:
+def test_two_peers_sections_use_independent_connections(agent: AgentRunner, log_lines: list[str]) -> None:
     """Each connection has its own table IDs and update IDs."""
     limits = COUNTERS._replace(name="limits")
-    with connected(agent) as one, connected(agent) as other, connected(agent, "lb2") as two:
-        other.meet()
-        one.push({1: 10})
-        assert two.taught() == {1: 10}
-        other.push({2: 20}, table=limits)
-        assert two.taught() == {2: 20}
-        assert one.acknowledged() == other.acknowledged() == 1
-        assert agent.figures.load_balancers == 3
-    assert not logged
+    with connect_haproxy(agent) as section_a, connect_haproxy(agent) as section_b, connect_haproxy(agent, "lb2") as lb2:
+        section_b.complete_resync()
+        section_a.push({1: 10})
+        assert lb2.read_updates() == {1: 10}
+        section_b.push({2: 20}, table=limits)
+        assert lb2.read_updates() == {2: 20}
+        assert section_a.read_ack() == section_b.read_ack() == 1
+        assert agent.metrics.load_balancers == 3
+    assert not log_lines

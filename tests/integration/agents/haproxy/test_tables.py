@@ -5,94 +5,109 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.haproxy.bounds import IDLE_MS
-from rocinante.agents.haproxy.peer import Peer
-from rocinante.agents.haproxy.tables import Sum, TableCopy, Tables
+from rocinante.agents.haproxy.bounds import TABLE_IDLE_TIMEOUT_MS
+from rocinante.agents.haproxy.peer import HaproxyPeer
+from rocinante.agents.haproxy.tables import ReplicaRegistry, TableReplica, TableSum
 from rocinante.sticks import TYPES, Column, KeyType, StickTable, decode_data, encode_data
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
 
 A, B, C = b"\0\0\0a", b"\0\0\0b", b"\0\0\0c"
 
 
-def test_who_is_too_far_behind_gets_it_out_of_the_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changed_keys_beyond_history_come_from_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rocinante.agents.haproxy.bounds.CHANGED_KEYS_MAX", 2)
-    copy = TableCopy(COUNTERS)
+    replica = TableReplica(COUNTERS)
     for key in (A, B, A, C, B):
-        copy.put([key], [b"\1"], 0, None)
-    assert [set(copy.since(change)) for change in range(6)] == [{A, B, C}, {A, B, C}, {A, B, C}, {B, C}, {B}, set()]
+        replica.put([key], [b"\1"], 0, None)
+    assert [set(replica.get_changed_keys(change)) for change in range(6)] == [
+        {A, B, C},
+        {A, B, C},
+        {A, B, C},
+        {B, C},
+        {B},
+        set(),
+    ]
 
 
-def test_what_has_ended_goes_and_an_empty_table_too() -> None:
-    tables = Tables({})
-    copy = tables.get(COUNTERS, "")
-    assert copy is not None
-    copy.put([A, B], [b"\1", b"\1"], [0, 30_000], None)
-    copy.sweep(COUNTERS.expire_ms + 1, 10)
-    assert set(copy.entries) == {B}
-    copy.sweep(2 * COUNTERS.expire_ms, 10)
-    tables.forget_idle(200_000)
-    assert list(tables) == [copy]
-    tables.forget_idle(200_001 + IDLE_MS)
+def test_expired_entries_and_idle_tables_are_removed() -> None:
+    tables = ReplicaRegistry({})
+    replica = tables.get_or_create(COUNTERS, "")
+    assert replica is not None
+    replica.put([A, B], [b"\1", b"\1"], [0, 30_000], None)
+    replica.sweep(COUNTERS.expire_ms + 1, 10)
+    assert set(replica.entries) == {B}
+    replica.sweep(2 * COUNTERS.expire_ms, 10)
+    tables.remove_idle(200_000)
+    assert list(tables) == [replica]
+    tables.remove_idle(200_001 + TABLE_IDLE_TIMEOUT_MS)
     assert not list(tables)
-    assert not tables.copies_for(Peer("lb1", "1"))
+    assert not tables.get_replicas_for_peer(HaproxyPeer("lb1", "1"))
 
 
-def test_expired_entries_are_looked_for_in_one_table_after_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_visits_tables_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rocinante.agents.haproxy.bounds.SWEEP_ENTRIES", 2)
-    tables = Tables({})
-    found = [tables.get(COUNTERS._replace(name=name), "") for name in "abc"]
-    for copy, keys in zip(found, ([A, B], [A], [A, B, C]), strict=True):
-        assert copy is not None
-        copy.put(keys, [b"\1"] * len(keys), 0, None)
-    there = []
+    tables = ReplicaRegistry({})
+    replicas = [tables.get_or_create(COUNTERS._replace(name=name), "") for name in "abc"]
+    for replica, keys in zip(replicas, ([A, B], [A], [A, B, C]), strict=True):
+        assert replica is not None
+        replica.put(keys, [b"\1"] * len(keys), 0, None)
+    sizes = []
     for _ in range(4):
         tables.sweep(2 * COUNTERS.expire_ms)
-        there.append([len(copy.entries) for copy in found if copy is not None])
-    assert there == [[2, 1, 1], [2, 0, 0], [0, 0, 0], [0, 0, 0]]
+        sizes.append([len(replica.entries) for replica in replicas if replica is not None])
+    assert sizes == [[2, 1, 1], [2, 0, 0], [0, 0, 0], [0, 0, 0]]
 
 
-def test_sums_of_what_has_ended_go_too() -> None:
-    tables = Tables({"t": "everywhere"})
-    copy = tables.get(COUNTERS, "lb1")
-    assert copy is not None
-    copy.put([A, B], [b"\1", b"\1"], [0, 30_000], None)
-    assert tables.changed(copy, [A])
-    tables.make_sums(0)
-    assert tables.changed(copy, [B])
-    tables.make_sums(30_000)
-    (made,) = (each for each in tables.copies_for(Peer("lb2", "1")) if each.table.name == "everywhere")
-    assert set(made.entries) == {A, B}
+def test_sums_of_expired_entries_are_removed() -> None:
+    tables = ReplicaRegistry({"t": "everywhere"})
+    replica = tables.get_or_create(COUNTERS, "lb1")
+    assert replica is not None
+    replica.put([A, B], [b"\1", b"\1"], [0, 30_000], None)
+    assert tables.invalidate_sums(replica, [A])
+    tables.recompute_sums(0)
+    assert tables.invalidate_sums(replica, [B])
+    tables.recompute_sums(30_000)
+    (sum_replica,) = (
+        candidate
+        for candidate in tables.get_replicas_for_peer(HaproxyPeer("lb2", "1"))
+        if candidate.table.name == "everywhere"
+    )
+    assert set(sum_replica.entries) == {A, B}
     tables.sweep(COUNTERS.expire_ms + 1)
-    assert set(made.entries) == {B}
-    wider = COUNTERS._replace(expire_ms=2 * COUNTERS.expire_ms)
-    assert tables.get(wider, "lb1") is not None
-    assert not made.entries  # a new sum table replaces it
-    assert not tables.make_sums(40_000)
-    (made,) = (each for each in tables.copies_for(Peer("lb2", "1")) if each.table.name == "everywhere")
-    assert set(made.entries) == {B}
+    assert set(sum_replica.entries) == {B}
+    longer_expiry = COUNTERS._replace(expire_ms=2 * COUNTERS.expire_ms)
+    assert tables.get_or_create(longer_expiry, "lb1") is not None
+    assert not sum_replica.entries  # a new sum table replaces it
+    assert not tables.recompute_sums(40_000)
+    (sum_replica,) = (
+        candidate
+        for candidate in tables.get_replicas_for_peer(HaproxyPeer("lb2", "1"))
+        if candidate.table.name == "everywhere"
+    )
+    assert set(sum_replica.entries) == {B}
 
 
-def test_a_table_that_comes_anew_changes_only_what_is_not_as_it_was() -> None:
-    copy = TableCopy(COUNTERS)
-    copy.put([A, B, C], [b"\1", b"\1", b"\1"], 0, None)
-    before = copy.change
-    copy.begin_anew()
-    copy.put([A, B], [b"\1", b"\2"], 10, None)
-    copy.end_anew(20)
-    assert set(copy.since(before)) == {B, C}
-    assert copy.entries[B][0] == b"\2"
-    assert copy.entries[C][0] is None
+def test_table_reload_marks_only_differences_as_changed() -> None:
+    replica = TableReplica(COUNTERS)
+    replica.put([A, B, C], [b"\1", b"\1", b"\1"], 0, None)
+    before = replica.change
+    replica.start_reload()
+    replica.put([A, B], [b"\1", b"\2"], 10, None)
+    replica.finish_reload(20)
+    assert set(replica.get_changed_keys(before)) == {B, C}
+    assert replica.entries[B][0] == b"\2"
+    assert replica.entries[C][0] is None
 
 
 KEY = bytes((192, 0, 2, 1))
 
 
-def test_each_column_has_its_sum() -> None:
+def test_sum_aggregates_each_column_by_type() -> None:
     columns = tuple(Column(TYPES[number], 2 if number == 23 else 1) for number in (0, 1, 4, 6, 13, 19, 23))
     table = StickTable("web", KeyType.IPV4, 4, 60_000, columns)
-    made = Sum("everywhere", table.key_type, table.key_bytes)
+    table_sum = TableSum("everywhere", table.key_type, table.key_bytes)
     for number in (1, 2):
-        member = TableCopy(table, f"lb{number}")
+        member = TableReplica(table, f"lb{number}")
         values = {
             "server_id": number,
             "gpt0": number,
@@ -103,12 +118,12 @@ def test_each_column_has_its_sum() -> None:
             "gpc": (number, 10),
         }
         member.put([KEY], [encode_data(table, values)], 0, None)
-        made.add(member)
-    made.go_on(1_000, 10)
-    assert made.copy is not None
-    data, *_ = made.copy.entries[KEY]
+        table_sum.add(member)
+    table_sum.recompute(1_000, 10)
+    assert table_sum.replica is not None
+    data, *_ = table_sum.replica.entries[KEY]
     assert data is not None
-    assert decode_data(made.copy.table, data) == {
+    assert decode_data(table_sum.replica.table, data) == {
         "gpt0": 2,  # a tag, so the maximum is used
         "gpc0": 15,  # holds the connection count if the source table has no gpc0
         "conn_cur": 15,
@@ -116,6 +131,6 @@ def test_each_column_has_its_sum() -> None:
         "bytes_in_cnt": 2**41,
         "gpc": (3, 20),
     }
-    made.changed[KEY] = None
-    made.go_on(61_000, 10)
-    assert made.copy.entries[KEY][0] is None
+    table_sum.dirty_keys[KEY] = None
+    table_sum.recompute(61_000, 10)
+    assert table_sum.replica.entries[KEY][0] is None

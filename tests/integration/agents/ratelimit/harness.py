@@ -12,24 +12,24 @@ from contextlib import contextmanager
 from io import StringIO
 from pathlib import Path
 
-from rocinante.agents.progress import Report
-from rocinante.agents.ratelimit.agent import Options, RatelimitAgent
-from rocinante.agents.runner import Frame
+from rocinante.agents.progress import ProgressPrinter
+from rocinante.agents.ratelimit.agent import RatelimitAgent, RatelimitAgentOptions
+from rocinante.agents.runner import AgentDriver
 from rocinante.client import Client
-from tests.integration.client.servers import PATIENCE_S, Cluster
+from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until
 from tests.support.tools import ROOT
 
-NGINX_PLACES = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-FILE = "domain: shop\ndescriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: %s}}]"
+NGINX_TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+LIMITS_TEMPLATE = "domain: shop\ndescriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: %s}}]"
 
 
-class Running:
+class RunningAgent:
     """A handle to a rate limit agent that runs in a thread."""
 
     def __init__(self, agent: RatelimitAgent) -> None:
-        self.frame = Frame(agent, Report(StringIO(), interval_s=float("inf")))
-        self.stop, self.figures, self._agent = self.frame.stop, agent.figures, agent
+        self.driver = AgentDriver(agent, ProgressPrinter(StringIO(), interval_s=float("inf")))
+        self.stop, self.collect_metrics, self._agent = self.driver.stop, agent.collect_metrics, agent
 
     @property
     def port(self) -> int:
@@ -37,22 +37,22 @@ class Running:
 
 
 @contextmanager
-def running(cluster: Cluster, limits: Path, name: str) -> Iterator[Running]:
-    client = Client(cluster.endpoints, timeout_s=PATIENCE_S)
-    options = Options((limits,), ("127.0.0.1:0", "127.0.0.1:0"), name, wait_s=PATIENCE_S)
-    agent = Running(RatelimitAgent(client, options, str))
-    thread = threading.Thread(target=lambda: asyncio.run(agent.frame.serve()), name="test-agent")
+def run_agent(cluster: InProcessCluster, limits: Path, name: str) -> Iterator[RunningAgent]:
+    client = Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S)
+    options = RatelimitAgentOptions((limits,), ("127.0.0.1:0", "127.0.0.1:0"), name, wait_s=WAIT_TIMEOUT_S)
+    agent = RunningAgent(RatelimitAgent(client, options, str))
+    thread = threading.Thread(target=lambda: asyncio.run(agent.driver.serve()), name="test-agent")
     thread.start()
     try:
-        wait_until(lambda: agent.port != 0 and asked(agent.port, "/healthcheck") == 200)
+        wait_until(lambda: agent.port != 0 and get_status(agent.port, "/healthcheck") == 200)
         yield agent
     finally:
         agent.stop()
         thread.join()
 
 
-def asked(port: int, path: str, **headers: str) -> int:
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)
+def get_status(port: int, path: str, **headers: str) -> int:
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT_S)
     try:
         connection.request("GET", path, headers=headers)
         return connection.getresponse().status
@@ -62,7 +62,7 @@ def asked(port: int, path: str, **headers: str) -> int:
         connection.close()
 
 
-def documented(language: str, **ports: str) -> str:
+def load_documented_config(language: str, **ports: str) -> str:
     """Returns a configuration block from docs/limits.md with its ports replaced. Each keyword names a documented port,
     such as `p8081`."""
     (text,) = re.findall(rf"^```{language}\n(.*?)^```", (ROOT / "docs" / "limits.md").read_text(), re.M | re.S)
@@ -73,12 +73,12 @@ def documented(language: str, **ports: str) -> str:
 
 
 @contextmanager
-def serve_by_nginx(directory: Path, text: str) -> Iterator[None]:
+def run_nginx(directory: Path, http_config: str) -> Iterator[None]:
     """Runs nginx with `http_config` as the body of its `http` block."""
-    places = "".join(f"{each}_temp_path {directory}/{each}; " for each in NGINX_PLACES)
+    temp_paths = "".join(f"{name}_temp_path {directory}/{name}; " for name in NGINX_TEMP_PATHS)
     (directory / "nginx.conf").write_text(
         f"daemon off; master_process off; pid {directory}/pid; error_log stderr warn; events {{}}\n"
-        f"http {{ access_log off; {places} {text} }}\n"
+        f"http {{ access_log off; {temp_paths} {http_config} }}\n"
     )
     command = ["nginx", "-p", str(directory), "-e", "stderr", "-c", str(directory / "nginx.conf")]
     with subprocess.Popen(command) as nginx:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-SHOP = """
+SHOP_RULES = """
 domain: shop
 descriptors:
   - key: user

@@ -11,15 +11,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.agents.ratelimit.config import load_rules, stamps_of
-from rocinante.agents.ratelimit.rules import Limit, LimitRules, Match, RuleNode, Unit, ValuePattern
+from rocinante.agents.ratelimit.config import load_rules, stat_limit_files
+from rocinante.agents.ratelimit.rules import LimitDefinition, LimitRules, RuleMatch, RuleNode, TimeUnit, ValuePattern
 from rocinante.errors import ConfigError
-from tests.integration.agents.ratelimit.sample_rules import SHOP
+from tests.integration.agents.ratelimit.sample_rules import SHOP_RULES
 
 
 @pytest.fixture
 def rules(tmp_path: Path) -> LimitRules:
-    (tmp_path / "shop.yaml").write_text(SHOP)
+    (tmp_path / "shop.yaml").write_text(SHOP_RULES)
     (tmp_path / "more.yml").write_text(
         "domain: shop\ndescriptors: [{key: x, rate_limit: {unit: day, requests_per_unit: 5}}]"
     )
@@ -28,41 +28,43 @@ def rules(tmp_path: Path) -> LimitRules:
     return load_rules([tmp_path])
 
 
-def found(rules: LimitRules, *entries: str, domain: bytes = b"shop") -> Match | None:
-    return rules.find(domain, [(key.encode(), value.encode()) for key, _, value in (e.partition("=") for e in entries)])
+def find_match(rules: LimitRules, *entries: str, domain: bytes = b"shop") -> RuleMatch | None:
+    return rules.find_match(
+        domain, [(key.encode(), value.encode()) for key, _, value in (e.partition("=") for e in entries)]
+    )
 
 
-def test_the_most_specific_limit_counts(rules: LimitRules) -> None:
+def test_most_specific_limit_applies(rules: LimitRules) -> None:
     assert set(rules.domains) == {b"shop", b"empty"}
     assert rules.count == 8
     for entries, rule, requests, unit in (
-        (["user=bob"], "user", 100, Unit.MINUTE),
-        (["user=ann"], "user_ann", 7, Unit.HOUR),
-        (["route=/api/7"], "route_/api/7", 2, Unit.WEEK),
-        (["route=/api/v1/x/pay", "method=GET"], "route_/api/*/pay.method_GET", 1, Unit.SECOND),
-        (["phone=5"], "phone_5", 3, Unit.MONTH),
-        (["code=404"], "code_404", 4, Unit.YEAR),
-        (["x=1"], "x", 5, Unit.DAY),
+        (["user=bob"], "user", 100, TimeUnit.MINUTE),
+        (["user=ann"], "user_ann", 7, TimeUnit.HOUR),
+        (["route=/api/7"], "route_/api/7", 2, TimeUnit.WEEK),
+        (["route=/api/v1/x/pay", "method=GET"], "route_/api/*/pay.method_GET", 1, TimeUnit.SECOND),
+        (["phone=5"], "phone_5", 3, TimeUnit.MONTH),
+        (["code=404"], "code_404", 4, TimeUnit.YEAR),
+        (["x=1"], "x", 5, TimeUnit.DAY),
     ):
-        match = found(rules, *entries)
+        match = find_match(rules, *entries)
         assert match is not None, entries
         assert (match.rule, match.limit.requests, match.limit.unit) == (rule, requests, unit)
     for entries in (["user=ann", "x=1"], ["nobody=1"], ["open=1"], ["route=/api/v1/pay"], ["code=405"], []):
-        assert found(rules, *entries) is None, "a limit applies only to descriptors of the same depth"
-    assert found(rules, "user=ann", domain=b"other") is None
+        assert find_match(rules, *entries) is None, "a limit applies only to descriptors of the same depth"
+    assert find_match(rules, "user=ann", domain=b"other") is None
 
 
-def test_what_is_counted_together(rules: LimitRules) -> None:
-    shared = [found(rules, f"route=/api/{version}/pay", "method=GET") for version in (1, 2)]
+def test_wildcard_values_share_counter_only_with_share_threshold(rules: LimitRules) -> None:
+    shared = [find_match(rules, f"route=/api/{version}/pay", "method=GET") for version in (1, 2)]
     assert shared[0] == shared[1]
-    apart = [found(rules, f"route=/api/{version}") for version in (1, 2)]
-    assert apart[0] is not None
-    assert apart[1] is not None
-    assert apart[0].counted != apart[1].counted
-    assert apart[0].limit.is_shadow
-    free = found(rules, "free=1")
+    separate = [find_match(rules, f"route=/api/{version}") for version in (1, 2)]
+    assert separate[0] is not None
+    assert separate[1] is not None
+    assert separate[0].counter_key != separate[1].counter_key
+    assert separate[0].limit.is_shadow
+    free = find_match(rules, "free=1")
     assert free is not None
-    assert free.limit == Limit(0, is_unlimited=True, replaces=("anns",))
+    assert free.limit == LimitDefinition(0, is_unlimited=True, replaces=("anns",))
 
 
 def test_file_serialized_by_go_program_is_accepted(tmp_path: Path) -> None:
@@ -78,11 +80,11 @@ descriptors:
     rate_limit: {requests_per_unit: 0, unit: "", unlimited: true, name: "", replaces: []}
 ---
 """)
-    limits = [each.node.limit for each in load_rules([path]).descriptors()]
-    assert limits == [Limit(10_000, Unit.MINUTE), Limit(0, is_unlimited=True)]
+    limits = [descriptor.node.limit for descriptor in load_rules([path]).iter_descriptors()]
+    assert limits == [LimitDefinition(10_000, TimeUnit.MINUTE), LimitDefinition(0, is_unlimited=True)]
 
 
-def test_a_file_may_be_written_as_people_write_yaml(tmp_path: Path) -> None:
+def test_loader_accepts_common_yaml_idioms(tmp_path: Path) -> None:
     path = tmp_path / "limits.yaml"
     text = r"""
     domain: shop
@@ -113,32 +115,32 @@ def test_a_file_may_be_written_as_people_write_yaml(tmp_path: Path) -> None:
     """
     path.write_bytes(b"\xef\xbb\xbf" + text.replace("\n", "\r\n").encode())
     rules = load_rules([path])
-    few = Limit(5, Unit.MINUTE, name="few")
+    base_limit = LimitDefinition(5, TimeUnit.MINUTE, name="few")
     for entry, limit in (
-        ("user=ann", few),
-        ("code=404", Limit(6, Unit.MINUTE)),
-        ("flag=yes", Limit(5, Unit.DAY, name="few")),
-        ("smile=😀", few),
-        ("free=1", Limit(0, is_unlimited=True)),
-        ("model=1", Limit(5, Unit.MINUTE, is_quota=True, name="few")),
+        ("user=ann", base_limit),
+        ("code=404", LimitDefinition(6, TimeUnit.MINUTE)),
+        ("flag=yes", LimitDefinition(5, TimeUnit.DAY, name="few")),
+        ("smile=😀", base_limit),
+        ("free=1", LimitDefinition(0, is_unlimited=True)),
+        ("model=1", LimitDefinition(5, TimeUnit.MINUTE, is_quota=True, name="few")),
     ):
-        match = found(rules, entry)
+        match = find_match(rules, entry)
         assert match is not None, entry
         assert match.limit == limit
-    assert found(rules, "open=1") is None
+    assert find_match(rules, "open=1") is None
     path.write_text("domain: shop\ndescriptors:")
     assert load_rules([path]).count == 0
 
 
 @given(st.text("ab*", max_size=8), st.text("ab", max_size=12))
-def test_each_star_stands_for_any_text(pattern: str, value: str) -> None:
+def test_wildcard_matches_any_substring(pattern: str, value: str) -> None:
     parts = tuple(part.encode() for part in pattern.split("*"))
     if len(parts) > 1:
         expected = re.fullmatch(pattern.replace("*", ".*"), value) is not None
         assert ValuePattern(pattern.encode(), parts, RuleNode()).matches(value.encode()) == expected
 
 
-def test_no_value_holds_up_the_agent() -> None:
+def test_wildcard_matching_avoids_catastrophic_backtracking() -> None:
     """Clients control the path. A regular expression would take hours to reject this one."""
     parts = (b"/", b"/a/", b"/a/", b"/a/", b"/end")
     assert not ValuePattern(b"*".join(parts), parts, RuleNode()).matches(b"/" + b"/a/" * 20_000)
@@ -183,65 +185,65 @@ def test_no_value_holds_up_the_agent() -> None:
         ("domain: a\ndescriptors: &all\n  - key: b\n    descriptors: *all", ["3: ", "nested deeper than 16 levels"]),
     ],
 )
-def test_a_mistake_is_said_with_its_line_and_key(text: str, problems: list[str], tmp_path: Path) -> None:
+def test_config_error_names_line_and_key(text: str, problems: list[str], tmp_path: Path) -> None:
     path = tmp_path / "limits.yaml"
     path.write_text(text)
     with pytest.raises(ConfigError) as error:
         load_rules([path])
-    said = "\n".join(error.value.problems)
+    messages = "\n".join(error.value.problems)
     for problem in problems:
-        assert problem in said
-    assert said.startswith(f"{path}:")
+        assert problem in messages
+    assert messages.startswith(f"{path}:")
 
 
-def test_files_that_are_not_there(tmp_path: Path) -> None:
-    long = tmp_path / ("x" * 300)
-    assert stamps_of([long])
+def test_missing_files_raise_config_error(tmp_path: Path) -> None:
+    long_path = tmp_path / ("x" * 300)
+    assert stat_limit_files([long_path])
     for path, problem in (
         (tmp_path / "none.yaml", "No such file"),
         (tmp_path, "no *.yaml files found"),
-        (long, "File name too long"),
+        (long_path, "File name too long"),
     ):
         with pytest.raises(ConfigError, match=problem.replace("*", r"\*")):
             load_rules([path])
 
 
-def test_a_directory_that_can_no_longer_be_read_is_a_mistake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(path: Path) -> None:
+def test_unreadable_directory_raises_config_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def raise_permission_error(path: Path) -> None:
         raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
-    before = stamps_of([tmp_path])
-    monkeypatch.setattr(os, "scandir", refuse)
-    assert stamps_of([tmp_path]) != before, "a running agent must notice the change"
+    before = stat_limit_files([tmp_path])
+    monkeypatch.setattr(os, "scandir", raise_permission_error)
+    assert stat_limit_files([tmp_path]) != before, "a running agent must notice the change"
     with pytest.raises(ConfigError, match="cannot be read: Permission denied"):
         load_rules([tmp_path])
 
 
-def test_the_whole_tree_is_read_also_as_kubernetes_mounts_it(tmp_path: Path) -> None:
+def test_directories_load_recursively_through_symlinks(tmp_path: Path) -> None:
     """A Kubernetes volume exposes `payments/limits.yaml` of a ConfigMap through a symlink to a directory."""
     text = "domain: %s\ndescriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 3}}]"
-    behind = tmp_path / "..2026" / "payments"
-    behind.mkdir(parents=True)
-    (behind / "limits.yaml").write_text(text % "payments")
+    link_target = tmp_path / "..2026" / "payments"
+    link_target.mkdir(parents=True)
+    (link_target / "limits.yaml").write_text(text % "payments")
     (tmp_path / "payments").symlink_to("..2026/payments")
     (tmp_path / "teams" / "a" / "b").mkdir(parents=True)
     (tmp_path / "teams" / "a" / "b" / "limits.yml").write_text(text % "b")
     (tmp_path / "teams" / "round").symlink_to(tmp_path)
-    before = stamps_of([tmp_path])
+    before = stat_limit_files([tmp_path])
     assert set(load_rules([tmp_path]).domains) == {b"payments", b"b"}
     (tmp_path / "teams" / "c").mkdir()
     (tmp_path / "teams" / "c" / "limits.yaml").write_text(text % "c")
-    assert stamps_of([tmp_path]) != before
+    assert stat_limit_files([tmp_path]) != before
 
 
-def test_a_change_is_noticed(tmp_path: Path) -> None:
+def test_symlink_change_alters_file_signature(tmp_path: Path) -> None:
     first, second, link = tmp_path / "1.yaml", tmp_path / "2.yaml", tmp_path / "limits.yaml"
     first.write_text("domain: a")
     second.write_text("domain: a")
     link.symlink_to(first)
-    stamps = {stamps_of([link])}
+    signatures = {stat_limit_files([link])}
     link.unlink()
-    stamps.add(stamps_of([link]))
+    signatures.add(stat_limit_files([link]))
     link.symlink_to(second)
-    stamps.add(stamps_of([link]))
-    assert len(stamps) == 3
+    signatures.add(stat_limit_files([link]))
+    assert len(signatures) == 3

@@ -13,11 +13,18 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.errors import NotFound
-from rocinante.ratelimit import REFUSALS, Refusals, digests_of_text, limited_of, rejections, window_at
-from rocinante.ratelimit.entries import digest_of_entries, text_of_entries
+from rocinante.ratelimit import (
+    REJECTIONS_TABLE,
+    RejectionTracker,
+    decode_rejection,
+    find_digests_for_text,
+    get_window_id,
+    rejections,
+)
+from rocinante.ratelimit.entries import compute_descriptor_digest, format_descriptor
 from rocinante.ratelimit.redaction import is_secret
-from tests.integration.agents.ratelimit.harness import asked, running
-from tests.integration.client.servers import PATIENCE_S, serving
+from tests.integration.agents.ratelimit.harness import get_status, run_agent
+from tests.integration.client.servers import WAIT_TIMEOUT_S, in_process_cluster
 from tests.support.polling import wait_until
 
 LIMITS = """
@@ -68,7 +75,7 @@ def test_secret_is_recognized_by_name_or_form(name: str, value: str, expected: b
 
 def fetch(url: str, method: str = "GET") -> str:
     try:
-        with urllib.request.urlopen(urllib.request.Request(url, method=method), timeout=PATIENCE_S) as response:
+        with urllib.request.urlopen(urllib.request.Request(url, method=method), timeout=WAIT_TIMEOUT_S) as response:
             return str(response.read().decode())
     except urllib.error.HTTPError as error:
         with error:
@@ -78,36 +85,36 @@ def fetch(url: str, method: str = "GET") -> str:
 def test_secret_keys_are_hidden_and_can_be_cleared(tmp_path: Path) -> None:
     (tmp_path / "limits.yaml").write_text(LIMITS)
     with (
-        serving(rest=True) as cluster,
-        running(cluster, tmp_path / "limits.yaml", "lb1") as agent,
-        Client(cluster.endpoints, timeout_s=PATIENCE_S) as client,
+        in_process_cluster(rest=True) as cluster,
+        run_agent(cluster, tmp_path / "limits.yaml", "lb1") as agent,
+        Client(cluster.endpoints, timeout_s=WAIT_TIMEOUT_S) as client,
     ):
         url = f"{cluster.urls[0]}/v1/limits"
 
-        def statuses() -> list[int]:
-            return [asked(agent.port, f"/limit/shop?{query}", **headers) for query, headers in REQUESTS]
+        def get_statuses() -> list[int]:
+            return [get_status(agent.port, f"/limit/shop?{query}", **headers) for query, headers in REQUESTS]
 
         def are_all_listed() -> bool:
-            assert statuses() == [429] * len(REQUESTS)
+            assert get_statuses() == [429] * len(REQUESTS)
             assert not client.limits.take("api_token", "opensesame", limit=0, window_s=86_400)
             return len(client.limits.limited()) == len(REQUESTS) + 1
 
-        assert statuses() == [200] * len(REQUESTS)
+        assert get_statuses() == [200] * len(REQUESTS)
         wait_until(are_all_listed)
         listed = fetch(url)
-        stored = repr([entry.data for entry in client.sticks.list(REFUSALS.name)])
+        stored = repr([entry.data for entry in client.sticks.list(REJECTIONS_TABLE.name)])
         metrics, rules = (fetch(f"http://127.0.0.1:{agent.port}/{path}") for path in ("metrics", "rlconfig"))
         for text in (listed, stored, metrics, rules):
             assert "hidden:" in text
             assert "opensesame" not in text
         assert ", route=/cart" in listed
 
-        wait_until(lambda: agent.figures().waiting == 0)
+        wait_until(lambda: agent.collect_metrics().waiting == 0)
         for row in json.loads(listed)["limited"]:
             fetch(f"{url}?{urllib.parse.urlencode({'name': row['name'], 'key': row['key']})}", "DELETE")
         for query, headers in REQUESTS:
-            wait_until(lambda: asked(agent.port, f"/limit/shop?{query}", **headers) == 200)  # noqa: B023
-        wait_until(lambda: agent.figures().waiting == 0)
+            wait_until(lambda: get_status(agent.port, f"/limit/shop?{query}", **headers) == 200)  # noqa: B023
+        wait_until(lambda: agent.collect_metrics().waiting == 0)
         wait_until(lambda: client.limits.clear("shop.user", f"user={LONG_TOKEN}") == 1)
 
         with pytest.raises(NotFound, match="'user=hidden'"):
@@ -116,16 +123,18 @@ def test_secret_keys_are_hidden_and_can_be_cleared(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("value", [LONG_TOKEN, 'Digest username="ann", response="opensesame"'], ids=["long", "commas"])
-def test_clear_text_of_older_agent_is_hidden_by_reader(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+def test_reader_hides_plaintext_from_older_agent(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
     entries = [(b"route", b"/cart"), (b"user", value.encode())]
-    digest, now_ms = digest_of_entries(b"shop", entries), 1_800_000_000_000
-    with monkeypatch.context() as older:
-        older.setattr(rejections, "redact", lambda name, key, _digest: (name, key))
-        writer = Refusals(b"12345678", "lb1")
-        writer.note(window_at(60, now_ms), digest, f"shop.route.user_{value}", text_of_entries(entries), 3, 1)
-        (key,), (data,) = writer.entries(now_ms, 1.0)
+    digest, now_ms = compute_descriptor_digest(b"shop", entries), 1_800_000_000_000
+    with monkeypatch.context() as patch:
+        patch.setattr(rejections, "redact", lambda name, key, _digest: (name, key))
+        writer = RejectionTracker(b"12345678", "lb1")
+        writer.record_rejection(
+            get_window_id(60, now_ms), digest, f"shop.route.user_{value}", format_descriptor(entries), 3, 1
+        )
+        (key,), (data,) = writer.collect_entries(now_ms, 1.0)
     assert b"opensesame" in data
-    shown = limited_of(data, now_ms, key)
-    assert shown is not None
-    assert (shown.name, shown.key) == ("shop.route.user_hidden", f"route=/cart, user=hidden:{digest.hex()}")
-    assert digest in digests_of_text(shown.name, shown.key)
+    rejection = decode_rejection(data, now_ms, key)
+    assert rejection is not None
+    assert (rejection.name, rejection.key) == ("shop.route.user_hidden", f"route=/cart, user=hidden:{digest.hex()}")
+    assert digest in find_digests_for_text(rejection.name, rejection.key)

@@ -12,10 +12,10 @@ client.put("/py/a", "1")
 assert client.get("/py/a")[0] == b"1"
 assert [value for value, _ in client.get_prefix("/py/")] == [b"1"]
 compare = [client.transactions.value("/py/a") == "1"]
-done, _ = client.transaction(
+succeeded, _ = client.transaction(
     compare=compare, success=[client.transactions.put("/py/b", "2")], failure=[client.transactions.get("/py/a")]
 )
-assert done
+assert succeeded
 assert client.replace("/py/b", "2", "3")
 
 events, cancel = client.watch_prefix("/py/w")
@@ -37,12 +37,12 @@ assert first.acquire(timeout=10)
 assert first.is_acquired()
 
 
-def wait_for_it() -> None:
+def acquire_second_lock() -> None:
     assert second.acquire(timeout=20)
     order.append("second")
 
 
-thread = threading.Thread(target=wait_for_it)
+thread = threading.Thread(target=acquire_second_lock)
 thread.start()
 order.append("first")
 assert first.release()

@@ -21,15 +21,15 @@ with client.Lease(ttl=20) as lease:
     assert client.range("/pyj/leased").kvs[0].lease == lease.ID
 assert not client.range("/pyj/leased").kvs
 
-seen = []
+received = []
 watcher = client.Watcher(key="/pyj/w", max_retries=3)
-watcher.onEvent(lambda event: seen.append((event.key, event.value)))
+watcher.onEvent(lambda event: received.append((event.key, event.value)))
 watcher.runDaemon()
-until = time.monotonic() + 20
-while not seen and time.monotonic() < until:
+deadline = time.monotonic() + 20
+while not received and time.monotonic() < deadline:
     client.put("/pyj/w", "seen")
     time.sleep(0.1)
-assert seen[0] == (b"/pyj/w", b"seen")
+assert received[0] == (b"/pyj/w", b"seen")
 watcher.stop()
 
 with client.Lock("pyj", lock_ttl=20) as lock:

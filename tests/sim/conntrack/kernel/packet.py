@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 TCP: Final = 6
 UDP: Final = 17
 SYN, FIN, RST, ACK = 0x02, 0x01, 0x04, 0x10
-_LETTERS: Final = {"S": SYN, "F": FIN, "R": RST, "A": ACK}
-_WORD: Final = 0xFFFF_FFFF
-Tuple = tuple[int, bytes, bytes, int, int]
+_FLAG_LETTERS: Final = {"S": SYN, "F": FIN, "R": RST, "A": ACK}
+_U32_MASK: Final = 0xFFFF_FFFF
+ConntrackTuple = tuple[int, bytes, bytes, int, int]
 """Protocol, source address, destination address, source port and destination port."""
 
 
@@ -32,52 +32,52 @@ class Packet(NamedTuple):
     """The window scale option of a SYN, or -1 if it is absent. It implies the SACK-permitted option."""
 
     @property
-    def way(self) -> Tuple:
+    def ct_tuple(self) -> ConntrackTuple:
         """The tuple by which conntrack looks up the packet's connection."""
         return self.protocol, self.source, self.destination, self.source_port, self.destination_port
 
     @property
     def end(self) -> int:
         """The sequence number that follows this segment."""
-        behind = self.sequence + self.length + bool(self.flags & SYN) + bool(self.flags & FIN)
-        return behind & _WORD
+        next_sequence = self.sequence + self.length + bool(self.flags & SYN) + bool(self.flags & FIN)
+        return next_sequence & _U32_MASK
 
 
-def letters_of(flags: int) -> str:
+def format_flags(flags: int) -> str:
     """Formats TCP flags as letters, such as `SA` for a SYN-ACK."""
-    return "".join(letter for letter, flag in _LETTERS.items() if flags & flag)
+    return "".join(letter for letter, flag in _FLAG_LETTERS.items() if flags & flag)
 
 
-def _sum(data: bytes) -> int:
+def _compute_checksum(data: bytes) -> int:
     total: int = sum(struct.unpack(f">{len(data) // 2}H", data))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)
     return ~total & 0xFFFF
 
 
-def encoded(packet: Packet) -> bytes:
+def encode_packet(packet: Packet) -> bytes:
     """Encodes a packet, starting with its IPv4 header."""
     data = bytes(packet.length)
     if packet.protocol == TCP:
         options = b"" if packet.scale < 0 else bytes((3, 3, packet.scale, 1, 4, 2, 1, 1))
-        head = struct.pack(
+        header = struct.pack(
             ">HHIIBBHHH",
             packet.source_port, packet.destination_port, packet.sequence, packet.acknowledged,
             (20 + len(options)) // 4 << 4, packet.flags, packet.window, 0, 0,
         )  # fmt: skip
-        segment, at = head + options + data, 16
+        segment, checksum_offset = header + options + data, 16
     else:
         segment = struct.pack(">HHHH", packet.source_port, packet.destination_port, 8 + len(data), 0) + data
-        at = 6
-    pseudo = packet.source + packet.destination + struct.pack(">HH", packet.protocol, len(segment))
-    check = _sum(pseudo + segment + bytes(len(segment) % 2)) or 0xFFFF
-    segment = segment[:at] + struct.pack(">H", check) + segment[at + 2 :]
+        checksum_offset = 6
+    pseudo_header = packet.source + packet.destination + struct.pack(">HH", packet.protocol, len(segment))
+    checksum = _compute_checksum(pseudo_header + segment + bytes(len(segment) % 2)) or 0xFFFF
+    segment = segment[:checksum_offset] + struct.pack(">H", checksum) + segment[checksum_offset + 2 :]
     ip = struct.pack(">BBHHHBBH", 0x45, 0, 20 + len(segment), 0, 0x4000, 64, packet.protocol, 0)
     ip += packet.source + packet.destination
-    return ip[:10] + struct.pack(">H", _sum(ip)) + ip[12:] + segment
+    return ip[:10] + struct.pack(">H", _compute_checksum(ip)) + ip[12:] + segment
 
 
-def decoded(data: bytes) -> Packet:
+def decode_packet(data: bytes) -> Packet:
     """Decodes an IPv4 TCP or UDP packet. TCP options are ignored."""
     protocol, source, destination = data[9], data[12:16], data[16:20]
     segment = data[4 * (data[0] & 15) : int.from_bytes(data[2:4])]

@@ -22,36 +22,36 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
-from rocinante.agents.conntrack.ctnetlink import Installer, Socket
-from rocinante.agents.conntrack.entry import Entry
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient, NetlinkSocket
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.flows import TcpState
 from tests.sim.conntrack.kernel import messages
 
-from .format import of_entry, of_event
-from .messages import Header
-from .packet import ACK, FIN, RST, SYN, TCP, UDP, Packet, letters_of
-from .real import OUTSIDE, entries
-from .sockets import Netlink
-from .table import Settings
-from .tcp_endpoints import Talk
+from .format import format_entry, format_event
+from .messages import NetlinkHeader
+from .packet import ACK, FIN, RST, SYN, TCP, UDP, Packet, format_flags
+from .real import WAN_ADDRESS, dump_entries
+from .sockets import NetlinkSubsystem
+from .table import KernelSettings
+from .tcp_endpoints import EndpointPair
 
 USER: Final = socket.inet_aton("10.1.0.2")
 SERVER: Final = socket.inet_aton("10.2.0.9")
-TRANSLATED: Final = socket.inet_aton(OUTSIDE)
-_ANSWERED: Final = 0x6
+SNAT_ADDRESS: Final = socket.inet_aton(WAN_ADDRESS)
+_SEEN_REPLY_ASSURED: Final = 0x6
 _ALL_EVENTS: Final = 0b111
 
 
-class Played(Protocol):
+class ScriptKernel(Protocol):
     """The interface of a real or simulated kernel that a script needs."""
 
     @property
     def port(self) -> int:
         """The netlink port ID of a socket whose requests are not part of the script, or 0 if there is none."""
 
-    def set(self, name: str, value: int) -> None: ...
+    def set_sysctl(self, name: str, value: int) -> None: ...
 
-    def open(self, groups: int = 0, *, leave_out: bytes = b"", buffer_bytes: int = 0) -> Socket: ...
+    def open(self, groups: int = 0, *, bpf_filter: bytes = b"", buffer_bytes: int = 0) -> NetlinkSocket: ...
 
     def forward(self, packet: Packet) -> Packet | None: ...
 
@@ -65,14 +65,14 @@ class SimulatedKernel:
 
     def __init__(self) -> None:
         self._now = 1_000.0
-        self._settings = Settings(events=1)
-        self._netlink = Netlink(lambda: self._now, TRANSLATED, self._settings, lambda: None)
+        self._settings = KernelSettings(events=1)
+        self._netlink = NetlinkSubsystem(lambda: self._now, SNAT_ADDRESS, self._settings, lambda: None)
         self.open, self.forward = self._netlink.open, self._netlink.kernel.forward
 
-    def set(self, name: str, value: int) -> None:
+    def set_sysctl(self, name: str, value: int) -> None:
         name = name.rpartition("nf_conntrack_")[2].removeprefix("tcp_").removeprefix("be_")
-        kind = type(getattr(self._settings, name))
-        setattr(self._settings, name, kind(value))
+        value_type = type(getattr(self._settings, name))
+        setattr(self._settings, name, value_type(value))
 
     def wait(self, seconds: int) -> None:
         self._now += seconds
@@ -80,163 +80,167 @@ class SimulatedKernel:
             kernel = self._netlink.kernel
             for entry in kernel.entries.values():
                 entry.stream_after_s += seconds  # a real kernel does not count the simulated wait
-            kernel.collect()
+            kernel.collect_garbage()
 
 
-class Player:
-    def __init__(self, kernel: Played) -> None:
+class ScriptRunner:
+    def __init__(self, kernel: ScriptKernel) -> None:
         self._kernel = kernel
-        self._talks: dict[str, Talk] = {}
-        self._events: Socket | None = None
-        self._installer = Installer(kernel.open)
-        self._asking = kernel.open()
-        self._said: list[str] = []
-        self._verbs: dict[str, Callable[..., None]] = {
+        self._connections: dict[str, EndpointPair] = {}
+        self._event_socket: NetlinkSocket | None = None
+        self._client = CtnetlinkClient(kernel.open)
+        self._request_socket = kernel.open()
+        self._output: list[str] = []
+        self._commands: dict[str, Callable[..., None]] = {
             "delete": self._delete,
             "flush": self._flush,
             "install": self._install,
             "change": self._change,
-            "shift": self._shift,
+            "shift": self._adjust_sequence,
             "listen": self._listen,
             "wait": lambda seconds: kernel.wait(int(seconds)),
-            "set": lambda name, value: kernel.set(f"netfilter/nf_conntrack_{name}", int(value)),
-            "table": self._table,
+            "set": lambda name, value: kernel.set_sysctl(f"netfilter/nf_conntrack_{name}", int(value)),
+            "table": self._print_table,
         }
 
-    def play(self, steps: Iterable[str]) -> str:
+    def run_steps(self, steps: Iterable[str]) -> str:
         """Runs the steps and returns a transcript with the output of each step below it."""
         lines = []
         for step in steps:
-            self._said = []
+            self._output = []
             first, *rest = step.split()
-            self._verbs[first](*rest) if first in self._verbs else self._talked(first, *rest)
-            events = self._told()
+            self._commands[first](*rest) if first in self._commands else self._run_packet_step(first, *rest)
+            events = self._read_events()
             if first in ("flush", "wait"):
                 events.sort()  # the kernel sends them in hash table order
-            lines += [step, *(f"    {line}" for line in [*self._said, *events])]
+            lines += [step, *(f"    {line}" for line in [*self._output, *events])]
         return "\n".join(lines) + "\n"
 
     # --- packets
 
-    def _talked(self, name: str, *words: str) -> None:
+    def _run_packet_step(self, name: str, *words: str) -> None:
         """Runs a step that sends packets. Connections named `c1`, `c2`, … use TCP, and `u1`, … use UDP."""
-        if name not in self._talks:
+        if name not in self._connections:
             protocol = TCP if name[0] == "c" else UDP
             port = 1000 + int(name[1:])
-            self._talks[name] = Talk(protocol, (USER, port), (SERVER, 80), 1_000_000 * port)
-        talk = self._talks[name]
+            self._connections[name] = EndpointPair(protocol, (USER, port), (SERVER, 80), 1_000_000 * port)
+        endpoints = self._connections[name]
         if words[0] == "opens":
-            self._exchange(talk, "user", talk.user.send(flags=SYN), elsewhere=words[-1] == "elsewhere")
+            self._exchange(endpoints, "user", endpoints.user.send(flags=SYN), elsewhere=words[-1] == "elsewhere")
             return
-        side, verb, *more = words
-        end, elsewhere = talk.end(side), words[-1] == "elsewhere"
-        if verb == "sends":
-            self._exchange(talk, side, end.send(int(more[0])), elsewhere=elsewhere)
-        elif verb == "repeats":
-            for _ in range(int(more[0])):
-                self._exchange(talk, side, end.send(), elsewhere=elsewhere)
+        side, command, *arguments = words
+        endpoint, elsewhere = endpoints.end(side), words[-1] == "elsewhere"
+        if command == "sends":
+            self._exchange(endpoints, side, endpoint.send(int(arguments[0])), elsewhere=elsewhere)
+        elif command == "repeats":
+            for _ in range(int(arguments[0])):
+                self._exchange(endpoints, side, endpoint.send(), elsewhere=elsewhere)
         else:
-            flags = {"closes": FIN | ACK, "resets": RST | ACK}[verb]
-            self._exchange(talk, side, end.send(flags=flags), elsewhere=elsewhere)
+            flags = {"closes": FIN | ACK, "resets": RST | ACK}[command]
+            self._exchange(endpoints, side, endpoint.send(flags=flags), elsewhere=elsewhere)
 
-    def _exchange(self, talk: Talk, side: str, packet: Packet | None, *, elsewhere: bool) -> None:
+    def _exchange(self, endpoints: EndpointPair, side: str, packet: Packet | None, *, elsewhere: bool) -> None:
         """Sends a packet and all replies that it triggers."""
         while packet is not None:
-            what = letters_of(packet.flags) or "datagram"
-            arrives = _translated(packet) if elsewhere else self._kernel.forward(packet)
+            packet_name = format_flags(packet.flags) or "datagram"
+            delivered = _apply_remote_nat(packet) if elsewhere else self._kernel.forward(packet)
             if not elsewhere:
-                numbers = "" if arrives is None else _moved(packet, arrives)
-                self._said.append(f"{side}'s {what} {'is dropped' if arrives is None else 'passes' + numbers}")
-            if arrives is None:
+                adjustment_text = "" if delivered is None else _format_adjustment(packet, delivered)
+                self._output.append(
+                    f"{side}'s {packet_name} {'is dropped' if delivered is None else 'passes' + adjustment_text}"
+                )
+            if delivered is None:
                 return
             side = "server" if side == "user" else "user"
-            packet = talk.end(side).receive(arrives)
+            packet = endpoints.end(side).receive(delivered)
 
     # --- netlink
 
-    def _told(self) -> list[str]:
-        said = []
-        while self._events is not None:
+    def _read_events(self) -> list[str]:
+        lines = []
+        while self._event_socket is not None:
             try:
-                datagram = self._events.recv(1 << 16)
+                datagram = self._event_socket.recv(1 << 16)
             except BlockingIOError:
                 break
-            for header, body in messages.split(datagram):
+            for header, body in messages.split_messages(datagram):
                 if not header.port or header.port != self._kernel.port:
-                    said.append(of_event(header, body))
-        return said
+                    lines.append(format_event(header, body))
+        return lines
 
     def _listen(self) -> None:
-        self._events = self._kernel.open(_ALL_EVENTS)
+        self._event_socket = self._kernel.open(_ALL_EVENTS)
 
-    def _table(self) -> None:
-        self._said += sorted(map(of_entry, entries(self._asking)))
+    def _print_table(self) -> None:
+        self._output += sorted(map(format_entry, dump_entries(self._request_socket)))
 
-    def _ask(self, kind: int, body: bytes) -> None:
-        self._asking.send(messages.message(Header(kind, messages.REQUEST | messages.ACK, 1, 0), body))
-        for header, answer in messages.split(self._asking.recv(1 << 16)):
+    def _send_request(self, kind: int, body: bytes) -> None:
+        self._request_socket.send(
+            messages.encode_message(NetlinkHeader(kind, messages.REQUEST | messages.ACK, 1, 0), body)
+        )
+        for header, response in messages.split_messages(self._request_socket.recv(1 << 16)):
             assert header.kind == messages.ERROR
-            self._say_outcome(-int.from_bytes(answer[:4], "little", signed=True))
+            self._print_result(-int.from_bytes(response[:4], "little", signed=True))
 
-    def _say_outcome(self, error: int) -> None:
-        self._said.append(errno.errorcode[error] if error else "done")
+    def _print_result(self, error: int) -> None:
+        self._output.append(errno.errorcode[error] if error else "done")
 
     def _delete(self, name: str) -> None:
-        way = messages.tuple_of(messages.ORIGINAL, self._talks[name].way)
-        self._ask(messages.DELETE, bytes((2, 0, 0, 0)) + way)
+        tuple_attribute = messages.encode_tuple(messages.ORIGINAL, self._connections[name].ct_tuple)
+        self._send_request(messages.DELETE, bytes((2, 0, 0, 0)) + tuple_attribute)
 
     def _flush(self) -> None:
-        self._ask(messages.DELETE, bytes(4))
+        self._send_request(messages.DELETE, bytes(4))
 
     def _install(self, name: str, *words: str) -> None:
-        refused = self._installer.create([self._entry(name, *words)])
-        self._said.append("refused" if refused else "done")
+        errors = self._client.create([self._build_entry(name, *words)])
+        self._output.append("refused" if errors else "done")
 
     def _change(self, name: str, *words: str) -> None:
-        self._installer.change([self._entry(name, *words)])
+        self._client.change([self._build_entry(name, *words)])
 
-    def _shift(self, name: str, side: str, by: str) -> None:
-        talk = self._talks[name]
-        kind = messages.SHIFT_ORIGINAL if side == "user" else messages.SHIFT_REPLY
-        shift = messages.attribute_of(kind, talk.lengthen(side, int(by)))
-        way = messages.tuple_of(messages.ORIGINAL, talk.way)
-        self._ask(messages.NEW, bytes((2, 0, 0, 0)) + way + shift)
+    def _adjust_sequence(self, name: str, side: str, added_bytes: str) -> None:
+        endpoints = self._connections[name]
+        kind = messages.SEQ_ADJ_ORIG if side == "user" else messages.SEQ_ADJ_REPLY
+        adjustment = messages.encode_seq_adjustment(kind, endpoints.lengthen_payload(side, int(added_bytes)))
+        tuple_attribute = messages.encode_tuple(messages.ORIGINAL, endpoints.ct_tuple)
+        self._send_request(messages.NEW, bytes((2, 0, 0, 0)) + tuple_attribute + adjustment)
 
-    def _entry(self, name: str, timeout_s: str, state: str = "NONE", mark: str = "0") -> Entry:
+    def _build_entry(self, name: str, timeout_s: str, state: str = "NONE", mark: str = "0") -> ConntrackEntry:
         """Builds the entry that an agent would install from another gateway's record."""
-        if name not in self._talks:
-            self._talked(name, "opens", "elsewhere")
-        end = self._talks[name].user
-        (server, server_port), translated = end.other, TRANSLATED
-        return Entry(
-            end.address, server, end.port, server_port, server, translated, server_port, end.port, end.protocol, 0,
-            _ANSWERED, int(timeout_s), int(mark), int(TcpState[state]),
+        if name not in self._connections:
+            self._run_packet_step(name, "opens", "elsewhere")
+        endpoint = self._connections[name].user
+        (server, server_port), translated = endpoint.peer, SNAT_ADDRESS
+        return ConntrackEntry(
+            endpoint.address, server, endpoint.port, server_port, server, translated, server_port, endpoint.port, endpoint.protocol, 0,
+            _SEEN_REPLY_ASSURED, int(timeout_s), int(mark), int(TcpState[state]),
         )  # fmt: skip
 
     def close(self) -> None:
-        for each in (self._events, self._installer, self._asking):
+        for each in (self._event_socket, self._client, self._request_socket):
             if each is not None:
                 each.close()
 
 
-def _translated(packet: Packet) -> Packet:
+def _apply_remote_nat(packet: Packet) -> Packet:
     """Returns the packet after NAT by another gateway."""
     if packet.source == USER:
-        return packet._replace(source=TRANSLATED)
+        return packet._replace(source=SNAT_ADDRESS)
     return packet._replace(destination=USER)
 
 
-def _moved(before: Packet, after: Packet) -> str:
+def _format_adjustment(before: Packet, after: Packet) -> str:
     """Formats the adjustment of a packet's sequence and acknowledgment numbers, or returns "" if there is none."""
-    one = after.sequence - before.sequence & 0xFFFF_FFFF
-    other = after.acknowledged - before.acknowledged & 0xFFFF_FFFF
-    return f", moved by {one} and {other}" if one or other else ""
+    sequence_offset = after.sequence - before.sequence & 0xFFFF_FFFF
+    ack_offset = after.acknowledged - before.acknowledged & 0xFFFF_FFFF
+    return f", moved by {sequence_offset} and {ack_offset}" if sequence_offset or ack_offset else ""
 
 
-def play(kernel: Played, steps: Iterable[str]) -> str:
+def run_script(kernel: ScriptKernel, steps: Iterable[str]) -> str:
     """Runs a script with a new `ScriptRunner` and returns its transcript."""
-    player = Player(kernel)
+    runner = ScriptRunner(kernel)
     try:
-        return player.play(steps)
+        return runner.run_steps(steps)
     finally:
-        player.close()
+        runner.close()

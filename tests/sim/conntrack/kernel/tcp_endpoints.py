@@ -7,106 +7,106 @@ from __future__ import annotations
 
 from typing import Final
 
-from .packet import ACK, FIN, RST, SYN, TCP, Packet, Tuple
-from .table import Shift
+from .packet import ACK, FIN, RST, SYN, TCP, ConntrackTuple, Packet
+from .table import SeqAdjustment
 
 WINDOW: Final = 512
-SCALE: Final = 7
+WINDOW_SCALE: Final = 7
 """Window scale. It gives a window of 64 KiB, the amount that may be sent beyond the last acknowledged byte."""
-_WORD: Final = 0xFFFF_FFFF
+_U32_MASK: Final = 0xFFFF_FFFF
 
 
-class End:
+class Endpoint:
     """One endpoint of a connection. `peer` is the address and port of the other endpoint, as seen from this one."""
 
     def __init__(self, protocol: int, address: bytes, port: int, sequence: int = 0) -> None:
         self.protocol, self.address, self.port = protocol, address, port
-        self.other: tuple[bytes, int] = (b"", 0)
+        self.peer: tuple[bytes, int] = (b"", 0)
         self.sequence = sequence
         """The sequence number of the next byte to send."""
-        self.expected = 0
+        self.expected_sequence = 0
         self.received_bytes = 0
         """Number of payload bytes received."""
-        self.waiting: Packet | None = None
+        self.unacked: Packet | None = None
         """The packet in flight that has not been acknowledged yet."""
         self.open = self.received_fin = self.reset = False
 
     def send(self, length: int = 0, flags: int = ACK) -> Packet:
         """Returns the next TCP segment or UDP datagram, and records it as in flight if it needs an acknowledgment."""
-        packet = self._packet(flags, length)
+        packet = self._build_packet(flags, length)
         if self.protocol == TCP:
             self.sequence = packet.end
         if packet.end != packet.sequence:
-            self.waiting = packet
+            self.unacked = packet
         return packet
 
     def receive(self, packet: Packet) -> Packet | None:
         """Processes a packet and returns its acknowledgment, or None if it needs none."""
         if self.protocol != TCP:
-            self.open, self.other = True, (packet.source, packet.source_port)
+            self.open, self.peer = True, (packet.source, packet.source_port)
             self.received_bytes += packet.length
             if packet.length:
-                return self._packet(0, 0)
-            self.waiting = None
+                return self._build_packet(0, 0)
+            self.unacked = None
             return None
         if packet.flags & RST:
             self.reset = True
             return None
         if packet.flags & ACK and packet.acknowledged == self.sequence:
-            self.waiting = None
+            self.unacked = None
             self.open = True
         if packet.flags & SYN:
-            return self._opened(packet)
+            return self._handle_syn(packet)
         if packet.end == packet.sequence:
             return None
-        if packet.sequence == self.expected:
-            self.expected = packet.end
+        if packet.sequence == self.expected_sequence:
+            self.expected_sequence = packet.end
             self.received_bytes += packet.length
             self.received_fin = self.received_fin or bool(packet.flags & FIN)
-        return self._packet(ACK, 0)
+        return self._build_packet(ACK, 0)
 
-    def _opened(self, packet: Packet) -> Packet:
-        is_repeated = self.expected == packet.end and self.waiting is None
-        self.expected = packet.end
-        if packet.flags & ACK or is_repeated:
-            return self._packet(ACK, 0)
-        self.other = packet.source, packet.source_port
-        return self.waiting or self.send(flags=SYN | ACK)
+    def _handle_syn(self, packet: Packet) -> Packet:
+        is_retransmission = self.expected_sequence == packet.end and self.unacked is None
+        self.expected_sequence = packet.end
+        if packet.flags & ACK or is_retransmission:
+            return self._build_packet(ACK, 0)
+        self.peer = packet.source, packet.source_port
+        return self.unacked or self.send(flags=SYN | ACK)
 
-    def _packet(self, flags: int, length: int) -> Packet:
-        address, port = self.other
+    def _build_packet(self, flags: int, length: int) -> Packet:
+        address, port = self.peer
         if self.protocol != TCP:
             return Packet(self.protocol, self.address, address, self.port, port, length=length)
-        begins = bool(flags & SYN)
+        is_syn = bool(flags & SYN)
         return Packet(
-            TCP, self.address, address, self.port, port, flags, self.sequence, self.expected if flags & ACK else 0,
-            WINDOW, length, SCALE if begins else -1,
+            TCP, self.address, address, self.port, port, flags, self.sequence, self.expected_sequence if flags & ACK else 0,
+            WINDOW, length, WINDOW_SCALE if is_syn else -1,
         )  # fmt: skip
 
 
-class Talk:
+class EndpointPair:
     """The user and server endpoints of one connection."""
 
     def __init__(self, protocol: int, user: tuple[bytes, int], server: tuple[bytes, int], sequence: int = 1000) -> None:
-        self.user = End(protocol, *user, sequence)
-        self.server = End(protocol, *server, sequence + 0x7000_0000 & _WORD)
-        self.user.other = server
+        self.user = Endpoint(protocol, *user, sequence)
+        self.server = Endpoint(protocol, *server, sequence + 0x7000_0000 & _U32_MASK)
+        self.user.peer = server
         self.protocol = protocol
 
     @property
-    def way(self) -> Tuple:
+    def ct_tuple(self) -> ConntrackTuple:
         """The connection's original tuple in the gateways' conntrack tables."""
-        (server, port), user = self.user.other, self.user
+        (server, port), user = self.user.peer, self.user
         return self.protocol, user.address, server, user.port, port
 
-    def lengthen(self, side: str, by: int) -> Shift:
+    def lengthen_payload(self, side: str, added_bytes: int) -> SeqAdjustment:
         """Simulates a helper that added `added_bytes` to the data from `side`, which the other endpoint has received.
         Returns the sequence adjustment that a gateway must apply from now on.
 
         May be called only once, and only while `side` has no segment in flight."""
-        end, other = (self.user, self.server) if side == "user" else (self.server, self.user)
-        other.expected = other.expected + by & _WORD
-        return Shift(end.sequence - 1 & _WORD, 0, by & _WORD)
+        sender, receiver = (self.user, self.server) if side == "user" else (self.server, self.user)
+        receiver.expected_sequence = receiver.expected_sequence + added_bytes & _U32_MASK
+        return SeqAdjustment(sender.sequence - 1 & _U32_MASK, 0, added_bytes & _U32_MASK)
 
-    def end(self, name: str) -> End:
+    def end(self, name: str) -> Endpoint:
         return self.user if name == "user" else self.server

@@ -12,20 +12,20 @@ from .packet import ACK, FIN, RST, SYN, Packet
 
 NONE, SYN_SENT, SYN_RECV, ESTABLISHED, FIN_WAIT, CLOSE_WAIT, LAST_ACK, TIME_WAIT, CLOSE, SYN_SENT2 = range(10)
 INVALID, IGNORED = 10, 11
-SCALED, SACK, LIBERAL, CLOSES, UNACKNOWLEDGED, ACKED = 0x01, 0x02, 0x08, 0x04, 0x10, 0x20
+WINDOW_SCALE, SACK_PERM, BE_LIBERAL, CLOSE_INIT, DATA_UNACKNOWLEDGED, MAXACK_SET = 0x01, 0x02, 0x08, 0x04, 0x10, 0x20
 """Per-direction flags (IP_CT_TCP_FLAG_*)."""
-RETRANSMITTED, UNACKED = 10, 11
+RETRANS, UNACKED = 10, 11
 """Indexes of two additional timeouts, which follow those of the states in `TIMEOUTS_S`."""
 TIMEOUTS_S: Final = (120, 120, 60, 432_000, 120, 60, 30, 120, 10, 120, 300, 300)
 RETRANSMISSIONS_MAX: Final = 3
 _ACK_WINDOW_MIN: Final = 66_000
-_WORD: Final = 0xFFFF_FFFF
-_HALF: Final = 0x8000_0000
+_U32_MASK: Final = 0xFFFF_FFFF
+_HALF_RANGE: Final = 0x8000_0000
 
-_S, _SA, _F, _A, _R, _NOTHING = range(6)
+_SYN_SET, _SYNACK_SET, _FIN_SET, _ACK_SET, _RST_SET, _NONE_SET = range(6)
 """Packet indexes, derived from the TCP flags (`enum tcp_bit_set`)."""
 _SS, _SR, _ES, _FW, _CW, _LA, _TW, _CL, _S2, _IV, _IG = 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11
-_NEXT: Final = (
+_TRANSITIONS: Final = (
     (
         (_SS, _SS, _IG, _IG, _IG, _IG, _IG, _SS, _SS, _S2),
         (_IV, _IV, _SR, _IV, _IV, _IV, _IV, _IV, _IV, _SR),
@@ -47,21 +47,21 @@ _NEXT: Final = (
 
 
 class Verdict(Enum):
-    PASSES = auto()
+    ACCEPT = auto()
     """The packet belongs to the connection and updates it."""
     IGNORED = auto()
     """The packet is forwarded but does not change the connection's state."""
     INVALID = auto()
     """The packet matches `ct state invalid`."""
-    OUT_OF_STEP = auto()
+    OUT_OF_SYNC = auto()
     """The packet is invalid, but both sides have closed the connection outside the window, so the entry gets the
     `UNACKED` timeout."""
-    ANEW = auto()
+    REPEAT = auto()
     """The connection has ended and the packet starts a new one. The old entry is deleted first."""
 
 
 @dataclass(slots=True)
-class Side:
+class DirectionState:
     """The window tracking state of one direction (`struct ip_ct_tcp_state`)."""
 
     end: int = 0
@@ -73,239 +73,253 @@ class Side:
 
 
 @dataclass(slots=True)
-class Tracked:
+class TcpTrackingState:
     """The TCP-specific part of a conntrack entry (`struct ip_ct_tcp`)."""
 
     state: int = NONE
-    sides: tuple[Side, Side] = field(default_factory=lambda: (Side(), Side()))
+    directions: tuple[DirectionState, DirectionState] = field(
+        default_factory=lambda: (DirectionState(), DirectionState())
+    )
     last: tuple[int, int, int, int] = (0, 0, 0, 0)
     """Sequence number, acknowledgment number, end and window of the last packet."""
     last_direction: int = 0
-    last_kind: int = _NOTHING
+    last_index: int = _NONE_SET
     last_flags: int = 0
     last_scale: int = 0
     retransmissions: int = 0
 
 
-def _after(one: int, other: int) -> bool:
-    return 0 < (one - other & _WORD) < _HALF
+def _is_after(first: int, second: int) -> bool:
+    return 0 < (first - second & _U32_MASK) < _HALF_RANGE
 
 
-def _kind(flags: int) -> int:
+def _get_packet_index(flags: int) -> int:
     if flags & RST:
-        return _R
+        return _RST_SET
     if flags & SYN:
-        return _SA if flags & ACK else _S
+        return _SYNACK_SET if flags & ACK else _SYN_SET
     if flags & FIN:
-        return _F
-    return _A if flags & ACK else _NOTHING
+        return _FIN_SET
+    return _ACK_SET if flags & ACK else _NONE_SET
 
 
-def _take_options(side: Side, packet: Packet) -> None:
-    side.scale, side.flags = 0, side.flags & LIBERAL
+def _apply_options(side: DirectionState, packet: Packet) -> None:
+    side.scale, side.flags = 0, side.flags & BE_LIBERAL
     if packet.scale >= 0:
-        side.scale, side.flags = min(packet.scale, 14), side.flags | SCALED | SACK
+        side.scale, side.flags = min(packet.scale, 14), side.flags | WINDOW_SCALE | SACK_PERM
 
 
-def begun(packet: Packet, *, loose: bool) -> Tracked | None:
+def new_connection(packet: Packet, *, loose: bool) -> TcpTrackingState | None:
     """Returns the state of a connection that starts with this packet, or None if the packet cannot start one
     (`tcp_new`)."""
-    state = _NEXT[0][_kind(packet.flags)][NONE]
+    state = _TRANSITIONS[0][_get_packet_index(packet.flags)][NONE]
     if state == INVALID or (state != SYN_SENT and not loose):
         return None
-    made = Tracked()
-    first, second = made.sides
-    first.end = packet.end
-    first.window_max = packet.window or 1
-    first.end_max = first.end
+    tracked = TcpTrackingState()
+    original, reply = tracked.directions
+    original.end = packet.end
+    original.window_max = packet.window or 1
+    original.end_max = original.end
     if state == SYN_SENT:
-        _take_options(first, packet)
+        _apply_options(original, packet)
     else:
-        first.end_max = first.end + first.window_max & _WORD
-        first.flags = second.flags = SACK | LIBERAL
-    return made
+        original.end_max = original.end + original.window_max & _U32_MASK
+        original.flags = reply.flags = SACK_PERM | BE_LIBERAL
+    return tracked
 
 
-def take(tracked: Tracked, packet: Packet, direction: int, *, liberal: bool, assured: bool, answered: bool) -> Verdict:
+def track_packet(
+    tracked: TcpTrackingState, packet: Packet, direction: int, *, liberal: bool, assured: bool, seen_reply: bool
+) -> Verdict:
     """Updates `tracked` for a packet of the connection and returns the verdict (`nf_conntrack_tcp_packet`)."""
-    kind, before = _kind(packet.flags), tracked.state
-    state = _NEXT[direction][kind][before]
-    mine, other = tracked.sides[direction], tracked.sides[1 - direction]
+    index, old_state = _get_packet_index(packet.flags), tracked.state
+    state = _TRANSITIONS[direction][index][old_state]
+    sender, receiver = tracked.directions[direction], tracked.directions[1 - direction]
     if state == INVALID:
         return Verdict.INVALID
-    if state == SYN_SENT and before >= TIME_WAIT:
-        if (mine.flags | other.flags) & CLOSES or (tracked.last_direction == direction and tracked.last_kind == _R):
-            return Verdict.ANEW
+    if state == SYN_SENT and old_state >= TIME_WAIT:
+        if (sender.flags | receiver.flags) & CLOSE_INIT or (
+            tracked.last_direction == direction and tracked.last_index == _RST_SET
+        ):
+            return Verdict.REPEAT
         state = IGNORED
     if state == IGNORED:
-        if _is_in_step(tracked, packet, kind, direction):
-            before, state = SYN_SENT, SYN_RECV
+        if _try_resync(tracked, packet, index, direction):
+            old_state, state = SYN_SENT, SYN_RECV
         else:
-            _remember(tracked, packet, kind, direction)
+            _record_ignored(tracked, packet, index, direction)
             return Verdict.IGNORED
-    if state == CLOSE and kind == _R:
-        if before not in (FIN_WAIT, CLOSE_WAIT, LAST_ACK, TIME_WAIT, CLOSE):
-            state = _after_reset(tracked, packet, direction, assured=assured)
+    if state == CLOSE and index == _RST_SET:
+        if old_state not in (FIN_WAIT, CLOSE_WAIT, LAST_ACK, TIME_WAIT, CLOSE):
+            state = _get_state_after_reset(tracked, packet, direction, assured=assured)
             if state == INVALID:
                 return Verdict.INVALID
-        answers = (answered and tracked.last_kind == _S) or (not assured and tracked.last_kind == _A)
-        skips = before in (FIN_WAIT, CLOSE_WAIT, LAST_ACK, TIME_WAIT, CLOSE)
-        if skips or (answers and packet.acknowledged == tracked.last[2]):
-            _enter(tracked, kind, direction, state, before)
-            return Verdict.PASSES
-    verdict = _in_window(tracked, packet, kind, direction, liberal=liberal, assured=assured)
-    if verdict is Verdict.PASSES:
-        _enter(tracked, kind, direction, state, before)
+        acks_last_packet = (seen_reply and tracked.last_index == _SYN_SET) or (
+            not assured and tracked.last_index == _ACK_SET
+        )
+        skips_window_check = old_state in (FIN_WAIT, CLOSE_WAIT, LAST_ACK, TIME_WAIT, CLOSE)
+        if skips_window_check or (acks_last_packet and packet.acknowledged == tracked.last[2]):
+            _set_state(tracked, index, direction, state, old_state)
+            return Verdict.ACCEPT
+    verdict = _track_window(tracked, packet, index, direction, liberal=liberal, assured=assured)
+    if verdict is Verdict.ACCEPT:
+        _set_state(tracked, index, direction, state, old_state)
     return verdict
 
 
-def timeout_s(tracked: Tracked, packet: Packet, timeouts: tuple[int, ...] = TIMEOUTS_S) -> int:
+def get_timeout_s(tracked: TcpTrackingState, packet: Packet, timeouts: tuple[int, ...] = TIMEOUTS_S) -> int:
     """Returns the timeout that an entry gets after an accepted packet."""
-    normal = timeouts[tracked.state]
-    one, other = tracked.sides
-    if tracked.retransmissions >= RETRANSMISSIONS_MAX and normal > timeouts[RETRANSMITTED]:
-        return timeouts[RETRANSMITTED]
+    state_timeout_s = timeouts[tracked.state]
+    original, reply = tracked.directions
+    if tracked.retransmissions >= RETRANSMISSIONS_MAX and state_timeout_s > timeouts[RETRANS]:
+        return timeouts[RETRANS]
     if packet.flags & RST:
         return timeouts[CLOSE]
-    if (one.flags | other.flags) & UNACKNOWLEDGED and normal > timeouts[UNACKED]:
+    if (original.flags | reply.flags) & DATA_UNACKNOWLEDGED and state_timeout_s > timeouts[UNACKED]:
         return timeouts[UNACKED]
-    if not tracked.last[3] and normal > timeouts[RETRANSMITTED]:
-        return timeouts[RETRANSMITTED]
-    return normal
+    if not tracked.last[3] and state_timeout_s > timeouts[RETRANS]:
+        return timeouts[RETRANS]
+    return state_timeout_s
 
 
-def _enter(tracked: Tracked, kind: int, direction: int, state: int, before: int) -> None:
-    tracked.last_kind, tracked.last_direction, tracked.state = kind, direction, state
-    if state != before and state == FIN_WAIT:
-        tracked.sides[direction].flags |= CLOSES
+def _set_state(tracked: TcpTrackingState, index: int, direction: int, state: int, old_state: int) -> None:
+    tracked.last_index, tracked.last_direction, tracked.state = index, direction, state
+    if state != old_state and state == FIN_WAIT:
+        tracked.directions[direction].flags |= CLOSE_INIT
 
 
-def _is_in_step(tracked: Tracked, packet: Packet, kind: int, direction: int) -> bool:
+def _try_resync(tracked: TcpTrackingState, packet: Packet, index: int, direction: int) -> bool:
     """Resynchronizes the entry if the packet is the SYN-ACK for an ignored SYN. Returns whether it did."""
-    if kind != _SA or tracked.last_kind != _S or tracked.last_direction == direction:
+    if index != _SYNACK_SET or tracked.last_index != _SYN_SET or tracked.last_direction == direction:
         return False
     if packet.acknowledged != tracked.last[2]:
         return False
-    other = tracked.sides[1 - direction]
-    other.end = other.end_max = tracked.last[2]
-    other.window_max = tracked.last[3] or 1
-    other.scale, other.flags = tracked.last_scale, tracked.last_flags
-    mine = tracked.sides[direction]
-    mine.end = mine.end_max = mine.window_max = mine.ack_max = mine.scale = mine.flags = 0
+    receiver = tracked.directions[1 - direction]
+    receiver.end = receiver.end_max = tracked.last[2]
+    receiver.window_max = tracked.last[3] or 1
+    receiver.scale, receiver.flags = tracked.last_scale, tracked.last_flags
+    sender = tracked.directions[direction]
+    sender.end = sender.end_max = sender.window_max = sender.ack_max = sender.scale = sender.flags = 0
     return True
 
 
-def _remember(tracked: Tracked, packet: Packet, kind: int, direction: int) -> None:
+def _record_ignored(tracked: TcpTrackingState, packet: Packet, index: int, direction: int) -> None:
     """Records an ignored packet so that the entry can be resynchronized later."""
-    tracked.last_kind, tracked.last_direction = kind, direction
+    tracked.last_index, tracked.last_direction = index, direction
     tracked.last = packet.sequence, tracked.last[1], packet.end, packet.window
-    if kind == _S and direction == 0:
+    if index == _SYN_SET and direction == 0:
         tracked.last_flags = tracked.last_scale = 0
         if packet.scale >= 0:
-            tracked.last_flags, tracked.last_scale = SCALED | SACK, min(packet.scale, 14)
+            tracked.last_flags, tracked.last_scale = WINDOW_SCALE | SACK_PERM, min(packet.scale, 14)
 
 
-def _after_reset(tracked: Tracked, packet: Packet, direction: int, *, assured: bool) -> int:
+def _get_state_after_reset(tracked: TcpTrackingState, packet: Packet, direction: int, *, assured: bool) -> int:
     """Returns the state after a RST. A RST with an unexpected sequence number does not close the connection."""
-    other = tracked.sides[1 - direction]
+    receiver = tracked.directions[1 - direction]
     established = tracked.state == ESTABLISHED and assured
-    if not other.flags & ACKED or tracked.last_kind == _S or (not packet.sequence and not established):
+    if not receiver.flags & MAXACK_SET or tracked.last_index == _SYN_SET or (not packet.sequence and not established):
         return CLOSE
-    if _after(other.ack_max, packet.sequence):
+    if _is_after(receiver.ack_max, packet.sequence):
         return INVALID
-    if not established or packet.sequence == other.ack_max:
+    if not established or packet.sequence == receiver.ack_max:
         return CLOSE
-    if tracked.last_kind == _A and tracked.last_direction == direction and packet.sequence == tracked.last[2]:
+    if tracked.last_index == _ACK_SET and tracked.last_direction == direction and packet.sequence == tracked.last[2]:
         return CLOSE
     return tracked.state
 
 
-def _begin_side(tracked: Tracked, packet: Packet, direction: int) -> None:
-    mine, other = tracked.sides[direction], tracked.sides[1 - direction]
-    mine.end = mine.end_max = packet.end
-    mine.window_max = packet.window or 1
-    _take_options(mine, packet)
-    if direction == 1 and not mine.flags & other.flags & SCALED:
-        mine.scale = other.scale = 0
+def _init_sender(tracked: TcpTrackingState, packet: Packet, direction: int) -> None:
+    sender, receiver = tracked.directions[direction], tracked.directions[1 - direction]
+    sender.end = sender.end_max = packet.end
+    sender.window_max = packet.window or 1
+    _apply_options(sender, packet)
+    if direction == 1 and not sender.flags & receiver.flags & WINDOW_SCALE:
+        sender.scale = receiver.scale = 0
 
 
-def _in_window(tracked: Tracked, packet: Packet, kind: int, direction: int, *, liberal: bool, assured: bool) -> Verdict:
-    mine, other = tracked.sides[direction], tracked.sides[1 - direction]
+def _track_window(
+    tracked: TcpTrackingState, packet: Packet, index: int, direction: int, *, liberal: bool, assured: bool
+) -> Verdict:
+    sender, receiver = tracked.directions[direction], tracked.directions[1 - direction]
     sequence, end, acknowledged, window = packet.sequence, packet.end, packet.acknowledged, packet.window
-    if not mine.window_max:
+    if not sender.window_max:
         if packet.flags & SYN:
-            _begin_side(tracked, packet, direction)
+            _init_sender(tracked, packet, direction)
             if not packet.flags & ACK:
-                return Verdict.PASSES
+                return Verdict.ACCEPT
         else:
-            mine.end = end
-            mine.window_max = window << mine.scale or 1
-            mine.end_max = end + mine.window_max & _WORD
-            if not other.window_max:
-                other.end = other.end_max = acknowledged
-            elif acknowledged == (other.end + 1 & _WORD):
-                other.end = acknowledged
-    elif packet.flags & SYN and _after(end, mine.end) and tracked.state in (SYN_SENT, SYN_RECV):
-        _begin_side(tracked, packet, direction)
+            sender.end = end
+            sender.window_max = window << sender.scale or 1
+            sender.end_max = end + sender.window_max & _U32_MASK
+            if not receiver.window_max:
+                receiver.end = receiver.end_max = acknowledged
+            elif acknowledged == (receiver.end + 1 & _U32_MASK):
+                receiver.end = acknowledged
+    elif packet.flags & SYN and _is_after(end, sender.end) and tracked.state in (SYN_SENT, SYN_RECV):
+        _init_sender(tracked, packet, direction)
         if direction == 1 and not packet.flags & ACK:
-            return Verdict.PASSES
+            return Verdict.ACCEPT
     if not packet.flags & ACK or (packet.flags & RST and not acknowledged):
-        acknowledged = other.end
+        acknowledged = receiver.end
     if packet.flags & RST and not sequence and tracked.state == SYN_SENT:
-        sequence = end = mine.end
-    verdict = _judged(mine, other, sequence, end, acknowledged)
-    if verdict is not Verdict.PASSES:
-        if liberal or mine.flags & LIBERAL:
-            return Verdict.PASSES
-        return _after_invalid(tracked, kind, direction) if verdict is Verdict.INVALID and assured else verdict
-    _move_windows(mine, other, packet, end, acknowledged)
-    if kind == _A:
-        now = sequence, acknowledged, end, window
-        if tracked.last_direction == direction and tracked.last == now:
+        sequence = end = sender.end
+    verdict = _check_window(sender, receiver, sequence, end, acknowledged)
+    if verdict is not Verdict.ACCEPT:
+        if liberal or sender.flags & BE_LIBERAL:
+            return Verdict.ACCEPT
+        return _handle_invalid(tracked, index, direction) if verdict is Verdict.INVALID and assured else verdict
+    _update_windows(sender, receiver, packet, end, acknowledged)
+    if index == _ACK_SET:
+        current = sequence, acknowledged, end, window
+        if tracked.last_direction == direction and tracked.last == current:
             tracked.retransmissions += 1
         else:
-            tracked.last_direction, tracked.last, tracked.retransmissions = direction, now, 0
-    return Verdict.PASSES
+            tracked.last_direction, tracked.last, tracked.retransmissions = direction, current, 0
+    return Verdict.ACCEPT
 
 
-def _judged(mine: Side, other: Side, sequence: int, end: int, acknowledged: int) -> Verdict:
+def _check_window(
+    sender: DirectionState, receiver: DirectionState, sequence: int, end: int, acknowledged: int
+) -> Verdict:
     """Checks whether a packet is within its receiver's window, and returns the verdict."""
-    ack_window = max(mine.window_max, _ACK_WINDOW_MIN)
-    in_receivers = _after(end, mine.end - other.window_max - 1)
-    ack_recent = _after(acknowledged, other.end - ack_window - 1)
-    ack_seen = not _after(acknowledged, other.end)
-    if _after(sequence, mine.end_max):
-        too_much = end - mine.end_max + 1 & _WORD
-        if other.window_max and in_receivers and ack_recent and ack_seen and too_much <= other.window_max:
-            mine.end = end
-            mine.flags |= UNACKNOWLEDGED
+    ack_window = max(sender.window_max, _ACK_WINDOW_MIN)
+    in_receive_window = _is_after(end, sender.end - receiver.window_max - 1)
+    ack_recent = _is_after(acknowledged, receiver.end - ack_window - 1)
+    ack_seen = not _is_after(acknowledged, receiver.end)
+    if _is_after(sequence, sender.end_max):
+        overshoot = end - sender.end_max + 1 & _U32_MASK
+        if receiver.window_max and in_receive_window and ack_recent and ack_seen and overshoot <= receiver.window_max:
+            sender.end = end
+            sender.flags |= DATA_UNACKNOWLEDGED
             return Verdict.IGNORED
         return Verdict.INVALID
     if not ack_seen:
         return Verdict.INVALID
-    return Verdict.PASSES if ack_recent and (in_receivers or not other.window_max) else Verdict.IGNORED
+    return Verdict.ACCEPT if ack_recent and (in_receive_window or not receiver.window_max) else Verdict.IGNORED
 
 
-def _move_windows(mine: Side, other: Side, packet: Packet, end: int, acknowledged: int) -> None:
-    window = packet.window if packet.flags & SYN else packet.window << mine.scale
-    mine.window_max = max(mine.window_max, window)
-    if _after(end, mine.end):
-        mine.end = end
-        mine.flags |= UNACKNOWLEDGED
-    if packet.flags & ACK and (not mine.flags & ACKED or _after(acknowledged, mine.ack_max)):
-        mine.ack_max = acknowledged
-        mine.flags |= ACKED
-    if other.window_max and _after(end, mine.end_max):
-        other.window_max += end - mine.end_max & _WORD
-    if _after(acknowledged + window, other.end_max - 1):
-        other.end_max = acknowledged + (window or 1) & _WORD
-    if acknowledged == other.end:
-        other.flags &= ~UNACKNOWLEDGED
+def _update_windows(
+    sender: DirectionState, receiver: DirectionState, packet: Packet, end: int, acknowledged: int
+) -> None:
+    window = packet.window if packet.flags & SYN else packet.window << sender.scale
+    sender.window_max = max(sender.window_max, window)
+    if _is_after(end, sender.end):
+        sender.end = end
+        sender.flags |= DATA_UNACKNOWLEDGED
+    if packet.flags & ACK and (not sender.flags & MAXACK_SET or _is_after(acknowledged, sender.ack_max)):
+        sender.ack_max = acknowledged
+        sender.flags |= MAXACK_SET
+    if receiver.window_max and _is_after(end, sender.end_max):
+        receiver.window_max += end - sender.end_max & _U32_MASK
+    if _is_after(acknowledged + window, receiver.end_max - 1):
+        receiver.end_max = acknowledged + (window or 1) & _U32_MASK
+    if acknowledged == receiver.end:
+        receiver.flags &= ~DATA_UNACKNOWLEDGED
 
 
-def _after_invalid(tracked: Tracked, kind: int, direction: int) -> Verdict:
-    if kind in (_R, _F):
-        if tracked.last_direction != direction and tracked.last_kind in (_R, _F):
-            return Verdict.OUT_OF_STEP
-        tracked.last_kind, tracked.last_direction = kind, direction
+def _handle_invalid(tracked: TcpTrackingState, index: int, direction: int) -> Verdict:
+    if index in (_RST_SET, _FIN_SET):
+        if tracked.last_direction != direction and tracked.last_index in (_RST_SET, _FIN_SET):
+            return Verdict.OUT_OF_SYNC
+        tracked.last_index, tracked.last_direction = index, direction
     return Verdict.INVALID

@@ -11,21 +11,29 @@ import pytest
 
 from tests.support.tools import requires
 
-from .__main__ import SCRIPTS, simulated, steps_of
+from .__main__ import SCRIPTS, parse_steps, run_on_simulated_kernel
 
 ROOT = Path(__file__).parents[4]
-DRAWN = 15
+GENERATED_SCRIPTS = 15
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_a_script(path: Path) -> None:
+def test_model_matches_recorded_script(path: Path) -> None:
     script = path.read_text()
-    assert simulated(steps_of(script)) == script
+    assert run_on_simulated_kernel(parse_steps(script)) == script
 
 
 @pytest.mark.root
 @requires("ip", "nft")
-def test_a_real_kernel_does_the_same() -> None:
-    command = ["unshare", "--net", sys.executable, "-m", "tests.sim.conntrack.kernel", "--seeds", str(DRAWN)]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stdout[-8_000:] + done.stderr[-2_000:]
+def test_model_matches_host_kernel() -> None:
+    command = [
+        "unshare",
+        "--net",
+        sys.executable,
+        "-m",
+        "tests.sim.conntrack.kernel",
+        "--seeds",
+        str(GENERATED_SCRIPTS),
+    ]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 0, result.stdout[-8_000:] + result.stderr[-2_000:]

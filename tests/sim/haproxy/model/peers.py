@@ -6,177 +6,185 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, Protocol
 
-from .peer import CONNECT, CONNECTED, HEARTBEAT_MS, RECONNECT_MS, SUCCESS, Peer, Wire
-from .table import Table
-from .versions import Version
+from .peer import CONNECT, CONNECTED, HEARTBEAT_MS, RECONNECT_MS, SUCCESS, Peer, PeerConnection
+from .table import TableModel
+from .versions import HaproxyVersion
 
-RESYNC_MS: Final = 5_000
-SILENCE_MS: Final = 5_000
+RESYNC_TIMEOUT_MS: Final = 5_000
+PEER_TIMEOUT_MS: Final = 5_000
 """Time without data from a peer after which HAProxy closes the connection."""
 
 
-class Alarm(Protocol):
+class TimerHandle(Protocol):
     def cancel(self) -> None: ...
 
 
-class Surroundings(Protocol):
+class ProcessEnv(Protocol):
     """The services of the host that a HAProxy process uses: clock, timers, connections and random numbers."""
 
     def now_ms(self) -> int: ...
 
-    def later(self, delay_ms: int, act: Callable[[], None], /) -> Alarm: ...
+    def call_later(self, delay_ms: int, callback: Callable[[], None], /) -> TimerHandle: ...
 
-    def dial(self, peer: Peer, /) -> Wire:
+    def connect(self, peer: Peer, /) -> PeerConnection:
         """Opens a connection to `peer`. Its events go to `Peer.on_connected`, `Peer.on_data` and `Peer.on_close`."""
 
-    def chance(self) -> float: ...
+    def random_float(self) -> float: ...
 
 
-class Lesson(Enum):
+class ResyncState(Enum):
     """The source from which a new process is waiting to learn all entries."""
 
-    FROM_OLD_PROCESS = auto()
-    FROM_PEERS = auto()
-    OVER = auto()
+    FROM_LOCAL = auto()
+    FROM_REMOTE = auto()
+    FINISHED = auto()
     """The resync has completed or timed out."""
 
 
-class Peers:
+class PeersSection:
     """One `peers` section of a process. `has_old_process` is True if the process before a reload is still running and
     will teach this one."""
 
     def __init__(
-        self, name: str, tables: list[Table], surroundings: Surroundings, version: Version, *, follows: bool
+        self, name: str, tables: list[TableModel], env: ProcessEnv, version: HaproxyVersion, *, has_old_process: bool
     ) -> None:
-        self.name, self.tables, self.surroundings, self.version = name, tables, surroundings, version
-        self.lesson = Lesson.FROM_OLD_PROCESS
-        self.is_assigned = False
+        self.name, self.tables, self.env, self.version = name, tables, env, version
+        self.resync_state = ResyncState.FROM_LOCAL
+        self.resync_assigned = False
         """Whether a peer has been chosen to learn from."""
-        self.was_taught = False
+        self.fully_synced = False
         """Whether the process has completed a resync from an up-to-date peer."""
         self.is_stopping = False
-        self.teaches_until: Callable[[], None] | None = None
+        self.on_teach_complete: Callable[[], None] | None = None
         """Callback that runs when this stopping process has finished teaching the new one."""
-        self._follows = follows
-        self._gives_up_ms: int | None = None
+        self._has_old_process = has_old_process
+        self._resync_deadline_ms: int | None = None
         self.local = Peer(self, name, is_local=True)
         self.remotes: list[Peer] = []
-        self._alarm: Alarm | None = None
-        self._is_due = False
+        self._timer: TimerHandle | None = None
+        self._sync_scheduled = False
         for table in tables:
-            table.changed = self.wake
+            table.on_change = self.wake
 
-    def add(self, name: str) -> Peer:
+    def add_peer(self, name: str) -> Peer:
         """Adds a remote peer, as a `peer` line in the section does."""
         peer = Peer(self, name, is_local=False)
         self.remotes.append(peer)
         return peer
 
     @property
-    def is_waiting_for_old(self) -> bool:
-        return self.lesson is Lesson.FROM_OLD_PROCESS
+    def needs_local_resync(self) -> bool:
+        return self.resync_state is ResyncState.FROM_LOCAL
 
     @property
-    def is_waiting_for_peers(self) -> bool:
-        return self.lesson is Lesson.FROM_PEERS
+    def needs_remote_resync(self) -> bool:
+        return self.resync_state is ResyncState.FROM_REMOTE
 
     @property
     def is_up_to_date(self) -> bool:
         """Whether this process ends the resyncs that it serves as finished rather than partial."""
-        return self.lesson is Lesson.OVER
+        return self.resync_state is ResyncState.FINISHED
 
     def wake(self) -> None:
         """Schedules the sync task, which checks all peers."""
-        if not self._is_due:
-            self._is_due = True
-            self.surroundings.later(0, self._sync)
+        if not self._sync_scheduled:
+            self._sync_scheduled = True
+            self.env.call_later(0, self._sync)
 
-    def postpone(self) -> None:
+    def restart_resync_timeout(self) -> None:
         """Restarts the resync timeout."""
-        self._gives_up_ms = self.surroundings.now_ms() + RESYNC_MS
+        self._resync_deadline_ms = self.env.now_ms() + RESYNC_TIMEOUT_MS
 
-    def assign(self, peer: Peer) -> None:
+    def assign_resync(self, peer: Peer) -> None:
         """Chooses `peer` as the one to learn from."""
-        self.is_assigned = peer.is_teacher = True
+        self.resync_assigned = peer.learn_assigned = True
 
-    def learned(self, *, whole: bool) -> None:
+    def finish_resync(self, *, complete: bool) -> None:
         """Handles the end of a resync. `complete` is False if the peer reported it as partial."""
-        self.is_assigned = False
-        if whole:
-            self.lesson, self.was_taught = Lesson.OVER, True
+        self.resync_assigned = False
+        if complete:
+            self.resync_state, self.fully_synced = ResyncState.FINISHED, True
         else:
-            self.postpone()
+            self.restart_resync_timeout()
             self.wake()
 
     # --- process_peer_sync
 
     def _sync(self) -> None:
-        self._is_due = False
-        if self._alarm is not None:
-            self._alarm.cancel()
-            self._alarm = None
-        now_ms = self.surroundings.now_ms()
+        self._sync_scheduled = False
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        now_ms = self.env.now_ms()
         if self.is_stopping:
-            self._hand_over()
+            self._teach_new_process()
             return
-        if self._gives_up_ms is None:
-            self._gives_up_ms = now_ms + RESYNC_MS
-        has_expired = self._gives_up_ms <= now_ms
-        if self.lesson is Lesson.FROM_OLD_PROCESS and (not self._follows or has_expired) and not self.is_assigned:
-            self.lesson = Lesson.FROM_PEERS
-            self._gives_up_ms = now_ms + RESYNC_MS
-        wake_ms = [each for peer in self.remotes if (each := self._look(peer, now_ms)) is not None]
-        if self.lesson is Lesson.FROM_PEERS and not self.is_assigned and self._gives_up_ms <= now_ms:
-            self.lesson = Lesson.OVER
-        if self.lesson is not Lesson.OVER and self._gives_up_ms > now_ms:
-            wake_ms.append(self._gives_up_ms)
+        if self._resync_deadline_ms is None:
+            self._resync_deadline_ms = now_ms + RESYNC_TIMEOUT_MS
+        has_expired = self._resync_deadline_ms <= now_ms
+        if (
+            self.resync_state is ResyncState.FROM_LOCAL
+            and (not self._has_old_process or has_expired)
+            and not self.resync_assigned
+        ):
+            self.resync_state = ResyncState.FROM_REMOTE
+            self._resync_deadline_ms = now_ms + RESYNC_TIMEOUT_MS
+        wake_ms = [each for peer in self.remotes if (each := self._check_peer(peer, now_ms)) is not None]
+        if (
+            self.resync_state is ResyncState.FROM_REMOTE
+            and not self.resync_assigned
+            and self._resync_deadline_ms <= now_ms
+        ):
+            self.resync_state = ResyncState.FINISHED
+        if self.resync_state is not ResyncState.FINISHED and self._resync_deadline_ms > now_ms:
+            wake_ms.append(self._resync_deadline_ms)
         if wake_ms:
-            self._alarm = self.surroundings.later(max(min(wake_ms) - now_ms, 1), self._sync)
+            self._timer = self.env.call_later(max(min(wake_ms) - now_ms, 1), self._sync)
 
-    def _look(self, peer: Peer, now_ms: int) -> int | None:
+    def _check_peer(self, peer: Peer, now_ms: int) -> int | None:
         """Connects to a peer, assigns it the resync, pushes updates or sends a heartbeat, as needed. Returns the time
         of the next check, or None."""
-        if peer.wire is not None and now_ms - peer.heard_ms >= SILENCE_MS:
+        if peer.connection is not None and now_ms - peer.last_received_ms >= PEER_TIMEOUT_MS:
             if peer.status == SUCCESS:
-                wait_ms = RECONNECT_MS if peer.has_spoken else 50 + int(self.surroundings.chance() * 2_000)
-                peer.redials_ms = now_ms + wait_ms
+                wait_ms = RECONNECT_MS if peer.is_alive else 50 + int(self.env.random_float() * 2_000)
+                peer.reconnect_at_ms = now_ms + wait_ms
             peer.end()
-        if peer.wire is None:
-            if peer.status == 0 or (peer.status in (CONNECT, CONNECTED, SUCCESS) and peer.redials_ms <= now_ms):
-                peer.dial(now_ms + RECONNECT_MS)
-                return now_ms + SILENCE_MS
-            return peer.redials_ms if peer.redials_ms > now_ms else None
-        ends_ms = peer.heard_ms + SILENCE_MS
+        if peer.connection is None:
+            if peer.status == 0 or (peer.status in (CONNECT, CONNECTED, SUCCESS) and peer.reconnect_at_ms <= now_ms):
+                peer.connect(now_ms + RECONNECT_MS)
+                return now_ms + PEER_TIMEOUT_MS
+            return peer.reconnect_at_ms if peer.reconnect_at_ms > now_ms else None
+        timeout_at_ms = peer.last_received_ms + PEER_TIMEOUT_MS
         if peer.status != SUCCESS:
-            return ends_ms
-        if self.lesson is Lesson.FROM_PEERS and not self.is_assigned and not peer.is_behind:
-            self.assign(peer)
-            peer.work()
-            return ends_ms
+            return timeout_at_ms
+        if self.resync_state is ResyncState.FROM_REMOTE and not self.resync_assigned and not peer.not_up_to_date:
+            self.assign_resync(peer)
+            peer.send_messages()
+            return timeout_at_ms
         if any(each.last_pushed != each.table.local_update for each in peer.shared):
-            peer.has_to_beat, peer.beats_ms = False, now_ms + HEARTBEAT_MS
-            peer.work()
-        elif peer.beats_ms <= now_ms:
-            peer.beats_ms, peer.has_to_beat = now_ms + HEARTBEAT_MS, True
-            peer.work()
-        return min(ends_ms, peer.beats_ms)
+            peer.heartbeat_due, peer.heartbeat_at_ms = False, now_ms + HEARTBEAT_MS
+            peer.send_messages()
+        elif peer.heartbeat_at_ms <= now_ms:
+            peer.heartbeat_at_ms, peer.heartbeat_due = now_ms + HEARTBEAT_MS, True
+            peer.send_messages()
+        return min(timeout_at_ms, peer.heartbeat_at_ms)
 
     # --- soft stop of an old process
 
-    def stop(self, handed_over: Callable[[], None]) -> None:
+    def stop(self, on_teach_complete: Callable[[], None]) -> None:
         """Disconnects from all remote peers and starts to teach the new process."""
-        self.is_stopping, self.teaches_until = True, handed_over
+        self.is_stopping, self.on_teach_complete = True, on_teach_complete
         for peer in self.remotes:
             peer.end()
         self.wake()
 
-    def _hand_over(self) -> None:
-        if self.teaches_until is None:
+    def _teach_new_process(self) -> None:
+        if self.on_teach_complete is None:
             return
-        if self.local.has_taught or self.local.status not in (0, SUCCESS, CONNECTED):
-            done, self.teaches_until = self.teaches_until, None
+        if self.local.teach_complete or self.local.status not in (0, SUCCESS, CONNECTED):
+            done, self.on_teach_complete = self.on_teach_complete, None
             done()
-        elif self.local.wire is None:
-            self.local.dial(0)
+        elif self.local.connection is None:
+            self.local.connect(0)
         elif self.local.status == SUCCESS:
-            self.local.work()
+            self.local.send_messages()

@@ -12,42 +12,42 @@ from typing import Final
 
 from rocinante.sticks import Shape, StickTable
 
-from .versions import Version
+from .versions import HaproxyVersion
 
-U32: Final = 0xFFFF_FFFF
-HALF: Final = 0x8000_0000
+U32_MASK: Final = 0xFFFF_FFFF
+HALF_RANGE: Final = 0x8000_0000
 
-Rate = tuple[int, int, int]
+FrequencyCounter = tuple[int, int, int]
 """A frequency counter: (start of the current period, count in that period, count in the previous period)."""
-Value = int | Rate | str | tuple[int | Rate, ...]
+ColumnValue = int | FrequencyCounter | str | tuple[int | FrequencyCounter, ...]
 
 
-def is_ahead(number: int, other: int) -> bool:
+def is_ahead(update_id: int, other: int) -> bool:
     """Returns whether `update_id` comes after `other`, using HAProxy's signed difference of wrapping 32-bit IDs."""
-    return 0 < (number - other) & U32 < HALF
+    return 0 < (update_id - other) & U32_MASK < HALF_RANGE
 
 
 @dataclass(slots=True, eq=False)
-class Entry:
+class StickEntry:
     key: bytes
-    values: dict[str, Value]
-    ends_ms: int
-    queued_ms: int
+    values: dict[str, ColumnValue]
+    expires_ms: int
+    expiry_check_ms: int
     """Time at which HAProxy checks whether the entry has expired. It does not check earlier, even if a peer has
     shortened the lifetime."""
-    number: int | None = None
+    update_id: int | None = None
     """The entry's key in the update tree, or None if it is not in the tree."""
     seen: bool = False
     """Whether the entry has been sent to a peer since it got its update ID."""
-    uses: int = 0
+    ref_count: int = 0
     """Number of requests that reference the entry. It cannot be removed while there are any."""
 
 
-def nothing(table: StickTable) -> dict[str, Value]:
+def create_zero_values(table: StickTable) -> dict[str, ColumnValue]:
     """Returns the zero values of a new entry."""
-    values: dict[str, Value] = {}
+    values: dict[str, ColumnValue] = {}
     for column in table.columns:
-        value: int | Rate = (0, 0, 0) if column.type.shape is Shape.RATE else 0
+        value: int | FrequencyCounter = (0, 0, 0) if column.type.shape is Shape.RATE else 0
         if column.type.shape is Shape.TEXT:
             values[column.type.name] = ""
         else:
@@ -56,56 +56,58 @@ def nothing(table: StickTable) -> dict[str, Value]:
 
 
 @dataclass(slots=True, eq=False)
-class Table:
+class TableModel:
     definition: StickTable
     size: int
-    version: Version
+    version: HaproxyVersion
     now_ms: Callable[[], int]
-    changed: Callable[[], None] = lambda: None
+    on_change: Callable[[], None] = lambda: None
     """Callback that wakes the task that pushes updates."""
-    entries: dict[bytes, Entry] = field(default_factory=dict)
+    entries: dict[bytes, StickEntry] = field(default_factory=dict)
     update: int = 0
     """The last update ID that was assigned."""
     local_update: int = 0
     """The update ID of the last local change."""
     commit_update: int = 0
     """The update ID of the last local change that was sent to any peer."""
-    _updates: dict[int, Entry] = field(default_factory=dict)
-    _order: list[int] = field(default_factory=list)
+    _updates: dict[int, StickEntry] = field(default_factory=dict)
+    _sorted_ids: list[int] = field(default_factory=list)
 
     # --- entries
 
-    def find(self, key: bytes) -> Entry | None:
+    def find(self, key: bytes) -> StickEntry | None:
         self.expire()
         return self.entries.get(key)
 
-    def get(self, key: bytes) -> Entry | None:
+    def get_or_create(self, key: bytes) -> StickEntry | None:
         """Returns the entry for `key`, creating it if necessary. Returns None if the table is full of referenced
         entries."""
         self.expire()
-        if not self.make_room():
+        if not self.ensure_capacity():
             return None
         entry = self.entries.get(key)
         if entry is None:
-            ends_ms = self.now_ms() + self.definition.expire_ms
-            entry = self.entries[key] = Entry(key, nothing(self.definition), ends_ms, ends_ms)
+            expires_ms = self.now_ms() + self.definition.expire_ms
+            entry = self.entries[key] = StickEntry(key, create_zero_values(self.definition), expires_ms, expires_ms)
         return entry
 
-    def make_room(self) -> bool:
+    def ensure_capacity(self) -> bool:
         """Evicts the entries that expire first if the table is full, and returns whether there is space. HAProxy does
         this before it checks whether the key already exists."""
         if len(self.entries) < self.size:
             return True
-        free = sorted((each for each in self.entries.values() if not each.uses), key=lambda each: each.queued_ms)
-        for entry in free[: (self.size >> 8) + 1]:
+        evictable = sorted(
+            (each for each in self.entries.values() if not each.ref_count), key=lambda each: each.expiry_check_ms
+        )
+        for entry in evictable[: (self.size >> 8) + 1]:
             self.remove(entry)
-        return bool(free)
+        return bool(evictable)
 
-    def remove(self, entry: Entry) -> bool:
+    def remove(self, entry: StickEntry) -> bool:
         """Removes an entry. Returns False if a request still references it."""
-        if entry.uses:
+        if entry.ref_count:
             return False
-        self._leave(entry)
+        self._remove_update(entry)
         del self.entries[entry.key]
         return True
 
@@ -113,60 +115,62 @@ class Table:
         if not self.definition.expire_ms:
             return
         now_ms = self.now_ms()
-        for entry in [each for each in self.entries.values() if each.queued_ms <= now_ms]:
-            if entry.ends_ms > now_ms:
-                entry.queued_ms = entry.ends_ms
+        for entry in [each for each in self.entries.values() if each.expiry_check_ms <= now_ms]:
+            if entry.expires_ms > now_ms:
+                entry.expiry_check_ms = entry.expires_ms
             else:
                 self.remove(entry)
 
     # --- update tree
 
-    def touch(self, entry: Entry) -> None:
+    def touch_local(self, entry: StickEntry) -> None:
         """Refreshes the expiry of a locally used or changed entry, and queues it for the peers
         (`stktable_touch_local`)."""
-        entry.ends_ms = self.now_ms() + self.definition.expire_ms
-        if self._is_due(entry):
-            self.update = (self.update + 1) & U32
+        entry.expires_ms = self.now_ms() + self.definition.expire_ms
+        if self._needs_new_update_id(entry):
+            self.update = (self.update + 1) & U32_MASK
             self.local_update = self.update
-            self._place(entry, self.update)
-        self.changed()
+            self._insert_update(entry, self.update)
+        self.on_change()
 
-    def _is_due(self, entry: Entry) -> bool:
+    def _needs_new_update_id(self, entry: StickEntry) -> bool:
         """Returns whether the entry needs a new update ID, because its current one may have been sent already or will
         never be sent."""
-        if entry.number is None:
+        if entry.update_id is None:
             return True
-        if self.version.marks_seen:
+        if self.version.has_seen_flag:
             return entry.seen
-        return (self.commit_update - entry.number) & U32 < HALF or (entry.number - self.local_update) & U32 < HALF
+        return (self.commit_update - entry.update_id) & U32_MASK < HALF_RANGE or (
+            entry.update_id - self.local_update
+        ) & U32_MASK < HALF_RANGE
 
-    def taught(self, entry: Entry, left_ms: int) -> None:
+    def touch_remote(self, entry: StickEntry, ttl_ms: int) -> None:
         """Sets the expiry and update ID of an entry that was received from a peer (`stktable_touch_remote`)."""
-        entry.ends_ms = self.now_ms() + left_ms
-        if entry.number is None and not self.version.numbers_lesson:
-            self.update = (self.update + 1) & U32
-            self._place(entry, (self.update + HALF) & U32)
-        entry.seen = entry.seen or self.version.pushes_taught
+        entry.expires_ms = self.now_ms() + ttl_ms
+        if entry.update_id is None and not self.version.renumbers_resync:
+            self.update = (self.update + 1) & U32_MASK
+            self._insert_update(entry, (self.update + HALF_RANGE) & U32_MASK)
+        entry.seen = entry.seen or self.version.pushes_learned_entries
 
-    def _place(self, entry: Entry, number: int) -> None:
-        self._leave(entry)
-        if (other := self._updates.get(number)) is not None:
-            self._leave(other)
-        entry.number, entry.seen = number, False
-        self._updates[number] = entry
-        insort(self._order, number)
+    def _insert_update(self, entry: StickEntry, update_id: int) -> None:
+        self._remove_update(entry)
+        if (other := self._updates.get(update_id)) is not None:
+            self._remove_update(other)
+        entry.update_id, entry.seen = update_id, False
+        self._updates[update_id] = entry
+        insort(self._sorted_ids, update_id)
 
-    def _leave(self, entry: Entry) -> None:
-        if entry.number is not None:
-            del self._updates[entry.number]
-            del self._order[bisect_left(self._order, entry.number)]
-            entry.number = None
+    def _remove_update(self, entry: StickEntry) -> None:
+        if entry.update_id is not None:
+            del self._updates[entry.update_id]
+            del self._sorted_ids[bisect_left(self._sorted_ids, entry.update_id)]
+            entry.update_id = None
 
-    def first_from(self, number: int) -> Entry | None:
+    def find_update_from(self, update_id: int) -> StickEntry | None:
         """Returns the entry with the lowest update ID that is at least `update_id`, without wrapping around, or
         None."""
-        at = bisect_left(self._order, number & U32)
-        return self._updates[self._order[at]] if at < len(self._order) else None
+        index = bisect_left(self._sorted_ids, update_id & U32_MASK)
+        return self._updates[self._sorted_ids[index]] if index < len(self._sorted_ids) else None
 
-    def first(self) -> Entry | None:
-        return self._updates[self._order[0]] if self._order else None
+    def get_first_update(self) -> StickEntry | None:
+        return self._updates[self._sorted_ids[0]] if self._sorted_ids else None

@@ -7,79 +7,85 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import cast
 
-from rocinante.agents.conntrack.ctnetlink import Installer
-from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.installer import Installing
-from rocinante.agents.conntrack.local_flows import Table
-from rocinante.agents.conntrack.remote_flows import Others
-from rocinante.agents.conntrack.scope import Scope
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.installer import FlowInstaller
+from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.remote_flows import RemoteFlows
+from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.flows import FlowRecord, decode_batch, encode_batch
 from tests.support.conntrack_entries import NOW
 
 
-class Gateway:
+class FakeGateway:
     """A gateway's `LocalFlows` and `RemoteFlows`, connected as in the agent."""
 
-    def __init__(self, scope: Scope | None = None) -> None:
-        self.others = Others()
-        self.table = Table(scope or Scope(), self.others)
-        self.table.now_ms = NOW
+    def __init__(self, scope: ReplicationScope | None = None) -> None:
+        self.remote_flows = RemoteFlows()
+        self.local_flows = LocalFlows(scope or ReplicationScope(), self.remote_flows)
+        self.local_flows.now_ms = NOW
 
-    def written(self) -> list[FlowRecord]:
+    def flush(self) -> list[FlowRecord]:
         """Writes the pending flows and returns their records. As with a real cluster, this gateway also receives
         them."""
         records = []
-        for _, batch in self.table.take(100):
+        for _, batch in self.local_flows.take_batches(100):
             records += decode_batch(batch)
-            self.others.put("dc1", batch, self.table.now_ms)
+            self.remote_flows.apply_batch("dc1", batch, self.local_flows.now_ms)
         return records
 
-    def tells(self, other: Gateway, connection: Entry) -> None:
+    def replicate_to(self, other: FakeGateway, connection: ConntrackEntry) -> None:
         """Adds a connection to this gateway and delivers the resulting record to `other`."""
-        self.table.seen(connection)
-        other.hears(*self.written())
+        self.local_flows.on_entry(connection)
+        other.receive(*self.flush())
 
-    def installs(self) -> bytes:
+    def install_remote_flow(self) -> bytes:
         """Marks the only remote flow as installed and returns its key."""
-        ((key, value),) = self.others.items()
-        self.table.installed(key, value)
+        ((key, value),) = self.remote_flows.items()
+        self.local_flows.mark_installed(key, value)
         return key
 
-    def survey(self, *entries: Entry) -> int:
+    def scan(self, *entries: ConntrackEntry) -> int:
         """Simulates a table scan that finds `entries`, and returns the result of `finish_scan`."""
-        self.table.begin_survey()
-        for each in entries:
-            self.table.found(each)
-        return self.table.end_survey()
+        self.local_flows.start_scan()
+        for scanned in entries:
+            self.local_flows.on_scanned_entry(scanned)
+        return self.local_flows.finish_scan()
 
-    def hears(self, *records: FlowRecord, origin: str = "dc1") -> None:
+    def receive(self, *records: FlowRecord, origin: str = "dc1") -> None:
         for batch in encode_batch(records):
-            self.others.put(origin, batch, self.table.now_ms)
+            self.remote_flows.apply_batch(origin, batch, self.local_flows.now_ms)
 
 
-class Kernel:
+class FakeKernel:
     """A fake `CtnetlinkClient` that records its calls by method name. New entries conflict with `existing` entries."""
 
-    def __init__(self, *there: Entry) -> None:
-        self.there = there
-        self.told: list[tuple[str, int]] = []
+    def __init__(self, *existing: ConntrackEntry) -> None:
+        self.existing = existing
+        self.calls: list[tuple[str, int]] = []
         self.failed: Counter[int] = Counter()
 
-    def __getattr__(self, name: str) -> Callable[[Sequence[Entry]], dict[int, int]]:
-        def take(entries: Sequence[Entry]) -> dict[int, int]:
-            self.told += [(name, entry.source[-1]) for entry in entries]
-            return dict.fromkeys(range(len(entries)), errno.EEXIST) if name == "create" and self.there else {}
+    def __getattr__(self, name: str) -> Callable[[Sequence[ConntrackEntry]], dict[int, int]]:
+        def record_call(entries: Sequence[ConntrackEntry]) -> dict[int, int]:
+            self.calls += [(name, entry.source[-1]) for entry in entries]
+            return dict.fromkeys(range(len(entries)), errno.EEXIST) if name == "create" and self.existing else {}
 
-        return take
+        return record_call
 
-    def find(self, _: Entry) -> list[Entry]:
-        return list(self.there)
+    def find_conflicts(self, _: ConntrackEntry) -> list[ConntrackEntry]:
+        return list(self.existing)
 
 
-def taken_over(gateway: Gateway, kernel: Kernel) -> list[tuple[str, int]]:
-    work = Installing(gateway.table, gateway.others, Scope(), cast(Installer, kernel), cast(Installer, kernel))
-    work.loosen()
-    work.begin()
-    while work.is_busy:
-        work.go_on()
-    return kernel.told
+def run_takeover(gateway: FakeGateway, kernel: FakeKernel) -> list[tuple[str, int]]:
+    flow_installer = FlowInstaller(
+        gateway.local_flows,
+        gateway.remote_flows,
+        ReplicationScope(),
+        cast(CtnetlinkClient, kernel),
+        cast(CtnetlinkClient, kernel),
+    )
+    flow_installer.start_liberal_pass()
+    flow_installer.start_bulk_install()
+    while flow_installer.is_busy:
+        flow_installer.run_step()
+    return kernel.calls

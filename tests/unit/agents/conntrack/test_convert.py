@@ -7,144 +7,149 @@ from typing import Any
 import pytest
 
 from rocinante.agents.conntrack.convert import (
-    batch_of,
-    batches_of,
-    counted_on,
-    counters_of,
-    entry_of,
-    kind_of,
-    merged,
-    record_of,
-    said_before,
-    same_way,
-    tells_more,
-    with_extras,
-    with_facts_of,
+    add_base_counters,
+    encode_batches,
+    encode_records,
+    entry_to_record,
+    get_batch_kind,
+    get_counters,
+    has_same_forwarding,
+    inherit_extras,
+    inherit_from_previous,
+    merge_remote_record,
+    record_to_entry,
+    replace_extras,
+    state_differs,
 )
-from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.flow import Flow
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.flows import BatchKind, FlowRecord, FlowTuple, decode_batch, encode_batch
-from rocinante.flows.extensions import Extra, extras_of, pack_extras, unpack_extras
+from rocinante.flows.extensions import ExtensionKind, pack_extensions, read_extensions, unpack_extensions
 from rocinante.flows.value import times_ms
-from tests.support.conntrack_entries import NOW, V6, entry
+from tests.support.conntrack_entries import IPV6_ADDRESSES, NOW, entry
 
-SHIFTED = pack_extras({Extra.ADJUSTED: bytes(12) + b"\0\0\0\x01\0\0\0\x02\0\0\0\x03"})
-
-
-def value_of(given: Entry, **fields: Any) -> bytes:
-    return record_of(given._replace(**fields), NOW, 0)[1]
+SEQ_ADJUST_EXTRAS = pack_extensions({ExtensionKind.SEQ_ADJUST: bytes(12) + b"\0\0\0\x01\0\0\0\x02\0\0\0\x03"})
 
 
-@pytest.mark.parametrize("given", [entry(), entry(**V6)], ids=["IPv4", "IPv6"])
-def test_facts_travel_with_the_entry(given: Entry) -> None:
-    shifted = given._replace(extras=SHIFTED)
-    key, value = record_of(shifted, NOW, 0)
-    assert key == record_of(given, NOW, 0)[0]
-    again = entry_of(key, value, NOW)
-    assert again is not None
-    assert again == shifted._replace(status=again.status)
-    assert kind_of(key, value) is BatchKind.VARIABLE
-    (record,) = decode_batch(batch_of(BatchKind.VARIABLE, [(key, value)]))
-    assert unpack_extras(record.application_data) == unpack_extras(SHIFTED)
+def record_value(source: ConntrackEntry, **fields: Any) -> bytes:
+    return entry_to_record(source._replace(**fields), NOW, 0)[1]
+
+
+@pytest.mark.parametrize("source", [entry(), entry(**IPV6_ADDRESSES)], ids=["IPv4", "IPv6"])
+def test_extensions_round_trip_through_record(source: ConntrackEntry) -> None:
+    adjusted = source._replace(extras=SEQ_ADJUST_EXTRAS)
+    key, value = entry_to_record(adjusted, NOW, 0)
+    assert key == entry_to_record(source, NOW, 0)[0]
+    decoded = record_to_entry(key, value, NOW)
+    assert decoded is not None
+    assert decoded == adjusted._replace(status=decoded.status)
+    assert get_batch_kind(key, value) is BatchKind.VARIABLE
+    (record,) = decode_batch(encode_records(BatchKind.VARIABLE, [(key, value)]))
+    assert unpack_extensions(record.application_data) == unpack_extensions(SEQ_ADJUST_EXTRAS)
     assert record.reply is not None
-    assert record.reply.source == given.reply_source
+    assert record.reply.source == source.reply_source
 
 
-def test_an_entry_without_facts_has_the_narrow_shape() -> None:
-    key, value = record_of(entry(), NOW, 0)
-    assert (len(value), kind_of(key, value)) == (74, BatchKind.V4)
-    assert with_extras(value, {}) == value
-    assert with_extras(with_extras(value, {Extra.CUT_OFF: bytes(8)}), {}) == value
+def test_entry_without_extensions_uses_fixed_layout() -> None:
+    key, value = entry_to_record(entry(), NOW, 0)
+    assert (len(value), get_batch_kind(key, value)) == (74, BatchKind.V4)
+    assert replace_extras(value, {}) == value
+    assert replace_extras(replace_extras(value, {ExtensionKind.CUT: bytes(8)}), {}) == value
 
 
-def test_a_backend_of_another_program_keeps_its_place() -> None:
+def test_replacing_extensions_preserves_backend() -> None:
     original = FlowTuple.from_text("tcp", "192.0.2.7:41000", "203.0.113.9:443")
     record = FlowRecord(original, backend="10.0.0.5:80", deadline_ms=NOW, updated_ms=NOW)
     (batch,) = encode_batch([record])
-    cut = with_extras(batch[28:], {Extra.CUT_OFF: bytes(8)})
-    (again,) = decode_batch(batch_of(BatchKind.VARIABLE, [(original.key(), cut)]))
-    assert again.backend == decode_batch(batch)[0].backend
-    assert with_extras(cut, {}) == batch[28:]
+    cut = replace_extras(batch[28:], {ExtensionKind.CUT: bytes(8)})
+    (decoded,) = decode_batch(encode_records(BatchKind.VARIABLE, [(original.key(), cut)]))
+    assert decoded.backend == decode_batch(batch)[0].backend
+    assert replace_extras(cut, {}) == batch[28:]
 
 
-def test_flows_go_into_batches_of_their_kind() -> None:
-    given = [
+def test_flows_are_batched_by_kind() -> None:
+    sources = [
         entry(),
-        entry(**V6),
-        entry("192.0.2.8:1 > 203.0.113.9:1", mark=1)._replace(extras=SHIFTED),
+        entry(**IPV6_ADDRESSES),
+        entry("192.0.2.8:1 > 203.0.113.9:1", mark=1)._replace(extras=SEQ_ADJUST_EXTRAS),
         entry("192.0.2.9:1 > 203.0.113.9:1"),
     ]
-    flows = [Flow(*record_of(each, NOW, 0), 0) for each in given]
-    made = {batch[5]: (some, decode_batch(batch)) for some, batch in batches_of(flows)}
-    assert {kind: [flows.index(flow) for flow in some] for kind, (some, _) in made.items()} == {
+    flows = [LocalFlow(*entry_to_record(item, NOW, 0), 0) for item in sources]
+    batches = {batch[5]: (group, decode_batch(batch)) for group, batch in encode_batches(flows)}
+    assert {kind: [flows.index(flow) for flow in group] for kind, (group, _) in batches.items()} == {
         1: [0, 3],
         2: [1],
         3: [2],
     }
     assert all(
-        [record.original.key() for record in records] == [flow.key for flow in some] for some, records in made.values()
+        [record.original.key() for record in records] == [flow.key for flow in group]
+        for group, records in batches.values()
     )
 
 
-def test_records_of_two_shapes_are_compared_by_what_they_say() -> None:
-    plain, shifted = value_of(entry()), value_of(entry(), extras=SHIFTED)
-    assert not tells_more(plain, shifted), "an older agent's record without extensions must not count as a change"
-    assert tells_more(shifted, plain)
-    assert tells_more(value_of(entry(), mark=9), shifted)
-    assert tells_more(value_of(entry(tcp_state=4)), shifted)
-    assert tells_more(value_of(entry(), status=0x0A), shifted)
-    assert same_way(plain, shifted)
-    assert not same_way(shifted, plain), "another gateway would not adjust the sequence numbers"
-    assert not same_way(value_of(entry(), reply_destination_port=7), shifted)
+def test_comparison_handles_records_with_different_layouts() -> None:
+    plain, adjusted = record_value(entry()), record_value(entry(), extras=SEQ_ADJUST_EXTRAS)
+    assert not state_differs(plain, adjusted), "an older agent's record without extensions must not count as a change"
+    assert state_differs(adjusted, plain)
+    assert state_differs(record_value(entry(), mark=9), adjusted)
+    assert state_differs(record_value(entry(tcp_state=4)), adjusted)
+    assert state_differs(record_value(entry(), status=0x0A), adjusted)
+    assert has_same_forwarding(plain, adjusted)
+    assert not has_same_forwarding(adjusted, plain), "another gateway would not adjust the sequence numbers"
+    assert not has_same_forwarding(record_value(entry(), reply_destination_port=7), adjusted)
 
 
-def test_an_event_that_does_not_repeat_the_facts_leaves_them() -> None:
-    before = value_of(entry(), extras=SHIFTED)
-    after = said_before(value_of(entry(tcp_state=0xFF, mark=3)), before)
-    assert extras_of(after) == unpack_extras(SHIFTED)
+def test_event_without_extensions_inherits_previous_ones() -> None:
+    before = record_value(entry(), extras=SEQ_ADJUST_EXTRAS)
+    after = inherit_from_previous(record_value(entry(tcp_state=0xFF, mark=3)), before)
+    assert read_extensions(after) == unpack_extensions(SEQ_ADJUST_EXTRAS)
     assert (after[22], after[19]) == (3, 3)
-    other = pack_extras({Extra.HELPER: b"ftp"})
-    assert extras_of(said_before(value_of(entry(), extras=other), before)) == unpack_extras(SHIFTED) | unpack_extras(
-        other
+    other = pack_extensions({ExtensionKind.HELPER: b"ftp"})
+    assert read_extensions(inherit_from_previous(record_value(entry(), extras=other), before)) == unpack_extensions(
+        SEQ_ADJUST_EXTRAS
+    ) | unpack_extensions(other)
+
+
+def test_older_agent_record_keeps_local_extensions() -> None:
+    before = record_value(entry(), extras=SEQ_ADJUST_EXTRAS)
+    remote = record_value(entry(), mark=3)
+    after = inherit_extras(remote, before)
+    assert (after[19], read_extensions(after)) == (3, unpack_extensions(SEQ_ADJUST_EXTRAS))
+    assert not state_differs(record_value(entry(), mark=3, extras=SEQ_ADJUST_EXTRAS), after), (
+        "the flow must not be written again"
     )
+    assert inherit_extras(remote, record_value(entry())) is remote
+    assert not read_extensions(inherit_extras(remote, replace_extras(before, {ExtensionKind.CUT: bytes(8)})))
 
 
-def test_a_record_of_an_older_gateway_takes_no_facts_away() -> None:
-    before = value_of(entry(), extras=SHIFTED)
-    theirs = value_of(entry(), mark=3)
-    after = with_facts_of(theirs, before)
-    assert (after[19], extras_of(after)) == (3, unpack_extras(SHIFTED))
-    assert not tells_more(value_of(entry(), mark=3, extras=SHIFTED), after), "the flow must not be written again"
-    assert with_facts_of(theirs, value_of(entry())) is theirs
-    assert not extras_of(with_facts_of(theirs, with_extras(before, {Extra.CUT_OFF: bytes(8)})))
+def test_longest_observed_timeout_is_policy_timeout() -> None:
+    def value_with_timeout(seconds: int) -> bytes:
+        return record_value(entry(), extras=pack_extensions({ExtensionKind.TIMEOUT: seconds.to_bytes(4)}))
+
+    assert read_extensions(inherit_from_previous(value_with_timeout(50), value_with_timeout(60))) == read_extensions(
+        value_with_timeout(60)
+    )
+    assert not state_differs(value_with_timeout(50), value_with_timeout(60))
+    assert state_differs(value_with_timeout(60), value_with_timeout(50))
 
 
-def test_the_longest_time_out_that_was_seen_is_the_policys() -> None:
-    def left(seconds: int) -> bytes:
-        return value_of(entry(), extras=pack_extras({Extra.TIMEOUT: seconds.to_bytes(4)}))
-
-    assert extras_of(said_before(left(50), left(60))) == extras_of(left(60))
-    assert not tells_more(left(50), left(60))
-    assert tells_more(left(60), left(50))
+def test_merged_record_keeps_policy_deadline() -> None:
+    known = record_value(entry(), timeout_s=200, extras=pack_extensions({ExtensionKind.TIMEOUT: (200).to_bytes(4)}))
+    after = merge_remote_record(record_value(entry(), timeout_s=10), known)
+    assert (times_ms(after), read_extensions(after)) == (times_ms(known), read_extensions(known))
 
 
-def test_a_merged_record_lives_as_long_as_the_policy_said() -> None:
-    known = value_of(entry(), timeout_s=200, extras=pack_extras({Extra.TIMEOUT: (200).to_bytes(4)}))
-    after = merged(value_of(entry(), timeout_s=10), known)
-    assert (times_ms(after), extras_of(after)) == (times_ms(known), extras_of(known))
+def test_counters_never_decrease() -> None:
+    counters = {"packets_original": 4, "bytes_original": 400, "packets_reply": 5, "bytes_reply": 5_000_000}
+    before = record_value(entry(), **counters)
+    assert get_counters(inherit_from_previous(record_value(entry()), before)) == (4, 400, 5, 5_000_000)
+    later = record_value(entry(), **counters | {"bytes_reply": 6_000_000})
+    assert inherit_from_previous(later, before) == later
+    assert get_counters(record_value(entry())) is None
 
 
-def test_counters_never_fall() -> None:
-    counted = {"packets_original": 4, "bytes_original": 400, "packets_reply": 5, "bytes_reply": 5_000_000}
-    before = value_of(entry(), **counted)
-    assert counters_of(said_before(value_of(entry()), before)) == (4, 400, 5, 5_000_000)
-    later = value_of(entry(), **counted | {"bytes_reply": 6_000_000})
-    assert said_before(later, before) == later
-    assert counters_of(value_of(entry())) is None
-
-
-def test_a_gateway_that_takes_over_counts_on() -> None:
-    before = value_of(entry(), packets_original=4, bytes_original=2**64 - 5)
-    after = counted_on(value_of(entry(), packets_original=1, bytes_original=100), counters_of(before))
-    assert counters_of(after) == (5, 2**64 - 1, 0, 0)
-    assert counted_on(before, None) is before
+def test_counters_continue_after_takeover() -> None:
+    before = record_value(entry(), packets_original=4, bytes_original=2**64 - 5)
+    after = add_base_counters(record_value(entry(), packets_original=1, bytes_original=100), get_counters(before))
+    assert get_counters(after) == (5, 2**64 - 1, 0, 0)
+    assert add_base_counters(before, None) is before

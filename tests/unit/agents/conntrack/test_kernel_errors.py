@@ -8,60 +8,60 @@ import struct
 import pytest
 
 from rocinante.agents.conntrack import netlink
-from rocinante.agents.conntrack.ctnetlink import Installer
-from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.netlink import ATTRIBUTE, padded
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.netlink import ATTRIBUTE, align_length
 from rocinante.agents.conntrack.netlink_requests import (
     DELETE,
-    DELETE_BY_ANSWER,
+    DELETE_BY_REPLY,
     FIND,
-    LOOSEN,
-    PROLONG,
-    changing,
-    creating,
+    SET_LIBERAL,
+    SET_TIMEOUT,
+    encode_create,
+    encode_update,
 )
-from rocinante.agents.conntrack.sysctl import Troubles
-from rocinante.flows.extensions import Extra, pack_extras
+from rocinante.agents.conntrack.sysctl import WarningReporter
+from rocinante.flows.extensions import ExtensionKind, pack_extensions
 from tests.support.conntrack_entries import entry
 
 TUPLE, ZONE, HELP, NAT_SRC = 1, 18, 5, 6
 
 
-def attributes(message: bytes) -> set[int]:
-    found, at = set(), netlink.HEADER_BYTES + 4
-    while at < len(message):
-        length, kind = ATTRIBUTE.unpack_from(message, at)
-        found.add(kind & 0x3FFF)
-        at += padded(length)
-    return found
+def attribute_types(message: bytes) -> set[int]:
+    kinds, offset = set(), netlink.HEADER_BYTES + 4
+    while offset < len(message):
+        length, kind = ATTRIBUTE.unpack_from(message, offset)
+        kinds.add(kind & 0x3FFF)
+        offset += align_length(length)
+    return kinds
 
 
-class Without:
+class KernelWithoutFeature:
     """A fake netlink socket that rejects all messages with one of the `missing` attributes. `accepted` holds the
     attribute types of all other messages."""
 
     def __init__(self, *missing: int, error: int = errno.EOPNOTSUPP) -> None:
         self.missing, self.error = set(missing), error
-        self.taken: list[set[int]] = []
-        self._answers: list[bytes] = []
+        self.accepted: list[set[int]] = []
+        self._responses: list[bytes] = []
 
-    def __call__(self, groups: int = 0, *, leave_out: bytes = b"", buffer_bytes: int = 0) -> Without:
+    def __call__(self, groups: int = 0, *, bpf_filter: bytes = b"", buffer_bytes: int = 0) -> KernelWithoutFeature:
         return self
 
     def send(self, data: bytes, /) -> int:
-        for header in netlink.split(data):
-            given = attributes(header.message)
-            if given & self.missing:
-                refusal = struct.pack("=i", -self.error) + header.message[: netlink.HEADER_BYTES]
-                self._answers.append(netlink.request(netlink.ERROR, 0, refusal))
+        for header in netlink.split_messages(data):
+            kinds = attribute_types(header.data)
+            if kinds & self.missing:
+                error_payload = struct.pack("=i", -self.error) + header.data[: netlink.HEADER_BYTES]
+                self._responses.append(netlink.encode_request(netlink.ERROR, 0, error_payload))
             else:
-                self.taken.append(given)
+                self.accepted.append(kinds)
         return len(data)
 
     def recv(self, size: int, /) -> bytes:
-        if not self._answers:
+        if not self._responses:
             raise BlockingIOError
-        return self._answers.pop(0)
+        return self._responses.pop(0)
 
     def getsockname(self) -> tuple[int, int]:
         return 1, 0
@@ -73,47 +73,47 @@ class Without:
         pass
 
 
-def said(given: Entry, kernel: Without) -> list[str]:
+def install_warnings(source: ConntrackEntry, kernel: KernelWithoutFeature) -> list[str]:
     lines: list[str] = []
-    installer = Installer(kernel)
-    installer.create([given])
-    Troubles(lines.append).look(installer.failed, 0, 1_000.0)
+    installer = CtnetlinkClient(kernel)
+    installer.create([source])
+    WarningReporter(lines.append).check_counters(installer.failed, 0, 1_000.0)
     return lines
 
 
 @pytest.mark.parametrize("zone", [0, 7])
-def test_zone_0_is_not_named(zone: int) -> None:
-    given = entry(zone=zone)
-    orders = [creating(given, 0), changing(given, 0), DELETE(given, 0), DELETE_BY_ANSWER(given, 0)]
-    orders += [FIND(given, 0), LOOSEN(given, 0), PROLONG(given, 0, 5)]
-    assert [ZONE in attributes(order) for order in orders] == [bool(zone)] * len(orders)
+def test_requests_omit_zone_attribute_for_zone_0(zone: int) -> None:
+    source = entry(zone=zone)
+    requests = [encode_create(source, 0), encode_update(source, 0), DELETE(source, 0), DELETE_BY_REPLY(source, 0)]
+    requests += [FIND(source, 0), SET_LIBERAL(source, 0), SET_TIMEOUT(source, 0, 5)]
+    assert [ZONE in attribute_types(request) for request in requests] == [bool(zone)] * len(requests)
 
 
-def test_a_kernel_without_zones_takes_what_has_none() -> None:
-    assert said(entry(), Without(ZONE)) == []
-    (line,) = said(entry(zone=7), Without(ZONE))
+def test_missing_zone_support_rejects_only_zoned_flows() -> None:
+    assert install_warnings(entry(), KernelWithoutFeature(ZONE)) == []
+    (line,) = install_warnings(entry(zone=7), KernelWithoutFeature(ZONE))
     assert "the kernel has no conntrack zone support" in line
 
 
-def test_a_kernel_that_cannot_translate() -> None:
+def test_missing_nat_support_suggests_module() -> None:
     for zone in (0, 7):
-        (line,) = said(entry(zone=zone), Without(NAT_SRC))
+        (line,) = install_warnings(entry(zone=zone), KernelWithoutFeature(NAT_SRC))
         assert "load the nf_nat module" in line
 
 
-def test_a_kernel_without_the_helper_takes_the_connection() -> None:
-    kernel = Without(HELP)
-    assert said(entry()._replace(extras=pack_extras({Extra.HELPER: b"ftp"})), kernel) == []
-    assert len(kernel.taken) == 1
+def test_missing_helper_does_not_block_install() -> None:
+    kernel = KernelWithoutFeature(HELP)
+    assert install_warnings(entry()._replace(extras=pack_extensions({ExtensionKind.HELPER: b"ftp"})), kernel) == []
+    assert len(kernel.accepted) == 1
 
 
-def test_a_kernel_with_long_chains_in_its_hash_table_needs_more_buckets() -> None:
-    (line,) = said(entry(), Without(TUPLE, error=errno.ENOSPC))
+def test_full_hash_bucket_suggests_more_buckets() -> None:
+    (line,) = install_warnings(entry(), KernelWithoutFeature(TUPLE, error=errno.ENOSPC))
     assert "nf_conntrack_buckets" in line
 
 
-def test_a_kernel_whose_rules_use_no_labels_has_changed_the_rest() -> None:
+def test_update_succeeds_despite_label_error() -> None:
     """If no rule uses labels, the kernel also returns ENOSPC, but only after it has applied the rest of the update."""
-    installer = Installer(Without(TUPLE, error=errno.ENOSPC))
+    installer = CtnetlinkClient(KernelWithoutFeature(TUPLE, error=errno.ENOSPC))
     assert installer.change([entry()]) == {}
     assert not installer.failed

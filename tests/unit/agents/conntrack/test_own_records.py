@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from rocinante.agents.conntrack.flow import Flow
+from rocinante.agents.conntrack.flow import LocalFlow
 
 
-def value(updated_ms, content=b"a"):
+def make_value(updated_ms, content=b"a"):
     return (9000).to_bytes(8) + updated_ms.to_bytes(8) + content * 58
 
 
-def test_gateway_recognizes_its_record_with_a_raised_timestamp():
-    flow = Flow(b"key", value(100), 0)
-    flow.stamp(100, 0)
-    assert not flow.told_back(value(501, b"b")), "another gateway's record"
-    assert flow.is_on_its_way
-    assert flow.told_back(value(501))
-    assert not flow.is_on_its_way
+def test_own_record_recognized_despite_raised_timestamp():
+    flow = LocalFlow(b"key", make_value(100), 0)
+    flow.prepare_write(100, 0)
+    assert not flow.confirm_write(make_value(501, b"b")), "another gateway's record"
+    assert flow.is_in_flight
+    assert flow.confirm_write(make_value(501))
+    assert not flow.is_in_flight

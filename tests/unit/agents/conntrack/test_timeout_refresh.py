@@ -5,71 +5,75 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
-from rocinante.agents.conntrack.ctnetlink import Installer
-from rocinante.agents.conntrack.entry import NO_STATE, UNLIMITED, Entry, Status, usual_at
-from rocinante.agents.conntrack.timeout_refresh import Keeper
-from rocinante.flows.extensions import Extra, pack_extras
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
+from rocinante.agents.conntrack.entry import NO_STATE, UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus, timeout_index
+from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
+from rocinante.flows.extensions import ExtensionKind, pack_extensions
 from tests.support.conntrack_entries import entry
 
-UDP, USUAL_S, POLICY_S = 17, 30, 600
+UDP, DEFAULT_TIMEOUT_S, POLICY_TIMEOUT_S = 17, 30, 600
 
 
-class Kernel:
+class SingleEntryKernel:
     """A fake `CtnetlinkClient` with a single entry."""
 
-    def __init__(self, here: Entry) -> None:
-        self.here, self.given_s = here, list[int]()
-        self.changed = [here]
+    def __init__(self, current: ConntrackEntry) -> None:
+        self.current, self.set_timeouts_s = current, list[int]()
+        self.changed = [current]
 
-    def take_lasting(self) -> list[Entry]:
+    def take_policy_entries(self) -> list[ConntrackEntry]:
         changed, self.changed = self.changed, []
         return changed
 
-    def look(self, entries: Sequence[Entry]) -> dict[int, Entry]:
-        return dict.fromkeys(range(len(entries)), self.here)
+    def look_up(self, entries: Sequence[ConntrackEntry]) -> dict[int, ConntrackEntry]:
+        return dict.fromkeys(range(len(entries)), self.current)
 
-    def prolong(self, entries: Sequence[tuple[Entry, int]]) -> None:
-        self.given_s += [timeout_s for _, timeout_s in entries]
+    def set_timeouts(self, entries: Sequence[tuple[ConntrackEntry, int]]) -> None:
+        self.set_timeouts_s += [timeout_s for _, timeout_s in entries]
 
 
-def kept() -> tuple[Kernel, Keeper]:
+def make_refresher() -> tuple[SingleEntryKernel, TimeoutRefresher]:
     """Returns a kernel with one entry, and a `TimeoutRefresher` that has checked it once."""
-    usual_s = list(UNLIMITED)
-    usual_s[usual_at(UDP, 0)] = usual_s[usual_at(UDP, Status.ASSURED)] = USUAL_S
-    policy = pack_extras({Extra.TIMEOUT: POLICY_S.to_bytes(4)})
-    kernel = Kernel(entry(protocol=UDP, tcp_state=NO_STATE, timeout_s=POLICY_S - 200)._replace(extras=policy))
-    keeper = Keeper(cast(Installer, kernel), usual_s)
-    keeper.go_on(0.0)
-    return kernel, keeper
+    default_timeouts_s = list(UNKNOWN_TIMEOUTS)
+    default_timeouts_s[timeout_index(UDP, 0)] = default_timeouts_s[timeout_index(UDP, ConntrackStatus.ASSURED)] = (
+        DEFAULT_TIMEOUT_S
+    )
+    policy = pack_extensions({ExtensionKind.TIMEOUT: POLICY_TIMEOUT_S.to_bytes(4)})
+    kernel = SingleEntryKernel(
+        entry(protocol=UDP, tcp_state=NO_STATE, timeout_s=POLICY_TIMEOUT_S - 200)._replace(extras=policy)
+    )
+    refresher = TimeoutRefresher(cast(CtnetlinkClient, kernel), default_timeouts_s)
+    refresher.refresh_due_entries(0.0)
+    return kernel, refresher
 
 
-def test_a_packet_does_not_take_the_policys_time_out_away() -> None:
-    kernel, keeper = kept()
-    assert not kernel.given_s
-    kernel.here = kernel.here._replace(timeout_s=USUAL_S - 4)  # a packet arrived four seconds ago
+def test_policy_timeout_is_restored_after_packet() -> None:
+    kernel, refresher = make_refresher()
+    assert not kernel.set_timeouts_s
+    kernel.current = kernel.current._replace(timeout_s=DEFAULT_TIMEOUT_S - 4)  # a packet arrived four seconds ago
     for now_s in (11.0, 12.0):
-        keeper.go_on(now_s)
-    assert kernel.given_s == [POLICY_S - 4]
+        refresher.refresh_due_entries(now_s)
+    assert kernel.set_timeouts_s == [POLICY_TIMEOUT_S - 4]
 
 
-def test_an_entry_that_got_a_short_time_out_ends() -> None:
+def test_shortened_timeout_is_not_refreshed() -> None:
     """A short timeout means that the connection has ended on another gateway or has been idle for a long time."""
-    kernel, keeper = kept()
-    kernel.here = kernel.here._replace(timeout_s=USUAL_S)
-    kernel.changed = [kernel.here]
-    for passed_s in (0, 1, 11):
-        kernel.here = kernel.here._replace(timeout_s=USUAL_S - passed_s)
-        keeper.go_on(11.0 + passed_s)
-    assert not kernel.given_s
+    kernel, refresher = make_refresher()
+    kernel.current = kernel.current._replace(timeout_s=DEFAULT_TIMEOUT_S)
+    kernel.changed = [kernel.current]
+    for elapsed_s in (0, 1, 11):
+        kernel.current = kernel.current._replace(timeout_s=DEFAULT_TIMEOUT_S - elapsed_s)
+        refresher.refresh_due_entries(11.0 + elapsed_s)
+    assert not kernel.set_timeouts_s
 
 
-def test_a_record_that_prolongs_the_entry_is_no_policy_of_this_kernel() -> None:
+def test_remote_extension_is_not_considered_local_policy() -> None:
     """Packets have passed through another gateway, whose record has a later deadline."""
-    kernel, keeper = kept()
-    kernel.here = kernel.here._replace(timeout_s=POLICY_S)
-    kernel.changed = [kernel.here]
-    keeper.go_on(11.0)
-    kernel.here = kernel.here._replace(timeout_s=USUAL_S)
+    kernel, refresher = make_refresher()
+    kernel.current = kernel.current._replace(timeout_s=POLICY_TIMEOUT_S)
+    kernel.changed = [kernel.current]
+    refresher.refresh_due_entries(11.0)
+    kernel.current = kernel.current._replace(timeout_s=DEFAULT_TIMEOUT_S)
     for now_s in (22.0, 23.0):
-        keeper.go_on(now_s)
-    assert kernel.given_s == [POLICY_S]
+        refresher.refresh_due_entries(now_s)
+    assert kernel.set_timeouts_s == [POLICY_TIMEOUT_S]

@@ -5,278 +5,280 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.conntrack.convert import is_behind, record_of, shifts_later
-from rocinante.agents.conntrack.entry import NO_STATE, Entry
-from rocinante.agents.conntrack.roles import Role
+from rocinante.agents.conntrack.convert import entry_to_record, has_newer_seqadj, is_earlier_stage
+from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
+from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState, unpack_record
-from rocinante.flows.extensions import Extra, extras_of, pack_extras, unpack_extras
+from rocinante.flows.extensions import ExtensionKind, pack_extensions, read_extensions, unpack_extensions
 from tests.support.conntrack_entries import NOW, entry
-from tests.unit.agents.conntrack.fakes import Gateway, Kernel, taken_over
+from tests.unit.agents.conntrack.fakes import FakeGateway, FakeKernel, run_takeover
 
-OPEN, STREAM = 0xA, 0xE
+STATUS_REPLIED, STATUS_ASSURED = 0xA, 0xE
 """Conntrack status of a connection that has seen a reply, and of one that is also assured."""
 
 
-def shifted(position: int = 100, by: int = 9) -> Entry:
+def adjusted_entry(position: int = 100, offset: int = 9) -> ConntrackEntry:
     """Returns an entry with a sequence adjustment, as after a conntrack helper has lengthened the client's payload."""
-    shift = b"".join(number.to_bytes(4) for number in (position, 0, by, 0, 0, 0))
-    return entry(packets_original=3)._replace(extras=pack_extras({Extra.ADJUSTED: shift}))
+    adjustment = b"".join(number.to_bytes(4) for number in (position, 0, offset, 0, 0, 0))
+    return entry(packets_original=3)._replace(extras=pack_extensions({ExtensionKind.SEQ_ADJUST: adjustment}))
 
 
-def has_shift(value: bytes | None) -> bool:
-    return value is not None and Extra.ADJUSTED in extras_of(value)
+def has_seq_adjustment(value: bytes | None) -> bool:
+    return value is not None and ExtensionKind.SEQ_ADJUST in read_extensions(value)
 
 
-def test_what_others_wrote_during_an_outage_is_not_taken_for_its_own() -> None:
-    first, second = Gateway(), Gateway()
-    first.table.seen(entry(packets_original=1))
-    first.written()
-    first.table.now_ms += 9_000
-    first.table.seen(entry(packets_original=1, mark=1))
-    ((flows, _),) = first.table.take(10)
-    first.table.give_back(flows)  # the cluster was unavailable
-    second.table.now_ms += 5_000
-    second.tells(first, entry(packets_original=7))
-    (record,) = first.written()
+def test_remote_write_during_outage_is_merged() -> None:
+    first, second = FakeGateway(), FakeGateway()
+    first.local_flows.on_entry(entry(packets_original=1))
+    first.flush()
+    first.local_flows.now_ms += 9_000
+    first.local_flows.on_entry(entry(packets_original=1, mark=1))
+    ((flows, _),) = first.local_flows.take_batches(10)
+    first.local_flows.requeue(flows)  # the cluster was unavailable
+    second.local_flows.now_ms += 5_000
+    second.replicate_to(first, entry(packets_original=7))
+    (record,) = first.flush()
     assert (record.mark, record.packets_original) == (1, 7)
 
 
-def test_records_that_cross_on_their_way_are_written_again_with_the_higher_counters() -> None:
-    first, second = Gateway(), Gateway()
-    first.table.seen(entry(packets_original=2))
-    ((_, batch),) = first.table.take(10)
-    second.table.now_ms += 5
-    second.tells(first, entry(packets_original=10))
-    (flow,) = first.table.flows()
-    first.table.installed(flow.key, first.others.get(flow.key) or b"", created=False)
-    assert first.others.put("dc1", batch, NOW) == []
-    (record,) = first.written()
+def test_concurrent_records_are_rewritten_with_higher_counters() -> None:
+    first, second = FakeGateway(), FakeGateway()
+    first.local_flows.on_entry(entry(packets_original=2))
+    ((_, batch),) = first.local_flows.take_batches(10)
+    second.local_flows.now_ms += 5
+    second.replicate_to(first, entry(packets_original=10))
+    (flow,) = first.local_flows.flows()
+    first.local_flows.mark_installed(flow.key, first.remote_flows.get(flow.key) or b"", created=False)
+    assert first.remote_flows.apply_batch("dc1", batch, NOW) == []
+    (record,) = first.flush()
     assert record.packets_original == 10
 
 
-def test_a_shift_that_no_agent_saw_is_written_by_the_gateway_that_stands_by() -> None:
+def test_standby_writes_unreported_seq_adjustment() -> None:
     """The gateway's agent was not running when a helper adjusted the sequence numbers."""
-    first, second = Gateway(), Gateway()
-    second.tells(first, entry())
-    first.table.take_role(Role.STANDBY)
-    first.table.found(shifted())
-    (record,) = first.written()
+    first, second = FakeGateway(), FakeGateway()
+    second.replicate_to(first, entry())
+    first.local_flows.set_role(GatewayRole.STANDBY)
+    first.local_flows.on_scanned_entry(adjusted_entry())
+    (record,) = first.flush()
     assert record.application_data
-    first.table.found(shifted())
-    assert not first.written(), "the adjustment must be written only once"
+    first.local_flows.on_scanned_entry(adjusted_entry())
+    assert not first.flush(), "the adjustment must be written only once"
 
 
-def test_an_own_entry_without_the_shift_that_the_cluster_knows_is_made_anew() -> None:
-    first, second = Gateway(), Gateway()
-    second.tells(first, shifted())
-    first.table.watched_ms = NOW - 1
-    first.table.found(entry(packets_original=3))
-    assert taken_over(first, Kernel()) == [("set_liberal", 7), ("replace", 7)]
+def test_entry_lacking_remote_seq_adjustment_is_replaced() -> None:
+    first, second = FakeGateway(), FakeGateway()
+    second.replicate_to(first, adjusted_entry())
+    first.local_flows.last_written_ms = NOW - 1
+    first.local_flows.on_scanned_entry(entry(packets_original=3))
+    assert run_takeover(first, FakeKernel()) == [("set_liberal", 7), ("replace", 7)]
 
 
-def test_a_shift_from_before_an_outage_reaches_the_gateway_that_has_the_connection_now() -> None:
+def test_seq_adjustment_before_outage_reaches_active_gateway() -> None:
     """The record with the adjustment must be written first, so that the later record keeps the adjustment."""
-    first, second = Gateway(), Gateway()
-    first.table.seen(shifted())  # the cluster is unavailable
-    first.table.take_role(Role.STANDBY)
-    second.table.seen(entry(packets_original=3))
-    theirs = second.written()
-    first.hears(*theirs)
-    (flow,) = first.table.flows()
-    first.table.installed(flow.key, first.others.get(flow.key) or b"", created=False)
-    (record,) = first.written()
-    assert record.updated_ms > theirs[0].updated_ms
-    second.hears(record)
-    assert taken_over(second, Kernel()) == [("set_liberal", 7), ("replace", 7)]
+    first, second = FakeGateway(), FakeGateway()
+    first.local_flows.on_entry(adjusted_entry())  # the cluster is unavailable
+    first.local_flows.set_role(GatewayRole.STANDBY)
+    second.local_flows.on_entry(entry(packets_original=3))
+    remote_records = second.flush()
+    first.receive(*remote_records)
+    (flow,) = first.local_flows.flows()
+    first.local_flows.mark_installed(flow.key, first.remote_flows.get(flow.key) or b"", created=False)
+    (record,) = first.flush()
+    assert record.updated_ms > remote_records[0].updated_ms
+    second.receive(record)
+    assert run_takeover(second, FakeKernel()) == [("set_liberal", 7), ("replace", 7)]
 
 
-@pytest.mark.parametrize(("began_ms", "orders"), [(-10, ["set_liberal", "replace"]), (3, ["set_liberal"])])
-def test_a_later_shift_is_right_although_its_record_is_older(began_ms: int, orders: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("start_offset_ms", "expected_calls"), [(-10, ["set_liberal", "replace"]), (3, ["set_liberal"])]
+)
+def test_later_seq_adjustment_wins_despite_older_record(start_offset_ms: int, expected_calls: list[str]) -> None:
     """This does not apply to the adjustment of an earlier connection with the same tuple."""
-    first, second = Gateway(), Gateway()
-    second.table.seen(shifted())
-    first.table.now_ms += began_ms
-    first.table.seen(entry())
-    first.table.now_ms = NOW + 5
-    first.table.seen(entry(mark=1))
-    first.hears(*second.written())
-    assert [order for order, _ in taken_over(first, Kernel())] == orders
+    first, second = FakeGateway(), FakeGateway()
+    second.local_flows.on_entry(adjusted_entry())
+    first.local_flows.now_ms += start_offset_ms
+    first.local_flows.on_entry(entry())
+    first.local_flows.now_ms = NOW + 5
+    first.local_flows.on_entry(entry(mark=1))
+    first.receive(*second.flush())
+    assert [method for method, _ in run_takeover(first, FakeKernel())] == expected_calls
 
 
 @pytest.mark.parametrize("lasts_longer", [False, True])
-@pytest.mark.parametrize("lost", [shifted(), entry(packets_original=18)])
-def test_who_wrote_what_a_poorer_record_has_replaced_writes_it_again(lost: Entry, lasts_longer: bool) -> None:
+@pytest.mark.parametrize("lost", [adjusted_entry(), entry(packets_original=18)])
+def test_record_replaced_by_less_complete_is_rewritten(lost: ConntrackEntry, lasts_longer: bool) -> None:
     """The other gateway did not receive the record in time, and now carries the traffic."""
-    first, second = Gateway(), Gateway()
-    first.table.seen(lost)
-    first.written()
-    first.table.take_role(Role.STANDBY)
-    second.table.now_ms += 4_000
-    second.tells(first, entry(packets_original=2, timeout_s=300 if lasts_longer else 200))
-    (flow,) = first.table.flows()
-    value = first.others.get(flow.key) or b""
-    first.table.now_ms += 4_000
+    first, second = FakeGateway(), FakeGateway()
+    first.local_flows.on_entry(lost)
+    first.flush()
+    first.local_flows.set_role(GatewayRole.STANDBY)
+    second.local_flows.now_ms += 4_000
+    second.replicate_to(first, entry(packets_original=2, timeout_s=300 if lasts_longer else 200))
+    (flow,) = first.local_flows.flows()
+    value = first.remote_flows.get(flow.key) or b""
+    first.local_flows.now_ms += 4_000
     if lasts_longer:
-        first.table.installed(flow.key, value, created=False)
+        first.local_flows.mark_installed(flow.key, value, created=False)
     else:
-        first.table.stays(flow, value)
-    (record,) = first.written()
+        first.local_flows.reconcile_remote_record(flow, value)
+    (record,) = first.flush()
     assert (record.packets_original, bool(record.application_data)) == (lost.packets_original, bool(lost.extras))
 
 
 @pytest.mark.parametrize("state", [TcpState.SYN_SENT, TcpState.ESTABLISHED])
-def test_a_connection_gets_nothing_of_an_earlier_one_with_the_same_ports(state: int) -> None:
-    first, second = Gateway(), Gateway()
-    second.tells(first, shifted()._replace(tcp_state=TcpState.TIME_WAIT))
-    first.table.now_ms += 5_000
-    first.table.seen(entry(tcp_state=state))
-    (record,) = first.written()
+def test_reused_tuple_inherits_nothing_from_remote_record(state: int) -> None:
+    first, second = FakeGateway(), FakeGateway()
+    second.replicate_to(first, adjusted_entry()._replace(tcp_state=TcpState.TIME_WAIT))
+    first.local_flows.now_ms += 5_000
+    first.local_flows.on_entry(entry(tcp_state=state))
+    (record,) = first.flush()
     assert (record.tcp_state, record.packets_original, record.application_data) == (state, 0, b"")
 
 
-def test_a_connection_gets_nothing_of_an_earlier_one_whose_end_the_kernel_did_not_report() -> None:
-    gateway = Gateway()
-    gateway.table.found(shifted()._replace(tcp_state=TcpState.TIME_WAIT))
-    gateway.written()
-    gateway.table.seen(entry())
-    (record,) = gateway.written()
+def test_reused_tuple_inherits_nothing_after_missed_destroy() -> None:
+    gateway = FakeGateway()
+    gateway.local_flows.on_scanned_entry(adjusted_entry()._replace(tcp_state=TcpState.TIME_WAIT))
+    gateway.flush()
+    gateway.local_flows.on_entry(entry())
+    (record,) = gateway.flush()
     assert (record.tcp_state, record.packets_original, record.application_data) == (TcpState.ESTABLISHED, 0, b"")
 
 
-def test_an_older_record_ends_no_datagrams_sooner() -> None:
+def test_older_record_does_not_shorten_udp_flow() -> None:
     """The older record is from another datacenter and predates the first reply."""
     udp = entry(protocol=17, tcp_state=NO_STATE)
-    key, old = record_of(udp._replace(status=OPEN, timeout_s=5), NOW, 0)
-    _, new = record_of(udp._replace(status=STREAM, timeout_s=120), NOW, 0)
-    assert is_behind(old, new)
-    assert not is_behind(new, old)
-    first, second = Gateway(), Gateway()
-    second.table.seen(udp._replace(status=OPEN))
-    first.hears(*second.written(), origin="dc2")
-    first.table.now_ms += 10
-    first.table.seen(udp)
-    assert first.written()
-    assert first.others.get(key) is None, "the gateway's own record is newer"
+    key, old = entry_to_record(udp._replace(status=STATUS_REPLIED, timeout_s=5), NOW, 0)
+    _, new = entry_to_record(udp._replace(status=STATUS_ASSURED, timeout_s=120), NOW, 0)
+    assert is_earlier_stage(old, new)
+    assert not is_earlier_stage(new, old)
+    first, second = FakeGateway(), FakeGateway()
+    second.local_flows.on_entry(udp._replace(status=STATUS_REPLIED))
+    first.receive(*second.flush(), origin="dc2")
+    first.local_flows.now_ms += 10
+    first.local_flows.on_entry(udp)
+    assert first.flush()
+    assert first.remote_flows.get(key) is None, "the gateway's own record is newer"
 
 
-def test_a_record_that_says_less_than_the_entry_is_written_again() -> None:
+def test_record_behind_local_entry_is_rewritten() -> None:
     """A gateway that could not reach the cluster writes late, with a record from before the traffic moved away from
     it."""
-    first, second = Gateway(), Gateway()
-    second.table.now_ms -= 5
-    second.table.seen(entry(tcp_state=2))
-    first.table.seen(entry())
-    first.written()
-    first.hears(*second.written())
-    (flow,) = first.table.flows()
-    first.table.stays(flow, first.others.get(flow.key) or b"")
-    (record,) = first.written()
+    first, second = FakeGateway(), FakeGateway()
+    second.local_flows.now_ms -= 5
+    second.local_flows.on_entry(entry(tcp_state=2))
+    first.local_flows.on_entry(entry())
+    first.flush()
+    first.receive(*second.flush())
+    (flow,) = first.local_flows.flows()
+    first.local_flows.reconcile_remote_record(flow, first.remote_flows.get(flow.key) or b"")
+    (record,) = first.flush()
     assert record.tcp_state == 3
 
 
-def test_a_record_that_ends_too_early_is_written_again_once_packets_come() -> None:
+def test_short_deadline_is_rewritten_when_packets_arrive() -> None:
     udp = entry(protocol=17, tcp_state=NO_STATE)
-    first, second = Gateway(), Gateway()
-    second.table.now_ms -= 5
-    second.table.seen(udp._replace(timeout_s=10))
-    first.table.seen(udp)
-    first.written()
-    first.hears(*second.written())
-    (flow,) = first.table.flows()
-    first.table.stays(flow, first.others.get(flow.key) or b"")
-    assert not first.written()
-    first.table.found(udp)
-    assert len(first.written()) == 1
+    first, second = FakeGateway(), FakeGateway()
+    second.local_flows.now_ms -= 5
+    second.local_flows.on_entry(udp._replace(timeout_s=10))
+    first.local_flows.on_entry(udp)
+    first.flush()
+    first.receive(*second.flush())
+    (flow,) = first.local_flows.flows()
+    first.local_flows.reconcile_remote_record(flow, first.remote_flows.get(flow.key) or b"")
+    assert not first.flush()
+    first.local_flows.on_scanned_entry(udp)
+    assert len(first.flush()) == 1
 
 
-def test_a_record_has_the_time_out_of_the_policy_as_soon_as_a_packet_has_come() -> None:
+def test_record_uses_policy_timeout_after_first_packet() -> None:
     """The kernel initially gives its default timeout to an entry that was installed from another gateway."""
-    policy = pack_extras({Extra.TIMEOUT: (600).to_bytes(4)})
-    first, second = Gateway(), Gateway()
-    first.table.seen(entry(protocol=17, tcp_state=NO_STATE, timeout_s=600)._replace(extras=policy))
-    first_told = first.written()
-    second.hears(*first_told)
-    second.installs()
-    second.table.seen(entry(protocol=17, tcp_state=NO_STATE, timeout_s=30, mark=1))
-    (record,) = second.written()
-    assert record.deadline_ms == NOW + 600_000 + second.table.longer_ms
+    policy = pack_extensions({ExtensionKind.TIMEOUT: (600).to_bytes(4)})
+    first, second = FakeGateway(), FakeGateway()
+    first.local_flows.on_entry(entry(protocol=17, tcp_state=NO_STATE, timeout_s=600)._replace(extras=policy))
+    first_records = first.flush()
+    second.receive(*first_records)
+    second.install_remote_flow()
+    second.local_flows.on_entry(entry(protocol=17, tcp_state=NO_STATE, timeout_s=30, mark=1))
+    (record,) = second.flush()
+    assert record.deadline_ms == NOW + 600_000 + second.local_flows.grace_ms
 
 
-def test_a_restarted_agent_writes_the_time_out_of_the_policy_with_its_first_survey() -> None:
+def test_restarted_agent_writes_policy_timeout_after_scan() -> None:
     """A packet reset the entry to the kernel's default timeout while no agent was running."""
-    policy = pack_extras({Extra.TIMEOUT: (600).to_bytes(4)})
+    policy = pack_extensions({ExtensionKind.TIMEOUT: (600).to_bytes(4)})
     udp = entry(protocol=17, tcp_state=NO_STATE, timeout_s=30)
-    first, again = Gateway(), Gateway()
-    first.tells(again, udp._replace(status=OPEN, timeout_s=600, extras=policy))
-    again.table.now_ms += 1_000
-    again.table.found(udp)
-    records = again.written()
-    again.table.now_ms += 1_000
-    again.table.found(udp._replace(mark=1))
-    records += again.written()
+    first, restarted = FakeGateway(), FakeGateway()
+    first.replicate_to(restarted, udp._replace(status=STATUS_REPLIED, timeout_s=600, extras=policy))
+    restarted.local_flows.now_ms += 1_000
+    restarted.local_flows.on_scanned_entry(udp)
+    records = restarted.flush()
+    restarted.local_flows.now_ms += 1_000
+    restarted.local_flows.on_scanned_entry(udp._replace(mark=1))
+    records += restarted.flush()
     assert [(record.deadline_ms, record.mark) for record in records] == [
-        (NOW + 600_000 + again.table.longer_ms, mark) for mark in (0, 1)
+        (NOW + 600_000 + restarted.local_flows.grace_ms, mark) for mark in (0, 1)
     ]
-    assert all(Extra.TIMEOUT in unpack_extras(record.application_data) for record in records)
+    assert all(ExtensionKind.TIMEOUT in unpack_extensions(record.application_data) for record in records)
 
 
-def test_the_later_shift_is_right() -> None:
-    none, one, two = (record_of(each, NOW, 0)[1] for each in (entry(), shifted(), shifted(200, 18)))
-    assert [shifts_later(*pair) for pair in ((one, none), (two, one), (one, two), (none, one), (one, one))] == [
+def test_seq_adjustments_are_ordered_by_position() -> None:
+    unadjusted, earlier, later = (
+        entry_to_record(item, NOW, 0)[1] for item in (entry(), adjusted_entry(), adjusted_entry(200, 18))
+    )
+    assert [has_newer_seqadj(*pair) for pair in ((earlier, unadjusted), (later, earlier), (earlier, later), (unadjusted, earlier), (earlier, earlier))] == [
         True, True, False, False, False,
     ]  # fmt: skip
-    wrapped = record_of(shifted(0xFFFF_FFF0), NOW, 0)[1]
-    assert shifts_later(one, wrapped), "sequence numbers wrap around"
+    wrapped = entry_to_record(adjusted_entry(0xFFFF_FFF0), NOW, 0)[1]
+    assert has_newer_seqadj(earlier, wrapped), "sequence numbers wrap around"
 
 
 @pytest.mark.parametrize(
-    ("left_s", "lives_on"),
+    ("timeouts_s", "survives"),
     [((300, 300, 300, 300), True), ((305, 295), False)],
     ids=["packets arrive", "no packets arrive"],
 )
-def test_a_connection_whose_record_was_deleted_lives_on_where_its_packets_come(
-    left_s: tuple[int, ...], *, lives_on: bool
-) -> None:
+def test_orphaned_connection_survives_only_with_packets(timeouts_s: tuple[int, ...], *, survives: bool) -> None:
     """The flow belonged to another gateway until its record was deleted. Its entry slightly outlives the record that it
     was installed from."""
-    first, second = Gateway(), Gateway()
-    second.tells(first, entry())
-    key = first.installs()
-    first.others.drop("dc1", [key])
-    first.table.deleted([key])
-    ends, written = [], 0
-    for each in left_s:
-        first.table.now_ms += 10_000
-        first.survey(entry(timeout_s=each))
-        written += len(first.written())
-        ends += first.table.orphans()
-    assert (ends, written > 0) == ([] if lives_on else [key], lives_on)
+    first, second = FakeGateway(), FakeGateway()
+    second.replicate_to(first, entry())
+    key = first.install_remote_flow()
+    first.remote_flows.apply_deletes("dc1", [key])
+    first.local_flows.handle_deleted_records([key])
+    orphans, written = [], 0
+    for item in timeouts_s:
+        first.local_flows.now_ms += 10_000
+        first.scan(entry(timeout_s=item))
+        written += len(first.flush())
+        orphans += first.local_flows.take_ended_orphans()
+    assert (orphans, written > 0) == ([] if survives else [key], survives)
 
 
-def test_a_deletion_may_take_along_a_record_that_was_on_its_way() -> None:
+def test_deletion_supersedes_in_flight_record() -> None:
     """The watch may deliver only the deletion, without the record that was written just before it."""
-    first, second = Gateway(), Gateway()
-    second.tells(first, entry())
-    key = first.installs()
-    flow = first.table.get(key)
+    first, second = FakeGateway(), FakeGateway()
+    second.replicate_to(first, entry())
+    key = first.install_remote_flow()
+    flow = first.local_flows.get(key)
     assert flow is not None
-    first.table.news_again(flow)
-    assert first.written()
-    first.others.drop("dc1", [key])
-    first.table.deleted([key])
-    assert first.table.was_deleted(key), "the audit must not write the flow again"
-    ends = []
+    first.local_flows.mark_dirty(flow)
+    assert first.flush()
+    first.remote_flows.apply_deletes("dc1", [key])
+    first.local_flows.handle_deleted_records([key])
+    assert first.local_flows.is_orphaned(key), "the audit must not write the flow again"
+    orphans = []
     for _ in range(4):
-        first.survey(entry())
-        ends += first.table.orphans()
-    assert ends == [key]
+        first.scan(entry())
+        orphans += first.local_flows.take_ended_orphans()
+    assert orphans == [key]
 
 
-def test_a_record_of_another_gateway_that_ends_too_early_is_written_again() -> None:
+def test_remote_record_with_short_deadline_is_rewritten() -> None:
     """Both gateways wrote concurrently, and the other gateway's record was applied last."""
-    gateway, udp = Gateway(), entry(protocol=17, tcp_state=NO_STATE, timeout_s=120)
-    gateway.table.seen(udp)
-    gateway.written()
-    gateway.hears(unpack_record(*record_of(udp._replace(timeout_s=5), NOW + 1, 0)))
-    gateway.survey(udp._replace(timeout_s=119))
-    assert [record.deadline_ms > NOW + 100_000 for record in gateway.written()] == [True]
+    gateway, udp = FakeGateway(), entry(protocol=17, tcp_state=NO_STATE, timeout_s=120)
+    gateway.local_flows.on_entry(udp)
+    gateway.flush()
+    gateway.receive(unpack_record(*entry_to_record(udp._replace(timeout_s=5), NOW + 1, 0)))
+    gateway.scan(udp._replace(timeout_s=119))
+    assert [record.deadline_ms > NOW + 100_000 for record in gateway.flush()] == [True]

@@ -8,144 +8,152 @@ from typing import cast
 
 import pytest
 
-from rocinante.agents.conntrack.audit import Audit
-from rocinante.agents.conntrack.bounds import LAST_S
-from rocinante.agents.conntrack.convert import batch_of, kind_of, record_of
-from rocinante.agents.conntrack.ctnetlink import Installer
-from rocinante.agents.conntrack.entry import Entry
-from rocinante.agents.conntrack.installer import Installing
-from rocinante.agents.conntrack.scope import Scope
+from rocinante.agents.conntrack.audit import FlowAuditor
+from rocinante.agents.conntrack.bounds import ENDED_FLOW_TIMEOUT_S
+from rocinante.agents.conntrack.convert import encode_records, entry_to_record, get_batch_kind
+from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.installer import FlowInstaller
+from rocinante.agents.conntrack.scope import ReplicationScope
 from rocinante.client import FlowsFound
 from rocinante.flows import BatchKind
-from rocinante.flows.extensions import CUT_BY_KERNEL_MS, cut_batch, cut_off
+from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, build_cut_batch, mark_as_cut
 from rocinante.pb.v1 import flow_pb2
 from tests.support.conntrack_entries import NOW, entry
-from tests.unit.agents.conntrack.fakes import Gateway, Kernel
+from tests.unit.agents.conntrack.fakes import FakeGateway, FakeKernel
 
-UNTIL_S = 6.0
+COMMIT_DEADLINE_S = 6.0
 
 
-class Hearing(Gateway):
+class EagerGateway(FakeGateway):
     """A gateway that receives uncommitted flows from another gateway and installs them immediately."""
 
-    def __init__(self, *there: Entry) -> None:
+    def __init__(self, *existing: ConntrackEntry) -> None:
         super().__init__()
-        self.kernel = Kernel(*there)
-        installer = cast(Installer, self.kernel)
-        self.work = Installing(self.table, self.others, Scope(), installer, installer)
-        self.changed: list[Entry] = []
+        self.kernel = FakeKernel(*existing)
+        installer = cast(CtnetlinkClient, self.kernel)
+        self.flow_installer = FlowInstaller(
+            self.local_flows, self.remote_flows, ReplicationScope(), installer, installer
+        )
+        self.changed: list[ConntrackEntry] = []
         self.kernel.__dict__["change"] = self._change
 
-    def _change(self, entries: Sequence[Entry]) -> dict[int, int]:
+    def _change(self, entries: Sequence[ConntrackEntry]) -> dict[int, int]:
         self.changed += entries
         return {}
 
-    def hears_early(self, batch: bytes) -> list[bytes]:
-        keys = self.others.put_early(batch, self.table.now_ms, UNTIL_S)
-        self.work.follow(keys, create=True)
+    def receive_uncommitted(self, batch: bytes) -> list[bytes]:
+        keys = self.remote_flows.apply_uncommitted_batch(batch, self.local_flows.now_ms, COMMIT_DEADLINE_S)
+        self.flow_installer.apply_remote_changes(keys, create=True)
         return keys
 
 
-def written(given: Entry) -> bytes:
+def remote_batch(source: ConntrackEntry) -> bytes:
     """Returns the batch that another gateway would write for a connection."""
-    other = Gateway()
-    other.table.seen(given)
-    [(_, batch)] = other.table.take(1)
+    other = FakeGateway()
+    other.local_flows.on_entry(source)
+    [(_, batch)] = other.local_flows.take_batches(1)
     return batch
 
 
-def test_a_flow_is_installed_early_and_its_commit_changes_nothing() -> None:
-    gateway, batch = Hearing(), written(entry())
-    [key] = gateway.hears_early(batch)
-    assert gateway.kernel.told == [("create", 7)]
-    assert (len(gateway.others), gateway.others.committed(key)) == (0, None), "the flow is not committed yet"
-    gateway.work.follow(gateway.others.put("dc1", batch, NOW), create=True)
-    assert (gateway.kernel.told, gateway.changed) == ([("create", 7)], [])
-    assert gateway.others.committed(key)
-    assert gateway.others.take_lost(UNTIL_S) == []
-    assert gateway.hears_early(batch) == [], "a duplicate batch must be ignored"
+def test_commit_of_installed_flow_changes_nothing() -> None:
+    gateway, batch = EagerGateway(), remote_batch(entry())
+    [key] = gateway.receive_uncommitted(batch)
+    assert gateway.kernel.calls == [("create", 7)]
+    assert (len(gateway.remote_flows), gateway.remote_flows.get_committed(key)) == (0, None), (
+        "the flow is not committed yet"
+    )
+    gateway.flow_installer.apply_remote_changes(gateway.remote_flows.apply_batch("dc1", batch, NOW), create=True)
+    assert (gateway.kernel.calls, gateway.changed) == ([("create", 7)], [])
+    assert gateway.remote_flows.get_committed(key)
+    assert gateway.remote_flows.take_timed_out(COMMIT_DEADLINE_S) == []
+    assert gateway.receive_uncommitted(batch) == [], "a duplicate batch must be ignored"
 
 
-def test_the_entry_of_a_flow_whose_write_has_failed_ends_soon() -> None:
-    gateway = Hearing()
-    [key] = gateway.hears_early(written(entry()))
-    assert gateway.others.take_lost(UNTIL_S - 0.1) == []
-    assert dict(gateway.others.items()).keys() == {key}, "a takeover would install the flow"
-    gateway.work.end_lost(gateway.others.take_lost(UNTIL_S))
-    assert [each.timeout_s for each in gateway.changed] == [LAST_S]
-    assert (dict(gateway.others.items()), gateway.written()) == ({}, [])
+def test_entry_of_failed_write_expires_soon() -> None:
+    gateway = EagerGateway()
+    [key] = gateway.receive_uncommitted(remote_batch(entry()))
+    assert gateway.remote_flows.take_timed_out(COMMIT_DEADLINE_S - 0.1) == []
+    assert dict(gateway.remote_flows.items()).keys() == {key}, "a takeover would install the flow"
+    gateway.flow_installer.end_uncommitted(gateway.remote_flows.take_timed_out(COMMIT_DEADLINE_S))
+    assert [changed_entry.timeout_s for changed_entry in gateway.changed] == [ENDED_FLOW_TIMEOUT_S]
+    assert (dict(gateway.remote_flows.items()), gateway.flush()) == ({}, [])
 
 
-def test_a_flow_whose_write_has_failed_is_written_by_the_gateway_that_its_packets_pass() -> None:
-    gateway = Hearing()
-    gateway.hears_early(written(entry()))
-    gateway.table.seen(entry())
-    assert gateway.written() == [], "the original gateway is responsible for the write"
-    gateway.work.end_lost(gateway.others.take_lost(UNTIL_S))
+def test_forwarding_gateway_rewrites_failed_remote_write() -> None:
+    gateway = EagerGateway()
+    gateway.receive_uncommitted(remote_batch(entry()))
+    gateway.local_flows.on_entry(entry())
+    assert gateway.flush() == [], "the original gateway is responsible for the write"
+    gateway.flow_installer.end_uncommitted(gateway.remote_flows.take_timed_out(COMMIT_DEADLINE_S))
     assert gateway.changed == []
-    assert len(gateway.written()) == 1
+    assert len(gateway.flush()) == 1
 
 
-def test_a_held_packet_waits_for_the_commit() -> None:
-    gateway, batch = Hearing(), written(entry())
-    gateway.hears_early(batch)
-    key = gateway.table.held(entry())
+def test_held_packet_waits_for_commit() -> None:
+    gateway, batch = EagerGateway(), remote_batch(entry())
+    gateway.receive_uncommitted(batch)
+    key = gateway.local_flows.on_queued_packet(entry())
     assert key is not None
-    gateway.others.put("dc1", batch, NOW)
-    assert gateway.table.is_safe(key)
+    gateway.remote_flows.apply_batch("dc1", batch, NOW)
+    assert gateway.local_flows.is_committed(key)
 
 
-def test_a_committed_record_counts_more_than_an_early_one() -> None:
+def test_committed_record_overrides_uncommitted_record() -> None:
     """Another gateway has also written the connection, or the connection has been cut."""
-    gateway = Hearing()
-    [key] = gateway.hears_early(written(entry(mark=2)))
-    gateway.others.put("dc1", written(entry(mark=1)), NOW)
-    (record,) = [value for _, value in gateway.others.items()]
-    assert gateway.others.get(key) == gateway.others.committed(key) == record
-    batch, _ = cut_batch([(key, record)], NOW + 1)
-    gateway.work.follow(gateway.others.put("dc1", batch, NOW), create=True)
-    assert gateway.hears_early(written(entry())) == []
-    assert gateway.table.get(key) is None
+    gateway = EagerGateway()
+    [key] = gateway.receive_uncommitted(remote_batch(entry(mark=2)))
+    gateway.remote_flows.apply_batch("dc1", remote_batch(entry(mark=1)), NOW)
+    (record,) = [value for _, value in gateway.remote_flows.items()]
+    assert gateway.remote_flows.get(key) == gateway.remote_flows.get_committed(key) == record
+    batch, _ = build_cut_batch([(key, record)], NOW + 1)
+    gateway.flow_installer.apply_remote_changes(gateway.remote_flows.apply_batch("dc1", batch, NOW), create=True)
+    assert gateway.receive_uncommitted(remote_batch(entry())) == []
+    assert gateway.local_flows.get(key) is None
 
 
-def test_early_records_do_not_touch_what_this_kernel_has_or_had() -> None:
-    gateway = Hearing()
-    gateway.table.seen(entry())
-    gateway.written()
-    assert gateway.hears_early(written(entry(mark=5))) == []
-    gateway.table.gone(entry(timeout_s=0))
-    assert gateway.hears_early(written(entry())) == []
-    assert len(gateway.written()) == 1, "the end of the flow must be written"
+def test_uncommitted_records_never_affect_local_flows() -> None:
+    gateway = EagerGateway()
+    gateway.local_flows.on_entry(entry())
+    gateway.flush()
+    assert gateway.receive_uncommitted(remote_batch(entry(mark=5))) == []
+    gateway.local_flows.on_destroy(entry(timeout_s=0))
+    assert gateway.receive_uncommitted(remote_batch(entry())) == []
+    assert len(gateway.flush()) == 1, "the end of the flow must be written"
 
 
-def test_an_entry_in_the_way_of_an_early_record_stays() -> None:
+def test_uncommitted_record_never_replaces_conflicting_entry() -> None:
     """The entry may belong to a newer connection that `LocalFlows` does not know yet."""
-    gateway, batch = Hearing(entry("192.0.2.3:2 > 203.0.113.9:443")), written(entry())
-    gateway.hears_early(batch)
-    assert gateway.kernel.told == [("create", 7)]
-    gateway.work.follow(gateway.others.put("dc1", batch, NOW), create=True)
-    assert gateway.kernel.told == [("create", 7), ("create", 7), ("replace", 7)]
+    gateway, batch = EagerGateway(entry("192.0.2.3:2 > 203.0.113.9:443")), remote_batch(entry())
+    gateway.receive_uncommitted(batch)
+    assert gateway.kernel.calls == [("create", 7)]
+    gateway.flow_installer.apply_remote_changes(gateway.remote_flows.apply_batch("dc1", batch, NOW), create=True)
+    assert gateway.kernel.calls == [("create", 7), ("create", 7), ("replace", 7)]
 
 
-@pytest.mark.parametrize(("began_ms", "is_written"), [(NOW, False), (NOW + 2_000, True)], ids=["same connection", "earlier connection"])
-def test_a_connection_that_was_cut_off_a_moment_ago_is_not_written_again(began_ms: int, is_written: bool) -> None:
+@pytest.mark.parametrize(
+    ("started_ms", "is_written"), [(NOW, False), (NOW + 2_000, True)], ids=["same connection", "earlier connection"]
+)
+def test_audit_does_not_rewrite_recently_cut_connection(started_ms: int, is_written: bool) -> None:
     """The watch has not delivered the cut yet."""
-    gateway = Gateway()
-    key, value = record_of(entry(), NOW, 0)
-    cut = cut_off(key, value, NOW + 1_000, NOW + 1_000, CUT_BY_KERNEL_MS)
-    assert kind_of(key, cut) is BatchKind.VARIABLE
-    gateway.table.now_ms = began_ms
-    gateway.table.seen(entry())
-    gateway.written()
-    gateway.table.now_ms = NOW + 10_000
+    gateway = FakeGateway()
+    key, value = entry_to_record(entry(), NOW, 0)
+    cut = mark_as_cut(key, value, NOW + 1_000, NOW + 1_000, KERNEL_CUT_RETENTION_MS)
+    assert get_batch_kind(key, cut) is BatchKind.VARIABLE
+    gateway.local_flows.now_ms = started_ms
+    gateway.local_flows.on_entry(entry())
+    gateway.flush()
+    gateway.local_flows.now_ms = NOW + 10_000
 
     def look_up(_keys: Sequence[bytes]) -> Future[FlowsFound]:
-        answer: Future[FlowsFound] = Future()
-        packed = flow_pb2.PackedFlows(found=b"\1", origins=["dc1"], variable=batch_of(BatchKind.VARIABLE, [(key, cut)]))
-        answer.set_result(FlowsFound(packed, 1, 0, NOW))
-        return answer
+        future: Future[FlowsFound] = Future()
+        packed = flow_pb2.PackedFlows(
+            found=b"\1", origins=["dc1"], variable=encode_records(BatchKind.VARIABLE, [(key, cut)])
+        )
+        future.set_result(FlowsFound(packed, 1, 0, NOW))
+        return future
 
-    audit = Audit(gateway.table)
-    audit.begin(look_up)
-    audit.end()
-    assert bool(gateway.written()) == is_written
+    audit = FlowAuditor(gateway.local_flows)
+    audit.start(look_up)
+    audit.finish()
+    assert bool(gateway.flush()) == is_written

@@ -16,43 +16,43 @@ from itertools import product
 
 import pytest
 
-from rocinante.agents.sniffer.packet import decoder
-from rocinante.agents.sniffer.tcp import Direction, Event, following
+from rocinante.agents.sniffer.packet import get_decoder
+from rocinante.agents.sniffer.tcp import PacketDirection, SegmentEvent, get_next_state
 from rocinante.agents.sniffer.tracker import FlowTracker
 from rocinante.flows import FlowFlag, FlowRecord, TcpState, format_endpoint
 from tests.unit.agents.sniffer.packets import ip_packet
 
 CLIENT, SERVER = "10.0.0.1:40000", "10.0.0.2:80"
-DAY = 86_400
+DAY_S = 86_400
 
 
-def tracker(*, flows_max: int = 1_000, refresh_ms: int = 5_000) -> FlowTracker:
+def make_tracker(*, flows_max: int = 1_000, refresh_ms: int = 5_000) -> FlowTracker:
     return FlowTracker(flows_max=flows_max, refresh_ms=refresh_ms)
 
 
-def send(to: FlowTracker, seconds: float, line: str) -> None:
+def send_packet(tracker: FlowTracker, seconds: float, line: str) -> None:
     data = bytes(ip_packet(line))
-    packet = decoder(101)(data, len(data))
-    to.add(packet, int(seconds * 1_000))
+    packet = get_decoder(101)(data, len(data))
+    tracker.add_packet(packet, int(seconds * 1_000))
 
 
-def take(of: FlowTracker, limit: int = 10) -> list[FlowRecord]:
+def take_records(tracker: FlowTracker, limit: int = 10) -> list[FlowRecord]:
     """Takes the flows that are due to be written and returns their records."""
-    return of.records(of.take(limit))
+    return tracker.build_records(tracker.take_due_flows(limit))
 
 
-def everything(of: FlowTracker) -> list[FlowRecord]:
+def all_records(tracker: FlowTracker) -> list[FlowRecord]:
     """Returns records for all tracked flows, whether or not they are due. Omits connections that were first seen
     closing, which count as flows only if the cluster has a record of them."""
-    return of.records(of._flows.values())
+    return tracker.build_records(tracker._flows.values())
 
 
-def describe(record: FlowRecord, now_s: float) -> str:
+def format_record(record: FlowRecord, now_s: float) -> str:
     flags = ("b" if record.flags & FlowFlag.SEEN_REPLY else "") + ("a" if record.flags & FlowFlag.ASSURED else "")
-    left = record.deadline_ms / 1_000 - now_s
+    remaining_s = record.deadline_ms / 1_000 - now_s
     return (
         f"{record.tcp_state.name} {flags or '-'} {record.packets_original}/{record.packets_reply} "
-        f"{left:.10g} {format_endpoint(record.original.source, record.original.source_port)}"
+        f"{remaining_s:.10g} {format_endpoint(record.original.source, record.original.source_port)}"
     )
 
 
@@ -158,21 +158,21 @@ TCP_SCENARIOS = {
 
 
 @pytest.mark.parametrize("name", TCP_SCENARIOS)
-def test_tcp(name: str) -> None:
-    tracked = tracker()
+def test_tracker_follows_tcp_scenario(name: str) -> None:
+    tracker = make_tracker()
     for number, line in enumerate(filter(str.strip, TCP_SCENARIOS[name].splitlines()), 1):
-        given, expected = line.split("|")
-        seconds, who, *what = given.split()
-        source, destination = (CLIENT, SERVER) if who == "c" else (SERVER, CLIENT)
-        send(tracked, float(seconds), f"tcp {source} > {destination} {' '.join(what)}")
-        found = everything(tracked)
-        assert len(found) <= 1, f"line {number}: more than one flow"
+        step, expected = line.split("|")
+        seconds, sender, *packet_fields = step.split()
+        source, destination = (CLIENT, SERVER) if sender == "c" else (SERVER, CLIENT)
+        send_packet(tracker, float(seconds), f"tcp {source} > {destination} {' '.join(packet_fields)}")
+        records = all_records(tracker)
+        assert len(records) <= 1, f"line {number}: more than one flow"
         state, *rest = expected.split()
         if state == "none":
-            assert not found, f"line {number}: {line.strip()}"
+            assert not records, f"line {number}: {line.strip()}"
             continue
         opener = SERVER if rest[3:] == ["s"] else CLIENT
-        assert describe(found[0], float(seconds)) == f"{state} {' '.join(rest[:3])} {opener}", (
+        assert format_record(records[0], float(seconds)) == f"{state} {' '.join(rest[:3])} {opener}", (
             f"line {number}: {line.strip()}"
         )
 
@@ -200,170 +200,170 @@ UDP_SCENARIOS = {
 
 
 @pytest.mark.parametrize("name", UDP_SCENARIOS)
-def test_udp(name: str) -> None:
-    tracked = tracker()
+def test_tracker_follows_udp_scenario(name: str) -> None:
+    tracker = make_tracker()
     for line in UDP_SCENARIOS[name].strip().splitlines():
-        given, expected = line.split("|")
-        seconds, source, _, destination = given.split()
-        send(tracked, float(seconds), f"udp {source} > {destination} data=5")
-        (record,) = everything(tracked)
-        assert describe(record, float(seconds)) == f"NONE {' '.join(expected.split())} 10.0.0.1:40000", line
+        step, expected = line.split("|")
+        seconds, source, _, destination = step.split()
+        send_packet(tracker, float(seconds), f"udp {source} > {destination} data=5")
+        (record,) = all_records(tracker)
+        assert format_record(record, float(seconds)) == f"NONE {' '.join(expected.split())} 10.0.0.1:40000", line
 
 
-def test_counters_are_bytes_from_the_ip_header_on() -> None:
-    tracked = tracker()
-    send(tracked, 0, f"udp {CLIENT} > {SERVER} data=100")
-    send(tracked, 0, f"udp {SERVER} > {CLIENT} data=50")
-    (record,) = everything(tracked)
+def test_byte_counters_start_at_ip_header() -> None:
+    tracker = make_tracker()
+    send_packet(tracker, 0, f"udp {CLIENT} > {SERVER} data=100")
+    send_packet(tracker, 0, f"udp {SERVER} > {CLIENT} data=50")
+    (record,) = all_records(tracker)
     assert (record.bytes_original, record.bytes_reply) == (128, 78)
 
 
-def test_fragments_count_for_the_flow_of_the_first() -> None:
-    tracked = tracker()
-    first = decoder(101)(bytes(ip_packet(f"udp {CLIENT} > {SERVER} data=100")), 128)
+def test_later_fragments_count_toward_first_fragment_flow() -> None:
+    tracker = make_tracker()
+    first = get_decoder(101)(bytes(ip_packet(f"udp {CLIENT} > {SERVER} data=100")), 128)
     assert first is not None
-    later = first._replace(source_port=0, destination_port=0, fragment=7, has_ports=False, length_bytes=1_000)
-    tracked.add(later, 0)
-    assert tracked.packets == 0
-    tracked.add(first._replace(fragment=7), 1)
-    tracked.add(later, 2)
-    (record,) = everything(tracked)
+    later = first._replace(source_port=0, destination_port=0, fragment_id=7, has_ports=False, length_bytes=1_000)
+    tracker.add_packet(later, 0)
+    assert tracker.packets == 0
+    tracker.add_packet(first._replace(fragment_id=7), 1)
+    tracker.add_packet(later, 2)
+    (record,) = all_records(tracker)
     assert (record.packets_original, record.bytes_original) == (2, 1_128)
 
 
-def test_urgent_at_once_counters_after_the_refresh_time() -> None:
-    tracked = tracker(refresh_ms=5_000)
-    send(tracked, 0, f"tcp {CLIENT} > {SERVER} S seq=1")
-    send(tracked, 0, f"tcp {SERVER} > {CLIENT} SA seq=1 ack=2")
-    send(tracked, 0, f"tcp {CLIENT} > {SERVER} A")
-    assert [record.tcp_state.name for record in take(tracked)] == ["ESTABLISHED"]
+def test_state_changes_flush_immediately_counters_after_refresh() -> None:
+    tracker = make_tracker(refresh_ms=5_000)
+    send_packet(tracker, 0, f"tcp {CLIENT} > {SERVER} S seq=1")
+    send_packet(tracker, 0, f"tcp {SERVER} > {CLIENT} SA seq=1 ack=2")
+    send_packet(tracker, 0, f"tcp {CLIENT} > {SERVER} A")
+    assert [record.tcp_state.name for record in take_records(tracker)] == ["ESTABLISHED"]
     for tenth in range(1, 40):
-        send(tracked, 1 + tenth / 10, f"tcp {CLIENT} > {SERVER} PA data=10")
-    assert tracked.take(10) == []
-    assert tracked.waiting == 1
-    send(tracked, 6.1, f"tcp {SERVER} > {CLIENT} A")
-    assert [record.packets_original for record in take(tracked)] == [2 + 39]
-    assert tracked.waiting == 0
-    send(tracked, 6.2, f"tcp {SERVER} > {CLIENT} FA")
-    assert [record.tcp_state.name for record in take(tracked)] == ["FIN_WAIT"]
+        send_packet(tracker, 1 + tenth / 10, f"tcp {CLIENT} > {SERVER} PA data=10")
+    assert tracker.take_due_flows(10) == []
+    assert tracker.unwritten_count == 1
+    send_packet(tracker, 6.1, f"tcp {SERVER} > {CLIENT} A")
+    assert [record.packets_original for record in take_records(tracker)] == [2 + 39]
+    assert tracker.unwritten_count == 0
+    send_packet(tracker, 6.2, f"tcp {SERVER} > {CLIENT} FA")
+    assert [record.tcp_state.name for record in take_records(tracker)] == ["FIN_WAIT"]
 
 
-def test_what_was_not_written_goes_again_in_its_latest_state() -> None:
-    tracked = tracker()
-    send(tracked, 0, f"tcp {CLIENT} > {SERVER} S seq=1")
-    taken = tracked.take(10)
-    send(tracked, 0.1, f"tcp {SERVER} > {CLIENT} SA seq=1 ack=2")
-    tracked.give_back(taken)
-    assert [record.tcp_state.name for record in take(tracked)] == ["SYN_RECV"]
-    assert tracked.take(10) == []
+def test_requeued_flow_is_written_in_latest_state() -> None:
+    tracker = make_tracker()
+    send_packet(tracker, 0, f"tcp {CLIENT} > {SERVER} S seq=1")
+    taken = tracker.take_due_flows(10)
+    send_packet(tracker, 0.1, f"tcp {SERVER} > {CLIENT} SA seq=1 ack=2")
+    tracker.requeue(taken)
+    assert [record.tcp_state.name for record in take_records(tracker)] == ["SYN_RECV"]
+    assert tracker.take_due_flows(10) == []
 
 
-def test_what_is_gone_does_not_come_back() -> None:
-    tracked = tracker()
-    send(tracked, 0, f"tcp {CLIENT} > {SERVER} S seq=1")
-    taken = tracked.take(10)
-    tracked.expire(119_999)
-    assert len(tracked) == 1
-    tracked.expire(120_000)
-    tracked.give_back(taken)
-    assert (len(tracked), tracked.waiting, tracked.take(10)) == (0, 0, [])
+def test_requeue_does_not_revive_expired_flow() -> None:
+    tracker = make_tracker()
+    send_packet(tracker, 0, f"tcp {CLIENT} > {SERVER} S seq=1")
+    taken = tracker.take_due_flows(10)
+    tracker.expire(119_999)
+    assert len(tracker) == 1
+    tracker.expire(120_000)
+    tracker.requeue(taken)
+    assert (len(tracker), tracker.unwritten_count, tracker.take_due_flows(10)) == (0, 0, [])
 
 
-def test_a_batch_is_bounded() -> None:
-    tracked = tracker()
+def test_batch_size_is_bounded() -> None:
+    tracker = make_tracker()
     for port in range(25):
-        send(tracked, 0, f"udp 10.0.0.1:{2_000 + port} > {SERVER}")
-    assert [len(tracked.take(10)) for _ in range(4)] == [10, 10, 5, 0]
+        send_packet(tracker, 0, f"udp 10.0.0.1:{2_000 + port} > {SERVER}")
+    assert [len(tracker.take_due_flows(10)) for _ in range(4)] == [10, 10, 5, 0]
 
 
-def test_times_can_be_as_if_the_last_packet_came_now() -> None:
-    tracked = tracker()
-    send(tracked, 5, f"tcp {CLIENT} > {SERVER} S seq=1")
-    (record,) = tracked.records(tracked.take(1), as_of_ms=1_000_000)
+def test_record_times_can_be_rebased() -> None:
+    tracker = make_tracker()
+    send_packet(tracker, 5, f"tcp {CLIENT} > {SERVER} S seq=1")
+    (record,) = tracker.build_records(tracker.take_due_flows(1), as_of_ms=1_000_000)
     assert (record.updated_ms, record.deadline_ms) == (1_000_000, 1_120_000)
 
 
-def test_a_full_table_forgets_what_would_end_first() -> None:
-    tracked = tracker(flows_max=3)
-    send(tracked, 0, "tcp 10.0.0.1:1001 > 10.0.0.2:80 A")  # ESTABLISHED, one way: 300 s
-    send(tracked, 0, "udp 10.0.0.1:1002 > 10.0.0.2:80")  # 30 s
-    send(tracked, 1, "udp 10.0.0.1:1003 > 10.0.0.2:80")
+def test_full_tracker_evicts_earliest_deadline() -> None:
+    tracker = make_tracker(flows_max=3)
+    send_packet(tracker, 0, "tcp 10.0.0.1:1001 > 10.0.0.2:80 A")  # ESTABLISHED, one way: 300 s
+    send_packet(tracker, 0, "udp 10.0.0.1:1002 > 10.0.0.2:80")  # 30 s
+    send_packet(tracker, 1, "udp 10.0.0.1:1003 > 10.0.0.2:80")
     for second in range(2, 5):
-        send(tracked, second, f"tcp 10.0.0.1:{2_000 + second} > 10.0.0.2:80 S")  # 120 s
-    ports = sorted(record.original.source_port for record in everything(tracked))
-    assert ports == [1_001, 2_003, 2_004]
-    assert tracked.evicted == 3
-    assert tracked.waiting == 3
+        send_packet(tracker, second, f"tcp 10.0.0.1:{2_000 + second} > 10.0.0.2:80 S")  # 120 s
+    source_ports = sorted(record.original.source_port for record in all_records(tracker))
+    assert source_ports == [1_001, 2_003, 2_004]
+    assert tracker.evicted == 3
+    assert tracker.unwritten_count == 3
 
 
-def test_own_endpoints_are_left_out_in_both_directions_but_only_their_tcp() -> None:
-    tracked = tracker()
-    tracked.ignore = frozenset({(bytes([10, 0, 0, 2]), 80)})
-    send(tracked, 0, f"tcp {CLIENT} > {SERVER} S")
-    send(tracked, 0, f"tcp {SERVER} > {CLIENT} SA")
-    send(tracked, 0, f"udp {CLIENT} > {SERVER}")
-    send(tracked, 0, "tcp 10.0.0.1:40000 > 10.0.0.3:80 S")
-    assert [str(record.original) for record in everything(tracked)] == [
+def test_excluded_endpoints_skip_only_tcp_both_directions() -> None:
+    tracker = make_tracker()
+    tracker.excluded_endpoints = frozenset({(bytes([10, 0, 0, 2]), 80)})
+    send_packet(tracker, 0, f"tcp {CLIENT} > {SERVER} S")
+    send_packet(tracker, 0, f"tcp {SERVER} > {CLIENT} SA")
+    send_packet(tracker, 0, f"udp {CLIENT} > {SERVER}")
+    send_packet(tracker, 0, "tcp 10.0.0.1:40000 > 10.0.0.3:80 S")
+    assert [str(record.original) for record in all_records(tracker)] == [
         "udp 10.0.0.1:40000 > 10.0.0.2:80",
         "tcp 10.0.0.1:40000 > 10.0.0.3:80",
     ]
 
 
-def test_time_never_goes_back() -> None:
-    tracked = tracker()
-    send(tracked, 10, f"udp {CLIENT} > {SERVER}")
-    send(tracked, 4, f"udp {CLIENT} > {SERVER}")
-    (record,) = everything(tracked)
+def test_flow_time_never_decreases() -> None:
+    tracker = make_tracker()
+    send_packet(tracker, 10, f"udp {CLIENT} > {SERVER}")
+    send_packet(tracker, 4, f"udp {CLIENT} > {SERVER}")
+    (record,) = all_records(tracker)
     assert (record.updated_ms, record.deadline_ms) == (10_000, 40_000)
 
 
-def test_a_million_packets_of_short_connections_leave_nothing_behind() -> None:
+def test_short_connections_leak_no_state() -> None:
     """Expiry queues, fragment state and dirty sets must not retain expired flows."""
-    tracked = tracker(flows_max=500)
+    tracker = make_tracker(flows_max=500)
     data = bytes(ip_packet(f"tcp {CLIENT} > {SERVER} S"))
-    packet = decoder(101)(data, len(data))
+    packet = get_decoder(101)(data, len(data))
     for number in range(20_000):
-        ports = packet._replace(source_port=number % 60_000, sequence=number)
-        for flags, turn in ((0x02, False), (0x14, True)):
-            one = ports._replace(flags=flags)
-            if turn:
-                one = one._replace(
-                    source=one.destination,
-                    source_port=one.destination_port,
-                    destination=one.source,
-                    destination_port=one.source_port,
+        template = packet._replace(source_port=number % 60_000, sequence=number)
+        for flags, is_reply in ((0x02, False), (0x14, True)):
+            segment = template._replace(flags=flags)
+            if is_reply:
+                segment = segment._replace(
+                    source=segment.destination,
+                    source_port=segment.destination_port,
+                    destination=segment.source,
+                    destination_port=segment.source_port,
                 )
-            tracked.add(one, number)
-    tracked.expire(10_000_000)
-    assert len(tracked) == tracked.waiting == 0
-    assert not any(tracked._queues.values())
+            tracker.add_packet(segment, number)
+    tracker.expire(10_000_000)
+    assert len(tracker) == tracker.unwritten_count == 0
+    assert not any(tracker._expiry_queues.values())
 
 
-CONNTRACK = {
+CONNTRACK_TRANSITIONS = {
     # `tcp_conntracks[]` from nf_conntrack_proto_tcp.c, with one column per state in numeric order. "-" marks
     # transitions that conntrack treats as ignored or invalid.
-    (Direction.ORIGINAL, Event.SYN): "SS SS - - - - - SS SS S2",
-    (Direction.ORIGINAL, Event.SYN_ACK): "- - - - - - - - - SR",
-    (Direction.ORIGINAL, Event.FIN): "- - FW FW LA LA LA TW CL -",
-    (Direction.ORIGINAL, Event.ACK): "ES - ES ES CW CW TW TW CL -",
-    (Direction.ORIGINAL, Event.RST): "- CL CL CL CL CL CL CL CL CL",
-    (Direction.REPLY, Event.SYN): "- S2 - - - - - - - S2",
-    (Direction.REPLY, Event.SYN_ACK): "- SR - - - - - - - SR",
-    (Direction.REPLY, Event.FIN): "- - FW FW LA LA LA TW CL -",
-    (Direction.REPLY, Event.ACK): "- - SR ES CW CW TW TW CL -",
-    (Direction.REPLY, Event.RST): "- CL CL CL CL CL CL CL CL CL",
+    (PacketDirection.ORIGINAL, SegmentEvent.SYN): "SS SS - - - - - SS SS S2",
+    (PacketDirection.ORIGINAL, SegmentEvent.SYN_ACK): "- - - - - - - - - SR",
+    (PacketDirection.ORIGINAL, SegmentEvent.FIN): "- - FW FW LA LA LA TW CL -",
+    (PacketDirection.ORIGINAL, SegmentEvent.ACK): "ES - ES ES CW CW TW TW CL -",
+    (PacketDirection.ORIGINAL, SegmentEvent.RST): "- CL CL CL CL CL CL CL CL CL",
+    (PacketDirection.REPLY, SegmentEvent.SYN): "- S2 - - - - - - - S2",
+    (PacketDirection.REPLY, SegmentEvent.SYN_ACK): "- SR - - - - - - - SR",
+    (PacketDirection.REPLY, SegmentEvent.FIN): "- - FW FW LA LA LA TW CL -",
+    (PacketDirection.REPLY, SegmentEvent.ACK): "- - SR ES CW CW TW TW CL -",
+    (PacketDirection.REPLY, SegmentEvent.RST): "- CL CL CL CL CL CL CL CL CL",
 }
-SHORT = dict(zip(("NO", "SS", "SR", "ES", "FW", "CW", "LA", "TW", "CL", "S2"), TcpState, strict=True))
+STATE_BY_ABBREVIATION = dict(zip(("NO", "SS", "SR", "ES", "FW", "CW", "LA", "TW", "CL", "S2"), TcpState, strict=True))
 DIFFERENCES = {
-    (TcpState.SYN_SENT, Direction.ORIGINAL, Event.ACK): TcpState.ESTABLISHED,
-    (TcpState.TIME_WAIT, Direction.REPLY, Event.SYN): TcpState.SYN_SENT,
-    (TcpState.CLOSE, Direction.REPLY, Event.SYN): TcpState.SYN_SENT,
+    (TcpState.SYN_SENT, PacketDirection.ORIGINAL, SegmentEvent.ACK): TcpState.ESTABLISHED,
+    (TcpState.TIME_WAIT, PacketDirection.REPLY, SegmentEvent.SYN): TcpState.SYN_SENT,
+    (TcpState.CLOSE, PacketDirection.REPLY, SegmentEvent.SYN): TcpState.SYN_SENT,
 }
 
 
-@pytest.mark.parametrize(("state", "direction"), list(product(TcpState, Direction)))
-def test_transitions_are_conntracks_but_for_the_named_differences(state: TcpState, direction: Direction) -> None:
-    for event in Event:
-        column = CONNTRACK.get((direction, event), " ".join("-" * 10)).split()[state]
-        expected = DIFFERENCES.get((state, direction, event), SHORT.get(column))
-        assert following(state, direction, event) is expected, (state.name, direction.name, event.name)
+@pytest.mark.parametrize(("state", "direction"), list(product(TcpState, PacketDirection)))
+def test_transitions_match_conntrack_except_documented_differences(state: TcpState, direction: PacketDirection) -> None:
+    for event in SegmentEvent:
+        column = CONNTRACK_TRANSITIONS.get((direction, event), " ".join("-" * 10)).split()[state]
+        expected = DIFFERENCES.get((state, direction, event), STATE_BY_ABBREVIATION.get(column))
+        assert get_next_state(state, direction, event) is expected, (state.name, direction.name, event.name)

@@ -7,29 +7,29 @@ from pathlib import Path
 import pytest
 
 from rocinante.errors import ConfigError
-from rocinante.net.tokens import Tokens
+from rocinante.net.tokens import TokenSet
 from rocinante.server.auth.access_file import read_callers
-from rocinante.server.auth.permissions import Kind, Right, parse_right
-from rocinante.server.auth.policy import UNKNOWN_TOKEN, Policy, hash_of
-from tests.support.policy_stores import NEW, OLD
+from rocinante.server.auth.permissions import GrantedPermission, PermissionKind, parse_permission
+from rocinante.server.auth.policy import UNKNOWN_TOKEN, AccessPolicy, hash_token
+from tests.support.policy_stores import NEW_TOKEN, OLD_TOKEN
 
-HASH = hash_of(OLD)
+TOKEN_HASH = hash_token(OLD_TOKEN)
 
 
-def read(tmp_path: Path, text: str) -> Policy:
+def load_policy(tmp_path: Path, text: str) -> AccessPolicy:
     path = tmp_path / "access.yaml"
     path.write_text(text)
     path.chmod(0o640)
-    return Policy(Tokens(anonymous=False), read_callers(path))
+    return AccessPolicy(TokenSet(anonymous=False), read_callers(path))
 
 
-def test_what_it_says(tmp_path: Path) -> None:
-    policy = read(
+def test_access_file_grants_permissions_to_callers(tmp_path: Path) -> None:
+    policy = load_policy(
         tmp_path,
         f"""\
 callers:
   - name: balancer
-    token: [{HASH}, {hash_of(NEW).upper()}]
+    token: [{TOKEN_HASH}, {hash_token(NEW_TOKEN).upper()}]
     certificate: lb.example.net
     may: [flows: write, "keys: read /config/*", link dc2]
   - name: scraper
@@ -39,61 +39,83 @@ callers:
   - {{name: anonymous, may: ["flows: read zone 7"]}}
 """,
     )
-    rights = (Right(Kind.FLOWS, True), Right(Kind.KEYS, part="/config/"), Right(Kind.LINK, part="dc2"))
-    for token in (OLD, NEW):
-        assert (policy.holder(token).name, policy.holder(token).rights) == ("balancer", rights)
-    assert policy.holder("", ["x", "lb.example.net"]).rights == rights
-    assert policy.holder("no-such-token-at-all", ["b.example.net"]).name == "scraper"
-    assert policy.holder("").rights == (Right(Kind.FLOWS, zone=7),)
-    assert policy.holder("no-such-token-at-all").refusal == UNKNOWN_TOKEN
-    assert OLD not in policy.described
+    permissions = (
+        GrantedPermission(PermissionKind.FLOWS, True),
+        GrantedPermission(PermissionKind.KEYS, scope="/config/"),
+        GrantedPermission(PermissionKind.LINK, scope="dc2"),
+    )
+    for token in (OLD_TOKEN, NEW_TOKEN):
+        assert (policy.authenticate(token).name, policy.authenticate(token).permissions) == ("balancer", permissions)
+    assert policy.authenticate("", ["x", "lb.example.net"]).permissions == permissions
+    assert policy.authenticate("no-such-token-at-all", ["b.example.net"]).name == "scraper"
+    assert policy.authenticate("").permissions == (GrantedPermission(PermissionKind.FLOWS, zone=7),)
+    assert policy.authenticate("no-such-token-at-all").auth_failure == UNKNOWN_TOKEN
+    assert OLD_TOKEN not in policy.summary
 
 
 @pytest.mark.parametrize(
     "text",
     ["admin", "peer", "link: dc2", "metrics", "flows: read", "flows: write zone 7", "keys: read", "keys: write /a b/"],
 )
-def test_a_right_is_written_as_it_is_read(text: str) -> None:
-    assert str(parse_right(text)) == text
+def test_permission_text_round_trips(text: str) -> None:
+    assert str(parse_permission(text)) == text
 
 
-def test_a_right_as_people_write_it() -> None:
+def test_permission_parser_accepts_loose_syntax() -> None:
     for text in ("keys:write /a:b", "keys write /a:b", " Keys : Write /a:b* "):
-        assert str(parse_right(text)) == "keys: write /a:b"
+        assert str(parse_permission(text)) == "keys: write /a:b"
 
 
-MISTAKES = [
+INVALID_FILES = [
     # file content, expected error
     ("", "1: callers: expected a mapping"),
     ("callers: 1", "1: callers: expected a list of 0 to"),
     ("others: []", "1: others: unknown key"),
-    (f"callers: [{{name: a, token: {HASH}}}]", "1: callers[0].may: missing, expected a list of permissions"),
+    (f"callers: [{{name: a, token: {TOKEN_HASH}}}]", "1: callers[0].may: missing, expected a list of permissions"),
     ("callers: [{name: a, may: admin}]", "1: callers[0].token: missing, expected a token hash"),
-    (f"callers: [{{name: a, token: {OLD}, may: admin}}]", "1: callers[0].token: expected a token hash"),
-    (f"callers: [{{name: a b, token: {HASH}, may: admin}}]", "1: callers[0].name: 'a b' is not a name consisting of"),
-    (f"callers: [{{name: a, token: {HASH}, may: root}}]", "1: callers[0].may: expected admin, peer, link: DATACENTER"),
-    (f"callers: [{{name: a, token: {HASH}, may: [peer, 'flows: all']}}]", "callers[0].may[1]: expected flows: read or"),
-    (f"callers: [{{name: a, token: {HASH}, may: 'flows: read zone 65536'}}]", "a number up to 65535, got 'flows: read"),
-    (f"callers: [{{name: a, token: {HASH}, may: peer, until: soon}}]", "callers[0].until: expected a date (2027-06-30)"),
+    (f"callers: [{{name: a, token: {OLD_TOKEN}, may: admin}}]", "1: callers[0].token: expected a token hash"),
     (
-        f"callers:\n- {{name: a, token: {HASH}, may: peer}}\n- {{name: b, token: {HASH}, may: peer}}",
+        f"callers: [{{name: a b, token: {TOKEN_HASH}, may: admin}}]",
+        "1: callers[0].name: 'a b' is not a name consisting of",
+    ),
+    (
+        f"callers: [{{name: a, token: {TOKEN_HASH}, may: root}}]",
+        "1: callers[0].may: expected admin, peer, link: DATACENTER",
+    ),
+    (
+        f"callers: [{{name: a, token: {TOKEN_HASH}, may: [peer, 'flows: all']}}]",
+        "callers[0].may[1]: expected flows: read or",
+    ),
+    (
+        f"callers: [{{name: a, token: {TOKEN_HASH}, may: 'flows: read zone 65536'}}]",
+        "a number up to 65535, got 'flows: read",
+    ),
+    (
+        f"callers: [{{name: a, token: {TOKEN_HASH}, may: peer, until: soon}}]",
+        "callers[0].until: expected a date (2027-06-30)",
+    ),
+    (
+        f"callers:\n- {{name: a, token: {TOKEN_HASH}, may: peer}}\n- {{name: b, token: {TOKEN_HASH}, may: peer}}",
         "3: callers[1].token: is already used by callers[0]",
     ),
     ("callers: [{name: anonymous, may: metrics, until: 2999-01-01}]", "until: the caller anonymous cannot expire"),
-    (f"callers: [{{name: anonymous, token: {HASH}, may: peer}}]", "token: the caller anonymous cannot have credentials"),
+    (
+        f"callers: [{{name: anonymous, token: {TOKEN_HASH}, may: peer}}]",
+        "token: the caller anonymous cannot have credentials",
+    ),
 ]
 
 
-@pytest.mark.parametrize(("text", "problem"), MISTAKES, ids=[problem for _, problem in MISTAKES])
-def test_a_mistake_is_said_with_line_and_key_and_without_the_token(text: str, problem: str, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError) as refused:
-        read(tmp_path, text)
-    assert problem in str(refused.value)
-    assert OLD not in str(refused.value)
-    assert HASH not in str(refused.value)
+@pytest.mark.parametrize(("text", "problem"), INVALID_FILES, ids=[problem for _, problem in INVALID_FILES])
+def test_error_names_line_and_key_without_token(text: str, problem: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError) as caught:
+        load_policy(tmp_path, text)
+    assert problem in str(caught.value)
+    assert OLD_TOKEN not in str(caught.value)
+    assert TOKEN_HASH not in str(caught.value)
 
 
-def test_who_may_write_the_file_may_do_all(tmp_path: Path) -> None:
+def test_world_writable_access_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "access.yaml"
     path.write_text("callers: []")
     path.chmod(0o646)
@@ -101,14 +123,14 @@ def test_who_may_write_the_file_may_do_all(tmp_path: Path) -> None:
         read_callers(path)
 
 
-def test_rights_that_have_ended(tmp_path: Path) -> None:
-    policy = read(tmp_path, f"callers: [{{name: a, token: {HASH}, may: admin, until: 2020-02-29}}]")
-    assert policy.holder(OLD).refusal == "access for a expired: it was valid until 2020-02-29"
-    assert not policy.knows(OLD)
+def test_expired_caller_is_rejected(tmp_path: Path) -> None:
+    policy = load_policy(tmp_path, f"callers: [{{name: a, token: {TOKEN_HASH}, may: admin, until: 2020-02-29}}]")
+    assert policy.authenticate(OLD_TOKEN).auth_failure == "access for a expired: it was valid until 2020-02-29"
+    assert not policy.is_valid_token(OLD_TOKEN)
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "fewer"),
+    ("before", "after", "is_revoked"),
     [
         ("flows: read", "flows: write", False),
         ("flows: write", "flows: read", True),
@@ -120,9 +142,12 @@ def test_rights_that_have_ended(tmp_path: Path) -> None:
         ("link: dc2", "link: dc3", True),
     ],
 )
-def test_who_may_do_less_than_before(before: str, after: str, fewer: bool, tmp_path: Path) -> None:
-    policies = [read(tmp_path, f"callers: [{{name: a, token: {HASH}, may: '{may}'}}]") for may in (before, after)]
-    assert policies[1].lets_in_fewer_than(policies[0]) == fewer
-    nobody = read(tmp_path, "callers: []")
-    assert nobody.lets_in_fewer_than(policies[0])
-    assert not policies[0].lets_in_fewer_than(nobody)
+def test_policy_change_detects_revoked_access(before: str, after: str, is_revoked: bool, tmp_path: Path) -> None:
+    policies = [
+        load_policy(tmp_path, f"callers: [{{name: a, token: {TOKEN_HASH}, may: '{permission}'}}]")
+        for permission in (before, after)
+    ]
+    assert policies[1].revokes_access_from(policies[0]) == is_revoked
+    empty_policy = load_policy(tmp_path, "callers: []")
+    assert empty_policy.revokes_access_from(policies[0])
+    assert not policies[0].revokes_access_from(empty_policy)

@@ -7,122 +7,120 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.formats.health import Event, Level
-from rocinante.runtime_env import Surroundings
+from rocinante.formats.health import ClusterEvent, HealthLevel
+from rocinante.runtime_env import RuntimeEnv
 from rocinante.server.interfaces import LinkState, LinkView
-from rocinante.server.monitoring import Monitor, bounds
-from rocinante.server.monitoring.event_log import Told
-from rocinante.server.monitoring.reports import Report, decode_report
+from rocinante.server.monitoring import ClusterMonitor, bounds
+from rocinante.server.monitoring.event_log import EventBatch
+from rocinante.server.monitoring.reports import HealthReport, decode_report
 from tests.support.local_node import LocalNode
-from tests.unit.server.monitoring.fakes import HOUR_MS, NOW_MS, Host, peer
+from tests.unit.server.monitoring.fakes import HOUR_MS, NOW_MS, FakeHost, make_peer
 
 
-class Time:
+class FakeClock:
     now_s = 1_000.0
 
-    def surroundings(self) -> Surroundings:
-        return Surroundings(lambda: self.now_s, lambda: int(self.now_s * 1000))
+    def runtime_env(self) -> RuntimeEnv:
+        return RuntimeEnv(lambda: self.now_s, lambda: int(self.now_s * 1000))
 
 
-def started_long_ago(node: LocalNode) -> None:
-    node._started_s -= bounds.STARTING_MS
+def skip_startup_grace(node: LocalNode) -> None:
+    node._started_s -= bounds.STARTUP_GRACE_MS
 
 
-def test_a_link_is_down_for_as_long_as_the_nodes_see_it_so_whoever_leads() -> None:
+def test_link_downtime_survives_leader_change() -> None:
     with LocalNode() as node:
-        started_long_ago(node)
-        node.links.shown = (LinkView("dc2", "dc2", LinkState.DOWN, since_ms=85_000),)
-        node.monitor.look()
-        node.links.shown = (LinkView("dc2", "dc2", LinkState.DOWN, since_ms=14),)
-        node.monitor.look()
+        skip_startup_grace(node)
+        node.links.link_views = (LinkView("dc2", "dc2", LinkState.DOWN, since_ms=85_000),)
+        node.monitor.run_checks()
+        node.links.link_views = (LinkView("dc2", "dc2", LinkState.DOWN, since_ms=14),)
+        node.monitor.run_checks()
         (link,) = node.monitor.links()
         assert link.since_ms >= 85_000
-        node.links.shown = (LinkView("dc2", "dc2", LinkState.LIVE, since_ms=14, out_state=LinkState.LIVE),)
-        node.monitor.look()
-        assert node.monitor.links() == node.links.shown
+        node.links.link_views = (LinkView("dc2", "dc2", LinkState.LIVE, since_ms=14, out_state=LinkState.LIVE),)
+        node.monitor.run_checks()
+        assert node.monitor.links() == node.links.link_views
 
 
-def test_a_restart_that_nobody_asked_for_is_told_from_a_stop(tmp_path: Path) -> None:
+def test_start_event_reports_unclean_shutdown(tmp_path: Path) -> None:
     with LocalNode() as node:
-        for ends_well in (True, False, True):
-            monitor = Monitor(node, node.member.id)
-            monitor.keep_in(tmp_path)
-            monitor.begin()
-            monitor.look()
+        for is_clean_stop in (True, False, True):
+            monitor = ClusterMonitor(node, node.member.id)
+            monitor.attach_directory(tmp_path)
+            monitor.record_start()
+            monitor.run_checks()
             monitor.save(with_history=True)
-            if ends_well:
-                monitor.end()
-        told = [event.text.partition(") ")[2] for event in monitor.events(0, 0) if event.kind == "started"]
-    assert told == ["", "", "after an unclean shutdown"]
+            if is_clean_stop:
+                monitor.record_stop()
+        suffixes = [event.text.partition(") ")[2] for event in monitor.events(0, 0) if event.kind == "started"]
+    assert suffixes == ["", "", "after an unclean shutdown"]
 
 
-def test_a_fault_in_a_look_is_logged_and_stops_nothing_else(caplog: pytest.LogCaptureFixture) -> None:
+def test_health_check_error_is_logged_not_raised(caplog: pytest.LogCaptureFixture) -> None:
     with LocalNode() as node:
         node.links.views = None  # type: ignore[assignment, method-assign]
-        node.monitor.look()
+        node.monitor.run_checks()
     assert "health check failed with an unexpected error" in caplog.text
 
 
-def test_new_rules_are_told_also_where_no_version_is_newer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_version_change_is_always_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first leader of a new cluster also raises the cluster version, although no node was upgraded."""
     with LocalNode() as node:
-        status, monitor = node.status(), Monitor(node, node.member.id, around=Time().surroundings())
-        monitor.look()
+        status, monitor = node.status(), ClusterMonitor(node, node.member.id, env=FakeClock().runtime_env())
+        monitor.run_checks()
         monkeypatch.setattr(node, "status", lambda: replace(status, rules=status.rules + 1))
-        monitor.look()
+        monitor.run_checks()
         (event,) = [event for event in monitor.events(0, 0) if event.kind == "rules"]
         assert event.text.startswith(f"cluster version upgraded to {status.rules + 1}")
 
 
-def test_peers_hear_that_a_node_knows_no_leader_once_an_election_takes_too_long(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_no_leader_reported_after_election_grace_period(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     with LocalNode() as node:
-        host, status = Host(), replace(node.status(), role="follower", leader=0, uptime_ms=0)
-        monitor = host.monitor(node, tmp_path)
-        monkeypatch.setattr(node, "status", lambda: replace(status, uptime_ms=int(1000 * host.passed_s)))
+        host, status = FakeHost(), replace(node.status(), role="follower", leader=0, uptime_ms=0)
+        monitor = host.start_monitor(node, tmp_path)
+        monkeypatch.setattr(node, "status", lambda: replace(status, uptime_ms=int(1000 * host.elapsed_s)))
 
-        def told() -> list[str]:
-            monitor.look()
+        def reported_alert_kinds() -> list[str]:
+            monitor.run_checks()
             report = decode_report(monitor.report)
             assert report is not None
-            return [each.kind for each in report.concerns]
+            return [alert.kind for alert in report.alerts]
 
-        assert told() == []
-        assert "there is no leader" in monitor.headline().text
-        host.passed_s += bounds.STARTING_MS / 1000
-        assert told() == []
-        host.passed_s += bounds.ELECTING_MS / 1000
-        assert told() == ["no-leader"]
+        assert reported_alert_kinds() == []
+        assert "there is no leader" in monitor.health_summary().text
+        host.elapsed_s += bounds.STARTUP_GRACE_MS / 1000
+        assert reported_alert_kinds() == []
+        host.elapsed_s += bounds.ELECTION_GRACE_MS / 1000
+        assert reported_alert_kinds() == ["no-leader"]
 
 
-def test_connected_peer_with_an_overdue_report_is_not_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overdue_peer_report_makes_health_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     """With packet loss, a peer reconnects occasionally, but its reports do not arrive."""
     with LocalNode() as node:
-        status, monitor = node.status(), Monitor(node, node.member.id)
-        for is_overdue, level in ((False, Level.GOOD), (True, Level.UNKNOWN), (False, Level.GOOD)):
-            peers = (replace(peer(Report(figures=(1,))), is_report_overdue=is_overdue),)
+        status, monitor = node.status(), ClusterMonitor(node, node.member.id)
+        for is_overdue, level in ((False, HealthLevel.GOOD), (True, HealthLevel.UNKNOWN), (False, HealthLevel.GOOD)):
+            peers = (replace(make_peer(HealthReport(metrics=(1,))), is_report_overdue=is_overdue),)
             monkeypatch.setattr(node, "status", lambda peers=peers: replace(status, peers=peers))
-            assert monitor.headline().level is level
+            assert monitor.health_summary().level is level
 
 
-def test_a_peer_whose_report_does_not_change_any_more_is_not_taken_for_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stale_peer_report_makes_health_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reports contain the uptime, so they always change unless the thread that builds them hangs while the node still
     responds."""
-    time = Time()
+    time = FakeClock()
     with LocalNode() as node:
-        status, monitor = node.status(), Monitor(node, node.member.id, around=time.surroundings())
+        status, monitor = node.status(), ClusterMonitor(node, node.member.id, env=time.runtime_env())
 
-        def hear(uptime_ms: float) -> Level:
-            heard = peer(Report(figures=(uptime_ms,)))
-            monkeypatch.setattr(node, "status", lambda: replace(status, peers=(heard,)))
-            return monitor.headline().level
+        def receive_report(uptime_ms: float) -> HealthLevel:
+            peer_view = make_peer(HealthReport(metrics=(uptime_ms,)))
+            monkeypatch.setattr(node, "status", lambda: replace(status, peers=(peer_view,)))
+            return monitor.health_summary().level
 
-        assert hear(1) is Level.GOOD
-        time.now_s += bounds.REPORT_OLD_S + 1
-        assert hear(1) is Level.UNKNOWN
-        assert "node2" in monitor.headline().text
-        assert hear(2) is Level.GOOD
+        assert receive_report(1) is HealthLevel.GOOD
+        time.now_s += bounds.REPORT_STALE_S + 1
+        assert receive_report(1) is HealthLevel.UNKNOWN
+        assert "node2" in monitor.health_summary().text
+        assert receive_report(2) is HealthLevel.GOOD
 
 
 @pytest.mark.parametrize(
@@ -130,41 +128,41 @@ def test_a_peer_whose_report_does_not_change_any_more_is_not_taken_for_healthy(m
     [(24 * HOUR_MS, 0), (-24 * HOUR_MS, 0), (0, NOW_MS - HOUR_MS)],
     ids=["clock ahead", "clock behind", "node down for an hour"],
 )
-def test_an_event_of_the_start_gets_the_clusters_time(tmp_path: Path, ahead_ms: int, replicated_ms: int) -> None:
-    host = Host(ahead_ms=ahead_ms, replicated_ms=replicated_ms)
+def test_start_event_is_stamped_with_cluster_time(tmp_path: Path, ahead_ms: int, replicated_ms: int) -> None:
+    host = FakeHost(ahead_ms=ahead_ms, replicated_ms=replicated_ms)
     with LocalNode() as node:
-        monitor = host.monitor(node, tmp_path)
-        host.passed_s = 3
-        monitor.look()
+        monitor = host.start_monitor(node, tmp_path)
+        host.elapsed_s = 3
+        monitor.run_checks()
         assert [event.kind for event in monitor.events(0, 0)] == ["started"], "the event must be visible immediately"
-        assert decode_report(monitor.report).known == {}, "the event must not be sent to peers yet"  # type: ignore[union-attr]
-        host.learn_time()
-        monitor.look()
+        assert decode_report(monitor.report).latest_event_ms == {}, "the event must not be sent to peers yet"  # type: ignore[union-attr]
+        host.sync_cluster_time()
+        monitor.run_checks()
         (event,) = monitor.events(0, 0)
     assert event.at_ms == NOW_MS
-    assert decode_report(monitor.report).known == {node.member.id: NOW_MS}  # type: ignore[union-attr]
+    assert decode_report(monitor.report).latest_event_ms == {node.member.id: NOW_MS}  # type: ignore[union-attr]
 
 
-def test_a_peer_tells_the_time_before_the_leader_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    host = Host(ahead_ms=HOUR_MS)
+def test_peer_report_supplies_cluster_time_before_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    host = FakeHost(ahead_ms=HOUR_MS)
     with LocalNode() as node:
-        status, monitor = node.status(), host.monitor(node, tmp_path)
-        heard = peer(Report(now_ms=NOW_MS))
-        monkeypatch.setattr(node, "status", lambda: replace(status, peers=(heard,)))
-        monitor.look()
+        status, monitor = node.status(), host.start_monitor(node, tmp_path)
+        peer_view = make_peer(HealthReport(now_ms=NOW_MS))
+        monkeypatch.setattr(node, "status", lambda: replace(status, peers=(peer_view,)))
+        monitor.run_checks()
         (event,) = monitor.events(0, 0)
     assert event.at_ms == NOW_MS
 
 
-def test_runs_that_ended_before_they_knew_the_time_are_told_later(tmp_path: Path) -> None:
+def test_early_events_of_crashed_runs_are_kept(tmp_path: Path) -> None:
     """A node that crashes while applying its log never learns the cluster time from a leader."""
     with LocalNode() as node:
         for _ in range(3):
-            host = Host(ahead_ms=HOUR_MS)
-            monitor = host.monitor(node, tmp_path)
+            host = FakeHost(ahead_ms=HOUR_MS)
+            monitor = host.start_monitor(node, tmp_path)
             monitor.save()
-        host.learn_time()
-        monitor.look()
+        host.sync_cluster_time()
+        monitor.run_checks()
         events = monitor.events(0, 0)
         assert [event.text.partition(") ")[2] for event in events] == [
             "",
@@ -173,115 +171,118 @@ def test_runs_that_ended_before_they_knew_the_time_are_told_later(tmp_path: Path
         ]
         assert all(event.at_ms <= NOW_MS + len(events) for event in events)
         monitor.save()
-        again = Host().monitor(node, tmp_path)
-        assert len(again.events(0, 0)) == 4
+        restarted = FakeHost().start_monitor(node, tmp_path)
+        assert len(restarted.events(0, 0)) == 4
 
 
-def test_a_concern_lasts_no_longer_because_the_clock_was_set(tmp_path: Path) -> None:
-    host = Host(replicated_ms=NOW_MS - HOUR_MS)
+def test_clock_step_does_not_change_alert_duration(tmp_path: Path) -> None:
+    host = FakeHost(replicated_ms=NOW_MS - HOUR_MS)
     with LocalNode() as node:
-        started_long_ago(node)
-        monitor = host.monitor(node, tmp_path)
-        node.links.shown = (LinkView("dc2", "dc2", LinkState.REFUSED, "another name"),)
-        monitor.look()
-        host.passed_s = 20
-        host.learn_time()
-        monitor.look()
-        (concern,) = monitor.headline().concerns
-    assert node.now_ms() - concern.since_ms == 20_000
+        skip_startup_grace(node)
+        monitor = host.start_monitor(node, tmp_path)
+        node.links.link_views = (LinkView("dc2", "dc2", LinkState.REFUSED, "another name"),)
+        monitor.run_checks()
+        host.elapsed_s = 20
+        host.sync_cluster_time()
+        monitor.run_checks()
+        (alert,) = monitor.health_summary().concerns
+    assert node.now_ms() - alert.since_ms == 20_000
 
 
-def test_a_node_gets_back_events_that_only_its_peers_still_have(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_recovers_own_events_from_peers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The events were lost because the disk was replaced or a power failure truncated the file."""
-    host = Host()
+    host = FakeHost()
     with LocalNode() as node:
-        own, status = node.member.id, node.status()
-        lost = Event(own, NOW_MS - HOUR_MS, "node1", "disk-failed", Level.BAD, "node1", "node1 has ended")
-        monitor = host.monitor(node, tmp_path)
-        host.learn_time()
-        for told in (Told(), Told((lost,))):  # the peer sends the event once it learns that this node lacks it
-            heard = peer(Report(known={own: lost.at_ms}, told=told, now_ms=NOW_MS))
-            monkeypatch.setattr(node, "status", lambda heard=heard: replace(status, peers=(heard,)))
-            monitor.look()
+        own_id, status = node.member.id, node.status()
+        lost = ClusterEvent(
+            own_id, NOW_MS - HOUR_MS, "node1", "disk-failed", HealthLevel.BAD, "node1", "node1 has ended"
+        )
+        monitor = host.start_monitor(node, tmp_path)
+        host.sync_cluster_time()
+        # The peer sends the event once it learns that this node lacks it.
+        for batch in (EventBatch(), EventBatch((lost,))):
+            peer_view = make_peer(HealthReport(latest_event_ms={own_id: lost.at_ms}, event_batch=batch, now_ms=NOW_MS))
+            monkeypatch.setattr(node, "status", lambda peer_view=peer_view: replace(status, peers=(peer_view,)))
+            monitor.run_checks()
         assert [event.kind for event in monitor.events(0, 0)] == ["disk-failed", "started"]
 
 
-@pytest.mark.parametrize("heard_before", [Report(now_ms=1), None], ids=["peers have reported", "soon after a start"])
-def test_the_others_say_that_a_node_ended_because_its_disk_failed(
-    heard_before: Report | None, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    "earlier_report", [HealthReport(now_ms=1), None], ids=["peers have reported", "soon after a start"]
+)
+def test_peers_report_disk_failure_of_exited_node(
+    earlier_report: HealthReport | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node's last report arrives just before its connection breaks."""
     with LocalNode() as failing:
-        heard = replace(failing.status(), peers=(peer(heard_before),))
-        monkeypatch.setattr(failing, "status", lambda: heard)
-        monitor = Monitor(failing, 2)
-        monitor.fail("write: Input/output error")
-        last = decode_report(monitor.report)
+        failing_status = replace(failing.status(), peers=(make_peer(earlier_report),))
+        monkeypatch.setattr(failing, "status", lambda: failing_status)
+        monitor = ClusterMonitor(failing, 2)
+        monitor.record_disk_failure("write: Input/output error")
+        last_report = decode_report(monitor.report)
     with LocalNode() as node:
-        status, monitor = replace(node.status(), uptime_ms=HOUR_MS), Monitor(node, node.member.id)
-        gone = peer(last, connected=False)
-        monkeypatch.setattr(node, "status", lambda: replace(status, peers=(gone,)))
-        monitor.look()
-        headline = monitor.headline()
-    assert "has exited because its disk failed (write: Input/output error)" in headline.text
-    assert headline.concerns[0].runbook == "a-lost-node"
+        status, monitor = replace(node.status(), uptime_ms=HOUR_MS), ClusterMonitor(node, node.member.id)
+        disconnected_peer = make_peer(last_report, connected=False)
+        monkeypatch.setattr(node, "status", lambda: replace(status, peers=(disconnected_peer,)))
+        monitor.run_checks()
+        summary = monitor.health_summary()
+    assert "has exited because its disk failed (write: Input/output error)" in summary.text
+    assert summary.concerns[0].runbook == "a-lost-node"
     assert "disk-failed" in {event.kind for event in monitor.events(0, 0)}
 
 
-def counting(monitor: Monitor) -> list[None]:
+def track_checks(monitor: ClusterMonitor) -> list[None]:
     """Instruments `monitor` and returns a list that grows by one item for each health check."""
-    looks: list[None] = []
-    look = monitor.look
+    checks: list[None] = []
+    run_checks = monitor.run_checks
 
-    def counted() -> None:
-        looks.append(None)
-        look()
+    def counting_run_checks() -> None:
+        checks.append(None)
+        run_checks()
 
-    monitor.look = counted  # type: ignore[method-assign]
-    return looks
+    monitor.run_checks = counting_run_checks  # type: ignore[method-assign]
+    return checks
 
 
-def test_an_idle_node_is_looked_at_now_and_then_and_at_once_when_something_changes() -> None:
-    time = Time()
+def test_checks_run_rarely_unless_state_changes() -> None:
+    time = FakeClock()
     with LocalNode() as node:
-        monitor = Monitor(node, node.member.id, around=time.surroundings())
-        looks = counting(monitor)
+        monitor = ClusterMonitor(node, node.member.id, env=time.runtime_env())
+        checks = track_checks(monitor)
 
-        def seconds(number: int, signs: object) -> int:
-            looks.clear()
-            for _ in range(number):
+        def count_checks(seconds: int, fingerprint: object) -> int:
+            checks.clear()
+            for _ in range(seconds):
                 time.now_s += 1
-                monitor.look_if_due(signs)
-            return len(looks)
+                monitor.run_checks_if_due(fingerprint)
+            return len(checks)
 
-        seconds(1, "one leads")
-        assert seconds(20, "one leads") == 4
-        assert seconds(1, "another leads") == 1
-        monitor.note("reload", "the configuration was reloaded")
-        assert seconds(1, "another leads") == 1
-        monitor.headline()
-        assert seconds(5, "another leads") == 5, "a health query must raise the check rate"
+        count_checks(1, "one leads")
+        assert count_checks(20, "one leads") == 4
+        assert count_checks(1, "another leads") == 1
+        monitor.queue_event("reload", "the configuration was reloaded")
+        assert count_checks(1, "another leads") == 1
+        monitor.health_summary()
+        assert count_checks(5, "another leads") == 5, "a health query must raise the check rate"
 
 
-def test_while_somebody_looks_at_a_page_all_nodes_measure_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    time = Time()
+def test_viewing_web_ui_raises_peer_check_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    time = FakeClock()
     with LocalNode() as node:
-        status, monitor = node.status(), Monitor(node, node.member.id, around=time.surroundings())
-        monitor.headline()
-        monitor.look()
-        shown = decode_report(monitor.report)
-        assert shown is not None
-        assert shown.watched
-        other = Monitor(node, 2, around=time.surroundings())
-        looked = counting(other)
-        for report, looks in ((shown, 4), (replace(shown, watched=False), 0)):
-            heard = peer(report)
-            monkeypatch.setattr(node, "status", lambda heard=heard: replace(status, peers=(heard,)))
-            other.look()
-            looked.clear()
+        status, monitor = node.status(), ClusterMonitor(node, node.member.id, env=time.runtime_env())
+        monitor.health_summary()
+        monitor.run_checks()
+        watched_report = decode_report(monitor.report)
+        assert watched_report is not None
+        assert watched_report.watched
+        peer_monitor = ClusterMonitor(node, 2, env=time.runtime_env())
+        checks = track_checks(peer_monitor)
+        for report, expected_checks in ((watched_report, 4), (replace(watched_report, watched=False), 0)):
+            peer_view = make_peer(report)
+            monkeypatch.setattr(node, "status", lambda peer_view=peer_view: replace(status, peers=(peer_view,)))
+            peer_monitor.run_checks()
+            checks.clear()
             for _ in range(4):
                 time.now_s += 1
-                other.look_if_due(None)
-            assert len(looked) == looks
+                peer_monitor.run_checks_if_due(None)
+            assert len(checks) == expected_checks

@@ -15,14 +15,14 @@ YEAR_MS = 365 * 24 * HOUR_MS
 HOLD_MS = bounds.CLOCK_HOLD_MS
 
 
-class Host:
+class SimulatedHost:
     """A node's simulated clocks and its view of the cluster time. Times are in milliseconds after `EPOCH_MS`."""
 
     def __init__(
         self, replicated_ms: int | None = 0, *, monotonic_ms: int = 5_000, jumped_ms: int = 0, restored: bool = False
     ) -> None:
         self.monotonic_ms, self.jumped_ms = monotonic_ms, jumped_ms
-        self.began_ms = monotonic_ms
+        self.start_ms = monotonic_ms
         self.clock = ClusterClock(
             monotonic_ms=lambda: self.monotonic_ms,
             wall_ms=self.wall_ms,
@@ -32,43 +32,43 @@ class Host:
         self.clock.peer_offsets = lambda: [0, 0]
 
     def wall_ms(self) -> int:
-        return EPOCH_MS + self.monotonic_ms - self.began_ms + self.jumped_ms
+        return EPOCH_MS + self.monotonic_ms - self.start_ms + self.jumped_ms
 
     @property
     def now(self) -> int:
         return self.clock.now_ms() - EPOCH_MS
 
-    def passes(self, ms: int, *, leads: bool = True, step_ms: int = 1_000) -> int:
+    def advance(self, ms: int, *, is_leader: bool = True, step_ms: int = 1_000) -> int:
         """Advances the clocks by `ms`, with one housekeeping update per step. Returns the cluster time."""
         for _ in range(ms // step_ms):
             self.monotonic_ms += step_ms
-            self.look(leads=leads)
+            self.update(is_leader=is_leader)
         return self.now
 
-    def look(self, *, leads: bool = True) -> None:
-        if leads:
-            self.said_ms = self.clock.lead()
+    def update(self, *, is_leader: bool = True) -> None:
+        if is_leader:
+            self.proposed_ms = self.clock.advance_as_leader()
         else:
-            self.clock.follow()
+            self.clock.update_as_follower()
 
-    def hears(self, ms: int, *, said: bool = True) -> None:
-        self.clock.observe(EPOCH_MS + ms, said=said)
+    def observe(self, ms: int, *, from_leader: bool = True) -> None:
+        self.clock.observe(EPOCH_MS + ms, from_leader=from_leader)
 
 
-def leader() -> Host:
-    host = Host(None)
-    host.look()
-    host.hears(host.said_ms - EPOCH_MS)
+def make_leader() -> SimulatedHost:
+    host = SimulatedHost(None)
+    host.update()
+    host.observe(host.proposed_ms - EPOCH_MS)
     assert host.now == 0
     return host
 
 
-def test_a_new_cluster_takes_the_time_of_its_leader() -> None:
-    host = Host(None, jumped_ms=77)
+def test_new_cluster_adopts_leader_wall_clock() -> None:
+    host = SimulatedHost(None, jumped_ms=77)
     assert host.now == 77, "the local clock is used until a leader proposes a time"
-    host.look()
-    assert host.said_ms == EPOCH_MS + 77
-    host.passes(10_000)
+    host.update()
+    assert host.proposed_ms == EPOCH_MS + 77
+    host.advance(10_000)
     assert host.now == 10_077
 
 
@@ -95,116 +95,119 @@ def test_a_new_cluster_takes_the_time_of_its_leader() -> None:
         (-3 * HOUR_MS, HOLD_MS + HOUR_MS, HOLD_MS + HOUR_MS // 2),
     ],
 )
-def test_the_leaders_wall_clock_jumps(jump_ms: int, after_ms: int, expected_ms: int) -> None:
-    host = leader()
+def test_cluster_time_follows_leader_clock_jump_gradually(jump_ms: int, after_ms: int, expected_ms: int) -> None:
+    host = make_leader()
     host.jumped_ms += jump_ms
     assert host.now == 0, "a jump must not be followed immediately"
-    now_ms = host.passes(after_ms)
+    now_ms = host.advance(after_ms)
     assert abs(now_ms - expected_ms) <= 1_000, now_ms - expected_ms
 
 
 @pytest.mark.parametrize("jump_ms", [288_000, -288_000, 5 * HOUR_MS, -5 * HOUR_MS])
-def test_the_time_never_goes_back_and_no_flow_loses_more_than_half_of_its_life(jump_ms: int) -> None:
-    host = leader()
+def test_cluster_time_runs_between_half_and_double_speed(jump_ms: int) -> None:
+    host = make_leader()
     host.jumped_ms += jump_ms
     before = host.now
-    while abs(host.clock.offset_ms) > bounds.CLOCK_STEP_MS:
-        now = host.passes(1_000)
+    while abs(host.clock.offset_ms) > bounds.CLOCK_SLEW_OFFSET_MAX_MS:
+        now = host.advance(1_000)
         assert 500 <= now - before <= 2_000
         before = now
-        assert host.clock.alarm or abs(host.clock.offset_ms) < bounds.CLOCK_NEAR_MS
-    host.passes(2_000)
+        assert host.clock.alarm or abs(host.clock.offset_ms) < bounds.CLOCK_JUMP_THRESHOLD_MS
+    host.advance(2_000)
     assert not host.clock.alarm
 
 
-def test_a_jump_that_is_undone_leaves_no_trace() -> None:
-    host = leader()
+def test_reverted_clock_jump_has_no_effect() -> None:
+    host = make_leader()
     host.jumped_ms += 288_000
-    assert host.passes(200_000) == 200_000
+    assert host.advance(200_000) == 200_000
     host.jumped_ms -= 288_000
-    assert host.passes(200_000) == 400_000
+    assert host.advance(200_000) == 400_000
     assert not host.clock.alarm
 
 
-def test_a_clock_that_goes_to_and_fro_is_not_followed() -> None:
-    host = leader()
-    for turn in range(40):
-        host.jumped_ms = 288_000 if turn % 2 else -288_000
-        host.passes(100_000)
+def test_oscillating_clock_is_not_followed() -> None:
+    host = make_leader()
+    for step in range(40):
+        host.jumped_ms = 288_000 if step % 2 else -288_000
+        host.advance(100_000)
     assert host.now == 4_000_000
     assert host.clock.jumps == 40
 
 
-def test_an_operator_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_clock_jump_raises_alarm_and_logs(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    host = leader()
+    host = make_leader()
     host.jumped_ms -= 288_000
-    host.passes(10_000)
+    host.advance(10_000)
     assert host.clock.alarm == (
-        "the clock of this host is 4.8 min behind the cluster time: flows expire by the cluster time, which will follow the leader's clock in 4.85 min if the offset stays stable; check NTP on this host"
+        "the clock of this host is 4.8 min behind the cluster time: flows expire by the cluster time, "
+        "which will follow the leader's clock in 4.85 min if the offset stays stable; check NTP on this host"
     )
     assert (host.clock.jumps, host.clock.offset_ms) == (1, -288_000)
-    host.passes(HOLD_MS)
+    host.advance(HOLD_MS)
     assert "runs half as fast until they agree" in host.clock.alarm
-    host.passes(600_000)
+    host.advance(600_000)
     assert not host.clock.alarm
     assert [record.levelname for record in caplog.records] == ["WARNING", "INFO", "INFO"]
     assert "close to the cluster time again" in caplog.text
     assert "will run half as fast until they agree" in caplog.messages[2]
 
 
-def test_a_follower_goes_by_what_the_leader_says() -> None:
-    host = Host(0, jumped_ms=-288_000)
-    host.hears(50_000)
+def test_follower_uses_leader_time() -> None:
+    host = SimulatedHost(0, jumped_ms=-288_000)
+    host.observe(50_000)
     assert host.now == 50_000
-    assert host.passes(10_000, leads=False) == 60_000
+    assert host.advance(10_000, is_leader=False) == 60_000
     assert "4.97 min behind the cluster time" not in host.clock.alarm
-    assert "behind the cluster time" in host.clock.alarm, "a follower raises the alarm too, because it may become leader"
-    host.hears(59_900)
+    assert "behind the cluster time" in host.clock.alarm, (
+        "a follower raises the alarm too, because it may become leader"
+    )
+    host.observe(59_900)
     assert host.now == 60_000, "a follower waits for a slightly slower leader instead of going back"
-    host.passes(1_000, leads=False)
+    host.advance(1_000, is_leader=False)
     assert host.now == 60_990, "after a late CLOCK entry, the local time counts, minus the possible drift"
-    host.hears(200_000)
-    host.hears(65_000)
-    host.passes(1_000, leads=False)
+    host.observe(200_000)
+    host.observe(65_000)
+    host.advance(1_000, is_leader=False)
     assert host.now == 200_000, "a follower pauses its time for a leader that is far behind"
 
 
-def test_a_late_clock_does_not_put_a_node_behind() -> None:
+def test_delayed_clock_entry_does_not_set_node_back() -> None:
     """After a pause, the messages that were queued in the socket carry old times."""
-    host = Host(0)
-    for turn in range(1, 7):
-        host.passes(10_000, leads=False)
-        host.hears(turn * 10_000 - (1_700 if turn == 4 else 5))
-    host.look()
-    assert 0 <= 60_000 - (host.said_ms - EPOCH_MS) <= 100
+    host = SimulatedHost(0)
+    for step in range(1, 7):
+        host.advance(10_000, is_leader=False)
+        host.observe(step * 10_000 - (1_700 if step == 4 else 5))
+    host.update()
+    assert 0 <= 60_000 - (host.proposed_ms - EPOCH_MS) <= 100
     assert not host.clock.alarm
 
 
-def test_a_node_that_leads_soon_after_its_start_makes_up_for_what_it_missed_without_an_alarm() -> None:
-    host = Host(0, jumped_ms=19_000)
-    host.hears(12_000)
-    host.look()
-    assert host.said_ms - EPOCH_MS == 12_000
-    assert host.passes(10_000) == 28_200, "7 s behind: 6 s are corrected at double speed, and the last one is slewed"
+def test_recently_started_leader_catches_up_without_alarm() -> None:
+    host = SimulatedHost(0, jumped_ms=19_000)
+    host.observe(12_000)
+    host.update()
+    assert host.proposed_ms - EPOCH_MS == 12_000
+    assert host.advance(10_000) == 28_200, "7 s behind: 6 s are corrected at double speed, and the last one is slewed"
     assert not host.clock.alarm
 
 
-def test_a_new_leader_goes_on_from_the_replicated_time() -> None:
-    host = Host(0, jumped_ms=7 * HOUR_MS)
-    host.hears(50_000)
-    host.passes(5_000, leads=False)
-    host.look()
-    assert host.said_ms - EPOCH_MS == 55_000, "a new leader must not adopt its own incorrect wall clock"
-    assert host.passes(60_000) == 115_000
+def test_new_leader_continues_from_replicated_time() -> None:
+    host = SimulatedHost(0, jumped_ms=7 * HOUR_MS)
+    host.observe(50_000)
+    host.advance(5_000, is_leader=False)
+    host.update()
+    assert host.proposed_ms - EPOCH_MS == 55_000, "a new leader must not adopt its own incorrect wall clock"
+    assert host.advance(60_000) == 115_000
     assert "ahead of the cluster time" in host.clock.alarm
 
 
-def test_a_leader_that_was_deposed_takes_the_new_leaders_time() -> None:
-    host = leader()
-    host.passes(10_000)
-    host.look(leads=False)
-    host.hears(30_000)
+def test_deposed_leader_adopts_new_leader_time() -> None:
+    host = make_leader()
+    host.advance(10_000)
+    host.update(is_leader=False)
+    host.observe(30_000)
     assert host.now == 30_000
 
 
@@ -216,138 +219,138 @@ def test_a_leader_that_was_deposed_takes_the_new_leaders_time() -> None:
         (-9 * HOUR_MS, 0),  # a wall clock behind the replicated time must have jumped
     ],
 )
-def test_a_cluster_that_was_down(down_ms: int, expected_ms: int) -> None:
-    host = Host(0, jumped_ms=down_ms)
-    host.hears(0, said=False)  # log replay
+def test_cluster_time_steps_forward_after_downtime(down_ms: int, expected_ms: int) -> None:
+    host = SimulatedHost(0, jumped_ms=down_ms)
+    host.observe(0, from_leader=False)  # log replay
     assert host.now == expected_ms, "a follower needs this time to stamp writes before a leader has sent one"
-    host.look()
+    host.update()
     assert host.now == expected_ms
     assert bool(host.clock.alarm) == (down_ms < 0)
 
 
-def test_a_follower_that_has_just_started_raises_no_alarm() -> None:
-    host = Host(0, jumped_ms=9 * HOUR_MS)
-    host.passes(3_000, leads=False)
+def test_newly_started_follower_raises_no_alarm() -> None:
+    host = SimulatedHost(0, jumped_ms=9 * HOUR_MS)
+    host.advance(3_000, is_leader=False)
     assert not host.clock.alarm, "without a time from a leader, the offset may be cluster downtime"
-    host.hears(9 * HOUR_MS + 3_000)
-    host.passes(9_000, leads=False)
+    host.observe(9 * HOUR_MS + 3_000)
+    host.advance(9_000, is_leader=False)
     assert not host.clock.alarm
     host.jumped_ms = 0
-    host.passes(1_000, leads=False)
+    host.advance(1_000, is_leader=False)
     assert "9 h behind the cluster time" in host.clock.alarm
 
 
-def test_a_follower_that_catches_up_slowly_raises_no_alarm() -> None:
+def test_slow_catch_up_raises_no_alarm() -> None:
     """The follower was down for 80 s and needs 6 s to apply each 10 s of the log."""
-    host = Host(0, jumped_ms=80_000)
-    for told_ms in range(10_000, 200_000, 10_000):
-        host.hears(min(told_ms, host.monotonic_ms - host.began_ms + host.jumped_ms))
-        host.passes(6_000, leads=False)
+    host = SimulatedHost(0, jumped_ms=80_000)
+    for entry_ms in range(10_000, 200_000, 10_000):
+        host.observe(min(entry_ms, host.monotonic_ms - host.start_ms + host.jumped_ms))
+        host.advance(6_000, is_leader=False)
         assert not host.clock.alarm
 
 
-def test_what_another_nodes_log_tells_of_the_time_before_is_not_the_time() -> None:
+def test_entries_from_before_downtime_allow_time_step() -> None:
     """The whole cluster was down. This node stopped first, and the others kept proposing times for a while."""
-    host = Host(0, jumped_ms=9 * HOUR_MS)
-    host.hears(40_000, said=False)
-    host.passes(6_000, leads=False)
+    host = SimulatedHost(0, jumped_ms=9 * HOUR_MS)
+    host.observe(40_000, from_leader=False)
+    host.advance(6_000, is_leader=False)
     assert not host.clock.alarm
-    host.look()
+    host.update()
     assert host.now == 9 * HOUR_MS + 6_000, "the time must step forward after a period without a leader"
     assert not host.clock.alarm
 
 
-def test_a_follower_that_catches_up_for_long_raises_no_alarm() -> None:
+def test_long_catch_up_raises_no_alarm() -> None:
     """The follower was down for an hour and replays that hour's CLOCK entries, one per ten seconds, within seconds."""
-    host = Host(0, jumped_ms=HOUR_MS)
-    for said_ms in range(0, HOUR_MS + 10_000, 10_000):
-        host.hears(said_ms)
+    host = SimulatedHost(0, jumped_ms=HOUR_MS)
+    for entry_ms in range(0, HOUR_MS + 10_000, 10_000):
+        host.observe(entry_ms)
         host.monotonic_ms += 30
-        if said_ms % 300_000 == 0:
-            host.look(leads=False)
+        if entry_ms % 300_000 == 0:
+            host.update(is_leader=False)
             assert not host.clock.alarm
-    host.passes(9_000, leads=False)
+    host.advance(9_000, is_leader=False)
     assert not host.clock.alarm
-    host.hears(HOUR_MS + 20_000)
-    host.passes(9_000, leads=False)
+    host.observe(HOUR_MS + 20_000)
+    host.advance(9_000, is_leader=False)
     assert not host.clock.alarm
 
 
-def test_a_node_that_restarts_in_a_living_cluster_does_not_step() -> None:
-    host = Host(0, jumped_ms=9 * HOUR_MS)
-    host.hears(40_000)  # a time from the leader, after the end of the recovered log
-    host.look()
+def test_restart_in_running_cluster_does_not_step_time() -> None:
+    host = SimulatedHost(0, jumped_ms=9 * HOUR_MS)
+    host.observe(40_000)  # a time from the leader, after the end of the recovered log
+    host.update()
     assert host.now == 40_000
     assert host.clock.alarm
 
 
-def test_an_older_time_in_a_snapshot_changes_nothing() -> None:
-    host = leader()
-    host.passes(10_000)
-    host.hears(3_000, said=False)
+def test_older_snapshot_time_is_ignored() -> None:
+    host = make_leader()
+    host.advance(10_000)
+    host.observe(3_000, from_leader=False)
     assert host.now == 10_000
 
 
-def test_a_node_that_has_just_caught_up_leads() -> None:
+def test_leader_with_stale_time_converges_at_double_speed() -> None:
     """The node has just caught up. The last CLOCK entry in its log is 9 s old, and no peer has reported a newer time.
     Fault tests reach this state with seed 71 (power-cut and others)."""
-    host = Host(0, jumped_ms=19_000)
-    host.hears(10_000)
+    host = SimulatedHost(0, jumped_ms=19_000)
+    host.observe(10_000)
     assert host.now == 10_000
-    host.look()
-    assert host.passes(5_000) == 20_000, "at most double speed, so no flow expires before half of its timeout"
+    host.update()
+    assert host.advance(5_000) == 20_000, "at most double speed, so no flow expires before half of its timeout"
     assert not host.clock.alarm
-    assert host.passes(5_000) == 28_100, "the last second is slewed"
-    host.jumped_ms += bounds.CLOCK_NEAR_MS + 1_000
-    assert host.passes(5_000) == 33_100, "a larger offset counts as a jump"
+    assert host.advance(5_000) == 28_100, "the last second is slewed"
+    host.jumped_ms += bounds.CLOCK_JUMP_THRESHOLD_MS + 1_000
+    assert host.advance(5_000) == 33_100, "a larger offset counts as a jump"
     assert host.clock.alarm
 
 
-def test_a_follower_that_has_just_caught_up_raises_no_alarm_about_the_age_of_what_it_found() -> None:
-    host = Host(0, jumped_ms=19_000)
-    for said_ms in (0, 10_000):  # catch-up delivers these entries together
-        host.hears(said_ms)
-    host.passes(1_000, leads=False)
+def test_caught_up_follower_ignores_age_of_entries() -> None:
+    host = SimulatedHost(0, jumped_ms=19_000)
+    for entry_ms in (0, 10_000):  # catch-up delivers these entries together
+        host.observe(entry_ms)
+    host.advance(1_000, is_leader=False)
     assert not host.clock.alarm
-    host.hears(20_000)
-    host.passes(1_000, leads=False)
+    host.observe(20_000)
+    host.advance(1_000, is_leader=False)
     assert not host.clock.alarm
     host.jumped_ms += 90_000
-    host.passes(9_000, leads=False)
-    host.hears(30_000)
-    host.passes(5_000, leads=False)
+    host.advance(9_000, is_leader=False)
+    host.observe(30_000)
+    host.advance(5_000, is_leader=False)
     assert "90 s ahead of the cluster time" in host.clock.alarm
 
 
-def test_a_process_knows_since_when_it_has_the_time() -> None:
+def test_first_sync_time_is_recorded() -> None:
     """After cluster downtime, this is the time that the leader stepped to. On a follower, it is the first time received
     from a leader."""
-    host = Host(0, jumped_ms=HOUR_MS)
-    assert host.clock.began_ms == 0
-    host.look()
-    host.passes(5_000)
-    assert host.clock.began_ms == EPOCH_MS + HOUR_MS
-    other = Host(0)
-    other.hears(HOUR_MS - 7_000, said=False)
-    assert other.clock.began_ms == 0, "a time from a former leader does not count"
-    other.hears(HOUR_MS)
-    other.hears(HOUR_MS + 2_000)
-    assert other.clock.began_ms == EPOCH_MS + HOUR_MS
+    host = SimulatedHost(0, jumped_ms=HOUR_MS)
+    assert host.clock.first_sync_ms == 0
+    host.update()
+    host.advance(5_000)
+    assert host.clock.first_sync_ms == EPOCH_MS + HOUR_MS
+    other = SimulatedHost(0)
+    other.observe(HOUR_MS - 7_000, from_leader=False)
+    assert other.clock.first_sync_ms == 0, "a time from a former leader does not count"
+    other.observe(HOUR_MS)
+    other.observe(HOUR_MS + 2_000)
+    assert other.clock.first_sync_ms == EPOCH_MS + HOUR_MS
 
 
 def test_starting_node_prefers_peer_time_to_own_clock() -> None:
-    host = Host(0, jumped_ms=9 * HOUR_MS)
+    host = SimulatedHost(0, jumped_ms=9 * HOUR_MS)
     host.clock.observe_peer(EPOCH_MS + 40_000)
-    assert host.passes(2_000, leads=False) == 42_000
+    assert host.advance(2_000, is_leader=False) == 42_000
 
 
-def test_implausible_jump_is_not_adopted_at_start_or_later() -> None:
-    host = Host(0, jumped_ms=YEAR_MS)
+def test_implausible_clock_jump_is_never_adopted() -> None:
+    host = SimulatedHost(0, jumped_ms=YEAR_MS)
     assert host.now == 0
-    host.look()
-    assert host.passes(2 * HOLD_MS) == 2 * HOLD_MS
+    host.update()
+    assert host.advance(2 * HOLD_MS) == 2 * HOLD_MS
     assert host.clock.alarm
-    assert host.clock.certain_correction() is None
+    assert host.clock.automatic_correction() is None
 
 
 @pytest.mark.parametrize(
@@ -360,30 +363,30 @@ def test_implausible_jump_is_not_adopted_at_start_or_later() -> None:
         (-EPOCH_MS, [], "the clock of this host is 57 years behind the cluster time"),
     ],
 )
-def test_alarm_blames_the_clock_that_others_contradict(jumped_ms: int, peers: list[int], alarm: str) -> None:
-    host = Host(0, jumped_ms=jumped_ms)
+def test_alarm_blames_clock_that_majority_contradicts(jumped_ms: int, peers: list[int], alarm: str) -> None:
+    host = SimulatedHost(0, jumped_ms=jumped_ms)
     host.clock.peer_offsets = lambda: peers
-    host.look()
+    host.update()
     assert host.clock.alarm.startswith(alarm)
     assert ("rocinante time set" in host.clock.alarm) == alarm.startswith("the cluster's")
 
 
-def test_restored_cluster_adopts_the_clock_in_both_directions() -> None:
-    old = Host(0, jumped_ms=YEAR_MS, restored=True)
-    old.look()
-    assert (old.now, old.clock.alarm, old.clock.certain_correction()) == (YEAR_MS, "", None)
+def test_restored_cluster_adopts_clock_in_both_directions() -> None:
+    old = SimulatedHost(0, jumped_ms=YEAR_MS, restored=True)
+    old.update()
+    assert (old.now, old.clock.alarm, old.clock.automatic_correction()) == (YEAR_MS, "", None)
     old.jumped_ms = 0
-    old.look()
-    assert old.clock.certain_correction() is None, "only the first clock is adopted"
+    old.update()
+    assert old.clock.automatic_correction() is None, "only the first clock is adopted"
 
-    ahead = Host(YEAR_MS, restored=True)
-    ahead.look()
-    assert ahead.clock.certain_correction() == (0, EPOCH_MS + YEAR_MS, EPOCH_MS)
+    ahead = SimulatedHost(YEAR_MS, restored=True)
+    ahead.update()
+    assert ahead.clock.automatic_correction() == (0, EPOCH_MS + YEAR_MS, EPOCH_MS)
 
 
-def test_correction_sets_the_time_back_and_ends_the_alarm() -> None:
-    host = Host(YEAR_MS)
-    host.passes(3_000)
-    host.clock.observe(EPOCH_MS + 3_000, said=True, corrections=1)
-    assert (host.now, host.clock.alarm, host.clock.began_ms) == (3_000, "", EPOCH_MS + 3_000)
-    assert host.passes(2_000) == 5_000
+def test_correction_sets_time_back_and_clears_alarm() -> None:
+    host = SimulatedHost(YEAR_MS)
+    host.advance(3_000)
+    host.clock.observe(EPOCH_MS + 3_000, from_leader=True, corrections=1)
+    assert (host.now, host.clock.alarm, host.clock.first_sync_ms) == (3_000, "", EPOCH_MS + 3_000)
+    assert host.advance(2_000) == 5_000

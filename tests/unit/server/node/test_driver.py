@@ -11,268 +11,274 @@ from rocinante import native
 from rocinante.errors import Unavailable
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.raft.types import Entry, EntryKind, Message, MessageType, Role
-from rocinante.server.interfaces import SessionRef
+from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry, RaftRole
+from rocinante.server.interfaces import SessionRequestId
 from rocinante.server.node.consensus import driver
-from rocinante.server.node.persistence.apply import Committed
-from rocinante.server.peers.codec import Encoded
+from rocinante.server.node.persistence.apply import CommittedEntries
+from rocinante.server.peers.codec import EncodedMessage
 from rocinante.state import command
-from rocinante.state.command import Kind, pack
-from tests.fuzz.manual_node import HandDriven
+from rocinante.state.command import CommandKind, pack_commands
+from tests.fuzz.manual_node import ManualNode
 from tests.fuzz.samples import PEER, THIRD, raft_message
 
 
-class Answers:
+class AckRecorder:
     """A fake connection to the leader. It records which thread sent each acknowledgment, and checks that the WAL writer
     acknowledges only durable entries."""
 
-    def __init__(self, node: HandDriven, *, works: bool = True) -> None:
-        self.by_disk: list[int] = []
-        self.by_driver: list[int] = []
-        self.woken = 0
+    def __init__(self, node: ManualNode, *, can_send: bool = True) -> None:
+        self.sent_by_wal_writer: list[int] = []
+        self.sent_by_driver: list[int] = []
+        self.wakeups = 0
         self._node = node
-        self._works = works
-        node.node.replica.transport.prepare = self._prepare  # type: ignore[method-assign]
+        self._can_send = can_send
+        node.node.replica.transport.prepare_send = self._prepare  # type: ignore[method-assign]
         node.node.replica.transport.send = self._send  # type: ignore[method-assign]
-        node.node.replica.driver._call_soon = self._wake  # type: ignore[assignment, method-assign]
+        node.node.replica.driver._call_threadsafe = self._wake  # type: ignore[assignment, method-assign]
 
     def _prepare(self, message: Message) -> Callable[[], bool]:
         def send() -> bool:
             assert self._node.node.engine.log.load().entries[-1].index >= message.log_index
-            if self._works:
-                self.by_disk.append(message.log_index)
-            return self._works
+            if self._can_send:
+                self.sent_by_wal_writer.append(message.log_index)
+            return self._can_send
 
         return send
 
     def _send(self, message: Message) -> bool:
         if message.type is MessageType.APPEND_RESPONSE:
-            self.by_driver.append(message.log_index)
+            self.sent_by_driver.append(message.log_index)
         return True
 
     def _wake(self, *_: object) -> None:
-        self.woken += 1
+        self.wakeups += 1
 
 
-def append(index: int) -> pb.PeerMessage:
+def append_message(index: int) -> pb.PeerMessage:
     entries = [pb.LogEntryFrame(index=index, term=2)]
     return raft_message(MessageType.APPEND, log_index=index - 1, log_term=2, entries=entries, commit=2)
 
 
-@pytest.mark.parametrize("works", [True, False], ids=["", "connection busy"])
-def test_the_disk_thread_answers_the_leader(works: bool) -> None:
-    with HandDriven.follower() as node:
-        answers = Answers(node, works=works)
+@pytest.mark.parametrize("can_send", [True, False], ids=["", "connection busy"])
+def test_wal_writer_sends_append_acks(can_send: bool) -> None:
+    with ManualNode.follower() as node:
+        acks = AckRecorder(node, can_send=can_send)
         for index in (4, 5, 6):
-            node.feed(append(index))
+            node.feed(append_message(index))
         sent = [4, 5, 6]
-        assert (answers.by_disk, answers.by_driver) == ((sent, []) if works else ([], sent))
-        assert answers.woken == (0 if works else 3)
+        assert (acks.sent_by_wal_writer, acks.sent_by_driver) == ((sent, []) if can_send else ([], sent))
+        assert acks.wakeups == (0 if can_send else 3)
         assert node.core.log.persisted == 6
-        assert not node.node.replica.driver._answers._prepared
+        assert not node.node.replica.driver._pending_acks._prepared
 
 
-@pytest.mark.parametrize("waits", [True, False], ids=["client waiting", "no client waiting"])
-def test_a_slow_disk_does_not_keep_a_client_waiting_for_the_next_tick(waits: bool) -> None:
+@pytest.mark.parametrize("client_waits", [True, False], ids=["client waiting", "no client waiting"])
+def test_slow_wal_write_wakes_driver_for_waiting_client(client_waits: bool) -> None:
     """The other nodes commit the entry before this node has written it to disk."""
-    with HandDriven.follower() as node:
-        answers, replica = Answers(node), node.node.replica
-        if waits:
+    with ManualNode.follower() as node:
+        acks, replica = AckRecorder(node), node.node.replica
+        if client_waits:
             replica.applied.wait(4, 1e12)
-        entry = Entry(4, 2, EntryKind.NORMAL, b"")
+        entry = RaftEntry(4, 2, EntryKind.NORMAL, b"")
         replica.ingress.put_messages([Message(MessageType.APPEND, node.core.id, PEER, 2, 3, 2, (entry,), 2)], [])
-        replica.driver._one_turn()
+        replica.driver._run_iteration()
         replica.ingress.put_messages([Message(MessageType.APPEND, node.core.id, PEER, 2, 4, 2, (), 4)], [])
-        replica.driver._one_turn()
+        replica.driver._run_iteration()
         assert (node.core.log.commit, node.core.log.persisted) == (4, 3)
-        answers.woken = 0
-        replica.disk._turn()
-        assert answers.by_disk == [4]
-        assert bool(answers.woken) is waits
+        acks.wakeups = 0
+        replica.wal_writer._process_queue()
+        assert acks.sent_by_wal_writer == [4]
+        assert bool(acks.wakeups) is client_waits
 
 
-def test_a_candidate_is_woken_for_its_own_vote() -> None:
-    with HandDriven.follower() as node:
-        answers = Answers(node)
+def test_candidate_is_woken_when_own_vote_persists() -> None:
+    with ManualNode.follower() as node:
+        acks = AckRecorder(node)
         node.core.forget_leader()
         node.core.campaign()
         node.feed(raft_message(MessageType.PRE_VOTE_RESPONSE, term=3))
-        assert node.core.role is Role.CANDIDATE
-        assert answers.woken
-        assert not answers.by_disk
+        assert node.core.role is RaftRole.CANDIDATE
+        assert acks.wakeups
+        assert not acks.sent_by_wal_writer
 
 
-def test_an_answer_that_a_leader_need_not_look_at_waits() -> None:
+def test_redundant_append_ack_does_not_wake_leader() -> None:
     """The second follower's acknowledgment is redundant once the first one has committed the entry."""
-    with HandDriven.leader() as node:
-        ingress, turns = node.node.replica.ingress, []
-        ingress.on_work = lambda: turns.append(1)
+    with ManualNode.leader() as node:
+        ingress, wakeups = node.node.replica.ingress, []
+        ingress.on_work = lambda: wakeups.append(1)
         last = node.core.log.last_index
         node.feed(raft_message(MessageType.APPEND_RESPONSE, term=2, log_index=last))
-        assert ingress.settled == last
-        turns.clear()
-        answer = Message(MessageType.APPEND_RESPONSE, node.core.id, PEER, 2, log_index=last)
-        ingress.put_messages([answer], [])
-        assert not turns
+        assert ingress.settled_index == last
+        wakeups.clear()
+        response = Message(MessageType.APPEND_RESPONSE, node.core.id, PEER, 2, log_index=last)
+        ingress.put_messages([response], [])
+        assert not wakeups
         ingress.put_messages([Message(MessageType.APPEND_RESPONSE, node.core.id, PEER, 2, last, reject=True)], [])
-        assert turns
-        assert len(ingress.take().messages) == 2
+        assert wakeups
+        assert len(ingress.drain().messages) == 2
 
 
-def test_answers_to_heartbeats_wait_while_all_hold_all() -> None:
-    with HandDriven.leader() as node:
-        ingress, turns = node.node.replica.ingress, []
-        ingress.on_work = lambda: turns.append(1)
-        answer = Message(MessageType.HEARTBEAT_RESPONSE, node.core.id, PEER, 2)
-        ingress.settled, ingress.is_level = node.core.log.last_index, True
-        ingress.put_messages([answer], [])
-        assert not turns
+def test_heartbeat_responses_are_deferred_when_caught_up() -> None:
+    with ManualNode.leader() as node:
+        ingress, wakeups = node.node.replica.ingress, []
+        ingress.on_work = lambda: wakeups.append(1)
+        response = Message(MessageType.HEARTBEAT_RESPONSE, node.core.id, PEER, 2)
+        ingress.settled_index, ingress.all_caught_up = node.core.log.last_index, True
+        ingress.put_messages([response], [])
+        assert not wakeups
         ingress.put_messages([Message(MessageType.HEARTBEAT_RESPONSE, node.core.id, PEER, 2, context=1)], [])
-        assert turns, "a response that confirms reads must wake the driver"
-        ingress.take()
-        turns.clear()
-        ingress.is_level = False
-        ingress.put_messages([answer], [])
-        assert turns, "a response must wake the driver while a follower is behind"
+        assert wakeups, "a response that confirms reads must wake the driver"
+        ingress.drain()
+        wakeups.clear()
+        ingress.all_caught_up = False
+        ingress.put_messages([response], [])
+        assert wakeups, "a response must wake the driver while a follower is behind"
 
 
-class Follower:
+class IdleFollower:
     """A follower without clients that receives consecutive entries from its leader."""
 
-    def __init__(self, node: HandDriven) -> None:
+    def __init__(self, node: ManualNode) -> None:
         self._node, self.replica, self.last = node, node.node.replica, node.core.log.last_index
-        self.replica.driver._after = lambda act: act()
+        self.replica.driver._run_after = lambda callback: callback()
 
-    def get(self, entries: int = 1) -> None:
+    def receive_entries(self, entries: int = 1) -> None:
         """Delivers new entries in an append message that also commits all earlier ones."""
         before, self.last = self.last, self.last + entries
-        made = tuple(Entry(index, 2, EntryKind.NORMAL, b"") for index in range(before + 1, self.last + 1))
-        append = Message(MessageType.APPEND, self._node.core.id, PEER, 2, before, 2, made, before)
+        new_entries = tuple(RaftEntry(index, 2, EntryKind.NORMAL, b"") for index in range(before + 1, self.last + 1))
+        append = Message(MessageType.APPEND, self._node.core.id, PEER, 2, before, 2, new_entries, before)
         self.replica.ingress.put_messages([append], [])
-        self.replica.driver._one_turn()
+        self.replica.driver._run_iteration()
 
     @property
     def applied(self) -> int:
-        return self.replica.apply.applied
+        return self.replica.apply_worker.applied
 
 
-def test_a_follower_answers_the_leader_before_it_applies() -> None:
-    with HandDriven.follower() as node:
-        answers, follower = Answers(node), Follower(node)
+def test_follower_acks_before_applying() -> None:
+    with ManualNode.follower() as node:
+        acks, follower = AckRecorder(node), IdleFollower(node)
         before = follower.applied
-        for _ in range(driver._POSTPONED - 1):
-            follower.get()
-            follower.replica.disk._turn()
-        assert (follower.applied, answers.woken) == (before, 0)
-        follower.get()
+        for _ in range(driver._DEFERRED_BATCHES_MAX - 1):
+            follower.receive_entries()
+            follower.replica.wal_writer._process_queue()
+        assert (follower.applied, acks.wakeups) == (before, 0)
+        follower.receive_entries()
         assert follower.applied == before, "the WAL writer has not sent the acknowledgment yet"
-        follower.replica.disk._turn()
-        assert answers.woken == 1
-        follower.replica.driver._one_turn()
+        follower.replica.wal_writer._process_queue()
+        assert acks.wakeups == 1
+        follower.replica.driver._run_iteration()
         assert follower.applied == follower.last - 1
 
 
-def test_a_client_does_not_wait_for_the_disk() -> None:
-    with HandDriven.follower() as node:
-        follower = Follower(node)
-        follower.get()
-        follower.replica.disk._turn()
+def test_waiting_client_triggers_apply_before_wal_write() -> None:
+    with ManualNode.follower() as node:
+        follower = IdleFollower(node)
+        follower.receive_entries()
+        follower.replica.wal_writer._process_queue()
         follower.replica.applied.wait(follower.last, 1e12)
-        follower.get()
+        follower.receive_entries()
         assert follower.applied == follower.last - 1
 
 
-@pytest.mark.parametrize("waits", [True, False], ids=["client waiting", "no client waiting"])
-def test_others_on_the_host_come_first_unless_somebody_waits(waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("client_waits", [True, False], ids=["client waiting", "no client waiting"])
+def test_deferred_apply_yields_cpu_unless_client_waits(client_waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     yielded: list[int] = []
     monkeypatch.setattr(os, "sched_yield", lambda: yielded.append(1))
-    with HandDriven.follower() as node:
-        follower = Follower(node)
-        follower.get(entries=20)
-        follower.replica.disk._turn()
-        if waits:
+    with ManualNode.follower() as node:
+        follower = IdleFollower(node)
+        follower.receive_entries(entries=20)
+        follower.replica.wal_writer._process_queue()
+        if client_waits:
             follower.replica.applied.wait(follower.last, 1e12)
         before = follower.applied
         yielded.clear()
-        follower.get()
-        follower.replica.disk._turn()
-        follower.replica.driver._apply_postponed()
+        follower.receive_entries()
+        follower.replica.wal_writer._process_queue()
+        follower.replica.driver._apply_deferred()
         assert follower.applied == follower.last - 1
-        assert len(yielded) == (0 if waits else follower.applied - before)
+        assert len(yielded) == (0 if client_waits else follower.applied - before)
 
 
 @pytest.mark.parametrize(
-    ("kind", "commands", "size_bytes", "is_little"),
+    ("kind", "commands", "size_bytes", "is_inline"),
     [
-        (Kind.KV_PUT, 100, 1024, True),
-        (Kind.KV_PUT, 1000, 100, False),
-        (Kind.KV_PUT, 100, 2048, False),
-        (Kind.KV_PUT, 500, 1, True),
-        (Kind.FLOW_PUT, 1, 20_000, False),
-        (Kind.FLOW_PUT, 1, 10_000, True),
+        (CommandKind.KV_PUT, 100, 1024, True),
+        (CommandKind.KV_PUT, 1000, 100, False),
+        (CommandKind.KV_PUT, 100, 2048, False),
+        (CommandKind.KV_PUT, 500, 1, True),
+        (CommandKind.FLOW_PUT, 1, 20_000, False),
+        (CommandKind.FLOW_PUT, 1, 10_000, True),
     ],
     ids=["few puts with values", "many", "large puts", "many tiny puts", "large flow batch", "small flow batch"],
 )
-def test_the_driver_applies_itself_what_does_not_take_long(
-    kind: Kind, commands: int, size_bytes: int, is_little: bool
+def test_driver_applies_small_entries_inline(
+    kind: CommandKind, commands: int, size_bytes: int, is_inline: bool
 ) -> None:
-    data = b"".join(command.framed(kind, 1, 1 + number, 0, bytes(size_bytes)) for number in range(commands))
-    with HandDriven.follower() as node:
-        apply = node.node.replica.apply
-        assert apply._is_little(Committed((Entry(4, 2, EntryKind.NORMAL, data),), len(data))) is is_little
+    data = b"".join(command.encode_framed(kind, 1, 1 + number, 0, bytes(size_bytes)) for number in range(commands))
+    with ManualNode.follower() as node:
+        apply = node.node.replica.apply_worker
+        assert (
+            apply._can_apply_inline(CommittedEntries((RaftEntry(4, 2, EntryKind.NORMAL, data),), len(data)))
+            is is_inline
+        )
 
 
-@pytest.mark.skipif(not native.in_use, reason=native.why_not)
-@pytest.mark.parametrize(("range_end", "is_little"), [(b"", True), (b"\0", False)], ids=["single keys", "key range"])
-def test_the_driver_applies_transactions_of_single_keys_as_it_does_puts(range_end: bytes, is_little: bool) -> None:
+@pytest.mark.skipif(not native.in_use, reason=native.fallback_reason)
+@pytest.mark.parametrize(("range_end", "is_inline"), [(b"", True), (b"\0", False)], ids=["single keys", "key range"])
+def test_driver_applies_single_key_transactions_inline(range_end: bytes, is_inline: bool) -> None:
     put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"key", value=bytes(1500)))
     delete = rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=b"key", range_end=range_end))
-    bodies = [rpc_pb2.TxnRequest(success=[each]).SerializeToString() for each in (*[put] * 30, delete)]
-    data = b"".join(command.framed(Kind.KV_TXN, 1, seq, 0, body) for seq, body in enumerate(bodies, 1))
-    with HandDriven.follower() as node:
-        apply = node.node.replica.apply
-        assert apply._is_little(Committed((Entry(4, 2, EntryKind.NORMAL, data),), len(data))) is is_little
+    bodies = [rpc_pb2.TxnRequest(success=[operation]).SerializeToString() for operation in (*[put] * 30, delete)]
+    data = b"".join(command.encode_framed(CommandKind.KV_TXN, 1, seq, 0, body) for seq, body in enumerate(bodies, 1))
+    with ManualNode.follower() as node:
+        apply = node.node.replica.apply_worker
+        assert (
+            apply._can_apply_inline(CommittedEntries((RaftEntry(4, 2, EntryKind.NORMAL, data),), len(data)))
+            is is_inline
+        )
 
 
-def test_a_third_write_goes_to_the_leader_as_soon_as_the_first_has_its_outcome() -> None:
+def test_third_forward_is_sent_when_first_completes() -> None:
     """At most two forwards can be in flight. The third must not wait for the next tick."""
-    with HandDriven.follower() as node:
-        replica, sent, due = node.node.replica, list[pb.PeerMessage](), list[Callable[[], None]]()
+    with ManualNode.follower() as node:
+        replica, sent, callbacks = node.node.replica, list[pb.PeerMessage](), list[Callable[[], None]]()
         driver = replica.driver
-        replica.proposer._pause_until = 0.0
+        replica.proposer._backoff_until = 0.0
 
-        def send(to: int, frame: pb.PeerMessage | Encoded, *, urgent: bool = False) -> bool:
+        def send(to: int, frame: pb.PeerMessage | EncodedMessage, *, urgent: bool = False) -> bool:
             assert (to, urgent) == (PEER, False)
-            assert isinstance(frame, Encoded)
+            assert isinstance(frame, EncodedMessage)
             sent.extend(pb.PeerBatch.FromString(b"".join(frame.parts)).messages)
             return True
 
         replica.proposer._send_frame = send
         for seq in (1, 2, 3):
-            replica.proposer.propose(Kind.KV_PUT, [b""], SessionRef(9, seq, 0), timeout_s=60)
-            driver._one_turn()
+            replica.proposer.propose(CommandKind.KV_PUT, [b""], SessionRequestId(9, seq, 0), timeout_s=60)
+            driver._run_iteration()
         assert len(sent) == 2
-        replica.ingress.on_work = lambda: due.append(driver._one_turn)
-        entry = Entry(4, 2, EntryKind.NORMAL, pack(sent[0].forward.commands))
+        replica.ingress.on_work = lambda: callbacks.append(driver._run_iteration)
+        entry = RaftEntry(4, 2, EntryKind.NORMAL, pack_commands(sent[0].forward.commands))
         replica.ingress.put_messages([Message(MessageType.APPEND, node.core.id, PEER, 2, 3, 2, (entry,), 4)], [])
-        driver._one_turn()
-        replica.disk._turn()
-        driver._one_turn()
-        driver._apply_postponed()
+        driver._run_iteration()
+        replica.wal_writer._process_queue()
+        driver._run_iteration()
+        driver._apply_deferred()
         assert len(sent) == 2
-        for act in due:
-            act()
+        for callback in callbacks:
+            callback()
         assert len(sent) == 3
 
 
-def test_a_change_may_be_tried_again_until_the_new_leader_has_applied_what_was_there_before() -> None:
-    with HandDriven.follower() as node:  # has an uncommitted entry from the previous leader
+def test_membership_change_is_retryable_until_leader_applies() -> None:
+    with ManualNode.follower() as node:  # has an uncommitted entry from the previous leader
         core, membership = node.core, node.node.replica.membership
         core.campaign()
         node.settle()
         node.feed(raft_message(MessageType.PRE_VOTE_RESPONSE, term=3))
         node.feed(raft_message(MessageType.VOTE_RESPONSE, term=3))
-        assert core.role is Role.LEADER
+        assert core.role is RaftRole.LEADER
         with pytest.raises(Unavailable, match="has not committed an entry in its term"):
             membership.propose_remove(core, THIRD)
         node.feed(raft_message(MessageType.APPEND_RESPONSE, term=3, log_index=core.log.last_index))
@@ -283,16 +289,16 @@ def test_a_change_may_be_tried_again_until_the_new_leader_has_applied_what_was_t
         assert membership.propose_remove(core, THIRD) == (core.log.last_index, 3)
 
 
-@pytest.mark.parametrize("in_a_turn", [True, False], ids=["disabled", "stopped"])
-def test_a_node_that_leaves_ends_also_what_the_driver_has_not_seen(in_a_turn: bool) -> None:
-    with HandDriven.follower() as node:
+@pytest.mark.parametrize("in_driver_loop", [True, False], ids=["disabled", "stopped"])
+def test_leaving_node_fails_requests_still_in_ingress(in_driver_loop: bool) -> None:
+    with ManualNode.follower() as node:
         replica = node.node.replica
-        write, read = node.node.propose(Kind.KV_PUT, b""), node.node.read()
-        if in_a_turn:
-            replica.ingress.put_act(lambda: replica.switch.abandon("the node is leaving"))
-            replica.driver._one_turn()
+        write, read = node.node.propose(CommandKind.KV_PUT, b""), node.node.read()
+        if in_driver_loop:
+            replica.ingress.put_callback(lambda: replica.switch.fail_pending_requests("the node is leaving"))
+            replica.driver._run_iteration()
         else:
-            replica.switch.abandon("the node is leaving")
+            replica.switch.fail_pending_requests("the node is leaving")
         assert isinstance(write.exception(0), Unavailable)
         assert isinstance(read.exception(0), Unavailable)
-        assert replica.proposer.open == 0
+        assert replica.proposer.pending_count == 0

@@ -12,134 +12,138 @@ import pytest
 
 from rocinante import limits
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
-from rocinante.server.interfaces import Outcome
+from rocinante.server.interfaces import ProposalOutcome
 from rocinante.server.node.maintenance.cluster_clock import ClusterClock
 from rocinante.server.node.maintenance.expiry import UptimeCounter
 from rocinante.server.node.maintenance.housekeeping import Housekeeping
 from rocinante.state import command
-from rocinante.state.command import Kind
-from rocinante.state.leases import Uptime, read_uptime
+from rocinante.state.command import CommandKind
+from rocinante.state.leases import UptimeProposal, decode_uptime
 from rocinante.state.machine import StateMachine
 from rocinante.tables.flow_commands import encode_put
-from tests.unit.state.harness import copy
-from tests.unit.state.lease_driver import TERM, Leases
+from tests.unit.state.harness import copy_machine
+from tests.unit.state.lease_driver import TERM, LeaseDriver
 
 
-class Leader(Leases):
+class FakeLeader(LeaseDriver):
     """A fake leader whose proposals are applied immediately, unless it is partitioned."""
 
     def __init__(self) -> None:
         super().__init__()
         self.put(b"the first entry of its term")
         self.now_s = 1_000.0
-        self.said: list[int] = []
-        self.cut_off = False
+        self.uptimes: list[int] = []
+        self.partitioned = False
         self.counter = UptimeCounter(self.machine, self._propose, lambda: self.now_s)
 
-    def _propose(self, kind: Kind, body: bytes) -> Future[Outcome]:
-        assert kind is Kind.UPTIME
-        self.said.append(read_uptime(memoryview(body))[0].uptime_ms)
+    def _propose(self, kind: CommandKind, body: bytes) -> Future[ProposalOutcome]:
+        assert kind is CommandKind.UPTIME
+        self.uptimes.append(decode_uptime(memoryview(body))[0].uptime_ms)
         future: Future[Any] = Future()
-        if not self.cut_off:
+        if not self.partitioned:
             future.set_result(self.do(kind, body))
         return future
 
-    def lead(self, seconds: float, look_s: float = 0.25) -> None:
-        for _ in range(round(seconds / look_s)):
-            self.now_s += look_s
+    def run_for(self, seconds: float, poll_s: float = 0.25) -> None:
+        for _ in range(round(seconds / poll_s)):
+            self.now_s += poll_s
             self.counter.step()
 
 
-def test_a_lease_ends_in_time_by_the_monotonic_clock() -> None:
-    leader = Leader()
-    leader.lead(1)
+def test_lease_expires_by_monotonic_clock() -> None:
+    leader = FakeLeader()
+    leader.run_for(1)
     leader.grant(7, 10)
-    leader.lead(10)
-    assert leader.left_ms(7) > 0, "the TTL starts at the first poll after the grant"
-    leader.lead(0.5)
-    assert leader.left_ms(7) == -1
+    leader.run_for(10)
+    assert leader.remaining_ms(7) > 0, "the TTL starts at the first poll after the grant"
+    leader.run_for(0.5)
+    assert leader.remaining_ms(7) == -1
 
 
-def test_it_is_said_every_second_while_there_are_leases_and_when_one_is_renewed() -> None:
-    leader = Leader()
+def test_uptime_is_proposed_each_second_and_on_renewal() -> None:
+    leader = FakeLeader()
     leader.grant(7, 100)
-    leader.lead(3.25)
-    assert leader.said == [0, 1_000, 2_000, 3_000]
-    leader.keep(7)
-    leader.lead(0.25)
-    assert leader.said[-1] == 3_250
+    leader.run_for(3.25)
+    assert leader.uptimes == [0, 1_000, 2_000, 3_000]
+    leader.renew(7)
+    leader.run_for(0.25)
+    assert leader.uptimes[-1] == 3_250
 
 
-@pytest.mark.parametrize(("still_s", "counted_ms"), [(1.0, 1_000), (60.0, 1_250)])
-def test_a_process_that_stood_still_could_not_renew_leases(still_s: float, counted_ms: int) -> None:
-    leader = Leader()
+@pytest.mark.parametrize(("stall_s", "counted_ms"), [(1.0, 1_000), (60.0, 1_250)])
+def test_long_process_stall_barely_counts_toward_ttl(stall_s: float, counted_ms: int) -> None:
+    leader = FakeLeader()
     leader.grant(7, 10)
-    leader.lead(1.25)
-    leader.lead(still_s, look_s=still_s)
-    assert leader.said[-1] == 1_000 + counted_ms
+    leader.run_for(1.25)
+    leader.run_for(stall_s, poll_s=stall_s)
+    assert leader.uptimes[-1] == 1_000 + counted_ms
 
 
-def test_one_command_is_under_way_at_a_time_and_the_time_goes_on() -> None:
-    leader = Leader()
+def test_only_one_uptime_proposal_is_in_flight() -> None:
+    leader = FakeLeader()
     leader.grant(7, 10)
-    leader.cut_off = True
-    leader.lead(20)
-    assert leader.said == [0]
-    leader.counter._under_way = None
-    leader.cut_off = False
-    leader.lead(0.25)
-    assert leader.said == [0, 20_000]
+    leader.partitioned = True
+    leader.run_for(20)
+    assert leader.uptimes == [0]
+    leader.counter._in_flight = None
+    leader.partitioned = False
+    leader.run_for(0.25)
+    assert leader.uptimes == [0, 20_000]
 
 
-def test_the_next_leader_goes_on_from_what_was_committed() -> None:
-    old = Leader()
+def test_new_leader_continues_from_committed_uptime() -> None:
+    old = FakeLeader()
     old.grant(7, 10)
-    old.lead(5.75)
-    follower = copy(old.machine)
+    old.run_for(5.75)
+    follower = copy_machine(old.machine)
     follower.apply(follower.position.index + 1, TERM + 1, b"")
-    said: list[Uptime] = []
+    uptimes: list[UptimeProposal] = []
 
-    def propose(_kind: Kind, body: bytes) -> Future[Outcome]:
-        said.append(read_uptime(memoryview(body))[0])
+    def propose(_kind: CommandKind, body: bytes) -> Future[ProposalOutcome]:
+        uptimes.append(decode_uptime(memoryview(body))[0])
         return Future()
 
     UptimeCounter(follower, propose, lambda: 5.0).step()  # its clock is unrelated to the old leader's
-    assert said == [Uptime(TERM + 1, follower.position.index, 5_000)]
+    assert uptimes == [UptimeProposal(TERM + 1, follower.position.index, 5_000)]
 
 
 COMMANDS = 3
 FLOWS = COMMANDS * limits.EXPIRE_ROWS
-TOOK_S = 0.03
+COMMIT_LATENCY_S = 0.03
 TIMEOUT_S = 60.0
 
 
-def test_one_command_at_a_time_and_a_rest_as_long_as_it_took() -> None:
+def test_flow_expiry_pauses_between_sequential_commands() -> None:
     now_ms = time.time_ns() // 1_000_000
     state, index = StateMachine(), count(1)
     records = [
-        FlowRecord(FlowTuple(0, 6, at.to_bytes(4), 1024, b"\xc0\0\2\1", 443), updated_ms=1, deadline_ms=2)
-        for at in range(FLOWS)
+        FlowRecord(FlowTuple(0, 6, number.to_bytes(4), 1024, b"\xc0\0\2\1", 443), updated_ms=1, deadline_ms=2)
+        for number in range(FLOWS)
     ]
     for batch in encode_batch(records):
-        state.apply(next(index), 1, command.pack([command.encode(Kind.FLOW_PUT, 0, 0, 0, encode_put("dc1", batch))]))
-    begun: list[float] = []
-    done: list[float] = []
-    gone = threading.Event()
+        state.apply(
+            next(index),
+            1,
+            command.pack_commands([command.encode_command(CommandKind.FLOW_PUT, 0, 0, 0, encode_put("dc1", batch))]),
+        )
+    proposed_at: list[float] = []
+    committed_at: list[float] = []
+    all_expired = threading.Event()
 
-    def propose(kind: Kind, body: bytes) -> Future[Outcome]:
-        assert kind is Kind.FLOW_EXPIRE
-        assert len(begun) == len(done), "another command is still in flight"
-        begun.append(time.monotonic())
+    def propose(kind: CommandKind, body: bytes) -> Future[ProposalOutcome]:
+        assert kind is CommandKind.FLOW_EXPIRE
+        assert len(proposed_at) == len(committed_at), "another command is still in flight"
+        proposed_at.append(time.monotonic())
         future: Future[Any] = Future()  # the result is unused
 
         def commit() -> None:
-            state.apply(next(index), 1, command.pack([command.encode(kind, 0, 0, 0, body)]))
-            done.append(time.monotonic())
+            state.apply(next(index), 1, command.pack_commands([command.encode_command(kind, 0, 0, 0, body)]))
+            committed_at.append(time.monotonic())
             future.set_result(None)
-            if len(done) == COMMANDS:
-                gone.set()
+            if len(committed_at) == COMMANDS:
+                all_expired.set()
 
-        threading.Timer(TOOK_S, commit).start()
+        threading.Timer(COMMIT_LATENCY_S, commit).start()
         return future
 
     clock = ClusterClock(
@@ -148,15 +152,15 @@ def test_one_command_at_a_time_and_a_rest_as_long_as_it_took() -> None:
         replicated_ms=now_ms,
     )
     housekeeping = Housekeeping(
-        state, clock, propose=propose, leads=lambda: True, tell_peers=lambda: None, check_room=lambda: None,
+        state, clock, propose=propose, is_leader=lambda: True, broadcast_info=lambda: None, check_quotas=lambda: None,
         keep_revisions=lambda: 0,
     )  # fmt: skip
     housekeeping.start()
     try:
-        assert gone.wait(TIMEOUT_S)
+        assert all_expired.wait(TIMEOUT_S)
     finally:
         housekeeping.stop(TIMEOUT_S)
-    assert state.flows_count() == 0
-    rests = [after - before for before, after in zip(done, begun[1:], strict=False)]
-    assert len(rests) == COMMANDS - 1
-    assert min(rests) >= 0.9 * TOOK_S
+    assert state.count_flow_records() == 0
+    pauses = [after - before for before, after in zip(committed_at, proposed_at[1:], strict=False)]
+    assert len(pauses) == COMMANDS - 1
+    assert min(pauses) >= 0.9 * COMMIT_LATENCY_S

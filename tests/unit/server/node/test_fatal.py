@@ -10,49 +10,49 @@ import pytest
 
 from rocinante.errors import EXIT_STORAGE, StorageError
 from rocinante.server.node import bounds, fatal
-from rocinante.server.node.fatal import die
+from rocinante.server.node.fatal import abort_process
 
 
-class Ended(BaseException):
+class ProcessExit(BaseException):
     """Raised instead of exiting the process."""
 
 
 @pytest.fixture(autouse=True)
-def stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    def end(status: int) -> None:
-        raise Ended(status)
+def intercept_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fake_exit(status: int) -> None:
+        raise ProcessExit(status)
 
-    monkeypatch.setattr(os, "_exit", end)
+    monkeypatch.setattr(os, "_exit", fake_exit)
     monkeypatch.setattr(logging, "shutdown", lambda: None)
-    monkeypatch.setattr(fatal, "_speakers", [])
+    monkeypatch.setattr(fatal, "_failure_callbacks", [])
 
 
-def test_the_peers_are_told_why() -> None:
-    said: list[str] = []
-    fatal.at_failure(lambda error: said.append(str(error)))
-    with pytest.raises(Ended, match=str(EXIT_STORAGE)):
-        die(StorageError("disk is unavailable"))
-    assert said == ["disk is unavailable"]
+def test_failure_callbacks_receive_error() -> None:
+    messages: list[str] = []
+    fatal.register_failure_callback(lambda error: messages.append(str(error)))
+    with pytest.raises(ProcessExit, match=str(EXIT_STORAGE)):
+        abort_process(StorageError("disk is unavailable"))
+    assert messages == ["disk is unavailable"]
 
 
-def test_a_hanging_disk_does_not_hold_the_end_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bounds, "LAST_WORDS_S", 0.01)
-    hangs = threading.Event()
+def test_hanging_callback_does_not_block_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bounds, "FAILURE_NOTIFY_TIMEOUT_S", 0.01)
+    release = threading.Event()
 
     def wait(_error: Exception) -> None:
-        hangs.wait()
+        release.wait()
 
-    fatal.at_failure(wait)
-    with pytest.raises(Ended, match=str(EXIT_STORAGE)):
-        die(StorageError("disk is hanging"))
-    hangs.set()
+    fatal.register_failure_callback(wait)
+    with pytest.raises(ProcessExit, match=str(EXIT_STORAGE)):
+        abort_process(StorageError("disk is hanging"))
+    release.set()
 
 
-def test_the_node_ends_also_where_the_system_gives_no_more_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(_thread: threading.Thread) -> None:
+def test_node_exits_when_thread_creation_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_start(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    fatal.at_failure(lambda _error: None)
-    monkeypatch.setattr(threading.Thread, "start", refuse)
-    with pytest.raises(Ended, match=str(EXIT_STORAGE)):
-        die(StorageError("disk is unavailable"))
+    fatal.register_failure_callback(lambda _error: None)
+    monkeypatch.setattr(threading.Thread, "start", fail_start)
+    with pytest.raises(ProcessExit, match=str(EXIT_STORAGE)):
+        abort_process(StorageError("disk is unavailable"))

@@ -7,79 +7,79 @@ from itertools import product
 import pytest
 
 from rocinante.raft.types import Message, MessageType, Ready
-from rocinante.server.node.consensus.pending_acks import Answers, Send
+from rocinante.server.node.consensus.pending_acks import PendingAcks, PreparedSend
 
-ANSWER = Message(MessageType.APPEND_RESPONSE, to=2, sender=1, term=1)
+ACK = Message(MessageType.APPEND_RESPONSE, to=2, sender=1, term=1)
 
 
-class Disk:
+class AckHarness:
     """Simulates a driver and its WAL writer. Each `Ready` has one message, and the test chooses which thread runs
     next."""
 
-    def __init__(self, *, works: bool = True) -> None:
-        self.answers = Answers()
-        self.under_way: list[Ready] = []
+    def __init__(self, *, can_send: bool = True) -> None:
+        self.acks = PendingAcks()
+        self.in_flight: list[Ready] = []
         self.durable = 0
-        self.by_disk: list[int] = []
-        self.by_driver: list[int] = []
-        self._works = works
+        self.sent_by_wal_writer: list[int] = []
+        self.sent_by_driver: list[int] = []
+        self._can_send = can_send
         self._number = 0
 
-    def put(self) -> Ready:
+    def submit_ready(self) -> Ready:
         self._number += 1
-        ready = Ready(self._number, messages_after_persist=[ANSWER])
-        self.answers.await_disk()
-        self.under_way.append(ready)
+        ready = Ready(self._number, messages_after_persist=[ACK])
+        self.acks.add_inflight()
+        self.in_flight.append(ready)
         return ready
 
     def prepare(self, ready: Ready) -> None:
-        def prepared(_message: Message) -> Send:
+        def prepare_send(_message: Message) -> PreparedSend:
             def send() -> bool:
                 assert ready.number <= self.durable, "an acknowledgment was sent before its entries were durable"
-                if self._works:
-                    self.by_disk.append(ready.number)
-                return self._works
+                if self._can_send:
+                    self.sent_by_wal_writer.append(ready.number)
+                return self._can_send
 
             return send
 
-        self.answers.prepare(ready, prepared)
+        self.acks.prepare_acks(ready, prepare_send)
 
     def write(self) -> bool:
         """Persists all in-flight writes. Returns whether the driver is woken."""
-        readys, self.under_way = self.under_way, []
+        readys, self.in_flight = self.in_flight, []
         self.durable = readys[-1].number if readys else self.durable
-        return bool(readys) and self.answers.written(readys)
+        return bool(readys) and self.acks.on_written(readys)
 
-    def turn(self, *, needs_unsent: bool = True, needs_all: bool = False) -> bool:
-        for ready in self.answers.take():
+    def run_driver(self, *, on_unsent: bool = True, on_any_write: bool = False) -> bool:
+        for ready in self.acks.take_completed():
             assert ready.number <= self.durable
-            self.by_driver += [ready.number] * len(ready.messages_after_persist)
-        return self.answers.rest(needs_unsent=needs_unsent, needs_all=needs_all)
+            self.sent_by_driver += [ready.number] * len(ready.messages_after_persist)
+        return self.acks.set_wakeup_conditions(on_unsent=on_unsent, on_any_write=on_any_write)
 
 
-@pytest.mark.parametrize("works", [True, False], ids=["", "connection busy"])
+@pytest.mark.parametrize("can_send", [True, False], ids=["", "connection busy"])
 @pytest.mark.parametrize("steps", list(product("pwt", repeat=4)), ids="".join)
-def test_each_answer_goes_out_once_and_only_when_it_is_true(steps: tuple[str, ...], works: bool) -> None:
+def test_each_ack_is_sent_once_after_persisting(steps: tuple[str, ...], can_send: bool) -> None:
     """Covers every order in which the driver prepares acknowledgments (p) and runs an iteration (t), and the WAL writer
     writes (w)."""
-    disk = Disk(works=works)
-    first, second = disk.put(), disk.put()
+    harness = AckHarness(can_send=can_send)
+    first, second = harness.submit_ready(), harness.submit_ready()
     unprepared = [first, second]
     for step in steps:
         if step == "p" and unprepared:
-            disk.prepare(unprepared.pop(0))
+            harness.prepare(unprepared.pop(0))
         elif step == "w":
-            disk.write()
+            harness.write()
         elif step == "t":
-            disk.turn()
-    disk.write()
-    disk.turn()
-    assert sorted(disk.by_disk + disk.by_driver) == [1, 2]
-    assert disk.answers.awaited == 0
+            harness.run_driver()
+    harness.write()
+    harness.run_driver()
+    assert sorted(harness.sent_by_wal_writer + harness.sent_by_driver) == [1, 2]
+    assert harness.acks.inflight_count == 0
 
 
 @pytest.mark.parametrize(
-    ("prepared", "needs_unsent", "needs_all", "woken"),
+    ("prepared", "on_unsent", "on_any_write", "woken"),
     [
         (True, True, False, False),
         (False, True, False, True),
@@ -88,20 +88,18 @@ def test_each_answer_goes_out_once_and_only_when_it_is_true(steps: tuple[str, ..
     ],
     ids=["WAL writer sent the ack", "driver must send the ack", "ack is not urgent", "driver waits for WAL capacity"],
 )
-def test_the_driver_is_woken_only_for_what_it_needs(
-    prepared: bool, needs_unsent: bool, needs_all: bool, woken: bool
-) -> None:
-    disk = Disk()
-    ready = disk.put()
+def test_driver_is_woken_only_when_needed(prepared: bool, on_unsent: bool, on_any_write: bool, woken: bool) -> None:
+    harness = AckHarness()
+    ready = harness.submit_ready()
     if prepared:
-        disk.prepare(ready)
-    assert not disk.turn(needs_unsent=needs_unsent, needs_all=needs_all)
-    assert disk.write() is woken
+        harness.prepare(ready)
+    assert not harness.run_driver(on_unsent=on_unsent, on_any_write=on_any_write)
+    assert harness.write() is woken
 
 
-def test_a_write_that_ends_during_the_turn_brings_another_one() -> None:
-    disk = Disk()
-    disk.put()
-    assert not disk.turn(needs_unsent=False)
-    assert not disk.write()
-    assert disk.answers.rest(needs_unsent=True, needs_all=False)
+def test_write_completed_during_iteration_triggers_another() -> None:
+    harness = AckHarness()
+    harness.submit_ready()
+    assert not harness.run_driver(on_unsent=False)
+    assert not harness.write()
+    assert harness.acks.set_wakeup_conditions(on_unsent=True, on_any_write=False)

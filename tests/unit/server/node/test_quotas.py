@@ -9,32 +9,32 @@ from typing import Any
 import pytest
 
 from rocinante import limits
-from rocinante.config import ClusterConfig, Controller, FlowOptions
+from rocinante.config import ClusterConfig, FlowOptions, NodeConfig
 from rocinante.config.model import IngressLimits
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import packed
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.node import bounds as node_bounds
-from rocinante.server.node.requests.admission import Admission
-from rocinante.server.node.requests.quotas import Quotas
+from rocinante.server.node.requests.admission import AdmissionControl
+from rocinante.server.node.requests.quotas import QuotaManager
 from rocinante.state import command
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine
-from rocinante.storage import Engine
-from rocinante.storage.engine import MemoryLog, MemorySnapshots
+from rocinante.storage import NodeStorage
+from rocinante.storage.engine import MemoryLog, MemorySnapshotStore
 from rocinante.tables.flow_commands import encode_put
-from rocinante.tools.bench.payloads import FlowKind, Pattern
+from rocinante.tools.bench.payloads import BatchGenerator, FlowKind
 
-CONFIG = ClusterConfig("test", (Controller("node1", "127.0.0.1", 35001, 8001),))
+CONFIG = ClusterConfig("test", (NodeConfig("node1", "127.0.0.1", 35001, 8001),))
 RESERVE_BYTES = CONFIG.storage.disk_reserve_bytes
 PUT = pb.RequestOp(request_put=pb.PutRequest(key=b"k", value=b"1"))
 DELETE = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"k"))
 READ = pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))
-HOLDS = pb.Compare(key=b"k", target=pb.Compare.VERSION, result=pb.Compare.EQUAL, version=0)
-FAILS = pb.Compare(key=b"k", target=pb.Compare.VERSION, result=pb.Compare.GREATER, version=0)
+TRUE_COMPARE = pb.Compare(key=b"k", target=pb.Compare.VERSION, result=pb.Compare.EQUAL, version=0)
+FALSE_COMPARE = pb.Compare(key=b"k", target=pb.Compare.VERSION, result=pb.Compare.GREATER, version=0)
 
 
-class Disk(Engine):
+class FakeStorage(NodeStorage):
     free_bytes: int | None = None
     inodes: tuple[int, int] | None = None
 
@@ -45,22 +45,24 @@ class Disk(Engine):
         return self.inodes
 
 
-def room_with(
+def make_quotas(
     *,
     free_bytes: int | None = None,
     inodes: tuple[int, int] | None = None,
     key_bytes: int = IngressLimits().key_bytes,
-) -> Quotas:
-    disk = Disk(MemoryLog(), MemorySnapshots())
+) -> QuotaManager:
+    disk = FakeStorage(MemoryLog(), MemorySnapshotStore())
     disk.free_bytes, disk.inodes = free_bytes, inodes
-    room = Quotas(Admission(replace(CONFIG, limits=IngressLimits(key_bytes=key_bytes))), disk, StateMachine())
-    room.look()
-    return room
+    quotas = QuotaManager(
+        AdmissionControl(replace(CONFIG, limits=IngressLimits(key_bytes=key_bytes))), disk, StateMachine()
+    )
+    quotas.refresh()
+    return quotas
 
 
-def takes(room: Quotas, kind: Kind, body: bytes = b"") -> bool:
+def is_accepted(quotas: QuotaManager, kind: CommandKind, body: bytes = b"") -> bool:
     try:
-        room.check(kind, body)
+        quotas.check(kind, body)
     except ResourceExhausted:
         return False
     return True
@@ -71,20 +73,20 @@ TRANSACTIONS = [
     (pb.TxnRequest(success=[READ, DELETE], failure=[DELETE]), True),
     (pb.TxnRequest(success=[PUT]), False),
     (pb.TxnRequest(success=[DELETE, PUT]), False),
-    (pb.TxnRequest(compare=[HOLDS], success=[DELETE], failure=[PUT]), True),
-    (pb.TxnRequest(compare=[FAILS], success=[DELETE], failure=[PUT]), False),
-    (pb.TxnRequest(compare=[FAILS], success=[PUT], failure=[DELETE]), True),
+    (pb.TxnRequest(compare=[TRUE_COMPARE], success=[DELETE], failure=[PUT]), True),
+    (pb.TxnRequest(compare=[FALSE_COMPARE], success=[DELETE], failure=[PUT]), False),
+    (pb.TxnRequest(compare=[FALSE_COMPARE], success=[PUT], failure=[DELETE]), True),
     (pb.TxnRequest(success=[pb.RequestOp(request_txn=pb.TxnRequest(success=[DELETE]))]), True),
-    (pb.TxnRequest(success=[pb.RequestOp(request_txn=pb.TxnRequest(compare=[FAILS], failure=[PUT]))]), False),
+    (pb.TxnRequest(success=[pb.RequestOp(request_txn=pb.TxnRequest(compare=[FALSE_COMPARE], failure=[PUT]))]), False),
 ]
 
 
-@pytest.mark.parametrize(("txn", "taken"), TRANSACTIONS)
+@pytest.mark.parametrize(("txn", "accepted"), TRANSACTIONS)
 @pytest.mark.parametrize("full", [{"key_bytes": 0}, {"free_bytes": RESERVE_BYTES - 1}], ids=["keys", "disk"])
-def test_a_transaction_is_taken_where_its_chosen_branch_puts_nothing(
-    full: dict[str, Any], txn: pb.TxnRequest, taken: bool
+def test_over_quota_accepts_transaction_branch_without_puts(
+    full: dict[str, Any], txn: pb.TxnRequest, accepted: bool
 ) -> None:
-    assert takes(room_with(**full), Kind.KV_TXN, txn.SerializeToString()) is taken
+    assert is_accepted(make_quotas(**full), CommandKind.KV_TXN, txn.SerializeToString()) is accepted
 
 
 @pytest.mark.parametrize(
@@ -103,48 +105,56 @@ def test_a_transaction_is_taken_where_its_chosen_branch_puts_nothing(
         (RESERVE_BYTES, (14, 150), False, True),
     ],
 )
-def test_a_disk_that_is_nearly_full_has_room_for_the_way_out(
+def test_nearly_full_disk_accepts_only_deletes(
     free_bytes: int | None, inodes: tuple[int, int] | None, puts: bool, deletes: bool
 ) -> None:
-    room = room_with(free_bytes=free_bytes, inodes=inodes)
-    assert [takes(room, kind) for kind in (Kind.KV_PUT, Kind.FLOW_PUT)] == [puts] * 2
-    way_out = (Kind.KV_DELETE, Kind.KV_COMPACT, Kind.FLOW_DELETE, Kind.FLOW_DELETE_WHERE, Kind.SESSION_OPEN)
-    assert [takes(room, kind) for kind in way_out] == [deletes] * len(way_out)
-    forwarded = [command.encode(kind, 5, 1, 0, b"") for kind in (Kind.KV_DELETE, Kind.KV_PUT)]
-    assert (not room.refusal_of(forwarded), not room.refusal_of(forwarded[:1])) == (puts, deletes)
-    says = {(True, True): "", (False, True): "except for deletes", (False, False): "including deletes"}
-    assert "".join(room.alarms).rpartition(", ")[2] == says[puts, deletes]
+    quotas = make_quotas(free_bytes=free_bytes, inodes=inodes)
+    assert [is_accepted(quotas, kind) for kind in (CommandKind.KV_PUT, CommandKind.FLOW_PUT)] == [puts] * 2
+    recovery_kinds = (
+        CommandKind.KV_DELETE,
+        CommandKind.KV_COMPACT,
+        CommandKind.FLOW_DELETE,
+        CommandKind.FLOW_DELETE_WHERE,
+        CommandKind.SESSION_OPEN,
+    )
+    assert [is_accepted(quotas, kind) for kind in recovery_kinds] == [deletes] * len(recovery_kinds)
+    forwarded = [command.encode_command(kind, 5, 1, 0, b"") for kind in (CommandKind.KV_DELETE, CommandKind.KV_PUT)]
+    assert (not quotas.check_forwarded(forwarded), not quotas.check_forwarded(forwarded[:1])) == (puts, deletes)
+    alarm_suffix = {(True, True): "", (False, True): "except for deletes", (False, False): "including deletes"}
+    assert "".join(quotas.alarms).rpartition(", ")[2] == alarm_suffix[puts, deletes]
 
 
-def test_etcds_clients_know_the_refusal_by_its_whole_text() -> None:
-    with pytest.raises(ResourceExhausted) as refusal:
-        room_with(key_bytes=0).check(Kind.KV_PUT, b"")
-    assert refusal.value.message == "etcdserver: mvcc: database space exceeded"
+def test_quota_error_matches_etcd_message() -> None:
+    with pytest.raises(ResourceExhausted) as caught:
+        make_quotas(key_bytes=0).check(CommandKind.KV_PUT, b"")
+    assert caught.value.message == "etcdserver: mvcc: database space exceeded"
 
 
 @pytest.mark.parametrize("pack", [bytes, packed])
-@pytest.mark.parametrize("most", [1_000, 20_000])
-def test_a_table_of_flows_takes_no_more_than_it_may(most: int, pack: Callable[[bytes], bytes]) -> None:
+@pytest.mark.parametrize("max_records", [1_000, 20_000])
+def test_flow_table_never_exceeds_max_records(max_records: int, pack: Callable[[bytes], bytes]) -> None:
     """The limit also holds if the table was nearly empty when the quotas were last refreshed."""
     state = StateMachine()
-    room = Quotas(
-        Admission(replace(CONFIG, flows=FlowOptions(max_records=most))), Disk(MemoryLog(), MemorySnapshots()), state
+    quotas = QuotaManager(
+        AdmissionControl(replace(CONFIG, flows=FlowOptions(max_records=max_records))),
+        FakeStorage(MemoryLog(), MemorySnapshotStore()),
+        state,
     )
-    room.look()
-    made = Pattern(FlowKind.IPV4, 250, zone=1, deadline_ms=10**13, updated_ms=10**12)
-    bodies = [encode_put("dc1", pack(made.batch(first, 1))) for first in range(0, 2 * most, 250)]
+    quotas.refresh()
+    generator = BatchGenerator(FlowKind.IPV4, 250, zone=1, deadline_ms=10**13, updated_ms=10**12)
+    bodies = [encode_put("dc1", pack(generator.build_batch(first, 1))) for first in range(0, 2 * max_records, 250)]
     for index, body in enumerate(bodies, 1):
-        if takes(room, Kind.FLOW_PUT, body):
-            state.apply(index, 1, command.framed(Kind.FLOW_PUT, 0, 0, 0, body))
-    assert state.flows_count() == most
-    assert takes(room, Kind.FLOW_PUT, bodies[0]), "updates must still be accepted"
+        if is_accepted(quotas, CommandKind.FLOW_PUT, body):
+            state.apply(index, 1, command.encode_framed(CommandKind.FLOW_PUT, 0, 0, 0, body))
+    assert state.count_flow_records() == max_records
+    assert is_accepted(quotas, CommandKind.FLOW_PUT, bodies[0]), "updates must still be accepted"
 
 
-def test_the_log_may_grow_where_the_disk_has_room_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    def share(free_bytes: int | None) -> float:
-        return room_with(free_bytes=free_bytes).log_share(limits.MIB)
+def test_log_ratio_depends_on_free_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    def log_ratio(free_bytes: int | None) -> float:
+        return make_quotas(free_bytes=free_bytes).max_log_ratio(limits.MIB)
 
-    assert share(None) == node_bounds.COMPACT_SHARE_NARROW, "the whole log is in memory"
-    monkeypatch.setattr(MemoryLog, "held_bytes", 64)
-    assert share(None) == share(RESERVE_BYTES + limits.MIB) == node_bounds.COMPACT_SHARE
-    assert share(RESERVE_BYTES + limits.MIB - 1) == node_bounds.COMPACT_SHARE_NARROW
+    assert log_ratio(None) == node_bounds.SNAPSHOT_LOG_RATIO_LOW_SPACE, "the whole log is in memory"
+    monkeypatch.setattr(MemoryLog, "entry_cache_bytes", 64)
+    assert log_ratio(None) == log_ratio(RESERVE_BYTES + limits.MIB) == node_bounds.SNAPSHOT_LOG_RATIO
+    assert log_ratio(RESERVE_BYTES + limits.MIB - 1) == node_bounds.SNAPSHOT_LOG_RATIO_LOW_SPACE

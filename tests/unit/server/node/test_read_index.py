@@ -8,29 +8,29 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.config.model import Timers
+from rocinante.config.model import TimerOptions
 from rocinante.errors import Unavailable
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.server.interfaces import ReadPoint
-from rocinante.server.node.requests.admission import Admission
-from rocinante.server.node.requests.read_index import AppliedIndex, Reader
-from rocinante.server.peers.codec import Encoded
+from rocinante.server.node.requests.admission import AdmissionControl
+from rocinante.server.node.requests.read_index import AppliedIndex, ReadCoordinator
+from rocinante.server.peers.codec import EncodedMessage
 from tests.fuzz.manual_node import CONFIG
-from tests.unit.raft.harness import Cluster
+from tests.unit.raft.harness import InMemoryCluster
 
 
-class Follower:
+class FollowerHarness:
     """The read coordinator of a follower, with the contexts of the requests that it has sent."""
 
     def __init__(self, election_ms: int = 1_000) -> None:
-        cluster = Cluster([1, 2, 3])
+        cluster = InMemoryCluster([1, 2, 3])
         cluster.elect(2)
-        admission = Admission(replace(CONFIG, timers=Timers(election_ms=election_ms)))
+        admission = AdmissionControl(replace(CONFIG, timers=TimerOptions(election_ms=election_ms)))
         self.sent: list[int] = []
         self.is_connected = True
-        self.reader = Reader(cluster.nodes[1].raft, admission, AppliedIndex(5), self._send, lambda: None)
+        self.reader = ReadCoordinator(cluster.nodes[1].raft, admission, AppliedIndex(5), self._send, lambda: None)
 
-    def _send(self, to: int, frame: pb.PeerMessage | Encoded, *, urgent: bool = False) -> bool:
+    def _send(self, to: int, frame: pb.PeerMessage | EncodedMessage, *, urgent: bool = False) -> bool:
         assert isinstance(frame, pb.PeerMessage)
         if self.is_connected:
             self.sent.append(frame.read.context)
@@ -38,19 +38,19 @@ class Follower:
 
     def read(self) -> Future[ReadPoint]:
         future = self.reader.read(time.monotonic() + 600)
-        self.reader.run()
+        self.reader.process_queue()
         return future
 
     def sweep(self, after_s: float) -> None:
         self.reader.sweep(time.monotonic() + after_s)
-        self.reader.run()
+        self.reader.process_queue()
 
     def respond(self, request: int) -> None:
-        self.reader.take_response(pb.ReadResponse(context=self.sent[request], index=5))
+        self.reader.handle_response(pb.ReadResponse(context=self.sent[request], index=5))
 
 
-def test_read_accepts_response_to_first_attempt_after_retry() -> None:
-    follower = Follower()
+def test_read_accepts_first_response_after_retry() -> None:
+    follower = FollowerHarness()
     read = follower.read()
     follower.sweep(0.6)
     assert len(follower.sent) == 2
@@ -58,8 +58,8 @@ def test_read_accepts_response_to_first_attempt_after_retry() -> None:
     assert read.result(0).index == 5
 
 
-def test_read_ignores_response_to_request_sent_before_it_arrived() -> None:
-    follower = Follower()
+def test_read_ignores_response_to_earlier_request() -> None:
+    follower = FollowerHarness()
     early, late = follower.read(), follower.read()
     follower.sweep(0.6)
     follower.respond(0)
@@ -68,7 +68,7 @@ def test_read_ignores_response_to_request_sent_before_it_arrived() -> None:
 
 
 def test_one_retry_completes_all_overdue_rounds() -> None:
-    follower = Follower()
+    follower = FollowerHarness()
     reads = [follower.read() for _ in range(3)]
     follower.sweep(0.6)
     assert len(follower.sent) == 4
@@ -78,14 +78,14 @@ def test_one_retry_completes_all_overdue_rounds() -> None:
 
 
 def test_read_ignores_unknown_context() -> None:
-    follower = Follower()
+    follower = FollowerHarness()
     read = follower.read()
-    follower.reader.take_response(pb.ReadResponse(context=follower.sent[0] + 1, index=5))
+    follower.reader.handle_response(pb.ReadResponse(context=follower.sent[0] + 1, index=5))
     assert not read.done()
 
 
 def test_read_retry_interval_follows_election_timeout() -> None:
-    follower = Follower(election_ms=200_000)
+    follower = FollowerHarness(election_ms=200_000)
     follower.read()
     follower.sweep(50)
     assert len(follower.sent) == 1
@@ -94,8 +94,8 @@ def test_read_retry_interval_follows_election_timeout() -> None:
     assert len(follower.sent) == 2
 
 
-def test_read_reports_unreachable_leader_if_retry_cannot_be_sent() -> None:
-    follower = Follower()
+def test_failed_retry_reports_unreachable_leader() -> None:
+    follower = FollowerHarness()
     read = follower.read()
     follower.is_connected = False
     follower.sweep(0.6)

@@ -10,115 +10,117 @@ from typing import Any
 
 import pytest
 
-from rocinante.raft.types import Role
-from rocinante.server.node.consensus.slow_follower import Patience
+from rocinante.raft.types import RaftRole
+from rocinante.server.node.consensus.slow_follower import SlowFollowerDetector
 
 TICK_S = 0.05
-EQUAL_S = 1.0
+SUSPENSION_S = 1.0
 """The time after `replicate_to_all` suspends deferral during which all followers get new entries immediately."""
-PUT_EVERY_S = 0.03
+PUT_INTERVAL_S = 0.03
 
 
-class Leader:
+class FakeLeader:
     """A fake Raft leader that sends each entry to the preferred follower first. That follower's disk takes
     `preferred_s`, and the other's takes `other_s`."""
 
-    def __init__(self, first_s: float, other_s: float) -> None:
-        self.first_s, self.other_s = first_s, other_s
+    def __init__(self, preferred_s: float, other_s: float) -> None:
+        self.preferred_s, self.other_s = preferred_s, other_s
         self.now = 0.0
-        self.spared = False
+        self.was_deferred = False
         """Whether the last entry was sent only to the preferred follower at first."""
-        self.role, self.term, self._spares = Role.LEADER, 1, False
+        self.role, self.term, self._is_deferring = RaftRole.LEADER, 1, False
         self.log = SimpleNamespace(commit=0, last_index=0, uncommitted_bytes=100)
-        self.hastened: list[float] = []
-        self.lasting: list[float] = []
+        self.replicate_times: list[float] = []
+        self.suspension_times: list[float] = []
         """The times of the `replicate_to_all` calls that suspended deferral."""
-        self._due: list[tuple[float, int, Callable[[], None]]] = []
+        self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
         core: Any = self
-        self.behaviour = core
-        self.patience = Patience(core, TICK_S, lambda: self.now, self.later, self.turn)
+        self.role_state = core
+        self.detector = SlowFollowerDetector(core, TICK_S, lambda: self.now, self.call_later, self.run_iteration)
 
     @property
-    def spares_peers(self) -> bool:
-        return self._spares and self.log.commit < self.log.last_index
+    def has_deferred_peers(self) -> bool:
+        return self._is_deferring and self.log.commit < self.log.last_index
 
-    def later(self, delay_s: float, act: Callable[[], None]) -> None:
-        heappush(self._due, (self.now + delay_s, next(self._numbers), act))
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
+        heappush(self._timers, (self.now + delay_s, next(self._numbers), callback))
 
-    def turn(self) -> None:
-        self.patience.look(self.now)
+    def run_iteration(self) -> None:
+        self.detector.track_commit_latency(self.now)
 
-    def hasten(self, *, for_a_while: bool) -> None:
-        self.hastened.append(self.now)
-        if for_a_while:
-            self.lasting.append(self.now)
-        self._spares = False
-        self.later(self.other_s, self.commit)
+    def replicate_to_all(self, *, suspend_deferral: bool) -> None:
+        self.replicate_times.append(self.now)
+        if suspend_deferral:
+            self.suspension_times.append(self.now)
+        self._is_deferring = False
+        self.call_later(self.other_s, self.commit)
 
     def commit(self) -> None:
         self.log.commit = self.log.last_index
-        self.turn()
+        self.run_iteration()
 
     def put(self) -> float:
         """Proposes an entry and returns its commit latency."""
-        began_s = self.now
+        start_s = self.now
         self.log.last_index += 1
-        self._spares = self.spared = not self.lasting or self.now - self.lasting[-1] > EQUAL_S
-        self.later(self.first_s if self._spares else min(self.first_s, self.other_s), self.commit)
-        self.turn()
+        self._is_deferring = self.was_deferred = (
+            not self.suspension_times or self.now - self.suspension_times[-1] > SUSPENSION_S
+        )
+        self.call_later(self.preferred_s if self._is_deferring else min(self.preferred_s, self.other_s), self.commit)
+        self.run_iteration()
         while self.log.commit < self.log.last_index:
-            self.now, _, act = heappop(self._due)
-            act()
-        took_s = self.now - began_s
-        while self._due:  # late acknowledgments and the timer
-            self.now, _, act = heappop(self._due)
-            act()
-        self.now = max(self.now, began_s + PUT_EVERY_S)
-        return took_s
+            self.now, _, callback = heappop(self._timers)
+            callback()
+        latency_s = self.now - start_s
+        while self._timers:  # late acknowledgments and the timer
+            self.now, _, callback = heappop(self._timers)
+            callback()
+        self.now = max(self.now, start_s + PUT_INTERVAL_S)
+        return latency_s
 
 
-def test_a_slow_disk_at_which_clients_wait_does_not_make_all_writes_slow() -> None:
-    leader = Leader(first_s=0.02, other_s=0.001)
-    took_s = [leader.put() for _ in range(3000)]
-    assert max(took_s) <= 0.005
-    assert len(leader.hastened) > 10, "deferral must resume between the slow periods"
+def test_slow_preferred_follower_keeps_write_latency_low() -> None:
+    leader = FakeLeader(preferred_s=0.02, other_s=0.001)
+    latency_s = [leader.put() for _ in range(3000)]
+    assert max(latency_s) <= 0.005
+    assert len(leader.replicate_times) > 10, "deferral must resume between the slow periods"
 
 
-@pytest.mark.parametrize("slow", [1, 4])
-def test_a_few_slow_answers_do_not_end_the_saving(slow: int) -> None:
-    leader = Leader(first_s=0.001, other_s=0.001)
+@pytest.mark.parametrize("slow_count", [1, 4])
+def test_occasional_slow_acks_do_not_suspend_deferral(slow_count: int) -> None:
+    leader = FakeLeader(preferred_s=0.001, other_s=0.001)
     for _ in range(3):
-        leader.first_s = 0.03
-        assert max(leader.put() for _ in range(slow)) <= 0.005
-        leader.first_s = 0.001
+        leader.preferred_s = 0.03
+        assert max(leader.put() for _ in range(slow_count)) <= 0.005
+        leader.preferred_s = 0.001
         for _ in range(80):
             leader.put()
-    assert len(leader.hastened) == 3 * slow
-    assert not leader.lasting, "the next entry must go to the preferred follower first again"
+    assert len(leader.replicate_times) == 3 * slow_count
+    assert not leader.suspension_times, "the next entry must go to the preferred follower first again"
 
 
-def test_slow_answers_one_after_the_other_end_it_for_a_while() -> None:
-    leader = Leader(first_s=0.001, other_s=0.001)
+def test_consecutive_slow_acks_suspend_deferral() -> None:
+    leader = FakeLeader(preferred_s=0.001, other_s=0.001)
     for _ in range(100):
         leader.put()
-    leader.first_s = 0.03
+    leader.preferred_s = 0.03
     assert [leader.put() <= 0.001 for _ in range(7)] == [False] * 5 + [True] * 2
 
 
-@pytest.mark.parametrize("usual_s", [0.001, 0.01])
-def test_disks_that_are_all_as_slow_are_waited_for(usual_s: float) -> None:
-    leader = Leader(usual_s, usual_s)
+@pytest.mark.parametrize("disk_latency_s", [0.001, 0.01])
+def test_equally_slow_followers_keep_deferral(disk_latency_s: float) -> None:
+    leader = FakeLeader(disk_latency_s, disk_latency_s)
     for _ in range(1000):
         leader.put()
-    assert len(leader.hastened) <= 6
+    assert len(leader.replicate_times) <= 6
 
 
-def test_the_time_without_leadership_does_not_count() -> None:
-    leader = Leader(first_s=0.02, other_s=0.001)
+def test_latency_average_excludes_time_without_leadership() -> None:
+    leader = FakeLeader(preferred_s=0.02, other_s=0.001)
     leader.log.last_index += 1
-    leader.turn()
+    leader.run_iteration()
     leader.now, leader.term = 3600.0, 3
     leader.log.commit = leader.log.last_index
-    leader.turn()
+    leader.run_iteration()
     assert leader.put() <= 0.005

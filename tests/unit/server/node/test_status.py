@@ -10,31 +10,31 @@ import pytest
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.server.api.rest.metrics import parse_sample
-from rocinante.server.interfaces import Member
+from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node import bounds
-from rocinante.server.node.status import Agents, _peers, peer_views
+from rocinante.server.node.status import AgentRegistry, _peer_metrics, peer_views
 from rocinante.server.peers.transport import ReportTimer
 
-GONE = Member(2, "node2", "127.0.0.1", 35002, 8002)
-LAST = 9_000
+DEAD_PEER = ClusterMember(2, "node2", "127.0.0.1", 35002, 8002)
+LAST_INDEX = 9_000
 
 
-class Network:
+class FakeTransport:
     """A fake transport to a dead peer, whose last report showed it 150 entries behind."""
 
-    def info(self, _peer: int) -> pb.NodeInfo:
-        return pb.NodeInfo(role="leader", applied=LAST - 150, commit=LAST - 150)
+    def get_node_info(self, _peer: int) -> pb.NodeInfo:
+        return pb.NodeInfo(role="leader", applied=LAST_INDEX - 150, commit=LAST_INDEX - 150)
 
-    def connected(self, _peer: int) -> bool:
+    def is_connected(self, _peer: int) -> bool:
         return False
 
-    def heard_ms(self, _peer: int) -> int:
+    def ms_since_contact(self, _peer: int) -> int:
         return 41_000
 
     def is_info_overdue(self, _peer: int) -> bool:
         return True
 
-    def problem(self, _peer: int) -> str:
+    def get_connect_error(self, _peer: int) -> str:
         return "connection refused"
 
 
@@ -43,21 +43,21 @@ class Network:
     [{}, {2: SimpleNamespace(match=0, state=SimpleNamespace(value="probe"))}],
     ids=["on follower", "on new leader without progress"],
 )
-def test_a_leader_that_is_gone_is_as_far_behind_on_every_page(progress: dict[int, Any]) -> None:
-    status: Any = SimpleNamespace(peers=progress, last_index=LAST)
-    (view,) = peer_views(1, [GONE], Network(), status)  # type: ignore[arg-type]
+def test_dead_leader_lag_is_equal_on_all_nodes(progress: dict[int, Any]) -> None:
+    status: Any = SimpleNamespace(peers=progress, last_index=LAST_INDEX)
+    (view,) = peer_views(1, [DEAD_PEER], FakeTransport(), status)  # type: ignore[arg-type]
     assert (view.lag, view.connected) == (150, False)
 
 
-def test_report_is_overdue_after_a_gap_until_reports_arrive_on_time() -> None:
+def test_report_stays_overdue_until_arrivals_are_timely() -> None:
     timer = ReportTimer()
     assert not timer.is_overdue(100)
-    timer.arrived(100)
+    timer.record_report(100)
     assert (timer.is_overdue(102), timer.is_overdue(104)) == (False, True)
     for now in (108.0, 108.1):  # delayed in transit
-        timer.arrived(now)
+        timer.record_report(now)
         assert timer.is_overdue(now + 0.8)
-    timer.arrived(109)
+    timer.record_report(109)
     assert not timer.is_overdue(109)
 
 
@@ -66,11 +66,13 @@ def test_member_name_survives_as_metric_label(name: str) -> None:
     outbox = SimpleNamespace(items=[], dropped=0)
     channel = SimpleNamespace(kind="append", outbox=outbox, sent_batches=0, sent_bytes=0, connect_count=0)
     replica: Any = SimpleNamespace(
-        transport=SimpleNamespace(dropped_messages=0, list_channels=lambda: [(Member(2, name, "127.0.0.1", 1, 2), [channel])]),
+        transport=SimpleNamespace(
+            dropped_messages=0, list_channels=lambda: [(ClusterMember(2, name, "127.0.0.1", 1, 2), [channel])]
+        ),
         receiver=SimpleNamespace(rejected_count=0, malformed_count=0),
         membership=SimpleNamespace(published=((), False)),
     )
-    labels = {parse_sample(key, value).labels for key, value in _peers(replica).items()}
+    labels = {parse_sample(key, value).labels for key, value in _peer_metrics(replica).items()}
     assert labels == {(), (("peer", name), ("channel", "append"))}
 
 
@@ -78,48 +80,48 @@ now_s = 0.0
 
 
 @pytest.fixture
-def agents(monkeypatch: pytest.MonkeyPatch) -> Agents:
+def agents(monkeypatch: pytest.MonkeyPatch) -> AgentRegistry:
     monkeypatch.setattr(f"{__name__}.now_s", 0.0)
-    return Agents(lambda: now_s)
+    return AgentRegistry(lambda: now_s)
 
 
-def at(time_s: float) -> None:
+def set_time(time_s: float) -> None:
     global now_s
     now_s = time_s
 
 
-def agent(instance: int, host: str = "a", **values: object) -> AgentView:
+def make_agent(instance: int, host: str = "a", **values: object) -> AgentView:
     return AgentView("haproxy", host, instance=instance, **values)  # type: ignore[arg-type]
 
 
-def test_who_speaks_is_shown_as_it_is_and_who_does_not_as_silent(agents: Agents) -> None:
-    agents.heard(agent(1, "b", ready=False, problem="why"))
-    at(10)
-    agents.heard(agent(2))
-    at(36)
-    assert [(each.host, each.state, each.heard_ms) for each in agents.views()] == [
+def test_agent_state_follows_reports_and_silence(agents: AgentRegistry) -> None:
+    agents.record_report(make_agent(1, "b", ready=False, problem="why"))
+    set_time(10)
+    agents.record_report(make_agent(2))
+    set_time(36)
+    assert [(view.host, view.state, view.heard_ms) for view in agents.views()] == [
         ("a", AgentState.READY, 26_000),
         ("b", AgentState.SILENT, 36_000),
     ]
-    agents.ended(2)
-    assert [each.host for each in agents.views()] == ["b"]
-    at(40 + bounds.AGENT_FORGOTTEN_S)
-    agents.heard(agent(3))
-    assert [each.instance for each in agents.views()] == [3]
+    agents.record_exit(2)
+    assert [view.host for view in agents.views()] == ["b"]
+    set_time(40 + bounds.AGENT_REPORT_TTL_S)
+    agents.record_report(make_agent(3))
+    assert [view.instance for view in agents.views()] == [3]
 
 
-def test_an_agent_that_runs_again_is_one_and_two_hosts_of_one_name_are_two(agents: Agents) -> None:
-    agents.heard(agent(1))
-    at(5)
-    agents.heard(agent(2))
-    assert [each.instance for each in agents.views()] == [1, 2]
-    at(25)
-    agents.heard(agent(2))
-    assert [each.instance for each in agents.views()] == [2]
+def test_restarted_agent_replaces_silent_instance(agents: AgentRegistry) -> None:
+    agents.record_report(make_agent(1))
+    set_time(5)
+    agents.record_report(make_agent(2))
+    assert [view.instance for view in agents.views()] == [1, 2]
+    set_time(25)
+    agents.record_report(make_agent(2))
+    assert [view.instance for view in agents.views()] == [2]
 
 
-def test_there_is_room_for_so_many(agents: Agents, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_registry_evicts_oldest_agent(agents: AgentRegistry, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounds, "AGENTS_MAX", 2)
     for instance in (1, 2, 1, 3):
-        agents.heard(agent(instance, str(instance)))
-    assert [each.instance for each in agents.views()] == [1, 3], "the agent with the oldest report must be evicted"
+        agents.record_report(make_agent(instance, str(instance)))
+    assert [view.instance for view in agents.views()] == [1, 3], "the agent with the oldest report must be evicted"

@@ -16,8 +16,8 @@ from typing import Final
 from rocinante import limits
 from rocinante.errors import RocinanteError, StorageError
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.etcd.watcher import Places, Watcher, is_other_range
-from rocinante.server.interfaces import NodePort, Watch
+from rocinante.server.api.grpc.etcd.watcher import EtcdWatcher, KeyWaiterIndex, is_arbitrary_range
+from rocinante.server.interfaces import NodePort, NodeWatch
 from rocinante.state.events import AppliedEvents
 
 _ENTRY_BYTES_MAX: Final = 64 * limits.KIB
@@ -26,36 +26,36 @@ _ENTRY_BYTES_MAX: Final = 64 * limits.KIB
 
 @dataclass(eq=False, slots=True)
 class ParkedStream:
-    source: Watch
-    watchers: Sequence[Watcher]
+    source: NodeWatch
+    watchers: Sequence[EtcdWatcher]
     wake: Callable[[], None]
     revision: int = 0
     """The revision up to which the stream has skipped changes. Set when the stream resumes."""
 
 
-class Parking:
+class IdleStreamParker:
     def __init__(self, node: NodePort) -> None:
         self._node, self._loop = node, asyncio.get_running_loop()
-        self._streams = 0
+        self._stream_count = 0
         self._parked: set[ParkedStream] = set()
-        self._places = Places[ParkedStream]()
-        self._source: Watch | None = None
+        self._key_index = KeyWaiterIndex[ParkedStream]()
+        self._source: NodeWatch | None = None
         self._index = self._revision = 0
         """The last log index and revision that the shared watch has processed."""
         self._is_scheduled = False
 
     def stream_opened(self) -> None:
-        self._streams += 1
+        self._stream_count += 1
 
     def stream_closed(self) -> None:
-        self._streams -= 1
-        if self._streams < bounds.WATCH_PARKING_STREAMS_MIN:
-            self._stop()
+        self._stream_count -= 1
+        if self._stream_count < bounds.WATCH_PARKING_STREAMS_MIN:
+            self._stop_parking()
 
-    def park(self, source: Watch, watchers: Sequence[Watcher], wake: Callable[[], None]) -> ParkedStream | None:
+    def park(self, source: NodeWatch, watchers: Sequence[EtcdWatcher], wake: Callable[[], None]) -> ParkedStream | None:
         """Parks a stream if that is possible and worthwhile, and otherwise returns None. The caller must `resume` the
         stream before it reads from `source` again."""
-        if self._streams < bounds.WATCH_PARKING_STREAMS_MIN or any(map(is_other_range, watchers)):
+        if self._stream_count < bounds.WATCH_PARKING_STREAMS_MIN or any(map(is_arbitrary_range, watchers)):
             return None
         if self._source is None:
             try:
@@ -63,14 +63,14 @@ class Parking:
             except RocinanteError:
                 return None
             self._index, self._revision = self._source.index, 0
-            self._source.on_events(self._schedule)
+            self._source.on_events(self._schedule_processing)
         if self._index > source.index:
             return None  # the shared watch is already past entries that this stream has not read
         source.pause()
         stream = ParkedStream(source, watchers, wake)
         self._parked.add(stream)
-        for key, is_prefix in _places_of(stream):
-            self._places.add(stream, key, is_prefix=is_prefix)
+        for key, is_prefix in _watched_keys(stream):
+            self._key_index.add(stream, key, is_prefix=is_prefix)
         return stream
 
     def resume(self, stream: ParkedStream) -> None:
@@ -79,21 +79,21 @@ class Parking:
         if stream not in self._parked:
             return
         self._parked.remove(stream)
-        for key, is_prefix in _places_of(stream):
-            self._places.remove(stream, key, is_prefix=is_prefix)
+        for key, is_prefix in _watched_keys(stream):
+            self._key_index.remove(stream, key, is_prefix=is_prefix)
         stream.source.resume(self._index)
         stream.revision = self._revision
 
-    def _schedule(self) -> None:
+    def _schedule_processing(self) -> None:
         """Schedules `_process_entries` on the event loop. Safe to call from any thread."""
         if not self._is_scheduled and not self._loop.is_closed():
             self._is_scheduled = True
             try:
-                self._loop.call_soon_threadsafe(self._look_up)
+                self._loop.call_soon_threadsafe(self._process_entries)
             except RuntimeError:
                 return  # the loop has just been closed
 
-    def _look_up(self) -> None:
+    def _process_entries(self) -> None:
         self._is_scheduled = False
         try:
             for _ in range(bounds.WATCH_DRAIN_ENTRIES_MAX):
@@ -101,31 +101,31 @@ class Parking:
                     return
                 self._dispatch(events)
         except (RocinanteError, StorageError):  # each stream gets the error from its own watch and handles it
-            self._stop()
+            self._stop_parking()
         else:
-            self._schedule()
+            self._schedule_processing()
 
     def _dispatch(self, events: AppliedEvents) -> None:
         if self._parked and events.kv_runs:
-            if events.size_bytes > _ENTRY_BYTES_MAX or self._node.state.keys_may_wait():
-                self._wake(self._parked)
+            if events.size_bytes > _ENTRY_BYTES_MAX or self._node.state.key_reads_may_block():
+                self._wake_streams(self._parked)
             elif changes := events.kv:
                 keys = (event.kv.key for change in changes for event in change.events)
-                self._wake({stream for key in keys for stream in self._places.around(key)})
+                self._wake_streams({stream for key in keys for stream in self._key_index.find_matching(key)})
                 self._revision = changes[-1].revision
         self._index = events.index
 
-    def _wake(self, streams: set[ParkedStream]) -> None:
+    def _wake_streams(self, streams: set[ParkedStream]) -> None:
         for stream in list(streams):
             self.resume(stream)
             stream.wake()
 
-    def _stop(self) -> None:
-        self._wake(self._parked)
+    def _stop_parking(self) -> None:
+        self._wake_streams(self._parked)
         if self._source is not None:
             self._source.close()
             self._source = None
 
 
-def _places_of(stream: ParkedStream) -> set[tuple[bytes, bool]]:
+def _watched_keys(stream: ParkedStream) -> set[tuple[bytes, bool]]:
     return {(watcher.key, bool(watcher.range_end)) for watcher in stream.watchers}

@@ -28,105 +28,124 @@ from rocinante.net.server_call import IncomingCall
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import Call, Calls, Method, session_of
+from rocinante.server.api.grpc.call import GrpcContext, RpcMethod, SharedResources, session_from_metadata
 from rocinante.server.api.grpc.etcd.service import (
-    HAS_LEADER,
+    REQUIRE_LEADER_METADATA,
     EtcdService,
-    Headers,
+    HeaderEncoder,
     fill_header,
-    of_read,
-    of_write,
-    takes_little,
+    has_small_message_limit,
+    translate_read_error,
+    translate_write_error,
 )
 from rocinante.server.api.handlers import keys
 from rocinante.server.auth.permissions import READ_KEYS, TRANSACT, WRITE_ALL_KEYS, WRITE_KEYS
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.state.kv.errors import is_response_too_large
-from rocinante.state.kv.prev_kv import with_values
+from rocinante.state.kv.prev_kv import encode_with_prev_kvs
 from rocinante.state.kv.validation import check_compact, check_txn, txn_is_readonly
-from rocinante.state.kv.versions import Version, encoded
+from rocinante.state.kv.versions import Version, encode_key_values
 
 
 class KvService(EtcdService):
-    contract = pb.DESCRIPTOR.services_by_name["KV"]
+    descriptor = pb.DESCRIPTOR.services_by_name["KV"]
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {
-            "Range": self._reads(READ_KEYS, self.range)._replace(is_quick=True, first=KeyGets(self._calls).take),
-            "Put": self._single(Kind.KV_PUT, self._writes(WRITE_KEYS, self.put)),
-            "DeleteRange": self._single(Kind.KV_DELETE, self._writes(WRITE_KEYS, self.delete_range)),
-            "Txn": self._single(Kind.KV_TXN, self._writes(TRANSACT, self.txn)),
-            "Compact": self._writes(WRITE_ALL_KEYS, self.compact),
+            "Range": self._read_method(READ_KEYS, self.range)._replace(
+                runs_without_task=True, fast_path=KeyGetBatcher(self._shared).try_accept
+            ),
+            "Put": self._with_batching(CommandKind.KV_PUT, self._write_method(WRITE_KEYS, self.put)),
+            "DeleteRange": self._with_batching(
+                CommandKind.KV_DELETE, self._write_method(WRITE_KEYS, self.delete_range)
+            ),
+            "Txn": self._with_batching(CommandKind.KV_TXN, self._write_method(TRANSACT, self.txn)),
+            "Compact": self._write_method(WRITE_ALL_KEYS, self.compact),
         }
 
-    def _single(self, kind: Kind, method: Method) -> Method:
-        return method._replace(is_quick=True, first=SingleKeyWrites(self._calls, kind).take)
+    def _with_batching(self, kind: CommandKind, method: RpcMethod) -> RpcMethod:
+        return method._replace(runs_without_task=True, fast_path=KeyWriteBatcher(self._shared, kind).try_accept)
 
-    def _found(self, response: pb.RangeResponse | pb.TxnResponse, _point: object = None) -> bytes:
-        fill_header(response.header, self._calls.leader)
+    def _encode_read_response(self, response: pb.RangeResponse | pb.TxnResponse, _point: object = None) -> bytes:
+        fill_header(response.header, self._shared.leader)
         return response.SerializeToString()
 
-    async def range(self, call: Call, request: pb.RangeRequest) -> bytes | None:
+    async def range(self, ctx: GrpcContext, request: pb.RangeRequest) -> bytes | None:
         try:
             return await keys.read(
-                call, request, self._found, may_cut=request.limit > 0 and takes_little(call.metadata)
+                ctx,
+                request,
+                self._encode_read_response,
+                may_truncate=request.limit > 0 and has_small_message_limit(ctx.metadata),
             )
         except ResourceExhausted as error:
-            if not (is_response_too_large(error) and call.incoming.takes_parts):
+            if not (is_response_too_large(error) and ctx.incoming.supports_chunks):
                 raise
             await asyncio.sleep(0)  # asyncio.timeout needs a task (`RpcMethod.runs_without_task`)
-            await self._range_in_parts(call, request)
+            await self._send_range_in_chunks(ctx, request)
             return None
 
-    async def _range_in_parts(self, call: Call, request: pb.RangeRequest) -> None:
+    async def _send_range_in_chunks(self, ctx: GrpcContext, request: pb.RangeRequest) -> None:
         """Sends all keys of a range, however many there are, as one response in chunks."""
-        await call.read(linearizable=not request.serializable)
-        call.by_now().check_keys(request.key, request.range_end)
-        with closing(self._state.kv_large_range(request)) as found:
-            begin = self._found(await call.read_keys(found.begin, is_short=False))
-            size = len(begin)
-            while piece := await call.read_keys(found.piece, is_short=False):
-                size += len(piece)
-            if size > limits.GRPC_ANSWER_BYTES_MAX:
-                raise ResourceExhausted(f"the response would be {size} bytes, which exceeds what gRPC clients accept: set a limit")
-            call.incoming.announce(size)
-            await _write_part(call, begin)
-            found.rewind()
-            while piece := await call.read_keys(found.piece, is_short=False):
-                await _write_part(call, piece)
+        await ctx.read(linearizable=not request.serializable)
+        ctx.current_principal().check_keys(request.key, request.range_end)
+        with closing(self._state.kv_large_range(request)) as large_range:
+            prefix = self._encode_read_response(await ctx.read_keys(large_range.start_response, is_cheap=False))
+            size = len(prefix)
+            while chunk := await ctx.read_keys(large_range.get_chunk, is_cheap=False):
+                size += len(chunk)
+            if size > limits.GRPC_RESPONSE_BYTES_MAX:
+                raise ResourceExhausted(
+                    f"the response would be {size} bytes, which exceeds what gRPC clients accept: set a limit"
+                )
+            ctx.incoming.start_message(size)
+            await _write_chunk(ctx, prefix)
+            large_range.rewind()
+            while chunk := await ctx.read_keys(large_range.get_chunk, is_cheap=False):
+                await _write_chunk(ctx, chunk)
 
-    async def put(self, call: Call, request: pb.PutRequest) -> pb.PutResponse:
-        return self._answer(pb.PutResponse, await keys.put(call, request, call.raw))
+    async def put(self, ctx: GrpcContext, request: pb.PutRequest) -> pb.PutResponse:
+        return self._build_response(pb.PutResponse, await keys.put(ctx, request, ctx.raw_request))
 
-    async def delete_range(self, call: Call, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse | bytes:
-        outcome, values = await keys.delete(call, request, call.raw)
-        answer = self._answer(pb.DeleteRangeResponse, outcome)
-        return with_values(answer, values) if values else answer
+    async def delete_range(self, ctx: GrpcContext, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse | bytes:
+        outcome, values = await keys.delete(ctx, request, ctx.raw_request)
+        response = self._build_response(pb.DeleteRangeResponse, outcome)
+        return encode_with_prev_kvs(response, values) if values else response
 
-    async def txn(self, call: Call, request: pb.TxnRequest) -> pb.TxnResponse | bytes:
+    async def txn(self, ctx: GrpcContext, request: pb.TxnRequest) -> pb.TxnResponse | bytes:
         if txn_is_readonly(request):
-            check_txn(request, self._state.rules)
-            await keys.allow(call, call.by, lambda by: keys.check_rights(by, request, self._state))
-            await call.read(linearizable=not is_serializable(request))
-            await keys.allow(call, call.by_now(), lambda by: keys.check_rights(by, request, self._state))
-            return await call.read_keys(lambda: self._found(self._state.kv_txn_read(request)), is_short=False)
-        outcome, values = await keys.transact(call, request, call.raw)
-        answer = self._answer(pb.TxnResponse, outcome)
-        return with_values(answer, values) if values else answer
+            check_txn(request, self._state.cluster_version)
+            await keys.authorize(
+                ctx, ctx.principal, lambda principal: keys.check_txn_permissions(principal, request, self._state)
+            )
+            await ctx.read(linearizable=not is_serializable(request))
+            await keys.authorize(
+                ctx,
+                ctx.current_principal(),
+                lambda principal: keys.check_txn_permissions(principal, request, self._state),
+            )
+            return await ctx.read_keys(
+                lambda: self._encode_read_response(self._state.kv_txn_read(request)), is_cheap=False
+            )
+        outcome, values = await keys.transact(ctx, request, ctx.raw_request)
+        response = self._build_response(pb.TxnResponse, outcome)
+        return encode_with_prev_kvs(response, values) if values else response
 
-    async def compact(self, call: Call, request: pb.CompactionRequest) -> pb.CompactionResponse:
+    async def compact(self, ctx: GrpcContext, request: pb.CompactionRequest) -> pb.CompactionResponse:
         check_compact(request)
-        return self._answer(pb.CompactionResponse, await call.propose(Kind.KV_COMPACT, call.raw))
+        return self._build_response(pb.CompactionResponse, await ctx.propose(CommandKind.KV_COMPACT, ctx.raw_request))
 
 
-async def _write_part(call: Call, part: bytes) -> None:
+async def _write_chunk(ctx: GrpcContext, chunk: bytes) -> None:
     """Sends one chunk of a large Range response. Raises Unavailable if the client stalls, because the range's keys
     cannot be compacted during the transfer."""
     try:
-        async with asyncio.timeout(bounds.RANGE_STALL_S):
-            await call.incoming.write_part(part)
+        async with asyncio.timeout(bounds.RANGE_STALL_TIMEOUT_S):
+            await ctx.incoming.write_part(chunk)
     except TimeoutError:
-        raise Unavailable(f"the client has not read any of the response for {bounds.RANGE_STALL_S:g} s") from None
+        raise Unavailable(
+            f"the client has not read any of the response for {bounds.RANGE_STALL_TIMEOUT_S:g} s"
+        ) from None
 
 
 def is_serializable(request: pb.TxnRequest) -> bool:
@@ -139,257 +158,278 @@ def is_serializable(request: pb.TxnRequest) -> bool:
     )
 
 
-_STEP_S: Final = 0.1
+_TIMEOUT_STEP_S: Final = 0.1
 """Granularity of timeouts for batching. Calls whose timeouts fall into the same step are executed together."""
-_BYTES_MAX: Final = 256 * limits.KIB
+_BATCH_BYTES_MAX: Final = 256 * limits.KIB
 """The pending calls are submitted immediately once their total size exceeds this limit."""
-_HALF_MIN: Final = 15
+_SPLIT_HALF_CALLS_MIN: Final = 15
 """Minimum number of calls in each half of a split batch. With fewer, the second request to the node costs more than it
 gains."""
-_HELD_S: Final = 0.02
+_SECOND_HALF_DELAY_S: Final = 0.02
 """Maximum time for which the second half of a split batch waits for the responses to the first."""
-_CALL_BYTES: Final = 256
+_CALL_OVERHEAD_BYTES: Final = 256
 """The size that each call counts toward `_BATCH_BYTES_MAX` in addition to its payload."""
-_Calls = Sequence[IncomingCall]
+_CallList = Sequence[IncomingCall]
 
 
-def _gone() -> None:
-    """Serves as a no-op `on_gone` callback. The transport clears that attribute when the client disconnects, which is
-    how `_send_responses` detects a canceled call."""
+def _ignore_cancellation() -> None:
+    """Serves as a no-op `on_disconnect` callback. The transport clears that attribute when the client disconnects,
+    which is how `_send_responses` detects a canceled call."""
 
 
-class _Question(NamedTuple):
+class _CallBatch(NamedTuple):
     """A group of calls that is submitted to the node as one request."""
-    calls: _Calls
-    asked: Sequence[bytes]
+
+    calls: _CallList
+    payloads: Sequence[bytes]
     timeout_s: float
-    began_s: float
+    started_s: float
     """The time at which the first call of the batch arrived."""
 
 
-class Together(ABC):
+class RequestBatcher(ABC):
     """Base class that combines the single-key calls of one event loop iteration into one request to the node. Used on
     the event loop only."""
 
     method: str
-    in_halves: ClassVar[bool] = False
+    splits_batches: ClassVar[bool] = False
     """Whether a large batch is split in two when that keeps its clients busy."""
 
-    def __init__(self, calls: Calls) -> None:
-        self._calls = calls
-        self._leader = calls.leader
-        self._headers = Headers(calls.leader)
-        self._stats = calls.metrics.method(self.method)
-        self._waiting: dict[int, tuple[list[IncomingCall], list[bytes]]] = {}
+    def __init__(self, shared: SharedResources) -> None:
+        self._shared = shared
+        self._leader = shared.leader
+        self._headers = HeaderEncoder(shared.leader)
+        self._stats = shared.metrics.for_method(self.method)
+        self._pending: dict[int, tuple[list[IncomingCall], list[bytes]]] = {}
         """The pending calls and their payloads, keyed by their timeout in steps of `_TIMEOUT_STEP_S`."""
-        self._bytes = self._under_way = 0
-        self._busy_s = self._free_s = 0.0
+        self._pending_bytes = self._batches_in_flight = 0
+        self._busy_since_s = self._idle_since_s = 0.0
         """The times at which the node last became busy with batches and last completed all of them."""
-        self._held: list[_Question] = []
+        self._deferred: list[_CallBatch] = []
         """The second halves of split batches, which have not been submitted yet."""
-        self._began_s = 0.0
+        self._started_s = 0.0
         """The time at which the first pending call arrived."""
 
     @abstractmethod
-    def take(self, call: IncomingCall, raw: bytes) -> bool:
+    def try_accept(self, call: IncomingCall, raw: bytes) -> bool:
         """Adds a call to the pending batch if it qualifies for the fast path. Returns whether it was accepted."""
 
     @abstractmethod
-    def _begin(self, asked: Sequence[bytes], timeout_s: float) -> Future[Any]:
+    def _submit_to_node(self, payloads: Sequence[bytes], timeout_s: float) -> Future[Any]:
         """Submits the payloads of a batch to the node as one request. May raise RocinanteError."""
 
     @abstractmethod
-    def _answers(self, done: Any, asked: Sequence[bytes]) -> Sequence[bytes | Exception]:
+    def _encode_responses(self, outcome: Any, payloads: Sequence[bytes]) -> Sequence[bytes | Exception]:
         """Returns the encoded response or the error for each payload. `outcome` is the result of `_submit_to_node`."""
 
     @abstractmethod
-    def _told(self, metadata: Metadata, error: RocinanteError) -> RocinanteError:
+    def _translate_error(self, metadata: Metadata, error: RocinanteError) -> RocinanteError:
         """Converts an error to the one that the client should receive, based on the call's metadata."""
 
-    def _add(self, call: IncomingCall, asked: bytes) -> None:
-        if not self._waiting:
-            self._began_s = perf_counter()
-            self._calls.bridge.soon(self._ask_all)
+    def _add_call(self, call: IncomingCall, payload: bytes) -> None:
+        if not self._pending:
+            self._started_s = perf_counter()
+            self._shared.bridge.call_soon(self._flush)
         self._stats.started += 1
-        call.on_gone = _gone
-        steps = int(self._calls.timeout_s(call, is_patient=False) / _STEP_S)
-        calls, all_asked = self._waiting.get(steps) or self._waiting.setdefault(steps, ([], []))
+        call.on_disconnect = _ignore_cancellation
+        steps = int(self._shared.timeout_s(call, uses_client_deadline=False) / _TIMEOUT_STEP_S)
+        calls, payloads = self._pending.get(steps) or self._pending.setdefault(steps, ([], []))
         calls.append(call)
-        all_asked.append(asked)
-        self._bytes += len(asked) + _CALL_BYTES
-        if self._bytes > _BYTES_MAX:
-            self._ask_all()
+        payloads.append(payload)
+        self._pending_bytes += len(payload) + _CALL_OVERHEAD_BYTES
+        if self._pending_bytes > _BATCH_BYTES_MAX:
+            self._flush()
 
-    def _ask_all(self) -> None:
-        self._ask_held()  # they arrived earlier
-        waiting, self._waiting, self._bytes = self._waiting, {}, 0
-        awaits_clients = self.in_halves and not self._under_way and self._was_free_longer()
-        for steps, (calls, asked) in waiting.items():
-            timeout_s, count = min((steps + 1) * _STEP_S, limits.REQUEST_TIMEOUT_S_MAX), len(calls)
-            if awaits_clients and count >= 2 * _HALF_MIN:
+    def _flush(self) -> None:
+        self._submit_deferred()  # they arrived earlier
+        waiting, self._pending, self._pending_bytes = self._pending, {}, 0
+        should_split = self.splits_batches and not self._batches_in_flight and self._is_mostly_idle()
+        for steps, (calls, payloads) in waiting.items():
+            timeout_s, count = min((steps + 1) * _TIMEOUT_STEP_S, limits.REQUEST_TIMEOUT_S_MAX), len(calls)
+            if should_split and count >= 2 * _SPLIT_HALF_CALLS_MIN:
                 count //= 2
-                self._held.append(_Question(calls[count:], asked[count:], timeout_s, self._began_s))
-                self._calls.bridge.loop.call_later(_HELD_S, self._ask_held)
-            self._ask(_Question(calls[:count], asked[:count], timeout_s, self._began_s))
+                self._deferred.append(_CallBatch(calls[count:], payloads[count:], timeout_s, self._started_s))
+                self._shared.bridge.loop.call_later(_SECOND_HALF_DELAY_S, self._submit_deferred)
+            self._submit_batch(_CallBatch(calls[:count], payloads[:count], timeout_s, self._started_s))
 
-    def _was_free_longer(self) -> bool:
+    def _is_mostly_idle(self) -> bool:
         """Returns whether the node has been idle for longer than it took to complete the previous batches."""
-        return perf_counter() - self._free_s > self._free_s - self._busy_s
+        return perf_counter() - self._idle_since_s > self._idle_since_s - self._busy_since_s
 
-    def _ask_held(self) -> None:
-        held, self._held = self._held, []
-        for question in held:
-            self._ask(question)
+    def _submit_deferred(self) -> None:
+        held, self._deferred = self._deferred, []
+        for batch in held:
+            self._submit_batch(batch)
 
-    def _ask(self, question: _Question) -> None:
-        done: Future[Any]
+    def _submit_batch(self, batch: _CallBatch) -> None:
+        future: Future[Any]
         try:
-            done = self._begin(question.asked, question.timeout_s)
+            future = self._submit_to_node(batch.payloads, batch.timeout_s)
         except Exception as error:  # noqa: BLE001  (top-level handler of a batch)
-            done = Future()
-            done.set_exception(error)
-        if not self._under_way:
-            self._busy_s = perf_counter()
-        self._under_way += 1
-        self._calls.bridge.then(done, partial(self._answered, question))
+            future = Future()
+            future.set_exception(error)
+        if not self._batches_in_flight:
+            self._busy_since_s = perf_counter()
+        self._batches_in_flight += 1
+        self._shared.bridge.call_when_done(future, partial(self._on_batch_done, batch))
 
-    def _answered(self, question: _Question, done: Future[Any]) -> None:
-        self._under_way -= 1
-        self._ask_held()
-        if not self._under_way:
-            self._free_s = perf_counter()
-        if isinstance(done.exception(), ResourceExhausted) and len(question.calls) > 1:
+    def _on_batch_done(self, batch: _CallBatch, future: Future[Any]) -> None:
+        self._batches_in_flight -= 1
+        self._submit_deferred()
+        if not self._batches_in_flight:
+            self._idle_since_s = perf_counter()
+        if isinstance(future.exception(), ResourceExhausted) and len(batch.calls) > 1:
             # Nothing was executed, but some calls may succeed on their own. For example, a full node accepts deletes.
-            for call, each in zip(question.calls, question.asked, strict=True):
-                self._ask(question._replace(calls=[call], asked=[each]))
+            for call, payload in zip(batch.calls, batch.payloads, strict=True):
+                self._submit_batch(batch._replace(calls=[call], payloads=[payload]))
             return
-        self._answer(question.calls, question.asked, question.began_s, done)
+        self._send_responses(batch.calls, batch.payloads, batch.started_s, future)
 
-    def _answer(self, calls: _Calls, asked: Sequence[bytes], began_s: float, done: Future[Any]) -> None:
-        answers: Sequence[bytes | Exception]
+    def _send_responses(
+        self, calls: _CallList, payloads: Sequence[bytes], started_s: float, future: Future[Any]
+    ) -> None:
+        responses: Sequence[bytes | Exception]
         try:
-            answers = self._answers(done.result(), asked)
+            responses = self._encode_responses(future.result(), payloads)
         except Exception as error:  # noqa: BLE001  (top-level handler of a batch)
-            answers = [error] * len(calls)
-        metadata, took_s, answered = self._leader.metadata(), perf_counter() - began_s, 0
-        for call, answer in zip(calls, answers, strict=True):
-            if call.on_gone is None:
-                self._stats.finish("CANCELLED", took_s)
+            responses = [error] * len(calls)
+        metadata, latency_s, ok_count = self._leader.metadata(), perf_counter() - started_s, 0
+        for call, response in zip(calls, responses, strict=True):
+            if call.on_disconnect is None:
+                self._stats.finish("CANCELLED", latency_s)
                 continue
-            call.on_gone = None
-            if isinstance(answer, bytes):
-                call.answer(answer, metadata)
-                answered += 1
+            call.on_disconnect = None
+            if isinstance(response, bytes):
+                call.respond(response, metadata)
+                ok_count += 1
             else:
-                told = self._told(call.metadata, answer) if isinstance(answer, RocinanteError) else answer
-                self._stats.finish(self._calls.fail(call, told), took_s)
-        if answered:
-            self._stats.finish("OK", took_s, answered)
+                client_error = (
+                    self._translate_error(call.metadata, response) if isinstance(response, RocinanteError) else response
+                )
+                self._stats.finish(self._shared.fail_call(call, client_error), latency_s)
+        if ok_count:
+            self._stats.finish("OK", latency_s, ok_count)
 
 
 _KEY_TAG: Final = 1 << 3 | 2
-_SHORT_BYTES: Final = 0x80
+_ONE_BYTE_LENGTH_LIMIT: Final = 0x80
 """Keys shorter than this have a one-byte length prefix in protobuf."""
-_READ_TOGETHER: Final = 4
+_KEYS_PER_READ: Final = 4
 """The number of keys in each job for a reader thread."""
-_ONE: Final = rpc_pb2.RangeResponse(count=1).SerializeToString()
+_COUNT_ONE_FIELD: Final = rpc_pb2.RangeResponse(count=1).SerializeToString()
 
 
-class _Found(NamedTuple):
+class _KeyReadResult(NamedTuple):
     revision: int
     versions: list[Version | None]
 
 
-class KeyGets(Together):
+class KeyGetBatcher(RequestBatcher):
     """Batches `KV/Range` calls that get a single key."""
 
     method = "/etcdserverpb.KV/Range"
 
-    def take(self, call: IncomingCall, raw: bytes) -> bool:
+    def try_accept(self, call: IncomingCall, raw: bytes) -> bool:
         size = len(raw) - 2
-        if size <= 0 or raw[0] != _KEY_TAG or raw[1] != size or size >= _SHORT_BYTES or HAS_LEADER in call.metadata:
+        if (
+            size <= 0
+            or raw[0] != _KEY_TAG
+            or raw[1] != size
+            or size >= _ONE_BYTE_LENGTH_LIMIT
+            or REQUIRE_LEADER_METADATA in call.metadata
+        ):
             return False
         key = raw[2:]
-        by = self._calls.holder(call)
-        if by.user:  # an etcd user's permissions must be rechecked before the response
+        principal = self._shared.authenticate(call)
+        if principal.user:  # an etcd user's permissions must be rechecked before the response
             return False
         try:
-            by.check_keys(key)
+            principal.check_keys(key)
         except RocinanteError:
             return False
-        self._add(call, key)
+        self._add_call(call, key)
         return True
 
-    def _begin(self, asked: Sequence[bytes], timeout_s: float) -> Future[Any]:  # noqa: ARG002  (they share a read point)
-        return self._calls.node.read(linearizable=True, timeout_s=timeout_s)
+    # (they share a read point).
+    def _submit_to_node(self, payloads: Sequence[bytes], timeout_s: float) -> Future[Any]:  # noqa: ARG002
+        return self._shared.node.read(linearizable=True, timeout_s=timeout_s)
 
-    def _answer(self, calls: Sequence[IncomingCall], asked: Sequence[bytes], began_s: float, done: Future[Any]) -> None:
-        if done.exception() is not None or not self._calls.node.state.keys_may_wait():
-            super()._answer(calls, asked, began_s, done)
+    def _send_responses(
+        self, calls: Sequence[IncomingCall], payloads: Sequence[bytes], started_s: float, future: Future[Any]
+    ) -> None:
+        if future.exception() is not None or not self._shared.node.state.key_reads_may_block():
+            super()._send_responses(calls, payloads, started_s, future)
             return
-        for at in range(0, len(asked), _READ_TOGETHER):
-            some = slice(at, at + _READ_TOGETHER)
-            read = self._calls.readers.submit(self._read, asked[some])
-            self._calls.bridge.then(read, partial(super()._answer, calls[some], asked[some], began_s))
+        for offset in range(0, len(payloads), _KEYS_PER_READ):
+            span = slice(offset, offset + _KEYS_PER_READ)
+            read_future = self._shared.readers.submit(self._read_keys, payloads[span])
+            self._shared.bridge.call_when_done(
+                read_future, partial(super()._send_responses, calls[span], payloads[span], started_s)
+            )
 
-    def _read(self, asked: Sequence[bytes]) -> _Found:
-        return _Found(*self._calls.node.state.kv_newest(asked))
+    def _read_keys(self, payloads: Sequence[bytes]) -> _KeyReadResult:
+        return _KeyReadResult(*self._shared.node.state.kv_latest_versions(payloads))
 
-    def _answers(self, done: Any, asked: Sequence[bytes]) -> Sequence[bytes]:
-        revision, versions = done if isinstance(done, _Found) else self._read(asked)
-        begin, messages = self._headers.completing()(native.compiled.encode_headers(revision, 1)[0]), list[bytes]()
-        for key, version in zip(asked, versions, strict=True):
+    def _encode_responses(self, outcome: Any, payloads: Sequence[bytes]) -> Sequence[bytes]:
+        revision, versions = outcome if isinstance(outcome, _KeyReadResult) else self._read_keys(payloads)
+        header, messages = self._headers.get_completer()(native.compiled.encode_headers(revision, 1)[0]), list[bytes]()
+        for key, version in zip(payloads, versions, strict=True):
             if version is None:
-                messages.append(begin)
+                messages.append(header)
                 continue
-            messages.append(begin + encoded([(key, version)]) + _ONE)  # concatenated protobuf messages merge into one
+            # Concatenated protobuf messages merge into one.
+            messages.append(header + encode_key_values([(key, version)]) + _COUNT_ONE_FIELD)
         return messages
 
-    def _told(self, metadata: Metadata, error: RocinanteError) -> RocinanteError:
-        return of_read(metadata, error)
+    def _translate_error(self, metadata: Metadata, error: RocinanteError) -> RocinanteError:
+        return translate_read_error(metadata, error)
 
 
-class SingleKeyWrites(Together):
+class KeyWriteBatcher(RequestBatcher):
     """Batches the single-key writes of one method: `KV/Put`, `KV/DeleteRange` or `KV/Txn`."""
 
-    in_halves = True
+    splits_batches = True
 
-    def __init__(self, calls: Calls, kind: Kind) -> None:
+    def __init__(self, shared: SharedResources, kind: CommandKind) -> None:
         """Creates the batcher for the method whose commands are of the given `kind`."""
-        self.method = f"/etcdserverpb.KV/{_METHODS[kind]}"
-        super().__init__(calls)
+        self.method = f"/etcdserverpb.KV/{_METHOD_NAME_BY_KIND[kind]}"
+        super().__init__(shared)
         self._kind = kind
 
-    def take(self, call: IncomingCall, raw: bytes) -> bool:
-        calls, write = self._calls, native.compiled.parse_write(self._kind, raw)
-        if write is None or calls.keyring.audit.is_on or HAS_LEADER in call.metadata:
+    def try_accept(self, call: IncomingCall, raw: bytes) -> bool:
+        shared, write = self._shared, native.compiled.parse_write(self._kind, raw)
+        if write is None or shared.policy_store.audit.is_enabled or REQUIRE_LEADER_METADATA in call.metadata:
             return False
         key, _, lease, _, condition = write
-        by = calls.holder(call)
-        if by.user is not None:  # the command would have to carry the user's auth revision
+        principal = shared.authenticate(call)
+        if principal.user is not None:  # the command would have to carry the user's auth revision
             return False
-        if lease and not by.is_admin:  # using a lease requires permission for all of its keys
+        if lease and not principal.is_admin:  # using a lease requires permission for all of its keys
             return False
         try:
-            if session_of(call.metadata) is not None:
+            if session_from_metadata(call.metadata) is not None:
                 return False
-            by.check_keys(key, write=True)
+            principal.check_keys(key, write=True)
             if condition is not None:
-                by.check_keys(key)
+                principal.check_keys(key)
         except RocinanteError:
             return False
-        self._add(call, raw)
+        self._add_call(call, raw)
         return True
 
-    def _begin(self, asked: Sequence[bytes], timeout_s: float) -> Future[Any]:
-        return self._calls.node.propose_together(self._kind, asked, timeout_s=timeout_s)
+    def _submit_to_node(self, payloads: Sequence[bytes], timeout_s: float) -> Future[Any]:
+        return self._shared.node.propose_batch(self._kind, payloads, timeout_s=timeout_s)
 
-    def _answers(self, done: Any, asked: Sequence[bytes]) -> Sequence[bytes | Exception]:  # noqa: ARG002
-        complete = self._headers.completing(done.term)
-        return [complete(result) if isinstance(result, bytes) else result for result in done.result]
+    def _encode_responses(self, outcome: Any, payloads: Sequence[bytes]) -> Sequence[bytes | Exception]:  # noqa: ARG002
+        complete = self._headers.get_completer(outcome.term)
+        return [complete(result) if isinstance(result, bytes) else result for result in outcome.result]
 
-    def _told(self, metadata: Metadata, error: RocinanteError) -> RocinanteError:
-        return of_write(metadata, error)
+    def _translate_error(self, metadata: Metadata, error: RocinanteError) -> RocinanteError:
+        return translate_write_error(metadata, error)
 
 
-_METHODS: Final = {Kind.KV_PUT: "Put", Kind.KV_DELETE: "DeleteRange", Kind.KV_TXN: "Txn"}
+_METHOD_NAME_BY_KIND: Final = {
+    CommandKind.KV_PUT: "Put",
+    CommandKind.KV_DELETE: "DeleteRange",
+    CommandKind.KV_TXN: "Txn",
+}

@@ -10,133 +10,137 @@ from functools import partial
 
 from rocinante.errors import OutcomeUnknown, RocinanteError
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.grpc.call import Call, Calls, Method
-from rocinante.server.api.grpc.etcd.service import NO_LEADER, EtcdService, of_read
+from rocinante.server.api.grpc.call import GrpcContext, RpcMethod, SharedResources
+from rocinante.server.api.grpc.etcd.service import NO_LEADER, EtcdService, translate_read_error
 from rocinante.server.api.grpc.futures import FutureBridge
 from rocinante.server.api.handlers import keys
-from rocinante.server.api.handlers.keys import check_lease_rights
+from rocinante.server.api.handlers.keys import check_lease_permissions
 from rocinante.server.auth.permissions import READ_KEYS, WRITE_KEYS
-from rocinante.server.auth.principal import Holder
+from rocinante.server.auth.principal import Principal
 from rocinante.server.interfaces import NodePort
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.state.kv import errors
-from rocinante.state.leases import encode_leases
+from rocinante.state.leases import encode_lease_ids
 
 
-class _Keeper:
+class _LeaseRenewer:
     """Batches the lease renewals of all callers into shared commands."""
 
     def __init__(self, node: NodePort, bridge: FutureBridge) -> None:
         self._node = node
         self._bridge = bridge
-        self._next: set[int] = set()
-        self._round: asyncio.Task[None] | None = None
-        self._under_way: asyncio.Task[None] | None = None
+        self._pending_ids: set[int] = set()
+        self._next_batch: asyncio.Task[None] | None = None
+        self._batch_in_flight: asyncio.Task[None] | None = None
 
-    async def renew(self, identifier: int) -> None:
+    async def renew(self, lease_id: int) -> None:
         """Renews a lease as part of the next batch. Raises RocinanteError."""
-        self._next.add(identifier)
-        if self._round is None or self._round.done():
-            self._round = asyncio.create_task(self._run(self._under_way))
-        await asyncio.shield(self._round)
+        self._pending_ids.add(lease_id)
+        if self._next_batch is None or self._next_batch.done():
+            self._next_batch = asyncio.create_task(self._commit_batch(self._batch_in_flight))
+        await asyncio.shield(self._next_batch)
 
-    async def _run(self, before: asyncio.Task[None] | None) -> None:
-        if before is not None:
-            await asyncio.wait([before])
-        identifiers, self._next = self._next, set()
-        self._under_way, self._round = self._round, None
-        body = encode_leases(self._node.now_ms(), sorted(identifiers))
-        await self._bridge.wait(self._node.propose(Kind.LEASE_KEEP, body))
+    async def _commit_batch(self, previous_batch: asyncio.Task[None] | None) -> None:
+        if previous_batch is not None:
+            await asyncio.wait([previous_batch])
+        lease_ids, self._pending_ids = self._pending_ids, set()
+        self._batch_in_flight, self._next_batch = self._next_batch, None
+        body = encode_lease_ids(self._node.now_ms(), sorted(lease_ids))
+        await self._bridge.wait(self._node.propose(CommandKind.LEASE_KEEP, body))
 
 
 class LeaseService(EtcdService):
-    contract = pb.DESCRIPTOR.services_by_name["Lease"]
+    descriptor = pb.DESCRIPTOR.services_by_name["Lease"]
 
-    def __init__(self, calls: Calls) -> None:
-        super().__init__(calls)
-        self._keeper = _Keeper(calls.node, calls.bridge)
+    def __init__(self, shared: SharedResources) -> None:
+        super().__init__(shared)
+        self._renewer = _LeaseRenewer(shared.node, shared.bridge)
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {
-            "LeaseGrant": self._writes(WRITE_KEYS, self.grant),
-            "LeaseRevoke": self._writes(WRITE_KEYS, self.revoke),
-            "LeaseTimeToLive": self._reads(READ_KEYS, self.time_to_live),
-            "LeaseLeases": self._reads(READ_KEYS, self.leases),
-            "LeaseKeepAlive": Method(WRITE_KEYS, self.keep_alive),
+            "LeaseGrant": self._write_method(WRITE_KEYS, self.grant),
+            "LeaseRevoke": self._write_method(WRITE_KEYS, self.revoke),
+            "LeaseTimeToLive": self._read_method(READ_KEYS, self.time_to_live),
+            "LeaseLeases": self._read_method(READ_KEYS, self.leases),
+            "LeaseKeepAlive": RpcMethod(WRITE_KEYS, self.keep_alive),
         }
 
-    async def grant(self, call: Call, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
-        identifier, ttl_s = await keys.grant_lease(call, request.TTL, request.ID)
-        return pb.LeaseGrantResponse(header=self._header(), ID=identifier, TTL=ttl_s)
+    async def grant(self, ctx: GrpcContext, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
+        lease_id, ttl_s = await keys.grant_lease(ctx, request.TTL, request.ID)
+        return pb.LeaseGrantResponse(header=self._build_header(), ID=lease_id, TTL=ttl_s)
 
-    async def revoke(self, call: Call, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
-        await call.read(linearizable=True)
-        if self._state.lease(request.ID) is None:
+    async def revoke(self, ctx: GrpcContext, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
+        await ctx.read(linearizable=True)
+        if self._state.get_lease(request.ID) is None:
             raise errors.lease_not_found()
-        await keys.allow(call, call.by, partial(self._check_rights, request.ID))
-        await call.propose(Kind.LEASE_REVOKE, request.SerializeToString())
-        return pb.LeaseRevokeResponse(header=self._header())
+        await keys.authorize(ctx, ctx.principal, partial(self._check_permissions, request.ID))
+        await ctx.propose(CommandKind.LEASE_REVOKE, request.SerializeToString())
+        return pb.LeaseRevokeResponse(header=self._build_header())
 
-    async def time_to_live(self, call: Call, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
+    async def time_to_live(self, ctx: GrpcContext, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
         """Returns the remaining and granted TTL of a lease, and optionally its keys. The TTL is -1 if the lease does
         not exist."""
-        await call.read(linearizable=True)
-        found = await call.read_keys(
-            lambda: self._state.lease(request.ID, keys=request.keys), is_short=not request.keys
+        await ctx.read(linearizable=True)
+        lease = await ctx.read_keys(
+            lambda: self._state.get_lease(request.ID, keys=request.keys), is_cheap=not request.keys
         )
-        if found is None:
-            return pb.LeaseTimeToLiveResponse(header=self._header(), ID=request.ID, TTL=-1)
-        for key in found.keys:
-            call.by.check_keys(key)
+        if lease is None:
+            return pb.LeaseTimeToLiveResponse(header=self._build_header(), ID=request.ID, TTL=-1)
+        for key in lease.keys:
+            ctx.principal.check_keys(key)
         return pb.LeaseTimeToLiveResponse(
-            header=self._header(), ID=request.ID, TTL=found.left_ms // 1000, grantedTTL=found.ttl_s, keys=found.keys
+            header=self._build_header(),
+            ID=request.ID,
+            TTL=lease.remaining_ms // 1000,
+            grantedTTL=lease.ttl_s,
+            keys=lease.keys,
         )
 
-    async def leases(self, call: Call, _request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
+    async def leases(self, ctx: GrpcContext, _request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
         """Lists all leases. The caller needs read permission for all of their keys."""
-        await call.read(linearizable=True)
-        by = call.by_now()
+        await ctx.read(linearizable=True)
+        principal = ctx.current_principal()
 
-        def readable() -> list[pb.LeaseStatus]:
-            found = list(self._state.leases())
-            for identifier in found:
-                check_lease_rights(by, identifier, self._state, write=False)
-            return [pb.LeaseStatus(ID=identifier) for identifier in found]
+        def list_readable_leases() -> list[pb.LeaseStatus]:
+            lease_ids = list(self._state.list_leases())
+            for lease_id in lease_ids:
+                check_lease_permissions(principal, lease_id, self._state, write=False)
+            return [pb.LeaseStatus(ID=lease_id) for lease_id in lease_ids]
 
-        leases = await call.read_keys(readable, is_short=False)
-        return pb.LeaseLeasesResponse(header=self._header(), leases=leases)
+        leases = await ctx.read_keys(list_readable_leases, is_cheap=False)
+        return pb.LeaseLeasesResponse(header=self._build_header(), leases=leases)
 
-    async def keep_alive(self, call: Call, requests: AsyncIterator[pb.LeaseKeepAliveRequest]) -> None:
-        await self._led(call, lambda: self._keep(call, requests), NO_LEADER)
+    async def keep_alive(self, ctx: GrpcContext, requests: AsyncIterator[pb.LeaseKeepAliveRequest]) -> None:
+        await self._run_checking_leader(ctx, lambda: self._serve_keepalives(ctx, requests), NO_LEADER)
 
-    async def _keep(self, call: Call, requests: AsyncIterator[pb.LeaseKeepAliveRequest]) -> None:
+    async def _serve_keepalives(self, ctx: GrpcContext, requests: AsyncIterator[pb.LeaseKeepAliveRequest]) -> None:
         """Renews a lease for each request on the stream. The response has a TTL of 0 if the lease does not exist."""
         async for request in requests:
-            answer = pb.LeaseKeepAliveResponse(header=self._header(), ID=request.ID)
-            await keys.allow(call, call.by_now(), partial(self._check_rights, request.ID))
-            if self._state.lease(request.ID) is not None or not await self._is_gone(call, request.ID):
-                answer.TTL = await self._renewed_s(request.ID)
-            await call.write(answer)
+            response = pb.LeaseKeepAliveResponse(header=self._build_header(), ID=request.ID)
+            await keys.authorize(ctx, ctx.current_principal(), partial(self._check_permissions, request.ID))
+            if self._state.get_lease(request.ID) is not None or not await self._is_lease_missing(ctx, request.ID):
+                response.TTL = await self._renew_lease(request.ID)
+            await ctx.write(response)
 
-    def _check_rights(self, identifier: int, by: Holder) -> None:
-        check_lease_rights(by, identifier, self._state)
+    def _check_permissions(self, lease_id: int, principal: Principal) -> None:
+        check_lease_permissions(principal, lease_id, self._state)
 
-    async def _renewed_s(self, identifier: int) -> int:
+    async def _renew_lease(self, lease_id: int) -> int:
         """Renews a lease and returns its new TTL in seconds.
 
         Renewal is idempotent, so an unknown outcome is reported as UNAVAILABLE, which etcd's Go client retries."""
         try:
-            await self._keeper.renew(identifier)
+            await self._renewer.renew(lease_id)
         except OutcomeUnknown as error:
-            raise of_read((), error) from None
-        found = self._state.lease(identifier)
-        return found.ttl_s if found else 0
+            raise translate_read_error((), error) from None
+        lease = self._state.get_lease(lease_id)
+        return lease.ttl_s if lease else 0
 
-    async def _is_gone(self, call: Call, identifier: int) -> bool:
+    async def _is_lease_missing(self, ctx: GrpcContext, lease_id: int) -> bool:
         """Returns whether the lease does not exist in the cluster. Performs a linearizable read first, because this
         node may lag."""
         try:
-            await call.read(linearizable=True)
+            await ctx.read(linearizable=True)
         except RocinanteError:
             return False
-        return self._state.lease(identifier) is None
+        return self._state.get_lease(lease_id) is None

@@ -16,58 +16,58 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, Reso
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.protocol_texts import Alarm
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import Call, Calls, Method
+from rocinante.server.api.grpc.call import GrpcContext, RpcMethod, SharedResources
 from rocinante.server.api.grpc.etcd.service import EtcdService
-from rocinante.server.api.grpc.etcd.snapshot_db import SnapshotAnswers, hash_of_keys
-from rocinante.server.api.handlers.context import until_known
-from rocinante.server.auth.audit import Change
-from rocinante.server.auth.permissions import ADMIN, INSPECT, KNOWN
-from rocinante.server.interfaces import Member, described_member
+from rocinante.server.api.grpc.etcd.snapshot_db import EtcdSnapshotStream, compute_keys_hash
+from rocinante.server.api.handlers.context import require_cluster_version
+from rocinante.server.auth.audit import AuditRecord
+from rocinante.server.auth.permissions import ADMIN, ADMIN_READ_ONLY, ANY_PERMISSION
+from rocinante.server.interfaces import ClusterMember, build_member
 from rocinante.state import etcd_alarms
-from rocinante.state.command import Kind
+from rocinante.state.command import CommandKind
 from rocinante.version import ETCD_VERSION
 
-_FULL: Final = (Alarm.KEYS_FULL, Alarm.FLOWS_FULL, Alarm.STICKS_FULL, Alarm.CONNECTIONS_FULL, Alarm.DISK_FULL)
+_NOSPACE_ALARMS: Final = (Alarm.KEYS_FULL, Alarm.FLOWS_FULL, Alarm.STICKS_FULL, Alarm.CONNECTIONS_FULL, Alarm.DISK_FULL)
 
 
 class MaintenanceService(EtcdService):
-    contract = pb.DESCRIPTOR.services_by_name["Maintenance"]
+    descriptor = pb.DESCRIPTOR.services_by_name["Maintenance"]
 
-    def __init__(self, calls: Calls) -> None:
-        super().__init__(calls)
-        self._snapshots = 0
+    def __init__(self, shared: SharedResources) -> None:
+        super().__init__(shared)
+        self._active_snapshots = 0
         """The number of snapshot downloads in progress."""
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {
-            "Alarm": self._reads(KNOWN, self.alarm),
-            "Status": self._reads(KNOWN, self.status),
-            "Defragment": self._reads(ADMIN, self.defragment),
-            "Hash": self._reads(INSPECT, self.hash),
-            "HashKV": self._reads(INSPECT, self.hash_kv),
-            "MoveLeader": self._writes(ADMIN, self.move_leader),
-            "Snapshot": Method(INSPECT, self.snapshot),
+            "Alarm": self._read_method(ANY_PERMISSION, self.alarm),
+            "Status": self._read_method(ANY_PERMISSION, self.status),
+            "Defragment": self._read_method(ADMIN, self.defragment),
+            "Hash": self._read_method(ADMIN_READ_ONLY, self.hash),
+            "HashKV": self._read_method(ADMIN_READ_ONLY, self.hash_kv),
+            "MoveLeader": self._write_method(ADMIN, self.move_leader),
+            "Snapshot": RpcMethod(ADMIN_READ_ONLY, self.snapshot),
         }
 
-    async def alarm(self, call: Call, request: pb.AlarmRequest) -> pb.AlarmResponse:
+    async def alarm(self, ctx: GrpcContext, request: pb.AlarmRequest) -> pb.AlarmResponse:
         """Lists, activates or deactivates alarms. A node reports NOSPACE for as long as it is out of space, even after
         a deactivation."""
         if request.action == pb.AlarmRequest.GET:
-            found = await self._active_alarms(call)
-            alarms = [each for each in sorted(found) if request.alarm in (pb.NONE, each[1])]
+            active = await self._active_alarms(ctx)
+            alarms = [pair for pair in sorted(active) if request.alarm in (pb.NONE, pair[1])]
         else:
-            alarms = [(request.memberID, request.alarm)] if await self._change_alarm(call, request) else []
+            alarms = [(request.memberID, request.alarm)] if await self._change_alarm(ctx, request) else []
         members = [pb.AlarmMember(memberID=member, alarm=pb.AlarmType.Name(alarm)) for member, alarm in alarms]
-        return pb.AlarmResponse(header=self._header(), alarms=members)
+        return pb.AlarmResponse(header=self._build_header(), alarms=members)
 
-    async def _active_alarms(self, call: Call) -> set[tuple[int, int]]:
+    async def _active_alarms(self, ctx: GrpcContext) -> set[tuple[int, int]]:
         status = self._node.status()
         if status.leader:  # without a leader, the node's local alarms are still useful
-            await call.read(linearizable=True)
-        is_full = any(alarm.startswith(_FULL) for alarm in status.alarms)
+            await ctx.read(linearizable=True)
+        is_full = any(alarm.startswith(_NOSPACE_ALARMS) for alarm in status.alarms)
         return {*self._state.etcd_alarms, *([(status.id, pb.NOSPACE)] if is_full else [])}
 
-    async def _change_alarm(self, call: Call, request: pb.AlarmRequest) -> bool:
+    async def _change_alarm(self, ctx: GrpcContext, request: pb.AlarmRequest) -> bool:
         """Activates or deactivates an alarm, and returns whether the response should list it. Only a request that can
         change something requires `admin`."""
         if request.action not in pb.AlarmRequest.AlarmAction.values() or request.alarm not in pb.AlarmType.values():
@@ -76,23 +76,29 @@ class MaintenanceService(EtcdService):
         if request.alarm == pb.NONE:
             return False
         if not activate:
-            await call.read(linearizable=True)
+            await ctx.read(linearizable=True)
             if (request.memberID, request.alarm) not in self._state.etcd_alarms:
                 return False
-        keyring = self._calls.keyring
-        by = keyring.admit(ADMIN, call.by)
-        await until_known(call, etcd_alarms.RULES, "alarms")
-        what = f"{pb.AlarmRequest.AlarmAction.Name(request.action)} {pb.AlarmType.Name(request.alarm)}"
-        change = Change(by, call.incoming.address, by.right_for(ADMIN), call.incoming.path[1:], what)
-        body = etcd_alarms.encode_change(request.memberID, request.alarm, activate=activate)
-        with keyring.audit.noting(lambda: change) if keyring.audit.is_on else nullcontext():
-            return bool((await call.propose(Kind.ETCD_ALARM, body)).result)
+        policy_store = self._shared.policy_store
+        principal = policy_store.authorize(ADMIN, ctx.principal)
+        await require_cluster_version(ctx, etcd_alarms.ALARMS_CLUSTER_VERSION, "alarms")
+        subject = f"{pb.AlarmRequest.AlarmAction.Name(request.action)} {pb.AlarmType.Name(request.alarm)}"
+        change = AuditRecord(
+            principal,
+            ctx.incoming.address,
+            principal.format_granting_permissions(ADMIN),
+            ctx.incoming.path[1:],
+            subject,
+        )
+        body = etcd_alarms.encode_alarm_change(request.memberID, request.alarm, activate=activate)
+        with policy_store.audit.recording(lambda: change) if policy_store.audit.is_enabled else nullcontext():
+            return bool((await ctx.propose(CommandKind.ETCD_ALARM, body)).result)
 
-    async def status(self, _call: Call, _request: pb.StatusRequest) -> pb.StatusResponse:
+    async def status(self, _ctx: GrpcContext, _request: pb.StatusRequest) -> pb.StatusResponse:
         status, keys_bytes = self._node.status(), self._state.sizes()["kv_bytes"]
         members, _ = self._node.members()
         return pb.StatusResponse(
-            header=self._header(),
+            header=self._build_header(),
             version=ETCD_VERSION,
             dbSize=keys_bytes,
             dbSizeInUse=keys_bytes,
@@ -104,112 +110,119 @@ class MaintenanceService(EtcdService):
             isLearner=any(member.id == status.id and member.learner for member in members),
         )
 
-    async def defragment(self, _call: Call, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
+    async def defragment(self, _ctx: GrpcContext, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
         """Responds to Defragment without doing anything, because the storage reclaims space automatically."""
-        return pb.DefragmentResponse(header=self._header())
+        return pb.DefragmentResponse(header=self._build_header())
 
-    async def hash(self, call: Call, _request: pb.HashRequest) -> pb.HashResponse:
+    async def hash(self, ctx: GrpcContext, _request: pb.HashRequest) -> pb.HashResponse:
         """Returns a hash of the entire state. It is identical on all nodes that have applied the same entries."""
-        _, digest, _ = await call.wait(self._node.digest(), is_long=True)
-        return pb.HashResponse(header=self._header(), hash=int.from_bytes(digest[:4]))
+        _, digest, _ = await ctx.wait(self._node.digest(), is_long_running=True)
+        return pb.HashResponse(header=self._build_header(), hash=int.from_bytes(digest[:4]))
 
-    async def hash_kv(self, call: Call, request: pb.HashKVRequest) -> pb.HashKVResponse:
+    async def hash_kv(self, ctx: GrpcContext, request: pb.HashKVRequest) -> pb.HashKVResponse:
         """Returns a hash of all keys at a revision (0 for the current one). It is identical on all nodes and on an etcd
         with the same keys."""
-        await call.read(linearizable=False)
-        over = Event()
+        await ctx.read(linearizable=False)
+        canceled = Event()
         try:
-            found = await self._calls.offload_slow(hash_of_keys, self._state, request.revision, over)
+            result = await self._shared.offload_slow(compute_keys_hash, self._state, request.revision, canceled)
         finally:
-            over.set()
-        return pb.HashKVResponse(header=self._header(), hash=found.hash, compact_revision=found.compacted)
+            canceled.set()
+        return pb.HashKVResponse(header=self._build_header(), hash=result.hash, compact_revision=result.compacted)
 
-    async def move_leader(self, call: Call, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
-        await call.wait(self._node.transfer_leader(request.targetID))
-        return pb.MoveLeaderResponse(header=self._header())
+    async def move_leader(self, ctx: GrpcContext, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
+        await ctx.wait(self._node.transfer_leader(request.targetID))
+        return pb.MoveLeaderResponse(header=self._build_header())
 
-    async def snapshot(self, call: Call, _request: pb.SnapshotRequest) -> None:
+    async def snapshot(self, ctx: GrpcContext, _request: pb.SnapshotRequest) -> None:
         """Streams the keys as an etcd database file. Overwritten values are retained, on disk or in memory, until a
         slow client has read it."""
-        if self._snapshots >= bounds.ETCD_SNAPSHOTS_MAX:
-            raise ResourceExhausted(f"{self._snapshots} etcd snapshot downloads are already in progress: retry later")
-        self._snapshots += 1
-        answers = SnapshotAnswers()
+        if self._active_snapshots >= bounds.ETCD_SNAPSHOTS_MAX:
+            raise ResourceExhausted(
+                f"{self._active_snapshots} etcd snapshot downloads are already in progress: retry later"
+            )
+        self._active_snapshots += 1
+        stream = EtcdSnapshotStream()
         try:
-            await self._calls.offload_slow(answers.begin, self._state)
-            while answer := await self._calls.offload(answers.next):
-                await call.write_bytes(answer)
+            await self._shared.offload_slow(stream.prepare, self._state)
+            while response := await self._shared.offload(stream.next_response):
+                await ctx.write_bytes(response)
         finally:
-            self._snapshots -= 1
-            answers.close()
+            self._active_snapshots -= 1
+            stream.close()
 
 
-_REST_BEHIND: Final = 1
+_REST_PORT_OFFSET: Final = 1
 """The assumed offset of a member's REST port from its gRPC port. etcd's requests have no field for the REST port."""
 
 
 class MemberService(EtcdService):
-    contract = pb.DESCRIPTOR.services_by_name["Cluster"]
+    descriptor = pb.DESCRIPTOR.services_by_name["Cluster"]
 
-    def methods(self) -> dict[str, Method]:
+    def methods(self) -> dict[str, RpcMethod]:
         return {
-            "MemberList": self._reads(KNOWN, self.list),
-            "MemberAdd": self._writes(ADMIN, self.add),
-            "MemberRemove": self._writes(ADMIN, self.remove),
-            "MemberUpdate": self._writes(ADMIN, self.update),
-            "MemberPromote": self._writes(ADMIN, self.promote),
+            "MemberList": self._read_method(ANY_PERMISSION, self.list),
+            "MemberAdd": self._write_method(ADMIN, self.add),
+            "MemberRemove": self._write_method(ADMIN, self.remove),
+            "MemberUpdate": self._write_method(ADMIN, self.update),
+            "MemberPromote": self._write_method(ADMIN, self.promote),
         }
 
-    def _members(self) -> list[pb.Member]:
-        return [self._message(member) for member in self._node.members()[0]]
+    def _list_member_messages(self) -> list[pb.Member]:
+        return [self._member_to_message(member) for member in self._node.members()[0]]
 
-    def _message(self, member: Member) -> pb.Member:
-        url = f"{self._calls.scheme}://{member.endpoint}"
+    def _member_to_message(self, member: ClusterMember) -> pb.Member:
+        url = f"{self._shared.scheme}://{member.endpoint}"
         return pb.Member(ID=member.id, name=member.name, peerURLs=[url], clientURLs=[url], isLearner=member.learner)
 
-    def _check(self, identifier: int) -> None:
-        if identifier not in {member.id for member in self._node.members()[0]}:
+    def _check_member_exists(self, member_id: int) -> None:
+        if member_id not in {member.id for member in self._node.members()[0]}:
             raise NotFound("etcdserver: member not found")
 
-    async def list(self, call: Call, request: pb.MemberListRequest) -> pb.MemberListResponse:
+    async def list(self, ctx: GrpcContext, request: pb.MemberListRequest) -> pb.MemberListResponse:
         if request.linearizable:
-            await call.read(linearizable=True)
-        return pb.MemberListResponse(header=self._header(), members=self._members())
+            await ctx.read(linearizable=True)
+        return pb.MemberListResponse(header=self._build_header(), members=self._list_member_messages())
 
-    async def add(self, call: Call, request: pb.MemberAddRequest) -> pb.MemberAddResponse:
-        member = _member_at(request.peerURLs)
-        await call.wait(self._node.add_member(member, voter=not request.isLearner))
-        found = self._members()
-        added = next((each for each in found if member.id == each.ID), self._message(member))
-        return pb.MemberAddResponse(header=self._header(), member=added, members=found)
+    async def add(self, ctx: GrpcContext, request: pb.MemberAddRequest) -> pb.MemberAddResponse:
+        member = _member_from_urls(request.peerURLs)
+        await ctx.wait(self._node.add_member(member, voter=not request.isLearner))
+        members = self._list_member_messages()
+        added = next((message for message in members if member.id == message.ID), self._member_to_message(member))
+        return pb.MemberAddResponse(header=self._build_header(), member=added, members=members)
 
-    async def remove(self, call: Call, request: pb.MemberRemoveRequest) -> pb.MemberRemoveResponse:
-        self._check(request.ID)
-        await call.wait(self._node.remove_member(request.ID))
-        return pb.MemberRemoveResponse(header=self._header(), members=self._members())
+    async def remove(self, ctx: GrpcContext, request: pb.MemberRemoveRequest) -> pb.MemberRemoveResponse:
+        self._check_member_exists(request.ID)
+        await ctx.wait(self._node.remove_member(request.ID))
+        return pb.MemberRemoveResponse(header=self._build_header(), members=self._list_member_messages())
 
-    async def update(self, _call: Call, request: pb.MemberUpdateRequest) -> pb.MemberUpdateResponse:
-        self._check(request.ID)
-        if _member_at(request.peerURLs).id != request.ID:
-            raise FailedPrecondition("a member's address cannot be changed, because its ID is derived from it: add a member with the new address, then remove the old one")
-        return pb.MemberUpdateResponse(header=self._header(), members=self._members())
+    async def update(self, _ctx: GrpcContext, request: pb.MemberUpdateRequest) -> pb.MemberUpdateResponse:
+        self._check_member_exists(request.ID)
+        if _member_from_urls(request.peerURLs).id != request.ID:
+            raise FailedPrecondition(
+                "a member's address cannot be changed, because its ID is derived from it: "
+                "add a member with the new address, then remove the old one"
+            )
+        return pb.MemberUpdateResponse(header=self._build_header(), members=self._list_member_messages())
 
-    async def promote(self, call: Call, request: pb.MemberPromoteRequest) -> pb.MemberPromoteResponse:
-        self._check(request.ID)
-        await call.wait(self._node.promote_member(request.ID))
-        return pb.MemberPromoteResponse(header=self._header(), members=self._members())
+    async def promote(self, ctx: GrpcContext, request: pb.MemberPromoteRequest) -> pb.MemberPromoteResponse:
+        self._check_member_exists(request.ID)
+        await ctx.wait(self._node.promote_member(request.ID))
+        return pb.MemberPromoteResponse(header=self._build_header(), members=self._list_member_messages())
 
 
-def _member_at(urls: Iterable[str]) -> Member:
+def _member_from_urls(urls: Iterable[str]) -> ClusterMember:
     """Builds the member that a list with exactly one peer URL describes. Raises InvalidArgument."""
-    found = list(urls)
-    if len(found) != 1:
-        raise InvalidArgument("peerURLs", f"must contain exactly one URL, not {len(found)}")
+    url_list = list(urls)
+    if len(url_list) != 1:
+        raise InvalidArgument("peerURLs", f"must contain exactly one URL, not {len(url_list)}")
     try:
-        parts = urlsplit(found[0])
+        parts = urlsplit(url_list[0])
         host, port = parts.hostname, parts.port
     except ValueError:
         host = port = None
     if not host or not port:
-        raise InvalidArgument("peerURLs", f"must have the form http://ADDRESS:PORT with the gRPC port, not {found[0]!r:.80}")
-    return described_member(host, port, name="", rest=port + _REST_BEHIND)
+        raise InvalidArgument(
+            "peerURLs", f"must have the form http://ADDRESS:PORT with the gRPC port, not {url_list[0]!r:.80}"
+        )
+    return build_member(host, port, name="", rest=port + _REST_PORT_OFFSET)

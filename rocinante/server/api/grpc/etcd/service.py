@@ -26,66 +26,78 @@ from rocinante.errors import Code, InvalidArgument, OutcomeUnknown, RocinanteErr
 from rocinante.net.metadata import Metadata
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.grpc.call import Call, LeaderView, Method, Request, Service, Unary, session_of
-from rocinante.server.auth.permissions import Need
+from rocinante.server.api.grpc.call import (
+    GrpcContext,
+    GrpcService,
+    LeaderCache,
+    Request,
+    RpcMethod,
+    UnaryHandler,
+    session_from_metadata,
+)
+from rocinante.server.auth.permissions import RequiredPermission
 from rocinante.server.auth.policy import NO_TOKEN
-from rocinante.server.interfaces import Outcome
-from rocinante.state.auth_store import OLD_REVISION
+from rocinante.server.interfaces import ProposalOutcome
+from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR
 
 Response = TypeVar("Response", bound=Message)
 T = TypeVar("T")
 
 
-class EtcdService(Service):
-    def _reads(self, need: Need, handler: Unary[Request]) -> Method:
+class EtcdService(GrpcService):
+    def _read_method(self, permission: RequiredPermission, handler: UnaryHandler[Request]) -> RpcMethod:
         """Wraps a handler as a read-only method with etcd's timeout, `hasleader` and error behavior."""
 
-        def answer(call: Call, request: Request) -> Awaitable[Message | bytes | None]:
-            call.is_patient = False
-            return self._led(call, lambda: handler(call, request), NO_LEADER)
+        def handle_read(ctx: GrpcContext, request: Request) -> Awaitable[Message | bytes | None]:
+            ctx.uses_client_deadline = False
+            return self._run_checking_leader(ctx, lambda: handler(ctx, request), NO_LEADER)
 
-        return Method(need, answer, told=of_read)
+        return RpcMethod(permission, handle_read, translate_error=translate_read_error)
 
-    def _writes(self, need: Need, handler: Unary[Request]) -> Method:
-        def answer(call: Call, request: Request) -> Awaitable[Message | bytes | None]:
-            call.is_patient = call.session is not None
-            return self._led(call, lambda: as_of_now(handler, call, request), LEADER_FAILED)
+    def _write_method(self, permission: RequiredPermission, handler: UnaryHandler[Request]) -> RpcMethod:
+        def handle_write(ctx: GrpcContext, request: Request) -> Awaitable[Message | bytes | None]:
+            ctx.uses_client_deadline = ctx.session is not None
+            return self._run_checking_leader(
+                ctx, lambda: run_with_current_permissions(handler, ctx, request), LEADER_FAILED
+            )
 
-        return Method(need, answer, told=of_write)
+        return RpcMethod(permission, handle_write, translate_error=translate_write_error)
 
-    def _led(self, call: Call, work: Callable[[], Awaitable[T]], ends_with: str) -> Awaitable[T]:
+    def _run_checking_leader(
+        self, ctx: GrpcContext, work: Callable[[], Awaitable[T]], error_message: str
+    ) -> Awaitable[T]:
         """Runs `work`, honoring the call's `hasleader` metadata.
 
         If the call requires a leader, this raises `EtcdUnavailable` immediately if there is none, or with
         `error_message` if the leader is lost for some time during the call."""
-        return self._with_leader(work, ends_with) if HAS_LEADER in call.metadata else work()
+        return self._run_requiring_leader(work, error_message) if REQUIRE_LEADER_METADATA in ctx.metadata else work()
 
-    async def _with_leader(self, work: Callable[[], Awaitable[T]], ends_with: str) -> T:
-        if not self._calls.leader.is_known():
+    async def _run_requiring_leader(self, work: Callable[[], Awaitable[T]], error_message: str) -> T:
+        if not self._shared.leader.has_leader():
             raise EtcdUnavailable(NO_LEADER)
         await asyncio.sleep(0)  # asyncio.timeout needs a task (`RpcMethod.runs_without_task`)
-        return await self._calls.loss.run(work(), EtcdUnavailable(ends_with))
+        return await self._shared.leader_loss.run(work(), EtcdUnavailable(error_message))
 
-    def _header(self, revision: int = 0) -> pb.ResponseHeader:
+    def _build_header(self, revision: int = 0) -> pb.ResponseHeader:
         """Builds a response header for `revision`, or for the store's current revision if it is 0."""
-        made = pb.ResponseHeader(revision=revision or self._state.revision)
-        fill_header(made, self._calls.leader)
-        return made
+        header = pb.ResponseHeader(revision=revision or self._state.revision)
+        fill_header(header, self._shared.leader)
+        return header
 
-    def _answer(self, kind: type[Response], outcome: Outcome) -> Response:
+    def _build_response(self, response_type: type[Response], outcome: ProposalOutcome) -> Response:
         """Returns a copy of a command's result with a completed header. The original must not be modified, because the
         node may cache it for retries of the same request."""
-        response = kind()
+        response = response_type()
         response.CopyFrom(outcome.result)  # type: ignore[arg-type]
-        fill_header(response.header, self._calls.leader, outcome.term)  # type: ignore[attr-defined]
+        fill_header(response.header, self._shared.leader, outcome.term)  # type: ignore[attr-defined]
         return response
 
 
 NO_LEADER: Final = "etcdserver: no leader"
 TIMED_OUT: Final = protocol_texts.ETCD_TIMED_OUT
 LEADER_FAILED: Final = f"{TIMED_OUT}, possibly due to previous leader failure"
-HAS_LEADER: Final = ("hasleader", "true")
-OF_ETCD: Final = ("/etcdserverpb.", "/v3lockpb.", "/v3electionpb.")
+REQUIRE_LEADER_METADATA: Final = ("hasleader", "true")
+ETCD_PATH_PREFIXES: Final = ("/etcdserverpb.", "/v3lockpb.", "/v3electionpb.")
 """The path prefixes of the methods of the etcd API."""
 
 
@@ -100,62 +112,70 @@ class EtcdUnavailable(RocinanteError):
         self.may_have_happened = message in (TIMED_OUT, LEADER_FAILED)
 
 
-def in_words_of_etcd(refusal: RocinanteError) -> RocinanteError:
+def to_etcd_auth_error(error: RocinanteError) -> RocinanteError:
     """Converts an authentication error to the one that etcd returns for a missing or invalid token. Other errors are
     returned unchanged."""
-    if not isinstance(refusal, Unauthenticated):
-        return refusal
-    if refusal.message == NO_TOKEN:
+    if not isinstance(error, Unauthenticated):
+        return error
+    if error.message == NO_TOKEN:
         return InvalidArgument("", "etcdserver: user name is empty")
     return Unauthenticated("etcdserver: invalid auth token")
 
 
-def takes_little(metadata: Metadata) -> bool:
+def has_small_message_limit(metadata: Metadata) -> bool:
     """Returns whether the client rejects responses of many megabytes, judging by its user agent.
 
     This applies to gRPC's C library (Python, Ruby, PHP) unless configured otherwise, and to Rocinante's own client.
     Both request the remainder if a response sets `more`."""
-    agent = next((str(value) for key, value in metadata if key == "user-agent"), "")
-    return agent.startswith("rocinante/") or " grpc-c/" in agent
+    user_agent = next((str(value) for key, value in metadata if key == "user-agent"), "")
+    return user_agent.startswith("rocinante/") or " grpc-c/" in user_agent
 
 
-def as_reason(refusal: RocinanteError) -> str:
+def format_cancel_reason(error: RocinanteError) -> str:
     """Formats an error as the cancel reason of a watch, in the style of Go's gRPC errors. The etcd client learns from
     it that it needs a new token."""
-    return f"rpc error: code = {refusal.code.value.title().replace('_', '')} desc = {refusal.message}"
+    return f"rpc error: code = {error.code.value.title().replace('_', '')} desc = {error.message}"
 
 
-def of_read(_metadata: Metadata, error: RocinanteError) -> RocinanteError:
+def translate_read_error(_metadata: Metadata, error: RocinanteError) -> RocinanteError:
     """Converts an unknown outcome to etcd's timeout error, for read-only or idempotent requests."""
     return EtcdUnavailable(TIMED_OUT) if isinstance(error, OutcomeUnknown) else error
 
 
-def of_write(metadata: Metadata, error: RocinanteError) -> RocinanteError:
+def translate_write_error(metadata: Metadata, error: RocinanteError) -> RocinanteError:
     """Converts an unknown outcome of a write to etcd's timeout error, unless the metadata specifies a client
     session."""
-    return of_read(metadata, error) if isinstance(error, OutcomeUnknown) and session_of(metadata) is None else error
+    return (
+        translate_read_error(metadata, error)
+        if isinstance(error, OutcomeUnknown) and session_from_metadata(metadata) is None
+        else error
+    )
 
 
-def as_of_now(handler: Unary[Request], call: Call, request: Request) -> Awaitable[Message | bytes | None]:
+def run_with_current_permissions(
+    handler: UnaryHandler[Request], ctx: GrpcContext, request: Request
+) -> Awaitable[Message | bytes | None]:
     """Executes a write under the caller's current permissions. If users or roles change concurrently, nothing is
     written and the permissions are checked again, as in etcd."""
-    return _repeated(handler, call, request) if call.by.revision else handler(call, request)
+    return _retry_on_auth_change(handler, ctx, request) if ctx.principal.revision else handler(ctx, request)
 
 
-async def _repeated(handler: Unary[Request], call: Call, request: Request) -> Message | bytes | None:
+async def _retry_on_auth_change(
+    handler: UnaryHandler[Request], ctx: GrpcContext, request: Request
+) -> Message | bytes | None:
     while True:
         try:
-            return await handler(call, request)
+            return await handler(ctx, request)
         except InvalidArgument as error:
-            if error.message != OLD_REVISION:
+            if error.message != OLD_AUTH_REVISION_ERROR:
                 raise
-            call = call.again()
+            ctx = ctx.clone_for_retry()
 
 
 _HEADER_TAG: Final = 1 << 3 | 2
 
 
-def fill_header(header: rpc_pb2.ResponseHeader, leader: LeaderView, term: int = 0) -> None:
+def fill_header(header: rpc_pb2.ResponseHeader, leader: LeaderCache, term: int = 0) -> None:
     """Fills in the cluster ID, member ID and term of a header that already has its revision. If `term` is 0, uses this
     node's current term."""
     status = leader.status()
@@ -164,27 +184,27 @@ def fill_header(header: rpc_pb2.ResponseHeader, leader: LeaderView, term: int = 
     header.raft_term = term or status.term
 
 
-class Headers:
+class HeaderEncoder:
     """Encodes the headers of many responses, which usually differ only in their revision, without using protobuf for
     each one."""
 
-    def __init__(self, leader: LeaderView) -> None:
+    def __init__(self, leader: LeaderCache) -> None:
         self._leader = leader
-        self._place = (0, 0, 0)
-        self._before = self._after = b""
+        self._identity = (0, 0, 0)
+        self._prefix = self._suffix = b""
 
-    def completing(self, term: int = 0) -> Callable[[bytes], bytes]:
+    def get_completer(self, term: int = 0) -> Callable[[bytes], bytes]:
         """Returns a function that completes the header of an encoded response, which must start with a header that has
         only a revision. If `term` is 0, uses this node's current term."""
         status = self._leader.status()
-        place = cluster, member, term = status.cluster_id, status.id, term or status.term
-        if place != self._place:
-            self._place = place
-            self._before = rpc_pb2.ResponseHeader(cluster_id=cluster, member_id=member).SerializeToString()
-            self._after = rpc_pb2.ResponseHeader(raft_term=term).SerializeToString()
-        return self._complete
+        identity = cluster, member, term = status.cluster_id, status.id, term or status.term
+        if identity != self._identity:
+            self._identity = identity
+            self._prefix = rpc_pb2.ResponseHeader(cluster_id=cluster, member_id=member).SerializeToString()
+            self._suffix = rpc_pb2.ResponseHeader(raft_term=term).SerializeToString()
+        return self._complete_header
 
-    def _complete(self, answer: bytes) -> bytes:
-        end = 2 + answer[1]  # skip the header's tag and its one-byte length
-        header = self._before + answer[2:end] + self._after
-        return bytes((_HEADER_TAG, len(header))) + header + answer[end:]
+    def _complete_header(self, response: bytes) -> bytes:
+        end = 2 + response[1]  # skip the header's tag and its one-byte length
+        header = self._prefix + response[2:end] + self._suffix
+        return bytes((_HEADER_TAG, len(header))) + header + response[end:]

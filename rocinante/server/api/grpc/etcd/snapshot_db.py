@@ -20,11 +20,18 @@ from rocinante import native
 from rocinante.limits import KIB
 from rocinante.pb.etcd import auth_pb2, kv_pb2, lease_pb2
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.server.api.grpc.etcd.bbolt import Bucket, Database, Item, Piece, giving_way, pieces_of
-from rocinante.state.auth_store import ROOT, Accounts
+from rocinante.server.api.grpc.etcd.bbolt import (
+    BboltBucket,
+    BboltDatabase,
+    Item,
+    ItemChunk,
+    chunk_items,
+    iter_cooperatively,
+)
+from rocinante.state.auth_store import ROOT, AuthStore
 from rocinante.state.kv import errors
-from rocinante.state.kv.revision_scan import Located
-from rocinante.state.kv.versions import fill
+from rocinante.state.kv.revision_scan import VersionPositions
+from rocinante.state.kv.versions import fill_key_value
 from rocinante.state.leases import Lease
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
@@ -35,53 +42,57 @@ _I64: Final = struct.Struct(">q")
 _REVISION: Final = struct.Struct(">qcq")
 _TOMBSTONE: Final = b"t"
 T = TypeVar("T")
-_KEYS: Final = b"key"
-_EMPTY: Final = (b"alarm", b"cluster", b"members", b"members_removed")
+_KEY_BUCKET: Final = b"key"
+_EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
 """Buckets that etcd reads at startup, so they must exist even though they are empty."""
 
 
-class SnapshotAnswers:
+class EtcdSnapshotStream:
     """Produces the responses of a `Snapshot` call: the database file, followed by its SHA-256 hash. Must be closed
     after use."""
 
     def __init__(self) -> None:
-        self._over = Event()
+        self._canceled = Event()
         self._release: Callable[[], None] = lambda: None
-        self._left_bytes = 0
+        self._remaining_bytes = 0
         self._chunks: Iterator[bytes] = iter(())
         self._hash = sha256()
-        self._is_over = False
+        self._is_finished = False
 
-    def begin(self, state: StateMachine) -> None:
+    def prepare(self, state: StateMachine) -> None:
         """Freezes the state and computes the layout of the file. Must not run on the event loop.
 
         Reads every key version and keeps a few tens of bytes for each, while the state machine continues to apply
         commands. Raises ResourceExhausted or StorageError."""
         with state.freeze() as frozen:
-            state.write_keys(frozen.revision)
-            versions = _Versions(frozen, frozen.revision, self._over)
+            state.flush_keys(frozen.revision)
+            versions = _KeyVersions(frozen, frozen.revision, self._canceled)
             self._release = versions.release
-            others = (_leases(frozen.leases), _meta(frozen), *_accounts(frozen.accounts))
-        if self._over.is_set():
+            other_buckets = (
+                _build_lease_bucket(frozen.leases),
+                _build_meta_bucket(frozen),
+                *_build_auth_buckets(frozen.auth_store),
+            )
+        if self._canceled.is_set():
             self._release()
-        made = Database([Bucket(_KEYS, versions.pieces, versions.key), *others])
-        self._left_bytes = made.size_bytes
-        self._chunks = made.chunks(CHUNK_BYTES)
+        database = BboltDatabase([BboltBucket(_KEY_BUCKET, versions.chunks, versions.key), *other_buckets])
+        self._remaining_bytes = database.size_bytes
+        self._chunks = database.chunks(CHUNK_BYTES)
 
-    def next(self) -> bytes:
+    def next_response(self) -> bytes:
         """Returns the next serialized response, or b"" after the last one. Must not run on the event loop."""
-        if self._is_over:
+        if self._is_finished:
             return b""
         chunk = next(self._chunks, b"")
         self._hash.update(chunk)
-        self._left_bytes -= len(chunk)
-        self._is_over = not chunk
-        answer = pb.SnapshotResponse(remaining_bytes=self._left_bytes, blob=chunk or self._hash.digest())
-        return answer.SerializeToString()
+        self._remaining_bytes -= len(chunk)
+        self._is_finished = not chunk
+        response = pb.SnapshotResponse(remaining_bytes=self._remaining_bytes, blob=chunk or self._hash.digest())
+        return response.SerializeToString()
 
     def close(self) -> None:
         """Cancels this call's reads in progress and allows the keys on disk to be compacted again."""
-        self._over.set()
+        self._canceled.set()
         self._release()
 
 
@@ -90,7 +101,7 @@ class KeysHash(NamedTuple):
     compacted: int
 
 
-def hash_of_keys(state: StateMachine, revision: int, over: Event) -> KeysHash:
+def compute_keys_hash(state: StateMachine, revision: int, canceled: Event) -> KeysHash:
     """Computes the `HashKV` result that an etcd with the same keys would return at a revision (0 for the current one).
 
     Must not run on the event loop. Setting `canceled` aborts the computation. Raises OutOfRange, ResourceExhausted or
@@ -100,120 +111,125 @@ def hash_of_keys(state: StateMachine, revision: int, over: Event) -> KeysHash:
             raise errors.future_revision()
         if 0 < revision < frozen.compacted:
             raise errors.compacted()
-        state.write_keys(frozen.revision)
-        versions = _Versions(frozen, revision or frozen.revision, over, _counted)
+        state.flush_keys(frozen.revision)
+        versions = _KeyVersions(frozen, revision or frozen.revision, canceled, _select_hashed_versions)
     try:
-        hashed = native.compiled.crc32c(_KEYS, 0)
-        for piece in versions.pieces():
-            hashed = native.compiled.crc32c(piece.content, hashed)
+        checksum = native.compiled.crc32c(_KEY_BUCKET, 0)
+        for chunk in versions.chunks():
+            checksum = native.compiled.crc32c(chunk.content, checksum)
     finally:
         versions.release()
-    return KeysHash(hashed, frozen.compacted)
+    return KeysHash(checksum, frozen.compacted)
 
 
-def _counted(found: Located, compacted: int) -> NDArray[np.bool_]:
+def _select_hashed_versions(located: VersionPositions, compacted: int) -> NDArray[np.bool_]:
     """Returns a mask of the key versions that etcd's `kvHasher` includes in the hash.
 
     Of the versions up to the compacted revision, only the live ones count, unless there are no live versions at all. A
     deletion at the compacted revision is excluded, because it is kept only for watches."""
-    deletions = found.deletions
-    holds = found.newest & ~deletions
-    counted = (found.mains > compacted) | holds | (not holds.any())
-    chosen: NDArray[np.bool_] = counted & ~(deletions & (found.mains == compacted))
-    return chosen
+    deletions = located.is_deletion
+    is_live = located.is_latest & ~deletions
+    is_hashed = (located.mains > compacted) | is_live | (not is_live.any())
+    mask: NDArray[np.bool_] = is_hashed & ~(deletions & (located.mains == compacted))
+    return mask
 
 
-def _revision(main: int, sub: int = 0) -> bytes:
+def _encode_revision(main: int, sub: int = 0) -> bytes:
     return _REVISION.pack(main, b"_", sub)
 
 
-class _Versions:
+class _KeyVersions:
     """The key versions in etcd's storage format, in revision order. They stay pinned until `release` is called."""
 
     def __init__(
         self,
         frozen: FrozenState,
         revision: int,
-        over: Event,
-        choose: Callable[[Located, int], NDArray[np.bool_]] | None = None,
+        canceled: Event,
+        select: Callable[[VersionPositions, int], NDArray[np.bool_]] | None = None,
     ) -> None:
         """Collects the key versions that are needed at `revision`. The optional `select` function gets them with the
         compacted revision and returns a mask of those to keep."""
-        self._over = over
-        found = frozen.located(revision, self._while_wanted)
-        chosen = None if choose is None else choose(found, frozen.compacted)
-        (self._places, self._read, self._encoded), self.release = frozen.in_order(found, chosen)
-        self._key_sizes = _REVISION.size + self._places.deletions.astype(np.uint32) * len(_TOMBSTONE)
+        self._canceled = canceled
+        located = frozen.locate_versions(revision, self._iter_until_canceled)
+        mask = None if select is None else select(located, frozen.compacted)
+        (self._positions, self._read, self._encoded), self.release = frozen.order_by_revision(located, mask)
+        self._key_sizes = _REVISION.size + self._positions.is_deletion.astype(np.uint32) * len(_TOMBSTONE)
 
-    def _while_wanted(self, found: Iterable[T]) -> Iterator[T]:
-        for each in giving_way(found):
-            if self._over.is_set():
+    def _iter_until_canceled(self, items: Iterable[T]) -> Iterator[T]:
+        for item in iter_cooperatively(items):
+            if self._canceled.is_set():
                 raise CancelledError
-            yield each
+            yield item
 
-    def key(self, number: int) -> bytes:
-        places = self._places
-        return _version_key(int(places.mains[number]), int(places.subs[number]), is_deletion=places.deletions[number])
+    def key(self, position: int) -> bytes:
+        places = self._positions
+        return _encode_version_key(
+            int(places.mains[position]), int(places.subs[position]), is_deletion=places.is_deletion[position]
+        )
 
-    def pieces(self) -> Iterator[Piece]:
+    def chunks(self) -> Iterator[ItemChunk]:
         if self._encoded is None:
-            yield from pieces_of(self._items())
+            yield from chunk_items(self._iter_items())
             return
         first = 0
-        for content, each_size in self._while_wanted(self._encoded(CHUNK_BYTES)):
-            sizes = np.frombuffer(each_size, np.uint32)
-            yield Piece(content, self._key_sizes[first : first + len(sizes)], sizes)
+        for content, packed_sizes in self._iter_until_canceled(self._encoded(CHUNK_BYTES)):
+            sizes = np.frombuffer(packed_sizes, np.uint32)
+            yield ItemChunk(content, self._key_sizes[first : first + len(sizes)], sizes)
             first += len(sizes)
 
-    def _items(self) -> Iterator[Item]:
-        for key, version in self._while_wanted(self._read()):
+    def _iter_items(self) -> Iterator[Item]:
+        for key, version in self._iter_until_canceled(self._read()):
             message = kv_pb2.KeyValue()
             if version.value is None:
                 message.key = key
             else:
-                fill(message, key, version)
-            name = _version_key(version.main, version.sub, is_deletion=version.value is None)
+                fill_key_value(message, key, version)
+            name = _encode_version_key(version.main, version.sub, is_deletion=version.value is None)
             yield name, message.SerializeToString()
 
 
-def _version_key(main: int, sub: int, *, is_deletion: bool) -> bytes:
-    return _revision(main, sub) + _TOMBSTONE if is_deletion else _revision(main, sub)
+def _encode_version_key(main: int, sub: int, *, is_deletion: bool) -> bytes:
+    return _encode_revision(main, sub) + _TOMBSTONE if is_deletion else _encode_revision(main, sub)
 
 
-def _leases(leases: dict[int, Lease]) -> Bucket:
+def _build_lease_bucket(leases: dict[int, Lease]) -> BboltBucket:
     """Builds the lease bucket. Each lease has its full TTL, as after any restart of etcd."""
     # Keys sort as unsigned integers, so negative IDs come last.
     order = np.sort(np.fromiter(leases, np.int64, len(leases)).view(np.uint64)).view(np.int64)
 
-    def item(number: int) -> Item:
-        identifier = int(order[number])
-        return _I64.pack(identifier), lease_pb2.Lease(ID=identifier, TTL=leases[identifier].ttl_s).SerializeToString()
+    def build_item(position: int) -> Item:
+        lease_id = int(order[position])
+        return _I64.pack(lease_id), lease_pb2.Lease(ID=lease_id, TTL=leases[lease_id].ttl_s).SerializeToString()
 
-    return Bucket(b"lease", lambda: pieces_of(map(item, range(len(order)))), lambda number: item(number)[0])
+    return BboltBucket(
+        b"lease", lambda: chunk_items(map(build_item, range(len(order)))), lambda position: build_item(position)[0]
+    )
 
 
-def _meta(frozen: FrozenState) -> Bucket:
+def _build_meta_bucket(frozen: FrozenState) -> BboltBucket:
     items = {b"consistent_index": _U64.pack(frozen.index), b"term": _U64.pack(frozen.term)}
     if frozen.compacted > 0:
-        items |= dict.fromkeys((b"finishedCompactRev", b"scheduledCompactRev"), _revision(frozen.compacted))
-    return _small(b"meta", items)
+        items |= dict.fromkeys((b"finishedCompactRev", b"scheduledCompactRev"), _encode_revision(frozen.compacted))
+    return _build_small_bucket(b"meta", items)
 
 
-def _accounts(accounts: Accounts) -> list[Bucket]:
+def _build_auth_buckets(accounts: AuthStore) -> list[BboltBucket]:
     users, roles = {}, {}
     for name, user in accounts.users.items():
-        options = auth_pb2.UserAddOptions(no_password=not user.secret)
+        options = auth_pb2.UserAddOptions(no_password=not user.password_hash)
         users[name.encode()] = auth_pb2.User(name=name.encode(), roles=user.roles, options=options).SerializeToString()
     for name, grants in accounts.roles.items():
-        permissions = [auth_pb2.Permission(key=key, range_end=end, permType=kind) for key, end, kind in grants]  # type: ignore[arg-type]  # enum as int
+        # Enum as int.
+        permissions = [auth_pb2.Permission(key=key, range_end=end, permType=kind) for key, end, kind in grants]  # type: ignore[arg-type]
         roles[name.encode()] = auth_pb2.Role(name=name.encode(), keyPermission=permissions).SerializeToString()
     if users:
         roles.setdefault(ROOT.encode(), auth_pb2.Role(name=ROOT.encode()).SerializeToString())
-    head = {b"authEnabled": b"\0", b"authRevision": _U64.pack(accounts.revision)}
-    found = {b"auth": head, b"authUsers": users, b"authRoles": roles, **{name: {} for name in _EMPTY}}
-    return [_small(name, items) for name, items in found.items()]
+    auth_items = {b"authEnabled": b"\0", b"authRevision": _U64.pack(accounts.revision)}
+    buckets = {b"auth": auth_items, b"authUsers": users, b"authRoles": roles, **{name: {} for name in _EMPTY_BUCKETS}}
+    return [_build_small_bucket(name, items) for name, items in buckets.items()]
 
 
-def _small(name: bytes, items: dict[bytes, bytes]) -> Bucket:
+def _build_small_bucket(name: bytes, items: dict[bytes, bytes]) -> BboltBucket:
     ordered = sorted(items.items())
-    return Bucket(name, lambda: pieces_of(ordered), lambda number: ordered[number][0])
+    return BboltBucket(name, lambda: chunk_items(ordered), lambda position: ordered[position][0])

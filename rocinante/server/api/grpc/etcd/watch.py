@@ -22,17 +22,17 @@ from rocinante import limits
 from rocinante.errors import OutOfRange, ResourceExhausted, RocinanteError, StorageError, Unavailable
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.api.grpc import bounds
-from rocinante.server.api.grpc.call import Call, Calls, Method
-from rocinante.server.api.grpc.etcd.idle_watches import ParkedStream, Parking
-from rocinante.server.api.grpc.etcd.service import NO_LEADER, EtcdService, as_reason, fill_header
-from rocinante.server.api.grpc.etcd.watcher import Answer, Interest, Watcher
-from rocinante.server.api.grpc.futures import Wake
+from rocinante.server.api.grpc.call import GrpcContext, RpcMethod, SharedResources
+from rocinante.server.api.grpc.etcd.idle_watches import IdleStreamParker, ParkedStream
+from rocinante.server.api.grpc.etcd.service import NO_LEADER, EtcdService, fill_header, format_cancel_reason
+from rocinante.server.api.grpc.etcd.watcher import EtcdWatcher, WatcherIndex, WatchUpdate
+from rocinante.server.api.grpc.futures import WakeupEvent
 from rocinante.server.auth.permissions import READ_KEYS
-from rocinante.server.interfaces import Watch
+from rocinante.server.interfaces import NodeWatch
 from rocinante.state.events import AppliedEvents, KvChanges
 
-PATH: Final = "/etcdserverpb.Watch/Watch"
-NO_WATCH = -1
+WATCH_METHOD_PATH: Final = "/etcdserverpb.Watch/Watch"
+INVALID_WATCH_ID = -1
 """The `watch_id` of a response that belongs to no watch (clientv3.InvalidWatchID) or, for progress responses, to all of
 them."""
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
@@ -49,100 +49,102 @@ WatchResponse = rpc_pb2.WatchResponse
 
 
 class WatchService(EtcdService):
-    contract = rpc_pb2.DESCRIPTOR.services_by_name["Watch"]
+    descriptor = rpc_pb2.DESCRIPTOR.services_by_name["Watch"]
 
-    def methods(self) -> dict[str, Method]:
-        return {"Watch": Method(READ_KEYS, self.watch)}
+    def methods(self) -> dict[str, RpcMethod]:
+        return {"Watch": RpcMethod(READ_KEYS, self.watch)}
 
     @cached_property
-    def _parking(self) -> Parking:
-        return Parking(self._calls.node)
+    def _parker(self) -> IdleStreamParker:
+        return IdleStreamParker(self._shared.node)
 
-    async def watch(self, call: Call, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
+    async def watch(self, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
         """Serves a watch stream until the client disconnects or a request cannot be read. A client that half-closes the
         stream still receives events as long as it has a watch."""
-        await self._led(call, lambda: self._serve(call, requests), NO_LEADER)
+        await self._run_checking_leader(ctx, lambda: self._serve(ctx, requests), NO_LEADER)
 
-    async def _serve(self, call: Call, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
-        stream = _Stream(self._calls, call, self._parking)
-        self._parking.stream_opened()
-        reader = asyncio.create_task(stream.read(requests))
+    async def _serve(self, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
+        stream = _EtcdWatchStream(self._shared, ctx, self._parker)
+        self._parker.stream_opened()
+        reader_task = asyncio.create_task(stream.read_requests(requests))
         try:
-            while await stream.turn():
+            while await stream.run_once():
                 pass
         finally:
             # Close the node watch first, because the wait below may be canceled again.
             stream.close()
-            self._parking.stream_closed()
-            reader.cancel()
-            await asyncio.gather(reader, return_exceptions=True)
+            self._parker.stream_closed()
+            reader_task.cancel()
+            await asyncio.gather(reader_task, return_exceptions=True)
 
 
-async def refuse(
-    refusal: RocinanteError, calls: Calls, call: Call, requests: AsyncIterator[rpc_pb2.WatchRequest]
+async def reject_watches(
+    error: RocinanteError, shared: SharedResources, ctx: GrpcContext, requests: AsyncIterator[rpc_pb2.WatchRequest]
 ) -> None:
     """Serves a watch stream for an unauthorized caller as etcd does: the stream stays open, and each new watch is
     canceled. The responses need a header, or etcd's Go client would panic."""
     async for request in requests:
         if request.HasField("create_request"):
-            answer = WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=as_reason(refusal))
-            answer.header.revision = calls.node.state.revision
-            fill_header(answer.header, calls.leader)
-            await call.write(answer)
+            response = WatchResponse(
+                watch_id=INVALID_WATCH_ID, created=True, canceled=True, cancel_reason=format_cancel_reason(error)
+            )
+            response.header.revision = shared.node.state.revision
+            fill_header(response.header, shared.leader)
+            await ctx.write(response)
 
 
-class _Stream:
+class _EtcdWatchStream:
     """One etcd Watch stream and its watches. All methods except `read_requests` are called by a single coroutine."""
 
-    def __init__(self, calls: Calls, call: Call, parking: Parking) -> None:
-        self._calls = calls
-        self._parking = parking
-        self._call = call
-        self._state = calls.node.state
+    def __init__(self, shared: SharedResources, ctx: GrpcContext, parker: IdleStreamParker) -> None:
+        self._shared = shared
+        self._parker = parker
+        self._ctx = ctx
+        self._state = shared.node.state
         self._loop = asyncio.get_running_loop()
         self._requests: asyncio.Queue[rpc_pb2.WatchRequest | RocinanteError | None] = asyncio.Queue(
             bounds.WATCH_REQUESTS_MAX
         )
-        self._wake = Wake()
+        self._wake = WakeupEvent()
         self._thread_id = get_ident()
-        self._rests = False
+        self._is_idle = False
         """Whether the coroutine is waiting and only a live event would give it work."""
-        self._silent_to = inf
+        self._progress_due_revision = inf
         """The revision at which the stream must wake up to send a progress notification."""
-        self._source: Watch | None = None
-        self._taken: AppliedEvents | None = None
+        self._source: NodeWatch | None = None
+        self._unsent_events: AppliedEvents | None = None
         """Events that were read from the node watch but not sent yet."""
         self._seen_revision = 0
         """The revision up to which all changes were read from the node watch (or precede it) and sent to all live
         watches."""
-        self._watchers: dict[int, Watcher] = {}
-        self._behind: dict[int, Watcher] = {}
+        self._watchers: dict[int, EtcdWatcher] = {}
+        self._catching_up: dict[int, EtcdWatcher] = {}
         """The watches that are still catching up from the history. The others are live and indexed in
         `_live_watchers`."""
-        self._interest = Interest()
-        self._notified: dict[int, Watcher] = {}
+        self._live_watchers = WatcherIndex()
+        self._progress_watchers: dict[int, EtcdWatcher] = {}
         """The watches that requested progress notifications."""
-        self._last_start = 0
+        self._max_start_revision = 0
         """An upper bound on the start revisions of the stream's watches."""
         self._next_id = 0
-        self._progress_asked = False
-        self._requests_over = False
-        self._policy = calls.keyring.policy
+        self._is_progress_requested = False
+        self._is_half_closed = False
+        self._policy = shared.policy_store.policy
         """The access policy under which the watches were authorized."""
 
-    async def read(self, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
+    async def read_requests(self, requests: AsyncIterator[rpc_pb2.WatchRequest]) -> None:
         """Queues the client's requests, followed by None at the end of the stream or by the error that ended it."""
-        end: RocinanteError | None = None
+        terminator: RocinanteError | None = None
         try:
             async for request in requests:
                 await self._requests.put(request)
                 self._wake()
         except RocinanteError as error:
-            end = error
-        await self._requests.put(end)
+            terminator = error
+        await self._requests.put(terminator)
         self._wake()
 
-    async def turn(self) -> bool:
+    async def run_once(self) -> bool:
         """Runs one iteration of the stream: does the pending work, or waits for some. Returns False once the client has
         no watches and cannot create any."""
         while not self._requests.empty():
@@ -150,142 +152,147 @@ class _Stream:
             if isinstance(request, RocinanteError):
                 raise request
             if request is None:
-                self._requests_over = True
+                self._is_half_closed = True
             else:
-                await self._handle(request)
-        behind = list(self._behind.values())
-        for watcher in behind:
+                await self._handle_request(request)
+        catching_up = list(self._catching_up.values())
+        for watcher in catching_up:
             await self._catch_up(watcher)
-        busy = await self._take_live() or bool(behind)
+        busy = await self._drain_live_events() or bool(catching_up)
         await self._send_progress()
-        if self._requests_over and not self._watchers:
+        if self._is_half_closed and not self._watchers:
             return False
         if not busy and self._requests.empty():
-            known = min((watcher.known_revision for watcher in self._notified.values()), default=inf)
-            self._rests, self._silent_to = not self._progress_asked, known + bounds.WATCH_SILENT_REVISIONS_MAX
+            known_revision = min((watcher.known_revision for watcher in self._progress_watchers.values()), default=inf)
+            self._is_idle, self._progress_due_revision = (
+                not self._is_progress_requested,
+                known_revision + bounds.WATCH_IDLE_REVISIONS_MAX,
+            )
             parked = self._park()
             try:
-                await self._calls.loss.rest(self._wake, self._patience_s(), self._call.metadata)
+                await self._shared.leader_loss.wait_idle(
+                    self._wake, self._time_to_next_progress_s(), self._ctx.metadata
+                )
             finally:
-                self._rests = False
+                self._is_idle = False
                 if parked is not None:
-                    self._parking.resume(parked)
+                    self._parker.resume(parked)
                     self._seen_revision = max(self._seen_revision, parked.revision)
         return True
 
     def _park(self) -> ParkedStream | None:
         """Parks the stream if only an event or a request can give it work. Returns None if it was not parked."""
-        is_idle = self._rests and self._taken is None and not (self._notified or self._wake.is_set)
+        is_idle = self._is_idle and self._unsent_events is None and not (self._progress_watchers or self._wake.is_set)
         if not is_idle or self._source is None or len(self._watchers) > bounds.WATCH_PARKING_WATCHES_MAX:
             return None
-        parked = self._parking.park(self._source, list(self._watchers.values()), self._wake)
-        self._rests = parked is None  # a paused source must not be read
+        parked = self._parker.park(self._source, list(self._watchers.values()), self._wake)
+        self._is_idle = parked is None  # a paused source must not be read
         return parked
 
     def close(self) -> None:
         if self._source is not None:
             self._source.close()
-            self._source = self._taken = None
+            self._source = self._unsent_events = None
 
     # --- requests
 
-    async def _handle(self, request: rpc_pb2.WatchRequest) -> None:
+    async def _handle_request(self, request: rpc_pb2.WatchRequest) -> None:
         kind = request.WhichOneof("request_union")
         if kind == "create_request":
-            await self._create(request.create_request)
+            await self._create_watch(request.create_request)
         elif kind == "cancel_request":
-            await self._cancel(request.cancel_request.watch_id)
+            await self._handle_cancel(request.cancel_request.watch_id)
         elif kind == "progress_request":
-            self._progress_asked = True
+            self._is_progress_requested = True
 
-    async def _create(self, request: rpc_pb2.WatchCreateRequest) -> None:
+    async def _create_watch(self, request: rpc_pb2.WatchCreateRequest) -> None:
         try:
             self._open_source()
         except ResourceExhausted as error:
-            await self._refuse(error.message)
+            await self._reject_watch(error.message)
             return
         revision = self._state.revision
-        watcher = Watcher(request, revision)
+        watcher = EtcdWatcher(request, revision)
         if request.start_revision < 0:
-            await self._refuse(COMPACTED)
-        elif refusal := self._refusal_of(watcher):
-            await self._refuse(refusal)
+            await self._reject_watch(COMPACTED)
+        elif denial := self._check_authorization(watcher):
+            await self._reject_watch(denial)
         elif watcher.is_empty_range:
-            await self._refuse(EMPTY_RANGE)
+            await self._reject_watch(EMPTY_RANGE)
         elif watcher.id and watcher.id in self._watchers:
-            await self._refuse(DUPLICATE_ID)
+            await self._reject_watch(DUPLICATE_ID)
         elif len(watcher.key) > limits.KEY_BYTES_MAX or len(watcher.range_end) > limits.KEY_BYTES_MAX:
-            await self._refuse(f"key: must be at most {limits.KEY_BYTES_MAX} bytes long")
+            await self._reject_watch(f"key: must be at most {limits.KEY_BYTES_MAX} bytes long")
         else:
-            watcher.id = watcher.id or self._free_id()
+            watcher.id = watcher.id or self._allocate_watch_id()
             watcher.progress_due_s = self._loop.time() + bounds.WATCH_PROGRESS_INTERVAL_S
             # Some clients (etcd3 on npm) resume after this revision, so a watch that starts in the history must not
             # report the store's current one.
             await self._send(WatchResponse(watch_id=watcher.id, created=True), watcher.known_revision)
-            self._add(watcher, is_live=watcher.next_revision > revision)
+            self._add_watcher(watcher, is_live=watcher.next_revision > revision)
 
-    def _refusal_of(self, watcher: Watcher) -> str:
+    def _check_authorization(self, watcher: EtcdWatcher) -> str:
         """Returns the reason why the caller may not watch these keys, or "" if it is authorized."""
-        by = self._call.by_now()
+        principal = self._ctx.current_principal()
         try:
-            by.check_keys(watcher.key, watcher.range_end)
+            principal.check_keys(watcher.key, watcher.range_end)
         except RocinanteError as error:
-            return as_reason(error) if by.user else error.message
+            return format_cancel_reason(error) if principal.user else error.message
         return ""
 
-    async def _look_at_rights(self) -> None:
+    async def _reauthorize_watches(self) -> None:
         """Cancels the watches that are no longer authorized after a policy change, before they receive an event that
         their caller may not see."""
-        self._policy = self._calls.keyring.policy
+        self._policy = self._shared.policy_store.policy
         for watcher in list(self._watchers.values()):
-            if refusal := self._refusal_of(watcher):
-                await self._end(watcher, refusal)
+            if denial := self._check_authorization(watcher):
+                await self._cancel_watch(watcher, denial)
 
-    async def _refuse(self, reason: str) -> None:
-        response = WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason)
+    async def _reject_watch(self, reason: str) -> None:
+        response = WatchResponse(watch_id=INVALID_WATCH_ID, created=True, canceled=True, cancel_reason=reason)
         await self._send(response, self._state.revision)
 
-    async def _cancel(self, identifier: int) -> None:
-        if (watcher := self._watchers.get(identifier)) is not None:
-            self._remove(watcher)
-            await self._send(WatchResponse(watch_id=identifier, canceled=True), self._state.revision)
+    async def _handle_cancel(self, watch_id: int) -> None:
+        if (watcher := self._watchers.get(watch_id)) is not None:
+            self._remove_watcher(watcher)
+            await self._send(WatchResponse(watch_id=watch_id, canceled=True), self._state.revision)
 
-    def _add(self, watcher: Watcher, *, is_live: bool) -> None:
+    def _add_watcher(self, watcher: EtcdWatcher, *, is_live: bool) -> None:
         self._watchers[watcher.id] = watcher
-        self._last_start = max(self._last_start, watcher.start_revision)
+        self._max_start_revision = max(self._max_start_revision, watcher.start_revision)
         if watcher.progress_notify:
-            self._notified[watcher.id] = watcher
+            self._progress_watchers[watcher.id] = watcher
         if is_live:
-            self._interest.add(watcher)
+            self._live_watchers.add(watcher)
         else:
-            self._behind[watcher.id] = watcher
+            self._catching_up[watcher.id] = watcher
 
-    def _remove(self, watcher: Watcher) -> None:
+    def _remove_watcher(self, watcher: EtcdWatcher) -> None:
         del self._watchers[watcher.id]
-        self._notified.pop(watcher.id, None)
-        if self._behind.pop(watcher.id, None) is None:
-            self._interest.remove(watcher)
+        self._progress_watchers.pop(watcher.id, None)
+        if self._catching_up.pop(watcher.id, None) is None:
+            self._live_watchers.remove(watcher)
 
-    def _fall_behind(self) -> None:
+    def _fall_back_to_history(self) -> None:
         """Switches all live watches to catching up from the history, each from its own revision."""
-        for identifier, watcher in self._watchers.items():
-            if identifier not in self._behind:
-                watcher.passed(self._seen_revision)
-                self._behind[identifier] = watcher
-        self._interest = Interest()
+        for watch_id, watcher in self._watchers.items():
+            if watch_id not in self._catching_up:
+                watcher.advance_to(self._seen_revision)
+                self._catching_up[watch_id] = watcher
+        self._live_watchers = WatcherIndex()
 
-    def _free_id(self) -> int:
+    def _allocate_watch_id(self) -> int:
         while self._next_id in self._watchers:
             self._next_id += 1
-        identifier = self._next_id
+        watch_id = self._next_id
         self._next_id += 1
-        return identifier
+        return watch_id
 
     # --- events
 
     def _open_source(self) -> None:
         if self._source is None:
-            self._source = self._calls.node.watch(0)
+            self._source = self._shared.node.watch(0)
             self._source.on_events(self._on_events)
             self._seen_revision = self._state.revision
 
@@ -295,174 +302,190 @@ class _Stream:
         Small entries are applied on the event loop's thread. In that case, changes that match no watch of this stream
         are skipped here without a wakeup. This matters for a Kubernetes API server, which has one stream per kind of
         object, of which a change affects only one or two."""
-        if self._rests and not self._wake.is_set and get_ident() == self._thread_id and self._passes_over():
+        if (
+            self._is_idle
+            and not self._wake.is_set
+            and get_ident() == self._thread_id
+            and self._skip_unmatched_changes()
+        ):
             return
         self._wake()
 
-    def _passes_over(self) -> bool:
+    def _skip_unmatched_changes(self) -> bool:
         """Skips changes up to the first one that matches a watch. Returns False if the stream has work to do."""
-        source, has_passed = self._source, False
+        source, has_skipped = self._source, False
         assert source is not None
-        if self._state.keys_may_wait():
+        if self._state.key_reads_may_block():
             return False
         try:
             while (events := source.get(0.0)) is not None:
-                self._taken = events
-                if events.size_bytes > _INLINE_BYTES_MAX or self._interest.wants_any(changes := events.kv):
+                self._unsent_events = events
+                if events.size_bytes > _INLINE_BYTES_MAX or self._live_watchers.matches_any(changes := events.kv):
                     return False
-                self._taken, has_passed = None, True
+                self._unsent_events, has_skipped = None, True
                 if changes:
                     self._seen_revision = max(self._seen_revision, changes[-1].revision)
         except (RocinanteError, StorageError):  # the stream gets the error again, so only its call fails
             return False
-        return has_passed and self._seen_revision < self._silent_to
+        return has_skipped and self._seen_revision < self._progress_due_revision
 
-    async def _catch_up(self, watcher: Watcher) -> None:
+    async def _catch_up(self, watcher: EtcdWatcher) -> None:
         """Sends one page of the history to a watch. After the last page the watch becomes live, provided that the node
         watch was open before that page was read."""
-        gathered = self._source is not None
+        was_source_open = self._source is not None
         try:
-            place = watcher.next_revision, watcher.key, watcher.range_end, bounds.WATCH_PAGE_EVENTS_MAX
-            page = await self._calls.read_keys(lambda: self._state.kv_events_since(*place), is_short=False)
+            query = watcher.next_revision, watcher.key, watcher.range_end, bounds.WATCH_PAGE_EVENTS_MAX
+            page = await self._shared.read_keys(lambda: self._state.kv_events_since(*query), is_cheap=False)
         except OutOfRange:
-            await self._end(watcher, COMPACTED, self._state.compacted_revision)
+            await self._cancel_watch(watcher, COMPACTED, self._state.compacted_revision)
             return
-        told = page.next_revision - 1
-        if not await self._send_events(watcher, page.changes, told, large=True, bytes_max=_PAGE_BYTES_MAX):
+        up_to_revision = page.next_revision - 1
+        if not await self._send_events(watcher, page.changes, up_to_revision, is_large=True, bytes_max=_PAGE_BYTES_MAX):
             return
-        watcher.passed(told)
+        watcher.advance_to(up_to_revision)
         if page.next_revision > page.revision:
-            if gathered:
-                del self._behind[watcher.id]
-                self._interest.add(watcher)
+            if was_source_open:
+                del self._catching_up[watcher.id]
+                self._live_watchers.add(watcher)
             try:
                 self._open_source()
             except ResourceExhausted as error:
                 # The client is not at fault. This status makes it resume on another node.
                 raise Unavailable(error.message) from None
 
-    async def _take_live(self) -> bool:
+    async def _drain_live_events(self) -> bool:
         """Sends the pending events of the node watch. Returns whether more may be pending."""
         source = self._source
         if source is None:
             return False
         changes: list[KvChanges] = []
-        taken = size = 0
+        entry_count = size = 0
         try:
             # Read no more than can be sent at once, because events buffered here do not count toward the limit of the
             # node's queue.
-            while taken < bounds.WATCH_DRAIN_ENTRIES_MAX and size < bounds.WATCH_RESPONSE_BYTES_MAX:
-                events, self._taken = self._taken or source.get(0.0), None
+            while entry_count < bounds.WATCH_DRAIN_ENTRIES_MAX and size < bounds.WATCH_RESPONSE_BYTES_MAX:
+                events, self._unsent_events = self._unsent_events or source.get(0.0), None
                 if events is None:
                     break
                 changes.extend(events.kv)
-                taken += 1
+                entry_count += 1
                 size += events.size_bytes
         except OutOfRange:
             # The events that were already read are in the history too.
             self.close()
-            self._fall_behind()
+            self._fall_back_to_history()
             return True
         if changes:
-            await self._tell_live(changes, large=size > _INLINE_BYTES_MAX)
-        return taken == bounds.WATCH_DRAIN_ENTRIES_MAX or size >= bounds.WATCH_RESPONSE_BYTES_MAX
+            await self._send_live_changes(changes, is_large=size > _INLINE_BYTES_MAX)
+        return entry_count == bounds.WATCH_DRAIN_ENTRIES_MAX or size >= bounds.WATCH_RESPONSE_BYTES_MAX
 
-    async def _tell_live(self, changes: list[KvChanges], *, large: bool) -> None:
-        told = max(self._seen_revision, changes[-1].revision)
-        sort = self._interest.sort  # builds the events, which may read previous values from disk
-        wanted = await self._calls.read_keys(partial(sort, changes), is_short=not large)
+    async def _send_live_changes(self, changes: list[KvChanges], *, is_large: bool) -> None:
+        up_to_revision = max(self._seen_revision, changes[-1].revision)
+        # Builds the events, which may read previous values from disk.
+        group_by_watch = self._live_watchers.group_by_watch
+        changes_by_watch = await self._shared.read_keys(partial(group_by_watch, changes), is_cheap=not is_large)
         changes.clear()
-        for identifier in list(wanted):
-            watcher = self._watchers.get(identifier)
-            mine = wanted.pop(identifier)
-            if watcher is not None and await self._send_events(watcher, mine, told, large=large):
-                watcher.passed(told)
-        self._seen_revision = told
+        for watch_id in list(changes_by_watch):
+            watcher = self._watchers.get(watch_id)
+            watch_changes = changes_by_watch.pop(watch_id)
+            if watcher is not None and await self._send_events(
+                watcher, watch_changes, up_to_revision, is_large=is_large
+            ):
+                watcher.advance_to(up_to_revision)
+        self._seen_revision = up_to_revision
 
     async def _send_events(
-        self, watcher: Watcher, changes: list[KvChanges], told: int, *, large: bool, bytes_max: int | None = None
+        self,
+        watcher: EtcdWatcher,
+        changes: list[KvChanges],
+        up_to_revision: int,
+        *,
+        is_large: bool,
+        bytes_max: int | None = None,
     ) -> bool:
         """Sends the changes that match a watch. `changes` must be complete up to `up_to_revision`.
 
         Returns False if the watch was canceled, or if `bytes_max` was exceeded and more changes may remain."""
-        if self._calls.keyring.policy is not self._policy:
-            await self._look_at_rights()
+        if self._shared.policy_store.policy is not self._policy:
+            await self._reauthorize_watches()
             if self._watchers.get(watcher.id) is not watcher:
                 return False
-        answers = watcher.answers(_taken_out(changes), told)
-        sent = 0
+        updates = watcher.build_updates(_consume_changes(changes), up_to_revision)
+        sent_bytes = 0
         while True:
             try:
-                made = await self._calls.read_keys(partial(_next, watcher.id, answers), is_short=not large)
+                encoded = await self._shared.read_keys(
+                    partial(_encode_next_update, watcher.id, updates), is_cheap=not is_large
+                )
             except ResourceExhausted as error:
-                await self._end(watcher, error.message)
+                await self._cancel_watch(watcher, error.message)
                 return False
-            if made is None:
+            if encoded is None:
                 return True
-            answer, body = made
-            await self._send(WatchResponse(), answer.revision, body)
-            watcher.sent(answer)
+            update, body = encoded
+            await self._send(WatchResponse(), update.revision, body)
+            watcher.mark_sent(update)
             watcher.progress_due_s = self._loop.time() + bounds.WATCH_PROGRESS_INTERVAL_S
-            sent += len(body)
-            if bytes_max is not None and sent > bytes_max and not answer.fragment:
-                return answer.revision == told
-            del made, answer, body  # free them before building the next response
+            sent_bytes += len(body)
+            if bytes_max is not None and sent_bytes > bytes_max and not update.fragment:
+                return update.revision == up_to_revision
+            del encoded, update, body  # free them before building the next response
 
-    async def _end(self, watcher: Watcher, reason: str, compacted: int = 0) -> None:
-        self._remove(watcher)
+    async def _cancel_watch(self, watcher: EtcdWatcher, reason: str, compacted: int = 0) -> None:
+        self._remove_watcher(watcher)
         canceled = WatchResponse(watch_id=watcher.id, canceled=True, compact_revision=compacted, cancel_reason=reason)
         await self._send(canceled, self._state.revision)
 
     # --- progress
 
     async def _send_progress(self) -> None:
-        if self._progress_asked and not self._behind:
-            await self._answer_progress()
+        if self._is_progress_requested and not self._catching_up:
+            await self._respond_to_progress_request()
         now_s, compacted = self._loop.time(), self._state.compacted_revision
-        for watcher in list(self._notified.values()):
-            if watcher.id in self._behind:
+        for watcher in list(self._progress_watchers.values()):
+            if watcher.id in self._catching_up:
                 continue
-            watcher.passed(self._seen_revision)
+            watcher.advance_to(self._seen_revision)
             if watcher.progress_due_s <= now_s or watcher.needs_progress(compacted):
                 watcher.progress_due_s = now_s + bounds.WATCH_PROGRESS_INTERVAL_S
                 if watcher.start_revision <= self._seen_revision:
                     watcher.known_revision = watcher.next_revision - 1
                     await self._send(WatchResponse(watch_id=watcher.id), watcher.known_revision)
 
-    async def _answer_progress(self) -> None:
+    async def _respond_to_progress_request(self) -> None:
         """Responds to a progress request with one response for all watches of the stream.
 
         The response is deferred until the watch with the latest start revision has started, because the client applies
         it to that watch too. As in etcd, a stream without watches gets no response."""
-        if self._seen_revision < self._last_start:
-            self._last_start = max((watcher.start_revision for watcher in self._watchers.values()), default=0)
-            if self._seen_revision < self._last_start:
+        if self._seen_revision < self._max_start_revision:
+            self._max_start_revision = max((watcher.start_revision for watcher in self._watchers.values()), default=0)
+            if self._seen_revision < self._max_start_revision:
                 return
-        self._progress_asked = False
+        self._is_progress_requested = False
         if self._watchers:
-            await self._send(WatchResponse(watch_id=NO_WATCH), self._seen_revision)
+            await self._send(WatchResponse(watch_id=INVALID_WATCH_ID), self._seen_revision)
 
-    def _patience_s(self) -> float | None:
-        due_s = [watcher.progress_due_s for watcher in self._notified.values()]
+    def _time_to_next_progress_s(self) -> float | None:
+        due_s = [watcher.progress_due_s for watcher in self._progress_watchers.values()]
         return max(0.0, min(due_s) - self._loop.time()) if due_s else None
 
     async def _send(self, response: WatchResponse, revision: int, body: bytes = b"") -> None:
         """Fills in the header of a response and sends it. `body` holds further fields of the message that are already
         encoded."""
         response.header.revision = revision
-        fill_header(response.header, self._calls.leader)
-        await self._call.write_bytes(response.SerializeToString() + body)
+        fill_header(response.header, self._shared.leader)
+        await self._ctx.write_bytes(response.SerializeToString() + body)
 
 
-def _next(identifier: int, answers: Iterator[Answer]) -> tuple[Answer, bytes] | None:
-    answer = next(answers, None)
-    if answer is None:
+def _encode_next_update(watch_id: int, updates: Iterator[WatchUpdate]) -> tuple[WatchUpdate, bytes] | None:
+    update = next(updates, None)
+    if update is None:
         return None
-    response = WatchResponse(watch_id=identifier, events=answer.events, fragment=answer.fragment)
-    return answer, response.SerializeToString()
+    response = WatchResponse(watch_id=watch_id, events=update.events, fragment=update.fragment)
+    return update, response.SerializeToString()
 
 
-def _taken_out(changes: list[KvChanges]) -> Iterator[KvChanges]:
+def _consume_changes(changes: list[KvChanges]) -> Iterator[KvChanges]:
     """Yields the changes in order and removes each from the list, so that a page of large values is not retained while
     the client reads."""
     changes.reverse()

@@ -6,8 +6,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from rocinante import limits
-from rocinante.net.tokens import REFUSAL
-from rocinante.server.api.rest.openapi.builders import ref
+from rocinante.net.tokens import INVALID_TOKEN_MESSAGE
+from rocinante.server.api.rest.openapi.builders import schema_ref
 from rocinante.server.api.rest.openapi.schemas import SCHEMAS
 from rocinante.version import __version__
 
@@ -25,58 +25,73 @@ If the cluster requires authentication, send the token as a bearer token, or as 
 name. A missing token results in 401 `UNAUTHENTICATED`, and a missing permission in 403 `PERMISSION_DENIED`. Only \
 `/livez`, `/readyz`, `OPTIONS /` and the login routes need no token. Browsers log in and receive a session cookie.
 """
-SECURITY: Final = {"bearer": {"type": "http", "scheme": "bearer"}, "basic": {"type": "http", "scheme": "basic"}}
+SECURITY_SCHEMES: Final = {"bearer": {"type": "http", "scheme": "bearer"}, "basic": {"type": "http", "scheme": "basic"}}
 
 
-def _error(description: str, code: str, message: str) -> dict[str, Any]:
+def _error_response_spec(description: str, code: str, message: str) -> dict[str, Any]:
     example = {"error": {"code": code, "message": message}}
-    return {"description": description, "content": {"application/json": {"schema": ref("Error"), "example": example}}}
+    return {
+        "description": description,
+        "content": {"application/json": {"schema": schema_ref("Error"), "example": example}},
+    }
 
 
-RESPONSES: Final[dict[str, Any]] = {
-    "BadRequest": _error(
+ERROR_RESPONSES: Final[dict[str, Any]] = {
+    "BadRequest": _error_response_spec(
         "A parameter, a header or the body is invalid; the message starts with its name. Nothing was changed",
         "INVALID_ARGUMENT",
         "limit: must be between 1 and 10000, not 0",
     ),
-    "Unauthenticated": _error(
+    "Unauthenticated": _error_response_spec(
         "The cluster requires an access token, and no valid one was presented. Nothing was changed",
         "UNAUTHENTICATED",
-        REFUSAL,
+        INVALID_TOKEN_MESSAGE,
     )
-    | {"headers": {"WWW-Authenticate": {"schema": {"type": "string"}, "description": "The authentication challenge, which tells the client to send credentials"}}},
-    "Forbidden": _error(
+    | {
+        "headers": {
+            "WWW-Authenticate": {
+                "schema": {"type": "string"},
+                "description": "The authentication challenge, which tells the client to send credentials",
+            }
+        }
+    },
+    "Forbidden": _error_response_spec(
         "The caller is authenticated but lacks the permission named in the message. Nothing was changed",
         "PERMISSION_DENIED",
         "balancer lacks the required permission `keys: write /config/a`",
     ),
-    "NotFound": _error("The requested object does not exist", "NOT_FOUND", "key 'a' not found"),
-    "Conflict": _error(
+    "NotFound": _error_response_spec("The requested object does not exist", "NOT_FOUND", "key 'a' not found"),
+    "Conflict": _error_response_spec(
         "The current state does not allow the request, or its precondition failed. Nothing was changed",
         "FAILED_PRECONDITION",
         "precondition failed: key 'a' has been modified, created or deleted",
     ),
-    "TooLarge": _error(
+    "TooLarge": _error_response_spec(
         "The request body is too large and was not read",
         "INVALID_ARGUMENT",
         f"body: is larger than {limits.VALUE_BYTES_MAX} bytes",
     ),
-    "Busy": _error(
+    "Busy": _error_response_spec(
         "A buffer is full. Nothing was changed; retry after the time in `Retry-After`",
         "RESOURCE_EXHAUSTED",
         "the ingress buffer is full",
     ),
-    "Unavailable": _error(
-        "There is no leader, the node is not ready, or the request timed out. With `UNAVAILABLE`, nothing was changed; with `DEADLINE_EXCEEDED`, the outcome is unknown",
+    "Unavailable": _error_response_spec(
+        "There is no leader, the node is not ready, or the request timed out. With `UNAVAILABLE`, nothing was changed; "
+        "with `DEADLINE_EXCEEDED`, the outcome is unknown",
         "UNAVAILABLE",
         "no leader is known",
     ),
-    "MethodNotAllowed": _error(
+    "MethodNotAllowed": _error_response_spec(
         "The path does not support this method; `Allow` lists the supported methods",
         "UNIMPLEMENTED",
         "method POST is not allowed for /v1/status",
     ),
-    "Internal": _error("An internal error on the node; see its log for details", "INTERNAL", "internal error; see the node's log for details"),
+    "Internal": _error_response_spec(
+        "An internal error on the node; see its log for details",
+        "INTERNAL",
+        "internal error; see the node's log for details",
+    ),
 }
 """The OpenAPI descriptions of the error responses that many routes share."""
 
@@ -114,5 +129,5 @@ def build_document() -> dict[str, Any]:
             {"name": "page", "description": "The web UI"},
         ],
         "paths": paths,
-        "components": {"schemas": SCHEMAS, "responses": RESPONSES, "securitySchemes": SECURITY},
+        "components": {"schemas": SCHEMAS, "responses": ERROR_RESPONSES, "securitySchemes": SECURITY_SCHEMES},
     }

@@ -8,24 +8,24 @@ from dataclasses import is_dataclass
 from operator import attrgetter
 from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 
-from rocinante.identity import endpoint, format_id
-from rocinante.server.interfaces import Member, NodeStatus, PeerView
+from rocinante.identity import format_endpoint, format_id
+from rocinante.server.interfaces import ClusterMember, NodeStatus, PeerView
 from rocinante.version import PROTOCOL_VERSION, __version__
 
 Schema = dict[str, Any]
 
 TEXT: Final[Schema] = {"type": "string"}
-FLAG: Final[Schema] = {"type": "boolean"}
-NUMBER: Final[Schema] = {"type": "integer", "minimum": 0}
-LARGE: Final[Schema] = {"anyOf": [NUMBER, {"type": "string", "pattern": "^[0-9]{1,20}$"}]}
+BOOLEAN: Final[Schema] = {"type": "boolean"}
+UINT: Final[Schema] = {"type": "integer", "minimum": 0}
+LARGE_UINT: Final[Schema] = {"anyOf": [UINT, {"type": "string", "pattern": "^[0-9]{1,20}$"}]}
 """The schema of a 64-bit integer. Values above 2^53, which JavaScript cannot represent exactly, are strings."""
 ID: Final[Schema] = {"type": "string", "pattern": "^[0-9a-f]{16}$", "description": "An unsigned 64-bit number in hex"}
 PORT: Final[Schema] = {"type": "integer", "minimum": 0, "maximum": 65535}
 ROLE: Final[Schema] = {"type": "string", "enum": ["not_ready", "follower", "candidate", "leader"]}
 ENCODING: Final[Schema] = {"type": "string", "enum": ["utf-8", "base64"]}
 ORIGIN: Final[Schema] = {"type": "string", "maxLength": 63, "description": "The datacenter that owns the record"}
-FIGURE: Final[Schema] = {"type": "number", "minimum": 0}
-_OF_TYPES: Final[dict[Any, Schema]] = {str: TEXT, bool: FLAG, int: NUMBER, float: FIGURE}
+METRIC_VALUE: Final[Schema] = {"type": "number", "minimum": 0}
+_SCHEMA_BY_TYPE: Final[dict[Any, Schema]] = {str: TEXT, bool: BOOLEAN, int: UINT, float: METRIC_VALUE}
 ADDRESS: Final[Schema] = {"type": "string", "description": "An IP address"}
 
 
@@ -33,11 +33,11 @@ def nullable(schema: Schema) -> Schema:
     return schema | {"type": [schema["type"], "null"]}
 
 
-def described(schema: Schema, description: str) -> Schema:
+def with_description(schema: Schema, description: str) -> Schema:
     return schema | {"description": description}
 
 
-def ref(name: str) -> Schema:
+def schema_ref(name: str) -> Schema:
     return {"$ref": f"#/components/schemas/{name}"}
 
 
@@ -45,50 +45,50 @@ def list_of(items: Schema) -> Schema:
     return {"type": "array", "items": items}
 
 
-class _Maybe(Schema):
+class _OptionalSchema(Schema):
     """A marker type for the schema of an optional field."""
 
 
-def maybe(schema: Schema) -> Schema:
-    return _Maybe(schema)
+def optional_field(schema: Schema) -> Schema:
+    return _OptionalSchema(schema)
 
 
-def record(description: str = "", /, **fields: Schema) -> Schema:
+def object_schema(description: str = "", /, **fields: Schema) -> Schema:
     """Returns the schema of an object with exactly these fields. All are required except those wrapped in
     `optional_field`."""
-    required = [name for name, schema in fields.items() if not isinstance(schema, _Maybe)]
+    required = [name for name, schema in fields.items() if not isinstance(schema, _OptionalSchema)]
     schema: Schema = {"type": "object", "properties": fields, "required": required, "additionalProperties": False}
     return schema | {"description": description} if description else schema
 
 
-def schema_of(kind: Any) -> Schema:
+def schema_for_type(python_type: Any) -> Schema:
     """Derives the JSON schema of a Python type. A dataclass (see `formats/`) becomes an object schema."""
-    origin, arguments = get_origin(kind), get_args(kind)
+    origin, arguments = get_origin(python_type), get_args(python_type)
     if origin is Annotated:
-        return described(schema_of(arguments[0]), arguments[1])
+        return with_description(schema_for_type(arguments[0]), arguments[1])
     if origin is tuple:
-        return list_of(schema_of(arguments[0]))
+        return list_of(schema_for_type(arguments[0]))
     if origin is Mapping:
-        return {"type": "object", "additionalProperties": schema_of(arguments[1])}
+        return {"type": "object", "additionalProperties": schema_for_type(arguments[1])}
     if type(None) in arguments:
-        return nullable(schema_of(arguments[0]))
-    if is_dataclass(kind):
-        return record(**fields_of(kind))
-    return _OF_TYPES.get(kind) or {"type": "string", "enum": [*kind]}
+        return nullable(schema_for_type(arguments[0]))
+    if is_dataclass(python_type):
+        return object_schema(**field_schemas(python_type))
+    return _SCHEMA_BY_TYPE.get(python_type) or {"type": "string", "enum": [*python_type]}
 
 
-def fields_of(kind: Any) -> dict[str, Schema]:
+def field_schemas(python_type: Any) -> dict[str, Schema]:
     """Returns the schema of each field of a dataclass, by field name."""
-    return {name: schema_of(hint) for name, hint in get_type_hints(kind, include_extras=True).items()}
+    return {name: schema_for_type(hint) for name, hint in get_type_hints(python_type, include_extras=True).items()}
 
 
-class Shape:
+class JsonSerializer:
     """Converts an object to JSON and provides the matching schema, from a single table of fields. A field is read from
     the attribute of the same name unless its schema is paired with a getter."""
 
     def __init__(self, fields: Mapping[str, Schema | tuple[Schema, Callable[[Any], Any]]]) -> None:
         self.fields = {
-            name: each if isinstance(each, tuple) else (each, attrgetter(name)) for name, each in fields.items()
+            name: entry if isinstance(entry, tuple) else (entry, attrgetter(name)) for name, entry in fields.items()
         }
 
     @property
@@ -96,106 +96,127 @@ class Shape:
         return {name: schema for name, (schema, _) in self.fields.items()}
 
     def __call__(self, value: Any) -> dict[str, Any]:
-        return {name: get(value) for name, (_, get) in self.fields.items()}
+        return {name: getter(value) for name, (_, getter) in self.fields.items()}
 
 
-MEMBER: Final = Shape(
+MEMBER_JSON: Final = JsonSerializer(
     {
         "id": (ID, lambda member: format_id(member.id)),
         "name": TEXT,
-        "endpoint": described(TEXT, "IP:PORT"),
+        "endpoint": with_description(TEXT, "IP:PORT"),
         "address": ADDRESS,
         "port": PORT,
         "rest": PORT,
-        "learner": FLAG,
+        "learner": BOOLEAN,
     }
 )
-PEER: Final = Shape(
+PEER_JSON: Final = JsonSerializer(
     {
-        "connected": FLAG,
-        "heard_ms": {"type": "integer", "minimum": -1, "description": "Time since the peer's last message; -1 if none was received"},
-        "state": described(TEXT, "The leader's replication state for the peer (probe, replicate or snapshot); empty on other nodes"),
-        "match": NUMBER,
-        "lag": described(NUMBER, "Number of entries by which the peer lags behind the leader (as seen by the leader) or this node's commit index"),
-        "role": described(TEXT, "The role that the peer last reported; empty if it has not reported yet"),
-        "term": NUMBER,
-        "commit": NUMBER,
-        "applied": NUMBER,
+        "connected": BOOLEAN,
+        "heard_ms": {
+            "type": "integer",
+            "minimum": -1,
+            "description": "Time since the peer's last message; -1 if none was received",
+        },
+        "state": with_description(
+            TEXT, "The leader's replication state for the peer (probe, replicate or snapshot); empty on other nodes"
+        ),
+        "match": UINT,
+        "lag": with_description(
+            UINT,
+            "Number of entries by which the peer lags behind the leader (as seen by the leader) or this "
+            "node's commit index",
+        ),
+        "role": with_description(TEXT, "The role that the peer last reported; empty if it has not reported yet"),
+        "term": UINT,
+        "commit": UINT,
+        "applied": UINT,
         "version": TEXT,
     }
 )
 
 
-def _leader(name: str) -> Any:
+def _leader_getter(name: str) -> Any:
     """Returns a getter that reads the leader's field `name` from a node status. The getter returns None if no leader is
     known."""
 
-    def get(status: NodeStatus) -> Any:
+    def get_leader_field(status: NodeStatus) -> Any:
         member = status.leader_member()
         return member and (format_id(member.id) if name == "id" else getattr(member, name))
 
-    return get
+    return get_leader_field
 
 
-LEADER: Final = Shape(
+LEADER_JSON: Final = JsonSerializer(
     {
-        "leader": (described(nullable(ID), "The leader's ID; null if no leader is known"), _leader("id")),
-        "leader_name": (nullable(TEXT), _leader("name")),
-        "leader_endpoint": (described(nullable(TEXT), "IP:PORT of the leader's gRPC interface"), _leader("endpoint")),
-        "leader_rest": (described(nullable(PORT), "The port of the leader's REST interface"), _leader("rest")),
+        "leader": (with_description(nullable(ID), "The leader's ID; null if no leader is known"), _leader_getter("id")),
+        "leader_name": (nullable(TEXT), _leader_getter("name")),
+        "leader_endpoint": (
+            with_description(nullable(TEXT), "IP:PORT of the leader's gRPC interface"),
+            _leader_getter("endpoint"),
+        ),
+        "leader_rest": (
+            with_description(nullable(PORT), "The port of the leader's REST interface"),
+            _leader_getter("rest"),
+        ),
     }
 )
-STATUS: Final = Shape(
+STATUS_JSON: Final = JsonSerializer(
     {
         "id": (ID, lambda status: format_id(status.id)),
         "name": TEXT,
-        "endpoint": (described(TEXT, "IP:PORT"), lambda status: endpoint(status.address, status.port)),
+        "endpoint": (with_description(TEXT, "IP:PORT"), lambda status: format_endpoint(status.address, status.port)),
         "address": ADDRESS,
         "port": PORT,
         "rest": PORT,
         "role": ROLE,
-        "ready": (FLAG, lambda status: status.role != "not_ready"),
+        "ready": (BOOLEAN, lambda status: status.role != "not_ready"),
         "not_ready_reason": TEXT,
-        "grpc_enabled": FLAG,
-        "term": NUMBER,
-        **LEADER.fields,
-        "commit": NUMBER,
-        "applied": NUMBER,
-        "last_index": NUMBER,
-        "first_index": NUMBER,
-        "snapshot_index": NUMBER,
-        "revision": described(NUMBER, "The current revision of the key-value store"),
-        "keys": NUMBER,
-        "flows": NUMBER,
-        "storage": described(TEXT, "The storage backend: leveldb, or memory (nothing is stored on disk)"),
-        "log_bytes": NUMBER,
+        "grpc_enabled": BOOLEAN,
+        "term": UINT,
+        **LEADER_JSON.fields,
+        "commit": UINT,
+        "applied": UINT,
+        "last_index": UINT,
+        "first_index": UINT,
+        "snapshot_index": UINT,
+        "revision": with_description(UINT, "The current revision of the key-value store"),
+        "keys": UINT,
+        "flows": UINT,
+        "storage": with_description(TEXT, "The storage backend: leveldb, or memory (nothing is stored on disk)"),
+        "log_bytes": UINT,
         "alarms": (list_of(TEXT), lambda status: list(status.alarms)),
         "cluster": TEXT,
         "datacenter": TEXT,
         "cluster_id": (ID, lambda status: format_id(status.cluster_id)),
-        "lineage": described(TEXT, "The lineage name given when the cluster was restored; empty if it was not restored from a snapshot"),
+        "lineage": with_description(
+            TEXT, "The lineage name given when the cluster was restored; empty if it was not restored from a snapshot"
+        ),
         "version": (TEXT, lambda _status: __version__),
-        "protocol_version": (NUMBER, lambda _status: PROTOCOL_VERSION),
-        "rules": described(NUMBER, "The cluster version; it is upgraded once all members support the next one"),
-        "uptime_ms": NUMBER,
-        "peers": (list_of(ref("Peer")), lambda status: [peer_to_json(peer) for peer in status.peers]),
+        "protocol_version": (UINT, lambda _status: PROTOCOL_VERSION),
+        "rules": with_description(UINT, "The cluster version; it is upgraded once all members support the next one"),
+        "uptime_ms": UINT,
+        "peers": (list_of(schema_ref("Peer")), lambda status: [peer_to_json(peer) for peer in status.peers]),
     }
 )
-LOG_LINE: Final = Shape(
+LOG_LINE_JSON: Final = JsonSerializer(
     {
-        "index": NUMBER,
-        "term": NUMBER,
-        "kind": described(TEXT, "noop, config or commands"),
-        "size_bytes": NUMBER,
-        "commands": (described(list_of(TEXT), "One human-readable line per command"), lambda line: list(line.commands)),
-        "committed": FLAG,
+        "index": UINT,
+        "term": UINT,
+        "kind": with_description(TEXT, "noop, config or commands"),
+        "size_bytes": UINT,
+        "commands": (
+            with_description(list_of(TEXT), "One human-readable line per command"),
+            lambda line: list(line.commands),
+        ),
+        "committed": BOOLEAN,
     }
 )
 
 
 def peer_to_json(peer: PeerView) -> dict[str, Any]:
-    return MEMBER(peer.member) | PEER(peer)
+    return MEMBER_JSON(peer.member) | PEER_JSON(peer)
 
 
-def member_to_json(member: Member, leader: int) -> dict[str, Any]:
-    return MEMBER(member) | {"leader": member.id == leader}
+def member_to_json(member: ClusterMember, leader: int) -> dict[str, Any]:
+    return MEMBER_JSON(member) | {"leader": member.id == leader}

@@ -7,77 +7,89 @@ from typing import Final
 
 from rocinante.flows import TcpState
 from rocinante.formats.agents import AgentState, AgentView
-from rocinante.formats.flow_json import COUNTERS, FLAG_NAMES
+from rocinante.formats.flow_json import COUNTER_FIELDS, FLAG_NAMES
 from rocinante.formats.health import (
-    FIGURE_NAMES,
-    Carrier,
-    Change,
-    ChangesView,
-    Concern,
-    Event,
-    Headline,
+    NODE_METRIC_NAMES,
+    Alert,
+    AnomaliesView,
+    ClusterEvent,
+    HealthSummary,
     Incident,
+    TopTalker,
+    TrafficAnomaly,
     TrafficView,
 )
-from rocinante.formats.links import LinkView, camel_case
+from rocinante.formats.links import LinkView, to_camel_case
 from rocinante.server.api.rest.openapi.builders import (
     ADDRESS,
+    BOOLEAN,
     ENCODING,
-    FLAG,
     ID,
-    LARGE,
-    LEADER,
-    LOG_LINE,
-    MEMBER,
-    NUMBER,
+    LARGE_UINT,
+    LEADER_JSON,
+    LOG_LINE_JSON,
+    MEMBER_JSON,
     ORIGIN,
-    PEER,
+    PEER_JSON,
     PORT,
     ROLE,
-    STATUS,
+    STATUS_JSON,
     TEXT,
+    UINT,
     Schema,
-    described,
-    fields_of,
+    field_schemas,
     list_of,
-    maybe,
     nullable,
-    record,
-    ref,
-    schema_of,
+    object_schema,
+    optional_field,
+    schema_for_type,
+    schema_ref,
+    with_description,
 )
 from rocinante.sticks import KeyType
 
-KEY: Final[dict[str, Schema]] = {"key": TEXT, "key_encoding": ENCODING}
-KEY_VALUE: Final[dict[str, Schema]] = KEY | {
+KEY_FIELDS: Final[dict[str, Schema]] = {"key": TEXT, "key_encoding": ENCODING}
+KEY_VALUE_FIELDS: Final[dict[str, Schema]] = KEY_FIELDS | {
     "value": TEXT,
     "value_encoding": ENCODING,
-    "create_revision": NUMBER,
-    "mod_revision": NUMBER,
-    "version": described(NUMBER, "Number of changes since the key was created"),
-    "lease": described(LARGE, "The ID of the key's lease; 0 if it has none"),
+    "create_revision": UINT,
+    "mod_revision": UINT,
+    "version": with_description(UINT, "Number of changes since the key was created"),
+    "lease": with_description(LARGE_UINT, "The ID of the key's lease; 0 if it has none"),
 }
-REVISION: Final = described(NUMBER, "The revision of the key-value store")
-FLOW_WRITABLE: Final[dict[str, Schema]] = {
-    "zone": described(PORT, "The zone (VRF or tenant)"),
+REVISION: Final = with_description(UINT, "The revision of the key-value store")
+FLOW_WRITABLE_FIELDS: Final[dict[str, Schema]] = {
+    "zone": with_description(PORT, "The zone (VRF or tenant)"),
     "protocol": {
         "anyOf": [{"type": "string"}, {"type": "integer", "minimum": 0, "maximum": 255}],
         "description": "A protocol name such as tcp or udp, or the number if it has no name",
     },
-    "source": ref("Endpoint"),
-    "destination": ref("Endpoint"),
-    "reply": maybe(record("The reply direction; present only with NAT", source=ref("Endpoint"), destination=ref("Endpoint"))),
+    "source": schema_ref("Endpoint"),
+    "destination": schema_ref("Endpoint"),
+    "reply": optional_field(
+        object_schema(
+            "The reply direction; present only with NAT",
+            source=schema_ref("Endpoint"),
+            destination=schema_ref("Endpoint"),
+        )
+    ),
     "tcp_state": {"type": "string", "enum": list(TcpState.__members__)},
     "flags": list_of({"type": "string", "enum": list(FLAG_NAMES)}),
     "mark": {"type": "integer", "minimum": 0, "maximum": 2**32 - 1},
-    "deadline_ms": described(LARGE, "Expiry as Unix time; 0 means no deadline, and 2^64 - 1 means never"),
-    "updated_ms": described(NUMBER, "Unix time of the last update"),
-    "backend": maybe(ref("Endpoint")),
-    "backend_name": maybe({"type": "string", "maxLength": 255}),
-    **dict.fromkeys(COUNTERS, NUMBER),
-    "application_data": maybe({"type": "string", "contentEncoding": "base64", "description": "Opaque application data; at most 1 KiB"}),
+    "deadline_ms": with_description(LARGE_UINT, "Expiry as Unix time; 0 means no deadline, and 2^64 - 1 means never"),
+    "updated_ms": with_description(UINT, "Unix time of the last update"),
+    "backend": optional_field(schema_ref("Endpoint")),
+    "backend_name": optional_field({"type": "string", "maxLength": 255}),
+    **dict.fromkeys(COUNTER_FIELDS, UINT),
+    "application_data": optional_field(
+        {"type": "string", "contentEncoding": "base64", "description": "Opaque application data; at most 1 KiB"}
+    ),
 }
-FLOW_ID: Final[Schema] = {"type": "string", "pattern": "^([0-9a-f]{32}|[0-9a-f]{80})$", "description": "The flow key in hex"}
+FLOW_ID: Final[Schema] = {
+    "type": "string",
+    "pattern": "^([0-9a-f]{32}|[0-9a-f]{80})$",
+    "description": "The flow key in hex",
+}
 FLOW_EXAMPLE: Final[Schema] = {
     "protocol": "tcp",
     "source": {"address": "192.0.2.1", "port": 41234},
@@ -87,133 +99,160 @@ FLOW_EXAMPLE: Final[Schema] = {
     "packets_original": 10,
     "bytes_original": 5120,
 }
-_AGENT: Final = fields_of(AgentView)
-AGENT: Final = _AGENT | {
-    "state": schema_of(AgentState),
-    "coverage": _AGENT["coverage"] | {"maximum": 1},
-    "instance": described(ID, "A random ID of the agent process"),
+_AGENT_FIELDS: Final = field_schemas(AgentView)
+AGENT_FIELDS: Final = _AGENT_FIELDS | {
+    "state": schema_for_type(AgentState),
+    "coverage": _AGENT_FIELDS["coverage"] | {"maximum": 1},
+    "instance": with_description(ID, "A random ID of the agent process"),
 }
-LINK: Final = {camel_case(name): schema for name, schema in fields_of(LinkView).items()}
-LINK["clockSkewMs"] = described({"type": "integer"}, LINK["clockSkewMs"]["description"])  # the skew can be negative
-KEY_WRITE: Final = record(
+LINK_FIELDS: Final = {to_camel_case(name): schema for name, schema in field_schemas(LinkView).items()}
+# The skew can be negative.
+LINK_FIELDS["clockSkewMs"] = with_description({"type": "integer"}, LINK_FIELDS["clockSkewMs"]["description"])
+KEY_WRITE: Final = object_schema(
     datacenter=TEXT,
-    written_ms=described(NUMBER, "Unix time of the write, if the clocks were correct; the higher value wins"),
-    deleted=FLAG,
-    value=described(TEXT, "The first 1,024 bytes of the value"),
+    written_ms=with_description(UINT, "Unix time of the write, if the clocks were correct; the higher value wins"),
+    deleted=BOOLEAN,
+    value=with_description(TEXT, "The first 1,024 bytes of the value"),
     value_encoding=ENCODING,
-    size=described(NUMBER, "Size of the complete value in bytes"),
+    size=with_description(UINT, "Size of the complete value in bytes"),
 )
-LEFT: Final = described(nullable(NUMBER), "Remaining lifetime; null if the entry never expires")
-RATE: Final[Schema] = record(
-    per_period=described(NUMBER, "The current rate per period, as HAProxy would report it"),
-    period_ms=NUMBER,
-    age_ms=described(NUMBER, "Time since the start of the current period, when the entry was written"),
-    current=described(NUMBER, "The count in the current period, when the entry was written"),
-    previous=described(NUMBER, "The count in the previous period, when the entry was written"),
+REMAINING_LIFETIME: Final = with_description(nullable(UINT), "Remaining lifetime; null if the entry never expires")
+STICK_RATE: Final[Schema] = object_schema(
+    per_period=with_description(UINT, "The current rate per period, as HAProxy would report it"),
+    period_ms=UINT,
+    age_ms=with_description(UINT, "Time since the start of the current period, when the entry was written"),
+    current=with_description(UINT, "The count in the current period, when the entry was written"),
+    previous=with_description(UINT, "The count in the previous period, when the entry was written"),
 )
-VALUES: Final[Schema] = {
+STICK_VALUES: Final[Schema] = {
     "type": "object",
     "description": "Values keyed by HAProxy data type name",
-    "additionalProperties": {"anyOf": [NUMBER, TEXT, ref("StickRate"), list_of({"anyOf": [NUMBER, ref("StickRate")]})]},
+    "additionalProperties": {
+        "anyOf": [UINT, TEXT, schema_ref("StickRate"), list_of({"anyOf": [UINT, schema_ref("StickRate")]})]
+    },
 }
 
 # --- cluster health, events and history
 
-_UNIX: Final = described(NUMBER, "Unix time in milliseconds")
-_FIGURE: Final[Schema] = {"type": ["number", "null"]}
-_FIGURES: Final = record("Metric values; null if unknown", **dict.fromkeys(FIGURE_NAMES, _FIGURE))
-_TRAFFIC: Final = fields_of(TrafficView) | {
-    "carriers": described(list_of(ref("Carrier")), "Sorted by number of flows, highest first"),
-    "now_ms": _UNIX,
+_UNIX_TIME: Final = with_description(UINT, "Unix time in milliseconds")
+_METRIC_VALUE: Final[Schema] = {"type": ["number", "null"]}
+_NODE_METRICS: Final = object_schema(
+    "Metric values; null if unknown", **dict.fromkeys(NODE_METRIC_NAMES, _METRIC_VALUE)
+)
+_TRAFFIC_FIELDS: Final = field_schemas(TrafficView) | {
+    "carriers": with_description(list_of(schema_ref("Carrier")), "Sorted by number of flows, highest first"),
+    "now_ms": _UNIX_TIME,
 }
-_MONITORING: Final[dict[str, Schema]] = {
-    "Carrier": schema_of(Carrier),
-    "Backends": record(**_TRAFFIC, first_since_ms=described(NUMBER, "Unix time since which the first backend has had the most flows; 0 if that began less than a minute ago")),
-    "Services": record(**_TRAFFIC),
-    "Change": schema_of(Change),
-    "Changes": record(
-        **fields_of(ChangesView)
-        | {"changes": described(list_of(ref("Change")), "Sorted by size of the change, largest first"), "now_ms": _UNIX}
+_MONITORING_SCHEMAS: Final[dict[str, Schema]] = {
+    "Carrier": schema_for_type(TopTalker),
+    "Backends": object_schema(
+        **_TRAFFIC_FIELDS,
+        first_since_ms=with_description(
+            UINT,
+            "Unix time since which the first backend has had the most flows; 0 if that began less than a minute ago",
+        ),
     ),
-    "Concern": schema_of(Concern),
-    "Headline": record(
+    "Services": object_schema(**_TRAFFIC_FIELDS),
+    "Change": schema_for_type(TrafficAnomaly),
+    "Changes": object_schema(
+        **field_schemas(AnomaliesView)
+        | {
+            "changes": with_description(list_of(schema_ref("Change")), "Sorted by size of the change, largest first"),
+            "now_ms": _UNIX_TIME,
+        }
+    ),
+    "Concern": schema_for_type(Alert),
+    "Headline": object_schema(
         "Health summary of the entire cluster: its nodes, links and agents",
-        **fields_of(Headline) | {"concerns": described(list_of(ref("Concern")), "Sorted by severity, most severe first")},
+        **field_schemas(HealthSummary)
+        | {"concerns": with_description(list_of(schema_ref("Concern")), "Sorted by severity, most severe first")},
     ),
-    "Figures": _FIGURES,
-    "Event": record(**fields_of(Event) | {"node": TEXT}),
-    "Incident": schema_of(Incident),
-    "Events": record(
-        events=described(list_of(ref("Event")), "The events, oldest first"),
-        incidents=described(list_of(ref("Incident")), "Sorted by last change, with ongoing incidents last"),
-        now_ms=_UNIX,
+    "Figures": _NODE_METRICS,
+    "Event": object_schema(**field_schemas(ClusterEvent) | {"node": TEXT}),
+    "Incident": schema_for_type(Incident),
+    "Events": object_schema(
+        events=with_description(list_of(schema_ref("Event")), "The events, oldest first"),
+        incidents=with_description(
+            list_of(schema_ref("Incident")), "Sorted by last change, with ongoing incidents last"
+        ),
+        now_ms=_UNIX_TIME,
     ),
-    "History": record(
-        first_ms=described(NUMBER, "Unix time of the first data point"),
-        step_ms=NUMBER,
-        count=described(NUMBER, "Number of data points per metric"),
-        now_ms=_UNIX,
-        nodes=list_of(record(id=TEXT, name=TEXT, figures={"type": "object", "additionalProperties": list_of(_FIGURE)})),
+    "History": object_schema(
+        first_ms=with_description(UINT, "Unix time of the first data point"),
+        step_ms=UINT,
+        count=with_description(UINT, "Number of data points per metric"),
+        now_ms=_UNIX_TIME,
+        nodes=list_of(
+            object_schema(
+                id=TEXT, name=TEXT, figures={"type": "object", "additionalProperties": list_of(_METRIC_VALUE)}
+            )
+        ),
     ),
 }
 
 # --- all schemas, by name
 
 SCHEMAS: Final[dict[str, Schema]] = {
-    **_MONITORING,
-    "StickRate": RATE,
-    "StickTables": record(
+    **_MONITORING_SCHEMAS,
+    "StickRate": STICK_RATE,
+    "StickTables": object_schema(
         tables=list_of(
-            record(
-                table=described(TEXT, "The table name"),
+            object_schema(
+                table=with_description(TEXT, "The table name"),
                 key_type={"type": "string", "enum": [kind.name.lower() for kind in KeyType]},
-                key_bytes=described(NUMBER, "Maximum key length"),
-                expire_ms=described(NUMBER, "Lifetime of an entry after its last use; 0 if entries never expire"),
-                columns=list_of(record(name=TEXT, items=maybe(NUMBER), period_ms=maybe(NUMBER))),
-                source=described(TEXT, "The load balancer that owns the table; empty if all share it"),
-                entries=NUMBER,
-                size_bytes=NUMBER,
-                written_ms=described(NUMBER, "Unix time of the last write"),
+                key_bytes=with_description(UINT, "Maximum key length"),
+                expire_ms=with_description(UINT, "Lifetime of an entry after its last use; 0 if entries never expire"),
+                columns=list_of(object_schema(name=TEXT, items=optional_field(UINT), period_ms=optional_field(UINT))),
+                source=with_description(TEXT, "The load balancer that owns the table; empty if all share it"),
+                entries=UINT,
+                size_bytes=UINT,
+                written_ms=with_description(UINT, "Unix time of the last write"),
             )
         )
     ),
-    "StickEntries": record(entries=list_of(ref("StickEntry")), cursor=TEXT),
-    "StickEntry": record(
+    "StickEntries": object_schema(entries=list_of(schema_ref("StickEntry")), cursor=TEXT),
+    "StickEntry": object_schema(
         table=TEXT,
         key=TEXT,
-        source=maybe(described(TEXT, "The load balancer that wrote the entry, if each keeps its own counters")),
-        sources=maybe(described(list_of(TEXT), "For a sum: the sources whose entries are included")),
-        left_ms=LEFT,
-        written_ms=NUMBER,
-        values=VALUES,
-        data=maybe(described(TEXT, "For an entry that cannot be decoded: its raw bytes in hex")),
-        problem=maybe(described(TEXT, "For an entry that cannot be decoded: the reason")),
+        source=optional_field(
+            with_description(TEXT, "The load balancer that wrote the entry, if each keeps its own counters")
+        ),
+        sources=optional_field(with_description(list_of(TEXT), "For a sum: the sources whose entries are included")),
+        left_ms=REMAINING_LIFETIME,
+        written_ms=UINT,
+        values=STICK_VALUES,
+        data=optional_field(with_description(TEXT, "For an entry that cannot be decoded: its raw bytes in hex")),
+        problem=optional_field(with_description(TEXT, "For an entry that cannot be decoded: the reason")),
     ),
-    "Limited": record(
+    "Limited": object_schema(
         limited=list_of(
-            record(
-                name=described(TEXT, "The name of the rate limit: its domain and rule, or the name that an application assigned"),
+            object_schema(
+                name=with_description(
+                    TEXT, "The name of the rate limit: its domain and rule, or the name that an application assigned"
+                ),
                 key=TEXT,
-                limit=NUMBER,
-                window_s=NUMBER,
-                resets_ms=described(NUMBER, "Time until the current window ends"),
-                refused=described(NUMBER, "Requests rejected in the current window"),
+                limit=UINT,
+                window_s=UINT,
+                resets_ms=with_description(UINT, "Time until the current window ends"),
+                refused=with_description(UINT, "Requests rejected in the current window"),
                 per_second={"type": "number", "minimum": 0},
-                front_ends=list_of(record(name=TEXT, refused=NUMBER)),
+                front_ends=list_of(object_schema(name=TEXT, refused=UINT)),
             )
         )
     ),
-    "LimitCleared": record(given_back=described(NUMBER, "Units of used quota that were restored")),
-    "StickCleared": record(
-        cleared=described(NUMBER, "Number of entries cleared"),
-        index=NUMBER,
-        cursor=maybe(described(TEXT, "When clearing by server: repeat the request with this cursor until it is empty")),
+    "LimitCleared": object_schema(given_back=with_description(UINT, "Units of used quota that were restored")),
+    "StickCleared": object_schema(
+        cleared=with_description(UINT, "Number of entries cleared"),
+        index=UINT,
+        cursor=optional_field(
+            with_description(TEXT, "When clearing by server: repeat the request with this cursor until it is empty")
+        ),
     ),
-    "Error": record(
-        error=record(
-            code=described(TEXT, "The name of the gRPC status code"),
-            message=described(TEXT, "A human-readable message; starts with the name of the invalid field"),
-            leader=maybe(described(TEXT, "IP:PORT of the leader, if relevant")),
+    "Error": object_schema(
+        error=object_schema(
+            code=with_description(TEXT, "The name of the gRPC status code"),
+            message=with_description(TEXT, "A human-readable message; starts with the name of the invalid field"),
+            leader=optional_field(with_description(TEXT, "IP:PORT of the leader, if relevant")),
         )
     ),
     "Endpoint": {
@@ -223,147 +262,198 @@ SCHEMAS: Final[dict[str, Schema]] = {
         "additionalProperties": False,
         "description": "Requests can also use the string form ADDRESS:PORT or [ADDRESS]:PORT",
     },
-    "Peer": record(**MEMBER.properties, **PEER.properties),
-    "Status": record(
-        **STATUS.properties,
-        headline=ref("Headline"),
+    "Peer": object_schema(**MEMBER_JSON.properties, **PEER_JSON.properties),
+    "Status": object_schema(
+        **STATUS_JSON.properties,
+        headline=schema_ref("Headline"),
         figures={
             "type": "object",
-            "additionalProperties": ref("Figures"),
+            "additionalProperties": schema_ref("Figures"),
             "description": "Metrics of this node and of each peer that reports them, keyed by node ID",
         },
-        now_ms=described(NUMBER, "The cluster time, as Unix time"),
+        now_ms=with_description(UINT, "The cluster time, as Unix time"),
     ),
-    "Caller": record(
-        name=described(TEXT, "The caller's name in the access file, or the number of its token in the token file"),
-        shown_by=described(TEXT, "How the caller authenticated: `token`, `certificate`, `nothing` or `not asked`"),
+    "Caller": object_schema(
+        name=with_description(
+            TEXT, "The caller's name in the access file, or the number of its token in the token file"
+        ),
+        shown_by=with_description(
+            TEXT, "How the caller authenticated: `token`, `certificate`, `nothing` or `not asked`"
+        ),
         rights=list_of(TEXT),
-        may=described(
-            record(**dict.fromkeys(("admin", "write_flows", "write_keys", "write_sticks"), FLAG)),
+        may=with_description(
+            object_schema(**dict.fromkeys(("admin", "write_flows", "write_keys", "write_sticks"), BOOLEAN)),
             "Whether the caller has each permission, at least for a subset of the data",
         ),
     ),
-    "Login": record(token=TEXT),
-    "LoggedIn": record(name=TEXT),
-    "Leader": record(**LEADER.properties, term=NUMBER),
-    "Role": record(role=ROLE, term=NUMBER, not_ready_reason=TEXT),
-    "Peers": record(peers=list_of(ref("Peer"))),
-    "Applied": record(index=described(NUMBER, "The last log index applied on this node")),
-    "Members": record(members=list_of(record(**MEMBER.properties, leader=FLAG)), changing=FLAG),
-    "Size": record(
-        size=described(NUMBER, "Number of nodes in the cluster, including this one"),
-        voters=NUMBER,
-        learners=NUMBER,
-        quorum=NUMBER,
-        connected=described(NUMBER, "Number of nodes that this one is connected to, including itself"),
-        log_entries=NUMBER,
-        log_bytes=NUMBER,
-        keys=NUMBER,
-        flows=NUMBER,
+    "Login": object_schema(token=TEXT),
+    "LoggedIn": object_schema(name=TEXT),
+    "Leader": object_schema(**LEADER_JSON.properties, term=UINT),
+    "Role": object_schema(role=ROLE, term=UINT, not_ready_reason=TEXT),
+    "Peers": object_schema(peers=list_of(schema_ref("Peer"))),
+    "Applied": object_schema(index=with_description(UINT, "The last log index applied on this node")),
+    "Members": object_schema(
+        members=list_of(object_schema(**MEMBER_JSON.properties, leader=BOOLEAN)), changing=BOOLEAN
     ),
-    "Log": record(
-        "Log entries, oldest first", entries=list_of(ref("LogLine")), first_index=NUMBER, last_index=NUMBER, commit=NUMBER
+    "Size": object_schema(
+        size=with_description(UINT, "Number of nodes in the cluster, including this one"),
+        voters=UINT,
+        learners=UINT,
+        quorum=UINT,
+        connected=with_description(UINT, "Number of nodes that this one is connected to, including itself"),
+        log_entries=UINT,
+        log_bytes=UINT,
+        keys=UINT,
+        flows=UINT,
     ),
-    "LogLine": record(**LOG_LINE.properties),
-    "KeyValue": record(**KEY_VALUE),
-    "Key": record(**{name: schema for name, schema in KEY_VALUE.items() if not name.startswith("value")}),
-    "KeyFound": record(**KEY_VALUE, revision=REVISION),
-    "KeyWritten": record(**KEY, revision=described(NUMBER, "The key's new mod_revision")),
-    "KeyDeleted": record(**KEY, deleted=NUMBER, revision=REVISION),
-    "KeyFolder": record(
-        prefix=described(TEXT, "The common prefix of the keys in the folder"),
+    "Log": object_schema(
+        "Log entries, oldest first",
+        entries=list_of(schema_ref("LogLine")),
+        first_index=UINT,
+        last_index=UINT,
+        commit=UINT,
+    ),
+    "LogLine": object_schema(**LOG_LINE_JSON.properties),
+    "KeyValue": object_schema(**KEY_VALUE_FIELDS),
+    "Key": object_schema(**{name: schema for name, schema in KEY_VALUE_FIELDS.items() if not name.startswith("value")}),
+    "KeyFound": object_schema(**KEY_VALUE_FIELDS, revision=REVISION),
+    "KeyWritten": object_schema(**KEY_FIELDS, revision=with_description(UINT, "The key's new mod_revision")),
+    "KeyDeleted": object_schema(**KEY_FIELDS, deleted=UINT, revision=REVISION),
+    "KeyFolder": object_schema(
+        prefix=with_description(TEXT, "The common prefix of the keys in the folder"),
         prefix_encoding=ENCODING,
-        keys=described(NUMBER, "Number of keys in the folder"),
+        keys=with_description(UINT, "Number of keys in the folder"),
     ),
-    "KeyList": record(
-        keys=list_of({"anyOf": [ref("KeyValue"), ref("Key")]}),
-        folders=described(list_of(ref("KeyFolder")), "The folders; listed only with `delimiter`"),
-        remaining=described(NUMBER, "Number of keys after this page"),
-        cursor=described(TEXT, "The cursor for the next page; empty on the last page"),
+    "KeyList": object_schema(
+        keys=list_of({"anyOf": [schema_ref("KeyValue"), schema_ref("Key")]}),
+        folders=with_description(list_of(schema_ref("KeyFolder")), "The folders; listed only with `delimiter`"),
+        remaining=with_description(UINT, "Number of keys after this page"),
+        cursor=with_description(TEXT, "The cursor for the next page; empty on the last page"),
         revision=REVISION,
     ),
     "FlowInput": {
         "type": "object",
-        "properties": FLOW_WRITABLE | {"id": described(TEXT, "Ignored"), "origin": described(TEXT, "Ignored")},
+        "properties": FLOW_WRITABLE_FIELDS
+        | {"id": with_description(TEXT, "Ignored"), "origin": with_description(TEXT, "Ignored")},
         "required": ["protocol", "source", "destination"],
         "additionalProperties": False,
         "description": "A null field is treated as absent",
         "examples": [FLOW_EXAMPLE],
     },
-    "Flow": record(id=FLOW_ID, origin=ORIGIN, **FLOW_WRITABLE),
-    "FlowList": record(
-        flows=list_of(ref("Flow")),
-        cursor=described(TEXT, "The cursor for the next page; empty on the last page. A short page can still have one"),
-        total=described(NUMBER, "Number of records in the table, across all origins and regardless of the filter"),
-        matching=maybe(described(NUMBER, "Number of records that match the filter; present with `count` or a sort order")),
-    ),
-    "FlowCounts": record(
-        flows=described(NUMBER, "Number of matching flows; a flow held by several datacenters counts once for each"),
-        counts=list_of(
-            record(**{name: FLOW_WRITABLE[name] for name in ("tcp_state", "backend", "backend_name")}, flows=NUMBER)
+    "Flow": object_schema(id=FLOW_ID, origin=ORIGIN, **FLOW_WRITABLE_FIELDS),
+    "FlowList": object_schema(
+        flows=list_of(schema_ref("Flow")),
+        cursor=with_description(
+            TEXT, "The cursor for the next page; empty on the last page. A short page can still have one"
+        ),
+        total=with_description(UINT, "Number of records in the table, across all origins and regardless of the filter"),
+        matching=optional_field(
+            with_description(UINT, "Number of records that match the filter; present with `count` or a sort order")
         ),
     ),
-    "FlowsWritten": record(
-        records=NUMBER,
-        index=NUMBER,
-        ended=maybe(described(NUMBER, "Number of records whose deadline_ms had already passed")),
-        results=maybe(described(list_of(ref("FlowOutcome")), "One result per record, in request order; absent for an unconditional write")),
+    "FlowCounts": object_schema(
+        flows=with_description(
+            UINT, "Number of matching flows; a flow held by several datacenters counts once for each"
+        ),
+        counts=list_of(
+            object_schema(
+                **{name: FLOW_WRITABLE_FIELDS[name] for name in ("tcp_state", "backend", "backend_name")}, flows=UINT
+            )
+        ),
     ),
-    "FlowOutcome": record(applied=described(FLAG, "Whether the record was written"), flow=maybe(ref("Flow"))),
-    "FlowsDeleted": record(
-        deleted=described(NUMBER, "Number of flows deleted by this request"),
-        index=described(NUMBER, "The log index of the deletion; 0 if nothing was deleted"),
-        cursor=described(TEXT, "The cursor for the next request; empty when the deletion is complete"),
-        looked_at=described(NUMBER, "Number of table rows that this request scanned"),
-        places=described(NUMBER, "Total number of table rows"),
+    "FlowsWritten": object_schema(
+        records=UINT,
+        index=UINT,
+        ended=optional_field(with_description(UINT, "Number of records whose deadline_ms had already passed")),
+        results=optional_field(
+            with_description(
+                list_of(schema_ref("FlowOutcome")),
+                "One result per record, in request order; absent for an unconditional write",
+            )
+        ),
     ),
-    "FlowsCut": record(
-        cut=described(NUMBER, "Number of connections cut by this request"),
-        index=described(NUMBER, "The log index of the change; 0 if nothing was cut"),
-        gateways=described(NUMBER, "Number of connected gateways; if 0, the records are marked but no connection is closed"),
-        cursor=described(TEXT, "The cursor for the next request; empty when the operation is complete"),
+    "FlowOutcome": object_schema(
+        applied=with_description(BOOLEAN, "Whether the record was written"), flow=optional_field(schema_ref("Flow"))
     ),
-    "FlowDeleted": record(
-        deleted=NUMBER, index=NUMBER, elsewhere=maybe(described(TEXT, "Another origin that still has this flow"))
+    "FlowsDeleted": object_schema(
+        deleted=with_description(UINT, "Number of flows deleted by this request"),
+        index=with_description(UINT, "The log index of the deletion; 0 if nothing was deleted"),
+        cursor=with_description(TEXT, "The cursor for the next request; empty when the deletion is complete"),
+        looked_at=with_description(UINT, "Number of table rows that this request scanned"),
+        places=with_description(UINT, "Total number of table rows"),
     ),
-    "Session": record(session=ID, idle_ms_max=described(NUMBER, "The session expires after being idle for this long")),
-    "SessionClosed": record(session=ID),
-    "GrpcSwitch": record(enabled=FLAG),
-    "Stopping": record(stopping={"const": True}),
-    "NewMember": record(
-        address=described(TEXT, "An IP address"),
-        port=described(PORT, "gRPC"),
-        name=maybe(described(TEXT, "The member name; default: its address and port")),
-        rest=maybe(described(PORT, "The REST port; 0 or absent if it has none")),
-        voter=maybe(described(FLAG, "Add the node as a voter immediately instead of as a learner")),
+    "FlowsCut": object_schema(
+        cut=with_description(UINT, "Number of connections cut by this request"),
+        index=with_description(UINT, "The log index of the change; 0 if nothing was cut"),
+        gateways=with_description(
+            UINT, "Number of connected gateways; if 0, the records are marked but no connection is closed"
+        ),
+        cursor=with_description(TEXT, "The cursor for the next request; empty when the operation is complete"),
     ),
-    "TransferRequest": record(to=maybe(described(TEXT, "Name, IP:PORT or ID of the new leader; default: the most suitable voter"))),
-    "SetTimeRequest": record(
-        expected_ms=maybe(described(NUMBER, "The caller's current time; the request is rejected if the node's clock differs by more than a minute"))
+    "FlowDeleted": object_schema(
+        deleted=UINT,
+        index=UINT,
+        elsewhere=optional_field(with_description(TEXT, "Another origin that still has this flow")),
     ),
-    "TimeChange": record(previous_ms=NUMBER, now_ms=NUMBER),
-    "Transferred": record(leader=ID, leader_name=TEXT, leader_endpoint=TEXT),
-    "Snapshot": record(
-        index=NUMBER,
-        term=NUMBER,
-        size_bytes=NUMBER,
-        digest={"type": "string", "pattern": "^[0-9a-f]{64}$", "description": "BLAKE2b-256 digest of the snapshot file"},
+    "Session": object_schema(
+        session=ID, idle_ms_max=with_description(UINT, "The session expires after being idle for this long")
     ),
-    "Agents": record(agents=list_of(ref("Agent"))),
-    "Agent": record(**AGENT),
-    "Links": record(datacenter=described(TEXT, "The local datacenter"), links=list_of(ref("Link"))),
-    "Link": record(**LINK),
-    "KeyConflicts": record(
-        total=described(NUMBER, "Total number of conflicts, which can exceed the number listed"), conflicts=list_of(ref("KeyConflict"))
+    "SessionClosed": object_schema(session=ID),
+    "GrpcSwitch": object_schema(enabled=BOOLEAN),
+    "Stopping": object_schema(stopping={"const": True}),
+    "NewMember": object_schema(
+        address=with_description(TEXT, "An IP address"),
+        port=with_description(PORT, "gRPC"),
+        name=optional_field(with_description(TEXT, "The member name; default: its address and port")),
+        rest=optional_field(with_description(PORT, "The REST port; 0 or absent if it has none")),
+        voter=optional_field(with_description(BOOLEAN, "Add the node as a voter immediately instead of as a learner")),
     ),
-    "KeyConflict": record(
-        **KEY, seen_ms=described(NUMBER, "Unix time at which this datacenter detected the conflict"), won=ref("KeyWrite"), lost=ref("KeyWrite")
+    "TransferRequest": object_schema(
+        to=optional_field(
+            with_description(TEXT, "Name, IP:PORT or ID of the new leader; default: the most suitable voter")
+        )
+    ),
+    "SetTimeRequest": object_schema(
+        expected_ms=optional_field(
+            with_description(
+                UINT,
+                "The caller's current time; the request is rejected if the node's clock differs by more than a minute",
+            )
+        )
+    ),
+    "TimeChange": object_schema(previous_ms=UINT, now_ms=UINT),
+    "Transferred": object_schema(leader=ID, leader_name=TEXT, leader_endpoint=TEXT),
+    "Snapshot": object_schema(
+        index=UINT,
+        term=UINT,
+        size_bytes=UINT,
+        digest={
+            "type": "string",
+            "pattern": "^[0-9a-f]{64}$",
+            "description": "BLAKE2b-256 digest of the snapshot file",
+        },
+    ),
+    "Agents": object_schema(agents=list_of(schema_ref("Agent"))),
+    "Agent": object_schema(**AGENT_FIELDS),
+    "Links": object_schema(
+        datacenter=with_description(TEXT, "The local datacenter"), links=list_of(schema_ref("Link"))
+    ),
+    "Link": object_schema(**LINK_FIELDS),
+    "KeyConflicts": object_schema(
+        total=with_description(UINT, "Total number of conflicts, which can exceed the number listed"),
+        conflicts=list_of(schema_ref("KeyConflict")),
+    ),
+    "KeyConflict": object_schema(
+        **KEY_FIELDS,
+        seen_ms=with_description(UINT, "Unix time at which this datacenter detected the conflict"),
+        won=schema_ref("KeyWrite"),
+        lost=schema_ref("KeyWrite"),
     ),
     "KeyWrite": KEY_WRITE,
-    "LinkDone": record(
-        index=NUMBER,
-        flows=described(NUMBER, "For takeover and forget: the number of flows affected"),
-        left=described(NUMBER, "Approximate number of flows remaining; repeat the request until it is 0"),
+    "LinkDone": object_schema(
+        index=UINT,
+        flows=with_description(UINT, "For takeover and forget: the number of flows affected"),
+        left=with_description(UINT, "Approximate number of flows remaining; repeat the request until it is 0"),
     ),
-    "Empty": record(),
+    "Empty": object_schema(),
 }

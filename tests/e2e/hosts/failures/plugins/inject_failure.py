@@ -18,7 +18,7 @@ from ansible.plugins.callback import CallbackBase
 MESSAGE: Final = "injected failure"
 
 
-def identity(task: Any) -> dict[str, str]:
+def task_identity(task: Any) -> dict[str, str]:
     """Returns the identity of a task: its play, its name as written, and its file with the chain of including files."""
     files: list[str] = []
     parent = task
@@ -31,14 +31,14 @@ def identity(task: Any) -> dict[str, str]:
     return {"play": str(task.get_play().name), "file": " < ".join(files), "task": str(task.get_ds().get("name"))}
 
 
-def arm(target: dict[str, Any], marker: Path) -> None:
+def install_failure_hook(target: dict[str, Any], marker: Path) -> None:
     """Wraps the action of the target task so that it fails. Workers are forked later and inherit the wrapper."""
     original = TaskExecutor._get_action_handler_with_module_context
 
     def get_handler(executor: Any, *args: Any, **kwargs: Any) -> Any:
         handler, context = original(executor, *args, **kwargs)
         task = executor._task
-        if executor._host.name != target["host"] or marker.exists() or identity(task) != target["identity"]:
+        if executor._host.name != target["host"] or marker.exists() or task_identity(task) != target["identity"]:
             return handler, context
         marker.touch()
         task.retries = 0  # act as if all retries had failed, without the delays
@@ -67,10 +67,10 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         self._directory = Path(os.environ["ROCINANTE_RUN_DIRECTORY"])
         self._identities: dict[str, dict[str, str]] = {}
         if (target := self._directory / "target.json").exists():
-            arm(json.loads(target.read_text()), self._directory / "injected")
+            install_failure_hook(json.loads(target.read_text()), self._directory / "injected")
 
     def v2_runner_on_start(self, host: Any, task: Any) -> None:
-        self._identities[task._uuid] = identity(task)
+        self._identities[task._uuid] = task_identity(task)
 
     def v2_runner_on_ok(self, result: Any) -> None:
         self._record(result, "changed" if result.is_changed() else "ok")
